@@ -19,7 +19,7 @@ use super::membership::Membership;
 use super::raft::Payload;
 use super::read_index::ReadIndex;
 use super::restore::Restore;
-use super::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender};
+use super::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
 use super::snapshots::Written;
 use super::status::StatusPublisher;
 use super::{Now, Replica};
@@ -405,21 +405,12 @@ impl Replica {
         })
     }
 
-    pub(super) fn store_chunk(
-        &mut self,
-        snapshot: Snapshot,
-        offset: u64,
-        chunk: &[u8],
-    ) -> Result<Option<Input>, FatalError> {
-        let receiver = &mut of(&mut self.cluster).snapshot_receiver;
-        if let Err(error) = receiver.store(self.writer.log(), offset, chunk) {
-            return self.abort_transfer(snapshot, &error).map(|()| None);
+    pub(super) fn chunk_stored(&mut self, stored: Stored) -> Result<(), FatalError> {
+        let (snapshot, cluster) = (stored.snapshot, of(&mut self.cluster));
+        match cluster.snapshot_receiver.stored(stored, &mut self.actions) {
+            Ok(input) => self.step(input),
+            Err(error) => self.abort_transfer(snapshot, &error),
         }
-        let next_offset = offset + chunk.len() as u64;
-        Ok(Some(Input::SnapshotChunkStored {
-            snapshot,
-            next_offset,
-        }))
     }
 
     /// Completes the installation of the leader's snapshot, and starts loading it into the shards.
@@ -452,14 +443,11 @@ impl Replica {
     }
 
     fn abort_transfer(&mut self, snapshot: Snapshot, error: &io::Error) -> Result<(), FatalError> {
-        let (receiver, log) = (
-            &mut of(&mut self.cluster).snapshot_receiver,
-            self.writer.log(),
-        );
-        receiver.failed(self.now.ms(), snapshot, error, log)?;
+        let receiver = &mut of(&mut self.cluster).snapshot_receiver;
+        receiver.failed(self.now.ms(), snapshot, error)?;
         // A local snapshot that is freeing space needs the reserve, and restores it afterward.
         if !self.snapshots.is_freeing_space() {
-            self.actions.start(Op::RestoreReserve(log.reserve()));
+            self.actions.start(Op::RestoreReserve(self.log().reserve()));
         }
         Ok(())
     }

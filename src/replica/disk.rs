@@ -14,7 +14,7 @@ use super::lease_clock::Save;
 use super::log_writer::StateChange;
 use super::restore::Chunk;
 use super::scrubber::{Scrub, Scrubbed};
-use super::snapshot_transfer::{Install, Installed};
+use super::snapshot_transfer::{Install, Installed, ReadChunk, StoreChunk, Stored};
 use super::snapshots::{SnapshotOp, SnapshotProgress};
 use crate::disk::restore_reserve;
 use crate::peers;
@@ -93,6 +93,8 @@ impl DiskOp {
             Op::Allocate(allocate) => Done::Allocate(allocate.run()),
             Op::Snapshot(op, reserve) => Done::Snapshot(op.run(&reserve)),
             Op::Restore(reader) => Done::Restore(Box::new(Chunk::read(reader))),
+            Op::ReadChunk(read) => Done::ReadChunk(Box::new(read.run())),
+            Op::StoreChunk(store) => Done::StoreChunk(store.run()),
             Op::Install(install) => Done::Install {
                 snapshot: install.snapshot(),
                 result: install.run(),
@@ -137,6 +139,8 @@ pub(super) enum Op {
     Allocate(Allocate),
     Snapshot(SnapshotOp, Reserve),
     Restore(SnapshotReader),
+    ReadChunk(ReadChunk),
+    StoreChunk(StoreChunk),
     Install(Install),
     RestoreReserve(Reserve),
     Scrub(Scrub),
@@ -163,6 +167,8 @@ pub(super) enum Done {
     Allocate(io::Result<Segment>),
     Snapshot(io::Result<SnapshotProgress>),
     Restore(Box<Chunk>),
+    ReadChunk(Box<ReadChunk>),
+    StoreChunk(Stored),
     Install {
         snapshot: Snapshot,
         result: io::Result<Option<Box<Installed>>>,

@@ -357,6 +357,12 @@ impl Replica {
                 return written.map_or(Ok(()), |written| self.compact(written));
             }
             Done::Restore(chunk) => return self.restore.chunk_read(*chunk, &mut self.dispatcher),
+            Done::ReadChunk(read) => {
+                let cluster = cluster::of(&mut self.cluster);
+                cluster.snapshot_sender.send(&read, &mut cluster.peers);
+                None
+            }
+            Done::StoreChunk(stored) => return self.chunk_stored(stored),
             Done::Install { snapshot, result } => return self.installed(snapshot, result),
             Done::RestoreReserve => None,
             Done::SaveCommitTimes(result) => {

@@ -59,14 +59,13 @@ impl Replica {
         }
         let mut outputs = std::mem::take(&mut self.outputs);
         self.core.step(input, &mut outputs);
-        let mut follow_up = None;
         for output in outputs.drain(..) {
             let result = self.execute(output, &mut payload);
             self.record(output);
-            follow_up = result?.or(follow_up);
+            result?;
         }
         self.outputs = outputs;
-        self.step(follow_up)
+        Ok(())
     }
 
     /// Proposes the queued commands in batches. Each batch is encoded once, for the log, the
@@ -115,12 +114,7 @@ impl Replica {
         self.leadership.term().filter(|_| !is_paused)
     }
 
-    /// Executes one output. Returns the input that completes it, if it completed at once.
-    fn execute(
-        &mut self,
-        output: Output,
-        payload: &mut Payload,
-    ) -> Result<Option<Input>, FatalError> {
+    fn execute(&mut self, output: Output, payload: &mut Payload) -> Result<(), FatalError> {
         match output {
             Output::PersistHardState(state) => self.writer.persist_hard_state(state),
             Output::Truncate {
@@ -220,7 +214,15 @@ impl Replica {
                 offset,
                 bytes,
             } => {
-                return self.store_chunk(snapshot, offset, &payload.received()[..bytes as usize]);
+                let chunk = &payload.received()[..bytes as usize];
+                let receiver = &mut cluster::of(&mut self.cluster).snapshot_receiver;
+                receiver.store(
+                    snapshot,
+                    offset,
+                    chunk,
+                    self.writer.log(),
+                    &mut self.actions,
+                );
             }
             Output::InstallSnapshot { snapshot, config } => {
                 let receiver = &mut cluster::of(&mut self.cluster).snapshot_receiver;
@@ -228,7 +230,7 @@ impl Replica {
             }
             Output::SnapshotWanted => self.snapshots.want(),
         }
-        Ok(None)
+        Ok(())
     }
 
     fn append_own(&mut self, first: LogIndex, term: Term, kind: AppendKind, payload: &mut Payload) {
@@ -298,20 +300,15 @@ impl Replica {
                     }
                 }
             }
-            Body::SnapshotChunk {
-                snapshot,
-                offset,
-                bytes,
-                ..
-            } => {
+            Body::SnapshotChunk { offset, .. } => {
                 if offset == 0 {
                     self.scrubber
                         .prioritize_snapshot(self.now.ms(), self.writer.log());
                 }
                 cluster
                     .snapshot_sender
-                    .read(&snapshot, offset, bytes)
-                    .into()
+                    .read(to, *message, &mut self.actions);
+                return Ok(());
             }
             _ => Bytes::new(),
         };

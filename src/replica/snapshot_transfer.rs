@@ -1,26 +1,30 @@
 //! Sending, receiving and installing snapshots (Raft paper, section 7).
 //!
-//! Chunks are read and written inline, without syncing. Installation runs as a disk operation.
+//! Chunks are read and written by disk operations, because even the page cache can block: the
+//! scrubber evicts the snapshot from it, and a hung disk stalls writes to it.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use ticketing_raftlog::fs::{File, Fs};
-use ticketing_raftlog::raft::{ConfigEntry, Core, EntryId, Input, Snapshot};
+use ticketing_raftlog::raft::{Body, ConfigEntry, Core, EntryId, Input, Message, Snapshot};
 use ticketing_raftlog::snapshot::{InstallSpec, SNAPSHOT_TRAILER_BYTES};
-use ticketing_raftlog::{Log, Reserve, SnapshotMeta, SnapshotReader};
+use ticketing_raftlog::{Log, NodeId, Reserve, SnapshotMeta, SnapshotReader};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::disk::{Actions, Op};
 use crate::disk::{disk_error, is_full, restore_reserve, with_reserve};
 use crate::fatal::FatalError;
 use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
+use crate::peers::{self, Peers};
 
 /// The snapshots that can be sent to peers, oldest first. The files stay open, so they remain
 /// readable after a newer snapshot replaces them.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotSender {
     files: Vec<(Snapshot, File)>,
+    // The peers for which a chunk is being read.
+    reading: Vec<NodeId>,
 }
 
 impl SnapshotSender {
@@ -46,17 +50,61 @@ impl SnapshotSender {
         }
     }
 
-    pub(super) fn read(&self, snapshot: &Snapshot, offset: u64, bytes: u32) -> Vec<u8> {
-        let Some((_, file)) = self.files.iter().find(|(known, _)| known == snapshot) else {
+    /// Starts reading the chunk that `message` names. If the peer's previous chunk is still being
+    /// read, drops the message, so that Raft's retries cannot pile up on a slow disk.
+    pub(super) fn read(&mut self, to: NodeId, message: Message, actions: &mut Actions) {
+        let Body::SnapshotChunk {
+            snapshot,
+            offset,
+            bytes,
+            ..
+        } = message.body
+        else {
+            unreachable!("{message:?} names no chunk");
+        };
+        let Some((_, file)) = self.files.iter().find(|(known, _)| *known == snapshot) else {
             unreachable!("Raft sends {snapshot:?}, whose file is not open");
         };
-        let mut chunk = vec![0; bytes as usize];
-        if let Err(error) = file.read_exact_at(&mut chunk, offset) {
+        if !self.reading.contains(&to) {
+            self.reading.push(to);
+            let (file, chunk) = (file.clone(), vec![0; bytes as usize]);
+            actions.start(Op::ReadChunk(ReadChunk {
+                to,
+                message,
+                file,
+                offset,
+                chunk,
+            }));
+        }
+    }
+
+    /// Sends a chunk that has been read. To Raft, the read was just a delay in the network.
+    pub(super) fn send(&mut self, read: &ReadChunk, peers: &mut Peers) {
+        self.reading.retain(|peer| *peer != read.to);
+        let mut config = Vec::new();
+        let body = peers::body(&read.message, &read.chunk, &mut config);
+        peers.send(read.to, read.message.term, body);
+    }
+}
+
+/// The blocking part of sending a chunk.
+#[derive(Debug)]
+pub(super) struct ReadChunk {
+    to: NodeId,
+    message: Message,
+    file: File,
+    offset: u64,
+    chunk: Vec<u8>,
+}
+
+impl ReadChunk {
+    pub(super) fn run(mut self) -> Self {
+        if let Err(error) = self.file.read_exact_at(&mut self.chunk, self.offset) {
             // Send the chunk anyway. The peer rejects the snapshot and starts over, and meanwhile
             // the scrubber repairs the file.
             tracing::warn!("cannot read the snapshot for a peer: {error}");
         }
-        chunk
+        self
     }
 }
 
@@ -84,6 +132,10 @@ enum State {
     #[default]
     Idle,
     Receiving(File),
+    /// A chunk is being written. A transfer that starts meanwhile must wait, as it uses the same path.
+    Storing {
+        restart: Option<StoreChunk>,
+    },
     /// The snapshot did not fit on the disk, and is requested again later.
     DiskFull {
         snapshot: Snapshot,
@@ -113,23 +165,54 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Writes a chunk. Offset 0 starts a new file.
-    pub(super) fn store(&mut self, log: &Log, offset: u64, chunk: &[u8]) -> io::Result<()> {
-        let path = log.install_spec().received_path();
-        // If the disk is full, use the reserved space: installing this snapshot frees log segments.
-        with_reserve(&log.reserve(), || {
-            self.write(log.fs(), &path, offset, chunk)
-        })
+    /// Starts writing a chunk. Offset 0 starts a new file.
+    pub(super) fn store(
+        &mut self,
+        snapshot: Snapshot,
+        offset: u64,
+        chunk: &[u8],
+        log: &Log,
+        actions: &mut Actions,
+    ) {
+        let file = match &self.state {
+            _ if offset == 0 => None,
+            State::Receiving(file) => Some(file.clone()),
+            _ => unreachable!("a snapshot transfer must start at offset 0"),
+        };
+        let store = StoreChunk {
+            snapshot,
+            offset,
+            chunk: chunk.to_vec(),
+            file,
+            fs: log.fs().clone(),
+            path: log.install_spec().received_path(),
+            reserve: log.reserve(),
+        };
+        if let State::Storing { restart } = &mut self.state {
+            *restart = Some(store);
+        } else {
+            self.state = State::Storing { restart: None };
+            actions.start(Op::StoreChunk(store));
+        }
     }
 
-    fn write(&mut self, fs: &Fs, path: &Path, offset: u64, chunk: &[u8]) -> io::Result<()> {
-        if offset == 0 {
-            self.state = State::Receiving(fs.create(path)?);
+    /// Completes a write. Returns the report for Raft, unless another transfer has started since.
+    pub(super) fn stored(
+        &mut self,
+        stored: Stored,
+        actions: &mut Actions,
+    ) -> io::Result<Option<Input>> {
+        if let State::Storing { restart } = &mut self.state
+            && let Some(store) = restart.take()
+        {
+            actions.start(Op::StoreChunk(store));
+            return Ok(None);
         }
-        let State::Receiving(file) = &self.state else {
-            unreachable!("a snapshot transfer must start at offset 0");
-        };
-        file.write_at(chunk, offset)
+        self.state = State::Receiving(stored.file?);
+        Ok(Some(Input::SnapshotChunkStored {
+            snapshot: stored.snapshot,
+            next_offset: stored.next_offset,
+        }))
     }
 
     /// Starts validating the received snapshot and making it the current one.
@@ -155,14 +238,13 @@ impl SnapshotReceiver {
         }));
     }
 
-    /// Handles a failure to store or install `snapshot`. On a full disk, deletes the received file
-    /// and schedules a retry. Any other error is fatal.
+    /// Handles a failure to store or install `snapshot`. On a full disk, schedules a retry.
+    /// Any other error is fatal.
     pub(super) fn failed(
         &mut self,
         now_ms: u64,
         snapshot: Snapshot,
         error: &io::Error,
-        log: &Log,
     ) -> Result<(), FatalError> {
         if !is_full(error) {
             return Err(disk_error(error, "storing the leader's snapshot"));
@@ -181,11 +263,56 @@ impl SnapshotReceiver {
                  space is freed in the data directory's file system"
             );
         }
-        let removed = log
-            .fs()
-            .remove_if_present(&log.install_spec().received_path());
-        removed.map_err(|error| disk_error(&error, "deleting a partly received snapshot"))
+        Ok(())
     }
+}
+
+/// The blocking part of receiving a chunk.
+#[derive(Debug)]
+pub(super) struct StoreChunk {
+    snapshot: Snapshot,
+    offset: u64,
+    chunk: Vec<u8>,
+    // `None` for the first chunk.
+    file: Option<File>,
+    fs: Fs,
+    path: PathBuf,
+    reserve: Reserve,
+}
+
+#[derive(Debug)]
+pub(super) struct Stored {
+    pub snapshot: Snapshot,
+    next_offset: u64,
+    file: io::Result<File>,
+}
+
+impl StoreChunk {
+    pub(super) fn run(self) -> Stored {
+        let file = store_or_delete(&self.fs, &self.path, &self.reserve, || {
+            let file = self
+                .file
+                .clone()
+                .map_or_else(|| self.fs.create(&self.path), Ok)?;
+            file.write_at(&self.chunk, self.offset).map(|()| file)
+        });
+        Stored {
+            snapshot: self.snapshot,
+            next_offset: self.offset + self.chunk.len() as u64,
+            file,
+        }
+    }
+}
+
+/// Runs `store`, and deletes the `received` file if that fails. On a full disk it may use the
+/// reserved space, because installing the snapshot frees log segments.
+fn store_or_delete<T>(
+    fs: &Fs,
+    received: &Path,
+    reserve: &Reserve,
+    store: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    with_reserve(reserve, store).or_else(|error| fs.remove_if_present(received).and(Err(error)))
 }
 
 /// The blocking part of an installation.
@@ -219,7 +346,9 @@ impl Install {
         }
         // Close the received file, so that deleting it frees its space.
         drop(self.received);
-        let reader = with_reserve(&self.reserve, || self.spec.install(&last, &self.config))?;
+        let reader = store_or_delete(&self.fs, &self.spec.received_path(), &self.reserve, || {
+            self.spec.install(&last, &self.config)
+        })?;
         restore_reserve(&self.reserve);
         let Some(reader) = reader else {
             return Ok(None);

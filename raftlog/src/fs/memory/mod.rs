@@ -51,6 +51,7 @@ struct Disk {
     last_id: u64,
     capacity: Option<u64>,
     steps_left: Option<u64>,
+    transferred_bytes: u64,
 }
 
 /// An atomic directory operation. It gives an inode its only name, or unlinks it.
@@ -148,6 +149,12 @@ impl MemFs {
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.lock().used_bytes()
+    }
+
+    /// The bytes that reads and writes have requested so far. Mapped reads do not count.
+    #[must_use]
+    pub fn transferred_bytes(&self) -> u64 {
+        self.lock().transferred_bytes
     }
 
     /// Lets `steps` more operations succeed. Later ones fail with `EIO` until this is called again.
@@ -284,6 +291,7 @@ impl MemFile {
 
 impl OpenFile for MemFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.disk.lock().transferred_bytes += bytes.len() as u64;
         let inode = &self.step(Access::Read)?.inodes[&self.inode];
         if offset + bytes.len() as u64 > inode.size() {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -293,6 +301,7 @@ impl OpenFile for MemFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.disk.lock().transferred_bytes += bytes.len() as u64;
         let end = offset + bytes.len() as u64;
         self.modify(end, |inode| inode.write(bytes, offset as usize))
     }

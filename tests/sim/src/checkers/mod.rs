@@ -20,6 +20,7 @@ mod logs;
 mod lost_grants;
 mod membership;
 mod moved;
+pub mod non_blocking;
 mod observe_replica;
 mod observe_requests;
 mod one_holder;

@@ -11,7 +11,7 @@ use ticketing_raftlog::raft::Output;
 
 use super::sim::{Event, Sim};
 use super::transport::{Owner, Packet};
-use crate::checkers::{identity, status};
+use crate::checkers::{identity, non_blocking, status};
 use crate::host::{SocketId, host_at};
 use crate::plan::{Fault, MS};
 use crate::world::events::Us;
@@ -27,11 +27,15 @@ impl Sim {
             let socket = self.process(host).executors[executor].sockets[position];
             self.read_peer_socket(host, socket);
         }
+        let bytes_before = self.hosts[host].disk.transferred_bytes();
         let replica = &mut self.process(host).replica;
         let result = replica.turn(now);
         let events = replica.take_raft_events();
         self.observe_replica(host, &events, result.is_ok());
         result?;
+        let bytes = self.hosts[host].disk.transferred_bytes() - bytes_before;
+        self.checkers
+            .check("non_blocking", non_blocking::turn(host, bytes));
         // A node does not blame its disk for the time that it was paused itself.
         let pauses = [Fault::Freeze, Fault::CoreStall, Fault::ClockJump];
         if self.plan.scenario_interval_us.is_none()
