@@ -7,7 +7,7 @@ use ticketing_raftlog::{Log, Reserve, Segment, SegmentSpec};
 
 use super::disk::{Actions, Op};
 use super::log_writer::LogWriter;
-use super::snapshots::Snapshots;
+use super::storage::DiskSpace;
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted};
 use crate::fatal::FatalError;
 use crate::limits::{
@@ -19,8 +19,8 @@ use crate::limits::{
 #[derive(Debug, Default)]
 pub(super) struct SegmentAllocator {
     in_flight: Option<Purpose>,
-    // When allocation first failed on a full disk.
-    full_since_ms: Option<u64>,
+    // Whether the last log line about disk space said that there was none.
+    is_reported: bool,
     warned_ms: Option<u64>,
     next_retry_ms: u64,
     extra_retry_ms: u64,
@@ -53,10 +53,6 @@ impl SegmentAllocator {
         self.in_flight.is_some()
     }
 
-    pub(super) fn is_disk_full(&self) -> bool {
-        self.full_since_ms.is_some()
-    }
-
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         self.deadline_ms
     }
@@ -73,7 +69,7 @@ impl SegmentAllocator {
             && now_ms >= self.next_retry_ms
             && let Some(spec) = writer.log_mut().wants_spare()
         {
-            let is_stuck = self.is_disk_full() && writer.needs_segment() && spec.reuse.is_none();
+            let is_stuck = writer.needs_segment() && spec.reuse.is_none();
             let purpose = match is_stuck && may_use_reserve {
                 true => Purpose::NextFromReserve,
                 false => Purpose::Next,
@@ -109,15 +105,15 @@ impl SegmentAllocator {
         &mut self,
         now_ms: u64,
         result: io::Result<Segment>,
+        space: &mut DiskSpace,
         writer: &mut LogWriter,
-        snapshots: &mut Snapshots,
     ) -> Result<Option<Input>, FatalError> {
         let purpose = self.in_flight.take();
         match result {
             Ok(segment) => {
                 writer.add_segment(segment);
-                let since_ms = self.full_since_ms.take();
-                if since_ms.is_some() && self.warned_ms >= since_ms {
+                *space = DiskSpace::Available;
+                if std::mem::take(&mut self.is_reported) {
                     tracing::warn!("disk space is available again; accepting acquires");
                 }
             }
@@ -130,26 +126,26 @@ impl SegmentAllocator {
             }
             Err(error) => {
                 writer.log_mut().spare_failed();
-                snapshots.on_disk_full();
+                if *space != DiskSpace::Exhausted {
+                    *space = DiskSpace::Full;
+                }
                 self.on_disk_full(now_ms, &error);
             }
         }
-        let has_space = !self.is_disk_full();
+        let has_space = !space.is_full();
         Ok(Some(Input::DiskSpace { has_space }))
     }
 
     fn on_disk_full(&mut self, now_ms: u64, error: &io::Error) {
         self.next_retry_ms = now_ms + SPARE_RETRY_MS;
-        let since_ms = *self.full_since_ms.get_or_insert(now_ms);
         // Rate-limit the warning even if space was freed in between: the disk may fill up again
         // after each snapshot.
         if self
             .warned_ms
             .is_none_or(|warned_ms| now_ms >= warned_ms + FULL_REMINDER_MS)
         {
-            self.warned_ms = Some(now_ms);
+            (self.warned_ms, self.is_reported) = (Some(now_ms), true);
             tracing::warn!(
-                full_ms = now_ms - since_ms,
                 "cannot allocate a log segment ({error}); acquires get Busy while releases and \
                  expiries continue; free some space in the data directory's file system"
             );

@@ -446,7 +446,7 @@ impl Replica {
         let receiver = &mut of(&mut self.cluster).snapshot_receiver;
         receiver.failed(self.now.ms(), snapshot, error)?;
         // A local snapshot that is freeing space needs the reserve, and restores it afterward.
-        if !self.snapshots.is_freeing_space() {
+        if !self.is_freeing_space() {
             self.actions.start(Op::RestoreReserve(self.log().reserve()));
         }
         Ok(())

@@ -52,7 +52,7 @@ impl Replica {
         monitor.advance(self.now.ms());
         monitor.check_disk(
             since_ms.into_iter().flatten().min(),
-            self.allocator.is_disk_full(),
+            self.space.is_full(),
             health,
         );
         health.set(Problem::StorageDamaged, self.scrubber.is_repairing());

@@ -5,8 +5,8 @@
 //! [`Replica::turn`] whenever the doorbell rings or [`Replica::next_deadline_ms`] passes, and then
 //! executes the [`Action`]s. The server and the simulator each have such a driver.
 //!
-//! This file, `raft`, `cluster` and `clocks` route events between the components in the other modules. Each
-//! component keeps its state private and borrows only the parts of the replica that it needs.
+//! This file, `raft`, `cluster`, `storage` and `clocks` route events between the components in the
+//! other modules. Each component keeps its state private and borrows only the parts that it needs.
 
 mod admin;
 mod allocator;
@@ -33,6 +33,7 @@ mod shutdown;
 mod snapshot_transfer;
 mod snapshots;
 mod status;
+mod storage;
 mod tail;
 mod timing;
 mod token_clock;
@@ -71,6 +72,7 @@ use scrubber::Scrubber;
 use shutdown::Shutdown;
 pub use snapshots::SnapshotPolicy;
 use snapshots::Snapshots;
+use storage::DiskSpace;
 use timing::Commits;
 use token_clock::TokenClock;
 
@@ -130,6 +132,7 @@ pub struct Replica {
     proposals: ProposalQueue,
     commits: Commits,
     writer: LogWriter,
+    space: DiskSpace,
     allocator: SegmentAllocator,
     dispatcher: Dispatcher,
     snapshots: Snapshots,
@@ -191,6 +194,7 @@ impl Replica {
             leadership: Leadership::new(node_id),
             proposals: ProposalQueue::default(),
             commits: Commits::default(),
+            space: DiskSpace::Available,
             allocator: SegmentAllocator::new(&log),
             dispatcher: Dispatcher::new(
                 setup.key_seed,
@@ -249,7 +253,9 @@ impl Replica {
             self.doorbell.ring();
         }
         self.dispatch()?;
-        self.manage_storage()?;
+        self.scrub();
+        self.allocate_segments();
+        self.take_snapshot()?;
         self.maintain_clocks();
         self.check_health();
         self.maintain_cluster()?;
@@ -348,12 +354,16 @@ impl Replica {
             Done::SyncLog(result) => return self.writer.log_synced(result),
             Done::Allocate(result) => {
                 self.allocator
-                    .allocated(now_ms, result, &mut self.writer, &mut self.snapshots)?
+                    .allocated(now_ms, result, &mut self.space, &mut self.writer)?
             }
             Done::Snapshot(result) => {
-                let written =
-                    self.snapshots
-                        .disk_done(now_ms, result, self.writer.log(), &self.counters)?;
+                let written = self.snapshots.disk_done(
+                    now_ms,
+                    result,
+                    &mut self.space,
+                    self.writer.log(),
+                    &self.counters,
+                )?;
                 return written.map_or(Ok(()), |written| self.compact(written));
             }
             Done::Restore(chunk) => return self.restore.chunk_read(*chunk, &mut self.dispatcher),
@@ -465,58 +475,12 @@ impl Replica {
             // space is low.
             let log = self.writer.log();
             let mut up_to = self.core.commit();
-            if self.snapshots.is_waiting(self.now.ms(), log) || !self.writer.has_space() {
+            if self.snapshots.is_waiting(self.now.ms(), self.space, log) || !self.writer.has_space()
+            {
                 up_to = up_to.min(log.index().next_index().previous());
             }
             self.dispatcher
                 .run(self.now.us, log, self.writer.tail(), up_to)?;
-        }
-        Ok(())
-    }
-
-    /// Scrubs the files, allocates log segments and takes snapshots.
-    fn manage_storage(&mut self) -> Result<(), FatalError> {
-        let now_ms = self.now.ms();
-        self.check_dir();
-        self.scrubber.turn(
-            now_ms,
-            self.writer.log(),
-            &self.dir,
-            &self.counters,
-            &mut self.actions,
-        );
-        // A local snapshot must lie within the log, so an installed one can be rewritten only after
-        // the log has been reset to it.
-        let damaged = self.scrubber.damaged_snapshot();
-        self.snapshots
-            .set_damaged(damaged.filter(|_| !self.writer.tail().is_resetting()));
-        let has_replayed = self.cluster.is_some() || self.is_ready();
-        let may_snapshot = has_replayed && self.restore.is_done() && self.writer.is_open();
-        // The disk reserve is meant for a snapshot. A segment may use it only if no snapshot can
-        // free any space.
-        let may_use_reserve = !has_replayed
-            || self.snapshots.cannot_free_space(self.writer.log())
-            || self.writer.tail().is_resetting();
-        if !self.snapshots.is_freeing_space() {
-            self.allocator.allocate_next(
-                now_ms,
-                may_use_reserve,
-                &mut self.writer,
-                &mut self.actions,
-            );
-        }
-        let may_preallocate = may_snapshot && !self.snapshots.is_disk_full();
-        self.allocator
-            .preallocate(now_ms, may_preallocate, &mut self.writer, &mut self.actions);
-        // On a full disk, a concurrent allocation could take the space freed for the snapshot.
-        if may_snapshot && !(self.snapshots.is_disk_full() && self.allocator.is_busy()) {
-            self.snapshots.turn(
-                now_ms,
-                self.writer.log(),
-                &self.core,
-                &mut self.dispatcher,
-                &mut self.actions,
-            )?;
         }
         Ok(())
     }
@@ -532,8 +496,7 @@ impl Replica {
     fn publish(&mut self) {
         let (core, counters) = (&self.core, &self.counters);
         let is_leader = self.leadership.term().is_some();
-        // Rejecting acquires leaves the rest of the segment for releases, expiries and waiters.
-        let is_full = self.allocator.is_disk_full() || is_leader && !core.quorum_has_space();
+        let is_full = self.space.is_full() || is_leader && !core.quorum_has_space();
         let refusal = match self.has_diverged() {
             true => Some(Refusal::Diverged),
             false => is_full.then_some(Refusal::DiskFull),
@@ -549,7 +512,7 @@ impl Replica {
         counters.commit_index.set(core.commit().0);
         counters.waiting_bytes.set(self.proposals.byte_len() as u64);
         counters.segments.set(self.log().segment_files() as u64);
-        counters.log_full.set(self.allocator.is_disk_full().into());
+        counters.log_full.set(self.space.is_full().into());
         self.dispatcher.publish(counters);
     }
 }

@@ -21,6 +21,7 @@ use crate::metrics::counters::ReplicaCounters;
 use super::disk::{Actions, Op};
 use super::dispatch::Dispatcher;
 use super::retention::Retention;
+use super::storage::DiskSpace;
 
 /// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,23 +43,12 @@ pub(super) struct Snapshots {
     log_entries: u64,
     // Disk space set aside for taking a snapshot on a full disk.
     reserve: Reserve,
-    space: Space,
     retry_ms: u64,
     // A lagging peer needs a snapshot.
     wanted: bool,
     // The newest snapshot's last entry, if that snapshot must be written again.
     damaged: Option<EntryId>,
     state: State,
-}
-
-/// The disk's state since the last completed snapshot.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Space {
-    Available,
-    /// The next log segment could not be allocated.
-    Full,
-    /// In addition, a snapshot did not fit even in the reserved space.
-    Exhausted,
 }
 
 enum State {
@@ -73,7 +63,7 @@ struct InProgress {
     // `None` while a background thread is writing the snapshot.
     writer: Option<SnapshotWriter>,
     // Whether the disk was full, so reserved space was freed for this snapshot.
-    has_reserve: bool,
+    uses_reserve: bool,
     shards_left: usize,
     log_bytes: u64,
     log_entries: u64,
@@ -119,7 +109,6 @@ impl Snapshots {
             log_bytes: log.bytes_after(log.index().base()),
             log_entries: log.index().entries(),
             reserve: log.reserve(),
-            space: Space::Available,
             retry_ms: 0,
             wanted: false,
             damaged: None,
@@ -131,21 +120,6 @@ impl Snapshots {
     pub(super) fn appended(&mut self, bytes: u64, entries: u64) {
         self.log_bytes += bytes;
         self.log_entries += entries;
-    }
-
-    /// Reports a full disk, so that a snapshot is taken to free segments.
-    pub(super) fn on_disk_full(&mut self) {
-        if self.space == Space::Available {
-            // Retry the snapshot immediately. Now that the disk is known to be full, the retry may
-            // use the disk space reserved for snapshots.
-            self.retry_ms = 0;
-            self.space = Space::Full;
-        }
-    }
-
-    /// Whether the disk filled up and no snapshot has completed since.
-    pub(super) fn is_disk_full(&self) -> bool {
-        self.space != Space::Available
     }
 
     /// Requests a snapshot for a lagging peer.
@@ -167,17 +141,6 @@ impl Snapshots {
         self.log_entries = 0;
     }
 
-    /// Whether the disk is full and a snapshot is being written so that the log can be compacted.
-    pub(super) fn is_freeing_space(&self) -> bool {
-        self.is_disk_full() && matches!(self.state, State::InProgress(_))
-    }
-
-    /// Whether taking a snapshot would fail to free disk space: either there is no space to write
-    /// the snapshot, or no log segment could be recycled afterward.
-    pub(super) fn cannot_free_space(&self, log: &Log) -> bool {
-        self.space == Space::Exhausted || !log.could_recycle()
-    }
-
     /// The last entry of the snapshot in progress.
     pub(super) fn in_progress(&self) -> Option<EntryId> {
         match &self.state {
@@ -197,16 +160,18 @@ impl Snapshots {
     }
 
     /// Whether a snapshot is due but has not started.
-    pub(super) fn is_waiting(&self, now_ms: u64, log: &Log) -> bool {
+    pub(super) fn is_waiting(&self, now_ms: u64, space: DiskSpace, log: &Log) -> bool {
+        // Once the disk is known to be full, a retry can use the reserve, so it need not wait.
         matches!(self.state, State::Idle)
-            && now_ms >= self.retry_ms
-            && (self.is_due(log) || log.repair_index().is_some())
+            && (now_ms >= self.retry_ms || space == DiskSpace::Full)
+            && (self.is_due(space, log) || log.repair_index().is_some())
     }
 
     /// Starts or continues taking a snapshot. It covers only entries that are already on disk.
     pub(super) fn turn(
         &mut self,
         now_ms: u64,
+        space: DiskSpace,
         log: &Log,
         core: &Core,
         dispatcher: &mut Dispatcher,
@@ -242,11 +207,11 @@ impl Snapshots {
             }
         }
         // A snapshot for a repair waits until it can cover all damaged segments.
-        if self.is_waiting(now_ms, log)
+        if self.is_waiting(now_ms, space, log)
             && let Some(last @ EntryId { index, .. }) = dispatcher.dispatched().or(self.damaged)
             && index <= core.persisted()
             && (index > log.index().base() || self.damaged.is_some())
-            && (self.is_due(log) || log.repair_index() <= Some(index))
+            && (self.is_due(space, log) || log.repair_index() <= Some(index))
             && let Some(config) = core.config_at(index)
         {
             dispatcher.broadcast(|| FromReplica::Snapshot { index });
@@ -254,7 +219,7 @@ impl Snapshots {
                 token_offset: dispatcher.token_offsets.get(last.term).unwrap_or(0),
                 ..log.snapshot_spec_at(last, config)
             };
-            self.begin(spec, actions);
+            self.begin(spec, space.needs_snapshot(), actions);
         }
         Ok(())
     }
@@ -264,6 +229,7 @@ impl Snapshots {
         &mut self,
         now_ms: u64,
         result: io::Result<SnapshotProgress>,
+        space: &mut DiskSpace,
         log: &Log,
         counters: &ReplicaCounters,
     ) -> Result<Option<Written>, FatalError> {
@@ -281,8 +247,11 @@ impl Snapshots {
                 counters.snapshot_bytes.set(bytes);
                 self.log_bytes = self.log_bytes.saturating_sub(current.log_bytes);
                 self.log_entries = self.log_entries.saturating_sub(current.log_entries);
-                let retention = Retention::new(&self.policy, bytes, log, self.is_disk_full());
-                self.space = Space::Available;
+                let retention = Retention::new(&self.policy, bytes, log, space.needs_snapshot());
+                if space.is_full() {
+                    *space = DiskSpace::Compacted;
+                }
+                self.retry_ms = 0;
                 self.wanted = false;
                 self.state = State::Idle;
                 return Ok(Some(Written {
@@ -293,13 +262,10 @@ impl Snapshots {
             }
             Err(error) if is_full(&error) || was_deleted(&error) => {
                 tracing::warn!("cannot write a snapshot: {error}; will retry");
-                if current.has_reserve {
-                    self.space = Space::Exhausted;
+                if current.uses_reserve {
+                    *space = DiskSpace::Exhausted;
                 }
-                // If the disk filled up during this snapshot, retry at once with the reserve.
-                if self.space != Space::Full {
-                    self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
-                }
+                self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
                 self.state = State::Discarding(current.shards_left);
             }
             Err(error) => return Err(disk_error(&error, "writing a snapshot")),
@@ -307,27 +273,26 @@ impl Snapshots {
         Ok(None)
     }
 
-    fn is_due(&self, log: &Log) -> bool {
+    fn is_due(&self, space: DiskSpace, log: &Log) -> bool {
         self.damaged.is_some()
             || self.log_entries > 0
                 && (self.log_bytes >= self.policy.log_bytes
                     || self.log_entries >= self.policy.log_entries
                     || log.segment_files() >= SNAPSHOT_SEGMENT_FILES
                     || self.wanted
-                    || self.is_disk_full() && log.could_recycle())
+                    || space.needs_snapshot() && log.could_recycle())
     }
 
-    fn begin(&mut self, spec: SnapshotSpec, actions: &mut Actions) {
+    fn begin(&mut self, spec: SnapshotSpec, uses_reserve: bool, actions: &mut Actions) {
         self.state = State::InProgress(InProgress {
             meta: spec.meta,
             writer: None,
-            has_reserve: self.is_disk_full(),
+            uses_reserve,
             shards_left: self.shards,
             log_bytes: self.log_bytes,
             log_entries: self.log_entries,
             is_obsolete: false,
         });
-        let uses_reserve = self.is_disk_full();
         self.start(SnapshotOp::Create { spec, uses_reserve }, actions);
     }
 

@@ -43,54 +43,45 @@ fn snapshots(log: &Log) -> Snapshots {
     Snapshots::new(POLICY, from_shards, 1, log)
 }
 
-/// Starts a snapshot and makes it fail for lack of disk space. If `is_disk_full` is set, the log
-/// also reports a full disk during the snapshot.
-fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_disk_full: bool) {
+/// Starts a snapshot and makes it fail for lack of space while the disk is in state `space`.
+/// Returns the disk's next state.
+fn fails(
+    snapshots: &mut Snapshots,
+    log: &Log,
+    uses_reserve: bool,
+    mut space: DiskSpace,
+) -> DiskSpace {
     let config = ConfigEntry {
         index: LogIndex(0),
         config: Config::new(&[NodeId([1; 16])], &[]).expect("one voter"),
     };
-    snapshots.begin(log.snapshot_spec(index, config), &mut Actions::default());
-    if is_disk_full {
-        snapshots.on_disk_full();
-    }
-    let full = io::Error::from(io::ErrorKind::StorageFull);
-    let failed = snapshots.disk_done(NOW_MS, Err(full), log, &ReplicaCounters::default());
+    let spec = log.snapshot_spec(log.index().next_index().previous(), config);
+    snapshots.begin(spec, uses_reserve, &mut Actions::default());
+    let full = Err(io::ErrorKind::StorageFull.into());
+    let failed = snapshots.disk_done(NOW_MS, full, &mut space, log, &ReplicaCounters::default());
     assert!(matches!(failed, Ok(None)));
     assert!(matches!(snapshots.state, State::Discarding(1)));
     snapshots.state = State::Idle;
+    space
 }
 
 const NOW_MS: u64 = 10_000;
 
 #[test]
 fn gives_up_only_after_failing_with_the_reserve() {
-    let (_dir, _data_dir, log, batches) = log();
-    let last = batches[batches.len() - 1];
-    for fills_meanwhile in [false, true] {
+    use DiskSpace::{Available, Exhausted, Full};
+    let (_dir, _data_dir, log, _) = log();
+    for space in [Available, Full] {
         let mut snapshots = snapshots(&log);
-        fails(&mut snapshots, &log, last, fills_meanwhile);
+        assert_eq!(fails(&mut snapshots, &log, false, space), space);
+        assert!(!snapshots.is_waiting(NOW_MS, Available, &log));
         assert!(
-            !snapshots.cannot_free_space(&log),
-            "snapshotting should not give up before it has tried the reserved disk space"
+            snapshots.is_waiting(NOW_MS, Full, &log),
+            "a retry with the reserve should start at once"
         );
-        if !fills_meanwhile {
-            assert!(
-                !snapshots.is_waiting(NOW_MS, &log),
-                "the retry should be delayed"
-            );
-            snapshots.on_disk_full();
-        }
-        assert!(
-            snapshots.is_waiting(NOW_MS, &log),
-            "a full disk should make the snapshot retry immediately, using the reserved disk \
-             space"
-        );
-        fails(&mut snapshots, &log, last, false);
-        assert!(snapshots.cannot_free_space(&log));
-        snapshots.on_disk_full();
-        assert!(!snapshots.is_waiting(NOW_MS, &log));
-        assert!(snapshots.is_waiting(NOW_MS + SNAPSHOT_RETRY_MS, &log));
+        assert_eq!(fails(&mut snapshots, &log, true, Full), Exhausted);
+        assert!(!snapshots.is_waiting(NOW_MS, Exhausted, &log));
+        assert!(snapshots.is_waiting(NOW_MS + SNAPSHOT_RETRY_MS, Exhausted, &log));
     }
 }
 
