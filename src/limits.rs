@@ -422,6 +422,9 @@ pub const COMMITTED_MESSAGES_WAITING: usize = 64;
 /// pauses for all shards. A stalled shard stops proposing, so on a leader its backlog stays small.
 pub const SHARD_BACKLOG_BYTES: usize = 32 << 20;
 
+/// A follower that is up to date wakes its shards at most this often (ADR 0010).
+pub const FOLLOWER_APPLY_INTERVAL_US: u64 = 10_000;
+
 /// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
 /// batches were synced.
 pub const IDLE_MARK_MS: u64 = 50;

@@ -8,7 +8,7 @@ use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
 use crate::channels::{Sender, owner_of};
 use crate::fatal::{Fatal, FatalError};
-use crate::limits::COMMITTED_RECORDS_PER_MESSAGE;
+use crate::limits::{COMMITTED_RECORDS_PER_MESSAGE, FOLLOWER_APPLY_INTERVAL_US};
 use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
 use crate::metrics::counters::ReplicaCounters;
 use crate::tokens::TokenOffsets;
@@ -40,6 +40,8 @@ pub(super) struct Dispatcher {
     pub(super) token_offsets: TokenOffsets,
     // The lock state is hashed once per this many log entries. `None` on a single node.
     hash_every: Option<u64>,
+    // A follower dispatches nothing before this time.
+    follower_due_us: u64,
     ended: bool,
 }
 
@@ -64,6 +66,7 @@ impl Dispatcher {
             term: Term(0),
             token_offsets,
             hash_every,
+            follower_due_us: 0,
             ended: false,
         }
     }
@@ -183,6 +186,13 @@ impl Dispatcher {
         }
     }
 
+    /// Whether a follower should let committed entries accumulate, instead of waking its shards for
+    /// each batch. This needs no timer, because the leader's next message starts another turn.
+    pub(super) fn may_defer(&self, now_us: u64) -> bool {
+        // A former leader's clients are waiting for the outcomes.
+        now_us < self.follower_due_us && self.outcomes.is_empty()
+    }
+
     /// Sends the entries up to `commit` to the shards, as far as backpressure allows.
     ///
     /// This may include entries not yet on the local disk. A majority has them, so clients need not
@@ -230,6 +240,9 @@ impl Dispatcher {
                 }
             } else {
                 break;
+            }
+            if self.cursor > commit {
+                self.follower_due_us = now_us + FOLLOWER_APPLY_INTERVAL_US;
             }
         }
         Ok(())

@@ -469,7 +469,7 @@ impl Replica {
             self.dispatcher.end();
         } else if !self.restore.is_done() {
             self.restore.read_next(&self.dispatcher, &mut self.actions);
-        } else {
+        } else if self.leadership.term().is_some() || !self.dispatcher.may_defer(self.now.us) {
             // Committed entries are normally applied even before they reach the local disk, but
             // that keeps a snapshot from starting. So wait for the disk if a snapshot is due or
             // space is low.

@@ -15,7 +15,6 @@ struct Node {
     log: Log,
     tail: Tail,
     next: LogIndex,
-    now_us: u64,
 }
 
 impl Node {
@@ -36,7 +35,6 @@ impl Node {
             log,
             tail: Tail::new(false),
             next,
-            now_us: 0,
         }
     }
 
@@ -79,9 +77,9 @@ impl Node {
         let mut indexes = Vec::new();
         loop {
             self.dispatcher.flush();
-            let result =
-                self.dispatcher
-                    .run(self.now_us, &self.log, &self.tail, self.next.previous());
+            let result = self
+                .dispatcher
+                .run(0, &self.log, &self.tail, self.next.previous());
             result.expect("the entries are in memory");
             let Some(FromReplica::Committed(it)) = self.shards[shard].try_recv() else {
                 return indexes;
@@ -121,4 +119,19 @@ fn entries_stay_in_the_log_while_a_backlog_is_full() {
     assert!(bytes > SHARD_BACKLOG_BYTES / 2);
     node.drain(0);
     assert_eq!(node.drain(1).len(), 1_000);
+}
+
+#[test]
+fn follower_defers_only_briefly_and_not_while_catching_up() {
+    let mut node = Node::new();
+    for _ in 0..3 {
+        node.commit(1);
+    }
+    let result = node
+        .dispatcher
+        .run(0, &node.log, &node.tail, node.next.previous());
+    assert!(result.is_ok() && !node.dispatcher.may_defer(0));
+    node.drain(0);
+    assert!(node.dispatcher.may_defer(FOLLOWER_APPLY_INTERVAL_US - 1));
+    assert!(!node.dispatcher.may_defer(FOLLOWER_APPLY_INTERVAL_US));
 }
