@@ -46,7 +46,7 @@ pub const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_6
 
 /// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
 /// takes tens of microseconds.
-pub const LOCKS_SCANNED_PER_ROUND: u32 = 1_000;
+pub const LOCKS_SCANNED_PER_TURN: u32 = 1_000;
 /// Timeout of a lock listing.
 pub const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most locks that one admin query returns.
@@ -345,7 +345,7 @@ pub const OVERLOAD_PERSIST_US: u64 = 100_000;
 pub const OVERLOAD_CLEAR_US: u64 = 1_000_000;
 /// Acquires per commit round trip that a shard always admits. A backlog this small is not the cause
 /// of a delay.
-pub const ROUND_ACQUIRES_MIN: u32 = 256;
+pub const LIGHT_LOAD_ACQUIRES: u32 = 256;
 /// Acquires per commit round trip that each connection may always send to each shard.
 pub const ADMISSION_WINDOW_MIN: u32 = 2;
 

@@ -1,4 +1,4 @@
-//! Messages between threads. The shards and the Raft loop communicate only through these.
+//! Messages between threads. The shards and the replica communicate only through these.
 
 use std::sync::Arc;
 
@@ -141,7 +141,7 @@ impl Forwarded {
     }
 }
 
-/// A message from a shard to the Raft loop.
+/// A message from a shard to the replica.
 #[derive(Debug)]
 pub enum ToReplica {
     /// Commands to append to the log, in order.
@@ -155,7 +155,7 @@ pub enum ToReplica {
         /// Proposal time on the process clock, in wrapping microseconds.
         since_us: u32,
     },
-    /// Start a ReadIndex round (Raft dissertation, section 6.4).
+    /// Start a ReadIndex request (Raft dissertation, section 6.4).
     ReadIndex {
         /// The requesting shard.
         shard: u16,
@@ -202,7 +202,7 @@ pub enum ToReplica {
     },
 }
 
-/// A message from the Raft loop to a shard. Messages arrive in log order.
+/// A message from the replica to a shard. Messages arrive in log order.
 #[derive(Debug)]
 pub enum FromReplica {
     /// Committed commands whose keys this shard owns.
@@ -310,7 +310,7 @@ pub struct Restored {
     pub locks: Vec<u8>,
 }
 
-/// Part of a shard's snapshot, sent to the Raft loop on a dedicated channel.
+/// Part of a shard's snapshot, sent to the replica on a dedicated channel.
 #[derive(Debug)]
 pub struct SnapshotChunk {
     /// The last log index that the snapshot covers.

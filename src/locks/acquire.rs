@@ -6,9 +6,9 @@ use super::limits::{
     KEY_BYTES_MAX, LEASE_S_MAX, LEASE_S_MIN, TRY_REPLY_MS,
 };
 use super::owner::{Attempt, Owner, Sequence, Waiter};
+use super::pending::{Pending, Phase};
 use super::queues::FRONT;
 use super::refusal::Refusal;
-use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Origin, Outputs};
 use super::wheel::NIL;
@@ -78,7 +78,7 @@ impl LockTable {
             "acquire: lease out of bounds"
         );
         let (waiter, arrived_ms) = (waiter.into(), arrived_ms.min(self.observe(now_ms)));
-        let timeout_ms = match self.admit(arrived_ms, waiter) {
+        let timeout_ms = match self.grant_deadline_ms(arrived_ms, waiter) {
             Ok(timeout_ms) => timeout_ms,
             Err(reply) => return self.reply(origin, reply, out),
         };
@@ -110,7 +110,7 @@ impl LockTable {
         }
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        let mut request = Request::new(origin, lock, Phase::Queued);
+        let mut request = Pending::new(origin, lock, Phase::Queued);
         (request.try_once, request.lease_s) = (try_once, lease_s);
         (request.attempt, request.arrived_ms) = (waiter.attempt(), arrived_ms);
         let request = self.requests.insert(request);
@@ -189,7 +189,11 @@ impl LockTable {
     }
 
     /// Returns the deadline for proposing a new acquire's grant, or the reply that refuses it.
-    pub(super) fn admit(&self, arrived_ms: u64, waiter: Waiter) -> Result<u64, LockReply> {
+    pub(super) fn grant_deadline_ms(
+        &self,
+        arrived_ms: u64,
+        waiter: Waiter,
+    ) -> Result<u64, LockReply> {
         let timeout_ms = self.timeout_ms(arrived_ms, waiter);
         if self.role != Role::Serving {
             Err(LockReply::NotActive)

@@ -4,9 +4,9 @@ use super::command::Command;
 use super::entry::{PendingGrant, Removal, lease_end_ms, lock_hash};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::owner::Attempt;
+use super::pending::Phase;
 use super::queues::FRONT;
 use super::refusal::Refusal;
-use super::requests::Phase;
 use super::table::{LockTable, Role};
 use super::types::{Applied, GrantRef, LockReply, Orphan, Outputs};
 use super::wheel::NIL;
@@ -253,15 +253,15 @@ impl LockTable {
             self.reply_and_remove(releaser, reply, out);
         }
         if removed {
-            self.reply_to_parked(lock, out);
+            self.reply_to_duplicates(lock, out);
         }
         self.settle(lock, out);
         removed
     }
 
     /// Replies NotFound to the duplicate releases of a grant that was just removed.
-    pub(super) fn reply_to_parked(&mut self, lock: u32, out: &mut Outputs) {
-        while let Some(request) = self.locks.get(lock).parked.head() {
+    pub(super) fn reply_to_duplicates(&mut self, lock: u32, out: &mut Outputs) {
+        while let Some(request) = self.locks.get(lock).duplicates.head() {
             self.detach(request);
             self.reply_and_remove(request, LockReply::NotFound, out);
         }
@@ -313,9 +313,9 @@ impl LockTable {
     /// held. Proposes the next queued release of the lock or, if none, re-arms its lease timer.
     fn settle_held(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get_mut(lock);
-        if let Some(request) = entry.parked.head() {
-            entry.parked.remove(&mut self.requests, request);
-            self.stats.parked_releases -= 1;
+        if let Some(request) = entry.duplicates.head() {
+            entry.duplicates.remove(&mut self.requests, request);
+            self.stats.duplicate_releases -= 1;
             self.requests.get_mut(request).phase = Phase::Releasing;
             self.propose_removal(lock, Removal::Release, request, out);
         } else if !entry.is_set_member && !entry.lease_timer.is_armed() {

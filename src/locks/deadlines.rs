@@ -2,7 +2,7 @@
 
 use super::entry::Removal;
 use super::limits::ADVANCE_BUDGET;
-use super::requests::Phase;
+use super::pending::Phase;
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
@@ -71,7 +71,7 @@ impl LockTable {
     fn time_out(&mut self, request: u32, out: &mut Outputs) {
         let reply = match self.requests.get(request).phase {
             Phase::Queued => self.requests.get(request).timeout_reply(),
-            Phase::Granting | Phase::Releasing | Phase::Parked => LockReply::Indeterminate,
+            Phase::Granting | Phase::Releasing | Phase::Duplicate => LockReply::Indeterminate,
         };
         self.detach(request);
         self.reply_and_remove(request, reply, out);

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::index::HashIndex;
 use super::limits::{KEY_BYTES_MAX, LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
 use super::owner::{ATTEMPT_BYTES, Attempt, Owner};
-use super::requests::RequestQueue;
+use super::pending::RequestQueue;
 use super::reservations::Reservation;
 use super::wheel::{NIL, TimerArena, TimerNode};
 use crate::bug;
@@ -65,7 +65,7 @@ pub(super) struct Lock {
     /// The FIFO queue of acquires.
     pub(super) waiters: RequestQueue,
     /// Duplicate releases that arrived while a Release or Expire was in flight.
-    pub(super) parked: RequestQueue,
+    pub(super) duplicates: RequestQueue,
 }
 
 impl Lock {
@@ -85,7 +85,7 @@ impl Lock {
             releaser: NIL,
             grant: PendingGrant::None,
             waiters: RequestQueue::new(),
-            parked: RequestQueue::new(),
+            duplicates: RequestQueue::new(),
         }
     }
 
@@ -194,7 +194,7 @@ impl Locks {
             "a lock was removed with its lease running"
         );
         assert!(
-            lock.parked.is_empty(),
+            lock.duplicates.is_empty(),
             "a lock was removed while duplicate releases were waiting on it"
         );
         self.index.remove(index_hash(lock.key_hash), id);

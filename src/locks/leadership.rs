@@ -64,7 +64,7 @@ impl LockTable {
                 self.detach(releaser);
                 self.reply_and_remove(releaser, LockReply::Indeterminate, out);
             }
-            while let Some(request) = self.locks.get(lock).parked.head() {
+            while let Some(request) = self.locks.get(lock).duplicates.head() {
                 self.detach(request);
                 let reply = match planned {
                     true => LockReply::NotActive,

@@ -95,7 +95,7 @@ pub struct TableLimits {
     pub locks_total: usize,
     /// Maximum duplicate releases that may wait for a pending Release or Expire to commit. Further
     /// duplicates get Indeterminate, which is safe because a release can be retried.
-    pub parked_releases: usize,
+    pub duplicate_releases: usize,
     /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
     pub wait_margin_ms: u64,
     /// Hash seed of the request index. It should be secret, because clients choose request IDs.
@@ -109,7 +109,7 @@ impl Default for TableLimits {
             waiters_total: 1 << 19,
             set_bytes_total: SET_BYTES_TOTAL_DEFAULT,
             locks_total: 1 << 21,
-            parked_releases: 1 << 15,
+            duplicate_releases: 1 << 15,
             wait_margin_ms: WAIT_MARGIN_MS_DEFAULT,
             origin_seed: 0,
         }
@@ -128,7 +128,7 @@ impl TableLimits {
             self.waiters_total,
             self.set_bytes_total,
             self.locks_total,
-            self.parked_releases,
+            self.duplicate_releases,
         ];
         assert!(
             counts.iter().all(|&count| count <= COUNT_MAX),

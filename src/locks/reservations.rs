@@ -5,9 +5,9 @@
 
 use super::entry::{PendingGrant, Removal};
 use super::owner::{Attempt, Sequence};
+use super::pending::{Pending, Phase};
 use super::queues::FRONT;
 use super::refusal::Refusal;
-use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Origin, Outputs, key_hash};
 
@@ -253,7 +253,7 @@ impl LockTable {
         {
             return ReserveResult::Refused(refusal);
         }
-        let mut request = Request::new(reservation.origin(), lock, Phase::Queued);
+        let mut request = Pending::new(reservation.origin(), lock, Phase::Queued);
         request.attempt = attempt;
         let (request, sequence) = (
             self.requests.insert(request),

@@ -25,9 +25,9 @@ pub(super) struct HeldSet {
     /// The ReleaseSet or ExpireSet that this table has proposed but not yet applied.
     removal: Removal,
     /// The release request to reply to once `removal` is applied. Duplicate releases wait in
-    /// `parked`.
+    /// `duplicates`.
     releaser: Option<u32>,
-    parked: Vec<u32>,
+    duplicates: Vec<u32>,
     /// Whether the set has been freed. Its record stays until the release or expiry that this node
     /// proposed is applied or discarded.
     is_removed: bool,
@@ -116,9 +116,9 @@ impl HeldSets {
     }
 
     /// Makes release request `number` wait for the in-flight ReleaseSet or ExpireSet.
-    pub(super) fn park(&mut self, token: u64, number: u32) {
+    pub(super) fn add_duplicate(&mut self, token: u64, number: u32) {
         if let Some(id) = self.id(token) {
-            self.get_mut(id).parked.push(number);
+            self.get_mut(id).duplicates.push(number);
         }
     }
 
@@ -144,7 +144,7 @@ impl HeldSets {
             lease_ms,
             removal: Removal::None,
             releaser: None,
-            parked: Vec::new(),
+            duplicates: Vec::new(),
             is_removed: false,
             lease_timer: TimerNode::idle(),
             keys: keys.as_bytes().into(),
@@ -299,7 +299,7 @@ impl LockTable {
                 any = true;
                 self.locks.get_mut(lock).removal = Removal::None;
                 self.free_lock(lock);
-                self.reply_to_parked(lock, out);
+                self.reply_to_duplicates(lock, out);
                 self.settle(lock, out);
             }
         }
@@ -338,7 +338,7 @@ impl LockTable {
         let was_held = !std::mem::replace(&mut set.is_removed, true);
         if own && set.removal == kind {
             set.removal = Removal::None;
-            let waiting = (set.releaser.take(), std::mem::take(&mut set.parked));
+            let waiting = (set.releaser.take(), std::mem::take(&mut set.duplicates));
             self.stats.in_flight -= 1;
             self.sets.settle(id);
             self.set_removed(entry_token, (keys, token), waiting, was_held, out);
@@ -466,7 +466,7 @@ impl LockTable {
         self.stats.in_flight -= 1;
         let set = self.sets.get_mut(id);
         set.removal = Removal::None;
-        let waiting = (set.releaser.take(), std::mem::take(&mut set.parked));
+        let waiting = (set.releaser.take(), std::mem::take(&mut set.duplicates));
         let (is_removed, end_ms) = (set.is_removed, set.lease_timer.deadline_ms());
         let mut replied = false;
         for number in waiting.0.into_iter().chain(waiting.1) {

@@ -16,7 +16,7 @@ pub struct TableStats {
     /// Gauge: requests awaiting a reply, including waiters.
     pub requests: u64,
     /// Gauge: duplicate releases waiting for an in-flight Release or Expire.
-    pub parked_releases: u64,
+    pub duplicate_releases: u64,
     /// Gauge: own commands proposed and not yet applied.
     pub in_flight: u64,
     /// Gauge: armed timers.
@@ -33,7 +33,7 @@ pub struct TableStats {
     pub busy: u64,
     /// Indeterminate replies.
     pub indeterminate: u64,
-    /// Those of `indeterminate` that were caused by the limit on `parked_releases`.
+    /// Those of `indeterminate` that were caused by the limit on `duplicate_releases`.
     pub duplicate_releases_refused: u64,
     /// NotActive replies.
     pub not_active: u64,

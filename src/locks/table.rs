@@ -11,8 +11,8 @@ use super::limits::{
     COUNT_MAX, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_REPLY_MS, TableLimits,
 };
 use super::owner::Attempt;
+use super::pending::{Pending, PendingRequests, Phase};
 use super::queues::QueueIndex;
-use super::requests::{Phase, Request, Requests};
 use super::reservations::{Reservation, SetMessage};
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
@@ -46,7 +46,7 @@ pub struct LockTable {
     /// Sum of the hashes of the locks held.
     pub(super) state_sum: u128,
     pub(super) locks: Locks,
-    pub(super) requests: Requests,
+    pub(super) requests: PendingRequests,
     pub(super) queues: QueueIndex,
     /// The attempts of the in-flight Grants that are [`PendingGrant::Abandoned`], by lock.
     pub(super) abandoned: BTreeMap<u32, Attempt>,
@@ -88,7 +88,7 @@ impl LockTable {
             applied_token: 0,
             state_sum: 0,
             locks: Locks::with_capacity(locks),
-            requests: Requests::with_capacity(requests, limits.origin_seed),
+            requests: PendingRequests::with_capacity(requests, limits.origin_seed),
             queues: QueueIndex::new(),
             abandoned: BTreeMap::new(),
             in_grace: false,
@@ -193,7 +193,7 @@ impl LockTable {
 
     /// Handles a release of `key`.
     ///
-    /// In a cluster, the caller must first complete a ReadIndex round if `token` is above
+    /// In a cluster, the caller must first complete a ReadIndex request if `token` is above
     /// [`LockTable::applied_token`], because a newer leader may have issued it.
     #[expect(
         clippy::too_many_arguments,
@@ -230,11 +230,11 @@ impl LockTable {
         if self.locks.get(lock).removal == Removal::None {
             let request = self
                 .requests
-                .insert(Request::new(origin, lock, Phase::Releasing));
+                .insert(Pending::new(origin, lock, Phase::Releasing));
             self.waits.arm(&mut self.requests, request, deadline_ms);
             self.propose_removal(lock, Removal::Release, request, out);
             self.flush_set_messages(out);
-        } else if self.stats.parked_releases >= self.limits.parked_releases as u64 {
+        } else if self.stats.duplicate_releases >= self.limits.duplicate_releases as u64 {
             // Too many duplicate releases are waiting. Indeterminate is safe, because retrying a
             // release is harmless.
             self.stats.duplicate_releases_refused += 1;
@@ -242,13 +242,13 @@ impl LockTable {
         } else {
             let request = self
                 .requests
-                .insert(Request::new(origin, lock, Phase::Parked));
+                .insert(Pending::new(origin, lock, Phase::Duplicate));
             self.waits.arm(&mut self.requests, request, deadline_ms);
             self.locks
                 .get_mut(lock)
-                .parked
+                .duplicates
                 .push_back(&mut self.requests, request);
-            self.stats.parked_releases += 1;
+            self.stats.duplicate_releases += 1;
         }
     }
 
@@ -462,7 +462,7 @@ impl LockTable {
     /// was already proposed for the request can still commit.
     pub(super) fn detach(&mut self, request: u32) {
         self.waits.cancel(&mut self.requests, request);
-        let Request {
+        let Pending {
             lock,
             phase,
             attempt,
@@ -476,12 +476,12 @@ impl LockTable {
                     .extend(attempt.map(|attempt| (lock, attempt)));
             }
             Phase::Releasing => self.locks.get_mut(lock).releaser = NIL,
-            Phase::Parked => {
+            Phase::Duplicate => {
                 self.locks
                     .get_mut(lock)
-                    .parked
+                    .duplicates
                     .remove(&mut self.requests, request);
-                self.stats.parked_releases -= 1;
+                self.stats.duplicate_releases -= 1;
             }
         }
     }

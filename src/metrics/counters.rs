@@ -187,7 +187,7 @@ pub struct ShardCounters {
     /// Time to apply entries and write the replies to their sockets.
     pub reply_us: DurationHistogram,
     /// Iterations of the main loop, for the watchdog.
-    pub rounds: Counter,
+    pub turns: Counter,
     refusals: [Counter; Refusal::ALL.len()],
 }
 

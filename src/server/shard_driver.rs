@@ -130,7 +130,7 @@ async fn accept(
                 counters.refusals(Refusal::ListenBacklog).add(1);
                 socket.close();
             }
-            Ok(socket) if driver.borrow_mut().shard.admit() => {
+            Ok(socket) if driver.borrow_mut().shard.admit_connection() => {
                 let (driver, throttles) = (Rc::clone(&driver), Rc::clone(&throttles));
                 runtime::spawn_local(connection(driver, socket, gate.clone(), throttles));
             }

@@ -23,7 +23,7 @@ pub trait Rounds: Send + Sync {
 
 impl Rounds for ShardCounters {
     fn rounds(&self) -> u64 {
-        self.rounds.get()
+        self.turns.get()
     }
 }
 
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(check(1), (1, 1));
         assert_eq!(check(100), (1, 1));
         assert_eq!(wakes.0.get(), u64::from(WATCHDOG_STALL_CHECKS));
-        shard.rounds.add(1);
+        shard.turns.add(1);
         assert_eq!(check(1), (0, 1));
         assert_eq!(check(WATCHDOG_STALL_CHECKS), (1, 2));
     }

@@ -27,8 +27,8 @@ pub(super) struct Leadership {
     parked: Waitlist,
     /// Releases and Cancels waiting for ReadIndex.
     reads: Waitlist,
-    /// The ID of the newest request that the ReadIndex round in progress confirms.
-    read_round: Option<u64>,
+    /// The ID of the newest request that the ReadIndex request in progress confirms.
+    read_index: Option<u64>,
 }
 
 impl Leadership {
@@ -39,7 +39,7 @@ impl Leadership {
             transferred: false,
             parked: Waitlist::default(),
             reads: Waitlist::default(),
-            read_round: None,
+            read_index: None,
         }
     }
 
@@ -108,21 +108,21 @@ impl Shard {
         }
     }
 
-    /// Starts one ReadIndex round for all waiting requests, unless a round is in progress.
+    /// Starts one ReadIndex request for all waiting requests, unless one is in progress.
     pub(super) fn request_read_index(&mut self) {
-        if self.leadership.read_round.is_none()
+        if self.leadership.read_index.is_none()
             && let Some(request) = self.leadership.reads.newest_id()
         {
-            self.leadership.read_round = Some(request);
+            self.leadership.read_index = Some(request);
             let shard = self.setup.id;
             self.to_replica
                 .push(ToReplica::ReadIndex { shard, request });
         }
     }
 
-    /// Continues the releases and Cancels that arrived before the ReadIndex round began.
+    /// Continues the releases and Cancels that arrived before the ReadIndex request began.
     pub(super) fn on_read_index(&mut self, id: u64, is_leader: bool) {
-        self.leadership.read_round.take_if(|round| *round == id);
+        self.leadership.read_index.take_if(|newest| *newest == id);
         while let Some(request) = self.leadership.reads.pop_through(id) {
             match is_leader {
                 true => self.execute(self.decide(request.operation), request),
@@ -170,7 +170,7 @@ impl Shard {
                 self.dropped(command, ProposalOutcome::Dropped);
             }
             self.abort_resumption();
-            self.leadership.read_round = None;
+            self.leadership.read_index = None;
             for request in self.leadership.reads.take_all() {
                 self.submit(request);
             }

@@ -7,7 +7,6 @@
 //! 2. Call [`Shard::tick`], which fires timers and sends the outputs in batches.
 //! 3. Execute each action from [`Shard::poll_action`]. Socket events may be reported in between.
 
-mod admission;
 mod clients;
 mod connections;
 mod inspect;
@@ -19,6 +18,7 @@ mod replies;
 mod requests;
 mod resume;
 mod setup;
+mod shedding;
 mod shutdown;
 mod snapshot;
 mod waitlist;
@@ -93,7 +93,7 @@ pub struct Shard {
     outputs: Outputs,
     connections: connections::Connections,
     /// Indexed by the shard that owns the key.
-    admission: Vec<admission::Admission>,
+    shedders: Vec<shedding::Shedder>,
     leadership: leadership::Leadership,
     resumption: resume::Resumption,
     clients: clients::Clients,
@@ -124,8 +124,8 @@ impl Shard {
             table: LockTable::new(setup.table.clone(), now_us / 1_000).of(sharding),
             outputs: Outputs::default(),
             connections: connections::Connections::new(&setup),
-            admission: (0..sharding.shards)
-                .map(|_| admission::Admission::new(&setup.limits, sharding.shards))
+            shedders: (0..sharding.shards)
+                .map(|_| shedding::Shedder::new(&setup.limits, sharding.shards))
                 .collect(),
             leadership: leadership::Leadership::new(),
             resumption: Default::default(),
@@ -144,7 +144,7 @@ impl Shard {
 
     /// Decides whether a new socket may start its handshake. If so, the driver must later call
     /// [`Shard::connect`] or [`Shard::handshake_failed`].
-    pub fn admit(&mut self) -> bool {
+    pub fn admit_connection(&mut self) -> bool {
         let open = !self.shutdown.is_requested() && !self.setup.flags.suspended();
         self.connections.admit(open)
     }
@@ -217,7 +217,7 @@ impl Shard {
         let scanning = self
             .inspection
             .scan(now_ms, &self.table, limits.locks_per_scan);
-        self.setup.counters.rounds.add(1);
+        self.setup.counters.turns.add(1);
         if self.inbox.end_turn(&self.setup) || capturing || scanning {
             self.setup.doorbell.ring();
         }

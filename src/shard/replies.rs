@@ -81,16 +81,16 @@ impl Shard {
         if let Some(connection) = self.connections.get_mut(id) {
             let request = connection.end_request(request_id);
             let elapsed_us = between_us(request.arrived_us, self.now_us as u32);
-            let admission = &mut self.admission[usize::from(shard)];
+            let shedder = &mut self.shedders[usize::from(shard)];
             match reply {
                 LockReply::Acquired { queued_ms, .. } => {
                     self.setup.counters.acquire_us.record(elapsed_us);
                     let queued_us = u64::from(queued_ms) * 1_000;
-                    admission.replied(self.now_us, elapsed_us.saturating_sub(queued_us));
+                    shedder.replied(self.now_us, elapsed_us.saturating_sub(queued_us));
                 }
                 LockReply::Released if request.kind != Kind::Cancel => {
                     self.setup.counters.release_us.record(elapsed_us);
-                    admission.replied(self.now_us, elapsed_us);
+                    shedder.replied(self.now_us, elapsed_us);
                 }
                 LockReply::Busy(refusal) => self.setup.counters.refusals(refusal).add(1),
                 _ => {}

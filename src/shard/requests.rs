@@ -286,7 +286,7 @@ impl Shard {
                     Some(Refusal::RequestsInFlight)
                 } else if !fits {
                     Some(Refusal::ShardBacklog)
-                } else if may_shed && !self.admission[usize::from(shard)].admit(self.now_us, id) {
+                } else if may_shed && !self.shedders[usize::from(shard)].admit(self.now_us, id) {
                     Some(Refusal::Shed)
                 } else {
                     None

@@ -32,13 +32,13 @@ pub struct Setup {
     pub doorbell: Arc<Doorbell>,
     /// From the other shards.
     pub from_shards: Receiver<ToShard>,
-    /// Receives committed entries and other messages from the Raft loop.
+    /// Receives committed entries and other messages from the replica.
     pub from_replica: Receiver<FromReplica>,
     /// One channel per shard, indexed by shard ID. This shard's entry is unused.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// Sends messages to the Raft loop.
+    /// Sends messages to the replica.
     pub to_replica: Sender<ToReplica>,
-    /// Carries this shard's snapshot chunks to the Raft loop.
+    /// Carries this shard's snapshot chunks to the replica.
     pub to_snapshot: Sender<SnapshotChunk>,
     /// The shard's metrics.
     pub counters: Arc<ShardCounters>,
@@ -92,7 +92,7 @@ pub struct ShardLimits {
     /// The queueing delay above which new acquires are shed.
     pub queue_delay_ms: u32,
     /// Acquires per commit round trip that are never shed.
-    pub round_acquires_min: u32,
+    pub light_load_acquires: u32,
     /// Bytes of unsent replies per connection, at which reading pauses.
     pub output_bytes: u32,
     /// Requests held during a leader change. Further requests are refused.
@@ -125,7 +125,7 @@ impl Default for ShardLimits {
             in_flight: limits::IN_FLIGHT_DEFAULT,
             release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
             queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
-            round_acquires_min: limits::ROUND_ACQUIRES_MIN,
+            light_load_acquires: limits::LIGHT_LOAD_ACQUIRES,
             output_bytes: limits::OUTPUT_BYTES_DEFAULT,
             parked: limits::PARKED_MAX,
             resume_grace_ms: limits::RESUME_GRACE_MS_DEFAULT,
@@ -136,7 +136,7 @@ impl Default for ShardLimits {
             proposal_bytes: limits::PROPOSAL_BYTES_WAITING,
             messages_per_turn: limits::SHARD_MESSAGES_PER_TURN,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
-            locks_per_scan: limits::LOCKS_SCANNED_PER_ROUND,
+            locks_per_scan: limits::LOCKS_SCANNED_PER_TURN,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A shard's part of graceful shutdown: reject new acquires, finish in-flight commands, and close
 //! connections as they go idle.
 //!
-//! An idle shard can still get work from another shard. So the Raft loop polls all shards
+//! An idle shard can still get work from another shard. So the replica polls all shards
 //! repeatedly, until none has had any work since the previous poll.
 
 use crate::channels::messages::ToReplica;

@@ -56,7 +56,7 @@ impl Fixture {
         };
         adjust(&mut setup.limits);
         let mut shard = Shard::new(setup, 0);
-        assert!(shard.admit());
+        assert!(shard.admit_connection());
         let mut f = Self {
             client: shard.connect(0, None),
             shard,

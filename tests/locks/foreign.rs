@@ -412,7 +412,7 @@ proptest! {
         prop_assert_eq!(&mixed.pending, &BTreeSet::new());
         let stats = mixed.table.stats();
         let gauges = [
-            stats.held, stats.locks, stats.waiting, stats.requests, stats.parked_releases,
+            stats.held, stats.locks, stats.waiting, stats.requests, stats.duplicate_releases,
             stats.in_flight, stats.timers,
         ];
         prop_assert_eq!(gauges, [0; 7]);

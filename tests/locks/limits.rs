@@ -42,7 +42,7 @@ fn enforces_each_limit() {
         waiters_per_key: 2,
         waiters_total: 3,
         locks_total: 2,
-        parked_releases: 1,
+        duplicate_releases: 1,
         ..TableLimits::default()
     };
     let mut runner = Runner::new(small);
@@ -68,7 +68,7 @@ fn enforces_each_limit() {
             ("release r@k 1", "[R1 G]"),
             ("acquire l2@l 9", ""),
             ("acquire k3@k 9", "k3=B"),
-            // The second duplicate release exceeds `parked_releases` and gets Indeterminate.
+            // The second duplicate release exceeds `duplicate_releases` and gets Indeterminate.
             ("release s@k 1", ""),
             ("release t@k 1", "t=I"),
             ("apply", "r=R s=N"),
@@ -87,7 +87,7 @@ fn accepts_maximum_limits() {
         waiters_per_key: COUNT_MAX,
         waiters_total: COUNT_MAX,
         locks_total: COUNT_MAX,
-        parked_releases: COUNT_MAX,
+        duplicate_releases: COUNT_MAX,
         set_bytes_total: COUNT_MAX,
         wait_margin_ms: WAIT_MARGIN_MS_MAX,
         origin_seed: u64::MAX,

@@ -41,7 +41,7 @@ enum Phase {
     Queued,
     GrantInLog,
     ReleaseInLog,
-    Parked,
+    Duplicate,
 }
 
 /// A request awaiting its reply.
@@ -227,19 +227,19 @@ impl Model {
         if self.holders[key].is_none_or(|holder| holder.token != token) {
             return self.reply(origin, Reply::NotFound);
         }
-        let parked = self
+        let duplicates = self
             .pending
             .iter()
-            .filter(|pending| pending.phase == Phase::Parked)
+            .filter(|pending| pending.phase == Phase::Duplicate)
             .count();
         let first = !self.removal_in_log(key);
-        if !first && parked >= self.limits.parked_releases {
+        if !first && duplicates >= self.limits.duplicate_releases {
             return self.reply(origin, Reply::Indeterminate);
         }
         let phase = if first {
             Phase::ReleaseInLog
         } else {
-            Phase::Parked
+            Phase::Duplicate
         };
         let deadline = self.timer(arrived + 1_500);
         self.pending.push(Pending {
@@ -315,7 +315,7 @@ impl Model {
                 while let Some(at) = self
                     .pending
                     .iter()
-                    .position(|pending| pending.key == key && pending.phase == Phase::Parked)
+                    .position(|pending| pending.key == key && pending.phase == Phase::Duplicate)
                 {
                     let pending = self.pending.remove(at);
                     self.reply(pending.origin, Reply::NotFound);

@@ -104,12 +104,12 @@ fn limits() -> impl Strategy<Value = TableLimits> {
         prop_oneof![Just(50), 0..=500_u64],
     )
         .prop_map(
-            |(waiters_per_key, waiters_total, locks_total, parked_releases, wait_margin_ms)| {
+            |(waiters_per_key, waiters_total, locks_total, duplicate_releases, wait_margin_ms)| {
                 TableLimits {
                     waiters_per_key,
                     waiters_total,
                     locks_total,
-                    parked_releases,
+                    duplicate_releases,
                     wait_margin_ms,
                     origin_seed: 9,
                     ..TableLimits::default()
@@ -510,7 +510,7 @@ impl World {
             stats.locks,
             stats.waiting,
             stats.requests,
-            stats.parked_releases,
+            stats.duplicate_releases,
             stats.in_flight,
             stats.timers,
         ];

@@ -38,7 +38,7 @@ impl LockTable {
         );
         let (waiter, arrived_ms) = (waiter.into(), arrived_ms.min(self.observe(now_ms)));
         self.flush_set_messages(out);
-        let timeout_ms = match self.admit(arrived_ms, waiter) {
+        let timeout_ms = match self.grant_deadline_ms(arrived_ms, waiter) {
             Ok(timeout_ms) => timeout_ms,
             Err(reply) => return self.reply(origin, reply, out),
         };

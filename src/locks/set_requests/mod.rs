@@ -27,7 +27,7 @@ enum State {
     /// The key set is being released, and some shards have not applied the release yet.
     Releasing,
     /// A duplicate release, waiting for an in-flight ReleaseSet or ExpireSet of the same grant.
-    Parked,
+    Duplicate,
     /// A release whose token matches no held key set. The reply is GroupMismatch if any of its keys
     /// is held with that token, and NotFound otherwise. `left` keys remain to be checked.
     Checking { left: usize, is_current: bool },
@@ -102,7 +102,7 @@ enum Completion {
     Removed {
         token: u64,
         releaser: Option<u32>,
-        parked: Vec<u32>,
+        duplicates: Vec<u32>,
         was_held: bool,
     },
 }
@@ -183,12 +183,14 @@ impl SetRequests {
 
     /// Returns the list of duplicate release requests for `token`, which get their replies once
     /// every shard has freed the set's keys. `None` if the set is not being freed.
-    fn parked_on_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
+    fn duplicates_of(&mut self, token: u64) -> Option<&mut Vec<u32>> {
         let mut pending = self.progress.values_mut();
         pending.find_map(|progress| match &mut progress.completion {
             Some(Completion::Removed {
-                token: of, parked, ..
-            }) if *of == token => Some(parked),
+                token: of,
+                duplicates,
+                ..
+            }) if *of == token => Some(duplicates),
             _ => None,
         })
     }
@@ -272,8 +274,8 @@ impl LockTable {
         let requested = match request.state {
             State::Reserving { requested } => requested,
             State::Granting | State::Applying => request.keys().len(),
-            State::Parked => {
-                self.stats.parked_releases -= 1;
+            State::Duplicate => {
+                self.stats.duplicate_releases -= 1;
                 0
             }
             State::Releasing | State::Checking { .. } => 0,
@@ -349,7 +351,7 @@ impl LockTable {
             Some(Completion::Granted(number)) => self.deliver_set(number, entry_token, all, out),
             Some(Completion::Removed {
                 releaser,
-                parked,
+                duplicates,
                 was_held,
                 ..
             }) => {
@@ -361,7 +363,7 @@ impl LockTable {
                 if let Some(releaser) = releaser {
                     self.end_set_request(releaser, reply, out);
                 }
-                for number in parked {
+                for number in duplicates {
                     self.end_set_request(number, LockReply::NotFound, out);
                 }
             }
@@ -386,7 +388,7 @@ impl LockTable {
                     self.reply(origin, LockReply::Indeterminate, out);
                 }
             }
-            State::Releasing | State::Parked | State::Checking { .. } => {
+            State::Releasing | State::Duplicate | State::Checking { .. } => {
                 self.end_set_request(number, LockReply::Indeterminate, out);
             }
         }
@@ -423,8 +425,10 @@ impl LockTable {
                     self.end_set_request(number, LockReply::NotActive, out);
                 }
                 State::Releasing if planned => {}
-                State::Parked if planned => self.end_set_request(number, LockReply::NotActive, out),
-                State::Releasing | State::Parked => {
+                State::Duplicate if planned => {
+                    self.end_set_request(number, LockReply::NotActive, out)
+                }
+                State::Releasing | State::Duplicate => {
                     self.end_set_request(number, LockReply::Indeterminate, out);
                 }
                 // These requests have already proposed a GrantSet, so they keep waiting for its

@@ -46,22 +46,22 @@ impl LockTable {
             // Unknown set: check with the shards that own its keys whether the token is current.
             // Skip this while a release or expiry of the set is being applied, as their replies
             // could be stale.
-            None if self.set_requests.parked_on_removal(token).is_none() => {
+            None if self.set_requests.duplicates_of(token).is_none() => {
                 self.check_token(request, token, out);
             }
-            _ if self.stats.parked_releases >= self.limits.parked_releases as u64 => {
+            _ if self.stats.duplicate_releases >= self.limits.duplicate_releases as u64 => {
                 // Too many duplicate releases are waiting. Indeterminate is safe, because retrying
                 // a release is harmless.
                 self.stats.duplicate_releases_refused += 1;
                 self.reply(origin, LockReply::Indeterminate, out);
             }
             _ => {
-                request.state = State::Parked;
-                self.stats.parked_releases += 1;
+                request.state = State::Duplicate;
+                self.stats.duplicate_releases += 1;
                 let number = self.set_requests.insert(request);
-                match self.set_requests.parked_on_removal(token) {
-                    Some(parked) => parked.push(number),
-                    None => self.sets.park(token, number),
+                match self.set_requests.duplicates_of(token) {
+                    Some(duplicates) => duplicates.push(number),
+                    None => self.sets.add_duplicate(token, number),
                 }
             }
         }
@@ -155,14 +155,14 @@ impl LockTable {
         &mut self,
         entry_token: u64,
         (keys, token): (KeySet<'_>, u64),
-        (releaser, parked): (Option<u32>, Vec<u32>),
+        (releaser, duplicates): (Option<u32>, Vec<u32>),
         was_held: bool,
         out: &mut Outputs,
     ) {
         let completion = Completion::Removed {
             token,
             releaser,
-            parked,
+            duplicates,
             was_held,
         };
         self.applied_here(entry_token, keys, completion, true, out);

@@ -275,7 +275,7 @@ fn full_disk_refuses_new_acquires_but_not_resumed_waiters() {
 }
 
 #[test]
-fn one_read_index_round_confirms_all_earlier_cancels() {
+fn one_read_index_confirms_all_earlier_cancels() {
     let mut f = Fixture::new().extended();
     for request_id in 100..5_100 {
         f.frame(ExtRequest::Cancel {
@@ -338,7 +338,7 @@ fn resumes_from_before_a_loss_of_state_are_indeterminate() {
 fn only_recently_departed_clients_are_remembered() {
     let mut f = Fixture::with(|limits| limits.departed_clients = 1).extended();
     for client in [2, 1, 3] {
-        assert!(f.shard.admit());
+        assert!(f.shard.admit_connection());
         f.client = f.shard.connect(0, None);
         f.frame(hello(client));
         f.handle(Event::Closed(f.client));
@@ -356,7 +356,7 @@ fn only_recently_departed_clients_are_remembered() {
 
 /// Acquires a few free keys per round, with commits that take longer each time.
 fn overloaded() -> Fixture {
-    let mut f = Fixture::with(|limits| limits.round_acquires_min = 2).extended();
+    let mut f = Fixture::with(|limits| limits.light_load_acquires = 2).extended();
     for (round, commit_ms) in (1..).zip([1, 200, 400, 800]) {
         for acquire_id in 10 * round..10 * round + 8 {
             f.attempt(format!("k{acquire_id}").as_bytes(), acquire_id, 1, None);
@@ -403,7 +403,7 @@ fn an_overloaded_leader_redirects_once_deposed() {
 
 #[test]
 fn waiting_for_a_held_key_is_not_overload() {
-    let mut f = Fixture::with(|limits| limits.round_acquires_min = 2).extended();
+    let mut f = Fixture::with(|limits| limits.light_load_acquires = 2).extended();
     let mut token = 1;
     for (round, wait_ms) in (1..).zip([1, 200, 400, 800, 800]) {
         (10 * round..10 * round + 8).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));

@@ -311,7 +311,7 @@ fn expiry_frees_all_keys() {
 #[test]
 fn a_second_release_waits_for_the_first() {
     let limits = TableLimits {
-        parked_releases: 1,
+        duplicate_releases: 1,
         ..TableLimits::default()
     };
     let mut node = Node::serving(2, &limits);

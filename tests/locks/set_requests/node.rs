@@ -528,7 +528,7 @@ impl Node {
             assert_eq!(stats.requests, 0, "{case}: shard {shard}");
             assert_eq!(stats.waiting, 0, "{case}: shard {shard}");
             assert_eq!(stats.timers, 0, "{case}: shard {shard}");
-            assert_eq!(stats.parked_releases, 0, "{case}: shard {shard}");
+            assert_eq!(stats.duplicate_releases, 0, "{case}: shard {shard}");
             assert_eq!(stats.unexpected, 0, "{case}: shard {shard}");
             assert!(table.is_quiet(), "{case}: shard {shard}");
         }

@@ -301,7 +301,7 @@ impl Host {
                     waiters_per_key: 40,
                     waiters_total: 120,
                     locks_total: 64,
-                    parked_releases: 16,
+                    duplicate_releases: 16,
                     ..TableLimits::default()
                 },
                 limits: plan.shard_limits,

@@ -464,7 +464,7 @@ fn tight_limits(rng: &mut Rng) -> ShardLimits {
         locks_per_chunk: rng.range(1, 4) as u32,
         locks_per_scan: 2,
         queue_delay_ms: 1,
-        round_acquires_min: 2,
+        light_load_acquires: 2,
         ..ShardLimits::default()
     }
 }

@@ -169,7 +169,7 @@ impl Sim {
     }
 
     fn accept_client(&mut self, at: At, socket: SocketId) {
-        if !self.shard(at).admit() {
+        if !self.shard(at).admit_connection() {
             self.close(socket, true);
         } else if !self.sockets[socket].inbox.is_empty() {
             self.shard(at).handshake_failed();

@@ -7,7 +7,7 @@
 //! heaviest connections are refused.
 
 use crate::limits::{
-    ADMISSION_WINDOW_MIN, OVERLOAD_CLEAR_US, OVERLOAD_PERSIST_US, ROUND_ACQUIRES_MIN,
+    ADMISSION_WINDOW_MIN, LIGHT_LOAD_ACQUIRES, OVERLOAD_CLEAR_US, OVERLOAD_PERSIST_US,
 };
 
 use super::{ConnectionId, ShardLimits};
@@ -20,9 +20,9 @@ const DRAIN_ROUNDS: u32 = 2;
 const GROWTH_MAX: f64 = 1.25;
 
 /// Admission control for the acquires that this shard's connections send to one key shard.
-pub(super) struct Admission {
+pub(super) struct Shedder {
     queue_delay_us: u64,
-    round_acquires_min: u32,
+    light_load_acquires: u32,
     round: Round,
     /// By connection index: the last round in which it sent an acquire, and how many were admitted.
     admitted: Vec<(u32, u32)>,
@@ -68,12 +68,12 @@ impl Window {
     }
 }
 
-impl Admission {
+impl Shedder {
     /// Creates one of a shard's `shards` instances, which split its minimum between them.
     pub fn new(limits: &ShardLimits, shards: usize) -> Self {
         Self {
             queue_delay_us: u64::from(limits.queue_delay_ms) * 1_000,
-            round_acquires_min: limits.round_acquires_min.div_ceil(shards as u32),
+            light_load_acquires: limits.light_load_acquires.div_ceil(shards as u32),
             round: Round::default(),
             admitted: Vec::new(),
             baseline_us: None,
@@ -100,7 +100,7 @@ impl Admission {
         if let Some(window) = self.window
             && window.is_enforced(now_us)
             && count >= window.size
-            && round.admitted >= self.round_acquires_min
+            && round.admitted >= self.light_load_acquires
         {
             round.has_refused = true;
             return false;
@@ -136,7 +136,7 @@ impl Admission {
     /// The baseline rises only in rounds that shedding could not have made lighter. So a slow disk
     /// or network is not mistaken for overload, and overload is not mistaken for a slow disk.
     fn update_baseline(&mut self, service_us: u64) -> u64 {
-        let is_light = self.round.admitted <= self.round_acquires_min
+        let is_light = self.round.admitted <= self.light_load_acquires
             || self.round.heaviest <= ADMISSION_WINDOW_MIN;
         self.light_rounds = match is_light {
             true => self.light_rounds.saturating_add(1),
@@ -177,7 +177,7 @@ impl Admission {
     }
 }
 
-const _: () = assert!(ADMISSION_WINDOW_MIN <= ROUND_ACQUIRES_MIN);
+const _: () = assert!(ADMISSION_WINDOW_MIN <= LIGHT_LOAD_ACQUIRES);
 
 #[cfg(test)]
 mod tests {
@@ -189,7 +189,7 @@ mod tests {
 
     /// A FIFO server that takes 20 us per acquire, followed by `latency_us` for the disk.
     struct Model {
-        admission: Admission,
+        shedder: Shedder,
         now_us: u64,
         free_at_us: u64,
         latency_us: u64,
@@ -211,7 +211,7 @@ mod tests {
         /// Starts after a second of light load.
         fn new() -> Self {
             let mut model = Self {
-                admission: Admission::new(&ShardLimits::default(), 1),
+                shedder: Shedder::new(&ShardLimits::default(), 1),
                 now_us: 0,
                 free_at_us: 0,
                 latency_us: 1_000,
@@ -230,7 +230,7 @@ mod tests {
                     self.in_service.pop_front_if(|it| it.1 <= self.now_us)
                 {
                     let service_us = self.now_us - arrived_us;
-                    self.admission.replied(self.now_us, service_us);
+                    self.shedder.replied(self.now_us, service_us);
                     totals.served += 1;
                     totals.slowest_us = totals.slowest_us.max(service_us);
                 }
@@ -251,7 +251,7 @@ mod tests {
 
         fn admit(&mut self, index: u32) -> bool {
             let generation = 0;
-            self.admission
+            self.shedder
                 .admit(self.now_us, ConnectionId { index, generation })
         }
     }
@@ -275,7 +275,7 @@ mod tests {
         model.run(200, CAPACITY_PER_MS / 2);
         let totals = model.run(1_000, CAPACITY_PER_MS / 2);
         assert!(totals.refused == 0 && totals.slowest_us < 5_000);
-        assert_eq!(model.admission.window, None);
+        assert_eq!(model.shedder.window, None);
     }
 
     #[test]
@@ -320,7 +320,7 @@ mod tests {
         let mut model = Model::new();
         model.latency_us = 100_000;
         // A round takes 101 ms, and the polite connection adds one acquire per ms.
-        let per_ms = ROUND_ACQUIRES_MIN / 101 - 1;
+        let per_ms = LIGHT_LOAD_ACQUIRES / 101 - 1;
         assert_eq!(model.run(10_000, per_ms).refused, 0);
     }
 

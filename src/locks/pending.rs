@@ -20,12 +20,12 @@ pub(super) enum Phase {
     /// A release whose command is in flight.
     Releasing,
     /// A duplicate release, waiting for an in-flight Release or Expire of the same grant.
-    Parked,
+    Duplicate,
 }
 
 /// A request that has not been replied to.
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct Pending {
     pub(super) origin: Origin,
     pub(super) timer: TimerNode,
     pub(super) lock: u32,
@@ -44,7 +44,7 @@ pub(super) struct Request {
     pub(super) queued_ms: u32,
 }
 
-impl Request {
+impl Pending {
     pub(super) fn new(origin: Origin, lock: u32, phase: Phase) -> Self {
         Self {
             origin,
@@ -119,12 +119,12 @@ impl RequestQueue {
         (self.tail != NIL).then_some(self.tail)
     }
 
-    pub(super) fn push_back(&mut self, requests: &mut Requests, id: u32) {
+    pub(super) fn push_back(&mut self, requests: &mut PendingRequests, id: u32) {
         self.insert_before(requests, id, NIL);
     }
 
     /// Links `id` before `next`, or at the tail if `next` is `NIL`.
-    pub(super) fn insert_before(&mut self, requests: &mut Requests, id: u32, next: u32) {
+    pub(super) fn insert_before(&mut self, requests: &mut PendingRequests, id: u32, next: u32) {
         let prev = match next {
             NIL => std::mem::replace(&mut self.tail, id),
             _ => std::mem::replace(&mut requests.get_mut(next).prev, id),
@@ -139,7 +139,7 @@ impl RequestQueue {
     }
 
     /// Unlinks `id`, which must be in this queue.
-    pub(super) fn remove(&mut self, requests: &mut Requests, id: u32) {
+    pub(super) fn remove(&mut self, requests: &mut PendingRequests, id: u32) {
         let request = requests.get_mut(id);
         let (prev, next) = (request.prev, request.next);
         (request.prev, request.next) = (NIL, NIL);
@@ -158,13 +158,13 @@ impl RequestQueue {
 }
 
 /// All pending requests, indexed by ID and by origin.
-pub(super) struct Requests {
-    slab: Slab<Request>,
+pub(super) struct PendingRequests {
+    slab: Slab<Pending>,
     index: HashIndex,
     seed: u64,
 }
 
-impl Requests {
+impl PendingRequests {
     pub(super) fn with_capacity(capacity: usize, seed: u64) -> Self {
         Self {
             slab: Slab::with_capacity(capacity),
@@ -182,7 +182,7 @@ impl Requests {
         self.slab.iter().map(|(id, _)| id as u32).collect()
     }
 
-    pub(super) fn insert(&mut self, request: Request) -> u32 {
+    pub(super) fn insert(&mut self, request: Pending) -> u32 {
         let origin_hash = origin_hash(self.seed, &request.origin);
         let id = self.slab.insert(request);
         assert!(id < NIL as usize, "request index exceeds 32 bits");
@@ -195,7 +195,7 @@ impl Requests {
     }
 
     /// Removes a request. It must already be unlinked and its timer canceled.
-    pub(super) fn remove(&mut self, id: u32) -> Request {
+    pub(super) fn remove(&mut self, id: u32) -> Pending {
         let request = self.slab.remove(id as usize);
         assert!(
             !request.timer.is_armed(),
@@ -211,16 +211,16 @@ impl Requests {
         self.index.find(origin_hash(self.seed, origin), same)
     }
 
-    pub(super) fn get(&self, id: u32) -> &Request {
+    pub(super) fn get(&self, id: u32) -> &Pending {
         &self.slab[id as usize]
     }
 
-    pub(super) fn get_mut(&mut self, id: u32) -> &mut Request {
+    pub(super) fn get_mut(&mut self, id: u32) -> &mut Pending {
         &mut self.slab[id as usize]
     }
 }
 
-impl TimerArena for Requests {
+impl TimerArena for PendingRequests {
     fn timer_mut(&mut self, id: u32) -> &mut TimerNode {
         &mut self.slab[id as usize].timer
     }
@@ -237,11 +237,11 @@ fn origin_hash(seed: u64, origin: &Origin) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::Request;
+    use super::Pending;
 
     #[test]
     fn a_request_is_at_most_128_bytes() {
         // 100,000 waiters must fit well within 64 MiB.
-        assert!(size_of::<Request>() <= 128, "{}", size_of::<Request>());
+        assert!(size_of::<Pending>() <= 128, "{}", size_of::<Pending>());
     }
 }
