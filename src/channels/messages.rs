@@ -1,5 +1,6 @@
 //! Messages between threads. The shards and the replica communicate only through these.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,8 @@ use ticketing_raftlog::{LogIndex, NodeId, RecordRef, Segment, Term};
 use crate::channels::admin::AdminRequest;
 use crate::channels::inspect::ShardQuery;
 use crate::locks::{
-    CommitTimes, GrantRef, LockReply, Origin, Owner, ProposalOutcome, Proposals, SetMessage, Waiter,
+    CommitTimes, ConnectionId, GrantRef, LockReply, Origin, ProposalOutcome, Proposals, Request,
+    SetMessage,
 };
 
 /// From one shard to another.
@@ -20,8 +22,8 @@ pub enum ToShard {
     Replies {
         /// The shard that owns the keys. Undeliverable grants are returned to it.
         owner: u16,
-        /// The replies, in the order they were decided.
-        replies: Vec<(Origin, LockReply)>,
+        /// The replies with their request IDs, in the order they were decided.
+        replies: Vec<(ConnectionId, u64, LockReply)>,
     },
     /// Messages that coordinate key sets across shards, in order.
     SetMessages(Vec<SetMessage>),
@@ -32,91 +34,42 @@ pub enum ToShard {
 /// An ordered batch of requests for the shard that owns their keys.
 #[derive(Debug, Default)]
 pub struct Forwarded {
-    items: Vec<ForwardedItem>,
+    /// Each item with the length of its key. The keys are moved to `keys`, to share one allocation.
+    items: Vec<(Routed<'static>, usize)>,
     keys: Vec<u8>,
 }
 
-#[derive(Debug)]
-struct ForwardedItem {
-    origin: Origin,
-    key_hash: u64,
-    key_start: u32,
-    key_len: u32,
-    request: ForwardedRequest,
-}
-
-/// A request forwarded to the shard that owns its key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForwardedRequest {
-    /// Acquire the key.
-    Acquire {
-        /// Arrival time on the process clock.
-        arrived_ms: u64,
-        /// The acquire's identity and wait.
-        waiter: Waiter,
-        /// The requested lease, in seconds.
-        lease_s: u8,
-    },
-    /// Release the key.
-    Release {
-        /// Arrival time on the process clock.
-        arrived_ms: u64,
-        /// The grant's fencing token.
-        token: u64,
-    },
-    /// Acquire a key set. Sent to the shard that owns the set's first key.
-    AcquireSet {
-        /// Arrival time on the process clock.
-        arrived_ms: u64,
-        /// The acquire's identity and wait.
-        waiter: Waiter,
-        /// The requested lease, in seconds.
-        lease_s: u8,
-    },
-    /// Release a key set. Sent to the shard that owns the set's first key.
-    ReleaseSet {
-        /// Arrival time on the process clock.
-        arrived_ms: u64,
-        /// The grant's fencing token.
-        token: u64,
-    },
-    /// End an owner's acquire. Sent to the shard of its key, or of its set's first key.
-    Cancel {
-        /// Arrival time on the process clock.
-        arrived_ms: u64,
-        /// The acquire to end.
-        owner: Owner,
-    },
-    /// Cancel the request because its connection has closed.
-    Disconnect,
-    /// Release this grant because its reply could not be written to the socket.
+/// From a connection's shard to the shard that owns a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Routed<'a> {
+    /// Execute the request.
+    Request(Request<'a>),
+    /// Forget the acquire, because its connection has closed.
+    Disconnect(Origin),
+    /// Release the grant, because its reply could not be written to the socket.
     Undelivered(GrantRef),
 }
 
-impl Forwarded {
-    /// Adds a request. For a key set, `key` is the encoded set and `key_hash` the hash of its first
-    /// key. `key` is empty for requests without one.
-    pub fn push(&mut self, origin: Origin, key_hash: u64, key: &[u8], request: ForwardedRequest) {
-        let key_start = u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
-        let key_len = u32::try_from(key.len()).unwrap_or(u32::MAX);
-        assert!(
-            key_start < u32::MAX - key_len,
-            "forwarded batch exceeds 4 GiB"
-        );
-        self.keys.extend_from_slice(key);
-        self.items.push(ForwardedItem {
-            origin,
-            key_hash,
-            key_start,
-            key_len,
-            request,
-        });
+impl Routed<'_> {
+    fn with_key<'a>(&self, key: &'a [u8]) -> Routed<'a> {
+        let key = Cow::Borrowed(key);
+        match self {
+            Self::Request(request) => Routed::Request(Request { key, ..*request }),
+            Self::Disconnect(origin) => Routed::Disconnect(*origin),
+            Self::Undelivered(grant) => Routed::Undelivered(*grant),
+        }
     }
+}
 
-    /// The number of requests.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.items.len()
+impl Forwarded {
+    /// Appends a copy of `routed`.
+    pub fn push(&mut self, routed: &Routed<'_>) {
+        let key: &[u8] = match routed {
+            Routed::Request(request) => &request.key,
+            Routed::Disconnect(_) | Routed::Undelivered(_) => &[],
+        };
+        self.keys.extend_from_slice(key);
+        self.items.push((routed.with_key(&[]), key.len()));
     }
 
     /// The total length of the keys.
@@ -131,12 +84,12 @@ impl Forwarded {
         self.items.is_empty()
     }
 
-    /// Iterates over `(origin, key hash, key, request)`.
-    pub fn iter(&self) -> impl Iterator<Item = (Origin, u64, &[u8], ForwardedRequest)> {
-        self.items.iter().map(|item| {
-            let start = item.key_start as usize;
-            let key = &self.keys[start..start + item.key_len as usize];
-            (item.origin, item.key_hash, key, item.request)
+    /// Iterates in insertion order.
+    pub fn iter(&self) -> impl Iterator<Item = Routed<'_>> {
+        let mut end = 0;
+        self.items.iter().map(move |(routed, key_len)| {
+            end += key_len;
+            routed.with_key(&self.keys[end - key_len..end])
         })
     }
 }
@@ -380,48 +333,15 @@ mod tests {
 
     #[test]
     fn forwarded_requests_round_trip() {
-        let origin = |request_id| Origin {
-            shard: 1,
-            connection: 2,
-            generation: 3,
-            request_id,
-        };
+        let origin = ConnectionId::default().origin(1, 2);
+        let release = crate::locks::Operation::Release { token: 9 };
+        let items = [
+            Routed::Request(Request::new(origin, 7, 11, b"first", release)),
+            Routed::Disconnect(origin),
+            Routed::Request(Request::new(origin, 8, 22, b"second", release)),
+        ];
         let mut forwarded = Forwarded::default();
-        assert!(forwarded.is_empty());
-        let acquire = ForwardedRequest::Acquire {
-            arrived_ms: 7,
-            waiter: 1.into(),
-            lease_s: 2,
-        };
-        forwarded.push(origin(1), 11, b"first", acquire);
-        forwarded.push(origin(1), 0, b"", ForwardedRequest::Disconnect);
-        forwarded.push(
-            origin(2),
-            22,
-            b"second",
-            ForwardedRequest::Release {
-                arrived_ms: 8,
-                token: 9,
-            },
-        );
-        assert_eq!(forwarded.len(), 3);
-        let seen: Vec<_> = forwarded.iter().collect();
-        assert_eq!(seen[0], (origin(1), 11, &b"first"[..], acquire));
-        assert_eq!(
-            seen[1],
-            (origin(1), 0, &b""[..], ForwardedRequest::Disconnect)
-        );
-        assert_eq!(
-            seen[2],
-            (
-                origin(2),
-                22,
-                &b"second"[..],
-                ForwardedRequest::Release {
-                    arrived_ms: 8,
-                    token: 9,
-                }
-            )
-        );
+        items.iter().for_each(|item| forwarded.push(item));
+        assert_eq!(Vec::from_iter(forwarded.iter()), items);
     }
 }

@@ -9,8 +9,9 @@ use super::owner::{Attempt, Owner, Sequence, Waiter};
 use super::pending::{Pending, Phase};
 use super::queues::FRONT;
 use super::refusal::Refusal;
+use super::request::Request;
 use super::table::{LockTable, Role};
-use super::types::{LockReply, Origin, Outputs};
+use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
 
 /// The grant that remains to be released after [`LockTable::cancel`].
@@ -50,25 +51,14 @@ impl Earlier {
 }
 
 impl LockTable {
-    /// Handles an acquire of `key`. The wait counts from `arrived_ms`.
-    ///
-    /// # Panics
-    /// If the key, wait or lease is out of range. The caller validates requests.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "avoids copying the request into a struct"
-    )]
-    pub fn acquire(
+    pub(super) fn acquire(
         &mut self,
-        now_ms: u64,
-        origin: Origin,
-        arrived_ms: u64,
-        key_hash: u64,
-        key: &[u8],
-        waiter: impl Into<Waiter>,
+        request: &Request<'_>,
+        waiter: Waiter,
         lease_s: u8,
         out: &mut Outputs,
     ) {
+        let (origin, key_hash, key) = (request.origin, request.key_hash, &*request.key);
         assert!(
             (1..=KEY_BYTES_MAX).contains(&key.len()),
             "acquire: key length out of bounds"
@@ -77,7 +67,7 @@ impl LockTable {
             (LEASE_S_MIN..=LEASE_S_MAX).contains(&lease_s),
             "acquire: lease out of bounds"
         );
-        let (waiter, arrived_ms) = (waiter.into(), arrived_ms.min(self.observe(now_ms)));
+        let arrived_ms = request.arrived_ms.min(self.now_ms);
         let timeout_ms = match self.grant_deadline_ms(arrived_ms, waiter) {
             Ok(timeout_ms) => timeout_ms,
             Err(reply) => return self.reply(origin, reply, out),

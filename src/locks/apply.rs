@@ -153,7 +153,10 @@ impl LockTable {
                 self.waits.cancel(&mut self.requests, request);
                 if self.now_ms < self.requests.get(request).timer.deadline_ms() {
                     let token = self.locks.get(lock).token;
-                    let grant = GrantRef { slot: lock, token };
+                    let grant = GrantRef {
+                        slot: Some(lock),
+                        token,
+                    };
                     let queued_ms = self.requests.get(request).queued_ms;
                     return self.reply_and_remove(
                         request,

@@ -7,13 +7,14 @@
 //! holder change:
 //!
 //! ```
-//! use ticketing::locks::{LockReply, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
+//! use ticketing::locks::*;
 //!
 //! let (mut table, mut out) = (LockTable::new(TableLimits::default(), 0), Outputs::default());
 //! table.set_ready(0);
-//! let origin = Origin { shard: 0, connection: 1, generation: 0, request_id: 7 };
+//! let origin = ConnectionId::default().origin(0, 7);
 //! let hash = key_hash(0, b"gate");
-//! table.acquire(0, origin, 0, hash, b"gate", 5, 30, &mut out);
+//! let acquire = Operation::Acquire { waiter: Waiter::Anonymous { wait_s: 5 }, lease_s: 30 };
+//! table.execute(0, &Request::new(origin, 0, hash, b"gate", acquire), &mut out);
 //!
 //! // The proposal commits as the log entry with token 41.
 //! let payload = out.proposals.payloads().next().unwrap().to_vec();
@@ -40,6 +41,7 @@ mod pending;
 mod proposals;
 mod queues;
 mod refusal;
+mod request;
 mod reservations;
 mod set_requests;
 mod sets;
@@ -61,9 +63,8 @@ pub use limits::TableLimits;
 pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
 pub use proposals::{Proposals, Unit, Units};
 pub use refusal::Refusal;
+pub use request::{ConnectionId, Operation, Origin, Request, Scope};
 pub use reservations::{Reservation, SetMessage};
 pub use stats::{LockState, LockView, TableStats};
 pub use table::LockTable;
-pub use types::{
-    Applied, GrantRef, LockReply, Origin, Orphan, Outputs, Sharding, key_hash, owner_of,
-};
+pub use types::{Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, owner_of};

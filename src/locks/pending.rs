@@ -6,9 +6,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::index::HashIndex;
 use super::owner::{Attempt, Owner, Sequence};
 use super::queues::FRONT;
-use super::refusal::Refusal;
-use super::reservations::Reservation;
-use super::types::{LockReply, Origin};
+use super::request::Origin;
+use super::types::LockReply;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,16 +72,13 @@ impl Pending {
 
     /// The reply if the deadline passes in the wait queue.
     pub(super) fn timeout_reply(&self) -> LockReply {
-        match self.try_once {
-            true => LockReply::Busy(Refusal::Deadline),
-            false => LockReply::TimedOut,
-        }
+        LockReply::timeout(self.try_once)
     }
 
     /// Whether this request claims one key on behalf of a key set, instead of coming directly from
     /// a client.
     pub(super) fn is_reservation(&self) -> bool {
-        Reservation::of(&self.origin).is_some()
+        matches!(self.origin, Origin::Reservation(_))
     }
 }
 
@@ -227,12 +223,22 @@ impl TimerArena for PendingRequests {
 }
 
 fn origin_hash(seed: u64, origin: &Origin) -> u64 {
-    let mut bytes = [0; 18];
-    bytes[..8].copy_from_slice(&origin.request_id.to_le_bytes());
-    bytes[8..12].copy_from_slice(&origin.connection.to_le_bytes());
-    bytes[12..16].copy_from_slice(&origin.generation.to_le_bytes());
-    bytes[16..].copy_from_slice(&origin.shard.to_le_bytes());
-    xxh3_64_with_seed(&bytes, seed)
+    let words: [u64; 3] = match *origin {
+        Origin::Client {
+            shard,
+            connection,
+            request_id,
+        } => [shard.into(), connection.generation.into(), request_id],
+        Origin::Peer {
+            number,
+            token,
+            arrived_ms,
+        } => [number.into(), token, arrived_ms],
+        Origin::Orphan { token, arrived_ms } => [0, token, arrived_ms],
+        Origin::Operator { number } => [number.into(), 0, 0],
+        Origin::Reservation(it) => [it.home.into(), it.set.into(), it.key_index.into()],
+    };
+    xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), seed)
 }
 
 #[cfg(test)]

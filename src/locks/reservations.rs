@@ -8,14 +8,12 @@ use super::owner::{Attempt, Sequence};
 use super::pending::{Pending, Phase};
 use super::queues::FRONT;
 use super::refusal::Refusal;
+use super::request::Origin;
 use super::table::{LockTable, Role};
-use super::types::{LockReply, Origin, Outputs, key_hash};
-
-/// A dummy connection index in [`Origin`], marking a waiter as one key of a multi-key acquire.
-const RESERVATION_CONNECTION: u32 = u32::MAX;
+use super::types::{LockReply, Outputs, key_hash};
 
 /// Identifies a multi-key acquire's claim on one of its keys, whether still queued or granted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reservation {
     /// The shard that coordinates the set.
     pub home: u16,
@@ -24,29 +22,6 @@ pub struct Reservation {
     pub set: u32,
     /// The key's index within the set.
     pub key_index: u8,
-}
-
-impl Reservation {
-    /// Returns which multi-key acquire a waiter belongs to, or `None` for a single-key acquire.
-    pub(super) fn of(origin: &Origin) -> Option<Self> {
-        if origin.connection != RESERVATION_CONNECTION {
-            return None;
-        }
-        Some(Self {
-            home: origin.shard,
-            set: u32::try_from(origin.request_id).ok()?,
-            key_index: u8::try_from(origin.generation).ok()?,
-        })
-    }
-
-    fn origin(self) -> Origin {
-        Origin {
-            shard: self.home,
-            connection: RESERVATION_CONNECTION,
-            generation: u32::from(self.key_index),
-            request_id: self.set.into(),
-        }
-    }
 }
 
 /// The result of trying to reserve a key.
@@ -253,7 +228,7 @@ impl LockTable {
         {
             return ReserveResult::Refused(refusal);
         }
-        let mut request = Pending::new(reservation.origin(), lock, Phase::Queued);
+        let mut request = Pending::new(Origin::Reservation(reservation), lock, Phase::Queued);
         request.attempt = attempt;
         let (request, sequence) = (
             self.requests.insert(request),
@@ -299,7 +274,7 @@ impl LockTable {
         };
         if self.reserved_for(lock) == Some(reservation) {
             self.locks.get_mut(lock).grant = PendingGrant::None;
-        } else if let Some(request) = self.requests.find(&reservation.origin()) {
+        } else if let Some(request) = self.requests.find(&Origin::Reservation(reservation)) {
             self.detach(request);
             self.remove_request(request);
         } else {

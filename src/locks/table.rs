@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use super::acquire::Remaining;
 use super::capture::Capture;
 use super::command::Command;
 use super::commit_times::Backdating;
@@ -13,11 +14,12 @@ use super::limits::{
 use super::owner::Attempt;
 use super::pending::{Pending, PendingRequests, Phase};
 use super::queues::QueueIndex;
-use super::reservations::{Reservation, SetMessage};
+use super::request::{Operation, Origin, Request, Scope};
+use super::reservations::SetMessage;
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
 use super::stats::{LockState, LockView, TableStats};
-use super::types::{GrantRef, LockReply, Origin, Outputs, Sharding};
+use super::types::{GrantRef, LockReply, Outputs, Sharding};
 use super::wheel::{NIL, TimerWheel};
 use crate::bug;
 
@@ -178,12 +180,12 @@ impl LockTable {
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
                 self.dequeue(lock, waiter);
-                match Reservation::of(&self.requests.get(waiter).origin) {
-                    Some(reservation) => {
+                match self.requests.get(waiter).origin {
+                    Origin::Reservation(reservation) => {
                         self.remove_request(waiter);
                         self.refuse_reservation(reservation, LockReply::NotActive);
                     }
-                    None => self.reply_and_remove(waiter, LockReply::NotActive, out),
+                    _ => self.reply_and_remove(waiter, LockReply::NotActive, out),
                 }
             }
         }
@@ -191,25 +193,39 @@ impl LockTable {
         self.flush_set_messages(out);
     }
 
-    /// Handles a release of `key`.
+    /// Executes a request whose key, or first key, this table owns.
     ///
-    /// In a cluster, the caller must first complete a ReadIndex request if `token` is above
-    /// [`LockTable::applied_token`], because a newer leader may have issued it.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "avoids copying the request into a struct"
-    )]
-    pub fn release(
-        &mut self,
-        now_ms: u64,
-        origin: Origin,
-        arrived_ms: u64,
-        key_hash: u64,
-        key: &[u8],
-        token: u64,
-        out: &mut Outputs,
-    ) {
-        let now_ms = self.observe(now_ms);
+    /// In a cluster, the caller must first complete ReadIndex for a Cancel, and for the release of a
+    /// token above [`LockTable::applied_token`], because a newer leader may have made the grant.
+    ///
+    /// # Panics
+    /// If a key, the wait or the lease is out of range. The caller validates requests.
+    pub fn execute(&mut self, now_ms: u64, request: &Request<'_>, out: &mut Outputs) {
+        self.observe(now_ms);
+        match request.operation {
+            Operation::Acquire { waiter, lease_s } => match request.key_set() {
+                Some(keys) => self.acquire_set(request, keys, waiter, lease_s, out),
+                None => self.acquire(request, waiter, lease_s, out),
+            },
+            Operation::Release { token } => match request.key_set() {
+                Some(keys) => self.release_set(request, keys, token, out),
+                None if request.scope == Scope::FirstKey => self.release_grant(request, token, out),
+                None => self.release(request, token, out),
+            },
+            Operation::Cancel { owner } => {
+                match self.cancel(now_ms, owner, request.key_hash, &request.key, out) {
+                    Remaining::Nothing => self.reply(request.origin, LockReply::NotFound, out),
+                    Remaining::InFlight => {
+                        self.reply(request.origin, LockReply::Indeterminate, out)
+                    }
+                    Remaining::Held(token) => self.release_grant(request, token, out),
+                }
+            }
+        }
+    }
+
+    pub(super) fn release(&mut self, request: &Request<'_>, token: u64, out: &mut Outputs) {
+        let (origin, key_hash, key) = (request.origin, request.key_hash, &*request.key);
         if self.role == Role::Following {
             return self.reply(origin, LockReply::NotActive, out);
         }
@@ -226,7 +242,10 @@ impl LockTable {
         if self.locks.get(lock).is_set_member && !bug::injected("ReleasesPartOfSet") {
             return self.reply(origin, LockReply::GroupMismatch, out);
         }
-        let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_REPLY_MS);
+        let deadline_ms = request
+            .arrived_ms
+            .min(self.now_ms)
+            .saturating_add(RELEASE_REPLY_MS);
         if self.locks.get(lock).removal == Removal::None {
             let request = self
                 .requests
@@ -267,19 +286,19 @@ impl LockTable {
     /// Releases a lock whose Acquired reply could not be sent, unless that grant has already ended.
     pub fn undelivered(&mut self, now_ms: u64, grant: GrantRef, out: &mut Outputs) {
         self.observe(now_ms);
-        if grant.is_set() {
+        let Some(slot) = grant.slot else {
             return self.undelivered_set(grant.token, out);
-        }
+        };
         let current = self
             .locks
-            .lookup(grant.slot)
+            .lookup(slot)
             .is_some_and(|lock| lock.is_released_by(grant.token) && lock.removal == Removal::None);
         if current && self.role == Role::Following {
             self.stats.grants_abandoned += 1;
-            self.orphan(grant.slot, out);
+            self.orphan(slot, out);
         } else if current {
             self.stats.grants_abandoned += 1;
-            self.propose_removal(grant.slot, Removal::Release, NIL, out);
+            self.propose_removal(slot, Removal::Release, NIL, out);
             self.flush_set_messages(out);
         }
     }
@@ -398,7 +417,7 @@ impl LockTable {
     /// proposes the Grant. Waiters past their deadline are skipped and get TimedOut.
     pub(super) fn choose_next(&mut self, lock: u32, out: &mut Outputs) -> Option<u8> {
         while let Some(waiter) = self.next_waiter(lock) {
-            if let Some(reservation) = Reservation::of(&self.requests.get(waiter).origin) {
+            if let Origin::Reservation(reservation) = self.requests.get(waiter).origin {
                 self.reserve_if_free(lock, waiter, reservation);
                 return None;
             }

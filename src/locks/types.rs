@@ -5,8 +5,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::owner::Sequence;
 use super::proposals::Proposals;
 use super::refusal::Refusal;
+use super::request::Origin;
 use super::reservations::SetMessage;
-use super::wheel::NIL;
 
 /// Hashes a key. Computed once per request and passed along with the key.
 ///
@@ -56,36 +56,15 @@ impl Sharding {
     }
 }
 
-/// Identifies a request. Must be unique among pending requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Origin {
-    /// The shard that holds the connection.
-    pub shard: u16,
-    /// The connection's slab index on its shard.
-    pub connection: u32,
-    /// Distinguishes connections that reuse the same index.
-    pub generation: u32,
-    /// The request ID chosen by the client.
-    pub request_id: u64,
-}
-
 /// Identifies a grant without its key, for [`super::LockTable::undelivered`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantRef {
-    pub(super) slot: u32,
+    /// The lock's index. `None` for a key set, which is found by its token.
+    pub(super) slot: Option<u32>,
     pub(super) token: u64,
 }
 
 impl GrantRef {
-    /// Refers to the grant of a key set, which needs only the token and no lock table position.
-    pub(super) fn of_set(token: u64) -> Self {
-        Self { slot: NIL, token }
-    }
-
-    pub(super) fn is_set(&self) -> bool {
-        self.slot == NIL
-    }
-
     /// The fencing token of the grant.
     pub fn token(&self) -> u64 {
         self.token
@@ -129,6 +108,16 @@ pub enum LockReply {
     /// The token is current but was granted for different keys, as when releasing one key of a key
     /// set.
     GroupMismatch,
+}
+
+impl LockReply {
+    /// The reply to an acquire whose deadline has passed. Wait 0 never gets TimedOut.
+    pub fn timeout(tries_once: bool) -> Self {
+        match tries_once {
+            true => Self::Busy(Refusal::Deadline),
+            false => Self::TimedOut,
+        }
+    }
 }
 
 /// The effect of a committed command.

@@ -10,7 +10,7 @@ use ticketing_protocol::reply::Reply;
 
 use crate::channels::flags::NodeFlags;
 use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ, STALLED_WRITE};
-use crate::locks::{GrantRef, Origin, Refusal, key_hash};
+use crate::locks::{ConnectionId, GrantRef, Operation, Refusal, Request, Scope, key_hash};
 use crate::metrics::counters::ShardCounters;
 
 use super::{Action, Setup, ShardLimits, earliest, millis};
@@ -18,40 +18,9 @@ use super::{Action, Setup, ShardLimits, earliest, millis};
 /// The capacity that an emptied output buffer keeps.
 const OUTPUT_KEPT_BYTES: usize = 4_096;
 
-/// Identifies a connection on its shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnectionId {
-    /// A small index, reused once the connection has closed.
-    pub index: u32,
-    /// Distinguishes connections that have used the same index.
-    pub generation: u32,
-}
-
-impl ConnectionId {
-    /// The connection on which a request arrived.
-    #[must_use]
-    pub fn of(origin: Origin) -> Self {
-        Self {
-            index: origin.connection,
-            generation: origin.generation,
-        }
-    }
-
-    /// The origin of a request that arrived on this connection.
-    #[must_use]
-    pub fn origin(self, shard: u16, request_id: u64) -> Origin {
-        Origin {
-            shard,
-            connection: self.index,
-            generation: self.generation,
-            request_id,
-        }
-    }
-}
-
-/// The frame that made a request, which determines the frame of its reply.
+/// Selects the frame for a successful reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ReplyFormat {
     Acquire,
     AcquireSet,
     ExtendedAcquire,
@@ -60,7 +29,20 @@ pub(super) enum Kind {
     Cancel,
 }
 
-impl Kind {
+impl ReplyFormat {
+    pub fn of(request: &Request<'_>) -> Self {
+        match (request.operation, request.scope) {
+            (Operation::Acquire { waiter, .. }, _) if waiter.attempt().is_some() => {
+                Self::ExtendedAcquire
+            }
+            (Operation::Acquire { .. }, Scope::Set) => Self::AcquireSet,
+            (Operation::Acquire { .. }, _) => Self::Acquire,
+            (Operation::Release { .. }, Scope::Set) => Self::ReleaseSet,
+            (Operation::Release { .. }, _) => Self::Release,
+            (Operation::Cancel { .. }, _) => Self::Cancel,
+        }
+    }
+
     pub fn is_acquire(self) -> bool {
         matches!(
             self,
@@ -84,7 +66,7 @@ pub(super) struct InFlight {
     pub request_id: u64,
     /// The shard that owns the request's key.
     pub shard: u16,
-    pub kind: Kind,
+    pub format: ReplyFormat,
     /// Wraps after 71 minutes, far longer than any request lasts.
     pub arrived_us: u32,
 }
@@ -437,7 +419,7 @@ impl Connection {
             self.in_flight
                 .iter()
                 .copied()
-                .filter(|r| r.kind.is_acquire()),
+                .filter(|r| r.format.is_acquire()),
         );
         acquires.sort_unstable_by_key(|request| request.request_id);
         acquires

@@ -7,10 +7,10 @@ use crate::channels::inspect::{
     ClientStatus, Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery,
 };
 use crate::limits::{EVENTS_KEPT, PENDING_QUERIES_MAX, WAITERS_LISTED_MAX};
-use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Owner};
+use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Origin, Owner};
 
 use super::Shard;
-use super::requests::OPERATOR;
+use super::leadership::ReadIndex;
 
 /// Pending admin queries and recent expiries.
 #[derive(Debug, Default)]
@@ -65,7 +65,8 @@ impl Shard {
             }
             ShardQuery::Release { key, token, reply } => {
                 if let Some(number) = self.inspection.begin_force_release(reply) {
-                    self.submit(self.internal_release(OPERATOR, number, &key, token));
+                    let release = self.internal_release(Origin::Operator { number }, &key, token);
+                    self.execute(release, ReadIndex::NotDone);
                 }
             }
         }

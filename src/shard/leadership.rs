@@ -1,5 +1,6 @@
-//! Serves, redirects or holds back (parks) requests, depending on the node's leadership state
-//! (`docs/internals/raft.md`).
+//! Serves, redirects or parks requests, depending on the node's leadership state
+//! (`docs/internals/raft.md`). A *parked* request waits outside the lock table for a leader change
+//! to finish, which includes the new leader's grace period.
 
 use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::reply::{ErrorCode, Reply};
@@ -9,10 +10,10 @@ use crate::channels::messages::{LeaderState, ToReplica};
 use crate::limits::PARKED_MS;
 use crate::locks::limits::RELEASE_REPLY_MS;
 use crate::locks::{
-    Command, KeySet, LockReply, Origin, Orphan, Outputs, Owner, ProposalOutcome, Refusal, Waiter,
+    Command, LockReply, Operation, Origin, Orphan, Outputs, Owner, ProposalOutcome, Refusal,
+    Request,
 };
 
-use super::requests::{OPERATOR, OWN_ORPHAN, Operation, Request};
 use super::waitlist::Waitlist;
 use super::{Shard, earliest};
 
@@ -69,8 +70,13 @@ impl Leadership {
     }
 
     /// Forgets a parked acquire whose client has disconnected.
-    pub fn cancel(&mut self, origin: Origin) {
+    pub fn disconnect(&mut self, origin: Origin) {
         self.parked.cancel(origin);
+    }
+
+    pub fn await_read_index(&mut self, request: Request<'_>) {
+        self.reads
+            .push(request.arrived_ms + RELEASE_REPLY_MS, request);
     }
 
     pub fn next_deadline_ms(&self) -> Option<u64> {
@@ -90,24 +96,20 @@ impl Leadership {
     }
 }
 
-enum Decision {
+/// Whether ReadIndex has just confirmed leadership for a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadIndex {
+    NotDone,
+    Done,
+}
+
+pub(super) enum Readiness {
     Serve,
     Park,
     Refuse,
 }
 
 impl Shard {
-    /// Handles a request for a key that this shard owns.
-    pub(super) fn submit(&mut self, request: Request<'_>) {
-        match self.decide(request.operation) {
-            Decision::Serve if self.needs_read_index(request.operation) => {
-                let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
-                self.leadership.reads.push(deadline_ms, request);
-            }
-            decision => self.execute(decision, request),
-        }
-    }
-
     /// Starts one ReadIndex request for all waiting requests, unless one is in progress.
     pub(super) fn request_read_index(&mut self) {
         if self.leadership.read_index.is_none()
@@ -125,15 +127,15 @@ impl Shard {
         self.leadership.read_index.take_if(|newest| *newest == id);
         while let Some(request) = self.leadership.reads.pop_through(id) {
             match is_leader {
-                true => self.execute(self.decide(request.operation), request),
-                false => self.execute(Decision::Refuse, request),
+                true => self.execute(request, ReadIndex::Done),
+                false => self.refuse(&request, LockReply::NotActive),
             }
         }
     }
 
     pub(super) fn retry_parked(&mut self) {
         for request in self.leadership.parked.take_all() {
-            self.submit(request);
+            self.execute(request, ReadIndex::NotDone);
         }
     }
 
@@ -172,7 +174,7 @@ impl Shard {
             self.abort_resumption();
             self.leadership.read_index = None;
             for request in self.leadership.reads.take_all() {
-                self.submit(request);
+                self.execute(request, ReadIndex::NotDone);
             }
         }
         self.retry_parked();
@@ -193,7 +195,10 @@ impl Shard {
         let blocked = self.retry_at_ms.is_some() && !self.to_replica.is_empty();
         while let Some(Orphan { key, token }) = self.orphans.next_due(self.now_ms()) {
             if self.leadership.term().is_some() {
-                self.serve(self.internal_release(OWN_ORPHAN, 0, &key, token));
+                let arrived_ms = self.now_ms();
+                let release =
+                    self.internal_release(Origin::Orphan { token, arrived_ms }, &key, token);
+                self.table.execute(arrived_ms, &release, &mut self.outputs);
             } else if !blocked {
                 self.to_replica.push(ToReplica::Orphan { key, token });
             }
@@ -211,7 +216,7 @@ impl Shard {
         Reply::Error { request_id, code }
     }
 
-    fn decide(&self, operation: Operation) -> Decision {
+    pub(super) fn readiness(&self, operation: Operation) -> Readiness {
         // A node that is shutting down parks requests until it can redirect them to the next
         // leader. It serves only releases, between transfer attempts.
         let leaving = self.setup.is_cluster && self.shutdown.is_requested();
@@ -220,20 +225,20 @@ impl Shard {
                 Operation::Release { .. } | Operation::Cancel { .. }
                     if !self.shutdown.is_transferring() =>
                 {
-                    Decision::Serve
+                    Readiness::Serve
                 }
-                _ => Decision::Park,
+                _ => Readiness::Park,
             },
-            LeaderState::Ready(_) => Decision::Serve,
-            LeaderState::Elected => Decision::Park,
-            LeaderState::Follower(None) if leaving => Decision::Park,
-            LeaderState::Follower(_) => Decision::Refuse,
+            LeaderState::Ready(_) => Readiness::Serve,
+            LeaderState::Elected => Readiness::Park,
+            LeaderState::Follower(None) if leaving => Readiness::Park,
+            LeaderState::Follower(_) => Readiness::Refuse,
         }
     }
 
     /// A token above the last applied one may come from a newer leader, so NotFound could be wrong.
     /// Likewise, a newer leader may have granted the lock to a cancelled owner.
-    fn needs_read_index(&self, operation: Operation) -> bool {
+    pub(super) fn needs_read_index(&self, operation: Operation) -> bool {
         self.setup.is_cluster
             && match operation {
                 Operation::Release { token } => {
@@ -244,80 +249,20 @@ impl Shard {
             }
     }
 
-    fn execute(&mut self, decision: Decision, request: Request<'_>) {
+    pub(super) fn park(&mut self, request: Request<'_>) {
         let parked = &mut self.leadership.parked;
-        match decision {
-            Decision::Serve => self.serve(request),
-            Decision::Park
-                if parked.has_capacity(&request, &self.setup) && !self.shutdown.refuses() =>
-            {
-                parked.push(request.arrived_ms + PARKED_MS, request);
-            }
-            Decision::Park | Decision::Refuse => {
-                if matches!(decision, Decision::Park) && !self.shutdown.refuses() {
-                    self.setup
-                        .counters
-                        .refusals(Refusal::LeaderChangeBacklog)
-                        .add(1);
-                }
-                self.outputs
-                    .replies
-                    .push((request.origin, LockReply::NotActive));
-            }
+        if self.shutdown.refuses() {
+            self.refuse(&request, LockReply::NotActive);
+        } else if parked.has_capacity(&request, &self.setup) {
+            parked.push(request.arrived_ms + PARKED_MS, request);
+        } else {
+            self.refuse_to_park(&request);
         }
     }
 
-    fn serve(&mut self, request: Request<'_>) {
-        if let Some(waiter) = request.waiter() {
-            if self.predates_lost_state(waiter) {
-                return self
-                    .outputs
-                    .replies
-                    .push((request.origin, LockReply::Indeterminate));
-            }
-            if self.poll_grace() {
-                return self.park_for_grace(request, waiter);
-            }
-            self.count_if_late(waiter);
-        }
-        let (now_ms, arrived_ms) = (self.now_ms(), request.arrived_ms);
-        let (origin, hash, key) = (request.origin, request.key_hash, &*request.key);
-        let (setup, table, out) = (&self.setup, &mut self.table, &mut self.outputs);
-        let keys = request.is_set.then(|| match KeySet::parse(key) {
-            Some(keys) => keys,
-            None => unreachable!("key sets are validated on arrival"),
-        });
-        // Resumes arrive in a burst. Their proposals are bounded by one grant in flight per lock.
-        let backlogged =
-            out.proposals.byte_len() >= setup.limits.proposal_bytes && !request.is_resume();
-        // Waiters are still served when the disk is full, so a resumed waiter is too.
-        let log_refusal = setup
-            .flags
-            .log_refusal()
-            .filter(|_| request.waiter().and_then(Waiter::sequence).is_none());
-        if let Operation::Acquire { .. } = request.operation
-            && let Some(refusal) = log_refusal.or(backlogged.then_some(Refusal::ProposalBacklog))
-        {
-            return out.replies.push((origin, LockReply::Busy(refusal)));
-        }
-        match (request.operation, keys) {
-            (Operation::Acquire { waiter, lease_s }, None) => {
-                table.acquire(now_ms, origin, arrived_ms, hash, key, waiter, lease_s, out);
-            }
-            (Operation::Acquire { waiter, lease_s }, Some(keys)) => {
-                table.acquire_set(now_ms, origin, arrived_ms, keys, waiter, lease_s, out);
-            }
-            (Operation::Cancel { owner }, _) => self.serve_cancel(request, owner),
-            // Peer, orphan and admin releases identify a key set by its first key.
-            (Operation::Release { token }, None) if origin.shard >= OPERATOR => {
-                table.release_grant(now_ms, origin, arrived_ms, hash, key, token, out);
-            }
-            (Operation::Release { token }, None) => {
-                table.release(now_ms, origin, arrived_ms, hash, key, token, out);
-            }
-            (Operation::Release { token }, Some(keys)) => {
-                table.release_set(now_ms, origin, arrived_ms, keys, token, out);
-            }
-        }
+    pub(super) fn refuse_to_park(&mut self, request: &Request<'_>) {
+        let counters = &self.setup.counters;
+        counters.refusals(Refusal::LeaderChangeBacklog).add(1);
+        self.refuse(request, LockReply::NotActive);
     }
 }

@@ -4,10 +4,10 @@ use std::cell::LazyCell;
 
 use crate::channels::messages::{Committed, FromReplica, Restored, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
-use crate::locks::{Applied, Command, held_locks};
+use crate::locks::{Applied, Command, Origin, held_locks};
 use crate::metrics::counters::between_us;
 
-use super::requests::PEER;
+use super::leadership::ReadIndex;
 use super::{Lifecycle, Message, Setup, Shard};
 
 /// Counts the messages taken from each channel in this turn.
@@ -81,8 +81,13 @@ impl Shard {
             FromReplica::PeerRelease {
                 peer, key, token, ..
             } => {
-                let number = self.orphans.peer_number(peer);
-                self.submit(self.internal_release(PEER, number, &key, token));
+                let origin = Origin::Peer {
+                    number: self.orphans.peer_number(peer),
+                    token,
+                    arrived_ms: now_ms,
+                };
+                let release = self.internal_release(origin, &key, token);
+                self.execute(release, ReadIndex::NotDone);
             }
             FromReplica::OrphanDone { token } => self.orphans.done(token),
             FromReplica::SteppedDown => self.shutdown.stepped_down(),
@@ -101,13 +106,13 @@ impl Shard {
         match message {
             ToShard::ShardQuery(query) => return self.handle_query(query),
             ToShard::Forwarded(forwarded) => {
-                for (origin, key_hash, key, request) in forwarded.iter() {
-                    self.route(self.setup.id, origin, key_hash, key, request);
+                for routed in forwarded.iter() {
+                    self.route(self.setup.id, routed);
                 }
             }
             ToShard::Replies { owner, replies } => {
-                for (origin, reply) in replies {
-                    self.deliver(owner, origin, reply);
+                for (id, request_id, reply) in replies {
+                    self.deliver(owner, id, request_id, reply);
                 }
             }
             ToShard::SetMessages(messages) => {

@@ -7,8 +7,10 @@
 //! 2. Call [`Shard::tick`], which fires timers and sends the outputs in batches.
 //! 3. Execute each action from [`Shard::poll_action`]. Socket events may be reported in between.
 
+mod admission;
 mod clients;
 mod connections;
+mod frames;
 mod inspect;
 mod leadership;
 mod messages;
@@ -29,7 +31,7 @@ use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
 use crate::locks::{LockTable, Outputs, Refusal, Sharding, key_hash};
 
-pub use connections::ConnectionId;
+pub use crate::locks::ConnectionId;
 pub use setup::{Setup, ShardLimits, Start};
 
 /// How soon to retry a full channel. Nothing wakes the shard when capacity frees up.

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use ticketing_raftlog::Term;
 
 use crate::channels::Sender;
-use crate::channels::messages::{Forwarded, ForwardedRequest, ToReplica, ToShard};
-use crate::locks::{LockReply, Origin, Proposals, SetMessage};
+use crate::channels::messages::{Forwarded, Routed, ToReplica, ToShard};
+use crate::locks::{ConnectionId, LockReply, Proposals, Request, SetMessage};
 
 use super::Setup;
 
@@ -69,21 +69,14 @@ impl ReplicaOutbox {
 pub struct Outbox {
     forwarded: Forwarded,
     acquires: usize,
-    replies: Vec<(Origin, LockReply)>,
+    replies: Vec<(ConnectionId, u64, LockReply)>,
     set_messages: Vec<SetMessage>,
 }
 
 impl Outbox {
-    /// The number of buffered acquires.
-    #[must_use]
-    pub fn acquires_waiting(&self) -> usize {
-        self.acquires
-    }
-
-    /// The total length of the buffered keys.
-    #[must_use]
-    pub fn key_bytes(&self) -> usize {
-        self.forwarded.key_bytes()
+    pub fn has_capacity(&self, acquire: &Request<'_>, setup: &Setup) -> bool {
+        let limit = setup.limits.forwarded_acquires;
+        setup.fits(acquire, self.acquires, self.forwarded.key_bytes(), limit)
     }
 
     #[must_use]
@@ -92,22 +85,16 @@ impl Outbox {
     }
 
     /// Adds a request for a key that the other shard owns.
-    pub fn forward(
-        &mut self,
-        origin: Origin,
-        key_hash: u64,
-        key: &[u8],
-        request: ForwardedRequest,
-    ) {
-        if let ForwardedRequest::Acquire { .. } | ForwardedRequest::AcquireSet { .. } = request {
+    pub fn forward(&mut self, routed: Routed<'_>) {
+        if matches!(&routed, Routed::Request(request) if request.waiter().is_some()) {
             self.acquires += 1;
         }
-        self.forwarded.push(origin, key_hash, key, request);
+        self.forwarded.push(&routed);
     }
 
     /// Queues a reply for the shard that holds the client's connection.
-    pub fn reply(&mut self, origin: Origin, reply: LockReply) {
-        self.replies.push((origin, reply));
+    pub fn reply(&mut self, id: ConnectionId, request_id: u64, reply: LockReply) {
+        self.replies.push((id, request_id, reply));
     }
 
     /// Adds a key set message.
@@ -156,38 +143,23 @@ mod tests {
     use super::*;
     use crate::channels::{Doorbell, channel};
 
-    fn origin(request_id: u64) -> Origin {
-        Origin {
-            shard: 0,
-            connection: 0,
-            generation: 0,
-            request_id,
-        }
-    }
-
     #[test]
     fn preserves_order_while_the_channel_is_full() {
         let (sender, receiver) = channel(1, &Doorbell::new());
-        let mut outbox = Outbox::default();
-        outbox.reply(origin(1), LockReply::Released);
+        let (mut outbox, id) = (Outbox::default(), ConnectionId::default());
+        outbox.reply(id, 1, LockReply::Released);
         assert!(outbox.flush(0, &sender));
-        outbox.reply(origin(2), LockReply::TimedOut);
-        outbox.forward(
-            origin(3),
-            5,
-            b"k",
-            ForwardedRequest::Acquire {
-                arrived_ms: 0,
-                waiter: 0.into(),
-                lease_s: 1,
-            },
-        );
+        outbox.reply(id, 2, LockReply::TimedOut);
+        let (waiter, lease_s) = (0.into(), 1);
+        let acquire = crate::locks::Operation::Acquire { waiter, lease_s };
+        let request = Request::new(id.origin(0, 3), 0, 5, b"k", acquire);
+        outbox.forward(Routed::Request(request));
         assert!(
             !outbox.flush(0, &sender),
             "the flush should fail while the channel is full"
         );
-        outbox.reply(origin(4), LockReply::NotFound);
-        assert_eq!(outbox.acquires_waiting(), 1);
+        outbox.reply(id, 4, LockReply::NotFound);
+        assert_eq!(outbox.acquires, 1);
 
         assert!(matches!(receiver.try_recv(), Some(ToShard::Replies { .. })));
         assert!(
@@ -197,14 +169,11 @@ mod tests {
         match receiver.try_recv() {
             Some(ToShard::Replies { replies, .. }) => assert_eq!(
                 replies,
-                vec![
-                    (origin(2), LockReply::TimedOut),
-                    (origin(4), LockReply::NotFound)
-                ]
+                vec![(id, 2, LockReply::TimedOut), (id, 4, LockReply::NotFound)]
             ),
             other => panic!("expected replies, got {other:?}"),
         }
         assert!(outbox.flush(0, &sender));
-        assert_eq!(outbox.acquires_waiting(), 0);
+        assert_eq!(outbox.acquires, 0);
     }
 }

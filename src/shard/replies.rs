@@ -3,12 +3,11 @@
 use ticketing_protocol::extension::ExtReply;
 use ticketing_protocol::reply::{ErrorCode, Reply};
 
-use crate::channels::messages::{ForwardedRequest, ToReplica};
+use crate::channels::messages::{Routed, ToReplica};
 use crate::locks::{LockReply, Origin};
 use crate::metrics::counters::between_us;
 
-use super::connections::Kind;
-use super::requests::{OPERATOR, OWN_ORPHAN, PEER};
+use super::connections::ReplyFormat;
 use super::{ConnectionId, Shard};
 
 /// The order of a turn's replies. The sooner a client has a lock, the sooner it can release it, and
@@ -49,34 +48,44 @@ impl Shard {
 
     fn route_reply(&mut self, origin: Origin, reply: LockReply) {
         use LockReply::{GroupMismatch, NotFound, Released};
-        match (origin.shard, reply) {
-            (PEER, Released | NotFound | GroupMismatch) => {
+        let has_ended = matches!(reply, Released | NotFound | GroupMismatch);
+        match origin {
+            Origin::Client {
+                shard,
+                connection,
+                request_id,
+            } => match shard == self.setup.id {
+                true => self.deliver(shard, connection, request_id, reply),
+                false => self.to_shards[usize::from(shard)].reply(connection, request_id, reply),
+            },
+            Origin::Peer { number, token, .. } if has_ended => {
                 self.to_replica.push(ToReplica::PeerReleased {
-                    peer: self.orphans.peer(origin.connection),
-                    number: origin.request_id,
+                    peer: self.orphans.peer(number),
+                    number: token,
                 });
             }
-            (OWN_ORPHAN, Released | NotFound | GroupMismatch) => {
-                self.orphans.done(origin.request_id)
-            }
+            Origin::Orphan { token, .. } if has_ended => self.orphans.done(token),
             // The release will be retried.
-            (PEER | OWN_ORPHAN, _) => {}
-            (OPERATOR, _) => {
+            Origin::Peer { .. } | Origin::Orphan { .. } => {}
+            Origin::Operator { number } => {
                 let released = u64::from(reply == Released);
                 self.setup.counters.force_releases.add(released);
-                self.inspection
-                    .finish_force_release(origin.connection, reply);
+                self.inspection.finish_force_release(number, reply);
             }
-            (shard, _) if shard == self.setup.id => self.deliver(shard, origin, reply),
-            (shard, _) => self.to_shards[usize::from(shard)].reply(origin, reply),
+            Origin::Reservation(_) => unreachable!("a reservation gets no reply"),
         }
     }
 
     /// Passes a reply from `shard` to a client of this shard.
-    pub(super) fn deliver(&mut self, shard: u16, origin: Origin, reply: LockReply) {
-        let (id, request_id) = (ConnectionId::of(origin), origin.request_id);
+    pub(super) fn deliver(
+        &mut self,
+        shard: u16,
+        id: ConnectionId,
+        request_id: u64,
+        reply: LockReply,
+    ) {
         if let LockReply::Queued { .. } = reply {
-            return self.reply(id, self.frame(request_id, Kind::ExtendedAcquire, reply));
+            return self.reply_as(ReplyFormat::ExtendedAcquire, id, request_id, reply);
         }
         if let Some(connection) = self.connections.get_mut(id) {
             let request = connection.end_request(request_id);
@@ -88,21 +97,33 @@ impl Shard {
                     let queued_us = u64::from(queued_ms) * 1_000;
                     shedder.replied(self.now_us, elapsed_us.saturating_sub(queued_us));
                 }
-                LockReply::Released if request.kind != Kind::Cancel => {
+                LockReply::Released if request.format != ReplyFormat::Cancel => {
                     self.setup.counters.release_us.record(elapsed_us);
                     shedder.replied(self.now_us, elapsed_us);
                 }
-                LockReply::Busy(refusal) => self.setup.counters.refusals(refusal).add(1),
                 _ => {}
             }
-            self.reply(id, self.frame(request_id, request.kind, reply));
+            self.reply_as(request.format, id, request_id, reply);
         }
         if let LockReply::Acquired { grant, .. } = reply {
             match self.connections.get_mut(id) {
                 Some(connection) => connection.track_grant(shard, grant),
-                None => self.route(shard, origin, 0, &[], ForwardedRequest::Undelivered(grant)),
+                None => self.route(shard, Routed::Undelivered(grant)),
             }
         }
+    }
+
+    pub(super) fn reply_as(
+        &mut self,
+        format: ReplyFormat,
+        id: ConnectionId,
+        request_id: u64,
+        reply: LockReply,
+    ) {
+        if let LockReply::Busy(refusal) = reply {
+            self.setup.counters.refusals(refusal).add(1);
+        }
+        self.reply(id, self.frame(request_id, format, reply));
     }
 
     /// Counts and buffers the reply to a request.
@@ -128,17 +149,17 @@ impl Shard {
         self.connections.reply(id, reply);
     }
 
-    fn frame(&self, request_id: u64, kind: Kind, reply: LockReply) -> ExtReply {
+    fn frame(&self, request_id: u64, format: ReplyFormat, reply: LockReply) -> ExtReply {
         match reply {
             LockReply::Acquired {
                 token, queued_ms, ..
-            } => match kind {
-                Kind::ExtendedAcquire => ExtReply::Acquired {
+            } => match format {
+                ReplyFormat::ExtendedAcquire => ExtReply::Acquired {
                     request_id,
                     token,
                     queued_ms,
                 },
-                Kind::AcquireSet => Reply::SetAcquired { request_id, token }.into(),
+                ReplyFormat::AcquireSet => Reply::SetAcquired { request_id, token }.into(),
                 _ => Reply::Acquired { request_id, token }.into(),
             },
             LockReply::Queued { sequence, ahead } => ExtReply::Queued {
@@ -147,10 +168,10 @@ impl Shard {
                 ahead,
             },
             LockReply::Stale => ExtReply::Stale { request_id },
-            LockReply::Released | LockReply::NotFound if kind == Kind::Cancel => {
+            LockReply::Released | LockReply::NotFound if format == ReplyFormat::Cancel => {
                 ExtReply::Cancelled { request_id }
             }
-            LockReply::Released if kind == Kind::ReleaseSet => {
+            LockReply::Released if format == ReplyFormat::ReleaseSet => {
                 Reply::SetReleased { request_id }.into()
             }
             LockReply::Released => Reply::Released { request_id }.into(),

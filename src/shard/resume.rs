@@ -2,9 +2,9 @@
 
 use crate::limits::LOST_STATE_MS;
 use crate::locks::limits::{GRANT_REPLY_MS, RELEASE_REPLY_MS};
-use crate::locks::{LockReply, Origin, Owner, Refusal, Remaining, Waiter};
+use crate::locks::{LockReply, Origin, Owner, Remaining, Request, Waiter};
 
-use super::requests::Request;
+use super::leadership::ReadIndex;
 use super::waitlist::Waitlist;
 use super::{Shard, Start, earliest};
 
@@ -87,13 +87,7 @@ impl Shard {
             }
             parked.push(deadline_ms, request);
         } else {
-            self.setup
-                .counters
-                .refusals(Refusal::LeaderChangeBacklog)
-                .add(1);
-            self.outputs
-                .replies
-                .push((request.origin, LockReply::NotActive));
+            self.refuse_to_park(&request);
         }
     }
 
@@ -110,16 +104,11 @@ impl Shard {
             self.end_grace();
         }
         while let Some(request) = self.resumption.acquires.pop_due(now_ms) {
-            let reply = match request.waiter().is_some_and(Waiter::tries_once) {
-                true => LockReply::Busy(Refusal::Deadline),
-                false => LockReply::TimedOut,
-            };
-            self.outputs.replies.push((request.origin, reply));
+            let tries_once = request.waiter().is_some_and(Waiter::tries_once);
+            self.refuse(&request, LockReply::timeout(tries_once));
         }
         while let Some(request) = self.resumption.cancels.pop_due(now_ms) {
-            self.outputs
-                .replies
-                .push((request.origin, LockReply::Indeterminate));
+            self.refuse(&request, LockReply::Indeterminate);
         }
     }
 
@@ -127,7 +116,7 @@ impl Shard {
     pub(super) fn abort_resumption(&mut self) {
         self.end_grace();
         for request in self.resumption.cancels.take_all() {
-            self.submit(request);
+            self.execute(request, ReadIndex::NotDone);
         }
     }
 
@@ -140,7 +129,7 @@ impl Shard {
             (sequence.is_none(), sequence)
         });
         for request in acquires {
-            self.submit(request);
+            self.execute(request, ReadIndex::NotDone);
         }
         self.resumption.grace = Grace::Over;
         self.table.end_grace(&mut self.outputs);
@@ -156,15 +145,14 @@ impl Shard {
     }
 
     /// Replies Stale to the owner's parked or pending acquires.
-    pub(super) fn dismiss(&mut self, owner: Owner, key_hash: u64, key: &[u8]) -> Remaining {
+    pub(super) fn dismiss(&mut self, owner: Owner, cancel: &Request<'_>) -> Remaining {
+        let (key_hash, key) = (cancel.key_hash, &*cancel.key);
         let parked = self.leadership.take_parked(owner);
         for request in parked
             .into_iter()
             .chain(self.resumption.acquires.take_acquires(owner))
         {
-            self.outputs
-                .replies
-                .push((request.origin, LockReply::Stale));
+            self.refuse(&request, LockReply::Stale);
         }
         self.table
             .cancel(self.now_ms(), owner, key_hash, key, &mut self.outputs)
@@ -172,33 +160,19 @@ impl Shard {
 
     /// Serves a Cancel once ReadIndex has confirmed leadership. If the owner holds the lock, the
     /// Cancel is handled as a release. The client sees Released and NotFound as Cancelled.
-    pub(super) fn serve_cancel(&mut self, request: Request<'_>, owner: Owner) {
-        let Request {
-            origin,
-            arrived_ms,
-            key_hash,
-            ref key,
-            ..
-        } = request;
-        match self.dismiss(owner, key_hash, key) {
-            Remaining::Nothing => self.outputs.replies.push((origin, LockReply::NotFound)),
-            Remaining::InFlight => {
-                self.resumption
-                    .cancels
-                    .push(arrived_ms + RELEASE_REPLY_MS, request);
-            }
-            Remaining::Held(token) => {
-                let (now_ms, out) = (self.now_ms(), &mut self.outputs);
-                self.table
-                    .release_grant(now_ms, origin, arrived_ms, key_hash, key, token, out);
-            }
+    pub(super) fn execute_cancel(&mut self, request: Request<'_>, owner: Owner) {
+        if self.dismiss(owner, &request) == Remaining::InFlight {
+            let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
+            return self.resumption.cancels.push(deadline_ms, request);
         }
+        self.table
+            .execute(self.now_ms(), &request, &mut self.outputs);
     }
 
     /// Continues the Cancels that were waiting for a grant that has now been applied.
     pub(super) fn continue_cancels(&mut self, owner: Owner, key_hash: u64) {
         for request in self.resumption.cancels.take_cancels(owner, key_hash) {
-            self.serve_cancel(request, owner);
+            self.execute_cancel(request, owner);
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use crate::channels::{Doorbell, Receiver, Sender};
 use crate::limits;
-use crate::locks::TableLimits;
+use crate::locks::{Request, TableLimits};
 use crate::metrics::counters::ShardCounters;
 
 /// A shard's parameters.
@@ -47,11 +47,19 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Whether a buffer of `count` requests can take another resume. A whole wait queue resumes at
-    /// once, so resumes may exceed the buffer's usual `limit`, up to the limits on waiters.
-    pub(super) fn fits_resumes(&self, count: usize, key_bytes: usize, limit: usize) -> bool {
+    /// Whether a buffer of `count` requests can take `request`. A whole wait queue resumes at once,
+    /// so resumes may exceed the buffer's usual `limit`, up to the limits on waiters.
+    pub(super) fn fits(
+        &self,
+        request: &Request<'_>,
+        count: usize,
+        key_bytes: usize,
+        limit: usize,
+    ) -> bool {
         count < limit
-            || (count < self.table.waiters_total && key_bytes < self.table.set_bytes_total)
+            || (request.is_resume()
+                && count < self.table.waiters_total
+                && key_bytes < self.table.set_bytes_total)
     }
 }
 

@@ -11,11 +11,13 @@ use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 use super::*;
 use crate::channels::messages::LeaderState::{Elected, Follower, Ready};
 use crate::channels::messages::{
-    Committed, CommittedRecord, Forwarded, ForwardedRequest, Records, ToReplica,
+    Committed, CommittedRecord, Forwarded, Records, Routed, ToReplica,
 };
 use crate::channels::{Doorbell, Receiver, channel};
 use crate::limits::{PARKED_MS, SHUTDOWN_TIMEOUT, STALLED_WRITE};
-use crate::locks::{Command, KeySet, LockReply, ProposalOutcome, TableLimits};
+use crate::locks::{
+    self, Command, KeySet, LockReply, Operation, Origin, ProposalOutcome, Scope, TableLimits,
+};
 
 /// An encoded key set.
 const SET: &[u8] = b"\x02\x01x\x01y";
@@ -110,9 +112,11 @@ impl Fixture {
         self.handle(Event::Bytes(self.client, &bytes));
     }
 
-    fn forward(&mut self, request_id: u64, key: &[u8], request: ForwardedRequest) {
+    fn forward_release(&mut self, arrived_ms: u64, key: &[u8], scope: Scope, token: u64) {
+        let (origin, release) = (self.client.origin(0, 8), Operation::Release { token });
+        let request = locks::Request::new(origin, arrived_ms, 0, key, release);
         let mut batch = Forwarded::default();
-        batch.push(self.client.origin(0, request_id), 0, key, request);
+        batch.push(&Routed::Request(request.with_scope(scope)));
         self.handle(Event::Message(Message::Shard(ToShard::Forwarded(batch))));
     }
 
@@ -284,7 +288,7 @@ fn parked_requests_time_out_in_arrival_order() {
     f.now_ms = 200;
     f.request(acquire(7, b"c"));
     let (arrived_ms, token) = (5, 1);
-    f.forward(8, b"a", ForwardedRequest::Release { arrived_ms, token });
+    f.forward_release(arrived_ms, b"a", Scope::Key, token);
     assert_eq!(f.shard.next_deadline_ms(), Some(arrived_ms + PARKED_MS));
 }
 
@@ -327,7 +331,7 @@ fn set_release_is_redirected_after_a_transfer() {
         false,
     );
     let (arrived_ms, token) = (0, 3);
-    f.forward(7, SET, ForwardedRequest::ReleaseSet { arrived_ms, token });
+    f.forward_release(arrived_ms, SET, Scope::Set, token);
     f.send(FromReplica::Transferred);
     f.lead(Follower(Some(1)));
     let out = f.shard.table_outputs();

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::locks::{Origin, Owner};
+use crate::locks::{Operation, Origin, Owner, Request};
 
 use super::Setup;
-use super::requests::{Operation, Request};
 
 /// Holds requests in insertion order, each until its own deadline.
 #[derive(Default)]
@@ -29,10 +28,11 @@ enum Owned {
 impl Waitlist {
     /// Resumes were waiters before, so they are bounded by the waiter limits.
     pub fn has_capacity(&self, request: &Request<'_>, setup: &Setup) -> bool {
-        match request.is_resume() {
-            true => setup.fits_resumes(self.resumes, self.key_bytes, setup.limits.parked),
-            false => self.requests.len() - self.resumes < setup.limits.parked,
-        }
+        let count = match request.is_resume() {
+            true => self.resumes,
+            false => self.requests.len() - self.resumes,
+        };
+        setup.fits(request, count, self.key_bytes, setup.limits.parked)
     }
 
     /// Adds a request under an ID that is higher than every earlier one.

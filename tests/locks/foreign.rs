@@ -231,7 +231,8 @@ fn matches_own_removals_by_token() {
         false,
         &mut out,
     );
-    table.release(0, origin(1), 0, hash, b"k", 5, &mut out);
+    let request = crate::release(origin(1), 0, hash, b"k", 5);
+    table.execute(0, &request, &mut out);
     assert_eq!(
         table.apply(0, 6, hash, release(4), true, &mut out),
         Applied::NotFound
@@ -315,16 +316,16 @@ impl Mixed {
                 self.requests += 1;
                 self.pending.insert(origin(self.requests));
                 let (key, hash) = ([key], key_hash(0, &[key]));
-                self.table
-                    .acquire(now, origin(self.requests), now, hash, &key, wait_s, 1, out);
+                let request = crate::acquire(origin(self.requests), now, hash, &key, wait_s, 1);
+                self.table.execute(now, &request, out);
             }
             Step::Release { key, back } => {
                 self.requests += 1;
                 self.pending.insert(origin(self.requests));
                 let token = self.index.saturating_sub(back).max(1);
                 let (key, hash) = ([key], key_hash(0, &[key]));
-                self.table
-                    .release(now, origin(self.requests), now, hash, &key, token, out);
+                let request = crate::release(origin(self.requests), now, hash, &key, token);
+                self.table.execute(now, &request, out);
             }
             Step::Disconnect { back } => {
                 let origin = origin(self.requests.saturating_sub(back));

@@ -13,7 +13,9 @@ mod sets;
 mod snapshot;
 mod step_down;
 
-use ticketing::locks::{Attempt, ClientId, Origin, Owner};
+use ticketing::locks::{
+    Attempt, ClientId, ConnectionId, Operation, Origin, Owner, Request, Waiter,
+};
 
 fn attempt(acquire_id: u64, number: u32) -> Attempt {
     let client = ClientId([0xc1; 16]);
@@ -24,12 +26,31 @@ fn attempt(acquire_id: u64, number: u32) -> Attempt {
 }
 
 fn origin(request_id: u64) -> Origin {
-    Origin {
-        shard: 3,
-        connection: 4,
-        generation: 5,
-        request_id,
+    ConnectionId::default().origin(3, request_id)
+}
+
+fn request_id(origin: Origin) -> u64 {
+    match origin {
+        Origin::Client { request_id, .. } => request_id,
+        _ => panic!("{origin:?} is not a client"),
     }
+}
+
+fn acquire(
+    origin: Origin,
+    arrived_ms: u64,
+    hash: u64,
+    key: &[u8],
+    waiter: impl Into<Waiter>,
+    lease_s: u8,
+) -> Request<'_> {
+    let waiter = waiter.into();
+    let operation = Operation::Acquire { waiter, lease_s };
+    Request::new(origin, arrived_ms, hash, key, operation)
+}
+
+fn release(origin: Origin, arrived_ms: u64, hash: u64, key: &[u8], token: u64) -> Request<'_> {
+    Request::new(origin, arrived_ms, hash, key, Operation::Release { token })
 }
 
 /// Encodes a key set without sorting or validating it.

@@ -184,16 +184,8 @@ impl World {
                     self.waiting.insert(origin, key);
                 }
                 let (name, hash) = name(key);
-                self.table.acquire(
-                    now,
-                    origin,
-                    arrived,
-                    hash,
-                    &name,
-                    wait_s,
-                    lease_s,
-                    &mut self.out,
-                );
+                let request = crate::acquire(origin, arrived, hash, &name, wait_s, lease_s);
+                self.table.execute(now, &request, &mut self.out);
                 self.model
                     .acquire(now, origin, arrived, key, wait_s.into(), lease_s.into());
             }
@@ -217,8 +209,8 @@ impl World {
                     wait_ms,
                 };
                 let ((name, hash), out) = (name(key), &mut self.out);
-                self.table
-                    .acquire(now, origin, arrived, hash, &name, waiter, 2, out);
+                let request = crate::acquire(origin, arrived, hash, &name, waiter, 2);
+                self.table.execute(now, &request, out);
                 self.model.acquire(now, origin, arrived, key, waiter, 2);
                 if let Some((_, LockReply::Queued { sequence, .. })) = out.replies.last() {
                     self.sequences.entry((key, owner)).or_insert(*sequence);
@@ -233,8 +225,8 @@ impl World {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
                 let token = self.model.holder(key).unwrap_or(1) + off;
                 let (name, hash) = name(key);
-                self.table
-                    .release(now, origin, arrived, hash, &name, token, &mut self.out);
+                let request = crate::release(origin, arrived, hash, &name, token);
+                self.table.execute(now, &request, &mut self.out);
                 self.model.release(now, origin, arrived, key, token);
             }
             Step::Disconnect { pick } => {
@@ -347,12 +339,7 @@ impl World {
 
     fn origin(&mut self) -> Origin {
         self.requests += 1;
-        let origin = Origin {
-            shard: 0,
-            connection: 0,
-            generation: 0,
-            request_id: self.requests,
-        };
+        let origin = crate::origin(self.requests);
         self.pending.insert(origin);
         origin
     }

@@ -106,30 +106,14 @@ fn overdue_request_is_not_proposed() {
     ];
     for (request_id, (wait_s, after_ms, reply)) in (1..).zip(late_ms) {
         let late = now_ms - after_ms;
-        table.acquire(
-            now_ms,
-            origin(request_id),
-            late,
-            hash,
-            b"k",
-            wait_s,
-            9,
-            &mut out,
-        );
+        let request = crate::acquire(origin(request_id), late, hash, b"k", wait_s, 9);
+        table.execute(now_ms, &request, &mut out);
         assert_eq!(out.replies, [(origin(request_id), reply)]);
         assert!(out.proposals.is_empty());
         out.clear();
         // One millisecond before its deadline, the request is still proposed.
-        table.acquire(
-            now_ms,
-            origin(request_id),
-            late + 1,
-            hash,
-            b"k",
-            wait_s,
-            9,
-            &mut out,
-        );
+        let request = crate::acquire(origin(request_id), late + 1, hash, b"k", wait_s, 9);
+        table.execute(now_ms, &request, &mut out);
         assert_eq!((out.replies.len(), out.proposals.len()), (0, 1));
         out.clear();
         table.apply(

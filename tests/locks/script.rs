@@ -79,8 +79,8 @@ impl Runner {
             ["release", client, token] => {
                 let (origin, key) = self.client(client);
                 let (now_ms, token, hash) = (self.now_ms, number(token), hash(&key));
-                self.table
-                    .release(now_ms, origin, now_ms, hash, &key, token, &mut self.out);
+                let request = crate::release(origin, now_ms, hash, &key, token);
+                self.table.execute(now_ms, &request, &mut self.out);
             }
             ["apply"] => {
                 let payload = self
@@ -154,16 +154,8 @@ impl Runner {
         let (wait_s, lease_s) = (number(wait_s) as u8, number(lease_s) as u8);
         let now_ms = self.now_ms;
         let out = &mut self.out;
-        self.table.acquire(
-            now_ms,
-            origin,
-            now_ms,
-            hash(&key),
-            &key,
-            wait_s,
-            lease_s,
-            out,
-        );
+        let request = crate::acquire(origin, now_ms, hash(&key), &key, wait_s, lease_s);
+        self.table.execute(now_ms, &request, out);
     }
 
     fn apply(&mut self, command: Command<'_>, own: bool) -> Applied {
@@ -189,12 +181,7 @@ impl Runner {
                 self.names.push(name.into());
                 self.names.len() - 1
             });
-        let origin = Origin {
-            shard: 0,
-            connection: 1,
-            generation: 0,
-            request_id: index as u64 + 1,
-        };
+        let origin = crate::origin(index as u64 + 1);
         (origin, key.as_bytes().to_vec())
     }
 
@@ -204,7 +191,7 @@ impl Runner {
             words.push(applied);
         }
         for (origin, reply) in self.out.replies.drain(..) {
-            let name = &self.names[origin.request_id as usize - 1];
+            let name = &self.names[crate::request_id(origin) as usize - 1];
             let reply = match reply {
                 LockReply::Acquired { token, grant, .. } => {
                     assert_eq!(grant.token(), token);

@@ -2,8 +2,8 @@
 
 use crate::key_set;
 use ticketing::locks::{
-    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Refusal, Shape,
-    Sharding, TableLimits, held_locks, key_hash,
+    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Outputs, Refusal, Shape, Sharding,
+    TableLimits, held_locks, key_hash,
 };
 
 const SEED: u64 = 9;
@@ -254,21 +254,19 @@ fn waiter_for_a_member_is_granted_after_the_set() {
     node.serve(0);
     let hash = key_hash(SEED, b"d");
     let owner = usize::from(ticketing::locks::owner_of(hash, 3));
-    let origin = |request_id| Origin {
-        shard: 0,
-        connection: 1,
-        generation: 1,
-        request_id,
-    };
+    let origin = crate::origin;
     let table = &mut node.tables[owner];
-    table.acquire(1, origin(1), 1, hash, b"d", 0, 1, &mut node.out);
+    let request = crate::acquire(origin(1), 1, hash, b"d", 0, 1);
+    table.execute(1, &request, &mut node.out);
     assert_eq!(
         node.out.replies,
         [(origin(1), LockReply::Busy(Refusal::KeyHeld))]
     );
-    table.acquire(1, origin(2), 1, hash, b"d", 9, 1, &mut node.out);
+    let request = crate::acquire(origin(2), 1, hash, b"d", 9, 1);
+    table.execute(1, &request, &mut node.out);
     // Releasing a single key of the set is rejected.
-    table.release(1, origin(3), 1, hash, b"d", token, &mut node.out);
+    let request = crate::release(origin(3), 1, hash, b"d", token);
+    table.execute(1, &request, &mut node.out);
     assert_eq!(
         node.out.replies[1..],
         [(origin(3), LockReply::GroupMismatch)]

@@ -26,14 +26,14 @@ impl Table {
 
     fn acquire(&mut self, id: u64) {
         let hash = key_hash(0, KEY);
-        self.table
-            .acquire(0, origin(id), 0, hash, KEY, 9, 20, &mut self.out);
+        let request = crate::acquire(origin(id), 0, hash, KEY, 9, 20);
+        self.table.execute(0, &request, &mut self.out);
     }
 
     fn release(&mut self, id: u64, token: u64) {
         let hash = key_hash(0, KEY);
-        self.table
-            .release(0, origin(id), 0, hash, KEY, token, &mut self.out);
+        let request = crate::release(origin(id), 0, hash, KEY, token);
+        self.table.execute(0, &request, &mut self.out);
     }
 
     /// Commits and applies all proposals. `own` informs the table whether this node proposed them.
@@ -63,7 +63,7 @@ impl Table {
     fn replies(&mut self) -> Vec<(u64, LockReply)> {
         let replies = self.out.replies.drain(..);
         replies
-            .map(|(origin, reply)| (origin.request_id, reply))
+            .map(|(origin, reply)| (crate::request_id(origin), reply))
             .collect()
     }
 

@@ -1,7 +1,9 @@
 //! One shard's lock table, with every proposal committed immediately.
 
 use criterion::{Criterion, Throughput};
-use ticketing::locks::{Command, LockReply, LockTable, Origin, Outputs, TableLimits, key_hash};
+use ticketing::locks::{
+    Command, ConnectionId, LockReply, LockTable, Operation, Outputs, Request, TableLimits, key_hash,
+};
 
 const HELD: usize = 1_000_000;
 const QUEUE_LENGTHS: [usize; 3] = [1, 1_000, 100_000];
@@ -101,29 +103,20 @@ impl Shard {
     }
 
     fn release(&mut self, key: &Key, token: u64) {
-        let origin = self.origin();
-        let (hash, name) = (key.hash, key.name.as_bytes());
-        self.table
-            .release(0, origin, 0, hash, name, token, &mut self.out);
+        self.execute(key, Operation::Release { token });
         self.commit(key);
     }
 
     fn request(&mut self, key: &Key) {
-        let origin = self.origin();
-        let (hash, name) = (key.hash, key.name.as_bytes());
-        let out = &mut self.out;
-        self.table
-            .acquire(0, origin, 0, hash, name, WAIT_S, LEASE_S, out);
+        let (waiter, lease_s) = (WAIT_S.into(), LEASE_S);
+        self.execute(key, Operation::Acquire { waiter, lease_s });
     }
 
-    fn origin(&mut self) -> Origin {
+    fn execute(&mut self, key: &Key, operation: Operation) {
         self.requests += 1;
-        Origin {
-            shard: 0,
-            connection: 0,
-            generation: 0,
-            request_id: self.requests,
-        }
+        let origin = ConnectionId::default().origin(0, self.requests);
+        let request = Request::new(origin, 0, key.hash, key.name.as_bytes(), operation);
+        self.table.execute(0, &request, &mut self.out);
     }
 
     /// Applies the pending proposals, which must all concern `key`.

@@ -7,28 +7,19 @@ use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
 use crate::locks::owner::Waiter;
 use crate::locks::refusal::Refusal;
+use crate::locks::request::Request;
 use crate::locks::reservations::{ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
-use crate::locks::types::{GrantRef, LockReply, Origin, Outputs};
+use crate::locks::types::{GrantRef, LockReply, Outputs};
 
 use super::{Completion, SetRequest, State};
 
 impl LockTable {
-    /// Handles an acquire of all of `keys`. This table must own the first key.
-    ///
-    /// # Panics
-    /// If the lease is out of range. The caller validates requests.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "avoids copying the request into a struct"
-    )]
-    pub fn acquire_set(
+    pub(in crate::locks) fn acquire_set(
         &mut self,
-        now_ms: u64,
-        origin: Origin,
-        arrived_ms: u64,
+        request: &Request<'_>,
         keys: KeySet<'_>,
-        waiter: impl Into<Waiter>,
+        waiter: Waiter,
         lease_s: u8,
         out: &mut Outputs,
     ) {
@@ -36,7 +27,7 @@ impl LockTable {
             (LEASE_S_MIN..=LEASE_S_MAX).contains(&lease_s),
             "acquire_set: lease out of bounds"
         );
-        let (waiter, arrived_ms) = (waiter.into(), arrived_ms.min(self.observe(now_ms)));
+        let (origin, arrived_ms) = (request.origin, request.arrived_ms.min(self.now_ms));
         self.flush_set_messages(out);
         let timeout_ms = match self.grant_deadline_ms(arrived_ms, waiter) {
             Ok(timeout_ms) => timeout_ms,
@@ -228,7 +219,7 @@ impl LockTable {
         let in_time = self.now_ms < request.deadline_ms;
         let is_wanted = request.origin.is_some() && in_time && all;
         let reply = if is_wanted {
-            let grant = GrantRef::of_set(token);
+            let grant = GrantRef { slot: None, token };
             LockReply::Acquired {
                 token,
                 grant,

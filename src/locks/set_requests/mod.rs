@@ -11,9 +11,10 @@ use crate::bug;
 use crate::locks::keyset::KeySet;
 use crate::locks::owner::{Attempt, Owner, Sequence};
 use crate::locks::refusal::Refusal;
+use crate::locks::request::Origin;
 use crate::locks::reservations::{Reservation, SetMessage};
 use crate::locks::table::LockTable;
-use crate::locks::types::{LockReply, Origin, Outputs};
+use crate::locks::types::{LockReply, Outputs};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {

@@ -2,30 +2,26 @@
 
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::RELEASE_REPLY_MS;
+use crate::locks::request::Request;
 use crate::locks::reservations::SetMessage;
 use crate::locks::table::{LockTable, Role};
-use crate::locks::types::{LockReply, Origin, Outputs};
+use crate::locks::types::{LockReply, Outputs};
 
 use super::{Completion, SetRequest, State};
 
 impl LockTable {
-    /// Handles a release of all of `keys`. This table must own the first key.
-    ///
-    /// The ReadIndex requirement of [`LockTable::release`] also applies here.
-    pub fn release_set(
+    pub(in crate::locks) fn release_set(
         &mut self,
-        now_ms: u64,
-        origin: Origin,
-        arrived_ms: u64,
+        request: &Request<'_>,
         keys: KeySet<'_>,
         token: u64,
         out: &mut Outputs,
     ) {
-        let now_ms = self.observe(now_ms);
+        let (origin, arrived_ms) = (request.origin, request.arrived_ms.min(self.now_ms));
         if self.role == Role::Following {
             return self.reply(origin, LockReply::NotActive, out);
         }
-        let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_REPLY_MS);
+        let deadline_ms = arrived_ms.saturating_add(RELEASE_REPLY_MS);
         let mut request = SetRequest::new(origin, State::Releasing, keys, arrived_ms, deadline_ms);
         match self.sets.keys_of(token) {
             Some(of) if of != keys => {
@@ -95,30 +91,21 @@ impl LockTable {
         self.flush_set_messages(out);
     }
 
-    /// Releases the lock `key`, or the key set whose first key is `key`. Used for releases from
-    /// peers and operators, which name only a set's first key.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "avoids copying the request into a struct"
-    )]
-    pub fn release_grant(
+    /// Releases the request's key, or the key set that starts with it.
+    pub(in crate::locks) fn release_grant(
         &mut self,
-        now_ms: u64,
-        origin: Origin,
-        arrived_ms: u64,
-        key_hash: u64,
-        key: &[u8],
+        request: &Request<'_>,
         token: u64,
         out: &mut Outputs,
     ) {
         let of = self.sets.keys_of(token);
-        match of.filter(|keys| keys.first() == key) {
+        match of.filter(|keys| keys.first() == &*request.key) {
             Some(keys) => {
                 let keys: Box<[u8]> = keys.as_bytes().into();
                 let keys = KeySet::known(&keys);
-                self.release_set(now_ms, origin, arrived_ms, keys, token, out);
+                self.release_set(request, keys, token, out);
             }
-            None => self.release(now_ms, origin, arrived_ms, key_hash, key, token, out),
+            None => self.release(request, token, out),
         }
     }
 

@@ -412,10 +412,9 @@ fn waiting_for_a_held_key_is_not_overload() {
         f.tick();
         for _ in 0..8 {
             // No client sends this release, so the waiters' grants are the only samples.
-            let release = f
-                .shard
-                .internal_release(requests::OWN_ORPHAN, 0, b"a", token);
-            f.shard.submit(release);
+            let origin = Origin::Operator { number: 0 };
+            let release = f.shard.internal_release(origin, b"a", token);
+            f.shard.route(0, Routed::Request(release));
             f.commit_proposals();
             token = f.shard.table().applied_token();
             assert!(f.replies().iter().any(|it| matches!(it, Acquired { .. })));

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{attempt, key_set};
 use ticketing::locks::{
-    Command, GrantRef, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, ProposalOutcome,
-    Remaining, Sequence, SetMessage, Sharding, TableLimits, Waiter, key_hash, owner_of,
+    Command, GrantRef, KeySet, LockReply, LockTable, Orphan, Outputs, ProposalOutcome, Remaining,
+    Scope, Sequence, SetMessage, Sharding, TableLimits, Waiter, key_hash, owner_of,
 };
 
 const SEED: u64 = 9;
@@ -118,15 +118,6 @@ impl Node {
         Some(table.lock(self.now_ms, hash, key.as_bytes())?.waiters)
     }
 
-    fn origin(id: u64) -> Origin {
-        Origin {
-            shard: 0,
-            connection: 3,
-            generation: 1,
-            request_id: id,
-        }
-    }
-
     /// Acquires a key or key set, and returns the request ID.
     pub fn acquire<S: AsRef<str>>(
         &mut self,
@@ -136,17 +127,27 @@ impl Node {
     ) -> u64 {
         let id = self.register(keys, true);
         let owner = self.owner(keys[0].as_ref());
-        let (now_ms, origin) = (self.now_ms, Self::origin(id));
+        let (now_ms, origin) = (self.now_ms, crate::origin(id));
         let table = &mut self.tables[usize::from(owner)];
         if let [key] = keys {
             let key = key.as_ref().as_bytes();
             let hash = key_hash(SEED, key);
             let out = &mut self.out;
-            table.acquire(now_ms, origin, now_ms, hash, key, waiter, lease_s, out);
+            let request = crate::acquire(origin, now_ms, hash, key, waiter, lease_s);
+            table.execute(now_ms, &request, out);
         } else {
             let bytes = key_set(keys.iter().map(AsRef::as_ref));
             let keys = KeySet::parse(&bytes).expect("a set");
-            table.acquire_set(now_ms, origin, now_ms, keys, waiter, lease_s, &mut self.out);
+            let request = crate::acquire(
+                origin,
+                now_ms,
+                key_hash(SEED, keys.first()),
+                &bytes,
+                waiter,
+                lease_s,
+            )
+            .with_scope(Scope::Set);
+            table.execute(now_ms, &request, &mut self.out);
         }
         self.drain(owner);
         id
@@ -193,16 +194,20 @@ impl Node {
     pub fn release<S: AsRef<str>>(&mut self, keys: &[S], token: u64) -> u64 {
         let id = self.register(keys, false);
         let owner = self.owner(keys[0].as_ref());
-        let (now_ms, origin) = (self.now_ms, Self::origin(id));
+        let (now_ms, origin) = (self.now_ms, crate::origin(id));
         let table = &mut self.tables[usize::from(owner)];
         if let [key] = keys {
             let key = key.as_ref().as_bytes();
             let hash = key_hash(SEED, key);
-            table.release(now_ms, origin, now_ms, hash, key, token, &mut self.out);
+            let request = crate::release(origin, now_ms, hash, key, token);
+            table.execute(now_ms, &request, &mut self.out);
         } else {
             let bytes = key_set(keys.iter().map(AsRef::as_ref));
             let keys = KeySet::parse(&bytes).expect("a set");
-            table.release_set(now_ms, origin, now_ms, keys, token, &mut self.out);
+            let request =
+                crate::release(origin, now_ms, key_hash(SEED, keys.first()), &bytes, token)
+                    .with_scope(Scope::Set);
+            table.execute(now_ms, &request, &mut self.out);
         }
         self.drain(owner);
         id
@@ -229,7 +234,7 @@ impl Node {
             key_hash(SEED, request.keys[0].as_bytes()),
             self.tables.len(),
         );
-        self.tables[usize::from(owner)].disconnect(self.now_ms, Self::origin(id));
+        self.tables[usize::from(owner)].disconnect(self.now_ms, crate::origin(id));
         self.advance(owner);
     }
 
@@ -247,15 +252,9 @@ impl Node {
             let id = self.register(&[&key], false);
             let owner = self.owner(&key);
             let (now_ms, key, hash) = (self.now_ms, key.as_bytes(), key_hash(SEED, key.as_bytes()));
-            self.tables[usize::from(owner)].release_grant(
-                now_ms,
-                Self::origin(id),
-                now_ms,
-                hash,
-                key,
-                orphan.token,
-                &mut self.out,
-            );
+            let request = crate::release(crate::origin(id), now_ms, hash, key, orphan.token)
+                .with_scope(Scope::FirstKey);
+            self.tables[usize::from(owner)].execute(now_ms, &request, &mut self.out);
             self.drain(owner);
         }
     }
@@ -474,7 +473,7 @@ impl Node {
     fn drain(&mut self, shard: u16) {
         let mut out = std::mem::take(&mut self.out);
         for (origin, reply) in out.replies.drain(..) {
-            let id = origin.request_id;
+            let id = crate::request_id(origin);
             let request = self.requests.get_mut(&id).expect("a known request");
             assert!(
                 !request.is_gone,

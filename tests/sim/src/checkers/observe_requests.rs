@@ -1,6 +1,6 @@
 //! Passes the events of clients and shards to the checkers.
 
-use ticketing::channels::messages::{FromReplica, LeaderState, ToShard};
+use ticketing::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
 use ticketing::locks::{KeySet, LockReply, Origin, SetMessage, Waiter, key_hash, owner_of};
 use ticketing::shard::{Event, Message};
 use ticketing_client::sans_io::Grant;
@@ -52,11 +52,9 @@ impl Checkers {
                 .arrived(node, socket, request, self.now_us / 1_000);
         }
         if request.acquires().is_some() && KeySet::parse(&request.name).is_none() {
-            match owner_of(
-                key_hash(process.key_seed, &request.name),
-                process.shards.len(),
-            ) == origin.shard
-            {
+            let hash = key_hash(process.key_seed, &request.name);
+            let owner = owner_of(hash, process.shards.len());
+            match matches!(origin, Origin::Client { shard, .. } if shard == owner) {
                 true => self.reached_owner(node, request.id),
                 false => drop(self.forwarded.insert((node, origin), request.id)),
             }
@@ -111,8 +109,10 @@ impl Checkers {
     fn shard_message(&mut self, node: usize, message: &ToShard, is_settled: bool) {
         match message {
             ToShard::Forwarded(forwarded) => {
-                for (origin, ..) in forwarded.iter() {
-                    if let Some(id) = self.forwarded.remove(&(node, origin)) {
+                for routed in forwarded.iter() {
+                    if let Routed::Request(request) = routed
+                        && let Some(id) = self.forwarded.remove(&(node, request.origin))
+                    {
                         self.reached_owner(node, id);
                     }
                 }

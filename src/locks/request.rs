@@ -1,0 +1,141 @@
+//! A request, in the one form that it keeps from its frame to the lock table.
+
+use std::borrow::Cow;
+
+use super::keyset::KeySet;
+use super::owner::{Owner, Waiter};
+use super::reservations::Reservation;
+
+/// A validated request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request<'a> {
+    /// Where the reply goes.
+    pub origin: Origin,
+    /// On the process clock. Waits and reply deadlines count from it.
+    pub arrived_ms: u64,
+    /// The hash of the key, or of a key set's first key. It selects the shard.
+    pub key_hash: u64,
+    /// Borrowed from the read buffer, unless the request has to wait outside the table.
+    pub key: Cow<'a, [u8]>,
+    /// How to interpret `key`.
+    pub scope: Scope,
+    /// Applies to all keys in the scope, atomically.
+    pub operation: Operation,
+}
+
+impl<'a> Request<'a> {
+    /// Creates a request for a single key.
+    pub fn new(
+        origin: Origin,
+        arrived_ms: u64,
+        key_hash: u64,
+        key: &'a [u8],
+        operation: Operation,
+    ) -> Self {
+        Self {
+            origin,
+            arrived_ms,
+            key_hash,
+            key: key.into(),
+            scope: Scope::Key,
+            operation,
+        }
+    }
+
+    /// Changes how the key is interpreted.
+    #[must_use]
+    pub fn with_scope(self, scope: Scope) -> Self {
+        Self { scope, ..self }
+    }
+
+    /// `None` unless this is an acquire.
+    pub fn waiter(&self) -> Option<Waiter> {
+        match self.operation {
+            Operation::Acquire { waiter, .. } => Some(waiter),
+            Operation::Release { .. } | Operation::Cancel { .. } => None,
+        }
+    }
+
+    /// Whether this is an acquire that was sent before, to any node.
+    pub fn is_resume(&self) -> bool {
+        self.waiter().is_some_and(Waiter::is_resume)
+    }
+
+    pub(super) fn key_set(&self) -> Option<KeySet<'_>> {
+        (self.scope == Scope::Set).then(|| match KeySet::parse(&self.key) {
+            Some(keys) => keys,
+            None => unreachable!("key sets are validated on arrival"),
+        })
+    }
+}
+
+/// The keys that a request covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Exactly one key.
+    Key,
+    /// An encoded [`KeySet`].
+    Set,
+    /// One key, or the key set that starts with it. Cancels, peers and operators name a set this way.
+    FirstKey,
+}
+
+/// The change that a request makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum Operation {
+    /// Takes the lock for `lease_s`, counted from the grant.
+    Acquire { waiter: Waiter, lease_s: u8 },
+    /// Ends the grant with this fencing token.
+    Release { token: u64 },
+    /// Ends the owner's acquire, whether it is waiting or granted.
+    Cancel { owner: Owner },
+}
+
+/// Identifies a request and the receiver of its reply. Must be unique among pending requests, so
+/// `arrived_ms` distinguishes the retries of a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
+pub enum Origin {
+    /// A client, whose connection belongs to `shard`.
+    Client {
+        shard: u16,
+        connection: ConnectionId,
+        request_id: u64,
+    },
+    /// A former leader that releases its orphaned grant. The shard numbers its peers.
+    Peer {
+        number: u32,
+        token: u64,
+        arrived_ms: u64,
+    },
+    /// This shard, releasing its own orphaned grant.
+    Orphan { token: u64, arrived_ms: u64 },
+    /// An operator's forced release, numbered by the shard.
+    Operator { number: u32 },
+    /// A key set that waits for one of its keys. It gets set messages instead of replies.
+    Reservation(Reservation),
+}
+
+// Every waiter stores an origin.
+const _: () = assert!(size_of::<Origin>() <= 24);
+
+/// Identifies a connection on its shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId {
+    /// A small index, reused once the connection has closed.
+    pub index: u32,
+    /// Distinguishes connections that have used the same index.
+    pub generation: u32,
+}
+
+impl ConnectionId {
+    /// The origin of a request that arrived on this connection.
+    pub fn origin(self, shard: u16, request_id: u64) -> Origin {
+        Origin::Client {
+            shard,
+            connection: self,
+            request_id,
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Parses a connection's bytes into requests, and cleans up when it closes.
+
+use std::num::NonZeroU32;
+
+use ticketing_protocol::extension::{
+    ExtReply, ExtRequest, ParsedExt, Target, VERSION, parse_ext_request,
+};
+use ticketing_protocol::reply::Reply;
+use ticketing_protocol::request::{Refused, Request as Frame, parse_request};
+
+use crate::channels::messages::Routed;
+use crate::locks::{Attempt, Operation, Origin, Owner, Request, Scope, Waiter};
+
+use super::connections::Dialect;
+use super::{ConnectionId, Shard};
+
+/// The client violated the protocol.
+struct Malformed;
+
+impl Shard {
+    pub(super) fn on_bytes(&mut self, id: ConnectionId, bytes: &[u8]) {
+        let Some(mut partial) = self.connections.begin_read(id) else {
+            return;
+        };
+        match self.parse(id, &mut partial, bytes) {
+            Ok(()) => self.connections.end_read(self.now_ms(), id, partial),
+            Err(Malformed) => {
+                self.setup.counters.malformed.add(1);
+                self.connections.close(id);
+            }
+        }
+    }
+
+    /// Cancels a closed connection's acquires and releases its unwritten grants.
+    pub(super) fn on_closed(&mut self, id: ConnectionId) {
+        let Some(connection) = self.connections.remove(id) else {
+            return;
+        };
+        if let Dialect::Extended(client) = connection.dialect() {
+            self.setup.flags.extended_closed();
+            self.clients
+                .disconnected(client, self.setup.limits.departed_clients);
+        }
+        for acquire in connection.acquires() {
+            let origin = id.origin(self.setup.id, acquire.request_id);
+            self.route(acquire.shard, Routed::Disconnect(origin));
+        }
+        for (shard, grant) in connection.unwritten_grants() {
+            self.route(shard, Routed::Undelivered(grant));
+        }
+    }
+
+    /// Parses frames in place. Only a frame that spans reads is copied, into `partial`.
+    fn parse(
+        &mut self,
+        id: ConnectionId,
+        partial: &mut Vec<u8>,
+        mut bytes: &[u8],
+    ) -> Result<(), Malformed> {
+        loop {
+            let in_place = partial.is_empty();
+            let input = if in_place { bytes } else { &partial[..] };
+            let dialect = self.connections.get(id).ok_or(Malformed)?.dialect();
+            let parsed = match (dialect, input.first()) {
+                (Dialect::Extended(_), _)
+                | (Dialect::Undecided, Some(&ExtRequest::HELLO_OPCODE)) => parse_ext_request(input),
+                _ => parse_request(input).into(),
+            };
+            match parsed {
+                ParsedExt::Malformed(_) => return Err(Malformed),
+                ParsedExt::Incomplete { .. } if bytes.is_empty() => return Ok(()),
+                ParsedExt::Incomplete { need } => {
+                    let (head, rest) = bytes.split_at(bytes.len().min(need - partial.len()));
+                    partial.extend_from_slice(head);
+                    bytes = rest;
+                }
+                ParsedExt::Frame { request, consumed } => {
+                    self.on_frame(id, request)?;
+                    match in_place {
+                        true => bytes = &bytes[consumed..],
+                        false => drop(partial.drain(..consumed)),
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_frame(
+        &mut self,
+        id: ConnectionId,
+        frame: Result<ExtRequest<'_>, Refused>,
+    ) -> Result<(), Malformed> {
+        let connection = self.connections.get_mut(id).ok_or(Malformed)?;
+        let dialect = connection.dialect();
+        if dialect == Dialect::Undecided {
+            if let Ok(ExtRequest::Hello {
+                client_id, name, ..
+            }) = frame
+            {
+                let address = connection.choose(Dialect::Extended(client_id));
+                self.clients.connected(client_id, name, address);
+                self.setup.flags.extended_opened();
+                let (version, (term, slot)) = (VERSION, self.leadership.announced());
+                self.reply(
+                    id,
+                    ExtReply::Hello {
+                        version,
+                        term,
+                        slot,
+                    },
+                );
+                return Ok(());
+            }
+            connection.choose(Dialect::V3);
+        }
+        let request_id = match &frame {
+            Ok(ExtRequest::Ping) => {
+                self.reply(id, ExtReply::Pong);
+                return Ok(());
+            }
+            Ok(frame) => frame.request_id().ok_or(Malformed)?,
+            Err(refused) => refused.request_id,
+        };
+        if connection.is_in_flight(request_id) {
+            return Err(Malformed);
+        }
+        match frame {
+            Ok(frame) => {
+                let origin = id.origin(self.setup.id, request_id);
+                let request = self.request_of(frame, dialect, origin).ok_or(Malformed)?;
+                self.on_request(id, request_id, request);
+            }
+            Err(Refused { code, .. }) => self.reply(id, Reply::Error { request_id, code }),
+        }
+        Ok(())
+    }
+
+    /// `None` if the frame is not a request for a lock.
+    fn request_of<'a>(
+        &self,
+        frame: ExtRequest<'a>,
+        dialect: Dialect,
+        origin: Origin,
+    ) -> Option<Request<'a>> {
+        use ExtRequest::V3;
+        use Operation::{Acquire, Cancel, Release};
+        use Target::{Key, Set};
+        let acquire = |waiter, lease_s| Acquire { waiter, lease_s };
+        let owner = |acquire_id| match dialect {
+            Dialect::Extended(client) => Some(Owner { client, acquire_id }),
+            Dialect::Undecided | Dialect::V3 => None,
+        };
+        let (target, operation) = match frame {
+            V3(Frame::Acquire {
+                key,
+                wait_s,
+                lease_s,
+                ..
+            }) => (Key(key), acquire(Waiter::Anonymous { wait_s }, lease_s)),
+            V3(Frame::AcquireSet {
+                keys,
+                wait_s,
+                lease_s,
+                ..
+            }) => (Set(keys), acquire(Waiter::Anonymous { wait_s }, lease_s)),
+            V3(Frame::Release { key, token, .. }) => (Key(key), Release { token }),
+            V3(Frame::ReleaseSet { keys, token, .. }) => (Set(keys), Release { token }),
+            ExtRequest::Acquire(frame) => {
+                let (owner, number) = (owner(frame.acquire_id)?, NonZeroU32::new(frame.attempt)?);
+                let waiter = Waiter::Owned {
+                    attempt: Attempt { owner, number },
+                    sequence: frame.sequence,
+                    wait_ms: frame.wait_ms,
+                };
+                (frame.target, acquire(waiter, frame.lease_s))
+            }
+            ExtRequest::Cancel {
+                acquire_id, key, ..
+            } => {
+                let owner = owner(acquire_id)?;
+                (Key(key), Cancel { owner })
+            }
+            ExtRequest::Hello { .. } | ExtRequest::Ping => return None,
+        };
+        let (key, scope) = match (target, operation) {
+            (Key(key), Cancel { .. }) => (key, Scope::FirstKey),
+            (Key(key), _) => (key, Scope::Key),
+            (Set(keys), _) => (keys.as_bytes(), Scope::Set),
+        };
+        let key_hash = self.hash(target.first_key());
+        Some(Request::new(origin, self.now_ms(), key_hash, key, operation).with_scope(scope))
+    }
+}
