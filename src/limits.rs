@@ -317,7 +317,7 @@ pub const HANDSHAKE_MS_DEFAULT: u32 = 10_000;
 pub const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(7);
 
 /// The time that a shard spends on new connections before it serves the established ones again.
-/// Thousands of TLS handshakes in a row would take longer than an election timeout.
+/// Thousands of TLS handshakes in a row would delay their replies by seconds.
 pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);
 
 /// Listen backlog per shard. The kernel caps it at `net.core.somaxconn`.
@@ -371,9 +371,6 @@ pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 pub const CLIENT_YIELD_BYTES: usize = 128 * 1024;
 /// Likewise for the number of reads. A TLS read takes 4 KiB, however little plaintext that holds.
 pub const CLIENT_YIELD_READS: usize = 32;
-/// The time that a shard spends reading from clients, or writing to them, before it pauses for the
-/// executor's other tasks. Serving thousands of connections in a row could outlast an election timeout.
-pub const CLIENT_SLICE: Duration = Duration::from_millis(10);
 
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
@@ -565,11 +562,6 @@ pub const KEEPALIVE_PROBES: u32 = 3;
 const _: () = assert!(READ_BUFFER_BYTES >= 4 * ticketing_protocol::limits::EXT_REQUEST_FRAME_MAX);
 // An acquire with wait 0 must outlast the longest randomized election timeout.
 const _: () = assert!(2 * *ELECTION_TIMEOUT_MS.end() < crate::locks::limits::TRY_REPLY_MS);
-// Raft may wait for a slice each of handshakes, reads and writes, in both directions of a heartbeat.
-const _: () = assert!(
-    2 * (HANDSHAKE_SLICE.as_millis() + 2 * CLIENT_SLICE.as_millis())
-        < *ELECTION_TIMEOUT_MS.start() as u128
-);
 // A leadership transfer can take one election timeout to fail.
 const _: () = assert!(*ELECTION_TIMEOUT_MS.end() < ADMIN_COMMAND_TIMEOUT.as_millis() as u64);
 // An acquire with wait 0 must outlast the grace period.

@@ -42,6 +42,12 @@ impl Doorbell {
         }
     }
 
+    /// Discards a pending wake-up. The loop being woken must poll its channels afterward.
+    pub fn clear(&self) {
+        // Unlike a store, the swap makes the items of the discarded wake-up visible.
+        self.rung.swap(false, Ordering::AcqRel);
+    }
+
     /// Returns `Ready` if `ring` was called since this last returned `Ready`. Only the loop being
     /// woken may call this.
     pub fn poll_rung(&self, cx: &mut Context<'_>) -> Poll<()> {

@@ -27,7 +27,7 @@ pub use executor::{
 pub use file::DirectFile;
 pub use glommio::timer::sleep;
 pub use net::{Listener, Socket, ThreadedListener};
-pub use throttle::{Throttle, pause};
+pub use throttle::Throttle;
 
 /// The process clock: monotonic time since a start shared by all executors.
 #[derive(Clone, Copy, Debug)]

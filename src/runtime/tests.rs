@@ -477,7 +477,7 @@ fn throttled_work_lets_timers_run() {
 }
 
 #[test]
-fn throttle_barrier_waits_for_queued_work_but_not_for_cancelled_work() {
+fn throttle_runs_work_in_order_and_skips_cancelled_work() {
     run(|| async {
         // With an empty slice, the throttle pauses before every poll.
         let throttle = Rc::new(Throttle::new(Duration::ZERO));
@@ -494,7 +494,7 @@ fn throttle_barrier_waits_for_queued_work_but_not_for_cancelled_work() {
         sleep(Duration::from_millis(1)).await;
         assert_eq!(done.get(), 0);
         drop(cancelled);
-        throttle.barrier().await;
+        throttle.run(async {}).await;
         assert_eq!(done.get(), 10);
     });
 }

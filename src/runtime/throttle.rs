@@ -21,7 +21,7 @@ pub struct Throttle {
     slice: Duration,
     used: Cell<Duration>,
     next_ticket: Cell<u64>,
-    /// The wakers by ticket number. The lowest number has its turn.
+    /// The wakers by ticket number. The lowest number runs next.
     queue: RefCell<BTreeMap<u64, Waker>>,
 }
 
@@ -49,9 +49,9 @@ impl Throttle {
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
-            let ticket = self.wait_for_turn().await;
+            let ticket = self.wait_until_first().await;
             if self.used.get() >= self.slice {
-                pause().await;
+                super::sleep(PAUSE).await;
                 self.used.take();
             }
             let began = Instant::now();
@@ -65,12 +65,7 @@ impl Throttle {
         }
     }
 
-    /// Waits until every future that is queued now has been polled.
-    pub async fn barrier(&self) {
-        self.wait_for_turn().await;
-    }
-
-    async fn wait_for_turn(&self) -> Ticket<'_> {
+    async fn wait_until_first(&self) -> Ticket<'_> {
         let number = self.next_ticket.replace(self.next_ticket.get() + 1);
         let ticket = Ticket {
             throttle: self,
@@ -99,12 +94,6 @@ impl Drop for Ticket<'_> {
             waker.wake_by_ref();
         }
     }
-}
-
-/// Lets the executor poll for I/O and run its other tasks. Unlike [`super::yield_to_reactor`], this
-/// does not end early when something else wakes the task.
-pub async fn pause() {
-    super::sleep(PAUSE).await;
 }
 
 /// Suspends the task until a waker that it has already registered is called.

@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
 use crate::limits::{
-    BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_SLICE, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
+    BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
     HANDSHAKE_SLICE, READ_BUFFER_BYTES,
 };
 use crate::locks::Refusal;
@@ -41,36 +41,14 @@ struct Driver {
     read_since_us: Option<u64>,
 }
 
-/// Keeps a shard's connections from starving the other tasks of its executor, such as Raft.
-struct Throttles {
-    handshakes: Throttle,
-    /// Covers closes too, because a read detects them.
-    reads: Throttle,
-}
-
-/// Why [`Driver::run_actions`] returned.
-enum Actions {
-    Done,
-    SliceEnded,
-    Stopped,
-}
-
 /// Runs a shard until shutdown is complete.
 pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: HandshakeConfig) {
     let (doorbell, flags) = (Arc::clone(&setup.doorbell), Arc::clone(&setup.flags));
-    let driver = Rc::new(RefCell::new(Driver {
-        counters: Arc::clone(&setup.counters),
-        tcp_timeout: Duration::from_millis(setup.limits.silence_ms.into()) + CLIENT_PROBE_INTERVAL,
-        shard: Shard::new(setup, clock.now_us()),
-        clock,
-        sockets: HashMap::new(),
-        read_buffer: vec![0; READ_BUFFER_BYTES],
-        read_since_us: None,
-    }));
-    let throttles = Rc::new(Throttles {
-        handshakes: Throttle::new(HANDSHAKE_SLICE),
-        reads: Throttle::new(CLIENT_SLICE),
-    });
+    let counters = Arc::clone(&setup.counters);
+    let tcp_timeout = Duration::from_millis(setup.limits.silence_ms.into()) + CLIENT_PROBE_INTERVAL;
+    let shard = Shard::new(setup, clock.now_us());
+    let driver = Driver::new(shard, clock, counters, tcp_timeout);
+    let driver = Rc::new(RefCell::new(driver));
     let listen = || {
         let listener = Listener::bind(address).unwrap_or_else(|error| {
             Fatal::Listen.exit(format_args!(
@@ -78,8 +56,7 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             ))
         });
         flags.shard_listens();
-        let (driver, throttles) = (Rc::clone(&driver), Rc::clone(&throttles));
-        runtime::spawn_local(accept(driver, listener, gate.clone(), throttles));
+        runtime::spawn_local(accept(Rc::clone(&driver), listener, gate.clone()));
     };
     let mut alarm = Alarm::default();
     loop {
@@ -99,31 +76,23 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
             runtime::yield_to_reactor().await;
         }
-        // Finish the queued reads first. They may hold a close, a resume or a heartbeat that must
-        // stop this turn from sending a grant or firing a timer.
-        throttles.reads.barrier().await;
-        let tick_us = driver.borrow_mut().tick();
-        loop {
-            let actions = driver.borrow_mut().run_actions(tick_us, listen);
-            match actions {
-                Actions::Done => break,
-                Actions::SliceEnded => runtime::pause().await,
-                Actions::Stopped => return,
-            }
+        // Let the connections that the reactor found ready read first. They may hold a close, a
+        // resume or a heartbeat that must stop this turn from sending a grant or firing a timer.
+        yield_now().await;
+        // Those reads rang the doorbell, but need no turn other than this one.
+        doorbell.clear();
+        if driver.borrow_mut().turn(listen).is_break() {
+            return;
         }
     }
 }
 
-async fn accept(
-    driver: Rc<RefCell<Driver>>,
-    listener: Listener,
-    gate: HandshakeConfig,
-    throttles: Rc<Throttles>,
-) {
+async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
+    let throttle = Rc::new(Throttle::new(HANDSHAKE_SLICE));
     loop {
-        // Accepting takes turns with the handshakes in progress, so that those finish quickly.
+        // Accepts alternate with the handshakes in progress, so that those finish quickly.
         // Otherwise a burst would have them all advance together, and all time out.
-        match throttles.handshakes.run(listener.accept()).await {
+        match throttle.run(listener.accept()).await {
             Ok(socket) if socket.age().is_ok_and(|age| age > BACKLOG_WAIT_MAX) => {
                 let counters = &driver.borrow().counters;
                 counters.accepted.add(1);
@@ -131,8 +100,8 @@ async fn accept(
                 socket.close();
             }
             Ok(socket) if driver.borrow_mut().shard.admit_connection() => {
-                let (driver, throttles) = (Rc::clone(&driver), Rc::clone(&throttles));
-                runtime::spawn_local(connection(driver, socket, gate.clone(), throttles));
+                let (driver, throttle) = (Rc::clone(&driver), Rc::clone(&throttle));
+                runtime::spawn_local(connection(driver, socket, gate.clone(), throttle));
             }
             Ok(socket) => socket.close(),
             Err(error) => {
@@ -149,7 +118,7 @@ async fn connection(
     driver: Rc<RefCell<Driver>>,
     socket: Socket,
     gate: HandshakeConfig,
-    throttles: Rc<Throttles>,
+    throttle: Rc<Throttle>,
 ) {
     let address = socket.peer_addr();
     if let Err(error) = socket.fail_if_unreachable(driver.borrow().tcp_timeout) {
@@ -161,7 +130,7 @@ async fn connection(
             Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         }),
     };
-    let outcome = handshake::accept(&stream, &gate, &throttles.handshakes).await;
+    let outcome = handshake::accept(&stream, &gate, &throttle).await;
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let Some(id) = driver
         .borrow_mut()
@@ -170,14 +139,31 @@ async fn connection(
         return;
     };
     let read = || poll_fn(|cx| driver.borrow_mut().poll_connection(id, cx));
-    while throttles.reads.run(read()).await.is_continue() {
+    while read().await.is_continue() {
         runtime::yield_to_reactor().await;
     }
 }
 
 impl Driver {
-    /// Handles the shard's messages and ticks it. Returns the time of the tick.
-    fn tick(&mut self) -> u64 {
+    fn new(
+        shard: Shard,
+        clock: Clock,
+        counters: Arc<ShardCounters>,
+        tcp_timeout: Duration,
+    ) -> Self {
+        Self {
+            shard,
+            clock,
+            counters,
+            sockets: HashMap::new(),
+            read_buffer: vec![0; READ_BUFFER_BYTES],
+            tcp_timeout,
+            read_since_us: None,
+        }
+    }
+
+    /// Returns `Break` once shutdown is complete.
+    fn turn(&mut self, listen: impl Fn()) -> ControlFlow<()> {
         if let Some(since_us) = self.read_since_us.take() {
             self.counters
                 .parse_us
@@ -188,13 +174,6 @@ impl Driver {
         }
         let tick_us = self.clock.now_us();
         self.shard.tick(tick_us);
-        tick_us
-    }
-
-    /// Executes the turn's actions for about [`CLIENT_SLICE`]. A single turn can have an action
-    /// for every connection, for example to announce a new leader.
-    fn run_actions(&mut self, tick_us: u64, listen: impl Fn()) -> Actions {
-        let slice_end_us = self.clock.now_us() + CLIENT_SLICE.as_micros() as u64;
         let mut wrote = false;
         while let Some(action) = self.shard.poll_action() {
             match action {
@@ -209,16 +188,13 @@ impl Driver {
                     }
                 }
                 Action::Close(id) => self.close(id),
-                Action::Stopped => return Actions::Stopped,
-            }
-            if self.clock.now_us() >= slice_end_us {
-                return Actions::SliceEnded;
+                Action::Stopped => return ControlFlow::Break(()),
             }
         }
         if wrote {
             self.counters.reply_us.record(self.clock.now_us() - tick_us);
         }
-        Actions::Done
+        ControlFlow::Continue(())
     }
 
     fn end_handshake(

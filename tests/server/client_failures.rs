@@ -121,7 +121,7 @@ fn dead_waiter_is_skipped() {
     assert_eq!(server.metric("expired"), 0);
 }
 
-/// The closes take several time slices to read, which leaves time to commit a lock handoff.
+/// Reading the closes leaves time to commit a lock handoff.
 #[test]
 fn mass_disconnect_is_read_before_the_next_grant() {
     const DYING: u64 = 2_000;
