@@ -152,6 +152,22 @@ impl LockTable {
         }
     }
 
+    /// Whether the acquire's owner is waiting for its keys, or has a grant of them, applied or not.
+    pub fn knows_owner(&self, request: &Request<'_>) -> bool {
+        let Some(attempt) = request.waiter().and_then(Waiter::attempt) else {
+            return false;
+        };
+        if let Some(keys) = request.key_set() {
+            return self.earlier_set(attempt, keys) != Earlier::Nothing;
+        }
+        let found = self.locks.find(request.key_hash, &request.key);
+        found.is_some_and(|lock| {
+            self.queues.find(lock, attempt.owner).is_some()
+                || self.granting_to(lock, attempt.owner).is_some()
+                || self.locks.get(lock).held_by(attempt.owner).is_some()
+        })
+    }
+
     /// When an acquire's wait ends.
     pub fn timeout_ms(&self, arrived_ms: u64, waiter: Waiter) -> u64 {
         arrived_ms.saturating_add(match waiter {

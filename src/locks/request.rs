@@ -21,6 +21,8 @@ pub struct Request<'a> {
     pub scope: Scope,
     /// Applies to all keys in the scope, atomically.
     pub operation: Operation,
+    /// Set by admission if the acquire exceeds its connection's load shedding window.
+    pub is_excess: bool,
 }
 
 impl<'a> Request<'a> {
@@ -39,6 +41,7 @@ impl<'a> Request<'a> {
             key: key.into(),
             scope: Scope::Key,
             operation,
+            is_excess: false,
         }
     }
 

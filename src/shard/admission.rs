@@ -15,11 +15,20 @@ pub(super) enum Checkpoint {
 
 impl Shard {
     /// Releases and Cancels are always admitted, because they free capacity.
-    pub(super) fn admit(&mut self, request: &Request<'_>, at: Checkpoint) -> Result<(), Refusal> {
+    ///
+    /// Load and a full disk refuse only *new* acquires. The attempt number does not identify those,
+    /// because a redirect raises it too. A resume is new unless it has a sequence number, or the lock
+    /// table knows its owner. The others cause at most one grant in flight per lock.
+    pub(super) fn admit(
+        &mut self,
+        request: &mut Request<'_>,
+        at: Checkpoint,
+    ) -> Result<(), Refusal> {
         let Some(waiter) = request.waiter() else {
             return Ok(());
         };
         let (setup, limits) = (&self.setup, &self.setup.limits);
+        let was_queued = waiter.is_resume() && waiter.sequence().is_some();
         let refusal = match at {
             Checkpoint::Arrival { id, shard } => {
                 // These two limits bound memory, so no acquire is exempt.
@@ -31,18 +40,19 @@ impl Shard {
                     return Err(Refusal::ShardBacklog);
                 }
                 // A follower must redirect, whatever its load was while it led.
-                let is_excess = !waiter.is_resume()
+                request.is_excess = !was_queued
                     && self.leadership.term().is_some()
                     && !self.shedders[usize::from(shard)].admit(self.now_us, id);
-                is_excess.then_some(Refusal::Shed)
+                // Only the key's shard can tell whether a resume is new.
+                (request.is_excess && !waiter.is_resume()).then_some(Refusal::Shed)
             }
             Checkpoint::Execution => {
                 let backlogged = self.outputs.proposals.byte_len() >= limits.proposal_bytes;
-                setup
-                    .flags
-                    .log_refusal()
-                    .filter(|_| waiter.sequence().is_none())
-                    .or((backlogged && !waiter.is_resume()).then_some(Refusal::ProposalBacklog))
+                let log_refusal = setup.flags.log_refusal();
+                log_refusal
+                    .or(backlogged.then_some(Refusal::ProposalBacklog))
+                    .or(request.is_excess.then_some(Refusal::Shed))
+                    .filter(|_| !was_queued && !self.table.knows_owner(request))
             }
         };
         refusal.map_or(Ok(()), Err)

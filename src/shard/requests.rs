@@ -10,7 +10,12 @@ use super::{ConnectionId, Shard};
 
 impl Shard {
     /// Starts a client's request, on the shard that holds its connection.
-    pub(super) fn on_request(&mut self, id: ConnectionId, request_id: u64, request: Request<'_>) {
+    pub(super) fn on_request(
+        &mut self,
+        id: ConnectionId,
+        request_id: u64,
+        mut request: Request<'_>,
+    ) {
         let shard = owner_of(request.key_hash, self.to_shards.len());
         let (counters, format) = (&self.setup.counters, ReplyFormat::of(&request));
         match request.operation {
@@ -24,7 +29,7 @@ impl Shard {
         if format.is_acquire() && self.shutdown.is_requested() && !self.setup.is_cluster {
             return self.reply_as(format, id, request_id, LockReply::NotActive);
         }
-        if let Err(refusal) = self.admit(&request, Checkpoint::Arrival { id, shard }) {
+        if let Err(refusal) = self.admit(&mut request, Checkpoint::Arrival { id, shard }) {
             return self.reply_as(format, id, request_id, LockReply::Busy(refusal));
         }
         if shard != self.setup.id {
@@ -66,7 +71,7 @@ impl Shard {
 
     /// Executes a request for a key that this shard owns. A request that is parked, or waits for
     /// ReadIndex, starts here again afterward.
-    pub(super) fn execute(&mut self, request: Request<'_>, read_index: ReadIndex) {
+    pub(super) fn execute(&mut self, mut request: Request<'_>, read_index: ReadIndex) {
         match self.readiness(request.operation) {
             Readiness::Refuse => return self.refuse(&request, LockReply::NotActive),
             Readiness::Park => return self.park(request),
@@ -88,7 +93,7 @@ impl Shard {
             Operation::Cancel { owner } => return self.execute_cancel(request, owner),
             Operation::Release { .. } => {}
         }
-        match self.admit(&request, Checkpoint::Execution) {
+        match self.admit(&mut request, Checkpoint::Execution) {
             Ok(()) => self
                 .table
                 .execute(self.now_ms(), &request, &mut self.outputs),

@@ -45,7 +45,7 @@ impl LockTable {
     }
 
     /// Looks up the attempt's owner.
-    pub(super) fn earlier_set(&self, attempt: Attempt, keys: KeySet<'_>) -> Earlier {
+    pub(in crate::locks) fn earlier_set(&self, attempt: Attempt, keys: KeySet<'_>) -> Earlier {
         let mut earlier = Earlier::Nothing;
         for number in self.sets_of(attempt.owner) {
             let request = &self.set_requests.requests[&number];

@@ -25,6 +25,16 @@ impl Fixture {
 
     /// Sends an attempt whose request ID is `10 * acquire_id + attempt`.
     fn attempt(&mut self, key: &[u8], acquire_id: u64, attempt: u32, arrival: Option<u64>) {
+        self.attempt_on(Target::Key(key), acquire_id, attempt, arrival);
+    }
+
+    fn attempt_on(
+        &mut self,
+        target: Target<'_>,
+        acquire_id: u64,
+        attempt: u32,
+        arrival: Option<u64>,
+    ) {
         self.frame(ExtRequest::Acquire(ExtAcquire {
             request_id: 10 * acquire_id + u64::from(attempt),
             acquire_id,
@@ -32,7 +42,7 @@ impl Fixture {
             sequence: arrival.map(|arrival| Sequence { term: 1, arrival }),
             wait_ms: 1_500,
             lease_s: 60,
-            target: Target::Key(key),
+            target,
         }));
     }
 
@@ -390,6 +400,56 @@ fn overload_sheds_only_new_acquires() {
     f.commit_proposals();
     assert_eq!(f.replies(), [V3(Reply::Released { request_id })]);
     assert_eq!(f.shard.setup.counters.refusals(Refusal::Shed).get(), shed);
+}
+
+#[test]
+fn overload_sheds_redirected_acquires() {
+    let mut f = overloaded();
+    (100..108).for_each(|acquire_id| f.attempt(b"a", acquire_id, 2, None));
+    let replies = f.replies();
+    assert!(matches!(replies[0], Queued { .. }));
+    assert!(replies.contains(&V3(Reply::Busy { request_id: 1_072 })));
+}
+
+/// The first attempts' replies were lost, so their resumes look like redirected acquires.
+#[test]
+fn owners_that_wait_or_hold_are_admitted_without_a_sequence_number() {
+    let set = |bytes| Target::Set(ticketing_protocol::KeySetRef::parse(bytes).unwrap());
+    let (free, held) = (Target::Key(b"c"), Target::Key(b"a"));
+    let cases = [
+        (held, false),
+        (free, false),
+        (free, true),
+        (set(b"\x02\x01a\x01x"), false),
+        (set(SET), false),
+        (set(SET), true),
+    ];
+    for refusal in [Refusal::Shed, Refusal::DiskFull, Refusal::ProposalBacklog] {
+        for (target, is_committed) in cases {
+            let mut f = match refusal {
+                Refusal::Shed => overloaded(),
+                _ => Fixture::new().extended(),
+            };
+            f.attempt_on(target, 1, 1, None);
+            if is_committed {
+                f.commit_proposals();
+            }
+            f.replies();
+            match refusal {
+                Refusal::Shed => (100..108).for_each(|id| f.attempt(b"b", id, 1, None)),
+                Refusal::DiskFull => f.shard.setup.flags.set_log_refusal(Some(refusal)),
+                _ => f.shard.setup.limits.proposal_bytes = 0,
+            }
+            f.attempt_on(target, 1, 2, None);
+            f.attempt_on(target, 2, 2, None);
+            let replies = f.replies();
+            let is_busy = |request_id| replies.contains(&V3(Reply::Busy { request_id }));
+            assert!(
+                !is_busy(12) && is_busy(22),
+                "{refusal:?}, {target:?}: {replies:?}"
+            );
+        }
+    }
 }
 
 #[test]
