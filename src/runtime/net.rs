@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_lite::{AsyncRead as _, AsyncWrite as _};
 use glommio::net::{TcpListener, TcpStream};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{Shutdown, shutdown};
 use socket2::{Domain, Protocol, Type};
 
@@ -155,6 +156,15 @@ impl Socket {
     /// The connection has failed.
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, bytes)
+    }
+
+    /// Whether the remote end has closed or reset the connection, even if unread data precedes that.
+    /// Costs a system call.
+    #[must_use]
+    pub fn has_hung_up(&self) -> bool {
+        let stream = self.stream.borrow();
+        let polled = PollFd::from_borrowed_fd(fd::of_stream(&stream), PollFlags::RDHUP);
+        poll(&mut [polled], Some(&Timespec::default())) == Ok(1)
     }
 
     /// The remote address, if still connected.

@@ -312,6 +312,12 @@ impl ClientStream {
         self.socket().finish();
     }
 
+    /// See [`Socket::has_hung_up`].
+    #[must_use]
+    pub fn has_hung_up(&self) -> bool {
+        self.socket().has_hung_up()
+    }
+
     fn socket(&self) -> &Socket {
         match self {
             Self::Plain(socket) => socket,
@@ -355,7 +361,7 @@ impl TlsSocket {
         loop {
             // First send any TLS handshake data that did not fit in the socket's send buffer
             // earlier.
-            if let Poll::Ready(Err(error)) = state.flush(&self.socket, cx) {
+            if let Poll::Ready(Err(error)) = state.flush_control(&self.socket, cx) {
                 return Poll::Ready(Err(error));
             }
             match state.session.reader().read(buffer) {
@@ -371,7 +377,7 @@ impl TlsSocket {
             }
             if let Err(error) = state.session.process_new_packets() {
                 // Try to send the TLS alert.
-                let _ = state.flush(&self.socket, cx);
+                let _ = state.flush_control(&self.socket, cx);
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
             }
         }
@@ -389,6 +395,15 @@ impl TlsSocket {
 }
 
 impl State {
+    /// Flushes on behalf of a read, unless a write is blocked. Completing that write here would
+    /// deliver a grant that the shard still considers unwritten, and may release.
+    fn flush_control(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.taken {
+            0 => self.flush(socket, cx),
+            _ => Poll::Pending,
+        }
+    }
+
     /// Writes buffered ciphertext. Ready once all of it is written.
     fn flush(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.session.wants_write() {

@@ -33,12 +33,34 @@ struct Driver {
     shard: Shard,
     clock: Clock,
     counters: Arc<ShardCounters>,
-    /// Each connection's socket and the waker of its task.
-    sockets: HashMap<ConnectionId, (ClientStream, Waker)>,
+    sockets: HashMap<ConnectionId, Client>,
+    /// Counts completed turns.
+    turn: u64,
     read_buffer: Vec<u8>,
     tcp_timeout: Duration,
     /// The time of the first read since the last turn.
     read_since_us: Option<u64>,
+}
+
+struct Client {
+    stream: ClientStream,
+    /// Wakes the connection's task.
+    waker: Waker,
+    /// The value of `Driver::turn` at the last read.
+    read_in_turn: Option<u64>,
+    /// Whether the last write left output behind.
+    is_blocked: bool,
+}
+
+impl Client {
+    fn new(stream: ClientStream, waker: Waker) -> Self {
+        Self {
+            stream,
+            waker,
+            read_in_turn: None,
+            is_blocked: false,
+        }
+    }
 }
 
 /// Runs a shard until shutdown is complete.
@@ -156,6 +178,7 @@ impl Driver {
             clock,
             counters,
             sockets: HashMap::new(),
+            turn: 0,
             read_buffer: vec![0; READ_BUFFER_BYTES],
             tcp_timeout,
             read_since_us: None,
@@ -183,7 +206,7 @@ impl Driver {
                     wrote = true;
                 }
                 Action::ResumeReading(id) => {
-                    if let Some((_, waker)) = self.sockets.get(&id) {
+                    if let Some(Client { waker, .. }) = self.sockets.get(&id) {
                         waker.wake_by_ref();
                     }
                 }
@@ -191,6 +214,7 @@ impl Driver {
                 Action::Stopped => return ControlFlow::Break(()),
             }
         }
+        self.turn += 1;
         if wrote {
             self.counters.reply_us.record(self.clock.now_us() - tick_us);
         }
@@ -210,7 +234,7 @@ impl Driver {
                     self.clock.now_us(),
                     address.map(|address| address.to_string()),
                 );
-                self.sockets.insert(id, (stream, waker));
+                self.sockets.insert(id, Client::new(stream, waker));
                 return Some(id);
             }
             Outcome::Refused => self.counters.handshakes_refused.add(1),
@@ -229,19 +253,25 @@ impl Driver {
         }
         let (mut reads, mut bytes_read) = (0, 0);
         while reads < CLIENT_YIELD_READS && bytes_read < CLIENT_YIELD_BYTES {
-            let Some((stream, _)) = self.sockets.get(&id) else {
+            let Some(client) = self.sockets.get_mut(&id) else {
                 return Poll::Ready(ControlFlow::Break(()));
             };
             if !self.shard.wants_read(id) {
+                if client.is_blocked && client.stream.has_hung_up() {
+                    // The output will never drain, so reading would never resume.
+                    self.close(id);
+                    continue;
+                }
                 return Poll::Pending;
             }
-            match ready!(stream.poll_read(cx, &mut self.read_buffer)) {
+            match ready!(client.stream.poll_read(cx, &mut self.read_buffer)) {
                 Ok(0) => self.close(id),
                 Err(error) => {
-                    self.count_timeout(&error);
+                    count_timeout(&self.counters, &error);
                     self.close(id);
                 }
                 Ok(read) => {
+                    client.read_in_turn = Some(self.turn);
                     (reads, bytes_read) = (reads + 1, bytes_read + read);
                     let buffer = std::mem::take(&mut self.read_buffer);
                     let now_us = self.handle(Event::Bytes(id, &buffer[..read]));
@@ -255,22 +285,38 @@ impl Driver {
 
     /// Writes as much as the socket accepts. The connection's task is woken when it accepts more.
     fn write(&mut self, id: ConnectionId) {
-        let Some((stream, waker)) = self.sockets.get(&id) else {
+        let Some(client) = self.sockets.get_mut(&id) else {
             return;
         };
+        // A grant written after a close would block its key for the whole lease. Normally the close
+        // has been read by now. But a paused connection is not read, a blocked write continues
+        // before the read, and glommio finds a close that follows data only at its next poll.
+        let is_paused = !self.shard.wants_read(id);
+        let may_hide_close =
+            is_paused || client.is_blocked || client.read_in_turn == Some(self.turn);
+        if may_hide_close && self.shard.has_unwritten_grant(id) && client.stream.has_hung_up() {
+            // If possible, let the task read up to the close, because releases may precede it.
+            client.is_blocked = true;
+            if is_paused {
+                self.close(id);
+            }
+            return;
+        }
+        let Client { stream, waker, .. } = &*client;
         let (output, mut cx) = (self.shard.output(id), Context::from_waker(waker));
         let (mut written, mut failed) = (0, false);
         while written < output.len() && !failed {
             match stream.poll_write(&mut cx, &output[written..]) {
                 Poll::Ready(Ok(0)) => failed = true,
                 Poll::Ready(Err(error)) => {
-                    self.count_timeout(&error);
+                    count_timeout(&self.counters, &error);
                     failed = true;
                 }
                 Poll::Ready(Ok(bytes)) => written += bytes,
                 Poll::Pending => break,
             }
         }
+        client.is_blocked = written < output.len();
         // Report the bytes even after a failure: the client may have received the grants in them.
         self.handle(Event::Written(id, written));
         if failed {
@@ -278,14 +324,8 @@ impl Driver {
         }
     }
 
-    fn count_timeout(&self, error: &io::Error) {
-        if error.kind() == io::ErrorKind::TimedOut {
-            self.counters.silent.add(1);
-        }
-    }
-
     fn close(&mut self, id: ConnectionId) {
-        if let Some((stream, waker)) = self.sockets.remove(&id) {
+        if let Some(Client { stream, waker, .. }) = self.sockets.remove(&id) {
             self.handle(Event::Closed(id));
             stream.close();
             waker.wake();
@@ -301,3 +341,12 @@ impl Driver {
         now_us
     }
 }
+
+fn count_timeout(counters: &ShardCounters, error: &io::Error) {
+    if error.kind() == io::ErrorKind::TimedOut {
+        counters.silent.add(1);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -265,6 +265,13 @@ impl Shard {
         self.connections.output(id)
     }
 
+    /// Whether [`Shard::output`] holds a grant, which [`Event::Closed`] would release.
+    #[must_use]
+    pub fn has_unwritten_grant(&self, id: ConnectionId) -> bool {
+        let connection = self.connections.get(id);
+        connection.is_some_and(|it| it.unwritten_grants().next().is_some())
+    }
+
     /// The lock table.
     #[must_use]
     pub fn table(&self) -> &LockTable {
@@ -345,4 +352,4 @@ const fn millis(duration: std::time::Duration) -> u64 {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

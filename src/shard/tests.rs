@@ -155,6 +155,15 @@ impl Fixture {
     }
 }
 
+/// A shard whose next turn sends a grant. Reading pauses as soon as a write is blocked.
+pub(crate) fn about_to_grant() -> (Shard, ConnectionId, Receiver<ToReplica>) {
+    let mut f = Fixture::with(|limits| limits.output_bytes = 1);
+    f.request(acquire(7, b"c"));
+    let grant = f.proposal();
+    f.commit(&grant, true);
+    (f.shard, f.client, f.replica)
+}
+
 fn encode(command: Command<'_>) -> Vec<u8> {
     let mut payload = Vec::new();
     command.encode(&mut payload);
