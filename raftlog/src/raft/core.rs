@@ -10,7 +10,6 @@ use super::message::{Body, EntryId, Message, Report, Snapshot};
 use super::progress::Progress;
 use super::read_index::PendingReads;
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
-use super::thrifty::Thrifty;
 use super::transfer::Transfer;
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};
 use crate::bug;
@@ -80,9 +79,6 @@ pub struct Core {
     pub(super) term_start: LogIndex,
     pub(super) round: u64,
     pub(super) heartbeat_at_ms: u64,
-    pub(super) thrifty: Thrifty,
-    /// The start of the hedge timer, which runs while there are uncommitted entries.
-    pub(super) awaiting_commit_since_ms: u64,
     pub(super) reads: PendingReads,
     pub(super) transfer: Option<Transfer>,
     /// The earliest time to retry transferring leadership because of a full disk.
@@ -160,8 +156,6 @@ impl Core {
             term_start: last.next(),
             round: 0,
             heartbeat_at_ms: 0,
-            thrifty: Thrifty::default(),
-            awaiting_commit_since_ms: 0,
             reads: PendingReads::new(),
             transfer: None,
             disk_full_transfer_at_ms: 0,
@@ -208,10 +202,6 @@ impl Core {
             Input::DiskSpace { has_space } => self.report.has_space = has_space,
             Input::FitToLead { fit } => self.report.fit_to_lead = fit,
             Input::Quarantine { active } => self.set_quarantined(active, outputs),
-            Input::Thrifty(thrifty) => self.thrifty = thrifty,
-        }
-        if self.role == Role::Leader {
-            self.send_due_appends(outputs);
         }
         self.emit_state_changes(outputs);
         self.check_invariants();
@@ -265,7 +255,6 @@ impl Core {
             node: peer.id,
             matched: peer.matched,
             heard_ms: peer.heard_ms,
-            is_delayed: self.delayed_until_ms(peer).is_some(),
         })
     }
 
@@ -310,8 +299,7 @@ impl Core {
         let deadline = match self.role {
             Role::Leader => {
                 let transfer = self.transfer.map_or(u64::MAX, |transfer| transfer.until_ms);
-                let appends = self.peers.iter().filter_map(|it| self.delayed_until_ms(it));
-                appends.fold(self.heartbeat_at_ms.min(transfer), u64::min)
+                self.heartbeat_at_ms.min(transfer)
             }
             _ if self.may_campaign() => self.election_at_ms,
             _ => u64::MAX,

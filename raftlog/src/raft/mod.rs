@@ -30,7 +30,6 @@ mod snapshot;
 mod start;
 #[cfg(test)]
 mod tests;
-mod thrifty;
 mod transfer;
 mod types;
 
@@ -41,7 +40,6 @@ pub use self::core::Core;
 pub use self::message::{Body, EntryId, Message, Report, Run, Snapshot};
 pub use self::snapshot::Needed;
 pub use self::start::{Extent, ExtentKind, Start, StartError, Timing};
-pub use self::thrifty::Thrifty;
 pub use self::types::{
     AppendKind, ElectionFailure, Epoch, Input, Output, PeerProgress, RefusalReason, Role, Source,
     TransferResult,

@@ -19,11 +19,6 @@ pub(super) struct Progress {
     pub(super) state: State,
     /// The time of the peer's last reply in this term.
     pub(super) heard_ms: u64,
-    /// When the peer was last sent the end of the log. Thrifty replication counts its interval from
-    /// this time, so it does not delay a peer that is catching up.
-    pub(super) sent_all_ms: u64,
-    /// Whether this is a voter that the last commit did not need. See [`super::Thrifty`].
-    pub(super) is_outside_quorum: bool,
     /// The latest heartbeat round that the peer acknowledged.
     pub(super) acked_round: u64,
     /// The value of `next` when the last heartbeat was sent. If the reply shows that entries before
@@ -75,8 +70,6 @@ impl Progress {
             streamed_from: None,
             state: State::Probe { waiting: false },
             heard_ms: now_ms,
-            sent_all_ms: now_ms,
-            is_outside_quorum: false,
             acked_round: 0,
             next_at_round: next,
             pre_vote: false,

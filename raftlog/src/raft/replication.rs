@@ -70,9 +70,6 @@ impl Core {
         kind: AppendKind,
         outputs: &mut Vec<Output>,
     ) {
-        if self.commit == self.last().index {
-            self.awaiting_commit_since_ms = self.now_ms;
-        }
         let term = self.hard.term;
         self.append(count, bytes, term, kind, Source::Own, outputs);
         self.backoff
@@ -154,9 +151,6 @@ impl Core {
 
     /// Sends a peer its missing entries, up to the flow control window.
     pub(super) fn send_entries(&mut self, pos: usize, outputs: &mut Vec<Output>) {
-        if self.delayed_until_ms(&self.peers[pos]).is_some() {
-            return;
-        }
         loop {
             let peer = &self.peers[pos];
             let streams = match peer.state {
@@ -187,9 +181,6 @@ impl Core {
                 return;
             }
             peer.next = peer.next.plus(u64::from(run.count));
-            if peer.next > self.log.last().index {
-                peer.sent_all_ms = self.now_ms;
-            }
         }
     }
 
@@ -337,7 +328,6 @@ impl Core {
         self.advance_commit(index, outputs);
         self.backoff
             .time_commits(self.now_ms, index, self.last().index);
-        self.record_quorum();
         self.complete_reads(outputs);
         self.advance_membership_change(outputs);
     }

@@ -2,7 +2,6 @@
 
 use super::config::{Change, ChangeRefusal, Config, ConfigEntry};
 use super::message::{Message, Snapshot};
-use super::thrifty::Thrifty;
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
 /// Counts log truncations and resets since the core started.
@@ -127,8 +126,6 @@ pub enum Input {
         /// Whether this node may have lost state. Initially false.
         active: bool,
     },
-    /// Changes the delays of thrifty replication. Initially there are none.
-    Thrifty(Thrifty),
 }
 
 /// A peer's replication progress, as seen by the leader.
@@ -140,8 +137,6 @@ pub struct PeerProgress {
     pub matched: LogIndex,
     /// When the peer last replied in this term, in milliseconds on the Raft core's clock.
     pub heard_ms: u64,
-    /// Whether [`Thrifty`] replication is holding back entries from the peer.
-    pub is_delayed: bool,
 }
 
 /// An action or notification for the caller. Outputs must be handled in order.

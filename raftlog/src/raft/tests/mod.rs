@@ -12,4 +12,3 @@ mod slow_disk;
 mod snapshot_transfer;
 mod snapshots;
 mod steps;
-mod thrifty;

@@ -4,7 +4,7 @@
 use fastrand::Rng;
 
 use super::network::{Net, node_id};
-use crate::raft::{Change, Input, Role, Slot, Thrifty};
+use crate::raft::{Change, Input, Role, Slot};
 use crate::types::NodeId;
 
 /// A cluster plus two nodes that can join it.
@@ -76,13 +76,6 @@ fn random_event(net: &mut Net, rng: &mut Rng) {
         }
         94..97 => change(net, rng, other),
         97 => net.step(node, Input::FitToLead { fit: true }),
-        98 => {
-            let thrifty = Thrifty {
-                interval_ms: rng.u64(0..50),
-                hedge_ms: rng.u64(0..10),
-            };
-            net.step(net.leader().unwrap_or(node), Input::Thrifty(thrifty));
-        }
         _ => {
             net.deliver_one(|envelope| envelope.to == node);
         }

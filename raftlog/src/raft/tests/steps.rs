@@ -156,7 +156,6 @@ fn leader_reports_peer_progress() {
         node: node_id(node),
         matched: LogIndex(matched),
         heard_ms,
-        is_delayed: false,
     };
     let peers: Vec<PeerProgress> = core.peers().collect();
     assert_eq!(peers[0], peer(2, 1, 1_020));
