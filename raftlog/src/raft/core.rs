@@ -8,12 +8,11 @@ use super::install::Incoming;
 use super::jitter::Jitter;
 use super::message::{Body, EntryId, Message, Report, Snapshot};
 use super::progress::Progress;
-use super::read_index::PendingReads;
+use super::roles::{Follower, RoleState};
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
-use super::transfer::Transfer;
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};
 use crate::bug;
-use crate::limits::{MAX_LEARNERS, MAX_UNCOMMITTED_BYTES, MAX_UNCOMMITTED_ENTRIES, MAX_VOTERS};
+use crate::limits::{MAX_UNCOMMITTED_BYTES, MAX_UNCOMMITTED_ENTRIES};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
 /// The Raft state of one node (paper figure 2).
@@ -25,7 +24,7 @@ pub struct Core {
     pub(super) timing: Timing,
     pub(super) jitter: Jitter,
 
-    pub(super) role: Role,
+    pub(super) state: RoleState,
     pub(super) leader: Option<NodeId>,
     pub(super) reported_role: (Role, Term, Option<NodeId>),
     /// Current term and vote, perhaps not persisted yet.
@@ -38,12 +37,15 @@ pub struct Core {
     pub(super) persisted: LogIndex,
     /// The commit index. It starts at the snapshot index, or at 0 without a snapshot.
     pub(super) commit: LogIndex,
+    /// The last index known to match the log of this term's leader.
+    pub(super) verified: LogIndex,
     pub(super) epoch: Epoch,
     pub(super) configs: Configs,
     /// Configurations up to this index have been reported as committed.
     pub(super) configs_reported: LogIndex,
     pub(super) snapshot: Option<Snapshot>,
-    pub(super) snapshot_wanted: bool,
+    /// Outlives the follower role, so that an election does not restart the transfer.
+    pub(super) incoming: Option<Incoming>,
 
     pub(super) now_ms: u64,
     ticked: bool,
@@ -55,38 +57,9 @@ pub struct Core {
     pub(super) backoff: Backoff,
     pub(super) is_quarantined: bool,
 
-    // Follower state.
-    /// The last index known to match the leader's log.
-    pub(super) verified: LogIndex,
-    /// The last index acknowledged to the leader.
-    pub(super) acknowledged: LogIndex,
-    pub(super) ack_due: bool,
-    /// The candidate to reply to once the vote is persisted.
-    pub(super) vote_due: Option<NodeId>,
-    pub(super) incoming: Option<Incoming>,
-
-    // Whether this node became a candidate because of a leadership transfer.
-    pub(super) by_transfer: bool,
-    /// When this node became a candidate in the current term, as long as it can still win that term.
-    pub(super) campaign_since_ms: Option<u64>,
-
-    // Per-peer state, used while this node is a candidate or the leader.
-    pub(super) peers: Vec<Progress>,
-
-    // Leader state.
-    /// The index of the leader's no-op. Only entries from here on commit by counting replicas
-    /// (paper 5.4.2).
-    pub(super) term_start: LogIndex,
-    pub(super) round: u64,
-    pub(super) heartbeat_at_ms: u64,
-    pub(super) reads: PendingReads,
-    pub(super) transfer: Option<Transfer>,
     /// The earliest time to retry transferring leadership because of a full disk.
     pub(super) disk_full_transfer_at_ms: u64,
-
-    // Disk state.
-    //
-    // When the disk last made progress. `None` if no write is outstanding.
+    /// When the disk last made progress. `None` if no write is outstanding.
     pub(super) writing_since_ms: Option<u64>,
     pub(super) report: Report,
 }
@@ -123,7 +96,7 @@ impl Core {
             node_id: start.node_id,
             timing: start.timing,
             jitter: Jitter::new(start.seed),
-            role: Role::Follower,
+            state: RoleState::Follower(Follower::default()),
             leader: None,
             reported_role: (Role::Follower, hard.term, None),
             hard,
@@ -137,7 +110,7 @@ impl Core {
                 .map_or(covered, |c| c.index),
             configs,
             snapshot: start.snapshot,
-            snapshot_wanted: false,
+            incoming: None,
             now_ms: 0,
             ticked: false,
             election_at_ms: 0,
@@ -146,18 +119,6 @@ impl Core {
             backoff: Backoff::default(),
             is_quarantined: false,
             verified: covered,
-            acknowledged: LogIndex(0),
-            ack_due: false,
-            vote_due: None,
-            incoming: None,
-            by_transfer: false,
-            campaign_since_ms: None,
-            peers: Vec::with_capacity(MAX_VOTERS + 1 + MAX_LEARNERS),
-            term_start: last.next(),
-            round: 0,
-            heartbeat_at_ms: 0,
-            reads: PendingReads::new(),
-            transfer: None,
             disk_full_transfer_at_ms: 0,
             writing_since_ms: None,
             report: Report {
@@ -207,10 +168,14 @@ impl Core {
         self.check_invariants();
     }
 
-    /// This node's current Raft role.
     #[must_use]
     pub fn role(&self) -> Role {
-        self.role
+        match &self.state {
+            RoleState::Follower(follower) if follower.pre_votes.is_some() => Role::PreCandidate,
+            RoleState::Follower(_) => Role::Follower,
+            RoleState::Candidate { .. } => Role::Candidate,
+            RoleState::Leader(_) => Role::Leader,
+        }
     }
 
     /// The current term.
@@ -249,9 +214,9 @@ impl Core {
         self.commit
     }
 
-    /// Each peer's replication progress. Meaningful only on the leader.
+    /// Each peer's replication progress. Empty unless this node is the leader.
     pub fn peers(&self) -> impl Iterator<Item = PeerProgress> + '_ {
-        self.peers.iter().map(|peer| PeerProgress {
+        self.state.peers().iter().map(|peer| PeerProgress {
             node: peer.id,
             matched: peer.matched,
             heard_ms: peer.heard_ms,
@@ -262,7 +227,7 @@ impl Core {
     /// `None` if not the leader.
     #[must_use]
     pub fn term_start(&self) -> Option<LogIndex> {
-        (self.role == Role::Leader).then_some(self.term_start)
+        self.state.as_leader().map(|leader| leader.term_start)
     }
 
     /// The latest configuration in the log, which may be uncommitted.
@@ -296,10 +261,10 @@ impl Core {
         if !self.ticked {
             return self.now_ms;
         }
-        let deadline = match self.role {
-            Role::Leader => {
-                let transfer = self.transfer.map_or(u64::MAX, |transfer| transfer.until_ms);
-                self.heartbeat_at_ms.min(transfer)
+        let deadline = match &self.state {
+            RoleState::Leader(leader) => {
+                let transfer = leader.transfer.map_or(u64::MAX, |it| it.until_ms);
+                leader.heartbeat_at_ms.min(transfer)
             }
             _ if self.may_campaign() => self.election_at_ms,
             _ => u64::MAX,
@@ -323,7 +288,7 @@ impl Core {
             self.ticked = true;
             self.reset_election_timer();
         }
-        if self.role == Role::Leader {
+        if self.role() == Role::Leader {
             self.tick_leader(outputs);
         } else if self.may_campaign()
             && (self.current_config().is_single() || now_ms >= self.election_at_ms)
@@ -343,7 +308,9 @@ impl Core {
             self.record_contact(silence_ms, outputs);
         }
         self.tick_transfer(outputs);
-        if self.role == Role::Leader && self.now_ms >= self.heartbeat_at_ms {
+        if let RoleState::Leader(leader) = &self.state
+            && self.now_ms >= leader.heartbeat_at_ms
+        {
             self.begin_round(outputs);
         }
     }
@@ -368,20 +335,19 @@ impl Core {
         let last = self.log.last().index;
         assert!(self.commit <= last && self.persisted <= last);
         assert!(self.verified >= self.commit && self.verified <= last);
-        if self.role != Role::Leader {
-            assert!(self.reads.is_empty() && self.transfer.is_none());
+        let RoleState::Leader(leader) = &self.state else {
             return;
-        }
+        };
         assert!(self.hard_persisted && self.hard.voted_for == Some(self.node_id));
         assert!(self.leader == Some(self.node_id) && self.incoming.is_none());
         assert!(
-            last >= self.term_start || bug::injected("NoNoop"),
+            last >= leader.term_start || bug::injected("NoNoop"),
             "the leader's log must contain its no-op"
         );
         let (entries, bytes) = self.uncommitted();
         assert!(entries <= MAX_UNCOMMITTED_ENTRIES + OWN_ENTRIES);
         assert!(bytes <= MAX_UNCOMMITTED_BYTES + crate::limits::MAX_PROPOSAL_BYTES);
-        for peer in &self.peers {
+        for peer in &leader.peers {
             assert!(peer.matched < peer.next && peer.next <= last.next());
         }
     }

@@ -95,10 +95,10 @@ impl Core {
     /// leader.
     fn follow(&mut self, from: NodeId, term: Term, outputs: &mut Vec<Output>) -> bool {
         let same_term = term == self.hard.term;
-        if same_term && (self.role == Role::Leader || self.leader.is_some_and(|l| l != from)) {
+        if same_term && (self.role() == Role::Leader || self.leader.is_some_and(|l| l != from)) {
             return false;
         }
-        if !same_term || self.role != Role::Follower || self.leader.is_none() {
+        if !same_term || self.role() != Role::Follower || self.leader.is_none() {
             self.become_follower(term, Some(from), outputs);
         }
         self.record_contact(self.now_ms - self.heard_leader_ms, outputs);

@@ -1,8 +1,9 @@
 //! Elections (paper 5.2, 5.4.1; thesis 9.6).
 
+use super::config::Config;
 use super::core::Core;
 use super::message::{Body, EntryId, Message};
-use super::progress::Progress;
+use super::roles::{Campaign, Follower, RoleState};
 use super::types::{Output, Role};
 use crate::bug;
 use crate::limits::MAX_TERM;
@@ -18,7 +19,7 @@ impl Core {
     /// A node may campaign if it is a voter, its disk can persist a vote, and it is neither
     /// quarantined nor installing a snapshot.
     pub(super) fn may_campaign(&self) -> bool {
-        self.role != Role::Leader
+        self.role() != Role::Leader
             && self.current_config().is_voter(self.node_id)
             && !self.is_quarantined
             && !self.is_persisting_vote()
@@ -38,22 +39,24 @@ impl Core {
     /// A candidate keeps the votes that it has, and can still win its term if the rest arrive late.
     pub(super) fn pre_campaign(&mut self, outputs: &mut Vec<Output>) {
         if self.current_config().is_single() {
-            if self.role != Role::Candidate {
+            if self.role() != Role::Candidate {
                 self.campaign(false, outputs);
             }
             return;
         }
-        self.role = Role::PreCandidate;
-        self.by_transfer = false;
+        let mut follower = match &mut self.state {
+            RoleState::Follower(follower) => std::mem::take(follower),
+            RoleState::Candidate { .. } if bug::injected("FixedTimeouts") => Follower::default(),
+            RoleState::Candidate { campaign, .. } => Follower {
+                timed_out_campaign: Some(std::mem::take(campaign)),
+                ..Follower::default()
+            },
+            RoleState::Leader(_) => unreachable!("a leader should not campaign"),
+        };
+        follower.pre_votes = Some(Vec::new());
+        self.state = RoleState::Follower(follower);
         // Forget the old leader: a node that believes in a live leader refuses others' pre-votes.
         self.leader = None;
-        self.campaign_since_ms
-            .take_if(|_| bug::injected("FixedTimeouts"));
-        if self.campaign_since_ms.is_some() {
-            self.peers.iter_mut().for_each(|peer| peer.pre_vote = false);
-        } else {
-            self.reset_peers();
-        }
         let retry_ms = self.pre_vote_retry_ms();
         self.election_at_ms = self.now_ms.saturating_add(retry_ms);
         let term = Term(self.hard.term.0 + 1);
@@ -72,21 +75,32 @@ impl Core {
             term: self.hard.term,
             voted_for: Some(self.node_id),
         });
-        self.role = Role::Candidate;
-        self.by_transfer = by_transfer;
-        self.campaign_since_ms = Some(self.now_ms);
-        self.reset_peers();
+        let campaign = Campaign {
+            since_ms: self.now_ms,
+            votes: Vec::new(),
+        };
+        self.state = RoleState::Candidate {
+            campaign,
+            by_transfer,
+        };
         self.reset_election_timer();
     }
 
-    /// Called once the candidate's own vote is persisted.
+    /// Called once the hard state, which includes a candidate's own vote, is persisted.
     pub(super) fn request_votes(&mut self, outputs: &mut Vec<Output>) {
-        if self.has_won(|peer| peer.vote) {
-            return self.become_leader(outputs);
+        let RoleState::Candidate {
+            campaign,
+            by_transfer,
+        } = &self.state
+        else {
+            return;
+        };
+        if self.has_won(&campaign.votes) {
+            return self.become_leader(campaign.since_ms, outputs);
         }
         let body = Body::Vote {
             last: self.last(),
-            transfer: self.by_transfer,
+            transfer: *by_transfer,
         };
         let term = self.hard.term;
         self.send_to_voters(Message { term, body }, outputs);
@@ -110,8 +124,10 @@ impl Core {
         }
         // Two simultaneous candidates would split the vote, so one abandons its pre-vote. If both
         // did, as they would whenever their requests cross on a slow link, neither would ever win.
-        if self.role == Role::PreCandidate && (last, from) > (self.last_for_votes(), self.node_id) {
-            self.role = Role::Follower;
+        if (last, from) > (self.last_for_votes(), self.node_id)
+            && let RoleState::Follower(follower) = &mut self.state
+            && follower.pre_votes.take().is_some()
+        {
             self.reset_election_timer();
         }
         self.defer_election();
@@ -121,19 +137,20 @@ impl Core {
     }
 
     pub(super) fn pre_vote_granted(&mut self, from: NodeId, term: Term, outputs: &mut Vec<Output>) {
-        if self.role != Role::PreCandidate || term.0 != self.hard.term.0 + 1 {
-            return;
-        }
-        if let Some(pos) = self.peer_position(from) {
-            self.peers[pos].pre_vote = true;
-        }
-        if self.has_won(|peer| peer.pre_vote) {
-            self.campaign(false, outputs);
+        if term.0 == self.hard.term.0 + 1
+            && let RoleState::Follower(follower) = &mut self.state
+            && let Some(votes) = &mut follower.pre_votes
+        {
+            record_vote(votes, from, &self.configs.current().config);
+            let votes = votes.clone();
+            if self.has_won(&votes) {
+                self.campaign(false, outputs);
+            }
         }
     }
 
     pub(super) fn pre_vote_refused(&mut self) {
-        if self.leader.is_some() || self.role != Role::Follower {
+        if self.leader.is_some() || self.role() != Role::Follower {
             return;
         }
         // The pre-vote was refused with a higher term, so this node is now a follower. Retry soon,
@@ -172,9 +189,13 @@ impl Core {
         let voted_for = self.hard.voted_for;
         let can_vote = voted_for.is_none() && self.leader.is_none() || voted_for == Some(from);
         let can_vote = can_vote || bug::injected("VotesTwice");
-        let voted_for_self = matches!(self.role, Role::Candidate | Role::Leader);
-        if !can_vote || voted_for_self || last < self.last_for_votes() {
-            return self.send(from, Body::VoteReply { granted: false }, outputs);
+        let is_up_to_date = last >= self.last_for_votes();
+        match &mut self.state {
+            RoleState::Follower(follower) if can_vote && is_up_to_date => {
+                follower.pre_votes = None;
+                follower.vote_due = Some(from);
+            }
+            _ => return self.send(from, Body::VoteReply { granted: false }, outputs),
         }
         if voted_for != Some(from) {
             self.set_hard(HardState {
@@ -182,16 +203,16 @@ impl Core {
                 voted_for: Some(from),
             });
         }
-        self.role = Role::Follower;
         self.reset_election_timer();
-        self.vote_due = Some(from);
         self.send_pending_vote(outputs);
     }
 
     /// Sends the granted vote once it is persisted.
     pub(super) fn send_pending_vote(&mut self, outputs: &mut Vec<Output>) {
         let can_send = self.hard_persisted || bug::injected("RepliesBeforePersisting");
-        if let Some(to) = self.vote_due.take_if(|_| can_send) {
+        if let RoleState::Follower(follower) = &mut self.state
+            && let Some(to) = follower.vote_due.take_if(|_| can_send)
+        {
             self.send(to, Body::VoteReply { granted: true }, outputs);
         }
     }
@@ -202,15 +223,20 @@ impl Core {
         granted: bool,
         outputs: &mut Vec<Output>,
     ) {
-        if self.campaign_since_ms.is_none() || !self.hard_persisted {
+        let campaign = match &mut self.state {
+            RoleState::Follower(follower) => follower.timed_out_campaign.as_mut(),
+            RoleState::Candidate { campaign, .. } => Some(campaign),
+            RoleState::Leader(_) => None,
+        };
+        let Some(campaign) = campaign.filter(|_| self.hard_persisted) else {
             return;
+        };
+        if granted {
+            record_vote(&mut campaign.votes, from, &self.configs.current().config);
         }
-        if let Some(pos) = self.peer_position(from) {
-            // A refusal that arrives out of order must not override a granted vote.
-            self.peers[pos].vote |= granted;
-        }
-        if self.has_won(|peer| peer.vote) {
-            self.become_leader(outputs);
+        let (since_ms, votes) = (campaign.since_ms, campaign.votes.clone());
+        if self.has_won(&votes) {
+            self.become_leader(since_ms, outputs);
         } else if !granted && !self.backoff.is_active() {
             // The vote is split or this node's log is behind; retry before the full timeout.
             let retry_ms = self.split_vote_retry_ms();
@@ -238,42 +264,37 @@ impl Core {
     /// Whether this node is the leader or heard from one within the election timeout.
     pub(super) fn has_live_leader(&self) -> bool {
         let heard_ms = self.now_ms.saturating_sub(self.heard_leader_ms);
-        self.role == Role::Leader || self.leader.is_some() && heard_ms < self.election_timeout_ms()
+        self.role() == Role::Leader
+            || self.leader.is_some() && heard_ms < self.election_timeout_ms()
     }
 
     /// Whether enough voters have granted their vote or pre-vote.
     ///
     /// The first election needs all of them. Otherwise a majority that lost its state and started
     /// from empty logs would bootstrap the cluster a second time.
-    fn has_won(&self, granted: impl Fn(&Progress) -> bool) -> bool {
+    fn has_won(&self, votes: &[NodeId]) -> bool {
         let config = self.current_config();
-        let mut voters = self.peers.iter().filter(|peer| config.is_voter(peer.id));
-        self.quorum_value(1, |peer| u64::from(granted(peer))) == 1
+        let granted = |node| node == self.node_id || votes.contains(&node);
+        let mut voters = config.members().filter(|node| config.is_voter(*node));
+        self.quorum_of(|node| u64::from(granted(node))) == 1
             && (self.is_bootstrapped()
-                || voters.all(&granted)
+                || voters.all(granted)
                 || bug::injected("MajorityBootstraps"))
-    }
-
-    /// Resets per-peer state for a new election.
-    fn reset_peers(&mut self) {
-        self.peers.clear();
-        let config = *self.current_config();
-        let next = self.last().index.next();
-        let now_ms = self.now_ms;
-        let others = config.members().filter(|member| *member != self.node_id);
-        self.peers
-            .extend(others.map(|member| Progress::new(member, next, now_ms)));
     }
 
     fn send_to_voters(&self, message: Message, outputs: &mut Vec<Output>) {
         let config = self.current_config();
-        for peer in &self.peers {
-            if config.is_voter(peer.id) || bug::injected("LearnersVote") {
-                outputs.push(Output::Send {
-                    to: peer.id,
-                    message,
-                });
+        for to in config.members().filter(|node| *node != self.node_id) {
+            if config.is_voter(to) || bug::injected("LearnersVote") {
+                outputs.push(Output::Send { to, message });
             }
         }
+    }
+}
+
+/// Ignores duplicates and non-members, so the configuration bounds the list.
+fn record_vote(votes: &mut Vec<NodeId>, from: NodeId, config: &Config) {
+    if config.is_member(from) && !votes.contains(&from) {
+        votes.push(from);
     }
 }

@@ -40,11 +40,11 @@ impl FastFailover {
 
 impl Core {
     pub(super) fn peer_lost(&mut self, peer: NodeId) {
-        if self.role == Role::Leader {
+        if self.role() == Role::Leader {
             // Appends in flight may be lost, so find out again where the peer's log matches the
             // leader's.
             if let Some(pos) = self.peer_position(peer) {
-                self.peers[pos].connection_changed();
+                self.state.peer_mut(pos).connection_changed();
             }
         } else if self.leader == Some(peer) {
             self.failover.suspect = Some(peer);
@@ -52,12 +52,12 @@ impl Core {
     }
 
     pub(super) fn peer_connected(&mut self, peer: NodeId, outputs: &mut Vec<Output>) {
-        if self.role == Role::Leader {
+        if self.role() == Role::Leader {
             if let Some(pos) = self.peer_position(peer) {
-                self.peers[pos].connection_changed();
+                self.state.peer_mut(pos).connection_changed();
                 self.send_entries(pos, outputs);
                 self.resume_snapshot(pos, outputs);
-                self.peers[pos].connected(self.now_ms);
+                self.state.peer_mut(pos).connected(self.now_ms);
             }
         } else if self.is_suspected(peer) {
             self.send(peer, Body::LeaderProbe, outputs);
@@ -72,7 +72,7 @@ impl Core {
     }
 
     pub(super) fn handle_leader_probe(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
-        if self.role != Role::Leader {
+        if self.role() != Role::Leader {
             return self.send(from, Body::NotLeading, outputs);
         }
         if let Some(pos) = self.peer_position(from) {
@@ -81,13 +81,13 @@ impl Core {
     }
 
     pub(super) fn handle_not_leading(&mut self, from: NodeId) {
-        if self.role == Role::Follower && self.leader == Some(from) {
+        if self.role() == Role::Follower && self.leader == Some(from) {
             self.leader_is_gone();
         }
     }
 
     fn is_suspected(&self, peer: NodeId) -> bool {
-        self.role == Role::Follower
+        self.role() == Role::Follower
             && self.leader == Some(peer)
             && self.failover.suspect == Some(peer)
     }

@@ -3,7 +3,8 @@
 use super::config::Config;
 use super::core::Core;
 use super::message::{Body, EntryId, Run};
-use super::types::{AppendKind, Output, Role, Source};
+use super::roles::RoleState;
+use super::types::{AppendKind, Output, Source};
 use crate::bug;
 use crate::limits::{MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, MAX_PEER_INDEX, MAX_UNPERSISTED_BYTES};
 use crate::types::{LogIndex, NodeId};
@@ -110,14 +111,16 @@ impl Core {
         }
     }
 
-    fn reply_to_append(&mut self, outputs: &mut Vec<Output>) {
-        self.ack_due = true;
+    pub(super) fn reply_to_append(&mut self, outputs: &mut Vec<Output>) {
+        if let RoleState::Follower(follower) = &mut self.state {
+            follower.ack_due = true;
+        }
         self.acknowledge(outputs);
     }
 
     /// Sends the persisted match index to the leader if it advanced or a reply is due.
     pub(super) fn acknowledge(&mut self, outputs: &mut Vec<Output>) {
-        let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) else {
+        let (Some(leader), RoleState::Follower(follower)) = (self.leader, &mut self.state) else {
             return;
         };
         let mut up_to = self.verified.min(self.persisted);
@@ -126,10 +129,10 @@ impl Core {
         } else if !self.hard_persisted {
             return;
         }
-        let reply_due = self.ack_due && up_to == self.verified;
-        if up_to > self.acknowledged || reply_due {
-            self.acknowledged = up_to;
-            self.ack_due = up_to < self.verified;
+        let reply_due = follower.ack_due && up_to == self.verified;
+        if up_to > follower.acknowledged || reply_due {
+            follower.acknowledged = up_to;
+            follower.ack_due = up_to < self.verified;
             self.send(leader, Body::Matched { up_to }, outputs);
         }
     }
@@ -152,9 +155,11 @@ impl Core {
             report: self.report,
         };
         self.send(from, body, outputs);
-        if commit < self.acknowledged {
+        if let RoleState::Follower(follower) = &mut self.state
+            && commit < follower.acknowledged
+        {
             // The acknowledgment may have been lost; send it again.
-            self.acknowledged = commit;
+            follower.acknowledged = commit;
             self.acknowledge(outputs);
         }
     }

@@ -61,8 +61,7 @@ impl Core {
             // The log already covers the snapshot, so only advance the commit index.
             self.verified = self.verified.max(last.index);
             self.commit_up_to(last.index, outputs);
-            self.ack_due = true;
-            return self.acknowledge(outputs);
+            return self.reply_to_append(outputs);
         }
         let fresh = Incoming {
             snapshot,
@@ -174,13 +173,12 @@ impl Core {
         self.mark_configs_reported(last.index);
         self.emit_config(outputs);
         self.disk_write_finished();
-        self.ack_due = true;
-        self.acknowledge(outputs);
+        self.reply_to_append(outputs);
     }
 
     fn send_snapshot_reply(&self, snapshot: Snapshot, next_offset: u64, outputs: &mut Vec<Output>) {
         if let Some(leader) = self.leader
-            && self.role == Role::Follower
+            && self.role() == Role::Follower
         {
             let body = Body::SnapshotReply {
                 snapshot,

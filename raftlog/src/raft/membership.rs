@@ -19,16 +19,16 @@ impl Core {
 
     fn check_change(&self, change: Change) -> Result<AppendKind, ChangeRefusal> {
         let current = self.configs.current();
-        if self.role != Role::Leader {
+        if self.role() != Role::Leader {
             return Err(ChangeRefusal::NotLeader);
         }
         if current.config.is_single() {
             return Err(ChangeRefusal::SingleMode);
         }
-        if self.transfer.is_some() {
+        if self.is_transferring() {
             return Err(ChangeRefusal::Transferring);
         }
-        if self.commit < self.term_start {
+        if self.commit < self.state.leader().term_start {
             // Wait until this term's no-op commits. Before that, a previous leader's membership
             // change could still commit and conflict with this change.
             return Err(ChangeRefusal::NotReady);
@@ -40,7 +40,7 @@ impl Core {
         if let Change::Replace { new, .. } = change {
             // The new voter counts toward quorums as soon as the change is appended, so it must
             // already be caught up or it could stall commits (thesis 4.2.1).
-            let learner = self.peers.iter().find(|peer| peer.id == new);
+            let learner = self.state.peers().iter().find(|peer| peer.id == new);
             let caught_up = learner.is_some_and(|peer| {
                 let lag = self.last().index.0 - peer.matched.0;
                 let streams = matches!(peer.state, State::Stream);
@@ -60,14 +60,14 @@ impl Core {
     /// which needs both majorities.
     pub(super) fn advance_membership_change(&mut self, outputs: &mut Vec<Output>) {
         let current = *self.configs.current();
-        if current.index > self.commit || self.commit < self.term_start {
+        if current.index > self.commit || self.commit < self.state.leader().term_start {
             return;
         }
         if current.config.replacement().is_some() {
             let kind = AppendKind::Config(current.config.settled());
             self.append_own(1, CONFIG_BYTES, kind, outputs);
             self.send_entries_to_all(outputs);
-        } else if !current.config.is_voter(self.node_id) && self.transfer.is_none() {
+        } else if !current.config.is_voter(self.node_id) && !self.is_transferring() {
             self.transfer_and_step_down(outputs);
         }
     }

@@ -43,9 +43,7 @@ impl Core {
             // The vote is sent only now, so the election gets a whole timeout from here.
             self.reset_election_timer();
         }
-        if self.role == Role::Candidate {
-            self.request_votes(outputs);
-        }
+        self.request_votes(outputs);
         self.send_pending_vote(outputs);
         self.acknowledge(outputs);
         self.begin_install(outputs);
@@ -80,7 +78,7 @@ impl Core {
         }
         self.persisted = up_to;
         self.disk_write_finished();
-        if self.role == Role::Leader {
+        if self.role() == Role::Leader {
             self.maybe_commit(outputs);
         } else {
             self.acknowledge(outputs);

@@ -4,7 +4,7 @@ use super::config::ConfigEntry;
 use super::message::{Report, Snapshot};
 use crate::types::{LogIndex, NodeId};
 
-/// One peer, as a leader or a candidate sees it.
+/// One peer, as the leader sees it.
 #[derive(Debug, Clone)]
 pub(super) struct Progress {
     pub(super) id: NodeId,
@@ -24,10 +24,6 @@ pub(super) struct Progress {
     /// The value of `next` when the last heartbeat was sent. If the reply shows that entries before
     /// this index are missing, they were dropped in transit and must be resent.
     pub(super) next_at_round: LogIndex,
-    /// Whether the peer granted the current round's pre-vote.
-    pub(super) pre_vote: bool,
-    /// Whether the peer voted for this node in the current term.
-    pub(super) vote: bool,
     pub(super) report: Option<Report>,
     /// When the peer last made progress, from the start of a snapshot transfer until it has caught up.
     pub(super) catching_up_ms: Option<u64>,
@@ -72,8 +68,6 @@ impl Progress {
             heard_ms: now_ms,
             acked_round: 0,
             next_at_round: next,
-            pre_vote: false,
-            vote: false,
             report: None,
             catching_up_ms: None,
             leaving_until_ms: None,

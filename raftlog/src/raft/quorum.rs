@@ -15,14 +15,18 @@ impl Core {
 
     /// The highest value reached by a majority, or by both majorities under joint consensus.
     pub(super) fn quorum_value(&self, own: u64, value: impl Fn(&Progress) -> u64) -> u64 {
-        let config = self.current_config();
-        let of_node = |node: NodeId| {
+        self.quorum_of(|node| {
             if node == self.node_id {
                 return own;
             }
-            let peer = self.peers.iter().find(|peer| peer.id == node);
+            let peer = self.state.peers().iter().find(|peer| peer.id == node);
             peer.map_or(0, &value)
-        };
+        })
+    }
+
+    /// Like [`Self::quorum_value`], for values that are not part of the leader's [`Progress`].
+    pub(super) fn quorum_of(&self, of_node: impl Fn(NodeId) -> u64) -> u64 {
+        let config = self.current_config();
         let old = config.voters();
         let majority = old.len() / 2 + 1;
         let of_voters = |voters: &[NodeId]| {

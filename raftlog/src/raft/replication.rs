@@ -5,6 +5,7 @@ use super::core::Core;
 use super::extents::Piece;
 use super::message::{Body, EntryId, Run};
 use super::progress::{Progress, State};
+use super::roles::{Leader, RoleState};
 use super::start::ExtentKind;
 use super::types::{AppendKind, Output, RefusalReason, Role, Source};
 use crate::bug;
@@ -16,18 +17,15 @@ use crate::limits::{
 use crate::types::{LogIndex, NodeId, Term};
 
 impl Core {
-    pub(super) fn become_leader(&mut self, outputs: &mut Vec<Output>) {
-        self.role = Role::Leader;
+    pub(super) fn become_leader(&mut self, campaign_since_ms: u64, outputs: &mut Vec<Output>) {
+        self.state = RoleState::Leader(Leader {
+            term_start: self.last().index.next(),
+            ..Leader::default()
+        });
         self.leader = Some(self.node_id);
-        self.by_transfer = false;
-        if let Some(since_ms) = self.campaign_since_ms.take() {
-            self.election_won(self.now_ms - since_ms, outputs);
-        }
+        self.election_won(self.now_ms - campaign_since_ms, outputs);
         self.failover.clear();
         self.incoming = None;
-        self.snapshot_wanted = false;
-        self.term_start = self.last().index.next();
-        self.peers.clear();
         self.sync_peers();
         self.emit_state_changes(outputs);
         if !bug::injected("NoNoop") {
@@ -46,13 +44,13 @@ impl Core {
             bytes <= MAX_PROPOSAL_BYTES,
             "proposal of {bytes} bytes exceeds the limit"
         );
-        let (entries, uncommitted_bytes) = self.uncommitted();
-        let reason = if self.role != Role::Leader {
+        let reason = if self.role() != Role::Leader {
             RefusalReason::NotLeader
-        } else if self.transfer.is_some() {
+        } else if self.is_transferring() {
             RefusalReason::Transferring
-        } else if entries + u64::from(count) > MAX_UNCOMMITTED_ENTRIES
-            || uncommitted_bytes + bytes > MAX_UNCOMMITTED_BYTES
+        } else if let (entries, uncommitted_bytes) = self.uncommitted()
+            && (entries + u64::from(count) > MAX_UNCOMMITTED_ENTRIES
+                || uncommitted_bytes + bytes > MAX_UNCOMMITTED_BYTES)
         {
             RefusalReason::Full
         } else {
@@ -112,7 +110,7 @@ impl Core {
 
     /// The number of uncommitted entries and bytes from the current term.
     pub(super) fn uncommitted(&self) -> (u64, u64) {
-        let committed = self.commit.max(self.term_start.previous());
+        let committed = self.commit.max(self.state.leader().term_start.previous());
         let last = self.last().index.max(committed);
         let bytes = self.log.total_bytes() - self.log.bytes_through(committed);
         (last.0 - committed.0, bytes)
@@ -124,7 +122,8 @@ impl Core {
         let next = self.last().index.next();
         let now_ms = self.now_ms;
         let drop_at_ms = now_ms.saturating_add(2 * self.election_timeout_ms());
-        for peer in &mut self.peers {
+        let peers = &mut self.state.leader_mut().peers;
+        for peer in peers.iter_mut() {
             // Keep replicating to a removed peer for a while, so it learns that it was removed.
             peer.leaving_until_ms = match config.is_member(peer.id) {
                 true => None,
@@ -132,19 +131,19 @@ impl Core {
             };
         }
         for member in config.members() {
-            let known = self.peers.iter().any(|peer| peer.id == member);
+            let known = peers.iter().any(|peer| peer.id == member);
             if member != self.node_id && !known {
-                self.peers.push(Progress::new(member, next, now_ms));
+                peers.push(Progress::new(member, next, now_ms));
             }
         }
     }
 
     pub(super) fn peer_position(&self, id: NodeId) -> Option<usize> {
-        self.peers.iter().position(|peer| peer.id == id)
+        self.state.peers().iter().position(|peer| peer.id == id)
     }
 
     pub(super) fn send_entries_to_all(&mut self, outputs: &mut Vec<Output>) {
-        for pos in 0..self.peers.len() {
+        for pos in 0..self.state.peers().len() {
             self.send_entries(pos, outputs);
         }
     }
@@ -152,7 +151,7 @@ impl Core {
     /// Sends a peer its missing entries, up to the flow control window.
     pub(super) fn send_entries(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         loop {
-            let peer = &self.peers[pos];
+            let peer = &self.state.peers()[pos];
             let streams = match peer.state {
                 State::Probe { waiting: false } => false,
                 State::Stream => true,
@@ -174,8 +173,8 @@ impl Core {
                 run,
                 commit: self.commit,
             };
-            self.send(self.peers[pos].id, body, outputs);
-            let peer = &mut self.peers[pos];
+            self.send(self.state.peers()[pos].id, body, outputs);
+            let peer = self.state.peer_mut(pos);
             if !streams {
                 peer.state = State::Probe { waiting: true };
                 return;
@@ -243,7 +242,7 @@ impl Core {
             return;
         }
         let base = self.log.base().index;
-        let peer = &mut self.peers[pos];
+        let peer = self.state.peer_mut(pos);
         let advanced = up_to > peer.matched;
         peer.matched = peer.matched.max(up_to);
         if advanced && peer.catching_up_ms.is_some() {
@@ -261,7 +260,7 @@ impl Core {
         if advanced {
             self.maybe_commit(outputs);
         }
-        if self.role == Role::Leader {
+        if self.role() == Role::Leader {
             self.send_entries(pos, outputs);
             self.advance_transfer(outputs);
         }
@@ -277,7 +276,7 @@ impl Core {
         let Some(pos) = self.heard_from(from) else {
             return;
         };
-        let peer = &self.peers[pos];
+        let peer = &self.state.peers()[pos];
         // Ignore delayed or duplicated rejections.
         let stale = match peer.state {
             State::Probe { .. } => refused != peer.next.previous(),
@@ -296,18 +295,15 @@ impl Core {
             let end = hint.index.min(refused);
             self.log.floor(end, hint.term).index.next().min(refused)
         };
-        self.peers[pos].probe_from(next);
+        self.state.peer_mut(pos).probe_from(next);
         self.send_entries(pos, outputs);
     }
 
     /// Records a reply from a peer and returns its position in `peers`. `None` if this node is not
     /// the leader or the peer is unknown.
     pub(super) fn heard_from(&mut self, from: NodeId) -> Option<usize> {
-        if self.role != Role::Leader {
-            return None;
-        }
         let pos = self.peer_position(from)?;
-        self.peers[pos].heard_ms = self.now_ms;
+        self.state.peer_mut(pos).heard_ms = self.now_ms;
         Some(pos)
     }
 
@@ -320,8 +316,8 @@ impl Core {
             self.persisted
         };
         let index = LogIndex(self.quorum_value(own.0, |peer| peer.matched.0));
-        let in_current_term =
-            index >= self.term_start || bug::injected("CommitsEarlierTermByCounting");
+        let in_current_term = index >= self.state.leader().term_start
+            || bug::injected("CommitsEarlierTermByCounting");
         if index <= self.commit || !in_current_term {
             return;
         }

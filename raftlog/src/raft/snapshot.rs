@@ -3,7 +3,8 @@
 use super::core::Core;
 use super::message::{Body, Snapshot};
 use super::progress::{SnapshotSend, State};
-use super::types::{Output, Role};
+use super::roles::RoleState;
+use super::types::Output;
 use crate::limits::{CATCH_UP_STALL_MS, SNAPSHOT_CHUNK_BYTES};
 use crate::types::{LogIndex, NodeId};
 
@@ -44,14 +45,14 @@ impl Core {
             snapshot.last.index
         );
         self.snapshot = Some(snapshot);
-        self.snapshot_wanted = false;
         self.log.compact(first_index.previous());
         // This keeps the configuration in effect at the snapshot index, because compaction never
         // goes past that index.
         self.configs.compact(first_index.previous());
-        if self.role == Role::Leader {
-            for pos in 0..self.peers.len() {
-                if let State::Probe { waiting } = &mut self.peers[pos].state {
+        if let RoleState::Leader(leader) = &mut self.state {
+            leader.snapshot_wanted = false;
+            for pos in 0..self.state.peers().len() {
+                if let State::Probe { waiting } = &mut self.state.peer_mut(pos).state {
                     *waiting = false;
                     self.send_entries(pos, outputs);
                 }
@@ -63,8 +64,7 @@ impl Core {
     /// disk space allows.
     pub fn needed_from(&self) -> impl Iterator<Item = Needed> {
         let first = self.log.base().index.next();
-        let peers = self.peers.iter().filter(|_| self.role == Role::Leader);
-        peers.filter_map(move |peer| {
+        self.state.peers().iter().filter_map(move |peer| {
             let has = match peer.state {
                 State::Snapshot(sending) => sending.snapshot.last.index,
                 _ => peer.matched,
@@ -84,15 +84,14 @@ impl Core {
     /// Whether this snapshot is being sent to a peer, so its file must stay readable.
     #[must_use]
     pub fn sends_snapshot(&self, snapshot: &Snapshot) -> bool {
-        self.role == Role::Leader
-            && self.peers.iter().any(|peer| {
-                matches!(peer.state, State::Snapshot(sending) if sending.snapshot == *snapshot)
-            })
+        self.state.peers().iter().any(
+            |peer| matches!(peer.state, State::Snapshot(sending) if sending.snapshot == *snapshot),
+        )
     }
 
     pub(super) fn handle_needs_snapshot(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
         if let Some(pos) = self.heard_from(from)
-            && !matches!(self.peers[pos].state, State::Snapshot(_))
+            && !matches!(self.state.peers()[pos].state, State::Snapshot(_))
         {
             self.begin_snapshot(pos, outputs);
         }
@@ -103,9 +102,8 @@ impl Core {
         let base = self.log.base().index;
         let usable = self.snapshot.filter(|snapshot| snapshot.last.index >= base);
         let Some(snapshot) = usable else {
-            self.peers[pos].state = State::Probe { waiting: true };
-            if !self.snapshot_wanted {
-                self.snapshot_wanted = true;
+            self.state.peer_mut(pos).state = State::Probe { waiting: true };
+            if !std::mem::replace(&mut self.state.leader_mut().snapshot_wanted, true) {
                 outputs.push(Output::SnapshotWanted);
             }
             return;
@@ -113,10 +111,10 @@ impl Core {
         let Some(entry) = self.configs.at(snapshot.last.index) else {
             unreachable!("compaction should keep the newest snapshot's configuration");
         };
-        if self.is_responsive(&self.peers[pos]) {
-            self.peers[pos].catching_up_ms = Some(self.now_ms);
+        if self.is_responsive(&self.state.peers()[pos]) {
+            self.state.peer_mut(pos).catching_up_ms = Some(self.now_ms);
         }
-        self.peers[pos].state = State::Snapshot(SnapshotSend {
+        self.state.peer_mut(pos).state = State::Snapshot(SnapshotSend {
             snapshot,
             config: *entry,
             offset: 0,
@@ -128,7 +126,7 @@ impl Core {
     /// Resumes a stalled snapshot transfer. If nothing was transferred yet, switches to the newest
     /// snapshot, because the log entries that follow the old snapshot may be gone.
     pub(super) fn resume_snapshot(&mut self, pos: usize, outputs: &mut Vec<Output>) {
-        match self.peers[pos].state {
+        match self.state.peers()[pos].state {
             State::Snapshot(sending) if sending.offset == 0 => self.begin_snapshot(pos, outputs),
             _ => self.send_chunk(pos, outputs),
         }
@@ -138,7 +136,7 @@ impl Core {
     /// peer's progress.
     fn send_chunk(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         let now_ms = self.now_ms;
-        let peer = &mut self.peers[pos];
+        let peer = self.state.peer_mut(pos);
         let State::Snapshot(sending) = &mut peer.state else {
             return;
         };
@@ -172,7 +170,7 @@ impl Core {
         let Some(pos) = self.heard_from(from) else {
             return;
         };
-        let State::Snapshot(sending) = &mut self.peers[pos].state else {
+        let State::Snapshot(sending) = &mut self.state.peer_mut(pos).state else {
             return;
         };
         if sending.snapshot != snapshot || next_offset > snapshot.bytes {
@@ -188,7 +186,7 @@ impl Core {
         sending.offset = next_offset;
         sending.last_activity_ms = now_ms;
         if moved {
-            self.peers[pos].catching_up_ms = Some(now_ms);
+            self.state.peer_mut(pos).catching_up_ms = Some(now_ms);
         }
         // After the last chunk, wait for the peer to install the snapshot and send `Matched`.
         if moved && next_offset < snapshot.bytes {

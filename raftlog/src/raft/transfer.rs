@@ -21,7 +21,9 @@ impl Core {
     /// Whether a leadership transfer is in progress, during which proposals are refused.
     #[must_use]
     pub fn is_transferring(&self) -> bool {
-        self.transfer.is_some()
+        self.state
+            .as_leader()
+            .is_some_and(|leader| leader.transfer.is_some())
     }
 
     /// Starts a transfer to `successor`, or reports why it cannot start.
@@ -29,10 +31,10 @@ impl Core {
         let end = |result, outputs: &mut Vec<Output>| {
             outputs.push(Output::TransferEnded { result });
         };
-        if self.role != Role::Leader {
+        if self.role() != Role::Leader {
             return end(TransferResult::NotLeader, outputs);
         }
-        if self.transfer.is_some() {
+        if self.is_transferring() {
             return end(TransferResult::Busy, outputs);
         }
         match successor {
@@ -47,7 +49,7 @@ impl Core {
             true => self.timing.election_ms,
             false => self.transfer_timeout_ms(),
         };
-        self.transfer = Some(Transfer {
+        self.state.leader_mut().transfer = Some(Transfer {
             to,
             until_ms: self.now_ms.saturating_add(timeout_ms),
             timeout_now_sent: false,
@@ -71,7 +73,7 @@ impl Core {
 
     fn best_successor(&self, eligible: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let settled = self.current_config().settled();
-        let candidates = self.peers.iter().filter(|peer| {
+        let candidates = self.state.peers().iter().filter(|peer| {
             settled.voters().contains(&peer.id) && self.is_responsive(peer) && eligible(peer)
         });
         // `max_by_key` returns the last maximum, so reverse to prefer the first peer in a tie.
@@ -81,11 +83,12 @@ impl Core {
 
     /// Sends TimeoutNow once the target has caught up.
     pub(super) fn advance_transfer(&mut self, outputs: &mut Vec<Output>) {
-        let Some(transfer) = &mut self.transfer else {
+        let leader = self.state.leader_mut();
+        let Some(transfer) = &mut leader.transfer else {
             return;
         };
         let last = self.log.last().index;
-        let peer = self.peers.iter().find(|peer| peer.id == transfer.to);
+        let peer = leader.peers.iter().find(|peer| peer.id == transfer.to);
         if !transfer.timeout_now_sent && peer.is_some_and(|peer| peer.matched == last) {
             transfer.timeout_now_sent = true;
             let (to, removed) = (transfer.to, transfer.removed);
@@ -97,12 +100,12 @@ impl Core {
     }
 
     pub(super) fn tick_transfer(&mut self, outputs: &mut Vec<Output>) {
-        match self.transfer {
+        match self.state.leader().transfer {
             Some(transfer) if self.now_ms >= transfer.until_ms => {
                 if transfer.removed {
                     return self.step_down(outputs);
                 }
-                self.transfer = None;
+                self.state.leader_mut().transfer = None;
                 let result = TransferResult::TimedOut;
                 outputs.push(Output::TransferEnded { result });
                 self.advance_membership_change(outputs);
@@ -124,15 +127,6 @@ impl Core {
         }
     }
 
-    /// Reports the end of any leadership transfer in progress. Called whenever this node steps
-    /// down.
-    pub(super) fn end_transfer(&mut self, outputs: &mut Vec<Output>) {
-        if self.transfer.take().is_some() {
-            let result = TransferResult::SteppedDown;
-            outputs.push(Output::TransferEnded { result });
-        }
-    }
-
     /// Hands leadership to another voter if possible, and steps down. Called once this leader's
     /// removal from the cluster has committed.
     pub(super) fn transfer_and_step_down(&mut self, outputs: &mut Vec<Output>) {
@@ -146,13 +140,13 @@ impl Core {
     /// Starts an election at once. Skips the pre-vote, because voters refuse pre-votes while their
     /// leader is alive.
     pub(super) fn handle_timeout_now(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
-        if self.role == Role::Follower && self.leader == Some(from) && self.may_campaign() {
+        if self.role() == Role::Follower && self.leader == Some(from) && self.may_campaign() {
             self.campaign(true, outputs);
         }
     }
 
     /// Whether a majority of voters has free disk space. A peer that has not reported yet counts as
-    /// having space.
+    /// having space. Only the leader knows about its peers.
     #[must_use]
     pub fn quorum_has_space(&self) -> bool {
         let own = u64::from(self.report.has_space);
