@@ -75,6 +75,9 @@ sim)
 	[ -z "${SEED:-}" ] || exec "$debug/sim" --seed "$SEED"
 	"$debug/sim" --count "${COUNT:-200}" --from "${FROM:-$(date +%s)}"
 	;;
+raft-mutants) # Checks that the randomized Raft test catches the injected safety bugs
+	run_tests --lib raft::tests:: -- --ignored
+	;;
 sim-determinism) # Checks that seeds replay identically in debug and release builds
 	build_debug --bin sim
 	build_release --bin sim

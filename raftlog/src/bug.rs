@@ -1,30 +1,129 @@
 //! Injected bugs, which prove that the simulator's checkers can fail (`make sim-mutants`).
 //!
-//! Production code marks the place where a bug would be with `bug::injected("Name")`. Without the
-//! `bugs` feature that call is the constant `false`. `tests/sim/src/mutants.rs` describes each bug.
+//! Production code marks the place where a bug would be with `bug::Name.injected()`.
 
-#[cfg(any(test, feature = "bugs"))]
+pub use Bug::*;
+
+/// The simulator does not compile unless it has a mutant for each variant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Bug {
+    /// A node votes for several candidates in one term (Raft paper, section 5.2).
+    VotesTwice,
+    /// A node votes and acknowledges before persisting (figure 2).
+    RepliesBeforePersisting,
+    /// A leader counts itself toward the commit quorum before it has persisted the entry.
+    LeaderCountsUnpersisted,
+    /// A new leader appends no no-op (section 8).
+    NoNoop,
+    /// Joint consensus needs only a majority of the new voters (section 6).
+    JointCountsOneMajority,
+    /// Learners count toward election and commit quorums.
+    LearnersVote,
+    /// A leader commits entries from an earlier term by counting replicas (section 5.4.2).
+    CommitsEarlierTermByCounting,
+    /// The wait queue is LIFO.
+    LifoQueue,
+    /// A Grant is proposed for a waiter that has timed out.
+    GrantsAfterTimedOut,
+    /// A grant whose requester is gone is left to expire.
+    KeepsAbandonedGrants,
+    /// Some key sets reserve their keys out of order, which can deadlock.
+    ReservesOutOfOrder,
+    /// A key set is acknowledged before all of its shards have applied the grant.
+    RepliesBeforeAllApplied,
+    /// A single key of a key set can be released.
+    ReleasesPartOfSet,
+    /// A leader serves requests before its shards have applied the earlier terms' entries.
+    ServesBeforeApplied,
+    /// An acquire counts as granted just because a snapshot covers its log index.
+    AcquiredFromSnapshot,
+    /// An acquire is refused when its entry is truncated, although another node may commit it.
+    MovedAtTruncation,
+    /// An Expire removes the current grant regardless of its token.
+    ExpireWithoutToken,
+    /// A release with a token above the applied index gets NotFound without ReadIndex.
+    NotFoundUnapplied,
+    /// The Release and the Grant of a lock handoff are proposed separately.
+    SplitsHandoff,
+    /// A former leader never releases the grants that it could not deliver.
+    OrphansForgotten,
+    /// Every election restarts all leases.
+    LeaseRestarted,
+    /// A node counts a lease from when it applied the grant, so every restart renews it.
+    RestartRenewsLeases,
+    /// A node that has rebooted does not learn the time left from its peers.
+    IgnoresPeerAges,
+    /// Times from before a reboot are compared with the new boot clock, so a lease can expire early.
+    TrustsEarlierBoot,
+    /// Only a log's first leader raises the tokens to the clock, so a rollback reissues tokens.
+    TokensIgnoreClock,
+    /// A shard applies entries with its previous clock reading, so a lease can expire early.
+    StaleClock,
+    /// Releases in flight during a leadership transfer get Indeterminate.
+    DrainFailsReleases,
+    /// A removed node stays connected, so it never learns of a removal whose commit it missed.
+    KeepsRemovedPeers,
+    /// The server lets a delayed attempt replace a later one.
+    IgnoresAttempts,
+    /// The release of an earlier attempt's token frees the owner's current grant.
+    ReleasesByOwner,
+    /// A joining node serves clients before its promotion to voter has committed.
+    JoiningNodeServesEarly,
+    /// A node keeps running after it has been replaced.
+    ReplacedStays,
+    /// The slot to which clients are redirected is not refreshed after a membership change.
+    LeaderLookedUpOnce,
+    /// A peer is admitted while another process with its node ID is connected.
+    AdmitsDuplicateProcess,
+    /// A peer is admitted although its start counter shows that it runs on an old backup.
+    AdmitsStaleDataDir,
+    /// A restored backup is admitted once restarts have raised its start counter.
+    CountsStartsOnly,
+    /// A majority of unused data directories can elect the first leader.
+    MajorityBootstraps,
+    /// A node keeps voting unless a majority refuses it.
+    OutvotesRefusal,
+    /// A restart lifts the peers' refusals.
+    ForgetsRefusals,
+    /// A starting node votes before its reachable peers have checked it.
+    VotesUnchecked,
+    /// Elections neither wait for slow disks nor back off.
+    FixedTimeouts,
+    /// Recovery mistakes corrupt synced data for an interrupted write and discards it.
+    TrimsBelowMark,
+    /// A sync reports success without making data durable.
+    SyncsNothing,
+    /// A truncation is not recorded in the log.
+    TruncatesWithoutRecord,
+    /// Recovery accepts stale batches in a recycled segment.
+    AcceptsStaleBytes,
+    /// A damaged segment is left in place, so the node cannot restart.
+    IgnoresDamage,
+    /// A damaged or missing state file is left as it is, so the node cannot restart.
+    IgnoresStateFile,
+    /// A node does not report that its disk is hung.
+    HidesHungDisk,
+    /// Entries are read from the disk without checking their checksum, so damage spreads to peers.
+    ReadsUnverified,
+}
+
+const ENABLED: bool = cfg!(any(test, feature = "bugs"));
+
 thread_local! {
-    static INJECTED: std::cell::Cell<Option<&'static str>> = const { std::cell::Cell::new(None) };
+    static INJECTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-/// Enables the named bug on this thread, or restores correct behavior with `None`.
-#[cfg(any(test, feature = "bugs"))]
-pub fn inject(name: Option<&'static str>) {
-    INJECTED.set(name);
-}
+impl Bug {
+    /// Makes this the only bug on the current thread. Panics without the `bugs` feature.
+    pub fn inject(self) {
+        INJECTED.set(Some(self));
+        assert!(self.injected(), "this build cannot inject bugs");
+    }
 
-/// Whether the named bug is enabled on this thread.
-#[cfg(any(test, feature = "bugs"))]
-#[must_use]
-pub fn injected(name: &str) -> bool {
-    INJECTED.get() == Some(name)
-}
-
-/// Always `false`, because this build cannot inject bugs.
-#[cfg(not(any(test, feature = "bugs")))]
-#[inline(always)]
-#[must_use]
-pub fn injected(_name: &str) -> bool {
-    false
+    /// The constant `false` without the `bugs` feature.
+    #[inline(always)]
+    #[must_use]
+    pub fn injected(self) -> bool {
+        ENABLED && INJECTED.get() == Some(self)
+    }
 }

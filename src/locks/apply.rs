@@ -175,7 +175,7 @@ impl LockTable {
             PendingGrant::Abandoned => {}
         }
         self.stats.grants_abandoned += 1;
-        if bug::injected("KeepsAbandonedGrants") {
+        if bug::KeepsAbandonedGrants.injected() {
             return;
         }
         if self.role == Role::Following {
@@ -241,7 +241,7 @@ impl LockTable {
             NIL
         };
         let entry = self.locks.get(lock);
-        let any_token = bug::injected("ExpireWithoutToken") && kind == Removal::Expire;
+        let any_token = bug::ExpireWithoutToken.injected() && kind == Removal::Expire;
         let removed = entry.is_held() && (entry.token == token || any_token);
         if removed {
             self.free_lock(lock);

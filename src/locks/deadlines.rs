@@ -79,7 +79,7 @@ impl LockTable {
 
     fn expire_lease(&mut self, lock: u32, out: &mut Outputs) {
         let restarted_ms = self.ready_ms + u64::from(self.locks.get(lock).lease_ms);
-        if bug::injected("LeaseRestarted") && self.now_ms < restarted_ms {
+        if bug::LeaseRestarted.injected() && self.now_ms < restarted_ms {
             return self.leases.arm(&mut self.locks, lock, restarted_ms);
         }
         // Only one Release or Expire may be in flight per lock. If one already is, it targets an

@@ -101,7 +101,7 @@ impl Lock {
     /// Whether a release of `token` frees the lock. The token of an owner's earlier attempt must not.
     pub(super) fn is_released_by(&self, token: u64) -> bool {
         (self.is_held() && self.token == token)
-            || (bug::injected("ReleasesByOwner") && self.attempt.is_some_and(Attempt::is_resume))
+            || (bug::ReleasesByOwner.injected() && self.attempt.is_some_and(Attempt::is_resume))
     }
 
     /// Whether the next waiter can be granted the lock: no other grant is pending, and the lock is

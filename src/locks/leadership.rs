@@ -91,7 +91,7 @@ impl LockTable {
         out: &mut Outputs,
     ) {
         self.observe(now_ms);
-        if bug::injected("AcquiredFromSnapshot") && outcome == ProposalOutcome::Unknown {
+        if bug::AcquiredFromSnapshot.injected() && outcome == ProposalOutcome::Unknown {
             self.apply(now_ms, self.applied_token + 1, key_hash, command, true, out);
             return;
         }

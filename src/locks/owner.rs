@@ -44,7 +44,7 @@ impl Attempt {
 
     /// Whether this attempt may replace `known`, an attempt of the same owner.
     pub(super) fn supersedes(self, known: Self) -> bool {
-        self.number > known.number || bug::injected("IgnoresAttempts")
+        self.number > known.number || bug::IgnoresAttempts.injected()
     }
 
     pub(super) fn to_bytes(self) -> [u8; ATTEMPT_BYTES] {

@@ -239,7 +239,7 @@ impl LockTable {
         let Some(lock) = current else {
             return self.reply(origin, LockReply::NotFound, out);
         };
-        if self.locks.get(lock).is_set_member && !bug::injected("ReleasesPartOfSet") {
+        if self.locks.get(lock).is_set_member && !bug::ReleasesPartOfSet.injected() {
             return self.reply(origin, LockReply::GroupMismatch, out);
         }
         let deadline_ms = request
@@ -392,7 +392,7 @@ impl LockTable {
         entry.removal = kind;
         entry.removal_token = entry.token;
         entry.releaser = releaser;
-        let next = if entry.grant == PendingGrant::None && !bug::injected("SplitsHandoff") {
+        let next = if entry.grant == PendingGrant::None && !bug::SplitsHandoff.injected() {
             self.choose_next(lock, out)
         } else {
             None
@@ -427,7 +427,7 @@ impl LockTable {
                 self.mark_granting(waiter, timeout_ms);
                 return Some(self.requests.get(waiter).lease_s);
             }
-            if bug::injected("GrantsAfterTimedOut") {
+            if bug::GrantsAfterTimedOut.injected() {
                 let lease_s = self.requests.get(waiter).lease_s;
                 self.reply_and_remove(waiter, LockReply::TimedOut, out);
                 self.locks.get_mut(lock).grant = PendingGrant::Abandoned;
@@ -441,7 +441,7 @@ impl LockTable {
 
     fn next_waiter(&self, lock: u32) -> Option<u32> {
         let waiters = &self.locks.get(lock).waiters;
-        if bug::injected("LifoQueue") {
+        if bug::LifoQueue.injected() {
             return waiters.tail();
         }
         waiters.head()

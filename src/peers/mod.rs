@@ -206,7 +206,7 @@ impl Peers {
             // A node can miss the commit of its own removal. It then learns of it by being refused.
             if now_ms >= self.committed_ms + REMOVED_PEER_CLOSE_MS
                 && self.was_removed(node) == Some(true)
-                && !bug::injected("KeepsRemovedPeers")
+                && !bug::KeepsRemovedPeers.injected()
             {
                 self.close(id, &CloseReason::Evicted);
                 continue;

@@ -73,7 +73,7 @@ impl Refusals {
             return None;
         }
         let text = self.tracker.encode();
-        self.is_saving = (self.has_file || !text.is_empty()) && !bug::injected("ForgetsRefusals");
+        self.is_saving = (self.has_file || !text.is_empty()) && !bug::ForgetsRefusals.injected();
         self.is_saving
             .then(|| DiskOp::SaveRefusals(setup.fs.clone(), self.path.clone(), text))
     }
@@ -96,7 +96,7 @@ impl Peers {
     #[must_use]
     pub fn quarantine(&self) -> Option<Quarantine> {
         let refusal = self.refusals.tracker.standing();
-        if let Some((by, reason)) = refusal.filter(|_| !bug::injected("OutvotesRefusal")) {
+        if let Some((by, reason)) = refusal.filter(|_| !bug::OutvotesRefusal.injected()) {
             return Some(Quarantine::Refused(by, reason));
         }
         if self.is_starting {
@@ -104,7 +104,7 @@ impl Peers {
         }
         // By the first election, every voter has thus recorded every other voter's incarnation, and
         // can detect a later copy of the same unused directory.
-        let is_unused = self.raft.term == Term(0) && !bug::injected("MajorityBootstraps");
+        let is_unused = self.raft.term == Term(0) && !bug::MajorityBootstraps.injected();
         (is_unused && self.absent_voters().next().is_some()).then_some(Quarantine::Unused)
     }
 
@@ -128,7 +128,7 @@ impl Peers {
 
     /// Ends [`Quarantine::Starting`] once every address has been tried.
     pub(super) fn check_started(&mut self) {
-        if self.is_starting && (self.dialer.has_tried_all() || bug::injected("VotesUnchecked")) {
+        if self.is_starting && (self.dialer.has_tried_all() || bug::VotesUnchecked.injected()) {
             self.is_starting = false;
             self.setup.doorbell.ring();
         }

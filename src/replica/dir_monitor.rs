@@ -150,7 +150,7 @@ impl Replica {
     fn start_repairs(&mut self, report: &DirReport) -> Option<Vec<String>> {
         let mut findings = Vec::new();
         if let Some(finding) = report.state_damage(self.writer.store())
-            && !bug::injected("IgnoresStateFile")
+            && !bug::IgnoresStateFile.injected()
         {
             findings.push(finding.to_owned());
             self.writer.rewrite_state(&mut self.actions);

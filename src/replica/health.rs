@@ -119,7 +119,7 @@ impl HealthMonitor {
 
     fn check_disk(&mut self, busy_since_ms: Option<u64>, is_full: bool, health: &Health) {
         if busy_since_ms.is_some_and(|since_ms| self.waited_ms(since_ms) >= self.disk_timeout_ms)
-            && !bug::injected("HidesHungDisk")
+            && !bug::HidesHungDisk.injected()
         {
             self.hung_until_ms = self.now_ms + DISK_RECOVERY_MS;
         }

@@ -61,7 +61,7 @@ impl Leadership {
         };
         dispatcher.lead_from(noop, term);
         notify(dispatcher, LeaderState::Elected);
-        if bug::injected("ServesBeforeApplied") {
+        if bug::ServesBeforeApplied.injected() {
             self.become_ready(term, dispatcher);
         }
     }
@@ -114,7 +114,7 @@ impl Leadership {
     pub(super) fn config_changed(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
         if let State::Follower { redirect } = self.state
             && redirect != self.leader_slot(core)
-            && !bug::injected("LeaderLookedUpOnce")
+            && !bug::LeaderLookedUpOnce.injected()
         {
             self.follow(core, dispatcher);
         }

@@ -46,8 +46,8 @@ impl LeaseClock {
     pub(super) fn recover(now: Now, opened: &Opened, offsets: &TokenOffsets) -> Self {
         let file = CommitTimesFile::new(opened);
         let is_usable = |written: BootTime| {
-            (written.precedes(now.boot) || bug::injected("TrustsEarlierBoot"))
-                && !bug::injected("RestartRenewsLeases")
+            (written.precedes(now.boot) || bug::TrustsEarlierBoot.injected())
+                && !bug::RestartRenewsLeases.injected()
         };
         let last_token = offsets.token(EntryId {
             term: opened.recovery.last_term,
@@ -115,7 +115,7 @@ impl LeaseClock {
 
     /// Adds a peer's bounds. The time that they spent in transit only makes them later.
     pub(super) fn learn(&mut self, ages: &[CommitAge], now: Now) {
-        if bug::injected("IgnoresPeerAges") || bug::injected("RestartRenewsLeases") {
+        if bug::IgnoresPeerAges.injected() || bug::RestartRenewsLeases.injected() {
             return;
         }
         for &CommitAge { token, age_ms } in ages.iter().take(COMMIT_MARKS_MAX) {

@@ -72,7 +72,7 @@ impl Membership {
             peers.committed(before, config);
         }
         let is_removed = before.is_member(self.node_id) && !config.is_member(self.node_id);
-        if is_removed && !bug::injected("ReplacedStays") {
+        if is_removed && !bug::ReplacedStays.injected() {
             if !is_leader {
                 return Err(self.replaced());
             }
@@ -86,7 +86,7 @@ impl Membership {
     pub(super) fn open_port_if_voter(&mut self, now_ms: u64, flags: &NodeFlags) {
         if self.state == State::Joining
             && (self.committed.voters().contains(&self.node_id)
-                || bug::injected("JoiningNodeServesEarly"))
+                || bug::JoiningNodeServesEarly.injected())
         {
             self.state = State::Serving { since_ms: now_ms };
             flags.want_port();

@@ -130,7 +130,7 @@ impl Replica {
                 let (term, index) = (previous_term, from.previous());
                 let token = self.dispatcher.token_offsets.token(EntryId { term, index });
                 self.lease_clock.truncated_after(token);
-                if bug::injected("MovedAtTruncation") {
+                if bug::MovedAtTruncation.injected() {
                     self.dispatcher.resolve_outcomes(from, self.core.term());
                 }
             }
@@ -202,7 +202,7 @@ impl Replica {
                 .admin
                 .change_ended(Some(reason), &self.core),
             Output::TransferEnded { result } => {
-                if result == TransferResult::SteppedDown && !bug::injected("DrainFailsReleases") {
+                if result == TransferResult::SteppedDown && !bug::DrainFailsReleases.injected() {
                     self.dispatcher.broadcast(|| FromReplica::Transferred);
                 }
                 cluster::of(&mut self.cluster)

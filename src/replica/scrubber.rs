@@ -180,7 +180,7 @@ impl Scrubber {
             Scrubbed(Scrub::Snapshot(_), Err(error)) => self.snapshot_failed(&error, counters),
             Scrubbed(Scrub::Segment(scrub), Err(error)) => {
                 if log.confirms_damage(&scrub)
-                    && !bug::injected("IgnoresDamage")
+                    && !bug::IgnoresDamage.injected()
                     && log.mark_damaged(scrub.segment_id())
                 {
                     report(&error, counters);

@@ -26,7 +26,7 @@ impl TokenClock {
 
     /// The no-op at `index` that starts this node's term as leader.
     pub(super) fn noop(&self, index: LogIndex, previous_offset: u64, now: Now) -> Noop {
-        let ignores_clock = bug::injected("TokensIgnoreClock") && previous_offset > 0;
+        let ignores_clock = bug::TokensIgnoreClock.injected() && previous_offset > 0;
         let unix_ms = if ignores_clock { 0 } else { now.unix_ms };
         let mut noop = Noop::new(index, previous_offset, unix_ms);
         noop.offset = noop.offset.max(self.stored_offset);

@@ -242,7 +242,7 @@ impl Shard {
         self.setup.is_cluster
             && match operation {
                 Operation::Release { token } => {
-                    token > self.table.applied_token() && !bug::injected("NotFoundUnapplied")
+                    token > self.table.applied_token() && !bug::NotFoundUnapplied.injected()
                 }
                 Operation::Cancel { .. } => true,
                 Operation::Acquire { .. } => false,

@@ -172,7 +172,7 @@ impl Shard {
     /// # Errors
     /// A committed entry or a snapshot is corrupt.
     pub fn handle(&mut self, now_us: u64, event: Event<'_>) -> Result<(), FatalError> {
-        if !(bug::injected("StaleClock") && matches!(event, Event::Message(Message::Replica(_)))) {
+        if !(bug::StaleClock.injected() && matches!(event, Event::Message(Message::Replica(_)))) {
             self.now_us = now_us;
         }
         match event {

@@ -18,7 +18,7 @@ pub(super) struct Orphans {
 impl Orphans {
     /// Schedules a release. Orphaned grants beyond `limit` are left to expire.
     pub fn push(&mut self, orphan: Orphan, limit: usize) {
-        if self.queue.len() < limit && !bug::injected("OrphansForgotten") {
+        if self.queue.len() < limit && !bug::OrphansForgotten.injected() {
             self.queue.push_front((0, orphan));
         }
     }

@@ -253,7 +253,7 @@ impl File {
 
     /// `fdatasync`: skips metadata that is not needed to read the data back.
     pub fn sync_data(&self) -> io::Result<()> {
-        if bug::injected("SyncsNothing") {
+        if bug::SyncsNothing.injected() {
             return Ok(());
         }
         self.0.sync_data()

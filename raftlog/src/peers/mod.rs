@@ -316,7 +316,7 @@ impl PeerHistory {
         // First check for a second live process with this node id. The start counter check alone
         // would mistake a cloned node for a restarted one.
         if live.is_some_and(|live| live.is_alive() && live.process != claim.process)
-            && !bug::injected("AdmitsDuplicateProcess")
+            && !bug::AdmitsDuplicateProcess.injected()
         {
             return Err(Refusal::DuplicateProcess(node));
         }
@@ -327,11 +327,11 @@ impl PeerHistory {
             Some(ago) => {
                 let history = &claim.start_history;
                 !same_process
-                    && (history.may_include(self.process, ago) || bug::injected("CountsStartsOnly"))
+                    && (history.may_include(self.process, ago) || bug::CountsStartsOnly.injected())
             }
         };
         if !continues {
-            if bug::injected("AdmitsStaleDataDir") {
+            if bug::AdmitsStaleDataDir.injected() {
                 return Ok(Self::first(claim));
             }
             return Err(Refusal::StaleStartCounter {

@@ -146,7 +146,7 @@ impl Core {
     }
 
     pub(super) fn awaits_first_replies(&self) -> bool {
-        self.now_ms < self.backoff.first_replies_due_ms && !bug::injected("FixedTimeouts")
+        self.now_ms < self.backoff.first_replies_due_ms && !bug::FixedTimeouts.injected()
     }
 
     /// How long a write may stall before the leader steps down.
@@ -198,7 +198,7 @@ impl Peak {
 /// The multiplier of the election timeout. One failed term is free, since healthy clusters have
 /// split votes too.
 fn factor(failed_terms: u32) -> u64 {
-    match bug::injected("FixedTimeouts") {
+    match bug::FixedTimeouts.injected() {
         true => 1,
         false => 1 << failed_terms.saturating_sub(1),
     }
@@ -206,7 +206,7 @@ fn factor(failed_terms: u32) -> u64 {
 
 /// A configured timeout, extended for operations that have recently taken `latency_ms`.
 fn extended(configured_ms: u64, latency_ms: u64) -> u64 {
-    match bug::injected("FixedTimeouts") {
+    match bug::FixedTimeouts.injected() {
         true => configured_ms,
         false => (LATENCY_FACTOR * latency_ms)
             .clamp(configured_ms, configured_ms << MAX_BACKOFF_DOUBLINGS),

@@ -341,7 +341,7 @@ impl Core {
         assert!(self.hard_persisted && self.hard.voted_for == Some(self.node_id));
         assert!(self.leader == Some(self.node_id) && self.incoming.is_none());
         assert!(
-            last >= leader.term_start || bug::injected("NoNoop"),
+            last >= leader.term_start || bug::NoNoop.injected(),
             "the leader's log must contain its no-op"
         );
         let (entries, bytes) = self.uncommitted();

@@ -31,7 +31,7 @@ impl Core {
     /// Whether the current election is waiting for this node's disk. Starting or supporting the next
     /// one would abort it, and on a slow disk every election would end that way.
     fn is_persisting_vote(&self) -> bool {
-        !self.hard_persisted && !bug::injected("FixedTimeouts")
+        !self.hard_persisted && !bug::FixedTimeouts.injected()
     }
 
     /// Starts a pre-vote. A sole voter skips straight to the election.
@@ -46,7 +46,7 @@ impl Core {
         }
         let mut follower = match &mut self.state {
             RoleState::Follower(follower) => std::mem::take(follower),
-            RoleState::Candidate { .. } if bug::injected("FixedTimeouts") => Follower::default(),
+            RoleState::Candidate { .. } if bug::FixedTimeouts.injected() => Follower::default(),
             RoleState::Candidate { campaign, .. } => Follower {
                 timed_out_campaign: Some(std::mem::take(campaign)),
                 ..Follower::default()
@@ -188,7 +188,7 @@ impl Core {
         }
         let voted_for = self.hard.voted_for;
         let can_vote = voted_for.is_none() && self.leader.is_none() || voted_for == Some(from);
-        let can_vote = can_vote || bug::injected("VotesTwice");
+        let can_vote = can_vote || bug::VotesTwice.injected();
         let is_up_to_date = last >= self.last_for_votes();
         match &mut self.state {
             RoleState::Follower(follower) if can_vote && is_up_to_date => {
@@ -209,7 +209,7 @@ impl Core {
 
     /// Sends the granted vote once it is persisted.
     pub(super) fn send_pending_vote(&mut self, outputs: &mut Vec<Output>) {
-        let can_send = self.hard_persisted || bug::injected("RepliesBeforePersisting");
+        let can_send = self.hard_persisted || bug::RepliesBeforePersisting.injected();
         if let RoleState::Follower(follower) = &mut self.state
             && let Some(to) = follower.vote_due.take_if(|_| can_send)
         {
@@ -277,15 +277,13 @@ impl Core {
         let granted = |node| node == self.node_id || votes.contains(&node);
         let mut voters = config.members().filter(|node| config.is_voter(*node));
         self.quorum_of(|node| u64::from(granted(node))) == 1
-            && (self.is_bootstrapped()
-                || voters.all(granted)
-                || bug::injected("MajorityBootstraps"))
+            && (self.is_bootstrapped() || voters.all(granted) || bug::MajorityBootstraps.injected())
     }
 
     fn send_to_voters(&self, message: Message, outputs: &mut Vec<Output>) {
         let config = self.current_config();
         for to in config.members().filter(|node| *node != self.node_id) {
-            if config.is_voter(to) || bug::injected("LearnersVote") {
+            if config.is_voter(to) || bug::LearnersVote.injected() {
                 outputs.push(Output::Send { to, message });
             }
         }

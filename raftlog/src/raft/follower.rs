@@ -124,7 +124,7 @@ impl Core {
             return;
         };
         let mut up_to = self.verified.min(self.persisted);
-        if bug::injected("RepliesBeforePersisting") {
+        if bug::RepliesBeforePersisting.injected() {
             up_to = self.verified;
         } else if !self.hard_persisted {
             return;

@@ -39,7 +39,7 @@ impl Core {
         }
         self.hard_persisted = true;
         self.disk_write_finished();
-        if hard.voted_for.is_some() && !bug::injected("FixedTimeouts") {
+        if hard.voted_for.is_some() && !bug::FixedTimeouts.injected() {
             // The vote is sent only now, so the election gets a whole timeout from here.
             self.reset_election_timer();
         }

@@ -30,7 +30,7 @@ impl Core {
         let old = config.voters();
         let majority = old.len() / 2 + 1;
         let of_voters = |voters: &[NodeId]| {
-            let learners = if bug::injected("LearnersVote") {
+            let learners = if bug::LearnersVote.injected() {
                 config.learners()
             } else {
                 &[]
@@ -50,7 +50,7 @@ impl Core {
             return by_old;
         };
         let by_new = of_voters(&incoming[..old.len()]).unwrap_or(0);
-        if bug::injected("JointCountsOneMajority") {
+        if bug::JointCountsOneMajority.injected() {
             return by_new;
         }
         by_old.min(by_new)

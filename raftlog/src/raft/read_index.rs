@@ -26,7 +26,7 @@ impl Core {
         };
         // Wait for at least the no-op: a new leader's commit index may be stale, but all entries
         // committed by earlier leaders precede its no-op (paper section 8).
-        let index = match bug::injected("NoNoop") {
+        let index = match bug::NoNoop.injected() {
             true => self.commit,
             false => self.commit.max(leader.term_start),
         };

@@ -28,7 +28,7 @@ impl Core {
         self.incoming = None;
         self.sync_peers();
         self.emit_state_changes(outputs);
-        if !bug::injected("NoNoop") {
+        if !bug::NoNoop.injected() {
             self.append_own(1, 0, AppendKind::Noop, outputs);
         }
         self.send_entries_to_all(outputs);
@@ -75,7 +75,7 @@ impl Core {
         if let AppendKind::Config(_) = kind {
             self.sync_peers();
         }
-        if bug::injected("LeaderCountsUnpersisted") {
+        if bug::LeaderCountsUnpersisted.injected() {
             self.maybe_commit(outputs);
         }
     }
@@ -310,14 +310,14 @@ impl Core {
     /// Commits the highest index persisted by a quorum, if it is from the current term (paper
     /// 5.4.2). The leader counts itself only once its own copy is persisted (thesis 10.2.1).
     pub(super) fn maybe_commit(&mut self, outputs: &mut Vec<Output>) {
-        let own = if bug::injected("LeaderCountsUnpersisted") {
+        let own = if bug::LeaderCountsUnpersisted.injected() {
             self.last().index
         } else {
             self.persisted
         };
         let index = LogIndex(self.quorum_value(own.0, |peer| peer.matched.0));
-        let in_current_term = index >= self.state.leader().term_start
-            || bug::injected("CommitsEarlierTermByCounting");
+        let in_current_term =
+            index >= self.state.leader().term_start || bug::CommitsEarlierTermByCounting.injected();
         if index <= self.commit || !in_current_term {
             return;
         }

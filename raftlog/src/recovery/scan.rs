@@ -200,7 +200,7 @@ impl Scan {
             };
         }
         match damage.beyond_one_batch {
-            Some(reason) if same_boot && !bug::injected("TrimsBelowMark") => {
+            Some(reason) if same_boot && !bug::TrimsBelowMark.injected() => {
                 Verdict::Corrupt { at, reason }
             }
             _ => ends_before_snapshot.unwrap_or(Verdict::TornTail {
@@ -355,7 +355,7 @@ impl Scan {
             let position = Position::new(segment.segment_id, at as u32);
             match self.inspect(&segment.bytes[at..], position, seed) {
                 Block::Batch(batch) => {
-                    if !bug::injected("TrimsBelowMark") {
+                    if !bug::TrimsBelowMark.injected() {
                         self.mark = self.mark.max(batch.synced());
                     }
                     self.record_damage(
@@ -406,7 +406,7 @@ impl Scan {
     }
 
     fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32) -> Block<'a> {
-        if bug::injected("AcceptsStaleBytes") {
+        if bug::AcceptsStaleBytes.injected() {
             let claimed = claimed_position(bytes);
             return inspect(
                 bytes,

@@ -150,7 +150,7 @@ impl BatchBuilder {
             limit_bytes: limit_bytes.min(MAX_BATCH_BYTES),
         };
         if let Some(control) = control {
-            if !(bug::injected("TruncatesWithoutRecord")
+            if !(bug::TruncatesWithoutRecord.injected()
                 && matches!(control, Control::Truncate { .. }))
             {
                 batch

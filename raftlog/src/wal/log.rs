@@ -63,7 +63,7 @@ impl Location {
     /// read from the disk long after recovery.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        self.segment.has_intact_batch(self.batch_offset) || bug::injected("ReadsUnverified")
+        self.segment.has_intact_batch(self.batch_offset) || bug::ReadsUnverified.injected()
     }
 
     /// When the batch was written.

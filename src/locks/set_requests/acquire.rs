@@ -243,7 +243,7 @@ impl LockTable {
     /// Releases a granted key set whose token could not be delivered to the client.
     fn release_abandoned_set(&mut self, token: u64, out: &mut Outputs) {
         self.stats.grants_abandoned += 1;
-        if bug::injected("KeepsAbandonedGrants") {
+        if bug::KeepsAbandonedGrants.injected() {
             return;
         }
         if self.role == Role::Following {

@@ -243,7 +243,7 @@ impl SetRequests {
 
 /// The set's keys with their positions, in ascending order so that two sets cannot deadlock.
 fn reservation_order(number: u32, keys: KeySet<'_>) -> impl Iterator<Item = (usize, &[u8])> {
-    let start = 2 * usize::from(bug::injected("ReservesOutOfOrder") && number % 2 == 1);
+    let start = 2 * usize::from(bug::ReservesOutOfOrder.injected() && number % 2 == 1);
     let all = || keys.iter().enumerate();
     all().skip(start).chain(all().take(start))
 }
@@ -308,7 +308,7 @@ impl LockTable {
         let mut others: Vec<u16> = shards.filter(|&o| o != self.sharding.shard).collect();
         others.sort_unstable();
         others.dedup();
-        if bug::injected("RepliesBeforeAllApplied") {
+        if bug::RepliesBeforeAllApplied.injected() {
             others.clear();
         }
         let progress = self.set_requests.progress.entry(entry_token).or_default();

@@ -109,16 +109,10 @@ fn mutants(options: &Options) -> Result<(), String> {
     }
     let seeds: Vec<u64> = (options.from..).take(MUTANT_SEEDS_MAX as usize).collect();
     let mut problems = Vec::new();
-    for &(name, focus) in MUTANTS
-        .iter()
-        .filter(|(name, _)| name.contains(&options.only))
-    {
+    for mutant in MUTANTS.iter().filter(|it| it.name.contains(&options.only)) {
+        let (name, focus) = (mutant.name, mutant.focus);
         let with_bug = |seed| {
-            #[cfg(feature = "bugs")]
-            {
-                ticketing_raftlog::bug::inject(Some(name));
-                ticketing_client::sans_io::bug::inject(Some(name));
-            }
+            (mutant.inject)();
             run(seed, focus, Keep::Nothing)
         };
         let mut caught = None;

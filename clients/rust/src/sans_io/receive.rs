@@ -178,16 +178,16 @@ impl Core {
     /// The safety rule: accept a grant only for the latest attempt of an acquire that has not ended.
     fn on_grant(&mut self, now: Time, id: CallId, keys: Keys, mut grant: Grant) {
         match self.calls.get(&id) {
-            Some(call) if call.attempt == grant.attempt || bug::injected("AcceptsOlderAttempt") => {
+            Some(call) if call.attempt == grant.attempt || bug::AcceptsOlderAttempt.injected() => {
                 if let Kind::Acquire(acquire) = self.finish(id).kind {
                     grant.position = acquire.position;
                 }
                 self.events.push_back(Event::Acquired(id, Ok(grant)));
             }
-            None if bug::injected("AcceptsAfterCancel") => {
+            None if bug::AcceptsAfterCancel.injected() => {
                 self.events.push_back(Event::Acquired(id, Ok(grant)))
             }
-            _ if bug::injected("ReturnsGrantByCancel") => self.start_cancel(id, keys, Stage::Ready),
+            _ if bug::ReturnsGrantByCancel.injected() => self.start_cancel(id, keys, Stage::Ready),
             _ => {
                 // Release by token, because Cancel would also release a later attempt's grant.
                 self.stats.unwanted_grants += 1;

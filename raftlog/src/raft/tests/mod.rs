@@ -12,3 +12,16 @@ mod slow_disk;
 mod snapshot_transfer;
 mod snapshots;
 mod steps;
+
+use crate::bug::{self, Bug};
+
+/// The injected bugs that break Raft's safety without any loss of state.
+const SAFETY_BUGS: [Bug; 7] = [
+    bug::VotesTwice,
+    bug::RepliesBeforePersisting,
+    bug::LeaderCountsUnpersisted,
+    bug::NoNoop,
+    bug::JointCountsOneMajority,
+    bug::LearnersVote,
+    bug::CommitsEarlierTermByCounting,
+];

@@ -205,15 +205,16 @@ fn stays_safe_and_converges() {
     }
 }
 
-#[cfg(feature = "bugs")]
 mod bugs {
     use super::*;
+    use crate::bug::Bug;
+    use crate::raft::tests::SAFETY_BUGS;
 
     /// How many random runs may be tried to catch each injected bug.
     const RUNS: u64 = 3_000;
 
-    fn is_caught(bug: &'static str) -> bool {
-        crate::bug::inject(Some(bug));
+    fn is_caught(bug: Bug) -> bool {
+        bug.inject();
         (0..RUNS).any(|seed| {
             let run = || {
                 let mut rng = Rng::with_seed(seed);
@@ -234,16 +235,9 @@ mod bugs {
     }
 
     #[test]
+    #[ignore = "slow: make system-test SUITE=raft-mutants"]
     fn detects_every_injected_bug() {
-        for bug in [
-            "CommitsEarlierTermByCounting",
-            "VotesTwice",
-            "RepliesBeforePersisting",
-            "LeaderCountsUnpersisted",
-            "NoNoop",
-            "JointCountsOneMajority",
-            "LearnersVote",
-        ] {
+        for bug in SAFETY_BUGS {
             assert!(is_caught(bug), "injected bug {bug:?} was not detected");
         }
     }

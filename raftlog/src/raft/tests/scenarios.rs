@@ -37,9 +37,10 @@
 
 use std::path::{Path, PathBuf};
 
+use super::SAFETY_BUGS;
 use super::network::{Envelope, Net, node_id};
-use crate::NodeId;
 use crate::raft::{Body, Change, Config, Input, Role, Slot};
+use crate::{NodeId, bug};
 
 /// A script being run.
 struct Script {
@@ -100,21 +101,28 @@ fn all_scenarios_pass() {
 /// Each scenario must fail with the bugs named in its `broken-by` lines.
 #[test]
 fn scenarios_detect_injected_bugs() {
-    let mut broken = 0;
+    let bugs = [
+        &SAFETY_BUGS[..],
+        &[bug::FixedTimeouts, bug::MajorityBootstraps],
+    ]
+    .concat();
+    let mut uncovered = bugs.clone();
     for path in scripts() {
         let text = std::fs::read_to_string(&path).unwrap();
-        for bug in text.lines().filter_map(|l| l.strip_prefix("broken-by ")) {
-            crate::bug::inject(Some(bug.trim().to_owned().leak()));
+        for name in text.lines().filter_map(|l| l.strip_prefix("broken-by ")) {
+            let bug = bugs.iter().find(|bug| format!("{bug:?}") == name.trim());
+            let bug = bug.unwrap_or_else(|| panic!("unknown bug {name}"));
+            bug.inject();
             let outcome = run(&path);
             assert!(
                 outcome.is_err(),
-                "{} should fail with the injected bug {bug}",
+                "{} should fail with the injected bug {name}",
                 path.display()
             );
-            broken += 1;
+            uncovered.retain(|other| other != bug);
         }
     }
-    assert!(broken >= 7, "every injected bug needs a scenario");
+    assert_eq!(uncovered, [], "every injected bug needs a scenario");
 }
 
 fn node(word: &str) -> Result<NodeId, String> {

@@ -82,18 +82,17 @@ fn releases_a_grant_that_arrives_after_cancel() {
 #[test]
 fn injected_bugs_break_the_safety_rule() {
     let older = releases_the_grant_of_an_older_attempt_by_token as fn();
-    for (name, test) in [
-        ("AcceptsOlderAttempt", older),
-        ("ReturnsGrantByCancel", older),
+    for (bug, test) in [
+        (bug::AcceptsOlderAttempt, older),
+        (bug::ReturnsGrantByCancel, older),
         (
-            "AcceptsAfterCancel",
+            bug::AcceptsAfterCancel,
             releases_a_grant_that_arrives_after_cancel,
         ),
     ] {
-        bug::inject(Some(name));
-        assert!(std::panic::catch_unwind(test).is_err(), "{name}");
+        bug.inject();
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
     }
-    bug::inject(None);
 }
 
 #[test]
