@@ -16,11 +16,9 @@ pub enum Host {
     Name(String),
 }
 
-/// A host and a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address {
-    /// The host.
     pub host: Host,
     /// The TCP port. With 0, a listener gets any free port.
     pub port: u16,
@@ -44,7 +42,6 @@ impl Host {
         Ok(host)
     }
 
-    /// This host's address with `port`.
     #[must_use]
     pub fn with_port(&self, port: u16) -> Address {
         let host = self.clone();

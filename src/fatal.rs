@@ -58,7 +58,6 @@ impl Fatal {
         i32::from(self as u8)
     }
 
-    /// Creates an error of this kind.
     pub fn error(self, message: impl Display) -> FatalError {
         FatalError {
             kind: self,

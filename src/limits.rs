@@ -47,7 +47,6 @@ pub const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_6
 /// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
 /// takes tens of microseconds.
 pub const LOCKS_SCANNED_PER_TURN: u32 = 1_000;
-/// Timeout of a lock listing.
 pub const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most locks that one admin query returns.
 pub const LOCKS_LISTED_MAX: usize = 10_000;
@@ -163,7 +162,6 @@ pub const REMOVED_PEER_CLOSE_MS: u64 = 1_000;
 /// Delay before a replaced leader exits, so that its last messages reach its successor.
 pub const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 
-/// Interval between the leader's heartbeats.
 pub const HEARTBEAT_INTERVAL_MS: RangeInclusive<u64> = 10..=400;
 /// See [`HEARTBEAT_INTERVAL_MS`].
 pub const HEARTBEAT_INTERVAL_MS_DEFAULT: u64 = 40;

@@ -18,7 +18,6 @@ pub const TOKENS_PER_SECOND: u64 = 1 << 20;
 /// would keep them ahead of the corrected clock for good.
 pub const PLAUSIBLE_UNIX_MS: Range<u64> = 1_735_689_600_000..4_102_444_800_000;
 
-/// The highest token offset.
 const OFFSET_MAX: u64 = PLAUSIBLE_UNIX_MS.end / 1_000 * TOKENS_PER_SECOND;
 
 // No clock and no log takes a token to 2^53, from where a double cannot represent every integer.
@@ -91,12 +90,10 @@ impl TokenOffsets {
         self.insert(snapshot.meta().term, snapshot.token_offset());
     }
 
-    /// Records the offset of `term`.
     pub fn insert(&mut self, term: Term, offset: u64) {
         self.0.insert(term, offset);
     }
 
-    /// Forgets the terms before `term`.
     pub fn forget_before(&mut self, term: Term) {
         self.0 = self.0.split_off(&term);
     }

@@ -13,17 +13,14 @@ pub enum Malformed {
     /// The body is shorter than the frame's fixed part.
     #[error("frame '{}' declares a body of {body} bytes; the minimum is {min}", char::from(*.opcode))]
     BodyTooShort {
-        /// The frame's opcode.
         opcode: u8,
         /// The declared body length in bytes.
         body: usize,
         /// The minimum body length.
         min: usize,
     },
-    /// The body exceeds the maximum for its opcode.
     #[error("frame '{}' declares a body of {body} bytes; the maximum is {max}", char::from(*.opcode))]
     BodyTooLong {
-        /// The frame's opcode.
         opcode: u8,
         /// The declared body length in bytes.
         body: usize,

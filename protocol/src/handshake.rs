@@ -14,11 +14,9 @@ use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
 pub const HELLO_LEN: usize = 28;
 /// Size of the client's HMAC, in bytes.
 pub const AUTH_LEN: usize = 32;
-/// Size of the nonce, in bytes.
 pub const NONCE_LEN: usize = 16;
 /// Size of an identity fingerprint, in bytes.
 pub const FINGERPRINT_LEN: usize = 32;
-/// Size of a cluster id, in bytes.
 pub const CLUSTER_ID_LEN: usize = 16;
 /// The wire version in the hello and in the HMAC.
 pub const WIRE_VERSION: u16 = 3;
@@ -39,7 +37,6 @@ const _: () = assert!(MAGIC.len() + 2 + 1 + 1 + NONCE_LEN == HELLO_LEN);
 /// Whether a server runs alone or in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// A standalone node.
     Single,
     /// A member of a cluster of 3 or 5.
     Cluster,
@@ -67,22 +64,18 @@ pub struct ServerHello {
     pub nonce: [u8; NONCE_LEN],
 }
 
-/// An invalid server hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// Not a Ticketing client port.
     #[error("the peer does not speak Ticketing's client protocol: check address, port and TLS")]
     Magic,
-    /// An unsupported wire version.
     #[error("the server uses wire version {0}, but this client requires {WIRE_VERSION}")]
     Version(u16),
-    /// An unknown mode.
     #[error("hello with unknown mode {0}")]
     Mode(u8),
     /// The server's position in the address list (slot) is invalid for its mode, single or cluster.
     #[error("hello with slot {slot}, which is invalid for the server's mode")]
     Slot {
-        /// The mode in the hello.
         mode: Mode,
         /// The node's position in the clients' address list.
         slot: u8,

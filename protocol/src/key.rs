@@ -2,18 +2,13 @@
 
 use crate::limits::{KEY_MAX_BYTES, KEY_MIN_BYTES};
 
-/// An invalid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The key is empty.
     #[error("the key is empty: use 1 to {KEY_MAX_BYTES} bytes")]
     Empty,
     /// More than [`KEY_MAX_BYTES`] bytes.
     #[error("the key has {bytes} bytes: shorten it to {KEY_MAX_BYTES} or fewer")]
-    TooLong {
-        /// The key's length.
-        bytes: usize,
-    },
+    TooLong { bytes: usize },
     /// Not UTF-8.
     #[error("the key has invalid UTF-8 at byte {at}")]
     NotUtf8 {

@@ -3,7 +3,6 @@
 use crate::key::{KeyError, validate_key};
 use crate::limits::{KEY_MAX_BYTES, SET_KEYS_MAX, SET_KEYS_MIN};
 
-/// An invalid key set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeySetError {
     /// Fewer than [`SET_KEYS_MIN`] or more than [`SET_KEYS_MAX`] keys.
@@ -15,12 +14,10 @@ pub enum KeySetError {
         /// The key's zero-based position.
         index: usize,
     },
-    /// One of the keys is invalid.
     #[error("key {index} of the set: {error}")]
     Key {
         /// The key's zero-based position.
         index: usize,
-        /// The validation error.
         error: KeyError,
     },
     /// A key is not greater, bytewise, than the one before it.
@@ -29,12 +26,8 @@ pub enum KeySetError {
         /// The key's zero-based position.
         index: usize,
     },
-    /// The body has trailing bytes after the last key.
     #[error("{bytes} trailing bytes after the last key of the set")]
-    Trailing {
-        /// The number of trailing bytes.
-        bytes: usize,
-    },
+    Trailing { bytes: usize },
 }
 
 /// A validated key set that borrows its wire encoding.
@@ -127,7 +120,6 @@ impl<'a> Iterator for Keys<'a> {
     }
 }
 
-/// An owned key set.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct KeySetBuf {
     encoded: Box<[u8]>,
@@ -161,7 +153,6 @@ impl KeySetBuf {
         })
     }
 
-    /// The set, borrowed.
     pub fn as_set(&self) -> KeySetRef<'_> {
         KeySetRef {
             encoded: &self.encoded,

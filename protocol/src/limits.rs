@@ -3,24 +3,19 @@
 //! Body sizes are derived from their fields and checked against the documented values at compile
 //! time.
 
-/// The default client port.
 pub const CLIENT_PORT_DEFAULT: u16 = 5225;
 
-/// Shortest key, in bytes.
 pub const KEY_MIN_BYTES: usize = 1;
 /// Longest key, in bytes (not characters).
 pub const KEY_MAX_BYTES: usize = 128;
 
 /// Maximum wait time, in seconds. Every `u8` value is valid.
 pub const WAIT_S_MAX: u8 = u8::MAX;
-/// Shortest lease, in seconds.
 pub const LEASE_S_MIN: u8 = 1;
-/// Longest lease, in seconds.
 pub const LEASE_S_MAX: u8 = 250;
 
 /// Minimum keys in a key set. Single keys use different frames.
 pub const SET_KEYS_MIN: usize = 2;
-/// Maximum keys in a key set.
 pub const SET_KEYS_MAX: usize = 16;
 
 /// Minimum length of the clients' shared secret, in bytes, when one is required.
@@ -29,7 +24,6 @@ pub const CLIENT_TOKEN_MIN_BYTES: usize = 16;
 /// Default limit on in-flight requests per connection. Further acquires get Busy.
 pub const IN_FLIGHT_PER_CONNECTION_DEFAULT: usize = 32_768;
 
-/// Maximum voters in a cluster.
 pub const VOTERS_MAX: u8 = 5;
 /// The highest slot. A slot is a zero-based position in the clients' address list.
 pub const SLOT_MAX: u8 = VOTERS_MAX - 1;
@@ -59,13 +53,9 @@ pub const RELEASE_SET_FIXED_BYTES: usize = RELEASE_FIXED_BYTES + COUNT_BYTES;
 /// Maximum size of a set's length-prefixed keys.
 pub const SET_RECORDS_MAX_BYTES: usize = SET_KEYS_MAX * (KEY_LEN_BYTES + KEY_MAX_BYTES);
 
-/// Longest Acquire body.
 pub const ACQUIRE_BODY_MAX: usize = ACQUIRE_FIXED_BYTES + KEY_MAX_BYTES;
-/// Longest Release body.
 pub const RELEASE_BODY_MAX: usize = RELEASE_FIXED_BYTES + KEY_MAX_BYTES;
-/// Longest AcquireSet body.
 pub const ACQUIRE_SET_BODY_MAX: usize = ACQUIRE_SET_FIXED_BYTES + SET_RECORDS_MAX_BYTES;
-/// Longest ReleaseSet body.
 pub const RELEASE_SET_BODY_MAX: usize = RELEASE_SET_FIXED_BYTES + SET_RECORDS_MAX_BYTES;
 
 /// Longest request frame, including the header. Read buffers must hold at least this much.
@@ -79,12 +69,10 @@ pub const REPLY_ID_BODY: usize = U64_BYTES;
 pub const REPLY_ID_BYTE_BODY: usize = U64_BYTES + 1;
 /// Size of a Leader notification's body, which holds the leader's slot.
 pub const REPLY_LEADER_BODY: usize = 1;
-/// Longest reply body.
 pub const REPLY_BODY_MAX: usize = REPLY_TOKEN_BODY;
 /// Longest reply frame, header included.
 pub const REPLY_FRAME_MAX: usize = HEADER_BYTES + REPLY_BODY_MAX;
 
-/// Longest client name in a Hello.
 pub const CLIENT_NAME_MAX_BYTES: usize = 64;
 /// Maximum wait time of an extended acquire, in milliseconds.
 pub const WAIT_MS_MAX: u32 = WAIT_S_MAX as u32 * 1000;
@@ -104,7 +92,6 @@ pub const EXT_REQUEST_FRAME_MAX: usize =
 /// Longest reply frame on an extended connection, header included.
 pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + QUEUED_BODY;
 
-/// Size of a peer frame header.
 pub const PEER_HEADER_BYTES: usize = 24;
 /// Maximum entries per peer frame.
 pub const PEER_ENTRIES_MAX: u32 = 16 << 10;

@@ -72,7 +72,6 @@ impl ErrorCode {
 
 /// One reply. Request ids and tokens are never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are documented on each variant")]
 pub enum Reply {
     /// `A`: the key is held under `token`.
     Acquired { request_id: u64, token: u64 },
@@ -108,9 +107,7 @@ pub enum ParsedReply {
         /// The buffer length required before parsing again. At most [`REPLY_FRAME_MAX`].
         need: usize,
     },
-    /// A complete frame.
     Frame {
-        /// The reply.
         reply: Reply,
         /// The frame's length in bytes.
         consumed: usize,

@@ -32,7 +32,6 @@ pub enum Request<'a> {
         request_id: u64,
         /// The maximum wait in seconds; 0 tries once without waiting.
         wait_s: u8,
-        /// The lease, in seconds.
         lease_s: u8,
         /// A valid key.
         key: &'a [u8],
@@ -54,7 +53,6 @@ pub enum Request<'a> {
         wait_s: u8,
         /// The lease over all the keys, in seconds.
         lease_s: u8,
-        /// The keys.
         keys: KeySetRef<'a>,
     },
     /// `G`: release a key set.
@@ -63,26 +61,21 @@ pub enum Request<'a> {
         request_id: u64,
         /// The grant's fencing token; never 0.
         token: u64,
-        /// The keys.
         keys: KeySetRef<'a>,
     },
 }
 
-/// The four kinds of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RequestKind {
     /// Opcode `A`.
     Acquire,
-    /// Opcode `R`.
     Release,
     /// Opcode `S`.
     AcquireSet,
-    /// Opcode `G`.
     ReleaseSet,
 }
 
 impl RequestKind {
-    /// All request kinds.
     pub const ALL: [RequestKind; 4] = [
         RequestKind::Acquire,
         RequestKind::Release,
@@ -90,7 +83,6 @@ impl RequestKind {
         RequestKind::ReleaseSet,
     ];
 
-    /// The opcode on the wire.
     pub const fn opcode(self) -> u8 {
         match self {
             RequestKind::Acquire => b'A',
@@ -116,7 +108,6 @@ impl RequestKind {
         matches!(self, RequestKind::Acquire | RequestKind::AcquireSet)
     }
 
-    /// Whether the request operates on a key set.
     pub const fn is_set(self) -> bool {
         matches!(self, RequestKind::AcquireSet | RequestKind::ReleaseSet)
     }
@@ -128,9 +119,7 @@ impl RequestKind {
 pub struct Refused {
     /// The request's id; never 0.
     pub request_id: u64,
-    /// The request's kind, for metrics.
     pub kind: RequestKind,
-    /// The error code to reply with.
     pub code: ErrorCode,
 }
 
@@ -143,7 +132,6 @@ pub enum Parsed<'a> {
         /// most [`crate::limits::REQUEST_FRAME_MAX`].
         need: usize,
     },
-    /// A complete frame.
     Frame {
         /// The request, or the reason it is invalid.
         request: Result<Request<'a>, Refused>,
@@ -181,7 +169,6 @@ pub fn parse_request(buf: &[u8]) -> Parsed<'_> {
 }
 
 impl<'a> Request<'a> {
-    /// The request's kind.
     pub const fn kind(&self) -> RequestKind {
         match self {
             Request::Acquire { .. } => RequestKind::Acquire,
@@ -191,7 +178,6 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// The request's id.
     pub const fn request_id(&self) -> u64 {
         match *self {
             Request::Acquire { request_id, .. }

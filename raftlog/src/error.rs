@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use crate::format::BlockFault;
 use crate::types::Mode;
 
-/// An error opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process holds the directory's lock.
@@ -15,7 +14,6 @@ pub enum OpenError {
         dir.display(), .holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
     )]
     Locked {
-        /// The data directory.
         dir: PathBuf,
         /// The PID in the lock file, if readable.
         holder: Option<u32>,
@@ -37,23 +35,18 @@ pub enum OpenError {
         file.display()
     )]
     UnsupportedVersion {
-        /// The file.
         file: PathBuf,
         /// The file's version.
         found: u32,
         /// The version that this binary reads.
         supported: u32,
     },
-    /// A file has the wrong magic number.
     #[error(
         "{}: not a Ticketing file (wrong magic number); check the data directory path, and if it \
          is correct, replace this node",
         file.display()
     )]
-    WrongMagic {
-        /// The file.
-        file: PathBuf,
-    },
+    WrongMagic { file: PathBuf },
     /// The directory is neither empty nor a data directory.
     #[error(
         "{}: not a Ticketing data directory ({reason}); use an empty or new directory for a new \
@@ -61,7 +54,6 @@ pub enum OpenError {
         dir.display()
     )]
     Foreign {
-        /// The data directory.
         dir: PathBuf,
         /// The unexpected or missing file.
         reason: String,
@@ -77,7 +69,6 @@ pub enum OpenError {
         }
     )]
     WrongMode {
-        /// The data directory.
         dir: PathBuf,
         /// The mode that the directory was created for.
         found: Mode,
@@ -89,10 +80,7 @@ pub enum OpenError {
          must not rejoin under its old id)",
         dir.display()
     )]
-    NotInitialized {
-        /// The data directory.
-        dir: PathBuf,
-    },
+    NotInitialized { dir: PathBuf },
     /// The machine crashed while the node ran with memory durability.
     #[error(
         "{}: the machine went down while this node kept its log in memory only, so acknowledged \
@@ -100,10 +88,7 @@ pub enum OpenError {
          cluster add-node`",
         dir.display()
     )]
-    MemoryLogLost {
-        /// The data directory.
-        dir: PathBuf,
-    },
+    MemoryLogLost { dir: PathBuf },
     /// [`crate::retire`] permanently barred this node from starting.
     #[error(
         "{}: this data directory is retired: {reason}; if the cluster still needs this node, \
@@ -112,69 +97,45 @@ pub enum OpenError {
         dir.display()
     )]
     Retired {
-        /// The data directory.
         dir: PathBuf,
         /// The exit code with which the node stopped permanently.
         code: Option<u8>,
-        /// The reason for retiring the node.
         reason: String,
     },
-    /// Acknowledged data is corrupt.
     #[error(
         "{}: corrupt at offset {offset}: {reason}; keep the data directory for inspection and \
          replace this node",
         file.display()
     )]
     Corrupt {
-        /// The file.
         file: PathBuf,
         /// The byte offset in the file.
         offset: u64,
-        /// A description of the corruption.
         reason: String,
     },
-    /// The path or one of its parents is not a directory.
     #[error(
         "{}: this path or one of its parents is not a directory; specify a directory for the \
          data (a new node creates it)",
         path.display()
     )]
-    NotADirectory {
-        /// The affected path.
-        path: PathBuf,
-    },
-    /// The data directory's parent does not exist.
+    NotADirectory { path: PathBuf },
     #[error(
         "{}: parent directory does not exist; create it or correct the path",
         dir.display()
     )]
-    NoParent {
-        /// The data directory.
-        dir: PathBuf,
-    },
+    NoParent { dir: PathBuf },
     /// Permission was denied, or the file system is read-only.
     #[error(
         "{}: {source}; give the server's user read and write access to the data directory and \
          its contents, on a file system mounted read-write",
         path.display()
     )]
-    NoAccess {
-        /// The affected path.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// The disk is full.
+    NoAccess { path: PathBuf, source: io::Error },
     #[error(
         "{}: {source}; free some space on that file system (at least two log segments) and restart",
         path.display()
     )]
-    NoSpace {
-        /// The affected path.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
+    NoSpace { path: PathBuf, source: io::Error },
     /// An option is out of range.
     #[error("invalid log option: {reason}; change the configuration")]
     BadOption {
@@ -184,11 +145,9 @@ pub enum OpenError {
     /// Any other I/O error.
     #[error("{}: cannot {action}: {source}; check the disk and the kernel log, then restart", path.display())]
     Io {
-        /// The affected path.
         path: PathBuf,
         /// The operation that failed.
         action: &'static str,
-        /// The underlying error.
         source: io::Error,
     },
 }

@@ -25,17 +25,14 @@ pub struct FileKind {
     pub version: u32,
 }
 
-/// A segment file.
 pub const SEGMENT: FileKind = FileKind {
     magic: *b"TCKSEG\xff\0",
     version: 3,
 };
 
-/// The identity file.
 pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
 /// The state file, which holds the term and vote. Both copies in the file use this header.
 pub const STATE: FileKind = FileKind::v1(*b"TCKSTA\xff\0");
-/// The peers file.
 pub const PEERS: FileKind = FileKind::v1(*b"TCKPRS\xff\0");
 /// The file with the data directory's random id, which lets peers detect a wiped node.
 pub const INCARNATION: FileKind = FileKind::v1(*b"TCKINC\xff\0");
@@ -52,7 +49,6 @@ impl FileKind {
 /// The magic number of a batch. Lock keys cannot contain it, because 0xff is not valid UTF-8.
 pub const BATCH_MAGIC: [u8; 8] = *b"TCKBAT\xff\0";
 
-/// Size of a batch header.
 pub const BATCH_HEADER_BYTES: usize = size_of::<BatchHeader>();
 /// Size of a record header. The payload follows, padded to 8 bytes.
 pub const RECORD_HEADER_BYTES: usize = size_of::<RecordHeader>();
@@ -70,13 +66,10 @@ pub const FLAG_CLEAN_STOP: u32 = 2;
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct SegmentHeader {
-    /// The magic number.
     pub magic: [u8; 8],
-    /// The format version.
     pub version: u32,
     /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
-    /// The cluster id.
     pub cluster_id: [u8; 16],
     /// See [`SegmentId`].
     pub segment_id: u32,
@@ -89,7 +82,6 @@ pub struct SegmentHeader {
     pub reserved: u32,
 }
 
-/// The header of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct BatchHeader {
@@ -107,7 +99,6 @@ pub struct BatchHeader {
     pub first_index: u64,
     /// Total size of the records.
     pub body_bytes: u32,
-    /// The number of records.
     pub records: u32,
     /// The number of records that are log entries.
     pub entries: u32,
@@ -121,7 +112,6 @@ pub struct BatchHeader {
     pub written_boot_ms: u64,
 }
 
-/// The header of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct RecordHeader {
@@ -137,7 +127,6 @@ pub struct RecordHeader {
     pub index: u64,
 }
 
-/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RecordKind {
@@ -182,9 +171,7 @@ impl RecordKind {
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct IncarnationLayout {
-    /// The magic number.
     pub magic: [u8; 8],
-    /// The format version.
     pub version: u32,
     /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
@@ -198,13 +185,10 @@ pub struct IncarnationLayout {
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct IdentityLayout {
-    /// The magic number.
     pub magic: [u8; 8],
-    /// The format version.
     pub version: u32,
     /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
-    /// The cluster id.
     pub cluster_id: [u8; 16],
     /// The id of the node that owns the file.
     pub node_id: [u8; 16],
@@ -222,15 +206,12 @@ pub struct IdentityLayout {
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct StateLayout {
-    /// The magic number.
     pub magic: [u8; 8],
-    /// The format version.
     pub version: u32,
     /// The CRC32C of this block, filled in by [`seal_block`].
     pub crc: u32,
     /// Incremented on every write. The valid copy with the higher value is current.
     pub sequence: u64,
-    /// Current term.
     pub term: u64,
     /// The candidate this node voted for, if `has_vote` is 1.
     pub voted_for: [u8; 16],
@@ -263,13 +244,10 @@ pub struct StateLayout {
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct PeersLayout {
-    /// The magic number.
     pub magic: [u8; 8],
-    /// The format version.
     pub version: u32,
     /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
-    /// The cluster id.
     pub cluster_id: [u8; 16],
     /// The id of the node that owns the file.
     pub node_id: [u8; 16],
@@ -287,7 +265,6 @@ pub struct PeersLayout {
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct PeerRecord {
-    /// The peer's node id.
     pub node_id: [u8; 16],
     /// The random id of the peer's data directory, which changes if the directory is wiped.
     pub incarnation: [u8; 16],
@@ -348,7 +325,6 @@ pub enum BlockFault {
     Damaged,
     /// The block is intact but has an unsupported version.
     Version {
-        /// The version in the block.
         found: u32,
         /// The expected file kind and version.
         kind: FileKind,

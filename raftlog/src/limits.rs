@@ -8,7 +8,6 @@ pub const BLOCK_BYTES: usize = 4096;
 /// Size of a segment's header. The first batch follows it.
 pub const SEGMENT_HEADER_BYTES: usize = BLOCK_BYTES;
 
-/// Default segment file size.
 pub const DEFAULT_SEGMENT_BYTES: u32 = 64 << 20;
 
 /// Minimum segment file size.
@@ -20,7 +19,6 @@ pub const MAX_SEGMENT_BYTES: u32 = 1 << 30;
 /// Maximum size of a batch on disk, including padding. A batch must also fit in one segment.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Maximum records per batch.
 pub const MAX_RECORDS_PER_BATCH: u32 = 16 << 10;
 
 /// Maximum payload size of an entry.
@@ -74,13 +72,10 @@ pub const MAX_UNCOMMITTED_BYTES: u64 = 256 << 20;
 /// Maximum payload bytes per proposal.
 pub const MAX_PROPOSAL_BYTES: u64 = MAX_BATCH_BYTES as u64;
 
-/// Maximum voters in a cluster.
 pub const MAX_VOTERS: usize = 5;
 
-/// Maximum learners in a cluster.
 pub const MAX_LEARNERS: usize = 4;
 
-/// Maximum entries per append message.
 pub const MAX_APPEND_ENTRIES: u32 = MAX_RECORDS_PER_BATCH;
 
 /// Maximum payload bytes per append message.

@@ -6,12 +6,10 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(pub u64);
 
-/// The index of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogIndex(pub u64);
 
 impl LogIndex {
-    /// The index after this one.
     #[must_use]
     pub fn next(self) -> Self {
         self.plus(1)
@@ -98,7 +96,6 @@ impl Position {
         self.0
     }
 
-    /// The segment id.
     #[must_use]
     pub const fn segment_id(self) -> SegmentId {
         SegmentId((self.0 >> 32) as u32)
@@ -134,7 +131,6 @@ pub enum Durability {
 /// Whether a node runs alone or in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// A standalone node.
     Single,
     /// One of 3 or 5 voters, or a learner.
     Cluster,

@@ -39,9 +39,7 @@ const DISABLED: &str = "admin commands are disabled because the node has no admi
 pub struct CommandHandler {
     /// Sends admin commands to the Raft loop.
     pub to_replica: Sender<ToReplica>,
-    /// Channels to the shards.
     pub shards: Shards,
-    /// The admin token.
     pub token: Shared<Token>,
     /// Records every command.
     pub audit: AuditLog,
@@ -57,7 +55,6 @@ pub enum CommandBody {
     AddLearner {
         /// The learner's node ID, in hex.
         node_id: String,
-        /// The learner's peer address.
         peer_addr: String,
     },
     /// Remove a non-voting member.
@@ -72,16 +69,13 @@ pub enum CommandBody {
         /// The learner's node ID, in hex.
         node_id: String,
     },
-    /// Transfer leadership.
     Transfer {
-        /// The slot of the new leader.
         slot: u8,
     },
     /// Give up leadership and decline transfers until restarted.
     Drain,
     /// Release a lock on behalf of its holder.
     ForceRelease {
-        /// The lock's key.
         key: String,
         /// The fencing token of the grant to release. No other grant is affected.
         token: u64,
@@ -93,7 +87,6 @@ pub enum CommandBody {
 /// The body of a POST to `/commands`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Submission {
-    /// The command to run.
     #[serde(flatten)]
     pub command: CommandBody,
     /// The operator's name for the audit log. It is not verified.

@@ -116,7 +116,6 @@ impl Shards {
         receiver.recv_timeout(within).ok()
     }
 
-    /// The leader's slot, if known.
     #[must_use]
     pub fn leader_slot(&self) -> Option<u8> {
         self.cluster.as_ref()?.get().leader_slot

@@ -65,7 +65,6 @@ impl Channels {
 /// The response of `/status` and the output of `ticketing status --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The server's version.
     pub version: String,
     /// `single` or `cluster`.
     pub mode: String,
@@ -73,11 +72,9 @@ pub struct NodeStatus {
     pub durability: String,
     /// `starting`, `serving`, `leaderless` or `stopping`.
     pub phase: String,
-    /// Number of shards.
     pub shards: usize,
     /// Client connections that have passed the handshake.
     pub connections: u64,
-    /// Locks held.
     pub locks_held: u64,
     /// Requests in wait queues.
     pub waiting: u64,
@@ -138,13 +135,11 @@ pub struct ClusterStatus {
     pub identity_fingerprint: String,
     /// The reporting node's position in the voter list.
     pub slot: u8,
-    /// The leader's slot, if known.
     pub leader_slot: Option<u8>,
     /// Whether the reporting node is the leader and ready to serve.
     pub is_ready: bool,
     /// Log index of the current membership configuration.
     pub config_index: u64,
-    /// Whether the current configuration is committed.
     pub config_committed: bool,
     /// Why the reporting node cannot take part in an election: a peer refuses it, or the first
     /// election is waiting for a voter.
@@ -187,7 +182,6 @@ impl NodeStatus {
         self.cluster.as_ref().is_none_or(|cluster| cluster.is_ready)
     }
 
-    /// The problems of one member.
     pub fn problems_of(&self, member: &MemberStatus) -> impl Iterator<Item = &ProblemStatus> {
         self.problems
             .iter()
@@ -269,17 +263,14 @@ impl NodeView {
         }
     }
 
-    /// Enters the `serving` phase.
     pub fn set_serving(&self) {
         self.phase.store(SERVING, Ordering::Release);
     }
 
-    /// Enters the `stopping` phase.
     pub fn set_stopping(&self) {
         self.phase.store(STOPPING, Ordering::Release);
     }
 
-    /// Whether the node is in the `serving` phase.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
@@ -325,7 +316,6 @@ impl NodeView {
         self.shards.iter().map(|shard| of(shard).get()).sum()
     }
 
-    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let applied_index = self.consensus.applied_index(&self.shards);

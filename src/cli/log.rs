@@ -313,7 +313,6 @@ fn is_wanted(args: &DumpArgs, keys: &[Cow<'_, str>]) -> bool {
     wanted.is_none_or(|wanted| keys.iter().any(|key| key == wanted))
 }
 
-/// Prints a membership configuration entry.
 fn print_config(args: &DumpArgs, index: u64, term: u64, config: &Config, at: Option<&str>) {
     outln!("{}", config_line(args.json, index, term, config, at));
 }

@@ -11,7 +11,6 @@ use crate::security::token::{ADMIN_TOKEN_VARIABLE, Token};
 /// How to reach a node's admin server.
 #[derive(Clone, Debug)]
 pub struct AdminAccess {
-    /// The admin address.
     pub address: Address,
     /// The admin token, which may be empty.
     pub token: Token,

@@ -9,7 +9,6 @@ use serde::Deserialize;
     expecting = "cores is \"any\", \"pinned\", or a list like [2, 3]"
 )]
 pub enum CoreChoice {
-    /// Unpinned.
     #[default]
     Any,
     /// Pinned to the highest-numbered cores, because core 0 tends to handle the most interrupts.

@@ -35,9 +35,7 @@ pub use reference::reference;
 pub struct Config {
     /// The address for client connections.
     pub listen: Address,
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// Number of shards.
     pub shards: u16,
     /// When a log entry counts as persisted.
     pub durability: Durability,
@@ -51,7 +49,6 @@ pub struct Config {
     pub tls: Option<Acceptor>,
     /// CPU pinning of the executors.
     pub cores: CoreChoice,
-    /// Resource limits.
     pub limits: Limits,
     /// Segment size and snapshot thresholds.
     pub log: LogConfig,
@@ -79,7 +76,6 @@ pub struct Limits {
     pub output_bytes: u32,
     /// Locks that may be held on one shard.
     pub locks_per_shard: u32,
-    /// Maximum number of waiters per shard.
     pub waiters_per_shard: u32,
     /// Waiters per key.
     pub waiters_per_key: u32,
@@ -142,7 +138,6 @@ impl std::error::Error for Problems {}
 pub struct SingleFlags {
     /// The address for client connections.
     pub listen: Address,
-    /// The data directory.
     pub data_dir: PathBuf,
     /// Number of shards; `None` for the default.
     pub shards: Option<u16>,

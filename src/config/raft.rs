@@ -9,11 +9,9 @@ use ticketing_raftlog::raft::Timing;
 
 use crate::limits::{self, HEARTBEATS_PER_ELECTION_MIN};
 
-/// The `[log]` section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// Size of a segment file.
     pub segment_bytes: u32,
     /// Log bytes between snapshots.
     pub snapshot_log_bytes: u64,
@@ -85,13 +83,11 @@ impl LogConfig {
     }
 }
 
-/// The `[raft]` section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftConfig {
     /// The minimum election timeout (Raft paper, section 5.6).
     pub election_timeout_ms: u64,
-    /// The interval between the leader's heartbeats.
     pub heartbeat_interval_ms: u64,
     /// How long a write may take before the leader steps down.
     pub disk_timeout_ms: u64,

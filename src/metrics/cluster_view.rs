@@ -17,13 +17,11 @@ pub struct MemberView {
     pub node_id: String,
     /// `leader`, `follower`, `candidate`, `learner`, or `joining` (replacing a voter).
     pub role: &'static str,
-    /// Whether it is this node.
     pub is_self: bool,
     /// Last persisted log index. Only the leader knows it for other members.
     pub synced_index: Option<u64>,
     /// Milliseconds since the leader last heard from this member, if known.
     pub last_contact_ms: Option<u64>,
-    /// Whether this node is connected to the member.
     pub is_connected: bool,
     /// Empty for this node, whose problems are in [`super::health::Health`].
     pub problems: Problems,
@@ -34,13 +32,11 @@ pub struct MemberView {
 /// A recent copy of the replica's view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
-    /// The cluster's identity.
     pub cluster_id: String,
     /// The fingerprint that clients use to identify the cluster, in hex.
     pub fingerprint: String,
     /// This node's position in the voter list.
     pub slot: u8,
-    /// The current term.
     pub term: u64,
     /// The leader's position in the voter list, if known.
     pub leader_slot: Option<u8>,
@@ -52,7 +48,6 @@ pub struct ClusterState {
     pub term_entries: Option<u64>,
     /// Log index of the current membership configuration.
     pub config_index: u64,
-    /// Whether the current configuration is committed.
     pub config_committed: bool,
     /// Why this node cannot take part in an election, and the remedy.
     pub blocked: Option<String>,
@@ -65,9 +60,7 @@ pub struct ClusterState {
 pub struct LeaderChange {
     /// Time of the observation, in Unix milliseconds.
     pub at_ms: u64,
-    /// The leader's slot.
     pub slot: u8,
-    /// The leader's term.
     pub term: u64,
 }
 

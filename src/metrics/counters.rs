@@ -10,12 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::health::Health;
 use crate::locks::Refusal;
 
-/// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Returns the current value.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
@@ -48,7 +46,6 @@ const fn buckets(bits: &std::ops::Range<u32>) -> usize {
 
 /// A histogram of durations in microseconds.
 pub type DurationHistogram = Histogram<{ TIME_BITS.start }, { buckets(&TIME_BITS) }>;
-/// A histogram of counts.
 pub type CountHistogram = Histogram<{ COUNT_BITS.start }, { buckets(&COUNT_BITS) }>;
 
 /// Microseconds between two wrapping timestamps, clamped at zero. Each thread caches the time, so
@@ -113,7 +110,6 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
     }
 }
 
-/// One shard's metrics.
 #[derive(Debug, Default)]
 pub struct ShardCounters {
     /// Connections that have passed the handshake.
@@ -136,45 +132,31 @@ pub struct ShardCounters {
     pub resumes: Counter,
     /// Resumes with a sequence number that arrived outside a grace period.
     pub late_resumes: Counter,
-    /// Cancels received.
     pub cancels: Counter,
     /// Attempts that got a Stale reply.
     pub stale_attempts: Counter,
-    /// Acquires received.
     pub acquires: Counter,
-    /// Releases received.
     pub releases: Counter,
     /// Requests whose key belongs to another shard.
     pub forwarded: Counter,
-    /// Locks held now.
     pub locks_held: Counter,
     /// Requests in wait queues.
     pub waiting: Counter,
-    /// Acquired replies sent.
     pub replies_acquired: Counter,
-    /// Released replies sent.
     pub replies_released: Counter,
-    /// NotFound replies sent.
     pub replies_not_found: Counter,
-    /// TimedOut replies sent.
     pub replies_timed_out: Counter,
-    /// Busy replies sent.
     pub replies_busy: Counter,
-    /// Indeterminate replies sent.
     pub replies_indeterminate: Counter,
-    /// Error replies sent.
     pub replies_error: Counter,
     /// Redirects to the leader sent.
     pub replies_moved: Counter,
-    /// Leases that expired.
     pub expired: Counter,
     /// Grants released because the client had disconnected or timed out.
     pub grants_abandoned: Counter,
-    /// Locks released with `force-release`.
     pub force_releases: Counter,
     /// Committed grants rejected because the key was held. Should stay 0.
     pub grants_rejected: Counter,
-    /// Last applied log index.
     pub applied_index: Counter,
     /// Latency of granted acquires, including time in the wait queue.
     pub acquire_us: DurationHistogram,
@@ -204,13 +186,10 @@ impl ShardCounters {
 pub struct ReplicaCounters {
     /// This node's problems.
     pub health: Health,
-    /// Current term.
     pub term: Counter,
     /// Last log index appended.
     pub last_index: Counter,
-    /// Last persisted log index.
     pub persisted_index: Counter,
-    /// Last log index committed.
     pub commit_index: Counter,
     /// Last log index processed by the dispatcher, including entries that concern no shard.
     pub dispatched_index: Counter,
@@ -224,7 +203,6 @@ pub struct ReplicaCounters {
     pub batch_entries: CountHistogram,
     /// Bytes appended, padding included.
     pub bytes: Counter,
-    /// Log syncs.
     pub syncs: Counter,
     /// Time to write and sync a batch.
     pub append_us: DurationHistogram,
@@ -238,9 +216,7 @@ pub struct ReplicaCounters {
     pub segments: Counter,
     /// 1 while the disk is too full for a new segment.
     pub log_full: Counter,
-    /// Bytes that the scrubber has verified.
     pub scrubbed_bytes: Counter,
-    /// Completed passes of the scrubber.
     pub scrub_passes: Counter,
     /// Completed checks of the data directory.
     pub dir_checks: Counter,
@@ -250,7 +226,6 @@ pub struct ReplicaCounters {
     pub storage_damaged: Counter,
     /// 1 if synced writes to the data directory would not survive a power loss.
     pub storage_volatile: Counter,
-    /// Snapshots written.
     pub snapshots: Counter,
     /// Last log index in the newest snapshot.
     pub snapshot_index: Counter,

@@ -98,7 +98,6 @@ impl Problems {
         self.0 == 0
     }
 
-    /// Whether the member has this problem.
     #[must_use]
     pub const fn contains(self, problem: Problem) -> bool {
         self.0 & problem.bit() != 0
@@ -122,7 +121,6 @@ impl Problems {
 pub struct Health(AtomicU32);
 
 impl Health {
-    /// The current problems.
     #[must_use]
     pub fn get(&self) -> Problems {
         Problems(self.0.load(Ordering::Relaxed))

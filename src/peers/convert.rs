@@ -26,16 +26,12 @@ pub enum Received {
     Release {
         /// An ID that the reply echoes.
         number: u64,
-        /// The grant's token.
         token: u64,
         /// The lock's name.
         key: Vec<u8>,
     },
     /// The reply to `Release`: the grant is no longer held.
-    ReleaseReply {
-        /// The request's number.
-        number: u64,
-    },
+    ReleaseReply { number: u64 },
     /// The hash of the lock state up to an index.
     StateHash {
         /// The last log index that the hash covers.
@@ -46,10 +42,7 @@ pub enum Received {
     /// How long ago entries committed, at least.
     CommitAges(Vec<CommitAge>),
     /// The sender is the leader and ready to serve.
-    Ready {
-        /// The sender's term.
-        term: Term,
-    },
+    Ready { term: Term },
 }
 
 impl Received {

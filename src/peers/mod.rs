@@ -53,9 +53,7 @@ use quarantine::Refusals;
 /// Parameters of the peer transport.
 #[derive(Debug)]
 pub struct Setup {
-    /// The cluster's ID.
     pub cluster_id: ClusterId,
-    /// This node's ID.
     pub node_id: NodeId,
     /// This node's position in the voter list, or `None` if it has no position.
     pub slot: Option<u8>,
@@ -96,7 +94,6 @@ pub enum Event {
     Lost(NodeId),
     /// The peer's host refused the connection, so its process is probably dead.
     Refused(NodeId),
-    /// The peer sent a frame.
     Frame(NodeId, Received),
     /// Part of a large frame from this peer has arrived.
     Receiving(NodeId),
@@ -109,11 +106,8 @@ pub enum Event {
 pub struct RaftState {
     /// The latest configuration in the log.
     pub config: Config,
-    /// Whether this node is the leader.
     pub is_leader: bool,
-    /// The current term.
     pub term: Term,
-    /// The last log entry.
     pub last: EntryId,
     /// The highest committed index that this node has persisted.
     pub durable_commit: LogIndex,
@@ -229,7 +223,6 @@ impl Peers {
         self.deadline_ms.filter(|_| !self.ended)
     }
 
-    /// Returns the next queued event.
     pub fn next_event(&mut self) -> Option<Event> {
         let event = self.events.pop_front()?;
         if let Event::Frame(_, received) = &event {
@@ -260,7 +253,6 @@ impl Peers {
         }
     }
 
-    /// Whether there is a connection with that node.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.routes.contains_key(&node)

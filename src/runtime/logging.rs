@@ -15,7 +15,6 @@ use crate::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 
 static SUPPRESSED: AtomicU64 = AtomicU64::new(0);
 
-/// The format of log lines.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(crate) enum Format {
     Text,

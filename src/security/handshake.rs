@@ -13,7 +13,6 @@ use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, ClientStream};
 use crate::security::token::{Token, Tokens};
 
-/// Parameters of the client handshake.
 #[derive(Clone, Debug)]
 pub struct HandshakeConfig {
     /// The accepted client tokens.
@@ -31,7 +30,6 @@ pub struct HandshakeConfig {
 }
 
 impl HandshakeConfig {
-    /// Handshake parameters for single mode.
     #[must_use]
     pub fn single(
         tokens: Shared<Tokens>,

@@ -7,13 +7,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 pub struct Shared<T>(Arc<RwLock<Arc<T>>>);
 
 impl<T> Shared<T> {
-    /// Wraps the initial value.
     #[must_use]
     pub fn new(value: T) -> Self {
         Self(Arc::new(RwLock::new(Arc::new(value))))
     }
 
-    /// Returns the current value.
     #[must_use]
     pub fn get(&self) -> Arc<T> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))

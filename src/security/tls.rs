@@ -229,9 +229,7 @@ fn provider() -> Arc<CryptoProvider> {
 /// A plaintext or TLS connection.
 #[derive(Debug)]
 pub enum ClientStream {
-    /// Unencrypted.
     Plain(Socket),
-    /// Encrypted.
     Tls(Box<TlsSocket>),
 }
 
@@ -326,7 +324,6 @@ impl ClientStream {
     }
 }
 
-/// A socket with its TLS session.
 #[derive(Debug)]
 pub struct TlsSocket {
     socket: Socket,

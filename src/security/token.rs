@@ -55,7 +55,6 @@ impl Token {
         Self::new(&bytes, &format!("file {}", path.display()))
     }
 
-    /// Whether this is the empty token.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.0.is_empty()

@@ -50,7 +50,6 @@ struct Task {
 }
 
 impl PeerTransport {
-    /// Listens for peers.
     pub(super) fn start(
         replica: Rc<RefCell<Replica>>,
         setup: TransportSetup,

@@ -9,7 +9,6 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignalAction {
     /// Shut down gracefully.
@@ -66,7 +65,6 @@ impl SignalWatcher {
         self.is_opening.store(false, Ordering::Release);
     }
 
-    /// Waits up to `limit` for a signal.
     #[must_use]
     pub fn wait(&self, limit: Duration) -> Option<SignalAction> {
         match self.receiver.recv_timeout(limit) {

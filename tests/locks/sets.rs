@@ -11,7 +11,6 @@ const LEASE_MS: u32 = 2_000;
 /// `LEASE_MS` plus the drift allowance and grace period.
 const LEASE_END_MS: u64 = 2_022;
 
-/// The tables of one node.
 struct Node {
     tables: Vec<LockTable>,
     out: Outputs,
@@ -89,7 +88,6 @@ impl Node {
         bytes
     }
 
-    /// Restores a snapshot into a new node.
     fn restored(shards: usize, now_ms: u64, snapshot: &[u8], index: u64) -> Self {
         let mut node = Self::new(shards);
         node.next_index = index + 1;

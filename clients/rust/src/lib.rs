@@ -67,6 +67,7 @@
 //! Use [`Client::stats`], [`Client::links`] and [`Builder::on_timing`]. The client also emits
 //! `tracing` spans and events, which never contain the client token.
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod client;
 mod config;

@@ -7,7 +7,6 @@ use crate::reply::{ParsedReply, Reply, parse_reply};
 
 /// A reply on an extended connection. Request ids and tokens are never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are documented on each variant")]
 pub enum ExtReply {
     /// A version 3 reply. An extended acquire may get `T`, `B`, `M`, `I` or `E`, and a Cancel may
     /// get `B`, `M`, `I` or `E`. An `L` may precede the reply to Hello; clients ignore it.
@@ -54,9 +53,7 @@ pub enum ParsedExtReply {
         /// [`crate::limits::EXT_REPLY_FRAME_MAX`].
         need: usize,
     },
-    /// A complete frame.
     Frame {
-        /// The reply.
         reply: ExtReply,
         /// The frame's length in bytes.
         consumed: usize,

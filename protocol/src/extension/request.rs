@@ -57,9 +57,7 @@ pub struct ExtAcquire<'a> {
     pub sequence: Option<Sequence>,
     /// The maximum time in the wait queue, up to [`WAIT_MS_MAX`]; 0 tries once without waiting.
     pub wait_ms: u32,
-    /// The lease, in seconds.
     pub lease_s: u8,
-    /// The key or keys.
     pub target: Target<'a>,
 }
 
@@ -68,7 +66,6 @@ pub struct ExtAcquire<'a> {
 pub enum Target<'a> {
     /// One valid key.
     Key(&'a [u8]),
-    /// A key set.
     Set(KeySetRef<'a>),
 }
 
@@ -101,7 +98,6 @@ pub enum ParsedExt<'a> {
         /// most [`crate::limits::EXT_REQUEST_FRAME_MAX`].
         need: usize,
     },
-    /// A complete frame.
     Frame {
         /// The request, or the reason it is invalid.
         request: Result<ExtRequest<'a>, Refused>,

@@ -9,15 +9,12 @@ use crate::limits::{
 };
 use crate::validate_key;
 
-/// Size of a node id, in bytes.
 pub const NODE_ID_LEN: usize = 16;
 
 /// Identifies a log entry. Layout: term u64, index u64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
-    /// The term.
     pub term: u64,
-    /// The index.
     pub index: u64,
 }
 
@@ -29,7 +26,6 @@ pub enum Kind {
     Noop = 0,
     /// Lock table commands.
     Commands = 1,
-    /// A configuration of the cluster.
     Config = 2,
 }
 
@@ -37,7 +33,6 @@ pub enum Kind {
 /// bytes, records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run<'a> {
-    /// The entries' term.
     pub term: u64,
     /// The number of entries; 0 if the leader is only probing for where the logs match.
     pub count: u32,
@@ -52,7 +47,6 @@ pub struct Run<'a> {
 pub struct SnapshotId {
     /// The last included entry.
     pub last: EntryId,
-    /// The file's size in bytes.
     pub bytes: u64,
     /// Distinguishes snapshot files with the same index.
     pub id: u64,
@@ -102,38 +96,26 @@ kinds! {
     COMMIT_AGES = 39,
 }
 
-/// The body of a peer frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body<'a> {
     /// Kind 1: PreVote request.
-    PreVote {
-        /// The sender's last entry.
-        last: EntryId,
-    },
+    PreVote { last: EntryId },
     /// Kind 2: PreVote reply. Layout: one byte, 0 or 1.
-    PreVoteReply {
-        /// Whether the pre-vote is granted.
-        granted: bool,
-    },
+    PreVoteReply { granted: bool },
     /// Kind 3: RequestVote. Layout: last entry, transfer flag u8.
     Vote {
-        /// The sender's last entry.
         last: EntryId,
         /// Whether a leadership transfer triggered the election.
         transfer: bool,
     },
     /// Kind 4: RequestVote reply. Layout: one byte, 0 or 1.
-    VoteReply {
-        /// Whether the vote is granted.
-        granted: bool,
-    },
+    VoteReply { granted: bool },
     /// Kind 5: AppendEntries. Layout: previous entry id, commit index (u64), then the entries.
     Append {
         /// The entry preceding `run`.
         previous: EntryId,
         /// The sender's commit index.
         commit: u64,
-        /// The entries.
         run: Run<'a>,
     },
     /// Kind 6: AppendEntries succeeded. Layout: index u64.
@@ -150,7 +132,6 @@ pub enum Body<'a> {
     },
     /// Kind 8: heartbeat. Layout: round u64, commit index u64, rank u8.
     Heartbeat {
-        /// The heartbeat round number.
         round: u64,
         /// The commit index, capped at the receiver's match index.
         commit: u64,
@@ -159,7 +140,6 @@ pub enum Body<'a> {
     },
     /// Kind 9: heartbeat reply. Layout: round u64, received index u64, report u8.
     HeartbeatReply {
-        /// The heartbeat's round.
         round: u64,
         /// The last index known to match the leader's log, persisted or not.
         received: u64,
@@ -169,7 +149,6 @@ pub enum Body<'a> {
     /// Kind 10: InstallSnapshot. Layout: snapshot, offset u64, config index u64, config length u8,
     /// three zero bytes, config, file bytes.
     SnapshotChunk {
-        /// The snapshot being transferred.
         snapshot: SnapshotId,
         /// The chunk's file offset.
         offset: u64,
@@ -182,7 +161,6 @@ pub enum Body<'a> {
     },
     /// Kind 11: InstallSnapshot reply. Layout: snapshot, next offset u64.
     SnapshotReply {
-        /// The snapshot being transferred.
         snapshot: SnapshotId,
         /// The offset in the snapshot file from which the leader should continue sending.
         next_offset: u64,
@@ -209,10 +187,7 @@ pub enum Body<'a> {
     },
     /// Kind 33: reply to `Release`; the lock was released or was no longer held. Layout: number
     /// u64.
-    ReleaseReply {
-        /// The request's number.
-        number: u64,
-    },
+    ReleaseReply { number: u64 },
     /// Kind 34: a hash of the lock state at a log index. Layout: index u64, hash u128.
     StateHash {
         /// The last applied index included in the hash.
@@ -271,7 +246,6 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Appends the body to `out`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::PreVote { last } => last.encode(out),

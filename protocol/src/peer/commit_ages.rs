@@ -15,7 +15,6 @@ pub struct CommitAge {
 }
 
 impl CommitAge {
-    /// Appends the age to `out`.
     pub fn encode(self, out: &mut Vec<u8>) {
         put_u64(out, self.token);
         put_u32(out, self.age_ms);
@@ -27,7 +26,6 @@ impl CommitAge {
 pub struct CommitAges<'a>(pub &'a [u8]);
 
 impl<'a> CommitAges<'a> {
-    /// Decodes the ages.
     pub fn iter(self) -> impl Iterator<Item = CommitAge> {
         let mut reader = Reader(self.0);
         std::iter::from_fn(move || {

@@ -14,7 +14,6 @@ const CRC_AT: usize = 16;
 pub struct Frame<'a> {
     /// The sender's term, or the proposed term of a pre-vote.
     pub term: u64,
-    /// The message body.
     pub body: Body<'a>,
 }
 
@@ -24,7 +23,6 @@ pub enum Malformed {
     /// The declared body length exceeds the maximum.
     #[error("frame declares a body of {0} bytes; the maximum is {PEER_BODY_MAX}")]
     TooLong(u32),
-    /// Reserved header bytes are not zero.
     #[error("reserved header bytes are not zero; the peer may run an incompatible version")]
     Reserved,
     /// The checksum does not match.
@@ -35,17 +33,10 @@ pub enum Malformed {
         /// The checksum of the received bytes.
         computed: u32,
     },
-    /// An unknown message kind.
     #[error("unknown message kind {0}; the peer may run an incompatible version")]
     Kind(u8),
-    /// The body is invalid for its kind.
     #[error("invalid body for message kind {kind} ({bytes} bytes)")]
-    Body {
-        /// The kind.
-        kind: u8,
-        /// The body's length.
-        bytes: usize,
-    },
+    Body { kind: u8, bytes: usize },
 }
 
 /// The result of [`parse`].
@@ -56,9 +47,7 @@ pub enum Parsed<'a> {
         /// The buffer length required before parsing again.
         need: usize,
     },
-    /// A complete frame.
     Frame {
-        /// The message.
         frame: Frame<'a>,
         /// The frame's length in bytes.
         consumed: usize,

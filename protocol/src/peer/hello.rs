@@ -22,17 +22,14 @@ use super::body::{EntryId, NODE_ID_LEN};
 use super::wire::{Reader, put_u64};
 use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
 
-/// Size of a hello, in bytes.
 pub const HELLO_LEN: usize = 152 + 4 * START_HISTORY_LEN;
 /// The number of starts in [`Hello::start_history`].
 pub const START_HISTORY_LEN: usize = 32;
-/// Size of a proof, in bytes.
 pub const PROOF_LEN: usize = 32;
 /// Size of the dialer's hello and proof, in bytes.
 pub const DIALER_REPLY_LEN: usize = HELLO_LEN + PROOF_LEN;
 /// Size of a verdict and its proof, in bytes.
 pub const VERDICT_LEN: usize = 1 + PROOF_LEN;
-/// Size of a nonce, in bytes.
 pub const NONCE_LEN: usize = 32;
 /// The peer protocol versions that this binary supports.
 pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 0 };
@@ -51,7 +48,6 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// The highest version.
     #[must_use]
     pub fn newest(self) -> u16 {
         self.oldest.saturating_add(self.more.into())
@@ -77,13 +73,10 @@ impl fmt::Display for Versions {
 /// A node's identity and progress, sent in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The supported protocol versions.
     pub versions: Versions,
     /// The node's position among the voters, or [`SLOT_UNKNOWN`] for a learner.
     pub slot: u8,
-    /// The cluster id.
     pub cluster_id: [u8; 16],
-    /// The node id.
     pub node_id: [u8; NODE_ID_LEN],
     /// A random id chosen at the data directory's first start.
     pub incarnation: [u8; 16],
@@ -91,7 +84,6 @@ pub struct Hello {
     pub start_counter: u64,
     /// A random id chosen at every start. Distinguishes a reconnect from a different process.
     pub process: [u8; 16],
-    /// The node's current term.
     pub term: u64,
     /// The node's last log entry.
     pub last: EntryId,
@@ -103,7 +95,6 @@ pub struct Hello {
     pub start_history: [[u8; 4]; START_HISTORY_LEN],
 }
 
-/// An invalid peer hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// Not a peer port.
@@ -115,7 +106,6 @@ pub enum HelloError {
          the older node one release at a time"
     )]
     Version(Versions),
-    /// A field is invalid.
     #[error("hello has an invalid slot, start counter or reserved bytes")]
     Field,
 }
@@ -144,7 +134,6 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// All refusal reasons.
     pub const ALL: [Self; 8] = [
         Self::OtherCluster,
         Self::NotAMember,

@@ -1,6 +1,5 @@
 //! Extracts named hex blocks from a Markdown document.
 
-/// A document's text.
 #[derive(Debug, Clone, Copy)]
 pub struct Document(pub &'static str);
 

@@ -40,7 +40,6 @@ fn members() -> Vec<u8> {
     vec![7; 84]
 }
 
-/// An address list with `count` nodes.
 fn address_list(count: usize) -> AddressesBuffer {
     let mut address_list = AddressesBuffer::default();
     for number in 1..=count {

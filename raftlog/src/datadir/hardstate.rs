@@ -149,7 +149,6 @@ impl HardStateStore {
         self.sync_name()
     }
 
-    /// The current state.
     #[must_use]
     pub fn state(&self) -> &NodeState {
         &self.newest.state

@@ -17,11 +17,9 @@ pub struct Identity {
     pub mode: Mode,
     /// The cluster id. A standalone node also has a unique cluster id.
     pub cluster_id: ClusterId,
-    /// This node's id.
     pub node_id: NodeId,
     /// The log's first index when the directory was created.
     pub first_index: LogIndex,
-    /// The creation time in Unix seconds.
     pub created_unix_s: u64,
 }
 

@@ -51,9 +51,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// Options for opening a data directory. The caller supplies time and randomness.
 #[derive(Debug, Clone)]
 pub struct OpenOptions {
-    /// The file system.
     pub fs: Fs,
-    /// The durability mode to run with.
     pub durability: Durability,
     /// The kernel's current boot id.
     pub boot_id: BootId,
@@ -95,14 +93,11 @@ impl Default for OpenOptions {
 /// Parameters for creating a cluster node's data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewMember {
-    /// The cluster.
     pub cluster_id: ClusterId,
-    /// The node.
     pub node_id: NodeId,
     /// The cluster's initial membership. `None` for a node that joins later and learns the
     /// membership from a snapshot.
     pub genesis: Option<Config>,
-    /// The current Unix time in seconds.
     pub now_unix_s: u64,
     /// The size of each log segment file; see [`OpenOptions`].
     pub segment_bytes: u32,
@@ -124,7 +119,6 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// The directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.dir

@@ -108,7 +108,6 @@ impl Fs {
         Self(Arc::new(os::OsFs::default()))
     }
 
-    /// Opens a file for reading.
     pub fn open(&self, path: &Path) -> io::Result<File> {
         self.0.open(path, Access::Read)
     }
@@ -123,7 +122,6 @@ impl Fs {
         self.0.open(path, Access::Truncate)
     }
 
-    /// Reads a whole file.
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.open(path)?.read_at_most(u64::MAX)
     }
@@ -231,7 +229,6 @@ impl Fs {
 }
 
 impl File {
-    /// Fills `bytes` from `offset`.
     pub fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.0.read_exact_at(bytes, offset)
     }

@@ -54,9 +54,7 @@ impl StartHistory {
 /// The identity and progress that a peer reports in its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
-    /// The peer's cluster id.
     pub cluster_id: ClusterId,
-    /// The peer's node id.
     pub node_id: NodeId,
     /// The random id of the peer's data directory. It changes if the directory is wiped.
     pub incarnation: Incarnation,
@@ -66,7 +64,6 @@ pub struct Claim {
     pub process: ProcessId,
     /// The peer's last starts, including this one.
     pub start_history: StartHistory,
-    /// The peer's current term.
     pub term: Term,
     /// The last index of the peer's log or snapshot, whichever is higher.
     pub last_index: LogIndex,
@@ -101,7 +98,6 @@ impl LiveConnection {
 /// The local state against which a peer's [`Claim`] is checked.
 #[derive(Debug, Clone, Copy)]
 pub struct Admission<'a> {
-    /// This node's cluster id.
     pub cluster_id: ClusterId,
     /// The latest configuration in this node's log.
     pub config: &'a Config,
@@ -117,7 +113,6 @@ pub struct Admission<'a> {
 /// The reason for refusing a peer, with details for the refusing node's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The peer belongs to another cluster.
     #[error("node {0} belongs to another cluster; check the peer addresses")]
     OtherCluster(NodeId),
     /// The peer is not in the leader's configuration.
@@ -138,7 +133,6 @@ pub enum Refusal {
          directory is a copy or a restored backup; replace it with a new node"
     )]
     StaleStartCounter {
-        /// The node.
         node: NodeId,
         /// The number of times that the peer says it has started.
         claimed: u64,
@@ -151,13 +145,11 @@ pub enum Refusal {
          otherwise a copy of its data directory is running: find and stop the copy"
     )]
     DuplicateProcess(NodeId),
-    /// The log lacks entries that the node acknowledged.
     #[error(
         "the log of node {node} ends at {has}, but it acknowledged {needs}: entries are lost; \
          replace it with a new node"
     )]
     LogLost {
-        /// The node.
         node: NodeId,
         /// The peer's last index.
         has: LogIndex,
@@ -180,13 +172,11 @@ pub enum Reason {
         "this node has not been added to the cluster yet; it will join automatically once added"
     )]
     NotAMember,
-    /// Another running process has the same node id.
     #[error(
         "another process is running with this node's id, from a copy of the data directory; \
          find, stop and delete the copy"
     )]
     DuplicateProcess,
-    /// This node was replaced or removed from the cluster.
     #[error(
         "this node was replaced or removed while offline, and its id cannot be reused; its data \
          directory can be deleted"

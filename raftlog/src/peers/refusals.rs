@@ -48,7 +48,6 @@ struct ReceivedRefusal {
 }
 
 impl RefusalTracker {
-    /// Creates a tracker for the local node `node_id`.
     #[must_use]
     pub fn new(node_id: NodeId) -> Self {
         Self {

@@ -34,7 +34,6 @@ pub struct Replacement {
 pub struct ConfigEntry {
     /// The configuration entry's index. The initial configuration uses the log's base index.
     pub index: LogIndex,
-    /// The configuration.
     pub config: Config,
 }
 
@@ -49,19 +48,12 @@ impl ConfigEntry {
     }
 }
 
-/// A membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     /// Adds a non-voting member.
-    AddLearner {
-        /// The learner's id.
-        node: NodeId,
-    },
+    AddLearner { node: NodeId },
     /// Removes a non-voting member.
-    RemoveLearner {
-        /// The learner's id.
-        node: NodeId,
-    },
+    RemoveLearner { node: NodeId },
     /// Replaces a voter with a learner, which takes over its position.
     Replace {
         /// The voter position that changes hands.
@@ -73,20 +65,15 @@ pub enum Change {
     },
 }
 
-/// The reason a membership change was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeRefusal {
-    /// This node is not the leader.
     NotLeader,
     /// The leader's no-op is not committed yet. Retry shortly.
     NotReady,
     /// Another change is in progress.
     Busy,
-    /// A leadership transfer is in progress.
     Transferring,
-    /// The node is already a member.
     AlreadyMember,
-    /// The node is not a learner.
     NotLearner,
     /// The voter to replace is not in the given slot.
     NotInSlot,
@@ -98,7 +85,6 @@ pub enum ChangeRefusal {
     SingleMode,
 }
 
-/// An invalid configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The voter count is not 1, 3 or 5.
@@ -107,7 +93,6 @@ pub enum ConfigError {
     /// More than [`MAX_LEARNERS`].
     #[error("{0} learners exceed the limit of {MAX_LEARNERS}")]
     LearnerCount(usize),
-    /// A member is listed twice.
     #[error("node {0} is listed twice")]
     Twice(NodeId),
     /// The encoding is invalid.

@@ -49,7 +49,6 @@ pub struct Core {
 
     pub(super) now_ms: u64,
     ticked: bool,
-    /// The election deadline.
     pub(super) election_at_ms: u64,
     /// The time of the last message from the leader.
     pub(super) heard_leader_ms: u64,
@@ -178,7 +177,6 @@ impl Core {
         }
     }
 
-    /// The current term.
     #[must_use]
     pub fn term(&self) -> Term {
         self.hard.term
@@ -320,7 +318,6 @@ impl Core {
         self.now_ms - peer.heard_ms < self.election_timeout_ms()
     }
 
-    /// This node's last entry.
     pub(super) fn last(&self) -> EntryId {
         self.log.last()
     }

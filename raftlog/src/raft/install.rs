@@ -22,7 +22,6 @@ pub(super) struct Incoming {
 enum Step {
     /// Waiting for the next chunk.
     Receiving,
-    /// A chunk is being stored.
     Storing,
     /// All chunks are stored and the caller is installing the snapshot.
     Installing,

@@ -9,23 +9,19 @@ use crate::types::{LogIndex, Term};
 pub struct Message {
     /// The sender's term. Pre-vote requests and grants carry the proposed term instead.
     pub term: Term,
-    /// The message body.
     pub body: Body,
 }
 
-/// Identifies a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EntryId {
     /// The term. Declared first so that `Ord` matches the election restriction (paper 5.4.1).
     pub term: Term,
-    /// The index.
     pub index: LogIndex,
 }
 
 /// Consecutive entries of one term and one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// The entries' term.
     pub term: Term,
     /// The number of entries, at most [`crate::limits::MAX_APPEND_ENTRIES`]; 0 for a probe.
     pub count: u32,
@@ -55,22 +51,18 @@ pub struct Report {
     pub fit_to_lead: bool,
 }
 
-/// The message body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Body {
     /// PreVote request (thesis 9.6).
     PreVote {
-        /// The sender's last entry.
         last: EntryId,
     },
     /// PreVote reply. A refusal carries the sender's own term.
     PreVoteReply {
-        /// Whether the pre-vote is granted.
         granted: bool,
     },
     /// RequestVote (paper, figure 2).
     Vote {
-        /// The sender's last entry.
         last: EntryId,
         /// True during a leadership transfer. Instructs the receiver to consider this vote request
         /// even if it recently heard from a leader (Raft thesis 4.2.3).
@@ -78,14 +70,12 @@ pub enum Body {
     },
     /// RequestVote reply. A granted vote is persisted before it is sent.
     VoteReply {
-        /// Whether the vote is granted.
         granted: bool,
     },
     /// AppendEntries (paper, figure 2).
     Append {
         /// The entry preceding `run`.
         previous: EntryId,
-        /// The entries.
         run: Run,
         /// The sender's commit index.
         commit: LogIndex,
@@ -125,7 +115,6 @@ pub enum Body {
     },
     /// A part of a snapshot (paper, section 7).
     SnapshotChunk {
-        /// The snapshot being transferred.
         snapshot: Snapshot,
         /// The configuration in effect at the snapshot index.
         config: ConfigEntry,
@@ -136,7 +125,6 @@ pub enum Body {
     },
     /// Reports snapshot transfer progress.
     SnapshotReply {
-        /// The snapshot being transferred.
         snapshot: Snapshot,
         /// The file offset of the next chunk that the follower needs. Once the snapshot is
         /// installed, the follower replies with [`Body::Matched`] instead.
@@ -147,7 +135,6 @@ pub enum Body {
     /// Checks after a reconnect whether the receiver still leads. A leader replies with a
     /// heartbeat.
     LeaderProbe,
-    /// The sender is not the leader.
     NotLeading,
     /// Rejects a message from an earlier term.
     StaleTerm,

@@ -11,7 +11,6 @@ use crate::types::{LogIndex, NodeId};
 /// The part of the leader's log that a peer lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Needed {
-    /// The peer.
     pub peer: NodeId,
     /// The first entry that it needs.
     pub from: LogIndex,

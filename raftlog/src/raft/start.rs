@@ -7,7 +7,6 @@ use crate::types::{HardState, LogIndex, NodeId, Term};
 /// The persisted state and the settings needed to start the Raft core.
 #[derive(Debug, Clone)]
 pub struct Start {
-    /// This node.
     pub node_id: NodeId,
     /// Term and vote.
     pub hard_state: HardState,
@@ -21,7 +20,6 @@ pub struct Start {
     pub snapshot: Option<Snapshot>,
     /// The snapshot's configuration and those in the log, in order ([`ConfigEntry::list`]).
     pub configs: Vec<ConfigEntry>,
-    /// Timeouts and intervals.
     pub timing: Timing,
     /// The seed for timeout jitter. Use a different one on each node and at each start.
     pub seed: u64,
@@ -32,11 +30,9 @@ pub struct Start {
 pub struct Extent {
     /// The index of the last entry in this run. The run starts right after the previous run.
     pub last_index: LogIndex,
-    /// The entries' term.
     pub term: Term,
     /// The total payload size, at most [`crate::limits::MAX_APPEND_BYTES`].
     pub bytes: u64,
-    /// The entries' kind.
     pub kind: ExtentKind,
 }
 
@@ -48,14 +44,12 @@ pub enum ExtentKind {
     Noop,
     /// Commands of the state machine.
     Commands,
-    /// A configuration.
     Config,
 }
 
 /// Timeouts and intervals, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// The heartbeat interval.
     pub heartbeat_ms: u64,
     /// The minimum election timeout, randomized up to twice this value. Also the timeout for leader
     /// stickiness, CheckQuorum and leadership transfer. A slow cluster extends it.
@@ -91,16 +85,12 @@ pub enum StartError {
     /// The hard state has a vote in term 0.
     #[error("the hard state has an invalid vote in term 0; replace the node")]
     VoteInTermZero,
-    /// The log's indexes or terms are out of order.
     #[error("log entries are out of order at index {0}; replace the node")]
     LogOutOfOrder(LogIndex),
-    /// The snapshot's last entry is not in the log.
     #[error("the log does not continue from the snapshot at index {0}; replace the node")]
     SnapshotNotInLog(LogIndex),
-    /// The configurations do not match the log.
     #[error("the configuration at index {0} does not match the log; replace the node")]
     ConfigNotInLog(LogIndex),
-    /// There is no configuration.
     #[error("no cluster configuration was found; replace the node")]
     NoConfig,
     /// A timeout is zero, or the election timeout is too short.

@@ -55,21 +55,12 @@ pub enum Input {
         peer: NodeId,
     },
     /// A connection to a peer was established. Earlier messages may have been lost.
-    PeerConnected {
-        /// The peer.
-        peer: NodeId,
-    },
+    PeerConnected { peer: NodeId },
     /// A peer connection closed. The caller must reconnect immediately and report
     /// [`Input::PeerConnected`] or [`Input::PeerRefused`].
-    PeerLost {
-        /// The peer.
-        peer: NodeId,
-    },
+    PeerLost { peer: NodeId },
     /// Connecting to a peer failed with "connection refused", so its process is down.
-    PeerRefused {
-        /// The peer.
-        peer: NodeId,
-    },
+    PeerRefused { peer: NodeId },
     /// A ReadIndex request (thesis 6.4). Results in [`Output::ReadIndexReady`] or
     /// [`Output::ReadIndexFailed`].
     ReadIndex {
@@ -96,14 +87,12 @@ pub enum Input {
     },
     /// Completes [`Output::StoreSnapshotChunk`].
     SnapshotChunkStored {
-        /// The snapshot being received.
         snapshot: Snapshot,
         /// The offset after the stored chunk.
         next_offset: u64,
     },
     /// Completes [`Output::InstallSnapshot`], or reports that storing a chunk failed.
     SnapshotInstalled {
-        /// The snapshot being received.
         snapshot: Snapshot,
         /// Whether the snapshot is durably installed. Reporting `false` restarts the transfer at
         /// once, so if the disk is full, the caller should wait before reporting it.
@@ -131,7 +120,6 @@ pub enum Input {
 /// A peer's replication progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// The peer's id.
     pub node: NodeId,
     /// The highest index that the peer has persisted (`matchIndex`).
     pub matched: LogIndex,
@@ -170,15 +158,10 @@ pub enum Output {
     },
     /// Append entries in one or more batches, then report [`Input::Persisted`].
     Append {
-        /// The first entry's index.
         first: LogIndex,
-        /// The number of entries.
         count: u32,
-        /// The entries' term.
         term: Term,
-        /// The entries' kind.
         kind: AppendKind,
-        /// The source of the payloads.
         source: Source,
     },
     /// Send a message. The caller attaches the payloads for [`Body::Append`](super::Body::Append),
@@ -186,9 +169,7 @@ pub enum Output {
     /// [`Body::SnapshotChunk`](super::Body::SnapshotChunk). Messages may be lost but should not be
     /// reordered.
     Send {
-        /// The recipient.
         to: NodeId,
-        /// The message.
         message: Message,
     },
     /// Apply the entries through `up_to` in order.
@@ -200,11 +181,8 @@ pub enum Output {
     },
     /// The role, term or known leader changed.
     RoleChanged {
-        /// The role.
         role: Role,
-        /// The current term.
         term: Term,
-        /// The leader, if known.
         leader: Option<NodeId>,
     },
     /// The election timeout was raised after failed elections, or lowered under a stable leader.
@@ -229,9 +207,7 @@ pub enum Output {
     },
     /// A proposal was refused and will never appear in the log.
     ProposalRefused {
-        /// The number of proposed entries.
         count: u32,
-        /// The reason for the refusal.
         reason: RefusalReason,
     },
     /// ReadIndex succeeded: every entry committed before the request is at or below `index`.
@@ -249,9 +225,7 @@ pub enum Output {
     /// The active configuration changed. A configuration takes effect when appended and is reverted
     /// if truncated.
     ConfigChanged {
-        /// The configuration.
         config: Config,
-        /// The configuration's log index.
         index: LogIndex,
         /// Whether the configuration is already committed. This can happen when a truncation
         /// restores an older configuration, or when it comes from a snapshot.
@@ -259,38 +233,28 @@ pub enum Output {
     },
     /// A configuration was committed. A later one may already be active.
     ConfigCommitted {
-        /// The configuration.
         config: Config,
-        /// The configuration's log index.
         index: LogIndex,
     },
-    /// A membership change was refused.
     ChangeRefused {
-        /// The change.
         change: Change,
-        /// The reason for the refusal.
         reason: ChangeRefusal,
     },
-    /// A leadership transfer ended.
     TransferEnded {
-        /// The outcome.
         result: TransferResult,
     },
     /// Store the chunk just received, then report [`Input::SnapshotChunkStored`]. If the disk is
     /// full, report [`Input::SnapshotInstalled`] with `valid: false` instead. Offset 0 discards any
     /// partial snapshot.
     StoreSnapshotChunk {
-        /// The snapshot being received.
         snapshot: Snapshot,
         /// The chunk's file offset.
         offset: u64,
-        /// The chunk size.
         bytes: u32,
     },
     /// Validate and sync the received snapshot, load it into the state machine, then report
     /// [`Input::SnapshotInstalled`].
     InstallSnapshot {
-        /// The snapshot being received.
         snapshot: Snapshot,
         /// The configuration that the snapshot file must contain.
         config: ConfigEntry,
@@ -299,14 +263,12 @@ pub enum Output {
     SnapshotWanted,
 }
 
-/// The kind of the entries in an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppendKind {
     /// The first entry of a leader's term.
     Noop,
     /// Commands of the state machine.
     Commands,
-    /// One configuration of the cluster.
     Config(Config),
 }
 
@@ -322,7 +284,6 @@ pub enum Source {
     },
 }
 
-/// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Accepts log entries from the leader, and votes in elections.
@@ -352,14 +313,11 @@ pub enum ElectionFailure {
     LeaderLost,
 }
 
-/// The reason a proposal was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalReason {
-    /// This node is not the leader.
     NotLeader,
     /// The limit on uncommitted entries or bytes was reached.
     Full,
-    /// A leadership transfer is in progress.
     Transferring,
 }
 
@@ -370,7 +328,6 @@ pub enum TransferResult {
     SteppedDown,
     /// The transfer did not finish in time; this node remains the leader.
     TimedOut,
-    /// This node is not the leader.
     NotLeader,
     /// Another transfer is in progress.
     Busy,

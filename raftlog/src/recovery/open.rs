@@ -19,13 +19,11 @@ use crate::wal::log::Log;
 pub struct Opened {
     /// The directory lock. Keep it alive while any other field is in use.
     pub data_dir: DataDir,
-    /// The directory's identity.
     pub identity: Identity,
     /// Term and vote.
     pub hard_state: HardState,
     /// The store for term and vote.
     pub store: HardStateStore,
-    /// The log.
     pub log: Log,
     /// The snapshot to load before applying the log's entries, if any.
     pub snapshot: Option<SnapshotReader>,
@@ -40,7 +38,6 @@ pub struct OpenedMember {
     pub opened: Opened,
     /// The data directory's random id, which lets peers detect that this node was wiped.
     pub incarnation: Incarnation,
-    /// The peer registry.
     pub peers: PeersFile,
     /// The configurations that the Raft core starts from.
     pub configs: Vec<ConfigEntry>,

@@ -41,17 +41,13 @@ pub struct LogReport {
     pub end: Position,
     /// Everything before this position is proven to have been synced.
     pub mark: Position,
-    /// The number of segments read.
     pub segments: usize,
-    /// The number of valid batches.
     pub batches: u64,
     /// The number of live entries.
     pub entries: u64,
-    /// The log's first index.
     pub first_index: LogIndex,
     /// The log's last index. It may be an index that recovery skipped, which has no entry.
     pub last_index: LogIndex,
-    /// The term of the last entry.
     pub last_term: Term,
     /// Whether the log ends with a graceful shutdown mark.
     pub clean_stop: bool,
@@ -82,7 +78,6 @@ impl LogReader {
         })
     }
 
-    /// The directory's identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity

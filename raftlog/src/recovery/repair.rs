@@ -48,15 +48,12 @@ pub struct RecoveryReport {
     pub gap: Option<(LogIndex, LogIndex)>,
     /// Bytes rewritten and synced because they were not known to be durable.
     pub rewritten_bytes: u64,
-    /// The number of valid batches.
     pub batches: u64,
     /// The number of live entries.
     pub entries: u64,
-    /// The log's first index.
     pub first_index: LogIndex,
     /// The log's last index, including skipped indexes.
     pub last_index: LogIndex,
-    /// The last entry's term.
     pub last_term: Term,
     /// The configuration entries, in log order.
     pub configs: Vec<ConfigEntry>,

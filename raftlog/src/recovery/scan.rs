@@ -15,7 +15,6 @@ use crate::wal::parse::{BatchRef, Block, claimed_position, inspect, is_zero, tra
 /// A segment's bytes, header block included.
 #[derive(Debug, Clone, Copy)]
 pub struct SegmentBytes<'a> {
-    /// The segment id.
     pub segment_id: SegmentId,
     /// If this file was reused from an older segment, that segment's id; 0 for a new file.
     pub recycled_from: SegmentId,
@@ -26,7 +25,6 @@ pub struct SegmentBytes<'a> {
 /// The valid prefix of one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kept {
-    /// The segment id.
     pub segment_id: SegmentId,
     /// The end offset of the last valid batch.
     pub end: u32,
@@ -233,7 +231,6 @@ impl Scan {
         &self.configs
     }
 
-    /// Consumes the scan and returns its batch index.
     #[must_use]
     pub fn into_index(self) -> BatchIndex {
         self.index
@@ -263,7 +260,6 @@ impl Scan {
         self.mark
     }
 
-    /// The number of valid batches.
     #[must_use]
     pub fn batches(&self) -> u64 {
         self.batches

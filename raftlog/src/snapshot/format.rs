@@ -7,11 +7,9 @@ use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_SNAPSHOT_CHUNK_BYTES};
 use crate::raft::{Config, ConfigEntry, EntryId};
 use crate::types::{ClusterId, LogIndex, Position, Term};
 
-/// The magic number of the snapshot trailer.
 pub const TRAILER_MAGIC: [u8; 8] = *b"TCKEND\xff\0";
 /// Size of a chunk header. The body follows, padded to 8 bytes.
 pub const CHUNK_HEADER_BYTES: usize = size_of::<ChunkHeader>();
-/// Size of the trailer.
 pub const SNAPSHOT_TRAILER_BYTES: usize = size_of::<SnapshotTrailer>();
 const CHUNK_ALIGN: usize = 8;
 
@@ -19,13 +17,10 @@ const CHUNK_ALIGN: usize = 8;
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct SnapshotHeader {
-    /// The magic number.
     pub magic: [u8; 8],
-    /// The format version.
     pub version: u32,
     /// The CRC32C of the header block, filled in by [`seal_block`].
     pub crc: u32,
-    /// The cluster id.
     pub cluster_id: [u8; 16],
     /// See [`SnapshotMeta::index`].
     pub index: u64,
@@ -45,7 +40,6 @@ pub struct SnapshotHeader {
     pub token_offset: u64,
 }
 
-/// The header of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct ChunkHeader {
@@ -70,15 +64,11 @@ pub struct SnapshotTrailer {
     pub crc: u32,
     /// CRC32C of the chunks' checksums, in their order.
     pub chunks_crc: u32,
-    /// The number of chunks.
     pub chunks: u64,
-    /// The total number of items.
     pub items: u64,
-    /// The file size.
     pub file_bytes: u64,
 }
 
-/// The type of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum ChunkKind {
@@ -111,18 +101,15 @@ impl SnapshotMeta {
 /// An error decoding a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The header block is invalid.
     Header(BlockFault),
     /// The content is corrupt.
     Damaged {
         /// The byte offset in the file.
         offset: u64,
-        /// A description of the corruption.
         reason: &'static str,
     },
 }
 
-/// A decoded chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chunk<'a> {
     /// The number of state machine items in the body.

@@ -99,7 +99,6 @@ impl SnapshotReader {
         self.decoder.token_offset()
     }
 
-    /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

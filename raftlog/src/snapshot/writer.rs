@@ -14,11 +14,8 @@ use crate::types::ClusterId;
 /// Parameters for writing a snapshot, from [`crate::Log::snapshot_spec`].
 #[derive(Debug, Clone)]
 pub struct SnapshotSpec {
-    /// The file system.
     pub fs: Fs,
-    /// The snapshot directory.
     pub dir: PathBuf,
-    /// The cluster id.
     pub cluster_id: ClusterId,
     /// The log position that the snapshot covers.
     pub meta: SnapshotMeta,
@@ -44,7 +41,6 @@ pub struct SnapshotWriter {
 /// A complete, durable snapshot.
 #[derive(Debug)]
 pub struct SnapshotWritten {
-    /// The file's size.
     pub bytes: u64,
     /// An open handle, which stays readable after a newer snapshot deletes the file.
     pub file: File,

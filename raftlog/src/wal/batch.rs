@@ -10,7 +10,6 @@ use crate::raft::Config;
 use crate::types::{BootTime, LogIndex, Position, Term};
 use crate::wal::parse::RecordRef;
 
-/// The type of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
     /// A new leader's first entry; its payload is empty.
@@ -40,7 +39,6 @@ pub enum Control {
     },
     /// Skips a range of log indexes, which will never have entries.
     Gap {
-        /// The next index to be written.
         next: LogIndex,
         /// The term of the last entry before the gap.
         last_term: Term,
@@ -238,19 +236,16 @@ impl BatchBuilder {
         &self.bytes[BATCH_HEADER_BYTES..]
     }
 
-    /// The number of entries in the batch.
     #[must_use]
     pub fn entries(&self) -> u32 {
         self.entries
     }
 
-    /// Whether the batch has no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.records == 0
     }
 
-    /// The index of the first entry.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.first_index
@@ -338,7 +333,6 @@ pub(crate) struct Placement {
 /// The metadata of a batch, as needed by the batch index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSummary {
-    /// The batch's start position.
     pub position: Position,
     /// The batch's size on disk.
     pub bytes: u32,
@@ -348,9 +342,7 @@ pub struct BatchSummary {
     pub control: Option<Control>,
     /// The first entry's index, or the log's next index if there are no entries.
     pub first_index: LogIndex,
-    /// The number of entries in the batch.
     pub entries: u32,
-    /// The number of configuration entries.
     pub configs: u32,
     /// The first entry's term, or the log's last term if there are no entries.
     pub first_term: Term,

@@ -6,11 +6,8 @@ use crate::wal::batch::{BatchSummary, Control};
 /// The entries of one batch that have not been truncated or compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// The first entry's index.
     pub first: LogIndex,
-    /// The last entry's index.
     pub last: LogIndex,
-    /// The batch's start position.
     pub position: Position,
 }
 
@@ -155,7 +152,6 @@ impl BatchIndex {
         self.base_term
     }
 
-    /// The index that the next entry will get.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.next

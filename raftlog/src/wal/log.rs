@@ -28,7 +28,6 @@ pub struct NeedSegment {
 /// previous batch is in a different segment, sync that segment too before reporting the sync.
 #[derive(Debug)]
 pub struct PendingWrite {
-    /// The target segment.
     pub segment: Arc<Segment>,
     /// The block-aligned file offset.
     pub offset: u64,
@@ -38,7 +37,6 @@ pub struct PendingWrite {
     pub first_index: LogIndex,
     /// The log's last index after this batch.
     pub last_index: LogIndex,
-    /// The number of entries.
     pub entries: u32,
     /// The position just past the batch.
     pub position_end: Position,
@@ -48,7 +46,6 @@ pub struct PendingWrite {
 /// The location of the batch that contains an entry.
 #[derive(Debug, Clone)]
 pub struct Location {
-    /// The segment.
     pub segment: Arc<Segment>,
     /// The offset of the entry's batch in the segment's file.
     pub batch_offset: u32,
@@ -364,13 +361,11 @@ impl Log {
         self.planner.next_index()
     }
 
-    /// The end position of the written data.
     #[must_use]
     pub fn written_end(&self) -> Position {
         self.planner.written_end()
     }
 
-    /// The end position of the synced data.
     #[must_use]
     pub fn synced_end(&self) -> Position {
         self.planner.synced_end()

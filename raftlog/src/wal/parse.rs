@@ -13,7 +13,6 @@ use crate::wal::batch::{BatchSummary, Control};
 /// A borrowed view of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordRef<'a> {
-    /// The record type.
     pub kind: RecordKind,
     /// A Raft term, whose meaning depends on the [`RecordKind`].
     pub term: Term,
@@ -90,13 +89,11 @@ impl<'a> BatchRef<'a> {
         (header.magic == BATCH_MAGIC).then_some(Self { header, bytes })
     }
 
-    /// The batch header.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
-    /// The batch's start position.
     #[must_use]
     pub fn position(&self) -> Position {
         Position::from_u64(self.header.position)

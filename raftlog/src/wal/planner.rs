@@ -20,10 +20,8 @@ const _: () = assert!(
         && MAX_RECORDS_PER_BATCH as usize * padded_record_bytes(0) >= 32 << 10
 );
 
-/// The id and size of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// The segment id.
     pub segment_id: SegmentId,
     /// The file's size, header block included.
     pub segment_bytes: u32,
@@ -63,7 +61,6 @@ pub struct Planner {
 /// A planner's initial state.
 #[derive(Debug, Clone, Copy)]
 pub struct Start {
-    /// The cluster id.
     pub cluster_id: ClusterId,
     /// The segment that is being written.
     pub active: SegmentInfo,
@@ -71,9 +68,7 @@ pub struct Start {
     pub offset: u32,
     /// The checksum of the last batch; 0 before the first.
     pub previous_crc: u32,
-    /// The index that the next entry will get.
     pub next_index: LogIndex,
-    /// The last entry's term.
     pub last_term: Term,
     /// The highest log position that any batch header has recorded as synced.
     pub carried: Position,
@@ -290,7 +285,6 @@ impl Planner {
         self.ceiling = Some(ceiling);
     }
 
-    /// The index that the next entry will get.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.next_index
@@ -306,13 +300,11 @@ impl Planner {
         Position::new(self.active.segment_id, self.offset)
     }
 
-    /// The end position of the written data.
     #[must_use]
     pub fn written_end(&self) -> Position {
         self.written
     }
 
-    /// The end position of the synced data.
     #[must_use]
     pub fn synced_end(&self) -> Position {
         self.synced

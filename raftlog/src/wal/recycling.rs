@@ -141,7 +141,6 @@ impl Log {
         }
     }
 
-    /// The path of the snapshot at `index`.
     #[must_use]
     pub fn snapshot_path(&self, index: LogIndex) -> std::path::PathBuf {
         path_of(&self.snapshot_dir, index)

@@ -24,15 +24,12 @@ use crate::wal::parse::{BatchRef, Block, RecordRef, inspect};
 /// Parameters for [`Segment::create`].
 #[derive(Debug, Clone)]
 pub struct SegmentSpec {
-    /// The file system.
     pub fs: Fs,
     /// The log directory.
     pub dir: PathBuf,
-    /// The cluster id.
     pub cluster_id: ClusterId,
     /// The segment id, which also names the file.
     pub segment_id: SegmentId,
-    /// The file's size.
     pub segment_bytes: u32,
     /// Compacted segments to delete first, oldest first.
     pub surplus: Vec<SegmentId>,
@@ -119,19 +116,16 @@ impl Segment {
         result
     }
 
-    /// The segment id.
     #[must_use]
     pub fn segment_id(&self) -> SegmentId {
         self.segment_id
     }
 
-    /// The file's size.
     #[must_use]
     pub fn segment_bytes(&self) -> u32 {
         self.segment_bytes
     }
 
-    /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -389,7 +389,6 @@ fn concurrent_writes_are_not_corruption() {
     });
 }
 
-/// Appends a configuration that has the given learner.
 fn append_config(opened: &mut Opened, learner: u8) -> ConfigEntry {
     let config = Config::new(&[opened.identity.node_id], &[NodeId([learner; 16])]).unwrap();
     let mut payload = Vec::new();

@@ -22,7 +22,6 @@ pub(super) struct ClusterFile {
     pub(super) admin_addrs: Vec<Address>,
     /// The IDs of the nodes that the cluster was created with, indexed by slot.
     pub(super) node_ids: Vec<String>,
-    /// Nodes created by `cluster add-node`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) added: Vec<AddedNode>,
 }

@@ -30,7 +30,6 @@ pub(super) enum End {
     /// The grant ended, but this log does not show how: a snapshot from the leader replaced that
     /// part of the log.
     NotInLog,
-    /// Still held.
     Held,
 }
 

@@ -149,7 +149,6 @@ impl Disk {
         self.mount.join("filler")
     }
 
-    /// The number of log segments on this disk.
     pub fn segments(&self) -> Result<usize, String> {
         let log = self.mount.join("data/log");
         let names = fs::read_dir(&log).map_err(|error| format!("{}: {error}", log.display()))?;

@@ -37,7 +37,6 @@ pub struct Workload {
     pub lease: Duration,
 }
 
-/// A client library.
 pub trait Library: LockClient + Sized {
     async fn open(target: &Target, count: usize) -> Result<Vec<Self>>;
 

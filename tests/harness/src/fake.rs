@@ -24,7 +24,6 @@ const TERM: u64 = 1;
 
 /// A request received by a [`FakeServer`]. Fields that do not apply to its kind are zero.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(missing_docs, reason = "mirrors the protocol's request fields")]
 pub struct Received {
     /// The connection's index, in accept order.
     pub connection: usize,
@@ -47,14 +46,12 @@ pub enum Action {
     Reply(Vec<Reply>),
     /// Send these bytes.
     Bytes(Vec<u8>),
-    /// Close the connection.
     Close,
     /// Do not reply.
     Ignore,
 }
 
 impl Action {
-    /// Sends a single reply.
     pub fn reply(reply: Reply) -> Self {
         Self::Reply(vec![reply])
     }
@@ -150,7 +147,6 @@ impl FakeServer {
         Self::start_at(anywhere, handshake, script).await
     }
 
-    /// Starts a server on `address`.
     pub async fn start_at(
         address: SocketAddr,
         handshake: Handshake,
@@ -237,17 +233,14 @@ impl FakeServer {
         self.state.lock().expect("lock mutex").open.len()
     }
 
-    /// Sends raw bytes on one connection.
     pub fn send(&self, connection: usize, bytes: Vec<u8>) {
         self.enqueue(connection, Some(bytes));
     }
 
-    /// Sends a reply on one connection.
     pub fn send_reply(&self, connection: usize, reply: Reply) {
         self.send(connection, encoded(&[reply]));
     }
 
-    /// Closes one connection.
     pub fn close(&self, connection: usize) {
         self.enqueue(connection, None);
     }

@@ -12,7 +12,6 @@ pub const LEASE_S: u8 = 250;
 
 /// A request sent by a worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "mirrors the protocol's requests")]
 pub enum Op {
     Acquire { key: String },
     Release { key: String, token: u64 },

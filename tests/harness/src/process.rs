@@ -35,7 +35,6 @@ impl Process {
         )
     }
 
-    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.0.id()
     }

@@ -30,7 +30,6 @@ impl RawClient {
         Self::connect_with(address, b"")
     }
 
-    /// Connects with a client token.
     pub fn connect_with(address: SocketAddr, token: &[u8]) -> Self {
         Self::try_connect(address, token).expect("connect and authenticate")
     }
@@ -69,7 +68,6 @@ impl RawClient {
         id
     }
 
-    /// Sends arbitrary bytes.
     pub fn send_bytes(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).expect("send");
     }
@@ -318,7 +316,6 @@ pub fn open(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Reads the server's hello message.
 pub fn read_hello(stream: &mut impl Read) -> io::Result<ServerHello> {
     let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes)?;

@@ -227,12 +227,10 @@ impl Server {
         self.options.shards = shards;
     }
 
-    /// The process ID.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().expect("server is running").pid()
     }
 
-    /// The data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.options
             .data_dir

@@ -61,7 +61,6 @@ pub fn host_at(address: &Address) -> usize {
     }
 }
 
-/// The initial configuration.
 pub fn genesis(voters: usize) -> ConfigEntry {
     let ids: Vec<NodeId> = (0..voters).map(node_id).collect();
     let config = Config::new(&ids, &[]).expect("a valid number of voters");

@@ -7,9 +7,7 @@ use crate::plan::Focus;
 
 /// A bug that the checkers must catch.
 pub struct Mutant {
-    /// The name of the bug's variant.
     pub name: &'static str,
-    /// The kind of run that exposes the bug.
     pub focus: Focus,
     /// Enables the bug on the calling thread.
     pub inject: fn(),

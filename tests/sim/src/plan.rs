@@ -112,7 +112,6 @@ pub enum Fault {
     /// must not end a newer grant.
     StaleExpire,
     Drain,
-    /// A leadership transfer.
     Transfer,
     /// A graceful shutdown, followed by a restart.
     Stop,

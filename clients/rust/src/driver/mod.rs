@@ -131,7 +131,6 @@ impl Shared {
         self.changed.notify_waiters();
     }
 
-    /// Reports a finished call to the timing hook.
     pub(crate) fn report_timing(&self, outcome: Outcome, called_at: Time) {
         if let Some(Hook(hook)) = &self.settings.on_timing {
             hook(outcome, self.now().saturating_sub(called_at));

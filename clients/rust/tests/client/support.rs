@@ -25,7 +25,6 @@ pub async fn wait_stats(
     }
 }
 
-/// Unwraps a `NotAcquired` error.
 pub fn not_acquired<T: std::fmt::Debug>(result: Result<T, AcquireError>) -> NotAcquired {
     match result {
         Err(AcquireError::NotAcquired(error)) => error,
@@ -48,7 +47,6 @@ pub async fn connect(address: std::net::SocketAddr) -> Client {
     client
 }
 
-/// Waits until `count` connections are up.
 pub async fn wait_connected(client: &Client, count: usize) {
     wait_stats(client, "all connections are up", |stats| {
         stats.links_up == count

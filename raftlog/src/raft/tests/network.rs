@@ -210,7 +210,6 @@ impl Net {
         disk.hard.term = Term(term);
     }
 
-    /// Starts a node from its disk.
     pub fn start(&mut self, id: NodeId) {
         let timing = self.timing;
         let node = self.node_mut(id);
@@ -313,7 +312,6 @@ impl Net {
         self.step_with(id, Input::Propose { count, bytes }, &payloads);
     }
 
-    /// Issues a ReadIndex request.
     pub fn read_index(&mut self, id: NodeId) {
         let request = self.read_floors.len() as u64;
         let committed = self.committed.keys().last().copied().unwrap_or(0);

@@ -42,7 +42,6 @@ use super::network::{Envelope, Net, node_id};
 use crate::raft::{Body, Change, Config, Input, Role, Slot};
 use crate::{NodeId, bug};
 
-/// A script being run.
 struct Script {
     net: Net,
 }

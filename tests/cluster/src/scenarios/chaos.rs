@@ -28,9 +28,7 @@ enum Fault {
     DropInbound,
     /// Partition two nodes from each other only.
     PartialPartition,
-    /// Replace the node with a new one.
     Replace,
-    /// Transfer leadership.
     Transfer,
 }
 

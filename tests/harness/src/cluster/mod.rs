@@ -140,7 +140,6 @@ impl Cluster {
         self.nodes[slot].dir.clone()
     }
 
-    /// A slot's client address.
     pub fn client_address(&self, slot: usize) -> SocketAddr {
         parse_address(&self.identity["client_addrs"][slot])
     }
@@ -152,12 +151,10 @@ impl Cluster {
             .collect()
     }
 
-    /// A node's peer address.
     pub fn peer(&self, slot: usize) -> SocketAddr {
         self.nodes[slot].peer
     }
 
-    /// A node's admin address.
     pub fn admin(&self, slot: usize) -> SocketAddr {
         self.nodes[slot].admin
     }
@@ -174,14 +171,12 @@ impl Cluster {
         text.unwrap_or_default().trim_end().to_owned()
     }
 
-    /// The cluster's identity fingerprint, in hex.
     pub fn fingerprint_hex(&self) -> &str {
         self.identity["identity_fingerprint"]
             .as_str()
             .expect("fingerprint field")
     }
 
-    /// The cluster's identity fingerprint.
     pub fn fingerprint(&self) -> [u8; 32] {
         hex::FromHex::from_hex(self.fingerprint_hex()).expect("valid fingerprint")
     }
@@ -274,7 +269,6 @@ impl Cluster {
         self.wait_exit(slot).map(drop)
     }
 
-    /// Waits for a node to exit.
     pub fn wait_exit(&mut self, slot: usize) -> Result<ExitStatus> {
         let process = self.nodes[slot].process.take();
         let status = process.ok_or_else(|| not_running(slot))?.wait();

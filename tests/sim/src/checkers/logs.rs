@@ -41,7 +41,6 @@ impl ShadowLog {
         self.durable
     }
 
-    /// The first entry after `index`.
     pub fn next_after(&self, index: u64) -> Option<&Entry> {
         Some(self.entries.range(index + 1..).next()?.1)
     }

@@ -61,9 +61,7 @@ pub type Check = Result<(), String>;
 /// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The name of the checker that found it.
     pub checker: &'static str,
-    /// A description of the violation.
     pub message: String,
     /// The virtual time of the violation, in microseconds.
     pub at_us: Us,

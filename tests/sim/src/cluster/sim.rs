@@ -46,7 +46,6 @@ pub enum Event {
     SendTimeout(SocketId),
     /// A full socket accepts data again.
     Writable(SocketId),
-    /// A client timer fires.
     Client(usize, Timer),
     Operator,
     /// The operator queries a node or releases a lock.
@@ -62,7 +61,6 @@ pub enum Event {
     StopFaults,
 }
 
-/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
     /// A hash of the time of every event and of every byte sent.

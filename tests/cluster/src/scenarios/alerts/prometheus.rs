@@ -26,7 +26,6 @@ pub struct Prometheus {
     dir: TempDir,
 }
 
-/// The state of an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Inactive,
