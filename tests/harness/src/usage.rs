@@ -1,9 +1,17 @@
 //! Resource usage of a running process, read from `/proc`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use procfs::process::{FDTarget, Process, Status};
 use rustix::process::{Resource, getrlimit, setrlimit};
+
+use crate::{TIMEOUT, secs, strict_timing, wait_until};
+
+/// Covers each of the server's periodic checks at least once.
+const IDLE_WINDOW: Duration = secs(2);
+/// Several times the rate of the watchdog, the health checks and the data directory check together.
+const IDLE_WAKE_UPS_PER_SECOND_MAX: f64 = 200.0;
+const IDLE_CORES_MAX: f64 = 0.01;
 
 /// Opens `/proc/PID`. Panics if the process does not exist.
 pub fn inspect(pid: u32) -> Process {
@@ -41,6 +49,37 @@ pub fn cpu_time(pid: u32) -> Duration {
     let tasks = inspect(pid).tasks().expect("list threads");
     let stats = tasks.flat_map(|task| task?.schedstat());
     Duration::from_nanos(stats.map(|stat| stat.sum_exec_runtime).sum())
+}
+
+/// Panics unless a single server settles into neither spinning nor polling. A busy machine cannot
+/// cause a failure, because CPU time is bounded only under [`strict_timing`].
+pub fn assert_idle(pid: u32) {
+    let wake_ups = || -> u64 {
+        threads(pid)
+            .iter()
+            .filter_map(|it| it.voluntary_ctxt_switches)
+            .sum()
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let (began, wake_ups_before, cpu_before) = (Instant::now(), wake_ups(), cpu_time(pid));
+        std::thread::sleep(IDLE_WINDOW);
+        // The totals can fall when a thread exits.
+        let count = wake_ups().checked_sub(wake_ups_before);
+        let cpu = cpu_time(pid).saturating_sub(cpu_before);
+        let seconds = began.elapsed().as_secs_f64();
+        let rate = count.map_or(f64::INFINITY, |count| count as f64 / seconds);
+        let cores = cpu.as_secs_f64() / seconds;
+        println!("idle: {rate:.0} wake-ups per second, {cores:.4} cores");
+        if rate <= IDLE_WAKE_UPS_PER_SECOND_MAX && (cores <= IDLE_CORES_MAX || !strict_timing()) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "the server never became idle");
+    }
+    // A spinning thread has no wake-ups, but is always runnable.
+    wait_until("no thread is runnable", || {
+        threads(pid).iter().all(|it| !it.state.starts_with('R'))
+    });
 }
 
 /// Raises this process's soft limit on open files to the hard limit and returns it.

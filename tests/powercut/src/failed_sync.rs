@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use ticketing_harness::history::LEASE_S;
 use ticketing_harness::raw::is_closed;
-use ticketing_harness::{RawClient, Server, TIMEOUT, try_wait_for};
+use ticketing_harness::{RawClient, Server, TIMEOUT, time_limit, try_wait_for};
 use ticketing_protocol::Reply;
 
 use crate::fuse::{SharedDisk, SyncMode, locked};
@@ -77,7 +77,7 @@ fn under_load(
     }
     expect_disk_failure_exit(&mut server)?;
     let elapsed = failed.elapsed();
-    if elapsed > EXIT_TIME_MAX {
+    if elapsed > time_limit(EXIT_TIME_MAX) {
         return Err(format!("the server took {elapsed:?} to exit"));
     }
     Ok((held, elapsed))

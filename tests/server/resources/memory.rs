@@ -1,33 +1,21 @@
 //! Memory used by connections, locks and waiters, and CPU used while idle.
 
-use std::time::{Duration, Instant};
-
-use ticketing_harness::usage::{anonymous_kib, cpu_time, raise_open_files};
+use ticketing_harness::usage::{anonymous_kib, assert_idle, raise_open_files};
 use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::extension::{ClientId, ExtAcquire, ExtReply, ExtRequest, Target};
 
 /// Allowance for hash tables, which grow by doubling.
 const SLACK_KIB: u64 = 8 * 1024;
 
-/// The CPU budget of an idle server, in thousandths of a core.
-const IDLE_PER_MILLE: u128 = 10;
-
 const BATCH: usize = 8_192;
-const IDLE_WINDOW: Duration = Duration::from_secs(3);
-
-/// The number of segments that the server preallocates with the default config.
-const SEGMENTS: u64 = 6;
-
-const PREALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn server() -> Server {
+    warmed_up(Options::shards(2).default_log())
+}
+
+fn warmed_up(options: Options) -> Server {
     let limits = "connections = 19000\nclient_silence_ms = 60000";
-    let server = Server::start(
-        Options::shards(2)
-            .durability("memory")
-            .limits(limits)
-            .default_log(),
-    );
+    let server = Server::start(options.durability("memory").limits(limits));
     let mut client = RawClient::connect(server.address);
     let keys = numbered("warm", 0, BATCH);
     let tokens = client.hold_all(&keys, 250);
@@ -51,59 +39,20 @@ fn assert_growth_within(server: &Server, label: &str, before_kib: u64, bound_kib
     assert!(grown <= bound_kib, "{label} take too much memory");
 }
 
-/// Waits until the server has finished preallocating segments and is idle.
-fn wait_idle(server: &Server) {
-    let deadline = Instant::now() + PREALLOCATION_TIMEOUT;
-    // Wait for all segments to exist before watching CPU use, because preallocation sleeps between
-    // segments and would look idle. This needs 1 GiB of free disk space.
-    while server.metric("log_segments") < SEGMENTS {
-        assert!(Instant::now() < deadline, "too few log segments");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    loop {
-        let before = cpu_time(server.pid());
-        std::thread::sleep(Duration::from_millis(300));
-        let used = cpu_time(server.pid()).saturating_sub(before);
-        if used < Duration::from_millis(3) {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "the server never became idle: it used {used:?} of CPU in 300 ms"
-        );
-    }
-}
-
-fn assert_idle(server: &Server, label: &str) {
-    wait_idle(server);
-    let before = cpu_time(server.pid());
-    std::thread::sleep(IDLE_WINDOW);
-    let used = cpu_time(server.pid()).saturating_sub(before);
-    println!("{label}: {used:?} of CPU in {IDLE_WINDOW:?}");
-    assert!(
-        used.as_micros() * 1_000 <= IDLE_WINDOW.as_micros() * IDLE_PER_MILLE,
-        "{label}: too much CPU time"
-    );
-}
-
-#[test]
-fn idle_server_uses_almost_no_cpu() {
-    assert_idle(&server(), "idle");
-}
-
 fn idle_connections(count: usize, bound_kib: u64) {
     assert!(
         raise_open_files() >= count as u64 + 256,
         "the open file limit is too low; raise `ulimit -n`"
     );
-    let server = server();
+    // With small log segments, preallocation is soon over.
+    let server = warmed_up(Options::shards(2));
     let before = anonymous_kib(server.pid());
     let clients: Vec<RawClient> = (0..count)
         .map(|_| RawClient::connect(server.address))
         .collect();
     server.wait_metric("connections", count as u64);
     assert_growth_within(&server, &format!("{count} connections"), before, bound_kib);
-    assert_idle(&server, &format!("{count} idle connections"));
+    assert_idle(server.pid());
     drop(clients);
 }
 

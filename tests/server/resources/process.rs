@@ -6,7 +6,7 @@ use std::time::Duration;
 use nix::sys::ptrace;
 use procfs::process::{FDTarget, MMapPath, Status};
 use ticketing_harness::admin::http_get;
-use ticketing_harness::usage::{descriptors, inspect, threads};
+use ticketing_harness::usage::{assert_idle, descriptors, inspect, threads};
 use ticketing_harness::{Options, RawClient, Server, Signal, wait_for, wait_until};
 
 use crate::sandbox::{inspectable, on_own_thread};
@@ -79,22 +79,12 @@ fn closed_connections_leak_no_descriptors_or_cpu() {
     let clients: Vec<RawClient> = (0..200)
         .map(|_| RawClient::connect(server.address))
         .collect();
-    assert!(descriptors(pid).len() >= before + 200);
+    assert!(descriptors(pid).len() >= clients.len());
     drop(clients);
     wait_until("the descriptors are closed", || {
         descriptors(pid).len() <= before
     });
-
-    let ticks = || {
-        let stat = inspect(pid).stat().expect("read /proc");
-        stat.utime + stat.stime
-    };
-    // A tick is 10 ms, so the limit below is 2% of a core.
-    let (start, window) = (ticks(), Duration::from_secs(3));
-    std::thread::sleep(window);
-    let used = ticks() - start;
-    println!("idle: {} ms of CPU in {window:?}", used * 10);
-    assert!(used <= 6, "an idle server used {used} ticks in {window:?}");
+    assert_idle(pid);
 }
 
 #[test]

@@ -11,11 +11,12 @@ async fn acquires_and_releases_a_key() {
         .connect()
         .expect("valid config");
     client.ready(secs(10)).await.expect("ready");
+    let started = std::time::Instant::now();
     let ticket = client
         .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
         .await
         .expect("acquired");
-    assert!(ticket.token() > 0 && ticket.time_left() > secs(28));
+    assert!(ticket.token() > 0 && ticket.time_left() + started.elapsed() > secs(28));
     assert_eq!(ticket.release().await, Ok(Released::Released));
     drop(
         client
