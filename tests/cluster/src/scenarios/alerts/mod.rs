@@ -51,7 +51,8 @@ const SEGMENT_BYTES: usize = 1 << 20;
 /// How many locks the test holds, so that a snapshot is too large for the full disk. A small
 /// snapshot would succeed, and log compaction would free space before the alert fires.
 const KEPT_LOCKS: usize = 20_000;
-const EXTRA_LOCK_LEASE_MS: u32 = 1_000;
+/// Must outlast the first election: if the diverged node wins it, it could expire the lock.
+const EXTRA_LOCK_LEASE_MS: u32 = 10_000;
 /// Exceeds the `TicketingFrequentLeaderChanges` threshold of three.
 const LEADER_CHANGES: usize = 5;
 /// The threshold of `TicketingFrequentRestarts`.
@@ -158,7 +159,7 @@ fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
         if change == 0 {
             // Wait for the diverged node, now leader, to expire the lock that only it considers
             // held. After that, all nodes have the same state again.
-            acquire_and_release(&mut cluster.connect_leader()?, 10)?;
+            acquire_and_release(&mut cluster.connect_leader()?, 20)?;
         }
     }
     watch.wait_firing(fault)
