@@ -18,8 +18,18 @@ expect_version_on() {
 pid_on() { on_host "$TEST_DIR" "$1" 'systemctl show --property MainPID --value ticketing.service'; }
 leader() { "$DEPLOY/status.sh" "$INVENTORY" | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
-begin_case 'a broken upgrade followed by a fixed one'
+begin_case 'a new cluster waits for a node that starts a minute late'
+# While this condition is unmet, `systemctl start` succeeds without starting the node.
+on_host "$TEST_DIR" 2 'mkdir -p /run/systemd/system/ticketing.service.d
+	printf "[Unit]\nConditionPathExists=/nonexistent\n" > /run/systemd/system/ticketing.service.d/late.conf'
+HEALTHY_S=60 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_output 'the first election of a new cluster needs every voter'
+PIDS=$(pid_on 0; pid_on 1)
+on_host "$TEST_DIR" 2 'rm -r /run/systemd/system/ticketing.service.d && systemctl daemon-reload'
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+[[ $(pid_on 0; pid_on 1) == "$PIDS" ]] || fail 'a waiting node was restarted'
+
+begin_case 'a broken upgrade followed by a fixed one'
 HEALTHY_S=10 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
 expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/fixed"
 
