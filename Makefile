@@ -59,6 +59,9 @@ fix: ## Apply clippy's fixes, format, regenerate the config reference, then veri
 test-clients: ## Test the client libraries (needs their toolchains); CLIENT='go java' STEPS= ONLY= BINARY=PATH
 	@scripts/test-clients.sh
 
+test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step step' LIST=1
+	@scripts/test-all.sh
+
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
 
@@ -68,7 +71,7 @@ sim: ## Replay one simulation with SEED=n, or run COUNT=200 seeds starting at FR
 	@scripts/system-test.sh sim
 
 sim-mutants: ## Check that the simulator catches every injected bug; ONLY=name
-	cargo run --locked --target-dir $(TARGET_DIR)/mutants --package ticketing-sim --features bugs -- --mutants $(ONLY:%=--only %)
+	@scripts/system-test.sh sim-mutants
 
 fuzz: ## Run each fuzz target for FUZZ_SECONDS=60
 	@scripts/fuzz.sh

@@ -58,12 +58,15 @@ powercut)
 	;;
 powercut-nosync) # Checks that make powercut fails if the server does not sync; needs root
 	dir=$target/no-sync
-	rm -rf "$dir/source"
-	mkdir -p "$dir/source"
+	rm -rf "$dir"
+	mkdir -p "$dir/source" "$dir/debug/deps"
 	git ls-files -z | xargs -0 cp --parents -t "$dir/source"
 	patch --batch --forward --directory "$dir/source" --strip 1 <tests/powercut/no-sync.patch
-	cargo build --locked --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir"
 	build_debug --bin ticketing-powercut
+	# Start from a copy of the built dependencies. In a shared directory, the patched server would replace the real one.
+	cp -a "$debug"/{.fingerprint,build} "$dir/debug"
+	find "$debug/deps" -name 'lib*' ! -name 'libticketing*' -exec cp -a -t "$dir/debug/deps" {} +
+	build_debug --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir"
 	if powercut "$dir/debug/ticketing" 2>&1 | tee "$dir/log"; then
 		fail 'the test passed although the server does not sync'
 	fi
@@ -74,6 +77,10 @@ sim)
 	build_debug --bin sim
 	[ -z "${SEED:-}" ] || exec "$debug/sim" --seed "$SEED"
 	"$debug/sim" --count "${COUNT:-200}" --from "${FROM:-$(date +%s)}"
+	;;
+sim-mutants)
+	build_debug --bin sim --features ticketing-sim/bugs
+	"$debug/sim" --mutants --only "${ONLY:-}"
 	;;
 raft-mutants) # Checks that the randomized Raft test catches the injected safety bugs
 	run_tests --lib raft::tests:: -- --ignored

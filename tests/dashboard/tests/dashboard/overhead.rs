@@ -156,7 +156,7 @@ fn keep_cores_awake() -> Option<File> {
 }
 
 #[test]
-#[ignore = "benchmark: run with --release on an idle machine"]
+#[ignore = "benchmark: make system-test SUITE=dashboard-cost"]
 fn polling_does_not_slow_lock_handoffs() {
     let _awake = keep_cores_awake();
     // Use memory durability, so that disk latency does not mask the overhead.

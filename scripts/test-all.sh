@@ -1,0 +1,119 @@
+#!/usr/bin/env bash
+# Runs every test, carrying on after failures. ONLY='step step' selects steps; LIST=1 only lists them.
+. scripts/common.sh
+
+STEP_TIMEOUT=60m
+OPEN_FILES_MIN=16000
+logs=$target/test-all
+read -ra selected <<<"${ONLY:-}"
+# Other targets give ONLY another meaning.
+unset ONLY MAKEFLAGS MAKEOVERRIDES
+PATH+=:/usr/sbin:/sbin
+
+steps=()
+declare -A commands
+
+# step NAME MAKE_ARGUMENTS...: the first definition of a name wins.
+step() {
+	[[ -z ${commands[$1]-} ]] || return 0
+	steps+=("$1")
+	local arguments=("${@:2}")
+	commands[$1]="make --no-print-directory ${arguments[*]@Q}"
+}
+
+scenario() {
+	step "cluster-$1" cluster-test "SCENARIO=$2"
+}
+
+# The suites, deployment cases and scenarios come from their sources, so new ones run by default.
+define_steps() {
+	local name
+	for name in lint test test-clients sim sim-mutants powercut demo; do step "$name" "$name"; done
+	step fuzz fuzz FUZZ_SECONDS=10
+	step bench-micro bench SUITE=micro ARGS=--test
+	step bench-throughput bench SUITE=throughput 'ARGS=--rounds 1 --seconds 1'
+	while read -r name; do
+		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
+	done < <(sed -n 's/^\([a-z0-9-]*\)).*/\1/p' scripts/system-test.sh)
+	while read -r name; do
+		[[ $name == run ]] || step "deploy-$name" system-test SUITE=deploy "CASES=$name"
+	done < <(grep -l '^begin_case ' deploy/test/*.sh | xargs basename -s .sh)
+
+	step cluster-failover failover ROUNDS=10
+	scenario failover-no-resume 'failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds'
+	scenario chaos 'chaos --seconds 30'
+	scenario chaos-sets 'chaos --seconds 30 --seed 2 --sets --shards 4'
+	scenario stable-leader 'stable-leader --seconds 60'
+	while read -r name; do scenario "$name" "$name"; done < <(
+		sed -nE '/^enum Scenario/,/^}/ { /hide = true/ { n; d }; s/^    ([A-Z]\w*).*/\1/p }' tests/cluster/src/main.rs |
+			sed -E 's/\B[A-Z]/-&/g; s/.*/\L&/'
+	)
+	[[ -n ${commands[cluster-identity]-} ]] || fail 'cannot find the scenarios in tests/cluster/src/main.rs'
+}
+
+# Prints what a step needs: `root`, or a command or path pattern followed by its Debian package.
+needs_of() {
+	case $1 in
+	test | bounds | powercut* | cluster-*) echo root ;;&
+	test | bounds | cluster-*) echo mkfs.ext4:e2fsprogs ;;&
+	cluster-*) echo ip:iproute2 nft:nftables ;;&
+	fencing | shop) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
+	shop | test-clients) echo python3:python3-venv ;;&
+	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&
+	powercut-nosync) echo git:git patch:patch ;;
+	test-clients) echo go:golang node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;
+	fuzz) echo c++:g++ ;;
+	dashboard*) echo chromedriver:chromium-driver ;;
+	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
+	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
+	deploy-unit) echo shellcheck:shellcheck ;;
+	deploy-*) echo root ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl ;;
+	esac
+}
+
+check_prerequisites() {
+	local name need
+	local -A missing=()
+	for name in "${selected[@]}"; do
+		while read -r need; do
+			case $need in
+			root) ((EUID == 0)) || fail "step $name needs root" ;;
+			/*) compgen -G "${need%:*}" >/dev/null ;;
+			python3:*) python3 -c 'import ensurepip' 2>/dev/null ;;
+			*) command -v "${need%:*}" >/dev/null ;;
+			esac || missing[${need#*:}]=1
+		done < <(needs_of "$name" | tr ' ' '\n')
+		[[ $name != bounds ]] || (($(ulimit -Hn) >= OPEN_FILES_MIN)) || fail "step $name needs ulimit -n $OPEN_FILES_MIN"
+	done
+	((${#missing[@]} == 0)) || fail "missing packages; on Debian, run apt-get install ${!missing[*]}"
+}
+
+# A test that finds the machine unsuitable prints `skipped: REASON` and passes. Here that is a failure.
+run_step() {
+	local log=$logs/$1.log
+	timeout --verbose --kill-after 10 "$STEP_TIMEOUT" bash -c "${commands[$1]}" >"$log" 2>&1 </dev/null &
+	wait $! && ! grep -aE '(^|\.\.\. )skipped: ' "$log"
+}
+
+define_steps
+((${#selected[@]})) || selected=("${steps[@]}")
+for name in "${selected[@]}"; do
+	[[ -n ${commands[$name]-} ]] || fail "unknown step $name; choose from: ${steps[*]}"
+	[[ -z ${LIST:-} ]] || printf '%-27s make %s\n' "$name" "${commands[$name]#* * }"
+done
+check_prerequisites
+[[ -z ${LIST:-} ]] || exit 0
+
+# `timeout` puts the step in its own process group, which Ctrl-C does not reach.
+trap 'jobs -p | xargs -r kill; exit 130' INT TERM
+mkdir -p "$logs"
+echo "logs: $logs/STEP.log"
+failed=()
+for name in "${selected[@]}"; do
+	printf '%-27s ' "$name"
+	began=$SECONDS result=pass
+	run_step "$name" || result=FAIL failed+=("$name")
+	printf '%s %5d s\n' "$result" $((SECONDS - began))
+done
+echo "$((${#selected[@]} - ${#failed[@]})) passed and ${#failed[@]} failed in $SECONDS s"
+((${#failed[@]} == 0)) || fail "repeat the failed steps with make test-all ONLY='${failed[*]}'"
