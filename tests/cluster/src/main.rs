@@ -11,8 +11,8 @@ mod nodes;
 mod scenarios;
 mod slow_device;
 
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
@@ -20,23 +20,6 @@ use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
     lease_expiry, overload, peer_port, rotation, slow_cluster, upgrade, wait_queue,
 };
-
-const QUICK: [&str; 14] = [
-    "host-names",
-    "identity",
-    "rotation",
-    "wait-queue",
-    "connection-storm --clients 2000",
-    "divergence",
-    "peer-port",
-    "chaos --seconds 30 --seed 1",
-    "chaos --seconds 30 --seed 2 --sets --shards 4",
-    "large-snapshot",
-    "upgrade",
-    "slow-cluster --flush-ms 250 --pause-ms",
-    "failover --rounds 1 --lease 8 --no-bounds",
-    "failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds",
-];
 
 /// Run a fault-injection scenario against a real cluster. Requires root.
 #[derive(Parser)]
@@ -57,8 +40,6 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Scenario {
-    /// Run the short scenarios, as CI does.
-    Quick,
     /// Measure stalls, failed calls and order across leader and connection faults.
     Failover(failover::Args),
     /// Offer twice the capacity of a leader with a CPU quota. Requires the cgroup CPU controller.
@@ -166,16 +147,13 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), String> {
     let cli = Cli::parse();
-    if !matches!(cli.scenario, Scenario::Quick) {
-        network::enter()?;
-    }
+    network::enter()?;
     if let Some(shards) = cli.shards {
         nodes::SHARDS.get_or_init(|| shards);
     }
     let this = std::env::current_exe().map_err(|error| error.to_string())?;
     let server = absolute(cli.server.unwrap_or(this.with_file_name("ticketing")))?;
     match cli.scenario {
-        Scenario::Quick => quick(&this, &server, cli.nodes, cli.shards),
         Scenario::Failover(args) => failover::run(&server, cli.nodes, &args),
         Scenario::Overload(args) => overload::flood(&server, &args),
         Scenario::ConnectionStorm { clients } => overload::connection_storm(&server, clients),
@@ -206,23 +184,6 @@ fn run() -> Result<(), String> {
             sets,
         } => chaos::run(&server, cli.nodes, seconds, seed, sets),
     }
-}
-
-/// Runs each scenario in a child process, so that it gets fresh namespaces.
-fn quick(this: &Path, server: &Path, nodes: usize, shards: Option<u16>) -> Result<(), String> {
-    for scenario in QUICK {
-        println!("== {scenario}");
-        let status = Command::new(this)
-            .args(scenario.split(' '))
-            .args(shards.map(|shards| format!("--shards={shards}")))
-            .args([&format!("--nodes={nodes}"), "--server"])
-            .arg(server)
-            .status();
-        if !status.map_err(|error| error.to_string())?.success() {
-            return Err(format!("scenario `{scenario}`"));
-        }
-    }
-    Ok(())
 }
 
 fn absolute(path: PathBuf) -> Result<PathBuf, String> {
