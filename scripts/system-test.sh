@@ -82,6 +82,9 @@ sim-mutants)
 	build_debug --bin sim --features ticketing-sim/bugs
 	"$debug/sim" --mutants --only "${ONLY:-}"
 	;;
+bench-micro) # Runs each microbenchmark once, in a debug build
+	run_tests --bench micro
+	;;
 raft-mutants) # Checks that the randomized Raft test catches the injected safety bugs
 	run_tests --lib raft::tests:: -- --ignored
 	;;

@@ -30,7 +30,6 @@ define_steps() {
 	local name
 	for name in lint test test-clients sim sim-mutants powercut demo; do step "$name" "$name"; done
 	step fuzz fuzz FUZZ_SECONDS=10
-	step bench-micro bench SUITE=micro ARGS=--test
 	step bench-throughput bench SUITE=throughput 'ARGS=--rounds 1 --seconds 1'
 	while read -r name; do
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
