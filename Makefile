@@ -95,10 +95,10 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=production, cores, micro, consensus, single, cluster, ceiling, baseline, scaling, extension, clients, client-cpu or set-cost; ARGS=
+bench: ## Run SUITE=micro or throughput; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
-compare: build ## Run the same load against etcd, ZooKeeper, Redis and PostgreSQL; ARGS=
+compare: build ## Run the same load against etcd and ZooKeeper; ARGS=--publish also updates the docs
 	@scripts/bench.sh compare $(ARGS)
 
 ## Deployment over ssh, each with INVENTORY=FILE (docs/guide/deploying.md)

@@ -6,24 +6,22 @@ suite=$1
 shift
 # Keep the data out of /tmp, which may be a tmpfs.
 mkdir -p "$target"
+export TMPDIR=$target
 case $suite in
-micro | consensus)
-	TMPDIR=$target cargo bench --workspace --locked --bench "$suite" -- "$@"
+micro)
+	cargo bench --workspace --locked --bench micro -- "$@"
+	;;
+throughput)
+	build_release --bin bench
+	"$release/bench" "$@"
 	;;
 compare)
 	require protoc "Debian's protobuf-compiler and libprotobuf-dev"
 	out=$target/compare
 	cargo run --release --locked --manifest-path bench/compare/Cargo.toml --target-dir "$out" -- \
-		--server "$release/ticketing" --data-root /var/tmp --json "$out/compare.json" --plot "$out/compare.svg" "$@"
-	;;
-clients)
-	require python3 "Debian's python3-venv"
-	require redis-server "Debian's redis-server"
-	[ -n "${BINARY:-}" ] || build_release
-	python3 bench/clients/run.py --server "${BINARY:-$release/ticketing}" --data-root "$target" "$@"
+		--server "$release/ticketing" --json "$out/compare.json" "$@"
 	;;
 *)
-	build_release --bin loadgen --bin bench
-	"$release/bench" --data-root "$target" "$suite" "$@"
+	fail "unknown suite $suite; choose micro or throughput"
 	;;
 esac

@@ -3,16 +3,11 @@
 //! Absolute numbers depend on the machine, so the suites report ratios between interleaved runs.
 //! `docs/reference/benchmarks.md` has the method and the results.
 
-pub mod baseline;
-pub mod ceiling;
-pub mod client_cost;
-pub mod handoff_limit;
 pub mod machine;
 pub mod measure;
-pub mod production;
-pub mod published_client;
-pub mod raft_step;
-pub mod scaling;
+pub mod raw_client;
+pub mod responder;
+pub mod sizing;
 pub mod throughput;
 
 /// The result of a benchmark step. Any error invalidates the run.

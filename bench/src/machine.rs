@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::Path;
 use std::time::Duration;
 
-use procfs::process::{Process, all_processes};
+use procfs::process::Process;
 use procfs::{CurrentSI as _, KernelStats, ProcResult};
+use ticketing_harness::process::temp_dir;
 use ticketing_loadgen::report::Machine;
 
 /// While this file is open, cores avoid sleep states with a higher wake-up latency than the value
@@ -20,11 +20,8 @@ const IDLE_DRIVER_FILE: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
 pub struct Awake(Option<fs::File>);
 
 impl Awake {
-    /// Keeps cores awake if `enabled`. Warns on stderr if that is not possible.
-    pub fn keep(enabled: bool) -> Self {
-        if !enabled {
-            return Self(None);
-        }
+    /// Keeps cores awake, or warns on stderr if that is not possible.
+    pub fn keep() -> Self {
         if fs::read_to_string(IDLE_DRIVER_FILE).is_ok_and(|driver| driver.trim() == "none") {
             eprintln!("idle cores may sleep: the kernel has no cpuidle driver");
             return Self(None);
@@ -41,9 +38,9 @@ impl Awake {
     }
 }
 
-/// Describes this machine and the file system of `data_root`, which must exist.
-pub fn describe(data_root: &Path, awake: &Awake) -> io::Result<String> {
-    let file_system = file_system_name(rustix::fs::statfs(data_root)?.f_type as u64);
+/// Describes this machine and the file system of the servers' data.
+pub fn describe(awake: &Awake) -> io::Result<String> {
+    let file_system = file_system_name(rustix::fs::statfs(temp_dir().path())?.f_type as u64);
     let idle = awake.0.as_ref().map_or("may sleep", |_| "kept awake");
     Ok(format!(
         "{}, data on {file_system}, idle cores {idle}",
@@ -77,18 +74,6 @@ pub fn steal_time() -> ProcResult<Duration> {
     Ok(stats.total.steal_duration().unwrap_or_default() / stats.cpu_time.len().max(1) as u32)
 }
 
-/// `pids` followed by all their running descendants.
-pub fn with_descendants(pids: &[u32]) -> ProcResult<Vec<u32>> {
-    let processes: Vec<_> = all_processes()?.flat_map(|it| it?.stat()).collect();
-    let (mut tree, mut next) = (pids.to_vec(), 0);
-    while let Some(&parent) = tree.get(next) {
-        let children = processes.iter().filter(|it| it.ppid as u32 == parent);
-        tree.extend(children.map(|it| it.pid as u32));
-        next += 1;
-    }
-    Ok(tree)
-}
-
 fn file_system_name(magic: u64) -> String {
     match magic {
         0xef53 => "ext4".to_owned(),
@@ -97,24 +82,5 @@ fn file_system_name(magic: u64) -> String {
         0x794c_7630 => "overlay".to_owned(),
         0x0102_1994 => "tmpfs (syncs are free)".to_owned(),
         other => format!("0x{other:x}"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_children_and_their_cpu_time() {
-        let mut child = std::process::Command::new("sleep")
-            .arg("60")
-            .spawn()
-            .unwrap();
-        let tree = with_descendants(&[std::process::id()]).unwrap();
-        assert!(tree.contains(&child.id()) && !tree.contains(&1), "{tree:?}");
-        assert!(cpu_time(child.id()).is_ok());
-        child.kill().unwrap();
-        child.wait().unwrap();
-        assert!(cpu_time(u32::MAX).is_err());
     }
 }

@@ -1,231 +1,268 @@
-//! Measures throughput with the crates.io client, and compares it with two upper bounds: a minimal
-//! lock server, and the limit set by disk and network latency.
+//! Three `sync` nodes against the in-memory responder or another build, with the raw client.
 
-use std::num::NonZeroU64;
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use serde::Serialize;
-use ticketing_loadgen::connect::Target;
-use ticketing_loadgen::local::{Launcher, LocalService};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use ticketing_harness::admin::metric;
+use ticketing_harness::process::temp_dir;
+use ticketing_harness::{Cluster, RawClient, try_wait_for};
+use ticketing_loadgen::plot::format_number;
 
-use crate::handoff_limit::Limit;
-use crate::measure::{Length, Measured, Workload};
-use crate::published_client::PublishedClient;
+use crate::machine::thread_cpu_time;
+use crate::measure::Workload;
+use crate::raw_client::Driver;
 use crate::{Result, median, spread};
 
-/// Options of the `single`, `cluster` and `ceiling` suites.
-#[derive(clap::Args)]
-pub struct Args {
-    /// Number of rounds. Each round measures every system once.
-    #[arg(long, default_value = "3")]
-    rounds: NonZeroU64,
-    /// Acquire/release pairs per contended run.
-    #[arg(long, default_value = "40000")]
-    pairs: NonZeroU64,
-    /// Acquire/release pairs to run as a warm-up before each contended run.
-    #[arg(long, default_value_t = 4_000)]
-    warm_up_pairs: u64,
-    /// Acquire-release pairs measured per hot-key run. Another 10% run first as a warm-up.
-    #[arg(long, default_value = "10000")]
-    hot_pairs: NonZeroU64,
-    /// Write every run to this JSON file.
-    #[arg(long)]
-    json: Option<PathBuf>,
+/// Idle time after startup, during which the nodes preallocate log segments.
+pub const SETTLE: Duration = Duration::from_secs(6);
+const WARM_UP: Duration = Duration::from_secs(1);
+const HOT_KEY_HOLD: Duration = Duration::from_millis(2);
+
+/// A closed-loop load. Each task has its own key unless stated otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+pub enum Load {
+    /// 4 connections, 1,024 tasks each
+    Pipelined,
+    /// 16 connections, 32 tasks each
+    Shallow,
+    /// 1,000 connections, one task each
+    Connections,
+    /// 1,000 connections, Zipf 0.99
+    Zipf,
+    /// one key, 256 waiters, 2 ms hold
+    HotKey,
 }
 
-/// A system under test, with its durability: `sync` or `memory`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum System {
-    /// The minimal server in [`crate::ceiling`], which gives an upper bound on throughput.
-    Ceiling(&'static str),
-    /// One Ticketing node.
-    Single(&'static str),
-    /// Three Ticketing nodes.
-    Cluster(&'static str),
-}
+impl Load {
+    /// The label in tables, which is also the command-line help.
+    pub fn description(self) -> String {
+        let value = self.to_possible_value();
+        value
+            .and_then(|it| Some(it.get_help()?.to_string()))
+            .unwrap_or_default()
+    }
 
-impl System {
-    /// Starts the system under test. The minimal server (`Ceiling`) is this binary's `serve`
-    /// subcommand.
-    pub fn start(self, launcher: &Launcher) -> std::io::Result<LocalService> {
-        let (Self::Ceiling(durability) | Self::Single(durability) | Self::Cluster(durability)) =
-            self;
-        let mut launcher = launcher.clone();
-        launcher.durability = durability;
+    /// The lowest acceptable ratio to the responder, and the ratio aimed for.
+    fn floor_and_aim(self) -> Option<(f64, f64)> {
         match self {
-            Self::Ceiling(_) => {
-                (launcher.binary, launcher.args) = (std::env::current_exe()?, Vec::new());
-                launcher.single()
-            }
-            Self::Single(_) => launcher.single(),
-            Self::Cluster(_) => launcher.cluster(),
+            Self::Pipelined => Some((0.25, 0.45)),
+            Self::Connections => Some((0.5, 0.75)),
+            Self::HotKey => Some((0.65, 0.8)),
+            Self::Shallow | Self::Zipf => None,
         }
     }
 
-    fn name(self) -> String {
-        match self {
-            Self::Ceiling(durability) => format!("ceiling, {durability}"),
-            Self::Single(durability) => format!("1 node, {durability}"),
-            Self::Cluster(durability) => format!("3 nodes, {durability}"),
-        }
-    }
-}
-
-/// One system's results, indexed by round.
-#[derive(Serialize)]
-struct Runs {
-    system: System,
-    contended: Vec<Measured>,
-    hot_key: Vec<(Measured, Limit)>,
-}
-
-/// Benchmarks `systems` and a minimal in-memory server in turns, and prints the medians.
-pub fn run(args: &Args, systems: &[System], launcher: &Launcher, machine: &str) -> Result<()> {
-    let systems = [System::Ceiling("memory")].iter().chain(systems);
-    let mut all: Vec<_> = systems
-        .map(|&system| Runs {
-            system,
-            contended: Vec::new(),
-            hot_key: Vec::new(),
-        })
-        .collect();
-    for round in 1..=args.rounds.get() {
-        let measure = |system: System, workload: Workload, warm_up, pairs| -> Result<Measured> {
-            let label = format!(
-                "round {round}, {:>2} keys, {}",
-                workload.keys,
-                system.name()
-            );
-            let mut service = system.start(launcher)?;
-            let mut pids = service.pids();
-            pids.swap(0, service.leader().map_or(0, |(slot, _)| slot));
-            let measured = run_published(&service.target, workload, warm_up, pairs, &pids)
-                .map_err(|error| service.with_logs(format!("{label}: {error}")))?;
-            // The minimal server (`Ceiling`) cannot stop gracefully. It is killed on
-            // drop.
-            if !matches!(system, System::Ceiling(_)) {
-                service.stop()?;
-            }
-            eprintln!("{label:<34} {measured}");
-            Ok(measured)
+    /// Connects and runs the warm-up.
+    fn start(self, connect: impl Fn() -> Result<RawClient>) -> Result<Driver> {
+        let own_keys = |keys: u32| Workload {
+            tasks: keys as usize,
+            keys,
+            ..Workload::uncontended()
         };
-        for runs in &mut all {
-            let workload = Workload::contended(round);
-            let measured = measure(runs.system, workload, args.warm_up_pairs, args.pairs.get())?;
-            runs.contended.push(measured);
+        let (connections, workload, hold) = match self {
+            Self::Pipelined => (4, own_keys(4 * 1_024), Duration::ZERO),
+            Self::Shallow => (16, own_keys(16 * 32), Duration::ZERO),
+            Self::Connections => (1_000, own_keys(1_000), Duration::ZERO),
+            Self::Zipf => (1_000, Workload::production(1), Duration::ZERO),
+            Self::HotKey => (Workload::hot_key().tasks, Workload::hot_key(), HOT_KEY_HOLD),
+        };
+        let clients = (0..connections).map(|_| connect()).collect::<Result<_>>()?;
+        let mut driver = Driver::new(clients, workload, hold)?;
+        driver.run_for(WARM_UP, workload.warm_up_pairs)?;
+        Ok(driver)
+    }
+}
+
+/// One measurement. The responder has no CPU times, batches or shards.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Sample {
+    /// Counts only pairs whose acquire and release both succeeded.
+    pub pairs_per_s: f64,
+    /// Busy replies per second.
+    pub busy_per_s: f64,
+    /// CPU microseconds per pair of all the leader's shard threads together.
+    pub shard_us: f64,
+    /// CPU microseconds per pair of the leader's consensus thread.
+    pub consensus_us: f64,
+    /// Pairs per write to the leader's log.
+    pub pairs_per_batch: f64,
+    /// The leader's shard count.
+    pub shards: u64,
+}
+
+/// Two consecutive measurements of one load.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Trial {
+    /// The load of both.
+    pub load: Load,
+    /// The build under test.
+    pub own: Sample,
+    /// The responder or the baseline build.
+    pub reference: Sample,
+}
+
+/// A running service to measure.
+pub enum Subject {
+    /// See [`crate::responder`].
+    Responder(SocketAddr),
+    /// The client connects only to the leader.
+    Cluster(Box<Cluster>),
+}
+
+impl Subject {
+    /// Starts three nodes with default settings, apart from `shards` if given.
+    pub fn cluster(binary: &Path, shards: Option<u16>) -> Result<Self> {
+        let mut cluster = Cluster::with_defaults(temp_dir(), binary, &[])?;
+        if let Some(shards) = shards {
+            cluster.add_settings(&format!("shards = {shards}"))?;
         }
-        for runs in &mut all {
-            if let System::Single(durability) = runs.system {
-                let pairs = args.hot_pairs.get();
-                let run = || measure(runs.system, Workload::hot_key(), pairs / 10, pairs);
-                let result = Limit::around(&launcher.data_root, durability == "sync", run)?;
-                runs.hot_key.push(result);
+        cluster.start_all()?;
+        Ok(Self::Cluster(cluster.into()))
+    }
+
+    /// Warms up and measures for `window`. Fails if the leader changes or a node exits.
+    pub fn measure(&mut self, load: Load, window: Duration) -> Result<Sample> {
+        match self {
+            Self::Responder(address) => {
+                let driver = load.start(|| Ok(RawClient::try_connect(*address, b"")?))?;
+                sample(driver, window, || Ok([0.0; 3]))
             }
+            Self::Cluster(cluster) => sample_leader(cluster, load, window)
+                .map_err(|error| format!("{load:?}: {error}{}", cluster.log_tails()).into()),
         }
     }
-    println!(
-        "published client, {} pairs per run, medians of {} rounds\n{}",
-        args.pairs,
-        args.rounds,
-        tables(&all)
+}
+
+/// Measures each load on both newly started services. Even rounds start with the reference.
+pub fn round(
+    number: u32,
+    mut own: Subject,
+    mut reference: Subject,
+    loads: &[Load],
+    window: Duration,
+) -> Result<Vec<Trial>> {
+    std::thread::sleep(SETTLE);
+    let trial = |&load: &Load| {
+        let early = number
+            .is_multiple_of(2)
+            .then(|| reference.measure(load, window));
+        let own = own.measure(load, window)?;
+        let reference = early.unwrap_or_else(|| reference.measure(load, window))?;
+        let rates = [own, reference].map(|it| format_number(it.pairs_per_s));
+        eprintln!(
+            "round {number}, {load:?}: {} pairs/s",
+            rates.join(" against ")
+        );
+        Ok(Trial {
+            load,
+            own,
+            reference,
+        })
+    };
+    loads.iter().map(trial).collect()
+}
+
+/// The median of `figure` over the trials of `load`.
+pub fn median_of(trials: &[Trial], load: Load, figure: impl Fn(&Trial) -> f64) -> f64 {
+    median(trials.iter().filter(|it| it.load == load).map(figure))
+}
+
+/// The loads that have at least one trial.
+pub fn loads_in(trials: &[Trial]) -> impl Iterator<Item = Load> {
+    let all = Load::value_variants().iter().copied();
+    all.filter(|&load| trials.iter().any(|it| it.load == load))
+}
+
+/// A Markdown table of rates and ratios, and whether every floor is met. A baseline has no floors.
+pub fn rate_table(trials: &[Trial], is_baseline: bool) -> (String, bool) {
+    let reference = if is_baseline { "baseline" } else { "responder" };
+    let mut table = format!(
+        "| load | pairs/s | Busy/s | {reference}, pairs/s | ratio | range | floor | aim |\n\
+         |---|--:|--:|--:|--:|--:|--:|--:|\n"
     );
-    if let Some(path) = &args.json {
-        let json =
-            serde_json::json!({ "machine": machine, "server_args": launcher.args, "systems": all });
-        std::fs::write(path, format!("{json:#}\n"))?;
+    let mut passed = true;
+    for load in loads_in(trials) {
+        let of = |figure: fn(&Trial) -> f64| format_number(median_of(trials, load, figure));
+        let rounds = trials.iter().filter(|it| it.load == load);
+        let [low, ratio, high] =
+            spread(rounds.map(|it| it.own.pairs_per_s / it.reference.pairs_per_s));
+        let bounds = match load.floor_and_aim().filter(|_| !is_baseline) {
+            Some((floor, aim)) if ratio < floor => {
+                passed = false;
+                format!("{floor}, **missed** | {aim}")
+            }
+            Some((floor, aim)) => format!("{floor} | {aim}"),
+            None => "|".to_owned(),
+        };
+        table += &format!(
+            "| {} | {} | {} | {} | {ratio:.2} | {low:.2} to {high:.2} | {bounds} |\n",
+            load.description(),
+            of(|it| it.own.pairs_per_s),
+            of(|it| it.own.busy_per_s),
+            of(|it| it.reference.pairs_per_s),
+        );
     }
-    Ok(())
+    (table, passed)
 }
 
-/// Measures `pairs` acquire-release pairs after `warm_up` unmeasured ones. Uses a new instance of
-/// the crates.io client on a new runtime.
-pub fn run_published(
-    target: &Target,
-    workload: Workload,
-    warm_up: u64,
-    pairs: u64,
-    server_pids: &[u32],
-) -> Result<Measured> {
-    tokio::runtime::Runtime::new()?.block_on(async {
-        let client = PublishedClient::connect(target).await?;
-        let run = |pairs| workload.run(vec![client.clone()], Length::Pairs(pairs), server_pids);
-        if warm_up > 0 {
-            run(warm_up).await?;
-        }
-        let measured = run(pairs).await?;
-        client.0.close().await;
-        Ok(measured)
-    })
-}
-
-fn tables(all: &[Runs]) -> String {
-    let ratio = |runs: &Runs, reference: &Runs| {
-        let rounds = runs.contended.iter().zip(&reference.contended);
-        median(rounds.map(|(run, reference)| run.pairs_per_s / reference.pairs_per_s))
-    };
-    let mut text = "contended        pairs/s     min     max  of ceiling  p50 ms  p99 ms  \
-                    leader CPU us  client CPU us\n"
+/// A Markdown table of the leader's CPU time on one `side` of the trials.
+pub fn cost_table(trials: &[Trial], side: fn(&Trial) -> Sample) -> String {
+    let mut table = "| load | pairs/batch | shards, us/pair | us/batch | consensus, us/pair | \
+                     us/batch |\n|---|--:|--:|--:|--:|--:|\n"
         .to_owned();
-    for runs in all {
-        let column = |field: fn(&Measured) -> f64| median(runs.contended.iter().map(field));
-        let [min, rate, max] = spread(runs.contended.iter().map(|run| run.pairs_per_s));
-        text += &format!(
-            "{:<16}{rate:>8.0}{min:>8.0}{max:>8.0}{:>12.2}{:>8.2}{:>8.2}{:>15.1}{:>15.1}\n",
-            runs.system.name(),
-            ratio(runs, &all[0]),
-            column(|run| run.p50_ms),
-            column(|run| run.p99_ms),
-            column(|run| run.server_cpu_us[0]),
-            column(|run| run.client_cpu_us)
-        );
+    let columns: [fn(Sample) -> f64; 5] = [
+        |it| it.pairs_per_batch,
+        |it| it.shard_us,
+        |it| it.shard_us * it.pairs_per_batch,
+        |it| it.consensus_us,
+        |it| it.consensus_us * it.pairs_per_batch,
+    ];
+    for load in loads_in(trials) {
+        let cells = columns.map(|of| format_number(median_of(trials, load, |it| of(side(it)))));
+        table += &format!("| {} | {} |\n", load.description(), cells.join(" | "));
     }
-    let find = |system| all.iter().find(|runs| runs.system == system);
-    if let Some((node, ceiling)) = find(System::Single("sync")).zip(find(System::Ceiling("sync"))) {
-        text += &format!("1 node / ceiling, both sync: {:.2}\n", ratio(node, ceiling));
-        text += "\nhot key          pairs/s   limit  of limit  append us  round trip us  p99 ms\n";
-    }
-    for runs in all.iter().filter(|runs| !runs.hot_key.is_empty()) {
-        let column = |field: fn(&(Measured, Limit)) -> f64| median(runs.hot_key.iter().map(field));
-        text += &format!(
-            "{:<16}{:>8.0}{:>8.0}{:>10.2}{:>11.1}{:>15.1}{:>8.1}\n",
-            runs.system.name(),
-            column(|(run, _)| run.pairs_per_s),
-            column(|(_, limit)| limit.pairs_per_s()),
-            column(|(run, limit)| run.pairs_per_s / limit.pairs_per_s()),
-            column(|(_, limit)| limit.append_us),
-            column(|(_, limit)| limit.round_trip_us),
-            column(|(run, _)| run.p99_ms)
-        );
-    }
-    text
+    table
 }
 
-#[test]
-fn tables_show_medians_of_per_round_ratios() {
-    let run = |pairs_per_s| Measured {
-        pairs_per_s,
-        server_cpu_us: vec![7.0],
-        ..Measured::default()
-    };
-    let limit = |append_us| Limit {
-        append_us,
-        round_trip_us: 20.0,
-    };
-    let runs = |system, rates: [f64; 3], hot_key| Runs {
-        system,
-        contended: rates.map(run).into(),
-        hot_key,
-    };
-    let hot_key = [(2_500.0, 180.0), (1_000.0, 80.0), (4_000.0, 180.0)];
-    let hot_key = hot_key.map(|(rate, append_us)| (run(rate), limit(append_us)));
-    let text = tables(&[
-        runs(System::Ceiling("memory"), [100.0, 50.0, 60.0], Vec::new()),
-        runs(System::Ceiling("sync"), [160.0, 40.0, 54.0], Vec::new()),
-        runs(System::Single("sync"), [80.0, 30.0, 54.0], hot_key.into()),
-    ]);
-    let text = Vec::from_iter(text.split_whitespace()).join(" ");
-    // 0.80 is the median of the per-round ratios. Dividing the medians (54 / 60) would give 0.90.
-    assert!(text.contains("1 node, sync 54 30 80 0.80"), "{text}");
-    assert!(text.contains("both sync: 0.75"), "{text}");
-    assert!(text.contains("sync 2500 5000 0.50 180.0 20.0"), "{text}");
+fn sample_leader(cluster: &mut Cluster, load: Load, window: Duration) -> Result<Sample> {
+    let leader = cluster.leader()?;
+    let driver = load.start(|| Ok(cluster.connect(leader)?))?;
+    let cpu_us = |name| thread_cpu_time(cluster.pid(leader), name).map(|it| it.as_micros() as f64);
+    let sample = sample(driver, window, || {
+        let batches = metric(cluster.admin(leader), "log_batches") as f64;
+        Ok([cpu_us("shard-")?, cpu_us("consensus")?, batches])
+    })?;
+    // Two nodes would carry on, and faster than three.
+    if !(0..cluster.slots()).all(|slot| cluster.is_running(slot)) {
+        return Err("a node exited".into());
+    }
+    let shards = try_wait_for("the leader reports its shard count", || {
+        cluster.status(leader)?["shards"].as_u64()
+    })?;
+    Ok(Sample { shards, ..sample })
+}
+
+/// `totals` returns the CPU microseconds of the shards and of consensus, and the batch count.
+fn sample(
+    mut driver: Driver,
+    window: Duration,
+    totals: impl Fn() -> Result<[f64; 3]>,
+) -> Result<Sample> {
+    let (before, start) = (totals()?, Instant::now());
+    let counts = driver.run_for(window, 1)?;
+    let (seconds, after) = (start.elapsed().as_secs_f64(), totals()?);
+    driver.drain()?;
+    let [shard_us, consensus_us, batches] = [0, 1, 2].map(|at| after[at] - before[at]);
+    let pairs = counts.pairs as f64;
+    Ok(Sample {
+        pairs_per_s: pairs / seconds,
+        busy_per_s: counts.busy as f64 / seconds,
+        shard_us: shard_us / pairs,
+        consensus_us: consensus_us / pairs,
+        pairs_per_batch: if batches > 0.0 { pairs / batches } else { 0.0 },
+        shards: 0,
+    })
 }

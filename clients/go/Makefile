@@ -3,7 +3,7 @@
 .PHONY: lint test package driver
 
 lint:
-	! gofmt -l . ../conformance/checker ../../bench/clients/go | grep .
+	! gofmt -l . ../conformance/checker | grep .
 	go mod tidy -diff
 	go vet ./...
 	go vet -C ../conformance/checker .

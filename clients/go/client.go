@@ -169,7 +169,7 @@ func (c *Client) drain() {
 }
 
 // acquire and its callees keep their stack frames small. A waiting caller then usually fits into a
-// goroutine's initial 2 KiB of stack, which `make bench SUITE=clients` checks.
+// goroutine's initial 2 KiB of stack.
 func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (*Ticket, error) {
 	if err := validateAcquire(ctx, keys, options); err != nil {
 		return nil, err

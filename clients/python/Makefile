@@ -3,7 +3,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/installed
-SOURCES := --config pyproject.toml . ../../examples/shop ../../bench/clients/run.py ../../bench/clients/python
+SOURCES := --config pyproject.toml . ../../examples/shop
 
 .PHONY: lint fix docs test package driver
 

@@ -8,6 +8,7 @@ use ticketing_client::{
     AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, NotAcquired,
     QueuePosition, Released, Ticket, TicketSet, Unknown,
 };
+use ticketing_harness::Cluster;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::Common;
@@ -75,6 +76,15 @@ impl Target {
         target.reads_environment = true;
         target.no_resume |= common.no_resume;
         Ok(target)
+    }
+
+    /// The target of a local cluster.
+    ///
+    /// # Errors
+    /// Fails if the cluster's `client.toml` is invalid.
+    pub fn from_cluster(cluster: &Cluster) -> Result<Self, String> {
+        let file = ConfigFile::load(cluster.root().join("client.toml"));
+        file.map(Self::from).map_err(|error| error.to_string())
     }
 
     /// Returns how many connections each client should open, for a total of about `connections`.

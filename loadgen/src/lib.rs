@@ -3,7 +3,7 @@
 //! The [`engine`] runs acquire/release pairs through any lock client and reports each step to an
 //! observer. The benchmarks and cluster tests supply their own clients and observers. The
 //! `loadgen` binary uses [`run`], which feeds the [`checker`] and [`stats`] to produce a
-//! [`report`]. [`local`] starts servers to run against.
+//! [`report`].
 
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]
@@ -18,7 +18,6 @@ pub mod engine;
 pub mod history;
 pub mod html;
 pub mod latency;
-pub mod local;
 pub mod merge;
 pub mod plot;
 pub mod progress;

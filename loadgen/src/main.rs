@@ -7,15 +7,16 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tempfile::TempDir;
 use ticketing_diagnostics::{flush, parse_args, report_fatal};
+use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario};
 use ticketing_loadgen::chaos::Chaos;
 use ticketing_loadgen::connect::{Target, raise_file_limit};
 use ticketing_loadgen::history::{Header, VERSION, Writer};
-use ticketing_loadgen::local::{Launcher, LocalService, NODES};
 use ticketing_loadgen::progress::Progress;
 use ticketing_loadgen::report::{Machine, Report, Service};
 use ticketing_loadgen::run::run;
@@ -100,23 +101,16 @@ async fn run_against_target(
     let cluster = match &common.local_cluster {
         None => None,
         Some(binary) => {
-            progress.print(&format!("Starting a local {NODES}-node cluster."));
+            progress.print("Starting a local 3-node cluster.");
             // Raise the open file limit before starting the nodes, so that they inherit it.
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
-            let launcher = Launcher::new(binary);
-            // A second Ctrl-C drops this future. Set `canceled` on drop, so that the launcher
-            // thread stops the nodes it has started.
-            let canceled = Arc::clone(&launcher.canceled);
-            scopeguard::defer!(canceled.store(true, Ordering::Relaxed));
-            let starting = tokio::task::spawn_blocking(move || launcher.cluster());
-            let cluster = starting.await.map_err(|error| error.to_string())?;
-            let cluster = cluster.map_err(|error| error.to_string())?;
+            let cluster = start_cluster(binary).await?;
             target = Target {
                 no_resume: common.no_resume,
-                ..cluster.target.clone()
+                ..Target::from_cluster(&cluster)?
             };
-            let command = Launcher::new(binary).transfer_command(&cluster);
-            transfer = Some(command.map_err(|error| error.to_string())?);
+            let args = ["transfer-leader", "--admin", &cluster.admins()];
+            transfer = Some(cluster.admin_command(&args));
             pids = cluster.pids();
             service = describe(&cluster, progress);
             Some(cluster)
@@ -148,18 +142,42 @@ async fn run_against_target(
     Ok(Report::new(scenario.name(), service, history, &done?))
 }
 
-fn describe(cluster: &LocalService, progress: &Progress) -> Service {
-    let (_, status) = cluster.leader().unwrap_or_default();
+async fn start_cluster(binary: &Path) -> Result<Cluster, String> {
+    let dir = TempDir::with_prefix("ticketing-").map_err(|error| error.to_string())?;
+    let mut cluster =
+        Cluster::with_defaults(dir, binary, &[]).map_err(|error| match binary.exists() {
+            true => error,
+            false => format!("{error}; try `make build`"),
+        })?;
+    // Ctrl-C must not stop the nodes while requests are still in flight.
+    cluster.detached = true;
+    // A second Ctrl-C drops this future, and the blocking thread must then stop the nodes.
+    let canceled = Arc::new(AtomicBool::new(false));
+    let _guard = scopeguard::guard(Arc::clone(&canceled), |it| {
+        it.store(true, Ordering::Relaxed)
+    });
+    let starting = tokio::task::spawn_blocking(move || {
+        cluster.start_unless(|| canceled.load(Ordering::Relaxed))?;
+        Ok(cluster)
+    });
+    starting.await.map_err(|error| error.to_string())?
+}
+
+fn describe(cluster: &Cluster, progress: &Progress) -> Service {
+    let mut statuses = (0..cluster.slots()).filter_map(|slot| cluster.status(slot));
+    let status = statuses
+        .find(|status| status["cluster"]["leader_slot"].is_u64())
+        .unwrap_or_default();
     if let Some(slot) = status["cluster"]["leader_slot"].as_u64() {
         progress.print(&format!("Slot {slot} was elected leader."));
         // Choose a follower, because `--chaos` hits the leader.
-        let follower = (slot as usize + 1) % usize::from(NODES);
-        let url = cluster.dashboard(follower);
+        let follower = (slot as usize + 1) % cluster.slots();
+        let url = format!("http://{}/", cluster.admin(follower));
         progress.print(&format!("Dashboard of slot {follower}: {url}"));
     }
     let text = |name: &str| status[name].as_str().map(str::to_owned);
     Service {
-        nodes: NODES.into(),
+        nodes: cluster.slots(),
         version: text("version"),
         durability: text("durability"),
         shards: status["shards"].as_u64(),

@@ -7,6 +7,7 @@ mod codec;
 mod locks;
 mod log;
 mod raft;
+mod raft_step;
 
 use std::time::Duration;
 

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use ticketing_bench::raft_step::{BATCH, FollowerStep, LeaderStep};
+
+use crate::raft_step::{BATCH, FollowerStep, LeaderStep};
 
 const NS_PER_COMMAND_MAX: f64 = 100.0;
 

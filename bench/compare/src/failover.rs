@@ -1,28 +1,21 @@
 //! The failover table: stall, failed calls and order when the leader fails under a long queue.
 
-use std::fmt::{self, Formatter};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use ticketing_bench::Result;
 use ticketing_bench::measure::LEASE;
-use ticketing_bench::{Result, spread};
 use ticketing_loadgen::chaos::{self, Chaos};
 use ticketing_loadgen::checker::{ExclusionChecker, QueueChecker, QueueSummary};
 use ticketing_loadgen::clock::now_ns;
 use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Queued};
-use ticketing_loadgen::local::LocalService;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::{etcd::Etcd, zookeeper::ZooKeeper};
-use crate::launch;
-use crate::systems::{Family, System};
+use crate::launch::Service;
+use crate::systems::System;
 
-pub const SYSTEMS: [System; 3] = [
-    System::TicketingCluster,
-    System::EtcdCluster,
-    System::ZookeeperCluster,
-];
 /// One holder and 256 waiters.
 const TASKS: usize = 257;
 /// A multiple of the node count, so that a third of the sessions are on the leader.
@@ -56,27 +49,28 @@ impl From<Fault> for chaos::Fault {
 /// The result of one fault.
 #[derive(Serialize, Deserialize)]
 pub struct Failover {
-    system: System,
-    fault: Fault,
+    pub round: u32,
+    pub system: System,
+    pub fault: Fault,
     pub queues: QueueSummary,
     /// Grants that violated mutual exclusion or token order.
-    violations: u64,
+    pub violations: u64,
 }
 
-pub async fn run(system: System, fault: Fault, service: &LocalService) -> Result<Failover> {
+pub async fn run(round: u32, system: System, fault: Fault, service: &Service) -> Result<Failover> {
     let (target, addrs) = (&service.target, &service.target.addresses);
-    match system.family() {
-        Family::Etcd => {
+    match system {
+        System::Etcd => {
             let clients = Etcd::pinned(target, CLIENTS, TASKS).await?;
-            measure(clients, system, fault, service).await
+            measure(clients, round, system, fault, service).await
         }
-        Family::Zookeeper => {
+        System::Zookeeper => {
             let clients = ZooKeeper::with_failover(target, CLIENTS, TASKS).await?;
-            measure(clients, system, fault, service).await
+            measure(clients, round, system, fault, service).await
         }
         _ => {
             let clients = target.connect(&[addrs.len(); CLIENTS]).await?;
-            let result = measure(clients, system, fault, service).await?;
+            let result = measure(clients, round, system, fault, service).await?;
             match result.violations {
                 0 => Ok(result),
                 count => Err(format!("{count} safety violations").into()),
@@ -87,9 +81,10 @@ pub async fn run(system: System, fault: Fault, service: &LocalService) -> Result
 
 async fn measure(
     clients: Vec<impl LockClient>,
+    round: u32,
     system: System,
     fault: Fault,
-    service: &LocalService,
+    service: &Service,
 ) -> Result<Failover> {
     let params = Params {
         prefix: "failover".to_owned(),
@@ -110,11 +105,11 @@ async fn measure(
     let recorder = &engine.observer;
     let mut running = engine.closed_loop(TASKS, |_, _| Some(vec![0]));
     sleep(WARM_UP + system.extra_warm_up()).await;
-    let leader = launch::leader(system.family(), service).ok_or("no leader")?;
+    let leader = service.leader(system).ok_or("no leader")?;
     // Finding the leader blocks this thread, so replace the waiters that it delayed.
     recorder.turnover().await;
 
-    let mut chaos = Chaos::new(fault.into(), &service.pids(), None)?;
+    let mut chaos = Chaos::new(fault.into(), &service.pids, None)?;
     let fault_ns = chaos.inject(leader).await?.at_ns;
     recorder.fault_ns.store(fault_ns, Relaxed);
     recorder.queues.measure_stalls_from(fault_ns);
@@ -129,47 +124,12 @@ async fn measure(
     let mut queues = recorder.queues.summary();
     queues.failed_calls += unserved;
     Ok(Failover {
+        round,
         system,
         fault,
         queues,
         violations: recorder.violations.load(Relaxed),
     })
-}
-
-pub fn write_table(f: &mut Formatter<'_>, all: &[Failover]) -> fmt::Result {
-    if all.is_empty() {
-        return Ok(());
-    }
-    writeln!(
-        f,
-        "\n| fault | system | rounds | stall p50 ms | worst ms | failed calls | waiters overtaken \
-         | safety violations |\n|---|---|--:|--:|--:|--:|--:|--:|"
-    )?;
-    for fault in [Fault::Kill, Fault::Freeze] {
-        for system in SYSTEMS {
-            let runs = Vec::from_iter(
-                all.iter()
-                    .filter(|it| (it.fault, it.system) == (fault, system)),
-            );
-            if runs.is_empty() {
-                continue;
-            }
-            let [_, p50, worst] = spread(runs.iter().map(|it| it.queues.longest_stall_ms));
-            let sum = |count: fn(&Failover) -> u64| runs.iter().copied().map(count).sum::<u64>();
-            writeln!(
-                f,
-                "| {} | {} | {} | {p50:.0} | {worst:.0} | {} | {} of {} | {} |",
-                chaos::Fault::from(fault).name(),
-                system.name(),
-                runs.len(),
-                sum(|it| it.queues.failed_calls),
-                sum(|it| it.queues.overtaken),
-                sum(|it| it.queues.waiters),
-                sum(|it| it.violations),
-            )?;
-        }
-    }
-    writeln!(f)
 }
 
 struct Recorder {

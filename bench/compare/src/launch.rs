@@ -1,20 +1,23 @@
-//! Starts the other systems with their default configurations.
+//! Starts each system with its default configuration.
 
-use std::error::Error;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::chown;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rustix::process::{Signal, geteuid};
-use ticketing_loadgen::local::{Launcher, LocalService, free_addresses, with_death_signal};
+use tempfile::TempDir;
+use ticketing_bench::Result;
+use ticketing_harness::cluster::log_tail;
+use ticketing_harness::process::{dying_with_parent, stdout_of, temp_dir};
+use ticketing_harness::{Cluster, Options, Process, Server};
+use ticketing_loadgen::connect::Target;
 
-use crate::systems::{Family, System};
+use crate::systems::System;
 
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const ZOOKEEPER_JAR: &str = "/usr/share/java/zookeeper.jar";
 /// A logger, and the parts of Netty that TLS needs but Debian's manifest omits.
@@ -25,10 +28,22 @@ const ZOOKEEPER_EXTRA_JARS: [&str; 4] = [
     "netty-transport-native-unix-common",
 ];
 const ZOOKEEPER_MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
-/// The hot-key workload needs a connection per task; the default limit is 100.
-const POSTGRES_CONNECTIONS: usize = 300;
-/// PostgreSQL refuses to run as root. These IDs are used if there is no `postgres` user.
-const NOBODY: (u32, u32) = (65_534, 65_534);
+
+/// A running system. Dropping it kills the processes and removes their data.
+pub struct Service {
+    pub target: Target,
+    pub pids: Vec<u32>,
+    nodes: Nodes,
+}
+
+enum Nodes {
+    Cluster(Cluster),
+    Single(Server),
+    Other {
+        nodes: Vec<(Process, TempDir)>,
+        _certificates: TempDir,
+    },
+}
 
 /// A readiness check: a request, and text that a healthy node's reply contains.
 struct Probe {
@@ -52,52 +67,133 @@ struct Certificates {
     key: PathBuf,
 }
 
-/// Starts `system` and waits until every node is ready. Only etcd and ZooKeeper use `launcher.tls`.
-pub fn start(system: System, launcher: &Launcher) -> Result<LocalService, Box<dyn Error>> {
-    let mut service = LocalService::new(&launcher.data_root)?;
-    // Stop the servers with SIGINT, because SIGKILL would leak PostgreSQL's shared memory.
-    service.drop_signal = Signal::INT;
-    let addrs = free_addresses(system.nodes() as u16 * 4)?;
-    let ports = |&[client, tls_client, peer, election]: &[SocketAddr; 4]| Ports {
-        client,
-        tls_client,
-        peer,
-        election,
-    };
-    let nodes = Vec::from_iter(addrs.as_chunks().0.iter().map(ports));
-    let issue = || Certificates::issue(&launcher.binary, &service.dir().join("tls"));
-    let tls = launcher.tls.then(issue).transpose()?;
-    service.target.tls_ca = tls.as_ref().map(|tls| tls.ca.clone());
-    for (node, ports) in nodes.iter().enumerate() {
-        let node_dir = service.dir().join(format!("node-{node}"));
-        fs::create_dir(&node_dir)?;
-        let addr = tls.as_ref().map_or(ports.client, |_| ports.tls_client);
-        service.target.addresses.push(addr.to_string());
-        service.spawn(match system.family() {
-            Family::Etcd => etcd(node, &nodes, &node_dir, tls.as_ref()),
-            Family::Zookeeper => zookeeper(node, &nodes, &node_dir, tls.as_ref())?,
-            Family::Redis => redis(system, addr, &node_dir),
-            Family::Postgresql => postgres(addr, service.dir(), &node_dir)?,
-            Family::Ticketing => return Err("not an external system".into()),
-        })?;
+impl Service {
+    /// Starts `system` and waits until every node is ready. Only clusters support `tls`.
+    pub fn start(system: System, ticketing: &Path, tls: bool) -> Result<Self> {
+        // Flush the previous system's dirty pages, so that they do not slow this one down.
+        rustix::fs::sync();
+        match system {
+            System::Ticketing => {
+                let flags = tls.then_some("--tls");
+                let mut cluster = Cluster::with_defaults(temp_dir(), ticketing, flags.as_slice())?;
+                cluster.start_all()?;
+                Ok(Self {
+                    target: Target::from_cluster(&cluster)?,
+                    pids: cluster.pids(),
+                    nodes: Nodes::Cluster(cluster),
+                })
+            }
+            System::TicketingSingle => {
+                let options = Options::shards(1).default_log();
+                let mut server = Server::new(options.launcher(vec![ticketing.into()]));
+                server.try_start()?;
+                Ok(Self {
+                    target: Target {
+                        addresses: vec![server.address.to_string()],
+                        ..Target::default()
+                    },
+                    pids: vec![server.pid()],
+                    nodes: Nodes::Single(server),
+                })
+            }
+            _ => Self::start_other(system, ticketing, tls),
+        }
     }
-    let probe = Probe::of(system.family());
-    for ports in &nodes {
-        service.wait_for(|_| probe.succeeds(ports.client).then_some(()))?;
+
+    /// The index of a cluster's leader.
+    pub fn leader(&self, system: System) -> Option<usize> {
+        let (request, reply): (&[u8], _) = match (&self.nodes, system) {
+            (Nodes::Cluster(cluster), _) => return cluster.leader().ok(),
+            (_, System::Etcd) => (
+                b"GET /metrics HTTP/1.0\r\n\r\n",
+                "\netcd_server_is_leader 1",
+            ),
+            _ => (b"srvr", "Mode: leader"),
+        };
+        let probe = Probe { request, reply };
+        let mut addrs = self.target.addresses.iter();
+        addrs.position(|addr| addr.parse().is_ok_and(|addr| probe.succeeds(addr)))
     }
-    Ok(service)
+
+    pub fn all_alive(&self) -> bool {
+        self.pids
+            .iter()
+            .copied()
+            .all(ticketing_harness::usage::is_alive)
+    }
+
+    /// Appends the nodes' logs to an error message.
+    pub fn with_logs(&self, error: impl ToString) -> String {
+        let logs = match &self.nodes {
+            Nodes::Cluster(cluster) => cluster.log_tails(),
+            Nodes::Single(server) => format!("\n{}", server.stderr()),
+            Nodes::Other { nodes, .. } => nodes.iter().map(|it| log_tail(it.1.path())).collect(),
+        };
+        error.to_string() + &logs
+    }
+
+    fn start_other(system: System, ticketing: &Path, tls: bool) -> Result<Self> {
+        let count = if system.is_cluster() { 3 } else { 1 };
+        let reserved = Vec::from_iter((0..count).map(|_| ticketing_harness::Ports::reserve()));
+        let ports = Vec::from_iter(reserved.iter().map(|block| {
+            let address = |offset| SocketAddr::from(([127, 0, 0, 1], block.first + offset));
+            let [client, tls_client, peer, election] = [0_u16, 1, 2, 3].map(address);
+            Ports {
+                client,
+                tls_client,
+                peer,
+                election,
+            }
+        }));
+        let certificates = temp_dir();
+        let issue = || Certificates::issue(ticketing, &certificates.path().join("tls"));
+        let tls = tls.then(issue).transpose()?;
+        let mut nodes = Vec::new();
+        for (node, own) in ports.iter().enumerate() {
+            let dir = temp_dir();
+            let mut command = match system {
+                System::Etcd => etcd(node, &ports, &dir.path().join("data"), tls.as_ref()),
+                System::Zookeeper => zookeeper(node, &ports, dir.path(), tls.as_ref())?,
+                _ => redis(own.client, dir.path()),
+            };
+            let log = fs::File::create(dir.path().join("log.txt"))?;
+            command.stdout(log.try_clone()?).stderr(log);
+            nodes.push((Process(command.spawn()?), dir));
+        }
+        let address = |it: &Ports| {
+            tls.as_ref()
+                .map_or(it.client, |_| it.tls_client)
+                .to_string()
+        };
+        let service = Self {
+            target: Target {
+                addresses: ports.iter().map(address).collect(),
+                tls_ca: tls.map(|tls| tls.ca),
+                ..Target::default()
+            },
+            pids: nodes.iter().map(|node| node.0.pid()).collect(),
+            nodes: Nodes::Other {
+                nodes,
+                _certificates: certificates,
+            },
+        };
+        let (probe, start) = (Probe::of(system), Instant::now());
+        while !ports.iter().all(|it| probe.succeeds(it.client)) {
+            if !service.all_alive() || start.elapsed() > READY_TIMEOUT {
+                return Err(service.with_logs("a node did not start").into());
+            }
+            std::thread::sleep(PROBE_INTERVAL);
+        }
+        Ok(service)
+    }
 }
 
 impl Certificates {
     /// Has `ticketing` issue them, so that every system uses the same kind of key.
-    fn issue(ticketing: &Path, dir: &Path) -> Result<Self, Box<dyn Error>> {
+    fn issue(ticketing: &Path, dir: &Path) -> Result<Self> {
         let mut init = Command::new(ticketing);
         init.args(["cluster", "init", "--nodes", "3", "--tls", "--dir"]);
-        let output = init.arg(dir).output()?;
-        if !output.status.success() {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            return Err(format!("cannot issue certificates: {stderr}").into());
-        }
+        stdout_of(init.arg(dir))?;
         Ok(Self {
             ca: dir.join("ca.pem"),
             certificate: dir.join("slot-0/node.pem"),
@@ -106,32 +202,12 @@ impl Certificates {
     }
 }
 
-/// The index of a cluster's leader.
-pub fn leader(family: Family, service: &LocalService) -> Option<usize> {
-    let (request, reply): (&[u8], _) = match family {
-        Family::Etcd => (
-            b"GET /metrics HTTP/1.0\r\n\r\n",
-            "\netcd_server_is_leader 1",
-        ),
-        Family::Zookeeper => (b"srvr", "Mode: leader"),
-        _ => return service.leader().map(|(slot, _)| slot),
-    };
-    let probe = Probe { request, reply };
-    let mut addrs = service.target.addresses.iter();
-    addrs.position(|addr| addr.parse().is_ok_and(|addr| probe.succeeds(addr)))
-}
-
 impl Probe {
-    fn of(family: Family) -> Probe {
-        let (request, reply): (&[u8], _) = match family {
-            Family::Etcd => (b"GET /health HTTP/1.0\r\n\r\n", r#""health":"true""#),
-            Family::Zookeeper => (b"srvr", "Mode: "),
-            Family::Redis | Family::Ticketing => (b"PING\r\n", "PONG"),
-            // Send a protocol 3.0 StartupMessage and expect AuthenticationOk.
-            Family::Postgresql => (
-                b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0",
-                "R\0\0\0\x08\0\0\0\0",
-            ),
+    fn of(system: System) -> Probe {
+        let (request, reply): (&[u8], _) = match system {
+            System::Etcd => (b"GET /health HTTP/1.0\r\n\r\n", r#""health":"true""#),
+            System::Zookeeper => (b"srvr", "Mode: "),
+            _ => (b"PING\r\n", "PONG"),
         };
         Probe { request, reply }
     }
@@ -160,7 +236,7 @@ fn etcd(node: usize, nodes: &[Ports], node_dir: &Path, tls: Option<&Certificates
     let peer = |node: usize| format!("{scheme}://{}", nodes[node].peer);
     let members = (0..nodes.len()).map(|node| format!("node-{node}={}", peer(node)));
     let mut clients = format!("http://{}", nodes[node].client);
-    let mut command = with_death_signal("KILL", "etcd");
+    let mut command = dying_with_parent("etcd");
     if let Some(tls) = tls {
         clients += &format!(",https://{}", nodes[node].tls_client);
         for (option, path) in [
@@ -193,7 +269,7 @@ fn zookeeper(
     nodes: &[Ports],
     node_dir: &Path,
     tls: Option<&Certificates>,
-) -> Result<Command, Box<dyn Error>> {
+) -> Result<Command> {
     // The timing settings match Debian's example configuration.
     let mut config = format!(
         "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={}\nclientPort={}\n\
@@ -201,12 +277,10 @@ fn zookeeper(
         node_dir.display(),
         nodes[node].client.port()
     );
-    if nodes.len() > 1 {
-        for (other, Ports { peer, election, .. }) in nodes.iter().enumerate() {
-            config += &format!("server.{other}={peer}:{}\n", election.port());
-        }
-        fs::write(node_dir.join("myid"), node.to_string())?;
+    for (other, Ports { peer, election, .. }) in nodes.iter().enumerate() {
+        config += &format!("server.{other}={peer}:{}\n", election.port());
     }
+    fs::write(node_dir.join("myid"), node.to_string())?;
     if let Some(tls) = tls {
         let key_store = node_dir.join("key-store.pem");
         fs::write(
@@ -230,7 +304,7 @@ fn zookeeper(
     let path = node_dir.join("zoo.cfg");
     fs::write(&path, config)?;
     let libraries = ZOOKEEPER_EXTRA_JARS.map(|name| format!(":/usr/share/java/{name}.jar"));
-    let mut command = with_death_signal("KILL", "java");
+    let mut command = dying_with_parent("java");
     command
         .args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"])
         .arg(format!("{ZOOKEEPER_JAR}{}", libraries.concat()))
@@ -239,136 +313,33 @@ fn zookeeper(
     Ok(command)
 }
 
-fn redis(system: System, addr: SocketAddr, node_dir: &Path) -> Command {
-    let mut command = with_death_signal("KILL", "redis-server");
+fn redis(addr: SocketAddr, node_dir: &Path) -> Command {
+    let mut command = dying_with_parent("redis-server");
     command
         .args(["--bind", "127.0.0.1", "--port", &addr.port().to_string()])
         .arg("--dir")
         .arg(node_dir);
-    if system == System::RedisAlways {
-        command.args(["--appendonly", "yes", "--appendfsync", "always"]);
-    }
+    command.args(["--appendonly", "yes", "--appendfsync", "always"]);
     command
 }
 
-fn postgres(addr: SocketAddr, root: &Path, node_dir: &Path) -> Result<Command, Box<dyn Error>> {
-    let user = geteuid().is_root().then(postgres_user);
-    let as_user = |command: &mut Command| {
-        command.current_dir(node_dir);
-        if let Some((uid, gid)) = user {
-            command.uid(uid).gid(gid);
-        }
+/// The name and version of an installed server. The error names the Debian packages to install.
+pub fn version(system: System) -> Result<String> {
+    const ZOOKEEPER_VERSION: &str = "org.apache.zookeeper.version.VersionInfoMain";
+    let (program, args, packages): (_, &[&str], _) = match system {
+        System::Etcd => ("etcd", &["--version"], "etcd-server"),
+        System::Zookeeper => (
+            "java",
+            &["-cp", ZOOKEEPER_JAR, ZOOKEEPER_VERSION],
+            "zookeeper default-jre-headless",
+        ),
+        _ => ("redis-server", &["--version"], "redis-server"),
     };
-    if let Some((uid, gid)) = user {
-        for path in [root, node_dir] {
-            chown(path, Some(uid), Some(gid))?;
-        }
-    }
-    let binary = |name| postgres_binary(name).ok_or_else(|| format!("cannot find {name}"));
-    let data = node_dir.join("data");
-    let mut initdb = Command::new(binary("initdb")?);
-    as_user(&mut initdb);
-    initdb
-        .args([
-            "--auth=trust",
-            "--username=postgres",
-            "--no-locale",
-            "--pgdata",
-        ])
-        .arg(&data);
-    let output = initdb.output()?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("initdb failed ({}): {stderr}", output.status).into());
-    }
-    // Use SIGINT, because SIGKILL would leak PostgreSQL's shared memory.
-    let mut command = with_death_signal("INT", binary("postgres")?);
-    as_user(&mut command);
-    command
-        .args(["-p", &addr.port().to_string(), "-c"])
-        .arg(format!("max_connections={POSTGRES_CONNECTIONS}"))
-        .args([
-            "-c",
-            "listen_addresses=127.0.0.1",
-            "-c",
-            "unix_socket_directories=",
-        ])
-        .arg("-D")
-        .arg(&data);
-    Ok(command)
-}
-
-fn postgres_user() -> (u32, u32) {
-    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let user = users.lines().find_map(|line| {
-        let mut fields = line.strip_prefix("postgres:")?.split(':').skip(1);
-        Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
-    });
-    user.unwrap_or(NOBODY)
-}
-
-/// Searches `PATH`, then Debian's versioned directories, newest first.
-fn postgres_binary(name: &str) -> Option<PathBuf> {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
-    let mut dirs: Vec<PathBuf> = versions.flatten().map(|v| v.path().join("bin")).collect();
-    dirs.sort();
-    dirs.reverse();
-    let mut candidates = dirs.iter().map(|dir| dir.join(name));
-    which::which(name)
-        .ok()
-        .or_else(|| candidates.find(|path| path.is_file()))
-}
-
-/// The Debian packages that `families` require but that are not installed.
-pub fn missing_packages(families: &[Family]) -> Vec<&'static str> {
-    let has = |name: &str| which::which(name).is_ok();
-    let mut missing = Vec::new();
-    let mut need = |installed: bool, package| {
-        if !installed {
-            missing.push(package);
-        }
-    };
-    need(has("setpriv"), "util-linux");
-    for family in families {
-        match family {
-            Family::Ticketing => {}
-            Family::Etcd => need(has("etcd"), "etcd-server"),
-            Family::Redis => need(has("redis-server"), "redis-server"),
-            Family::Zookeeper => {
-                need(Path::new(ZOOKEEPER_JAR).is_file(), "zookeeper");
-                need(has("java"), "default-jre-headless");
-            }
-            Family::Postgresql => {
-                let binaries = ["initdb", "postgres"];
-                let installed = binaries.iter().all(|name| postgres_binary(name).is_some());
-                need(installed, "postgresql");
-            }
-        }
-    }
-    missing
-}
-
-/// The version line of the installed server.
-pub fn version(family: Family) -> Result<String, Box<dyn Error>> {
-    let mut command = match family {
-        Family::Ticketing => return Err("not an external system".into()),
-        Family::Etcd => Command::new("etcd"),
-        Family::Redis => Command::new("redis-server"),
-        Family::Postgresql => {
-            Command::new(postgres_binary("postgres").ok_or("cannot find postgres")?)
-        }
-        Family::Zookeeper => {
-            let mut java = Command::new("java");
-            java.args(["-cp", ZOOKEEPER_JAR]);
-            java.arg("org.apache.zookeeper.version.VersionInfoMain");
-            java
-        }
-    };
-    if family != Family::Zookeeper {
-        command.arg("--version");
-    }
-    let output = command.output()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let line = text.lines().next().unwrap_or_default().trim();
-    Ok(line.to_owned())
+    let text = stdout_of(Command::new(program).args(args))
+        .map_err(|error| format!("{error}; run `apt-get install {packages}`, or use --only"))?;
+    let mut numbers = text.split(|it: char| !it.is_ascii_digit() && it != '.');
+    let number = numbers
+        .find(|it| it.contains('.'))
+        .unwrap_or("(unknown version)");
+    Ok(format!("{} {number}", system.name()))
 }

@@ -1,174 +1,182 @@
-//! Runs the rounds. Each competitor is measured right after Ticketing, both on freshly started
-//! servers.
+//! Runs the rounds. Each measurement gets newly started servers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use clap::ValueEnum;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use ticketing_bench::Result;
-use ticketing_bench::handoff_limit::Limit;
 use ticketing_bench::measure::Length;
-use ticketing_bench::throughput::System::{Cluster, Single};
-use ticketing_loadgen::local::{Launcher, LocalService};
+use ticketing_bench::throughput::{self, SETTLE, Subject};
+use ticketing_bench::{Result, responder};
 use tokio::runtime::Builder;
 
-use crate::failover::{self, Failover, Fault};
-use crate::report::Run;
-use crate::systems::{Family, Load, PAIRINGS, System};
-use crate::{Compare, clients, launch};
+use crate::failover::{self, Fault};
+use crate::launch::Service;
+use crate::report::{Report, Run};
+use crate::systems::{Load, System};
+use crate::{Cli, clients};
 
-/// Idle time after startup, during which Ticketing preallocates log segments.
-const SETTLE: Duration = Duration::from_secs(6);
+const WARM_UP: Duration = Duration::from_millis(700);
+const WINDOW: Duration = Duration::from_secs(2);
+/// Longer, because each of a thousand clients gets few turns.
+const PRODUCTION_WINDOW: Duration = Duration::from_secs(6);
+const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
+/// Bounds the memory of the latency samples.
+const PAIRS_MAX: u64 = 1_000_000;
+const QUICK_WARM_UP_PAIRS: u64 = 1_000;
+const HANG_TIMEOUT: Duration = Duration::from_secs(450);
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs all rounds, printing each measurement to stderr.
-pub fn rounds(args: &Compare) -> Result<(Vec<Run>, Vec<Failover>)> {
-    // Turn signals into errors, so that the data directories are removed.
-    let interrupted = Arc::new(AtomicBool::new(false));
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Throughput,
+    Load(System, Load),
+    Failover(System, Fault),
+}
+
+struct Runner<'a> {
+    cli: &'a Cli,
+    report: &'a mut Report,
+    interrupted: Arc<AtomicBool>,
+}
+
+/// Adds the measurements that `report` lacks. Returns a message for each one that failed.
+pub fn rounds(cli: &Cli, report: &mut Report) -> Result<Vec<String>> {
+    let mut runner = Runner {
+        cli,
+        report,
+        interrupted: Arc::default(),
+    };
+    // Turn signals into errors, so that the servers are stopped and their data is removed.
     for signal in [SIGHUP, SIGINT, SIGTERM] {
-        signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
+        signal_hook::flag::register(signal, Arc::clone(&runner.interrupted))?;
     }
-    let (mut runs, mut failovers) = (Vec::new(), Vec::new());
-    for round in 1..=args.rounds {
-        for (pairing, (ticketing, other)) in PAIRINGS.into_iter().enumerate() {
-            // The production profile runs only on clusters, and on its own, because it uses TLS.
-            let (production, plain) = args.loads.iter().partition(|&&it| it == Load::Production);
-            let production: Vec<_> = if other.nodes() > 1 {
-                production
-            } else {
-                vec![]
+    let mut problems = Vec::new();
+    for round in 1..=cli.rounds {
+        for step in steps(cli) {
+            let result = match step {
+                Step::Throughput => runner.throughput(round),
+                Step::Load(system, load) => runner.load(round, system, load),
+                Step::Failover(system, fault) => runner.failover(round, system, fault),
             };
-            for loads in [plain, production] {
-                if args.only.contains(&other.family()) && !loads.is_empty() {
-                    for system in [ticketing, other] {
-                        runs.extend(measure(args, round, pairing, system, &loads, &interrupted)?);
-                    }
-                }
+            if runner.interrupted.load(Ordering::Relaxed) {
+                return Err("interrupted; continue with --resume".into());
             }
-        }
-        for &fault in &args.faults {
-            for system in failover::SYSTEMS {
-                if system.family() == Family::Ticketing || args.only.contains(&system.family()) {
-                    failovers.push(measure_failover(args, round, system, fault, &interrupted)?);
-                }
+            if let Err(error) = result {
+                eprintln!("round {round}, {step:?}: {error}");
+                problems.push(format!(
+                    "round {round}, {step:?} failed; --resume retries it"
+                ));
             }
+            runner.report.save(&cli.json)?;
         }
     }
-    Ok((runs, failovers))
+    Ok(problems)
 }
 
-fn measure_failover(
-    args: &Compare,
-    round: u32,
-    system: System,
-    fault: Fault,
-    interrupted: &AtomicBool,
-) -> Result<Failover> {
-    let label = format!("round {round}, {}, {fault:?}", system.name());
-    rustix::fs::sync();
-    let mut service = start(args, system, false).map_err(|error| format!("{label}: {error}"))?;
-    service.drop_signal = rustix::process::Signal::KILL;
-    let run = failover::run(system, fault, &service);
-    let result = block_on(args.multi_thread, interrupted, run)
-        .map_err(|error| service.with_logs(format!("{label}: {error}")))?;
-    eprintln!("{label:<50} {}", result.queues);
-    Ok(result)
+fn steps(cli: &Cli) -> Vec<Step> {
+    let is_selected = |system: &System| {
+        cli.only
+            .iter()
+            .any(|it| it == system || it.counterpart() == *system)
+    };
+    let mut steps = Vec::from_iter(cli.publish.then_some(Step::Throughput));
+    for &load in &cli.loads {
+        let systems = System::ALL.into_iter().filter(is_selected);
+        let systems = systems.filter(|it| it.is_cluster() || load != Load::Production);
+        steps.extend(systems.map(|system| Step::Load(system, load)));
+    }
+    for &fault in &cli.faults {
+        let systems = System::CLUSTERS.into_iter().filter(is_selected);
+        steps.extend(systems.map(|system| Step::Failover(system, fault)));
+    }
+    steps
 }
 
-fn measure(
-    args: &Compare,
-    round: u32,
-    pairing: usize,
-    system: System,
-    loads: &[Load],
-    interrupted: &AtomicBool,
-) -> Result<Vec<Run>> {
-    let is_production = loads.contains(&Load::Production);
-    // Flush the previous system's dirty pages, so that they do not slow this one down.
-    rustix::fs::sync();
-    let mut service = start(args, system, is_production)
-        .map_err(|error| format!("{}: {error}", system.name()))?;
-    std::thread::sleep(SETTLE);
-    let mut extra_warm_up = system.extra_warm_up();
-    let mut runs = Vec::new();
-    for &load in loads {
-        let label = format!("round {round}, {}, {}", system.name(), load.name());
-        // Measure a thousand clients for longer, because each gets few turns.
-        let scale = if is_production { 3 } else { 1 };
-        let length = Length::Timed {
-            warm_up: Duration::from_millis(args.warm_up_ms) + std::mem::take(&mut extra_warm_up),
-            window: Duration::from_millis(scale * args.window_ms),
-            pairs_max: args.max_pairs,
+impl Runner<'_> {
+    fn throughput(&mut self, round: u32) -> Result<()> {
+        if self.report.throughput.contains_key(&round) {
+            return Ok(());
+        }
+        rustix::fs::sync();
+        let own = Subject::cluster(&self.cli.server, None)?;
+        let responder = Subject::Responder(responder::spawn()?);
+        let loads = throughput::Load::value_variants();
+        let trials = throughput::round(round, own, responder, loads, THROUGHPUT_WINDOW)?;
+        self.report.throughput.insert(round, trials);
+        Ok(())
+    }
+
+    fn load(&mut self, round: u32, system: System, load: Load) -> Result<()> {
+        if self.report.runs(system, load).any(|it| it.round == round) {
+            return Ok(());
+        }
+        let is_production = load == Load::Production;
+        let service = Service::start(system, &self.cli.server, is_production)?;
+        let mut workload = load.workload(round.into());
+        let mut length = Length {
+            warm_up: WARM_UP + system.extra_warm_up(),
+            window: if is_production {
+                PRODUCTION_WINDOW
+            } else {
+                WINDOW
+            },
+            pairs_max: PAIRS_MAX,
         };
-        let run = || {
-            let workload = load.workload(round.into());
-            let run = clients::run(
-                system.family(),
-                &service,
-                is_production.then_some(workload.tasks),
-                args.connections,
-                workload,
-                length,
-            );
-            block_on(args.multi_thread, interrupted, run)
-                .map_err(|error| service.with_logs(format!("{label}: {error}")).into())
-        };
-        let (measured, limit) = if (system, load) == (System::TicketingSync, Load::HotKey) {
-            Limit::around(&args.data_root, true, run).map(|(run, limit)| (run, Some(limit)))?
+        if self.cli.quick {
+            (length.warm_up, workload.warm_up_pairs) = (WARM_UP, QUICK_WARM_UP_PAIRS);
         } else {
-            (run()?, None)
-        };
-        eprintln!("{label:<50} {measured}");
-        runs.push(Run {
+            std::thread::sleep(SETTLE);
+        }
+        let hosts = is_production.then_some(workload.tasks);
+        let run = clients::run(system, &service, hosts, workload, length);
+        let measured = self.block_on(run).map_err(|it| service.with_logs(it))?;
+        eprintln!("round {round}, {system:?}, {load:?}: {measured}");
+        if !service.all_alive() {
+            return Err(service.with_logs("a node exited").into());
+        }
+        if (system, load) == (System::TicketingSingle, Load::HotKey) && measured.overtaken > 0 {
+            return Err("the grants were not in FIFO order".into());
+        }
+        self.report.runs.push(Run {
             round,
-            pairing,
             system,
             load,
             measured,
-            limit,
         });
+        Ok(())
     }
-    if system.family() == Family::Ticketing {
-        service.stop()?;
+
+    fn failover(&mut self, round: u32, system: System, fault: Fault) -> Result<()> {
+        if self
+            .report
+            .failovers(system, fault)
+            .any(|it| it.round == round)
+        {
+            return Ok(());
+        }
+        let service = Service::start(system, &self.cli.server, false)?;
+        let run = failover::run(round, system, fault, &service);
+        let result = self.block_on(run).map_err(|it| service.with_logs(it))?;
+        eprintln!("round {round}, {system:?}, {fault:?}: {}", result.queues);
+        self.report.failovers.push(result);
+        Ok(())
     }
-    Ok(runs)
-}
 
-fn start(args: &Compare, system: System, tls: bool) -> Result<LocalService> {
-    let launcher = Launcher {
-        data_root: args.data_root.clone(),
-        die_with_parent: true,
-        tls,
-        ..Launcher::new(&args.server)
-    };
-    Ok(match system {
-        System::TicketingSync => Single("sync").start(&launcher)?,
-        System::TicketingMemory => Single("memory").start(&launcher)?,
-        System::TicketingCluster => Cluster("sync").start(&launcher)?,
-        other => launch::start(other, &launcher)?,
-    })
-}
-
-/// Runs a client on a new runtime, so that its connections and background tasks end with it.
-fn block_on<T>(
-    multi_thread: bool,
-    interrupted: &AtomicBool,
-    run: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    const HANG_TIMEOUT: Duration = Duration::from_secs(450);
-    let mut builder = match multi_thread {
-        true => Builder::new_multi_thread(),
-        false => Builder::new_current_thread(),
-    };
-    let signal = async {
-        while !interrupted.load(Ordering::Relaxed) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    builder.enable_all().build()?.block_on(async {
-        tokio::select! {
-            result = tokio::time::timeout(HANG_TIMEOUT, run) => result?,
-            () = signal => Err("interrupted".into()),
-        }
-    })
+    /// Runs a client on a new runtime, so that its connections and background tasks end with it.
+    fn block_on<T>(&self, run: impl Future<Output = Result<T>>) -> Result<T> {
+        let signal = async {
+            while !self.interrupted.load(Ordering::Relaxed) {
+                tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
+            }
+        };
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            tokio::select! {
+                result = tokio::time::timeout(HANG_TIMEOUT, run) => result?,
+                () = signal => Err("interrupted".into()),
+            }
+        })
+    }
 }

@@ -21,13 +21,6 @@ pub enum Load {
 }
 
 impl Load {
-    pub const ALL: [Load; 4] = [
-        Load::Production,
-        Load::Contended,
-        Load::Uncontended,
-        Load::HotKey,
-    ];
-
     pub fn name(self) -> &'static str {
         match self {
             Load::Production => "production",
@@ -52,114 +45,71 @@ impl Load {
     }
 }
 
-/// A lock service, regardless of its configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum Family {
-    /// The lock server in this repository.
-    #[value(skip)]
-    Ticketing,
-    /// Debian package etcd-server.
-    Etcd,
-    /// Debian package zookeeper, with a Java runtime.
-    Zookeeper,
-    /// Debian package redis-server.
-    Redis,
-    /// Debian package postgresql.
-    Postgresql,
-}
-
-/// A lock service in one configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
+/// A lock service that syncs every grant to disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum System {
-    /// One node, `--durability sync`.
-    TicketingSync,
-    /// One node, `--durability memory`.
-    TicketingMemory,
-    /// Three nodes, `durability = "sync"`.
-    TicketingCluster,
-    /// One node.
+    #[value(skip)]
+    Ticketing,
+    /// Three nodes.
     Etcd,
     /// Three nodes.
-    EtcdCluster,
-    /// One node.
     Zookeeper,
-    /// Three nodes.
-    ZookeeperCluster,
-    /// With `appendfsync always`.
-    RedisAlways,
-    /// Redis with its default configuration.
-    RedisDefault,
-    /// PostgreSQL with its default configuration.
-    Postgresql,
+    #[value(skip)]
+    TicketingSingle,
+    /// One node with `appendfsync always`, against one Ticketing node with one shard.
+    Redis,
 }
 
-/// Pairs each competitor with the Ticketing configuration that it is compared against.
-pub const PAIRINGS: [(System, System); 7] = [
-    (System::TicketingSync, System::RedisAlways),
-    (System::TicketingMemory, System::RedisDefault),
-    (System::TicketingCluster, System::EtcdCluster),
-    (System::TicketingCluster, System::ZookeeperCluster),
-    (System::TicketingSync, System::Etcd),
-    (System::TicketingSync, System::Zookeeper),
-    (System::TicketingMemory, System::Postgresql),
-];
-
 impl System {
-    /// All systems, in the order of the report's table.
-    pub const ALL: [System; 10] = [
-        System::TicketingCluster,
-        System::EtcdCluster,
-        System::ZookeeperCluster,
-        System::TicketingSync,
-        System::Etcd,
-        System::Zookeeper,
-        System::RedisAlways,
-        System::TicketingMemory,
-        System::RedisDefault,
-        System::Postgresql,
+    /// In the order of measurement and of the tables.
+    pub const ALL: [Self; 5] = [
+        Self::Ticketing,
+        Self::Zookeeper,
+        Self::Etcd,
+        Self::TicketingSingle,
+        Self::Redis,
     ];
+    pub const CLUSTERS: [Self; 3] = [Self::Ticketing, Self::Zookeeper, Self::Etcd];
 
     pub fn name(self) -> &'static str {
         match self {
-            System::TicketingSync => "Ticketing, `sync`",
-            System::TicketingMemory => "Ticketing, `memory`",
-            System::TicketingCluster => "Ticketing, 3 nodes, `sync`",
-            System::Etcd => "etcd",
-            System::EtcdCluster => "etcd, 3 nodes",
-            System::Zookeeper => "ZooKeeper",
-            System::ZookeeperCluster => "ZooKeeper, 3 nodes",
-            System::RedisAlways => "Redis, `appendfsync always`",
-            System::RedisDefault => "Redis, default",
-            System::Postgresql => "PostgreSQL, advisory locks",
+            Self::Ticketing => "Ticketing",
+            Self::Etcd => "etcd",
+            Self::Zookeeper => "ZooKeeper",
+            Self::TicketingSingle => "Ticketing, 1 node",
+            Self::Redis => "Redis, 1 node",
         }
     }
 
-    pub fn family(self) -> Family {
-        match self {
-            System::TicketingSync | System::TicketingMemory | System::TicketingCluster => {
-                Family::Ticketing
-            }
-            System::Etcd | System::EtcdCluster => Family::Etcd,
-            System::Zookeeper | System::ZookeeperCluster => Family::Zookeeper,
-            System::RedisAlways | System::RedisDefault => Family::Redis,
-            System::Postgresql => Family::Postgresql,
+    pub fn is_cluster(self) -> bool {
+        Self::CLUSTERS.contains(&self)
+    }
+
+    /// Ticketing with as many nodes as this system.
+    pub fn counterpart(self) -> Self {
+        match self.is_cluster() {
+            true => Self::Ticketing,
+            false => Self::TicketingSingle,
         }
     }
 
-    /// Extra warm-up before the first workload, so that the JVM's JIT compiler can finish.
+    /// The lowest acceptable ratio of the counterpart's throughput to this system's.
+    pub fn floor(self, load: Load) -> Option<f64> {
+        match (load, self) {
+            (Load::Production, Self::Zookeeper) => Some(5.0),
+            (Load::Production, Self::Etcd) => Some(8.0),
+            (Load::Contended, Self::Zookeeper | Self::Etcd) => Some(15.0),
+            (Load::Contended, Self::Redis) => Some(2.0),
+            _ => None,
+        }
+    }
+
+    /// Extra warm-up, so that the JVM's JIT compiler can finish.
     pub fn extra_warm_up(self) -> Duration {
         match self {
-            System::Zookeeper => Duration::from_secs(8),
-            System::ZookeeperCluster => Duration::from_secs(14),
+            Self::Zookeeper => Duration::from_secs(14),
             _ => Duration::ZERO,
-        }
-    }
-
-    pub fn nodes(self) -> usize {
-        match self {
-            System::TicketingCluster | System::EtcdCluster | System::ZookeeperCluster => 3,
-            _ => 1,
         }
     }
 }

@@ -15,16 +15,12 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::Result;
-use crate::machine::{cpu_time, steal_time, thread_cpu_time, with_descendants};
+use crate::machine::{cpu_time, steal_time};
 
 /// The lease and wait timeout of every acquire.
 pub const LEASE: Duration = Duration::from_secs(30);
-const RUN_TIMEOUT: Duration = Duration::from_secs(450);
-/// etcd takes over 40 s to serve the production profile's longest queue.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Requests sent this close together on different connections may arrive in either order.
-const REORDER_MARGIN_NS: u64 = 5_000_000;
-/// A timed run loops over a precomputed key sequence. Each key appears in it this many times.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(450);
+/// A run loops over a precomputed key sequence. Each key appears in it this many times.
 const SCHEDULE_PER_KEY: usize = 500;
 /// With many keys, each appears less often, so that the sequence stays within this length.
 const SCHEDULE_MAX: usize = 1_000_000;
@@ -38,27 +34,20 @@ pub enum KeyOrder {
     Shuffled(u64),
     /// Keys drawn from a Zipf distribution, with this seed.
     Skewed(u64),
-    /// All keys in sequence.
-    RoundRobin,
     /// Each task has its own key.
     PerTask,
 }
 
 /// When a run ends.
 #[derive(Clone, Copy, Debug)]
-pub enum Length {
-    /// Stop after exactly this many acquire-release pairs, with no warm-up.
-    Pairs(u64),
-    /// The run ends after a warm-up followed by a fixed measurement time.
-    Timed {
-        /// The minimum warm-up time. Warm-up continues until every task has acquired and released a
-        /// lock once, but lasts at most four times this long.
-        warm_up: Duration,
-        /// The measurement time.
-        window: Duration,
-        /// The window ends early after this many acquire/release pairs.
-        pairs_max: u64,
-    },
+pub struct Length {
+    /// The minimum warm-up time. Warm-up continues until every task has acquired and released a
+    /// lock once, but lasts at most four times this long.
+    pub warm_up: Duration,
+    /// The measurement time.
+    pub window: Duration,
+    /// The window ends early after this many pairs.
+    pub pairs_max: u64,
 }
 
 /// A workload in which each task repeatedly acquires a lock and releases it immediately.
@@ -68,15 +57,11 @@ pub struct Workload {
     pub prefix: &'static str,
     /// Concurrent tasks.
     pub tasks: usize,
-    /// Distinct keys, or distinct key sets.
+    /// Distinct keys.
     pub keys: u32,
-    /// Keys per acquire.
-    pub set_size: u32,
     /// How tasks choose keys.
     pub order: KeyOrder,
-    /// See [`Params::yields`].
-    pub yields: bool,
-    /// The warm-up of a timed run lasts for at least this many pairs.
+    /// The warm-up lasts for at least this many pairs.
     pub warm_up_pairs: u64,
     /// Failed requests tolerated before the run is aborted.
     pub errors_max: u64,
@@ -93,34 +78,18 @@ pub struct Measured {
     pub p50_ms: f64,
     /// The p99 latency of an acquire plus its release.
     pub p99_ms: f64,
-    /// The maximum latency of an acquire plus its release.
-    pub max_ms: f64,
     /// Client CPU time per acquire-release pair, in microseconds.
     pub client_cpu_us: f64,
-    /// CPU time per acquire-release pair for each server process, then for each of their child
-    /// processes.
-    pub server_cpu_us: Vec<f64>,
-    /// The part of the first server's CPU time per pair that its shard threads used.
-    pub shard_cpu_us: f64,
-    /// The part that its consensus thread used, if it has one.
-    pub consensus_cpu_us: f64,
+    /// CPU time per pair of all server processes together.
+    pub server_cpu_us: f64,
     /// The share of the machine's CPU time that the hypervisor took during the measurement.
     pub steal_percent: f64,
     /// The number of acquires overtaken by a later acquire of the same key.
     pub overtaken: u64,
-    /// The number of acquires that lost their turn to an acquire sent more than 5 ms later.
-    pub overtaken_beyond_margin: u64,
     /// Failed requests, including those during warm-up.
     pub errors: u64,
     /// The first failure.
     pub first_error: Option<String>,
-}
-
-impl Measured {
-    /// CPU time per acquire/release pair, summed over all server processes.
-    pub fn total_server_cpu_us(&self) -> f64 {
-        self.server_cpu_us.iter().sum()
-    }
 }
 
 impl fmt::Display for Measured {
@@ -133,7 +102,7 @@ impl fmt::Display for Measured {
             self.p50_ms,
             self.p99_ms,
             self.client_cpu_us,
-            self.total_server_cpu_us(),
+            self.server_cpu_us,
             self.steal_percent
         )?;
         match &self.first_error {
@@ -150,9 +119,7 @@ impl Workload {
             prefix: "worker",
             tasks: 64,
             keys: 32,
-            set_size: 1,
             order: KeyOrder::Shuffled(seed),
-            yields: true,
             warm_up_pairs: 0,
             errors_max: 0,
         }
@@ -189,7 +156,8 @@ impl Workload {
         }
     }
 
-    /// Runs the workload, charging the CPU time of `server_pids` to the server.
+    /// Runs the workload, charging the CPU time of `server_pids` to the server. It abandons the
+    /// requests in flight at the end, so each run needs a new server.
     ///
     /// # Errors
     ///
@@ -205,72 +173,57 @@ impl Workload {
             wait: LEASE,
             lease: LEASE,
             min_work: Duration::from_secs(1),
-            yields: self.yields,
+            yields: true,
             ..Params::default()
         };
         let engine = Engine::new(clients, params, Recorder::new(self, length));
         let recorder = &engine.observer;
-        let next_keys = self.key_source(length);
-        let pids = [vec![std::process::id()], with_descendants(server_pids)?].concat();
-        let first_server = pids.get(1).unwrap_or(&pids[0]);
-        let cpu_times = || {
-            let threads = ["shard-", "consensus"].map(|name| thread_cpu_time(*first_server, name));
-            let processes = pids.iter().map(|&pid| cpu_time(pid));
-            Result::<Vec<_>, _>::from_iter(threads.into_iter().chain(processes))
+        let cpu_times = || -> Result<[Duration; 2]> {
+            let servers = server_pids.iter().map(|&pid| cpu_time(pid));
+            Ok([
+                cpu_time(std::process::id())?,
+                servers.sum::<Result<_, _>>()?,
+            ])
         };
 
-        let (mut cpu_before, mut start) = (cpu_times()?, Instant::now());
-        let running = engine.closed_loop(self.tasks, next_keys);
-        let mut time_limit = RUN_TIMEOUT;
-        if let Length::Timed {
-            warm_up, window, ..
-        } = length
+        let start = Instant::now();
+        let _running = engine.closed_loop(self.tasks, self.key_source());
+        sleep(length.warm_up).await;
+        let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
+        let has_pairs = || recorder.completed.load(Relaxed) >= self.warm_up_pairs;
+        while (!all_warm() && start.elapsed() < 4 * length.warm_up)
+            || (!has_pairs() && recorder.fatal.get().is_none())
         {
-            sleep(warm_up).await;
-            let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
-            let has_pairs = || recorder.completed.load(Relaxed) >= self.warm_up_pairs;
-            while (!all_warm() && start.elapsed() < 4 * warm_up)
-                || (!has_pairs() && recorder.fatal.get().is_none())
-            {
-                if start.elapsed() >= RUN_TIMEOUT {
-                    recorder.abort("the warm-up timed out".to_owned());
-                }
-                sleep(Duration::from_millis(10)).await;
+            if start.elapsed() >= WARM_UP_TIMEOUT {
+                recorder.abort("the warm-up timed out".to_owned());
             }
-            (cpu_before, start, time_limit) = (cpu_times()?, Instant::now(), window);
-            recorder.measuring.store(true, Relaxed);
+            sleep(Duration::from_millis(10)).await;
         }
-        let steal_before = steal_time();
-        let timed_out = timeout(time_limit, recorder.done.notified()).await.is_err();
+
+        let (cpu_before, steal_before, start) = (cpu_times()?, steal_time()?, Instant::now());
+        recorder.measuring.store(true, Relaxed);
+        let _ = timeout(length.window, recorder.done.notified()).await;
         recorder.measuring.store(false, Relaxed);
         engine.stop();
-        let (elapsed, cpu_after, steal_after) = (start.elapsed(), cpu_times(), steal_time());
+        let (elapsed, cpu_after, steal_after) = (start.elapsed(), cpu_times()?, steal_time()?);
 
-        let drained = timeout(DRAIN_TIMEOUT, running.join_all()).await;
-        let mut measured = recorder.summarize(elapsed)?;
-        if drained.is_err() || (timed_out && matches!(length, Length::Pairs(_))) {
-            return Err(format!("the workload timed out after {} pairs", measured.pairs).into());
-        }
-        for (after, before) in cpu_after?.into_iter().zip(cpu_before) {
-            let cpu_us = after.saturating_sub(before).as_secs_f64() * 1e6;
-            measured.server_cpu_us.push(cpu_us / measured.pairs as f64);
-        }
-        let stolen = steal_after?.saturating_sub(steal_before?);
-        measured.steal_percent = 100.0 * stolen.div_duration_f64(elapsed);
-        measured.shard_cpu_us = measured.server_cpu_us.remove(0);
-        measured.consensus_cpu_us = measured.server_cpu_us.remove(0);
-        measured.client_cpu_us = measured.server_cpu_us.remove(0);
-        Ok(measured)
+        let measured = recorder.summarize(elapsed)?;
+        let [client_cpu_us, server_cpu_us] = [0, 1].map(|side| {
+            let used = cpu_after[side].saturating_sub(cpu_before[side]);
+            used.as_secs_f64() * 1e6 / measured.pairs as f64
+        });
+        let stolen = steal_after.saturating_sub(steal_before);
+        Ok(Measured {
+            client_cpu_us,
+            server_cpu_us,
+            steal_percent: 100.0 * stolen.div_duration_f64(elapsed),
+            ..measured
+        })
     }
 
-    fn key_source(self, length: Length) -> impl Fn(usize, usize) -> Option<Vec<u32>> {
-        let (entries, limit) = match length {
-            Length::Pairs(pairs) => (pairs as usize, pairs as usize),
-            Length::Timed { .. } => (
-                SCHEDULE_MAX.min(self.keys as usize * SCHEDULE_PER_KEY),
-                usize::MAX,
-            ),
-        };
+    /// The sequence of keys that the tasks take turns to consume.
+    pub(crate) fn schedule(self) -> Vec<u32> {
+        let entries = SCHEDULE_MAX.min(self.keys as usize * SCHEDULE_PER_KEY);
         let mut schedule: Vec<u32> = (0..self.keys).cycle().take(entries).collect();
         match self.order {
             KeyOrder::Shuffled(seed) => fastrand::Rng::with_seed(seed).shuffle(&mut schedule),
@@ -278,17 +231,16 @@ impl Workload {
                 let (zipf, mut rng) = (Zipf::new(self.keys, SKEW), fastrand::Rng::with_seed(seed));
                 schedule.fill_with(|| zipf.at(rng.f64()));
             }
-            KeyOrder::RoundRobin | KeyOrder::PerTask => {}
+            KeyOrder::PerTask => {}
         }
-        let next = AtomicUsize::new(0);
-        move |task, _| {
-            let index = next.fetch_add(1, Relaxed);
-            let key = match self.order {
-                _ if index >= limit => return None,
-                KeyOrder::PerTask => task as u32,
-                _ => schedule[index % entries],
-            };
-            Some((key * self.set_size..(key + 1) * self.set_size).collect())
+        schedule
+    }
+
+    fn key_source(self) -> impl Fn(usize, usize) -> Option<Vec<u32>> {
+        let (schedule, next) = (self.schedule(), AtomicUsize::new(0));
+        move |task, _| match self.order {
+            KeyOrder::PerTask => Some(vec![task as u32]),
+            _ => Some(vec![schedule[next.fetch_add(1, Relaxed) % schedule.len()]]),
         }
     }
 }
@@ -312,7 +264,7 @@ struct Recorder {
 
 #[derive(Default)]
 struct Task {
-    /// Whether this task's acquire/release pairs are being measured yet. A timed run skips each
+    /// Whether this task's acquire/release pairs are being measured yet. A run skips each
     /// task's first pair, because those are all sent at once in no defined order.
     is_warm: bool,
     overtaken_by_ns: u64,
@@ -322,22 +274,14 @@ struct Task {
 
 impl Recorder {
     fn new(workload: Workload, length: Length) -> Self {
-        let keys = (workload.keys * workload.set_size) as usize;
-        let (is_warm, pairs) = match length {
-            Length::Pairs(pairs) => (true, pairs),
-            Length::Timed { pairs_max, .. } => (false, pairs_max),
-        };
-        let task = |_| Task {
-            is_warm,
-            ..Task::default()
-        };
+        let keys = workload.keys as usize;
         Self {
             checker: ExclusionChecker::new(keys),
-            tasks: (0..workload.tasks).map(task).map(Mutex::new).collect(),
+            tasks: (0..workload.tasks).map(|_| Mutex::default()).collect(),
             latest_sent_ns: (0..keys).map(|_| 0.into()).collect(),
-            measuring: is_warm.into(),
+            measuring: false.into(),
             completed: 0.into(),
-            pairs_left: pairs.into(),
+            pairs_left: length.pairs_max.into(),
             errors: 0.into(),
             errors_max: workload.errors_max,
             first_error: OnceLock::new(),
@@ -365,7 +309,6 @@ impl Recorder {
             for &(latency_ns, overtaken_by_ns) in &self.task(task).samples_ns {
                 latency.add(latency_ns);
                 measured.overtaken += u64::from(overtaken_by_ns > 0);
-                measured.overtaken_beyond_margin += u64::from(overtaken_by_ns > REORDER_MARGIN_NS);
             }
         }
         if latency.count() == 0 {
@@ -379,7 +322,6 @@ impl Recorder {
             pairs_per_s: latency.count() as f64 / elapsed.as_secs_f64(),
             p50_ms: latency.percentile_ms(50.0),
             p99_ms: latency.percentile_ms(99.0),
-            max_ms: latency.max_ms(),
             errors: self.errors.load(Relaxed),
             first_error: self.first_error.get().cloned(),
             ..measured

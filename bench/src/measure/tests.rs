@@ -28,7 +28,7 @@ async fn run(workload: Workload, permits: usize) -> Result<Measured> {
     if permits == 0 {
         client.0.iter().for_each(|semaphore| semaphore.close());
     }
-    let length = Length::Timed {
+    let length = Length {
         warm_up: Duration::from_millis(20),
         window: Duration::from_secs(60),
         pairs_max: 500,
@@ -59,12 +59,12 @@ async fn overlaps_and_errors_abort_the_run() {
 
 #[test]
 fn schedule_is_even_and_seeded() {
-    let schedule = |seed| -> Vec<u32> {
-        let next_keys = Workload::contended(seed).key_source(Length::Pairs(320));
-        std::iter::from_fn(|| next_keys(0, 0)).flatten().collect()
-    };
+    let schedule = |seed| Workload::contended(seed).schedule();
     for key in 0..32 {
-        assert_eq!(schedule(1).iter().filter(|&&it| it == key).count(), 10);
+        assert_eq!(
+            schedule(1).iter().filter(|&&it| it == key).count(),
+            SCHEDULE_PER_KEY
+        );
     }
     assert_eq!(schedule(1), schedule(1));
     assert_ne!(schedule(1), schedule(2));

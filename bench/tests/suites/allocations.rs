@@ -1,6 +1,6 @@
 //! The Raft core must not allocate per batch.
 
-use ticketing_bench::raft_step::{COMPACT_EVERY, FollowerStep, LeaderStep};
+use crate::raft_step::{COMPACT_EVERY, FollowerStep, LeaderStep};
 
 const BATCHES: u64 = 20_000;
 const TOTAL_ALLOCATIONS_MAX: u64 = 64;

@@ -1,5 +1,6 @@
 //! Integration tests of the benchmark tools.
 
 mod allocations;
-mod ceiling;
-mod cli;
+#[path = "../../benches/micro/raft_step.rs"]
+mod raft_step;
+mod throughput;

@@ -6,8 +6,8 @@ use serde_json::Value;
 use ticketing_harness::fake::{FakeServer, grant_all};
 use ticketing_harness::process::binary;
 use ticketing_harness::usage::is_alive;
-use ticketing_harness::{Options, Server, secs, time_limit};
-use ticketing_loadgen::local::Launcher;
+use ticketing_harness::{Cluster, Options, Server, secs, time_limit};
+use ticketing_loadgen::connect::Target;
 
 use crate::{against, assert_stderr, loadgen, parse};
 
@@ -49,9 +49,18 @@ fn sale_survives_failover_and_cleans_up() {
 }
 
 #[test]
+fn failed_start_quotes_the_nodes_log() {
+    let mut cluster = Cluster::create().unwrap();
+    cluster.add_settings("no_such_setting = 1").unwrap();
+    let error = cluster.start_all().unwrap_err();
+    assert!(error.contains("exited during startup"), "{error}");
+    assert!(error.contains("no_such_setting"), "{error}");
+}
+
+#[test]
 fn chaos_kills_only_the_leader() {
-    let cluster = Launcher::new(binary()).cluster().unwrap();
-    let (target, pids) = (&cluster.target, cluster.pids());
+    let cluster = Cluster::start().unwrap();
+    let (target, pids) = (Target::from_cluster(&cluster).unwrap(), cluster.pids());
     let run = |extra: &str| {
         loadgen("steady --rate 200 --warm-up 0 --seconds 2 --wait 3 --lease 5 --json - --chaos")
             .args(["--connect", &target.addresses.join(","), extra])

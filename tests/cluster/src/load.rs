@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use ticketing_bench::published_client::PublishedClient;
 use ticketing_client::Client;
 use ticketing_harness::{Result, TIMEOUT, millis, secs};
 use ticketing_loadgen::checker::{ExclusionChecker, QueueChecker};
@@ -16,6 +15,8 @@ use ticketing_loadgen::engine::{
 };
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
+
+use crate::published_client::PublishedClient;
 
 const MIN_WORK: Duration = Duration::from_secs(1);
 /// Completed operations kept to help diagnose a failure.

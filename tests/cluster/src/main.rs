@@ -8,6 +8,7 @@ mod load;
 mod locks;
 mod network;
 mod nodes;
+mod published_client;
 mod scenarios;
 mod slow_device;
 

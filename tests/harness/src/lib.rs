@@ -1,4 +1,4 @@
-//! The harness shared by all integration and system tests.
+//! The harness shared by all integration and system tests, the benchmarks and `loadgen`.
 //!
 //! - [`Server`] and [`Cluster`] run the `ticketing` binary in a temporary directory.
 //! - [`RawClient`] sends protocol frames, including malformed ones.
@@ -24,6 +24,7 @@ pub mod usage;
 pub use certificate::Certificate;
 pub use cluster::Cluster;
 pub use fake::FakeServer;
+pub use ports::Ports;
 pub use process::{Process, Signal};
 pub use proxy::{FaultProxy, NetworkFault};
 pub use raw::RawClient;

@@ -9,15 +9,17 @@ const RANGE: Range<u16> = 8_200..10_000;
 const BLOCK_LEN: u16 = 10;
 
 /// Nine consecutive free ports on 127.0.0.1.
-pub(crate) struct Ports {
-    pub(crate) first: u16,
+pub struct Ports {
+    /// The lowest of the ports.
+    pub first: u16,
     /// A listener on the port just below this port range, which marks the range as taken for all
     /// other tests and processes.
     _guard: TcpListener,
 }
 
 impl Ports {
-    pub(crate) fn reserve() -> Self {
+    /// Reserves the ports until the result is dropped. Panics if no block is free.
+    pub fn reserve() -> Self {
         let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
         // Probe by connecting, not binding: a child forked by another thread could inherit the
         // bound socket and keep the port busy.

@@ -130,6 +130,13 @@ pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// A command whose process is killed when the spawning thread dies. Requires `setpriv`.
+pub fn dying_with_parent(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "--"]).arg(program);
+    command
+}
+
 /// A [`clean_command`] for the `ticketing` binary.
 pub fn ticketing() -> Command {
     clean_command(binary())

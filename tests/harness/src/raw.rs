@@ -61,6 +61,11 @@ impl RawClient {
         })
     }
 
+    /// The authenticated socket. Replies that were already read from it are lost.
+    pub fn into_stream(self) -> TcpStream {
+        self.stream
+    }
+
     /// Allocates the next request ID.
     pub fn new_id(&mut self) -> u64 {
         let id = self.next_id;

@@ -8,7 +8,6 @@ use std::thread;
 use std::time::Duration;
 
 use clap::{ValueEnum, value_parser};
-use ticketing_bench::published_client::PublishedClient;
 use ticketing_bench::spread;
 use ticketing_client::Client;
 use ticketing_harness::admin::metric;
@@ -20,6 +19,7 @@ use ticketing_loadgen::connect::raise_file_limit;
 use crate::load::{Library, Load, Workload};
 use crate::network;
 use crate::nodes::Cluster;
+use crate::published_client::PublishedClient;
 
 const CLIENTS: usize = 8;
 const WAITERS: usize = 256;

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use ticketing_client::{Client, ConfigFile};
 use ticketing_harness::admin::metric;
+use ticketing_harness::process::dying_with_parent;
 use ticketing_harness::process::stdout_of;
 use ticketing_harness::usage::{anonymous_kib, cpu_time};
 use ticketing_harness::{Result, millis, secs};
 use ticketing_loadgen::connect::raise_file_limit;
 use ticketing_loadgen::latency::Latencies;
-use ticketing_loadgen::local::with_death_signal;
 use ticketing_loadgen::report::Report;
 
 use crate::load::{Load, Workload};
@@ -178,7 +178,7 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
     let mut hosts = Vec::new();
     for first in (0..clients).step_by(CLIENTS_PER_PROCESS) {
         let count = CLIENTS_PER_PROCESS.min(clients - first).to_string();
-        let mut command = with_death_signal("KILL", &this);
+        let mut command = dying_with_parent(&this);
         command.args(["connect", &count]).arg(&config);
         let host = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         hosts.push(host.map_err(|error| error.to_string())?);

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use ticketing_bench::published_client::PublishedClient;
 use ticketing_client::Client;
 use ticketing_harness::TIMEOUT;
 use ticketing_protocol::peer::hello::{
@@ -18,6 +17,7 @@ use ticketing_protocol::peer::{EntryId, Hello, Refusal, Verdict, Versions};
 
 use crate::load::Load;
 use crate::nodes::{Cluster, host};
+use crate::published_client::PublishedClient;
 
 /// The longest that grants may pause: enough for a leadership transfer and a client redirect.
 const GAP_MAX: Duration = Duration::from_secs(1);

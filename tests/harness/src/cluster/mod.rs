@@ -6,8 +6,9 @@ mod replace;
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::sync::Once;
 
 pub use replace::Replacement;
@@ -20,7 +21,9 @@ use crate::process::{binary, clean_command, stdout_of, temp_dir};
 use crate::server::SMALL_SEGMENTS;
 use crate::{Process, RawClient, Result, Signal, millis, try_wait_for};
 
-/// A test cluster whose nodes are addressed by index (slot). All processes are killed on drop.
+const LOG_TAIL_LINES: usize = 40;
+
+/// A cluster whose nodes are addressed by index (slot). All processes are killed on drop.
 pub struct Cluster {
     /// The binary for nodes and commands started from now on.
     pub binary: PathBuf,
@@ -28,6 +31,8 @@ pub struct Cluster {
     pub env: Vec<(String, String)>,
     /// If set, receives the nodes' stdout and stderr instead of their log files.
     pub output: Option<OwnedFd>,
+    /// Whether nodes get their own process group, which keeps a terminal's Ctrl-C from them.
+    pub detached: bool,
     /// The contents of `cluster.json` at creation.
     pub identity: Value,
     nodes: Vec<Node>,
@@ -60,6 +65,18 @@ impl Cluster {
 
     /// Like [`Cluster::create_with`], with another binary.
     pub fn create_by(binary: &Path, flags: &[&str]) -> Result<Self> {
+        let mut cluster = Self::with_defaults(temp_dir(), binary, flags)?;
+        // The default shard count grows with the number of cores, and would exhaust the memlock
+        // limit.
+        cluster.add_settings("shards = 1")?;
+        for node in &cluster.nodes {
+            extend_config(&node.dir, SMALL_SEGMENTS)?;
+        }
+        Ok(cluster)
+    }
+
+    /// Like [`Cluster::create_by`], but in `dir` and with the server's default settings.
+    pub fn with_defaults(dir: TempDir, binary: &Path, flags: &[&str]) -> Result<Self> {
         let ports = Ports::reserve();
         let [client, peer, admin] = [0, 3, 6].map(|offset| (ports.first + offset).to_string());
         let args = [
@@ -70,14 +87,8 @@ impl Cluster {
             "--admin-port",
             &admin,
         ];
-        let mut cluster = Self::init(binary, 3, &[&args, flags].concat())?;
+        let mut cluster = Self::init_in(dir, binary, 3, &[&args, flags].concat())?;
         cluster._ports = Some(ports);
-        // The default shard count grows with the number of cores, and would exhaust the memlock
-        // limit.
-        cluster.add_settings("shards = 1")?;
-        for node in &cluster.nodes {
-            extend_config(&node.dir, SMALL_SEGMENTS)?;
-        }
         Ok(cluster)
     }
 
@@ -90,7 +101,10 @@ impl Cluster {
 
     /// Runs `cluster init` with the extra `args`, without starting any node.
     pub fn init(binary: &Path, nodes: usize, args: &[&str]) -> Result<Self> {
-        let dir = temp_dir();
+        Self::init_in(temp_dir(), binary, nodes, args)
+    }
+
+    fn init_in(dir: TempDir, binary: &Path, nodes: usize, args: &[&str]) -> Result<Self> {
         let root = dir.path().join("cluster");
         let init = ["cluster", "init", "--nodes", &nodes.to_string(), "--dir"];
         stdout_of(clean_command(binary).args(init).arg(&root).args(args))?;
@@ -106,6 +120,7 @@ impl Cluster {
             binary: binary.to_owned(),
             env: Vec::new(),
             output: None,
+            detached: false,
             nodes: nodes.collect(),
             identity,
             started_dirs: Vec::new(),
@@ -190,12 +205,26 @@ impl Cluster {
 
     /// Starts every node, and waits until all of them accept clients and one leads.
     pub fn start_all(&mut self) -> Result {
+        self.start_unless(|| false)
+    }
+
+    /// Like [`Cluster::start_all`], but fails as soon as `is_canceled` returns true.
+    pub fn start_unless(&mut self, is_canceled: impl Fn() -> bool) -> Result {
         (0..self.slots()).try_for_each(|slot| self.spawn(slot))?;
-        (0..self.slots()).try_for_each(|slot| self.wait_listening(slot))?;
-        self.wait_until("a leader is ready", || {
+        let mut closed = self.client_addresses();
+        let started = try_wait_for("all nodes accept clients and a leader is ready", || {
+            if is_canceled() {
+                return Some(Err("the start was canceled".to_owned()));
+            }
+            if let Some(slot) = (0..self.slots()).find(|&slot| !self.is_running(slot)) {
+                return Some(Err(format!("slot {slot} exited during startup")));
+            }
+            closed.retain(|address| TcpStream::connect(address).is_err());
             let mut statuses = (0..self.slots()).filter_map(|slot| self.status(slot));
-            statuses.any(|status| status["cluster"]["is_ready"] == true)
-        })
+            let is_ready = |status: Value| status["cluster"]["is_ready"] == true;
+            (closed.is_empty() && statuses.any(is_ready)).then_some(Ok(()))
+        });
+        started.flatten().map_err(|error| error + &self.log_tails())
     }
 
     /// Holds the first election, which needs every node, and stops the nodes again.
@@ -238,6 +267,9 @@ impl Cluster {
             .args(["serve", "--config"])
             .arg(dir.join("ticketing.toml"));
         command.envs(self.env.iter().cloned());
+        if self.detached {
+            command.process_group(0);
+        }
         Ok(Process::spawn(command.stdout(output()?).stderr(output()?)))
     }
 
@@ -254,6 +286,11 @@ impl Cluster {
             .as_ref()
             .expect("node is running")
             .pid()
+    }
+
+    /// The process IDs in slot order. Every node must be running.
+    pub fn pids(&self) -> Vec<u32> {
+        (0..self.slots()).map(|slot| self.pid(slot)).collect()
     }
 
     /// Sends `signal` to a node without waiting for its effect.
@@ -277,11 +314,16 @@ impl Cluster {
 
     /// Runs `ticketing ARGS` with the admin token and returns its stdout.
     pub fn command(&self, args: &[&str]) -> Result<String> {
-        stdout_of(
-            clean_command(&self.binary)
-                .args(args)
-                .env("TICKETING_ADMIN_TOKEN", self.token("admin")),
-        )
+        stdout_of(&mut self.admin_command(args))
+    }
+
+    /// Like [`Cluster::command`], but leaves running it to the caller.
+    pub fn admin_command(&self, args: &[&str]) -> Command {
+        let mut command = clean_command(&self.binary);
+        command
+            .args(args)
+            .env("TICKETING_ADMIN_TOKEN", self.token("admin"));
+        command
     }
 
     /// Requests a leadership transfer and returns the command's output or error message.
@@ -376,13 +418,13 @@ impl Cluster {
 
     /// Prints the tail of every node's output. Later calls do nothing.
     pub fn print_logs(&self) {
-        self.logs_printed.call_once(|| {
-            for (dir, log) in self.logs() {
-                let lines: Vec<&str> = log.lines().collect();
-                let tail = lines[lines.len().saturating_sub(40)..].join("\n");
-                println!("--- tail of {}/log.txt\n{tail}", dir.display());
-            }
-        });
+        self.logs_printed
+            .call_once(|| println!("{}", self.log_tails()));
+    }
+
+    /// The tail of every node's output, for appending to an error message.
+    pub fn log_tails(&self) -> String {
+        self.started_dirs.iter().map(|dir| log_tail(dir)).collect()
     }
 }
 
@@ -392,6 +434,14 @@ impl Drop for Cluster {
             self.print_logs();
         }
     }
+}
+
+/// The last lines of `log.txt` in `dir`, after a line break and a heading.
+pub fn log_tail(dir: &Path) -> String {
+    let log = read_log(dir);
+    let lines: Vec<&str> = log.lines().collect();
+    let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+    format!("\n--- tail of {}/log.txt\n{tail}", dir.display())
 }
 
 /// Applies `(old, new)` text replacements to the config in `dir`. Fails if `old` is missing.

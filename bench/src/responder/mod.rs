@@ -1,9 +1,12 @@
-//! The minimal benchmark server's epoll loop: read all input, apply it to the lock table, then
-//! write once per connection.
+//! An in-memory lock server that shows the most that a client and the kernel can achieve.
+//!
+//! It has wait queues, but no disk, replication, leases, timeouts or key sets. One epoll loop reads
+//! all input, applies it to the lock table, and then writes once per connection.
+
+mod table;
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};
-use std::path::Path;
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
@@ -14,10 +17,9 @@ use ticketing_protocol::handshake::{
 use ticketing_protocol::limits::REQUEST_FRAME_MAX;
 use ticketing_protocol::{Parsed, Refused, Reply, Request, parse_request};
 
-use super::log::Log;
-use super::table::{ConnId, Table};
+use table::{ConnId, Table};
 
-const CONNECTIONS_MAX: usize = 1_024;
+const CONNECTIONS_MAX: usize = 4_096;
 const EVENTS_MAX: usize = 256;
 const READ_MAX: usize = 256 * 1024;
 /// A client with more unread output than this is disconnected.
@@ -31,8 +33,15 @@ const _: () = assert!(AUTH_LEN <= REQUEST_FRAME_MAX);
 
 const LISTENER: Token = Token(usize::MAX);
 
-/// A minimal lock server that gives an upper bound on a client's throughput.
-pub struct Ceiling {
+/// Starts a responder on loopback, in a thread that lasts as long as this process.
+pub fn spawn() -> io::Result<SocketAddr> {
+    let responder = Responder::bind(([127, 0, 0, 1], 0).into())?;
+    let address = responder.listener.local_addr()?;
+    std::thread::spawn(move || responder.run().expect("poll the responder's sockets"));
+    Ok(address)
+}
+
+struct Responder {
     poll: Poll,
     listener: TcpListener,
     conns: Slab<Conn>,
@@ -42,8 +51,6 @@ pub struct Ceiling {
     scratch: Box<[u8]>,
     /// Connections with pending output, without duplicates.
     dirty: Vec<usize>,
-    log: Option<Log>,
-    needs_sync: bool,
 }
 
 struct Conn {
@@ -61,18 +68,13 @@ struct Conn {
 
 struct Closed;
 
-impl Ceiling {
-    /// Listens on `addr`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the address cannot be bound.
-    pub fn bind(addr: SocketAddr) -> io::Result<Ceiling> {
+impl Responder {
+    fn bind(addr: SocketAddr) -> io::Result<Responder> {
         let poll = Poll::new()?;
         let mut listener = TcpListener::bind(addr)?;
         poll.registry()
             .register(&mut listener, LISTENER, Interest::READABLE)?;
-        Ok(Ceiling {
+        Ok(Responder {
             poll,
             listener,
             conns: Slab::new(),
@@ -81,36 +83,10 @@ impl Ceiling {
             last_generation: 0,
             scratch: vec![0; SCRATCH].into(),
             dirty: Vec::new(),
-            log: None,
-            needs_sync: false,
         })
     }
 
-    /// Makes each loop iteration sync one block to a file in `dir` before replying.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file system does not support direct I/O.
-    pub fn with_log(mut self, dir: &Path) -> io::Result<Ceiling> {
-        self.log = Some(Log::new(dir)?);
-        Ok(self)
-    }
-
-    /// The listening address.
-    ///
-    /// # Errors
-    ///
-    /// Returns any socket error.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
-    }
-
-    /// Serves forever.
-    ///
-    /// # Errors
-    ///
-    /// Fails if polling or the log fails. A connection error closes only that connection.
-    pub fn run(mut self) -> io::Result<()> {
+    fn run(mut self) -> io::Result<()> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         loop {
             match self.poll.poll(&mut events, None) {
@@ -130,11 +106,6 @@ impl Ceiling {
                 if event.is_readable() && self.read(index, closing).is_err() {
                     self.close(index);
                 }
-            }
-            if std::mem::take(&mut self.needs_sync)
-                && let Some(log) = &mut self.log
-            {
-                log.append()?;
             }
             self.write_all();
         }
@@ -235,7 +206,6 @@ impl Ceiling {
                 Parsed::Malformed(_) => return Err(Closed),
                 Parsed::Frame { request, consumed } => {
                     used += consumed;
-                    self.needs_sync = true;
                     apply(
                         &mut self.table,
                         &mut self.conns,

@@ -1,4 +1,4 @@
-//! The lock table of the minimal server used to measure a client's maximum throughput.
+//! The responder's lock table.
 
 use std::collections::VecDeque;
 

@@ -6,10 +6,9 @@ use hex::FromHex;
 use published::{
     BrokerMode, ReleaseOutcome, Ticket, TicketBroker, TicketError, TicketSet, TlsMode,
 };
+use ticketing_bench::Result;
 use ticketing_loadgen::connect::{Held, Target};
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Outcome, Params};
-
-use crate::Result;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -1,0 +1,108 @@
+//! Writes the results into the documentation. Paths are relative to the repository's root.
+
+use std::fs;
+
+use clap::ValueEnum;
+use ticketing_bench::Result;
+use ticketing_bench::sizing;
+use ticketing_bench::throughput::Load::Pipelined;
+use ticketing_bench::throughput::{cost_table, median_of, rate_table};
+use ticketing_loadgen::plot::{Axis, BarChart};
+
+use crate::failover::Fault;
+use crate::report::{Report, cell};
+use crate::systems::{Load, System};
+
+const PAGE: &str = "docs/reference/benchmarks.md";
+const GUIDE: &str = "docs/guide/sizing.md";
+const CHART: &str = "docs/images/compare.svg";
+const CHART_WIDTH: u32 = 860;
+const END: &str = "<!-- end -->";
+
+pub fn write(report: &Report) -> Result<()> {
+    let (trials, stamp) = (report.trials(), report.stamp());
+    if trials.is_empty() {
+        return Err("there are no throughput results to publish; use --publish --resume".into());
+    }
+    fs::write(CHART, chart(report).svg(CHART_WIDTH)?)?;
+    let image = "\n![Throughput by system and load](../images/compare.svg)\n";
+    let rounds = format!("\nRounds: {}.\n", report.throughput.len());
+    replace(PAGE, "stamp", &stamp)?;
+    replace(
+        PAGE,
+        "throughput",
+        &(rate_table(&trials, false).0 + &rounds),
+    )?;
+    replace(PAGE, "cpu", &cost_table(&trials, |it| it.own))?;
+    replace(PAGE, "comparison", &(report.comparison_table().0 + image))?;
+    replace(PAGE, "failover", &report.failover_table())?;
+    replace(
+        GUIDE,
+        "costs",
+        &(sizing::cost_table(&trials) + "\n" + &stamp),
+    )?;
+    replace(GUIDE, "projection", &sizing::projection_table(&trials))?;
+    replace("README.md", "summary", &(summary(report) + "\n" + &stamp))
+}
+
+/// Replaces the text between the marker `name` and the next end marker.
+fn replace(path: &str, name: &str, content: &str) -> Result<()> {
+    let text = fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
+    let start = format!("<!-- generated: {name} -->");
+    let missing = || format!("{path} lacks `{start}` or its `{END}`");
+    let (before, rest) = text.split_once(&start).ok_or_else(missing)?;
+    let (_, after) = rest.split_once(END).ok_or_else(missing)?;
+    Ok(fs::write(
+        path,
+        format!("{before}{start}\n{content}{END}{after}"),
+    )?)
+}
+
+fn summary(report: &Report) -> String {
+    let names = System::CLUSTERS.map(System::name).join(" | ");
+    let mut table = format!("| 3 nodes, default settings | {names} |\n|---|--:|--:|--:|\n");
+    let mut row = |label: &str, value: &dyn Fn(System) -> Option<f64>| {
+        let cells = System::CLUSTERS.map(value).map(cell).join(" | ");
+        table += &format!("| {label} | {cells} |\n");
+    };
+    let pipelined = median_of(&report.trials(), Pipelined, |it| it.own.pairs_per_s);
+    let production = |system, figure| report.median(system, Load::Production, figure);
+    let stall = |system, fault| Some(report.stalls_ms(system, fault)?[1]);
+    row(
+        "pairs/s, pipelined: a raw client, no TLS, 4,096 uncontended keys",
+        &|system| (system == System::Ticketing).then_some(pipelined),
+    );
+    row(
+        "pairs/s, production profile: TLS, 1,000 clients, skewed keys",
+        &|system| production(system, |it| it.pairs_per_s),
+    );
+    row("its p50 latency, ms", &|system| {
+        production(system, |it| it.p50_ms)
+    });
+    row(
+        "its p99 latency (waiting for the hottest key), ms",
+        &|system| production(system, |it| it.p99_ms),
+    );
+    row(
+        "stall of a key with 256 waiters when the leader is killed, ms",
+        &|system| stall(system, Fault::Kill),
+    );
+    row("the same when the leader freezes, ms", &|system| {
+        stall(system, Fault::Freeze)
+    });
+    table
+}
+
+fn chart(report: &Report) -> BarChart {
+    let groups = Load::value_variants().iter().filter_map(|&load| {
+        let rates = System::CLUSTERS.map(|system| report.median(system, load, |it| it.pairs_per_s));
+        let is_measured = rates.iter().any(Option::is_some);
+        is_measured.then(|| (load.name().to_owned(), rates.to_vec()))
+    });
+    BarChart {
+        title: format!("Throughput of three nodes, commit {}", report.commit),
+        axis: Axis::linear("pairs/s"),
+        series: System::CLUSTERS.map(|it| it.name().to_owned()).to_vec(),
+        groups: groups.collect(),
+    }
+}
