@@ -81,7 +81,7 @@ pub const PEER_READ_BYTES: usize = 64 << 10;
 /// Bytes read from one peer before its task yields to the others.
 pub const PEER_YIELD_BYTES: usize = 1 << 20;
 
-/// Maximum peer events per Raft loop iteration, so that a flood cannot starve other work.
+/// Maximum peer events per turn of the replica, so that a flood cannot starve other work.
 pub const PEER_EVENTS_PER_TURN: usize = 256;
 
 /// A node accepts leadership transfers only after its client port has been open this long. Until
@@ -180,13 +180,13 @@ pub const DISK_TIMEOUT_MS_DEFAULT: u64 = 700;
 /// The nodes compare hashes of their lock state once per this many log entries.
 pub const STATE_HASH_EVERY: u64 = 65_536;
 
-/// How often the Raft loop publishes the cluster state for the admin server.
+/// How often the replica publishes the cluster state for the admin server.
 pub const PUBLISH_CLUSTER_MS: u64 = 50;
 
 /// How often a leader that is drained for maintenance retries transferring its leadership.
 pub const DRAIN_RETRY_MS: u64 = 2_000;
 
-/// How long the admin server waits for the Raft loop to accept a command.
+/// How long the admin server waits for the replica to accept a command.
 pub const ADMIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a request is held back while a new leader becomes ready or leadership is transferred.
@@ -373,7 +373,7 @@ pub const CLIENT_YIELD_READS: usize = 32;
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
 
-/// Capacity of the channel from the shards to the Raft loop. Each message holds at most about
+/// Capacity of the channel from the shards to the replica. Each message holds at most about
 /// [`PROPOSAL_BYTES_WAITING`], so this bounds the backlog when the disk hangs.
 pub const PROPOSAL_MESSAGES: usize = 64;
 
@@ -385,7 +385,7 @@ pub const FORWARD_WAITING_ACQUIRES: usize = 8_192;
 /// are still proposed.
 pub const PROPOSAL_BYTES_WAITING: usize = 1024 * 1024;
 
-/// The most proposal bytes that the Raft loop buffers. Above this it stops reading from the shards,
+/// The most proposal bytes that the replica buffers. Above this it stops reading from the shards,
 /// which slows them down.
 pub const CONSENSUS_BYTES_WAITING: usize = 4 * 1024 * 1024;
 
@@ -410,7 +410,7 @@ pub const RECENT_OVERHEAD_BYTES: usize = 128;
 /// Maximum number of committed log entries sent to a shard in one message.
 pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 
-/// Capacity of the channel from the Raft loop to a shard.
+/// Capacity of the channel from the replica to a shard.
 pub const COMMITTED_MESSAGES_WAITING: usize = 64;
 
 /// Memory for committed entries that do not fit in that channel, per shard. At this limit, dispatch

@@ -1,4 +1,4 @@
-//! Authenticates admin commands, writes them to the audit log, and forwards them to the Raft loop
+//! Authenticates admin commands, writes them to the audit log, and forwards them to the replica
 //! or a shard.
 
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ const DISABLED: &str = "admin commands are disabled because the node has no admi
 /// State of the `/commands` route.
 #[derive(Debug)]
 pub struct CommandHandler {
-    /// Sends admin commands to the Raft loop.
+    /// Sends admin commands to the replica.
     pub to_replica: Sender<ToReplica>,
     pub shards: Shards,
     pub token: Shared<Token>,

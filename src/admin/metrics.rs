@@ -189,7 +189,7 @@ impl Snapshot {
             ),
             (
                 "executor_stalls",
-                "Times a shard or the Raft loop made no progress for two seconds",
+                "Times a shard or the replica made no progress for two seconds",
                 view.stalls.total.get(),
             ),
             (

@@ -43,9 +43,9 @@ pub struct NodeView {
 pub struct Channels {
     /// Each shard's inbox for messages from other shards.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// The channels that carry committed entries from the Raft loop to each shard.
+    /// The channels that carry committed entries from the replica to each shard.
     pub committed: Vec<Sender<FromReplica>>,
-    /// The channel from the shards to the Raft loop.
+    /// The channel from the shards to the replica.
     pub to_replica: Sender<ToReplica>,
 }
 

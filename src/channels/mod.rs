@@ -119,7 +119,7 @@ impl<T> Receiver<T> {
     /// Blocks until the next item arrives, or returns `None` once all senders are dropped. Not for
     /// async tasks. The thread sleeps at once, because spinning would take CPU from the senders.
     #[must_use]
-    pub fn recv_parked(&self, doorbell: &Doorbell) -> Option<T> {
+    pub fn recv_blocking(&self, doorbell: &Doorbell) -> Option<T> {
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
         let mut cx = Context::from_waker(&waker);
         loop {
@@ -234,10 +234,10 @@ mod tests {
             }
         });
         for next in 0..ITEMS {
-            assert_eq!(receiver.recv_parked(&doorbell), Some(next));
+            assert_eq!(receiver.recv_blocking(&doorbell), Some(next));
         }
         assert_eq!(
-            receiver.recv_parked(&doorbell),
+            receiver.recv_blocking(&doorbell),
             None,
             "recv should return None once the sender is dropped"
         );

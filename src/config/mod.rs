@@ -522,7 +522,7 @@ fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
     u16::try_from(shards).unwrap_or(u16::MAX)
 }
 
-/// The default number of shards, which leaves one core free for the Raft loop.
+/// The default number of shards, which leaves one core free for the replica.
 fn default_shards(cores: usize) -> usize {
     (cores - 1).clamp(1, limits::SHARDS_DEFAULT_MAX)
 }

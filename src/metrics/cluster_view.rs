@@ -1,4 +1,4 @@
-//! The cluster state that the Raft loop publishes for the admin server.
+//! The cluster state that the replica publishes for the admin server.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -64,7 +64,7 @@ pub struct LeaderChange {
     pub term: u64,
 }
 
-/// The latest cluster status, written by the Raft loop and read by the admin server.
+/// The latest cluster status, written by the replica and read by the admin server.
 #[derive(Debug, Default)]
 pub struct ClusterView(Mutex<Published>);
 

@@ -181,7 +181,7 @@ impl ShardCounters {
     }
 }
 
-/// The metrics of the Raft loop and its log.
+/// The metrics of the replica and its log.
 #[derive(Debug, Default)]
 pub struct ReplicaCounters {
     /// This node's problems.
@@ -232,7 +232,7 @@ pub struct ReplicaCounters {
     /// Size of the newest snapshot, in bytes.
     pub snapshot_bytes: Counter,
     /// Iterations of the main loop, for the watchdog.
-    pub rounds: Counter,
+    pub turns: Counter,
 }
 
 impl ReplicaCounters {

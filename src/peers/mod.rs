@@ -81,7 +81,7 @@ pub struct Setup {
     pub doorbell: Arc<Doorbell>,
 }
 
-/// An event from a peer connection, to be handled by the Raft loop.
+/// An event from a peer connection, to be handled by the replica.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,

@@ -505,7 +505,7 @@ impl Replica {
         if refusal != self.flags.log_refusal() {
             self.flags.set_log_refusal(refusal);
         }
-        counters.rounds.add(1);
+        counters.turns.add(1);
         counters.term.set(core.term().0);
         counters.last_index.set(core.last_index().0);
         counters.persisted_index.set(core.persisted().0);

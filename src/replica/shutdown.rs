@@ -12,9 +12,9 @@ pub(super) struct Shutdown {
     transfer: Transfer,
     // How many shards have no proposals in flight.
     drained: usize,
-    // How many shards have reported being idle in this round.
+    // How many shards have reported being idle since the last request.
     idle: usize,
-    // Whether any of those shards had done work since the previous round.
+    // Whether any of those shards had done work since its previous report.
     any_active: bool,
 }
 

@@ -51,7 +51,7 @@ fn no_wake_up_from_another_thread_is_lost() {
         let (request_tx, request_rx) = channel::<u32>(1, &there);
         let (reply_tx, reply_rx) = channel::<u32>(1, &back);
         std::thread::spawn(move || {
-            while let Some(number) = request_rx.recv_parked(&there) {
+            while let Some(number) = request_rx.recv_blocking(&there) {
                 assert_eq!(reply_tx.try_send(number), Ok(()));
             }
         });

@@ -15,31 +15,31 @@ use crate::metrics::counters::{ReplicaCounters, ShardCounters, StallCounters};
 use crate::metrics::health::Problem;
 use crate::runtime::logging::LossReporter;
 
-/// Something that counts the rounds of an executor's main loop.
-pub trait Rounds: Send + Sync {
+/// Something that counts the turns of an executor's main loop.
+pub trait Turns: Send + Sync {
     /// The number of main loop iterations so far.
-    fn rounds(&self) -> u64;
+    fn turns(&self) -> u64;
 }
 
-impl Rounds for ShardCounters {
-    fn rounds(&self) -> u64 {
+impl Turns for ShardCounters {
+    fn turns(&self) -> u64 {
         self.turns.get()
     }
 }
 
-impl Rounds for ReplicaCounters {
-    fn rounds(&self) -> u64 {
-        self.rounds.get()
+impl Turns for ReplicaCounters {
+    fn turns(&self) -> u64 {
+        self.turns.get()
     }
 }
 
-/// The watchdog's state for detecting a stall in one shard's main loop or in the Raft loop.
+/// The watchdog's state for detecting a stall in one shard's main loop or in the replica.
 pub struct ExecutorProbe {
     name: String,
     executor: Waker,
     doorbell: Arc<Doorbell>,
-    rounds: Arc<dyn Rounds>,
-    rounds_seen: u64,
+    turns: Arc<dyn Turns>,
+    turns_seen: u64,
     // Consecutive checks without progress. Counting checks instead of time keeps a suspended and
     // resumed process from looking stalled.
     missed_checks: u32,
@@ -52,26 +52,26 @@ impl ExecutorProbe {
         name: &str,
         executor: &Waker,
         doorbell: Arc<Doorbell>,
-        rounds: Arc<dyn Rounds>,
+        turns: Arc<dyn Turns>,
     ) -> Self {
         Self {
             name: name.to_owned(),
             executor: executor.clone(),
             doorbell,
-            rounds_seen: rounds.rounds(),
-            rounds,
+            turns_seen: turns.turns(),
+            turns,
             missed_checks: 0,
         }
     }
 
     fn check(&mut self, stalls: &StallCounters) {
-        let rounds = self.rounds.rounds();
-        if rounds != self.rounds_seen {
+        let turns = self.turns.turns();
+        if turns != self.turns_seen {
             if self.is_stalled() {
                 stalls.current.set(stalls.current.get() - 1);
                 tracing::warn!(executor = self.name, "executor recovered");
             }
-            self.rounds_seen = rounds;
+            self.turns_seen = turns;
             self.missed_checks = 0;
         } else if self.is_stalled() {
             // Stop waking a stalled executor: each pending wake-up holds a task reference, and

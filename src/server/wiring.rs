@@ -245,7 +245,7 @@ impl Wiring {
         (running, probes)
     }
 
-    /// Builds the cluster settings for the Raft loop; `None` for a standalone node.
+    /// Builds the cluster settings for the replica; `None` for a standalone node.
     fn cluster_setup(
         &self,
         config: &Config,

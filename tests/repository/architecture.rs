@@ -188,7 +188,7 @@ fn imports_go_one_way() {
             );
         }
     }
-    // The shard and Raft loop (`replica`) modules must communicate only through channels.
+    // The shard and replica modules must communicate only through channels.
     for (path, word) in [("src/shard", "replica"), ("src/replica", "shard")] {
         for (file, code) in code_of(path) {
             let import = format!("crate::{word}");

@@ -41,7 +41,7 @@ fn between_threads(messages: u64) -> Duration {
     });
     for number in 0..messages {
         assert_eq!(
-            receiver.recv_parked(&doorbell),
+            receiver.recv_blocking(&doorbell),
             Some(number),
             "messages must arrive in order"
         );
