@@ -69,6 +69,8 @@ impl Cluster {
         // The default shard count grows with the number of cores, and would exhaust the memlock
         // limit.
         cluster.add_settings("shards = 1")?;
+        // Otherwise a busy test machine would make the leader shed acquires.
+        cluster.add_settings("limits.queue_delay_ms = 60000")?;
         for node in &cluster.nodes {
             extend_config(&node.dir, SMALL_SEGMENTS)?;
         }
