@@ -30,7 +30,7 @@ define_steps() {
 	local name
 	for name in lint test test-clients sim sim-mutants powercut demo; do step "$name" "$name"; done
 	step fuzz fuzz FUZZ_SECONDS=10
-	step bench-throughput bench SUITE=throughput 'ARGS=--rounds 1 --seconds 1'
+	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1'
 	while read -r name; do
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
 	done < <(sed -n 's/^\([a-z0-9-]*\)).*/\1/p' scripts/system-test.sh)
