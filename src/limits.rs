@@ -11,10 +11,11 @@ use std::time::Duration;
 /// Shards per node.
 pub const SHARDS: RangeInclusive<usize> = 1..=64;
 
-/// Upper bound of the default shard count. This many shards can saturate the consensus executor
-/// (`docs/guide/sizing.md`), and they keep a local cluster within the default memlock limit
-/// ([`MEMLOCK_USUAL_BYTES`]).
-pub const SHARDS_DEFAULT_MAX: usize = 4;
+/// Upper bound of the default shard count. Half as many saturate consensus if clients pipeline, but
+/// with one request per connection the shards are the limit (`docs/guide/sizing.md`).
+pub const SHARDS_DEFAULT_MAX: usize = 8;
+/// The same under a memlock limit below [`MEMLOCK_LARGE_BYTES`], which local clusters must share.
+pub const SHARDS_DEFAULT_MAX_LOW_MEMLOCK: usize = 4;
 
 /// Concurrent admin connections. At the limit, a new one evicts the one that has been idle longest.
 pub const ADMIN_CONNECTIONS: usize = 64;
@@ -235,7 +236,8 @@ pub const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 // `make test` needs two default three-node clusters to fit within the default memlock limit.
 const _: () = assert!(
-    2 * 3 * (SHARDS_DEFAULT_MAX as u64 + 1) * MEMLOCK_PER_EXECUTOR_BYTES <= MEMLOCK_USUAL_BYTES
+    2 * 3 * (SHARDS_DEFAULT_MAX_LOW_MEMLOCK as u64 + 1) * MEMLOCK_PER_EXECUTOR_BYTES
+        <= MEMLOCK_USUAL_BYTES
 );
 
 /// Threads per executor: its own, and glommio's blocking thread.

@@ -11,7 +11,7 @@ use ticketing_raftlog::Durability;
 
 use crate::address::Address;
 use crate::limits;
-use crate::runtime::allowed_cores;
+use crate::runtime::{allowed_cores, memlock_bytes};
 use crate::security::certificate::Expiry;
 use crate::security::files;
 use crate::security::tls::{Acceptor, PeerTls};
@@ -511,7 +511,7 @@ fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
 }
 
 fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
-    let shards = configured.map_or_else(|| default_shards(cores()), usize::from);
+    let shards = configured.map_or_else(|| default_shards(cores(), memlock_bytes()), usize::from);
     if !limits::SHARDS.contains(&shards) {
         problems.push(format!(
             "shards = {shards}: must be {} to {}",
@@ -523,8 +523,12 @@ fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
 }
 
 /// The default number of shards, which leaves one core free for the replica.
-fn default_shards(cores: usize) -> usize {
-    (cores - 1).clamp(1, limits::SHARDS_DEFAULT_MAX)
+fn default_shards(cores: usize, memlock_bytes: Option<u64>) -> usize {
+    let max = match memlock_bytes {
+        Some(..limits::MEMLOCK_LARGE_BYTES) => limits::SHARDS_DEFAULT_MAX_LOW_MEMLOCK,
+        _ => limits::SHARDS_DEFAULT_MAX,
+    };
+    (cores - 1).clamp(1, max)
 }
 
 fn tls(files: Option<FileTls>, base: &Path, problems: &mut Vec<String>) -> Option<Acceptor> {

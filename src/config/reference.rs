@@ -88,8 +88,11 @@ fn top() -> Section {
                 &limits::SHARDS,
                 &format!(
                     "Number of shards: threads that each serve part of the connections and keys. \
-                     The default is the number of cores minus one, capped at {}.",
-                    limits::SHARDS_DEFAULT_MAX
+                     The default is the number of cores minus one, capped at {}, or at {} if the \
+                     memlock limit is below {} MiB.",
+                    limits::SHARDS_DEFAULT_MAX,
+                    limits::SHARDS_DEFAULT_MAX_LOW_MEMLOCK,
+                    limits::MEMLOCK_LARGE_BYTES >> 20
                 ),
             ),
             optional(

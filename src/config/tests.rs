@@ -220,7 +220,13 @@ fn pinned_executors_get_one_allowed_core_each() {
 
 #[test]
 fn the_default_shard_count_leaves_a_core_for_consensus_and_is_capped() {
-    assert_eq!([1, 2, 4, 5, 64].map(default_shards), [1, 1, 3, 4, 4]);
+    let shards = |memlock_bytes| [1, 2, 5, 8, 64].map(|cores| default_shards(cores, memlock_bytes));
+    assert_eq!(shards(None), [1, 1, 4, 7, 8]);
+    assert_eq!(shards(Some(limits::MEMLOCK_LARGE_BYTES)), [1, 1, 4, 7, 8]);
+    assert_eq!(
+        shards(Some(limits::MEMLOCK_LARGE_BYTES - 1)),
+        [1, 1, 4, 4, 4]
+    );
 }
 
 #[test]

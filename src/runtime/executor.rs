@@ -111,6 +111,14 @@ pub fn is_memlock_exempt() -> bool {
         && capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK))
 }
 
+/// The memlock limit that applies to this process's io_uring instances, if any.
+#[must_use]
+pub fn memlock_bytes() -> Option<u64> {
+    getrlimit(Resource::Memlock)
+        .current
+        .filter(|_| !is_memlock_exempt())
+}
+
 /// Whether a panic on this thread will be caught and turned into an error. If so, the panic hook
 /// must not exit the process.
 #[must_use]
@@ -166,11 +174,10 @@ pub async fn yield_to_reactor() {
 
 fn build(placement: &Placement) -> io::Result<LocalExecutor> {
     let built = catch_panic(|| {
-        let memlock_bytes = getrlimit(Resource::Memlock).current;
         // Keep the default preemption interval. With a short interval, glommio can go to sleep
         // while tasks are still runnable.
         LocalExecutorBuilder::new(placement.clone())
-            .ring_depth(ring_depth(memlock_bytes.filter(|_| !is_memlock_exempt())))
+            .ring_depth(ring_depth(memlock_bytes()))
             .io_memory(IO_BUFFER_BYTES)
             .make()
     });

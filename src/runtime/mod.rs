@@ -21,8 +21,8 @@ use glommio::timer::Timer;
 
 pub use cores::allowed_cores;
 pub use executor::{
-    Executor, is_catching_panic, is_memlock_exempt, probe_io_uring, register_membarrier,
-    spawn_local, yield_to_reactor,
+    Executor, is_catching_panic, is_memlock_exempt, memlock_bytes, probe_io_uring,
+    register_membarrier, spawn_local, yield_to_reactor,
 };
 pub use file::DirectFile;
 pub use glommio::timer::sleep;
