@@ -44,7 +44,7 @@ pub(super) struct Snapshots {
     // Disk space set aside for taking a snapshot on a full disk.
     reserve: Reserve,
     retry_ms: u64,
-    // A lagging peer needs a snapshot.
+    // A lagging peer needs a snapshot, or the last one failed.
     wanted: bool,
     // The newest snapshot's last entry, if that snapshot must be written again.
     damaged: Option<EntryId>,
@@ -265,7 +265,7 @@ impl Snapshots {
                 if current.uses_reserve {
                     *space = DiskSpace::Exhausted;
                 }
-                self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
+                (self.retry_ms, self.wanted) = (now_ms + SNAPSHOT_RETRY_MS, true);
                 self.state = State::Discarding(current.shards_left);
             }
             Err(error) => return Err(disk_error(&error, "writing a snapshot")),
