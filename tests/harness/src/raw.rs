@@ -297,10 +297,8 @@ impl RawClient {
 
     /// Closes the connection with a TCP reset.
     pub fn reset(self) {
-        let socket = socket2::Socket::from(self.stream);
-        socket
-            .set_linger(Some(Duration::ZERO))
-            .expect("set socket option");
+        // Closing would have no effect while another test's forked child still shares the socket.
+        rustix::net::connect_unspec(&self.stream).expect("disconnect");
     }
 }
 
