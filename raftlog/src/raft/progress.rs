@@ -55,6 +55,8 @@ pub(super) struct SnapshotSend {
     pub(super) offset: u64,
     /// The time of the last chunk or reply.
     pub(super) last_activity_ms: u64,
+    /// Whether the last chunk sent was an empty one, which requests the peer's progress.
+    pub(super) is_probing: bool,
 }
 
 impl Progress {

@@ -123,7 +123,8 @@ impl Core {
             State::Stream => {}
             State::Snapshot(sending) => {
                 if now_ms.saturating_sub(sending.last_activity_ms) >= stuck_ms {
-                    self.resume_snapshot(pos, outputs);
+                    // The chunk may only be slow. Sending it again would clog a slow link.
+                    self.send_chunk(pos, 0, outputs);
                 }
             }
         }

@@ -118,28 +118,29 @@ impl Core {
             config: *entry,
             offset: 0,
             last_activity_ms: self.now_ms,
+            is_probing: false,
         });
-        self.send_chunk(pos, outputs);
+        self.send_chunk(pos, SNAPSHOT_CHUNK_BYTES, outputs);
     }
 
-    /// Resumes a stalled snapshot transfer. If nothing was transferred yet, switches to the newest
+    /// Resumes a transfer after a reconnect. If nothing was transferred yet, switches to the newest
     /// snapshot, because the log entries that follow the old snapshot may be gone.
     pub(super) fn resume_snapshot(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         match self.state.peers()[pos].state {
             State::Snapshot(sending) if sending.offset == 0 => self.begin_snapshot(pos, outputs),
-            _ => self.send_chunk(pos, outputs),
+            _ => self.send_chunk(pos, SNAPSHOT_CHUNK_BYTES, outputs),
         }
     }
 
-    /// Sends the next snapshot chunk. After the last chunk, sends an empty one to request the
-    /// peer's progress.
-    fn send_chunk(&mut self, pos: usize, outputs: &mut Vec<Output>) {
+    /// Sends up to `max_bytes` of the snapshot. An empty chunk requests the peer's progress.
+    pub(super) fn send_chunk(&mut self, pos: usize, max_bytes: u32, outputs: &mut Vec<Output>) {
         let now_ms = self.now_ms;
         let peer = self.state.peer_mut(pos);
         let State::Snapshot(sending) = &mut peer.state else {
             return;
         };
         sending.last_activity_ms = now_ms;
+        sending.is_probing = max_bytes == 0;
         let SnapshotSend {
             snapshot,
             config,
@@ -147,7 +148,7 @@ impl Core {
             ..
         } = *sending;
         let remaining = snapshot.bytes - offset;
-        let bytes = remaining.min(u64::from(SNAPSHOT_CHUNK_BYTES)) as u32;
+        let bytes = remaining.min(u64::from(max_bytes)) as u32;
         let to = peer.id;
         let body = Body::SnapshotChunk {
             snapshot,
@@ -182,14 +183,15 @@ impl Core {
             return;
         }
         let moved = sending.offset != next_offset;
+        let was_lost = sending.is_probing && !moved;
         sending.offset = next_offset;
         sending.last_activity_ms = now_ms;
         if moved {
             self.state.peer_mut(pos).catching_up_ms = Some(now_ms);
         }
         // After the last chunk, wait for the peer to install the snapshot and send `Matched`.
-        if moved && next_offset < snapshot.bytes {
-            self.send_chunk(pos, outputs);
+        if (moved || was_lost) && next_offset < snapshot.bytes {
+            self.send_chunk(pos, SNAPSHOT_CHUNK_BYTES, outputs);
         }
     }
 }

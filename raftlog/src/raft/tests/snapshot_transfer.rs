@@ -203,6 +203,61 @@ fn tracks_entries_needed_by_live_peers() {
     assert!(!core.sends_snapshot(&snapshot) && !catching_up(&core));
 }
 
+#[test]
+fn slow_chunk_is_sent_again_only_if_the_peer_lacks_it() {
+    let mut core = leader();
+    step(&mut core, Input::Propose { count: 9, bytes: 1 });
+    persisted(&mut core, 10);
+    matched(&mut core, node_id(2), 10);
+    let [snapshot, newer] = [5, 9].map(|index| Snapshot {
+        last: entry_id(1, index),
+        bytes: 3,
+        id: index,
+    });
+    let (peer, first_index) = (node_id(3), LogIndex(6));
+    let compacted = |snapshot| Input::Compacted {
+        snapshot,
+        first_index,
+    };
+    step(&mut core, compacted(snapshot));
+    step(&mut core, Input::PeerConnected { peer });
+    step(&mut core, compacted(newer));
+    let heartbeat = Body::HeartbeatReply {
+        round: 1,
+        received: LogIndex(0),
+        report: core.report,
+    };
+    let stored = Body::SnapshotReply {
+        snapshot,
+        next_offset: 1,
+    };
+    for (reply, expected) in [
+        (heartbeat, Some((snapshot, 0, 0))),
+        // The first chunk was only slow, so the peer replies to it and to the probe.
+        (stored, Some((snapshot, 1, 2))),
+        (stored, None),
+        // The second chunk is lost.
+        (heartbeat, Some((snapshot, 1, 0))),
+        (stored, Some((snapshot, 1, 2))),
+    ] {
+        core.now_ms += core.election_timeout_ms();
+        let outputs = step(&mut core, message_from(peer, 1, reply));
+        let sent = outputs.iter().find_map(|output| match output {
+            Output::Send { message, .. } => match message.body {
+                Body::SnapshotChunk {
+                    snapshot,
+                    offset,
+                    bytes,
+                    ..
+                } => Some((snapshot, offset, bytes)),
+                _ => None,
+            },
+            _ => None,
+        });
+        assert_eq!(sent, expected);
+    }
+}
+
 /// The ways in which a snapshot transfer is interrupted.
 #[derive(Clone, Copy, Debug)]
 enum Interruption {
