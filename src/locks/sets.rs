@@ -297,7 +297,10 @@ impl LockTable {
             let entry = self.locks.get(lock);
             if entry.is_held() && entry.token == token {
                 any = true;
-                self.locks.get_mut(lock).removal = Removal::None;
+                // A former leader may still await the outcome of an earlier grant's removal.
+                if entry.removal_token == token {
+                    self.locks.get_mut(lock).removal = Removal::None;
+                }
                 self.free_lock(lock);
                 self.reply_to_duplicates(lock, out);
                 self.settle(lock, out);

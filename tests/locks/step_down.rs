@@ -2,7 +2,7 @@
 
 use crate::origin;
 use ticketing::locks::{
-    Command, LockReply, LockTable, Outputs, ProposalOutcome, TableLimits, key_hash,
+    Command, KeySet, LockReply, LockTable, Outputs, ProposalOutcome, TableLimits, key_hash,
 };
 
 const KEY: &[u8] = b"gate";
@@ -195,4 +195,36 @@ fn dropped_expire_keeps_the_lease_deadline() {
     table.table.set_ready(20_200);
     table.table.advance(20_200, &mut table.out);
     assert_eq!(table.out.proposals.len(), 1);
+}
+
+#[test]
+fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
+    let mut table = Table::serving();
+    table.acquire(1);
+    table.commit(true);
+    let (key, token) = (KEY, table.index);
+    table.release(2, token);
+    table.table.step_down(1, &mut table.out);
+    // The next leader commits the same Release, then uses the key in a set.
+    table.commit(false);
+    let encoded = crate::key_set(["gate", "seat"]);
+    let keys = KeySet::parse(&encoded).expect("a valid set");
+    table.out.proposals.push_pair(
+        Command::GrantSet {
+            keys,
+            lease_ms: 1_000,
+            attempt: None,
+        },
+        Command::ReleaseSet {
+            keys,
+            token: table.index + 1,
+        },
+    );
+    table.commit(false);
+    let (release, outcome) = (Command::Release { key, token }, ProposalOutcome::Dropped);
+    table
+        .table
+        .dropped(1, key_hash(0, key), release, outcome, &mut table.out);
+    let stats = table.table.stats();
+    assert_eq!((stats.in_flight, stats.unexpected, stats.locks), (0, 0, 0));
 }
