@@ -51,9 +51,16 @@ impl Core {
         if let RoleState::Leader(leader) = &mut self.state {
             leader.snapshot_wanted = false;
             for pos in 0..self.state.peers().len() {
-                if let State::Probe { waiting } = &mut self.state.peer_mut(pos).state {
-                    *waiting = false;
-                    self.send_entries(pos, outputs);
+                let id = self.state.peers()[pos].id;
+                let is_gone = self.needed_from().all(|needed| needed.peer != id);
+                match &mut self.state.peer_mut(pos).state {
+                    State::Probe { waiting } => {
+                        *waiting = false;
+                        self.send_entries(pos, outputs);
+                    }
+                    // Otherwise a dead peer would keep the old file's disk space in use.
+                    State::Snapshot(_) if is_gone => self.begin_snapshot(pos, outputs),
+                    State::Snapshot(_) | State::Stream => {}
                 }
             }
         }

@@ -267,6 +267,8 @@ enum Interruption {
     EarlyReconnect,
     /// The peer reconnects after acknowledging a chunk.
     LateReconnect,
+    /// The peer stays silent until the next compaction.
+    Death,
 }
 
 #[test]
@@ -275,6 +277,7 @@ fn restarted_transfer_uses_newest_snapshot() {
         Interruption::Restart,
         Interruption::EarlyReconnect,
         Interruption::LateReconnect,
+        Interruption::Death,
     ] {
         check_interruption(interruption);
     }
@@ -313,6 +316,10 @@ fn check_interruption(interruption: Interruption) {
         message_from(peer, 1, body)
     };
     match interruption {
+        Interruption::Death => {
+            core.now_ms += crate::limits::CATCH_UP_STALL_MS;
+            step(&mut core, compacted(newer))
+        }
         Interruption::Restart => step(&mut core, reply(0)),
         Interruption::EarlyReconnect => step(&mut core, Input::PeerConnected { peer }),
         Interruption::LateReconnect => {
@@ -321,7 +328,7 @@ fn check_interruption(interruption: Interruption) {
         }
     };
     let wanted = match interruption {
-        Interruption::Restart | Interruption::EarlyReconnect => newer,
+        Interruption::Restart | Interruption::EarlyReconnect | Interruption::Death => newer,
         Interruption::LateReconnect => older,
     };
     assert!(core.sends_snapshot(&wanted), "{interruption:?}");
