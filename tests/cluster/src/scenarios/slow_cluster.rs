@@ -72,7 +72,9 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
 
 fn start_load(cluster: &Cluster) -> Result<Load> {
     let load = Load::start(&Workload {
-        keys: 32,
+        // More keys than workers. A failover this slow outlasts the clients' release deadline, so the
+        // keys that were held at the kill stay held for their lease.
+        keys: 1_024,
         wait: secs(30),
         lease: secs(60),
         ..cluster.workload()
