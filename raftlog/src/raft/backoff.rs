@@ -9,7 +9,7 @@ use super::core::Core;
 use super::types::{ElectionFailure, Output};
 use crate::bug;
 use crate::limits::{LATENCY_WINDOW_MS, MAX_BACKOFF_DOUBLINGS, STABLE_LEADER_TIMEOUTS};
-use crate::types::LogIndex;
+use crate::types::{LogIndex, Term};
 
 /// A write or a transfer may take this many times as long as the slowest recent one.
 const LATENCY_FACTOR: u64 = 3;
@@ -22,6 +22,8 @@ pub(super) struct Backoff {
     failure: Option<ElectionFailure>,
     /// The contact between this term's leader and its followers. `None` before there is a leader.
     contact: Option<Contact>,
+    /// The longest time between two ticks in this term. It is long if this node was paused.
+    longest_tick_gap_ms: u64,
     /// A new leader skips CheckQuorum until this time.
     first_replies_due_ms: u64,
     write_latency: Peak,
@@ -32,6 +34,7 @@ pub(super) struct Backoff {
 
 #[derive(Debug, Clone, Copy)]
 struct Contact {
+    term: Term,
     since_ms: u64,
     longest_silence_ms: u64,
 }
@@ -54,6 +57,10 @@ impl Backoff {
 
     pub(super) fn is_active(&self) -> bool {
         factor(self.failed_terms) > 1
+    }
+
+    pub(super) fn record_tick(&mut self, gap_ms: u64) {
+        self.longest_tick_gap_ms = self.longest_tick_gap_ms.max(gap_ms);
     }
 
     pub(super) fn record_write(&mut self, now_ms: u64, latency_ms: u64) {
@@ -82,11 +89,15 @@ impl Core {
 
     /// Called when the term increases.
     pub(super) fn term_ended(&mut self, outputs: &mut Vec<Output>) {
+        let was_prompt = self.term_was_prompt();
         let backoff = &mut self.backoff;
-        backoff.contact = None;
+        (backoff.contact, backoff.longest_tick_gap_ms) = (None, 0);
         let Some(failure) = backoff.failure.replace(ElectionFailure::NoWinner) else {
             return;
         };
+        if was_prompt {
+            return self.set_failed_terms(0, None, outputs);
+        }
         let write_ms = backoff.write_latency.get();
         let cause = match write_ms >= self.timing.election_ms / 2 {
             true => ElectionFailure::SlowDisk { write_ms },
@@ -96,11 +107,25 @@ impl Core {
         self.set_failed_terms(failed_terms, Some(cause), outputs);
     }
 
+    /// Whether the term's leader committed more than its no-op, and this node saw no delay until it
+    /// fell silent. However short the term was, that leader has failed, and the cluster is not slow.
+    /// Write latency is no evidence here, because it includes this node's pauses in earlier terms.
+    fn term_was_prompt(&self) -> bool {
+        let (backoff, configured_ms) = (&self.backoff, self.timing.election_ms);
+        backoff.contact.is_some_and(|contact| {
+            let before_commit = LogIndex(self.commit.0.saturating_sub(1));
+            self.log.term_at(before_commit) == Some(contact.term)
+                && 2 * contact.longest_silence_ms < configured_ms
+                && backoff.longest_tick_gap_ms < configured_ms
+        })
+    }
+
     /// Records that a follower heard from the leader, or the leader from a majority, after
     /// `silence_ms` without a message.
     pub(super) fn record_contact(&mut self, silence_ms: u64, outputs: &mut Vec<Output>) {
         let (timeout_ms, backoff) = (self.election_timeout_ms(), &mut self.backoff);
         let new = Contact {
+            term: self.hard.term,
             since_ms: self.now_ms,
             longest_silence_ms: 0,
         };

@@ -281,6 +281,7 @@ impl Core {
             "time went back from {} to {now_ms} ms",
             self.now_ms
         );
+        self.backoff.record_tick(now_ms - self.now_ms);
         self.now_ms = now_ms;
         if !self.ticked {
             self.ticked = true;

@@ -18,9 +18,6 @@ const FAULTS: usize = 20;
 const WORKERS_PER_DRIVER: usize = 2;
 const TARGETS: [&[&str]; 4] = [&["a"], &["b"], &["c"], &["a", "b"]];
 const HOLD: Duration = millis(3);
-/// If one leader after another falls silent sooner than this, the nodes take the cluster for a slow
-/// one and raise their election timeout beyond the clients' release deadline (ADR 0020).
-const STABLE_LEADER: Duration = secs(2);
 const PUBLISHED: &str = "ticketing-0.4";
 /// The published client cannot cancel, so each grant that it loses blocks a key for this long.
 const PUBLISHED_LEASE: Duration = secs(2);
@@ -158,7 +155,6 @@ impl<'a> Run<'a> {
                 cluster.spawn(leader)?;
                 cluster.wait_listening(leader)?;
             } else {
-                sleep(STABLE_LEADER);
                 cluster.signal(leader, Signal::STOP)?;
                 self.wait_for_progress(cluster, &resuming)?;
                 cluster.signal(leader, Signal::CONT)?;

@@ -54,6 +54,31 @@ fn timeout_doubles_up_to_its_bound_and_returns_under_a_stable_leader() {
 }
 
 #[test]
+fn short_terms_that_serve_promptly_do_not_raise_the_timeout() {
+    let mut net = started();
+    let timing = net.timing;
+    // One slow write in the past must not matter.
+    write(&mut net, &[1, 2, 3], timing.election_ms);
+    for _ in 0..10 {
+        let old = net.leader().unwrap();
+        net.propose(old, 1);
+        net.run(2 * timing.heartbeat_ms);
+        net.drop_if = match (1..=3).find(|n| node_id(*n) == old) {
+            Some(1) => |envelope| envelope.from == node_id(1),
+            Some(2) => |envelope| envelope.from == node_id(2),
+            _ => |envelope| envelope.from == node_id(3),
+        };
+        let has_failed_over = (0..3 * timing.election_ms).any(|_| {
+            net.run(1);
+            net.leader().is_some_and(|new| new != old)
+        });
+        assert!(has_failed_over);
+        net.drop_if = |_| false;
+        net.run(2 * timing.heartbeat_ms);
+    }
+}
+
+#[test]
 fn a_large_message_in_transit_counts_as_contact() {
     let mut net = started();
     let (leader, follower) = (node_id(1), node_id(2));
