@@ -233,7 +233,10 @@ impl Sim {
             .last()
             .filter(|_| log.needs_mark())
             .map(|batch| batch.segment.path().to_owned());
-        if is_being_read || is_single && has_unapplied || self.hosts[host].disk_fails {
+        // The damage can cost the node, and the first election needs every voter.
+        let core = process.replica.core();
+        let is_new = !is_single && core.term_at(core.commit()).is_none_or(|term| term.0 == 0);
+        if is_new || is_being_read || is_single && has_unapplied || self.hosts[host].disk_fails {
             return;
         }
         let (disk, files) = (&self.hosts[host].disk, self.hosts[host].files());
