@@ -71,9 +71,8 @@ impl Sim {
             Fault::Bridge => self.partition(left, right, block),
             Fault::Heal => self.heal(),
             Fault::DiskHang => {
-                if machine.hung_until_us <= now_us {
-                    machine.hung_since_us = now_us;
-                }
+                // Operations that are already waiting still complete when the previous hang ends.
+                machine.hung_since_us = machine.hung_until_us.max(now_us);
                 machine.hung_until_us = until_us;
                 self.checkers.commits_stall(until_us);
             }
