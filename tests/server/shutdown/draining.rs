@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ticketing_harness::raw::release;
+use ticketing_harness::raw::{acquire, release};
 use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT, time_limit};
 use ticketing_protocol::{ErrorCode, Reply};
 
@@ -12,6 +12,14 @@ const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 #[test]
 fn accepts_releases_and_rejects_acquires() {
+    assert!(
+        (0..10).any(|_| release_during_shutdown()),
+        "the holder was disconnected every time"
+    );
+}
+
+/// Returns `false` if this thread stalled for so long that the holder was rightly closed as idle.
+fn release_during_shutdown() -> bool {
     let mut server = Server::start(Options::shards(3));
     let mut holder = RawClient::connect(server.address);
     let released = holder.hold("released", 250);
@@ -21,16 +29,28 @@ fn accepts_releases_and_rejects_acquires() {
     server.wait_metric("waiting", 1);
     let mut idle = RawClient::connect(server.address);
 
+    let active_at = Instant::now();
+    holder.assert_usable();
     server.terminate();
     // Once shutdown begins, the queued acquire fails with `NotActive`.
     assert_eq!(waiter.reply(), not_active(waiting));
     // New acquires are rejected too, but releases still work.
-    assert_eq!(
-        without_id(super::first_rejection(&mut holder, "free")),
-        not_active(0)
+    let (acquire_id, request_id) = (holder.new_id(), holder.new_id());
+    let requests = [
+        acquire(acquire_id, "kept", 60, 60),
+        release(request_id, "released", released),
+    ];
+    let sent = holder.try_send_bytes(&requests.concat());
+    let Ok(first) = sent.and_then(|()| holder.try_reply(TIMEOUT)) else {
+        assert!(active_at.elapsed() >= IDLE_TIMEOUT, "closed too early");
+        return false;
+    };
+    let replies = [first, holder.reply()];
+    assert!(replies.contains(&not_active(acquire_id)), "{replies:?}");
+    assert!(
+        replies.contains(&Reply::Released { request_id }),
+        "{replies:?}"
     );
-    assert_eq!(without_id(holder.acquire("free", 60, 60)), not_active(0));
-    holder.release_held("released", released);
     idle.assert_closed("an idle connection");
     waiter.assert_closed("the rejected waiter");
     holder.assert_closed("the idle holder");
@@ -48,6 +68,7 @@ fn accepts_releases_and_rejects_acquires() {
     let reply = client.acquire("kept", 0, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
     client.release_held("kept", kept);
+    true
 }
 
 #[test]
@@ -108,17 +129,6 @@ fn not_active(request_id: u64) -> Reply {
     Reply::Error {
         request_id,
         code: ErrorCode::NotActive,
-    }
-}
-
-/// Zeroes an error reply's request ID for comparison.
-fn without_id(reply: Reply) -> Reply {
-    match reply {
-        Reply::Error { code, .. } => Reply::Error {
-            request_id: 0,
-            code,
-        },
-        other => other,
     }
 }
 
