@@ -41,11 +41,11 @@ impl Listener {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_port(true)?;
+        prepare(socket.as_fd())?;
         socket.bind(&address.into())?;
         // Use a large backlog. On overflow the kernel drops connections that the client considers
         // established.
         socket.listen(LISTEN_BACKLOG)?;
-        prepare(socket.as_fd())?;
         Ok(Self {
             socket: fd::adopt(socket),
         })

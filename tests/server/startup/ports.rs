@@ -1,14 +1,14 @@
 //! Two servers must never listen on overlapping client addresses.
 
 use std::io::{BufRead, BufReader};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use ticketing::address::Host;
 use ticketing::security::port::claim;
 use ticketing_harness::process::{EXIT_LISTEN, run_to_exit, ticketing};
-use ticketing_harness::{Options, Process, RawClient, Server, wait_until};
+use ticketing_harness::{Options, Ports, Process, RawClient, Server, wait_until};
 
 const TOKEN: &str = "a-token-of-many-bytes";
 
@@ -91,6 +91,19 @@ fn allows_same_port_on_distinct_addresses() {
     for client in &mut clients {
         client.hold("key", 60);
     }
+}
+
+#[test]
+fn listens_while_another_programs_connections_are_in_time_wait() {
+    let ports = Ports::reserve();
+    let address = format!("127.0.0.1:{}", ports.first);
+    let previous = TcpListener::bind(&address).expect("bind");
+    let client = TcpStream::connect(&address).expect("connect");
+    // The side that closes first enters TIME_WAIT.
+    drop(previous.accept().expect("accept"));
+    drop((client, previous));
+    let server = Server::start(Options::shards(2).listen(&address));
+    RawClient::connect(server.address).assert_usable();
 }
 
 #[test]
