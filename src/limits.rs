@@ -551,6 +551,13 @@ pub const LOG_LINES_PER_SECOND: NonZeroU32 = NonZeroU32::new(1).unwrap();
 /// How often lost log lines are reported, in watchdog intervals (five seconds in total).
 pub const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
+/// Failed authentications that are logged in a burst, per source address and port.
+pub const AUTH_LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(3).unwrap();
+/// After that burst, one is logged per this interval.
+pub const AUTH_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Sources are hashed into this many rate limiters per port, which bounds their memory.
+pub const AUTH_LOG_BUCKETS: u64 = 16_384;
+
 /// TCP keepalive idle time of a peer connection. For clients, see [`CLIENT_PROBE_INTERVAL`].
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 /// The time between TCP keepalive probes.

@@ -1,9 +1,11 @@
 //! Authentication, TLS and exclusive use of listening ports.
 
+pub mod auth_log;
 pub mod certificate;
 pub mod files;
 pub mod handshake;
 pub mod port;
 pub mod shared;
+pub mod sources;
 pub mod tls;
 pub mod token;
