@@ -252,8 +252,8 @@ pub const OPEN_FILES_RESERVE: u64 = 256;
 /// Open files per executor: three rings, an eventfd and a listener.
 pub const OPEN_FILES_PER_EXECUTOR: u64 = 5;
 
-/// Client connections per node. Further ones are closed without a reply, which makes clients retry
-/// later.
+/// Client connections per node. A further one evicts an unauthenticated one. If there is none, it is
+/// closed without a reply, which makes its client retry later.
 pub const CONNECTIONS: RangeInclusive<u32> = 1..=1_000_000;
 /// The default for the limit described at [`CONNECTIONS`].
 pub const CONNECTIONS_DEFAULT: u32 = 20_000;
@@ -302,10 +302,28 @@ pub const CLIENT_SILENCE_MS_DEFAULT: u32 = 3_000;
 /// [`CLIENT_SILENCE_MS`] by this much.
 pub const CLIENT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Unauthenticated client connections per node. Further ones are closed without a reply.
+/// Unauthenticated client connections per node. A further one evicts one of the heaviest source.
 pub const UNAUTHENTICATED: RangeInclusive<u32> = 1..=1_000_000;
 /// The default for the limit described at [`UNAUTHENTICATED`].
 pub const UNAUTHENTICATED_DEFAULT: u32 = 16_384;
+/// Accepting pauses while this many evicted connections are still open. They use reserved files.
+pub const EVICTIONS_PENDING_MAX: usize = OPEN_FILES_RESERVE as usize / 16;
+
+/// Named client credentials. Every handshake computes an HMAC for each of their tokens.
+pub const CREDENTIALS_MAX: usize = 256;
+/// The longest name of a credential.
+pub const CREDENTIAL_NAME_BYTES: usize = 32;
+/// Key prefixes per credential. A request compares its keys with each of them.
+pub const CREDENTIAL_PREFIXES_MAX: usize = 64;
+/// Connections per credential and node, in the range of [`CONNECTIONS`]. Further ones are closed.
+pub const CREDENTIAL_CONNECTIONS_DEFAULT: u32 = 4_096;
+/// Outstanding acquires per credential. Further ones get Busy.
+pub const CREDENTIAL_ACQUIRES: RangeInclusive<u32> = 1..=1 << 28;
+/// See [`CREDENTIAL_ACQUIRES`].
+pub const CREDENTIAL_ACQUIRES_DEFAULT: u32 = 65_536;
+// By default, one credential can fill neither the node nor the wait queue of a shared key.
+const _: () = assert!(CREDENTIAL_CONNECTIONS_DEFAULT < CONNECTIONS_DEFAULT);
+const _: () = assert!(CREDENTIAL_ACQUIRES_DEFAULT < WAITERS_PER_KEY_DEFAULT);
 
 /// Timeout of the client handshake.
 pub const HANDSHAKE_MS: RangeInclusive<u32> = 100..=60_000;

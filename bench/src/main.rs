@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum, value_parser};
 use ticketing_bench::machine::{Awake, describe};
-use ticketing_bench::throughput::{Load, Subject, cost_table, rate_table, round};
+use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
 use ticketing_bench::{Result, responder};
 use ticketing_harness::usage::raise_open_files;
+
+/// The lowest acceptable ratio of named credentials to the plain token.
+const CREDENTIALS_FLOOR: f64 = 0.9;
 
 /// Compare the throughput of three `sync` nodes with an in-memory responder or another build.
 /// Exits with code 1 on a safety violation, an error, or a ratio below its floor.
@@ -21,6 +24,9 @@ struct Cli {
     /// Compare with this `ticketing` binary instead of the responder.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
+    /// Compare this many named credentials with the plain client token, on the same build.
+    #[arg(long, value_name = "N", conflicts_with = "baseline", value_parser = value_parser!(u16).range(1..))]
+    credentials: Option<u16>,
     /// Loads to run, comma-separated.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Load::value_variants().to_vec())]
     loads: Vec<Load>,
@@ -49,22 +55,36 @@ fn run(cli: Cli) -> Result<()> {
     println!("machine: {}", describe(&awake)?);
     let sibling = std::env::current_exe()?.with_file_name("ticketing");
     let server = cli.server.unwrap_or(sibling);
+    let baseline = cli.baseline.or(cli.credentials.map(|_| server.clone()));
     let window = Duration::from_secs(cli.seconds);
     let mut trials = Vec::new();
     for number in 1..=cli.rounds {
-        let own = Subject::cluster(&server, cli.shards)?;
-        let reference = match &cli.baseline {
+        let own = Subject::with_credentials(&server, cli.shards, cli.credentials.unwrap_or(0))?;
+        let reference = match &baseline {
             Some(binary) => Subject::cluster(binary, cli.shards)?,
             None => Subject::Responder(responder::spawn()?),
         };
         trials.extend(round(number, own, reference, &cli.loads, window)?);
     }
-    let (rates, passed) = rate_table(&trials, cli.baseline.is_some());
+    let (rates, passed) = rate_table(&trials, baseline.is_some());
     let costs = cost_table(&trials, |it| it.own);
     println!("\n{rates}\nThe leader's CPU time:\n\n{costs}");
-    if cli.baseline.is_some() {
+    if baseline.is_some() {
         let costs = cost_table(&trials, |it| it.reference);
         println!("The same for the baseline:\n\n{costs}");
+    }
+    let ratio = |load| {
+        median_of(&trials, load, |it| {
+            it.own.pairs_per_s / it.reference.pairs_per_s
+        })
+    };
+    if cli.credentials.is_some()
+        && cli
+            .loads
+            .iter()
+            .any(|&load| ratio(load) < CREDENTIALS_FLOOR)
+    {
+        return Err(format!("a ratio is below {CREDENTIALS_FLOOR}").into());
     }
     match passed {
         true => Ok(()),

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use ticketing_harness::admin::metric;
-use ticketing_harness::process::temp_dir;
+use ticketing_harness::process::{stdout_of, temp_dir};
 use ticketing_harness::{Cluster, RawClient, try_wait_for};
 use ticketing_loadgen::plot::format_number;
 
@@ -56,7 +56,7 @@ impl Load {
     }
 
     /// Connects and runs the warm-up.
-    fn start(self, connect: impl Fn() -> Result<RawClient>) -> Result<Driver> {
+    fn start(self, connect: impl Fn(usize) -> Result<RawClient>) -> Result<Driver> {
         let own_keys = |keys: u32| Workload {
             tasks: keys as usize,
             keys,
@@ -69,7 +69,7 @@ impl Load {
             Self::Zipf => (1_000, Workload::production(1), Duration::ZERO),
             Self::HotKey => (Workload::hot_key().tasks, Workload::hot_key(), HOT_KEY_HOLD),
         };
-        let clients = (0..connections).map(|_| connect()).collect::<Result<_>>()?;
+        let clients = (0..connections).map(connect).collect::<Result<_>>()?;
         let mut driver = Driver::new(clients, workload, hold)?;
         driver.run_for(WARM_UP, workload.warm_up_pairs)?;
         Ok(driver)
@@ -108,29 +108,49 @@ pub struct Trial {
 pub enum Subject {
     /// See [`crate::responder`].
     Responder(SocketAddr),
-    /// The client connects only to the leader.
-    Cluster(Box<Cluster>),
+    /// The client connects only to the leader, with these tokens.
+    Cluster(Box<Cluster>, Vec<String>),
 }
 
 impl Subject {
     /// Starts three nodes with default settings, apart from `shards` if given.
     pub fn cluster(binary: &Path, shards: Option<u16>) -> Result<Self> {
+        Self::with_credentials(binary, shards, 0)
+    }
+
+    /// Like [`Self::cluster`], but the connections use this many named credentials in rotation. Each
+    /// has four prefixes, of which the last matches.
+    pub fn with_credentials(binary: &Path, shards: Option<u16>, credentials: u16) -> Result<Self> {
         let mut cluster = Cluster::with_defaults(temp_dir(), binary, &[])?;
         if let Some(shards) = shards {
             cluster.add_settings(&format!("shards = {shards}"))?;
         }
+        let mut tokens = Vec::new();
+        for name in (0..credentials).map(|it| it.to_string()) {
+            let mut add = cluster.admin_command(&["credential", "add", &name, "--dir"]);
+            let prefixes = ["events", "orders", "refund", Workload::uncontended().prefix];
+            stdout_of(
+                add.arg(cluster.root())
+                    .args(prefixes.map(|it| format!("--prefix={it}/"))),
+            )?;
+            let file = cluster.root().join(format!("client-{name}/client.token"));
+            tokens.push(std::fs::read_to_string(file)?.trim_end().to_owned());
+        }
+        if tokens.is_empty() {
+            tokens.push(cluster.token("client"));
+        }
         cluster.start_all()?;
-        Ok(Self::Cluster(cluster.into()))
+        Ok(Self::Cluster(cluster.into(), tokens))
     }
 
     /// Warms up and measures for `window`. Fails if the leader changes or a node exits.
     pub fn measure(&mut self, load: Load, window: Duration) -> Result<Sample> {
         match self {
             Self::Responder(address) => {
-                let driver = load.start(|| Ok(RawClient::try_connect(*address, b"")?))?;
+                let driver = load.start(|_| Ok(RawClient::try_connect(*address, b"")?))?;
                 sample(driver, window, || Ok([0.0; 3]))
             }
-            Self::Cluster(cluster) => sample_leader(cluster, load, window)
+            Self::Cluster(cluster, tokens) => sample_leader(cluster, tokens, load, window)
                 .map_err(|error| format!("{load:?}: {error}{}", cluster.log_tails()).into()),
         }
     }
@@ -227,9 +247,17 @@ pub fn cost_table(trials: &[Trial], side: fn(&Trial) -> Sample) -> String {
     table
 }
 
-fn sample_leader(cluster: &mut Cluster, load: Load, window: Duration) -> Result<Sample> {
+fn sample_leader(
+    cluster: &mut Cluster,
+    tokens: &[String],
+    load: Load,
+    window: Duration,
+) -> Result<Sample> {
     let leader = cluster.leader()?;
-    let driver = load.start(|| Ok(cluster.connect(leader)?))?;
+    let (address, identity) = (cluster.client_address(leader), cluster.fingerprint());
+    let token = |index: usize| tokens[index % tokens.len()].as_bytes();
+    let driver =
+        load.start(|index| Ok(RawClient::try_connect_to(address, token(index), &identity)?))?;
     let cpu_us = |name| thread_cpu_time(cluster.pid(leader), name).map(|it| it.as_micros() as f64);
     let sample = sample(driver, window, || {
         let batches = metric(cluster.admin(leader), "log_batches") as f64;

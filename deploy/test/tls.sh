@@ -36,7 +36,7 @@ change_tokens() {
 	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 	accepts_token "$TEST_DIR/old.token"
 	accepts_token "$INVENTORY.cluster/slot-0/client.token"
-	rm "$INVENTORY.cluster"/slot-*/*-previous.token
+	rm "$INVENTORY.cluster"/slot-*/peer-previous.token
 	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 }
 
@@ -88,6 +88,9 @@ cp -p "$INVENTORY.cluster/slot-0/client.token" "$TEST_DIR/old.token"
 pids > "$TEST_DIR/before"
 under_load change_tokens
 expect_reloads 2
+# The load used the old client token, whose removal closes its connections.
+rm "$INVENTORY.cluster"/slot-*/client-previous.token
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 pids | diff "$TEST_DIR/before" - || fail 'a node was restarted'
 accepts_token "$INVENTORY.cluster/slot-0/client.token" || fail 'the new token is rejected'
 ! accepts_token "$TEST_DIR/old.token" || fail 'the old token is still accepted'

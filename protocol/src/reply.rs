@@ -26,11 +26,14 @@ pub enum ErrorCode {
     GroupMismatch = 6,
     /// The token is 0. Applies to releases.
     BadToken = 7,
+    /// A key is outside the credential's prefixes. Applies to any request. A connection without
+    /// extension version 2 gets [`ErrorCode::BadKey`] instead.
+    PermissionDenied = 8,
 }
 
 impl ErrorCode {
     /// All error codes, in numeric order.
-    pub const ALL: [ErrorCode; 7] = [
+    pub const ALL: [ErrorCode; 8] = [
         ErrorCode::BadKey,
         ErrorCode::BadLease,
         ErrorCode::NotActive,
@@ -38,6 +41,7 @@ impl ErrorCode {
         ErrorCode::BadKeySet,
         ErrorCode::GroupMismatch,
         ErrorCode::BadToken,
+        ErrorCode::PermissionDenied,
     ];
 
     /// The wire encoding.
@@ -55,6 +59,7 @@ impl ErrorCode {
             5 => Some(ErrorCode::BadKeySet),
             6 => Some(ErrorCode::GroupMismatch),
             7 => Some(ErrorCode::BadToken),
+            8 => Some(ErrorCode::PermissionDenied),
             _ => None,
         }
     }
@@ -62,7 +67,10 @@ impl ErrorCode {
     /// Whether this code is valid for the given kind of request.
     pub const fn allowed_for(self, kind: RequestKind) -> bool {
         match self {
-            ErrorCode::BadKey | ErrorCode::NotActive | ErrorCode::NoLeader => true,
+            ErrorCode::BadKey
+            | ErrorCode::NotActive
+            | ErrorCode::NoLeader
+            | ErrorCode::PermissionDenied => true,
             ErrorCode::BadLease => kind.is_acquire(),
             ErrorCode::BadKeySet => kind.is_set(),
             ErrorCode::GroupMismatch | ErrorCode::BadToken => !kind.is_acquire(),

@@ -13,12 +13,14 @@ use crate::locks::Refusal;
 use crate::metrics::counters::{Counter, DurationHistogram, Histogram, ShardCounters};
 use crate::metrics::health::{Problem, Problems};
 
+use super::credential_metrics::CredentialMetrics;
 use super::{NodeStatus, NodeView};
 
 /// Encodes the current values of all metrics.
 pub(super) fn encode(view: &NodeView) -> Result<String, std::fmt::Error> {
     let mut registry = Registry::with_prefix("ticketing");
     registry.register_collector(Box::new(Snapshot::of(view)));
+    registry.register_collector(Box::new(CredentialMetrics(view.credentials.get())));
     let mut text = String::new();
     text::encode(&mut text, &registry)?;
     Ok(text)

@@ -5,6 +5,7 @@
 
 mod audit;
 mod commands;
+mod credential_metrics;
 mod dashboard;
 mod history;
 mod listener;

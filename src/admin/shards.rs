@@ -62,7 +62,10 @@ impl Shards {
         let known: HashMap<_, _> = known.iter().map(|client| (&client.id, client)).collect();
         for client in clients {
             if let Some(known) = known.get(&client.id) {
-                client.clone_from(known);
+                *client = ClientStatus {
+                    credential: client.credential.take(),
+                    ..(*known).clone()
+                };
             }
         }
         Some(())

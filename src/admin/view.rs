@@ -14,6 +14,7 @@ use crate::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCou
 use crate::metrics::health::{Health, Problem};
 use crate::runtime;
 use crate::security::certificate::Expiry;
+use crate::security::credentials::Credentials;
 use crate::security::shared::Shared;
 
 const STARTING: u8 = 0;
@@ -36,6 +37,7 @@ pub struct NodeView {
     /// The free and total bytes of its file system, as last measured.
     pub(super) disk_bytes: Shared<Option<(u64, u64)>>,
     secrets: Shared<SecretsStatus>,
+    pub(super) credentials: Shared<Credentials>,
 }
 
 /// The cross-core channels, kept only to report their depths.
@@ -244,6 +246,7 @@ impl NodeView {
             data_dir: None,
             disk_bytes: Shared::new(None),
             secrets: Shared::new(SecretsStatus::default()),
+            credentials: Shared::new(Credentials::default()),
         }
     }
 
@@ -254,11 +257,13 @@ impl NodeView {
         channels: Channels,
         data_dir: PathBuf,
         secrets: Shared<SecretsStatus>,
+        credentials: Shared<Credentials>,
     ) -> Self {
         Self {
             channels: Some(channels),
             data_dir: Some(data_dir),
             secrets,
+            credentials,
             ..self
         }
     }

@@ -7,8 +7,6 @@ use crate::locks::Refusal;
 /// Atomic state shared by all executors.
 #[derive(Debug, Default)]
 pub struct NodeFlags {
-    connections: AtomicU32,
-    unauthenticated: AtomicU32,
     extended: AtomicU32,
     stop: AtomicBool,
     // 0, or one more than the index of a `Refusal`.
@@ -90,21 +88,6 @@ impl NodeFlags {
         self.listening.load(Ordering::Acquire)
     }
 
-    /// Counts a new, unauthenticated connection.
-    ///
-    /// # Errors
-    /// The limit that is reached. The connection is then not counted.
-    pub fn admit(&self, connections: u32, unauthenticated: u32) -> Result<(), Refusal> {
-        if !increment_below(&self.connections, connections) {
-            return Err(Refusal::Connections);
-        }
-        if !increment_below(&self.unauthenticated, unauthenticated) {
-            self.connections.fetch_sub(1, Ordering::AcqRel);
-            return Err(Refusal::UnauthenticatedConnections);
-        }
-        Ok(())
-    }
-
     /// Records that a connection has sent Hello.
     pub fn extended_opened(&self) {
         self.extended.fetch_add(1, Ordering::AcqRel);
@@ -119,43 +102,5 @@ impl NodeFlags {
     #[must_use]
     pub fn has_extended_clients(&self) -> bool {
         self.extended.load(Ordering::Acquire) > 0
-    }
-
-    /// Records the end of a handshake, successful or not.
-    pub fn handshake_finished(&self) {
-        self.unauthenticated.fetch_sub(1, Ordering::AcqRel);
-    }
-
-    /// Records that an admitted connection has closed.
-    pub fn connection_closed(&self) {
-        self.connections.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-fn increment_below(count: &AtomicU32, limit: u32) -> bool {
-    count
-        .fetch_update(Ordering::AcqRel, Ordering::Acquire, |count| {
-            (count < limit).then_some(count + 1)
-        })
-        .is_ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn admits_connections_up_to_both_limits() {
-        let signals = NodeFlags::default();
-        assert_eq!(signals.admit(2, 2), Ok(()));
-        assert_eq!(signals.admit(2, 2), Ok(()));
-        assert_eq!(signals.admit(2, 2), Err(Refusal::Connections));
-        signals.connection_closed();
-        assert_eq!(
-            signals.admit(2, 2),
-            Err(Refusal::UnauthenticatedConnections)
-        );
-        signals.handshake_finished();
-        assert_eq!(signals.admit(2, 2), Ok(()));
     }
 }

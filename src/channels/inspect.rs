@@ -63,18 +63,20 @@ pub struct LockStatus {
     pub lease_left_ms: u64,
     /// Length of the wait queue. Only the leader has wait queues.
     pub waiting: u32,
-    /// The holder; `None` for a version 3 client.
+    /// The holder; `None` if anonymous.
     pub holder: Option<ClientStatus>,
-    /// The first [`crate::limits::WAITERS_LISTED_MAX`] waiters; `None` for a version 3 client.
+    /// The first [`crate::limits::WAITERS_LISTED_MAX`] waiters; `None` if anonymous.
     #[serde(default)]
     pub waiters: Vec<Option<ClientStatus>>,
 }
 
-/// A client that uses the resume extension.
+/// A client that uses the resume extension or a named credential.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientStatus {
-    /// The client ID, in hexadecimal.
+    /// The client ID, in hexadecimal. Empty for a version 3 client, which has only a credential.
     pub id: String,
+    /// The name of its credential; `None` for the plain client token.
+    pub credential: Option<String>,
     /// The name from its Hello, if the reporting node remembers one.
     pub name: Option<String>,
     /// The address that it connected from.

@@ -17,6 +17,7 @@ use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_empty, write_file};
 
 mod add_node;
 mod certificates;
+pub(super) mod credential;
 mod file;
 mod node_dir;
 

@@ -128,7 +128,10 @@ fn client(client: Option<&ClientStatus>) -> String {
     if let Some(address) = &client.address {
         text += &format!(" at {address}");
     }
-    if !client.connected {
+    if let Some(credential) = &client.credential {
+        text = format!("[{credential}] {text}").trim_end().to_owned();
+    }
+    if !client.connected && !client.id.is_empty() {
         text += " (disconnected)";
     }
     text

@@ -51,6 +51,8 @@ enum Command {
     CheckConfig(check_config::Args),
     #[command(subcommand)]
     Cluster(cluster::Command),
+    #[command(subcommand)]
+    Credential(cluster::credential::Command),
     Status(status::Args),
     Lock(lock::Args),
     #[command(hide = true)]
@@ -141,6 +143,7 @@ pub fn run() -> ExitCode {
         Command::Serve(args) => serve::run(args),
         Command::CheckConfig(args) => check_config::run(&args),
         Command::Cluster(command) => cluster::run(&command),
+        Command::Credential(command) => cluster::credential::run(&command),
         Command::Status(args) => status::run(&args),
         Command::Locks(args) => locks::run(&args),
         Command::ForceRelease(args) => locks::force_release(&args),

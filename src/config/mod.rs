@@ -13,6 +13,7 @@ use crate::address::Address;
 use crate::limits;
 use crate::runtime::{allowed_cores, memlock_bytes};
 use crate::security::certificate::Expiry;
+use crate::security::credentials::{Credentials, UNNAMED};
 use crate::security::files;
 use crate::security::tls::{Acceptor, PeerTls};
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token, Tokens};
@@ -20,6 +21,7 @@ use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token,
 mod admin;
 mod cluster;
 mod cores;
+mod credentials;
 mod raft;
 mod reference;
 
@@ -27,6 +29,7 @@ pub use admin::AdminAccess;
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
+pub use credentials::{CredentialEntry, CredentialsFile};
 pub use raft::{LogConfig, RaftConfig};
 pub use reference::reference;
 
@@ -41,8 +44,8 @@ pub struct Config {
     pub durability: Durability,
     /// The address of the admin server, if enabled.
     pub admin: Option<Address>,
-    /// The secrets that authenticate clients.
-    pub client_tokens: Tokens,
+    /// The plain client token and the named credentials.
+    pub credentials: Credentials,
     /// The secret that authenticates operators. If empty, admin commands are disabled.
     pub admin_token: Token,
     /// TLS for client connections.
@@ -159,6 +162,7 @@ struct FileConfig {
     admin: Option<Address>,
     client_token_file: Option<PathBuf>,
     previous_client_token_file: Option<PathBuf>,
+    credentials_file: Option<PathBuf>,
     #[serde(default)]
     cores: CoreChoice,
     tls: Option<FileTls>,
@@ -227,7 +231,7 @@ impl Config {
             shards: shards(flags.shards, &mut problems),
             durability: flags.durability,
             admin: flags.admin,
-            client_tokens: Tokens::one(client_token),
+            credentials: credentials::read(Tokens::one(client_token), None, &mut problems),
             admin_token,
             tls: None,
             cores: CoreChoice::default(),
@@ -255,6 +259,7 @@ impl Config {
                 .map(|file| base.join(file)),
         };
         let client_tokens = token_files.read(CLIENT_TOKEN_VARIABLE, &mut problems);
+        let credentials_file = parsed.credentials_file.map(|file| base.join(file));
         let admin_token_file = parsed.admin_token_file.map(|file| base.join(file));
         let admin_token = token(
             admin_token_file.as_deref(),
@@ -288,7 +293,7 @@ impl Config {
                 FileDurability::Memory => Durability::Memory,
             },
             admin: parsed.admin,
-            client_tokens,
+            credentials: credentials::read(client_tokens, credentials_file, &mut problems),
             admin_token,
             tls: tls(parsed.tls, base, &mut problems),
             cores: parsed.cores,
@@ -334,7 +339,7 @@ impl Config {
     }
 
     fn check(self, mut problems: Vec<String>) -> Result<Self, Problems> {
-        if self.client_tokens.current.is_none() && !self.listen.host.is_loopback() {
+        if self.credentials.is_open() && !self.listen.host.is_loopback() {
             problems.push(format!(
                 "listen = {}: a non-loopback address requires a client token; set \
                  {CLIENT_TOKEN_VARIABLE} or client_token_file, or listen on 127.0.0.1",
@@ -380,8 +385,12 @@ impl Config {
 impl Config {
     fn check_tokens(&self, problems: &mut Vec<String>) {
         let peer = self.cluster.as_ref().map(|c| &c.peer_tokens.current);
+        let peers = self.cluster.iter().flat_map(|it| it.peer_tokens.iter());
+        let others: Vec<_> = peers.chain([&self.admin_token]).collect();
+        credentials::check_distinct(&self.credentials, &others, problems);
+        let plain = self.credentials.0.iter().find(|it| it.id == UNNAMED);
         let tokens = [
-            Some(&self.client_tokens.current),
+            plain.map(|it| &it.tokens.current),
             Some(&self.admin_token),
             peer,
         ];

@@ -121,6 +121,12 @@ fn top() -> Section {
                 "A second client token, accepted during rotation.",
             ),
             optional(
+                "credentials_file",
+                "\"credentials.toml\"",
+                "Named client credentials, as written by `ticketing credential add`. With this \
+                 setting, client_token_file is optional, and every client needs a token.",
+            ),
+            optional(
                 "admin_token_file",
                 "\"admin.token\"",
                 format!(
@@ -178,7 +184,8 @@ fn bounds() -> Section {
                 "unauthenticated_connections",
                 default.unauthenticated_connections,
                 &limits::UNAUTHENTICATED,
-                "Client connections that have not completed the handshake.",
+                "Client connections that have not completed the handshake. At either limit, one \
+                 of them is evicted from the address that has the most.",
             ),
             bounded(
                 "handshake_ms",

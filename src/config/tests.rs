@@ -23,7 +23,7 @@ fn minimal_file_has_defaults_and_relative_paths() {
     assert_eq!(config.data_dir, dir.path().join("data"));
     assert_eq!(config.durability, Durability::Sync);
     assert_eq!(config.limits, Limits::default());
-    assert!(config.client_tokens.current.is_none());
+    assert!(config.credentials.is_open());
 }
 
 #[test]

@@ -56,6 +56,9 @@ pub const WAIT_MARGIN_MS_MAX: u64 = 500;
 /// executor.
 pub const ADVANCE_BUDGET: usize = 8_192;
 
+/// Waiters handled per turn when many are affected at once. This takes under a millisecond.
+pub const WAITERS_PER_SLICE: usize = 1_024;
+
 /// Upper bound of the lock capacity allocated up front.
 pub const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;
 /// Upper bound of the request capacity allocated up front.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::owner::{Owner, Sequence};
 use super::refusal::Refusal;
+use super::request::Origin;
 use super::table::LockTable;
 use super::wheel::NIL;
 
@@ -54,14 +55,19 @@ impl LockTable {
         self.queues.last.term = term;
     }
 
-    /// The owners of the key's waiters in queue order; `None` for a version 3 waiter.
-    pub fn waiters(&self, key_hash: u64, key: &[u8]) -> impl Iterator<Item = Option<Owner>> {
+    /// The key's waiters in queue order. A version 3 waiter has no owner.
+    pub fn waiters(
+        &self,
+        key_hash: u64,
+        key: &[u8],
+    ) -> impl Iterator<Item = (Origin, Option<Owner>)> {
         let head = self
             .locks
             .find(key_hash, key)
             .and_then(|lock| self.locks.get(lock).waiters.head());
         std::iter::successors(head, |&id| self.requests.get(id).next())
-            .map(|id| Some(self.requests.get(id).attempt?.owner))
+            .map(|id| self.requests.get(id))
+            .map(|waiter| (waiter.origin, waiter.attempt.map(|it| it.owner)))
     }
 
     /// The limit that keeps another waiter out of the lock's queue, if any.

@@ -101,8 +101,23 @@ refusals! {
     );
     /// Too many connections are in their handshake.
     UnauthenticatedConnections = "unauthenticated_connections", Some(
-        "limits.unauthenticated_connections is reached, so new connections are closed; raise it, \
-         or find the source of the connections"
+        "limits.unauthenticated_connections is reached, so those of the heaviest source are \
+         evicted; raise it, or block that source"
+    );
+    /// The credential has too many connections.
+    CredentialConnections = "credential_connections", Some(
+        "a credential reached its `connections`, so its new connections are closed; \
+         ticketing_credential_limited_total names it"
+    );
+    /// The credential has too many outstanding acquires.
+    CredentialAcquires = "credential_acquires", Some(
+        "a credential reached its `acquires`, so further ones get Busy; \
+         ticketing_credential_limited_total names it"
+    );
+    /// A key is outside the credential's prefixes.
+    CredentialPrefixes = "credential_prefixes", Some(
+        "a client used a key outside its credential's `prefixes`; \
+         ticketing_credential_denied_total names the credential"
     );
     /// The connection waited to be accepted until its client had probably given up.
     ListenBacklog = "listen_backlog", Some(

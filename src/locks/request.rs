@@ -23,6 +23,8 @@ pub struct Request<'a> {
     pub operation: Operation,
     /// Set by admission if the acquire exceeds its connection's load shedding window.
     pub is_excess: bool,
+    /// Set by admission if a resume exceeds its credential's limit on outstanding acquires.
+    pub is_over_quota: bool,
 }
 
 impl<'a> Request<'a> {
@@ -42,6 +44,7 @@ impl<'a> Request<'a> {
             scope: Scope::Key,
             operation,
             is_excess: false,
+            is_over_quota: false,
         }
     }
 
@@ -64,7 +67,8 @@ impl<'a> Request<'a> {
         self.waiter().is_some_and(Waiter::is_resume)
     }
 
-    pub(super) fn key_set(&self) -> Option<KeySet<'_>> {
+    /// `None` unless the scope is [`Scope::Set`].
+    pub fn key_set(&self) -> Option<KeySet<'_>> {
         (self.scope == Scope::Set).then(|| match KeySet::parse(&self.key) {
             Some(keys) => keys,
             None => unreachable!("key sets are validated on arrival"),
@@ -130,6 +134,8 @@ pub struct ConnectionId {
     pub index: u32,
     /// Distinguishes connections that have used the same index.
     pub generation: u32,
+    /// The ID of the connection's named credential, or 0. Only lock listings use it.
+    pub credential: u32,
 }
 
 impl ConnectionId {

@@ -308,6 +308,11 @@ impl LockTable {
         self.stats.in_flight == 0 && self.set_requests.is_empty() && self.set_messages.is_empty()
     }
 
+    /// Whether `token` holds a key set whose first key this table owns.
+    pub fn holds_set(&self, token: u64) -> bool {
+        self.sets.keys_of(token).is_some()
+    }
+
     /// The token of the last entry applied here; 0 before the first.
     pub fn applied_token(&self) -> u64 {
         self.applied_token

@@ -29,6 +29,14 @@ impl Counter {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
+    /// Adds 1 unless the value has reached `limit`, from any thread. Returns whether it did.
+    pub fn increment_below(&self, limit: u64) -> bool {
+        let next = |value| (value < limit).then_some(value + 1);
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .is_ok()
+    }
+
     /// Subtracts from the value, from any thread.
     pub fn sub(&self, less: u64) {
         self.0.fetch_sub(less, Ordering::Relaxed);

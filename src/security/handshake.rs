@@ -3,20 +3,22 @@
 use std::io;
 use std::time::Duration;
 
+use futures_lite::future;
 use ticketing_protocol::handshake::{
     ACCEPTED, AUTH_LEN, Mode, REFUSED, ServerHello, single_fingerprint, verify_client_auth,
 };
 use ticketing_protocol::limits::SLOT_UNKNOWN;
 
 use crate::runtime::{self, Throttle};
+use crate::security::capacity::{Admission, Capacity};
+use crate::security::credentials::{Credentials, Login};
 use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, ClientStream};
-use crate::security::token::{Token, Tokens};
 
 #[derive(Clone, Debug)]
 pub struct HandshakeConfig {
-    /// The accepted client tokens.
-    pub tokens: Shared<Tokens>,
+    pub credentials: Shared<Credentials>,
+    pub capacity: Capacity,
     /// The cluster fingerprint that the client's proof must include.
     pub fingerprint: [u8; 32],
     /// Single or cluster mode, sent in the hello.
@@ -32,12 +34,14 @@ pub struct HandshakeConfig {
 impl HandshakeConfig {
     #[must_use]
     pub fn single(
-        tokens: Shared<Tokens>,
+        credentials: Shared<Credentials>,
+        capacity: Capacity,
         deadline: Duration,
         tls: Option<Shared<Acceptor>>,
     ) -> Self {
         Self {
-            tokens,
+            credentials,
+            capacity,
             fingerprint: single_fingerprint(),
             mode: Mode::Single,
             slot: SLOT_UNKNOWN,
@@ -47,28 +51,45 @@ impl HandshakeConfig {
     }
 }
 
-/// How a handshake ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The client knows the token.
-    Accepted,
-    /// The client failed to prove that it knows the token, and was sent a refusal.
+/// Why a handshake failed. Only a wrong proof is sent a refusal, which clients take as permanent.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error("wrong token or cluster fingerprint")]
     Refused,
-    /// The connection failed or timed out. The server sends no refusal, because the client would
-    /// take it for a permanent error.
-    Dropped,
+    #[error("evicted at a connection limit")]
+    Evicted,
+    #[error("credential {0} is at its connection limit")]
+    CredentialFull(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 /// Runs the handshake on a fresh connection. `throttle` limits its use of the executor.
-pub async fn accept(stream: &ClientStream, gate: &HandshakeConfig, throttle: &Throttle) -> Outcome {
-    match runtime::timeout(gate.deadline, throttle.run(challenge(stream, gate))).await {
-        Ok(Ok(true)) => Outcome::Accepted,
-        Ok(Ok(false)) => Outcome::Refused,
-        Ok(Err(_)) | Err(_) => Outcome::Dropped,
-    }
+///
+/// # Errors
+/// The reason for which the caller must close the connection.
+pub async fn accept(
+    stream: &ClientStream,
+    gate: &HandshakeConfig,
+    throttle: &Throttle,
+    admission: &mut Admission,
+) -> Result<Login, Failure> {
+    let handshake = async {
+        let evicted = async {
+            admission.evicted().await;
+            Err(Failure::Evicted)
+        };
+        let login = future::or(evicted, throttle.run(challenge(stream, gate))).await?;
+        if !admission.authenticate() {
+            return Err(Failure::Evicted);
+        }
+        stream.write_all(&[ACCEPTED]).await?;
+        Ok(login)
+    };
+    runtime::timeout(gate.deadline, handshake).await?
 }
 
-async fn challenge(stream: &ClientStream, gate: &HandshakeConfig) -> io::Result<bool> {
+async fn challenge(stream: &ClientStream, gate: &HandshakeConfig) -> Result<Login, Failure> {
     let mut nonce = [0; 16];
     getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
     let hello = ServerHello {
@@ -80,15 +101,17 @@ async fn challenge(stream: &ClientStream, gate: &HandshakeConfig) -> io::Result<
     let mut proof = [0; AUTH_LEN];
     stream.read_exact(&mut proof).await?;
     // Try every token, so that timing does not reveal which one matched.
-    let tokens = gate.tokens.get();
-    let proves =
-        |token: &Token| verify_client_auth(token.bytes(), &gate.fingerprint, &hello, &proof);
-    let authenticated = tokens.iter().filter(|token| proves(token)).count() > 0;
-    stream
-        .write_all(&[if authenticated { ACCEPTED } else { REFUSED }])
-        .await?;
-    if !authenticated {
-        stream.finish();
+    let (credentials, mut proved) = (gate.credentials.get(), None);
+    for (credential, token) in credentials.tokens() {
+        if verify_client_auth(token.bytes(), &gate.fingerprint, &hello, &proof) {
+            proved = Some((credential, token));
+        }
     }
-    Ok(authenticated)
+    let Some((credential, token)) = proved else {
+        // The attempt must be logged even if the caller has already reset the connection.
+        let _ = stream.write_all(&[REFUSED]).await;
+        stream.finish();
+        return Err(Failure::Refused);
+    };
+    Login::new(credential, token).ok_or_else(|| Failure::CredentialFull(credential.name.clone()))
 }

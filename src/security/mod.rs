@@ -1,7 +1,9 @@
 //! Authentication, TLS and exclusive use of listening ports.
 
 pub mod auth_log;
+pub mod capacity;
 pub mod certificate;
+pub mod credentials;
 pub mod files;
 pub mod handshake;
 pub mod port;

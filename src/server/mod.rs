@@ -84,6 +84,10 @@ pub fn serve(config: &Config) {
     watchdog::start(probes, Arc::clone(&view));
     config_monitor::start(config, Arc::clone(&view));
 
+    let reload = || {
+        secrets.reload(config);
+        ring(&doorbells);
+    };
     let mut warned = false;
     while flags.shards_listening() < config.shards {
         match stop.wait(POLL_INTERVAL) {
@@ -91,7 +95,7 @@ pub fn serve(config: &Config) {
                 flags.request_shutdown();
                 break;
             }
-            Some(SignalAction::Reload) => secrets.reload(config),
+            Some(SignalAction::Reload) => reload(),
             None => {}
         }
         if !single && flags.port_wanted() && !flags.port_open() {
@@ -119,7 +123,7 @@ pub fn serve(config: &Config) {
         loop {
             match stop.wait(CERTIFICATE_CHECK_INTERVAL) {
                 Some(SignalAction::Stop) => break,
-                Some(SignalAction::Reload) => secrets.reload(config),
+                Some(SignalAction::Reload) => reload(),
                 None => {}
             }
             secrets.warn_of_expiry();

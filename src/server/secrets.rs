@@ -1,9 +1,10 @@
-//! Reloads tokens and certificates without closing connections.
+//! Reloads tokens and certificates while the node runs.
 
 use std::path::Path;
 
 use crate::admin::SecretsStatus;
 use crate::config::Config;
+use crate::security::credentials::Credentials;
 use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, PeerTls};
 use crate::security::token::{Token, Tokens};
@@ -11,7 +12,7 @@ use crate::security::token::{Token, Tokens};
 /// The settings that SIGHUP reloads.
 #[derive(Clone, Debug)]
 pub(super) struct Secrets {
-    pub(super) client_tokens: Shared<Tokens>,
+    pub(super) credentials: Shared<Credentials>,
     pub(super) client_tls: Option<Shared<Acceptor>>,
     pub(super) peer_tokens: Shared<Tokens>,
     pub(super) peer_tls: Option<Shared<PeerTls>>,
@@ -24,7 +25,7 @@ impl Secrets {
         let cluster = config.cluster.as_ref();
         let none = || Tokens::one(Token::none());
         Self {
-            client_tokens: Shared::new(config.client_tokens.clone()),
+            credentials: Shared::new(config.credentials.clone()),
             client_tls: config.tls.clone().map(Shared::new),
             peer_tokens: Shared::new(cluster.map_or_else(none, |c| c.peer_tokens.clone())),
             peer_tls: cluster.and_then(|c| c.peer_tls.clone()).map(Shared::new),
@@ -81,7 +82,8 @@ impl Secrets {
             return Err("enabling or disabling TLS requires a restart".to_owned());
         }
         let status = status_of(&new);
-        self.client_tokens.set(new.client_tokens);
+        self.credentials
+            .set(new.credentials.succeeding(&self.credentials.get()));
         self.admin_token.set(new.admin_token);
         if let (Some(shared), Some(tls)) = (&self.client_tls, new.tls) {
             shared.set(tls);
@@ -134,7 +136,7 @@ mod tests {
 
     fn tokens(secrets: &Secrets) -> [Token; 3] {
         [
-            secrets.client_tokens.get().current.clone(),
+            secrets.credentials.get().0[0].tokens.current.clone(),
             (*secrets.admin_token.get()).clone(),
             secrets.peer_tokens.get().current.clone(),
         ]

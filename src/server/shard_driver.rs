@@ -22,12 +22,18 @@ use crate::limits::{
 use crate::locks::Refusal;
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
-use crate::security::handshake::{self, HandshakeConfig, Outcome};
+use crate::security::auth_log::{self, Port};
+use crate::security::capacity::Admission;
+use crate::security::credentials::Login;
+use crate::security::handshake::{self, Failure, HandshakeConfig};
 use crate::security::tls::ClientStream;
 use crate::shard::{Action, ConnectionId, Event, Setup, Shard};
 
 /// Backoff after a failed accept, which would otherwise spin while file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+
+/// How often accepting checks whether evicted connections have closed.
+const EVICTION_PAUSE: Duration = Duration::from_micros(100);
 
 struct Driver {
     shard: Shard,
@@ -36,6 +42,7 @@ struct Driver {
     sockets: HashMap<ConnectionId, Client>,
     /// Counts completed turns.
     turn: u64,
+    credentials_version: Option<u64>,
     read_buffer: Vec<u8>,
     tcp_timeout: Duration,
     /// The time of the first read since the last turn.
@@ -103,6 +110,7 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
         yield_now().await;
         // Those reads rang the doorbell, but need no turn other than this one.
         doorbell.clear();
+        driver.borrow_mut().apply_reload(&gate);
         if driver.borrow_mut().turn(listen).is_break() {
             return;
         }
@@ -112,6 +120,9 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
 async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
     let throttle = Rc::new(Throttle::new(HANDSHAKE_SLICE));
     loop {
+        while gate.capacity.is_backlogged() {
+            runtime::sleep(EVICTION_PAUSE).await;
+        }
         // Accepts alternate with the handshakes in progress, so that those finish quickly.
         // Otherwise a burst would have them all advance together, and all time out.
         match throttle.run(listener.accept()).await {
@@ -121,11 +132,21 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
                 counters.refusals(Refusal::ListenBacklog).add(1);
                 socket.close();
             }
-            Ok(socket) if driver.borrow_mut().shard.admit_connection() => {
-                let (driver, throttle) = (Rc::clone(&driver), Rc::clone(&throttle));
-                runtime::spawn_local(connection(driver, socket, gate.clone(), throttle));
+            Ok(socket) => {
+                let admitted = driver.borrow_mut().admit(&socket, &gate);
+                if let Some(admitted) = admitted {
+                    let (driver, throttle) = (Rc::clone(&driver), Rc::clone(&throttle));
+                    runtime::spawn_local(connection(
+                        driver,
+                        socket,
+                        admitted,
+                        gate.clone(),
+                        throttle,
+                    ));
+                } else {
+                    socket.close();
+                }
             }
-            Ok(socket) => socket.close(),
             Err(error) => {
                 driver.borrow().counters.accept_errors.add(1);
                 tracing::warn!("cannot accept a connection: {error}");
@@ -139,10 +160,10 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
 async fn connection(
     driver: Rc<RefCell<Driver>>,
     socket: Socket,
+    (address, mut admission): (SocketAddr, Admission),
     gate: HandshakeConfig,
     throttle: Rc<Throttle>,
 ) {
-    let address = socket.peer_addr();
     if let Err(error) = socket.fail_if_unreachable(driver.borrow().tcp_timeout) {
         tracing::warn!("cannot set a client connection's TCP timeout: {error}");
     }
@@ -152,7 +173,14 @@ async fn connection(
             Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         }),
     };
-    let outcome = handshake::accept(&stream, &gate, &throttle).await;
+    let outcome = handshake::accept(&stream, &gate, &throttle, &mut admission).await;
+    // A reload during the handshake has not seen this connection.
+    let outcome = outcome.and_then(|mut login| {
+        login
+            .renew(&gate.credentials.get())
+            .then_some(login)
+            .ok_or(Failure::Refused)
+    });
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let Some(id) = driver
         .borrow_mut()
@@ -160,7 +188,13 @@ async fn connection(
     else {
         return;
     };
-    let read = || poll_fn(|cx| driver.borrow_mut().poll_connection(id, cx));
+    let read = || {
+        poll_fn(|cx| {
+            let mut driver = driver.borrow_mut();
+            driver.apply_reload(&gate);
+            driver.poll_connection(id, cx)
+        })
+    };
     while read().await.is_continue() {
         runtime::yield_to_reactor().await;
     }
@@ -179,6 +213,7 @@ impl Driver {
             counters,
             sockets: HashMap::new(),
             turn: 0,
+            credentials_version: None,
             read_buffer: vec![0; READ_BUFFER_BYTES],
             tcp_timeout,
             read_since_us: None,
@@ -221,24 +256,68 @@ impl Driver {
         ControlFlow::Continue(())
     }
 
+    /// Precedes every read, so that no request is checked against replaced credentials.
+    fn apply_reload(&mut self, gate: &HandshakeConfig) {
+        let version = gate.credentials.version();
+        if self.credentials_version.replace(version) != Some(version) {
+            self.shard.set_credentials(gate.credentials.get());
+        }
+    }
+
+    /// Decides whether a new socket may start its handshake.
+    fn admit(
+        &mut self,
+        socket: &Socket,
+        gate: &HandshakeConfig,
+    ) -> Option<(SocketAddr, Admission)> {
+        if !self.shard.admit_connection() {
+            return None;
+        }
+        let address = socket.peer_addr();
+        self.counters
+            .handshakes_dropped
+            .add(address.is_none().into());
+        let (admission, limit) = address.map_or((None, None), |it| gate.capacity.admit(it.ip()));
+        if let Some(limit) = limit {
+            self.counters.refusals(limit).add(1);
+        }
+        if admission.is_none() {
+            self.shard.handshake_failed();
+        }
+        address.zip(admission)
+    }
+
     fn end_handshake(
         &mut self,
-        outcome: Outcome,
+        outcome: Result<Login, Failure>,
         stream: ClientStream,
         waker: Waker,
-        address: Option<SocketAddr>,
+        address: SocketAddr,
     ) -> Option<ConnectionId> {
-        match outcome {
-            Outcome::Accepted => {
-                let id = self.shard.connect(
-                    self.clock.now_us(),
-                    address.map(|address| address.to_string()),
-                );
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        let failure = match outcome {
+            Ok(login) => {
+                let id = self
+                    .shard
+                    .connect(self.clock.now_us(), Some(address.to_string()), login);
                 self.sockets.insert(id, Client::new(stream, waker));
                 return Some(id);
             }
-            Outcome::Refused => self.counters.handshakes_refused.add(1),
-            Outcome::Dropped => self.counters.handshakes_dropped.add(1),
+            Err(failure) => failure,
+        };
+        match failure {
+            Failure::Refused => self.counters.handshakes_refused.add(1),
+            Failure::CredentialFull(_) => self
+                .counters
+                .refusals(Refusal::CredentialConnections)
+                .add(1),
+            Failure::Evicted | Failure::Io(_) => self.counters.handshakes_dropped.add(1),
+        }
+        match failure {
+            // TCP health checks connect and hang up.
+            Failure::Io(error)
+                if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {}
+            failure => auth_log::failed(Port::Client, address, failure),
         }
         self.shard.handshake_failed();
         stream.close();

@@ -23,6 +23,7 @@ use crate::metrics::counters::{ReplicaCounters, ShardCounters};
 use crate::peers;
 use crate::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
 use crate::runtime::{self, Clock, Executor};
+use crate::security::capacity::Capacity;
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
 use crate::server::watchdog::ExecutorProbe;
@@ -127,6 +128,7 @@ impl Wiring {
             },
             config.data_dir.clone(),
             self.secrets.status.clone(),
+            self.secrets.credentials.clone(),
         )
     }
 
@@ -168,7 +170,7 @@ impl Wiring {
         transport: Option<TransportSetup>,
         cores: &[usize],
     ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
-        let gate = gate(config, &self.secrets, &recovered.opened);
+        let gate = gate(config, &self.secrets, &recovered.opened, self.connections);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
 
         let start = Start::of(&recovered.opened.recovery);
@@ -219,7 +221,7 @@ impl Wiring {
                 is_cluster: config.cluster.is_some(),
                 start,
                 table: table_limits(config),
-                limits: shard_limits(config, self.connections),
+                limits: shard_limits(config),
                 doorbell: Arc::clone(&part.doorbell),
                 from_shards: part.from_shards,
                 from_replica: part.from_replica,
@@ -281,10 +283,11 @@ impl Wiring {
     }
 }
 
-fn gate(config: &Config, secrets: &Secrets, opened: &Opened) -> HandshakeConfig {
+fn gate(config: &Config, secrets: &Secrets, opened: &Opened, connections: u32) -> HandshakeConfig {
     let deadline = Duration::from_millis(u64::from(config.limits.handshake_ms));
     let single = HandshakeConfig::single(
-        secrets.client_tokens.clone(),
+        secrets.credentials.clone(),
+        Capacity::new(connections, config.limits.unauthenticated_connections),
         deadline,
         secrets.client_tls.clone(),
     );
@@ -312,14 +315,12 @@ where
     })
 }
 
-fn shard_limits(config: &Config, connections: u32) -> ShardLimits {
+fn shard_limits(config: &Config) -> ShardLimits {
     let grace_ms = match config.cluster {
         Some(_) => RESUME_GRACE_MS_DEFAULT,
         None => RESUME_GRACE_MS_SINGLE,
     };
     ShardLimits {
-        connections,
-        unauthenticated: config.limits.unauthenticated_connections,
         in_flight: config.limits.requests_in_flight,
         queue_delay_ms: config.limits.queue_delay_ms,
         output_bytes: config.limits.output_bytes,

@@ -1,6 +1,7 @@
 //! Decides which acquires get Busy. The lock table adds only its own limits.
 
 use crate::locks::{Refusal, Request};
+use crate::security::credentials::Credential;
 
 use super::{ConnectionId, Shard};
 
@@ -44,7 +45,15 @@ impl Shard {
                     && self.leadership.term().is_some()
                     && !self.shedders[usize::from(shard)].admit(self.now_us, id);
                 // Only the key's shard can tell whether a resume is new.
-                (request.is_excess && !waiter.is_resume()).then_some(Refusal::Shed)
+                if request.is_excess && !waiter.is_resume() {
+                    return Err(Refusal::Shed);
+                }
+                // This check comes last, because it counts the acquire.
+                let credential = self.connections.get(id).and_then(|it| it.login.named());
+                credential.and_then(|it| count_acquire(it, request).err())
+            }
+            Checkpoint::Execution if request.is_over_quota && !self.table.knows_owner(request) => {
+                Some(Refusal::CredentialAcquires)
             }
             Checkpoint::Execution => {
                 let backlogged = self.outputs.proposals.byte_len() >= limits.proposal_bytes;
@@ -57,4 +66,19 @@ impl Shard {
         };
         refusal.map_or(Ok(()), Err)
     }
+}
+
+/// A resume may still have its earlier attempt counted, on a connection that is dead but open. So
+/// it passes here up to twice the limit, and executes only if it replaces that attempt.
+fn count_acquire(credential: &Credential, request: &mut Request<'_>) -> Result<(), Refusal> {
+    let (usage, limit) = (&credential.usage, u64::from(credential.acquires_max));
+    if !usage.outstanding_acquires.increment_below(limit) {
+        usage.limited.add(1);
+        if !(request.is_resume() && usage.outstanding_acquires.increment_below(2 * limit)) {
+            return Err(Refusal::CredentialAcquires);
+        }
+        request.is_over_quota = true;
+    }
+    usage.acquires.add(1);
+    Ok(())
 }

@@ -8,15 +8,13 @@ use slab::Slab;
 use ticketing_protocol::extension::{ClientId, ExtReply};
 use ticketing_protocol::reply::Reply;
 
-use crate::channels::flags::NodeFlags;
 use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ, STALLED_WRITE};
 use crate::locks::{ConnectionId, GrantRef, Operation, Refusal, Request, Scope, key_hash};
 use crate::metrics::counters::ShardCounters;
+use crate::security::credentials::{Credentials, Login, UNNAMED};
 
+use super::output::Output;
 use super::{Action, Setup, ShardLimits, earliest, millis};
-
-/// The capacity that an emptied output buffer keeps.
-const OUTPUT_KEPT_BYTES: usize = 4_096;
 
 /// Selects the frame for a successful reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +72,6 @@ pub(super) struct InFlight {
 /// A shard's connections and the actions pending on them.
 pub(super) struct Connections {
     limits: ShardLimits,
-    flags: Arc<NodeFlags>,
     counters: Arc<ShardCounters>,
     seed: u64,
     slab: Slab<Connection>,
@@ -91,7 +88,6 @@ impl Connections {
     pub fn new(setup: &Setup) -> Self {
         Self {
             limits: setup.limits,
-            flags: Arc::clone(&setup.flags),
             counters: Arc::clone(&setup.counters),
             seed: setup.table.origin_seed,
             slab: Slab::new(),
@@ -103,30 +99,22 @@ impl Connections {
         }
     }
 
-    /// Admits a new socket if the node is `open` to clients and below its connection limits.
+    /// Admits a new socket if the node is `open` to clients.
     pub fn admit(&mut self, open: bool) -> bool {
-        let limits = &self.limits;
-        let admitted = match open {
-            true => self.flags.admit(limits.connections, limits.unauthenticated),
-            false => Err(Refusal::NotServing),
-        };
         self.counters.accepted.add(1);
-        match admitted {
-            Ok(()) => self.handshakes += 1,
-            Err(refusal) => self.counters.refusals(refusal).add(1),
+        match open {
+            true => self.handshakes += 1,
+            false => self.counters.refusals(Refusal::NotServing).add(1),
         }
-        admitted.is_ok()
+        open
     }
 
     pub fn handshake_failed(&mut self) {
         self.handshakes -= 1;
-        self.flags.handshake_finished();
-        self.flags.connection_closed();
     }
 
-    pub fn insert(&mut self, now_ms: u64, address: Option<String>) -> ConnectionId {
+    pub fn insert(&mut self, now_ms: u64, address: Option<String>, login: Login) -> ConnectionId {
         self.handshakes -= 1;
-        self.flags.handshake_finished();
         self.generation = self.generation.wrapping_add(1);
         let generation = self.generation;
         let index = self.slab.insert(Connection {
@@ -134,16 +122,25 @@ impl Connections {
             seed: self.seed,
             active_ms: now_ms,
             address,
+            login,
             ..Connection::default()
-        }) as u32;
-        ConnectionId { index, generation }
+        });
+        self.slab[index].id(index)
+    }
+
+    /// Applies reloaded credentials, and closes the connections that have lost rights.
+    pub fn renew_logins(&mut self, credentials: &Credentials) {
+        for id in self.select(|_| true) {
+            if !self.slab[id.index as usize].login.renew(credentials) {
+                self.close(id);
+            }
+        }
     }
 
     pub fn remove(&mut self, id: ConnectionId) -> Option<Connection> {
         if let Some(at_ms) = self.get(id)?.deadline_ms {
             self.deadlines.remove(&(at_ms, id));
         }
-        self.flags.connection_closed();
         Some(self.slab.remove(id.index as usize))
     }
 
@@ -292,12 +289,8 @@ impl Connections {
     }
 
     fn select(&self, wanted: impl Fn(&Connection) -> bool) -> Vec<ConnectionId> {
-        let id = |(index, connection): (usize, &Connection)| ConnectionId {
-            index: index as u32,
-            generation: connection.generation,
-        };
         let selected = self.slab.iter().filter(|(_, c)| wanted(c));
-        selected.map(id).collect()
+        selected.map(|(index, it)| it.id(index)).collect()
     }
 
     /// Pauses or resumes reading, and updates the connection's stall deadline.
@@ -353,6 +346,9 @@ pub(super) struct Connection {
     generation: u32,
     state: State,
     dialect: Dialect,
+    /// The negotiated extension version; 0 without Hello.
+    pub version: u8,
+    pub login: Login,
     /// The remote address, until Hello moves it to the client table.
     address: Option<String>,
     /// The hash seed of `in_flight`. It is secret, because clients choose request IDs.
@@ -377,6 +373,14 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    fn id(&self, index: usize) -> ConnectionId {
+        ConnectionId {
+            index: index as u32,
+            generation: self.generation,
+            credential: self.login.named().map_or(UNNAMED, |it| it.id),
+        }
+    }
+
     pub fn dialect(&self) -> Dialect {
         self.dialect
     }
@@ -408,8 +412,21 @@ impl Connection {
             .in_flight
             .find_entry(hash, |r| r.request_id == request_id)
         {
-            Ok(entry) => entry.remove().0,
+            Ok(entry) => {
+                let request = entry.remove().0;
+                self.count_finished(request);
+                request
+            }
             Err(_) => panic!("got a reply for a request that is not in flight"),
+        }
+    }
+
+    /// Stops counting the request toward its credential's limit.
+    pub fn count_finished(&self, request: InFlight) {
+        if let Some(credential) = self.login.named()
+            && request.format.is_acquire()
+        {
+            credential.usage.outstanding_acquires.sub(1);
         }
     }
 
@@ -455,38 +472,4 @@ impl Connection {
 
 fn id_hash(seed: u64, request_id: u64) -> u64 {
     key_hash(seed, &request_id.to_le_bytes())
-}
-
-/// A connection's encoded replies.
-#[derive(Default)]
-struct Output {
-    bytes: Vec<u8>,
-    /// The offset in `bytes` of the first unwritten byte.
-    start: usize,
-    /// Bytes written since the connection opened.
-    written: u64,
-    /// Unwritten grants, each with the stream offset at which its reply ends and its owning shard.
-    grants: VecDeque<(u64, u16, GrantRef)>,
-}
-
-impl Output {
-    fn pending(&self) -> &[u8] {
-        &self.bytes[self.start..]
-    }
-
-    fn advance(&mut self, bytes: usize) {
-        self.start += bytes;
-        self.written += bytes as u64;
-        while self.grants.front().is_some_and(|g| g.0 <= self.written) {
-            self.grants.pop_front();
-        }
-        if self.pending().is_empty() {
-            self.bytes.clear();
-            self.bytes.shrink_to(OUTPUT_KEPT_BYTES);
-            self.start = 0;
-        } else if self.start > OUTPUT_KEPT_BYTES {
-            self.bytes.drain(..self.start);
-            self.start = 0;
-        }
-    }
 }

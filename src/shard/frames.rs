@@ -41,11 +41,9 @@ impl Shard {
             self.clients
                 .disconnected(client, self.setup.limits.departed_clients);
         }
-        for acquire in connection.acquires() {
-            let origin = id.origin(self.setup.id, acquire.request_id);
-            self.route(acquire.shard, Routed::Disconnect(origin));
-        }
-        for (shard, grant) in connection.unwritten_grants() {
+        let grants: Vec<_> = connection.unwritten_grants().collect();
+        self.disconnect_all(id, connection);
+        for (shard, grant) in grants {
             self.route(shard, Routed::Undelivered(grant));
         }
     }
@@ -94,13 +92,21 @@ impl Shard {
         let dialect = connection.dialect();
         if dialect == Dialect::Undecided {
             if let Ok(ExtRequest::Hello {
-                client_id, name, ..
+                version,
+                client_id,
+                name,
             }) = frame
             {
+                let version = version.min(VERSION);
+                connection.version = version;
+                let client_id = connection
+                    .login
+                    .named()
+                    .map_or(client_id, |it| it.scope(client_id));
                 let address = connection.choose(Dialect::Extended(client_id));
                 self.clients.connected(client_id, name, address);
                 self.setup.flags.extended_opened();
-                let (version, (term, slot)) = (VERSION, self.leadership.announced());
+                let (term, slot) = self.leadership.announced();
                 self.reply(
                     id,
                     ExtReply::Hello {

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
-use crate::channels::inspect::{
-    ClientStatus, Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery,
-};
+use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
 use crate::limits::{EVENTS_KEPT, PENDING_QUERIES_MAX, WAITERS_LISTED_MAX};
-use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Origin, Owner};
+use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Origin};
 
 use super::Shard;
+use super::clients::Attribution;
 use super::leadership::ReadIndex;
 
 /// Pending admin queries and recent expiries.
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
+    pub attribution: Attribution,
     scans: VecDeque<Scan>,
     // Where to send the result of each pending force-release. The key is a request number, which
     // travels with the release in `Origin::connection`.
@@ -47,7 +47,7 @@ impl Shard {
                 let found = self
                     .table
                     .lock(self.now_ms(), hash, &key)
-                    .map(|lock| status(&self.table, lock));
+                    .map(|lock| status(&self.table, &self.inspection.attribution, lock));
                 // Ignore a failed send: the admin server may have timed out and dropped the
                 // receiver.
                 let _ = reply.try_send(found.into_iter().collect());
@@ -125,7 +125,8 @@ impl Inspection {
             if is_full {
                 scan.hottest.pop_first();
             }
-            scan.hottest.insert(heat, status(table, lock));
+            scan.hottest
+                .insert(heat, status(table, &self.attribution, lock));
         }
         scan.next = end;
         if end < table.index_bound() {
@@ -158,12 +159,7 @@ fn count(waiters: usize) -> u32 {
     u32::try_from(waiters).unwrap_or(u32::MAX)
 }
 
-fn status(table: &LockTable, lock: LockView<'_>) -> LockStatus {
-    // The admin server adds the names, because the clients may be connected to other shards.
-    let client = |owner: Owner| ClientStatus {
-        id: owner.client.to_string(),
-        ..ClientStatus::default()
-    };
+fn status(table: &LockTable, clients: &Attribution, lock: LockView<'_>) -> LockStatus {
     let waiters = table
         .waiters(lock.key_hash, lock.key)
         .take(WAITERS_LISTED_MAX);
@@ -181,7 +177,11 @@ fn status(table: &LockTable, lock: LockView<'_>) -> LockStatus {
         lease_ms: lock.lease_ms,
         lease_left_ms: lock.lease_left_ms,
         waiting: count(lock.waiters),
-        holder: lock.attempt.map(|attempt| client(attempt.owner)),
-        waiters: waiters.map(|owner| owner.map(client)).collect(),
+        holder: lock
+            .token
+            .and_then(|token| clients.holder(token, lock.attempt.map(|it| it.owner))),
+        waiters: waiters
+            .map(|(origin, owner)| clients.waiter(origin, owner))
+            .collect(),
     }
 }

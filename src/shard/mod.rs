@@ -10,12 +10,14 @@
 mod admission;
 mod clients;
 mod connections;
+mod disconnects;
 mod frames;
 mod inspect;
 mod leadership;
 mod messages;
 mod orphans;
 mod outbox;
+mod output;
 mod replies;
 mod requests;
 mod resume;
@@ -25,11 +27,14 @@ mod shutdown;
 mod snapshot;
 mod waitlist;
 
+use std::sync::Arc;
+
 use ticketing_raftlog::bug;
 
 use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
 use crate::locks::{LockTable, Outputs, Refusal, Sharding, key_hash};
+use crate::security::credentials::{Credentials, Login};
 
 pub use crate::locks::ConnectionId;
 pub use setup::{Setup, ShardLimits, Start};
@@ -99,6 +104,7 @@ pub struct Shard {
     leadership: leadership::Leadership,
     resumption: resume::Resumption,
     clients: clients::Clients,
+    disconnects: disconnects::Disconnects,
     orphans: orphans::Orphans,
     shutdown: shutdown::Shutdown,
     capture: snapshot::Capture,
@@ -132,6 +138,7 @@ impl Shard {
             leadership: leadership::Leadership::new(),
             resumption: Default::default(),
             clients: Default::default(),
+            disconnects: Default::default(),
             orphans: Default::default(),
             shutdown: Default::default(),
             capture: Default::default(),
@@ -152,8 +159,14 @@ impl Shard {
     }
 
     /// Adds an admitted connection that has authenticated. Lock listings show its `address`.
-    pub fn connect(&mut self, now_us: u64, address: Option<String>) -> ConnectionId {
-        self.connections.insert(now_us / 1_000, address)
+    pub fn connect(&mut self, now_us: u64, address: Option<String>, login: Login) -> ConnectionId {
+        self.connections.insert(now_us / 1_000, address, login)
+    }
+
+    /// Applies the node's current credentials. The next turn closes connections that lost rights.
+    pub fn set_credentials(&mut self, credentials: Arc<Credentials>) {
+        self.connections.renew_logins(&credentials);
+        self.inspection.attribution.credentials = credentials;
     }
 
     /// Stops counting an admitted connection that did not authenticate.
@@ -195,6 +208,7 @@ impl Shard {
     pub fn tick(&mut self, now_us: u64) {
         self.now_us = now_us;
         let (now_ms, limits) = (self.now_ms(), self.setup.limits);
+        self.advance_disconnects();
         if self.table.next_deadline_ms().is_some_and(|at| at <= now_ms) {
             self.table.advance(now_ms, &mut self.outputs);
         }
@@ -220,7 +234,8 @@ impl Shard {
             .inspection
             .scan(now_ms, &self.table, limits.locks_per_scan);
         self.setup.counters.turns.add(1);
-        if self.inbox.end_turn(&self.setup) || capturing || scanning {
+        let disconnecting = self.disconnects.end_turn();
+        if self.inbox.end_turn(&self.setup) || disconnecting || capturing || scanning {
             self.setup.doorbell.ring();
         }
     }

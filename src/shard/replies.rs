@@ -6,6 +6,7 @@ use ticketing_protocol::reply::{ErrorCode, Reply};
 use crate::channels::messages::{Routed, ToReplica};
 use crate::locks::{LockReply, Origin};
 use crate::metrics::counters::between_us;
+use crate::security::credentials::UNNAMED;
 
 use super::connections::ReplyFormat;
 use super::{ConnectionId, Shard};
@@ -48,6 +49,13 @@ impl Shard {
 
     fn route_reply(&mut self, origin: Origin, reply: LockReply) {
         use LockReply::{GroupMismatch, NotFound, Released};
+        // A single key is recorded when its grant is applied. A key set's reply comes later.
+        if let LockReply::Acquired { token, .. } = reply
+            && matches!(origin, Origin::Client { connection, .. } if connection.credential != UNNAMED)
+            && self.table.holds_set(token)
+        {
+            self.inspection.attribution.granted(token, origin);
+        }
         let has_ended = matches!(reply, Released | NotFound | GroupMismatch);
         match origin {
             Origin::Client {

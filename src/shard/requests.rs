@@ -1,7 +1,9 @@
 //! A parsed request's path: it is routed to the shard that owns its key, admitted and executed.
 
+use ticketing_protocol::{ErrorCode, Reply};
+
 use crate::channels::messages::Routed;
-use crate::locks::{LockReply, Operation, Origin, Request, Scope, owner_of};
+use crate::locks::{LockReply, Operation, Origin, Refusal, Request, Scope, owner_of};
 
 use super::admission::Checkpoint;
 use super::connections::{InFlight, ReplyFormat};
@@ -26,6 +28,9 @@ impl Shard {
             Operation::Release { .. } => counters.releases.add(1),
             Operation::Cancel { .. } => counters.cancels.add(1),
         }
+        if let Some(code) = self.denial(id, &request) {
+            return self.reply(id, Reply::Error { request_id, code });
+        }
         if format.is_acquire() && self.shutdown.is_requested() && !self.setup.is_cluster {
             return self.reply_as(format, id, request_id, LockReply::NotActive);
         }
@@ -46,6 +51,29 @@ impl Shard {
         }
     }
 
+    /// The error for a request that has a key outside its credential's prefixes.
+    fn denial(&self, id: ConnectionId, request: &Request<'_>) -> Option<ErrorCode> {
+        let connection = self.connections.get(id)?;
+        let credential = connection.login.named()?;
+        let is_allowed = match request.key_set() {
+            Some(keys) => keys.iter().all(|key| credential.allows(key)),
+            None => credential.allows(&request.key),
+        };
+        if is_allowed {
+            return None;
+        }
+        credential.usage.denied.add(1);
+        self.setup
+            .counters
+            .refusals(Refusal::CredentialPrefixes)
+            .add(1);
+        // Older clients drop the connection on an unknown code, which would be no definite error.
+        Some(match connection.version {
+            ..2 => ErrorCode::BadKey,
+            _ => ErrorCode::PermissionDenied,
+        })
+    }
+
     /// Handles `routed` if `shard` is this shard, and forwards it otherwise.
     pub(super) fn route(&mut self, shard: u16, routed: Routed<'_>) {
         if shard != self.setup.id {
@@ -60,11 +88,7 @@ impl Shard {
                 }
                 self.execute(request, ReadIndex::NotDone);
             }
-            Routed::Disconnect(origin) => {
-                self.resumption.disconnect(origin);
-                self.leadership.disconnect(origin);
-                self.table.disconnect(now_ms, origin);
-            }
+            Routed::Disconnect(origin) => self.disconnect(origin),
             Routed::Undelivered(grant) => self.table.undelivered(now_ms, grant, &mut self.outputs),
         }
     }

@@ -89,10 +89,6 @@ impl Start {
 /// A shard's bounds. Each count is at least 1. [`crate::limits`] explains the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLimits {
-    /// Client connections per node.
-    pub connections: u32,
-    /// Unauthenticated connections per node.
-    pub unauthenticated: u32,
     /// Requests in flight per connection. Further acquires get Busy.
     pub in_flight: u32,
     /// Releases in flight beyond `in_flight`, at which reading pauses.
@@ -119,6 +115,8 @@ pub struct ShardLimits {
     pub proposal_bytes: usize,
     /// Messages taken from each channel per turn.
     pub messages_per_turn: usize,
+    /// Waiters removed per turn when many leave at once.
+    pub waiters_per_turn: usize,
     /// Locks per snapshot chunk.
     pub locks_per_chunk: u32,
     /// Locks scanned per turn for an admin query.
@@ -128,8 +126,6 @@ pub struct ShardLimits {
 impl Default for ShardLimits {
     fn default() -> Self {
         Self {
-            connections: limits::CONNECTIONS_DEFAULT,
-            unauthenticated: limits::UNAUTHENTICATED_DEFAULT,
             in_flight: limits::IN_FLIGHT_DEFAULT,
             release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
             queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
@@ -143,6 +139,7 @@ impl Default for ShardLimits {
             forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,
             proposal_bytes: limits::PROPOSAL_BYTES_WAITING,
             messages_per_turn: limits::SHARD_MESSAGES_PER_TURN,
+            waiters_per_turn: crate::locks::limits::WAITERS_PER_SLICE,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
             locks_per_scan: limits::LOCKS_SCANNED_PER_TURN,
         }

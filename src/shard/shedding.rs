@@ -251,8 +251,14 @@ mod tests {
 
         fn admit(&mut self, index: u32) -> bool {
             let generation = 0;
-            self.shedder
-                .admit(self.now_us, ConnectionId { index, generation })
+            self.shedder.admit(
+                self.now_us,
+                ConnectionId {
+                    credential: 0,
+                    index,
+                    generation,
+                },
+            )
         }
     }
 

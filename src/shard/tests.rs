@@ -60,7 +60,7 @@ impl Fixture {
         let mut shard = Shard::new(setup, 0);
         assert!(shard.admit_connection());
         let mut f = Self {
-            client: shard.connect(0, None),
+            client: shard.connect(0, None, Login::default()),
             shard,
             now_ms: 0,
             replica,
@@ -263,6 +263,20 @@ fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
     f.handle(Event::Closed(f.client));
     let (key, token) = (b"d", 4);
     assert_eq!(f.proposal(), encode(Command::Release { key, token }));
+}
+
+#[test]
+fn closed_connections_waiters_are_removed_in_slices_within_a_bounded_backlog() {
+    let mut f = Fixture::with(|limits| limits.waiters_per_turn = 2);
+    (1..=9).for_each(|id| f.request(acquire(id, b"a")));
+    f.handle(Event::Closed(f.client));
+    for waiting in [7, 5] {
+        f.tick();
+        assert_eq!(f.shard.table().stats().waiting, waiting);
+    }
+    f.shard.setup.table.waiters_total = 1;
+    f.tick();
+    assert_eq!(f.shard.table().stats().waiting, 2);
 }
 
 #[test]

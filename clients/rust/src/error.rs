@@ -120,6 +120,9 @@ pub enum InvalidArgument {
     /// Every address rejected the client's credentials or is not the expected server.
     #[error("every address refused this client: {0}")]
     Refused(LinkError),
+    /// A key is outside the prefixes of this client's credential.
+    #[error("permission denied: a key is outside the prefixes of this client's credential")]
+    PermissionDenied,
     /// The server rejected the request as invalid.
     #[error("the server refused the request: error {code} ({0:?})", code = .0.to_byte())]
     Rejected(ErrorCode),
@@ -131,7 +134,7 @@ pub enum ReleaseError {
     /// No definite reply arrived within 5 s.
     #[error("release not acknowledged within {within:?}; the lease will expire instead ({0})", within = crate::limits::RELEASE_TIMEOUT)]
     Unconfirmed(Unconfirmed),
-    /// The server rejected the release as invalid.
+    /// The server rejected the release as invalid, or with [`ErrorCode::PermissionDenied`].
     #[error("the server refused the release: error {code} ({0:?})", code = .0.to_byte())]
     Rejected(ErrorCode),
 }

@@ -18,8 +18,9 @@ pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
 use crate::frame::{self, Malformed};
 use crate::limits::CLIENT_NAME_MAX_BYTES;
 
-/// The extension version that this crate implements.
-pub const VERSION: u8 = 1;
+/// The highest extension version that this crate implements. A connection uses the lower of the
+/// client's and the server's.
+pub const VERSION: u8 = 2;
 
 /// Identifies one client object: 128 random bits, never stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

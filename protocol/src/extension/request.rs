@@ -53,7 +53,7 @@ pub struct ExtAcquire<'a> {
     pub acquire_id: u64,
     /// Starts at 1 and rises with every send. An attempt above 1 is a resume.
     pub attempt: u32,
-    /// The sequence number from the acquire's first Queued reply.
+    /// The sequence number from the acquire's first Queued reply, so `None` in attempt 1.
     pub sequence: Option<Sequence>,
     /// The maximum time in the wait queue, up to [`WAIT_MS_MAX`]; 0 tries once without waiting.
     pub wait_ms: u32,
@@ -259,6 +259,9 @@ fn parse_acquire(
     let acquire_id = fields.acquire_id()?;
     let attempt = nonzero(fields.u32()?, Malformed::InvalidField("attempt"))?;
     let sequence = fields.sequence()?;
+    if attempt == 1 && sequence.is_some() {
+        return Err(Malformed::InvalidField("sequence number"));
+    }
     let wait_ms = fields.u32()?;
     if wait_ms > WAIT_MS_MAX {
         return Err(Malformed::InvalidField("wait"));

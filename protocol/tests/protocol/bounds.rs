@@ -331,7 +331,7 @@ fn rejects_invalid_reply_values() {
     for opcode in *b"RGNTBI" {
         closes(&raw(opcode, &[0; 8]), Malformed::ZeroRequestId);
     }
-    for code in (0..=255).filter(|code| !(1..=7).contains(code)) {
+    for code in (0..=255).filter(|code| !(1..=8).contains(code)) {
         closes(
             &raw(b'E', &body(ID, &[code], b"")),
             Malformed::UnknownErrorCode(code),

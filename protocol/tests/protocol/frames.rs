@@ -131,10 +131,10 @@ fn replies_match_golden_bytes() {
 fn allowed_replies_per_request() {
     // The valid reply opcodes and error codes for each kind of request.
     let table = [
-        (RequestKind::Acquire, "ATBMI", [1, 2, 3, 4].as_slice()),
-        (RequestKind::Release, "RNMI", &[1, 3, 4, 6, 7]),
-        (RequestKind::AcquireSet, "STBMI", &[1, 2, 3, 4, 5]),
-        (RequestKind::ReleaseSet, "GNMI", &[1, 3, 4, 5, 6, 7]),
+        (RequestKind::Acquire, "ATBMI", [1, 2, 3, 4, 8].as_slice()),
+        (RequestKind::Release, "RNMI", &[1, 3, 4, 6, 7, 8]),
+        (RequestKind::AcquireSet, "STBMI", &[1, 2, 3, 4, 5, 8]),
+        (RequestKind::ReleaseSet, "GNMI", &[1, 3, 4, 5, 6, 7, 8]),
     ];
     for (kind, opcodes, codes) in table {
         for reply in crate::support::sample_replies() {
@@ -167,15 +167,15 @@ fn allowed_slots_depend_on_mode_and_voters() {
 }
 
 #[test]
-fn error_codes_are_one_to_seven() {
+fn error_codes_are_one_to_eight() {
     for byte in 0..=255 {
         let code = ErrorCode::from_byte(byte);
-        assert_eq!(code.is_some(), (1..=7).contains(&byte));
+        assert_eq!(code.is_some(), (1..=8).contains(&byte));
         assert_eq!(code.map_or(byte, ErrorCode::to_byte), byte);
     }
     assert_eq!(
         ErrorCode::ALL.map(ErrorCode::to_byte),
-        [1, 2, 3, 4, 5, 6, 7]
+        [1, 2, 3, 4, 5, 6, 7, 8]
     );
 }
 

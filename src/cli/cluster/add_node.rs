@@ -98,6 +98,13 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         segment_bytes: SEGMENT_BYTES_DEFAULT,
     };
     node.make(&member)?;
+    let mut dirs = cluster
+        .nodes()
+        .into_iter()
+        .map(|it| args.dir.join(it.dir_name));
+    if let Some(newest) = dirs.rfind(|it| it.join(super::CONFIG_FILE).exists()) {
+        super::credential::inherit(&newest, &node.dir)?;
+    }
     let made = node.dir.clone();
     cluster.added.push(AddedNode {
         slot: args.slot,

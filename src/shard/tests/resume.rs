@@ -203,7 +203,11 @@ fn grace_period_restores_the_order_of_a_long_queue() {
         .for_each(|id| f.attempt(b"a", id, 2, Some(id)));
     assert_eq!(f.replies()[..2], [queued(22, 1, 2, 0), queued(42, 1, 4, 2)]);
     assert_eq!(f.shard.setup.counters.late_resumes.get(), WAITERS / 2);
-    let queue = f.shard.table().waiters(key_hash(0, b"a"), b"a").flatten();
+    let queue = f
+        .shard
+        .table()
+        .waiters(key_hash(0, b"a"), b"a")
+        .filter_map(|(_, owner)| owner);
     assert!(queue.map(|owner| owner.acquire_id).eq(2..=WAITERS + 1));
 }
 
@@ -349,7 +353,7 @@ fn only_recently_departed_clients_are_remembered() {
     let mut f = Fixture::with(|limits| limits.departed_clients = 1).extended();
     for client in [2, 1, 3] {
         assert!(f.shard.admit_connection());
-        f.client = f.shard.connect(0, None);
+        f.client = f.shard.connect(0, None, Login::default());
         f.frame(hello(client));
         f.handle(Event::Closed(f.client));
     }

@@ -362,9 +362,9 @@ async fn authenticate(stream: &mut TcpStream, handshake: &Handshake) -> Option<(
 /// Converts a request for the script, or returns the reply to a request that scripts do not see.
 fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, ExtReply> {
     let (kind, wait_ms, lease_s, token, target) = match request {
-        ExtRequest::Hello { .. } => {
+        ExtRequest::Hello { version, .. } => {
             return Err(ExtReply::Hello {
-                version: VERSION,
+                version: version.min(VERSION),
                 term: TERM,
                 slot: SLOT_UNKNOWN,
             });

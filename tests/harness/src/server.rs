@@ -251,6 +251,29 @@ impl Server {
             .signal(signal);
     }
 
+    /// Sends SIGHUP and waits until the reload has succeeded or failed.
+    pub fn reload(&self) {
+        let count =
+            || ["reloaded tokens", "reload failed"].map(|it| self.stderr().matches(it).count());
+        let before = count();
+        self.signal(Signal::HUP);
+        crate::wait_until("the config is reloaded", || count() != before);
+    }
+
+    /// Runs `credential add` with the space-separated `flags`, reloads, and returns the token.
+    pub fn add_credential(&self, name: &str, flags: &str) -> String {
+        let (args, config) = (
+            ["credential", "add", name, "--config"],
+            self.dir.path().join("ticketing.toml"),
+        );
+        stdout_of(self.program().args(args).arg(config).args(flags.split(' ')))
+            .expect("add credential");
+        self.reload();
+        self.read(&format!("client-{name}/client.token"))
+            .trim_end()
+            .to_owned()
+    }
+
     /// Begins a graceful shutdown by sending SIGTERM.
     pub fn terminate(&self) {
         self.signal(Signal::TERM);

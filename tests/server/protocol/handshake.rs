@@ -148,46 +148,41 @@ fn incomplete_handshake_times_out() {
 }
 
 #[test]
-fn enforces_connection_limits() {
-    let limits = "connections = 3\nunauthenticated_connections = 2";
-    let server = Server::start(Options::shards(1).limits(limits));
-    let mut first = open(server.address).expect("connect");
-    let hello = read_hello(&mut first).expect("server hello");
-    let mut second = open(server.address).expect("connect");
-    read_hello(&mut second).expect("server hello");
-    let third = open(server.address).expect("connect");
-    assert_eq!(
-        read_until_closed(third),
-        b"",
-        "a third unauthenticated connection should be rejected"
-    );
+fn idle_sockets_at_either_limit_displace_only_their_own_source() {
+    let limits = "connections = 5\nunauthenticated_connections = 4\nhandshake_ms = 60000";
+    let server = Server::start(Options::shards(3).limits(limits));
+    let open_from = |host| {
+        let socket =
+            socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket
+            .bind(&std::net::SocketAddr::from(([127, 0, 0, host], 0)).into())
+            .unwrap();
+        socket.connect(&server.address.into()).unwrap();
+        (read_hello(&mut &socket).expect("server hello"), socket)
+    };
+    let idle = |_| open_from(2);
+    let (hello, mut slow) = open_from(3);
+    let _flood = Vec::from_iter((0..100).map(idle));
+    let mut clients = Vec::from([(); 3].map(|()| RawClient::connect(server.address)));
+    let _flood = Vec::from_iter((0..100).map(idle));
+    server.wait_metric("unauthenticated", 2);
 
-    let proof = client_auth(b"", &single_fingerprint(), &hello);
-    first.write_all(&proof).expect("send");
-    let mut verdict = [0];
-    first.read_exact(&mut verdict).expect("read verdict");
-    let mut third = open(server.address).expect("connect");
-    read_hello(&mut third).expect("a new handshake should be allowed once another has finished");
-    server.wait_metric("connections", 1);
-    let fourth = open(server.address).expect("connect");
+    slow.write_all(&client_auth(b"", &single_fingerprint(), &hello))
+        .expect("send");
+    slow.read_exact(&mut [0])
+        .expect("the oldest handshake should have survived");
+    clients.push(RawClient::connect(server.address));
     assert_eq!(
-        read_until_closed(fourth),
-        b"",
-        "a fourth connection should be rejected"
+        read_until_closed(open(server.address).expect("connect")),
+        b""
     );
-
-    // Closed connections no longer count toward the limits.
-    drop((second, third));
-    server.wait_metric("unauthenticated", 0);
-    let mut clients = [(); 2].map(|()| RawClient::connect(server.address));
     clients.iter_mut().for_each(RawClient::assert_usable);
-    server.wait_metric("connections", 3);
-    let fourth = open(server.address).expect("connect");
-    assert_eq!(
-        read_until_closed(fourth),
-        b"",
-        "a fourth connection should be rejected"
-    );
     let refused = ["unauthenticated_connections", "connections"].map(|it| server.refusals(it));
-    assert_eq!(refused, [1, 2]);
+    assert_eq!(refused, [98, 103]);
+    let logged = || server.stderr().matches("address=127.0.0.2:").count();
+    ticketing_harness::wait_until("the source is logged", || logged() > 0);
+    assert!(logged() < 15);
+    drop(clients);
+    server.wait_metric("connections", 1);
+    RawClient::connect(server.address).assert_usable();
 }

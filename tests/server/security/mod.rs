@@ -4,6 +4,7 @@ mod admin_port;
 mod certificates;
 mod client_port;
 mod core_dump;
+mod credentials;
 mod listening;
 mod mitm;
 mod peer_port;

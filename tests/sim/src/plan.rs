@@ -462,6 +462,7 @@ fn tight_limits(rng: &mut Rng) -> ShardLimits {
         messages_per_turn: rng.range(1, 3) as usize,
         locks_per_chunk: rng.range(1, 4) as u32,
         locks_per_scan: 2,
+        waiters_per_turn: 1,
         queue_delay_ms: 1,
         light_load_acquires: 2,
         ..ShardLimits::default()

@@ -232,6 +232,10 @@ impl Core {
             Reply::Busy { .. } if is_acquire => {
                 self.fail_acquire(id, AcquireError::NotAcquired(NotAcquired::Busy))
             }
+            Reply::Error {
+                code: ErrorCode::PermissionDenied,
+                ..
+            } if is_acquire => self.fail_acquire(id, InvalidArgument::PermissionDenied.into()),
             Reply::Error { code, .. } if is_acquire => {
                 self.fail_acquire(id, InvalidArgument::Rejected(code).into())
             }

@@ -84,6 +84,10 @@ pub fn run(binary: &Path) -> Result<(), String> {
     drop(Load::start(&workload)?);
     let new_load = Load::start(&renewed)?;
     new_load.wait_for_grant(TIMEOUT)?;
+    // Removing the old token closes its connections, so its clients must have moved by then.
+    let mut lost = load.failed(Outcome::Failed) + load.failed(Outcome::Unknown);
+    drop(load);
+    let load = new_load;
     for slot in 0..3 {
         let dir = cluster.node_dir(slot);
         edit_config(
@@ -113,7 +117,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
              {after:?}"
         ));
     }
-    let lost = load.failed(Outcome::Failed) + load.failed(Outcome::Unknown);
+    lost += load.failed(Outcome::Failed) + load.failed(Outcome::Unknown);
     if lost > 0 {
         return Err(format!("requests were lost: {}", load.summary()));
     }
@@ -123,7 +127,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
     cluster.wait_exit(follower)?;
     cluster.spawn(follower)?;
     cluster.wait_listening(follower)?;
-    new_load.wait_for_grant(TIMEOUT)?;
+    load.wait_for_grant(TIMEOUT)?;
     println!("rotation: {}", load.summary());
     Ok(())
 }

@@ -132,3 +132,18 @@ async fn lock_is_handed_off_only_after_lease_expiry() {
 fn without_token(server: &Server) -> TicketBroker {
     TicketBroker::connect_loopback([server.address.to_string()])
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn named_credential_works_and_denial_is_definite() {
+    let server = ticketing_harness::Server::start(Options::in_memory());
+    let token = server.add_credential("shop", "--prefix=shop/");
+    let builder = published::TicketBroker::builder().addrs([server.address.to_string()]);
+    let broker = builder.token(token).connect().expect("valid config");
+    let ticket = hold(&broker, "shop/1").await;
+    let denied = try_once(&broker, "bank/1").await.err();
+    assert!(
+        matches!(denied, Some(TicketError::Protocol(_))),
+        "{denied:?}"
+    );
+    release_held(ticket).await;
+}

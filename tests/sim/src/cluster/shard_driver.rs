@@ -176,7 +176,10 @@ impl Sim {
             self.close(socket, true);
         } else {
             let now_us = self.hosts[at.0].clock.local_us(self.now_us());
-            self.sockets[socket].owner = Owner::Shard(at.1, self.shard(at).connect(now_us, None));
+            self.sockets[socket].owner = Owner::Shard(
+                at.1,
+                self.shard(at).connect(now_us, None, Default::default()),
+            );
             self.send(socket, Packet::Accepted);
         }
     }

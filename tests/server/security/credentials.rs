@@ -1,0 +1,254 @@
+//! What the holder of one named credential can do to the others.
+
+use std::fs;
+
+use ticketing_client::{AcquireOptions, Client, InvalidArgument};
+use ticketing_harness::process::{stdout_of, ticketing};
+use ticketing_harness::{Cluster, Options, RawClient, Server, TIMEOUT};
+use ticketing_protocol::extension::{ClientId, ExtAcquire, ExtReply, ExtRequest, Sequence, Target};
+use ticketing_protocol::{ErrorCode, Reply};
+
+/// A server with the tokens of `shop`, which has low limits, and of `bank`. Both may use `x/`.
+fn start() -> (Server, [String; 2]) {
+    let server = Server::start(Options::in_memory().limits("client_silence_ms = 60000"));
+    let tokens = [
+        server.add_credential(
+            "shop",
+            "--prefix=a/ --prefix=x/ --connections=2 --acquires=2",
+        ),
+        server.add_credential("bank", "--prefix=b/ --prefix=x/"),
+    ];
+    (server, tokens)
+}
+
+fn connect(server: &Server, token: &str) -> RawClient {
+    RawClient::connect_with(server.address, token.as_bytes())
+}
+
+fn extended(server: &Server, token: &str, id: ClientId) -> RawClient {
+    let mut client = connect(server, token);
+    client.hello(id, "web");
+    client
+}
+
+fn attempt(id: u64, attempt: u32) -> ExtAcquire<'static> {
+    ExtAcquire {
+        request_id: id,
+        acquire_id: id,
+        attempt,
+        sequence: None,
+        wait_ms: 255_000,
+        lease_s: 250,
+        target: Target::Key(b"x/1"),
+    }
+}
+
+fn send(client: &mut RawClient, acquire: ExtAcquire<'_>) -> ExtReply {
+    client.send_ext([ExtRequest::Acquire(acquire)]);
+    client.ext_reply()
+}
+
+fn locks(server: &Server, flags: &[&str]) -> String {
+    stdout_of(
+        ticketing()
+            .args(["locks", "--admin", &server.admin.to_string()])
+            .args(flags),
+    )
+    .unwrap()
+}
+
+#[test]
+fn keys_outside_the_prefixes_get_an_error_that_the_client_knows() {
+    let (server, [shop, bank]) = start();
+    let mut victim = connect(&server, &bank);
+    let token = victim.hold("b/1", 250);
+    for (version, code) in (0..).zip([
+        ErrorCode::BadKey,
+        ErrorCode::BadKey,
+        ErrorCode::PermissionDenied,
+    ]) {
+        server.wait_metric("connections", 1);
+        let mut client = connect(&server, &shop);
+        if version > 0 {
+            client.send_ext([ExtRequest::Hello {
+                version,
+                client_id: ClientId([1; 16]),
+                name: "",
+            }]);
+            assert!(
+                matches!(client.ext_reply(), ExtReply::Hello { version: it, .. } if it == version)
+            );
+            let (request_id, key) = (9, b"b/1");
+            client.send_ext([ExtRequest::Cancel {
+                request_id,
+                acquire_id: 1,
+                key,
+            }]);
+            assert_eq!(client.reply(), Reply::Error { request_id, code });
+        }
+        let set = ["a/1", "b/1", "x/1"];
+        let replies = [
+            client.acquire("a", 0, 9),
+            client.release("b/1", token),
+            client.acquire_set(&set, 9, 9),
+            client.release_set(&set, token),
+        ];
+        assert_eq!(
+            replies,
+            [1, 2, 3, 4].map(|request_id| Reply::Error { request_id, code })
+        );
+    }
+    assert_eq!(server.metric(r#"credential_denied{credential="shop"}"#), 14);
+    victim.release_held("b/1", token);
+    server.wait_metric("locks_held", 0);
+}
+
+#[test]
+fn owners_cannot_be_forged_across_credentials() {
+    let (server, [shop, bank]) = start();
+    let mut victim = extended(&server, &bank, ClientId([1; 16]));
+    let ExtReply::Acquired { token, .. } = send(&mut victim, attempt(1, 1)) else {
+        panic!("not granted")
+    };
+    let listing: serde_json::Value = serde_json::from_str(&locks(&server, &["--json"])).unwrap();
+    let listed = hex::FromHex::from_hex(listing[0]["holder"]["id"].as_str().unwrap()).unwrap();
+    for id in [[1; 16], listed] {
+        let mut thief = extended(&server, &shop, ClientId(id));
+        thief.send_ext([ExtRequest::Cancel {
+            request_id: 9,
+            acquire_id: 1,
+            key: b"x/1",
+        }]);
+        thief.ext_reply();
+        assert!(matches!(
+            send(&mut thief, attempt(1, 2)),
+            ExtReply::Queued { .. }
+        ));
+    }
+    assert!(locks(&server, &[]).contains("[bank] web at 127."));
+    victim.release_held("x/1", token);
+    let sequence = Some(Sequence {
+        term: 0,
+        arrival: 1,
+    });
+    victim.send_ext([ExtRequest::Acquire(ExtAcquire {
+        sequence,
+        ..attempt(2, 1)
+    })]);
+    victim.assert_closed("a first attempt cannot have a sequence number");
+}
+
+#[test]
+fn limits_span_connections_and_reloads_but_spare_real_resumes() {
+    let (server, [shop, bank]) = start();
+    let mut other = connect(&server, &bank);
+    other.hold("x/1", 250);
+    let [mut first, mut second] = [(); 2].map(|()| extended(&server, &shop, ClientId([1; 16])));
+    for id in [1, 2] {
+        assert!(matches!(
+            send(&mut first, attempt(id, 1)),
+            ExtReply::Queued { .. }
+        ));
+    }
+    server.reload();
+    let third = RawClient::try_connect(server.address, shop.as_bytes()).unwrap_err();
+    assert!(ticketing_harness::raw::is_closed(&third), "{third}");
+    for number in [1, 2] {
+        assert_eq!(
+            send(&mut second, attempt(3, number)),
+            Reply::Busy { request_id: 3 }.into()
+        );
+    }
+    assert!(matches!(
+        send(&mut second, attempt(1, 2)),
+        ExtReply::Queued { .. }
+    ));
+    other.acquire_set(&["b/1", "b/2", "b/3", "b/4"], 0, 250);
+    assert!(locks(&server, &["--key=b/1"]).contains("[bank]"));
+    other.send_acquire("x/1", 250, 250);
+    server.wait_metric("waiting", 3);
+    let listing = locks(&server, &["--key=x/1"]);
+    assert_eq!(
+        ["[bank]", "[shop]"].map(|it| listing.matches(it).count()),
+        [2, 2],
+        "{listing}"
+    );
+    drop((first, second));
+    server.wait_metric(r#"credential_outstanding_acquires{credential="shop"}"#, 0);
+    server.wait_metric(r#"credential_connections{credential="shop"}"#, 0);
+}
+
+#[test]
+fn reload_closes_exactly_the_connections_that_lost_rights() {
+    let server = Server::start(Options::in_memory());
+    let mut anonymous = RawClient::connect(server.address);
+    let [old, new] = ["old", "new"].map(|name| server.add_credential(name, "--prefix=never"));
+    anonymous.assert_closed("a token is now required");
+    let reload = |text: &str| {
+        fs::write(server.data_dir().with_file_name("credentials.toml"), text).unwrap();
+        server.reload();
+    };
+    let table = |name, prefix| {
+        format!("[{name}]\ntoken_file = 'credential-new.token'\nprefixes = ['{prefix}']\n")
+    };
+    let [mut rotated, mut removed] = [&old, &new].map(|token| connect(&server, token));
+    reload(&(table("old", "n") + &table("new", "n")));
+    assert!(server.stderr().contains("shares a token"));
+    removed.assert_usable();
+    reload(&(table("old", "n") + "previous_token_file = 'credential-old.token'"));
+    removed.assert_closed("its credential was removed");
+    rotated.hold("newly-allowed", 1);
+    let mut current = connect(&server, &new);
+    reload(&table("old", "n"));
+    rotated.assert_closed("its token was removed");
+    current.assert_usable();
+    reload(&table("old", "narrow"));
+    current.assert_closed("it lost keys");
+    reload("");
+    for token in ["", &old, &new] {
+        assert!(RawClient::try_connect(server.address, token.as_bytes()).is_err());
+    }
+    ticketing_harness::wait_until("the failure is logged", || {
+        server.stderr().contains("fingerprint address=127.0.0.1:")
+    });
+}
+
+#[tokio::test]
+async fn one_command_equips_every_node_and_a_movable_client_directory() {
+    let mut cluster = Cluster::create_with(&["--tls"]).unwrap();
+    let dir = format!("--dir={}", cluster.root().display());
+    let add = ["credential", "add", "shop", "--prefix=a/", &dir];
+    cluster.command(&add).unwrap();
+    assert!(cluster.command(&add).unwrap_err().contains("already has"));
+    let added = cluster
+        .command(&["cluster", "add-node", "--slot=1", &dir])
+        .unwrap();
+    let config = added
+        .split_whitespace()
+        .find(|it| it.ends_with("ticketing.toml"))
+        .unwrap();
+    assert_eq!(
+        ticketing::config::Config::from_file(config.as_ref())
+            .unwrap()
+            .credentials
+            .named()
+            .count(),
+        1
+    );
+    let moved = cluster.root().with_file_name("moved");
+    fs::rename(cluster.root().join("client-shop"), &moved).unwrap();
+    cluster.start_all().unwrap();
+    let client = Client::from_config_file(moved.join("client.toml")).unwrap();
+    let options = AcquireOptions::lease(TIMEOUT).wait(TIMEOUT);
+    client
+        .acquire("a/1", options)
+        .await
+        .unwrap()
+        .release()
+        .await
+        .unwrap();
+    assert_eq!(
+        client.acquire("b/1", options).await.unwrap_err(),
+        InvalidArgument::PermissionDenied.into()
+    );
+}
