@@ -32,7 +32,7 @@ main() {
 	for ((slot = 0; slot < NODES; slot++)); do
 		certify "$slot" "$(slot_dir "$slot")"
 	done
-	[[ -n $DRY_RUN || $(cat "$STATE/client.toml") == "$(client_config)" ]] || write_client_config
+	[[ -n $DRY_RUN ]] || write_client_config
 	check_configs
 	for ((slot = 0; slot < NODES; slot++)); do
 		sync_host "$slot" "$(slot_dir "$slot")"
@@ -42,8 +42,8 @@ main() {
 	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s; see journalctl -u ticketing on the host" >&2; exit 1; }
 	[[ $CHANGED -eq 1 ]] || echo 'nothing to change'
 	show_cluster
-	[[ $CHANGED -eq 0 ]] || echo "clients: $STATE/client.toml"
-	! lacks_tls_ca || echo "TLS is enabled; add tls_ca = \"FILE\" to $STATE/client.toml, naming the CA certificate"
+	[[ $CHANGED -eq 0 ]] || echo "clients: $STATE/client/client.toml"
+	! lacks_tls_ca || echo "TLS is enabled; add tls_ca = \"FILE\" to $STATE/client/client.toml, naming the CA certificate"
 	[[ $RESTART_NEEDED -eq 0 ]] || echo "the new settings need a restart; run make rolling-restart INVENTORY=$1"
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ -z $(current_version "$slot") || $(current_version "$slot") == "$VERSION" ]] || {

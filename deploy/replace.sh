@@ -228,7 +228,7 @@ main() {
 	show_cluster
 	[[ $old == "${HOST[slot]}" ]] || retire
 	rm "$STATE/slot-$slot.next"
-	echo "clients: $STATE/client.toml has the new list of addresses"
+	echo "clients: $STATE/client/client.toml has the new list of addresses"
 }
 
 main "$@"

@@ -26,9 +26,9 @@ up)
 		((SECONDS < 60)) || fail "no leader was elected; see $dir/slot-*/log.txt"
 		sleep 0.1
 	done
-	echo "client token         $(<"$dir/slot-0/client.token")"
+	echo "client token         $(<"$dir/client/client.token")"
 	echo "identity fingerprint $("$ticketing" cluster fingerprint --dir "$dir")"
-	echo "client config        $dir/client.toml"
+	echo "client config        $dir/client/client.toml"
 	echo "dashboard            http://127.0.0.1:7225/"
 	;;
 status)

@@ -124,22 +124,24 @@ previous_token() {
 client_config() {
 	echo "connect = [$(as_list "${CLIENT[@]}")]"
 	echo "identity = \"$(fingerprint)\""
-	echo "token_file = \"$(slot_dir 0)/client.token\""
+	echo 'token_file = "client.token"'
 	local generated='(connect|identity|token_file) *='
 	[[ $TLS == on ]] || grep -qsE '^ *\[tls\]' "$SETTINGS" || generated+='|tls_ca *='
-	[[ ! -f $STATE/client.toml ]] || sed -E "/^($generated)/d" "$STATE/client.toml"
-	grep -qsE '^resume *=' "$STATE/client.toml" || echo 'resume = true'
-	! manages_tls || grep -qsE '^tls_ca *=' "$STATE/client.toml" || echo 'tls_ca = "ca.pem"'
+	[[ ! -f $STATE/client/client.toml ]] || sed -E "/^($generated)/d" "$STATE/client/client.toml"
+	grep -qsE '^resume *=' "$STATE/client/client.toml" || echo 'resume = true'
+	! manages_tls || grep -qsE '^tls_ca *=' "$STATE/client/client.toml" || echo 'tls_ca = "ca.pem"'
 }
 
 write_client_config() {
-	client_config > "$STATE/client.toml.new"
-	mv "$STATE/client.toml.new" "$STATE/client.toml"
+	mkdir -p "$STATE/client"
+	install -C -m 600 "$STATE/$(slot_dir 0)/client.token" "$STATE/client/"
+	client_config > "$STATE/client/client.toml.new"
+	mv "$STATE/client/client.toml.new" "$STATE/client/client.toml"
 }
 
 # True if clients need TLS but client.toml names no CA. Only the operator can supply one.
 lacks_tls_ca() {
-	[[ -n $SETTINGS ]] && grep -qE '^ *\[tls\]' "$SETTINGS" && ! grep -qE '^tls_ca *=' "$STATE/client.toml"
+	[[ -n $SETTINGS ]] && grep -qE '^ *\[tls\]' "$SETTINGS" && ! grep -qE '^tls_ca *=' "$STATE/client/client.toml"
 }
 
 # Prints each token file that differs between the current nodes, and returns 1 if any does.

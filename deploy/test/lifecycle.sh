@@ -45,7 +45,7 @@ grep -qP '^Uid:\t[1-9]' "$TEST_DIR/process" || fail 'the server runs as root'
 grep -E '^(Uid|CapBnd|Seccomp|NoNewPrivs):' "$TEST_DIR/process"
 
 begin_case 'client.toml works as written, and certificates are renewed under load'
-"$BINARY" lock probe --config "$INVENTORY.cluster/client.toml" -- true
+"$BINARY" lock probe --config "$INVENTORY.cluster/client/client.toml" -- true
 "$BINARY" cluster renew-certs --dir "$INVENTORY.cluster"
 under_load "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 openssl s_client -connect locks-2.test:5225 -verify_hostname locks-2.test -x509_strict -verify_return_error \

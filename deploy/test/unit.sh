@@ -233,7 +233,7 @@ record_facts 0 <<< active=inactive
 
 # Files are installed before the config that refers to them.
 STATE=$WORK/cluster
-mkdir -p "$STATE/slot-0"
+mkdir -p "$STATE/slot-0" "$STATE/client"
 ID=00000000000000000000000000000001
 echo "{ \"cluster_id\": \"$ID\", \"node_ids\": [\"$ID\", \"$ID\", \"$ID\"] }" > "$STATE/cluster.json"
 touch "$STATE/slot-0/"{client,client-previous,peer,admin}.token "$STATE/slot-0/node.pem"
@@ -260,16 +260,16 @@ echo client > "$STATE/slot-2/client-previous.token"
 
 # The operator's additions to client.toml are preserved.
 CASE_COUNT=$((CASE_COUNT + 1))
-printf 'connect = ["10.0.0.9:5225"]\ntls_ca = "ca.pem"\n' > "$STATE/client.toml"
+printf 'connect = ["10.0.0.9:5225"]\ntls_ca = "ca.pem"\n' > "$STATE/client/client.toml"
 SETTINGS=$WORK/settings
 echo '[tls]' > "$SETTINGS"
 write_client_config
-grep -qx 'tls_ca = "ca.pem"' "$STATE/client.toml" || fail 'tls_ca is gone from client.toml'
-grep -qx 'resume = true' "$STATE/client.toml" || fail 'client.toml does not enable resuming'
-[[ $(grep -c '^connect' "$STATE/client.toml") -eq 1 && $(client_config) == "$(cat "$STATE/client.toml")" ]] \
-	|| fail "client.toml: $(cat "$STATE/client.toml")"
+grep -qx 'tls_ca = "ca.pem"' "$STATE/client/client.toml" || fail 'tls_ca is gone from client.toml'
+grep -qx 'resume = true' "$STATE/client/client.toml" || fail 'client.toml does not enable resuming'
+[[ $(grep -c '^connect' "$STATE/client/client.toml") -eq 1 && $(client_config) == "$(cat "$STATE/client/client.toml")" ]] \
+	|| fail "client.toml: $(cat "$STATE/client/client.toml")"
 ! lacks_tls_ca || fail 'tls_ca was wrongly reported missing'
-sed -i 's/^tls_ca/# tls_ca/' "$STATE/client.toml"
+sed -i 's/^tls_ca/# tls_ca/' "$STATE/client/client.toml"
 lacks_tls_ca || fail 'the missing tls_ca was not reported'
 SETTINGS=''
 
@@ -277,7 +277,7 @@ SETTINGS=''
 expect_tls() {
 	CASE_COUNT=$((CASE_COUNT + 1))
 	write_client_config
-	[[ "$(node_config 0 slot-0 | grep -c 'tls]') $(grep -c ^tls_ca "$STATE/client.toml")" == "$*" ]] || fail "wrong configs with tls $TLS"
+	[[ "$(node_config 0 slot-0 | grep -c 'tls]') $(grep -c ^tls_ca "$STATE/client/client.toml")" == "$*" ]] || fail "wrong configs with tls $TLS"
 }
 expect_tls 2 1
 TLS=off expect_tls 0 0

@@ -65,7 +65,7 @@ class Shop:
         client, peer, admin = free_ports(3 * NODES)[::NODES]
         ports = [f"--client-port={client}", f"--peer-port={peer}", f"--admin-port={admin}"]
         run([binary, "cluster", "init", "--dir", cluster, f"--nodes={NODES}", *ports])
-        self.config = cluster / "client.toml"
+        self.config = cluster / "client/client.toml"
         self.dashboards = [f"http://127.0.0.1:{admin + slot}" for slot in range(NODES)]
         self.nodes = [
             self._spawn(node.name, [binary, "serve", "--config", node / "ticketing.toml"])

@@ -83,7 +83,7 @@ impl Target {
     /// # Errors
     /// Fails if the cluster's `client.toml` is invalid.
     pub fn from_cluster(cluster: &Cluster) -> Result<Self, String> {
-        let file = ConfigFile::load(cluster.root().join("client.toml"));
+        let file = ConfigFile::load(cluster.root().join("client/client.toml"));
         file.map(Self::from).map_err(|error| error.to_string())
     }
 

@@ -13,10 +13,11 @@ use crate::config::AdminAccess;
 use crate::limits::SEGMENT_BYTES_DEFAULT;
 use certificates::Authority;
 use file::ClusterFile;
-use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_empty, write_file};
+use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
 
 mod add_node;
 mod certificates;
+mod client_dir;
 pub(super) mod credential;
 mod file;
 mod node_dir;
@@ -33,7 +34,7 @@ pub(super) enum Command {
 /// Create a new cluster.
 ///
 /// Writes one `slot-K` directory per node, with its config, tokens and data directory. Copy each to
-/// its host.
+/// its host, and the `client` directory to the clients.
 #[derive(Debug, clap::Args)]
 pub(super) struct Init {
     /// Output directory; must be empty or not exist.
@@ -153,7 +154,7 @@ fn init(args: &Init) -> Result<(), Failure> {
         added: Vec::new(),
     };
     let dir = &args.dir;
-    make_empty(dir)?;
+    make_secret_dir(dir)?;
     let authority = args.tls.then(|| Authority::create(dir)).transpose()?;
     let tokens = [new_token()?, new_token()?, new_token()?];
     for (slot, &node_id) in node_ids.iter().enumerate() {
@@ -175,7 +176,13 @@ fn init(args: &Init) -> Result<(), Failure> {
         };
         node.make(&member)?;
     }
-    write_file(dir, "client.toml", client_file(&file, args.tls), 0o644)?;
+    let client = ticketing_client::ConfigFile {
+        connect: addresses.client.iter().map(Address::to_string).collect(),
+        identity: Some(file.identity_fingerprint.clone()),
+        tls_ca: authority.map(|_| dir.join(certificates::CA_FILE)),
+        ..Default::default()
+    };
+    client_dir::make(&dir.join(client_dir::DEFAULT), &client, &tokens[0])?;
     // Write `cluster.json` last: its presence shows that initialization completed.
     file.store(dir)?;
     outln!(
@@ -191,21 +198,6 @@ fn init(args: &Init) -> Result<(), Failure> {
         );
     }
     Ok(())
-}
-
-/// The contents of `client.toml`.
-fn client_file(cluster: &ClusterFile, tls: bool) -> String {
-    let addresses: Vec<String> = cluster
-        .client_addrs
-        .iter()
-        .map(|address| format!("\"{address}\""))
-        .collect();
-    format!(
-        "connect = [{}]\nidentity = \"{}\"\ntoken_file = \"slot-0/client.token\"\nresume = true\n{}tls_ca = \"ca.pem\"\n",
-        addresses.join(", "),
-        cluster.identity_fingerprint,
-        if tls { "" } else { "# " }
-    )
 }
 
 /// The listen addresses of a new cluster, indexed by slot.

@@ -71,7 +71,7 @@ fn child(name: &str) -> Command {
 
 /// Waits until the cluster grants `key`, and returns the leader's slot.
 fn wait_for_grant(cluster: &Cluster, key: &str) -> usize {
-    let config = cluster.node_dir(0).with_file_name("client.toml");
+    let config = cluster.node_dir(0).with_file_name("client/client.toml");
     let config = config.to_str().expect("valid string");
     let lock = [
         "lock", key, "--config", config, "--wait", "1", "--lease", "4", "--", "true",

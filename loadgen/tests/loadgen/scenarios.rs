@@ -51,7 +51,7 @@ fn waiters_survive_a_frozen_leader_only_by_resuming() {
         ));
         command
             .arg("--config")
-            .arg(cluster.root().join("client.toml"));
+            .arg(cluster.root().join("client/client.toml"));
         let queues = &run(command, 0)["queues"];
         assert_eq!(queues["failed_calls"] != 0, calls_fail, "{queues}");
         assert!(queues["waiters"].as_u64() > Some(0), "{queues}");

@@ -11,13 +11,13 @@ use rcgen::{
 
 use super::file::ClusterFile;
 use super::node_dir::{lock, write_file};
-use super::{hex, random_id};
+use super::{client_dir, hex, random_id};
 use crate::address::Host;
 use crate::cli::Failure;
 use crate::security::certificate::CertificateFile;
 use crate::security::files;
 
-const CA_FILE: &str = "ca.pem";
+pub(super) const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const NODE_FILE: &str = "node.pem";
 const NODE_KEY_FILE: &str = "node.key";
@@ -83,13 +83,9 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     }
     if args.new_ca {
         let authority = Authority::create(&args.dir)?;
-        for node in nodes {
-            write_file(
-                &args.dir.join(node.dir_name),
-                CA_FILE,
-                &authority.bundle,
-                0o644,
-            )?;
+        let dirs = nodes.iter().map(|node| args.dir.join(&node.dir_name));
+        for dir in dirs.chain(client_dir::all(&args.dir)?) {
+            authority.write_bundle(&dir)?;
         }
         outln!(
             "created a CA; give {CA_FILE} to all nodes and clients, then renew without --new-ca"
@@ -171,6 +167,10 @@ impl Authority {
         }))
     }
 
+    fn write_bundle(&self, dir: &Path) -> Result<(), Failure> {
+        write_file(dir, CA_FILE, &self.bundle, 0o644)
+    }
+
     /// Writes a new node's certificate, key and CA bundle to `dir`.
     pub(super) fn issue_first(&self, dir: &Path, host: &Host) -> Result<(), Failure> {
         let mut hosts = vec![host.clone()];
@@ -212,7 +212,7 @@ impl Authority {
         let certificate = params
             .signed_by(&key, &self.issuer)
             .map_err(Failure::failed)?;
-        write_file(dir, CA_FILE, &self.bundle, 0o644)?;
+        self.write_bundle(dir)?;
         write_file(dir, NODE_FILE, certificate.pem(), 0o644)?;
         write_file(dir, HOSTS_FILE, join(hosts) + "\n", 0o644)
     }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use ticketing_client::ConfigFile;
 
 use super::file::ClusterFile;
-use super::new_token;
-use super::node_dir::{CONFIG_FILE, lock, make_empty, write_file};
+use super::node_dir::{CONFIG_FILE, lock, write_file};
+use super::{client_dir, new_token};
 use crate::address::Address;
 use crate::cli::Failure;
 use crate::config::{Config, CredentialEntry, CredentialsFile};
@@ -17,7 +17,7 @@ use crate::security::files;
 
 const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
-const CLIENT_TEMPLATE: &str = "client.toml";
+const CLIENT_TEMPLATE: &str = "client/client.toml";
 
 /// Manage named client credentials.
 #[derive(Debug, clap::Subcommand)]
@@ -81,7 +81,7 @@ pub(in crate::cli) fn run(Command::Add(args): &Command) -> Result<(), Failure> {
         changes.extend(args.changes(config, &token)?);
     }
     let dir = root.join(format!("client-{}", args.name));
-    write_client_dir(&dir, &client, &token)?;
+    client_dir::make(&dir, &client, &token)?;
     changes.iter().try_for_each(Change::write)?;
     outln!(
         "created credential {}; give its clients a copy of {}",
@@ -217,23 +217,6 @@ fn node_configs(root: &Path) -> Result<Vec<PathBuf>, Failure> {
                 root.display()
             ))
         })
-}
-
-fn write_client_dir(dir: &Path, template: &ConfigFile, token: &[u8]) -> Result<(), Failure> {
-    let authority = template.tls_ca.as_deref().map(read).transpose()?;
-    make_empty(dir)?;
-    write_file(dir, ".gitignore", "*\n", 0o644)?;
-    write_file(dir, "client.token", token, 0o600)?;
-    let mut config = format!("connect = {:?}\n", template.connect);
-    if let Some(identity) = &template.identity {
-        config += &format!("identity = {identity:?}\n");
-    }
-    config += "token_file = \"client.token\"\nresume = true\n";
-    if let Some(authority) = authority {
-        write_file(dir, "ca.pem", authority, 0o644)?;
-        config += "tls_ca = \"ca.pem\"\n";
-    }
-    write_file(dir, "client.toml", config, 0o644)
 }
 
 /// The path in a node config's `credentials_file`.

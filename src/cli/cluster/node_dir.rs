@@ -28,7 +28,7 @@ pub(super) struct NodeDir<'a> {
 
 impl NodeDir<'_> {
     pub(super) fn make(&self, member: &NewMember) -> Result<(), Failure> {
-        make_empty(&self.dir)?;
+        make_secret_dir(&self.dir)?;
         for (name, token) in TOKENS.iter().zip(self.tokens) {
             write_file(&self.dir, name, token, 0o600)?;
         }
@@ -79,7 +79,19 @@ pub(super) fn config_flag(dir: &Path, host: &Host) -> String {
     }
 }
 
-pub(super) fn make_empty(dir: &Path) -> Result<(), Failure> {
+/// Creates a private directory that Git ignores, also after it is copied elsewhere. An existing
+/// directory must be empty.
+pub(super) fn make_secret_dir(dir: &Path) -> Result<(), Failure> {
+    make_empty(dir)?;
+    write_file(
+        dir,
+        ".gitignore",
+        "# This directory holds secrets.\n*\n",
+        0o644,
+    )
+}
+
+fn make_empty(dir: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::failed(format!("{}: {error}", dir.display()));
     let made = fs::DirBuilder::new().mode(0o700).create(dir);
     match made {

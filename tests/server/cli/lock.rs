@@ -286,7 +286,7 @@ fn distinguishes_usage_and_connection_errors() {
 fn connects_to_a_cluster_by_config_or_flags() -> Result {
     let mut cluster = Cluster::start()?;
     let dir = cluster.root();
-    let config = dir.join("client.toml");
+    let config = dir.join("client/client.toml");
     let run = |args: &[&str]| {
         let mut command = ticketing();
         command.arg("lock").arg("k").args(args);

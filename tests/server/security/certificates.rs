@@ -103,7 +103,7 @@ fn rejects_an_expired_or_unrelated_ca() -> Result {
 fn generated_cluster_serves_through_renewal_and_ca_rotation() -> Result {
     let mut cluster = Cluster::create_with(&["--tls"])?;
     cluster.start_all()?;
-    let (dir, client) = (path(&cluster, ""), path(&cluster, "client.toml"));
+    let (dir, client) = (path(&cluster, ""), path(&cluster, "client/client.toml"));
     let lock = ["lock", "k", "--config", &client, "--", "true"];
     let renew = |flags: &[&str]| {
         cluster.command(&[&["cluster", "renew-certs", "--dir", &dir], flags].concat())

@@ -61,7 +61,7 @@ fn trace_output_contains_no_secrets() -> Result {
     });
 
     // Exercise every use of a secret: a client, a rejected peer, admin commands and config reloads.
-    let client = cluster.node_dir(0).join("../client.toml");
+    let client = cluster.node_dir(0).join("../client/client.toml");
     let ca_file = certificate.file.clone();
     let mut captured = cli(&[
         "lock",

@@ -31,7 +31,7 @@ fn assert_order_survives(clients: &[Driver; 2], fault: impl FnOnce()) {
 
 fn assert_order_survives_signal(signal: Signal) -> Result {
     let cluster = Cluster::start()?;
-    let clients = [(); 2].map(|()| Driver::start(&mut command(&cluster.root())));
+    let clients = [(); 2].map(|()| Driver::start(&mut command(&cluster.root().join("client"))));
     assert_order_survives(&clients, || {
         let leader = cluster.leader().expect("a leader");
         cluster.signal(leader, signal).expect("send signal");

@@ -46,7 +46,12 @@ fn history_is_linearizable_across_leader_faults() -> Result {
     let names = std::env::var("DRIVERS").unwrap_or("rust".to_owned());
     let mut names: Vec<_> = names.split_whitespace().collect();
     let mut cluster = Cluster::start()?;
-    let start = |name| (name, Driver::start(&mut command_of(name, &cluster.root())));
+    let start = |name| {
+        (
+            name,
+            Driver::start(&mut command_of(name, &cluster.root().join("client"))),
+        )
+    };
     let drivers: Vec<_> = names.iter().copied().map(start).collect();
     let broker = connect_published(&cluster);
     names.push(PUBLISHED);

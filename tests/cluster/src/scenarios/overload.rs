@@ -159,7 +159,7 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
 /// and disconnects them at once. Each step gives a node work for every connection.
 pub fn connection_storm(binary: &Path, clients: usize) -> Result {
     let cluster = Cluster::start_with_tls(binary)?;
-    let config = cluster.root().join("client.toml");
+    let config = cluster.root().join("client/client.toml");
     let target = ConfigFile::load(&config).map_err(|error| error.to_string())?;
     let load = Load::start(&Workload {
         target: target.into(),
@@ -258,7 +258,7 @@ fn loadgen(cluster: &Cluster, args: &str) -> Result<Value> {
     command
         .args(args.split(' '))
         .args(["--json", "-", "--config"]);
-    let json = stdout_of(command.arg(cluster.root().join("client.toml")))?;
+    let json = stdout_of(command.arg(cluster.root().join("client/client.toml")))?;
     serde_json::from_str(&json).map_err(|error| format!("loadgen {args}: {error}"))
 }
 

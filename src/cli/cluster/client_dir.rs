@@ -1,0 +1,41 @@
+//! Writes a client's directory, which is self-contained and holds no secret of a node.
+
+use std::path::{Path, PathBuf};
+
+use ticketing_client::ConfigFile;
+
+use super::node_dir::{make_secret_dir, write_file};
+use crate::cli::Failure;
+use crate::security::files;
+
+/// The subdirectory of a cluster's directory for the clients that use the client token.
+pub(super) const DEFAULT: &str = "client";
+
+/// Copies the addresses, identity and CA file of `template`.
+pub(super) fn make(dir: &Path, template: &ConfigFile, token: &[u8]) -> Result<(), Failure> {
+    let read = |path| files::read("CA certificate file", path).map_err(Failure::failed);
+    let authority = template.tls_ca.as_deref().map(read).transpose()?;
+    make_secret_dir(dir)?;
+    write_file(dir, "client.token", token, 0o600)?;
+    let mut config = format!("connect = {:?}\n", template.connect);
+    if let Some(identity) = &template.identity {
+        config += &format!("identity = {identity:?}\n");
+    }
+    config += "token_file = \"client.token\"\nresume = true\n";
+    if let Some(authority) = authority {
+        write_file(dir, "ca.pem", authority, 0o644)?;
+        config += "tls_ca = \"ca.pem\"\n";
+    }
+    write_file(dir, "client.toml", config, 0o644)
+}
+
+/// The client directories in a cluster's directory.
+pub(super) fn all(root: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let entries = root
+        .read_dir()
+        .map_err(|error| Failure::failed(format!("{}: {error}", root.display())))?;
+    let dirs = entries.flatten().map(|entry| entry.path());
+    Ok(dirs
+        .filter(|dir| dir.join("client.toml").exists())
+        .collect())
+}

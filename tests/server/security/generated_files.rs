@@ -1,0 +1,52 @@
+//! The generated directories do not leak secrets through Git, or through a copy for a client.
+
+use std::fs;
+use std::process::Command;
+
+use ticketing_harness::process::{copy_dir, stdout_of, temp_dir};
+use ticketing_harness::{Cluster, Result};
+
+#[test]
+fn git_adds_nothing_from_the_directory_or_a_copied_part() -> Result {
+    let cluster = Cluster::create_with(&["--tls"])?;
+    let work_tree = cluster.root().with_file_name("");
+    let git = |args: &[&str]| {
+        stdout_of(
+            Command::new("git")
+                .env_clear()
+                .current_dir(&work_tree)
+                .args(args),
+        )
+    };
+    if git(&["--version"]).is_err() {
+        eprintln!("skipped: git is not installed");
+        return Ok(());
+    }
+    for part in ["client", "slot-0"] {
+        fs::rename(cluster.root().join(part), work_tree.join(part)).expect("move");
+    }
+    fs::write(work_tree.join("inventory"), "").expect("write file");
+    git(&["init"])?;
+    git(&["add", "-A"])?;
+    assert_eq!(git(&["ls-files"])?, "inventory\n");
+    Ok(())
+}
+
+#[test]
+fn a_copy_of_the_client_directory_works_and_has_no_other_secret() -> Result {
+    let (mut cluster, elsewhere) = (Cluster::create_with(&["--tls"])?, temp_dir());
+    cluster.start_all()?;
+    let copy = elsewhere.path().join("copy");
+    copy_dir(&cluster.root().join("client"), &copy)?;
+    let entries = fs::read_dir(&copy).expect("list directory").flatten();
+    let mut names = Vec::from_iter(entries.map(|it| it.file_name()));
+    names.sort();
+    assert_eq!(
+        names,
+        [".gitignore", "ca.pem", "client.token", "client.toml"]
+    );
+    let config = format!("--config={}/client.toml", copy.display());
+    cluster
+        .command(&["lock", "k", &config, "--", "true"])
+        .map(drop)
+}
