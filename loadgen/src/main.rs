@@ -197,7 +197,9 @@ fn write_report(report: &Report, output: &Output) -> Result<(), String> {
     let with_path = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     let json = || serde_json::to_string_pretty(report).map_err(|error| error.to_string());
     let is_stdout = |file: &Path| file.as_os_str() == "-";
-    let write = |file: &Path, text| std::fs::write(file, text).map_err(|it| with_path(file, it));
+    let write = |file: &Path, text: String| {
+        std::fs::write(file, ticketing_diagnostics::escape(text)).map_err(|it| with_path(file, it))
+    };
     let mut table = report.table();
     // If a file cannot be written, still print the result.
     let mut written = Ok(());
@@ -217,7 +219,7 @@ fn write_report(report: &Report, output: &Output) -> Result<(), String> {
     };
     let mut stdout = io::stdout().lock();
     stdout
-        .write_all(text.as_bytes())
+        .write_all(ticketing_diagnostics::escape(text).as_bytes())
         .and_then(|()| stdout.flush())
         .map_err(|error| format!("cannot write to stdout: {error}"))?;
     written

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
+use ticketing_diagnostics::escape;
 
 use super::commands::Submission;
 use crate::channels::admin::AdminResult;
@@ -76,16 +77,16 @@ impl AuditLog {
         done: Option<&AdminResult>,
     ) -> io::Result<()> {
         let at = jiff::Timestamp::now().to_string();
-        let json = serde_json::to_string(&submission.command)?;
-        let result = done.map(ToString::to_string);
-        tracing::warn!(from = %origin.from, via = origin.via, by = submission.by, result, "admin command {json}");
+        let json = escape(serde_json::to_string(&submission.command)?);
+        let result = done.map(escape);
+        tracing::warn!(from = %origin.from, via = origin.via, by = escape(&submission.by), result, "admin command {json}");
         let line = Line {
             at,
             origin,
             submission,
             done,
         };
-        let mut text = serde_json::to_string(&line)?;
+        let mut text = escape(serde_json::to_string(&line)?);
         text.push('\n');
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let mut open = match file.take() {

@@ -119,6 +119,7 @@ fn router(
         .route("/history", get(history::handle).with_state(history))
         .merge(command_routes)
         .merge(relay_routes)
+        .layer(middleware::map_response(escape_body))
         .layer(middleware::from_fn_with_state(permits, limit_requests));
     let is_local = guard.is_none();
     let guarded = match guard {
@@ -136,6 +137,19 @@ fn router(
     } else {
         all
     }
+}
+
+/// Responses reach terminals through `curl`, and JSON itself escapes only some control characters.
+async fn escape_body(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
+    let body = axum::body::to_bytes(body, usize::MAX)
+        .await
+        .expect("the body is in memory");
+    head.headers.remove(header::CONTENT_LENGTH);
+    Response::from_parts(
+        head,
+        ticketing_diagnostics::escape(String::from_utf8_lossy(&body)).into(),
+    )
 }
 
 async fn limit_requests(

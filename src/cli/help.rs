@@ -27,7 +27,7 @@ pub(super) fn completions(args: &Completions, cli: &mut clap::Command) -> Result
     // `generate` panics if its writer fails.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, cli, "ticketing", &mut script);
-    super::write_stdout(String::from_utf8_lossy(&script));
+    super::write_unescaped(&String::from_utf8_lossy(&script));
     Ok(())
 }
 

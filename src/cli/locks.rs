@@ -1,5 +1,7 @@
 //! `ticketing locks` and `ticketing force-release`
 
+use ticketing_diagnostics::escape;
+
 use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};
 use crate::admin::CommandBody;
@@ -83,7 +85,10 @@ fn table(locks: &[LockStatus]) -> String {
     if locks.is_empty() {
         return "no lock is held\n".to_owned();
     }
-    let width = locks.iter().map(|lock| lock.key.chars().count()).max();
+    let width = locks
+        .iter()
+        .map(|lock| escape(&lock.key).chars().count())
+        .max();
     let width = width.unwrap_or(0).max("key".len());
     let mut text = format!(
         "{:<width$}  {:<9}  {:>17}  {:>9}  {:>10}  {:>7}  holder\n",
@@ -94,7 +99,7 @@ fn table(locks: &[LockStatus]) -> String {
         let token = lock.token.map_or("-".to_owned(), |token| token.to_string());
         text += &format!(
             "{:<width$}  {:<9}  {token:>17}  {:>9}  {:>10}  {:>7}  {}\n",
-            lock.key,
+            escape(&lock.key),
             lock.state,
             seconds(lock.held_ms),
             seconds(lock.lease_left_ms),

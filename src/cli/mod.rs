@@ -27,7 +27,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use signal_hook::consts::SIGPIPE;
 use signal_hook::flag::register_conditional_shutdown;
-use ticketing_diagnostics::{flush, parse_args, report, report_fatal};
+use ticketing_diagnostics::{escape, flush, parse_args, report, report_fatal};
 
 /// Exit code of a failed command.
 pub const FAILED: u8 = 1;
@@ -105,8 +105,13 @@ impl Failure {
     }
 }
 
-/// Like `print!`, but exits with [`FAILED`] instead of panicking if the write fails.
+/// Prints text that may come from a client or a server, escaping what a terminal would interpret.
 fn write_stdout(text: impl std::fmt::Display) {
+    write_unescaped(&escape(text));
+}
+
+/// Like `print!`, but exits with [`FAILED`] instead of panicking if the write fails.
+fn write_unescaped(text: &str) {
     let mut stdout = io::stdout().lock();
     if let Err(error) = write!(stdout, "{text}").and_then(|()| stdout.flush()) {
         report_fatal(format_args!("ticketing: cannot write to stdout: {error}"));

@@ -53,9 +53,31 @@ pub fn stderr() -> Stderr {
     )
 }
 
-/// Queues one line for stderr.
+/// Makes text safe for a terminal. Control characters other than the line feed, and invisible
+/// characters such as bidirectional overrides, become `\uXXXX`. JSON stays valid and keeps its value.
+#[must_use]
+pub fn escape(text: impl Display) -> String {
+    let mut escaped = String::new();
+    for c in text.to_string().chars() {
+        let is_printable = match c.is_ascii() {
+            true => c == '\n' || !c.is_control(),
+            // Without the leading letter, std would also escape combining marks.
+            false => format!("a{c}").escape_debug().count() == 2,
+        };
+        if is_printable {
+            escaped.push(c);
+        } else {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                escaped += &format!("\\u{unit:04x}");
+            }
+        }
+    }
+    escaped
+}
+
+/// Queues one line for stderr, after applying [`escape`].
 pub fn report(line: impl Display) {
-    let _ = stderr().write_all(format!("{line}\n").as_bytes());
+    let _ = stderr().write_all((escape(line) + "\n").as_bytes());
 }
 
 /// Writes a final line to stderr before the process exits. Tries to flush queued lines first, but
@@ -78,7 +100,7 @@ pub fn flush() {
 /// Writes one line to `stream`, bypassing the queue and ignoring errors. After [`WRITE_TIMEOUT`]
 /// this returns and the write continues in the background.
 pub fn write_with_timeout<S: AsFd + 'static>(stream: fn() -> S, line: impl Display) {
-    let line = format!("{line}\n");
+    let line = escape(line) + "\n";
     let (done, wait) = mpsc::channel();
     let bytes = line.clone().into_bytes();
     let writer = thread::Builder::new().spawn(move || done.send(write_blocking(stream(), &bytes)));

@@ -5,6 +5,7 @@ mod certificates;
 mod client_port;
 mod core_dump;
 mod credentials;
+mod escaping;
 mod generated_files;
 mod listening;
 mod mitm;

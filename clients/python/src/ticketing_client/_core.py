@@ -224,7 +224,7 @@ class Core:
 
     def _fail_release(self, call: Call, why: str) -> None:
         error = UnconfirmedReleaseError(why)
-        log.warning("%s: %s", call.keys.names[0], error)
+        log.warning("%r: %s", call.keys.names[0], error)
         self._end(call, error)
 
     def _give_up(self, call: Call, why: str) -> None:

@@ -33,7 +33,7 @@ fn shows_locks_and_leader_failure() -> Result {
         client.send_acquire(XSS_KEY, 200, 100);
     }
     client.hold("seat/A-12", 200);
-    client.hold("short", 1);
+    client.hold("short\u{202e}", 1);
 
     let leader_page = Browser::start();
     leader_page.open(&format!("http://{}/", cluster.admin(leader)));
@@ -42,7 +42,7 @@ fn shows_locks_and_leader_failure() -> Result {
         &token.to_string(),
         "seat/A-12",
         &format!("slot {leader} leads, term"),
-        "short",
+        r"short\u202e",
     ] {
         wait_for_text(&leader_page, expected);
     }
