@@ -90,7 +90,7 @@ pub const PEER_EVENTS_PER_TURN: usize = 256;
 pub const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
 
 /// The most unauthenticated connections on the peer port. At the limit, a new connection evicts the
-/// oldest.
+/// oldest of the heaviest source.
 pub const PEER_UNAUTHENTICATED_MAX: usize = 64;
 
 /// Maximum concurrent identity checks per peer. Four allows an inbound and an outbound connection

@@ -1,6 +1,7 @@
 //! The state and buffers of one peer connection.
 
 use std::io;
+use std::net::SocketAddr;
 
 use ticketing_protocol::peer::hello::Hello;
 use ticketing_raftlog::NodeId;
@@ -18,6 +19,8 @@ pub(super) struct Connection {
     pub(super) state: State,
     /// `None` for an inbound connection.
     pub(super) dialed: Option<Address>,
+    /// `None` for an outbound connection.
+    pub(super) from: Option<SocketAddr>,
     /// Whether the peer has announced its listen address.
     pub(super) has_announced: bool,
     pub(super) heard_ms: u64,
@@ -68,6 +71,14 @@ pub(super) enum CloseReason {
 }
 
 impl CloseReason {
+    /// Whether one side just left, as a TCP health check does. TLS errors are `InvalidData`.
+    pub(super) fn is_hang_up(&self) -> bool {
+        match self {
+            Self::Io(error) => error.kind() != io::ErrorKind::InvalidData,
+            other => matches!(other, Self::Shutdown),
+        }
+    }
+
     pub(super) fn is_timeout(&self) -> bool {
         match self {
             Self::Io(error) => error.kind() == io::ErrorKind::TimedOut,

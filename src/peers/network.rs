@@ -1,6 +1,7 @@
 //! The network driver's side of [`Peers`]: opening, reading, writing and closing connections.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use ticketing_protocol::peer::hello::DIALER_REPLY_LEN;
@@ -9,12 +10,14 @@ use ticketing_raftlog::limits::{MAX_BACKOFF_DOUBLINGS, PEER_SILENT_MS};
 use ticketing_raftlog::peers::{Claim, Reason};
 use ticketing_raftlog::{LogIndex, NodeId};
 
-use crate::address::Address;
+use crate::address::{Address, Host};
 use crate::limits::{
     PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_LARGE_FRAME_BYTES, PEER_PROGRESS_MS,
     PEER_READ_BYTES, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
 use crate::metrics::health::Problems;
+use crate::security::auth_log::{self, Port};
+use crate::security::sources::BySource;
 
 use super::connection::{CloseReason, Connection, State};
 use super::{Event, Peers, convert};
@@ -57,15 +60,11 @@ impl Peers {
     }
 
     /// Registers an inbound connection.
-    pub fn accepted(&mut self, now_us: u64) -> ConnectionId {
+    pub fn accepted(&mut self, now_us: u64, from: SocketAddr) -> ConnectionId {
         self.now_ms = now_us / 1_000;
-        // Evict the oldest. A real peer authenticates quickly, so a flood of idle connections cannot
-        // lock it out.
-        let unauthenticated = self.select(|c| matches!(c.state, State::AwaitingProof(_)));
-        if unauthenticated.len() >= PEER_UNAUTHENTICATED_MAX {
-            self.close(unauthenticated[0], &CloseReason::Evicted);
-        }
+        self.evict_if_full();
         let id = self.open(None);
+        self.connection(id).from = Some(from);
         if self.ended {
             self.close(id, &CloseReason::Shutdown);
         } else {
@@ -74,6 +73,14 @@ impl Peers {
             self.enter(id, State::AwaitingProof(own), PEER_ACCEPT_TIMEOUT);
         }
         id
+    }
+
+    /// Whether the connection is inbound and has yet to prove that it knows the peer token.
+    #[must_use]
+    pub fn is_unauthenticated(&self, id: ConnectionId) -> bool {
+        self.connections
+            .get(&id)
+            .is_some_and(|c| matches!(c.state, State::AwaitingProof(_)))
     }
 
     /// The `TCP_USER_TIMEOUT` for a new connection.
@@ -136,6 +143,22 @@ impl Peers {
         }
     }
 
+    fn evict_if_full(&mut self) {
+        let unauthenticated = self.select(|c| matches!(c.state, State::AwaitingProof(_)));
+        if unauthenticated.len() < PEER_UNAUTHENTICATED_MAX {
+            return;
+        }
+        // A flood from many addresses has no heaviest source, so ties spare the configured peers.
+        let candidates = unauthenticated.into_iter().filter_map(|id| {
+            let ip = self.connections[&id].from?.ip();
+            let is_peer = self.setup.dial.iter().any(|it| it.host == Host::Ip(ip));
+            Some((ip, (is_peer, id)))
+        });
+        if let Some((_, id)) = BySource::from_iter(candidates).victim() {
+            self.close(id, &CloseReason::Evicted);
+        }
+    }
+
     pub(super) fn open(&mut self, dialed: Option<Address>) -> ConnectionId {
         self.last_id.0 += 1;
         let connection = self.connections.entry(self.last_id).or_default();
@@ -168,6 +191,7 @@ impl Peers {
         let Some(Connection {
             state,
             dialed,
+            from,
             heard_ms,
             ..
         }) = self.connections.remove(&id)
@@ -211,7 +235,12 @@ impl Peers {
                 "the peer closed the connection without a reply; it has a different peer token or \
                  is busy",
             ),
-            (State::AwaitingProof(_), CloseReason::Io(_)) | (_, CloseReason::Rejected(_)) => {
+            (State::AwaitingProof(_), _) => {
+                if let Some(from) = from.filter(|_| !reason.is_hang_up()) {
+                    auth_log::failed(Port::Peer, from, reason);
+                }
+            }
+            (_, CloseReason::Rejected(_)) => {
                 self.handshake_failed(dialed, &reason.to_string());
             }
             (State::Connecting, CloseReason::TimedOut) => self.dial_failed(dialed, "timed out"),

@@ -79,11 +79,15 @@ fn transfer(from: (&mut Peers, ConnectionId), to: (&mut Peers, ConnectionId), st
 
 /// Runs a handshake until the acceptor has the proof. Returns the acceptor's connection.
 fn authenticate(dialer: &mut Peers, acceptor: &mut Peers) -> ConnectionId {
-    let id = acceptor.accepted(acceptor.now_ms * 1_000);
+    let id = acceptor.accepted(acceptor.now_ms * 1_000, source(1));
     dialer.connected(0, DIALED);
     transfer((acceptor, id), (dialer, DIALED), 1);
     transfer((dialer, DIALED), (acceptor, id), 1);
     id
+}
+
+fn source(host: u8) -> std::net::SocketAddr {
+    ([10, 0, 0, host], 40_000).into()
 }
 
 fn save(peers: &mut Peers) {
@@ -112,12 +116,19 @@ fn is_closed(peers: &Peers, id: ConnectionId) -> bool {
 fn evicts_the_oldest_unauthenticated_connection() {
     let mut peers = node(0, 1);
     let authenticated = authenticate(&mut node(1, 1), &mut peers);
-    let idle = [(); PEER_UNAUTHENTICATED_MAX + 1].map(|()| peers.accepted(0));
+    let idle = [(); PEER_UNAUTHENTICATED_MAX + 1].map(|()| peers.accepted(0, source(1)));
     assert!(is_closed(&peers, idle[0]));
     assert!(!is_closed(&peers, idle[1]) && !is_closed(&peers, authenticated));
     assert_ne!(peers.output(idle[1]), peers.output(idle[2]), "nonce reused");
     peers.tick(PEER_ACCEPT_TIMEOUT.as_micros() as u64);
     assert!(peers.connections.is_empty());
+}
+
+#[test]
+fn a_flood_from_many_addresses_spares_a_configured_peer() {
+    let mut peers = node(1, 1);
+    let ids = Vec::from_iter((0..=u8::MAX).map(|host| peers.accepted(0, source(host))));
+    assert!(!is_closed(&peers, ids[0]) && is_closed(&peers, ids[1]));
 }
 
 #[test]

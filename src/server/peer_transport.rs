@@ -14,10 +14,10 @@ use futures_lite::future;
 use super::resolver::Resolver;
 use crate::address::Address;
 use crate::channels::admin::RelayChannel;
-use crate::limits::{PEER_REDIAL_MAX_MS, PEER_YIELD_BYTES};
+use crate::limits::{HANDSHAKE_SLICE, PEER_REDIAL_MAX_MS, PEER_YIELD_BYTES};
 use crate::peers::{Action, ConnectionId, Peers};
 use crate::replica::Replica;
-use crate::runtime::{self, Clock, ThreadedListener, spawn_local};
+use crate::runtime::{self, Clock, ThreadedListener, Throttle, spawn_local};
 use crate::security::shared::Shared;
 use crate::security::tls::{ClientStream, PeerTls};
 
@@ -38,6 +38,8 @@ struct Transport {
     replica: Weak<RefCell<Replica>>,
     setup: TransportSetup,
     resolver: Resolver,
+    /// Keeps the TLS handshakes of unauthenticated callers from delaying consensus.
+    throttle: Throttle,
     clock: Clock,
     tasks: RefCell<BTreeMap<ConnectionId, Task>>,
 }
@@ -60,6 +62,7 @@ impl PeerTransport {
             replica: Rc::downgrade(&replica),
             setup,
             resolver: Resolver::default(),
+            throttle: Throttle::new(HANDSHAKE_SLICE),
             clock,
             tasks: RefCell::default(),
         });
@@ -126,8 +129,11 @@ impl Transport {
                 runtime::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS)).await;
                 continue;
             };
+            let Some(from) = socket.peer_addr() else {
+                continue;
+            };
             self.with_peers(|peers| {
-                let id = peers.accepted(self.clock.now_us());
+                let id = peers.accepted(self.clock.now_us(), from);
                 let stream =
                     socket.fail_if_stalled(peers.send_timeout()).and_then(|()| {
                         match &self.setup.tls {
@@ -188,13 +194,18 @@ impl Transport {
         if let Some(task) = self.tasks.borrow_mut().get_mut(&id) {
             task.stream = Some(Rc::clone(&stream));
         }
-        let mut bytes_since_yield = 0;
-        loop {
-            bytes_since_yield += poll_fn(|cx| {
+        let transfer = || {
+            poll_fn(|cx| {
                 self.with_peers(|peers| self.poll_io(cx, peers, id, &stream))
                     .unwrap_or_else(|| Poll::Ready(Err(io::ErrorKind::NotConnected.into())))
             })
-            .await?;
+        };
+        while self.with_peers(|peers| peers.is_unauthenticated(id)) == Some(true) {
+            self.throttle.run(transfer()).await?;
+        }
+        let mut bytes_since_yield = 0;
+        loop {
+            bytes_since_yield += transfer().await?;
             if bytes_since_yield >= PEER_YIELD_BYTES {
                 bytes_since_yield = 0;
                 runtime::yield_to_reactor().await;

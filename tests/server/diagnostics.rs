@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
-use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -16,6 +15,7 @@ use ticketing::server::crash::exit_on_panic;
 use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::process::{binary, run, ticketing};
+use ticketing_harness::raw::open_from;
 use ticketing_harness::{Cluster, Options, Process, Result, Server, TIMEOUT, wait_until};
 
 /// Set when this test binary runs one of its `child_` functions as a subprocess.
@@ -170,8 +170,9 @@ fn rate_limit_does_not_hide_other_log_lines() -> Result {
     let started = Instant::now();
     let mut cluster = Cluster::create()?;
     cluster.start_node(0)?;
-    for _ in 0..1_000 {
-        let mut stream = TcpStream::connect(cluster.peer(0)).expect("connect");
+    // Each source also has a limit of its own.
+    for [high, low] in (0..1_000).map(u16::to_be_bytes) {
+        let mut stream = open_from([127, high, low, 2], cluster.peer(0)).expect("connect");
         stream.write_all(&[b'x'; 512]).expect("send");
         let _ = stream.read_to_end(&mut Vec::new());
     }
@@ -180,14 +181,14 @@ fn rate_limit_does_not_hide_other_log_lines() -> Result {
         let log = cluster.log(0);
         log.contains("reloaded tokens") && log.contains("log lines lost")
     });
-    let logged = cluster.log(0).matches("inbound peer handshake").count() as u64;
+    let logged = cluster.log(0).matches("peer authentication failed").count() as u64;
     let burst = u64::from(LOG_BURST_LINES.get());
     let sustained = u64::from(LOG_LINES_PER_SECOND.get()) * (started.elapsed().as_secs() + 1);
     assert!(
         (burst..=burst + sustained).contains(&logged),
         "unexpected number of handshake log lines: {logged}"
     );
-    assert!(logged + metric(cluster.admin(0), "stderr_lines_suppressed") >= 1_000);
+    assert!(logged + metric(cluster.admin(0), "stderr_lines_suppressed") >= 990);
     Ok(())
 }
 

@@ -319,6 +319,15 @@ pub fn open(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// Like [`open`], but from a chosen address in 127.0.0.0/8.
+pub fn open_from(source: [u8; 4], address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from((source, 0)).into())?;
+    socket.connect_timeout(&address.into(), TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    Ok(socket.into())
+}
+
 pub fn read_hello(stream: &mut impl Read) -> io::Result<ServerHello> {
     let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes)?;

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use rustls::ClientConfig;
+use ticketing::limits::PEER_UNAUTHENTICATED_MAX;
 use ticketing_harness::cluster::extend_config;
-use ticketing_harness::raw::read_until_closed;
+use ticketing_harness::raw::{open_from, read_until_closed};
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};
 use ticketing_protocol::peer::EntryId;
 use ticketing_protocol::peer::hello::{
@@ -157,4 +158,28 @@ fn mutual_tls_requires_a_trusted_certificate() -> Result {
         "{received:?}"
     );
     Ok(())
+}
+
+#[test]
+fn a_flood_displaces_only_itself_and_hides_no_failure() -> Result {
+    let mut cluster = Cluster::create()?;
+    cluster.start_node(0)?;
+    let open = |host| open_from([127, 0, 0, host], cluster.peer(0)).expect("connect");
+    let mut slow_peer = open(2);
+    let mut flood = [3; 2 * PEER_UNAUTHENTICATED_MAX].map(open);
+    read_until_closed(&mut flood[PEER_UNAUTHENTICATED_MAX]);
+    let (local, token) = (hello(&cluster), cluster.token("peer"));
+    assert_eq!(
+        handshake(&mut slow_peer, &local, token.as_bytes()),
+        Some(Verdict::Accepted)
+    );
+    assert_eq!(
+        handshake(&mut open(4), &local, b"not-the-nodes'-token"),
+        None
+    );
+    cluster.wait_until("the failure is logged", || {
+        cluster
+            .log(0)
+            .contains("wrong peer token address=127.0.0.4:")
+    })
 }

@@ -159,7 +159,7 @@ impl Sim {
         let process = machine.process.as_mut().expect("a running process");
         let id = match state.owner {
             Owner::Peers(id) => id,
-            _ => process.peers().accepted(now_us),
+            _ => process.peers().accepted(now_us, ([192, 0, 2, 1], 1).into()),
         };
         state.owner = Owner::Peers(id);
         process.peer_sockets.insert(id, socket);
