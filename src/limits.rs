@@ -17,12 +17,20 @@ pub const SHARDS_DEFAULT_MAX: usize = 8;
 /// The same under a memlock limit below [`MEMLOCK_LARGE_BYTES`], which local clusters must share.
 pub const SHARDS_DEFAULT_MAX_LOW_MEMLOCK: usize = 4;
 
-/// Concurrent admin connections. At the limit, a new one evicts the one that has been idle longest.
+/// Admin connections that have shown no token. At the limit, a new one evicts an idle one of the
+/// heaviest source.
 pub const ADMIN_CONNECTIONS: usize = 64;
-/// Concurrent admin requests other than health probes. Further ones get status 503.
+/// Further admin connections for each of the read-only token and the admin token.
+pub const ADMIN_CONNECTIONS_PER_TOKEN: usize = 40;
+/// Concurrent admin requests other than health probes, for each of the three roles: anonymous,
+/// read-only and admin. Further ones get status 503.
 pub const ADMIN_REQUESTS: usize = 32;
-// Some connection must always be idle, so that a health probe can evict it.
-const _: () = assert!(ADMIN_REQUESTS < ADMIN_CONNECTIONS);
+// Some connection must always be idle, so that eviction need not cut off a request.
+const _: () = assert!(ADMIN_REQUESTS < ADMIN_CONNECTIONS_PER_TOKEN);
+/// Queries to the shards that run at once for each role. Further ones wait.
+pub const ADMIN_QUERIES: usize = 2;
+// Queries must leave a helper thread for commands.
+const _: () = assert!(3 * ADMIN_QUERIES < ADMIN_HELPERS);
 /// Maximum size of an admin request's body.
 pub const ADMIN_BODY_BYTES: usize = 64 << 10;
 /// A reply relayed between admin servers is split into parts of this size.
@@ -247,7 +255,7 @@ pub const THREADS_PER_EXECUTOR: usize = 2;
 pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 
 /// Open files reserved for log segments, peers and the admin address.
-pub const OPEN_FILES_RESERVE: u64 = 256;
+pub const OPEN_FILES_RESERVE: u64 = 336;
 
 /// Open files per executor: three rings, an eventfd and a listener.
 pub const OPEN_FILES_PER_EXECUTOR: u64 = 5;

@@ -1,15 +1,14 @@
-//! Authenticates admin commands, writes them to the audit log, and forwards them to the replica
+//! Validates admin commands, writes them to the audit log, and forwards them to the replica
 //! or a shard.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use axum::Json;
-use axum::extract::{ConnectInfo, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::extract::State;
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use ticketing_protocol::validate_key;
 use ticketing_raftlog::NodeId;
@@ -19,19 +18,20 @@ use crate::channels::Sender;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use crate::channels::inspect::ForceReleaseResult;
 use crate::channels::messages::ToReplica;
+use crate::config::AdminTokens;
 use crate::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
 use crate::metrics::counters::ReplicaCounters;
 use crate::metrics::health::Problem;
 use crate::security::shared::Shared;
-use crate::security::token::Token;
 
+use super::access::Caller;
 use super::audit::{AuditLog, Origin};
 use super::shards::Shards;
 
 /// How long to wait for a forced release. Exceeds the lock table's own 1.5 s reply deadline.
 const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-const DISABLED: &str = "admin commands are disabled because the node has no admin token; set \
+pub(super) const DISABLED: &str = "admin commands are disabled because the node has no admin token; set \
                         admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
 
 /// State of the `/commands` route.
@@ -40,7 +40,7 @@ pub struct CommandHandler {
     /// Sends admin commands to the replica.
     pub to_replica: Sender<ToReplica>,
     pub shards: Shards,
-    pub token: Shared<Token>,
+    pub tokens: Shared<AdminTokens>,
     /// Records every command.
     pub audit: AuditLog,
     /// Shows whether the audit log's disk is hung.
@@ -146,46 +146,26 @@ pub fn node_id(text: &str) -> Result<NodeId, String> {
 /// Handles a POST to `/commands`.
 pub(super) async fn handle(
     State(command_handler): State<Arc<CommandHandler>>,
-    ConnectInfo(from): ConnectInfo<SocketAddr>,
-    headers: HeaderMap,
+    Extension(caller): Extension<Caller>,
     Json(submission): Json<Submission>,
 ) -> Response {
-    match command_handler.check(&headers, &submission) {
-        Ok(()) => Json(command_handler.run(submission, from.into()).await).into_response(),
+    match submission.check() {
+        Ok(()) => Json(command_handler.run(submission, caller.from.into()).await).into_response(),
         Err(refusal) => refusal.into_response(),
     }
 }
 
-/// Whether the request carries the admin token.
-pub(super) fn has_token(headers: &HeaderMap, token: &Shared<Token>) -> bool {
-    headers
-        .get(header::AUTHORIZATION)
-        .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "))
-        .is_some_and(|presented| token.get().is(presented))
-}
-
-impl CommandHandler {
-    /// Checks an HTTP request's admin token and its command's arguments.
-    pub(super) fn check(
-        &self,
-        headers: &HeaderMap,
-        submission: &Submission,
-    ) -> Result<(), (StatusCode, String)> {
-        if self.token.get().is_none() {
-            return Err((StatusCode::UNAUTHORIZED, DISABLED.to_owned()));
-        }
-        if !has_token(headers, &self.token) {
-            let message = "the admin token is missing or wrong; pass this node's --config FILE or \
-                           set TICKETING_ADMIN_TOKEN";
-            return Err((StatusCode::UNAUTHORIZED, message.to_owned()));
-        }
-        submission
-            .command
+impl Submission {
+    /// Checks the command's arguments.
+    pub(super) fn check(&self) -> Result<(), (StatusCode, String)> {
+        self.command
             .parse()
             .map(drop)
             .map_err(|message| (StatusCode::BAD_REQUEST, message))
     }
+}
 
+impl CommandHandler {
     /// Runs an authenticated command. A follower only names the leader, and audits nothing.
     pub(super) async fn run(
         self: &Arc<Self>,
@@ -217,7 +197,7 @@ impl CommandHandler {
         submission: &Submission,
         origin: &Origin,
     ) -> Result<AdminResult, String> {
-        if self.token.get().is_none() {
+        if self.tokens.get().admin.is_none() {
             return Err(DISABLED.to_owned());
         }
         let command = submission.command.parse()?;

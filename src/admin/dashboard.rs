@@ -2,9 +2,7 @@
 
 use std::net::IpAddr;
 
-use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
 const PAGE: &str = include_str!("dashboard.html");
@@ -47,19 +45,9 @@ pub(super) async fn page() -> Response {
     (headers, Html(page)).into_response()
 }
 
-/// Rejects unexpected Host headers. Otherwise a remote web page could read a loopback-only admin
-/// server through DNS rebinding.
-pub(super) async fn only_local_names(request: Request, next: Next) -> Response {
-    if is_local_name(request.headers()) {
-        return next.run(request).await;
-    }
-    let reason = "the Host header must be an IP address or localhost\n";
-    (StatusCode::FORBIDDEN, reason).into_response()
-}
-
 /// Whether every Host header is an IP address or `localhost`. A request with no Host header is
 /// allowed: it is not from a browser, so it cannot be a DNS rebinding attack.
-fn is_local_name(headers: &HeaderMap) -> bool {
+pub(super) fn is_local_name(headers: &HeaderMap) -> bool {
     headers.get_all(header::HOST).iter().all(is_local_host)
 }
 

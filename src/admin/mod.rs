@@ -3,6 +3,7 @@
 //! It runs on its own thread and reads published counters. Shards process its queries
 //! incrementally, so that monitoring does not delay clients.
 
+mod access;
 mod audit;
 mod commands;
 mod credential_metrics;
@@ -18,29 +19,29 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use axum::Json;
-use axum::Router;
-use axum::extract::{Query, Request, State};
+use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::{Extension, Json, Router};
 use rustix::fs::StatVfs;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 use tokio::task::LocalSet;
 
 use crate::channels::admin::RelayChannel;
 use crate::channels::inspect::{Expiry, LockFilter, LockStatus};
 use crate::limits::{
-    ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, ADMIN_REQUESTS, LISTEN_BACKLOG, LOCK_LISTING_TIMEOUT,
-    LOCKS_LISTED_MAX, STATVFS_TIMEOUT,
+    ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, LISTEN_BACKLOG, LOCK_LISTING_TIMEOUT, LOCKS_LISTED_MAX,
+    STATVFS_TIMEOUT,
 };
 use crate::metrics::cluster_view::LeaderChange;
 use crate::metrics::health::Problem;
 use crate::security::shared::Shared;
-use crate::security::token::Token;
+use crate::security::tls::Acceptor;
 
+pub use access::NODE_HEADER;
+use access::{Access, Caller, Role};
 pub use audit::{AUDIT_FILES, AuditLog};
 pub use commands::{CommandBody, CommandHandler, Submission, node_id};
 use history::History;
@@ -51,23 +52,32 @@ pub use view::{
     cluster_phase,
 };
 
-/// Starts the admin server and returns its bound address. On a non-loopback address, every route
-/// except the probes and the static dashboard page requires the admin token.
+/// Where and how the admin server listens.
+#[derive(Debug)]
+pub struct Listen {
+    pub address: SocketAddr,
+    /// If set, plain HTTP is refused.
+    pub tls: Option<Shared<Acceptor>>,
+    /// `None` in single mode.
+    pub slot: Option<u8>,
+}
+
+/// Starts the admin server and returns its bound address.
 ///
 /// # Errors
 /// The address cannot be bound or the thread cannot be started.
 pub fn start(
-    address: SocketAddr,
+    listen: Listen,
     view: Arc<NodeView>,
     command_handler: CommandHandler,
     to_peers: RelayChannel,
 ) -> io::Result<SocketAddr> {
-    let listener = TcpListener::bind(address)?;
+    let listener = TcpListener::bind(listen.address)?;
     let bound = listener.local_addr()?;
     // With the default backlog, a burst of connections would make the kernel drop a health probe.
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     listener.set_nonblocking(true)?;
-    let guard = (!bound.ip().is_loopback()).then(|| command_handler.token.clone());
+    let access = Access::new(listen, command_handler.tokens.clone())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(ADMIN_HELPERS)
@@ -81,16 +91,18 @@ pub fn start(
     };
     let command_handler = Arc::new(command_handler);
     let history = Arc::<History>::default();
-    let relay = Relay::new(to_peers, &view, &command_handler, &history);
+    let relay = Relay::new(to_peers, &view, &command_handler, &history, &access);
     runtime.spawn(history::run(Arc::clone(&view), Arc::clone(&history), {
         let relay = Arc::clone(&relay);
         move |peer, sample| relay.send_sample(peer, sample)
     }));
-    let router = router(view, command_handler, history, relay.routes(), guard);
+    let router = router(view, command_handler, history, relay.routes(), &access);
     runtime.spawn(relay.run());
     std::thread::Builder::new()
         .name("admin".into())
-        .spawn(move || LocalSet::new().block_on(&runtime, listener::serve(listener, router)))?;
+        .spawn(move || {
+            LocalSet::new().block_on(&runtime, listener::serve(listener, router, access))
+        })?;
     Ok(bound)
 }
 
@@ -99,13 +111,12 @@ fn router(
     command_handler: Arc<CommandHandler>,
     history: Arc<History>,
     relay_routes: Router,
-    guard: Option<Shared<Token>>,
+    access: &Arc<Access>,
 ) -> Router {
     let shards = command_handler.shards.clone();
     let command_routes = Router::new()
         .route("/commands", post(commands::handle))
         .with_state(command_handler);
-    let permits = Arc::new(Semaphore::new(ADMIN_REQUESTS));
     let guarded = Router::new()
         .route("/metrics", get(exposition))
         .route("/status", get(status))
@@ -117,26 +128,25 @@ fn router(
                 .with_state(shards),
         )
         .route("/history", get(history::handle).with_state(history))
+        .route("/session", get(access::session))
         .merge(command_routes)
         .merge(relay_routes)
         .layer(middleware::map_response(escape_body))
-        .layer(middleware::from_fn_with_state(permits, limit_requests));
-    let is_local = guard.is_none();
-    let guarded = match guard {
-        None => guarded,
-        Some(token) => guarded.layer(middleware::from_fn_with_state(token, require_admin_token)),
-    };
-    let all = Router::new()
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(access),
+            access::guard,
+        ));
+    Router::new()
         .route("/", get(dashboard::page))
         .route("/healthz", get(health))
         .route("/readyz", get(ready))
         .with_state(view)
-        .merge(guarded);
-    if is_local {
-        all.layer(middleware::from_fn(dashboard::only_local_names))
-    } else {
-        all
-    }
+        .merge(guarded)
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(access),
+            access::check_host,
+        ))
+        .layer(Extension(Arc::clone(access)))
 }
 
 /// Responses reach terminals through `curl`, and JSON itself escapes only some control characters.
@@ -152,34 +162,6 @@ async fn escape_body(response: Response) -> Response {
     )
 }
 
-async fn limit_requests(
-    State(permits): State<Arc<Semaphore>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    match permits.try_acquire() {
-        Ok(_permit) => next.run(request).await,
-        Err(_) => TOO_MANY_REQUESTS.into_response(),
-    }
-}
-
-async fn require_admin_token(
-    State(token): State<Shared<Token>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if commands::has_token(request.headers(), &token) {
-        return next.run(request).await;
-    }
-    (
-        StatusCode::UNAUTHORIZED,
-        [(header::WWW_AUTHENTICATE, "Bearer")],
-        "this address is not on loopback and requires the admin token (Authorization: Bearer \
-         ...)\n",
-    )
-        .into_response()
-}
-
 #[derive(Debug, Serialize, Deserialize)]
 struct LocksQuery {
     key: Option<String>,
@@ -188,19 +170,28 @@ struct LocksQuery {
 
 impl LocksQuery {
     /// Returns `None` if the shards do not reply in time.
-    async fn run(self, shards: Shards) -> Option<Vec<LockStatus>> {
+    async fn run(self, shards: Shards, access: &Access, role: Role) -> Option<Vec<LockStatus>> {
         let wanted = match self.key {
             Some(key) => LockFilter::Key(key.into_bytes().into()),
             None => LockFilter::Hottest(self.top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX)),
         };
-        tokio::task::spawn_blocking(move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT))
+        access
+            .query(role, move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT))
             .await
-            .ok()?
     }
 }
 
-async fn locks(State(shards): State<Shards>, Query(query): Query<LocksQuery>) -> impl IntoResponse {
-    query.run(shards).await.map(Json).ok_or(SHARDS_TIMED_OUT)
+async fn locks(
+    State(shards): State<Shards>,
+    Extension(access): Extension<Arc<Access>>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<LocksQuery>,
+) -> impl IntoResponse {
+    query
+        .run(shards, &access, caller.role)
+        .await
+        .map(Json)
+        .ok_or(SHARDS_TIMED_OUT)
 }
 
 /// The response of `/events`.
@@ -210,12 +201,18 @@ struct Events {
     expiries: Vec<Expiry>,
 }
 
-async fn events(State(shards): State<Shards>) -> Response {
+async fn events(
+    State(shards): State<Shards>,
+    Extension(access): Extension<Arc<Access>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
     let cluster = shards.cluster.clone();
     let leader_changes = cluster.map_or_else(Vec::new, |cluster| cluster.leader_changes());
-    let found = tokio::task::spawn_blocking(move || shards.expiries(LOCK_LISTING_TIMEOUT)).await;
+    let found = access
+        .query(caller.role, move || shards.expiries(LOCK_LISTING_TIMEOUT))
+        .await;
     match found {
-        Ok(Some(expiries)) => Json(Events {
+        Some(expiries) => Json(Events {
             leader_changes,
             expiries,
         })
@@ -308,10 +305,30 @@ async fn status(State(view): State<Arc<NodeView>>) -> Json<NodeStatus> {
 mod tests {
     use super::*;
     use crate::channels::{Doorbell, channel};
+    use crate::config::AdminTokens;
     use crate::metrics::counters::ReplicaCounters;
+    use crate::security::token::Token;
     use ticketing_raftlog::{Durability, NodeId};
 
     const TOKEN: &str = "0123456789abcdef";
+
+    pub(super) fn settings(address: [u8; 4], has_token: bool) -> (Listen, Shared<AdminTokens>) {
+        let admin = match has_token {
+            true => Token::new(TOKEN.as_bytes(), "a test").expect("long enough"),
+            false => Token::none(),
+        };
+        let listen = Listen {
+            address: (address, 0).into(),
+            tls: None,
+            slot: None,
+        };
+        let tokens = AdminTokens {
+            admin,
+            read: Token::none(),
+            is_required: false,
+        };
+        (listen, Shared::new(tokens))
+    }
 
     fn serve(address: [u8; 4], has_token: bool) -> SocketAddr {
         let counters = Arc::new(ReplicaCounters::new(0));
@@ -322,19 +339,16 @@ mod tests {
             key_seed: 0,
             cluster: None,
         };
-        let token = match has_token {
-            true => Token::new(TOKEN.as_bytes(), "a test").expect("long enough"),
-            false => Token::none(),
-        };
+        let (listen, tokens) = settings(address, has_token);
         let command_handler = CommandHandler {
             to_replica: channel(1, &Doorbell::new()).0,
             shards,
-            token: Shared::new(token),
+            tokens,
             counters: Arc::default(),
             audit: AuditLog::in_dir(std::path::Path::new("/nonexistent")),
         };
         let bound = start(
-            (address, 0).into(),
+            listen,
             Arc::new(view),
             command_handler,
             RelayChannel::pair().0,

@@ -6,24 +6,23 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use axum::extract::{ConnectInfo, Path, Query, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::extract::{Path, Query, State};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use serde::{Deserialize, Serialize};
 use ticketing_raftlog::NodeId;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
+use super::access::{Access, Caller, Role};
 use super::audit::Origin;
 use super::history::{History, Sample};
 use super::{
     CommandHandler, LocksQuery, NodeView, SHARDS_TIMED_OUT, Submission, TOO_MANY_REQUESTS, node_id,
 };
 use crate::channels::admin::RelayChannel;
-use crate::limits::{
-    ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN_RELAY_TIMEOUT, ADMIN_REQUESTS,
-};
+use crate::limits::{ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN_RELAY_TIMEOUT};
 use crate::runtime;
 
 /// The body of a peer frame of kind Admin.
@@ -32,6 +31,8 @@ use crate::runtime;
 enum Message {
     Request {
         id: u64,
+        /// The request counts against the limits of this role.
+        role: Role,
         request: Request,
     },
     /// One of the `parts` pieces of a JSON reply.
@@ -73,6 +74,7 @@ pub(super) struct Relay {
     view: Arc<NodeView>,
     handler: Arc<CommandHandler>,
     history: Arc<History>,
+    access: Arc<Access>,
     calls: Mutex<BTreeMap<u64, Call>>,
 }
 
@@ -82,12 +84,14 @@ impl Relay {
         view: &Arc<NodeView>,
         handler: &Arc<CommandHandler>,
         history: &Arc<History>,
+        access: &Arc<Access>,
     ) -> Arc<Self> {
         Arc::new(Self {
             channel,
             view: Arc::clone(view),
             handler: Arc::clone(handler),
             history: Arc::clone(history),
+            access: Arc::clone(access),
             calls: Mutex::default(),
         })
     }
@@ -102,17 +106,17 @@ impl Relay {
 
     /// Handles messages from peers forever.
     pub(super) async fn run(self: Arc<Self>) {
-        let permits = Arc::new(Semaphore::new(ADMIN_REQUESTS));
         loop {
             let (peer, bytes) = self.channel.recv().await;
             match serde_json::from_slice(&bytes) {
-                Ok(Message::Request { id, request }) => {
-                    let (this, permit) =
-                        (Arc::clone(&self), Arc::clone(&permits).try_acquire_owned());
+                Ok(Message::Request { id, role, request }) => {
+                    let (this, permit) = (Arc::clone(&self), self.access.admit(role));
                     tokio::spawn(async move {
                         match permit {
-                            Ok(_permit) => this.reply(peer, id, this.execute(peer, request).await),
-                            Err(_) => this.reply(peer, id, Err(TOO_MANY_REQUESTS.1.to_owned())),
+                            Some(_permit) => {
+                                this.reply(peer, id, this.execute(peer, role, request).await)
+                            }
+                            None => this.reply(peer, id, Err(TOO_MANY_REQUESTS.1.to_owned())),
                         }
                     });
                 }
@@ -134,11 +138,13 @@ impl Relay {
         self.send(peer, &Message::Sample(sample.clone()));
     }
 
-    async fn execute(&self, peer: NodeId, request: Request) -> Reply {
+    async fn execute(&self, peer: NodeId, role: Role, request: Request) -> Reply {
         let json = match request {
             Request::Status => serde_json::to_string(&self.view.status()),
             Request::Locks(query) => {
-                let locks = query.run(self.handler.shards.clone()).await;
+                let locks = query
+                    .run(self.handler.shards.clone(), &self.access, role)
+                    .await;
                 serde_json::to_string(&locks.ok_or(SHARDS_TIMED_OUT.1)?)
             }
             // The peer has checked the admin token, and is itself authenticated by the peer token.
@@ -179,14 +185,14 @@ impl Relay {
         }
     }
 
-    async fn forward(&self, node: &str, request: Request) -> Response {
-        match self.call(node, request).await {
+    async fn forward(&self, node: &str, role: Role, request: Request) -> Response {
+        match self.call(node, role, request).await {
             Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),
             Err(reason) => (StatusCode::BAD_GATEWAY, reason).into_response(),
         }
     }
 
-    async fn call(&self, node: &str, request: Request) -> Reply {
+    async fn call(&self, node: &str, role: Role, request: Request) -> Reply {
         // The ID is random, so that a late reply cannot match a request made after a restart.
         let id = getrandom::u64().map_err(|error| error.to_string())?;
         let (done, reply) = oneshot::channel();
@@ -198,7 +204,7 @@ impl Relay {
                 done,
             },
         );
-        self.send(node_id(node)?, &Message::Request { id, request });
+        self.send(node_id(node)?, &Message::Request { id, role, request });
         match tokio::time::timeout(ADMIN_RELAY_TIMEOUT, reply).await {
             Ok(Ok(reply)) => reply,
             _ => Err(
@@ -220,29 +226,36 @@ impl Relay {
     }
 }
 
-async fn status(State(relay): State<Arc<Relay>>, Path(node): Path<String>) -> Response {
-    relay.forward(&node, Request::Status).await
+async fn status(
+    State(relay): State<Arc<Relay>>,
+    Extension(caller): Extension<Caller>,
+    Path(node): Path<String>,
+) -> Response {
+    relay.forward(&node, caller.role, Request::Status).await
 }
 
 async fn locks(
     State(relay): State<Arc<Relay>>,
+    Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
     Query(query): Query<LocksQuery>,
 ) -> Response {
-    relay.forward(&node, Request::Locks(query)).await
+    relay
+        .forward(&node, caller.role, Request::Locks(query))
+        .await
 }
 
 async fn command(
     State(relay): State<Arc<Relay>>,
+    Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
-    ConnectInfo(from): ConnectInfo<SocketAddr>,
-    headers: HeaderMap,
     Json(submission): Json<Submission>,
 ) -> Response {
-    match relay.handler.check(&headers, &submission) {
+    let from = caller.from;
+    match submission.check() {
         Ok(()) => {
             relay
-                .forward(&node, Request::Command { submission, from })
+                .forward(&node, caller.role, Request::Command { submission, from })
                 .await
         }
         Err(refusal) => refusal.into_response(),

@@ -1,5 +1,6 @@
 //! Finds the nodes' admin servers, and the leader among them.
 
+mod agent;
 mod endpoint;
 mod execute;
 
@@ -24,7 +25,7 @@ pub(super) struct Nodes {
     /// The directory created by `cluster init`, whose nodes are all tried.
     #[arg(long, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
-    /// Comma-separated admin addresses. Commands that change state also need TICKETING_ADMIN_TOKEN.
+    /// Comma-separated admin addresses. The token is TICKETING_ADMIN_TOKEN, or TICKETING_READ_TOKEN.
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     admin: Vec<Address>,
 }
@@ -36,10 +37,7 @@ impl Nodes {
             let endpoint = |access| Endpoint::new(access, Some(cluster_id.clone()));
             return Ok(nodes.into_iter().map(endpoint).collect());
         }
-        let listed = self
-            .admin
-            .iter()
-            .map(|it| AdminAccess::new(it.clone(), None));
+        let listed = self.admin.iter().map(|it| AdminAccess::new(it.clone()));
         listed
             .chain(self.config.as_deref().map(AdminAccess::from_file))
             .map(|access| Ok(Endpoint::new(access.map_err(Failure::bad_usage)?, None)))

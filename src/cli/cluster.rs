@@ -56,7 +56,7 @@ pub(super) struct Init {
     /// Port for metrics, health and status, on each node's loopback address.
     #[arg(long, value_name = "PORT", default_value_t = 7225)]
     admin_port: u16,
-    /// Create a CA and node certificates, and enable TLS for clients and peers.
+    /// Create a CA and node certificates, and enable TLS on all ports.
     #[arg(long)]
     tls: bool,
 }
@@ -91,6 +91,8 @@ pub(super) fn admin_access(dir: &Path) -> Result<(String, Vec<AdminAccess>), Fai
     for node in cluster.nodes().into_iter().rev() {
         match AdminAccess::from_file(&dir.join(node.dir_name).join(CONFIG_FILE)) {
             Ok(mut access) => {
+                // Nodes on different hosts can have the same loopback address.
+                access.slot = None;
                 if access.address.host.is_wildcard() {
                     access.address.host = node.host;
                 }
@@ -146,7 +148,7 @@ fn init(args: &Init) -> Result<(), Failure> {
     let genesis = Members::new(&node_ids, &[]).map_err(Failure::failed)?;
     let file = ClusterFile {
         cluster_id: cluster_id.to_string(),
-        identity_fingerprint: hex(&cluster_fingerprint(&cluster_id.0)),
+        identity_fingerprint: hex::encode(cluster_fingerprint(&cluster_id.0)),
         client_addrs: addresses.client.clone(),
         peer_addrs: addresses.peer.clone(),
         admin_addrs: addresses.admin.clone(),
@@ -156,7 +158,7 @@ fn init(args: &Init) -> Result<(), Failure> {
     let dir = &args.dir;
     make_secret_dir(dir)?;
     let authority = args.tls.then(|| Authority::create(dir)).transpose()?;
-    let tokens = [new_token()?, new_token()?, new_token()?];
+    let tokens = [new_token()?, new_token()?, new_token()?, new_token()?];
     for (slot, &node_id) in node_ids.iter().enumerate() {
         let node = NodeDir {
             dir: dir.join(format!("slot-{slot}")),
@@ -254,7 +256,7 @@ impl Addresses {
 
 fn new_token() -> Result<Vec<u8>, Failure> {
     let id = [random_id()?, random_id()?].concat();
-    Ok(format!("{}\n", hex(&id)).into_bytes())
+    Ok(format!("{}\n", hex::encode(id)).into_bytes())
 }
 
 fn random_id() -> Result<[u8; 16], Failure> {
@@ -263,10 +265,6 @@ fn random_id() -> Result<[u8; 16], Failure> {
         Failure::failed(format!("cannot get random bytes from the kernel: {error}"))
     })?;
     Ok(id)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

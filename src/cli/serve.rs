@@ -15,7 +15,7 @@ use crate::server;
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Read all settings from a file instead of flags.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin", "require_read_token"])]
     config: Option<PathBuf>,
     /// Client address; requires TICKETING_CLIENT_TOKEN unless on loopback.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:5225")]
@@ -30,9 +30,12 @@ pub(super) struct Args {
     /// Acknowledge writes once they are on disk (sync) or in the page cache (memory).
     #[arg(long, value_enum, default_value_t = DurabilityFlag::Sync)]
     durability: DurabilityFlag,
-    /// Address for metrics, health and status; requires TICKETING_ADMIN_TOKEN unless on loopback.
+    /// Address for metrics, health and status; requires a token unless on loopback.
     #[arg(long, value_name = "ADDR")]
     admin: Option<Address>,
+    /// Require TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN for reads on loopback too.
+    #[arg(long)]
+    require_read_token: bool,
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
@@ -58,6 +61,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 DurabilityFlag::Memory => Durability::Memory,
             },
             admin: args.admin,
+            require_read_token: args.require_read_token,
         }),
         (None, None) => {
             return Err(Failure::bad_usage(

@@ -63,7 +63,7 @@ fn show_each(args: &Args, endpoints: &[Endpoint]) -> Result<(), Failure> {
                     outln!(
                         "{}{}",
                         if shown.is_empty() { "" } else { "\n" },
-                        endpoint.url
+                        endpoint.name()
                     );
                     report.print();
                 }

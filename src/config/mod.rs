@@ -16,7 +16,7 @@ use crate::security::certificate::Expiry;
 use crate::security::credentials::{Credentials, UNNAMED};
 use crate::security::files;
 use crate::security::tls::{Acceptor, PeerTls};
-use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token, Tokens};
+use crate::security::token::{CLIENT_TOKEN_VARIABLE, Token, Tokens};
 
 mod admin;
 mod cluster;
@@ -25,7 +25,7 @@ mod credentials;
 mod raft;
 mod reference;
 
-pub use admin::AdminAccess;
+pub use admin::{AdminAccess, AdminTokens};
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
@@ -46,8 +46,9 @@ pub struct Config {
     pub admin: Option<Address>,
     /// The plain client token and the named credentials.
     pub credentials: Credentials,
-    /// The secret that authenticates operators. If empty, admin commands are disabled.
-    pub admin_token: Token,
+    pub admin_tokens: AdminTokens,
+    /// Whether the admin address requires TLS, with the certificate of `tls`.
+    pub admin_tls: bool,
     /// TLS for client connections.
     pub tls: Option<Acceptor>,
     /// CPU pinning of the executors.
@@ -148,6 +149,7 @@ pub struct SingleFlags {
     pub durability: Durability,
     /// The address of the admin server, if enabled.
     pub admin: Option<Address>,
+    pub require_read_token: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -174,6 +176,11 @@ struct FileConfig {
     raft: RaftConfig,
     slot: Option<u8>,
     admin_token_file: Option<PathBuf>,
+    read_token_file: Option<PathBuf>,
+    #[serde(default)]
+    require_read_token: bool,
+    #[serde(default)]
+    admin_tls: bool,
     peers: Option<FilePeers>,
 }
 
@@ -224,7 +231,7 @@ impl Config {
     pub fn from_flags(flags: SingleFlags) -> Result<Self, Problems> {
         let mut problems = Vec::new();
         let client_token = token(None, CLIENT_TOKEN_VARIABLE, &mut problems);
-        let admin_token = token(None, ADMIN_TOKEN_VARIABLE, &mut problems);
+        let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
         let config = Self {
             listen: flags.listen,
             data_dir: flags.data_dir,
@@ -232,7 +239,8 @@ impl Config {
             durability: flags.durability,
             admin: flags.admin,
             credentials: credentials::read(Tokens::one(client_token), None, &mut problems),
-            admin_token,
+            admin_tokens,
+            admin_tls: false,
             tls: None,
             cores: CoreChoice::default(),
             limits: Limits::default(),
@@ -260,12 +268,12 @@ impl Config {
         };
         let client_tokens = token_files.read(CLIENT_TOKEN_VARIABLE, &mut problems);
         let credentials_file = parsed.credentials_file.map(|file| base.join(file));
-        let admin_token_file = parsed.admin_token_file.map(|file| base.join(file));
-        let admin_token = token(
-            admin_token_file.as_deref(),
-            ADMIN_TOKEN_VARIABLE,
-            &mut problems,
-        );
+        let admin_files =
+            [parsed.admin_token_file, parsed.read_token_file].map(|file| Some(base.join(file?)));
+        let admin_tokens = AdminTokens::load(admin_files, parsed.require_read_token, &mut problems);
+        if parsed.admin_tls && parsed.tls.is_none() {
+            problems.push("admin_tls uses the certificate in [tls]; add that section".to_owned());
+        }
         let cluster = match (parsed.mode, parsed.peers) {
             (FileMode::Single, None) if parsed.slot.is_none() => None,
             (FileMode::Single, _) => {
@@ -294,7 +302,8 @@ impl Config {
             },
             admin: parsed.admin,
             credentials: credentials::read(client_tokens, credentials_file, &mut problems),
-            admin_token,
+            admin_tokens,
+            admin_tls: parsed.admin_tls,
             tls: tls(parsed.tls, base, &mut problems),
             cores: parsed.cores,
             limits: parsed.limits.checked(&mut problems),
@@ -346,19 +355,7 @@ impl Config {
                 self.listen
             ));
         }
-        if let Some(admin) = &self.admin {
-            if !admin.host.is_loopback() && self.admin_token.is_none() {
-                problems.push(format!(
-                    "admin = {admin}: a non-loopback address requires an admin token; set \
-                     {ADMIN_TOKEN_VARIABLE} or admin_token_file, or use a loopback address"
-                ));
-            }
-            if admin.overlaps(&self.listen) {
-                problems.push(format!(
-                    "admin = {admin}: already used by listen; choose another port"
-                ));
-            }
-        }
+        self.check_admin(&mut problems);
         if let Some(cluster) = &self.cluster {
             cluster.check(&self, &mut problems);
         }
@@ -386,12 +383,15 @@ impl Config {
     fn check_tokens(&self, problems: &mut Vec<String>) {
         let peer = self.cluster.as_ref().map(|c| &c.peer_tokens.current);
         let peers = self.cluster.iter().flat_map(|it| it.peer_tokens.iter());
-        let others: Vec<_> = peers.chain([&self.admin_token]).collect();
+        let others: Vec<_> = peers
+            .chain([&self.admin_tokens.admin, &self.admin_tokens.read])
+            .collect();
         credentials::check_distinct(&self.credentials, &others, problems);
         let plain = self.credentials.0.iter().find(|it| it.id == UNNAMED);
         let tokens = [
             plain.map(|it| &it.tokens.current),
-            Some(&self.admin_token),
+            Some(&self.admin_tokens.admin),
+            Some(&self.admin_tokens.read),
             peer,
         ];
         let tokens: Vec<&Token> = tokens
@@ -401,7 +401,7 @@ impl Config {
             .collect();
         if (1..tokens.len()).any(|at| tokens[..at].contains(&tokens[at])) {
             problems.push(
-                "the client, peer and admin tokens must all differ, or a client could \
+                "the client, peer, admin and read-only tokens must all differ, or a client could \
                  impersonate a node or an operator"
                     .to_owned(),
             );

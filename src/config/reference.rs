@@ -5,7 +5,9 @@ use std::ops::RangeInclusive;
 
 use super::{Limits, LogConfig, RaftConfig};
 use crate::limits;
-use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE};
+use crate::security::token::{
+    ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE, READ_TOKEN_VARIABLE,
+};
 
 struct Section {
     /// The TOML table name; `None` for the top level.
@@ -131,9 +133,27 @@ fn top() -> Section {
                 "\"admin.token\"",
                 format!(
                     "The secret that authenticates operators (mode 0600); {ADMIN_TOKEN_VARIABLE} \
-                     takes precedence. Required for admin commands. If admin is not on loopback, \
-                     also required for reads other than /healthz and /readyz."
+                     takes precedence. Required for admin commands."
                 ),
+            ),
+            optional(
+                "read_token_file",
+                "\"read.token\"",
+                format!(
+                    "The read-only secret for Prometheus and the dashboard (mode 0600); \
+                     {READ_TOKEN_VARIABLE} takes precedence."
+                ),
+            ),
+            optional(
+                "require_read_token",
+                false,
+                "Whether reads need the read-only or admin token on loopback too. Set it behind a \
+                 proxy. /healthz and /readyz never need a token.",
+            ),
+            optional(
+                "admin_tls",
+                false,
+                "Whether the admin address requires HTTPS, with the certificate in [tls].",
             ),
             optional(
                 "cores",

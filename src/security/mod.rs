@@ -11,3 +11,4 @@ pub mod shared;
 pub mod sources;
 pub mod tls;
 pub mod token;
+pub mod token_tls;

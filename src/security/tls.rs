@@ -51,6 +51,12 @@ impl Acceptor {
         self.expiry.clone()
     }
 
+    /// The settings for a listener that does not run on an executor.
+    #[must_use]
+    pub fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.config)
+    }
+
     /// Wraps an accepted socket. The TLS handshake runs during the first read.
     ///
     /// # Errors
@@ -222,7 +228,7 @@ impl Identity {
     }
 }
 
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

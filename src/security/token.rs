@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
 use subtle::ConstantTimeEq;
 use ticketing_protocol::limits::CLIENT_TOKEN_MIN_BYTES;
 
@@ -14,6 +16,9 @@ pub const CLIENT_TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 
 /// Environment variable for the admin token. Takes precedence over a file.
 pub const ADMIN_TOKEN_VARIABLE: &str = "TICKETING_ADMIN_TOKEN";
+
+/// Environment variable for the read-only token. Takes precedence over a file.
+pub const READ_TOKEN_VARIABLE: &str = "TICKETING_READ_TOKEN";
 
 /// Environment variable for the peer token. Takes precedence over a file.
 pub const PEER_TOKEN_VARIABLE: &str = "TICKETING_PEER_TOKEN";
@@ -64,6 +69,13 @@ impl Token {
     #[must_use]
     pub fn is(&self, shown: &[u8]) -> bool {
         !self.is_none() && bool::from(self.0.ct_eq(shown))
+    }
+
+    /// An HMAC-SHA256 of `purpose`, which reveals neither the token nor any other derived value.
+    #[must_use]
+    pub fn derive(&self, purpose: &[u8]) -> [u8; 32] {
+        let mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes keys of any length");
+        mac.chain_update(purpose).finalize().into_bytes().into()
     }
 
     /// The secret itself.

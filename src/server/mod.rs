@@ -8,7 +8,7 @@ use std::time::Duration;
 use ticketing_raftlog::Durability;
 
 use crate::address::Address;
-use crate::admin::{self, CommandHandler, NodeView};
+use crate::admin;
 use crate::channels::Doorbell;
 use crate::channels::admin::RelayChannel;
 use crate::channels::flags::NodeFlags;
@@ -71,8 +71,24 @@ pub fn serve(config: &Config) {
     let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened));
     let (to_peers, to_admin) = RelayChannel::pair();
-    let admin = admin
-        .map(|address| admin_address(address, &view, wiring.command_handler(config), to_peers));
+    let admin = admin.map(|address| {
+        let listen = admin::Listen {
+            address,
+            tls: secrets.client_tls.clone().filter(|_| config.admin_tls),
+            slot: config.cluster.as_ref().map(|cluster| cluster.slot),
+        };
+        admin::start(
+            listen,
+            Arc::clone(&view),
+            wiring.command_handler(config),
+            to_peers,
+        )
+        .unwrap_or_else(|error| {
+            Fatal::Listen.exit(format_args!(
+                "cannot serve the admin address {address}: {error}; choose another"
+            ))
+        })
+    });
     let doorbells = wiring.doorbells();
     let cores = cores_of(config);
     let transport = peer_listen.map(|listen| TransportSetup {
@@ -185,19 +201,6 @@ fn refused(listen: SocketAddr, error: &io::Error) -> ! {
         _ => "choose another address",
     };
     Fatal::Listen.exit(format_args!("cannot listen on {listen}: {error}; {remedy}"))
-}
-
-fn admin_address(
-    address: SocketAddr,
-    view: &Arc<NodeView>,
-    command_handler: CommandHandler,
-    to_peers: RelayChannel,
-) -> SocketAddr {
-    admin::start(address, Arc::clone(view), command_handler, to_peers).unwrap_or_else(|error| {
-        Fatal::Listen.exit(format_args!(
-            "cannot serve the admin address {address}: {error}; choose another"
-        ))
-    })
 }
 
 fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {

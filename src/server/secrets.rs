@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::admin::SecretsStatus;
-use crate::config::Config;
+use crate::config::{AdminTokens, Config};
 use crate::security::credentials::Credentials;
 use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, PeerTls};
@@ -16,7 +16,7 @@ pub(super) struct Secrets {
     pub(super) client_tls: Option<Shared<Acceptor>>,
     pub(super) peer_tokens: Shared<Tokens>,
     pub(super) peer_tls: Option<Shared<PeerTls>>,
-    pub(super) admin_token: Shared<Token>,
+    pub(super) admin_tokens: Shared<AdminTokens>,
     pub(super) status: Shared<SecretsStatus>,
 }
 
@@ -29,7 +29,7 @@ impl Secrets {
             client_tls: config.tls.clone().map(Shared::new),
             peer_tokens: Shared::new(cluster.map_or_else(none, |c| c.peer_tokens.clone())),
             peer_tls: cluster.and_then(|c| c.peer_tls.clone()).map(Shared::new),
-            admin_token: Shared::new(config.admin_token.clone()),
+            admin_tokens: Shared::new(config.admin_tokens.clone()),
             status: Shared::new(status_of(config)),
         }
     }
@@ -77,6 +77,7 @@ impl Secrets {
             format!("the new one is invalid for the addresses in use: {problems}")
         })?;
         if new.tls.is_some() != self.client_tls.is_some()
+            || new.admin_tls != running.admin_tls
             || new.cluster.as_ref().is_some_and(|c| c.peer_tls.is_some()) != self.peer_tls.is_some()
         {
             return Err("enabling or disabling TLS requires a restart".to_owned());
@@ -84,7 +85,7 @@ impl Secrets {
         let status = status_of(&new);
         self.credentials
             .set(new.credentials.succeeding(&self.credentials.get()));
-        self.admin_token.set(new.admin_token);
+        self.admin_tokens.set(new.admin_tokens);
         if let (Some(shared), Some(tls)) = (&self.client_tls, new.tls) {
             shared.set(tls);
         }
@@ -137,7 +138,7 @@ mod tests {
     fn tokens(secrets: &Secrets) -> [Token; 3] {
         [
             secrets.credentials.get().0[0].tokens.current.clone(),
-            (*secrets.admin_token.get()).clone(),
+            secrets.admin_tokens.get().admin.clone(),
             secrets.peer_tokens.get().current.clone(),
         ]
     }

@@ -138,7 +138,7 @@ impl Wiring {
         CommandHandler {
             to_replica: self.to_replica.clone(),
             shards: self.shards_handle(config),
-            token: self.secrets.admin_token.clone(),
+            tokens: self.secrets.admin_tokens.clone(),
             counters: Arc::clone(&self.replica_counters),
             audit: AuditLog::in_dir(&config.data_dir),
         }

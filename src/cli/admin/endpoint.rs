@@ -1,18 +1,21 @@
 //! HTTP requests to one node's admin server.
 
-use std::time::Duration;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData, UnexpectedEof};
 
 use serde::de::DeserializeOwned;
+use ureq::RequestBuilder;
 use ureq::http::{Response, StatusCode};
 
-use crate::admin::{CommandBody, MemberStatus, NodeStatus, Submission};
+use super::agent;
+use crate::admin::{CommandBody, MemberStatus, NODE_HEADER, NodeStatus, Submission};
 use crate::channels::admin::AdminResult;
 use crate::cli::Failure;
 use crate::config::AdminAccess;
-use crate::limits::ADMIN_RELAY_TIMEOUT;
 use crate::security::token::ADMIN_TOKEN_VARIABLE;
 
-const REQUEST_TIMEOUT: Duration = ADMIN_RELAY_TIMEOUT.saturating_add(Duration::from_millis(500));
+/// How often a read is tried if its connection is closed. A flood from the same source address, as
+/// on loopback, can evict a connection before its first byte.
+const READ_ATTEMPTS: u32 = 5;
 /// Larger than the longest possible lock listing.
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 /// The Host header. A server on loopback rejects other names, even if they resolve to its address.
@@ -21,34 +24,37 @@ const HOST: &str = "localhost";
 /// A node's admin server, reached directly or through one of its peers.
 #[derive(Clone)]
 pub(in crate::cli) struct Endpoint {
-    pub(in crate::cli) url: String,
     access: AdminAccess,
     /// The cluster that the node must belong to, if known.
     cluster_id: Option<String>,
     agent: ureq::Agent,
+    origin: String,
+    /// The start of every path; empty unless the node relays to a peer.
+    prefix: String,
 }
 
 impl Endpoint {
     pub(super) fn new(access: AdminAccess, cluster_id: Option<String>) -> Self {
-        let config = ureq::Agent::config_builder()
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .http_status_as_error(false)
-            // A proxy from the environment would see the admin token, and cannot reach loopback.
-            .proxy(None);
+        let (agent, origin) = agent::connect(&access);
         Self {
-            url: format!("http://{}", access.address),
             access,
             cluster_id,
-            agent: config.build().into(),
+            agent,
+            origin,
+            prefix: String::new(),
         }
     }
 
     /// The endpoint of another member, reached through this admin address.
     pub(in crate::cli) fn peer(&self, member: &MemberStatus) -> Self {
         Self {
-            url: format!("http://{}/peers/{}", self.access.address, member.node_id),
+            prefix: format!("/peers/{}", member.node_id),
             ..self.clone()
         }
+    }
+
+    pub(in crate::cli) fn name(&self) -> String {
+        format!("{}{}", self.access.address, self.prefix)
     }
 
     pub(in crate::cli) fn status(&self) -> Result<NodeStatus, Failure> {
@@ -59,7 +65,7 @@ impl Endpoint {
         {
             return Err(Failure::failed(format!(
                 "{} is not a node of cluster {expected}; run the command on a node's host",
-                self.url
+                self.name()
             )));
         }
         Ok(status)
@@ -70,38 +76,37 @@ impl Endpoint {
         path: &str,
         query: &[(&str, &str)],
     ) -> Result<T, Failure> {
-        let url = format!("{}{path}", self.url);
-        let request = || {
-            self.agent
-                .get(&url)
-                .header("Host", HOST)
-                .query_pairs(query.iter().copied())
-        };
-        let mut response = read(&url, request().call())?;
-        // The token travels unencrypted, so send it only if the node requires it.
-        if response.0 == StatusCode::UNAUTHORIZED {
-            response = read(
-                &url,
-                request().header("Authorization", self.bearer()?).call(),
-            )?;
+        let (name, mut attempts) = (self.name() + path, 1);
+        loop {
+            let request = self.with_headers(self.agent.get(self.url(path)))?;
+            match request.query_pairs(query.iter().copied()).call() {
+                Err(ureq::Error::Io(error))
+                    if attempts < READ_ATTEMPTS
+                        && matches!(error.kind(), ConnectionReset | BrokenPipe | UnexpectedEof) =>
+                {
+                    attempts += 1
+                }
+                response => return parse(&name, read(&name, response)?),
+            }
         }
-        parse(&url, response)
     }
 
     /// Sends a command once. After an error, it is unknown whether the command ran.
     pub(super) fn send(&self, command: &CommandBody) -> Result<AdminResult, Failure> {
-        let url = format!("{}/commands", self.url);
+        let url = self.name() + "/commands";
         let submission = Submission {
             command: command.clone(),
             by: operator(),
         };
         let body = serde_json::to_string(&submission).map_err(Failure::failed)?;
-        let request = self
-            .agent
-            .post(&url)
-            .header("Host", HOST)
-            .header("Authorization", self.bearer()?)
-            .header("Content-Type", "application/json");
+        let request = self.agent.post(self.url("/commands"));
+        let mut request = self.with_headers(request.content_type("application/json"))?;
+        // Other commands have the same effect through any node, so they may use any tunnel.
+        if *command == CommandBody::Drain && self.access.slot.is_none() {
+            let addresses = self.access.address.resolve().map_err(Failure::failed)?;
+            let addresses = Vec::from_iter(addresses.iter().map(ToString::to_string));
+            request = request.header(NODE_HEADER, addresses.join(","));
+        }
         match read(&url, request.send(body))? {
             // Retrying cannot fix a 4xx error.
             (status, message) if status.is_client_error() && !message.is_empty() => {
@@ -109,6 +114,23 @@ impl Endpoint {
             }
             response => parse(&url, response),
         }
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("{}{}{path}", self.origin, self.prefix)
+    }
+
+    fn with_headers<B>(
+        &self,
+        mut request: RequestBuilder<B>,
+    ) -> Result<RequestBuilder<B>, Failure> {
+        if !self.access.token.is_none() {
+            request = request.header("Authorization", self.bearer()?);
+        }
+        if let Some(slot) = self.access.slot {
+            request = request.header(NODE_HEADER, format!("slot {slot}"));
+        }
+        Ok(request.header("Host", HOST))
     }
 
     /// The value of the Authorization header.
@@ -129,11 +151,19 @@ fn read(
     url: &str,
     response: Result<Response<ureq::Body>, ureq::Error>,
 ) -> Result<(StatusCode, String), Failure> {
-    let failed = |error| {
-        Failure::failed(format!(
-            "cannot fetch {url}: {error}; check that the node is running, and run the command on \
-             its host if its admin address is on loopback"
-        ))
+    let failed = |error: ureq::Error| {
+        let remedy = match &error {
+            ureq::Error::Io(error) if error.kind() == InvalidData => {
+                "the server did not prove that it knows the token, so the token was not sent; the \
+                 admin token or read-only token is missing or wrong on one side, or another program \
+                 listens on the address"
+            }
+            _ => {
+                "check that the node is running, and run the command on its host if its admin \
+                 address is on loopback"
+            }
+        };
+        Failure::failed(format!("cannot fetch {url}: {error}; {remedy}"))
     };
     let (head, body) = response.map_err(failed)?.into_parts();
     let text = body

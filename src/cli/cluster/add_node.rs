@@ -136,12 +136,17 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reads the cluster's three secret tokens from any existing node's `slot-N` directory.
-fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 3], Failure> {
+/// Reads the cluster's secret tokens from any existing node's `slot-N` directory.
+fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 4], Failure> {
     let found = (0..slots).find_map(|slot| {
         let dir = dir.join(format!("slot-{slot}"));
         let read = |name: &str| fs::read(dir.join(name)).ok();
-        Some([read(TOKENS[0])?, read(TOKENS[1])?, read(TOKENS[2])?])
+        Some([
+            read(TOKENS[0])?,
+            read(TOKENS[1])?,
+            read(TOKENS[2])?,
+            read(TOKENS[3])?,
+        ])
     });
     found.ok_or_else(|| {
         Failure::failed(format!(

@@ -11,7 +11,7 @@ use rcgen::{
 
 use super::file::ClusterFile;
 use super::node_dir::{lock, write_file};
-use super::{client_dir, hex, random_id};
+use super::{client_dir, random_id};
 use crate::address::Host;
 use crate::cli::Failure;
 use crate::security::certificate::CertificateFile;
@@ -173,9 +173,10 @@ impl Authority {
 
     /// Writes a new node's certificate, key and CA bundle to `dir`.
     pub(super) fn issue_first(&self, dir: &Path, host: &Host) -> Result<(), Failure> {
-        let mut hosts = vec![host.clone()];
-        if *host == Host::LOOPBACK {
-            hosts.push(Host::Name("localhost".to_owned()));
+        // The admin address is on loopback.
+        let mut hosts = vec![Host::LOOPBACK, Host::Name("localhost".to_owned())];
+        if !hosts.contains(host) {
+            hosts.insert(0, host.clone());
         }
         self.issue(dir, &hosts, NODE_DAYS)
     }
@@ -220,7 +221,7 @@ impl Authority {
 
 /// The CA's name derives from its key, so the key alone is enough to issue certificates.
 fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
-    let name = format!("Ticketing CA {:.16}", hex(key.public_key_raw()));
+    let name = format!("Ticketing CA {:.16}", hex::encode(key.public_key_raw()));
     let mut params = params(&name, Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

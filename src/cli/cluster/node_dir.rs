@@ -13,7 +13,7 @@ use crate::address::{Address, Host};
 use crate::cli::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";
-pub(super) const TOKENS: [&str; 3] = ["client.token", "peer.token", "admin.token"];
+pub(super) const TOKENS: [&str; 4] = ["client.token", "peer.token", "admin.token", "read.token"];
 
 /// The contents of one node's directory.
 pub(super) struct NodeDir<'a> {
@@ -22,7 +22,7 @@ pub(super) struct NodeDir<'a> {
     pub(super) listen: Address,
     pub(super) admin: Address,
     pub(super) peers: &'a [Address],
-    pub(super) tokens: &'a [Vec<u8>; 3],
+    pub(super) tokens: &'a [Vec<u8>; 4],
     pub(super) authority: Option<&'a Authority>,
 }
 
@@ -47,12 +47,25 @@ impl NodeDir<'_> {
             .iter()
             .map(|peer| format!("\"{peer}\""))
             .collect();
+        let options = [
+            (self.authority.is_some(), "admin_tls = true\n"),
+            (
+                !self.listen.host.is_loopback(),
+                "require_read_token = true\n",
+            ),
+        ];
+        let options = String::from_iter(
+            options
+                .into_iter()
+                .filter_map(|(is_on, line)| is_on.then_some(line)),
+        );
         format!(
             "# `ticketing check-config --reference` describes every setting.\nmode = \
              \"cluster\"\n# This node's position in the clients' address list.\nslot = \
              {}\nlisten = \"{}\"\ndata_dir = \"data\"\ndurability = \"sync\"\nadmin = \
              \"{}\"\nclient_token_file = \"client.token\"\nadmin_token_file = \
-             \"admin.token\"\n\n[peers]\nlisten = \"{}\"\n# In slot order.\naddresses = \
+             \"admin.token\"\nread_token_file = \"read.token\"\n{options}\n\
+             [peers]\nlisten = \"{}\"\n# In slot order.\naddresses = \
              [{}]\ntoken_file = \"peer.token\"\n",
             self.slot,
             self.listen,

@@ -7,6 +7,8 @@ use std::process::Output;
 use std::thread;
 
 use rustix::process::Signal;
+use ticketing::security::token::Token;
+use ticketing::security::token_tls::server_config;
 use ticketing_harness::admin::http_get;
 use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
@@ -31,7 +33,7 @@ fn locks(server: &Server, args: &[&str]) -> Vec<serde_json::Value> {
 
 #[test]
 fn lists_locks_by_waiter_count_or_key() {
-    let server = Server::start(Options::shards(3));
+    let server = Server::start(Options::shards(3).admin_token(TOKEN));
     let mut client = RawClient::connect(server.address);
     // Enough locks that each shard needs several steps to scan its table.
     for number in 0..2_500 {
@@ -198,7 +200,7 @@ fn config_reload_can_add_an_admin_token() {
     let refused = run(&server, &args);
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert_eq!(refused.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("has no admin token"), "{stderr}");
+    assert!(stderr.contains("missing or wrong"), "{stderr}");
 
     let data = server.data_dir();
     let dir = data.parent().expect("parent directory");
@@ -218,10 +220,13 @@ fn config_reload_can_add_an_admin_token() {
 /// Fakes an admin server on which the first leadership transfer elects the wrong node and the
 /// second succeeds. Returns the number of transfer commands received.
 fn serve_failed_transfer(listener: TcpListener) -> usize {
+    let token = Token::new(TOKEN.as_bytes(), "a test").expect("valid token");
     let mut commands = 0;
     loop {
-        let (mut stream, _) = listener.accept().expect("connection");
-        let mut lines = BufReader::new(stream.try_clone().expect("clone socket"));
+        let (stream, _) = listener.accept().expect("connection");
+        let session = rustls::ServerConnection::new(server_config(&token)).expect("TLS session");
+        let mut stream = rustls::StreamOwned::new(session, stream);
+        let mut lines = BufReader::new(&mut stream);
         let (mut first, mut length) = (String::new(), 0);
         lines.read_line(&mut first).expect("request");
         loop {

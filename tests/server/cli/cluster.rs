@@ -133,6 +133,12 @@ fn wildcard_admin_address_works_and_another_cluster_is_refused() -> Result {
         &other.node_dir(2),
         &[(&other.admin(2).to_string(), &cluster.admin(1).to_string())],
     )?;
+    // Only clusters that share a token get past the TLS handshake.
+    fs::write(
+        other.node_dir(2).join("admin.token"),
+        cluster.token("admin"),
+    )
+    .expect("write token");
     let error = run(&other, "status --dir .").expect_err("no node is running");
     assert!(error.contains("is not a node of cluster"), "{error}");
     Ok(())

@@ -1,5 +1,6 @@
 //! Resistance to replay, downgrade and man-in-the-middle attacks, and to leaking secrets.
 
+mod admin_access;
 mod admin_port;
 mod certificates;
 mod client_port;
@@ -11,5 +12,6 @@ mod listening;
 mod mitm;
 mod peer_port;
 mod redaction;
+mod squatter;
 mod tls;
 mod wire;

@@ -33,7 +33,7 @@ fn trace_output_contains_no_secrets() -> Result {
         )?;
     }
     let key = fs::read_to_string(&certificate.key_file).expect("read key");
-    let mut secrets: Vec<String> = ["client", "peer", "admin"]
+    let mut secrets: Vec<String> = ["client", "peer", "admin", "read"]
         .map(|kind| cluster.token(kind))
         .into();
     // Each line of the private key counts as a secret.

@@ -260,7 +260,7 @@ fn check_config_and_status_describe_a_running_server() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr: Vec<&str> = stderr.lines().collect();
     assert_eq!(stderr.len(), 2, "{stderr:?}");
-    assert!(stderr[0].contains("cannot fetch http://127.0.0.1:1/status"));
+    assert!(stderr[0].contains("cannot fetch 127.0.0.1:1/status"));
     assert_eq!(stderr[1], "ticketing: 1 of 2 nodes did not report a status");
 
     drop(server);

@@ -197,22 +197,26 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
 
 #[test]
 fn public_dashboard_requires_token_and_does_not_store_it() -> Result {
-    let (cluster, _) = start_cluster()?;
+    let (mut cluster, _) = start_cluster()?;
     let browser = Browser::start();
     let url = format!("http://{}/", cluster.admin(2));
     browser.open(&url);
-    wait_for_text(&browser, "Admin token");
+    wait_for_text(&browser, "Read-only token");
     assert!(!browser.text().contains("Members"));
     // The token field has focus; U+E007 is the Enter key.
     browser.press("not-the-admin-token\u{e007}");
-    wait_for_text(&browser, "That is not this node's admin token");
-    browser.press(&format!("{}\u{e007}", cluster.token("admin")));
+    wait_for_text(&browser, "That is not this node's token");
+    browser.press(&format!("{}\u{e007}", cluster.token("read")));
     wait_for_text(&browser, "Members");
     wait_for_text(&browser, "this node");
     let stored = "return localStorage.length + sessionStorage.length + document.cookie.length";
     assert_eq!(browser.run(stored), 0);
+    // What the page sends to a stopped node's port is worthless, even to that node.
+    cluster.kill(2)?;
+    cluster.spawn(2)?;
+    wait_for_text(&browser, "The session has ended");
     browser.open(&url);
-    wait_for_text(&browser, "Admin token");
+    wait_for_text(&browser, "Read-only token");
     Ok(())
 }
 

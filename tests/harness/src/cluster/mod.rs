@@ -181,7 +181,7 @@ impl Cluster {
         join_admins(&self.nodes)
     }
 
-    /// The secret `client`, `peer` or `admin` token, read from node 0; empty if the file is
+    /// The secret `client`, `peer`, `admin` or `read` token of node 0; empty if the file is
     /// missing.
     pub fn token(&self, kind: &str) -> String {
         let text = fs::read_to_string(self.nodes[0].dir.join(format!("{kind}.token")));
