@@ -47,7 +47,7 @@ lock_cluster() {
 
 # init_cluster DIR: generates the cluster's identity, tokens and data directories.
 init_cluster() {
-	local hosts=() flags=() slot
+	local hosts=() flags=(--allow-cleartext) slot
 	! manages_tls || flags=(--tls)
 	for ((slot = 0; slot < NODES; slot++)); do
 		hosts+=("$(host_of "${PEER[slot]}")")
@@ -58,11 +58,14 @@ init_cluster() {
 # True if the nodes use certificates from the cluster's own CA, instead of the operator's or none.
 manages_tls() { [[ $TLS == on ]] && ! grep -qE '^[[:space:]]*\[ *(peers\.)?tls *\]' "${SETTINGS:-/dev/null}"; }
 
-# certify SLOT DIR: issues a certificate if the node's client or peer host has changed since the last one.
+has_client_tls() { manages_tls || grep -qE '^[[:space:]]*\[ *tls *\]' "${SETTINGS:-/dev/null}"; }
+
+# certify SLOT DIR: issues a certificate if one of the node's hosts has changed since the last one.
 certify() {
 	local hosts
 	manages_tls || return 0
-	hosts=$({ host_of "${CLIENT[$1]}"; host_of "${PEER[$1]}"; } | uniq | paste -sd ,)
+	hosts=$({ host_of "${CLIENT[$1]}"; host_of "${PEER[$1]}"; host_of "${ADMIN[$1]}"; } \
+		| grep -vxE '0\.0\.0\.0|::' | uniq | paste -sd ,)
 	! grep -qsxF "$hosts" "$STATE/$2/certified-hosts" || return 0
 	[[ -f $STATE/ca.pem ]] || {
 		echo "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in docs/guide/deploying.md" >&2; return 1; }
@@ -87,10 +90,14 @@ node_config() {
 		data_dir = "${DATA[slot]}/$(data_name "$slot" "$dir")"
 		client_token_file = "client.token"
 		admin_token_file = "admin.token"
+		read_token_file = "read.token"
 	END
 	previous_token "$dir" client previous_client_token_file
 	# Pin the executors by default, because a deployed node has its host to itself.
-	grep -qE '^[[:space:]]*cores[[:space:]]*=' "${SETTINGS:-/dev/null}" || echo 'cores = "pinned"'
+	default_setting cores '"pinned"'
+	default_setting require_read_token true
+	[[ $TLS == on ]] || default_setting allow_cleartext true
+	! has_client_tls || default_setting admin_tls true
 	# Top-level keys in the settings file must precede every table, including [peers].
 	[[ -z $SETTINGS ]] || cat "$SETTINGS"
 	cat <<-END
@@ -114,6 +121,9 @@ node_config() {
 		mutual = true
 	END
 }
+
+# default_setting KEY VALUE: prints the setting, unless the operator's settings have it.
+default_setting() { grep -qE "^[[:space:]]*$1[[:space:]]*=" "${SETTINGS:-/dev/null}" || echo "$1 = $2"; }
 
 # previous_token DIR KIND KEY: during a token rotation, prints the setting that keeps the old token valid.
 previous_token() {
@@ -150,7 +160,7 @@ same_tokens() {
 	first=$STATE/$(slot_dir 0)
 	for ((slot = 1; slot < NODES; slot++)); do
 		other=$STATE/$(slot_dir "$slot")
-		for kind in client client-previous peer peer-previous admin; do
+		for kind in client client-previous peer peer-previous admin read; do
 			[[ $(token_in "$first" "$kind") == $(token_in "$other" "$kind") ]] || {
 				echo "$kind.token differs between $first and $other"; same=1; }
 		done

@@ -282,6 +282,15 @@ expect_tls() {
 expect_tls 2 1
 TLS=off expect_tls 0 0
 SETTINGS=$WORK/settings expect_tls 1 0
+
+# expect_enabled SETTING...: exactly these top-level settings are true.
+expect_enabled() {
+	CASE_COUNT=$((CASE_COUNT + 1))
+	[[ $(node_config 0 slot-0 | sed -n '/^\[/,$d; s/ = true$//p' | paste -sd ' ') == "$*" ]] || fail "expected only $*"
+}
+expect_enabled require_read_token admin_tls
+TLS=off expect_enabled require_read_token allow_cleartext
+SETTINGS=$WORK/settings expect_enabled require_read_token admin_tls
 ! certify 0 slot-0 2> "$WORK/output" || fail 'TLS was enabled for a cluster without a CA'
 
 STATUS=('' '  "last_error": "a:1: timed out"' '  "last_error": null')

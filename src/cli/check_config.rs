@@ -23,7 +23,11 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     };
     let problems = match Config::from_file(file) {
         Ok(config) => {
-            for warning in config.certificates().iter().filter_map(|it| it.warning()) {
+            let expiries = config
+                .certificates()
+                .into_iter()
+                .filter_map(|it| it.warning());
+            for warning in expiries.chain(config.cleartext_warnings()) {
                 ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
             }
             outln!("ok");

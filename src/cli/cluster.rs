@@ -56,9 +56,13 @@ pub(super) struct Init {
     /// Port for metrics, health and status, on each node's loopback address.
     #[arg(long, value_name = "PORT", default_value_t = 7225)]
     admin_port: u16,
-    /// Create a CA and node certificates, and enable TLS on all ports.
+    /// Create a CA and node certificates, and enable TLS on all ports [default, unless all hosts are
+    /// loopback].
     #[arg(long)]
     tls: bool,
+    /// Do without TLS on hosts other than loopback. Use it only on a trusted network.
+    #[arg(long, conflicts_with = "tls")]
+    allow_cleartext: bool,
 }
 
 /// Print the fingerprint that clients use to identify the cluster.
@@ -153,11 +157,14 @@ fn init(args: &Init) -> Result<(), Failure> {
         peer_addrs: addresses.peer.clone(),
         admin_addrs: addresses.admin.clone(),
         node_ids: node_ids.iter().map(ToString::to_string).collect(),
+        allow_cleartext: args.allow_cleartext,
         added: Vec::new(),
     };
     let dir = &args.dir;
     make_secret_dir(dir)?;
-    let authority = args.tls.then(|| Authority::create(dir)).transpose()?;
+    let is_remote = args.hosts.iter().any(|host| !host.is_loopback());
+    let has_tls = args.tls || (is_remote && !args.allow_cleartext);
+    let authority = has_tls.then(|| Authority::create(dir)).transpose()?;
     let tokens = [new_token()?, new_token()?, new_token()?, new_token()?];
     for (slot, &node_id) in node_ids.iter().enumerate() {
         let node = NodeDir {
@@ -168,6 +175,7 @@ fn init(args: &Init) -> Result<(), Failure> {
             peers: &addresses.peer,
             tokens: &tokens,
             authority: authority.as_ref(),
+            allow_cleartext: file.allow_cleartext,
         };
         let member = NewMember {
             cluster_id,
@@ -280,6 +288,7 @@ mod tests {
                 hosts: hosts.iter().map(|ip| ip.parse().expect("an IP")).collect(),
                 client_port: 5225,
                 tls: false,
+                allow_cleartext: false,
                 peer_port,
                 admin_port,
             });

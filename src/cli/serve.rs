@@ -15,7 +15,7 @@ use crate::server;
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Read all settings from a file instead of flags.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin", "require_read_token"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin", "require_read_token", "allow_cleartext"])]
     config: Option<PathBuf>,
     /// Client address; requires TICKETING_CLIENT_TOKEN unless on loopback.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:5225")]
@@ -36,6 +36,9 @@ pub(super) struct Args {
     /// Require TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN for reads on loopback too.
     #[arg(long)]
     require_read_token: bool,
+    /// Allow addresses other than loopback without TLS. Use it only on a trusted network.
+    #[arg(long)]
+    allow_cleartext: bool,
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
@@ -61,6 +64,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
                 DurabilityFlag::Memory => Durability::Memory,
             },
             admin: args.admin,
+            allow_cleartext: args.allow_cleartext,
             require_read_token: args.require_read_token,
         }),
         (None, None) => {

@@ -19,6 +19,7 @@ use crate::security::tls::{Acceptor, PeerTls};
 use crate::security::token::{CLIENT_TOKEN_VARIABLE, Token, Tokens};
 
 mod admin;
+mod cleartext;
 mod cluster;
 mod cores;
 mod credentials;
@@ -49,6 +50,8 @@ pub struct Config {
     pub admin_tokens: AdminTokens,
     /// Whether the admin address requires TLS, with the certificate of `tls`.
     pub admin_tls: bool,
+    /// Whether addresses other than loopback may be used without TLS.
+    pub allow_cleartext: bool,
     /// TLS for client connections.
     pub tls: Option<Acceptor>,
     /// CPU pinning of the executors.
@@ -150,6 +153,7 @@ pub struct SingleFlags {
     /// The address of the admin server, if enabled.
     pub admin: Option<Address>,
     pub require_read_token: bool,
+    pub allow_cleartext: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -181,6 +185,8 @@ struct FileConfig {
     require_read_token: bool,
     #[serde(default)]
     admin_tls: bool,
+    #[serde(default)]
+    allow_cleartext: bool,
     peers: Option<FilePeers>,
 }
 
@@ -241,6 +247,7 @@ impl Config {
             credentials: credentials::read(Tokens::one(client_token), None, &mut problems),
             admin_tokens,
             admin_tls: false,
+            allow_cleartext: flags.allow_cleartext,
             tls: None,
             cores: CoreChoice::default(),
             limits: Limits::default(),
@@ -304,6 +311,7 @@ impl Config {
             credentials: credentials::read(client_tokens, credentials_file, &mut problems),
             admin_tokens,
             admin_tls: parsed.admin_tls,
+            allow_cleartext: parsed.allow_cleartext,
             tls: tls(parsed.tls, base, &mut problems),
             cores: parsed.cores,
             limits: parsed.limits.checked(&mut problems),
@@ -348,6 +356,7 @@ impl Config {
     }
 
     fn check(self, mut problems: Vec<String>) -> Result<Self, Problems> {
+        self.check_cleartext(&mut problems);
         if self.credentials.is_open() && !self.listen.host.is_loopback() {
             problems.push(format!(
                 "listen = {}: a non-loopback address requires a client token; set \

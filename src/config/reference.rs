@@ -156,6 +156,12 @@ fn top() -> Section {
                 "Whether the admin address requires HTTPS, with the certificate in [tls].",
             ),
             optional(
+                "allow_cleartext",
+                false,
+                "Whether addresses other than loopback may be used without TLS. An attacker on \
+                 the network can then take over the cluster.",
+            ),
+            optional(
                 "cores",
                 "\"any\"",
                 "CPU pinning of the shard and Raft threads. \

@@ -68,6 +68,9 @@ pub fn serve(config: &Config) {
 
     let secrets = Secrets::of(config);
     secrets.warn_of_expiry();
+    for warning in config.cleartext_warnings() {
+        tracing::warn!("{warning}");
+    }
     let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened));
     let (to_peers, to_admin) = RelayChannel::pair();
@@ -94,6 +97,7 @@ pub fn serve(config: &Config) {
     let transport = peer_listen.map(|listen| TransportSetup {
         listen,
         tls: secrets.peer_tls.clone(),
+        allow_cleartext: config.allow_cleartext,
         admin: admin.map(|_| to_admin),
     });
     let (running, probes) = wiring.start(config, recovered, transport, &cores);
@@ -204,12 +208,6 @@ fn refused(listen: SocketAddr, error: &io::Error) -> ! {
 }
 
 fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {
-    if !listen.ip().is_loopback() && config.tls.is_none() {
-        tracing::warn!(
-            "client connections on {listen} are not encrypted, so they can be read or hijacked; \
-             configure [tls] or use a trusted network"
-        );
-    }
     let durability = match config.durability {
         Durability::Sync => "sync",
         Durability::Memory => "memory",

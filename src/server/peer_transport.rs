@@ -26,6 +26,7 @@ use crate::security::tls::{ClientStream, PeerTls};
 pub struct TransportSetup {
     pub(super) listen: SocketAddr,
     pub(super) tls: Option<Shared<PeerTls>>,
+    pub(super) allow_cleartext: bool,
     /// `None` if the node has no admin server.
     pub(super) admin: Option<RelayChannel>,
 }
@@ -153,6 +154,12 @@ impl Transport {
         address: Address,
         timeout: Duration,
     ) -> io::Result<()> {
+        // Addresses from admin commands and gossip have not passed the config's checks.
+        if self.setup.tls.is_none() && !self.setup.allow_cleartext && !address.host.is_loopback() {
+            return Err(io::Error::other(
+                "a non-loopback address requires [peers.tls], or allow_cleartext = true",
+            ));
+        }
         let socket = self
             .resolver
             .connect(self.setup.listen, &address, timeout)

@@ -128,7 +128,8 @@ mod tests {
     fn write_config(dir: &Path, lines: &str, peer_listen: &str) -> std::path::PathBuf {
         let path = dir.join("ticketing.toml");
         let text = format!(
-            "mode = \"cluster\"\nslot = 0\ndata_dir = \"data\"\n{lines}\n[peers]\nlisten = \"{peer_listen}\"\n\
+            "mode = \"cluster\"\nslot = 0\ndata_dir = \"data\"\nallow_cleartext = true\n{lines}\n\
+             [peers]\nlisten = \"{peer_listen}\"\n\
              addresses = [\"10.0.0.1:6225\", \"10.0.0.2:6225\", \"10.0.0.3:6225\"]\ntoken_file = \"peer.token\"\n"
         );
         fs::write(&path, text).expect("written");

@@ -9,6 +9,7 @@ use ticketing_harness::{Certificate, Cluster, Result};
 fn peers_are_verified_and_remembered_by_name() -> Result {
     let certificate = Certificate::new("localhost");
     let mut cluster = Cluster::create()?;
+    cluster.add_settings("allow_cleartext = true")?;
     for (slot, listen) in ["LocalHost", "[::ffff:127.0.0.1]", "0.0.0.0"]
         .iter()
         .enumerate()

@@ -82,6 +82,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         peers: &peers,
         tokens: &tokens,
         authority: authority.as_ref(),
+        allow_cleartext: cluster.allow_cleartext,
     };
     let member = NewMember {
         cluster_id: ClusterId::parse(&cluster.cluster_id).ok_or_else(|| {

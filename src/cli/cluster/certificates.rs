@@ -41,7 +41,7 @@ authority_file = "ca.pem"
 mutual = true
 "#;
 
-/// Issue new node certificates from the CA that `cluster init --tls` created.
+/// Issue new node certificates from the CA that `cluster init` created.
 ///
 /// Afterwards, run `make deploy`, or copy each node's node.pem to its host and send SIGHUP. A node
 /// keeps its private key; delete node.key first to get a new one.

@@ -22,6 +22,9 @@ pub(super) struct ClusterFile {
     pub(super) admin_addrs: Vec<Address>,
     /// The IDs of the nodes that the cluster was created with, indexed by slot.
     pub(super) node_ids: Vec<String>,
+    /// Whether new nodes get the setting of this name.
+    #[serde(default)]
+    pub(super) allow_cleartext: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) added: Vec<AddedNode>,
 }
@@ -134,6 +137,7 @@ mod tests {
             peer_addrs: all(6225),
             admin_addrs: all(7225),
             node_ids: Vec::new(),
+            allow_cleartext: false,
             added: Vec::new(),
         }
     }

@@ -24,6 +24,7 @@ pub(super) struct NodeDir<'a> {
     pub(super) peers: &'a [Address],
     pub(super) tokens: &'a [Vec<u8>; 4],
     pub(super) authority: Option<&'a Authority>,
+    pub(super) allow_cleartext: bool,
 }
 
 impl NodeDir<'_> {
@@ -48,6 +49,10 @@ impl NodeDir<'_> {
             .map(|peer| format!("\"{peer}\""))
             .collect();
         let options = [
+            (
+                self.allow_cleartext && self.authority.is_none(),
+                "allow_cleartext = true\n",
+            ),
             (self.authority.is_some(), "admin_tls = true\n"),
             (
                 !self.listen.host.is_loopback(),

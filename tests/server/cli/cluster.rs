@@ -118,6 +118,7 @@ fn hopeless_commands_give_the_reason_and_are_not_audited() -> Result {
 fn wildcard_admin_address_works_and_another_cluster_is_refused() -> Result {
     let (mut cluster, other) = (Cluster::create()?, Cluster::create()?);
     cluster.bootstrap()?;
+    cluster.add_settings("allow_cleartext = true")?;
     edit_config(
         &cluster.node_dir(0),
         &[("admin = \"127.0.0.1", "admin = \"0.0.0.0")],

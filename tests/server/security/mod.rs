@@ -3,6 +3,7 @@
 mod admin_access;
 mod admin_port;
 mod certificates;
+mod cleartext;
 mod client_port;
 mod core_dump;
 mod credentials;

@@ -8,6 +8,7 @@ use std::thread;
 
 use ticketing::security::token::Token;
 use ticketing::security::token_tls::server_config;
+use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{open, read_until_closed};
 use ticketing_harness::{Cluster, Result, TIMEOUT, millis};
 
@@ -132,4 +133,37 @@ fn a_relay_can_neither_read_nor_redirect_a_command() -> Result {
     cluster.wait_until("the real node is drained", || {
         cluster.command(&["drain", &admin]).is_ok()
     })
+}
+
+#[test]
+fn a_relayed_peer_handshake_stays_encrypted_by_default() -> Result {
+    // The third host only makes this a cluster that is not on loopback.
+    let mut cluster = Cluster::create_with(&["--hosts=127.0.0.1,127.0.0.2,192.0.2.1"])?;
+    let (live, stopped) = (
+        cluster.peer(0),
+        SocketAddr::new(cluster.peer(0).ip(), cluster.peer(0).port() + 2),
+    );
+    // Slot 1 can reach slot 0 only through the squatter, and cannot be dialed.
+    edit_config(
+        &cluster.node_dir(0),
+        &[("192.0.2.1", "127.0.0.3"), ("127.0.0.2", "127.0.0.4")],
+    )?;
+    edit_config(
+        &cluster.node_dir(1),
+        &[
+            (&cluster.peer(2).to_string(), &stopped.to_string()),
+            (&live.to_string(), "127.0.0.1:1"),
+        ],
+    )?;
+    cluster.start_node(0)?;
+    let captured = squat(
+        stopped,
+        |stream| relay(&stream, live),
+        move || {
+            cluster.start_node(1).expect("start node");
+            ticketing_harness::wait_until("the nodes connect", || cluster.is_connected(0, 1));
+        },
+    );
+    assert!(!captured.is_empty() && !contains(&captured, "TCKPEER1"));
+    Ok(())
 }

@@ -208,7 +208,12 @@ fn public_address_requires_a_16_byte_token() {
     assert!(stderr.contains("has 2 bytes"), "{stderr}");
 
     let token = "16-bytes-is-fine";
-    let server = Server::start(Options::shards(1).listen("0.0.0.0:0").token(token));
+    let server = Server::start(
+        Options::shards(1)
+            .listen("0.0.0.0:0")
+            .token(token)
+            .settings("allow_cleartext = true"),
+    );
     let address = ([127, 0, 0, 1], server.address.port()).into();
     RawClient::connect_with(address, token.as_bytes()).assert_usable();
     // Listening on a public address without TLS logs a warning; listening on loopback does not.

@@ -15,7 +15,7 @@ const TOKEN: &str = "a-token-of-many-bytes";
 fn serve(listen: &str, port: u16, data_dir: &Path) -> Command {
     let mut command = ticketing();
     command
-        .args(["serve", "--shards", "1", "--listen"])
+        .args(["serve", "--allow-cleartext", "--shards", "1", "--listen"])
         .arg(format!("{listen}:{port}"))
         .arg("--data-dir")
         .arg(data_dir)
@@ -54,7 +54,7 @@ fn rejects_overlap_with_a_running_server() {
         ("[::]", &["0.0.0.0", "[::ffff:127.0.0.1]"]),
     ] {
         let options = Options::shards(2).listen(&format!("{first}:0"));
-        let server = Server::start(options.token(TOKEN));
+        let server = Server::start(options.token(TOKEN).settings("allow_cleartext = true"));
         let port = server.address.port();
         for other in others {
             assert_refused(other, port);

@@ -54,7 +54,8 @@ pub fn run(binary: &Path) -> Result {
 
 /// Creates a cluster whose peer addresses are names, and takes over this namespace's resolver.
 fn create(binary: &Path) -> Result<Cluster> {
-    let cluster = Cluster::create(binary, 3)?;
+    let mut cluster = Cluster::create(binary, 3)?;
+    cluster.add_settings("allow_cleartext = true")?;
     for peer in 0..3 {
         let (ip, name) = (
             format!("{}:6225", host(peer)),

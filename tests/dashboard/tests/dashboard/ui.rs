@@ -247,6 +247,7 @@ fn save_screenshots(browser: &Browser) {
 /// so its dashboard requires the admin token.
 fn start_cluster() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::create()?;
+    cluster.add_settings("allow_cleartext = true")?;
     let admin = cluster.admin(2);
     let public = format!("0.0.0.0:{}", admin.port());
     edit_config(&cluster.node_dir(2), &[(&admin.to_string(), &public)])?;

@@ -1,0 +1,75 @@
+//! Traffic leaves the host without TLS only after an explicit setting.
+
+use ticketing_harness::cluster::edit_config;
+use ticketing_harness::process::{stdout_of, ticketing};
+use ticketing_harness::{Cluster, Result};
+
+fn check_config(cluster: &Cluster, dir: &str) -> Result<String> {
+    let file = cluster.root().join(dir).join("ticketing.toml");
+    stdout_of(ticketing().arg("check-config").arg(file))
+}
+
+#[test]
+fn every_port_needs_the_setting_and_warns() -> Result {
+    let mut cluster = Cluster::create()?;
+    let public = [("= \"127.0.0.1", "= \"0.0.0.0")];
+    edit_config(&cluster.node_dir(0), &public)?;
+    let names_all = |text: &str| {
+        ["client", "peer", "admin"]
+            .iter()
+            .all(|port| text.contains(&format!("{port} connections to 0.0.0.0")))
+    };
+    let error = check_config(&cluster, "slot-0").expect_err("cleartext");
+    assert!(
+        names_all(&error) && error.contains("allow_cleartext"),
+        "{error}"
+    );
+    edit_config(
+        &cluster.node_dir(1),
+        &[(&cluster.peer(2).to_string(), "192.0.2.1:1")],
+    )?;
+    assert!(check_config(&cluster, "slot-1").is_err_and(|it| it.contains("to 192.0.2.1:1")));
+
+    cluster.add_settings("allow_cleartext = true")?;
+    cluster.spawn(0)?;
+    cluster.wait_until("the node warns", || names_all(&cluster.log(0)))
+}
+
+#[test]
+fn init_defaults_to_tls_off_loopback_and_new_nodes_follow() -> Result {
+    let remote = "--hosts=127.0.0.1,127.0.0.2,192.0.2.1";
+    for (flags, has_tls) in [
+        (&[][..], false),
+        (&[remote], true),
+        (&[remote, "--allow-cleartext"], false),
+    ] {
+        let cluster = Cluster::create_with(flags)?;
+        assert_eq!(cluster.root().join("ca.key").exists(), has_tls, "{flags:?}");
+        check_config(&cluster, "slot-2")?;
+        let dir = format!("--dir={}", cluster.root().display());
+        let added = cluster.command(&["cluster", "add-node", "--slot=2", &dir])?;
+        let name = added.lines().find_map(|line| line.rsplit('/').next());
+        check_config(&cluster, name.expect("a directory"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_loopback_cluster_does_not_dial_a_remote_learner() -> Result {
+    let cluster = Cluster::start()?;
+    let (id, admins) = ("1".repeat(32), cluster.admins());
+    cluster.command(&[
+        "member",
+        "add-learner",
+        "--peer-addr=a.invalid:1",
+        "--node-id",
+        &id,
+        "--admin",
+        &admins,
+    ])?;
+    cluster.wait_until("the dial is refused", || {
+        cluster
+            .logs()
+            .any(|(_, log)| log.contains("requires [peers.tls]"))
+    })
+}
