@@ -111,7 +111,8 @@ impl Keys {
 impl fmt::Display for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Repr::One(key) => key.fmt(f),
+            // Keys often contain user input, and this text goes to logs.
+            Repr::One(key) => key.as_str().escape_debug().fmt(f),
             Repr::Set(set) => fmt::Debug::fmt(set, f),
         }
     }
@@ -130,6 +131,13 @@ mod tests {
                 matches!(Keys::one(bad.into()), Err(InvalidArgument::Key(_))),
                 "{bad:?}"
             );
+        }
+    }
+
+    #[test]
+    fn display_escapes_control_characters() {
+        for keys in [Keys::one("a\x1b".into()), Keys::set(&["a\x1b", "b"])] {
+            assert!(keys.unwrap().to_string().contains(r"a\u{1b}"));
         }
     }
 

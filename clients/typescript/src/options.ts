@@ -60,6 +60,11 @@ function checkKey(key: unknown): string {
   checkRange("the key's length in bytes", Buffer.byteLength(key), 1, KEY_MAX_BYTES);
   if (key.isWellFormed() && !/[ \n\r]/.test(key)) return key;
   throw new InvalidArgumentError(
-    `key ${JSON.stringify(key)} must be valid Unicode without space, LF or CR`,
+    `key ${printable(key)} must be valid Unicode without space, LF or CR`,
   );
+}
+
+/** Quotes keys for a message. They often contain user input, which must not control a terminal. */
+export function printable(keys: unknown): string {
+  return `${JSON.stringify(keys)}`.replace(/\p{C}/gu, encodeURIComponent);
 }

@@ -1,7 +1,7 @@
 import { type Grant, Release } from "./call.js";
 import type { Core } from "./core.js";
 import { LockLostError } from "./errors.js";
-import { checkRange } from "./options.js";
+import { checkRange, printable } from "./options.js";
 
 /**
  * The server's reply to a release. In every case the lock is no longer held.
@@ -84,7 +84,7 @@ export class Ticket {
     const mayHaveExpired = this.timeLeftMs === 0;
     const outcome = await this.release().catch((error) => process.emitWarning(error));
     if (outcome === "not_current" || (mayHaveExpired && outcome !== "released")) {
-      throw new LockLostError(`the lock on ${this.keys} was lost before the work ended`);
+      throw new LockLostError(`the lock on ${printable(this.keys)} was lost before the work ended`);
     }
   }
 
@@ -92,6 +92,6 @@ export class Ticket {
     clearTimeout(this.#timers.get(controller));
     this.#timers.delete(controller);
     const state = this.#release ? "was released" : "is about to expire";
-    controller.abort(new LockLostError(`the lock on ${this.keys} ${state}`));
+    controller.abort(new LockLostError(`the lock on ${printable(this.keys)} ${state}`));
   }
 }

@@ -103,7 +103,7 @@ class BaseTicket:
         return max(0.0, self._valid_until - time.monotonic())
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {' '.join(self.keys)} token={self.token}>"
+        return f"<{type(self).__name__} {' '.join(self.keys)!r} token={self.token}>"
 
     def _start_release(self, listener: Listener | None) -> None:
         if self._valid_until and not self.time_left():

@@ -220,7 +220,7 @@ final class Core {
 
   void failRelease(Call call, String why) {
     end(call, new UnconfirmedReleaseException(why));
-    warn(call.keys.names() + ": " + call.error.getMessage());
+    warn(call.keys + ": " + call.error.getMessage());
   }
 
   /** Ends a call without a definite reply. {@code why} is reported if an attempt is unanswered. */

@@ -16,6 +16,8 @@ record Keys(List<byte[]> sorted) {
   /** The category Cs matches unpaired surrogates, which have no UTF-8 encoding. */
   private static final Pattern KEY = Pattern.compile("[^ \r\n\\p{Cs}]+");
 
+  private static final Pattern INVISIBLE = Pattern.compile("\\p{C}");
+
   static Keys of(Collection<String> keys) {
     check(
         !keys.isEmpty() && keys.size() <= Limits.KEYS_MAX && Set.copyOf(keys).size() == keys.size(),
@@ -27,7 +29,7 @@ record Keys(List<byte[]> sorted) {
       check(
           bytes.length <= Limits.KEY_MAX_BYTES && KEY.matcher(key).matches(),
           "key \"%.140s\": must be 1 to %d bytes of UTF-8 without space, LF or CR",
-          key,
+          escape(key),
           Limits.KEY_MAX_BYTES);
       sorted.add(bytes);
     }
@@ -41,6 +43,16 @@ record Keys(List<byte[]> sorted) {
 
   List<String> names() {
     return sorted.stream().map(key -> new String(key, UTF_8)).toList();
+  }
+
+  @Override
+  public String toString() {
+    return escape(names().toString());
+  }
+
+  /** Keys often contain user input, which must not control a terminal that shows a log. */
+  private static String escape(String text) {
+    return INVISIBLE.matcher(text).replaceAll(c -> "<U+%04X>".formatted(c.group().codePointAt(0)));
   }
 
   void encode(ByteBuffer out) {

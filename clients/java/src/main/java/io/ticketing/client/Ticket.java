@@ -97,7 +97,7 @@ public final class Ticket implements AutoCloseable {
 
   @Override
   public String toString() {
-    return "Ticket" + keys() + " token=" + Long.toUnsignedString(token());
+    return "Ticket" + release.keys + " token=" + Long.toUnsignedString(token());
   }
 
   boolean isFor(Acquire call) {
