@@ -43,10 +43,15 @@ cluster-down: ## Stop the local cluster and delete its data
 
 ## Development
 
-lint: ## Check formatting, clippy and rustdoc
+lint: ## Check formatting, clippy, rustdoc and, if cargo-deny is installed, the dependencies
 	cargo fmt --all --check
 	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc $(WORKSPACE) --no-deps --quiet
+	$(if $(shell cargo deny --version 2>/dev/null),cargo deny $(WORKSPACE) check licenses sources bans,\
+		@echo 'skipped the dependency checks: cargo-deny is not installed')
+
+audit: ## Check the dependencies for security advisories (needs cargo-deny and the network)
+	cargo deny $(WORKSPACE) check advisories
 
 verify: lint ## Lint and run the quick tests; never edits files
 	cargo test $(WORKSPACE) --lib $(patsubst %,--test %,locks protocol raftlog repository)
