@@ -48,7 +48,7 @@ deploy-unit) # Lints all shell scripts and tests the deployment logic; needs she
 	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh
 	deploy/test/unit.sh
 	;;
-deploy) # Deploys to simulated hosts; needs root, systemd and openssh-server
+deploy) # Deploys to simulated hosts; needs root, systemd, openssh-server and prometheus
 	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen
 	deploy/test/run.sh "${BINARY:-$release/ticketing}" "${LOADGEN:-$release/loadgen}"
 	;;

@@ -66,7 +66,7 @@ needs_of() {
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
 	deploy-unit) echo shellcheck:shellcheck ;;
-	deploy-*) echo root ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl ;;
+	deploy-*) echo root ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
 	esac
 }
 

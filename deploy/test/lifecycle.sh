@@ -2,9 +2,9 @@
 # The life cycle of a three-node cluster with host names and TLS. Each case builds on the state left by the previous one.
 
 cat > "$INVENTORY" <<END
-node host-0.test
-node host-1.test
-node host-2.test client=locks-2.test:5225 user=deployer port=2222
+node host-0.test admin=10.99.0.10:7225
+node host-1.test admin=10.99.0.11:7225
+node host-2.test admin=10.99.0.12:7225 client=locks-2.test:5225 user=deployer port=2222
 settings settings.toml
 ssh_config ssh.conf
 END
@@ -51,6 +51,25 @@ under_load "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 openssl s_client -connect locks-2.test:5225 -verify_hostname locks-2.test -x509_strict -verify_return_error \
 	-CAfile "$INVENTORY.cluster/ca.pem" < /dev/null > "$TEST_DIR/output"
 openssl x509 < "$TEST_DIR/output" | diff - "$INVENTORY.cluster/slot-2/node.pem" || fail 'the old certificate is still in use'
+
+begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
+mkdir -p "$TEST_DIR/prometheus/ticketing"
+cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"
+cp "$DEPLOY/alerts/ticketing.yml" "$TEST_DIR/prometheus/"
+sed '1,/^```yaml/d; /^```/,$d; s/10.0.0.1/10.99.0.10/; s/10.0.0.2/10.99.0.11/; s/10.0.0.3/10.99.0.12/' \
+	"$DEPLOY/../docs/reference/metrics.md" > "$TEST_DIR/prometheus/config.yml"
+prometheus --config.file "$TEST_DIR/prometheus/config.yml" --storage.tsdb.path "$TEST_DIR/prometheus/data" \
+	--web.listen-address 127.0.0.1:9090 --log.level warn &
+PROMETHEUS=$! DEADLINE=$((SECONDS + 60))
+until [[ $(promtool query instant http://127.0.0.1:9090 'count(ticketing_locks_held)' 2>&1) == '{} => 3 '* ]]; do
+	((SECONDS < DEADLINE)) || fail 'Prometheus did not scrape all three nodes'
+	sleep 2
+done
+kill "$PROMETHEUS"
+expect_exit 1 "$BINARY" status --admin 10.99.0.10:7225
+expect_output 'this address requires TLS'
+TICKETING_READ_TOKEN=$(< "$TEST_DIR/prometheus/ticketing/read.token") expect_exit 1 "$BINARY" drain --admin 10.99.0.10:7225
+expect_output 'the token is read-only'
 
 begin_case 'admin commands work on every host'
 for host in 0 1 2; do

@@ -10,9 +10,9 @@ TIMEOUT_S=900
 # Rerun this script in new namespaces, so that all its processes exit with it, then clean up.
 if [[ -z ${INNER_GROUP-} ]]; then
 	[[ $(id -u) -eq 0 ]] || { echo 'the deploy suite needs root to create its hosts' >&2; exit 2; }
-	for program in ssh sshd sudo ip unshare systemd-analyze openssl; do
+	for program in ssh sshd sudo ip unshare systemd-analyze openssl prometheus promtool; do
 		PATH=$PATH:/usr/sbin command -v "$program" > /dev/null || {
-			echo "the deploy suite needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl" >&2; exit 2; }
+			echo "the deploy suite needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl prometheus" >&2; exit 2; }
 	done
 	dir=$(mktemp -d -p "${3:-/var/tmp}" ticketing-deploy-test.XXXXXX)
 	# shellcheck disable=SC2317 # Called by the trap.
