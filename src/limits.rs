@@ -27,6 +27,8 @@ pub const ADMIN_CONNECTIONS_PER_TOKEN: usize = 40;
 pub const ADMIN_REQUESTS: usize = 32;
 // Some connection must always be idle, so that eviction need not cut off a request.
 const _: () = assert!(ADMIN_REQUESTS < ADMIN_CONNECTIONS_PER_TOKEN);
+/// The least time between the starts of two requests of the anonymous role, or of the read-only one.
+pub const ADMIN_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 /// Queries to the shards that run at once for each role. Further ones wait.
 pub const ADMIN_QUERIES: usize = 2;
 // Queries must leave a helper thread for commands.

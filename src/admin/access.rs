@@ -11,12 +11,13 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep_until};
 
 use super::commands::DISABLED;
 use super::{Listen, TOO_MANY_REQUESTS, dashboard};
 use crate::config::AdminTokens;
-use crate::limits::{ADMIN_QUERIES, ADMIN_REQUESTS};
+use crate::limits::{ADMIN_QUERIES, ADMIN_REQUEST_INTERVAL, ADMIN_REQUESTS};
 use crate::security::auth_log::{self, Port};
 use crate::security::shared::Shared;
 use crate::security::token::Token;
@@ -48,7 +49,8 @@ pub(super) struct Access {
     tokens: Shared<AdminTokens>,
     /// Makes sessions worthless once this process has exited.
     session_salt: [u8; 32],
-    // Both are indexed by role.
+    // These are indexed by role.
+    turns: [Mutex<Instant>; 2],
     requests: [Arc<Semaphore>; 3],
     queries: [Semaphore; 3],
 }
@@ -61,6 +63,7 @@ impl Access {
             listen,
             tokens,
             session_salt,
+            turns: [Instant::now(); 2].map(Mutex::new),
             requests: [ADMIN_REQUESTS; 3].map(Semaphore::new).map(Arc::new),
             queries: [ADMIN_QUERIES; 3].map(Semaphore::new),
         }))
@@ -93,6 +96,19 @@ impl Access {
             .into_iter()
             .find(|&token| !token.is_none() && has_name(token).into())
             .cloned()
+    }
+
+    /// Waits for the role's turn to start a request or a TLS handshake. A flood would otherwise take
+    /// all of this thread's time, and keep new callers in the listen backlog.
+    pub(super) async fn pace(&self, role: Role) {
+        if role == Role::Admin {
+            return;
+        }
+        let mut next = self.turns[role as usize].lock().await;
+        if *next > Instant::now() {
+            sleep_until(*next).await;
+        }
+        *next = Instant::now() + ADMIN_REQUEST_INTERVAL;
     }
 
     /// Returns `None` if the role has too many requests in progress.

@@ -95,8 +95,8 @@ fn evict(open: &mut Open, role: Role, limit: usize) {
     for _ in limit..count {
         let candidates = open.iter().enumerate().filter_map(|(index, (it, _))| {
             let rank = (
-                it.is_busy.get(),
                 it.has_token_name.get(),
+                it.is_busy.get(),
                 it.last_active.get(),
             );
             (it.role.get() == role).then_some((it.from.ip(), (rank, index)))
@@ -163,11 +163,16 @@ impl Connection {
             (_, None) => Err("the caller uses HTTPS, but admin_tls is off"),
         };
         let config = config.map_err(|reason| io::Error::new(ErrorKind::NotFound, reason))?;
+        if !self.has_token_name.get() {
+            self.access.pace(Role::Anonymous).await;
+        }
         start.into_stream(config).await
     }
 
     async fn serve_http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, lacks_tls: bool) {
-        let service = service_fn(|request| async move {
+        let service = service_fn(|request: Request<Incoming>| async move {
+            self.role.set(self.access.role(request.headers()));
+            self.access.pace(self.role.get()).await;
             if lacks_tls {
                 auth_log::failed(Port::Admin, self.from, "the caller does not use TLS");
                 return Ok((StatusCode::UPGRADE_REQUIRED, TLS_REQUIRED).into_response());
@@ -181,7 +186,6 @@ impl Connection {
 
     async fn respond(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
         let (mut head, body) = request.into_parts();
-        self.role.set(self.access.role(&head.headers));
         let Ok(body) = to_bytes(Body::new(body), ADMIN_BODY_BYTES).await else {
             let reason = format!("the body is incomplete or exceeds {ADMIN_BODY_BYTES} bytes\n");
             return Ok((StatusCode::BAD_REQUEST, reason).into_response());
@@ -206,9 +210,40 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::Relaxed;
+
     use tokio::io::AsyncReadExt as _;
 
     use super::*;
+
+    #[tokio::test]
+    async fn pipelined_requests_do_not_delay_a_new_caller() {
+        const FLOODERS: usize = 32;
+        static SERVED: AtomicUsize = AtomicUsize::new(0);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut clients = Vec::new();
+        for _ in 0..=FLOODERS {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap())
+                .await
+                .unwrap();
+            client
+                .write_all(&b"GET / HTTP/1.1\r\n\r\n".repeat(100))
+                .await
+                .unwrap();
+            clients.push(client);
+        }
+        let router = Router::new().fallback(async || _ = SERVED.fetch_add(1, Relaxed));
+        let (listen, tokens) = crate::admin::tests::settings([127, 0, 0, 1], false);
+        let tasks = tokio::task::LocalSet::new();
+        tasks.spawn_local(serve(
+            listener,
+            router,
+            Access::new(listen, tokens).unwrap(),
+        ));
+        tasks.run_until(clients[FLOODERS].read_u8()).await.unwrap();
+        assert!(SERVED.load(Relaxed) < 5 * FLOODERS, "{SERVED:?}");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn closes_an_idle_connection() {
