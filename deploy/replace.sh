@@ -53,7 +53,7 @@ remove_learners() {
 
 # Prints the new node's directory, creating it unless an earlier run did.
 prepare_node_dir() {
-	local slot=$1 output dir
+	local slot=$1 output dir file
 	dir=$(pending_dir "$slot")
 	if [[ -z $dir ]]; then
 		output=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --host "$(host_of "${PEER[slot]}")" \
@@ -64,8 +64,10 @@ prepare_node_dir() {
 	fi
 	if [[ $dir != "$(slot_dir "$slot")" ]]; then
 		# Copy the slot's current tokens, which may have been rotated since `cluster init` or the earlier run.
-		rm -f "$STATE/$dir"/*.token
-		cp -p "$STATE/$(slot_dir "$slot")"/*.token "$STATE/$dir/"
+		rm -f "$STATE/$dir"/{*.token,credentials.toml}
+		for file in "$STATE/$(slot_dir "$slot")"/{*.token,credentials.toml}; do
+			[[ ! -f $file ]] || cp -p "$file" "$STATE/$dir/"
+		done
 	fi
 	echo "$dir"
 }
@@ -228,7 +230,7 @@ main() {
 	show_cluster
 	[[ $old == "${HOST[slot]}" ]] || retire
 	rm "$STATE/slot-$slot.next"
-	echo "clients: $STATE/client/client.toml has the new list of addresses"
+	echo "clients: each $STATE/client*/client.toml has the new list of addresses"
 }
 
 main "$@"

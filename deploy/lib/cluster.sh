@@ -93,6 +93,7 @@ node_config() {
 		read_token_file = "read.token"
 	END
 	previous_token "$dir" client previous_client_token_file
+	[[ ! -f $STATE/$dir/credentials.toml ]] || default_setting credentials_file '"credentials.toml"'
 	# Pin the executors by default, because a deployed node has its host to itself.
 	default_setting cores '"pinned"'
 	default_setting require_read_token true
@@ -130,23 +131,30 @@ previous_token() {
 	[[ ! -f $STATE/$1/$2-previous.token ]] || echo "$3 = \"$2-previous.token\""
 }
 
-# Prints client.toml, preserving lines that the operator added, such as `tls_ca`.
+# client_config FILE: prints an updated client.toml, preserving lines that the operator added, such as `tls_ca`.
 client_config() {
 	echo "connect = [$(as_list "${CLIENT[@]}")]"
 	echo "identity = \"$(fingerprint)\""
 	echo 'token_file = "client.token"'
 	local generated='(connect|identity|token_file) *='
-	[[ $TLS == on ]] || grep -qsE '^ *\[tls\]' "$SETTINGS" || generated+='|tls_ca *='
-	[[ ! -f $STATE/client/client.toml ]] || sed -E "/^($generated)/d" "$STATE/client/client.toml"
-	grep -qsE '^resume *=' "$STATE/client/client.toml" || echo 'resume = true'
-	! manages_tls || grep -qsE '^tls_ca *=' "$STATE/client/client.toml" || echo 'tls_ca = "ca.pem"'
+	has_client_tls || generated+='|tls_ca *='
+	[[ ! -f $1 ]] || sed -E "/^($generated)/d" "$1"
+	grep -qsE '^resume *=' "$1" || echo 'resume = true'
+	! manages_tls || grep -qsE '^tls_ca *=' "$1" || echo 'tls_ca = "ca.pem"'
 }
 
+# Updates the addresses and tokens in the directories `client` and `client-NAME`.
 write_client_config() {
+	local dir name token
 	mkdir -p "$STATE/client"
-	install -C -m 600 "$STATE/$(slot_dir 0)/client.token" "$STATE/client/"
-	client_config > "$STATE/client/client.toml.new"
-	mv "$STATE/client/client.toml.new" "$STATE/client/client.toml"
+	for dir in "$STATE/client" "$STATE"/client-*; do
+		[[ -d $dir ]] || continue
+		name=${dir##*/}
+		token=$STATE/$(slot_dir 0)/${name/#client-/credential-}.token
+		[[ ! -f $token ]] || install -C -m 600 "$token" "$dir/client.token"
+		client_config "$dir/client.toml" > "$dir/client.toml.new"
+		mv "$dir/client.toml.new" "$dir/client.toml"
+	done
 }
 
 # True if clients need TLS but client.toml names no CA. Only the operator can supply one.
@@ -154,21 +162,21 @@ lacks_tls_ca() {
 	[[ -n $SETTINGS ]] && grep -qE '^ *\[tls\]' "$SETTINGS" && ! grep -qE '^tls_ca *=' "$STATE/client/client.toml"
 }
 
-# Prints each token file that differs between the current nodes, and returns 1 if any does.
+# Prints each token or credentials file that differs between the current nodes, and returns 1 if any does.
 same_tokens() {
-	local slot kind first other same=0
+	local slot name first other same=0
 	first=$STATE/$(slot_dir 0)
 	for ((slot = 1; slot < NODES; slot++)); do
 		other=$STATE/$(slot_dir "$slot")
-		for kind in client client-previous peer peer-previous admin read; do
-			[[ $(token_in "$first" "$kind") == $(token_in "$other" "$kind") ]] || {
-				echo "$kind.token differs between $first and $other"; same=1; }
-		done
+		while read -r name; do
+			[[ $(contents_of "$first/$name") == "$(contents_of "$other/$name")" ]] || {
+				echo "$name differs between $first and $other"; same=1; }
+		done < <(basename -a "$first"/*.token "$other"/*.token credentials.toml | sort -u)
 	done
 	return "$same"
 }
 
-token_in() { if [[ -f $1/$2.token ]]; then cat "$1/$2.token"; else echo '(none)'; fi; }
+contents_of() { if [[ -f $1 ]]; then cat "$1"; else echo '(none)'; fi; }
 
 require_same_tokens() {
 	same_tokens >&2 || { echo 'refused: every node needs the same tokens; no node was changed' >&2; exit 1; }
@@ -186,7 +194,7 @@ check_config() {
 	local slot=$1 dir=$2 dest=$WORK/check-$1 file
 	mkdir -p "$dest"
 	node_config "$slot" "$dir" > "$dest/ticketing.toml"
-	for file in "$STATE/$dir"/*.token "$STATE/$dir"/*.pem "$STATE/$dir"/*.key; do
+	for file in "$STATE/$dir"/{*.token,*.pem,*.key,credentials.toml}; do
 		[[ ! -f $file ]] || ln -sf "$file" "$dest/"
 	done
 	# Ignore CPU affinity errors (src/config/cores.rs): they describe this machine, not the target host.
@@ -207,7 +215,7 @@ wanted_files() {
 	mkdir -p "$dest"
 	# Install tokens, certificates and keys before the config that refers to them, in case the node restarts in
 	# between.
-	for file in "$STATE/$dir"/*.token "$STATE/$dir"/*.pem "$STATE/$dir"/*.key; do
+	for file in "$STATE/$dir"/{*.token,*.pem,*.key,credentials.toml}; do
 		name=${file##*/}
 		[[ ! -f $file ]] || echo "$file /etc/ticketing/$name 600 ticketing"
 	done

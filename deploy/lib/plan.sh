@@ -43,17 +43,20 @@ has_file() {
 # has_binary SLOT VERSION BINARY
 has_binary() { has_file "$1" "$3" "$VERSIONS/$2/ticketing" 755 root; }
 
-# The old token files, which are removed from the hosts when a token rotation ends.
-PREVIOUS_TOKENS=(/etc/ticketing/client-previous.token /etc/ticketing/peer-previous.token)
+# Prints the host's files that are removed once they are no longer wanted, after a rotation or a revocation.
+revocable_files() {
+	printf '%s\n' "${!FACT[@]}" | sed -n "s/^$1\.file //p" \
+		| sed -nE '\#^/etc/ticketing/((client|peer)-previous\.token|credential-.*\.token|credentials\.toml)$#p' | sort
+}
 
 # Exists on a host until its node has reloaded new tokens and certificates, so that an interrupted run can resume.
 RELOAD_MARKER=/etc/ticketing/reload-due
 
 # True for files that `systemctl reload` applies without a restart.
-is_reloadable() { [[ $1 == *.token || $1 == *.pem || $1 == *.key ]]; }
+is_reloadable() { [[ $1 == *.token || $1 == *.pem || $1 == *.key || $1 == */credentials.toml ]]; }
 
 # Checksum of the settings that need a restart. Must match the computation in remote/probe.sh.
-settings_sum() { local sum; sum=$(sed '/^previous_/d' | sha256sum); echo "${sum%% *}"; }
+settings_sum() { local sum; sum=$(sed '/^previous_/d; /^credentials_file/d' | sha256sum); echo "${sum%% *}"; }
 
 # plan SLOT PLACED VERSION BINARY: reads the output of `wanted_files` and prints the steps in order, one per line.
 plan() {
@@ -73,11 +76,11 @@ plan() {
 		[[ $path != *.service ]] || reload=1
 		! is_reloadable "$path" || reread=1
 	done
-	for path in "${PREVIOUS_TOKENS[@]}"; do
-		[[ -n $(fact "$slot" "file $path") && $wanted != *" $path "* ]] || continue
+	while read -r path; do
+		[[ $wanted != *" $path "* ]] || continue
 		echo "remove $path"
 		reread=1
-	done
+	done < <(revocable_files "$slot")
 	[[ $reload -eq 0 ]] || echo 'reload'
 	if [[ $(fact "$slot" data) == none ]]; then echo 'data'
 	elif [[ $placed -eq 0 ]]; then echo 'remove_local_data'; fi

@@ -52,6 +52,12 @@ state_of_hosts() {
 	done
 }
 
+# lock_as CREDENTIAL KEY: takes a lock with a copy of the credential's client directory.
+lock_as() {
+	cp -aT "$INVENTORY.cluster/client-$1" "$TEST_DIR/copy"
+	"$BINARY" lock "$2" --wait 10 --config "$TEST_DIR/copy/client.toml" -- true
+}
+
 LOAD_ADDRESSES='host-0.test:5225,host-1.test:5225,locks-2.test:5225'
 LOAD_ARGS=(--tls-ca "$INVENTORY.cluster/ca.pem")
 

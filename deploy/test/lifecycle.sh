@@ -52,6 +52,14 @@ openssl s_client -connect locks-2.test:5225 -verify_hostname locks-2.test -x509_
 	-CAfile "$INVENTORY.cluster/ca.pem" < /dev/null > "$TEST_DIR/output"
 openssl x509 < "$TEST_DIR/output" | diff - "$INVENTORY.cluster/slot-2/node.pem" || fail 'the old certificate is still in use'
 
+begin_case 'two credentials are added without a restart, and each may use only its own keys'
+for name in shop billing; do "$BINARY" credential add "$name" --prefix "$name/" --dir "$INVENTORY.cluster"; done
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+! grep -q 'make rolling-restart' "$TEST_DIR/output" || fail 'a restart was requested'
+lock_as shop shop/seat
+lock_as billing billing/invoice
+! lock_as shop billing/invoice || fail "a credential locked another's key"
+
 begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
 mkdir -p "$TEST_DIR/prometheus/ticketing"
 cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"
@@ -120,3 +128,13 @@ expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'the data directory is missing and must not be recreated'
 expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" 2 host-2.test user=deployer port=2222
 expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"
+
+begin_case 'a replacement node knows the credentials, and one of them is revoked'
+on_host "$TEST_DIR" 3 '/opt/ticketing/current/ticketing transfer-leader --to 1 --config /etc/ticketing/ticketing.toml'
+lock_as billing billing/invoice
+sed -i '/^\[billing\]/,$d' "$INVENTORY.cluster"/slot-*/credentials.toml
+rm "$INVENTORY.cluster"/slot-*/credential-billing.token
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_output 'remove /etc/ticketing/credential-billing.token'
+lock_as shop shop/seat
+! lock_as billing billing/invoice || fail 'a revoked credential still works'

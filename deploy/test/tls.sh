@@ -35,7 +35,7 @@ change_tokens() {
 	done
 	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 	accepts_token "$TEST_DIR/old.token"
-	accepts_token "$INVENTORY.cluster/slot-0/client.token"
+	accepts_token "$INVENTORY.cluster/client/client.token"
 	rm "$INVENTORY.cluster"/slot-*/peer-previous.token
 	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 }
@@ -92,7 +92,7 @@ expect_reloads 2
 rm "$INVENTORY.cluster"/slot-*/client-previous.token
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 pids | diff "$TEST_DIR/before" - || fail 'a node was restarted'
-accepts_token "$INVENTORY.cluster/slot-0/client.token" || fail 'the new token is rejected'
+accepts_token "$INVENTORY.cluster/client/client.token" || fail 'the new token is rejected'
 ! accepts_token "$TEST_DIR/old.token" || fail 'the old token is still accepted'
 on_host "$TEST_DIR" 0 'ls /etc/ticketing' > "$TEST_DIR/left"
 ! grep -E 'previous|due' "$TEST_DIR/left" || fail 'the rotation left files on a host'

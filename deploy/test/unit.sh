@@ -164,8 +164,9 @@ expect_plan 'current=versions/0' '' < /dev/null
 # An obsolete token is removed; unrelated files are kept.
 expect_plan $'file /etc/ticketing/client-previous.token=1 600 ticketing\nfile /etc/ticketing/mine.pem=1 600 ticketing' \
 	'remove /etc/ticketing/client-previous.token, reread' < /dev/null
+expect_plan 'file /etc/ticketing/credential-a.token=1 600 ticketing' 'remove /etc/ticketing/credential-a.token, reread' < /dev/null
 # A running node reloads new tokens and certificates, even after an interrupted run. A stopped node is just started.
-for name in admin.token node.pem node.key; do
+for name in admin.token node.pem node.key credentials.toml; do
 	expect_plan '' "file /etc/ticketing/$name, reread" <<< "$0 /etc/ticketing/$name 600 ticketing"
 done
 expect_plan '' 'file /etc/ticketing/ticketing.toml' <<< "$0 /etc/ticketing/ticketing.toml 644 root"
@@ -255,6 +256,11 @@ for dir in slot-0 slot-1 slot-2; do echo new > "$STATE/$dir/peer.token"; done
 ! same || fail 'a different peer token was not detected'
 [[ $(cat "$WORK/output") == "peer.token differs between $STATE/slot-0 and $STATE/slot-1-12345678" ]] || fail "$(cat "$WORK/output")"
 echo new > "$STATE/slot-1-12345678/peer.token"
+for name in credentials.toml credential-a.token; do
+	touch "$STATE/slot-2/$name"
+	! same || fail "$name on only one node was not detected"
+	rm "$STATE/slot-2/$name"
+done
 echo client > "$STATE/slot-2/client-previous.token"
 ! same || fail 'a previous token on only one node was not detected'
 
@@ -266,7 +272,7 @@ echo '[tls]' > "$SETTINGS"
 write_client_config
 grep -qx 'tls_ca = "ca.pem"' "$STATE/client/client.toml" || fail 'tls_ca is gone from client.toml'
 grep -qx 'resume = true' "$STATE/client/client.toml" || fail 'client.toml does not enable resuming'
-[[ $(grep -c '^connect' "$STATE/client/client.toml") -eq 1 && $(client_config) == "$(cat "$STATE/client/client.toml")" ]] \
+[[ $(grep -c '^connect' "$STATE/client/client.toml") -eq 1 && $(client_config "$STATE/client/client.toml") == "$(cat "$STATE/client/client.toml")" ]] \
 	|| fail "client.toml: $(cat "$STATE/client/client.toml")"
 ! lacks_tls_ca || fail 'tls_ca was wrongly reported missing'
 sed -i 's/^tls_ca/# tls_ca/' "$STATE/client/client.toml"
