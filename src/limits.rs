@@ -20,6 +20,9 @@ pub const SHARDS_DEFAULT_MAX_LOW_MEMLOCK: usize = 4;
 /// Admin connections that have shown no token. At the limit, a new one evicts an idle one of the
 /// heaviest source.
 pub const ADMIN_CONNECTIONS: usize = 64;
+/// After this many accepts without emptying the admin address's listen backlog, a flood's new
+/// connections are closed unread. Serving each would let the backlog overflow for all sources.
+pub const ADMIN_ACCEPT_STREAK: usize = 256;
 /// Further admin connections for each of the read-only token and the admin token.
 pub const ADMIN_CONNECTIONS_PER_TOKEN: usize = 40;
 /// Concurrent admin requests other than health probes, for each of the three roles: anonymous,

@@ -14,11 +14,13 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::Listener;
+use futures_lite::future::poll_once;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use rustix::net::{RecvFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
@@ -28,14 +30,17 @@ use tokio_rustls::server::TlsStream;
 
 use super::access::{Access, Caller, Role};
 use crate::limits::{
-    ADMIN_BODY_BYTES, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_IDLE_TIMEOUT,
+    ADMIN_ACCEPT_STREAK, ADMIN_BODY_BYTES, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN,
+    ADMIN_IDLE_TIMEOUT,
 };
 use crate::security::auth_log::{self, Port};
-use crate::security::sources::BySource;
+use crate::security::sources::{BySource, Source};
 use crate::security::token_tls;
 
 /// The first byte of a TLS connection. No HTTP method starts with it.
 const TLS_HANDSHAKE: u8 = 22;
+/// More than the TLS ClientHello of a command.
+const COMMAND_HELLO_BYTES: usize = 512;
 /// A TLS record with the fatal alert `unrecognized_name`.
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 const TLS_REQUIRED: &str = "this address requires TLS; use https://, or give a command --config FILE, \
@@ -63,9 +68,24 @@ type Open = Vec<(Rc<Connection>, JoinHandle<()>)>;
 pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc<Access>) {
     let mut open = Open::new();
     let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
+    // The connections accepted since the listen backlog was last empty.
+    let mut streak = 0_usize;
     loop {
         // axum's `accept` retries errors, with a delay if file descriptors run out.
-        let (stream, from) = Listener::accept(&mut listener).await;
+        let (stream, from) = match poll_once(Listener::accept(&mut listener)).await {
+            Some(accepted) => accepted,
+            None => {
+                streak = 0;
+                Listener::accept(&mut listener).await
+            }
+        };
+        streak += 1;
+        if streak > ADMIN_ACCEPT_STREAK && is_flood(&open, &access, &stream, from) {
+            if streak.is_multiple_of(ADMIN_CONNECTIONS) {
+                yield_now().await;
+            }
+            continue;
+        }
         let Ok(to) = stream.set_nodelay(true).and_then(|()| stream.local_addr()) else {
             continue;
         };
@@ -87,6 +107,22 @@ pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc
         // Read this connection's request before a burst of newer connections can evict it.
         yield_now().await;
     }
+}
+
+/// Whether the source already has an anonymous connection, and this one is not from a command.
+fn is_flood(open: &Open, access: &Access, stream: &TcpStream, from: SocketAddr) -> bool {
+    let source = Source::from(from.ip());
+    let mut anonymous = open
+        .iter()
+        .filter(|(it, _)| it.role.get() == Role::Anonymous);
+    if !anonymous.any(|(it, _)| source == it.from.ip().into()) {
+        return false;
+    }
+    let mut hello = [0; COMMAND_HELLO_BYTES];
+    let _ = recv(stream, &mut hello, RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    token_tls::find_name(&hello)
+        .and_then(|name| access.token_named(name))
+        .is_none()
 }
 
 /// Closes connections of `role` until at most `limit` remain.

@@ -14,6 +14,7 @@ use super::token::Token;
 
 /// Ends every derived server name.
 pub const NAME_SUFFIX: &str = ".ticketing.invalid";
+const NAME_DIGITS: usize = 32;
 /// Precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 10.3).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
@@ -21,7 +22,17 @@ const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x
 /// public key and test guesses of the token offline.
 #[must_use]
 pub fn server_name(token: &Token) -> String {
-    hex::encode(&token.derive(b"ticketing admin server name")[..16]) + NAME_SUFFIX
+    hex::encode(&token.derive(b"ticketing admin server name")[..NAME_DIGITS / 2]) + NAME_SUFFIX
+}
+
+/// Finds what looks like a derived name in a ClientHello, at a fraction of the cost of parsing it.
+#[must_use]
+pub fn find_name(hello: &[u8]) -> Option<&str> {
+    let mut windows = hello.windows(NAME_DIGITS + NAME_SUFFIX.len());
+    str::from_utf8(
+        windows.find(|it| it[NAME_DIGITS] == b'.' && it.ends_with(NAME_SUFFIX.as_bytes()))?,
+    )
+    .ok()
 }
 
 /// The only certificate for a client to trust. It does not expire.

@@ -5,7 +5,8 @@ use std::io::{BufRead as _, BufReader, Write};
 use std::net::TcpStream;
 
 use ticketing::limits::{
-    ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_REQUESTS, AUTH_LOG_BURST_LINES,
+    ADMIN_ACCEPT_STREAK, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_REQUESTS,
+    AUTH_LOG_BURST_LINES,
 };
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::process::{stdout_of, ticketing};
@@ -153,6 +154,19 @@ fn a_flood_evicts_neither_another_source_nor_another_role() -> Result {
             200
         );
     }
+    Ok(())
+}
+
+#[test]
+fn a_backlog_is_shed_at_the_expense_of_its_source() -> Result {
+    let cluster = start_node()?;
+    let open = |host| open_from([127, 0, 0, host], cluster.admin(0)).expect("connect");
+    cluster.signal(0, Signal::STOP)?;
+    let [_flood @ .., mut last] = [3; ADMIN_ACCEPT_STREAK + ADMIN_CONNECTIONS].map(open);
+    let mut other = open(2);
+    cluster.signal(0, Signal::CONT)?;
+    assert!(call(&mut other, "GET /healthz", "").is_some());
+    assert_eq!(call(&mut last, "GET /healthz", ""), None);
     Ok(())
 }
 
