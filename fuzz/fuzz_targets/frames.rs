@@ -44,6 +44,12 @@ fn replies(bytes: &[u8]) {
                 return;
             }
             ParsedExtReply::Malformed(_) => return,
+            ParsedExtReply::Topology { topology, consumed } => {
+                let mut round_tripped = Vec::new();
+                topology.encode(&mut round_tripped);
+                assert_eq!(round_tripped, &rest[..consumed]);
+                rest = &rest[consumed..];
+            }
             ParsedExtReply::Frame { reply, consumed } => {
                 assert!(consumed > 0 && consumed <= rest.len());
                 let mut round_tripped = Vec::new();

@@ -262,7 +262,7 @@ pub struct Common {
     /// A client config file, such as the `client.toml` written by `ticketing cluster init`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["connect", "identity", "tls_ca", "token_file", "local_cluster"])]
     pub config: Option<PathBuf>,
-    /// Server address, or the cluster's addresses in slot order.
+    /// Server address, or any of the cluster's addresses.
     #[arg(
         long,
         value_name = "HOST:PORT",

@@ -29,7 +29,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The addresses and credentials of a service.
 #[derive(Clone, Debug, Default)]
 pub struct Target {
-    /// The server address, or the cluster's addresses in slot order.
+    /// The server address, or any of the cluster's addresses.
     pub addresses: Vec<String>,
     /// The cluster fingerprint in hex; `None` for a single node.
     pub identity: Option<String>,

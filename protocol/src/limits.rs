@@ -89,8 +89,11 @@ pub const QUEUED_BODY: usize = U64_BYTES + 16 + 4;
 /// Longest request frame on an extended connection, header included.
 pub const EXT_REQUEST_FRAME_MAX: usize =
     HEADER_BYTES + EXT_ACQUIRE_SET_FIXED_BYTES + SET_RECORDS_MAX_BYTES;
+/// Longest Topology body: cluster id, config index, and the addresses of the sender and each slot.
+pub const TOPOLOGY_BODY_MAX: usize =
+    16 + U64_BYTES + (1 + VOTERS_MAX as usize) * (2 + PEER_ADDRESS_MAX_BYTES);
 /// Longest reply frame on an extended connection, header included.
-pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + QUEUED_BODY;
+pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + TOPOLOGY_BODY_MAX;
 
 pub const PEER_HEADER_BYTES: usize = 24;
 /// Maximum entries per peer frame.
@@ -114,6 +117,7 @@ const _: () = assert!(RELEASE_BODY_MAX == 144);
 const _: () = assert!(ACQUIRE_SET_BODY_MAX == 11 + 16 + 2048);
 const _: () = assert!(RELEASE_SET_BODY_MAX == 17 + 16 + 2048);
 const _: () = assert!(REPLY_BODY_MAX == 16);
+const _: () = assert!(TOPOLOGY_BODY_MAX == 1_590);
 
 // Every reply body fits in the maximum that a client reads.
 const _: () = assert!(REPLY_ID_BODY <= REPLY_BODY_MAX);

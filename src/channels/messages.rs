@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ticketing_protocol::extension::Topology;
 use ticketing_raftlog::{LogIndex, NodeId, RecordRef, Segment, Term};
 
 use crate::channels::admin::AdminRequest;
@@ -192,6 +193,8 @@ pub enum FromReplica {
         /// The leader's position in the clients' address list.
         slot: u8,
     },
+    /// The voters' client addresses, which may have changed.
+    Topology(Box<Topology>),
     /// Clear the lock table, because a snapshot from the leader follows.
     Reset,
     /// This shard's proposals that it will never see applied, because a leader change lost them or

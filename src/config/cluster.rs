@@ -116,7 +116,26 @@ fn advertised<'a>(listen: &'a Address, listed: Option<&'a Address>) -> &'a Addre
 }
 
 impl ClusterConfig {
+    /// The address that the cluster announces to clients for this node.
+    #[must_use]
+    pub fn client_address(&self, config: &Config) -> Address {
+        match &config.advertise {
+            Some(address) => address.clone(),
+            None if config.listen.host.is_wildcard() => {
+                self.advertised.host.with_port(config.listen.port)
+            }
+            None => config.listen.clone(),
+        }
+    }
+
     pub(super) fn check(&self, config: &Config, problems: &mut Vec<String>) {
+        if let Some(Err(reason)) = config
+            .advertise
+            .as_ref()
+            .map(|it| Address::dialable(&it.to_string()))
+        {
+            problems.push(format!("advertise: {reason}"));
+        }
         let listen = &self.peer_listen;
         if listen.port == 0 || config.listen.port == 0 {
             problems.push(

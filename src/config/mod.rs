@@ -39,6 +39,8 @@ pub use reference::reference;
 pub struct Config {
     /// The address for client connections.
     pub listen: Address,
+    /// Overrides the address that a cluster announces to clients for this node.
+    pub advertise: Option<Address>,
     pub data_dir: PathBuf,
     pub shards: u16,
     /// When a log entry counts as persisted.
@@ -161,6 +163,7 @@ pub struct SingleFlags {
 struct FileConfig {
     mode: FileMode,
     listen: Address,
+    advertise: Option<Address>,
     data_dir: PathBuf,
     shards: Option<u16>,
     #[serde(default)]
@@ -240,6 +243,7 @@ impl Config {
         let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
         let config = Self {
             listen: flags.listen,
+            advertise: None,
             data_dir: flags.data_dir,
             shards: shards(flags.shards, &mut problems),
             durability: flags.durability,
@@ -282,10 +286,11 @@ impl Config {
             problems.push("admin_tls uses the certificate in [tls]; add that section".to_owned());
         }
         let cluster = match (parsed.mode, parsed.peers) {
-            (FileMode::Single, None) if parsed.slot.is_none() => None,
+            (FileMode::Single, None) if parsed.slot.is_none() && parsed.advertise.is_none() => None,
             (FileMode::Single, _) => {
                 problems.push(
-                    "slot and [peers] require mode = \"cluster\"; set it or remove them".to_owned(),
+                    "advertise, slot and [peers] require mode = \"cluster\"; set it or remove them"
+                        .to_owned(),
                 );
                 None
             }
@@ -301,6 +306,7 @@ impl Config {
         };
         let config = Self {
             listen: parsed.listen,
+            advertise: parsed.advertise,
             data_dir: base.join(parsed.data_dir),
             shards: shards(parsed.shards, &mut problems),
             durability: match parsed.durability {

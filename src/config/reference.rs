@@ -78,6 +78,12 @@ fn top() -> Section {
                 "\"10.0.0.1:5225\"",
                 "Host name or IP address, and port, for client connections.",
             ),
+            optional(
+                "advertise",
+                "\"locks-1.example.com:5225\"",
+                "Cluster mode only: the address at which clients discover this node. The default \
+                 is listen, with the peer address's host in place of 0.0.0.0 or [::].",
+            ),
             required(
                 "data_dir",
                 "\"data\"",

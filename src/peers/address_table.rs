@@ -9,10 +9,11 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use ticketing_protocol::extension::Topology;
 use ticketing_protocol::peer::{Addresses, AddressesBuffer, Body};
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::raft::Config;
+use ticketing_raftlog::raft::{Config, ConfigEntry};
 
 use crate::address::Address;
 use crate::limits::PEER_ADDRESSES_MAX;
@@ -25,6 +26,9 @@ const FILE: &str = "peer-addresses.json";
 #[derive(Debug, Default)]
 pub(super) struct AddressTable {
     entries: BTreeMap<NodeId, Address>,
+    /// The client addresses of the nodes in `entries`. Not saved: every connection repeats them.
+    clients: BTreeMap<NodeId, Address>,
+    client_changes: u64,
     is_dirty: bool,
     is_saving: bool,
 }
@@ -101,6 +105,7 @@ impl AddressTable {
         }
         if self.entries.len() >= PEER_ADDRESSES_MAX && !self.entries.contains_key(&node) {
             self.entries.retain(|&known, _| config.is_member(known));
+            self.clients.retain(|&known, _| config.is_member(known));
         }
         if self.entries.len() >= PEER_ADDRESSES_MAX && !self.entries.contains_key(&node) {
             return false;
@@ -110,12 +115,55 @@ impl AddressTable {
         true
     }
 
+    fn insert_client(&mut self, node: NodeId, address: Address) -> bool {
+        let changed = self.entries.contains_key(&node)
+            && self.clients.insert(node, address.clone()) != Some(address);
+        self.client_changes += u64::from(changed);
+        changed
+    }
+
     pub(super) fn of(&self, node: NodeId) -> Option<&Address> {
         self.entries.get(&node)
     }
 }
 
 impl Peers {
+    /// Rises whenever a node's client address changes.
+    #[must_use]
+    pub fn client_address_changes(&self) -> u64 {
+        self.addresses.client_changes
+    }
+
+    /// The client addresses of the voters in `entry`. While two nodes share a slot, `leader` wins.
+    #[must_use]
+    pub fn topology(&self, entry: &ConfigEntry, leader: Option<NodeId>) -> Topology {
+        let address_of = |slot: usize| {
+            let nodes = entry.config.members().filter(|&node| {
+                entry
+                    .config
+                    .slot_of(node)
+                    .is_some_and(|it| usize::from(it.0) == slot)
+            });
+            match nodes.min_by_key(|&node| Some(node) != leader)? {
+                node if node == self.setup.node_id => Some(&self.setup.client_address),
+                node => self.addresses.clients.get(&node),
+            }
+        };
+        let slots = entry
+            .config
+            .members()
+            .filter_map(|node| entry.config.slot_of(node));
+        let slots = slots.map(|it| usize::from(it.0) + 1).max().unwrap_or(0);
+        Topology {
+            cluster_id: self.setup.cluster_id.0,
+            config_index: entry.index.0,
+            own_address: self.setup.client_address.to_string(),
+            addresses: (0..slots)
+                .map(|slot| address_of(slot).map(Address::to_string).unwrap_or_default())
+                .collect(),
+        }
+    }
+
     /// Records a new learner's address, as given by the operator. An address that the node has
     /// announced itself takes precedence.
     pub fn note_address(&mut self, node: NodeId, address: Address) {
@@ -128,11 +176,20 @@ impl Peers {
     /// Sends this node's address and those of its connected peers.
     pub(super) fn send_addresses(&mut self, id: ConnectionId, to: NodeId) {
         let mut listed = AddressesBuffer::default();
-        listed.push(self.setup.node_id.0, &self.setup.advertised.to_string());
+        listed.push(
+            self.setup.node_id.0,
+            [
+                &self.setup.advertised.to_string(),
+                &self.setup.client_address.to_string(),
+            ],
+        );
         for (&node, address) in &self.addresses.entries {
             // Gossip a node's address only if that node announced it to us directly. Otherwise
             // stale addresses could circulate forever.
-            if node != to && self.has_announced(node) && !listed.push(node.0, &address.to_string())
+            if node != to
+                && self.has_announced(node)
+                && let Some(client) = self.addresses.clients.get(&node)
+                && !listed.push(node.0, [&address.to_string(), &client.to_string()])
             {
                 break;
             }
@@ -142,8 +199,10 @@ impl Peers {
 
     pub(super) fn on_addresses(&mut self, id: ConnectionId, from: NodeId, listed: Addresses<'_>) {
         let mut updated = false;
-        for (node, address) in listed.iter() {
-            let (node, Ok(address)) = (NodeId(node), Address::dialable(address)) else {
+        for (node, addresses) in listed.iter() {
+            let (node, [Ok(address), Ok(client)]) =
+                (NodeId(node), addresses.map(Address::dialable))
+            else {
                 continue;
             };
             if node == from {
@@ -152,6 +211,7 @@ impl Peers {
                 continue;
             }
             updated |= self.addresses.insert(&self.raft.config, node, address);
+            updated |= self.addresses.insert_client(node, client);
         }
         if updated {
             for (node, id) in self.routes.clone() {

@@ -67,6 +67,8 @@ pub struct Setup {
     pub start_history: StartHistory,
     /// The address at which peers reach this node.
     pub advertised: Address,
+    /// The address at which clients reach this node.
+    pub client_address: Address,
     /// The configured peer addresses in slot order.
     pub dial: Vec<Address>,
     /// The data directory, where the address table and refusals are saved.

@@ -47,6 +47,7 @@ fn node(slot: u8, starts: u8) -> Peers {
             [starts.saturating_sub(ago as u8); 4]
         })),
         advertised: address(slot),
+        client_address: address(slot),
         dial: Vec::from_iter((slot != 0).then(|| address(0))),
         data_dir,
         tokens: Shared::new(Tokens::one(Token::none())),

@@ -205,6 +205,10 @@ impl Replica {
             .membership
             .tick(now_ms, core.role() == Role::Leader)?;
         if self.restore.is_done() {
+            if let Some(topology) = cluster.status.poll_topology(core, &cluster.peers) {
+                self.dispatcher
+                    .broadcast(|| FromReplica::Topology(topology.clone().into()));
+            }
             cluster.reads.reply(&mut self.dispatcher);
             cluster.membership.open_port_if_voter(now_ms, &self.flags);
         }

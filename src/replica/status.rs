@@ -1,9 +1,10 @@
-//! Publishes the cluster state for the admin server.
+//! Publishes the cluster state for the admin server and for clients.
 
 use std::sync::Arc;
 
+use ticketing_protocol::extension::Topology;
 use ticketing_protocol::handshake::cluster_fingerprint;
-use ticketing_raftlog::raft::{Core, Role};
+use ticketing_raftlog::raft::{ConfigEntry, Core, Role};
 use ticketing_raftlog::{Identity, NodeId};
 
 use super::Now;
@@ -23,6 +24,8 @@ pub(super) struct StatusPublisher {
     // This node's readiness and the leader's slot, as last published.
     published: (bool, Option<u8>),
     blocked: Option<String>,
+    // The inputs of the last topology.
+    topology_of: Option<(ConfigEntry, Option<NodeId>, u64)>,
 }
 
 impl StatusPublisher {
@@ -41,7 +44,19 @@ impl StatusPublisher {
             due_ms: 0,
             published: (false, None),
             blocked: None,
+            topology_of: None,
         }
+    }
+
+    /// The topology for clients, if it may have changed since the last call.
+    pub(super) fn poll_topology(&mut self, core: &Core, peers: &Peers) -> Option<Topology> {
+        let inputs = (
+            core.config().to_owned(),
+            core.leader(),
+            peers.client_address_changes(),
+        );
+        (self.topology_of.replace(inputs) != Some(inputs))
+            .then(|| peers.topology(&inputs.0, inputs.1))
     }
 
     /// Publishes periodically, and at once when leadership changes. Returns whether it changed.

@@ -173,6 +173,7 @@ impl Wiring {
         let gate = gate(config, &self.secrets, &recovered.opened, self.connections);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
 
+        let cluster_id = recovered.opened.identity.cluster_id.0;
         let start = Start::of(&recovered.opened.recovery);
         let is_volatile = super::storage::warn_if_volatile(&config.data_dir);
         self.replica_counters
@@ -219,6 +220,7 @@ impl Wiring {
                 unix_ms: runtime::unix_ms,
                 key_seed: self.key_seed,
                 is_cluster: config.cluster.is_some(),
+                cluster_id,
                 start,
                 table: table_limits(config),
                 limits: shard_limits(config),
@@ -266,6 +268,7 @@ impl Wiring {
                 process: member.process,
                 start_history: opened.store.state().start_history,
                 advertised: cluster.advertised.clone(),
+                client_address: cluster.client_address(config),
                 dial: cluster.addresses.clone(),
                 data_dir: config.data_dir.clone(),
                 tokens: self.secrets.peer_tokens.clone(),

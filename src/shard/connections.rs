@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 use slab::Slab;
-use ticketing_protocol::extension::{ClientId, ExtReply};
+use ticketing_protocol::extension::{ClientId, ExtReply, Topology};
 use ticketing_protocol::reply::Reply;
 
 use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ, STALLED_WRITE};
@@ -74,6 +74,7 @@ pub(super) struct Connections {
     limits: ShardLimits,
     counters: Arc<ShardCounters>,
     seed: u64,
+    topology: Topology,
     slab: Slab<Connection>,
     generation: u32,
     handshakes: u32,
@@ -90,6 +91,10 @@ impl Connections {
             limits: setup.limits,
             counters: Arc::clone(&setup.counters),
             seed: setup.table.origin_seed,
+            topology: Topology {
+                cluster_id: setup.cluster_id,
+                ..Topology::default()
+            },
             slab: Slab::new(),
             generation: 0,
             handshakes: 0,
@@ -186,6 +191,25 @@ impl Connections {
     pub fn reply(&mut self, id: ConnectionId, reply: ExtReply) {
         if let Some(connection) = self.get_mut(id) {
             reply.encode(&mut connection.output.bytes);
+            if !std::mem::replace(&mut connection.dirty, true) {
+                self.dirty.push(id);
+            }
+        }
+    }
+
+    pub fn set_topology(&mut self, topology: Topology) {
+        if self.topology != topology {
+            self.topology = topology;
+            for id in self.select(|_| true) {
+                self.send_topology(id);
+            }
+        }
+    }
+
+    pub fn send_topology(&mut self, id: ConnectionId) {
+        let connection = &mut self.slab[id.index as usize];
+        if connection.version >= 2 {
+            self.topology.encode(&mut connection.output.bytes);
             if !std::mem::replace(&mut connection.dirty, true) {
                 self.dirty.push(id);
             }

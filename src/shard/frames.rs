@@ -106,6 +106,7 @@ impl Shard {
                 let address = connection.choose(Dialect::Extended(client_id));
                 self.clients.connected(client_id, name, address);
                 self.setup.flags.extended_opened();
+                self.connections.send_topology(id);
                 let (term, slot) = self.leadership.announced();
                 self.reply(
                     id,

@@ -67,6 +67,7 @@ impl Shard {
                 self.to_replica.push(ToReplica::StateSum { index, sum });
             }
             FromReplica::CommitTimes(times) => self.table.backdate_leases(times),
+            FromReplica::Topology(topology) => self.connections.set_topology(*topology),
             FromReplica::Transferred => self.leadership.transferred(),
             FromReplica::LeaderState(state) => self.on_leader_state(state),
             FromReplica::LeaderReady { term, slot } => self.on_leader_ready(term, slot),

@@ -22,6 +22,8 @@ pub struct Setup {
     pub key_seed: u64,
     /// Whether the node runs in cluster mode.
     pub is_cluster: bool,
+    /// Identifies the fencing domain to clients, also in single mode.
+    pub cluster_id: [u8; 16],
     /// The state that the node found when it started.
     pub start: Start,
     /// Limits of the lock table.

@@ -44,6 +44,7 @@ impl Fixture {
             unix_ms: || 0,
             key_seed: 0,
             is_cluster: true,
+            cluster_id: [0; 16],
             start: Start::Recovered,
             table: TableLimits::default(),
             limits: ShardLimits::default(),

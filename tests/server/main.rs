@@ -6,6 +6,7 @@ mod cli;
 mod client_failures;
 mod clocks;
 mod diagnostics;
+mod discovery;
 mod durability;
 mod health;
 mod history;

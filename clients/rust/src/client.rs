@@ -14,7 +14,7 @@ use crate::driver::{OnQueued, Shared};
 use crate::error::{AcquireError, LinkError, NotAcquired};
 use crate::key::{Key, Keys};
 use crate::options::AcquireOptions;
-use crate::sans_io::{Core, QueuePosition, Time};
+use crate::sans_io::{Core, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Ticket, TicketSet};
 use crate::timing::Outcome;
@@ -42,7 +42,7 @@ impl Drop for Handle {
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
-            .field("domain", &self.handle.shared.domain)
+            .field("domain", &self.domain())
             .finish_non_exhaustive()
     }
 }
@@ -66,8 +66,8 @@ impl Client {
         Builder::new(vec![address.into()], None)
     }
 
-    /// Configures a client of a cluster, given its 3 or 5 addresses in slot order and the output of
-    /// `ticketing cluster fingerprint`.
+    /// Configures a client of a cluster, given any of its addresses and the output of
+    /// `ticketing cluster fingerprint`. The client discovers the other nodes.
     pub fn cluster<A: Into<String>>(
         addresses: impl IntoIterator<Item = A>,
         fingerprint: impl Into<String>,
@@ -162,8 +162,18 @@ impl Client {
     }
 
     /// Identifies the server or cluster that issues this client's fencing tokens.
-    pub fn domain(&self) -> Domain {
-        self.handle.shared.domain.clone()
+    ///
+    /// `None` while a single server is not connected; see [`ready`](Client::ready).
+    pub fn domain(&self) -> Option<Domain> {
+        let shared = &self.handle.shared;
+        match shared.settings.mode {
+            Mode::Cluster => Some(Domain::Cluster(shared.settings.fingerprint.into())),
+            Mode::Single => shared
+                .lock()
+                .core
+                .cluster_id()
+                .map(|id| shared.settings.domain(id)),
+        }
     }
 
     /// Closes the client and all its clones. Pending acquires fail and are canceled. Waits up to

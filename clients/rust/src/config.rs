@@ -21,8 +21,8 @@ pub use self::file::ConfigFile;
 use crate::client::Client;
 use crate::driver::Shared;
 use crate::limits::{
-    ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SILENCE_TIMEOUT, SILENCE_TIMEOUT_MAX,
-    SILENCE_TIMEOUT_MIN, SINGLE_CONNECTIONS,
+    ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SEEDS_MAX, SILENCE_TIMEOUT,
+    SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN, SINGLE_CONNECTIONS,
 };
 use crate::sans_io::{self, ClientId, Core, Mode, Recovery};
 use crate::timing::{Hook, Outcome};
@@ -95,15 +95,6 @@ impl fmt::Debug for Token {
     }
 }
 
-/// One server address.
-#[derive(Clone, Debug)]
-pub(crate) struct Endpoint {
-    pub(crate) address: Arc<str>,
-    /// The node's position in the cluster's address list, or `None` for a single server.
-    pub(crate) slot: Option<u8>,
-    pub(crate) server_name: ServerName<'static>,
-}
-
 /// Settings shared by all connections.
 #[derive(Debug)]
 pub(crate) struct Settings {
@@ -111,16 +102,37 @@ pub(crate) struct Settings {
     pub(crate) fingerprint: [u8; FINGERPRINT_LEN],
     pub(crate) tls: Option<Arc<ClientConfig>>,
     pub(crate) max_pending: usize,
-    /// One endpoint per link.
-    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) mode: Mode,
+    server_name: Option<String>,
     pub(crate) on_timing: Option<Hook>,
+}
+
+impl Settings {
+    /// Checks a configured or advertised address, and returns the name that TLS must verify.
+    pub(crate) fn check_address(&self, address: &str) -> Result<ServerName<'static>, ConfigError> {
+        let host = host_of(address)?;
+        if self.token.0.is_empty() && !is_loopback(host) {
+            return Err(ConfigError::TokenMissing {
+                address: address.to_owned(),
+            });
+        }
+        let name = self.server_name.as_deref().unwrap_or(host);
+        ServerName::try_from(name.to_owned()).map_err(|_| ConfigError::ServerName(name.to_owned()))
+    }
+
+    pub(crate) fn domain(&self, cluster_id: [u8; 16]) -> Domain {
+        match self.mode {
+            Mode::Single => Domain::Single(u128::from_be_bytes(cluster_id)),
+            Mode::Cluster => Domain::Cluster(self.fingerprint.into()),
+        }
+    }
 }
 
 /// The issuer of fencing tokens. Tokens are comparable only within one domain.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Domain {
-    /// A single server, identified by its address because it has no unique fingerprint.
-    Single(Arc<str>),
+    /// A single server, identified by the random ID of its data directory.
+    Single(u128),
     /// A cluster, identified by its fingerprint.
     Cluster(Fingerprint),
 }
@@ -128,7 +140,7 @@ pub enum Domain {
 impl fmt::Display for Domain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Single(address) => write!(f, "single:{address}"),
+            Self::Single(id) => write!(f, "single:{id:032x}"),
             Self::Cluster(fingerprint) => write!(f, "cluster:{fingerprint}"),
         }
     }
@@ -319,25 +331,25 @@ impl Builder {
             Trust::CaFile(path) => Some(tls::trusting(path)?),
             Trust::Config(config) => Some(Arc::clone(config)),
         };
-        let endpoints = self.endpoints()?;
-        let domain = match fingerprint {
-            Some(fingerprint) => Domain::Cluster(fingerprint),
-            None => Domain::Single(Arc::clone(&endpoints[0].address)),
-        };
-        let core = self.core(&endpoints)?;
+        let mode = fingerprint.map_or(Mode::Single, |_| Mode::Cluster);
+        let core = self.core(mode)?;
         let settings = Settings {
             token,
             fingerprint: fingerprint.map_or_else(single_fingerprint, |it| *it.bytes()),
             tls,
             max_pending: self.max_pending,
-            endpoints,
+            mode,
+            server_name: self.server_name,
             on_timing: self.on_timing,
         };
+        for address in &self.addresses {
+            settings.check_address(address)?;
+        }
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| ConfigError::NoRuntime)?;
-        Ok(Client::start(Shared::new(settings, domain, core), &runtime))
+        Ok(Client::start(Shared::new(settings, core), &runtime))
     }
 
-    fn core(&self, endpoints: &[Endpoint]) -> Result<Core, ConfigError> {
+    fn core(&self, mode: Mode) -> Result<Core, ConfigError> {
         let name = self
             .name
             .clone()
@@ -353,12 +365,11 @@ impl Builder {
         Ok(Core::new(sans_io::Config {
             client_id: ClientId(id),
             name,
-            mode: if self.fingerprint.is_some() {
-                Mode::Cluster
-            } else {
-                Mode::Single
+            mode,
+            addresses: match mode {
+                Mode::Single => vec![self.addresses[0].as_str().into(); self.connections],
+                Mode::Cluster => self.addresses.iter().map(|it| it.as_str().into()).collect(),
             },
-            addresses: endpoints.iter().map(|it| Arc::clone(&it.address)).collect(),
             recovery: self.recovery,
             silence_timeout: self.silence_timeout,
             seed: u128::from_be_bytes(id) as u64,
@@ -367,7 +378,7 @@ impl Builder {
 
     fn check_addresses(&self) -> Result<(), ConfigError> {
         let count = self.addresses.len();
-        if self.fingerprint.is_some() && !matches!(count, 3 | 5) {
+        if self.fingerprint.is_some() && !(1..=SEEDS_MAX).contains(&count) {
             return Err(ConfigError::AddressCount(count));
         }
         for (index, address) in self.addresses.iter().enumerate() {
@@ -396,40 +407,9 @@ impl Builder {
             }
         };
         match token.0.len() {
-            0 => {
-                for address in &self.addresses {
-                    if !is_loopback(host_of(address)?) {
-                        let address = address.clone();
-                        return Err(ConfigError::TokenMissing { address });
-                    }
-                }
-            }
-            bytes if bytes < CLIENT_TOKEN_MIN_BYTES => {
-                return Err(ConfigError::TokenTooShort { bytes });
-            }
-            _ => {}
+            bytes @ 1..CLIENT_TOKEN_MIN_BYTES => Err(ConfigError::TokenTooShort { bytes }),
+            _ => Ok(token),
         }
-        Ok(token)
-    }
-
-    fn endpoints(&self) -> Result<Vec<Endpoint>, ConfigError> {
-        let mut endpoints = Vec::with_capacity(self.addresses.len());
-        for (slot, address) in self.addresses.iter().enumerate() {
-            let name = match &self.server_name {
-                Some(name) => name.as_str(),
-                None => host_of(address)?,
-            };
-            endpoints.push(Endpoint {
-                address: address.as_str().into(),
-                slot: self.fingerprint.is_some().then_some(slot as u8),
-                server_name: ServerName::try_from(name.to_owned())
-                    .map_err(|_| ConfigError::ServerName(name.to_owned()))?,
-            });
-        }
-        if let [only] = endpoints.as_slice() {
-            endpoints = vec![only.clone(); self.connections];
-        }
-        Ok(endpoints)
     }
 }
 

@@ -211,16 +211,30 @@ pub enum LinkError {
         /// Why the hello is invalid.
         error: HelloError,
     },
-    /// The server's mode or slot differs from the configuration.
+    /// Other nodes are connected, but the leader is not.
+    #[error("the leader, slot {slot}, is unreachable at {last}")]
+    LeaderUnreachable {
+        /// The leader's slot.
+        slot: u8,
+        /// The last error, which names the address tried.
+        last: Box<LinkError>,
+    },
+    /// No configured or advertised address is known to lead to the leader.
     #[error(
-        "{address}: expected {expected}, found {found}: check mode and the order of the addresses"
+        "no known address leads to the leader, slot {slot}: check its `advertise`, or configure it here"
     )]
+    LeaderAddressUnknown {
+        /// The leader's slot.
+        slot: u8,
+    },
+    /// The server's mode differs from the configuration.
+    #[error("{address}: expected {expected}, found {found}: set `identity` only for a cluster")]
     OtherServer {
         /// The server's address.
         address: Arc<str>,
-        /// The configured mode and slot.
+        /// The configured mode.
         expected: String,
-        /// The server's mode and slot.
+        /// The server's mode.
         found: String,
     },
     /// Authentication failed.
@@ -260,8 +274,8 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Whether the error suggests a misconfigured client: a wrong token, cluster fingerprint, mode
-    /// (single or cluster) or order of server addresses.
+    /// Whether the error suggests a misconfigured client: a wrong token, cluster fingerprint or mode
+    /// (single or cluster).
     pub fn is_refusal(&self) -> bool {
         matches!(
             self,

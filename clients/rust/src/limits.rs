@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use ticketing_protocol::limits::{IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, WAIT_S_MAX};
+use ticketing_protocol::limits::{
+    IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, VOTERS_MAX, WAIT_S_MAX,
+};
 
 /// The longest wait timeout that an acquire may request.
 pub const WAIT_MAX: Duration = Duration::from_secs(WAIT_S_MAX as u64);
@@ -25,6 +27,14 @@ pub const ADDRESS_MAX_BYTES: usize = 1_024;
 /// How many connections to open to a single-node server, so that one broken socket does not stop
 /// service.
 pub const SINGLE_CONNECTIONS: usize = 2;
+
+/// The most configured addresses of a cluster.
+pub const SEEDS_MAX: usize = 16;
+/// Links to advertised addresses: one per slot, and one for its predecessor's outstanding replies.
+/// A further address is dialed once one of them has closed.
+pub const DISCOVERED_LINKS_MAX: usize = 2 * VOTERS_MAX as usize;
+/// How long configured addresses may take to connect before advertised ones are dialed too.
+pub const SEED_GRACE: Duration = Duration::from_millis(100);
 
 /// Timeout for connecting and authenticating.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -94,7 +94,7 @@ impl Stats {
 pub struct LinkStatus {
     /// The server's address.
     pub address: Arc<str>,
-    /// The server's position in the cluster's address list; `None` for a single server.
+    /// The server's slot; `None` for a single server, and until the first handshake.
     pub slot: Option<u8>,
     /// Whether this client believes that this server is the leader.
     pub is_leader: bool,

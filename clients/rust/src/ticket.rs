@@ -60,8 +60,12 @@ macro_rules! held_methods {
             }
 
             /// Identifies the server or cluster that issued the token.
-            pub fn domain(&self) -> &Domain {
-                &self.held.handle.shared.domain
+            pub fn domain(&self) -> Domain {
+                self.held
+                    .handle
+                    .shared
+                    .settings
+                    .domain(self.held.grant.cluster_id)
             }
 
             /// The earliest time at which the lease can expire. The monotonic clock stops while the

@@ -28,7 +28,11 @@ async fn main() -> Result<(), Failure> {
     match arguments[..] {
         ["init", server, database, hall, capacity] => {
             let database = connect(database).await?;
-            let domain = Client::single(server).connect()?.domain();
+            let client = Client::single(server).connect()?;
+            client
+                .ready(ticketing_client::limits::HANDSHAKE_TIMEOUT)
+                .await?;
+            let domain = client.domain().ok_or("the server disconnected")?;
             create_hall(&database, hall, capacity.parse()?, &domain).await?;
             Ok(())
         }

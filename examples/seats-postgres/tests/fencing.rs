@@ -151,7 +151,12 @@ fn domain_of(server: &str) -> ticketing_client::Domain {
     let runtime = tokio::runtime::Runtime::new().expect("start runtime");
     runtime.block_on(async {
         let client = ticketing_client::Client::single(server).connect();
-        client.expect("valid config").domain()
+        let client = client.expect("valid config");
+        client
+            .ready(ticketing_harness::TIMEOUT)
+            .await
+            .expect("connect");
+        client.domain().expect("connected")
     })
 }
 
@@ -234,7 +239,7 @@ fn only_fenced_writes_never_oversell() {
 #[ignore = "needs PostgreSQL: make system-test SUITE=fencing"]
 fn fence_rejects_stale_and_foreign_tokens() {
     let database = Postgres::start();
-    let domain = domain_of("127.0.0.1:5225");
+    let domain = ticketing_client::Domain::Single(1);
     let own = &domain.to_string();
     database.with(async |client| create_hall(client, "hall", 10, &domain).await);
     let open = |domain: &str, token: i64| {

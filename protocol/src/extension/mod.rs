@@ -9,11 +9,13 @@
 
 mod reply;
 mod request;
+mod topology;
 
 use std::fmt;
 
 pub use reply::{ExtReply, ParsedExtReply, parse_ext_reply};
 pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
+pub use topology::Topology;
 
 use crate::frame::{self, Malformed};
 use crate::limits::CLIENT_NAME_MAX_BYTES;

@@ -1,6 +1,6 @@
 //! Frames that a server sends on an extended connection.
 
-use super::{Fields, Sequence, nonzero, put};
+use super::{Fields, Sequence, Topology, nonzero, put};
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::limits::{HEADER_BYTES, QUEUED_BODY};
 use crate::reply::{ParsedReply, Reply, parse_reply};
@@ -45,7 +45,7 @@ impl From<Reply> for ExtReply {
 }
 
 /// The result of [`parse_ext_reply`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedExtReply {
     /// More bytes are needed.
     Incomplete {
@@ -55,6 +55,12 @@ pub enum ParsedExtReply {
     },
     Frame {
         reply: ExtReply,
+        /// The frame's length in bytes.
+        consumed: usize,
+    },
+    /// Kept out of [`ExtReply`], which must stay small and `Copy`.
+    Topology {
+        topology: Box<Topology>,
         /// The frame's length in bytes.
         consumed: usize,
     },
@@ -75,6 +81,16 @@ pub fn parse_ext_reply(buf: &[u8]) -> ParsedExtReply {
         };
     }
     match frame::split(buf, body_bounds) {
+        Split::Body {
+            opcode: Topology::OPCODE,
+            body,
+        } => match Topology::parse(Fields(body)) {
+            Ok(topology) => ParsedExtReply::Topology {
+                topology: topology.into(),
+                consumed: HEADER_BYTES + body.len(),
+            },
+            Err(reason) => ParsedExtReply::Malformed(reason),
+        },
         Split::Body { opcode, body } => match parse_body(opcode, Fields(body)) {
             Ok(reply) => ParsedExtReply::Frame {
                 reply,
@@ -152,6 +168,7 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
         b'x' | b'c' => 8,
         b'p' => 0,
         b'l' => 8 + 1,
+        Topology::OPCODE => return Some(Topology::BOUNDS),
         _ => return None,
     };
     Some(BodyBounds {

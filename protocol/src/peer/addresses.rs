@@ -4,8 +4,8 @@ use super::body::NODE_ID_LEN;
 use super::wire::Reader;
 use crate::limits::{PEER_ADDRESS_MAX_BYTES, PEER_ADDRESSES_MAX};
 
-/// An encoded list of up to [`PEER_ADDRESSES_MAX`] entries. Layout of each: node id, length u16,
-/// `HOST:PORT` in UTF-8.
+/// An encoded list of up to [`PEER_ADDRESSES_MAX`] entries. Layout of each: node id, peer address,
+/// client address. An address is a length u16 and `HOST:PORT` in UTF-8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses<'a>(&'a [u8]);
 
@@ -14,15 +14,19 @@ pub struct Addresses<'a>(&'a [u8]);
 pub struct AddressesBuffer(Vec<u8>);
 
 impl AddressesBuffer {
-    /// Adds a node; `false` if the list is full, or the address is empty or too long.
-    pub fn push(&mut self, node_id: [u8; NODE_ID_LEN], address: &str) -> bool {
-        if self.addresses().iter().count() == PEER_ADDRESSES_MAX || !has_valid_length(address) {
+    /// Adds a node; `false` if the list is full, or an address is empty or too long.
+    pub fn push(&mut self, node_id: [u8; NODE_ID_LEN], addresses: [&str; 2]) -> bool {
+        if self.addresses().iter().count() == PEER_ADDRESSES_MAX
+            || !addresses.into_iter().all(has_valid_length)
+        {
             return false;
         }
         self.0.extend_from_slice(&node_id);
-        self.0
-            .extend_from_slice(&(address.len() as u16).to_le_bytes());
-        self.0.extend_from_slice(address.as_bytes());
+        for address in addresses {
+            self.0
+                .extend_from_slice(&(address.len() as u16).to_le_bytes());
+            self.0.extend_from_slice(address.as_bytes());
+        }
         true
     }
 
@@ -48,18 +52,24 @@ impl<'a> Addresses<'a> {
         self.0
     }
 
-    /// Each node with its address. The caller must validate the address's syntax.
-    pub fn iter(&self) -> impl Iterator<Item = ([u8; NODE_ID_LEN], &'a str)> + use<'a> {
+    /// Each node with its peer and client addresses. The caller must validate their syntax.
+    pub fn iter(&self) -> impl Iterator<Item = ([u8; NODE_ID_LEN], [&'a str; 2])> + use<'a> {
         let mut reader = Reader(self.0);
         std::iter::from_fn(move || read_entry(&mut reader))
     }
 }
 
-fn read_entry<'a>(reader: &mut Reader<'a>) -> Option<([u8; NODE_ID_LEN], &'a str)> {
-    let node_id = reader.array()?;
+fn read_entry<'a>(reader: &mut Reader<'a>) -> Option<([u8; NODE_ID_LEN], [&'a str; 2])> {
+    Some((
+        reader.array()?,
+        [read_address(reader)?, read_address(reader)?],
+    ))
+}
+
+fn read_address<'a>(reader: &mut Reader<'a>) -> Option<&'a str> {
     let length = u16::from_le_bytes(reader.array()?);
     let address = str::from_utf8(reader.bytes(length.into())?).ok()?;
-    has_valid_length(address).then_some((node_id, address))
+    has_valid_length(address).then_some(address)
 }
 
 fn has_valid_length(address: &str) -> bool {

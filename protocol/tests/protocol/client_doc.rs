@@ -2,8 +2,8 @@
 
 use crate::document::Document;
 use ticketing_protocol::extension::{
-    ExtAcquire, ExtReply, ExtRequest, ParsedExt, ParsedExtReply, Sequence, Target, parse_ext_reply,
-    parse_ext_request,
+    ExtAcquire, ExtReply, ExtRequest, ParsedExt, ParsedExtReply, Sequence, Target, Topology,
+    parse_ext_reply, parse_ext_request,
 };
 use ticketing_protocol::handshake::{
     HELLO_LEN, ServerHello, client_auth, single_fingerprint, verify_client_auth,
@@ -136,5 +136,33 @@ fn invalid_extension_fields_are_rejected() {
             other => panic!("{opcode} at {at}: {other:?}"),
         };
         assert_eq!(code, expected, "{opcode} at {at}");
+    }
+}
+
+#[test]
+fn topology_matches_its_example_and_is_bounded() {
+    let encoded = |addresses: &[&str]| {
+        let addresses = Vec::from_iter(addresses.iter().map(ToString::to_string));
+        let topology = Topology {
+            cluster_id: [0xc1; 16],
+            config_index: 7,
+            own_address: addresses[0].clone(),
+            addresses,
+        };
+        let mut bytes = Vec::new();
+        topology.encode(&mut bytes);
+        let expected = ParsedExtReply::Topology {
+            topology: topology.into(),
+            consumed: bytes.len(),
+        };
+        (parse_ext_reply(&bytes) == expected).then_some(bytes)
+    };
+    assert_eq!(
+        encoded(&["a:5225", "b:5225", ""]),
+        Some(DOCUMENT.example("topology"))
+    );
+    assert!(encoded(&[&*"a".repeat(259); 5]).is_some());
+    for invalid in [&["a:1"; 6][..], &[&"a".repeat(260)], &["\x1b:1"]] {
+        assert_eq!(encoded(invalid), None);
     }
 }

@@ -43,7 +43,7 @@ fn members() -> Vec<u8> {
 fn address_list(count: usize) -> AddressesBuffer {
     let mut address_list = AddressesBuffer::default();
     for number in 1..=count {
-        assert!(address_list.push([number as u8; 16], &address(number)));
+        assert!(address_list.push([number as u8; 16], [&address(number), "c:1"]));
     }
     address_list
 }
@@ -303,8 +303,8 @@ fn rejects_invalid_field_values() {
 #[test]
 fn address_list_round_trips_and_is_bounded() {
     let mut address_list = address_list(PEER_ADDRESSES_MAX);
-    assert!(!address_list.push([99; 16], &address(99)));
-    let fits = |bytes| AddressesBuffer::default().push([1; 16], &"a".repeat(bytes));
+    assert!(!address_list.push([99; 16], [&address(99), "c:1"]));
+    let fits = |bytes| AddressesBuffer::default().push([1; 16], ["p:1", &"a".repeat(bytes)]);
     assert!(fits(PEER_ADDRESS_MAX_BYTES) && !fits(PEER_ADDRESS_MAX_BYTES + 1) && !fits(0));
     let body = Body::Addresses(address_list.addresses());
     let mut frame = encoded(&Frame { term: 9, body });
@@ -317,9 +317,9 @@ fn address_list_round_trips_and_is_bounded() {
     let read: Vec<_> = read.iter().collect();
     assert_eq!(read.len(), PEER_ADDRESSES_MAX);
     for (i, &entry) in read.iter().enumerate() {
-        assert_eq!(entry, ([i as u8 + 1; 16], &*address(i + 1)));
+        assert_eq!(entry, ([i as u8 + 1; 16], [&*address(i + 1), "c:1"]));
     }
-    let one = frame[PEER_HEADER_BYTES..][..18 + address(1).len()].to_vec();
+    let one = frame[PEER_HEADER_BYTES..][..23 + address(1).len()].to_vec();
     frame.extend_from_slice(&one);
     let length = (frame.len() - PEER_HEADER_BYTES) as u32;
     frame[..4].copy_from_slice(&length.to_le_bytes());

@@ -10,7 +10,7 @@ use crate::security::token::{CLIENT_TOKEN_VARIABLE, Token};
 /// Flags that select the servers.
 #[derive(Debug, clap::Args)]
 pub(super) struct Servers {
-    /// The server's address, or the cluster's addresses in slot order.
+    /// The server's address, or any of the cluster's addresses.
     #[arg(
         long,
         value_name = "HOST:PORT",

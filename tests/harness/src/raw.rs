@@ -160,6 +160,10 @@ impl RawClient {
                     }
                     return Ok(reply);
                 }
+                ParsedExtReply::Topology { consumed, .. } => {
+                    self.received.drain(..consumed);
+                    continue;
+                }
                 ParsedExtReply::Malformed(error) => panic!("malformed reply: {error}"),
                 ParsedExtReply::Incomplete { .. } => {}
             }

@@ -21,7 +21,7 @@ pub struct Client {
     pub core: Core,
     pub recovery: Recovery,
     pub clock: Clock,
-    /// The current socket for each slot.
+    /// The current socket for each link.
     pub sockets: Vec<Option<SocketId>>,
     /// The tasks that wait for a lock or hold one, by the ID of their acquire.
     pub tasks: BTreeMap<CallId, Task>,
@@ -64,6 +64,13 @@ pub fn to_keys(keys: &[String]) -> Keys {
 impl Client {
     pub fn new(number: usize, plan: &Plan, rng: &mut Rng) -> Self {
         let recovery = *rng.pick(plan.recoveries);
+        // A seed is a slot number, which leads to that slot's current node as a proxy would. Every
+        // other extended client must discover all nodes but one.
+        let seeds = if number % 2 == 1 && recovery != Recovery::PlainV3 {
+            1
+        } else {
+            plan.nodes
+        };
         let config = Config {
             client_id: client_id(number),
             name: format!("client {number}"),
@@ -72,7 +79,9 @@ impl Client {
             } else {
                 Mode::Cluster
             },
-            addresses: vec!["node".into(); plan.nodes],
+            addresses: (number..number + seeds)
+                .map(|it| (it % plan.nodes).to_string().into())
+                .collect(),
             recovery,
             silence_timeout: SILENCE_TIMEOUT,
             seed: rng.draw(),
@@ -81,7 +90,7 @@ impl Client {
             core: Core::new(config),
             recovery,
             clock: Clock::new(0, Plan::draw_drift_ppm(rng)),
-            sockets: vec![None; plan.nodes],
+            sockets: vec![None; seeds],
             tasks: BTreeMap::new(),
             timer_us: None,
         }

@@ -258,6 +258,7 @@ impl Host {
                 process: options.process,
                 start_history: member.opened.store.state().start_history,
                 advertised: peer_address(host),
+                client_address: peer_address(host).host.with_port(5225),
                 dial: self.dials.iter().copied().map(peer_address).collect(),
                 data_dir: DATA_DIR.into(),
                 tokens: Shared::new(Tokens::one(Token::none())),
@@ -294,6 +295,7 @@ impl Host {
                 unix_ms: || 0,
                 key_seed,
                 is_cluster: cluster.is_some(),
+                cluster_id: opened.identity.cluster_id.0,
                 start: shard::Start::of(&opened.recovery),
                 // Small enough for simulated workloads to reach.
                 table: TableLimits {

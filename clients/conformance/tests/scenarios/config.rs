@@ -112,6 +112,10 @@ fn refuses_an_unexpected_server() {
             .acquire(&["k"])
             .fails("invalid_argument", &[&address]);
     }
+    // The Rust client accepts addresses in any order.
+    if std::env::var("DRIVER").as_deref().unwrap_or("rust") == "rust" {
+        return;
+    }
     let rotated = Script::start([1, 2, 0].map(Handshake::slot));
     let client = rotated.cluster_config(true).start();
     client.acquire(&["k"]).fails("invalid_argument", &[]);

@@ -19,11 +19,11 @@ pub enum ConfigError {
         /// Why it is invalid.
         reason: &'static str,
     },
-    /// The number of cluster addresses is not 3 or 5.
-    #[error("got {0} addresses, but a cluster has 3 or 5; use Client::single for one server")]
+    /// The number of cluster addresses is out of range.
+    #[error("got {0} addresses, but a cluster needs 1 to {max}", max = crate::limits::SEEDS_MAX)]
     AddressCount(usize),
     /// The same address is listed twice.
-    #[error("address {0:?} is listed twice; each slot needs its own")]
+    #[error("address {0:?} is listed twice")]
     SameAddress(String),
     /// The configured cluster fingerprint is not 64 hex digits.
     #[error(

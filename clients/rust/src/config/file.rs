@@ -10,7 +10,7 @@ use super::{Builder, ConfigError};
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
-    /// The server's address, or the cluster's addresses in slot order.
+    /// The server's address, or any of the cluster's addresses.
     pub connect: Vec<String>,
     /// The cluster's fingerprint; `None` for a single server.
     pub identity: Option<String>,

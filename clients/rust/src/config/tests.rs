@@ -49,7 +49,7 @@ fn validates_addresses() {
 #[test]
 fn validates_cluster_addresses_and_fingerprint() {
     let addresses = |count: usize| (0..count).map(|n| format!("127.0.0.1:{}", 5225 + n));
-    for count in [0, 1, 2, 4, 6] {
+    for count in [0, SEEDS_MAX + 1] {
         let refused = refusal(Client::cluster(addresses(count), hex()));
         assert!(matches!(refused, ConfigError::AddressCount(found) if found == count));
     }

@@ -3,50 +3,55 @@
 use std::sync::Arc;
 
 use socket2::{SockRef, TcpKeepalive};
-use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::handshake::{ACCEPTED, HELLO_LEN, Mode, REFUSED, ServerHello, client_auth};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::config::{Endpoint, Settings};
+use crate::config::Settings;
 use crate::error::{Fault, LinkError};
 use crate::limits::{HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 
 /// A connection, with or without TLS.
 pub(crate) type Stream = Box<dyn Duplex>;
 
+/// An authenticated connection and the server's slot.
+pub(crate) type Connected = Result<(Stream, u8), LinkError>;
+
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Connects and completes the TLS and token handshakes, with a timeout.
-pub(crate) async fn connect(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, LinkError> {
-    let address = || Arc::clone(&endpoint.address);
+pub(crate) async fn connect(settings: &Settings, endpoint: &Arc<str>) -> Connected {
+    let address = || Arc::clone(endpoint);
     tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt(settings, endpoint))
         .await
         .unwrap_or_else(|_| Err(LinkError::HandshakeTimeout { address: address() }))
 }
 
-async fn attempt(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, LinkError> {
+async fn attempt(settings: &Settings, endpoint: &Arc<str>) -> Connected {
     let io = |error: std::io::Error| io_error(endpoint, &error);
-    let tcp = TcpStream::connect(&*endpoint.address).await.map_err(io)?;
+    let server_name = settings
+        .check_address(endpoint)
+        .map_err(|it| io(std::io::Error::other(it)))?;
+    let tcp = TcpStream::connect(&**endpoint).await.map_err(io)?;
     tcp.set_nodelay(true).map_err(io)?;
     set_keepalive(&tcp).map_err(io)?;
     let mut stream: Stream = match &settings.tls {
         None => Box::new(tcp),
         Some(tls) => {
             let connector = TlsConnector::from(Arc::clone(tls));
-            let connected = connector.connect(endpoint.server_name.clone(), tcp).await;
+            let connected = connector.connect(server_name, tcp).await;
             let stream = connected.map_err(|error| LinkError::Tls {
-                address: Arc::clone(&endpoint.address),
+                address: Arc::clone(endpoint),
                 error: error.to_string(),
             })?;
             Box::new(stream)
         }
     };
-    handshake(settings, endpoint, &mut stream).await?;
-    Ok(stream)
+    let slot = handshake(settings, endpoint, &mut stream).await?;
+    Ok((stream, slot))
 }
 
 /// Enables TCP keepalive and the user timeout, to detect a vanished server.
@@ -63,10 +68,10 @@ fn set_keepalive(tcp: &TcpStream) -> std::io::Result<()> {
 
 async fn handshake(
     settings: &Settings,
-    endpoint: &Endpoint,
+    endpoint: &Arc<str>,
     stream: &mut Stream,
-) -> Result<(), LinkError> {
-    let address = || Arc::clone(&endpoint.address);
+) -> Result<u8, LinkError> {
+    let address = || Arc::clone(endpoint);
     let io = |error: std::io::Error| io_error(endpoint, &error);
     let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes).await.map_err(io)?;
@@ -74,25 +79,18 @@ async fn handshake(
         address: address(),
         error,
     })?;
-    let expected = (
-        match endpoint.slot {
-            Some(_) => Mode::Cluster,
-            None => Mode::Single,
-        },
-        endpoint.slot.unwrap_or(SLOT_UNKNOWN),
-    );
-    if (hello.mode, hello.slot) != expected {
+    if hello.mode != settings.mode {
         return Err(LinkError::OtherServer {
             address: address(),
-            expected: named(expected.0, expected.1),
-            found: named(hello.mode, hello.slot),
+            expected: named(settings.mode),
+            found: named(hello.mode),
         });
     }
     let proof = client_auth(settings.token.bytes(), &settings.fingerprint, &hello);
     stream.write_all(&proof).await.map_err(io)?;
     stream.flush().await.map_err(io)?;
     match stream.read_u8().await.map_err(io)? {
-        ACCEPTED => Ok(()),
+        ACCEPTED => Ok(hello.slot),
         REFUSED => Err(LinkError::Refused { address: address() }),
         verdict => Err(LinkError::Protocol {
             address: address(),
@@ -101,15 +99,15 @@ async fn handshake(
     }
 }
 
-fn named(mode: Mode, slot: u8) -> String {
+fn named(mode: Mode) -> String {
     match mode {
         Mode::Single => "a single server".to_owned(),
-        Mode::Cluster => format!("slot {slot} of a cluster"),
+        Mode::Cluster => "a node of a cluster".to_owned(),
     }
 }
 
-pub(crate) fn io_error(endpoint: &Endpoint, error: &std::io::Error) -> LinkError {
-    let address = Arc::clone(&endpoint.address);
+pub(crate) fn io_error(endpoint: &Arc<str>, error: &std::io::Error) -> LinkError {
+    let address = Arc::clone(endpoint);
     if error.kind() == std::io::ErrorKind::UnexpectedEof {
         return LinkError::ClosedByServer { address };
     }

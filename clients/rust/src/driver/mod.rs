@@ -11,7 +11,7 @@ use std::task::{Poll, Waker};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-use crate::config::{Domain, Settings};
+use crate::config::Settings;
 use crate::error::{AcquireError, NotAcquired, ReleaseError};
 use crate::sans_io::{CallId, Core, Event, Grant, IdMap, Keys, QueuePosition, Time};
 use crate::timing::{Hook, Outcome};
@@ -22,7 +22,6 @@ pub(crate) type OnQueued<'a> = Option<&'a mut (dyn FnMut(QueuePosition) + Send)>
 
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
-    pub(crate) domain: Domain,
     /// The origin of the core's clock.
     pub(crate) epoch: Instant,
     /// Limits concurrent acquires.
@@ -48,11 +47,10 @@ struct Mailbox {
 }
 
 impl Shared {
-    pub(crate) fn new(settings: Settings, domain: Domain, core: Core) -> Self {
+    pub(crate) fn new(settings: Settings, core: Core) -> Self {
         Self {
             pending: Semaphore::new(settings.max_pending),
             settings,
-            domain,
             epoch: Instant::now(),
             changed: Notify::new(),
             state: Mutex::new(State {

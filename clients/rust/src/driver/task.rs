@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Sleep;
 
-use super::connect::{Stream, connect, io_error};
+use super::connect::{Connected, connect, io_error};
 use super::socket::Socket;
 use super::{Shared, State};
 use crate::error::LinkError;
@@ -23,7 +23,7 @@ const YIELDS_PER_WRITE: u8 = 2;
 
 enum Connection {
     Closed,
-    Connecting(Pin<Box<dyn Future<Output = Result<Stream, LinkError>> + Send>>),
+    Connecting(Pin<Box<dyn Future<Output = Connected> + Send>>),
     Open(Socket),
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Task {
     /// False on a multi-threaded runtime, where `yield_now` can delay this task until its worker
     /// thread is idle.
     may_defer: bool,
-    /// By link. Created by the first poll.
+    /// By link. Created by the first poll after the link.
     read_wakers: Vec<Arc<ReadWaker>>,
     wakers: Vec<Waker>,
     events: Vec<Event>,
@@ -97,6 +97,10 @@ impl Future for Task {
             if is_stopped {
                 return Poll::Ready(());
             }
+            if task.read_wakers.len() < task.io.connections.len() {
+                task.read_ready_links(cx);
+                continue;
+            }
             if task.run_timer(cx, timeout) {
                 continue;
             }
@@ -115,10 +119,9 @@ impl Future for Task {
 
 impl Task {
     pub(crate) fn new(shared: Arc<Shared>, runtime: &Handle) -> Self {
-        let endpoints = shared.settings.endpoints.iter();
         Self {
             io: Io {
-                connections: endpoints.map(|_| Connection::Closed).collect(),
+                connections: Vec::new(),
                 input: vec![0; READ_BUFFER].into(),
             },
             timer: Box::pin(tokio::time::sleep_until(shared.epoch)),
@@ -147,17 +150,22 @@ impl Task {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Connect(link) => {
+            Event::Connect(link, address) => {
+                if self.io.connections.len() <= link {
+                    self.io
+                        .connections
+                        .resize_with(link + 1, || Connection::Closed);
+                }
                 let shared = Arc::clone(&self.shared);
                 self.io.connections[link] = Connection::Connecting(Box::pin(async move {
-                    connect(&shared.settings, &shared.settings.endpoints[link]).await
+                    connect(&shared.settings, &address).await
                 }));
                 if let Some(waker) = self.read_wakers.get(link) {
                     Arc::clone(waker).wake();
                 }
             }
             Event::Up(link) => {
-                let address = &self.shared.settings.endpoints[link].address;
+                let address = self.shared.lock().core.address(link);
                 tracing::debug!(%address, "connected");
                 self.shared.changed.notify_waiters();
             }
@@ -201,10 +209,10 @@ impl Task {
                 Connection::Connecting(attempt) => match attempt.as_mut().poll(cx) {
                     Poll::Pending => return,
                     Poll::Ready(Err(reason)) => self.disconnect(link, reason),
-                    Poll::Ready(Ok(stream)) => {
+                    Poll::Ready(Ok((stream, slot))) => {
                         self.io.connections[link] = Connection::Open(Socket::new(stream));
                         let now = self.shared.now();
-                        self.step(|state, _| state.core.connected(now, link));
+                        self.step(|state, _| state.core.connected(now, link, slot));
                     }
                 },
                 Connection::Open(socket) => match socket.poll_read(cx, &mut self.io.input) {
@@ -278,7 +286,8 @@ impl Task {
     }
 
     fn on_io_error(&mut self, link: usize, error: &std::io::Error) {
-        self.disconnect(link, io_error(&self.shared.settings.endpoints[link], error));
+        let address = self.shared.lock().core.address(link);
+        self.disconnect(link, io_error(&address, error));
     }
 
     fn disconnect(&mut self, link: usize, reason: LinkError) {

@@ -166,7 +166,8 @@ impl Core {
             .sent_on()
             .map(|_| why)
             .or_else(|| call.doubt.as_deref().cloned());
-        let was_redirected = call.attempt > 0 && self.route().is_some();
+        let was_redirected =
+            call.attempt > 0 && self.route().is_some() && self.unreachable_leader().is_none();
         if call.is_acquire() {
             let error = match doubt {
                 Some(why) => AcquireError::Indeterminate(why),

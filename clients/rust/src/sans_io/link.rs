@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ticketing_protocol::SLOT_UNKNOWN;
+use ticketing_protocol::extension::Topology;
+use ticketing_protocol::limits::VOTERS_MAX;
 
 use super::backoff::{Reconnect, jittered};
 use super::call::Stage;
@@ -15,7 +17,18 @@ use crate::limits::{OLD_LEADER_GRACE, PING_INTERVAL, RECONNECT_MAX, RECONNECT_MI
 /// The successive connections to one address.
 #[derive(Debug)]
 pub(super) struct Link {
+    pub(super) address: Arc<str>,
     pub(super) state: State,
+    /// The slot from the last successful handshake.
+    pub(super) slot: Option<u8>,
+    /// The last topology that this server sent.
+    pub(super) topology: Topology,
+    /// Whether another node has taken over this server's slot.
+    pub(super) is_replaced: bool,
+    /// False if other links do its job. A seed then redials slowly, and any other link closes.
+    pub(super) is_wanted: bool,
+    /// Whether the server owes a Pong, although no request may be outstanding.
+    pub(super) is_probed: bool,
     /// Every unanswered request by request id, even if its call has ended or moved on.
     pub(super) requests: IdMap<Request>,
     pub(super) ready_cancels: BTreeSet<CallId>,
@@ -31,11 +44,13 @@ pub(super) struct Link {
     pub(super) silent_since: Time,
     pub(super) backoff: Reconnect,
     pinged_at: Time,
-    problem: LinkError,
+    pub(super) problem: LinkError,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
+    /// A discovered link that is free for another address.
+    Unused,
     /// `urgent_at` replaces `retry_at` while acquires are pending.
     Down {
         retry_at: Time,
@@ -75,7 +90,13 @@ pub(super) enum Sent {
 impl Link {
     pub(super) fn new(address: &Arc<str>) -> Self {
         Self {
+            address: Arc::clone(address),
             state: State::Connecting,
+            slot: None,
+            topology: Topology::default(),
+            is_replaced: false,
+            is_wanted: true,
+            is_probed: false,
             requests: IdMap::default(),
             ready_cancels: BTreeSet::new(),
             is_control_due: false,
@@ -91,14 +112,23 @@ impl Link {
         }
     }
 
+    pub(super) fn serves(&self, slot: u8) -> bool {
+        self.slot == Some(slot) && !self.is_replaced
+    }
+
+    pub(super) fn awaits_reply(&self) -> bool {
+        self.is_probed || !self.requests.is_empty()
+    }
+
     pub(super) fn is_up(&self) -> bool {
         matches!(self.state, State::Up { .. })
     }
 }
 
 impl Core {
-    /// Reports that the handshake requested by [`Event::Connect`] succeeded.
-    pub fn connected(&mut self, now: Time, index: usize) {
+    /// Reports that the handshake requested by [`Event::Connect`] succeeded. `slot` is from the
+    /// server's hello.
+    pub fn connected(&mut self, now: Time, index: usize, slot: u8) {
         let address = self.address(index);
         let link = &mut self.links[index];
         if link.state != State::Connecting {
@@ -106,6 +136,7 @@ impl Core {
         }
         link.problem = LinkError::Connecting { address };
         link.state = State::Negotiating;
+        link.slot = (self.config.mode == Mode::Cluster && slot < VOTERS_MAX).then_some(slot);
         link.is_control_due = true;
         link.silent_since = now;
         if !self.is_extended() {
@@ -118,7 +149,7 @@ impl Core {
         let link = &mut self.links[index];
         let was_up = link.is_up();
         match link.state {
-            State::Down { .. } => return,
+            State::Unused | State::Down { .. } => return,
             State::Up { since } if now >= since + RECONNECT_MAX => link.backoff.reset(),
             _ => {}
         }
@@ -135,6 +166,7 @@ impl Core {
         };
         link.requests.clear();
         link.partial.clear();
+        link.is_probed = false;
         link.is_control_due = false;
         link.problem = reason.clone();
         self.stats.refused += u64::from(reason.is_refusal());
@@ -147,30 +179,46 @@ impl Core {
             }
         }
         self.events.push_back(Event::Down(index, reason));
+        self.discover(now);
     }
 
-    /// The status of each link.
+    /// The status of each configured link, and then of each discovered one.
     pub fn links(&self) -> Vec<LinkStatus> {
-        let status = |(index, link): (usize, &Link)| LinkStatus {
-            address: self.address(index),
-            slot: (self.config.mode == Mode::Cluster).then_some(index as u8),
-            is_leader: self.leader == Some(index),
+        let status = |link: &Link| LinkStatus {
+            address: Arc::clone(&link.address),
+            slot: link.slot,
+            is_leader: self.leader.is_some_and(|slot| link.serves(slot)),
             problem: (!link.is_up()).then(|| link.problem.clone()),
         };
-        self.links.iter().enumerate().map(status).collect()
+        self.links
+            .iter()
+            .filter(|link| link.state != State::Unused)
+            .map(status)
+            .collect()
+    }
+
+    /// The fencing domain of the server that takes requests now.
+    pub(crate) fn cluster_id(&self) -> Option<[u8; 16]> {
+        Some(self.links[self.route()?].topology.cluster_id)
     }
 
     /// The link that takes requests now. Using one link at a time batches writes and preserves
     /// their order (`docs/adr/0014-fewer-writes.md`).
     pub(crate) fn route(&self) -> Option<usize> {
         let others = (self.fallback..self.links.len()).chain(0..self.fallback);
-        let mut candidates = self.leader.into_iter().chain(others);
+        let mut candidates = self
+            .leader
+            .and_then(|slot| self.link_of(slot))
+            .into_iter()
+            .chain(others);
         candidates.find(|&index| self.links[index].is_up())
     }
 
     /// Whether every server rejects this client.
     pub(crate) fn is_refused(&self) -> bool {
-        self.links.iter().all(|link| link.problem.is_refusal())
+        self.links
+            .iter()
+            .all(|link| link.state == State::Unused || link.problem.is_refusal())
     }
 
     /// Why a request could not be sent.
@@ -179,15 +227,22 @@ impl Core {
             _ if self.is_closed() => LinkError::Closed {
                 address: self.address(0),
             },
-            Some(index) => LinkError::Stalled {
-                address: self.address(index),
-            },
-            None => self.links[self.leader.unwrap_or(0)].problem.clone(),
+            Some(index) => self
+                .unreachable_leader()
+                .unwrap_or_else(|| LinkError::Stalled {
+                    address: self.address(index),
+                }),
+            None => {
+                let leader = self
+                    .leader
+                    .and_then(|slot| self.links.iter().find(|it| it.serves(slot)));
+                leader.unwrap_or(&self.links[0]).problem.clone()
+            }
         }
     }
 
-    pub(super) fn address(&self, index: usize) -> Arc<str> {
-        Arc::clone(&self.config.addresses[index])
+    pub(crate) fn address(&self, index: usize) -> Arc<str> {
+        Arc::clone(&self.links[index].address)
     }
 
     pub(super) fn link_up(&mut self, now: Time, index: usize) {
@@ -199,16 +254,19 @@ impl Core {
         self.events.push_back(Event::Up(index));
     }
 
-    pub(super) fn link_timeout(&self, link: &Link) -> Time {
+    pub(super) fn link_timeout(&self, index: usize) -> Time {
+        let link = &self.links[index];
         let dead_at = || {
             link.silent_since
                 .saturating_add(self.config.silence_timeout)
         };
         match link.state {
-            State::Down { urgent_at, .. } if self.acquires > 0 => urgent_at,
+            State::Unused => NEVER,
+            _ if self.is_drained(index) => Time::ZERO,
+            State::Down { urgent_at, .. } if self.acquires > 0 && link.is_wanted => urgent_at,
             State::Down { retry_at, .. } => retry_at,
             State::Negotiating => dead_at(),
-            State::Up { .. } if self.is_extended() && !link.requests.is_empty() => {
+            State::Up { .. } if self.is_extended() && link.awaits_reply() => {
                 let quiet_since = link.sent_at.min(link.silent_since).max(link.pinged_at);
                 dead_at().min(quiet_since + PING_INTERVAL)
             }
@@ -217,42 +275,60 @@ impl Core {
     }
 
     pub(super) fn handle_link_timeout(&mut self, now: Time, index: usize) {
-        if now < self.link_timeout(&self.links[index]) {
+        if now < self.link_timeout(index) {
             return;
+        }
+        let address = self.address(index);
+        if self.is_drained(index) {
+            return self.disconnected(now, index, LinkError::Closed { address });
         }
         let link = &mut self.links[index];
         if let State::Down { .. } = link.state {
             link.state = State::Connecting;
-            self.events.push_back(Event::Connect(index));
-        } else if now.saturating_sub(link.silent_since) >= self.config.silence_timeout {
-            let address = self.address(index);
+            return self.events.push_back(Event::Connect(index, address));
+        }
+        let (since, silence) = (link.silent_since, now.saturating_sub(link.silent_since));
+        (link.is_control_due, link.pinged_at) = (true, now);
+        if silence >= 2 * PING_INTERVAL && !link.requests.is_empty() {
+            self.probe_idle_links(now, since);
+        }
+        if silence >= self.config.silence_timeout {
             self.disconnected(now, index, LinkError::Silent { address });
-        } else {
-            link.is_control_due = true;
-            link.pinged_at = now;
+        }
+    }
+
+    /// The cause of one link's silence, such as a NAT that forgot it, may affect the others. They
+    /// share its deadline, but get at least half the timeout to reply.
+    fn probe_idle_links(&mut self, now: Time, silent_since: Time) {
+        let since = silent_since.max(now.saturating_sub(self.config.silence_timeout / 2));
+        for link in self
+            .links
+            .iter_mut()
+            .filter(|it| it.is_up() && !it.awaits_reply())
+        {
+            (link.is_probed, link.is_control_due, link.pinged_at) = (true, true, now);
+            link.silent_since = link.silent_since.max(since);
         }
     }
 
     /// Handles the term and slot of a leader notice or a reply to Hello.
     pub(super) fn on_notice(&mut self, now: Time, from: usize, term: u64, slot: u8) {
         self.links[from].term = term;
+        self.discover(now);
         if term < self.term {
             return;
         }
-        let leader = if self.config.mode == Mode::Single {
-            from
-        } else {
+        if self.config.mode == Mode::Cluster {
             self.on_leader_hint(from, slot);
             if slot == SLOT_UNKNOWN {
                 // The election may fail, and there is no leader to resume at yet.
                 return;
             }
-            usize::from(slot)
-        };
+        }
         if term > self.term {
             self.term = term;
-            self.fallback = leader;
-            self.leave_old_leaders(now, leader);
+            self.fallback = self.link_of(slot).unwrap_or(from);
+            self.leave_old_leaders(now, from, slot);
         }
         self.notices += 1;
         for id in self.select(|call| matches!(call.stage, Stage::Paused { .. })) {
@@ -263,14 +339,22 @@ impl Core {
 
     /// Follows a server's opinion of the leader, unless the client has better information.
     pub(super) fn on_leader_hint(&mut self, from: usize, slot: u8) {
-        let hint = (slot != SLOT_UNKNOWN).then_some(usize::from(slot));
+        let hint = (slot != SLOT_UNKNOWN).then_some(slot);
         let is_current = hint.is_some() && self.links[from].term >= self.term;
-        if is_current || self.leader == Some(from) {
+        if is_current
+            || self
+                .leader
+                .is_some_and(|slot| self.links[from].serves(slot))
+        {
             self.leader = hint;
         }
     }
 
-    fn leave_old_leaders(&mut self, now: Time, leader: usize) {
+    fn leave_old_leaders(&mut self, now: Time, from: usize, slot: u8) {
+        let leads = |core: &Self, link: usize| match core.config.mode {
+            Mode::Single => link == from,
+            Mode::Cluster => core.links[link].serves(slot),
+        };
         for id in self.select(|_| true) {
             match self.calls[&id].stage {
                 Stage::ReadyOn(_) => self.set_stage(id, Stage::Ready),
@@ -278,7 +362,7 @@ impl Core {
                     link,
                     term,
                     lost_at: NEVER,
-                } if link != leader && term < self.term => {
+                } if !leads(self, link) && term < self.term => {
                     if self.may_repeat(id) {
                         self.call(id).pauses = 0;
                         self.lose_attempt(id, Unknown::LeaderChanged);
@@ -304,6 +388,13 @@ impl Core {
         if self.route().is_none() {
             // Servers that lost their state come back with lower terms.
             self.term = 0;
+            for link in self
+                .links
+                .iter_mut()
+                .filter(|it| it.state != State::Negotiating)
+            {
+                link.topology.addresses.clear();
+            }
         }
         while let Some(&id) = self.links[index].ready_cancels.first() {
             self.set_stage(id, Stage::Ready);

@@ -14,6 +14,7 @@ mod backoff;
 #[doc(hidden)]
 pub mod bug;
 mod call;
+mod discovery;
 mod id_map;
 mod link;
 mod receive;
@@ -28,6 +29,7 @@ use std::time::Duration;
 pub use ticketing_protocol::extension::ClientId;
 use ticketing_protocol::extension::Sequence;
 pub use ticketing_protocol::handshake::Mode;
+use ticketing_protocol::limits::VOTERS_MAX;
 
 use self::call::{Acquire, Call, Kind};
 pub(crate) use self::id_map::IdMap;
@@ -55,7 +57,7 @@ pub struct Config {
     pub name: String,
     /// Whether the addresses lead to one server or to a cluster.
     pub mode: Mode,
-    /// One address per link, at least one. In a cluster, a link's index is its node's slot.
+    /// The addresses of the first links, at least one. In a cluster, any of its nodes in any order.
     pub addresses: Vec<Arc<str>>,
     /// How a lost reply is handled.
     pub recovery: Recovery,
@@ -79,8 +81,9 @@ pub enum Recovery {
 /// An output of the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Connect and authenticate this link, then call [`Core::connected`] or [`Core::disconnected`].
-    Connect(usize),
+    /// Connect this link to the address and authenticate, then call [`Core::connected`] or
+    /// [`Core::disconnected`]. Discovery adds links beyond the configured ones.
+    Connect(usize, Arc<str>),
     /// The link is ready for requests.
     Up(usize),
     /// The link is down. Close its socket if that is still open.
@@ -111,6 +114,8 @@ pub struct QueuePosition {
 pub struct Grant {
     /// The fencing token.
     pub token: u64,
+    /// Identifies the fencing domain of the server that made the grant.
+    pub cluster_id: [u8; 16],
     /// The earliest time at which the lease can expire. It may have passed already.
     pub valid_until: Time,
     /// The number of the granted attempt, from 1.
@@ -132,8 +137,10 @@ pub struct Core {
     config: Config,
     lifecycle: Lifecycle,
     links: Vec<Link>,
-    /// The link of the presumed leader.
-    leader: Option<usize>,
+    /// The advertised address of each slot.
+    advertised: [Option<Arc<str>>; VOTERS_MAX as usize],
+    /// The slot of the presumed leader.
+    leader: Option<u8>,
     /// The highest term whose leader was announced.
     term: u64,
     /// Counts leader notices, to recognize a redirect that is older than the last one.
@@ -162,6 +169,7 @@ impl Core {
         Self {
             lifecycle: Lifecycle::Open,
             links: config.addresses.iter().map(Link::new).collect(),
+            advertised: Default::default(),
             leader: None,
             term: 0,
             notices: 0,
@@ -172,7 +180,10 @@ impl Core {
             ready_releases: BTreeSet::new(),
             last_id: 0,
             sweep_at: NEVER,
-            events: (0..config.addresses.len()).map(Event::Connect).collect(),
+            events: (0..)
+                .zip(&config.addresses)
+                .map(|(link, address)| Event::Connect(link, Arc::clone(address)))
+                .collect(),
             rng: fastrand::Rng::with_seed(config.seed),
             stats: Stats::default(),
             config,
@@ -279,7 +290,7 @@ impl Core {
 
     /// When to call [`handle_timeout`](Self::handle_timeout). The time may have passed already.
     pub fn next_timeout(&self) -> Option<Time> {
-        let links = self.links.iter().map(|link| self.link_timeout(link));
+        let links = (0..self.links.len()).map(|link| self.link_timeout(link));
         let next = links.fold(self.sweep_at.min(self.stop_at()), Time::min);
         (next != NEVER && !self.is_stopped()).then_some(next)
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ticketing_protocol::extension::{ExtReply, ParsedExtReply, VERSION, parse_ext_reply};
+use ticketing_protocol::limits::VOTERS_MAX;
 use ticketing_protocol::{ErrorCode, Reply, RequestKind, SLOT_UNKNOWN};
 
 use super::call::{Kind, Stage};
@@ -20,11 +21,15 @@ impl Core {
     /// Handles bytes that arrived on a link after its handshake. Ignored if the link is down.
     pub fn received(&mut self, now: Time, index: usize, bytes: &[u8]) {
         let link = &mut self.links[index];
-        if matches!(link.state, State::Down { .. } | State::Connecting) {
+        if matches!(
+            link.state,
+            State::Unused | State::Down { .. } | State::Connecting
+        ) {
             return;
         }
         self.stats.reads += 1;
         link.silent_since = now;
+        link.is_probed = false;
         let mut buffer = std::mem::take(&mut link.partial);
         buffer.extend_from_slice(bytes);
         match self.on_frames(now, index, &buffer) {
@@ -47,6 +52,14 @@ impl Core {
                     self.on_frame(now, index, reply)?;
                     at += consumed;
                 }
+                ParsedExtReply::Topology { topology, consumed } => {
+                    if self.config.mode == Mode::Single && !topology.addresses.is_empty() {
+                        return Err(Fault::Slot);
+                    }
+                    self.links[index].topology = *topology;
+                    self.discover(now);
+                    at += consumed;
+                }
                 ParsedExtReply::Incomplete { .. } => return Ok(at),
                 ParsedExtReply::Malformed(malformed) => return Err(malformed.into()),
             }
@@ -54,7 +67,7 @@ impl Core {
     }
 
     fn on_frame(&mut self, now: Time, index: usize, reply: ExtReply) -> Result<(), Fault> {
-        self.check_slot(reply)?;
+        self.check_slot(index, reply)?;
         if let Some(request_id) = reply.request_id() {
             return self.on_reply(now, index, request_id, reply);
         }
@@ -79,8 +92,12 @@ impl Core {
         Ok(())
     }
 
-    fn check_slot(&self, reply: ExtReply) -> Result<(), Fault> {
-        let (mode, voters) = (self.config.mode, self.links.len() as u8);
+    fn check_slot(&self, index: usize, reply: ExtReply) -> Result<(), Fault> {
+        let mode = self.config.mode;
+        let voters = match self.links[index].topology.addresses.len() {
+            0 => VOTERS_MAX,
+            count => count as u8,
+        };
         let is_valid = match reply {
             ExtReply::V3(reply) => reply.allowed_in(mode, voters),
             ExtReply::Hello { slot, .. } | ExtReply::Leader { slot, .. } => {
@@ -151,6 +168,7 @@ impl Core {
             let queued = Duration::from_micros(u64::from(queued_ms) * QUEUED_US_PER_MS);
             let grant = Grant {
                 token,
+                cluster_id: self.links[index].topology.cluster_id,
                 valid_until: valid_until + queued,
                 attempt: request.attempt,
                 position: None,
@@ -208,6 +226,17 @@ impl Core {
         );
         if is_redirect && route == Some(index) && self.config.mode == Mode::Cluster {
             self.fallback = (index + 1) % self.links.len();
+        }
+        if matches!(
+            reply,
+            Reply::Error {
+                code: ErrorCode::NoLeader,
+                ..
+            }
+        ) && request.notices == self.notices
+        {
+            // The presumed leader is not just out of this client's reach.
+            self.leader = self.leader.filter(|&slot| self.link_of(slot).is_some());
         }
         if let Reply::Moved { slot, .. } = reply {
             self.on_leader_hint(index, slot);

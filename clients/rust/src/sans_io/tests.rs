@@ -1,6 +1,7 @@
 //! Scripted scenarios without sockets or clocks.
 
 mod acquire;
+mod discovery;
 mod links;
 mod release;
 
@@ -47,7 +48,7 @@ impl Script {
     }
 
     fn connect(&mut self, link: usize, term: u64, slot: u8) {
-        self.core.connected(self.now, link);
+        self.core.connected(self.now, link, link as u8);
         assert!(matches!(self.sent(link)[..], [ExtRequest::Hello { .. }]));
         self.reply(
             link,

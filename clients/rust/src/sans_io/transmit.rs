@@ -29,7 +29,7 @@ impl Core {
     pub fn transmit(&mut self, now: Time, index: usize, out: &mut Vec<u8>) {
         let start = out.len();
         let link = &mut self.links[index];
-        if link.is_up() && link.requests.is_empty() {
+        if link.is_up() && !link.awaits_reply() {
             link.silent_since = now;
         }
         if std::mem::take(&mut link.is_control_due) {

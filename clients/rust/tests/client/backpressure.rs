@@ -137,8 +137,8 @@ async fn deadlines_and_limits_hold_while_stalled() {
     tokio::time::sleep_until(started + millis(2_950)).await;
     assert_eq!(client.stats().disconnected, 0);
     // The client must close the stalled connection and stop tracking the requests on it.
-    wait_stats(&client, "the stalled connection is closed", |stats| {
-        stats.disconnected == 1
+    wait_stats(&client, "both stalled connections are closed", |stats| {
+        stats.disconnected == 2
     })
     .await;
     tokio::time::resume();

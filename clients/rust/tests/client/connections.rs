@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ticketing_client::{
-    AcquireError, AcquireOptions, Client, ErrorCode, Fault, Fingerprint, InvalidArgument,
-    LinkError, Unknown,
+    AcquireError, AcquireOptions, Client, ErrorCode, Fault, InvalidArgument, LinkError, Unknown,
 };
-use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, encoded, grant_all};
+use ticketing_harness::fake::{Action, FakeServer, Handshake, encoded, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
@@ -198,34 +197,10 @@ async fn unexpected_hello_is_reported_in_detail() {
             "{error}"
         );
     }
-    // Connect to the wrong server: first to a cluster node as if it were a single server, then to a
-    // cluster with two addresses swapped.
+    // Connect to a cluster node as if it were a single server.
     let fake = FakeServer::start(Handshake::slot(0), grant_all()).await;
     let error = problem(&connect_without_waiting(fake.address)).await;
     assert!(matches!(error, LinkError::OtherServer { .. }), "{error}");
-    let swapped = [1, 0, 2].map(|slot| FakeServer::start(Handshake::slot(slot), grant_all()));
-    let mut fakes = Vec::new();
-    for fake in swapped {
-        fakes.push(fake.await);
-    }
-    let addresses = fakes.iter().map(|fake| fake.address.to_string());
-    let client = Client::cluster(addresses, Fingerprint::from(FINGERPRINT).to_string());
-    let client = client.connect().expect("valid config");
-    wait_stats(
-        &client,
-        "the client connects to one node and rejects the two whose addresses are swapped",
-        |stats| stats.links_up == 1 && stats.refused == 2,
-    )
-    .await;
-    // The remaining node is still usable.
-    drop(acquire(&client, "k").await.expect("acquired"));
-    let error = client.links()[0].problem.clone().expect("connection error");
-    assert!(
-        error
-            .to_string()
-            .contains("expected slot 0 of a cluster, found slot 1"),
-        "{error}"
-    );
 }
 
 #[tokio::test]
@@ -368,7 +343,7 @@ async fn invalid_reply_closes_the_connection() {
 
 #[tokio::test]
 async fn out_of_range_leader_slot_closes_the_connection() {
-    for slot in [3, 4, 5, 254] {
+    for slot in [5, 254] {
         let (fakes, client) = fake_cluster(|_, received| grant_all()(received)).await;
         fakes[1].send_reply(0, Reply::Leader { slot });
         wait_stats(&client, "a protocol error is counted", |stats| {

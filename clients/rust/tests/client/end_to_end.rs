@@ -228,7 +228,7 @@ async fn lock_survives_leader_failover() -> Result {
         .await
         .expect("acquired");
     assert_eq!(
-        client.domain().to_string(),
+        client.domain().expect("a cluster").to_string(),
         format!("cluster:{}", cluster.fingerprint_hex())
     );
     let leader = || client.links().iter().position(|link| link.is_leader);

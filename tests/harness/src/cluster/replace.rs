@@ -1,8 +1,10 @@
 //! Replaces a node with the same commands that an operator would run.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use super::{Cluster, Node, find_member, join_admins, prepend_config};
+use super::{
+    Cluster, Node, SMALL_SEGMENTS, extend_config, find_member, join_admins, prepend_config,
+};
 use crate::process::EXIT_REPLACED;
 use crate::{Result, Signal};
 
@@ -28,11 +30,36 @@ impl Cluster {
         let host = self.peer(slot).ip();
         let [peer, admin] =
             [16_225, 17_225].map(|base| SocketAddr::new(host, base + self.replacements));
+        self.add_node_at(slot, peer, admin)
+    }
+
+    /// Replaces the node in `slot` by one with the same ports on another loopback address.
+    pub fn replace_on(&mut self, slot: usize, host: IpAddr, admin_port: u16) -> Result {
+        let (peer, admin) = (
+            SocketAddr::new(host, self.peer(slot).port()),
+            SocketAddr::new(self.admin(slot).ip(), admin_port),
+        );
+        let replacement = self.add_node_at(slot, peer, admin)?;
+        extend_config(&replacement.node.dir, SMALL_SEGMENTS)?;
+        self.identity["client_addrs"][slot] =
+            SocketAddr::new(host, self.client_address(slot).port())
+                .to_string()
+                .into();
+        self.promote(replacement)
+    }
+
+    fn add_node_at(
+        &mut self,
+        slot: usize,
+        peer: SocketAddr,
+        admin: SocketAddr,
+    ) -> Result<Replacement> {
         let output = self.command(&[
             "cluster",
             "add-node",
             &format!("--dir={}", self.root().display()),
             &format!("--slot={slot}"),
+            &format!("--host={}", peer.ip()),
             &format!("--peer-port={}", peer.port()),
             &format!("--admin-port={}", admin.port()),
         ])?;

@@ -9,6 +9,7 @@ use ticketing_raftlog::raft::Role;
 use super::sim::{Event, LAST_REQUEST_US, Sim};
 use super::transport::{Owner, Packet};
 use crate::clients::{Behavior, Task, to_keys};
+use crate::host::host_at;
 use crate::messages::Request;
 use crate::plan::MS;
 
@@ -49,23 +50,30 @@ impl Sim {
         self.flush_client(client);
     }
 
-    pub fn deliver_to_client(&mut self, client: usize, slot: usize, packet: Packet) {
+    pub fn deliver_to_client(&mut self, client: usize, link: usize, packet: Packet) {
+        let slot = self
+            .host_of_link(client, link)
+            .map_or(0, |host| self.hosts[host].slot);
         let (now, core) = (
             self.clients[client].now(self.now_us()),
             &mut self.clients[client].core,
         );
         match packet {
-            Packet::Accepted => core.connected(now, slot),
-            Packet::Data(bytes) => core.received(now, slot, &bytes),
+            Packet::Accepted => core.connected(now, link, slot),
+            Packet::Data(bytes) => core.received(now, link, &bytes),
             _ => core.disconnected(
                 now,
-                slot,
+                link,
                 LinkError::ClosedByServer {
                     address: "node".into(),
                 },
             ),
         }
         self.flush_client(client);
+    }
+
+    fn host_of_link(&self, client: usize, link: usize) -> Option<usize> {
+        self.sockets[self.clients[client].sockets[link]? ^ 1].host
     }
 
     fn begin_task(&mut self, client: usize) {
@@ -142,10 +150,15 @@ impl Sim {
                 && self.leader() != Some(*host)
         };
         if self.scenario.is_some()
-            && let Some(deposed) = self.addresses.iter().position(is_deposed)
+            && let Some(deposed) = self.addresses.iter().copied().find(is_deposed)
         {
-            for slot in (0..self.plan.nodes).filter(|slot| *slot != deposed) {
-                self.deliver_to_client(client, slot, Packet::Reset);
+            for link in 0..self.clients[client].sockets.len() {
+                if self
+                    .host_of_link(client, link)
+                    .is_some_and(|host| host != deposed)
+                {
+                    self.deliver_to_client(client, link, Packet::Reset);
+                }
             }
         }
     }
@@ -207,21 +220,26 @@ impl Sim {
     }
 
     fn flush_client(&mut self, client: usize) {
-        for slot in 0..self.plan.nodes {
-            self.transmit(client, slot);
+        for link in 0..self.clients[client].sockets.len() {
+            self.transmit(client, link);
         }
         while let Some(event) = self.clients[client].core.poll_event() {
             self.trace(|| format!("client {client}: {event:?}"));
             match event {
-                sans_io::Event::Connect(slot) => {
-                    let socket =
-                        self.dial(None, Owner::Client { client, slot }, self.addresses[slot]);
+                sans_io::Event::Connect(link, address) => {
+                    let host = match address.parse::<usize>() {
+                        Ok(slot) => self.addresses[slot],
+                        Err(_) => host_at(&address.parse().expect("an advertised address")),
+                    };
+                    let sockets = &mut self.clients[client].sockets;
+                    sockets.resize(sockets.len().max(link + 1), None);
+                    let socket = self.dial(None, Owner::Client { client, link }, host);
                     self.sockets[socket ^ 1].client = client;
-                    self.clients[client].sockets[slot] = Some(socket);
+                    self.clients[client].sockets[link] = Some(socket);
                 }
                 sans_io::Event::Down(_, error @ LinkError::Protocol { .. }) => panic!("{error}"),
-                sans_io::Event::Down(slot, _) => {
-                    if let Some(socket) = self.clients[client].sockets[slot].take() {
+                sans_io::Event::Down(link, _) => {
+                    if let Some(socket) = self.clients[client].sockets[link].take() {
                         self.close(socket, true);
                     }
                 }
@@ -241,12 +259,12 @@ impl Sim {
     }
 
     /// Sends each frame as its own packet, so that the checkers can tell when a request arrives.
-    fn transmit(&mut self, client: usize, slot: usize) {
+    fn transmit(&mut self, client: usize, link: usize) {
         let (now_us, state, mut output) = (self.now_us(), &mut self.clients[client], Vec::new());
-        while state.core.wants_transmit(slot) {
-            state.core.transmit(state.now(now_us), slot, &mut output);
+        while state.core.wants_transmit(link) {
+            state.core.transmit(state.now(now_us), link, &mut output);
         }
-        while let Some(socket) = self.clients[client].sockets[slot]
+        while let Some(socket) = self.clients[client].sockets[link]
             && let Some((request, bytes)) = Request::parse(client, &output)
         {
             if let Some(request) = request {

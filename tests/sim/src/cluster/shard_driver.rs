@@ -197,11 +197,13 @@ impl Sim {
             .expect("a running process");
         let (output, state) = (process.shards[shard].output(id), &mut self.sockets[socket]);
         while let Some(unseen @ [_, ..]) = output.get(state.observed_bytes - state.sent_bytes..) {
-            let ParsedExtReply::Frame { reply, consumed } = parse_ext_reply(unseen) else {
-                panic!("node {host} sent a malformed reply");
+            let (reply, consumed) = match parse_ext_reply(unseen) {
+                ParsedExtReply::Frame { reply, consumed } => (Some(reply), consumed),
+                ParsedExtReply::Topology { consumed, .. } => (None, consumed),
+                _ => panic!("node {host} sent a malformed reply"),
             };
             state.observed_bytes += consumed;
-            if let Some((request, verdict)) = Verdict::of(reply) {
+            if let Some((request, verdict)) = reply.and_then(Verdict::of) {
                 let request = unique_id(state.client, request);
                 self.event_log.trace(now_us, || {
                     format!("node {host} replies to request {request}: {verdict:?}")

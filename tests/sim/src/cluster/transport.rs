@@ -41,7 +41,7 @@ pub enum Owner {
     Shard(usize, shard::ConnectionId),
     Client {
         client: usize,
-        slot: usize,
+        link: usize,
     },
     Closed,
 }
@@ -200,8 +200,8 @@ impl Sim {
             (Owner::Unconnected, Packet::Connect) => self.accept(socket),
             (Owner::Closed, Packet::Data(_)) => self.send(socket, Packet::Reset),
             (Owner::Closed | Owner::Unconnected, _) => self.sockets[socket].owner = Owner::Closed,
-            (Owner::Client { client, slot }, packet) => {
-                self.deliver_to_client(client, slot, packet)
+            (Owner::Client { client, link }, packet) => {
+                self.deliver_to_client(client, link, packet)
             }
             (_, packet) => {
                 self.sockets[socket].inbox.push_back(packet);

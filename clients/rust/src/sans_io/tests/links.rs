@@ -14,12 +14,35 @@ fn silence_counts_only_while_requests_are_outstanding() {
     s.core.received(s.now, 0, b"B\0");
     s.advance(millis(2_999));
     assert_eq!((s.events(), s.sent(0)), (vec![], vec![ExtRequest::Ping]));
+    assert_eq!(s.sent(1), [ExtRequest::Ping]);
+    s.reply(1, ExtReply::Pong);
     s.advance(millis(1));
     assert!(matches!(
         s.events()[..],
         [Event::Down(0, LinkError::Silent { .. })]
     ));
-    assert_eq!(s.expect_attempt(1).attempt, 2);
+    assert!(
+        matches!(s.sent(1)[..], [ExtRequest::Ping, ExtRequest::Acquire(it)] if it.attempt == 2)
+    );
+}
+
+#[test]
+fn idle_link_closes_with_a_silent_one_unless_it_answers_the_probe() {
+    for is_alive in [false, true] {
+        let mut s = Script::single();
+        s.advance(secs(60));
+        s.acquire(secs(10));
+        s.expect_attempt(0);
+        for tick in 1..=5 {
+            s.advance(millis(500));
+            assert_eq!(s.sent(1).len(), usize::from(tick > 1));
+            if is_alive && tick > 1 {
+                s.reply(1, ExtReply::Pong);
+            }
+        }
+        s.advance(millis(500));
+        assert_eq!(s.core.stats().links_up, usize::from(is_alive));
+    }
 }
 
 #[test]
@@ -45,7 +68,7 @@ fn unanswered_hello_closes_the_connection() {
     let mut s = Script::single();
     s.disconnect(0);
     s.advance(millis(100));
-    s.core.connected(s.now, 0);
+    s.core.connected(s.now, 0, SLOT_UNKNOWN);
     s.advance(secs(3));
     assert!(matches!(
         s.events().pop(),
@@ -63,7 +86,10 @@ fn redials_every_100_ms_only_while_acquires_are_pending() {
         }
         s.disconnect(0);
         s.advance(millis(100));
-        assert_eq!(s.events().contains(&Event::Connect(0)), round < 9);
+        assert_eq!(
+            s.events().contains(&Event::Connect(0, "node:1".into())),
+            round < 9
+        );
     }
 }
 
