@@ -66,6 +66,8 @@ pub const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 pub const LOCKS_LISTED_MAX: usize = 10_000;
 /// The most waiters that an admin query names per lock.
 pub const WAITERS_LISTED_MAX: usize = 10;
+/// The most holders that an admin query for one key names.
+pub const HOLDERS_LISTED_MAX: usize = 1_000;
 /// Closed connections per shard whose client name and address are kept for lock listings.
 pub const DEPARTED_CLIENTS_KEPT: usize = 8_192;
 /// How many recent leader changes, and lease expiries per shard, the dashboard keeps.

@@ -27,7 +27,10 @@ fn requests(bytes: &[u8]) {
                 if let Ok(request) = request {
                     let mut round_tripped = Vec::new();
                     request.encode(&mut round_tripped);
-                    assert_eq!(round_tripped, &rest[..consumed]);
+                    // An `m` frame with only default values has a shorter equivalent.
+                    if rest[0] != b'm' || round_tripped[0] == b'm' {
+                        assert_eq!(round_tripped, &rest[..consumed]);
+                    }
                 }
                 rest = &rest[consumed..];
             }

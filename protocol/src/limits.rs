@@ -86,9 +86,21 @@ pub const EXT_ACQUIRE_SET_FIXED_BYTES: usize = EXT_ACQUIRE_FIXED_BYTES + COUNT_B
 pub const CANCEL_FIXED_BYTES: usize = U64_BYTES + U64_BYTES;
 /// Size of a Queued body: request id, sequence number, waiters ahead.
 pub const QUEUED_BODY: usize = U64_BYTES + 16 + 4;
+/// The most permits of one key. A shared lock has no such limit.
+pub const PERMITS_MAX: u32 = u16::MAX as u32;
+/// Longest reason for a dismissal, in bytes.
+pub const REASON_MAX_BYTES: usize = 64;
+/// Fixed part of an acquire with modes, which adds the flags and the count.
+pub const MODES_ACQUIRE_FIXED_BYTES: usize = EXT_ACQUIRE_FIXED_BYTES + 1 + COUNT_BYTES;
+/// Maximum size of an acquire's modes.
+pub const MODES_MAX_BYTES: usize = 2 * SET_KEYS_MAX;
+/// Fixed part of a dismissing release: request id, token, key mask, reason length, count.
+pub const DISMISS_FIXED_BYTES: usize = RELEASE_FIXED_BYTES + 2 + 1 + COUNT_BYTES;
+/// Fixed part of a Dismissed body: request id, key index.
+pub const DISMISSED_FIXED_BYTES: usize = U64_BYTES + 1;
 /// Longest request frame on an extended connection, header included.
 pub const EXT_REQUEST_FRAME_MAX: usize =
-    HEADER_BYTES + EXT_ACQUIRE_SET_FIXED_BYTES + SET_RECORDS_MAX_BYTES;
+    HEADER_BYTES + DISMISS_FIXED_BYTES + REASON_MAX_BYTES + SET_RECORDS_MAX_BYTES;
 /// Longest Topology body: cluster id, config index, and the addresses of the sender and each slot.
 pub const TOPOLOGY_BODY_MAX: usize =
     16 + U64_BYTES + (1 + VOTERS_MAX as usize) * (2 + PEER_ADDRESS_MAX_BYTES);
@@ -128,6 +140,9 @@ const _: () = assert!(REPLY_LEADER_BODY <= REPLY_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_SET_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= RELEASE_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_BODY_MAX);
+// A dismissing release is the largest extension request.
+const _: () =
+    assert!(DISMISS_FIXED_BYTES + REASON_MAX_BYTES >= MODES_ACQUIRE_FIXED_BYTES + MODES_MAX_BYTES);
 // Extended connections also carry version 3 frames.
 const _: () = assert!(EXT_REQUEST_FRAME_MAX >= REQUEST_FRAME_MAX);
 const _: () = assert!(EXT_REPLY_FRAME_MAX >= REPLY_FRAME_MAX);

@@ -23,6 +23,16 @@ pub enum Bug {
     CommitsEarlierTermByCounting,
     /// The wait queue is LIFO.
     LifoQueue,
+    /// The holder rule considers only the new holder's limit.
+    IgnoresHoldersLimit,
+    /// An admissible acquire is granted although the key has waiters.
+    PassesBlockedHead,
+    /// The waiters after a blocked head stay queued when it times out or disconnects.
+    StallsAfterHeadLeaves,
+    /// A release dismisses waiters although its token is not current.
+    DismissesWithStaleToken,
+    /// A dismissal includes waiters that are not dismissible.
+    DismissesAllWaiters,
     /// A Grant is proposed for a waiter that has timed out.
     GrantsAfterTimedOut,
     /// A grant whose requester is gone is left to expire.

@@ -99,6 +99,7 @@ const REPLIES: &[(&str, OfShard)] = &[
     ("not_found", |s| &s.replies_not_found),
     ("timed_out", |s| &s.replies_timed_out),
     ("busy", |s| &s.replies_busy),
+    ("dismissed", |s| &s.replies_dismissed),
     ("indeterminate", |s| &s.replies_indeterminate),
     ("error", |s| &s.replies_error),
     ("moved", |s| &s.replies_moved),
@@ -113,6 +114,9 @@ const GAUGES: &[(&str, &str, OfShard)] = &[
         &s.unauthenticated
     }),
     ("locks_held", "Locks held", |s| &s.locks_held),
+    ("locks_shared", "Shared locks and permits held", |s| {
+        &s.locks_shared
+    }),
     ("waiting", "Requests in wait queues", |s| &s.waiting),
 ];
 

@@ -39,9 +39,13 @@ impl Shards {
         if let LockFilter::Hottest(limit) = wanted {
             all.truncate(*limit);
         }
-        let clients = all
-            .iter_mut()
-            .flat_map(|lock| lock.waiters.iter_mut().chain([&mut lock.holder]));
+        let clients = all.iter_mut().flat_map(|lock| {
+            let co_holders = lock.co_holders.iter_mut().map(|it| &mut it.holder);
+            lock.waiters
+                .iter_mut()
+                .chain([&mut lock.holder])
+                .chain(co_holders)
+        });
         self.identify(clients.flatten().collect(), within)?;
         Some(all)
     }

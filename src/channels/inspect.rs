@@ -46,13 +46,21 @@ pub enum LockFilter {
     Hottest(usize),
 }
 
-/// One lock as seen by the reporting node.
+/// One lock and its oldest holder, as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStatus {
     /// The lock's key.
     pub key: String,
     /// `held`, or the uncommitted transition: `granting`, `releasing` or `expiring`.
     pub state: String,
+    /// The holder's mode: `exclusive`, `shared` or `permits:N`.
+    pub mode: String,
+    /// The number of holders.
+    pub holders: u32,
+    /// Only if one key was requested: an entry without waiters for each further holder, oldest first, up
+    /// to [`crate::limits::HOLDERS_LISTED_MAX`] holders in total.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub co_holders: Vec<LockStatus>,
     /// The holder's fencing token.
     pub token: Option<u64>,
     /// Milliseconds held. An underestimate after a restart or a snapshot installation.

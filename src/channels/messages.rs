@@ -55,7 +55,11 @@ impl Routed<'_> {
     fn with_key<'a>(&self, key: &'a [u8]) -> Routed<'a> {
         let key = Cow::Borrowed(key);
         match self {
-            Self::Request(request) => Routed::Request(Request { key, ..*request }),
+            Self::Request(request) => Routed::Request(Request {
+                key,
+                dismissal: request.dismissal.clone(),
+                ..*request
+            }),
             Self::Disconnect(origin) => Routed::Disconnect(*origin),
             Self::Undelivered(grant) => Routed::Undelivered(*grant),
         }

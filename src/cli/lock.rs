@@ -66,6 +66,12 @@ pub(super) struct Args {
     /// Lease in seconds, counted from the grant, 1 to 250.
     #[arg(long, value_name = "S", default_value_t = LOCK_LEASE_S)]
     lease: u8,
+    /// Share the key with other holders, as far as their own modes allow.
+    #[arg(long, conflicts_with = "permits")]
+    shared: bool,
+    /// Take one of N permits, 1 to 65535. The default makes the lock exclusive.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    permits: u16,
     #[command(flatten)]
     servers: servers::Servers,
     /// The command and its arguments, after `--`.
@@ -110,6 +116,10 @@ async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Res
     let options = AcquireOptions::lease(lease)
         .wait(seconds(args.wait))
         .min_work(lease / 4);
+    let options = match args.shared {
+        true => options.shared(),
+        false => options.permits(args.permits.into()),
+    };
     let acquire = client.acquire(&*args.key, options);
     let ticket = tokio::select! {
         result = acquire => result.map_err(|error| not_acquired(&args.key, &error))?,

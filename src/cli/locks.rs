@@ -12,7 +12,7 @@ use crate::channels::inspect::{ClientStatus, LockStatus};
 pub(super) struct Args {
     #[command(flatten)]
     nodes: Nodes,
-    /// Show only this key, and name its first waiters.
+    /// Show only this key, and name its first holders and waiters.
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
     /// Maximum number of locks to show.
@@ -104,14 +104,32 @@ fn table(locks: &[LockStatus]) -> String {
             seconds(lock.held_ms),
             seconds(lock.lease_left_ms),
             lock.waiting,
-            client(lock.holder.as_ref())
+            holder(lock)
         );
     }
     text
 }
 
+fn holder(lock: &LockStatus) -> String {
+    let name = client(lock.holder.as_ref());
+    match lock.mode.as_str() {
+        "exclusive" => name,
+        mode => format!("{name} ({mode}, {} holding)", lock.holders),
+    }
+}
+
 fn queue(lock: &LockStatus) -> String {
     let mut text = String::new();
+    for (position, it) in (2..).zip(&lock.co_holders) {
+        text += &format!(
+            "holder {position} of {}: {}, {}, token {}, {:.1} s of its lease left\n",
+            lock.holders,
+            client(it.holder.as_ref()),
+            it.mode,
+            it.token.unwrap_or(0),
+            it.lease_left_ms as f64 / 1e3
+        );
+    }
     for (position, waiter) in (1..)
         .zip(&lock.waiters)
         .filter(|(_, waiter)| waiter.is_some())
@@ -152,6 +170,9 @@ mod tests {
         let lock = LockStatus {
             key: "seat/A-12".to_owned(),
             state: "held".to_owned(),
+            mode: "exclusive".to_owned(),
+            holders: 1,
+            co_holders: Vec::new(),
             token: Some(1_883_323_119_960_065),
             held_ms: 1_250,
             lease_ms: 30_000,

@@ -13,7 +13,7 @@ use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
 
 use super::Failure;
-use crate::locks::{Attempt, Command as LockCommand, Shape, held_locks};
+use crate::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
 use crate::tokens::{Noop, TokenOffsets};
 
 /// Inspect the log of a stopped or running node.
@@ -216,7 +216,7 @@ fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
                 Shape::Lock | Shape::SetMember => ("held", names([lock.key])),
             };
             if is_wanted(args, &keys) {
-                let token = &details(("token", lock.token), lock.attempt);
+                let token = &details(("token", lock.token), lock.attempt, &[lock.max_holders]);
                 print_line(args, meta.index.0, meta.term.0, what, &keys, token, None);
             }
         }
@@ -275,7 +275,7 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, token: Option<u64>, written_uni
         LockCommand::ReleaseSet { token, .. } => ("release-set", ("token", token)),
         LockCommand::ExpireSet { token, .. } => ("expire-set", ("token", token)),
     };
-    let mut details = details(detail, command.attempt());
+    let mut details = details(detail, command.attempt(), command.modes());
     if let (LockCommand::Grant { .. } | LockCommand::GrantSet { .. }, Some(token)) =
         (command, token)
     {
@@ -284,9 +284,14 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, token: Option<u64>, written_uni
     print_line(args, index, term, what, &keys, &details, at);
 }
 
-/// A line's named values: one number, then the owner if there is one.
-fn details((name, value): (&str, u64), attempt: Option<Attempt>) -> Vec<(&str, serde_json::Value)> {
+/// A line's named values: one number, then the modes and the owner, if any.
+fn details(
+    (name, value): (&'static str, u64),
+    attempt: Option<Attempt>,
+    modes: &[MaxHolders],
+) -> Vec<(&'static str, serde_json::Value)> {
     let mut details = vec![(name, json!(value))];
+    details.extend(mode_names(modes).map(|names| ("mode", json!(names))));
     if let Some(Attempt { owner, number }) = attempt {
         details.extend([
             ("owner", json!(owner.to_string())),
@@ -294,6 +299,12 @@ fn details((name, value): (&str, u64), attempt: Option<Attempt>) -> Vec<(&str, s
         ]);
     }
     details
+}
+
+/// The mode of each key, separated by commas. `None` if all are exclusive.
+fn mode_names(modes: &[MaxHolders]) -> Option<String> {
+    let is_shared = modes.iter().any(|mode| !mode.is_exclusive());
+    is_shared.then(|| Vec::from_iter(modes.iter().map(ToString::to_string)).join(","))
 }
 
 /// Formats a timestamp as RFC 3339 with milliseconds.

@@ -1,6 +1,6 @@
 //! Acquires of single keys, their resumption and cancellation (`docs/adr/0017-resuming.md`).
 
-use super::entry::{PendingGrant, Removal};
+use super::holder::{Holder, Removal, Stage};
 use super::limits::{
     FRESH_LEADER_MS, FRESH_LEADER_SHORTEN_MS, FRESH_LEADER_WAIT_S_MIN, GRANT_REPLY_MS,
     KEY_BYTES_MAX, LEASE_S_MAX, LEASE_S_MIN, TRY_REPLY_MS,
@@ -77,46 +77,53 @@ impl LockTable {
             (Some(lock), Some(attempt)) => self.supersede(lock, attempt, out),
             _ => Earlier::Nothing,
         };
-        // A lock that is being released can be granted right away only if no request is queued for
-        // it. A multi-key acquire from another shard may still be in the queue.
-        let immediate = found.is_none_or(|lock| {
-            let lock = self.locks.get(lock);
-            !try_once && lock.awaits_grant() && lock.waiters.is_empty()
-        });
+        let mut pending = Pending::new(origin, NIL, Phase::Queued);
+        (pending.try_once, pending.lease_s) = (try_once, lease_s);
+        (pending.attempt, pending.arrived_ms) = (waiter.attempt(), arrived_ms);
+        pending.max_holders = request.sharing.modes.0[0];
+        pending.dismissible = request.sharing.dismissible;
+        let immediate = found.is_none_or(|lock| self.is_immediate(lock, &pending));
         let refusal = match earlier {
             Earlier::Conflict => return self.reply(origin, LockReply::Stale, out),
             Earlier::Granting | Earlier::Holder(_) => None,
-            Earlier::Waiter(_) => try_once.then_some(Refusal::KeyHeld),
             // `locks_total` also applies to a key that is being released, because a new grant would
             // keep the key in the table.
-            Earlier::Nothing if immediate => {
-                (self.locks.len() >= self.limits.locks_total).then_some(Refusal::LocksPerShard)
-            }
-            Earlier::Nothing if try_once => Some(Refusal::KeyHeld),
+            _ if immediate => self.is_full().then_some(Refusal::LocksPerShard),
+            _ if try_once => Some(Refusal::KeyHeld),
+            Earlier::Waiter(_) => None,
             Earlier::Nothing => found.and_then(|lock| self.queue_limit(lock)),
         };
         if let Some(refusal) = refusal {
-            return self.reply(origin, LockReply::Busy(refusal), out);
+            self.reply(origin, LockReply::Busy(refusal), out);
+            if let (Some(lock), Earlier::Waiter(_)) = (found, earlier) {
+                self.settle(lock, out);
+            }
+            return;
         }
 
-        let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        let mut request = Pending::new(origin, lock, Phase::Queued);
-        (request.try_once, request.lease_s) = (try_once, lease_s);
-        (request.attempt, request.arrived_ms) = (waiter.attempt(), arrived_ms);
-        let request = self.requests.insert(request);
+        let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key));
+        pending.parent = lock;
+        let request = self.requests.insert(pending);
         if immediate {
-            self.mark_granting(request, timeout_ms);
-            return out.proposals.push(self.grant_command(lock, lease_s));
+            let holder = self.mark_granting(request, timeout_ms);
+            return out.proposals.push(self.grant_command(holder));
         }
         let sequence = self
             .queues
             .sequence(earlier.position().or(waiter.sequence()));
         let ahead = self.enqueue(request, sequence);
         self.waits.arm(&mut self.requests, request, timeout_ms);
-        if let Earlier::Holder(_) = earlier {
-            self.propose_removal(lock, Removal::Release, NIL, out);
-        } else if waiter.attempt().is_some() && sequence != FRONT {
+        if let Earlier::Holder(token) = earlier
+            && let Some(holder) = self.locks.by_token(lock, token)
+        {
+            return self.propose_removal(holder, Removal::Release, NIL, out);
+        }
+        if waiter.attempt().is_some() && sequence != FRONT {
             self.reply(origin, LockReply::Queued { sequence, ahead }, out);
+        }
+        // A resume can become the head of the queue.
+        if earlier != Earlier::Nothing || waiter.sequence().is_some() {
+            self.settle(lock, out);
         }
     }
 
@@ -135,21 +142,20 @@ impl LockTable {
         let Some(lock) = self.locks.find(key_hash, key) else {
             return Remaining::Nothing;
         };
-        self.dismiss(lock, owner, out);
-        let entry = self.locks.get(lock);
+        self.end_attempt(lock, owner, out);
         let is_first = |token| {
             self.sets
                 .keys_of(token)
                 .is_some_and(|keys| keys.first() == key)
         };
-        if set_in_flight || self.granting_to(lock, owner).is_some() {
-            Remaining::InFlight
-        } else if entry.held_by(owner).is_some() && (!entry.is_set_member || is_first(entry.token))
-        {
-            Remaining::Held(entry.token)
-        } else {
-            Remaining::Nothing
-        }
+        let remaining = match self.held_by(lock, owner) {
+            _ if set_in_flight || self.granting_to(lock, owner).is_some() => Remaining::InFlight,
+            Some(it) if !it.is_set_member || is_first(it.token) => Remaining::Held(it.token),
+            _ => Remaining::Nothing,
+        };
+        self.settle(lock, out);
+        self.flush_set_messages(out);
+        remaining
     }
 
     /// Whether the acquire's owner is waiting for its keys, or has a grant of them, applied or not.
@@ -164,7 +170,7 @@ impl LockTable {
         found.is_some_and(|lock| {
             self.queues.find(lock, attempt.owner).is_some()
                 || self.granting_to(lock, attempt.owner).is_some()
-                || self.locks.get(lock).held_by(attempt.owner).is_some()
+                || self.held_by(lock, attempt.owner).is_some()
         })
     }
 
@@ -221,55 +227,55 @@ impl LockTable {
         self.now_ms.saturating_sub(arrived_ms + 1) as u32
     }
 
-    /// Looks up the attempt's owner, and dismisses the request of a lower attempt.
+    /// Looks up the attempt's owner, and ends the request of a lower attempt.
     fn supersede(&mut self, lock: u32, attempt: Attempt, out: &mut Outputs) -> Earlier {
-        let (entry, owner) = (self.locks.get(lock), attempt.owner);
+        let owner = attempt.owner;
         let waiter = self
             .queues
             .find(lock, owner)
             .map(|id| self.requests.get(id));
-        let (granting, holder) = (self.granting_to(lock, owner), entry.held_by(owner));
-        let mut known = [waiter.and_then(|waiter| waiter.attempt), granting, holder]
-            .into_iter()
-            .flatten();
-        if !known.all(|known| attempt.supersedes(known))
-            || (holder.is_some() && entry.is_set_member)
+        let (granting, holder) = (self.granting_to(lock, owner), self.held_by(lock, owner));
+        let known = [
+            waiter.and_then(|it| it.attempt),
+            granting.and_then(|it| it.attempt),
+            holder.and_then(|it| it.attempt),
+        ];
+        if !known.into_iter().flatten().all(|it| attempt.supersedes(it))
+            || holder.is_some_and(|it| it.is_set_member)
         {
             return Earlier::Conflict;
         }
-        let earlier = match waiter {
-            _ if holder.is_some() && entry.removal == Removal::None => Earlier::Holder(entry.token),
-            _ if granting.is_some() => Earlier::Granting,
-            Some(waiter) => Earlier::Waiter(waiter.sequence),
-            None => return Earlier::Nothing,
+        let earlier = match (holder, granting, waiter) {
+            (Some(holder), ..) if holder.stage == Stage::Held => Earlier::Holder(holder.token),
+            (_, Some(_), _) => Earlier::Granting,
+            (.., Some(waiter)) => Earlier::Waiter(waiter.sequence),
+            _ => return Earlier::Nothing,
         };
-        self.dismiss(lock, owner, out);
+        self.end_attempt(lock, owner, out);
         earlier
     }
 
     /// Replies Stale to the owner's pending request. Its in-flight Grant is released once applied.
-    fn dismiss(&mut self, lock: u32, owner: Owner, out: &mut Outputs) {
-        let request = match self.locks.get(lock).grant {
-            PendingGrant::For(request) if self.granting_to(lock, owner).is_some() => Some(request),
-            _ => self.queues.find(lock, owner),
-        };
+    fn end_attempt(&mut self, lock: u32, owner: Owner, out: &mut Outputs) {
+        let granting = self.granting_to(lock, owner).map(|holder| holder.request);
+        let request = granting
+            .filter(|&id| id != NIL)
+            .or_else(|| self.queues.find(lock, owner));
         if let Some(request) = request {
             self.detach(request);
             self.reply_and_remove(request, LockReply::Stale, out);
         }
     }
 
-    fn granting_to(&self, lock: u32, owner: Owner) -> Option<Attempt> {
-        self.granting_attempt(lock)
-            .filter(|attempt| attempt.owner == owner)
+    fn granting_to(&self, lock: u32, owner: Owner) -> Option<&Holder> {
+        let id = self
+            .locks
+            .by_owner(lock, Some(owner), |it| it.stage == Stage::Granting)?;
+        Some(self.locks.holder(id))
     }
 
-    /// The attempt named by the lock's in-flight Grant.
-    pub(super) fn granting_attempt(&self, lock: u32) -> Option<Attempt> {
-        match self.locks.get(lock).grant {
-            PendingGrant::For(request) => self.requests.get(request).attempt,
-            PendingGrant::Abandoned => self.abandoned.get(&lock).copied(),
-            PendingGrant::None | PendingGrant::Reserved(_) => None,
-        }
+    pub(super) fn held_by(&self, lock: u32, owner: Owner) -> Option<&Holder> {
+        let id = self.locks.by_owner(lock, Some(owner), Holder::is_held)?;
+        Some(self.locks.holder(id))
     }
 }

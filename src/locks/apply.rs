@@ -1,16 +1,29 @@
 //! Applies committed commands to the table.
 
+use super::MaxHolders;
 use super::command::Command;
-use super::entry::{PendingGrant, Removal, lease_end_ms, lock_hash};
+use super::entry::lease_end_ms;
+use super::holder::{Holder, Removal, Stage};
+use super::holders::Counted;
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::owner::Attempt;
 use super::pending::Phase;
 use super::queues::FRONT;
 use super::refusal::Refusal;
 use super::table::{LockTable, Role};
-use super::types::{Applied, GrantRef, LockReply, Orphan, Outputs};
+use super::types::{Applied, GrantRef, LockReply, Outputs};
 use super::wheel::NIL;
 use crate::bug;
+
+/// The replicated state of one holder.
+#[derive(Clone, Copy)]
+pub(super) struct Hold {
+    pub(super) token: u64,
+    pub(super) lease_ms: u32,
+    pub(super) attempt: Option<Attempt>,
+    pub(super) max_holders: MaxHolders,
+    pub(super) is_set_member: bool,
+}
 
 impl LockTable {
     /// Applies a committed entry. Never fails. The table identifies every entry by its token, which
@@ -44,7 +57,18 @@ impl LockTable {
                 key,
                 lease_ms,
                 attempt,
-            } => self.apply_grant(entry_token, key_hash, key, (lease_ms, attempt), own, out),
+                max_holders,
+            } => {
+                let hold = Hold {
+                    token: entry_token,
+                    // An overlong lease would panic the timer wheel. Decoding rejects those too.
+                    lease_ms: lease_ms.min(LEASE_MS_MAX),
+                    attempt,
+                    max_holders,
+                    is_set_member: false,
+                };
+                self.apply_grant(key_hash, key, hold, own, out)
+            }
             Command::Release { key, token } => {
                 let removed = self.apply_removal(key_hash, key, token, Removal::Release, own, out);
                 if removed {
@@ -71,138 +95,113 @@ impl LockTable {
 
     fn apply_grant(
         &mut self,
-        entry_token: u64,
         key_hash: u64,
         key: &[u8],
-        (lease_ms, attempt): (u32, Option<Attempt>),
+        hold: Hold,
         own: bool,
         out: &mut Outputs,
     ) -> Applied {
-        let found = self.locks.find(key_hash, key);
-        let pending = match found {
-            Some(lock) if own => self.take_grant(lock),
-            _ => PendingGrant::None,
-        };
-        if own && pending == PendingGrant::None {
-            self.stats.unexpected += 1;
-        }
-        if let Some(lock) = found.filter(|&lock| self.locks.get(lock).is_held()) {
+        let lock = self.locks.find_or_insert(key_hash, key);
+        let proposed = own
+            .then(|| self.take_grant(lock, hold.attempt, hold.max_holders))
+            .flatten();
+        let Some(holder) = self.take_lock(lock, proposed, hold) else {
             self.stats.grants_rejected += 1;
-            if let PendingGrant::For(request) = pending {
-                self.requeue(request, out);
+            if let Some(holder) = proposed {
+                let request = std::mem::replace(&mut self.locks.holder_mut(holder).request, NIL);
+                self.locks.remove_holder(holder);
+                if request != NIL {
+                    self.requeue(lock, request, out);
+                }
             }
             self.settle(lock, out);
             return Applied::GrantRejected;
-        }
-
-        let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        // An overlong lease would panic the timer wheel. Decoding rejects those, but clamp anyway.
-        let lease_ms = lease_ms.min(LEASE_MS_MAX);
-        self.take_lock(lock, entry_token, lease_ms, attempt, false);
-        let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
-        self.leases.arm(&mut self.locks, lock, lease_end_ms);
+        };
+        let lease_end_ms = lease_end_ms(self.now_ms, hold.lease_ms);
+        self.leases.arm(&mut self.locks, holder, lease_end_ms);
         self.stats.grants += 1;
-        self.deliver_grant(lock, pending, out);
-        self.settle(lock, out);
-        Applied::Granted { token: entry_token }
+        // A Grant from another leader or from before a restart is kept, because a client may hold it.
+        if proposed.is_some() {
+            self.deliver_grant(holder, out);
+        }
+        Applied::Granted { token: hold.token }
     }
 
-    /// Marks the free `lock` as held with `token`.
+    /// Adds a holder to the applied state, unless that breaks the holder rule. `incoming` is the
+    /// holder that this table has set aside for it, with the same owner and limit.
     pub(super) fn take_lock(
         &mut self,
         lock: u32,
-        token: u64,
-        lease_ms: u32,
-        attempt: Option<Attempt>,
-        is_set_member: bool,
-    ) {
-        self.preserve(lock);
-        let granted_ms = self.now_ms.cast_signed();
-        let entry = self.locks.get_mut(lock);
-        entry.token = token;
-        entry.lease_ms = lease_ms;
-        entry.granted_ms = granted_ms;
-        entry.is_set_member = is_set_member;
-        entry.attempt = attempt;
-        self.stats.owned += u64::from(attempt.is_some());
-        let hash = lock_hash(entry);
+        incoming: Option<u32>,
+        hold: Hold,
+    ) -> Option<u32> {
+        if !self.locks.admits(lock, hold.max_holders, Counted::APPLIED) {
+            return None;
+        }
+        let id = incoming.unwrap_or_else(|| {
+            self.locks
+                .add_holder(lock, Stage::Granting, hold.attempt, hold.max_holders)
+        });
+        self.locks.set_token(id, hold.token);
+        let holder = self.locks.holder_mut(id);
+        (holder.lease_ms, holder.granted_ms) = (hold.lease_ms, self.now_ms.cast_signed());
+        (holder.attempt, holder.is_set_member) = (hold.attempt, hold.is_set_member);
+        holder.epoch = self.epoch;
+        let hash = self.locks.holder(id).hash(self.locks.key_of(id));
         self.state_sum = self.state_sum.wrapping_add(hash);
         self.stats.held += 1;
+        self.stats.owned += u64::from(hold.attempt.is_some());
+        self.stats.shared += u64::from(!hold.max_holders.is_exclusive());
+        Some(id)
     }
 
-    /// Marks the held `lock` as free.
-    pub(super) fn free_lock(&mut self, lock: u32) {
-        self.preserve(lock);
-        let entry = self.locks.get_mut(lock);
-        let hash = lock_hash(entry);
-        self.stats.owned -= u64::from(entry.attempt.take().is_some());
-        entry.token = 0;
-        entry.is_set_member = false;
-        self.state_sum = self.state_sum.wrapping_sub(hash);
-        self.leases.cancel(&mut self.locks, lock);
+    /// Removes a holder from the applied state. `own` says that its removal in flight did so.
+    pub(super) fn free_lock(&mut self, id: u32, own: bool, out: &mut Outputs) {
+        self.preserve(id);
+        self.leases.cancel(&mut self.locks, id);
+        self.reply_to_duplicates(id, LockReply::NotFound, out);
+        let holder = self.locks.holder(id);
+        self.state_sum = self
+            .state_sum
+            .wrapping_sub(holder.hash(self.locks.key_of(id)));
         self.stats.held -= 1;
+        self.stats.owned -= u64::from(holder.attempt.is_some());
+        self.stats.shared -= u64::from(!holder.max_holders.is_exclusive());
+        let lock = holder.lock;
+        match holder.stage {
+            // A key set tracks its removal in its own record.
+            Stage::Leaving(kind) if !own && !holder.is_set_member => {
+                self.locks.set_stage(id, Stage::Gone(kind))
+            }
+            _ => self.locks.remove_holder(id),
+        }
+        self.settle(lock, out);
     }
 
     /// Sends a new grant to its requester, or releases it if the requester has stopped waiting.
-    fn deliver_grant(&mut self, lock: u32, pending: PendingGrant, out: &mut Outputs) {
-        match pending {
-            // The Grant was proposed by another leader or before a restart. A client may hold it,
-            // so do not release it.
-            PendingGrant::None | PendingGrant::Reserved(_) => return,
-            PendingGrant::For(request) => {
-                self.waits.cancel(&mut self.requests, request);
-                if self.now_ms < self.requests.get(request).timer.deadline_ms() {
-                    let token = self.locks.get(lock).token;
-                    let grant = GrantRef {
-                        slot: Some(lock),
-                        token,
-                    };
-                    let queued_ms = self.requests.get(request).queued_ms;
-                    return self.reply_and_remove(
-                        request,
-                        LockReply::Acquired {
-                            token,
-                            grant,
-                            queued_ms,
-                        },
-                        out,
-                    );
-                }
-                // The grant came after the request's deadline, so fail the request instead of
-                // delivering it.
-                self.reply_and_remove(request, LockReply::Indeterminate, out);
-            }
-            PendingGrant::Abandoned => {}
-        }
-        self.stats.grants_abandoned += 1;
-        if bug::KeepsAbandonedGrants.injected() {
+    fn deliver_grant(&mut self, holder: u32, out: &mut Outputs) {
+        let Holder { request, token, .. } = *self.locks.holder(holder);
+        if request != NIL && self.now_ms < self.requests.get(request).timer.deadline_ms() {
+            let reply = LockReply::Acquired {
+                token,
+                grant: GrantRef {
+                    slot: Some(holder),
+                    token,
+                },
+                queued_ms: self.requests.get(request).queued_ms,
+            };
+            self.reply_for(holder, reply, out);
             return;
         }
-        if self.role == Role::Following {
-            // This node is no longer the leader, so request the new leader to release the
-            // undelivered grant.
-            return self.orphan(lock, out);
+        self.reply_for(holder, LockReply::Indeterminate, out);
+        if !bug::KeepsAbandonedGrants.injected() {
+            self.release_abandoned(holder, out);
         }
-        // Only one Release or Expire may be in flight per lock. If there already is one, leave this
-        // grant to expire.
-        if self.locks.get(lock).removal == Removal::None {
-            self.propose_removal(lock, Removal::Release, NIL, out);
-        }
-    }
-
-    /// Queues the undelivered grant of `lock` as an [`Orphan`], so that the new leader is requested
-    /// to release it.
-    pub(super) fn orphan(&mut self, lock: u32, out: &mut Outputs) {
-        let entry = self.locks.get(lock);
-        out.orphans.push(Orphan {
-            key: entry.key.clone(),
-            token: entry.token,
-        });
     }
 
     /// Returns a request whose Grant was rejected to the head of the queue, or fails it if it
     /// cannot wait.
-    fn requeue(&mut self, request: u32, out: &mut Outputs) {
+    fn requeue(&mut self, lock: u32, request: u32, out: &mut Outputs) {
         self.waits.cancel(&mut self.requests, request);
         let entry = self.requests.get(request);
         let timeout_ms =
@@ -214,7 +213,8 @@ impl LockTable {
         } else if self.now_ms >= timeout_ms {
             LockReply::TimedOut
         } else {
-            self.requests.get_mut(request).phase = Phase::Queued;
+            let entry = self.requests.get_mut(request);
+            (entry.phase, entry.parent) = (Phase::Queued, lock);
             self.enqueue(request, FRONT);
             return self.waits.arm(&mut self.requests, request, timeout_ms);
         };
@@ -235,95 +235,52 @@ impl LockTable {
             self.stats.unexpected += u64::from(own);
             return false;
         };
-        let releaser = if own {
-            self.take_removal(lock, kind, token)
-        } else {
-            NIL
-        };
-        let entry = self.locks.get(lock);
-        let any_token = bug::ExpireWithoutToken.injected() && kind == Removal::Expire;
-        let removed = entry.is_held() && (entry.token == token || any_token);
-        if removed {
-            self.free_lock(lock);
+        let proposed = own.then(|| self.take_removal(lock, kind, token)).flatten();
+        let mut holder = proposed.or_else(|| self.locks.by_token(lock, token));
+        if bug::ExpireWithoutToken.injected() && kind == Removal::Expire {
+            holder = holder.or(self.locks.held(lock).next());
         }
-        if releaser != NIL {
-            self.waits.cancel(&mut self.requests, releaser);
-            let reply = if removed {
-                LockReply::Released
-            } else {
-                LockReply::NotFound
-            };
-            self.reply_and_remove(releaser, reply, out);
+        let Some(holder) = holder else { return false };
+        let is_held = self.locks.holder(holder).is_held();
+        if is_held {
+            if proposed.is_some() {
+                self.reply_for(holder, LockReply::Released, out);
+            }
+            self.free_lock(holder, proposed.is_some(), out);
+        } else if proposed.is_some() {
+            self.reply_for(holder, LockReply::NotFound, out);
+            self.locks.remove_holder(holder);
+            self.settle(lock, out);
         }
-        if removed {
-            self.reply_to_duplicates(lock, out);
-        }
-        self.settle(lock, out);
-        removed
+        is_held
     }
 
-    /// Replies NotFound to the duplicate releases of a grant that was just removed.
-    pub(super) fn reply_to_duplicates(&mut self, lock: u32, out: &mut Outputs) {
-        while let Some(request) = self.locks.get(lock).duplicates.head() {
-            self.detach(request);
-            self.reply_and_remove(request, LockReply::NotFound, out);
-        }
+    /// Returns the holder of a Grant that is no longer in flight. The order of proposals does not
+    /// identify it, because a later one can be dropped before an earlier one commits.
+    pub(super) fn take_grant(
+        &mut self,
+        lock: u32,
+        attempt: Option<Attempt>,
+        max_holders: MaxHolders,
+    ) -> Option<u32> {
+        let holder = self.locks.by_owner(lock, attempt.map(|it| it.owner), |it| {
+            (it.stage, it.attempt, it.max_holders) == (Stage::Granting, attempt, max_holders)
+        });
+        self.count_outcome(holder)
     }
 
-    /// Clears and returns the lock's in-flight Grant.
-    pub(super) fn take_grant(&mut self, lock: u32) -> PendingGrant {
-        if self.reserved_for(lock).is_some() {
-            return PendingGrant::None;
-        }
-        let grant = std::mem::replace(&mut self.locks.get_mut(lock).grant, PendingGrant::None);
-        if grant == PendingGrant::Abandoned {
-            self.abandoned.remove(&lock);
-        }
-        if grant != PendingGrant::None {
-            self.stats.in_flight -= 1;
-        }
-        grant
+    /// Returns the holder of a Release or Expire that is no longer in flight.
+    pub(super) fn take_removal(&mut self, lock: u32, kind: Removal, token: u64) -> Option<u32> {
+        let stages = [Stage::Leaving(kind), Stage::Gone(kind)];
+        let holder = self.locks.by_token(lock, token);
+        self.count_outcome(holder.filter(|&id| stages.contains(&self.locks.holder(id).stage)))
     }
 
-    /// Clears the lock's in-flight Release or Expire. Returns the request waiting for it, or `NIL`.
-    pub(super) fn take_removal(&mut self, lock: u32, kind: Removal, token: u64) -> u32 {
-        let entry = self.locks.get_mut(lock);
-        if entry.removal != kind || entry.removal_token != token {
-            self.stats.unexpected += 1;
-            return NIL;
+    fn count_outcome(&mut self, holder: Option<u32>) -> Option<u32> {
+        match holder {
+            Some(_) => self.stats.in_flight -= 1,
+            None => self.stats.unexpected += 1,
         }
-        entry.removal = Removal::None;
-        self.stats.in_flight -= 1;
-        std::mem::replace(&mut entry.releaser, NIL)
-    }
-
-    /// Call after every change to a lock: proposes its next command, or deletes it if it is unused.
-    pub(super) fn settle(&mut self, lock: u32, out: &mut Outputs) {
-        let entry = self.locks.get(lock);
-        if entry.is_held() && entry.removal == Removal::None {
-            self.settle_held(lock, out);
-        } else if entry.awaits_grant()
-            && let Some(lease_s) = self.choose_next(lock, out)
-        {
-            out.proposals.push(self.grant_command(lock, lease_s));
-        }
-        if self.locks.get(lock).is_idle() {
-            self.locks.remove(lock);
-        }
-    }
-
-    /// After a leader change, a lock's pending Release or Expire may have had no effect, leaving it
-    /// held. Proposes the next queued release of the lock or, if none, re-arms its lease timer.
-    fn settle_held(&mut self, lock: u32, out: &mut Outputs) {
-        let entry = self.locks.get_mut(lock);
-        if let Some(request) = entry.duplicates.head() {
-            entry.duplicates.remove(&mut self.requests, request);
-            self.stats.duplicate_releases -= 1;
-            self.requests.get_mut(request).phase = Phase::Releasing;
-            self.propose_removal(lock, Removal::Release, request, out);
-        } else if !entry.is_set_member && !entry.lease_timer.is_armed() {
-            let lease_end_ms = entry.lease_timer.deadline_ms();
-            self.leases.arm(&mut self.locks, lock, lease_end_ms);
-        }
+        holder
     }
 }

@@ -4,8 +4,9 @@
 //! first (copy-on-write), so even a large table never pauses the shard
 //! (`docs/adr/0003-incremental-snapshots.md`).
 
+use super::apply::Hold;
 use super::commit_times::backdated_end_ms;
-use super::entry::{Lock, lease_end_ms};
+use super::entry::{Locks, lease_end_ms};
 use super::held::{HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, Shape};
 use super::keyset::KeySet;
 use super::limits::{LEASE_MS_MAX, SET_KEYS_MAX};
@@ -58,7 +59,7 @@ impl LockTable {
         self.capture = Some(Capture {
             at_ms,
             next: 0,
-            end: self.locks.index_bound(),
+            end: self.locks.holder_bound,
             changed: Vec::new(),
             taken: 0,
             sets_done: 0,
@@ -89,9 +90,9 @@ impl LockTable {
             locks += 1;
         }
         while scanned < max_locks && capture.next < capture.end {
-            let lock = self.locks.lookup(capture.next);
-            if let Some(lock) = lock.filter(|lock| lock.is_held() && lock.epoch != self.epoch) {
-                held(lock, capture.at_ms).encode(out);
+            let lock = self.locks.lookup_holder(capture.next);
+            if lock.is_some_and(|lock| lock.is_held() && lock.epoch != self.epoch) {
+                held(&self.locks, capture.next, capture.at_ms).encode(out);
                 locks += 1;
             }
             capture.next += 1;
@@ -122,38 +123,34 @@ impl LockTable {
 
     /// Adds a lock from a snapshot and counts its remaining lease from now.
     ///
-    /// Returns `false` if the key is already held, which means that the snapshot is invalid.
+    /// Returns `false` if the snapshot is invalid: the lock is a duplicate or breaks the holder rule.
     pub fn restore_lock(&mut self, now_ms: u64, key_hash: u64, held: &HeldLock<'_>) -> bool {
         let now_ms = self.observe(now_ms);
         if let Shape::Set(keys) = held.shape {
             return self.restore_set(held, keys);
         }
-        if self
-            .locks
-            .find(key_hash, held.key)
-            .is_some_and(|lock| self.locks.get(lock).is_held())
-        {
+        let lock = self.locks.find_or_insert(key_hash, held.key);
+        let hold = Hold {
+            token: held.token,
+            lease_ms: held.lease_ms,
+            attempt: held.attempt,
+            max_holders: held.max_holders,
+            is_set_member: held.shape == Shape::SetMember,
+        };
+        if self.locks.by_token(lock, held.token).is_some() {
             return false;
         }
-        let lock = self
-            .locks
-            .find(key_hash, held.key)
-            .unwrap_or_else(|| self.locks.insert(key_hash, held.key, self.epoch));
+        let Some(holder) = self.take_lock(lock, None, hold) else {
+            return false;
+        };
         // Pad the remaining lease for clock drift again, because this node's clock may run faster
         // than that of the node that wrote the snapshot.
         let whole_ms = lease_end_ms(now_ms, held.lease_ms);
         let end_ms = lease_end_ms(now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
-        self.take_lock(
-            lock,
-            held.token,
-            held.lease_ms,
-            held.attempt,
-            held.shape == Shape::SetMember,
-        );
-        let entry = self.locks.get_mut(lock);
+        let entry = self.locks.holder_mut(holder);
         entry.granted_ms -= (whole_ms - end_ms).cast_signed();
         if !entry.is_set_member {
-            self.leases.arm(&mut self.locks, lock, end_ms);
+            self.leases.arm(&mut self.locks, holder, end_ms);
         }
         true
     }
@@ -185,19 +182,13 @@ impl LockTable {
         }
     }
 
-    /// If a snapshot is being taken, saves the lock's current state for it (copy-on-write). Call
-    /// this before changing the lock's token, lease or deadline.
-    pub(super) fn preserve(&mut self, lock: u32) {
-        let Some(capture) = &mut self.capture else {
-            return;
-        };
-        let entry = self.locks.get_mut(lock);
-        if lock < capture.next || entry.epoch == self.epoch {
-            return;
-        }
-        entry.epoch = self.epoch;
-        if entry.is_held() {
-            held(entry, capture.at_ms).encode(&mut capture.changed);
+    /// Saves a holder for the snapshot in progress, if any. Call this before removing the holder.
+    pub(super) fn preserve(&mut self, holder: u32) {
+        if let Some(capture) = &mut self.capture
+            && holder >= capture.next
+            && self.locks.holder(holder).epoch != self.epoch
+        {
+            held(&self.locks, holder, capture.at_ms).encode(&mut capture.changed);
         }
     }
 }
@@ -227,7 +218,8 @@ impl Capture {
     }
 }
 
-fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
+fn held(locks: &Locks, holder: u32, at_ms: u64) -> HeldLock<'_> {
+    let lock = locks.holder(holder);
     let (shape, end_ms) = match lock.is_set_member {
         // A key in a key set has no lease timer of its own, so compute when its lease ends. That
         // value is only displayed in lock listings.
@@ -239,7 +231,8 @@ fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
     };
     let left_ms = end_ms.saturating_sub(at_ms);
     HeldLock {
-        key: &lock.key,
+        key: locks.key_of(holder),
+        max_holders: lock.max_holders,
         shape,
         token: lock.token,
         attempt: lock.attempt,

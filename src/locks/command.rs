@@ -6,22 +6,25 @@
 //! |---|---|---|
 //! | 0 | 1 | kind: 1 Grant, 2 Release, 3 Expire, 4 GrantSet, 5 ReleaseSet, 6 ExpireSet |
 //! | 1 | 1 | key length, 1 to 128; zero for key sets |
-//! | 2 | 2 | zero |
+//! | 2 | 2 | Grant: [`MaxHolders::others`]; GrantSet: 1 unless all keys are exclusive; else zero |
 //! | 4 | 4 | Grant, GrantSet: lease in milliseconds, 1 to 250,000; else zero |
 //! | 8 | 8 | non-zero token (absent in a Grant or GrantSet) |
 //! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]), then zeros up to a multiple of 8 |
 //!
 //! A Grant or GrantSet with an owner adds 128 to its kind. Its [`Attempt`] takes 28 bytes at offset
-//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4).
+//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4). In a
+//! GrantSet with 1 at offset 2, the keys are followed by [`MaxHolders::others`] (2) for each key.
 //!
 //! The encoding is canonical: each command has exactly one encoding. Key bytes are not checked
 //! for UTF-8 here; that is done before a key is accepted from a client.
 
 use thiserror::Error;
+use ticketing_protocol::limits::MODES_MAX_BYTES;
 
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::owner::{ATTEMPT_BYTES, Attempt, HAS_ATTEMPT};
+use super::{MaxHolders, Modes};
 
 pub use super::proposals::{Proposals, Unit, Units};
 
@@ -37,7 +40,7 @@ const TOKEN_BYTES: usize = 8;
 
 /// Longest payload of a command, in bytes.
 pub const COMMAND_BYTES_MAX: usize =
-    (HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX).next_multiple_of(8);
+    (HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES).next_multiple_of(8);
 const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
 
 /// A replicated change of lock state.
@@ -51,6 +54,8 @@ pub enum Command<'a> {
         lease_ms: u32,
         /// The extended acquire that the grant is for.
         attempt: Option<Attempt>,
+        /// The new holder's limit.
+        max_holders: MaxHolders,
     },
     /// Release `key`, only if `token` is the current one.
     Release {
@@ -74,6 +79,8 @@ pub enum Command<'a> {
         lease_ms: u32,
         /// The extended acquire that the grant is for.
         attempt: Option<Attempt>,
+        /// The new holder's limit on each key.
+        modes: Modes,
     },
     /// Release each key in `keys` that is currently held with `token`.
     ReleaseSet {
@@ -156,6 +163,24 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// The limit on each key of a grant. Empty for other commands.
+    pub fn modes(&self) -> &[MaxHolders] {
+        match self {
+            Command::Grant { max_holders, .. } => std::slice::from_ref(max_holders),
+            Command::GrantSet { keys, modes, .. } => &modes.0[..keys.len()],
+            _ => &[],
+        }
+    }
+
+    /// Returns the header's mode field, and the modes that follow the keys.
+    fn mode_fields(&self) -> (u16, &[MaxHolders]) {
+        match self.modes() {
+            [mode] => (mode.others(), &[]),
+            modes if modes.iter().all(|mode| mode.is_exclusive()) => (0, &[]),
+            modes => (1, modes),
+        }
+    }
+
     /// Returns `(kind, lease_ms, token)` as encoded.
     fn fields(&self) -> (u8, u32, Option<u64>) {
         match *self {
@@ -181,7 +206,8 @@ impl<'a> Command<'a> {
         let (_, _, token) = self.fields();
         let token_bytes = token.map_or(0, |_| TOKEN_BYTES);
         let attempt_bytes = self.attempt().map_or(0, |_| ATTEMPT_BYTES);
-        (HEADER_BYTES + token_bytes + attempt_bytes + self.tail().len()).next_multiple_of(8)
+        let tail_bytes = self.tail().len() + 2 * self.mode_fields().1.len();
+        (HEADER_BYTES + token_bytes + attempt_bytes + tail_bytes).next_multiple_of(8)
     }
 
     /// Appends the payload to `out`.
@@ -209,7 +235,9 @@ impl<'a> Command<'a> {
 
         let end = out.len() + self.encoded_len();
         let tag = kind | self.attempt().map_or(0, |_| HAS_ATTEMPT);
-        out.extend_from_slice(&[tag, key_len, 0, 0]);
+        let (mode, modes) = self.mode_fields();
+        let [mode_0, mode_1] = mode.to_le_bytes();
+        out.extend_from_slice(&[tag, key_len, mode_0, mode_1]);
         out.extend_from_slice(&lease_ms.to_le_bytes());
         if let Some(token) = token {
             out.extend_from_slice(&token.to_le_bytes());
@@ -218,6 +246,9 @@ impl<'a> Command<'a> {
             out.extend_from_slice(&attempt.to_bytes());
         }
         out.extend_from_slice(tail);
+        for mode in modes {
+            out.extend_from_slice(&mode.others().to_le_bytes());
+        }
         out.resize(end, 0);
     }
 
@@ -232,7 +263,8 @@ impl<'a> Command<'a> {
                 actual: payload.len(),
             });
         };
-        let [tag, key_len, zero_0, zero_1, lease @ ..] = *header;
+        let [tag, key_len, mode_0, mode_1, lease @ ..] = *header;
+        let mode = u16::from_le_bytes([mode_0, mode_1]);
         let kind = tag & !HAS_ATTEMPT;
         let lease_ms = u32::from_le_bytes(lease);
         let grants = matches!(kind, KIND_GRANT | KIND_GRANT_SET);
@@ -259,16 +291,21 @@ impl<'a> Command<'a> {
             }
             (None, key_len)
         };
-        let expected = (payload.len() - tail.len() + tail_len).next_multiple_of(8);
+        let modes_len = set
+            .filter(|_| grants && mode == 1)
+            .map_or(0, |keys| 2 * keys.len());
+        let expected = (payload.len() - tail.len() + tail_len + modes_len).next_multiple_of(8);
         if payload.len() != expected {
             return Err(CommandError::Length {
                 expected,
                 actual: payload.len(),
             });
         }
-        let (key, padding) = tail.split_at(tail_len);
+        let (key, rest) = tail.split_at(tail_len);
+        let (modes, padding) = rest.split_at(modes_len);
         let is_zero = |bytes: &[u8]| bytes.iter().all(|&byte| byte == 0);
-        if zero_0 != 0 || zero_1 != 0 || (is_set && key_len != 0) || !is_zero(padding) {
+        let is_mode_unused = mode != 0 && kind != KIND_GRANT && is_zero(modes);
+        if is_mode_unused || (is_set && key_len != 0) || !is_zero(padding) {
             return Err(CommandError::Padding);
         }
         if grants {
@@ -280,11 +317,18 @@ impl<'a> Command<'a> {
                     keys,
                     lease_ms,
                     attempt,
+                    modes: modes
+                        .as_chunks()
+                        .0
+                        .iter()
+                        .map(|others| MaxHolders::from_others(u16::from_le_bytes(*others)))
+                        .collect(),
                 },
                 None => Command::Grant {
                     key,
                     lease_ms,
                     attempt,
+                    max_holders: MaxHolders::from_others(mode),
                 },
             });
         }

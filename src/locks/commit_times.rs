@@ -90,7 +90,7 @@ impl CommitTimes {
 #[derive(Debug)]
 pub(super) struct Backdating {
     times: CommitTimes,
-    next_lock: u32,
+    next_holder: u32,
     /// The key sets up to this token are done.
     sets_done: u64,
 }
@@ -101,7 +101,7 @@ impl LockTable {
     pub fn backdate_leases(&mut self, times: CommitTimes) {
         self.backdating = Some(Backdating {
             times,
-            next_lock: 0,
+            next_holder: 0,
             sets_done: 0,
         });
         self.continue_backdating();
@@ -112,9 +112,9 @@ impl LockTable {
             return;
         };
         for _ in 0..ADVANCE_BUDGET {
-            if scan.next_lock < self.locks.index_bound() {
-                self.backdate_lock(scan.next_lock, &scan.times);
-                scan.next_lock += 1;
+            if scan.next_holder < self.locks.holder_bound {
+                self.backdate_holder(scan.next_holder, &scan.times);
+                scan.next_holder += 1;
             } else if let Some(set) = self.sets.held_between(scan.sets_done, u64::MAX) {
                 scan.sets_done = set.token;
                 if let Some(at_ms) = scan.times.of(set.token) {
@@ -127,16 +127,19 @@ impl LockTable {
         self.backdating = Some(scan);
     }
 
-    fn backdate_lock(&mut self, lock: u32, times: &CommitTimes) {
-        let held = self.locks.lookup(lock).filter(|entry| entry.is_held());
+    fn backdate_holder(&mut self, holder: u32, times: &CommitTimes) {
+        let held = self
+            .locks
+            .lookup_holder(holder)
+            .filter(|entry| entry.is_held());
         let Some(at_ms) = held.and_then(|entry| times.of(entry.token)) else {
             return;
         };
-        let entry = self.locks.get_mut(lock);
+        let entry = self.locks.holder_mut(holder);
         entry.granted_ms = entry.granted_ms.min(at_ms);
         if !entry.is_set_member {
             let end_ms = backdated_end_ms(at_ms, entry.lease_ms);
-            self.leases.hasten(&mut self.locks, lock, end_ms);
+            self.leases.hasten(&mut self.locks, holder, end_ms);
         }
     }
 }

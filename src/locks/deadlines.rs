@@ -1,6 +1,6 @@
 //! Request timeouts and lease expiry.
 
-use super::entry::Removal;
+use super::holder::Removal;
 use super::limits::ADVANCE_BUDGET;
 use super::pending::Phase;
 use super::table::{LockTable, Role};
@@ -15,6 +15,7 @@ impl LockTable {
     /// returns the current time.
     pub fn advance(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
+        self.continue_backlog(out);
         for _ in 0..ADVANCE_BUDGET {
             let Some(request) = self.waits.pop_due(&mut self.requests) else {
                 break;
@@ -34,10 +35,10 @@ impl LockTable {
             return;
         }
         for _ in 0..ADVANCE_BUDGET {
-            let Some(lock) = self.leases.pop_due(&mut self.locks) else {
+            let Some(holder) = self.leases.pop_due(&mut self.locks) else {
                 break;
             };
-            self.expire_lease(lock, out);
+            self.expire_lease(holder, out);
         }
         for _ in 0..ADVANCE_BUDGET {
             let Some(set) = self.sets.pop_due() else {
@@ -58,7 +59,8 @@ impl LockTable {
             .chain(self.sets.next_deadline_ms())
             .filter(|_| self.role == Role::Serving);
         let sets_ms = self.set_requests.next_deadline_ms();
-        let has_work = !self.set_messages.is_empty() || self.backdating.is_some();
+        let has_work =
+            !self.set_messages.is_empty() || self.backdating.is_some() || !self.backlog.is_empty();
         let at_once_ms = has_work.then_some(self.now_ms);
         waits_ms
             .into_iter()
@@ -73,19 +75,20 @@ impl LockTable {
             Phase::Queued => self.requests.get(request).timeout_reply(),
             Phase::Granting | Phase::Releasing | Phase::Duplicate => LockReply::Indeterminate,
         };
-        self.detach(request);
+        let queue = self.detach(request);
         self.reply_and_remove(request, reply, out);
+        if let Some(lock) = queue
+            && !bug::StallsAfterHeadLeaves.injected()
+        {
+            self.settle(lock, out);
+        }
     }
 
-    fn expire_lease(&mut self, lock: u32, out: &mut Outputs) {
-        let restarted_ms = self.ready_ms + u64::from(self.locks.get(lock).lease_ms);
+    fn expire_lease(&mut self, holder: u32, out: &mut Outputs) {
+        let restarted_ms = self.ready_ms + u64::from(self.locks.holder(holder).lease_ms);
         if bug::LeaseRestarted.injected() && self.now_ms < restarted_ms {
-            return self.leases.arm(&mut self.locks, lock, restarted_ms);
+            return self.leases.arm(&mut self.locks, holder, restarted_ms);
         }
-        // Only one Release or Expire may be in flight per lock. If one already is, it targets an
-        // older grant and will have no effect. `settle` then restarts this lease timer.
-        if self.locks.get(lock).removal == Removal::None {
-            self.propose_removal(lock, Removal::Expire, NIL, out);
-        }
+        self.propose_removal(holder, Removal::Expire, NIL, out);
     }
 }

@@ -1,119 +1,28 @@
 //! Per-key state and its storage.
 
 use slab::Slab;
-use xxhash_rust::xxh3::xxh3_128;
 
+use super::holder::Holder;
+use super::holders::HolderSet;
 use super::index::HashIndex;
-use super::limits::{KEY_BYTES_MAX, LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
-use super::owner::{ATTEMPT_BYTES, Attempt, Owner};
+use super::limits::{LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
 use super::pending::RequestQueue;
-use super::reservations::Reservation;
 use super::wheel::{NIL, TimerArena, TimerNode};
-use crate::bug;
 
 /// Bits to rotate a key's hash by before using it in the hash table. Keys on the same shard may
 /// have equal low or high hash bits, which would otherwise cause collisions.
 const INDEX_ROTATION: u32 = 20;
 
-/// A Release or Expire that is proposed but not yet applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Removal {
-    None,
-    Release,
-    Expire,
-}
-
-/// The next holder of a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PendingGrant {
-    None,
-    /// A Grant is in flight for this request.
-    For(u32),
-    /// A Grant is in flight, but its requester has disconnected or already has a reply.
-    Abandoned,
-    /// The key is reserved for a key set.
-    Reserved(Reservation),
-}
-
-/// One key's applied state, in-flight commands and wait queue.
+/// One key's holders and wait queue.
 #[derive(Debug)]
 pub(super) struct Lock {
     pub(super) key: Box<[u8]>,
     pub(super) key_hash: u64,
-    /// The holder's fencing token, or 0 if the lock is free.
-    pub(super) token: u64,
-    /// The holder, if it used an extended acquire.
-    pub(super) attempt: Option<Attempt>,
-    /// When the current lease began. Negative if that was before the process started.
-    pub(super) granted_ms: i64,
-    /// Fires at [`lease_end_ms`]. Disarmed while a Release or Expire is in flight.
-    pub(super) lease_timer: TimerNode,
-    pub(super) lease_ms: u32,
-    /// Whether the key is held as part of a key set. If so, the set has the lease timer, not this
-    /// lock.
-    pub(super) is_set_member: bool,
-    /// A snapshot sequence number. If it matches the snapshot being taken, that snapshot skips this
-    /// lock, which was already copied or was created after the snapshot began.
-    pub(super) epoch: u32,
-    pub(super) removal: Removal,
-    /// The fencing token named by the pending Release or Expire. It equals `token`, unless another
-    /// leader's entry has changed the holder since.
-    pub(super) removal_token: u64,
-    /// The release request to reply to once the pending Release is applied, or `NIL`.
-    pub(super) releaser: u32,
-    pub(super) grant: PendingGrant,
+    pub(super) holders: HolderSet,
+    /// The number of holders for which [`Holder::is_staying`] is true.
+    pub(super) staying: u32,
     /// The FIFO queue of acquires.
     pub(super) waiters: RequestQueue,
-    /// Duplicate releases that arrived while a Release or Expire was in flight.
-    pub(super) duplicates: RequestQueue,
-}
-
-impl Lock {
-    fn new(key: &[u8], key_hash: u64, epoch: u32) -> Self {
-        Self {
-            key: key.into(),
-            key_hash,
-            token: 0,
-            attempt: None,
-            granted_ms: 0,
-            lease_timer: TimerNode::idle(),
-            lease_ms: 0,
-            is_set_member: false,
-            epoch,
-            removal: Removal::None,
-            removal_token: 0,
-            releaser: NIL,
-            grant: PendingGrant::None,
-            waiters: RequestQueue::new(),
-            duplicates: RequestQueue::new(),
-        }
-    }
-
-    pub(super) fn is_held(&self) -> bool {
-        self.token != 0
-    }
-
-    /// The attempt with which `owner` holds the lock.
-    pub(super) fn held_by(&self, owner: Owner) -> Option<Attempt> {
-        self.attempt.filter(|attempt| attempt.owner == owner)
-    }
-
-    /// Whether a release of `token` frees the lock. The token of an owner's earlier attempt must not.
-    pub(super) fn is_released_by(&self, token: u64) -> bool {
-        (self.is_held() && self.token == token)
-            || (bug::ReleasesByOwner.injected() && self.attempt.is_some_and(Attempt::is_resume))
-    }
-
-    /// Whether the next waiter can be granted the lock: no other grant is pending, and the lock is
-    /// free or its release or expiry has been proposed.
-    pub(super) fn awaits_grant(&self) -> bool {
-        self.grant == PendingGrant::None && (!self.is_held() || self.removal != Removal::None)
-    }
-
-    /// Whether the lock is free with nothing in flight, which implies an empty wait queue.
-    pub(super) fn is_idle(&self) -> bool {
-        !self.is_held() && self.removal == Removal::None && self.grant == PendingGrant::None
-    }
 }
 
 /// The earliest time at which a lease may be expired, including the clock drift allowance and the
@@ -123,25 +32,14 @@ pub(super) fn lease_end_ms(granted_ms: u64, lease_ms: u32) -> u64 {
     granted_ms.saturating_add(stretched_ms + LEASE_GRACE_MS)
 }
 
-/// One held lock's contribution to the state hash.
-pub(super) fn lock_hash(lock: &Lock) -> u128 {
-    let (key, token, lease_ms) = (&lock.key, lock.token, lock.lease_ms);
-    const NUMBERS: usize = size_of::<u64>() + size_of::<u32>();
-    let mut bytes = [0; KEY_BYTES_MAX + NUMBERS + ATTEMPT_BYTES];
-    let mut end = key.len() + NUMBERS;
-    bytes[..key.len()].copy_from_slice(key);
-    bytes[key.len()..end - 4].copy_from_slice(&token.to_le_bytes());
-    bytes[end - 4..end].copy_from_slice(&lease_ms.to_le_bytes());
-    if let Some(attempt) = lock.attempt {
-        bytes[end..end + ATTEMPT_BYTES].copy_from_slice(&attempt.to_bytes());
-        end += ATTEMPT_BYTES;
-    }
-    xxh3_128(&bytes[..end])
-}
-
 /// All locks of a table, by index and by key.
 pub(super) struct Locks {
-    slab: Slab<Lock>,
+    pub(super) slab: Slab<Lock>,
+    pub(super) holders: Slab<Holder>,
+    /// One more than the highest holder index ever used.
+    pub(super) holder_bound: u32,
+    /// The staying holders beyond the first of each key.
+    pub(super) co_holders: usize,
     /// One more than the highest slab index ever used.
     index_bound: u32,
     index: HashIndex,
@@ -151,13 +49,17 @@ impl Locks {
     pub(super) fn with_capacity(capacity: usize) -> Self {
         Self {
             slab: Slab::with_capacity(capacity),
+            holders: Slab::with_capacity(capacity),
+            holder_bound: 0,
+            co_holders: 0,
             index_bound: 0,
             index: HashIndex::with_capacity(capacity),
         }
     }
 
+    /// The number of locks in use: one per key, and one more for each further holder.
     pub(super) fn len(&self) -> usize {
-        self.slab.len()
+        self.slab.len() + self.co_holders
     }
 
     pub(super) fn find(&self, key_hash: u64, key: &[u8]) -> Option<u32> {
@@ -168,15 +70,25 @@ impl Locks {
         self.index.find(index_hash(key_hash), same)
     }
 
+    pub(super) fn find_or_insert(&mut self, key_hash: u64, key: &[u8]) -> u32 {
+        self.find(key_hash, key)
+            .unwrap_or_else(|| self.insert(key_hash, key))
+    }
+
     /// An exclusive upper bound of the slab indexes.
     pub(super) fn index_bound(&self) -> u32 {
         self.index_bound
     }
 
-    /// Adds a lock for a new key. `epoch` identifies the latest snapshot, which must skip this lock
-    /// because the snapshot began before the lock existed.
-    pub(super) fn insert(&mut self, key_hash: u64, key: &[u8], epoch: u32) -> u32 {
-        let id = self.slab.insert(Lock::new(key, key_hash, epoch));
+    /// Adds a lock for a new key.
+    pub(super) fn insert(&mut self, key_hash: u64, key: &[u8]) -> u32 {
+        let id = self.slab.insert(Lock {
+            key: key.into(),
+            key_hash,
+            holders: HolderSet::EMPTY,
+            staying: 0,
+            waiters: RequestQueue::new(),
+        });
         assert!(id < NIL as usize, "lock index exceeds 32 bits");
         let id = id as u32;
         self.index_bound = self.index_bound.max(id + 1);
@@ -189,14 +101,7 @@ impl Locks {
 
     pub(super) fn remove(&mut self, id: u32) {
         let lock = self.slab.remove(id as usize);
-        assert!(
-            !lock.lease_timer.is_armed(),
-            "a lock was removed with its lease running"
-        );
-        assert!(
-            lock.duplicates.is_empty(),
-            "a lock was removed while duplicate releases were waiting on it"
-        );
+
         self.index.remove(index_hash(lock.key_hash), id);
     }
 
@@ -213,9 +118,21 @@ impl Locks {
         &mut self.slab[id as usize]
     }
 
-    /// Iterates in slab order, which is deterministic.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Lock> {
-        self.slab.iter().map(|(_, lock)| lock)
+    /// Like `holder`, for an `id` that may be stale or `NIL`.
+    pub(super) fn lookup_holder(&self, id: u32) -> Option<&Holder> {
+        self.holders.get(id as usize)
+    }
+
+    pub(super) fn holder(&self, id: u32) -> &Holder {
+        &self.holders[id as usize]
+    }
+
+    pub(super) fn holder_mut(&mut self, id: u32) -> &mut Holder {
+        &mut self.holders[id as usize]
+    }
+
+    pub(super) fn key_of(&self, holder: u32) -> &[u8] {
+        &self.get(self.holder(holder).lock).key
     }
 
     /// The index of every lock, ascending.
@@ -226,7 +143,7 @@ impl Locks {
 
 impl TimerArena for Locks {
     fn timer_mut(&mut self, id: u32) -> &mut TimerNode {
-        &mut self.slab[id as usize].lease_timer
+        &mut self.holder_mut(id).lease_timer
     }
 }
 
@@ -236,13 +153,14 @@ fn index_hash(key_hash: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{Lock, lease_end_ms};
+    use super::{Holder, Lock, lease_end_ms};
 
     #[test]
     fn a_lock_is_at_most_160_bytes() {
-        // Keep `Lock` small: a million locks, with their keys and hash table entries, must fit in
+        // Keep both small: a million locks, with their keys and hash table entries, must fit in
         // 300 MiB.
-        assert!(size_of::<Lock>() <= 160, "{}", size_of::<Lock>());
+        let bytes = size_of::<Lock>() + size_of::<Holder>();
+        assert!(bytes <= 160, "{bytes}");
     }
 
     #[test]

@@ -12,7 +12,8 @@
 //! | 17 | key length | the key; for a key set, length-prefixed keys (see [`KeySet`]) |
 //!
 //! A lock with an owner adds 128 to its shape. Its [`Attempt`] takes 28 bytes at offset 16, encoded
-//! as in a command.
+//! as in a command. A holder that is not exclusive adds 64, and [`MaxHolders::others`] takes 2 bytes
+//! before the key length. A key has one record per holder.
 //!
 //! Each member of a key set is written by the shard that owns it. The owner of the first key also
 //! writes a record for the set, which carries the lease.
@@ -22,6 +23,7 @@
 
 use thiserror::Error;
 
+use super::MaxHolders;
 use super::entry::lease_end_ms;
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
@@ -31,9 +33,12 @@ const HEADER_BYTES: usize = 16;
 const SHAPE_LOCK: u8 = 0;
 const SHAPE_SET_MEMBER: u8 = 1;
 const SHAPE_SET: u8 = 2;
+const HAS_MODE: u8 = 0x40;
+const MODE_BYTES: usize = 2;
 
 /// Longest encoding of one held lock, in bytes.
-pub const HELD_LOCK_BYTES_MAX: usize = HEADER_BYTES + ATTEMPT_BYTES + 1 + KEY_BYTES_MAX;
+pub const HELD_LOCK_BYTES_MAX: usize =
+    HEADER_BYTES + ATTEMPT_BYTES + MODE_BYTES + 1 + KEY_BYTES_MAX;
 /// Longest encoding of one held set, in bytes.
 pub const HELD_SET_BYTES_MAX: usize = HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX;
 
@@ -63,6 +68,8 @@ pub struct HeldLock<'a> {
     pub left_ms: u32,
     /// The holder, if it used an extended acquire.
     pub attempt: Option<Attempt>,
+    /// The holder's limit. Exclusive in the record of a key set, whose members carry the modes.
+    pub max_holders: MaxHolders,
 }
 
 /// An error from decoding a [`HeldLock`].
@@ -86,6 +93,9 @@ pub enum HeldLockError {
     /// The owner is truncated or has attempt number 0.
     #[error("held lock has an invalid owner")]
     Owner,
+    /// The mode is truncated, or is present where it must be omitted.
+    #[error("held lock has an invalid mode")]
+    Mode,
     /// The lease is too long.
     #[error("held lock has a lease of {0} ms, expected at most 250,000")]
     Lease(u32),
@@ -114,12 +124,17 @@ impl<'a> HeldLock<'a> {
             Shape::SetMember => SHAPE_SET_MEMBER,
             Shape::Set(_) => SHAPE_SET,
         };
+        let has_mode = !self.max_holders.is_exclusive();
+        let shape = if has_mode { shape | HAS_MODE } else { shape };
         // Store the lease in three bytes; even the maximum lease leaves the fourth byte zero.
         let [e0, e1, e2, _] = self.lease_ms.to_le_bytes();
         out.extend_from_slice(&[e0, e1, e2, shape | self.attempt.map_or(0, |_| HAS_ATTEMPT)]);
         out.extend_from_slice(&self.left_ms.to_le_bytes());
         if let Some(attempt) = self.attempt {
             out.extend_from_slice(&attempt.to_bytes());
+        }
+        if has_mode {
+            out.extend_from_slice(&self.max_holders.others().to_le_bytes());
         }
         match self.shape {
             Shape::Set(keys) => out.extend_from_slice(keys.as_bytes()),
@@ -140,8 +155,13 @@ impl<'a> HeldLock<'a> {
         };
         let [t0, t1, t2, t3, t4, t5, t6, t7, lease @ .., l0, l1, l2, l3] = *header;
         let [e0, e1, e2, tag] = lease;
-        let shape = tag & !HAS_ATTEMPT;
+        let shape = tag & !(HAS_ATTEMPT | HAS_MODE);
         let (attempt, rest) = Attempt::split(tag, rest).ok_or(HeldLockError::Owner)?;
+        let (others, rest) = match rest.split_first_chunk() {
+            _ if tag & HAS_MODE == 0 => (0, rest),
+            None | Some(([0, 0], _)) => return Err(HeldLockError::Mode),
+            Some((others, rest)) => (u16::from_le_bytes(*others), rest),
+        };
         let (shape, key, rest) = match shape {
             SHAPE_SET => {
                 let (keys, rest) = KeySet::split(rest).ok_or(HeldLockError::KeySet)?;
@@ -169,6 +189,7 @@ impl<'a> HeldLock<'a> {
             lease_ms: u32::from_le_bytes([e0, e1, e2, 0]),
             left_ms: u32::from_le_bytes([l0, l1, l2, l3]),
             attempt,
+            max_holders: MaxHolders::from_others(others),
         };
         lock.check()?;
         Ok((lock, rest))
@@ -180,6 +201,9 @@ impl<'a> HeldLock<'a> {
         } = *self;
         if !(1..=KEY_BYTES_MAX).contains(&self.key.len()) {
             return Err(HeldLockError::KeyLength(self.key.len()));
+        }
+        if matches!(self.shape, Shape::Set(_)) && !self.max_holders.is_exclusive() {
+            return Err(HeldLockError::Mode);
         }
         if self.token == 0 {
             return Err(HeldLockError::ZeroToken);

@@ -1,10 +1,9 @@
 //! How the lock table handles a loss of leadership, including its uncommitted proposals.
 
 use super::command::Command;
-use super::entry::{PendingGrant, Removal};
+use super::holder::{Removal, Stage};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs};
-use super::wheel::NIL;
 use crate::bug;
 
 /// The outcome of a proposal that this table will never apply.
@@ -59,20 +58,20 @@ impl LockTable {
                     false => self.reply_and_remove(waiter, LockReply::NotActive, out),
                 }
             }
-            let releaser = self.locks.get(lock).releaser;
-            if releaser != NIL && !planned {
-                self.detach(releaser);
-                self.reply_and_remove(releaser, LockReply::Indeterminate, out);
+        }
+        self.backlog.forget_dismissals();
+        for holder in 0..self.locks.holder_bound {
+            match self.locks.lookup_holder(holder).map(|it| it.stage) {
+                Some(Stage::Leaving(_)) if planned => {
+                    self.reply_to_duplicates(holder, LockReply::NotActive, out)
+                }
+                Some(Stage::Leaving(_) | Stage::Gone(_)) if !planned => {
+                    self.reply_for(holder, LockReply::Indeterminate, out);
+                    self.reply_to_duplicates(holder, LockReply::Indeterminate, out);
+                }
+                Some(Stage::Reserved { .. }) => self.drop_reservation(holder, out),
+                _ => {}
             }
-            while let Some(request) = self.locks.get(lock).duplicates.head() {
-                self.detach(request);
-                let reply = match planned {
-                    true => LockReply::NotActive,
-                    false => LockReply::Indeterminate,
-                };
-                self.reply_and_remove(request, reply, out);
-            }
-            self.drop_reservation(lock, out);
         }
         self.step_down_sets(planned, out);
         self.flush_set_messages(out);
@@ -80,8 +79,8 @@ impl LockTable {
 
     /// Reports that `command`, proposed by this table, will never be applied here.
     ///
-    /// `command` must be the oldest in-flight command of its kind for the key. If it is a Release
-    /// whose client cannot be redirected, the lock is reported as an [`super::Orphan`].
+    /// If it is a Release whose client cannot be redirected, the lock is reported as an
+    /// [`super::Orphan`].
     pub fn dropped(
         &mut self,
         now_ms: u64,
@@ -104,14 +103,16 @@ impl LockTable {
             return;
         };
         match command {
-            Command::Grant { .. } => match self.take_grant(lock) {
-                PendingGrant::For(request) => {
-                    self.waits.cancel(&mut self.requests, request);
-                    self.reply_and_remove(request, outcome.reply(), out);
+            Command::Grant {
+                attempt,
+                max_holders,
+                ..
+            } => {
+                if let Some(holder) = self.take_grant(lock, attempt, max_holders) {
+                    self.reply_for(holder, outcome.reply(), out);
+                    self.locks.remove_holder(holder);
                 }
-                PendingGrant::Abandoned => {}
-                PendingGrant::None | PendingGrant::Reserved(_) => self.stats.unexpected += 1,
-            },
+            }
             Command::Release { token, .. } => {
                 self.dropped_removal(lock, Removal::Release, token, outcome, out)
             }
@@ -134,20 +135,20 @@ impl LockTable {
         outcome: ProposalOutcome,
         out: &mut Outputs,
     ) {
-        let releaser = self.take_removal(lock, kind, token);
-        if releaser != NIL {
-            self.waits.cancel(&mut self.requests, releaser);
-            self.reply_and_remove(releaser, outcome.reply(), out);
-            if outcome == ProposalOutcome::Dropped {
-                // The client retries at the new leader, and must find its lock still held.
-                return;
-            }
+        let Some(holder) = self.take_removal(lock, kind, token) else {
+            return;
+        };
+        let replied = self.reply_for(holder, outcome.reply(), out);
+        self.reply_to_duplicates(holder, outcome.reply(), out);
+        if !self.locks.holder(holder).is_held() {
+            return self.locks.remove_holder(holder);
         }
-        let entry = self.locks.get(lock);
-        if kind == Removal::Release && entry.is_held() && entry.token == token {
-            // The client's Release was lost in the leader change, so request the new leader to
-            // release the lock.
-            self.orphan(lock, out);
+        self.locks.set_stage(holder, Stage::Held);
+        let lease_end_ms = self.locks.holder(holder).lease_timer.deadline_ms();
+        self.leases.arm(&mut self.locks, holder, lease_end_ms);
+        // A redirected client retries at the new leader, and must find its lock still held.
+        if kind == Removal::Release && !(replied && outcome == ProposalOutcome::Dropped) {
+            self.orphan(holder, out);
         }
     }
 }

@@ -93,9 +93,11 @@ pub struct TableLimits {
     pub waiters_total: usize,
     /// Maximum total bytes of keys in all pending key set requests. Further acquires get Busy.
     pub set_bytes_total: usize,
-    /// The maximum number of keys that are held or have a command in flight. Acquires of further
-    /// keys get Busy.
+    /// The maximum number of holders, including incoming ones. A key that is being released counts as
+    /// one. Further acquires get Busy.
     pub locks_total: usize,
+    /// How many waiters are granted, dismissed or disconnected before other work gets a turn. Not 0.
+    pub waiters_per_slice: usize,
     /// Maximum duplicate releases that may wait for a pending Release or Expire to commit. Further
     /// duplicates get Indeterminate, which is safe because a release can be retried.
     pub duplicate_releases: usize,
@@ -112,6 +114,7 @@ impl Default for TableLimits {
             waiters_total: 1 << 19,
             set_bytes_total: SET_BYTES_TOTAL_DEFAULT,
             locks_total: 1 << 21,
+            waiters_per_slice: WAITERS_PER_SLICE,
             duplicate_releases: 1 << 15,
             wait_margin_ms: WAIT_MARGIN_MS_DEFAULT,
             origin_seed: 0,
@@ -126,6 +129,7 @@ impl TableLimits {
             self.wait_margin_ms <= WAIT_MARGIN_MS_MAX,
             "wait_margin_ms is above WAIT_MARGIN_MS_MAX"
         );
+        assert!(self.waiters_per_slice > 0, "waiters_per_slice is 0");
         let counts = [
             self.waiters_per_key,
             self.waiters_total,

@@ -3,8 +3,8 @@
 //! The table is a deterministic state machine. The caller passes in the time and an output buffer.
 //!
 //! [`LockTable`] replies to requests and *proposes* commands for the replicated log. A command is
-//! *in flight* until it commits and is passed to [`LockTable::apply`]. Only then does the lock's
-//! holder change:
+//! *in flight* until it commits and is passed to [`LockTable::apply`]. Only then do the lock's
+//! holders change:
 //!
 //! ```
 //! use ticketing::locks::*;
@@ -32,7 +32,10 @@ mod capture;
 mod commit_times;
 mod deadlines;
 mod entry;
+mod handoff;
 mod held;
+mod holder;
+mod holders;
 mod index;
 mod keyset;
 mod leadership;
@@ -41,6 +44,7 @@ mod pending;
 mod proposals;
 mod queues;
 mod refusal;
+mod release;
 mod request;
 mod reservations;
 mod set_requests;
@@ -64,7 +68,8 @@ pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
 pub use proposals::{Proposals, Unit, Units};
 pub use refusal::Refusal;
 pub use request::{ConnectionId, Operation, Origin, Request, Scope};
-pub use reservations::{Reservation, SetMessage};
+pub use reservations::{Claim, Reservation, SetMessage};
 pub use stats::{LockState, LockView, TableStats};
 pub use table::LockTable;
+pub use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Reason, Sharing};
 pub use types::{Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, owner_of};

@@ -13,7 +13,7 @@ pub(super) const ATTEMPT_BYTES: usize = 16 + 8 + 4;
 pub(super) const HAS_ATTEMPT: u8 = 0x80;
 
 /// Identifies one acquire call of one client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner {
     /// The ID from the client's Hello.
     pub client: ClientId,

@@ -3,6 +3,7 @@
 use slab::Slab;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::MaxHolders;
 use super::index::HashIndex;
 use super::owner::{Attempt, Owner, Sequence};
 use super::queues::FRONT;
@@ -27,7 +28,8 @@ pub(super) enum Phase {
 pub(super) struct Pending {
     pub(super) origin: Origin,
     pub(super) timer: TimerNode,
-    pub(super) lock: u32,
+    /// The lock of a queued request. In any other phase, the holder.
+    pub(super) parent: u32,
     prev: u32,
     next: u32,
     pub(super) phase: Phase,
@@ -35,6 +37,8 @@ pub(super) struct Pending {
     pub(super) try_once: bool,
     /// The requested lease; 0 for a release.
     pub(super) lease_s: u8,
+    pub(super) max_holders: MaxHolders,
+    pub(super) dismissible: bool,
     pub(super) attempt: Option<Attempt>,
     /// The position in the wait queue.
     pub(super) sequence: Sequence,
@@ -44,16 +48,18 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(origin: Origin, lock: u32, phase: Phase) -> Self {
+    pub(super) fn new(origin: Origin, parent: u32, phase: Phase) -> Self {
         Self {
             origin,
             timer: TimerNode::idle(),
-            lock,
+            parent,
             prev: NIL,
             next: NIL,
             phase,
             try_once: false,
             lease_s: 0,
+            max_holders: MaxHolders::EXCLUSIVE,
+            dismissible: false,
             attempt: None,
             sequence: FRONT,
             arrived_ms: 0,

@@ -15,6 +15,9 @@ pub(super) const FRONT: Sequence = Sequence {
     arrival: 0,
 };
 
+/// A part of one wait queue, which stays valid while waiters come and go.
+pub(super) type Span = std::ops::Range<(u32, Sequence, u32)>;
+
 /// Indexes the waiters of all locks.
 pub(super) struct QueueIndex {
     /// The last sequence number issued.
@@ -46,6 +49,18 @@ impl QueueIndex {
 
     pub(super) fn find(&self, lock: u32, owner: Owner) -> Option<u32> {
         self.by_owner.get(&(lock, owner)).copied()
+    }
+
+    /// The positions that the lock's present waiters can have.
+    pub(super) fn span(&self, lock: u32) -> Span {
+        (lock, FRONT, 0)..(lock, self.last, NIL)
+    }
+
+    /// Returns the first waiter in `span`, and moves the start of `span` past it.
+    pub(super) fn next_in(&self, span: &mut Span) -> Option<u32> {
+        let &(lock, sequence, waiter) = self.by_sequence.range(span.clone()).next()?;
+        span.start = (lock, sequence, waiter + 1);
+        Some(waiter)
     }
 }
 
@@ -82,7 +97,7 @@ impl LockTable {
     pub(super) fn enqueue(&mut self, waiter: u32, sequence: Sequence) -> u32 {
         let request = self.requests.get_mut(waiter);
         request.sequence = sequence;
-        let (lock, index) = (request.lock, &mut self.queues);
+        let (lock, index) = (request.parent, &mut self.queues);
         if let Some(owner) = request.single_key_owner() {
             index.by_owner.insert((lock, owner), waiter);
         }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use super::keyset::KeySet;
 use super::owner::{Owner, Waiter};
 use super::reservations::Reservation;
+use super::{Dismissal, Sharing};
 
 /// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +22,10 @@ pub struct Request<'a> {
     pub scope: Scope,
     /// Applies to all keys in the scope, atomically.
     pub operation: Operation,
+    /// Only an extended acquire may differ from the default.
+    pub sharing: Sharing,
+    /// Only a release may have one. Boxed, because it is large and rare.
+    pub dismissal: Option<Box<Dismissal>>,
     /// Set by admission if the acquire exceeds its connection's load shedding window.
     pub is_excess: bool,
     /// Set by admission if a resume exceeds its credential's limit on outstanding acquires.
@@ -43,6 +48,8 @@ impl<'a> Request<'a> {
             key: key.into(),
             scope: Scope::Key,
             operation,
+            sharing: Sharing::default(),
+            dismissal: None,
             is_excess: false,
             is_over_quota: false,
         }

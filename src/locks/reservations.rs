@@ -3,14 +3,15 @@
 //! The *home shard*, which owns a set's first key, reserves the keys in order and then proposes one
 //! GrantSet (`docs/adr/0012-key-sets.md`).
 
-use super::entry::{PendingGrant, Removal};
-use super::owner::{Attempt, Sequence};
+use super::owner::{Attempt, Owner, Sequence};
 use super::pending::{Pending, Phase};
 use super::queues::FRONT;
 use super::refusal::Refusal;
 use super::request::Origin;
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs, key_hash};
+use super::wheel::NIL;
+use super::{MaxHolders, Reason};
 
 /// Identifies a multi-key acquire's claim on one of its keys, whether still queued or granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +23,19 @@ pub struct Reservation {
     pub set: u32,
     /// The key's index within the set.
     pub key_index: u8,
+}
+
+/// The terms on which a key set requests one of its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// Fail instead of queueing if the key is busy.
+    pub try_once: bool,
+    /// The set's attempt, if it has an owner.
+    pub attempt: Option<Attempt>,
+    /// The set's limit on this key.
+    pub max_holders: MaxHolders,
+    /// Whether a dismissal ends the wait.
+    pub dismissible: bool,
 }
 
 /// The result of trying to reserve a key.
@@ -43,13 +57,13 @@ pub enum SetMessage {
         reservation: Reservation,
         /// The lock's name.
         key: Box<[u8]>,
-        /// Fail instead of queueing if the key is busy.
-        try_once: bool,
-        /// The set's attempt, if it has an owner.
-        attempt: Option<Attempt>,
+        /// How to wait for the key and hold it.
+        claim: Claim,
     },
     /// To the shard that owns a key: cancel a reservation.
     Withdraw {
+        /// The set's owner, by which the key's holders are indexed.
+        owner: Option<Owner>,
         /// The reservation to cancel.
         reservation: Reservation,
         /// The lock's name.
@@ -63,6 +77,8 @@ pub enum SetMessage {
         key: Box<[u8]>,
         /// The fencing token to check.
         token: u64,
+        /// If the token is current, dismiss the key's waiters with this reason.
+        dismiss: Option<Reason>,
     },
     /// To the coordinating shard of a set that has an owner: the set has to wait for the key.
     Queued {
@@ -142,9 +158,8 @@ impl LockTable {
             SetMessage::Reserve {
                 reservation,
                 key,
-                try_once,
-                attempt,
-            } => match self.reserve(reservation, &key, try_once, attempt, None) {
+                claim,
+            } => match self.reserve(reservation, &key, claim, None, out) {
                 ReserveResult::Reserved => {
                     self.send_set_message(reservation.home, SetMessage::Reserved { reservation })
                 }
@@ -153,17 +168,23 @@ impl LockTable {
                     self.refuse_reservation(reservation, LockReply::Busy(refusal))
                 }
             },
-            SetMessage::Withdraw { reservation, key } => self.withdraw(reservation, &key, out),
+            SetMessage::Withdraw {
+                reservation,
+                key,
+                owner,
+            } => self.withdraw(reservation, owner, &key, out),
             SetMessage::Check {
                 reservation,
                 key,
                 token,
+                dismiss,
             } => {
                 let hash = key_hash(self.sharding.key_seed, &key);
-                let is_current = self.locks.find(hash, &key).is_some_and(|lock| {
-                    let lock = self.locks.get(lock);
-                    lock.is_held() && lock.token == token
-                });
+                let holder = self.locks.current(hash, &key, token);
+                if let (Some(holder), Some(reason)) = (holder, dismiss) {
+                    self.dismiss(holder, reason, out);
+                }
+                let is_current = holder.is_some();
                 self.send_set_message(
                     reservation.home,
                     SetMessage::Checked {
@@ -197,39 +218,40 @@ impl LockTable {
         &mut self,
         reservation: Reservation,
         key: &[u8],
-        try_once: bool,
-        attempt: Option<Attempt>,
+        claim: Claim,
         sequence: Option<Sequence>,
+        out: &mut Outputs,
     ) -> ReserveResult {
+        let Claim {
+            try_once, attempt, ..
+        } = claim;
+        let mut request = Pending::new(Origin::Reservation(reservation), NIL, Phase::Queued);
+        (request.attempt, request.try_once) = (attempt, try_once);
+        (request.max_holders, request.dismissible) = (claim.max_holders, claim.dismissible);
         let hash = key_hash(self.sharding.key_seed, key);
-        let Some(lock) = self.locks.find(hash, key) else {
-            if self.locks.len() >= self.limits.locks_total {
+        let found = self.locks.find(hash, key);
+        let Some(lock) = found.filter(|&lock| !self.is_immediate(lock, &request)) else {
+            if self.is_full() && found.is_none_or(|lock| self.locks.get(lock).staying > 0) {
                 return ReserveResult::Refused(Refusal::LocksPerShard);
             }
-            let lock = self.locks.insert(hash, key, self.epoch);
-            self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
+            let lock = found.unwrap_or_else(|| self.locks.insert(hash, key));
+            self.locks
+                .add_holder(lock, reservation.into(), attempt, claim.max_holders);
             return ReserveResult::Reserved;
         };
-        let entry = self.locks.get(lock);
         // A resumed set may always wait for the release of its own earlier grant.
         let follows_itself = sequence == Some(FRONT)
-            || (attempt.is_some_and(|attempt| entry.held_by(attempt.owner).is_some())
-                && entry.waiters.is_empty()
-                && entry.grant == PendingGrant::None);
+            || (self.follows_itself(lock, &request) && self.locks.get(lock).waiters.is_empty());
         if try_once && !follows_itself {
             return ReserveResult::Refused(Refusal::KeyHeld);
         }
-        if entry.waiters.is_empty() && self.can_reserve(lock, reservation) {
-            self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
-            return ReserveResult::Reserved;
-        }
+
         if let Some(refusal) = self.queue_limit(lock)
             && !follows_itself
         {
             return ReserveResult::Refused(refusal);
         }
-        let mut request = Pending::new(Origin::Reservation(reservation), lock, Phase::Queued);
-        request.attempt = attempt;
+        request.parent = lock;
         let (request, sequence) = (
             self.requests.insert(request),
             self.queues.sequence(sequence),
@@ -238,32 +260,20 @@ impl LockTable {
         if attempt.is_some() && !try_once {
             self.send_set_message(reservation.home, SetMessage::Queued { reservation, ahead });
         }
+        // A resume can become the head of the queue.
+        self.settle(lock, out);
         ReserveResult::Queued
-    }
-
-    /// Whether a multi-key acquire may reserve this key now.
-    ///
-    /// While the key's Release or Expire is uncommitted, only requests coordinated by this shard
-    /// qualify. A GrantSet from another shard could enter the log before the key is freed.
-    fn can_reserve(&self, lock: u32, reservation: Reservation) -> bool {
-        let entry = self.locks.get(lock);
-        let is_own = reservation.home == self.sharding.shard;
-        entry.awaits_grant() && (entry.removal == Removal::None || is_own)
-    }
-
-    /// If the key is available, reserves it for the multi-key acquire at the head of its queue.
-    pub(super) fn reserve_if_free(&mut self, lock: u32, waiter: u32, reservation: Reservation) {
-        if self.can_reserve(lock, reservation) {
-            self.dequeue(lock, waiter);
-            self.remove_request(waiter);
-            self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
-            self.send_set_message(reservation.home, SetMessage::Reserved { reservation });
-        }
     }
 
     /// Cancels a key set's claim on `key`, whether the claim is unprocessed, queued or already
     /// granted.
-    pub(super) fn withdraw(&mut self, reservation: Reservation, key: &[u8], out: &mut Outputs) {
+    pub(super) fn withdraw(
+        &mut self,
+        reservation: Reservation,
+        owner: Option<Owner>,
+        key: &[u8],
+        out: &mut Outputs,
+    ) {
         if !self.deferred.is_empty() {
             let of = |message: &SetMessage| matches!(message, SetMessage::Reserve { reservation: of, .. } if *of == reservation);
             self.deferred.retain(|message| !of(message));
@@ -272,8 +282,11 @@ impl LockTable {
         let Some(lock) = self.locks.find(hash, key) else {
             return;
         };
-        if self.reserved_for(lock) == Some(reservation) {
-            self.locks.get_mut(lock).grant = PendingGrant::None;
+        if let Some(holder) = self
+            .locks
+            .by_owner(lock, owner, |it| it.reservation() == Some(reservation))
+        {
+            self.locks.remove_holder(holder);
         } else if let Some(request) = self.requests.find(&Origin::Reservation(reservation)) {
             self.detach(request);
             self.remove_request(request);
@@ -283,25 +296,25 @@ impl LockTable {
         self.settle(lock, out);
     }
 
-    /// Returns which multi-key acquire has reserved `lock`, if any.
-    pub(super) fn reserved_for(&self, lock: u32) -> Option<Reservation> {
-        match self.locks.get(lock).grant {
-            PendingGrant::Reserved(reservation) => Some(reservation),
-            PendingGrant::None | PendingGrant::For(_) | PendingGrant::Abandoned => None,
-        }
+    /// The holder that reserves `lock` for the key set of `attempt`, or for an earlier attempt.
+    pub(super) fn reserved_for(&self, lock: u32, attempt: Option<Attempt>) -> Option<u32> {
+        self.locks.by_owner(lock, attempt.map(|it| it.owner), |it| {
+            it.reservation().is_some()
+        })
     }
 
     /// On step-down, frees a key that a multi-key acquire has reserved.
     ///
     /// If the acquire's GrantSet is in flight, its first key stays reserved. That reservation is
     /// needed to find the request if the GrantSet commits.
-    pub(super) fn drop_reservation(&mut self, lock: u32, out: &mut Outputs) {
-        let Some(reservation) = self.reserved_for(lock) else {
+    pub(super) fn drop_reservation(&mut self, holder: u32, out: &mut Outputs) {
+        let entry = self.locks.holder(holder);
+        let (lock, Some(reservation)) = (entry.lock, entry.reservation()) else {
             return;
         };
         let is_first = reservation.home == self.sharding.shard && reservation.key_index == 0;
         if !(is_first && self.set_requests.is_in_flight(reservation.set)) {
-            self.locks.get_mut(lock).grant = PendingGrant::None;
+            self.locks.remove_holder(holder);
             self.settle(lock, out);
         }
     }

@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 
 use slab::Slab;
 
+use super::MaxHolders;
+use super::apply::Hold;
 use super::command::Command;
 use super::commit_times::backdated_end_ms;
-use super::entry::{Removal, lease_end_ms};
+use super::entry::lease_end_ms;
 use super::held::{HeldLock, Shape};
+use super::holder::{Removal, Stage};
 use super::keyset::KeySet;
 use super::leadership::ProposalOutcome;
 use super::limits::LEASE_MS_MAX;
-use super::owner::Attempt;
 use super::reservations::SetMessage;
 use super::table::{LockTable, Role};
 use super::types::{Applied, Orphan, Outputs};
@@ -23,7 +25,7 @@ pub(super) struct HeldSet {
     pub(super) token: u64,
     lease_ms: u32,
     /// The ReleaseSet or ExpireSet that this table has proposed but not yet applied.
-    removal: Removal,
+    removal: Option<Removal>,
     /// The release request to reply to once `removal` is applied. Duplicate releases wait in
     /// `duplicates`.
     releaser: Option<u32>,
@@ -48,8 +50,9 @@ impl HeldSet {
             key: keys.first(),
             shape: Shape::Set(keys),
             token: self.token,
-            // The members' records carry the owner.
+            // The members' records carry the owner and the modes.
             attempt: None,
+            max_holders: MaxHolders::EXCLUSIVE,
             lease_ms: self.lease_ms,
             // The remaining time cannot exceed the full lease, so it fits in 32 bits.
             left_ms: left_ms.min(lease_end_ms(0, self.lease_ms)) as u32,
@@ -111,8 +114,7 @@ impl HeldSets {
 
     /// Whether the set is held and has no ReleaseSet or ExpireSet in flight.
     pub(super) fn is_releasable(&self, token: u64) -> bool {
-        self.get(token)
-            .is_some_and(|set| set.removal == Removal::None)
+        self.get(token).is_some_and(|set| set.removal.is_none())
     }
 
     /// Makes release request `number` wait for the in-flight ReleaseSet or ExpireSet.
@@ -142,7 +144,7 @@ impl HeldSets {
         let id = self.sets.0.insert(HeldSet {
             token,
             lease_ms,
-            removal: Removal::None,
+            removal: None,
             releaser: None,
             duplicates: Vec::new(),
             is_removed: false,
@@ -174,7 +176,7 @@ impl HeldSets {
     /// Deletes the set if it is no longer held and has no ReleaseSet or ExpireSet in flight.
     fn settle(&mut self, id: u32) {
         let set = &self.sets.0[id as usize];
-        if !set.is_removed || set.removal != Removal::None {
+        if !set.is_removed || set.removal.is_some() {
             return;
         }
         self.leases.cancel(&mut self.sets, id);
@@ -203,14 +205,30 @@ impl LockTable {
             .filter_map(|key| Some((sharding.hash_if_owned(key)?, key)));
         let applied = match command {
             Command::GrantSet {
-                lease_ms, attempt, ..
+                lease_ms,
+                attempt,
+                modes,
+                ..
             } => {
                 // A lease above the maximum would panic the timer wheel. Decoding already rejects
                 // such leases, so this clamp is only a safeguard.
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
+                // Granting the first key uses up the reservation that leads to the request.
+                let request = (own && is_home)
+                    .then(|| self.granting(keys, attempt))
+                    .flatten();
                 let mut all = true;
-                for (hash, key) in owned {
-                    all &= self.grant_member(entry_token, hash, key, lease_ms, attempt, out);
+                for (key, max_holders) in keys.iter().zip(modes.0) {
+                    if let Some(hash) = sharding.hash_if_owned(key) {
+                        let hold = Hold {
+                            token: entry_token,
+                            lease_ms,
+                            attempt,
+                            max_holders,
+                            is_set_member: true,
+                        };
+                        all &= self.grant_member(hash, key, hold, own);
+                    }
                 }
                 if is_home {
                     let end_ms = lease_end_ms(self.now_ms, lease_ms);
@@ -218,7 +236,7 @@ impl LockTable {
                     debug_assert!(is_new, "a GrantSet was applied twice");
                 }
                 match own {
-                    true if is_home => self.set_granted(entry_token, keys, all, out),
+                    true if is_home => self.set_granted(request, entry_token, keys, all, out),
                     true => self.notify_home(entry_token, keys, all),
                     false => {}
                 }
@@ -259,27 +277,18 @@ impl LockTable {
         applied
     }
 
-    /// Grants one key to a set. Returns `false` if it is already held.
-    fn grant_member(
-        &mut self,
-        token: u64,
-        key_hash: u64,
-        key: &[u8],
-        lease_ms: u32,
-        attempt: Option<Attempt>,
-        out: &mut Outputs,
-    ) -> bool {
-        let found = self.locks.find(key_hash, key);
-        let free = !found.is_some_and(|lock| self.locks.get(lock).is_held());
-        let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        if free {
-            self.take_lock(lock, token, lease_ms, attempt, true);
-            self.stats.grants += 1;
-        } else {
-            self.stats.grants_rejected += 1;
+    /// Grants one key to a set, in place of its reservation. Returns `false` if the rule forbids it.
+    fn grant_member(&mut self, key_hash: u64, key: &[u8], hold: Hold, own: bool) -> bool {
+        let lock = self.locks.find_or_insert(key_hash, key);
+        let reserved = self
+            .reserved_for(lock, hold.attempt)
+            .filter(|&id| own && self.locks.holder(id).max_holders == hold.max_holders);
+        let is_granted = self.take_lock(lock, reserved, hold).is_some();
+        match is_granted {
+            true => self.stats.grants += 1,
+            false => self.stats.grants_rejected += 1,
         }
-        self.settle(lock, out);
-        free
+        is_granted
     }
 
     /// Frees the keys held with `token`. Returns whether there were any.
@@ -291,19 +300,9 @@ impl LockTable {
     ) -> bool {
         let mut any = false;
         for (hash, key) in owned {
-            let Some(lock) = self.locks.find(hash, key) else {
-                continue;
-            };
-            let entry = self.locks.get(lock);
-            if entry.is_held() && entry.token == token {
+            if let Some(holder) = self.locks.current(hash, key, token) {
                 any = true;
-                // A former leader may still await the outcome of an earlier grant's removal.
-                if entry.removal_token == token {
-                    self.locks.get_mut(lock).removal = Removal::None;
-                }
-                self.free_lock(lock);
-                self.reply_to_duplicates(lock, out);
-                self.settle(lock, out);
+                self.free_lock(holder, false, out);
             }
         }
         any
@@ -339,8 +338,8 @@ impl LockTable {
         };
         let set = self.sets.get_mut(id);
         let was_held = !std::mem::replace(&mut set.is_removed, true);
-        if own && set.removal == kind {
-            set.removal = Removal::None;
+        if own && set.removal == Some(kind) {
+            set.removal = None;
             let waiting = (set.releaser.take(), std::mem::take(&mut set.duplicates));
             self.stats.in_flight -= 1;
             self.sets.settle(id);
@@ -368,7 +367,7 @@ impl LockTable {
             self.sets.leases.cancel(&mut self.sets.sets, id);
             let set = self.sets.get_mut(id);
             set.releaser = releaser;
-            set.removal = Removal::Release;
+            set.removal = Some(Removal::Release);
             self.stats.in_flight += 1;
             let keys = set.keys();
             out.proposals.push(Command::ReleaseSet { keys, token });
@@ -379,23 +378,20 @@ impl LockTable {
     /// When a set is released or expires, proposes a Grant to the next waiter of each of its keys
     /// on this shard. Other shards do so for their keys only after applying the release or expiry.
     fn hand_off_members(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
-        for lock in self.local_members(token) {
-            let entry = self.locks.get_mut(lock);
-            entry.removal = kind;
-            entry.removal_token = token;
-            self.settle(lock, out);
-        }
+        self.set_members_stage(token, Stage::Leaving(kind), out);
     }
 
-    /// Returns the ids of the key set's locks that belong to this shard.
-    fn local_members(&self, token: u64) -> Vec<u32> {
+    /// Moves the key set's holders on this shard to `stage`.
+    fn set_members_stage(&mut self, token: u64, stage: Stage, out: &mut Outputs) {
         let keys = self.sets.keys_of(token);
-        let own = keys.iter().flat_map(KeySet::iter).filter_map(|key| {
-            let lock = self.locks.find(self.sharding.hash_if_owned(key)?, key)?;
-            let entry = self.locks.get(lock);
-            (entry.is_held() && entry.token == token).then_some(lock)
+        let members = keys.iter().flat_map(KeySet::iter).filter_map(|key| {
+            self.locks
+                .current(self.sharding.hash_if_owned(key)?, key, token)
         });
-        own.collect()
+        for holder in Vec::from_iter(members) {
+            self.locks.set_stage(holder, stage);
+            self.settle(self.locks.holder(holder).lock, out);
+        }
     }
 
     /// Reports a held key set that no client wants, so that the new leader is requested to release
@@ -420,10 +416,10 @@ impl LockTable {
             return;
         };
         let set = self.sets.get_mut(id);
-        if set.is_removed || set.removal != Removal::None {
+        if set.is_removed || set.removal.is_some() {
             return;
         }
-        set.removal = Removal::Expire;
+        set.removal = Some(Removal::Expire);
         self.stats.in_flight += 1;
         let keys = set.keys();
         out.proposals.push(Command::ExpireSet { keys, token });
@@ -445,8 +441,8 @@ impl LockTable {
             Command::ExpireSet { token, .. } => {
                 self.dropped_set_removal(token, Removal::Expire, outcome, out);
             }
-            Command::GrantSet { keys, .. } => {
-                self.dropped_grant_set(keys, outcome.reply(), out);
+            Command::GrantSet { keys, attempt, .. } => {
+                self.dropped_grant_set(keys, attempt, outcome.reply(), out);
             }
             Command::Grant { .. } | Command::Release { .. } | Command::Expire { .. } => {
                 unreachable!("not a key set command")
@@ -462,13 +458,13 @@ impl LockTable {
         out: &mut Outputs,
     ) {
         let id = self.sets.id(token);
-        let Some(id) = id.filter(|&id| self.sets.sets.0[id as usize].removal == kind) else {
+        let Some(id) = id.filter(|&id| self.sets.sets.0[id as usize].removal == Some(kind)) else {
             self.stats.unexpected += 1;
             return;
         };
         self.stats.in_flight -= 1;
         let set = self.sets.get_mut(id);
-        set.removal = Removal::None;
+        set.removal = None;
         let waiting = (set.releaser.take(), std::mem::take(&mut set.duplicates));
         let (is_removed, end_ms) = (set.is_removed, set.lease_timer.deadline_ms());
         let mut replied = false;
@@ -476,10 +472,7 @@ impl LockTable {
             replied |= self.fail_release(number, outcome.reply(), out);
         }
         let redirected = replied && outcome == ProposalOutcome::Dropped;
-        for lock in self.local_members(token) {
-            self.locks.get_mut(lock).removal = Removal::None;
-            self.settle(lock, out);
-        }
+        self.set_members_stage(token, Stage::Held, out);
         if !is_removed {
             self.sets.leases.arm(&mut self.sets.sets, id, end_ms);
             if kind == Removal::Release && !redirected {

@@ -1,15 +1,18 @@
 //! Statistics and read-only views of the lock table.
 
+use super::MaxHolders;
 use super::owner::Attempt;
 
 /// Gauges and counters of one table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableStats {
-    /// Gauge: locks held.
+    /// Gauge: locks held, counting each holder of a key.
     pub held: u64,
+    /// Gauge: those of `held` that are shared locks or permits.
+    pub shared: u64,
     /// Gauge: held locks that have an owner.
     pub owned: u64,
-    /// Gauge: keys that are held or have a command in flight.
+    /// Gauge: keys that are held or have a command in flight, plus their holders beyond the first.
     pub locks: u64,
     /// Gauge: acquires in wait queues.
     pub waiting: u64,
@@ -43,7 +46,7 @@ pub struct TableStats {
     pub disconnected: u64,
     /// Grants applied.
     pub grants: u64,
-    /// Grants rejected because the lock was held.
+    /// Grants rejected because they broke the holder rule.
     pub grants_rejected: u64,
     /// Releases that freed a lock.
     pub releases: u64,
@@ -78,13 +81,19 @@ pub enum LockState {
     },
 }
 
-/// One lock, as an operator sees it.
+/// A lock and one of its holders, by default the oldest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockView<'a> {
     /// The lock's name.
     pub key: &'a [u8],
     /// The key's hash.
     pub key_hash: u64,
+    /// The number of holders.
+    pub holders: usize,
+    /// The number of reservations and grants in flight.
+    pub incoming: usize,
+    /// This holder's limit.
+    pub max_holders: MaxHolders,
     /// The current token; `None` while the lock is not held.
     pub token: Option<u64>,
     /// The holder, if it used an extended acquire.

@@ -1,27 +1,25 @@
-//! The lock table's state and its single-key releases.
+//! The lock table's state and entry points.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::acquire::Remaining;
 use super::capture::Capture;
-use super::command::Command;
 use super::commit_times::Backdating;
-use super::entry::{Lock, Locks, PendingGrant, Removal};
-use super::limits::{
-    COUNT_MAX, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_REPLY_MS, TableLimits,
-};
-use super::owner::Attempt;
-use super::pending::{Pending, PendingRequests, Phase};
+use super::entry::Locks;
+use super::handoff::Backlog;
+use super::holder::{Removal, Stage};
+use super::holders::Counted;
+use super::limits::{COUNT_MAX, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, TableLimits};
+use super::pending::{Pending, PendingRequests, Phase, RequestQueue};
 use super::queues::QueueIndex;
 use super::request::{Operation, Origin, Request, Scope};
 use super::reservations::SetMessage;
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
 use super::stats::{LockState, LockView, TableStats};
-use super::types::{GrantRef, LockReply, Outputs, Sharding};
+use super::types::{LockReply, Outputs, Sharding};
 use super::wheel::{NIL, TimerWheel};
-use crate::bug;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
@@ -50,8 +48,9 @@ pub struct LockTable {
     pub(super) locks: Locks,
     pub(super) requests: PendingRequests,
     pub(super) queues: QueueIndex,
-    /// The attempts of the in-flight Grants that are [`PendingGrant::Abandoned`], by lock.
-    pub(super) abandoned: BTreeMap<u32, Attempt>,
+    /// By holder, the releases that arrived while its Release or Expire was in flight.
+    pub(super) duplicates: BTreeMap<u32, RequestQueue>,
+    pub(super) backlog: Backlog,
     /// See [`LockTable::begin_grace`].
     pub(super) in_grace: bool,
     /// Deadlines of requests.
@@ -92,7 +91,8 @@ impl LockTable {
             locks: Locks::with_capacity(locks),
             requests: PendingRequests::with_capacity(requests, limits.origin_seed),
             queues: QueueIndex::new(),
-            abandoned: BTreeMap::new(),
+            duplicates: BTreeMap::new(),
+            backlog: Backlog::default(),
             in_grace: false,
             waits: TimerWheel::new(now_ms),
             leases: TimerWheel::new(now_ms),
@@ -179,14 +179,7 @@ impl LockTable {
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
-                self.dequeue(lock, waiter);
-                match self.requests.get(waiter).origin {
-                    Origin::Reservation(reservation) => {
-                        self.remove_request(waiter);
-                        self.refuse_reservation(reservation, LockReply::NotActive);
-                    }
-                    _ => self.reply_and_remove(waiter, LockReply::NotActive, out),
-                }
+                self.refuse_waiter(waiter, LockReply::NotActive, out);
             }
         }
         self.stop_sets(out);
@@ -205,7 +198,10 @@ impl LockTable {
         match request.operation {
             Operation::Acquire { waiter, lease_s } => match request.key_set() {
                 Some(keys) => self.acquire_set(request, keys, waiter, lease_s, out),
-                None => self.acquire(request, waiter, lease_s, out),
+                None => {
+                    self.acquire(request, waiter, lease_s, out);
+                    self.flush_set_messages(out);
+                }
             },
             Operation::Release { token } => match request.key_set() {
                 Some(keys) => self.release_set(request, keys, token, out),
@@ -224,83 +220,18 @@ impl LockTable {
         }
     }
 
-    pub(super) fn release(&mut self, request: &Request<'_>, token: u64, out: &mut Outputs) {
-        let (origin, key_hash, key) = (request.origin, request.key_hash, &*request.key);
-        if self.role == Role::Following {
-            return self.reply(origin, LockReply::NotActive, out);
-        }
-        let current = self.locks.find(key_hash, key).filter(|&lock| {
-            let lock = self.locks.get(lock);
-            lock.is_released_by(token)
-        });
-        // NotFound is safe even for a token above `applied_token`, since no acknowledged grant can
-        // still be unapplied: a single node applies before replying, and a cluster leader has done
-        // a ReadIndex before this call.
-        let Some(lock) = current else {
-            return self.reply(origin, LockReply::NotFound, out);
-        };
-        if self.locks.get(lock).is_set_member && !bug::ReleasesPartOfSet.injected() {
-            return self.reply(origin, LockReply::GroupMismatch, out);
-        }
-        let deadline_ms = request
-            .arrived_ms
-            .min(self.now_ms)
-            .saturating_add(RELEASE_REPLY_MS);
-        if self.locks.get(lock).removal == Removal::None {
-            let request = self
-                .requests
-                .insert(Pending::new(origin, lock, Phase::Releasing));
-            self.waits.arm(&mut self.requests, request, deadline_ms);
-            self.propose_removal(lock, Removal::Release, request, out);
-            self.flush_set_messages(out);
-        } else if self.stats.duplicate_releases >= self.limits.duplicate_releases as u64 {
-            // Too many duplicate releases are waiting. Indeterminate is safe, because retrying a
-            // release is harmless.
-            self.stats.duplicate_releases_refused += 1;
-            self.reply(origin, LockReply::Indeterminate, out);
-        } else {
-            let request = self
-                .requests
-                .insert(Pending::new(origin, lock, Phase::Duplicate));
-            self.waits.arm(&mut self.requests, request, deadline_ms);
-            self.locks
-                .get_mut(lock)
-                .duplicates
-                .push_back(&mut self.requests, request);
-            self.stats.duplicate_releases += 1;
-        }
-    }
-
     /// Cancels a pending request whose client has disconnected. It gets no reply, and its in-flight
     /// Grant is released once applied.
     pub fn disconnect(&mut self, now_ms: u64, origin: Origin) {
         self.observe(now_ms);
         while let Some(request) = self.requests.find(&origin) {
-            self.detach(request);
+            if let Some(lock) = self.detach(request) {
+                self.settle_later(lock);
+            }
             self.remove_request(request);
             self.stats.disconnected += 1;
         }
         self.disconnect_set(&origin);
-    }
-
-    /// Releases a lock whose Acquired reply could not be sent, unless that grant has already ended.
-    pub fn undelivered(&mut self, now_ms: u64, grant: GrantRef, out: &mut Outputs) {
-        self.observe(now_ms);
-        let Some(slot) = grant.slot else {
-            return self.undelivered_set(grant.token, out);
-        };
-        let current = self
-            .locks
-            .lookup(slot)
-            .is_some_and(|lock| lock.is_released_by(grant.token) && lock.removal == Removal::None);
-        if current && self.role == Role::Following {
-            self.stats.grants_abandoned += 1;
-            self.orphan(slot, out);
-        } else if current {
-            self.stats.grants_abandoned += 1;
-            self.propose_removal(slot, Removal::Release, NIL, out);
-            self.flush_set_messages(out);
-        }
     }
 
     /// Whether no proposals, key set requests or key set messages are pending.
@@ -318,8 +249,8 @@ impl LockTable {
         self.applied_token
     }
 
-    /// The wrapping sum of the hashes of all held locks (key, token, lease and attempt). The total
-    /// over a node's shards does not depend on how keys are distributed.
+    /// The wrapping sum of the hashes of all held locks (key, token, lease, attempt and mode). The
+    /// total over a node's shards does not depend on how keys are distributed.
     pub fn state_sum(&self) -> u128 {
         self.state_sum
     }
@@ -339,8 +270,9 @@ impl LockTable {
 
     /// Iterates over all locks in a deterministic order.
     pub fn locks(&self, now_ms: u64) -> impl Iterator<Item = LockView<'_>> {
-        let now_ms = now_ms.max(self.now_ms);
-        self.locks.iter().map(move |lock| view(lock, now_ms))
+        self.locks
+            .ids()
+            .map(move |lock| self.lock_view(lock, now_ms))
     }
 
     /// Iterates over the locks in a range of slab indexes, for incremental scans.
@@ -349,9 +281,9 @@ impl LockTable {
         now_ms: u64,
         range: Range<u32>,
     ) -> impl Iterator<Item = (u32, LockView<'_>)> {
-        let now_ms = now_ms.max(self.now_ms);
-        let end = range.end.min(self.locks.index_bound());
-        (range.start..end).filter_map(move |id| Some((id, view(self.locks.lookup(id)?, now_ms))))
+        let ids = range.start..range.end.min(self.locks.index_bound());
+        ids.filter(|&id| self.locks.lookup(id).is_some())
+            .map(move |id| (id, self.lock_view(id, now_ms)))
     }
 
     /// An exclusive upper bound of the indexes for [`LockTable::locks_at`].
@@ -362,7 +294,58 @@ impl LockTable {
     /// Looks up one lock. Returns `None` if the key is unused.
     pub fn lock(&self, now_ms: u64, key_hash: u64, key: &[u8]) -> Option<LockView<'_>> {
         let id = self.locks.find(key_hash, key)?;
-        Some(view(self.locks.get(id), now_ms.max(self.now_ms)))
+        Some(self.lock_view(id, now_ms))
+    }
+
+    /// The key's holders, oldest first.
+    pub fn holders(
+        &self,
+        now_ms: u64,
+        key_hash: u64,
+        key: &[u8],
+    ) -> impl Iterator<Item = LockView<'_>> + use<'_> {
+        self.locks
+            .find(key_hash, key)
+            .into_iter()
+            .flat_map(move |lock| {
+                self.locks
+                    .held(lock)
+                    .map(move |id| self.view(lock, Some(id), now_ms))
+            })
+    }
+
+    fn lock_view(&self, lock: u32, now_ms: u64) -> LockView<'_> {
+        self.view(lock, self.locks.held(lock).next(), now_ms)
+    }
+
+    fn view(&self, id: u32, holder: Option<u32>, now_ms: u64) -> LockView<'_> {
+        let (lock, holder) = (self.locks.get(id), holder.map(|id| self.locks.holder(id)));
+        let (incoming, incoming_limit) = self.locks.count(id, Counted::INCOMING);
+        let (next, now_ms) = (incoming > 0, now_ms.max(self.now_ms));
+        let held_for_ms = holder.map_or(0, |it| now_ms.saturating_add_signed(-it.granted_ms));
+        let lease_ms = holder.map_or(0, |it| it.lease_ms);
+        LockView {
+            key: &lock.key,
+            key_hash: lock.key_hash,
+            holders: self.locks.count(id, Counted::APPLIED).0,
+            incoming,
+            max_holders: holder
+                .map(|it| it.max_holders)
+                .or(next.then_some(incoming_limit))
+                .unwrap_or_default(),
+            token: holder.map(|it| it.token),
+            attempt: holder.and_then(|it| it.attempt),
+            lease_ms,
+            lease_left_ms: u64::from(lease_ms).saturating_sub(held_for_ms),
+            held_for_ms,
+            waiters: lock.waiters.len(),
+            state: match holder.map(|it| it.stage) {
+                None if next => LockState::Granting,
+                Some(Stage::Held) => LockState::Held,
+                Some(Stage::Leaving(Removal::Expire)) => LockState::Expiring { next },
+                _ => LockState::Releasing { next },
+            },
+        }
     }
 }
 
@@ -378,136 +361,24 @@ impl LockTable {
         self.now_ms
     }
 
-    /// Proposes a Release or Expire of the current grant. The next waiter's Grant is proposed with
-    /// it, so that both commit together. `releaser` is the request to reply to afterward, or `NIL`
-    /// for none.
-    pub(super) fn propose_removal(
-        &mut self,
-        lock: u32,
-        kind: Removal,
-        releaser: u32,
-        out: &mut Outputs,
-    ) {
-        self.leases.cancel(&mut self.locks, lock);
-        let entry = self.locks.get_mut(lock);
-        assert!(
-            entry.is_held() && entry.removal == Removal::None,
-            "the lock must be held, with no Release or Expire in flight"
-        );
-        entry.removal = kind;
-        entry.removal_token = entry.token;
-        entry.releaser = releaser;
-        let next = if entry.grant == PendingGrant::None && !bug::SplitsHandoff.injected() {
-            self.choose_next(lock, out)
-        } else {
-            None
-        };
-
-        self.stats.in_flight += 1;
-        let entry = self.locks.get(lock);
-        let (key, token) = (&*entry.key, entry.token);
-        let removal = match kind {
-            Removal::Expire => Command::Expire { key, token },
-            Removal::Release | Removal::None => Command::Release { key, token },
-        };
-        match next {
-            Some(lease_s) => out
-                .proposals
-                .push_pair(removal, self.grant_command(lock, lease_s)),
-            None => out.proposals.push(removal),
-        }
-    }
-
-    /// Picks the waiter that gets the lock next and returns its lease in seconds. The caller
-    /// proposes the Grant. Waiters past their deadline are skipped and get TimedOut.
-    pub(super) fn choose_next(&mut self, lock: u32, out: &mut Outputs) -> Option<u8> {
-        while let Some(waiter) = self.next_waiter(lock) {
-            if let Origin::Reservation(reservation) = self.requests.get(waiter).origin {
-                self.reserve_if_free(lock, waiter, reservation);
-                return None;
-            }
-            self.dequeue(lock, waiter);
-            let timeout_ms = self.requests.get(waiter).timer.deadline_ms();
-            if self.now_ms < timeout_ms {
-                self.mark_granting(waiter, timeout_ms);
-                return Some(self.requests.get(waiter).lease_s);
-            }
-            if bug::GrantsAfterTimedOut.injected() {
-                let lease_s = self.requests.get(waiter).lease_s;
-                self.reply_and_remove(waiter, LockReply::TimedOut, out);
-                self.locks.get_mut(lock).grant = PendingGrant::Abandoned;
-                self.stats.in_flight += 1;
-                return Some(lease_s);
-            }
-            self.reply_and_remove(waiter, self.requests.get(waiter).timeout_reply(), out);
-        }
-        None
-    }
-
-    fn next_waiter(&self, lock: u32) -> Option<u32> {
-        let waiters = &self.locks.get(lock).waiters;
-        if bug::LifoQueue.injected() {
-            return waiters.tail();
-        }
-        waiters.head()
-    }
-
-    /// Records that the request is waiting for its Grant to commit. The caller must then propose
-    /// the Grant.
-    pub(super) fn mark_granting(&mut self, request: u32, timeout_ms: u64) {
-        let entry = self.requests.get(request);
-        let indeterminate_ms =
-            timeout_ms + self.indeterminate_delay_ms(entry.try_once, entry.attempt);
-        let queued_ms = self.queued_ms(entry.arrived_ms);
-        self.waits
-            .arm(&mut self.requests, request, indeterminate_ms);
-        let entry = self.requests.get_mut(request);
-        entry.phase = Phase::Granting;
-        entry.queued_ms = queued_ms;
-        let lock = self.locks.get_mut(entry.lock);
-        assert!(
-            lock.grant == PendingGrant::None,
-            "two Grants in flight for one lock"
-        );
-        lock.grant = PendingGrant::For(request);
-        self.stats.in_flight += 1;
-    }
-
-    /// The Grant for the lock's chosen next holder.
-    pub(super) fn grant_command(&self, lock: u32, lease_s: u8) -> Command<'_> {
-        Command::Grant {
-            key: &self.locks.get(lock).key,
-            lease_ms: u32::from(lease_s) * 1_000,
-            attempt: self.granting_attempt(lock),
-        }
-    }
-
-    /// Removes the lock's reference to a request and cancels the request's timer. A command that
-    /// was already proposed for the request can still commit.
-    pub(super) fn detach(&mut self, request: u32) {
+    /// Unlinks a request and cancels its timer. A command that was already proposed for it can still
+    /// commit. If it was queued, returns its lock, whose next waiter may have become admissible.
+    pub(super) fn detach(&mut self, request: u32) -> Option<u32> {
         self.waits.cancel(&mut self.requests, request);
-        let Pending {
-            lock,
-            phase,
-            attempt,
-            ..
-        } = *self.requests.get(request);
+        let Pending { parent, phase, .. } = *self.requests.get(request);
         match phase {
-            Phase::Queued => self.dequeue(lock, request),
-            Phase::Granting => {
-                self.locks.get_mut(lock).grant = PendingGrant::Abandoned;
-                self.abandoned
-                    .extend(attempt.map(|attempt| (lock, attempt)));
-            }
-            Phase::Releasing => self.locks.get_mut(lock).releaser = NIL,
+            Phase::Queued => self.dequeue(parent, request),
+            Phase::Granting | Phase::Releasing => self.locks.holder_mut(parent).request = NIL,
             Phase::Duplicate => {
-                self.locks
-                    .get_mut(lock)
-                    .duplicates
-                    .remove(&mut self.requests, request);
                 self.stats.duplicate_releases -= 1;
+                let duplicates = self.duplicates.get_mut(&parent)?;
+                duplicates.remove(&mut self.requests, request);
+                if duplicates.is_empty() {
+                    self.duplicates.remove(&parent);
+                }
             }
         }
+        (phase == Phase::Queued).then_some(parent)
     }
 
     /// Deletes a request that is already unlinked from its lock. Returns where to send the reply.
@@ -522,7 +393,7 @@ impl LockTable {
 
     pub(super) fn reply(&mut self, origin: Origin, reply: LockReply, out: &mut Outputs) {
         let counter = match reply {
-            LockReply::Queued { .. } | LockReply::Stale => {
+            LockReply::Queued { .. } | LockReply::Stale | LockReply::Dismissed { .. } => {
                 return out.replies.push((origin, reply));
             }
             LockReply::Acquired { .. } => &mut self.stats.acquired,
@@ -536,32 +407,6 @@ impl LockTable {
         };
         *counter += 1;
         out.replies.push((origin, reply));
-    }
-}
-
-fn view(lock: &Lock, now_ms: u64) -> LockView<'_> {
-    let next = lock.grant != PendingGrant::None;
-    let held_for_ms = if lock.is_held() {
-        now_ms.saturating_add_signed(-lock.granted_ms)
-    } else {
-        0
-    };
-    let lease_ms = if lock.is_held() { lock.lease_ms } else { 0 };
-    LockView {
-        key: &lock.key,
-        key_hash: lock.key_hash,
-        token: lock.is_held().then_some(lock.token),
-        attempt: lock.attempt,
-        lease_ms,
-        lease_left_ms: u64::from(lease_ms).saturating_sub(held_for_ms),
-        held_for_ms,
-        waiters: lock.waiters.len(),
-        state: match lock.removal {
-            Removal::Release => LockState::Releasing { next },
-            Removal::Expire => LockState::Expiring { next },
-            Removal::None if next && !lock.is_held() => LockState::Granting,
-            Removal::None => LockState::Held,
-        },
     }
 }
 

@@ -2,6 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::Reason;
 use super::owner::Sequence;
 use super::proposals::Proposals;
 use super::refusal::Refusal;
@@ -59,7 +60,7 @@ impl Sharding {
 /// Identifies a grant without its key, for [`super::LockTable::undelivered`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantRef {
-    /// The lock's index. `None` for a key set, which is found by its token.
+    /// The holder's index. `None` for a key set, which is found by its token.
     pub(super) slot: Option<u32>,
     pub(super) token: u64,
 }
@@ -93,6 +94,13 @@ pub enum LockReply {
     },
     /// Not granted: the attempt was cancelled, or the same or a higher attempt is known.
     Stale,
+    /// Not granted: a holder dismissed the waiters of a key.
+    Dismissed {
+        /// The key's position among the acquire's keys.
+        key_index: u8,
+        /// As given in the release.
+        reason: Reason,
+    },
     /// The lock was released.
     Released,
     /// The key is not held with that token.
@@ -128,7 +136,7 @@ pub enum Applied {
         /// The grant's fencing token.
         token: u64,
     },
-    /// A Grant command was rejected because the lock was already held, which indicates a bug.
+    /// A Grant command was rejected because it broke the holder rule, which indicates a bug.
     GrantRejected,
     /// A Release removed the lock.
     Released,

@@ -148,6 +148,8 @@ pub struct ShardCounters {
     /// Requests whose key belongs to another shard.
     pub forwarded: Counter,
     pub locks_held: Counter,
+    /// Those of `locks_held` that are shared locks or permits.
+    pub locks_shared: Counter,
     /// Requests in wait queues.
     pub waiting: Counter,
     pub replies_acquired: Counter,
@@ -155,6 +157,7 @@ pub struct ShardCounters {
     pub replies_not_found: Counter,
     pub replies_timed_out: Counter,
     pub replies_busy: Counter,
+    pub replies_dismissed: Counter,
     pub replies_indeterminate: Counter,
     pub replies_error: Counter,
     /// Redirects to the leader sent.

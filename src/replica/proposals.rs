@@ -136,6 +136,7 @@ mod tests {
                     key,
                     lease_ms,
                     attempt: None,
+                    max_holders: Default::default(),
                 },
             );
         }

@@ -19,7 +19,7 @@ impl Shard {
     ///
     /// Load and a full disk refuse only *new* acquires. The attempt number does not identify those,
     /// because a redirect raises it too. A resume is new unless it has a sequence number, or the lock
-    /// table knows its owner. Exempt resumes add at most one grant in flight per lock.
+    /// table knows its owner. Exempt resumes add at most one grant in flight per waiter.
     pub(super) fn admit(
         &mut self,
         request: &mut Request<'_>,

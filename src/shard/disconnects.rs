@@ -84,6 +84,6 @@ impl Shard {
     /// To bound memory, a backlog beyond twice the node's waiter limit is not left for later.
     fn may_continue(&self, done_in_turn: usize, backlog: usize) -> bool {
         let backlog_max = 2 * self.setup.table.waiters_total * self.to_shards.len();
-        done_in_turn < self.setup.limits.waiters_per_turn || backlog > backlog_max
+        done_in_turn < self.setup.table.waiters_per_slice || backlog > backlog_max
     }
 }

@@ -172,6 +172,7 @@ impl Shard {
             }) => (Set(keys), acquire(Waiter::Anonymous { wait_s }, lease_s)),
             V3(Frame::Release { key, token, .. }) => (Key(key), Release { token }),
             V3(Frame::ReleaseSet { keys, token, .. }) => (Set(keys), Release { token }),
+            ExtRequest::Dismiss { target, token, .. } => (target, Release { token }),
             ExtRequest::Acquire(frame) => {
                 let (owner, number) = (owner(frame.acquire_id)?, NonZeroU32::new(frame.attempt)?);
                 let waiter = Waiter::Owned {
@@ -195,6 +196,12 @@ impl Shard {
             (Set(keys), _) => (keys.as_bytes(), Scope::Set),
         };
         let key_hash = self.hash(target.first_key());
-        Some(Request::new(origin, self.now_ms(), key_hash, key, operation).with_scope(scope))
+        let mut request = Request::new(origin, self.now_ms(), key_hash, key, operation);
+        match frame {
+            ExtRequest::Acquire(frame) => request.sharing = frame.sharing,
+            ExtRequest::Dismiss { dismissal, .. } => request.dismissal = Some(Box::new(dismissal)),
+            _ => {}
+        }
+        Some(request.with_scope(scope))
     }
 }

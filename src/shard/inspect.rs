@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
 use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
-use crate::limits::{EVENTS_KEPT, PENDING_QUERIES_MAX, WAITERS_LISTED_MAX};
+use crate::limits::{EVENTS_KEPT, HOLDERS_LISTED_MAX, PENDING_QUERIES_MAX, WAITERS_LISTED_MAX};
 use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Origin};
 
 use super::Shard;
@@ -44,10 +44,22 @@ impl Shard {
                 reply,
             } => {
                 let hash = self.hash(&key);
+                let describe = |lock| status(&self.table, &self.inspection.attribution, lock);
+                let holders = self
+                    .table
+                    .holders(self.now_ms(), hash, &key)
+                    .take(HOLDERS_LISTED_MAX);
+                let co_holders = holders
+                    .skip(1)
+                    .map(|it| describe(LockView { waiters: 0, ..it }))
+                    .collect();
                 let found = self
                     .table
                     .lock(self.now_ms(), hash, &key)
-                    .map(|lock| status(&self.table, &self.inspection.attribution, lock));
+                    .map(|lock| LockStatus {
+                        co_holders,
+                        ..describe(lock)
+                    });
                 // Ignore a failed send: the admin server may have timed out and dropped the
                 // receiver.
                 let _ = reply.try_send(found.into_iter().collect());
@@ -162,7 +174,7 @@ fn count(waiters: usize) -> u32 {
 fn status(table: &LockTable, clients: &Attribution, lock: LockView<'_>) -> LockStatus {
     let waiters = table
         .waiters(lock.key_hash, lock.key)
-        .take(WAITERS_LISTED_MAX);
+        .take(lock.waiters.min(WAITERS_LISTED_MAX));
     LockStatus {
         key: String::from_utf8_lossy(lock.key).into_owned(),
         state: match lock.state {
@@ -172,6 +184,9 @@ fn status(table: &LockTable, clients: &Attribution, lock: LockView<'_>) -> LockS
             LockState::Expiring { .. } => "expiring",
         }
         .to_owned(),
+        mode: lock.max_holders.to_string(),
+        holders: count(lock.holders),
+        co_holders: Vec::new(),
         token: lock.token,
         held_ms: lock.held_for_ms,
         lease_ms: lock.lease_ms,

@@ -347,6 +347,7 @@ impl Shard {
         let (stats, counters) = (self.table.stats(), &self.setup.counters);
         self.connections.publish();
         counters.locks_held.set(stats.held);
+        counters.locks_shared.set(stats.shared);
         counters.waiting.set(stats.waiting);
         counters.expired.set(stats.expires);
         counters.grants_abandoned.set(stats.grants_abandoned);

@@ -151,6 +151,7 @@ impl Shard {
             V3(Reply::Indeterminate { .. }) => counters.replies_indeterminate.add(1),
             V3(Reply::Moved { .. }) => counters.replies_moved.add(1),
             V3(Reply::Error { .. }) => counters.replies_error.add(1),
+            ExtReply::Dismissed { .. } => counters.replies_dismissed.add(1),
             ExtReply::Stale { .. } => counters.stale_attempts.add(1),
             _ => {}
         }
@@ -174,6 +175,11 @@ impl Shard {
                 request_id,
                 sequence,
                 ahead,
+            },
+            LockReply::Dismissed { key_index, reason } => ExtReply::Dismissed {
+                request_id,
+                key_index,
+                reason,
             },
             LockReply::Stale => ExtReply::Stale { request_id },
             LockReply::Released | LockReply::NotFound if format == ReplyFormat::Cancel => {

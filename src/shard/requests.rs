@@ -84,7 +84,7 @@ impl Shard {
             Routed::Request(request) => {
                 if let Operation::Cancel { owner } = request.operation {
                     // Do not wait for ReadIndex, during which the waiter could be granted the lock.
-                    self.dismiss(owner, &request);
+                    self.end_attempts(owner, &request);
                 }
                 self.execute(request, ReadIndex::NotDone);
             }

@@ -145,7 +145,7 @@ impl Shard {
     }
 
     /// Replies Stale to the owner's parked or pending acquires.
-    pub(super) fn dismiss(&mut self, owner: Owner, cancel: &Request<'_>) -> Remaining {
+    pub(super) fn end_attempts(&mut self, owner: Owner, cancel: &Request<'_>) -> Remaining {
         let (key_hash, key) = (cancel.key_hash, &*cancel.key);
         let parked = self.leadership.take_parked(owner);
         for request in parked
@@ -161,7 +161,7 @@ impl Shard {
     /// Serves a Cancel once ReadIndex has confirmed leadership. If the owner holds the lock, the
     /// Cancel is handled as a release. The client sees Released and NotFound as Cancelled.
     pub(super) fn execute_cancel(&mut self, request: Request<'_>, owner: Owner) {
-        if self.dismiss(owner, &request) == Remaining::InFlight {
+        if self.end_attempts(owner, &request) == Remaining::InFlight {
             let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
             return self.resumption.cancels.push(deadline_ms, request);
         }

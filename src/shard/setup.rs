@@ -117,8 +117,6 @@ pub struct ShardLimits {
     pub proposal_bytes: usize,
     /// Messages taken from each channel per turn.
     pub messages_per_turn: usize,
-    /// Waiters removed per turn when many leave at once.
-    pub waiters_per_turn: usize,
     /// Locks per snapshot chunk.
     pub locks_per_chunk: u32,
     /// Locks scanned per turn for an admin query.
@@ -141,7 +139,6 @@ impl Default for ShardLimits {
             forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,
             proposal_bytes: limits::PROPOSAL_BYTES_WAITING,
             messages_per_turn: limits::SHARD_MESSAGES_PER_TURN,
-            waiters_per_turn: crate::locks::limits::WAITERS_PER_SLICE,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
             locks_per_scan: limits::LOCKS_SCANNED_PER_TURN,
         }

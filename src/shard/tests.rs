@@ -177,6 +177,7 @@ fn grant(key: &[u8]) -> Command<'_> {
         key,
         lease_ms,
         attempt: None,
+        max_holders: Default::default(),
     }
 }
 
@@ -268,7 +269,8 @@ fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
 
 #[test]
 fn closed_connections_waiters_are_removed_in_slices_within_a_bounded_backlog() {
-    let mut f = Fixture::with(|limits| limits.waiters_per_turn = 2);
+    let mut f = Fixture::with(|_| {});
+    f.shard.setup.table.waiters_per_slice = 2;
     (1..=9).for_each(|id| f.request(acquire(id, b"a")));
     f.handle(Event::Closed(f.client));
     for waiting in [7, 5] {
@@ -351,6 +353,7 @@ fn set_release_is_redirected_after_a_transfer() {
             keys,
             lease_ms,
             attempt: None,
+            modes: Default::default(),
         }),
         false,
     );

@@ -18,6 +18,7 @@ fn command<'a>(kind: u8, key: &'a [u8], lease_ms: u32, token: u64) -> Command<'a
             key,
             lease_ms,
             attempt: None,
+            max_holders: Default::default(),
         },
         1 => Command::Release { key, token },
         _ => Command::Expire { key, token },
@@ -32,6 +33,7 @@ fn the_layout_of_sets_is_fixed() {
         keys,
         lease_ms: 0x0001_0203,
         attempt: None,
+        modes: Default::default(),
     });
     assert_eq!(grant, b"\x04\0\0\0\x03\x02\x01\0\x02\x01a\x02bc\0\0");
     let token = 0x0102_0304_0506_0708;
@@ -53,6 +55,7 @@ fn the_layout_of_owners_is_fixed() {
         key: b"k",
         lease_ms: 5,
         attempt: Some(crate::attempt(7, 2)),
+        max_holders: Default::default(),
     };
     let mut bytes = encoded(grant);
     assert_eq!(
@@ -84,6 +87,7 @@ fn the_largest_set_is_the_longest_command() {
         keys,
         lease_ms: 1,
         attempt: Some(crate::attempt(1, 1)),
+        modes: crate::sharing(&[0], false).modes,
     });
     assert_eq!(largest.len(), COMMAND_BYTES_MAX);
     assert!(Command::decode(&largest).is_ok());
@@ -97,6 +101,7 @@ fn reports_malformed_key_set_commands() {
         keys,
         lease_ms: 1,
         attempt: None,
+        modes: Default::default(),
     });
     let changed = |at: usize, byte: u8| {
         let mut payload = grant.clone();
@@ -105,7 +110,7 @@ fn reports_malformed_key_set_commands() {
     };
     assert_eq!(changed(0, 7), Err(CommandError::Kind(7)));
     assert_eq!(changed(1, 1), Err(CommandError::Padding));
-    assert_eq!(changed(2, 1), Err(CommandError::Padding));
+    assert_eq!(changed(2, 2), Err(CommandError::Padding));
     assert_eq!(changed(4, 0), Err(CommandError::Lease(0)));
     assert_eq!(changed(8, 1), Err(CommandError::KeySet));
     assert_eq!(changed(8, 17), Err(CommandError::KeySet));
@@ -134,6 +139,7 @@ fn the_layout_is_fixed() {
         key: b"seat-1",
         lease_ms: 0x0001_0203,
         attempt: None,
+        max_holders: Default::default(),
     };
     assert_eq!(encoded(grant), b"\x01\x06\0\0\x03\x02\x01\0seat-1\0\0");
     let release = Command::Release {
@@ -168,6 +174,7 @@ fn validates_field_ranges() {
         key: b"k",
         lease_ms: LEASE_MS_MAX,
         attempt: None,
+        max_holders: Default::default(),
     });
     assert!(Command::decode(&grant).is_ok());
     let changed = |at: usize, bytes: &[u8]| {
@@ -193,8 +200,6 @@ fn validates_field_ranges() {
             actual: 16
         })
     );
-    assert_eq!(changed(2, &[1]), Err(CommandError::Padding));
-    assert_eq!(changed(3, &[1]), Err(CommandError::Padding));
     assert_eq!(
         changed(4, &0_u32.to_le_bytes()),
         Err(CommandError::Lease(0))
@@ -216,9 +221,11 @@ fn validates_field_ranges() {
         key: b"k",
         token: 1,
     });
-    expire[4] = 1;
-    assert_eq!(Command::decode(&expire), Err(CommandError::Padding));
-    expire[4] = 0;
+    for at in 2..=4 {
+        expire[at] = 1;
+        assert_eq!(Command::decode(&expire), Err(CommandError::Padding));
+        expire[at] = 0;
+    }
     expire[8] = 0;
     assert_eq!(Command::decode(&expire), Err(CommandError::ZeroToken));
 }
@@ -230,6 +237,7 @@ fn encode_rejects_long_key() {
         key: &[b'x'; KEY_BYTES_MAX + 1],
         lease_ms: 1,
         attempt: None,
+        max_holders: Default::default(),
     });
 }
 
@@ -240,6 +248,7 @@ fn encode_rejects_long_lease() {
         key: b"k",
         lease_ms: LEASE_MS_MAX + 1,
         attempt: None,
+        max_holders: Default::default(),
     });
 }
 
@@ -284,7 +293,7 @@ proptest! {
         let mut expected: Vec<Vec<Vec<u8>>> = Vec::new();
         for &(kind, pair, key_len) in &units {
             let first = command(kind, &key[..key_len], 5, 6);
-            let second = Command::Grant { key: &key[..key_len], lease_ms: 7, attempt: None };
+            let second = Command::Grant { key: &key[..key_len], lease_ms: 7, attempt: None, max_holders: Default::default() };
             if pair {
                 buffer.push_pair(first, second);
                 expected.push(vec![encoded(first), encoded(second)]);

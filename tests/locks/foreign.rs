@@ -47,9 +47,9 @@ fn stale_removal_keeps_the_newer_grant() {
         ("release b 1", ""),
         ("foreign expire 1", "Expired { existed: true } b=N"),
         ("foreign grant", "Granted { token: 3 }"),
-        ("release c 3", ""),
+        ("release c 3", "[R3]"),
         ("release d 3", ""),
-        ("apply", "a=N [R3]"),
+        ("apply", "a=N"),
         ("apply", "c=R d=N"),
     ]);
     assert_eq!(runner.state(), "free");
@@ -62,9 +62,8 @@ fn stale_removal_keeps_the_newer_grant() {
         ("foreign expire 1", "Expired { existed: true }"),
         ("foreign grant", "Granted { token: 3 }"),
         ("at 1500", "a=I"),
-        ("at 100120", ""),
-        ("apply", ""),
         ("at 100120", "[E3]"),
+        ("apply", ""),
         ("apply", ""),
     ]);
     assert_eq!(runner.state(), "free");
@@ -89,25 +88,17 @@ fn foreign_release_grants_the_next_waiter() {
 }
 
 #[test]
-fn abandoned_grant_with_stale_removal_in_flight_expires() {
+fn abandoned_grant_with_stale_removal_in_flight_is_released() {
     let mut runner = run(&[
         ("acquire h 9 1", "[G]"),
         ("foreign grant", "Granted { token: 1 }"),
         ("release a 1", "[R1]"),
         ("gone h", ""),
         ("foreign expire 1", "Expired { existed: true }"),
-        ("apply", ""),
+        ("apply", "[R3]"),
     ]);
     assert_eq!(runner.state(), "releasing 3, waiters 0");
-    runner.run(
-        "rest",
-        &[
-            ("apply", "a=N"),
-            ("at 1020", ""),
-            ("at 1021", "[E3]"),
-            ("apply", ""),
-        ],
-    );
+    runner.run("rest", &[("apply", "a=N"), ("apply", "")]);
     assert_eq!(runner.state(), "free");
 }
 
@@ -121,6 +112,7 @@ fn ignores_replayed_and_invalid_entries() {
         key: b"k",
         lease_ms: 5,
         attempt: None,
+        max_holders: Default::default(),
     };
     assert_eq!(apply(0, grant), Applied::Noop);
     assert_eq!(apply(7, grant), Applied::Granted { token: 7 });
@@ -140,7 +132,8 @@ fn ignores_replayed_and_invalid_entries() {
             Command::Grant {
                 key: &[b'x'; 129],
                 lease_ms: 5,
-                attempt: None
+                attempt: None,
+                max_holders: Default::default()
             }
         ),
         Applied::Noop
@@ -151,7 +144,8 @@ fn ignores_replayed_and_invalid_entries() {
             Command::Grant {
                 key: b"",
                 lease_ms: 5,
-                attempt: None
+                attempt: None,
+                max_holders: Default::default()
             }
         ),
         Applied::Noop
@@ -183,7 +177,8 @@ fn counts_unexpected_own_commands() {
             Command::Grant {
                 key: b"k",
                 lease_ms: 5,
-                attempt: None
+                attempt: None,
+                max_holders: Default::default()
             }
         ),
         Applied::Granted { token: 1 }
@@ -227,6 +222,7 @@ fn matches_own_removals_by_token() {
             key: b"k",
             lease_ms: 5,
             attempt: None,
+            max_holders: Default::default(),
         },
         false,
         &mut out,
@@ -352,6 +348,7 @@ impl Mixed {
                         key: &key,
                         lease_ms: 1_000,
                         attempt: None,
+                        max_holders: Default::default(),
                     },
                     1 => Command::Release { key: &key, token },
                     _ => Command::Expire { key: &key, token },

@@ -84,6 +84,7 @@ fn enforces_each_limit() {
 #[test]
 fn accepts_maximum_limits() {
     let largest = TableLimits {
+        waiters_per_slice: 1,
         waiters_per_key: COUNT_MAX,
         waiters_total: COUNT_MAX,
         locks_total: COUNT_MAX,
@@ -134,6 +135,7 @@ fn expires_a_burst_in_bounded_steps() {
                 key: &key,
                 lease_ms: 1_000,
                 attempt: None,
+                max_holders: Default::default(),
             },
             false,
             &mut out,
@@ -173,6 +175,7 @@ fn clamps_excessive_lease_on_apply() {
                 key,
                 lease_ms,
                 attempt: None,
+                max_holders: Default::default(),
             },
             false,
             &mut out,

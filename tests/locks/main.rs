@@ -10,11 +10,13 @@ mod requests;
 mod script;
 mod set_requests;
 mod sets;
+mod sharing;
 mod snapshot;
 mod step_down;
 
 use ticketing::locks::{
-    Attempt, ClientId, ConnectionId, Operation, Origin, Owner, Request, Waiter,
+    Attempt, ClientId, ConnectionId, Dismissal, MaxHolders, Operation, Origin, Owner, Reason,
+    Request, Sharing, Waiter,
 };
 
 fn attempt(acquire_id: u64, number: u32) -> Attempt {
@@ -51,6 +53,21 @@ fn acquire(
 
 fn release(origin: Origin, arrived_ms: u64, hash: u64, key: &[u8], token: u64) -> Request<'_> {
     Request::new(origin, arrived_ms, hash, key, Operation::Release { token })
+}
+
+/// `limits` has each key's `max_holders`, or 0 for a shared lock.
+fn sharing(limits: &[u32], dismissible: bool) -> Sharing {
+    let mode = |&limit| MaxHolders::permits(limit).unwrap_or(MaxHolders::SHARED);
+    Sharing {
+        modes: limits.iter().map(mode).collect(),
+        dismissible,
+    }
+}
+
+/// Dismisses the waiters of the keys in the bit mask, if there are any.
+fn dismissal(keys: u16) -> Option<Box<Dismissal>> {
+    let reason = Reason::new("sold out")?;
+    (keys != 0).then(|| Box::new(Dismissal { keys, reason }))
 }
 
 /// Encodes a key set without sorting or validating it.

@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-use ticketing::locks::{Attempt, Origin, Owner, Remaining, TableLimits, Waiter};
+use ticketing::locks::{
+    Attempt, MaxHolders, Origin, Owner, Remaining, Sharing, TableLimits, Waiter,
+};
 
 /// A key, by number.
 pub type Key = usize;
@@ -13,6 +15,7 @@ pub enum Reply {
     Acquired(u64),
     Queued(u64),
     Stale,
+    Dismissed,
     Released,
     NotFound,
     TimedOut,
@@ -26,6 +29,7 @@ pub enum Reply {
 pub enum Change {
     Grant {
         lease_ms: u64,
+        max_holders: MaxHolders,
         attempt: Option<Attempt>,
     },
     Release {
@@ -41,7 +45,7 @@ enum Phase {
     Queued,
     GrantInLog,
     ReleaseInLog,
-    Duplicate,
+    Duplicate(u64),
 }
 
 /// A request awaiting its reply.
@@ -58,11 +62,13 @@ struct Pending {
     /// The sequence number, or 0 at the front of the queue.
     position: u64,
     timeout_reply: Reply,
+    sharing: Sharing,
     lease_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Holder {
+    max_holders: MaxHolders,
     token: u64,
     lease_end_ms: u64,
     attempt: Option<Attempt>,
@@ -76,13 +82,14 @@ struct InLog {
     requester: Option<Origin>,
 }
 
-/// A key's observable state: (token, waiters, Grant in flight, Release or Expire in flight).
-pub type View = (Option<u64>, usize, bool, bool);
+/// A key's observable state: its holders' tokens, each with whether its removal is in flight, and the
+/// number of waiters.
+pub type View = (Vec<(u64, bool)>, usize);
 
 pub struct Model {
     limits: TableLimits,
-    holders: Vec<Option<Holder>>,
-    /// The requests awaiting a reply, in order of arrival.
+    holders: Vec<Vec<Holder>>,
+    /// The requests awaiting a reply.
     pending: Vec<Pending>,
     log: VecDeque<InLog>,
     ready_ms: u64,
@@ -99,7 +106,7 @@ impl Model {
     pub fn new(limits: TableLimits, keys: usize, ready_ms: u64) -> Self {
         Self {
             limits,
-            holders: vec![None; keys],
+            holders: vec![Vec::new(); keys],
             pending: Vec::new(),
             log: VecDeque::new(),
             ready_ms,
@@ -117,7 +124,7 @@ impl Model {
         origin: Origin,
         arrived: u64,
         key: Key,
-        waiter: Waiter,
+        (waiter, sharing): (Waiter, Sharing),
         lease_s: u64,
     ) {
         if !self.serving {
@@ -136,33 +143,29 @@ impl Model {
         let (mut inherited, mut old_token) = (None, None);
         if let Some(new) = attempt {
             let pending = self.pending.iter().filter(|pending| pending.key == key);
-            let granted = [
-                self.granting(key),
-                self.holders[key].and_then(|holder| holder.attempt),
-            ];
-            let mut known = pending
+            let held = self.holders[key].iter().map(|holder| holder.attempt);
+            let granted = self.granting(key).map(|it| it.0).chain(held);
+            if pending
                 .map(|pending| pending.attempt)
                 .chain(granted)
-                .flatten();
-            if known.any(|known| known.owner == new.owner && known.number >= new.number) {
+                .flatten()
+                .any(|known| known.owner == new.owner && known.number >= new.number)
+            {
                 return self.reply(origin, Reply::Stale);
             }
             inherited = self
                 .request_of(key, new.owner)
                 .filter(|_| !try_once)
                 .map(|old| old.position);
-            match self.cancel(key, new.owner) {
+            match self.supersede(key, new.owner) {
                 Remaining::InFlight => inherited = Some(0),
-                Remaining::Held(token) if !self.removal_in_log(key) => {
+                Remaining::Held(token) if !self.removal_in_log(token) => {
                     (inherited, old_token) = (Some(0), Some(token))
                 }
                 _ => {}
             }
         }
-        let held = self.holders[key].is_some();
-        let (granting, removing) = (self.grant_in_log(key), self.removal_in_log(key));
-        let free = !held && !granting && !removing;
-        let no_next = removing && !granting;
+
         let mut pending = Pending {
             origin,
             key,
@@ -173,15 +176,16 @@ impl Model {
             attempt,
             position: 0,
             timeout_reply,
+            sharing,
         };
-        if free || (no_next && !try_once) {
+        // In version 3, wait 0 needs a key that is entirely unused.
+        let is_v3_busy = try_once && attempt.is_none() && self.view(key).is_some();
+        if self.queue(key).is_empty() && self.admits(&pending) && !is_v3_busy {
             if self.locks() >= self.limits.locks_total {
                 return self.reply(origin, Reply::Busy);
             }
             pending.deadline = self.timer(indeterminate_ms);
-            let grant = self.grant(&pending);
-            self.pending.push(pending);
-            self.propose(vec![grant]);
+            self.grant(pending, Vec::new());
         } else if inherited.is_none()
             && (try_once
                 || self.queue(key).len() >= self.limits.waiters_per_key
@@ -209,37 +213,52 @@ impl Model {
                 self.remove(now, key, Change::Release { token }, None);
             }
         }
+        self.grant_waiters(now, key, Vec::new());
     }
 
-    pub fn cancel(&mut self, key: Key, owner: Owner) -> Remaining {
+    pub fn cancel(&mut self, now: u64, key: Key, owner: Owner) -> Remaining {
+        let remaining = self.supersede(key, owner);
+        self.grant_waiters(now, key, Vec::new());
+        remaining
+    }
+
+    fn supersede(&mut self, key: Key, owner: Owner) -> Remaining {
         if let Some(origin) = self.request_of(key, owner).map(|pending| pending.origin) {
             self.disconnect(origin);
             self.reply(origin, Reply::Stale);
         }
-        match self.holders[key] {
-            _ if is_of(self.granting(key), owner) => Remaining::InFlight,
-            Some(holder) if is_of(holder.attempt, owner) => Remaining::Held(holder.token),
+        match self.holders[key].iter().find(|it| is_of(it.attempt, owner)) {
+            _ if self.granting(key).any(|it| is_of(it.0, owner)) => Remaining::InFlight,
+            Some(holder) => Remaining::Held(holder.token),
             _ => Remaining::Nothing,
         }
     }
 
-    pub fn release(&mut self, now: u64, origin: Origin, arrived: u64, key: Key, token: u64) {
-        if self.holders[key].is_none_or(|holder| holder.token != token) {
+    pub fn release(
+        &mut self,
+        now: u64,
+        origin: Origin,
+        arrived: u64,
+        key: Key,
+        token: u64,
+        dismisses: bool,
+    ) {
+        let Some(&holder) = self.holders[key].iter().find(|it| it.token == token) else {
             return self.reply(origin, Reply::NotFound);
-        }
+        };
         let duplicates = self
             .pending
             .iter()
-            .filter(|pending| pending.phase == Phase::Duplicate)
+            .filter(|pending| matches!(pending.phase, Phase::Duplicate(_)))
             .count();
-        let first = !self.removal_in_log(key);
+        let first = !self.removal_in_log(token);
         if !first && duplicates >= self.limits.duplicate_releases {
             return self.reply(origin, Reply::Indeterminate);
         }
         let phase = if first {
             Phase::ReleaseInLog
         } else {
-            Phase::Duplicate
+            Phase::Duplicate(token)
         };
         let deadline = self.timer(arrived + 1_500);
         self.pending.push(Pending {
@@ -252,7 +271,16 @@ impl Model {
             attempt: None,
             position: 0,
             timeout_reply: Reply::Indeterminate,
+            sharing: Sharing::default(),
         });
+        if first && dismisses && holder.max_holders.is_exclusive() {
+            for waiter in self.queue(key) {
+                if waiter.sharing.dismissible {
+                    self.take(waiter.origin);
+                    self.reply(waiter.origin, Reply::Dismissed);
+                }
+            }
+        }
         if first {
             self.remove(now, key, Change::Release { token }, Some(origin));
         }
@@ -264,8 +292,7 @@ impl Model {
     }
 
     pub fn undelivered(&mut self, now: u64, key: Key, token: u64) {
-        let current = self.holders[key].is_some_and(|holder| holder.token == token);
-        if current && !self.removal_in_log(key) {
+        if self.tokens(key).contains(&token) && !self.removal_in_log(token) {
             self.remove(now, key, Change::Release { token }, None);
         }
     }
@@ -281,17 +308,25 @@ impl Model {
             return;
         };
         match change {
-            Change::Grant { lease_ms, attempt } => {
-                assert!(
-                    self.holders[key].is_none(),
-                    "granted a key that is already held"
-                );
+            Change::Grant {
+                lease_ms,
+                attempt,
+                max_holders,
+            } => {
                 let lease_end_ms = now + (lease_ms * 1_001).div_ceil(1_000) + 20;
-                self.holders[key] = Some(Holder {
+                let holders = &mut self.holders[key];
+                holders.push(Holder {
                     token: index,
                     lease_end_ms,
                     attempt,
+                    max_holders,
                 });
+                assert!(
+                    holders
+                        .iter()
+                        .all(|it| it.max_holders.allows(holders.len())),
+                    "too many holders: {holders:?}"
+                );
                 let in_time = requester.map(|origin| (origin, self.take(origin)));
                 if let Some((origin, pending)) = in_time {
                     if now < pending.deadline.0 {
@@ -302,12 +337,8 @@ impl Model {
                 self.remove(now, key, Change::Release { token: index }, None);
             }
             Change::Release { token } | Change::Expire { token } => {
-                let gone = self.holders[key].take();
-                assert_eq!(
-                    gone.map(|holder| holder.token),
-                    Some(token),
-                    "removed a grant that was not held"
-                );
+                assert!(self.tokens(key).contains(&token), "{token} is not held");
+                self.holders[key].retain(|holder| holder.token != token);
                 if let Some(origin) = requester {
                     self.take(origin);
                     self.reply(origin, Reply::Released);
@@ -315,20 +346,20 @@ impl Model {
                 while let Some(at) = self
                     .pending
                     .iter()
-                    .position(|pending| pending.key == key && pending.phase == Phase::Duplicate)
+                    .position(|pending| pending.phase == Phase::Duplicate(token))
                 {
                     let pending = self.pending.remove(at);
                     self.reply(pending.origin, Reply::NotFound);
                 }
-                assert!(
-                    self.grant_in_log(key) || self.queue(key).is_empty(),
-                    "a free key should have no waiters"
-                );
+                assert!(!self.can_grant(key), "an admissible waiter was left queued");
             }
         }
     }
 
     pub fn advance(&mut self, now: u64) {
+        for key in 0..self.holders.len() {
+            self.grant_waiters(now, key, Vec::new());
+        }
         let mut late: Vec<Pending> = self
             .pending
             .iter()
@@ -337,6 +368,9 @@ impl Model {
             .collect();
         late.sort_by_key(|pending| pending.deadline);
         for pending in late {
+            if self.pending.iter().all(|it| it.origin != pending.origin) {
+                continue;
+            }
             self.take(pending.origin);
             self.detach(pending.origin);
             let queued = pending.phase == Phase::Queued;
@@ -348,6 +382,7 @@ impl Model {
                     Reply::Indeterminate
                 },
             );
+            self.grant_waiters(now, pending.key, Vec::new());
         }
         if !self.serving {
             return;
@@ -388,7 +423,7 @@ impl Model {
         waits.chain(leases).min()
     }
 
-    /// The pending requests and their keys, in arrival order.
+    /// The pending requests and their keys.
     pub fn pending(&self) -> Vec<(Origin, Key)> {
         self.pending
             .iter()
@@ -396,19 +431,28 @@ impl Model {
             .collect()
     }
 
-    pub fn holder(&self, key: Key) -> Option<u64> {
-        self.holders[key].map(|holder| holder.token)
+    pub fn tokens(&self, key: Key) -> Vec<u64> {
+        self.holders[key]
+            .iter()
+            .map(|holder| holder.token)
+            .collect()
+    }
+
+    /// Whether the head of the key's queue is admissible.
+    pub fn can_grant(&self, key: Key) -> bool {
+        self.queue(key)
+            .first()
+            .is_some_and(|head| self.admits(head))
     }
 
     /// `None` for a free key.
     pub fn view(&self, key: Key) -> Option<View> {
-        let view = (
-            self.holder(key),
-            self.queue(key).len(),
-            self.grant_in_log(key),
-            self.removal_in_log(key),
-        );
-        (view != (None, 0, false, false)).then_some(view)
+        let holders = self
+            .tokens(key)
+            .into_iter()
+            .map(|token| (token, self.removal_in_log(token)));
+        let is_used = !self.holders[key].is_empty() || self.granting(key).count() > 0;
+        is_used.then(|| (holders.collect(), self.queue(key).len()))
     }
 
     pub fn log_len(&self) -> usize {
@@ -416,51 +460,69 @@ impl Model {
     }
 
     fn remove(&mut self, now: u64, key: Key, change: Change, requester: Option<Origin>) {
-        let mut unit = vec![InLog {
+        self.log.push_back(InLog {
             key,
             change,
             requester,
-        }];
-        while !self.grant_in_log(key) && unit.len() == 1 {
-            let Some(&origin) = self.queue(key).first() else {
-                break;
-            };
-            let at = self
-                .pending
-                .iter()
-                .position(|pending| pending.origin == origin)
-                .unwrap_or_default();
-            if now >= self.pending[at].deadline.0 {
-                let reply = self.pending.remove(at).timeout_reply;
-                self.reply(origin, reply);
-            } else {
-                self.pending[at].phase = Phase::GrantInLog;
-                self.pending[at].deadline = self.timer(self.pending[at].indeterminate_ms);
-                unit.push(self.grant(&self.pending[at]));
-            }
-        }
-        self.propose(unit);
+        });
+        self.grant_waiters(now, key, vec![(key, change)]);
     }
 
-    fn grant(&self, pending: &Pending) -> InLog {
+    /// The holder rule. An owner also waits for its own earlier grant.
+    fn admits(&self, waiter: &Pending) -> bool {
+        let others = self.staying(waiter.key);
+        let is_own = |attempt| waiter.attempt.is_some_and(|new| is_of(attempt, new.owner));
+        waiter.sharing.modes.0[0].allows(others.len() + 1)
+            && others
+                .iter()
+                .all(|&(attempt, limit)| limit.allows(others.len() + 1) && !is_own(attempt))
+    }
+
+    /// The key's holders once the whole log is applied.
+    fn staying(&self, key: Key) -> Vec<(Option<Attempt>, MaxHolders)> {
+        let held = self.holders[key]
+            .iter()
+            .filter(|it| !self.removal_in_log(it.token));
+        held.map(|it| (it.attempt, it.max_holders))
+            .chain(self.granting(key))
+            .collect()
+    }
+
+    /// Serves the admissible waiters. The first Grant completes `unit`.
+    fn grant_waiters(&mut self, now: u64, key: Key, mut unit: Vec<(Key, Change)>) {
+        while self.can_grant(key) {
+            let mut head = self.take(self.queue(key)[0].origin);
+            let adds_holder = head.position > 0 && !self.staying(key).is_empty();
+            if now >= head.deadline.0 {
+                self.reply(head.origin, head.timeout_reply);
+            } else if adds_holder && self.locks() >= self.limits.locks_total {
+                self.reply(head.origin, Reply::Busy);
+            } else {
+                (head.phase, head.deadline) =
+                    (Phase::GrantInLog, self.timer(head.indeterminate_ms));
+                self.grant(head, std::mem::take(&mut unit));
+            }
+        }
+        if !unit.is_empty() {
+            self.units.push(unit);
+        }
+    }
+
+    fn grant(&mut self, pending: Pending, mut unit: Vec<(Key, Change)>) {
         let change = Change::Grant {
             lease_ms: pending.lease_ms,
             attempt: pending.attempt,
+            max_holders: pending.sharing.modes.0[0],
         };
-        InLog {
-            key: pending.key,
+        let (key, requester) = (pending.key, Some(pending.origin));
+        self.log.push_back(InLog {
+            key,
             change,
-            requester: Some(pending.origin),
-        }
-    }
-
-    fn propose(&mut self, unit: Vec<InLog>) {
-        self.units.push(
-            unit.iter()
-                .map(|in_log| (in_log.key, in_log.change))
-                .collect(),
-        );
-        self.log.extend(unit);
+            requester,
+        });
+        unit.push((key, change));
+        self.units.push(unit);
+        self.pending.push(pending);
     }
 
     fn reply(&mut self, origin: Origin, reply: Reply) {
@@ -486,14 +548,15 @@ impl Model {
         }
     }
 
-    fn queue(&self, key: Key) -> Vec<Origin> {
+    fn queue(&self, key: Key) -> Vec<Pending> {
         let queued = self
             .pending
             .iter()
             .filter(|pending| pending.key == key && pending.phase == Phase::Queued);
-        let mut queued = Vec::from_iter(queued);
+        // Of several waiters at the front, the latest comes first.
+        let mut queued = Vec::from_iter(queued.rev().cloned());
         queued.sort_by_key(|pending| pending.position);
-        queued.iter().map(|pending| pending.origin).collect()
+        queued
     }
 
     /// When an acquire times out in the queue, and when it stops waiting for its Grant.
@@ -524,37 +587,42 @@ impl Model {
             .find(|pending| pending.key == key && is_of(pending.attempt, owner))
     }
 
-    fn granting(&self, key: Key) -> Option<Attempt> {
-        self.log.iter().find_map(|in_log| match in_log.change {
-            Change::Grant { attempt, .. } if in_log.key == key => attempt,
-            _ => None,
-        })
-    }
-
-    fn grant_in_log(&self, key: Key) -> bool {
+    fn granting(&self, key: Key) -> impl Iterator<Item = (Option<Attempt>, MaxHolders)> {
         self.log
             .iter()
-            .any(|in_log| in_log.key == key && matches!(in_log.change, Change::Grant { .. }))
+            .filter_map(move |in_log| match in_log.change {
+                Change::Grant {
+                    attempt,
+                    max_holders,
+                    ..
+                } if in_log.key == key => Some((attempt, max_holders)),
+                _ => None,
+            })
     }
 
-    fn removal_in_log(&self, key: Key) -> bool {
+    fn removal_in_log(&self, token: u64) -> bool {
+        let removals = [Change::Release { token }, Change::Expire { token }];
         self.log
             .iter()
-            .any(|in_log| in_log.key == key && !matches!(in_log.change, Change::Grant { .. }))
+            .any(|in_log| removals.contains(&in_log.change))
     }
 
     fn locks(&self) -> usize {
         (0..self.holders.len())
             .filter(|&key| self.view(key).is_some())
-            .count()
+            .map(|key| self.staying(key).len().max(1))
+            .sum()
     }
 
     /// The expiry time, token and key of each running lease.
     fn running_leases(&self) -> impl Iterator<Item = (u64, u64, Key)> + '_ {
-        self.holders.iter().enumerate().filter_map(|(key, holder)| {
-            let holder = holder.filter(|_| !self.removal_in_log(key))?;
-            Some((holder.lease_end_ms, holder.token, key))
+        let keys = self.holders.iter().enumerate();
+        keys.flat_map(|(key, holders)| {
+            holders
+                .iter()
+                .map(move |it| (it.lease_end_ms, it.token, key))
         })
+        .filter(|lease| !self.removal_in_log(lease.1))
     }
 
     fn timer(&mut self, deadline_ms: u64) -> (u64, u64) {

@@ -7,7 +7,7 @@ use crate::model::{Change, Key, Model, Reply};
 use proptest::prelude::*;
 use ticketing::locks::{
     Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, Sequence,
-    TableLimits, Waiter, held_locks, key_hash,
+    Sharing, TableLimits, Waiter, held_locks, key_hash,
 };
 
 const KEYS: usize = 4;
@@ -27,17 +27,20 @@ enum Step {
         owner: u64,
         number: u32,
         wait_ms: u32,
+        sharing: Sharing,
         ago_ms: u64,
     },
     Cancel {
         key: Key,
         owner: u64,
     },
-    /// Releases with the holder's fencing token plus `off`, so a non-zero `off` gives a wrong
+    /// Releases with a holder's fencing token plus `off`, so a non-zero `off` gives a wrong
     /// token.
     Release {
         key: Key,
         off: u64,
+        pick: usize,
+        dismisses: bool,
         ago_ms: u64,
     },
     Disconnect {
@@ -71,17 +74,18 @@ fn step() -> impl Strategy<Value = Step> {
     let key = || prop_oneof![3 => Just(0), 1 => 0..KEYS];
     let wait_s = prop_oneof![1 => Just(0_u8), 3 => 1..4_u8, 2 => Just(30)];
     let ago_ms = || prop_oneof![3 => Just(0_u64), 1 => 0..300_u64, 1 => 0..1_400_u64];
+    let sharing = (0..4_u32, any::<bool>()).prop_map(|(limit, it)| crate::sharing(&[limit], it));
     prop_oneof![
         12 => (key(), wait_s, 1..4_u8, ago_ms()).prop_map(|(key, wait_s, lease_s, ago_ms)| {
             Step::Acquire { key, wait_s, lease_s, ago_ms }
         }),
-        14 => (key(), 0..4_u64, 1..9_u32, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms())
-            .prop_map(|(key, owner, number, wait_ms, ago_ms)| {
-                Step::Attempt { key, owner, number, wait_ms, ago_ms }
+        30 => (key(), 0..7_u64, 1..9_u32, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms(), sharing)
+            .prop_map(|(key, owner, number, wait_ms, ago_ms, sharing)| {
+                Step::Attempt { key, owner, number, wait_ms, ago_ms, sharing }
             }),
         3 => (key(), 0..4_u64).prop_map(|(key, owner)| Step::Cancel { key, owner }),
-        6 => (key(), prop_oneof![4 => Just(0), 1 => 1..3_u64], ago_ms())
-            .prop_map(|(key, off, ago_ms)| Step::Release { key, off, ago_ms }),
+        9 => (key(), prop_oneof![4 => Just(0), 1 => 1..3_u64], ago_ms(), 0..3_usize, any::<bool>())
+            .prop_map(|(key, off, ago_ms, pick, dismisses)| Step::Release { key, off, ago_ms, pick, dismisses }),
         2 => any::<usize>().prop_map(|pick| Step::Disconnect { pick }),
         2 => any::<usize>().prop_map(|pick| Step::Undelivered { pick }),
         10 => (1..5_usize, 1..4_u64).prop_map(|(count, gap)| Step::Apply { count, gap }),
@@ -99,7 +103,7 @@ fn limits() -> impl Strategy<Value = TableLimits> {
     (
         1..6_usize,
         1..8_usize,
-        1..=KEYS,
+        1..=2 * KEYS,
         0..3_usize,
         prop_oneof![Just(50), 0..=500_u64],
     )
@@ -134,13 +138,14 @@ struct World {
     waiting: BTreeMap<Origin, Key>,
     /// Each owner's first sequence number.
     sequences: BTreeMap<(Key, u64), Sequence>,
-    held: BTreeMap<Key, u64>,
+    held: BTreeSet<(Key, u64)>,
     /// The earliest allowed expiry of each token.
     lease_over_ms: BTreeMap<u64, u64>,
     lease_ms: BTreeMap<u64, u32>,
     /// The locks that the snapshot in progress should contain, as (key, token, lease, remaining
     /// time).
     captured: Option<Vec<Held>>,
+    captured_sum: u128,
     written: Vec<u8>,
 }
 
@@ -162,10 +167,11 @@ impl World {
             pending: BTreeSet::new(),
             waiting: BTreeMap::new(),
             sequences: BTreeMap::new(),
-            held: BTreeMap::new(),
+            held: BTreeSet::new(),
             lease_over_ms: BTreeMap::new(),
             lease_ms: BTreeMap::new(),
             captured: None,
+            captured_sum: 0,
             written: Vec::new(),
         }
     }
@@ -186,8 +192,14 @@ impl World {
                 let (name, hash) = name(key);
                 let request = crate::acquire(origin, arrived, hash, &name, wait_s, lease_s);
                 self.table.execute(now, &request, &mut self.out);
-                self.model
-                    .acquire(now, origin, arrived, key, wait_s.into(), lease_s.into());
+                self.model.acquire(
+                    now,
+                    origin,
+                    arrived,
+                    key,
+                    (wait_s.into(), Sharing::default()),
+                    lease_s.into(),
+                );
             }
             Step::Attempt {
                 key,
@@ -195,6 +207,7 @@ impl World {
                 number,
                 wait_ms,
                 ago_ms,
+                sharing,
             } => {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
                 // Some attempts are sent before the Queued reply arrives.
@@ -209,9 +222,11 @@ impl World {
                     wait_ms,
                 };
                 let ((name, hash), out) = (name(key), &mut self.out);
-                let request = crate::acquire(origin, arrived, hash, &name, waiter, 2);
+                let mut request = crate::acquire(origin, arrived, hash, &name, waiter, 2);
+                request.sharing = sharing;
                 self.table.execute(now, &request, out);
-                self.model.acquire(now, origin, arrived, key, waiter, 2);
+                self.model
+                    .acquire(now, origin, arrived, key, (waiter, sharing), 2);
                 if let Some((_, LockReply::Queued { sequence, .. })) = out.replies.last() {
                     self.sequences.entry((key, owner)).or_insert(*sequence);
                 }
@@ -219,22 +234,41 @@ impl World {
             Step::Cancel { key, owner } => {
                 let ((name, hash), owner) = (name(key), attempt(owner, 1).owner);
                 let remaining = self.table.cancel(now, owner, hash, &name, &mut self.out);
-                assert_eq!(remaining, self.model.cancel(key, owner));
+                assert_eq!(remaining, self.model.cancel(now, key, owner));
             }
-            Step::Release { key, off, ago_ms } => {
+            Step::Release {
+                key,
+                off,
+                ago_ms,
+                pick,
+                dismisses,
+            } => {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
-                let token = self.model.holder(key).unwrap_or(1) + off;
+                let token = self
+                    .model
+                    .tokens(key)
+                    .into_iter()
+                    .cycle()
+                    .nth(pick)
+                    .unwrap_or(1)
+                    + off;
                 let (name, hash) = name(key);
-                let request = crate::release(origin, arrived, hash, &name, token);
+                let mut request = crate::release(origin, arrived, hash, &name, token);
+                request.dismissal = crate::dismissal(dismisses.into());
                 self.table.execute(now, &request, &mut self.out);
-                self.model.release(now, origin, arrived, key, token);
+                self.model
+                    .release(now, origin, arrived, key, token, dismisses);
             }
             Step::Disconnect { pick } => {
                 let pending = self.model.pending();
                 if !pending.is_empty() {
-                    let origin = pending[pick % pending.len()].0;
+                    let (origin, key) = pending[pick % pending.len()];
                     self.table.disconnect(now, origin);
                     self.model.disconnect(origin);
+                    if self.model.can_grant(key) {
+                        assert!(self.table.next_deadline_ms().is_some_and(|at| at <= now));
+                        self.advance(now);
+                    }
                     assert!(self.pending.remove(&origin));
                     self.waiting.remove(&origin);
                 }
@@ -278,11 +312,12 @@ impl World {
         if self.captured.is_some() {
             return;
         }
-        let held = self.held.iter().map(|(&key, &token)| {
+        let held = self.held.iter().map(|&(key, token)| {
             let left_ms = self.lease_over_ms[&token].saturating_sub(self.now_ms);
             (key, token, self.lease_ms[&token], left_ms)
         });
         self.captured = Some(held.collect());
+        self.captured_sum = self.table.state_sum();
         self.table.begin_snapshot(self.now_ms);
     }
 
@@ -316,7 +351,8 @@ impl World {
                     "restored a duplicate key"
                 );
                 let view = restored
-                    .lock(5, hash, lock.key)
+                    .holders(5, hash, lock.key)
+                    .find(|it| it.token == Some(lock.token))
                     .expect("the restored lock should exist");
                 assert_eq!(
                     (view.token, view.lease_ms),
@@ -334,6 +370,7 @@ impl World {
         expected.sort_unstable();
         assert_eq!(written, expected);
         assert_eq!(restored.stats().held as usize, expected.len());
+        assert_eq!(restored.state_sum(), self.captured_sum);
         self.written.clear();
     }
 
@@ -362,11 +399,11 @@ impl World {
             .table
             .apply(now, index, name(key).1, command, true, &mut self.out);
         self.model.apply(now, index);
-        // Mutual exclusion: a key has one holder, and only that holder's token frees it.
+        // The table proposes no command that fails.
         match (command, applied) {
             (Command::Grant { lease_ms, .. }, Applied::Granted { token }) => {
                 assert_eq!(token, index);
-                assert_eq!(self.held.insert(key, token), None);
+                assert!(self.held.insert((key, token)));
                 self.lease_ms.insert(token, lease_ms);
                 let lease_ms = u64::from(lease_ms);
                 self.lease_over_ms
@@ -374,7 +411,7 @@ impl World {
             }
             (Command::Release { token, .. }, Applied::Released)
             | (Command::Expire { token, .. }, Applied::Expired { existed: true }) => {
-                assert_eq!(self.held.remove(&key), Some(token));
+                assert!(self.held.remove(&(key, token)));
             }
             other => panic!("unexpected result of applying a command: {other:?}"),
         }
@@ -393,7 +430,7 @@ impl World {
             replies.push((origin, self.reply(reply)));
             if let (LockReply::Acquired { grant, token, .. }, Some(key)) = (reply, key) {
                 self.delivered.push((grant, key));
-                assert_eq!(self.held.get(&key), Some(&token));
+                assert!(self.held.contains(&(key, token)));
                 // FIFO: no earlier acquire of this key may still be waiting.
                 let before = self
                     .waiting
@@ -434,12 +471,11 @@ impl World {
         for key in 0..KEYS {
             let (name, hash) = name(key);
             let view = self.table.lock(self.now_ms, hash, &name).map(|lock| {
-                let (granting, removing) = match lock.state {
-                    LockState::Granting => (true, false),
-                    LockState::Held => (false, false),
-                    LockState::Releasing { next } | LockState::Expiring { next } => (next, true),
-                };
-                (lock.token, lock.waiters, granting, removing)
+                let holders = self
+                    .table
+                    .holders(self.now_ms, hash, &name)
+                    .map(|it| (it.token.unwrap_or(0), it.state != LockState::Held));
+                (holders.collect(), lock.waiters)
             });
             assert_eq!(view, self.model.view(key), "key {key}");
         }
@@ -469,6 +505,7 @@ impl World {
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
             LockReply::Queued { sequence, .. } => Reply::Queued(sequence.arrival),
+            LockReply::Dismissed { .. } => Reply::Dismissed,
             LockReply::Stale => Reply::Stale,
             LockReply::GroupMismatch => {
                 panic!("unexpected GroupMismatch reply: this test uses only single keys")
@@ -490,10 +527,10 @@ impl World {
             }
         }
         assert_eq!(self.pending, BTreeSet::new());
-        assert_eq!(self.held, BTreeMap::new());
+        assert_eq!(self.held, BTreeSet::new());
         let stats = self.table.stats();
         let gauges = [
-            stats.held,
+            stats.held + stats.shared,
             stats.locks,
             stats.waiting,
             stats.requests,
@@ -524,8 +561,12 @@ fn change(payload: &[u8]) -> (Key, Change) {
     let command = Command::decode(payload).expect("the proposal should decode");
     let change = match command {
         Command::Grant {
-            lease_ms, attempt, ..
+            lease_ms,
+            attempt,
+            max_holders,
+            ..
         } => Change::Grant {
+            max_holders,
             attempt,
             lease_ms: lease_ms.into(),
         },

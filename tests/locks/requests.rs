@@ -124,6 +124,7 @@ fn overdue_request_is_not_proposed() {
                 key: b"k",
                 lease_ms: 1,
                 attempt: None,
+                max_holders: Default::default(),
             },
             true,
             &mut out,

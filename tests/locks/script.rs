@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `acquire NAME[@KEY] WAIT_S [LEASE_S]` | client NAME acquires; the default lease is 100 s |
 //! | `release NAME[@KEY] TOKEN` | client NAME releases |
+//! | `share NAME[@KEY] LIMIT WAIT_MS` | a dismissible extended acquire; limit 0 is shared |
+//! | `dismiss NAME[@KEY] TOKEN` | a release that dismisses waiters |
 //! | `apply` | commits and applies the table's oldest proposal |
 //! | `foreign grant`, `foreign release T`, `foreign expire T` | applies another leader's command |
 //! | `gone NAME` | NAME disconnects |
@@ -20,7 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ticketing::locks::{
     Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, TableLimits,
-    key_hash,
+    Waiter, key_hash,
 };
 
 /// The table's clock reading when a script starts. It is long after the table became leader.
@@ -76,10 +78,26 @@ impl Runner {
         match words[..] {
             ["acquire", client, wait_s] => self.acquire(client, wait_s, "100"),
             ["acquire", client, wait_s, lease_s] => self.acquire(client, wait_s, lease_s),
-            ["release", client, token] => {
+            ["share", client, limit, wait_ms] => {
+                let (origin, key) = self.client(client);
+                let waiter = Waiter::Owned {
+                    attempt: crate::attempt(crate::request_id(origin), 1),
+                    sequence: None,
+                    wait_ms: number(wait_ms) as u32,
+                };
+                let mut request =
+                    crate::acquire(origin, self.now_ms, hash(&key), &key, waiter, 100);
+                request.sharing = crate::sharing(&[number(limit) as u32], true);
+                self.table.execute(self.now_ms, &request, &mut self.out);
+                self.out
+                    .replies
+                    .retain(|it| !matches!(it.1, LockReply::Queued { .. }));
+            }
+            [verb @ ("release" | "dismiss"), client, token] => {
                 let (origin, key) = self.client(client);
                 let (now_ms, token, hash) = (self.now_ms, number(token), hash(&key));
-                let request = crate::release(origin, now_ms, hash, &key, token);
+                let mut request = crate::release(origin, now_ms, hash, &key, token);
+                request.dismissal = crate::dismissal((verb == "dismiss").into());
                 self.table.execute(now_ms, &request, &mut self.out);
             }
             ["apply"] => {
@@ -95,6 +113,7 @@ impl Runner {
                     key: b"k",
                     lease_ms: 100_000,
                     attempt: None,
+                    max_holders: Default::default(),
                 });
             }
             ["foreign", "release", token] => {
@@ -201,6 +220,7 @@ impl Runner {
                 LockReply::Queued { sequence, ahead } => {
                     format!("Q{}.{}+{ahead}", sequence.term, sequence.arrival)
                 }
+                LockReply::Dismissed { .. } => "D".into(),
                 LockReply::Stale => "S".into(),
                 LockReply::Released => "R".into(),
                 LockReply::NotFound => "N".into(),

@@ -121,6 +121,7 @@ fn grants_and_releases_all_keys() {
             keys,
             lease_ms: LEASE_MS,
             attempt: None,
+            modes: Default::default(),
         };
         let (token, applied) = node.apply(5, grant, false);
         assert!(applied.iter().all(|a| *a == Applied::Granted { token }));
@@ -162,12 +163,14 @@ fn held_key_keeps_its_holder() {
             key: b"c",
             lease_ms: LEASE_MS,
             attempt: None,
+            max_holders: Default::default(),
         };
         let (holder, _) = node.apply(1, single, false);
         let grant = Command::GrantSet {
             keys,
             lease_ms: LEASE_MS,
             attempt: None,
+            modes: Default::default(),
         };
         let (token, applied) = node.apply(2, grant, false);
         assert!(applied.contains(&Applied::GrantRejected));
@@ -190,6 +193,7 @@ fn home_shard_expires_the_set_once() {
             keys,
             lease_ms: LEASE_MS,
             attempt: None,
+            modes: Default::default(),
         };
         let (token, _) = node.apply(0, grant, false);
         let timers: u64 = node.tables.iter().map(|t| t.stats().timers).sum();
@@ -247,6 +251,7 @@ fn waiter_for_a_member_is_granted_after_the_set() {
         keys,
         lease_ms: LEASE_MS,
         attempt: None,
+        modes: Default::default(),
     };
     let (token, _) = node.apply(0, grant, false);
     node.serve(0);
@@ -276,6 +281,7 @@ fn waiter_for_a_member_is_granted_after_the_set() {
         key: b"d",
         lease_ms: 1_000,
         attempt: None,
+        max_holders: Default::default(),
     };
     assert_eq!(proposed.len(), 1);
     assert_eq!(Command::decode(&proposed[0]), Ok(next));
@@ -291,6 +297,7 @@ fn snapshot_keeps_a_set_released_during_capture() {
             keys,
             lease_ms: LEASE_MS,
             attempt: None,
+            modes: Default::default(),
         };
         let (token, _) = node.apply(0, grant, false);
         let sum = node.sum();

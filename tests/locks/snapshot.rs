@@ -34,8 +34,7 @@ proptest! {
                 token: *token,
                 lease_ms: *lease_ms,
                 left_ms: (u64::from(*lease_ms) * u64::from(*share) / 1_000) as u32,
-                attempt: (share % 2 == 1).then(|| crate::attempt(*token, *share)),
-            })
+                attempt: (share % 2 == 1).then(|| crate::attempt(*token, *share)), max_holders: Default::default() })
             .collect();
         let bytes: Vec<u8> = locks.iter().flat_map(encode).collect();
         let read: Result<Vec<_>, _> = held_locks(&bytes).collect();
@@ -71,11 +70,17 @@ fn validates_field_ranges() {
         lease_ms: LEASE_MS_MAX,
         left_ms: LONGEST_LEFT_MS,
         attempt: None,
+        max_holders: Default::default(),
     };
     let bytes = encode(&lock);
     let attempt = Some(crate::attempt(1, 1));
     assert_eq!(
-        encode(&HeldLock { attempt, ..lock }).len(),
+        encode(&HeldLock {
+            attempt,
+            max_holders: ticketing::locks::MaxHolders::SHARED,
+            ..lock
+        })
+        .len(),
         HELD_LOCK_BYTES_MAX
     );
     assert_eq!(HeldLock::decode(&bytes), Ok((lock, &[][..])));
@@ -144,6 +149,7 @@ fn table_of(count: u32) -> LockTable {
             key: &name,
             lease_ms: 30_000,
             attempt: None,
+            max_holders: Default::default(),
         };
         table.apply(7, u64::from(key) + 1, hash, grant, false, &mut out);
     }
@@ -199,6 +205,7 @@ fn capture_ignores_concurrent_changes() {
                 key: &name,
                 lease_ms: 1_000,
                 attempt: None,
+                max_holders: Default::default(),
             },
         ] {
             index += 1;
@@ -237,6 +244,7 @@ fn restored_lease_resumes_its_remaining_time() {
             lease_ms,
             left_ms,
             attempt: None,
+            max_holders: Default::default(),
         };
         assert!(table.restore_lock(1_000, hash, &lock));
         table.restored_up_to(12);
@@ -297,6 +305,7 @@ fn snapshot_and_state_hash_include_the_attempt() {
                 key,
                 lease_ms,
                 attempt,
+                max_holders: Default::default(),
             },
             false,
             &mut Outputs::default(),

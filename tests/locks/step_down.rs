@@ -214,6 +214,7 @@ fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
             keys,
             lease_ms: 1_000,
             attempt: None,
+            modes: Default::default(),
         },
         Command::ReleaseSet {
             keys,

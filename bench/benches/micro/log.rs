@@ -52,6 +52,7 @@ fn commands() -> Vec<Vec<u8>> {
                 key,
                 lease_ms: 30_000,
                 attempt: None,
+                max_holders: Default::default(),
             }
             .encode(&mut bytes),
         }

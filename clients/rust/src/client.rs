@@ -8,15 +8,16 @@ use std::time::Duration;
 use tokio::time::timeout_at;
 use tracing::Instrument;
 
+use crate::MaxHolders;
 use crate::config::{Builder, ConfigError, ConfigFile, Domain};
 use crate::driver::task::Task;
 use crate::driver::{OnQueued, Shared};
-use crate::error::{AcquireError, LinkError, NotAcquired};
+use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, ReleaseError};
 use crate::key::{Key, Keys};
 use crate::options::AcquireOptions;
 use crate::sans_io::{Core, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
-use crate::ticket::{Held, Ticket, TicketSet};
+use crate::ticket::{Held, Released, Ticket, TicketSet};
 use crate::timing::Outcome;
 
 /// A client of one server or cluster. Clones are cheap and share connections.
@@ -134,6 +135,41 @@ impl Client {
         Ok(TicketSet::new(held.await?))
     }
 
+    /// Like [`acquire_set`](Client::acquire_set), with a mode for each key in place of the one in
+    /// `options`.
+    ///
+    /// # Errors
+    /// As for [`acquire`](Client::acquire).
+    pub async fn acquire_mixed<K: AsRef<str>>(
+        &self,
+        keys: &[(K, MaxHolders)],
+        options: AcquireOptions,
+    ) -> Result<TicketSet, AcquireError> {
+        let held = self.acquire_timed(Keys::mixed(keys)?, options, None);
+        Ok(TicketSet::new(held.await?))
+    }
+
+    /// Ends the hold of `key` that has `token`, whichever process acquired it. See
+    /// [`Ticket::into_token`].
+    ///
+    /// # Errors
+    /// As for [`Ticket::release`]. Also if the key or token is invalid, or the token holds a key set.
+    pub async fn release(&self, key: impl Into<Key>, token: u64) -> Result<Released, ReleaseError> {
+        self.release_keys(Keys::one(key.into())?, token).await
+    }
+
+    /// Like [`release`](Client::release), for all the keys of a set, in any order.
+    ///
+    /// # Errors
+    /// As for `release`, or the token holds a different set.
+    pub async fn release_set<K: AsRef<str>>(
+        &self,
+        keys: &[K],
+        token: u64,
+    ) -> Result<Released, ReleaseError> {
+        self.release_keys(Keys::set(keys)?, token).await
+    }
+
     /// Waits up to `timeout` for a connection. Optional, but useful for checking the configuration
     /// at startup.
     ///
@@ -191,6 +227,16 @@ impl Client {
         }
     }
 
+    async fn release_keys(&self, keys: Keys, token: u64) -> Result<Released, ReleaseError> {
+        if token == 0 {
+            return Err(InvalidArgument::ZeroToken.into());
+        }
+        self.handle
+            .shared
+            .release(&keys, token, None, &mut true)
+            .await
+    }
+
     async fn acquire_timed(
         &self,
         keys: Keys,
@@ -228,7 +274,7 @@ impl Client {
             }
         };
         let grant = shared.acquire(called_at, &keys, options, on_queued).await?;
-        let held = Held::new(&self.handle, keys, grant);
+        let held = Held::new(&self.handle, keys, grant, options.max_holders()?);
         let (left, needed) = (held.time_left(), options.min_work);
         if left.is_zero() || left < needed {
             return Err(AcquireError::NotAcquired(NotAcquired::LeaseTooShort {

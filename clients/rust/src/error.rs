@@ -45,6 +45,14 @@ pub enum NotAcquired {
     /// The key is held and the wait was 0, or the server is at capacity.
     #[error("busy: the key is held, or the server is at capacity")]
     Busy,
+    /// The holder of a key ended the wait of this dismissible acquire. The client never retries it.
+    #[error("dismissed by the holder of {key:?}: {reason:?}")]
+    Dismissed {
+        /// The key that the acquire was waiting for.
+        key: crate::Key,
+        /// The holder's text, such as "sold out".
+        reason: Box<str>,
+    },
     /// No connection became available during the wait.
     #[error("no connection to a server before the wait timed out (last error: {last})")]
     NotConnected {
@@ -109,6 +117,24 @@ pub enum InvalidArgument {
     /// A lease of 0, or beyond 250 s.
     #[error("lease of {0:?}: must be 1 to 250 s")]
     Lease(Duration),
+    /// No permits, or too many.
+    #[error("{0} permits: must be 1 to 65,535; for no limit, use a shared lock")]
+    Permits(u32),
+    /// An invalid reason for a dismissal.
+    #[error("the reason must be 1 to 64 bytes without control characters")]
+    Reason,
+    /// A dismissal names no key.
+    #[error("a dismissal must name at least one key")]
+    NoDismissedKey,
+    /// A dismissal names a key that the ticket does not hold exclusively.
+    #[error("cannot dismiss the waiters of {0:?}: the ticket must hold that key exclusively")]
+    NotExclusive(crate::Key),
+    /// A release of token 0.
+    #[error("token 0 is never issued")]
+    ZeroToken,
+    /// The client is restricted to version 3 of the protocol.
+    #[error("shared locks, permits and dismissal need the protocol extension, which is turned off")]
+    NeedsExtension,
     /// `min_work` exceeds the lease.
     #[error("min_work of {min_work:?} exceeds the lease of {lease:?}")]
     MinWork {
@@ -134,6 +160,9 @@ pub enum ReleaseError {
     /// No definite reply arrived within 5 s.
     #[error("release not acknowledged within {within:?}; the lease will expire instead ({0})", within = crate::limits::RELEASE_TIMEOUT)]
     Unconfirmed(Unconfirmed),
+    /// The call was not sent. A ticket that it consumed is released as if it had been dropped.
+    #[error("invalid argument: {0}")]
+    InvalidArgument(#[from] InvalidArgument),
     /// The server rejected the release as invalid, or with [`ErrorCode::PermissionDenied`].
     #[error("the server refused the release: error {code} ({0:?})", code = .0.to_byte())]
     Rejected(ErrorCode),

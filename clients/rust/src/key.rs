@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use ticketing_protocol::extension::Target;
+use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Reason, Target};
 use ticketing_protocol::{KeySetBuf, KeySetError, validate_key};
 
 use crate::error::InvalidArgument;
@@ -70,7 +70,8 @@ pub struct Keys(Repr);
 #[derive(Clone, Debug)]
 enum Repr {
     One(Key),
-    Set(Arc<KeySetBuf>),
+    /// With the modes, if each key has its own.
+    Set(Arc<(KeySetBuf, Option<Modes>)>),
 }
 
 impl Keys {
@@ -88,22 +89,80 @@ impl Keys {
     /// # Errors
     /// The keys are not 2 to 16 distinct valid keys.
     pub fn set<K: AsRef<str>>(keys: &[K]) -> Result<Self, InvalidArgument> {
+        Self::with_modes(keys, None)
+    }
+
+    /// A key set, in any order, whose modes override that of the acquire's options.
+    ///
+    /// # Errors
+    /// As for [`Keys::set`].
+    pub fn mixed<K: AsRef<str>>(keys: &[(K, MaxHolders)]) -> Result<Self, InvalidArgument> {
+        let mut sorted = Vec::from_iter(keys.iter().map(|(key, mode)| (key.as_ref(), *mode)));
+        sorted.sort_unstable();
+        let (keys, modes): (Vec<_>, Vec<_>) = sorted.into_iter().unzip();
+        Self::with_modes(&keys, Some(modes))
+    }
+
+    fn with_modes<K: AsRef<str>>(
+        keys: &[K],
+        modes: Option<Vec<MaxHolders>>,
+    ) -> Result<Self, InvalidArgument> {
         let bytes: Vec<&[u8]> = keys.iter().map(|key| key.as_ref().as_bytes()).collect();
         let set = KeySetBuf::from_unsorted(&bytes).map_err(|error| match error {
             KeySetError::Key { error, .. } => InvalidArgument::Key(error),
             other => InvalidArgument::KeySet(other),
         })?;
-        Ok(Self(Repr::Set(Arc::new(set))))
+        Ok(Self(Repr::Set(Arc::new((
+            set,
+            modes.map(Modes::from_iter),
+        )))))
     }
 
     pub(crate) fn is_set(&self) -> bool {
         matches!(self.0, Repr::Set(_))
     }
 
+    pub(crate) fn get(&self, index: u8) -> Option<Key> {
+        match &self.0 {
+            Repr::One(key) => (index == 0).then(|| key.clone()),
+            Repr::Set(_) => str::from_utf8(self.target().keys().nth(index.into())?)
+                .ok()
+                .map(Key::from),
+        }
+    }
+
+    pub(crate) fn modes(&self, default: MaxHolders) -> Modes {
+        match &self.0 {
+            Repr::One(_) => Modes::from_iter([default]),
+            Repr::Set(set) => set
+                .1
+                .unwrap_or_else(|| self.target().keys().map(|_| default).collect()),
+        }
+    }
+
+    /// Validates a dismissal of the `named` keys, by a holder that acquired with `default`.
+    pub(crate) fn dismissal<K: AsRef<str>>(
+        &self,
+        default: MaxHolders,
+        named: &[K],
+        reason: &str,
+    ) -> Result<Dismissal, InvalidArgument> {
+        let reason = Reason::new(reason).ok_or(InvalidArgument::Reason)?;
+        let mut keys = 0;
+        for name in named.iter().map(AsRef::as_ref) {
+            let mut held = self.target().keys().zip(self.modes(default).0);
+            let index = held.position(|(key, mode)| key == name.as_bytes() && mode.is_exclusive());
+            keys |= 1 << index.ok_or_else(|| InvalidArgument::NotExclusive(name.into()))?;
+        }
+        (keys != 0)
+            .then_some(Dismissal { keys, reason })
+            .ok_or(InvalidArgument::NoDismissedKey)
+    }
+
     pub(crate) fn target(&self) -> Target<'_> {
         match &self.0 {
             Repr::One(key) => Target::Key(key.as_str().as_bytes()),
-            Repr::Set(set) => Target::Set(set.as_set()),
+            Repr::Set(set) => Target::Set(set.0.as_set()),
         }
     }
 }
@@ -113,7 +172,7 @@ impl fmt::Display for Keys {
         match &self.0 {
             // Keys often contain user input, and this text goes to logs.
             Repr::One(key) => key.as_str().escape_debug().fmt(f),
-            Repr::Set(set) => fmt::Debug::fmt(set, f),
+            Repr::Set(set) => fmt::Debug::fmt(&set.0, f),
         }
     }
 }
@@ -146,7 +205,7 @@ mod tests {
         let Ok(Keys(Repr::Set(set))) = Keys::set(&["b", "a"]) else {
             panic!("expected a valid set");
         };
-        assert_eq!(set.as_set().iter().collect::<Vec<_>>(), [b"a", b"b"]);
+        assert_eq!(set.0.as_set().iter().collect::<Vec<_>>(), [b"a", b"b"]);
         let many: Vec<String> = (0..17).map(|n| format!("k{n}")).collect();
         assert!(Keys::set(&many[..16]).is_ok());
         for bad in [&many[..], &many[..1], &["a".to_owned(), "a".to_owned()]] {

@@ -52,6 +52,13 @@
 //!   is released in the background, with retries for up to 5 s.
 //! - **Bounded memory.** See [`limits`].
 //!
+//! # Shared locks, permits and dismissal
+//!
+//! Locks are exclusive unless you ask for [`AcquireOptions::shared`] or [`AcquireOptions::permits`].
+//! [`Client::acquire_mixed`] gives each key of a set its own mode. A holder that finds the stock gone
+//! calls [`Ticket::release_and_dismiss`] to end the wait of every
+//! [`dismissible`](AcquireOptions::dismissible) acquire.
+//!
 //! # Connections
 //!
 //! The client keeps one connection per cluster node, or two to a single server. It reconnects with
@@ -95,7 +102,7 @@ pub use sans_io::QueuePosition;
 pub use stats::{LinkStatus, Stats};
 pub use ticket::{Released, Ticket, TicketSet};
 pub use ticketing_protocol::ErrorCode;
-pub use ticketing_protocol::extension::Sequence;
+pub use ticketing_protocol::extension::{MaxHolders, Sequence};
 pub use ticketing_protocol::handshake::HelloError;
 pub use ticketing_protocol::{KeyError, KeySetError, Malformed};
 pub use timing::Outcome;

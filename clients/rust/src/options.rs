@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::MaxHolders;
 use crate::error::InvalidArgument;
 use crate::limits::{
     LEASE_MAX, REPLY_GRACE, SEND_WINDOW_MIN, TRY_SEND_WINDOW, TRY_TIMEOUT, WAIT_MAX,
@@ -20,6 +21,9 @@ pub struct AcquireOptions {
     lease: Duration,
     pub(crate) wait: Duration,
     pub(crate) min_work: Duration,
+    /// `None` for a shared lock.
+    permits: Option<u32>,
+    pub(crate) dismissible: bool,
 }
 
 impl AcquireOptions {
@@ -30,6 +34,8 @@ impl AcquireOptions {
             lease,
             wait: Duration::ZERO,
             min_work: Duration::ZERO,
+            permits: Some(1),
+            dismissible: false,
         }
     }
 
@@ -44,8 +50,41 @@ impl AcquireOptions {
         Self { min_work, ..self }
     }
 
+    /// Shares the key with any number of holders whose own limits allow it. The default is exclusive.
+    /// Co-holders have different tokens, so they need two fences; see the fencing guide.
+    pub const fn shared(self) -> Self {
+        Self {
+            permits: None,
+            ..self
+        }
+    }
+
+    /// Takes one of `count` permits, 1 to 65,535: the key has at most that many holders meanwhile.
+    /// Permits cannot be fenced, so a holder that outlives its lease makes it `count + 1`.
+    pub const fn permits(self, count: u32) -> Self {
+        Self {
+            permits: Some(count),
+            ..self
+        }
+    }
+
+    /// Lets a holder end the wait with [`Dismissed`](crate::NotAcquired::Dismissed).
+    pub const fn dismissible(self) -> Self {
+        Self {
+            dismissible: true,
+            ..self
+        }
+    }
+
+    pub(crate) fn max_holders(&self) -> Result<MaxHolders, InvalidArgument> {
+        self.permits.map_or(Ok(MaxHolders::SHARED), |count| {
+            MaxHolders::permits(count).ok_or(InvalidArgument::Permits(count))
+        })
+    }
+
     /// Validates the options and returns the lease in seconds.
     pub(crate) fn checked_lease_s(&self) -> Result<u8, InvalidArgument> {
+        self.max_holders()?;
         if self.wait > WAIT_MAX {
             return Err(InvalidArgument::Wait(self.wait));
         }

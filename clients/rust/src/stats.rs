@@ -33,6 +33,8 @@ pub struct Stats {
     pub timed_out: u64,
     /// Busy replies.
     pub busy: u64,
+    /// Dismissed replies.
+    pub dismissed: u64,
     /// Redirects to the leader.
     pub moved: u64,
     /// Indeterminate replies.
@@ -71,6 +73,7 @@ impl Stats {
     pub(crate) fn count(&mut self, reply: ExtReply) {
         let counter = match reply {
             ExtReply::Acquired { .. } => &mut self.granted,
+            ExtReply::Dismissed { .. } => &mut self.dismissed,
             ExtReply::V3(reply) => match reply {
                 Reply::Acquired { .. } | Reply::SetAcquired { .. } => &mut self.granted,
                 Reply::Released { .. } | Reply::SetReleased { .. } => &mut self.released,

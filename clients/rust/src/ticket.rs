@@ -4,16 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ticketing_protocol::extension::Target;
+use ticketing_protocol::extension::{Dismissal, MaxHolders};
 use tokio::time::sleep_until;
 
 use crate::client::Handle;
 use crate::config::Domain;
-use crate::error::{ReleaseError, Unconfirmed};
+use crate::error::ReleaseError;
 use crate::key::{Key, Keys};
-use crate::limits::{RELEASE_RETRY_MAX, RELEASE_TIMEOUT};
 use crate::sans_io::{Grant, QueuePosition};
-use crate::timing::Outcome;
 
 /// The result of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +91,16 @@ macro_rules! held_methods {
             /// # Errors
             /// The release was not acknowledged, so the lock may stay held until its lease expires.
             pub async fn release(self) -> Result<Released, ReleaseError> {
-                self.held.release().await
+                self.held.release(None).await
+            }
+
+            /// Returns the token and leaves the lock held, until its lease ends or any process
+            /// calls [`Client::release`](crate::Client::release) or
+            /// [`release_set`](crate::Client::release_set).
+            #[must_use = "the lock cannot be released without its token"]
+            pub fn into_token(mut self) -> u64 {
+                self.held.is_armed = false;
+                self.token()
             }
         }
     };
@@ -111,6 +118,15 @@ impl Ticket {
     pub fn key(&self) -> &str {
         self.key.as_str()
     }
+
+    /// Like [`release`](Self::release), but first ends the wait of the key's dismissible acquires with
+    /// `reason`: 1 to 64 bytes without control characters. An expired ticket dismisses no waiter.
+    ///
+    /// # Errors
+    /// As for `release`. Also if the reason is invalid or the lock is not exclusive.
+    pub async fn release_and_dismiss(self, reason: &str) -> Result<Released, ReleaseError> {
+        self.held.dismiss(&[self.key.as_str()], reason).await
+    }
 }
 
 impl TicketSet {
@@ -120,14 +136,21 @@ impl TicketSet {
 
     /// The keys, in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
-        let set = match self.held.keys.target() {
-            Target::Set(set) => Some(set),
-            Target::Key(_) => None,
-        };
+        let keys = self.held.keys.target().keys();
         // The keys came from `&str`, so the conversion cannot fail.
-        set.into_iter()
-            .flatten()
-            .filter_map(|key| std::str::from_utf8(key).ok())
+        keys.filter_map(|key| std::str::from_utf8(key).ok())
+    }
+
+    /// Like [`Ticket::release_and_dismiss`]: releases the whole set, and dismisses the waiters of `keys`.
+    ///
+    /// # Errors
+    /// Also if `keys` is empty, or has a key that this set does not hold exclusively.
+    pub async fn release_and_dismiss<K: AsRef<str>>(
+        self,
+        keys: &[K],
+        reason: &str,
+    ) -> Result<Released, ReleaseError> {
+        self.held.dismiss(keys, reason).await
     }
 }
 
@@ -156,16 +179,23 @@ pub(crate) struct Held {
     handle: Arc<Handle>,
     keys: Keys,
     grant: Grant,
+    max_holders: MaxHolders,
     /// Whether `Drop` must still release the grant.
     is_armed: bool,
 }
 
 impl Held {
-    pub(crate) fn new(handle: &Arc<Handle>, keys: Keys, grant: Grant) -> Self {
+    pub(crate) fn new(
+        handle: &Arc<Handle>,
+        keys: Keys,
+        grant: Grant,
+        max_holders: MaxHolders,
+    ) -> Self {
         Self {
             handle: Arc::clone(handle),
             keys,
             grant,
+            max_holders,
             is_armed: true,
         }
     }
@@ -176,25 +206,20 @@ impl Held {
             .saturating_sub(self.handle.shared.now())
     }
 
-    async fn release(mut self) -> Result<Released, ReleaseError> {
-        let shared = &self.handle.shared;
-        let called_at = shared.now();
-        loop {
-            // The core completes a release that it has accepted, even if this future is dropped.
-            self.is_armed = false;
-            let result = shared
-                .release(called_at, &self.keys, self.grant.token)
-                .await;
-            self.is_armed = matches!(
-                result,
-                Err(ReleaseError::Unconfirmed(Unconfirmed::QueueFull))
-            );
-            if !self.is_armed || shared.now() + RELEASE_RETRY_MAX >= called_at + RELEASE_TIMEOUT {
-                shared.report_timing(Outcome::of_release(&result), called_at);
-                return result;
-            }
-            tokio::time::sleep(RELEASE_RETRY_MAX).await;
-        }
+    async fn dismiss<K: AsRef<str>>(
+        self,
+        keys: &[K],
+        reason: &str,
+    ) -> Result<Released, ReleaseError> {
+        let dismissal = self.keys.dismissal(self.max_holders, keys, reason)?;
+        self.release(Some(&dismissal)).await
+    }
+
+    async fn release(mut self, dismissal: Option<&Dismissal>) -> Result<Released, ReleaseError> {
+        let (shared, token) = (&self.handle.shared, self.grant.token);
+        shared
+            .release(&self.keys, token, dismissal, &mut self.is_armed)
+            .await
     }
 }
 

@@ -1,4 +1,4 @@
-//! The resume extension of version 3: owners, cancellation, resumption and heartbeats.
+//! The extension of version 3: owners, cancellation, resumption, heartbeats, modes and dismissal.
 //!
 //! A client opts in by sending [`ExtRequest::Hello`] as its first frame. Extension opcodes are
 //! lower-case letters. [`parse_ext_request`] and [`parse_ext_reply`] also accept every version 3
@@ -9,12 +9,14 @@
 
 mod reply;
 mod request;
+mod sharing;
 mod topology;
 
 use std::fmt;
 
 pub use reply::{ExtReply, ParsedExtReply, parse_ext_reply};
 pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
+pub use sharing::{Dismissal, MaxHolders, Modes, Reason, Sharing};
 pub use topology::Topology;
 
 use crate::frame::{self, Malformed};

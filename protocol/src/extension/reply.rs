@@ -1,8 +1,8 @@
 //! Frames that a server sends on an extended connection.
 
-use super::{Fields, Sequence, Topology, nonzero, put};
+use super::{Fields, Reason, Sequence, Topology, nonzero, put};
 use crate::frame::{self, BodyBounds, Malformed, Split};
-use crate::limits::{HEADER_BYTES, QUEUED_BODY};
+use crate::limits::{DISMISSED_FIXED_BYTES, HEADER_BYTES, QUEUED_BODY, REASON_MAX_BYTES};
 use crate::reply::{ParsedReply, Reply, parse_reply};
 
 /// A reply on an extended connection. Request ids and tokens are never 0.
@@ -26,6 +26,12 @@ pub enum ExtReply {
         request_id: u64,
         token: u64,
         queued_ms: u32,
+    },
+    /// `d`: not granted, because the holder of the acquire's key at `key_index` dismissed its waiters.
+    Dismissed {
+        request_id: u64,
+        key_index: u8,
+        reason: Reason,
     },
     /// `x`: the server knows the same or a later attempt, or the acquire was cancelled.
     Stale { request_id: u64 },
@@ -110,6 +116,7 @@ impl ExtReply {
             ExtReply::V3(reply) => reply.request_id(),
             ExtReply::Queued { request_id, .. }
             | ExtReply::Acquired { request_id, .. }
+            | ExtReply::Dismissed { request_id, .. }
             | ExtReply::Stale { request_id }
             | ExtReply::Cancelled { request_id } => Some(request_id),
             ExtReply::Hello { .. } | ExtReply::Pong | ExtReply::Leader { .. } => None,
@@ -152,6 +159,14 @@ impl ExtReply {
                     [&id, &token.to_be_bytes(), &queued_ms.to_be_bytes()],
                 );
             }
+            ExtReply::Dismissed {
+                request_id,
+                key_index,
+                reason,
+            } => {
+                let reason = reason.as_str().as_bytes();
+                put(out, b'd', [&request_id.to_be_bytes(), &[key_index], reason]);
+            }
             ExtReply::Stale { request_id } => put(out, b'x', [&request_id.to_be_bytes()]),
             ExtReply::Cancelled { request_id } => put(out, b'c', [&request_id.to_be_bytes()]),
             ExtReply::Pong => put(out, b'p', []),
@@ -167,6 +182,12 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
         b'a' => 8 + 8 + 4,
         b'x' | b'c' => 8,
         b'p' => 0,
+        b'd' => {
+            return Some(BodyBounds {
+                min: DISMISSED_FIXED_BYTES + 1,
+                max: DISMISSED_FIXED_BYTES + REASON_MAX_BYTES,
+            });
+        }
         b'l' => 8 + 1,
         Topology::OPCODE => return Some(Topology::BOUNDS),
         _ => return None,
@@ -195,6 +216,11 @@ fn parse_body(opcode: u8, mut fields: Fields<'_>) -> Result<ExtReply, Malformed>
             request_id: fields.request_id()?,
             token: nonzero(fields.u64()?, Malformed::ZeroToken)?,
             queued_ms: fields.u32()?,
+        },
+        b'd' => ExtReply::Dismissed {
+            request_id: fields.request_id()?,
+            key_index: fields.u8()?,
+            reason: Reason::new(fields.0).ok_or(Malformed::InvalidField("reason"))?,
         },
         b'x' => ExtReply::Stale {
             request_id: fields.request_id()?,

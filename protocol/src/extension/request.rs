@@ -3,14 +3,19 @@
 //! An acquire with an invalid lease, key or key set is [`Refused`], as in version 3. Any other
 //! invalid field is [`Malformed`].
 
-use super::{ClientId, Fields, Sequence, is_valid_client_name, nonzero, put};
+use super::{
+    ClientId, Dismissal, Fields, MaxHolders, Reason, Sequence, Sharing, is_valid_client_name,
+    nonzero, put,
+};
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::keyset::KeySetRef;
 use crate::limits::{
-    CANCEL_FIXED_BYTES, CLIENT_NAME_MAX_BYTES, EXT_ACQUIRE_FIXED_BYTES,
+    CANCEL_FIXED_BYTES, CLIENT_NAME_MAX_BYTES, DISMISS_FIXED_BYTES, EXT_ACQUIRE_FIXED_BYTES,
     EXT_ACQUIRE_SET_FIXED_BYTES, HEADER_BYTES, HELLO_FIXED_BYTES, KEY_MAX_BYTES,
-    SET_RECORDS_MAX_BYTES, WAIT_MS_MAX,
+    MODES_ACQUIRE_FIXED_BYTES, MODES_MAX_BYTES, REASON_MAX_BYTES, SET_RECORDS_MAX_BYTES,
+    WAIT_MS_MAX,
 };
+use crate::reply::ErrorCode;
 use crate::request::{
     Parsed, Refused, Request, RequestKind, check_key, check_lease, parse_request, parse_set,
 };
@@ -18,7 +23,7 @@ use crate::request::{
 /// A request on an extended connection. Keys and names borrow from the input buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtRequest<'a> {
-    /// A version 3 request. Releases are always sent this way.
+    /// A version 3 request. Releases that dismiss no waiters are sent this way.
     V3(Request<'a>),
     /// `h`: opts in to the extension. Valid only as the first frame.
     Hello {
@@ -29,8 +34,17 @@ pub enum ExtRequest<'a> {
         /// The name shown to operators; see [`is_valid_client_name`].
         name: &'a str,
     },
-    /// `a` or `s`: one attempt to acquire a key or a key set.
+    /// `a`, `s` or `m`: one attempt to acquire a key or a key set.
     Acquire(ExtAcquire<'a>),
+    /// `d`: a release that first dismisses waiters. It gets the replies of a version 3 release.
+    Dismiss {
+        /// Identifies the request on its connection; never 0.
+        request_id: u64,
+        /// The grant to release; never 0.
+        token: u64,
+        target: Target<'a>,
+        dismissal: Dismissal,
+    },
     /// `c`: removes an owner's waiter or releases its grant.
     Cancel {
         /// Identifies the request on its connection; never 0.
@@ -59,9 +73,11 @@ pub struct ExtAcquire<'a> {
     pub wait_ms: u32,
     pub lease_s: u8,
     pub target: Target<'a>,
+    /// Anything but the default needs an `m` frame.
+    pub sharing: Sharing,
 }
 
-/// The key or keys of an acquire.
+/// The key or keys of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// One valid key.
@@ -75,6 +91,32 @@ impl<'a> Target<'a> {
         match self {
             Target::Key(key) => key,
             Target::Set(keys) => keys.iter().next().unwrap_or_default(),
+        }
+    }
+
+    /// The keys, in ascending order.
+    pub fn keys(self) -> impl Iterator<Item = &'a [u8]> {
+        let (key, set) = match self {
+            Target::Key(key) => (Some(key), None),
+            Target::Set(keys) => (None, Some(keys)),
+        };
+        key.into_iter().chain(set.into_iter().flatten())
+    }
+
+    /// Parses a key list, which is encoded like a key set but may have a single key.
+    fn parse_list(list: &'a [u8]) -> Result<Self, ErrorCode> {
+        match list {
+            [1, len, key @ ..] if usize::from(*len) == key.len() => {
+                check_key(key).map(|()| Target::Key(key))
+            }
+            _ => parse_set(list).map(Target::Set),
+        }
+    }
+
+    fn put_list(self, out: &mut Vec<u8>) {
+        match self {
+            Target::Key(key) => out.extend([1, key.len() as u8].iter().chain(key)),
+            Target::Set(keys) => out.extend_from_slice(keys.as_bytes()),
         }
     }
 }
@@ -150,6 +192,7 @@ impl ExtRequest<'_> {
         match *self {
             ExtRequest::V3(request) => Some(request.request_id()),
             ExtRequest::Acquire(ExtAcquire { request_id, .. })
+            | ExtRequest::Dismiss { request_id, .. }
             | ExtRequest::Cancel { request_id, .. } => Some(request_id),
             ExtRequest::Hello { .. } | ExtRequest::Ping => None,
         }
@@ -170,7 +213,15 @@ impl ExtRequest<'_> {
                 put(out, b'h', [&[version], &client_id.0, name.as_bytes()]);
             }
             ExtRequest::Acquire(acquire) => {
+                let mut tail = Vec::new();
                 let (opcode, keys) = match acquire.target {
+                    target if acquire.sharing != Sharing::default() => {
+                        tail.push(acquire.sharing.dismissible.into());
+                        target.put_list(&mut tail);
+                        let modes = target.keys().zip(acquire.sharing.modes.0);
+                        tail.extend(modes.flat_map(|(_, mode)| mode.to_wire()));
+                        (b'm', &tail[..])
+                    }
                     Target::Key(key) => (b'a', key),
                     Target::Set(keys) => (b's', keys.as_bytes()),
                 };
@@ -199,6 +250,27 @@ impl ExtRequest<'_> {
                     [&request_id.to_be_bytes(), &acquire_id.to_be_bytes(), key],
                 );
             }
+            ExtRequest::Dismiss {
+                request_id,
+                token,
+                target,
+                dismissal,
+            } => {
+                let (reason, mut keys) = (dismissal.reason.as_str().as_bytes(), Vec::new());
+                target.put_list(&mut keys);
+                put(
+                    out,
+                    b'd',
+                    [
+                        &request_id.to_be_bytes(),
+                        &token.to_be_bytes(),
+                        &dismissal.keys.to_be_bytes(),
+                        &[reason.len() as u8],
+                        reason,
+                        &keys,
+                    ],
+                );
+            }
             ExtRequest::Ping => put(out, b'p', []),
         }
     }
@@ -210,6 +282,14 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
         b'h' => (HELLO_FIXED_BYTES, CLIENT_NAME_MAX_BYTES),
         b'a' => (EXT_ACQUIRE_FIXED_BYTES, KEY_MAX_BYTES),
         b's' => (EXT_ACQUIRE_SET_FIXED_BYTES, SET_RECORDS_MAX_BYTES),
+        b'm' => (
+            MODES_ACQUIRE_FIXED_BYTES,
+            SET_RECORDS_MAX_BYTES + MODES_MAX_BYTES,
+        ),
+        b'd' => (
+            DISMISS_FIXED_BYTES,
+            REASON_MAX_BYTES + SET_RECORDS_MAX_BYTES,
+        ),
         b'c' => (CANCEL_FIXED_BYTES, KEY_MAX_BYTES),
         b'p' => (0, 0),
         _ => return None,
@@ -226,8 +306,8 @@ fn parse_body(
     mut fields: Fields<'_>,
 ) -> Result<Result<ExtRequest<'_>, Refused>, Malformed> {
     match opcode {
-        b'a' => parse_acquire(RequestKind::Acquire, fields),
-        b's' => parse_acquire(RequestKind::AcquireSet, fields),
+        b'a' | b's' | b'm' => parse_acquire(opcode, fields),
+        b'd' => parse_dismiss(fields),
         b'h' => Ok(Ok(ExtRequest::Hello {
             version: fields.version()?,
             client_id: ClientId(fields.bytes()?),
@@ -252,7 +332,7 @@ fn parse_body(
 
 #[inline]
 fn parse_acquire(
-    kind: RequestKind,
+    opcode: u8,
     mut fields: Fields<'_>,
 ) -> Result<Result<ExtRequest<'_>, Refused>, Malformed> {
     let request_id = fields.request_id()?;
@@ -267,14 +347,28 @@ fn parse_acquire(
         return Err(Malformed::InvalidField("wait"));
     }
     let lease_s = fields.u8()?;
-    let target = check_lease(lease_s).and_then(|()| {
-        if kind.is_set() {
-            parse_set(fields.0).map(Target::Set)
-        } else {
-            check_key(fields.0).map(|()| Target::Key(fields.0))
+    let mut sharing = Sharing::default();
+    let (is_set, target) = match opcode {
+        b'a' => (false, check_key(fields.0).map(|()| Target::Key(fields.0))),
+        b's' => (true, parse_set(fields.0).map(Target::Set)),
+        _ => {
+            sharing.dismissible = match fields.u8()? {
+                flags @ 0..=1 => flags == 1,
+                _ => return Err(Malformed::InvalidField("flags")),
+            };
+            let count = usize::from(Fields(fields.0).u8()?);
+            let (list, modes) = fields.0.split_at(fields.0.len().saturating_sub(2 * count));
+            for (mode, bytes) in sharing.modes.0.iter_mut().zip(modes.as_chunks().0) {
+                *mode = MaxHolders::from_wire(*bytes);
+            }
+            (count != 1, Target::parse_list(list))
         }
-    });
-    Ok(match target {
+    };
+    let kind = match is_set {
+        true => RequestKind::AcquireSet,
+        false => RequestKind::Acquire,
+    };
+    Ok(match check_lease(lease_s).and(target) {
         Ok(target) => Ok(ExtRequest::Acquire(ExtAcquire {
             request_id,
             acquire_id,
@@ -283,6 +377,7 @@ fn parse_acquire(
             wait_ms,
             lease_s,
             target,
+            sharing,
         })),
         Err(code) => Err(Refused {
             request_id,
@@ -290,4 +385,35 @@ fn parse_acquire(
             code,
         }),
     })
+}
+
+fn parse_dismiss(mut fields: Fields<'_>) -> Result<Result<ExtRequest<'_>, Refused>, Malformed> {
+    let request_id = fields.request_id()?;
+    let token = nonzero(fields.u64()?, Malformed::InvalidField("token"))?;
+    let keys = u16::from_be_bytes(fields.bytes()?);
+    let reason_len = fields.u8()?.into();
+    let (reason, list) = fields.0.split_at_checked(reason_len).unwrap_or_default();
+    let reason = Reason::new(reason).ok_or(Malformed::InvalidField("reason"))?;
+    match Target::parse_list(list) {
+        Ok(target) if keys == 0 || u32::from(keys) >> target.keys().count() != 0 => {
+            Err(Malformed::InvalidField("key mask"))
+        }
+        Ok(target) => Ok(Ok(ExtRequest::Dismiss {
+            request_id,
+            token,
+            target,
+            dismissal: Dismissal { keys, reason },
+        })),
+        Err(code) => {
+            let kind = match list {
+                [1, ..] => RequestKind::Release,
+                _ => RequestKind::ReleaseSet,
+            };
+            Ok(Err(Refused {
+                request_id,
+                kind,
+                code,
+            }))
+        }
+    }
 }

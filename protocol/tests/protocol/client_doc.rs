@@ -60,7 +60,7 @@ fn frame_examples_round_trip() {
     }
     assert_eq!(
         (requests.as_str(), replies.as_str()),
-        ("ARShascp", "AREMLhqlxacp")
+        ("ARShascpmd", "AREMLhqlxacpd")
     );
 }
 
@@ -78,6 +78,7 @@ fn resume_example_means_what_the_text_says() {
         wait_ms: 59_000,
         lease_s: 30,
         target: Target::Key(b"seat/A-12"),
+        sharing: Default::default(),
     };
     let mut bytes = Vec::new();
     ExtReply::Queued {
@@ -104,7 +105,7 @@ fn resume_example_means_what_the_text_says() {
 #[test]
 fn invalid_extension_fields_are_rejected() {
     // Each case overwrites an example at an offset. Without an error code, the frame is malformed.
-    let cases: [(&str, usize, &[u8], Option<ErrorCode>); 17] = [
+    let cases: [(&str, usize, &[u8], Option<ErrorCode>); _] = [
         ("h", 1, &82_u16.to_be_bytes(), None),
         ("h", 3, &[0], None),
         ("h", 20, b"\x1b", None),
@@ -122,6 +123,17 @@ fn invalid_extension_fields_are_rejected() {
         ("c", 11, &[0; 8], None),
         ("c", 19, b" ", None),
         ("p", 2, &[1], None),
+        ("m", 1, &2_140_u16.to_be_bytes(), None),
+        ("m", 44, &[2], None),
+        ("m", 45, &[255], Some(ErrorCode::BadKeySet)),
+        ("d", 1, &2_149_u16.to_be_bytes(), None),
+        ("d", 11, &[0; 8], None),
+        ("d", 20, &[0], None),
+        ("d", 20, &[2], None),
+        ("d", 21, &[0], None),
+        ("d", 21, &[255], None),
+        ("d", 22, b"\x1b", None),
+        ("d", 32, b" ", Some(ErrorCode::BadKey)),
     ];
     for (opcode, at, patch, expected) in cases {
         let mut bytes = DOCUMENT.example(&format!("request {opcode}"));

@@ -13,7 +13,7 @@ use ticketing_raftlog::{
 };
 
 use super::ledger::{End, Hold, Ledger, Since, UnixMs};
-use super::{DumpArgs, Failure, is_wanted, names, open, time, token_offsets};
+use super::{DumpArgs, Failure, is_wanted, mode_names, names, open, time, token_offsets};
 use crate::admin::{AUDIT_FILES, CommandBody, Submission};
 use crate::channels::admin::AdminResult;
 use crate::locks::{Command, Shape, held_locks};
@@ -123,9 +123,10 @@ impl Replay<'_> {
                     Shape::Lock | Shape::SetMember => vec![lock.key],
                 };
                 if is_wanted(self.args, &names(keys.iter().copied())) {
+                    // The records of its members carry the modes of a key set.
+                    let mode = (keys.len() == 1).then_some(lock.max_holders);
                     for key in keys {
-                        let finished = self.ledger.snapshot(key, lock.token, lock.lease_ms);
-                        self.print(index, &finished);
+                        self.ledger.snapshot(key, lock.token, lock.lease_ms, mode);
                     }
                 }
             }
@@ -297,6 +298,9 @@ fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
             [key] => line["key"] = json!(key),
             keys => line["keys"] = json!(keys),
         }
+        if let Some(modes) = mode_names(&hold.modes) {
+            line["mode"] = json!(modes);
+        }
         if let Some(command) = command {
             line["by"] = json!(command.by);
             line["reason"] = json!(command.reason);
@@ -309,6 +313,9 @@ fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
     let mut line = format!("{} token={}", keys.join(" "), hold.token);
     if let Some(lease_ms) = hold.lease_ms {
         line += &format!(" lease_ms={lease_ms}");
+    }
+    if let Some(modes) = mode_names(&hold.modes) {
+        line += &format!(" mode={modes}");
     }
     line += &match (hold.since, from) {
         (Since::BeforeLog, _) => " from=before-log".to_owned(),

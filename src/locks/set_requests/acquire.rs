@@ -5,10 +5,10 @@ use crate::locks::acquire::Earlier;
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
-use crate::locks::owner::Waiter;
+use crate::locks::owner::{Attempt, Waiter};
 use crate::locks::refusal::Refusal;
 use crate::locks::request::Request;
-use crate::locks::reservations::{ReserveResult, SetMessage};
+use crate::locks::reservations::{Claim, ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
 use crate::locks::types::{GrantRef, LockReply, Outputs};
 
@@ -37,6 +37,7 @@ impl LockTable {
             try_once: waiter.tries_once(),
             lease_s,
             attempt: waiter.attempt(),
+            sharing: request.sharing,
             ..SetRequest::new(
                 origin,
                 State::Reserving { requested: 0 },
@@ -88,6 +89,7 @@ impl LockTable {
             return;
         };
         let (try_once, attempt, sequence) = (request.try_once, request.attempt, request.sequence);
+        let sharing = request.sharing;
         // Move the keys out temporarily, so that `self` can be borrowed mutably.
         let encoded = std::mem::take(&mut request.keys);
         let keys = KeySet::known(&encoded);
@@ -102,14 +104,14 @@ impl LockTable {
                 self.sharding.shard_of(key),
             );
             let is_first = key_index == 0;
+            let claim = Claim {
+                try_once,
+                attempt,
+                max_holders: sharing.modes.0[key_index],
+                dismissible: sharing.dismissible,
+            };
             last = if shard == self.sharding.shard && (is_first || !self.in_grace) {
-                self.reserve(
-                    reservation,
-                    key,
-                    try_once,
-                    attempt,
-                    sequence.filter(|_| is_first),
-                )
+                self.reserve(reservation, key, claim, sequence.filter(|_| is_first), out)
             } else {
                 let key = key.into();
                 self.send_set_message(
@@ -117,8 +119,7 @@ impl LockTable {
                     SetMessage::Reserve {
                         reservation,
                         key,
-                        try_once,
-                        attempt,
+                        claim,
                     },
                 );
                 ReserveResult::Queued
@@ -153,6 +154,7 @@ impl LockTable {
             keys,
             lease_ms,
             attempt,
+            modes: request.sharing.modes,
         });
         self.stats.in_flight += 1;
         let delay_ms = self.indeterminate_delay_ms(request.try_once, attempt);
@@ -182,12 +184,13 @@ impl LockTable {
     /// every key that it needs from this shard.
     pub(in crate::locks) fn set_granted(
         &mut self,
+        request: Option<u32>,
         entry_token: u64,
         keys: KeySet<'_>,
         all: bool,
         out: &mut Outputs,
     ) {
-        let Some(number) = self.granting(keys) else {
+        let Some(number) = request else {
             self.stats.unexpected += 1;
             return;
         };
@@ -200,9 +203,14 @@ impl LockTable {
 
     /// Finds the request that proposed the GrantSet for `keys`, by looking up which request has
     /// reserved the first key.
-    fn granting(&self, keys: KeySet<'_>) -> Option<u32> {
+    pub(in crate::locks) fn granting(
+        &self,
+        keys: KeySet<'_>,
+        attempt: Option<Attempt>,
+    ) -> Option<u32> {
         let hash = self.sharding.hash_if_owned(keys.first())?;
-        let reservation = self.reserved_for(self.locks.find(hash, keys.first())?)?;
+        let holder = self.reserved_for(self.locks.find(hash, keys.first())?, attempt)?;
+        let reservation = self.locks.holder(holder).reservation()?;
         let request = self.set_requests.requests.get(&reservation.set)?;
         let matches = reservation.home == self.sharding.shard
             && request.state == State::Granting
@@ -264,10 +272,11 @@ impl LockTable {
     pub(in crate::locks) fn dropped_grant_set(
         &mut self,
         keys: KeySet<'_>,
+        attempt: Option<Attempt>,
         reply: LockReply,
         out: &mut Outputs,
     ) {
-        let Some(number) = self.granting(keys) else {
+        let Some(number) = self.granting(keys, attempt) else {
             self.stats.unexpected += 1;
             return;
         };

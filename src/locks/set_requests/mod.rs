@@ -8,6 +8,7 @@ mod resume;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::bug;
+use crate::locks::Sharing;
 use crate::locks::keyset::KeySet;
 use crate::locks::owner::{Attempt, Owner, Sequence};
 use crate::locks::refusal::Refusal;
@@ -25,6 +26,9 @@ enum State {
     Granting,
     /// An acquire whose GrantSet is applied here, and not yet on every shard.
     Applying,
+    /// A release that waits until the waiters of `left` more keys are being dismissed. If it were
+    /// proposed now, another shard could apply it and choose the next holder first.
+    Dismissing { left: usize, token: u64 },
     /// The key set is being released, and some shards have not applied the release yet.
     Releasing,
     /// A duplicate release, waiting for an in-flight ReleaseSet or ExpireSet of the same grant.
@@ -53,6 +57,7 @@ struct SetRequest {
     ahead: Option<u32>,
     try_once: bool,
     lease_s: u8,
+    sharing: Sharing,
     keys: Box<[u8]>,
 }
 
@@ -75,6 +80,7 @@ impl SetRequest {
             ahead: None,
             try_once: false,
             lease_s: 0,
+            sharing: Sharing::default(),
             keys: keys.as_bytes().into(),
         }
     }
@@ -114,7 +120,7 @@ pub(in crate::locks) struct SetRequests {
     last: u32,
     requests: BTreeMap<u32, SetRequest>,
     by_origin: BTreeMap<Origin, u32>,
-    /// An owner has at most two requests: one with a GrantSet in flight, and its resume.
+    /// An owner's requests: those with a GrantSet in flight, and its latest resume.
     by_owner: BTreeSet<(Owner, u32)>,
     deadlines: BTreeSet<(u64, u32)>,
     progress: BTreeMap<u64, Progress>,
@@ -279,18 +285,28 @@ impl LockTable {
                 self.stats.duplicate_releases -= 1;
                 0
             }
-            State::Releasing | State::Checking { .. } => 0,
+            State::Releasing | State::Checking { .. } | State::Dismissing { .. } => 0,
         };
+        let owner = request.attempt.map(|attempt| attempt.owner);
         for (key_index, key) in reservation_order(number, request.keys()).take(requested) {
             let (reservation, shard) = (
                 self.reservation(number, key_index),
                 self.sharding.shard_of(key),
             );
             match &mut out {
-                Some(out) if shard == self.sharding.shard => self.withdraw(reservation, key, out),
+                Some(out) if shard == self.sharding.shard => {
+                    self.withdraw(reservation, owner, key, out)
+                }
                 _ => {
                     let key = key.into();
-                    self.send_set_message(shard, SetMessage::Withdraw { reservation, key });
+                    self.send_set_message(
+                        shard,
+                        SetMessage::Withdraw {
+                            reservation,
+                            owner,
+                            key,
+                        },
+                    );
                 }
             }
         }
@@ -389,7 +405,10 @@ impl LockTable {
                     self.reply(origin, LockReply::Indeterminate, out);
                 }
             }
-            State::Releasing | State::Duplicate | State::Checking { .. } => {
+            State::Releasing
+            | State::Duplicate
+            | State::Checking { .. }
+            | State::Dismissing { .. } => {
                 self.end_set_request(number, LockReply::Indeterminate, out);
             }
         }
@@ -422,7 +441,7 @@ impl LockTable {
                 continue;
             };
             match request.state {
-                State::Reserving { .. } | State::Checking { .. } => {
+                State::Reserving { .. } | State::Checking { .. } | State::Dismissing { .. } => {
                     self.end_set_request(number, LockReply::NotActive, out);
                 }
                 State::Releasing if planned => {}

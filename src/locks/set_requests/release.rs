@@ -1,8 +1,9 @@
 //! Releasing key sets.
 
+use crate::locks::Dismissal;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::RELEASE_REPLY_MS;
-use crate::locks::request::Request;
+use crate::locks::request::{Origin, Request};
 use crate::locks::reservations::SetMessage;
 use crate::locks::table::{LockTable, Role};
 use crate::locks::types::{LockReply, Outputs};
@@ -22,7 +23,26 @@ impl LockTable {
             return self.reply(origin, LockReply::NotActive, out);
         }
         let deadline_ms = arrived_ms.saturating_add(RELEASE_REPLY_MS);
-        let mut request = SetRequest::new(origin, State::Releasing, keys, arrived_ms, deadline_ms);
+        let release = SetRequest::new(origin, State::Releasing, keys, arrived_ms, deadline_ms);
+        match request.dismissal.as_deref() {
+            Some(dismissal)
+                if self.sets.is_releasable(token) && self.sets.keys_of(token) == Some(keys) =>
+            {
+                self.check_token(release, token, Some(dismissal))
+            }
+            _ => self.continue_release(origin, release, token, out),
+        }
+        self.flush_set_messages(out);
+    }
+
+    fn continue_release(
+        &mut self,
+        origin: Origin,
+        mut request: SetRequest,
+        token: u64,
+        out: &mut Outputs,
+    ) {
+        let keys = request.keys();
         match self.sets.keys_of(token) {
             Some(of) if of != keys => {
                 // The token belongs to a different key set than the one requested. Reply
@@ -37,13 +57,12 @@ impl LockTable {
             Some(_) if self.sets.is_releasable(token) => {
                 let number = self.set_requests.insert(request);
                 self.propose_set_release(token, Some(number), out);
-                self.flush_set_messages(out);
             }
             // Unknown set: check with the shards that own its keys whether the token is current.
             // Skip this while a release or expiry of the set is being applied, as their replies
             // could be stale.
             None if self.set_requests.duplicates_of(token).is_none() => {
-                self.check_token(request, token, out);
+                self.check_token(request, token, None);
             }
             _ if self.stats.duplicate_releases >= self.limits.duplicate_releases as u64 => {
                 // Too many duplicate releases are waiting. Indeterminate is safe, because retrying
@@ -63,32 +82,34 @@ impl LockTable {
         }
     }
 
-    /// Asks each key's shard whether the key is held with `token`. Used when no set on this shard
-    /// has that token.
-    fn check_token(&mut self, mut request: SetRequest, token: u64, out: &mut Outputs) {
+    /// Has each key's shard check whether the key is held with `token`. With a `dismissal`, only the
+    /// selected keys are checked, and their waiters are dismissed.
+    fn check_token(&mut self, mut request: SetRequest, token: u64, dismissal: Option<&Dismissal>) {
         let encoded = request.keys.clone();
-        let keys = KeySet::known(&encoded);
-        request.state = State::Checking {
-            left: keys.len(),
-            is_current: false,
+        let keys = || {
+            KeySet::known(&encoded)
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| dismissal.is_none_or(|it| it.selects(*index)))
+        };
+        let left = keys().count();
+        request.state = match dismissal {
+            Some(_) => State::Dismissing { left, token },
+            None => State::Checking {
+                left,
+                is_current: false,
+            },
         };
         let number = self.set_requests.insert(request);
-        for (key_index, key) in keys.iter().enumerate() {
-            let (reservation, shard) = (
-                self.reservation(number, key_index),
-                self.sharding.shard_of(key),
-            );
-            let key = key.into();
-            self.send_set_message(
-                shard,
-                SetMessage::Check {
-                    reservation,
-                    key,
-                    token,
-                },
-            );
+        for (key_index, key) in keys() {
+            let check = SetMessage::Check {
+                reservation: self.reservation(number, key_index),
+                key: key.into(),
+                token,
+                dismiss: dismissal.map(|it| it.reason),
+            };
+            self.send_set_message(self.sharding.shard_of(key), check);
         }
-        self.flush_set_messages(out);
     }
 
     /// Releases the request's key, or the key set that starts with it.
@@ -118,6 +139,22 @@ impl LockTable {
         let Some(request) = self.set_requests.requests.get_mut(&number) else {
             return;
         };
+        if let State::Dismissing {
+            ref mut left,
+            token,
+        } = request.state
+        {
+            *left -= 1;
+            // The grant may have ended meanwhile, so the release starts over.
+            if *left == 0
+                && let Some(origin) = self.set_requests.detach(number)
+                && let Some(mut request) = self.set_requests.remove(number)
+            {
+                (request.origin, request.state) = (Some(origin), State::Releasing);
+                self.continue_release(origin, request, token, out);
+            }
+            return;
+        }
         let State::Checking {
             left,
             is_current: any,

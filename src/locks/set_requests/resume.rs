@@ -64,17 +64,18 @@ impl LockTable {
             };
         }
         let hash = key_hash(self.sharding.key_seed, keys.first());
-        if let Some(lock) = self
-            .locks
-            .find(hash, keys.first())
-            .map(|lock| self.locks.get(lock))
-            && let Some(holder) = lock.held_by(attempt.owner)
+        if let Some(lock) = self.locks.find(hash, keys.first())
+            && let Some(holder) = self.held_by(lock, attempt.owner)
         {
-            if !attempt.supersedes(holder) || self.sets.keys_of(lock.token) != Some(keys) {
+            if !holder
+                .attempt
+                .is_some_and(|known| attempt.supersedes(known))
+                || self.sets.keys_of(holder.token) != Some(keys)
+            {
                 return Earlier::Conflict;
             }
-            if self.sets.is_releasable(lock.token) {
-                return Earlier::Holder(lock.token);
+            if self.sets.is_releasable(holder.token) {
+                return Earlier::Holder(holder.token);
             }
         }
         earlier
@@ -97,7 +98,9 @@ impl LockTable {
             }
             let old = &self.set_requests.requests[&number];
             // A request past its deadline may have skipped its GrantSet, so it cannot continue.
-            if self.now_ms >= old.deadline_ms || old.try_once != request.try_once {
+            if self.now_ms >= old.deadline_ms
+                || (old.try_once, old.sharing) != (request.try_once, request.sharing)
+            {
                 self.remove_set_request(number, Some(out));
                 continue;
             }

@@ -43,6 +43,7 @@ impl Fixture {
             wait_ms: 1_500,
             lease_s: 60,
             target,
+            sharing: Default::default(),
         }));
     }
 

@@ -378,6 +378,7 @@ fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, E
         ExtRequest::V3(it @ Request::ReleaseSet { token, keys, .. }) => {
             (it.kind(), 0, 0, token, Target::Set(keys))
         }
+        ExtRequest::Dismiss { .. } => panic!("the fake server has no waiters to dismiss"),
         ExtRequest::V3(other) => panic!("expected an extended acquire, got {other:?}"),
     };
     let (acquire_id, attempt, sequence) = match request {

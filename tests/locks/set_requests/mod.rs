@@ -3,6 +3,7 @@
 mod node;
 mod random;
 mod resume;
+mod sharing;
 
 use node::Node;
 use ticketing::locks::limits::RELEASE_REPLY_MS;

@@ -1,13 +1,13 @@
 //! One node's lock tables, with message delivery, commits, time and leadership under the test's
 //! control.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::{attempt, key_set};
 use ticketing::locks::{
-    Command, GrantRef, KeySet, LockReply, LockTable, Orphan, Outputs, ProposalOutcome, Remaining,
-    Scope, Sequence, SetMessage, Sharding, TableLimits, Waiter, key_hash, owner_of,
+    Command, GrantRef, LockReply, LockTable, MaxHolders, Orphan, Outputs, ProposalOutcome,
+    Remaining, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter, key_hash,
+    owner_of,
 };
 
 const SEED: u64 = 9;
@@ -42,8 +42,12 @@ pub struct Node {
     pub tables: Vec<LockTable>,
     pub now_ms: u64,
     pub requests: BTreeMap<u64, Request>,
-    /// The token of each held key according to the committed log.
-    pub held: BTreeMap<String, u64>,
+    /// The holders of each key according to the committed log.
+    pub held: BTreeMap<(String, u64), MaxHolders>,
+    /// Used up by the next acquire.
+    pub sharing: Sharing,
+    /// The key mask of a dismissal, used up by the next release.
+    pub dismisses: u16,
     /// How many keys were already held when a grant of them committed.
     pub rejected: usize,
     pub orphans: Vec<Orphan>,
@@ -77,6 +81,8 @@ impl Node {
             requests: BTreeMap::new(),
             held: BTreeMap::new(),
             rejected: 0,
+            sharing: Sharing::default(),
+            dismisses: 0,
             orphans: Vec::new(),
             grants: BTreeMap::new(),
             channels: BTreeMap::new(),
@@ -129,26 +135,11 @@ impl Node {
         let owner = self.owner(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, crate::origin(id));
         let table = &mut self.tables[usize::from(owner)];
-        if let [key] = keys {
-            let key = key.as_ref().as_bytes();
-            let hash = key_hash(SEED, key);
-            let out = &mut self.out;
-            let request = crate::acquire(origin, now_ms, hash, key, waiter, lease_s);
-            table.execute(now_ms, &request, out);
-        } else {
-            let bytes = key_set(keys.iter().map(AsRef::as_ref));
-            let keys = KeySet::parse(&bytes).expect("a set");
-            let request = crate::acquire(
-                origin,
-                now_ms,
-                key_hash(SEED, keys.first()),
-                &bytes,
-                waiter,
-                lease_s,
-            )
-            .with_scope(Scope::Set);
-            table.execute(now_ms, &request, &mut self.out);
-        }
+        let (hash, key, scope) = target(keys);
+        let mut request =
+            crate::acquire(origin, now_ms, hash, &key, waiter, lease_s).with_scope(scope);
+        request.sharing = std::mem::take(&mut self.sharing);
+        table.execute(now_ms, &request, &mut self.out);
         self.drain(owner);
         id
     }
@@ -196,19 +187,10 @@ impl Node {
         let owner = self.owner(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, crate::origin(id));
         let table = &mut self.tables[usize::from(owner)];
-        if let [key] = keys {
-            let key = key.as_ref().as_bytes();
-            let hash = key_hash(SEED, key);
-            let request = crate::release(origin, now_ms, hash, key, token);
-            table.execute(now_ms, &request, &mut self.out);
-        } else {
-            let bytes = key_set(keys.iter().map(AsRef::as_ref));
-            let keys = KeySet::parse(&bytes).expect("a set");
-            let request =
-                crate::release(origin, now_ms, key_hash(SEED, keys.first()), &bytes, token)
-                    .with_scope(Scope::Set);
-            table.execute(now_ms, &request, &mut self.out);
-        }
+        let (hash, key, scope) = target(keys);
+        let mut request = crate::release(origin, now_ms, hash, &key, token).with_scope(scope);
+        request.dismissal = crate::dismissal(std::mem::take(&mut self.dismisses));
+        table.execute(now_ms, &request, &mut self.out);
         self.drain(owner);
         id
     }
@@ -271,6 +253,7 @@ impl Node {
             Some(LockReply::Indeterminate) => "I",
             Some(LockReply::NotActive) => "E4",
             Some(LockReply::Queued { .. }) => "Q",
+            Some(LockReply::Dismissed { .. }) => "D",
             Some(LockReply::Stale) => "S",
             Some(LockReply::GroupMismatch) => "E6",
         }
@@ -317,21 +300,24 @@ impl Node {
             None => vec![command.key()],
         };
         let mut owners = Vec::new();
-        for key in keys {
+        for (at, key) in keys.into_iter().enumerate() {
             let name = String::from_utf8(key.to_vec()).expect("text");
             owners.push(self.owner(&name));
             match command {
-                Command::Grant { .. } | Command::GrantSet { .. } => match self.held.entry(name) {
-                    Entry::Occupied(_) => self.rejected += 1,
-                    Entry::Vacant(free) => drop(free.insert(index)),
-                },
+                Command::Grant { .. } | Command::GrantSet { .. } => {
+                    let mode = command.modes()[at];
+                    let others = self.held.iter().filter(|it| it.0.0 == name).map(|it| *it.1);
+                    let limits = Vec::from_iter(others.chain([mode]));
+                    match limits.iter().all(|limit| limit.allows(limits.len())) {
+                        true => drop(self.held.insert((name, index), mode)),
+                        false => self.rejected += 1,
+                    }
+                }
                 Command::Release { token, .. }
                 | Command::Expire { token, .. }
                 | Command::ReleaseSet { token, .. }
                 | Command::ExpireSet { token, .. } => {
-                    if self.held.get(&name) == Some(&token) {
-                        self.held.remove(&name);
-                    }
+                    self.held.remove(&(name, token));
                 }
             }
         }
@@ -491,10 +477,11 @@ impl Node {
             if let LockReply::Acquired { token, grant, .. } = reply {
                 self.grants.insert(id, (shard, grant));
                 for key in self.requests[&id].keys.clone() {
-                    let here = self.token_of(&key);
-                    assert_eq!(
-                        here,
-                        Some(token),
+                    let table = &self.tables[usize::from(self.owner(&key))];
+                    let mut holders =
+                        table.holders(0, key_hash(SEED, key.as_bytes()), key.as_bytes());
+                    assert!(
+                        holders.any(|it| it.token == Some(token)),
                         "request {id} was acknowledged before the grant of {key} was applied"
                     );
                 }
@@ -536,5 +523,13 @@ impl Node {
             assert!(is_over, "{case}: request {id} has no reply: {request:?}");
         }
         assert!(self.held.is_empty(), "{case}: {:?}", self.held);
+    }
+}
+
+fn target<S: AsRef<str>>(keys: &[S]) -> (u64, Vec<u8>, Scope) {
+    let hash = key_hash(SEED, keys[0].as_ref().as_bytes());
+    match keys {
+        [key] => (hash, key.as_ref().into(), Scope::Key),
+        _ => (hash, key_set(keys.iter().map(AsRef::as_ref)), Scope::Set),
     }
 }

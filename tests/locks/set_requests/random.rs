@@ -20,7 +20,11 @@ fn keys(rng: &mut Rng) -> Vec<String> {
 fn run(seed: u64, changes_leader: bool) -> usize {
     let mut rng = Rng::with_seed(seed);
     let shards = 1 + rng.u64(..4) as u16;
-    let mut node = Node::serving(usize::from(shards), &TableLimits::default());
+    let limits = TableLimits {
+        waiters_per_slice: if seed % 8 == 7 { 2 } else { 100 },
+        ..TableLimits::default()
+    };
+    let mut node = Node::serving(usize::from(shards), &limits);
     // Odd seeds add extended acquires. Some reuse an owner for other keys, or another's sequence number.
     let (extended, owners) = (seed % 2 == 1, [(); 4].map(|()| keys(&mut rng)));
     for step in 0..600 {
@@ -33,6 +37,10 @@ fn run(seed: u64, changes_leader: bool) -> usize {
                     earlier.and_then(|request| request.sequence),
                     step + rng.u32(1..40),
                 );
+                if seed % 4 == 3 {
+                    let limits = Vec::from_iter(keys.iter().map(|_| rng.u32(..4)));
+                    node.sharing = crate::sharing(&limits, rng.bool());
+                }
                 node.attempt(keys, (owner as u64, number), sequence, rng.u32(..4) * 300);
             }
             100..102 => {
@@ -57,6 +65,7 @@ fn run(seed: u64, changes_leader: bool) -> usize {
                     if rng.u64(..4) > 0 {
                         node.grants.remove(&id);
                     }
+                    node.dismisses = rng.u16(..1 << keys.len());
                     node.release(&keys, token);
                 }
             }

@@ -328,3 +328,34 @@ fn connects_to_a_cluster_by_config_or_flags() -> Result {
     assert!((0..3).all(|slot| cluster.is_running(slot)));
     Ok(())
 }
+
+#[test]
+fn shares_a_key_up_to_its_permits_and_lists_the_holders() {
+    let server = Server::start(Options::shards(1));
+    let holders = [(1, "--permits=2"), (2, "--shared")].map(|(count, mode)| {
+        let holder = start(lock(
+            server.address,
+            "k",
+            &[mode, "--lease=250", "--", "sleep", "200"],
+        ));
+        server.wait_metric("locks_held", count);
+        holder
+    });
+    let third = lock(server.address, "k", &["--shared", "--wait=0", "--", "true"]).output();
+    let listing = ticketing()
+        .args(["locks", "--key=k", "--admin", &server.admin.to_string()])
+        .output();
+    for mut holder in holders {
+        signal(&holder, Signal::TERM);
+        holder.wait().expect("wait for exit");
+    }
+    assert_eq!(code(&third.expect("run command")), 120);
+    let listing = listing.expect("run command");
+    for part in [
+        "(permits:2, 2 holding)",
+        "holder 2 of 2: ",
+        ", shared, token ",
+    ] {
+        assert!(text(&listing.stdout).contains(part), "{listing:?}");
+    }
+}

@@ -400,6 +400,7 @@ fn grant(key: usize, payload: &mut Vec<u8>) {
         key: key.as_bytes(),
         lease_ms: 250_000,
         attempt: None,
+        max_holders: Default::default(),
     }
     .encode(payload);
 }

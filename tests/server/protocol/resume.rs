@@ -23,6 +23,7 @@ fn attempt(id: u64, attempt: u32, sequence: Option<Sequence>) -> ExtRequest<'sta
         wait_ms: 255_000,
         lease_s: 250,
         target: Target::Key(b"seat"),
+        sharing: Default::default(),
     })
 }
 

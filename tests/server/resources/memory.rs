@@ -83,6 +83,7 @@ fn held_keys(count: usize, bound_kib: u64) {
                 wait_ms: 0,
                 lease_s: 250,
                 target: Target::Key(key.as_bytes()),
+                sharing: Default::default(),
             })
         }));
         for _ in &keys {

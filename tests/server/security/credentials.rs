@@ -5,7 +5,9 @@ use std::fs;
 use ticketing_client::{AcquireOptions, Client, InvalidArgument};
 use ticketing_harness::process::{stdout_of, ticketing};
 use ticketing_harness::{Cluster, Options, RawClient, Server, TIMEOUT};
-use ticketing_protocol::extension::{ClientId, ExtAcquire, ExtReply, ExtRequest, Sequence, Target};
+use ticketing_protocol::extension::{
+    ClientId, Dismissal, ExtAcquire, ExtReply, ExtRequest, MaxHolders, Reason, Sequence, Target,
+};
 use ticketing_protocol::{ErrorCode, Reply};
 
 /// A server with the tokens of `shop`, which has low limits, and of `bank`. Both may use `x/`.
@@ -40,6 +42,7 @@ fn attempt(id: u64, attempt: u32) -> ExtAcquire<'static> {
         wait_ms: 255_000,
         lease_s: 250,
         target: Target::Key(b"x/1"),
+        sharing: Default::default(),
     }
 }
 
@@ -136,6 +139,51 @@ fn owners_cannot_be_forged_across_credentials() {
         ..attempt(2, 1)
     })]);
     victim.assert_closed("a first attempt cannot have a sequence number");
+}
+
+#[test]
+fn modes_and_dismissals_obey_prefixes_and_limits() {
+    let (server, [shop, bank]) = start();
+    let shared = |id, key| {
+        let mut acquire = ExtAcquire {
+            target: Target::Key(key),
+            ..attempt(id, 1)
+        };
+        (acquire.sharing.modes.0[0], acquire.sharing.dismissible) = (MaxHolders::SHARED, true);
+        acquire
+    };
+    let dismiss = |key, token| ExtRequest::Dismiss {
+        request_id: 9,
+        token,
+        target: Target::Key(key),
+        dismissal: Dismissal {
+            keys: 1,
+            reason: Reason::new("gone").unwrap(),
+        },
+    };
+    let [mut shop, mut bank] =
+        [shop, bank].map(|token| extended(&server, &token, ClientId([1; 16])));
+    let [private, common] = ["b/1", "x/1"].map(|key| bank.hold(key, 250));
+    send(&mut bank, shared(7, b"b/1"));
+    let denied = Reply::Error {
+        request_id: 9,
+        code: ErrorCode::PermissionDenied,
+    };
+    shop.send_ext([dismiss(b"b/1", private)]);
+    assert_eq!(shop.reply(), denied);
+    assert_eq!(send(&mut shop, shared(9, b"b/1")), denied.into());
+    assert_eq!(server.metric("waiting"), 1);
+
+    let [.., third] = [1, 2, 3].map(|id| send(&mut shop, shared(id, b"x/1")));
+    assert_eq!(third, Reply::Busy { request_id: 3 }.into());
+    bank.send_ext([dismiss(b"x/1", common)]);
+    for _ in 0..2 {
+        assert!(matches!(shop.ext_reply(), ExtReply::Dismissed { .. }));
+    }
+    assert!(matches!(
+        send(&mut shop, shared(4, b"x/1")),
+        ExtReply::Acquired { .. }
+    ));
 }
 
 #[test]

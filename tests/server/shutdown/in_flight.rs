@@ -28,6 +28,7 @@ fn append_grants(data: &Path, count: u32) {
             key: key.as_bytes(),
             lease_ms: 250_000,
             attempt: None,
+            max_holders: Default::default(),
         }
         .encode(&mut payload);
         let mut batch = opened.log.begin(std::mem::take(&mut buffer));

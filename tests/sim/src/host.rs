@@ -303,6 +303,7 @@ impl Host {
                     waiters_total: 120,
                     locks_total: 64,
                     duplicate_releases: 16,
+                    waiters_per_slice: if plan.tiny_slices { 1 } else { 1_000 },
                     ..TableLimits::default()
                 },
                 limits: plan.shard_limits,

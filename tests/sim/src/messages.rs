@@ -3,7 +3,7 @@
 use std::fmt;
 use std::rc::Rc;
 
-use ticketing::locks::{Attempt, KeySet, Owner, Sequence, Waiter};
+use ticketing::locks::{Attempt, Dismissal, KeySet, Owner, Sequence, Sharing, Waiter};
 use ticketing_protocol::extension::{ExtReply, ExtRequest, ParsedExt, Target, parse_ext_request};
 use ticketing_protocol::{ErrorCode, Reply, Request as V3, SLOT_UNKNOWN};
 
@@ -16,6 +16,8 @@ pub struct Request {
     /// A key or an encoded [`KeySet`]. No simulated key parses as a set.
     pub name: Rc<[u8]>,
     pub operation: Operation,
+    pub sharing: Sharing,
+    pub dismissal: Option<Dismissal>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +51,21 @@ impl Request {
             acquire_id,
         };
         let acquire = |waiter, lease_s| Operation::Acquire { waiter, lease_s };
+        let name_of = |target| match target {
+            Target::Key(key) => key,
+            Target::Set(keys) => keys.as_bytes(),
+        };
+        let (mut sharing, mut dismisses) = (Sharing::default(), None);
         let (name, operation) = match frame {
+            ExtRequest::Dismiss {
+                target,
+                token,
+                dismissal,
+                ..
+            } => {
+                dismisses = Some(dismissal);
+                (name_of(target), Operation::Release { token })
+            }
             ExtRequest::Hello { .. } | ExtRequest::Ping => return Some((None, consumed)),
             ExtRequest::V3(V3::Acquire {
                 key,
@@ -77,11 +93,8 @@ impl Request {
                     sequence: frame.sequence,
                     wait_ms: frame.wait_ms,
                 };
-                let name = match frame.target {
-                    Target::Key(key) => key,
-                    Target::Set(keys) => keys.as_bytes(),
-                };
-                (name, acquire(waiter, frame.lease_s))
+                sharing = frame.sharing;
+                (name_of(frame.target), acquire(waiter, frame.lease_s))
             }
         };
         let (id, name) = (unique_id(client, frame.request_id()?), name.into());
@@ -90,6 +103,8 @@ impl Request {
                 id,
                 name,
                 operation,
+                sharing,
+                dismissal: dismisses,
             }),
             consumed,
         ))
@@ -128,7 +143,16 @@ pub fn display_name(name: &[u8]) -> String {
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (id, name) = (self.id, display_name(&self.name));
-        write!(f, "request {id} for {name}: {:?}", self.operation)
+        let Self {
+            operation,
+            sharing,
+            dismissal,
+            ..
+        } = self;
+        write!(
+            f,
+            "request {id} for {name}: {operation:?} {sharing:?} {dismissal:?}"
+        )
     }
 }
 
@@ -138,6 +162,11 @@ pub enum Verdict {
     Queued(Sequence),
     Stale,
     Cancelled,
+    /// A simulated client gives its release's token as the reason.
+    Dismissed {
+        key_index: u8,
+        token: u64,
+    },
     Acquired {
         token: u64,
         queued_ms: u32,
@@ -158,6 +187,7 @@ impl Verdict {
         match self {
             Self::Acquired { .. } => "replies: Acquired",
             Self::Queued(_) => "replies: Queued",
+            Self::Dismissed { .. } => "replies: Dismissed",
             Self::Stale => "replies: Stale",
             Self::Cancelled => "replies: Cancelled",
             Self::Released => "replies: Released",
@@ -175,7 +205,7 @@ impl Verdict {
     pub fn is_refusal(self) -> bool {
         matches!(
             self,
-            Self::TimedOut | Self::Busy | Self::Moved(_) | Self::NoLeader
+            Self::TimedOut | Self::Busy | Self::Dismissed { .. } | Self::Moved(_) | Self::NoLeader
         )
     }
 
@@ -187,6 +217,12 @@ impl Verdict {
             ExtReply::Acquired {
                 token, queued_ms, ..
             } => Self::Acquired { token, queued_ms },
+            ExtReply::Dismissed {
+                key_index, reason, ..
+            } => Self::Dismissed {
+                key_index,
+                token: reason.as_str().parse().expect("a token"),
+            },
             ExtReply::Stale { .. } => Self::Stale,
             ExtReply::Cancelled { .. } => Self::Cancelled,
             ExtReply::V3(reply) => match reply {

@@ -39,6 +39,8 @@ pub enum Focus {
     FullDisks,
     /// Key sets that contend across shards.
     KeySets,
+    /// Shared locks, permits and dismissals on few keys, with key sets and resumes.
+    Sharing,
     /// A majority of the nodes is wiped, or restored from backups.
     LostMajority,
     /// Only leadership transfers, drains and graceful restarts, under load.
@@ -215,6 +217,10 @@ pub struct Plan {
     pub recoveries: &'static [Recovery],
     /// How many of every 1,000 acquires of an even-numbered key also request other keys.
     pub sets_per_mille: u32,
+    /// How many of every 1,000 extended calls use modes or dismissal.
+    pub sharing_per_mille: u32,
+    /// Whether the shards grant, dismiss or disconnect only one waiter at a time.
+    pub tiny_slices: bool,
 }
 
 impl Plan {
@@ -339,6 +345,8 @@ impl Plan {
                 ],
             },
             sets_per_mille: sometimes(rng, 600, 50, 800) as u32,
+            sharing_per_mille: sometimes(rng, 500, 100, 1_000) as u32,
+            tiny_slices: rng.chance(250),
         }
     }
 
@@ -370,6 +378,11 @@ impl Plan {
             Focus::FullDisks => {
                 self.nodes = *rng.pick(&[1, 3]);
                 &[Full, Full, Kill, Stop]
+            }
+            Focus::Sharing => {
+                (self.sharing_per_mille, self.misbehave_per_mille, self.keys) = (850, 300, 4);
+                self.think_us = self.clients as u64 * 60 * MS;
+                &[CoreStall, Kill, Isolate, Heal]
             }
             Focus::KeySets => {
                 (self.sets_per_mille, self.misbehave_per_mille, self.keys) = (600, 300, 6);
@@ -462,7 +475,6 @@ fn tight_limits(rng: &mut Rng) -> ShardLimits {
         messages_per_turn: rng.range(1, 3) as usize,
         locks_per_chunk: rng.range(1, 4) as u32,
         locks_per_scan: 2,
-        waiters_per_turn: 1,
         queue_delay_ms: 1,
         light_load_acquires: 2,
         ..ShardLimits::default()

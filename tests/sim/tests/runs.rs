@@ -91,3 +91,14 @@ fn rolls_back_single_nodes_and_clusters() {
         ],
     );
 }
+
+#[test]
+fn shares_keys_and_dismisses_waiters() {
+    reaches(
+        Focus::Sharing,
+        &[
+            "keys with three holders",
+            "key sets dismissed at a later key",
+        ],
+    );
+}

@@ -12,8 +12,9 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::config::Settings;
-use crate::error::{AcquireError, NotAcquired, ReleaseError};
-use crate::sans_io::{CallId, Core, Event, Grant, IdMap, Keys, QueuePosition, Time};
+use crate::error::{AcquireError, NotAcquired, ReleaseError, Unconfirmed};
+use crate::limits::{RELEASE_RETRY_MAX, RELEASE_TIMEOUT};
+use crate::sans_io::{CallId, Core, Dismissal, Event, Grant, IdMap, Keys, QueuePosition, Time};
 use crate::timing::{Hook, Outcome};
 use crate::{AcquireOptions, Released};
 
@@ -106,21 +107,39 @@ impl Shared {
         }
     }
 
+    /// Clears `is_held` once the core has accepted the release, which it then completes even if this
+    /// future is dropped.
     pub(crate) async fn release(
         &self,
-        called_at: Time,
         keys: &Keys,
         token: u64,
+        dismissal: Option<&Dismissal>,
+        is_held: &mut bool,
     ) -> Result<Released, ReleaseError> {
-        let start = |core: &mut Core| core.release(called_at, keys.clone(), token);
-        match self
-            .call(keys, None, start)
-            .await
-            .map_err(ReleaseError::Unconfirmed)?
-        {
-            Event::Released(_, result) => result,
-            other => unreachable!("a release ended with {other:?}"),
-        }
+        let called_at = self.now();
+        let start = |core: &mut Core| match dismissal {
+            Some(dismissal) => core.release_and_dismiss(called_at, keys.clone(), token, *dismissal),
+            None => core
+                .release(called_at, keys.clone(), token)
+                .map_err(ReleaseError::Unconfirmed),
+        };
+        let result = loop {
+            *is_held = false;
+            let error = match self.call(keys, None, start).await {
+                Ok(Event::Released(_, result)) => break result,
+                Ok(other) => unreachable!("a release ended with {other:?}"),
+                Err(error) => error,
+            };
+            *is_held = error != ReleaseError::Unconfirmed(Unconfirmed::Closed);
+            if error != ReleaseError::Unconfirmed(Unconfirmed::QueueFull)
+                || self.now() + RELEASE_RETRY_MAX >= called_at + RELEASE_TIMEOUT
+            {
+                break Err(error);
+            }
+            tokio::time::sleep(RELEASE_RETRY_MAX).await;
+        };
+        self.report_timing(Outcome::of_release(&result), called_at);
+        result
     }
 
     pub(crate) fn start_close(&self) {

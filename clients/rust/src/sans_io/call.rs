@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use ticketing_protocol::extension::{Dismissal, MaxHolders};
+
 use super::backoff::retry_pause;
 use super::{CallId, Core, Event, Keys, NEVER, QueuePosition, Recovery, Time};
 use crate::error::{
@@ -27,16 +29,23 @@ pub(super) struct Call {
     pub(super) reply_by: Time,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Kind {
     Acquire(Acquire),
-    Release { token: u64 },
-    Cancel { acquire_id: CallId },
+    Release {
+        token: u64,
+        dismissal: Option<Box<Dismissal>>,
+    },
+    Cancel {
+        acquire_id: CallId,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Acquire {
     pub(super) lease_s: u8,
+    pub(super) max_holders: MaxHolders,
+    pub(super) dismissible: bool,
     /// `None` for wait 0.
     pub(super) wait_until: Option<Time>,
     pub(super) position: Option<QueuePosition>,

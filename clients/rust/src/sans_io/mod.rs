@@ -26,8 +26,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use ticketing_protocol::extension::ClientId;
-use ticketing_protocol::extension::Sequence;
+pub use ticketing_protocol::extension::{ClientId, Dismissal, Reason};
+use ticketing_protocol::extension::{Modes, Sequence};
 pub use ticketing_protocol::handshake::Mode;
 use ticketing_protocol::limits::VOTERS_MAX;
 
@@ -202,6 +202,10 @@ impl Core {
         options: AcquireOptions,
     ) -> Result<CallId, AcquireError> {
         let lease_s = options.checked_lease_s()?;
+        let (max_holders, dismissible) = (options.max_holders()?, options.dismissible);
+        if !self.is_extended() && (dismissible || keys.modes(max_holders) != Modes::EXCLUSIVE) {
+            return Err(InvalidArgument::NeedsExtension.into());
+        }
         if self.is_closed() {
             return Err(AcquireError::NotAcquired(NotAcquired::Closed));
         }
@@ -210,6 +214,8 @@ impl Core {
         }
         let kind = Kind::Acquire(Acquire {
             lease_s,
+            max_holders,
+            dismissible,
             wait_until: (!options.wait.is_zero()).then(|| called_at + options.wait),
             position: None,
         });
@@ -237,6 +243,34 @@ impl Core {
     /// # Errors
     /// Too many releases are pending, or the core has stopped.
     pub fn release(&mut self, now: Time, keys: Keys, token: u64) -> Result<CallId, Unconfirmed> {
+        self.start_release(now, keys, token, None)
+    }
+
+    /// Like [`release`](Self::release), with a dismissal, which must select some of `keys`.
+    ///
+    /// # Errors
+    /// As for `release`, or the core does not use the protocol extension.
+    pub fn release_and_dismiss(
+        &mut self,
+        now: Time,
+        keys: Keys,
+        token: u64,
+        dismissal: Dismissal,
+    ) -> Result<CallId, ReleaseError> {
+        if !self.is_extended() {
+            return Err(InvalidArgument::NeedsExtension.into());
+        }
+        self.start_release(now, keys, token, Some(Box::new(dismissal)))
+            .map_err(ReleaseError::Unconfirmed)
+    }
+
+    fn start_release(
+        &mut self,
+        now: Time,
+        keys: Keys,
+        token: u64,
+        dismissal: Option<Box<Dismissal>>,
+    ) -> Result<CallId, Unconfirmed> {
         if self.is_stopped() {
             return Err(Unconfirmed::Closed);
         }
@@ -244,7 +278,8 @@ impl Core {
             return Err(Unconfirmed::QueueFull);
         }
         let deadline = now + RELEASE_TIMEOUT;
-        Ok(self.start(Call::new(keys, Kind::Release { token }, deadline, deadline)))
+        let kind = Kind::Release { token, dismissal };
+        Ok(self.start(Call::new(keys, kind, deadline, deadline)))
     }
 
     /// Like [`release`](Self::release), but only counts a failure to start.

@@ -6,7 +6,7 @@ use ticketing_protocol::extension::{ExtReply, ParsedExtReply, VERSION, parse_ext
 use ticketing_protocol::limits::VOTERS_MAX;
 use ticketing_protocol::{ErrorCode, Reply, RequestKind, SLOT_UNKNOWN};
 
-use super::call::{Kind, Stage};
+use super::call::{Call, Kind, Stage};
 use super::link::{Request, Sent, State};
 use super::{CallId, Core, Event, Grant, Keys, Mode, QueuePosition, Time, bug};
 use crate::Released;
@@ -158,6 +158,22 @@ impl Core {
                 self.on_failure(now, index, &request, reply);
                 return Ok(());
             }
+            ExtReply::Dismissed {
+                key_index, reason, ..
+            } => {
+                let key = match &request.sent {
+                    Sent::Acquire { keys, .. } => keys.get(key_index),
+                    _ => None,
+                };
+                let why = NotAcquired::Dismissed {
+                    key: key.ok_or(Fault::WrongKind(request_id))?,
+                    reason: reason.as_str().into(),
+                };
+                if self.end_attempt(now, &request).is_some() {
+                    self.fail_acquire(request.call, AcquireError::NotAcquired(why));
+                }
+                return Ok(());
+            }
             // Stale does not prove that the owner holds nothing.
             _ => {
                 self.on_failure(now, index, &request, Reply::Indeterminate { request_id });
@@ -241,14 +257,9 @@ impl Core {
         if let Reply::Moved { slot, .. } = reply {
             self.on_leader_hint(index, slot);
         }
-        let Some(call) = self.calls.get_mut(&id) else {
+        let Some(call) = self.end_attempt(now, request) else {
             return;
         };
-        if call.attempt != request.attempt || call.sent_on().is_none() {
-            return;
-        }
-        // The attempt is no longer outstanding, so it needs no Cancel unless it is in doubt.
-        call.stage = Stage::Paused { until: now };
         let is_acquire = call.is_acquire();
         match reply {
             _ if is_redirect => {
@@ -284,6 +295,17 @@ impl Core {
                 }
             }
         }
+    }
+
+    /// Returns the call of a refused request, if that was its latest attempt.
+    fn end_attempt(&mut self, now: Time, request: &Request) -> Option<&mut Call> {
+        let call = self.calls.get_mut(&request.call)?;
+        if call.attempt != request.attempt || call.sent_on().is_none() {
+            return None;
+        }
+        // The attempt is no longer outstanding, so it needs no Cancel unless it is in doubt.
+        call.stage = Stage::Paused { until: now };
+        Some(call)
     }
 
     fn retry(&mut self, now: Time, request: &Request) {

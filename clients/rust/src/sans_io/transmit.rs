@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ticketing_protocol::Request as V3;
-use ticketing_protocol::extension::{ExtAcquire, ExtRequest, Target, VERSION};
+use ticketing_protocol::extension::{ExtAcquire, ExtRequest, Sharing, Target, VERSION};
 use ticketing_protocol::limits::WAIT_MS_MAX;
 
 use super::call::{Kind, Stage};
@@ -108,6 +108,10 @@ impl Core {
                     wait_ms: acquire.wait_until.map_or(0, |until| wait_ms(now, until)),
                     lease_s: acquire.lease_s,
                     target,
+                    sharing: Sharing {
+                        modes: call.keys.modes(acquire.max_holders),
+                        dismissible: acquire.dismissible,
+                    },
                 };
                 if is_extended {
                     ExtRequest::Acquire(frame).encode(out);
@@ -119,9 +123,21 @@ impl Core {
                     valid_until: now + Duration::from_secs(acquire.lease_s.into()),
                 }
             }
-            Kind::Release { token } => {
+            Kind::Release {
+                token,
+                ref dismissal,
+            } => {
                 self.stats.releases_sent += 1;
-                release(request_id, token, target).encode(out);
+                let frame = match dismissal.as_deref() {
+                    Some(&dismissal) => ExtRequest::Dismiss {
+                        request_id,
+                        token,
+                        target,
+                        dismissal,
+                    },
+                    None => ExtRequest::V3(release(request_id, token, target)),
+                };
+                frame.encode(out);
                 Sent::Release {
                     is_set: call.keys.is_set(),
                 }

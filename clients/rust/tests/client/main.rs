@@ -11,5 +11,6 @@ mod five_nodes;
 mod network_faults;
 mod observability;
 mod release;
+mod sharing;
 mod smoke;
 mod support;

@@ -96,6 +96,7 @@ pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
         lease_ms,
         left_ms: lease_ms,
         attempt: None,
+        max_holders: Default::default(),
     };
     lock.encode(&mut body);
     let failed = |error: std::io::Error| error.to_string();

@@ -218,3 +218,43 @@ async fn client_with_token(server: &Server) -> Client {
     client.ready(TIMEOUT).await.expect("ready");
     client
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_client_is_exclusive_and_never_dismissed() {
+    let server = Server::start(Options::in_memory().token(TOKEN));
+    let (client, broker) = connect_both(&server).await;
+    let options = AcquireOptions::lease(secs(200)).wait(secs(200));
+    let queue = |options, position| {
+        let client = client.clone();
+        let task = tokio::spawn(async move { client.acquire("k", options).await });
+        server.wait_metric("waiting", position);
+        task
+    };
+    let first = client.acquire("k", options).await.expect("free");
+    let readers = [queue(options.shared(), 1), queue(options.permits(3), 2)];
+    let buyer = queue(options.dismissible(), 3);
+    let published = tokio::spawn(async move { (crate::hold(&broker, "k").await, broker) });
+    server.wait_metric("waiting", 4);
+    let last = queue(options.shared(), 5);
+
+    first
+        .release_and_dismiss("sold out")
+        .await
+        .expect("released");
+    assert!(buyer.await.expect("join").is_err());
+    server.wait_metric("locks_shared", 2);
+    for reader in readers {
+        assert_eq!(server.metric("waiting"), 2);
+        reader
+            .await
+            .expect("join")
+            .expect("granted")
+            .release()
+            .await
+            .expect("released");
+    }
+    let (ticket, _broker) = published.await.expect("join");
+    assert_eq!(server.metric("waiting"), 1);
+    crate::release_held(ticket).await;
+    assert!(last.await.expect("join").is_ok());
+}

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::{Attempt, Command, Owner};
+use ticketing::locks::{Attempt, Command, MaxHolders, Modes, Owner};
 use ticketing::tokens::Noop;
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{RecordKind, RecordRef};
@@ -48,10 +48,8 @@ impl Entry {
 pub struct Granted {
     /// The requested key or encoded key set.
     pub name: Rc<[u8]>,
-    /// The keys that were actually granted.
     pub keys: Vec<Rc<[u8]>>,
-    /// Whether all requested keys were granted.
-    pub is_complete: bool,
+    pub modes: Modes,
     pub lease_s: u64,
     pub attempt: Option<Attempt>,
     pub term: u64,
@@ -75,6 +73,8 @@ impl Granted {
 pub enum Change {
     Granted(u64, Granted),
     Released(u64),
+    /// The grant with this token breaks the holder rule.
+    Rejected(u64),
     /// The grant with this token expired.
     Expired(u64, Granted),
     Config,
@@ -85,7 +85,7 @@ pub enum Change {
 pub struct History {
     /// Each entry, with the term of the node that first saw it committed.
     entries: BTreeMap<u64, (Entry, u64)>,
-    held: BTreeMap<Rc<[u8]>, u64>,
+    held: BTreeMap<Rc<[u8]>, BTreeMap<u64, MaxHolders>>,
     last_removal: BTreeMap<Rc<[u8]>, u64>,
     grants: BTreeMap<u64, Granted>,
     attempts: BTreeMap<AcquireId, u64>,
@@ -158,8 +158,8 @@ impl History {
         self.owners.get(&owner).map_or(&[], Vec::as_slice)
     }
 
-    /// The current token of each held key.
-    pub fn held(&self) -> &BTreeMap<Rc<[u8]>, u64> {
+    /// The tokens and limits of the holders of each held key.
+    pub fn held(&self) -> &BTreeMap<Rc<[u8]>, BTreeMap<u64, MaxHolders>> {
         &self.held
     }
 
@@ -172,7 +172,7 @@ impl History {
     pub fn push(&mut self, entry: &Entry, known_in_term: u64, now_us: Us) -> Change {
         let (index, change) = (entry.index, self.apply(entry, now_us));
         self.entries.insert(index, (entry.clone(), known_in_term));
-        if index.is_multiple_of(HASH_EVERY) {
+        if index.is_multiple_of(HASH_EVERY) && !matches!(change, Change::Rejected(_)) {
             let sum = self.current_state_hash();
             self.state_hashes.insert(index, sum);
         }
@@ -194,14 +194,7 @@ impl History {
         };
         let (token, expires) = match command {
             Command::Grant { lease_ms, .. } | Command::GrantSet { lease_ms, .. } => {
-                return self.grant(
-                    index,
-                    entry.term,
-                    &name,
-                    lease_ms,
-                    command.attempt(),
-                    now_us,
-                );
+                return self.grant(index, entry.term, &name, lease_ms, command, now_us);
             }
             Command::Release { token, .. } | Command::ReleaseSet { token, .. } => (token, false),
             Command::Expire { token, .. } | Command::ExpireSet { token, .. } => (token, true),
@@ -210,14 +203,16 @@ impl History {
         let is_set = keys.len() > 1;
         let mut existed = false;
         for key in keys {
-            if self.held.get(&key) != Some(&token) {
+            let Some(mode) = self.held.get_mut(&key).and_then(|it| it.remove(&token)) else {
                 continue;
-            }
+            };
             existed = true;
-            self.held.remove(&key);
+            if self.held[&key].is_empty() {
+                self.held.remove(&key);
+            }
             // Record the entry that freed a single key, to check later that the next Grant directly
-            // follows it. Key sets are exempt from that check.
-            match is_set {
+            // follows it. Key sets and co-holders are exempt from that check.
+            match is_set || !mode.is_exclusive() {
                 true => self.last_removal.remove(&key),
                 false => self.last_removal.insert(key, index),
             };
@@ -238,39 +233,38 @@ impl History {
         term: u64,
         name: &Rc<[u8]>,
         lease_ms: u32,
-        attempt: Option<Attempt>,
+        command: Command<'_>,
         now_us: Us,
     ) -> Change {
         let (token, requested) = (index + self.token_offset, keys_of(name));
-        let free: Vec<Rc<[u8]>> = requested
-            .iter()
-            .filter(|key| !self.held.contains_key(*key))
-            .cloned()
-            .collect();
-        let is_complete = free.len() == requested.len();
-        if free.is_empty() {
-            return Change::None;
-        }
-        for key in &free {
-            self.held.insert(key.clone(), token);
+        let (attempt, modes) = (
+            command.attempt(),
+            Modes::from_iter(command.modes().iter().copied()),
+        );
+        for (key, mode) in requested.iter().zip(modes.0) {
+            let holders = self.held.entry(key.clone()).or_default();
+            holders.insert(token, mode);
+            if !obeys_rule(holders.values().copied()) {
+                return Change::Rejected(token);
+            }
         }
         let lease_s = u64::from(lease_ms / 1_000);
-        if is_complete {
-            self.attempts
-                .entry((name.clone(), lease_s, attempt))
-                .or_insert(token);
-        }
+
+        self.attempts
+            .entry((name.clone(), lease_s, attempt))
+            .or_insert(token);
+
         if let Some(attempt) = attempt {
             self.owners.entry(attempt.owner).or_default().push(token);
         }
         let after_removal = match &requested[..] {
-            [key] => self.last_removal.get(key).copied(),
+            [key] => self.last_removal.remove(key),
             _ => None,
         };
         let granted = Granted {
             name: name.clone(),
-            keys: free,
-            is_complete,
+            keys: requested,
+            modes,
             lease_s,
             attempt,
             term,
@@ -280,16 +274,15 @@ impl History {
             after_removal,
         };
         self.grants.insert(token, granted.clone());
-        match is_complete {
-            true => Change::Granted(token, granted),
-            // Only some of the requested keys were granted. No client is notified of such a grant,
-            // so there is nothing to check yet.
-            false => Change::None,
-        }
+        Change::Granted(token, granted)
     }
 
     fn current_state_hash(&self) -> u128 {
-        self.held.iter().fold(0, |sum, (key, token)| {
+        let all = self
+            .held
+            .iter()
+            .flat_map(|(key, holders)| holders.iter().map(move |it| (key, it)));
+        all.fold(0, |sum, (key, (token, mode))| {
             let Granted {
                 lease_s, attempt, ..
             } = self.grants[token];
@@ -301,7 +294,19 @@ impl History {
                 bytes.extend(owner.acquire_id.to_le_bytes());
                 bytes.extend(number.get().to_le_bytes());
             }
+            if !mode.is_exclusive() {
+                bytes.extend(mode.others().to_le_bytes());
+            }
             sum.wrapping_add(xxh3_128(&bytes))
         })
     }
+}
+
+/// Whether holders with these limits may hold one key together.
+pub fn obeys_rule(limits: impl Iterator<Item = MaxHolders>) -> bool {
+    let limits = Vec::from_iter(limits.map(MaxHolders::limit));
+    limits
+        .iter()
+        .flatten()
+        .all(|&limit| limits.len() <= limit.into())
 }

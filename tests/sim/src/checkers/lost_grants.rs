@@ -51,10 +51,10 @@ pub fn expired_unused(token: u64, granted: &Granted, was_accepted: bool) -> Chec
 }
 
 pub fn finish(processes: &[(usize, &Process)], history: &History) -> Check {
-    if let Some((key, token)) = history.held().iter().next() {
+    if let Some((key, holders)) = history.held().iter().next() {
         let key = String::from_utf8_lossy(key);
         return Err(format!(
-            "{key} is still held with token {token} at the end of the run"
+            "{key} is still held by {holders:?} at the end of the run"
         ));
     }
     for (node, process) in processes {

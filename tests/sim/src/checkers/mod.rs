@@ -1,8 +1,10 @@
 //! Invariant checkers, one per file. [`Checkers`] routes the events of a run to them.
 
+mod blocked_head;
 mod corruption;
 mod deadlines;
 mod definite_replies;
+mod dismissal;
 mod early_expiry;
 mod election_safety;
 mod fifo;
@@ -94,6 +96,8 @@ pub struct Checkers {
     /// Clock jumps disable the checkers that depend on time.
     clocks_jump: bool,
     focus: Focus,
+    /// Work that is left for a later slice splits a lock handoff.
+    tiny_slices: bool,
     heal_at_us: Us,
     now_us: Us,
     failure: Option<Failure>,
@@ -124,6 +128,8 @@ pub struct Checkers {
     definite: definite_replies::DefiniteReplies,
     election_safety: election_safety::ElectionSafety,
     fifo: fifo::Fifo,
+    blocked_head: blocked_head::BlockedHead,
+    dismissals: dismissal::Dismissals,
     handoff: handoff::Handoff,
     late_expiry: late_expiry::LateExpiry,
     liveness: liveness::Liveness,
@@ -146,6 +152,7 @@ impl Checkers {
         Self {
             clocks_jump: plan.faults.contains(&Fault::ClockJump),
             focus: plan.focus,
+            tiny_slices: plan.tiny_slices,
             heal_at_us: plan.heal_at_us,
             history: History::new(genesis(plan.nodes)),
             late_expiry: late_expiry::LateExpiry::new(plan),
@@ -199,6 +206,7 @@ impl Checkers {
             .history
             .held()
             .values()
+            .flat_map(BTreeMap::keys)
             .filter(|token| self.lost_grants.was_replied(**token));
         tokens
             .map(|token| (self.history.grants()[token].name.clone(), *token))
@@ -267,7 +275,6 @@ impl Checkers {
         self.check("liveness", self.liveness.finish(&members, unfinished));
         self.check("deadlines", self.deadlines.finish());
         self.check("lost grants", lost_grants::finish(&members, &self.history));
-        self.check("sets", sets::finish(&self.history));
     }
 
     fn is_delayed(&self, node: usize) -> bool {

@@ -192,12 +192,33 @@ impl Checkers {
                 Change::Config => {
                     self.check("membership", membership::committed(self.history.configs()))
                 }
+                Change::Rejected(token) => {
+                    return self.check(
+                        "holder rule",
+                        Err(format!("token {token} is one holder too many")),
+                    );
+                }
                 Change::None => {}
             }
         }
     }
 
     fn granted(&mut self, token: u64, granted: &Granted) {
+        if granted
+            .keys
+            .iter()
+            .any(|key| self.history.held()[key].len() > 2)
+        {
+            self.reached("keys with three holders");
+        }
+        if let Some(id) = self.attempts.get(&granted.acquire_id())
+            && self.requests[id].request.sharing.modes != granted.modes
+        {
+            self.check(
+                "holder rule",
+                Err(format!("request {id} was granted as {:?}", granted.modes)),
+            );
+        }
         self.reached(if granted.keys.len() > 1 {
             "key sets granted"
         } else {
@@ -218,6 +239,7 @@ impl Checkers {
                 .history
                 .at(removal)
                 .is_some_and(|removal| removal.term == granted.term)
+            && !self.tiny_slices
             && !self.sets.is_set_key(&granted.name)
         {
             self.check(

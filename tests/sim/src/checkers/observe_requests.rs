@@ -1,7 +1,9 @@
 //! Passes the events of clients and shards to the checkers.
 
 use ticketing::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
-use ticketing::locks::{KeySet, LockReply, Origin, SetMessage, Waiter, key_hash, owner_of};
+use ticketing::locks::{
+    KeySet, LockReply, LockTable, Origin, SetMessage, Waiter, key_hash, owner_of,
+};
 use ticketing::shard::{Event, Message};
 use ticketing_client::sans_io::Grant;
 use ticketing_raftlog::raft::Role;
@@ -17,6 +19,7 @@ impl Checkers {
     pub fn sent(&mut self, request: Request) {
         self.liveness.requested(self.now_us);
         self.sets.sent(&request);
+        self.blocked_head.sent(&request);
         let mut sequence = None;
         if let Some((acquire, waiter)) = request.acquires() {
             self.definite.sent(&acquire);
@@ -47,6 +50,7 @@ impl Checkers {
         request: &Request,
     ) {
         self.request(request.id).arrived_us = self.now_us;
+        self.dismissals.arrived(node, process, request);
         if !self.clocks_jump {
             self.deadlines
                 .arrived(node, socket, request, self.now_us / 1_000);
@@ -122,13 +126,13 @@ impl Checkers {
                     if let SetMessage::Reserve {
                         reservation,
                         key,
-                        try_once,
-                        ..
+                        claim,
                     } = message
                     {
                         let check = self.sets.reserves(node, *reservation);
                         self.check("sets", check);
-                        if !try_once && is_settled {
+                        // A co-holder reserves while earlier grants are in flight, so it has no rank.
+                        if !claim.try_once && claim.max_holders.is_exclusive() && is_settled {
                             self.fifo.set_arrived((node, *reservation), key);
                         }
                     }
@@ -202,6 +206,10 @@ impl Checkers {
         }
     }
 
+    pub fn after_tick(&mut self, table: &LockTable, now_ms: u64) {
+        self.check("blocked head", self.blocked_head.check(table, now_ms));
+    }
+
     /// Called when a reply is ready to be written to its socket.
     pub fn replied(&mut self, node: usize, process: &Process, id: u64, verdict: Verdict) {
         self.reached(verdict.description());
@@ -236,6 +244,16 @@ impl Checkers {
             arrived_us,
             ..
         } = self.requests[&id].clone();
+        if let Verdict::Dismissed { key_index, token } = verdict {
+            if key_index > 0 {
+                self.reached("key sets dismissed at a later key");
+            }
+            self.check(
+                "dismissal",
+                self.dismissals
+                    .dismissed(node, &request, key_index, token, &self.history),
+            );
+        }
         let check = match (request.operation, request.acquires(), verdict) {
             (Operation::Release { .. }, _, Verdict::Indeterminate)
                 if self.focus == Focus::Maintenance =>

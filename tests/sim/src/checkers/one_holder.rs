@@ -1,5 +1,5 @@
-//! Mutual exclusion: no two clients believe that they hold a key. The committed log never has two
-//! holders, so it is enough to check that a grant outlasts its client's belief in it.
+//! No more clients believe that they hold a key than its holders allow. The committed log obeys that
+//! rule, so it is enough to check that a grant outlasts its client's belief in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

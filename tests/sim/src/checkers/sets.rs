@@ -1,10 +1,10 @@
 //! A key set reserves its keys in order, and is acknowledged only after all of its shards have
-//! applied the grant. A partially granted set is released (docs/adr/0012-key-sets.md).
+//! applied the grant (docs/adr/0012-key-sets.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ticketing::locks::Reservation;
+use ticketing::locks::{Reservation, key_hash};
 
 use super::Check;
 use super::history::History;
@@ -63,15 +63,14 @@ pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
         return Ok(());
     };
     let name = display_name(&granted.name);
-    if !granted.is_complete {
-        return Err(format!(
-            "{name} was acknowledged with token {token}, but only some of its keys were granted"
-        ));
-    }
+
     let is_held = |key: &Rc<[u8]>| {
         process.shards.iter().any(|shard| {
-            let mut locks = shard.table().locks(0);
-            locks.any(|lock| *lock.key == **key && lock.token == Some(token))
+            let hash = key_hash(process.key_seed, key);
+            shard
+                .table()
+                .holders(0, hash, key)
+                .any(|it| it.token == Some(token))
         })
     };
     match granted.keys.iter().find(|key| !is_held(key)) {
@@ -82,19 +81,6 @@ pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
         Some(key) => Err(format!(
             "{name} was acknowledged with token {token} before the grant of {} was applied",
             display_name(key)
-        )),
-        None => Ok(()),
-    }
-}
-
-pub fn finish(history: &History) -> Check {
-    let leaked =
-        |granted: &super::history::Granted| !granted.is_complete && granted.ended.is_none();
-    match history.grants().iter().find(|(_, granted)| leaked(granted)) {
-        Some((token, granted)) => Err(format!(
-            "only some keys of {} were granted with token {token}, and they were never \
-             released",
-            display_name(&granted.name)
         )),
         None => Ok(()),
     }

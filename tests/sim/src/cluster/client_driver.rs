@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ticketing_client::sans_io::{self, CallId, Grant, Recovery};
-use ticketing_client::{AcquireError, AcquireOptions, LinkError};
+use ticketing_client::sans_io::{self, CallId, Dismissal, Grant, Keys, Reason, Recovery};
+use ticketing_client::{AcquireError, AcquireOptions, LinkError, MaxHolders};
 use ticketing_raftlog::raft::Role;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
@@ -99,13 +99,28 @@ impl Sim {
         } else {
             rng.range(1, 12_000)
         });
-        let (now, options) = (
+        let (now, mut options) = (
             state.now(now_us),
             AcquireOptions::lease(Duration::from_secs(lease_s)).wait(wait),
         );
+        let mut target = to_keys(&keys);
+        if state.recovery != Recovery::PlainV3 && rng.chance(self.plan.sharing_per_mille) {
+            let mut mode = || MaxHolders::from_others(*rng.pick(&[0, 0, 1, 2, u16::MAX, u16::MAX]));
+            if keys.len() > 1 {
+                target = Keys::mixed(&Vec::from_iter(keys.iter().map(|key| (key, mode()))))
+                    .expect("valid keys");
+            } else {
+                options = mode()
+                    .limit()
+                    .map_or(options.shared(), |count| options.permits(count.into()));
+            }
+            if rng.chance(500) {
+                options = options.dismissible();
+            }
+        }
         let call = state
             .core
-            .acquire(now, to_keys(&keys), options)
+            .acquire(now, target, options)
             .expect("a valid acquire");
         state.tasks.insert(
             call,
@@ -177,9 +192,23 @@ impl Sim {
         else {
             unreachable!("only a holder has a release timer");
         };
-        let mut release = |keys: &[String], token| {
+        let dismisses =
+            state.recovery != Recovery::PlainV3 && self.rng.chance(self.plan.sharing_per_mille / 2);
+        let selection = self.rng.draw();
+        let mut release = |keys: &[String], token: u64| {
             self.checkers.release_requested(token);
-            state.core.release_in_background(now, to_keys(keys), token);
+            if !dismisses {
+                return state.core.release_in_background(now, to_keys(keys), token);
+            }
+            // The selection includes keys that are not held exclusively, which the server must skip.
+            let dismissal = Dismissal {
+                keys: (1 + selection % ((1 << keys.len()) - 1)) as u16,
+                reason: Reason::new(token.to_string()).expect("a valid reason"),
+            };
+            state
+                .core
+                .release_and_dismiss(now, to_keys(keys), token, dismissal)
+                .expect("few releases are pending");
         };
         match (behavior, &keys[..]) {
             (Behavior::NeverReleases, _) => return,

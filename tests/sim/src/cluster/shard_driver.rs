@@ -31,6 +31,10 @@ impl Sim {
         }
         let now_us = self.hosts[host].clock.local_us(self.now_us());
         self.shard(at).tick(now_us);
+        if let Some(process) = &self.hosts[host].process {
+            self.checkers
+                .after_tick(process.shards[shard].table(), now_us / 1_000);
+        }
         while let Some(action) = self.shard(at).poll_action() {
             match action {
                 Action::Listen => self.process(host).executors[shard].is_listening = true,
