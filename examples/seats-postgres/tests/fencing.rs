@@ -4,6 +4,7 @@
 //! Run with `make system-test SUITE=fencing`; requires PostgreSQL.
 
 mod postgres;
+mod shared;
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{ChildStdin, Command, Stdio};
