@@ -18,10 +18,12 @@ help:
 
 ## Getting started
 
-demo: build ## Run a ticket-sale spike on three local nodes and kill the leader in the middle of it
+demo: build ## Run a ticket-sale spike on three local nodes, kill the leader in it, then sell out a queue
 	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --connections 24 \
 		--buyers 100000 --seconds 20 --half-life 2 --events 4 --seats 5000 --hold 20 --lease 10 \
 		--chaos --chaos-at 3 --failed-at-most 0 --stall-at-most $(or $(DEMO_STALL_MS),1000) --html $(TARGET_DIR)/demo.html
+	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --connections 24 \
+		--stock 200 --buyers 20000 --seconds 2 --hold 15 --lease 10 --failed-at-most 0
 
 shop: $(if $(BINARY),,build) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
 	@exec scripts/shop.sh launch.py $(DEPLOY_BINARY) $(PORT:%=--port %)

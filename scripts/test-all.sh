@@ -39,6 +39,7 @@ define_steps() {
 	done < <(grep -l '^begin_case ' deploy/test/*.sh | xargs basename -s .sh)
 
 	step cluster-failover failover ROUNDS=10
+	scenario failover-permits 'failover --rounds 10 --permits 8'
 	scenario failover-no-resume 'failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds'
 	scenario chaos 'chaos --seconds 30'
 	scenario chaos-sets 'chaos --seconds 30 --seed 2 --sets --shards 4'

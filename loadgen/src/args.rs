@@ -4,12 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use ticketing_client::MaxHolders;
 
 use crate::chaos::Fault;
 
 /// Generate load for Ticketing and check the replies for correctness.
 ///
-/// Checks that a key has one holder at a time, fencing tokens increase, waiters are served in FIFO
+/// Checks that no key has too many holders, fencing tokens increase, waiters are served in FIFO
 /// order and replies arrive within the wait timeout.
 ///
 /// Exit code: 0 on success, 1 on a violation or error, 2 on bad usage. SIGINT or SIGTERM ends the
@@ -62,6 +63,12 @@ pub enum Scenario {
         /// constant.
         #[arg(long, value_name = "S", value_parser = seconds)]
         half_life: Option<Duration>,
+        /// Sell N general-admission tickets under one key. The last sale dismisses the waiting buyers.
+        #[arg(long, value_name = "N", conflicts_with_all = ["events", "seats", "skew"], value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+        stock: Option<u32>,
+        /// With `--stock`: make every waiting buyer take the lock to learn that the tickets are gone.
+        #[arg(long, requires = "stock")]
+        no_dismiss: bool,
         /// Common options.
         #[command(flatten)]
         common: Common,
@@ -108,11 +115,26 @@ pub enum Scenario {
     },
     /// Make all tasks contend for one key, or for a few.
     HotKey {
+        /// Take shared locks.
+        #[arg(long, conflicts_with = "permits")]
+        shared: bool,
+        /// Take one of N permits of each key.
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+        permits: u16,
         /// Number of keys. Each task moves to the next key after every acquire.
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         keys: u32,
         /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        tasks: u32,
+        /// Common options.
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Mix exclusive locks, permits, shared locks, key sets and dismissals on four keys.
+    Mixed {
+        /// Number of concurrent tasks.
+        #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         tasks: u32,
         /// Common options.
         #[command(flatten)]
@@ -138,7 +160,18 @@ impl Scenario {
             | Self::Steady { common, .. }
             | Self::Capacity { common, .. }
             | Self::HotKey { common, .. }
+            | Self::Mixed { common, .. }
             | Self::Uncontended { common, .. } => common,
+        }
+    }
+
+    /// The mode of a scenario that uses only one.
+    #[must_use]
+    pub fn max_holders(&self) -> MaxHolders {
+        match *self {
+            Self::HotKey { shared: true, .. } => MaxHolders::SHARED,
+            Self::HotKey { permits, .. } => MaxHolders::from_others(permits - 1),
+            _ => MaxHolders::EXCLUSIVE,
         }
     }
 
@@ -186,10 +219,11 @@ impl Scenario {
                 events,
                 seats,
                 half_life,
+                stock,
                 ..
             } => format!(
                 "Sale: {buyers} buyers arrive over {seconds} s and compete for {} seats.{}",
-                u64::from(*events) * u64::from(*seats),
+                stock.map_or(u64::from(*events) * u64::from(*seats), u64::from),
                 half_life.map_or(String::new(), |it| format!(
                     " The arrival rate halves every {} s.",
                     it.as_secs_f64()
@@ -215,6 +249,9 @@ impl Scenario {
             Self::HotKey { tasks, .. } => {
                 format!("Running {tasks} tasks on one key for {seconds} s.")
             }
+            Self::Mixed { tasks, .. } => {
+                format!("Running {tasks} tasks with mixed modes for {seconds} s.")
+            }
             Self::Uncontended { tasks, .. } => {
                 format!("Running {tasks} tasks, each on its own key, for {seconds} s.")
             }
@@ -229,6 +266,7 @@ impl Scenario {
             Self::Steady { .. } => "steady",
             Self::Capacity { .. } => "capacity",
             Self::HotKey { .. } => "hot-key",
+            Self::Mixed { .. } => "mixed",
             Self::Uncontended { .. } => "uncontended",
         }
     }

@@ -6,14 +6,14 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ticketing_client::limits::{MAX_PENDING_MAX, SINGLE_CONNECTIONS};
 use ticketing_client::{
     AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, NotAcquired,
-    QueuePosition, Released, Ticket, TicketSet, Unknown,
+    QueuePosition, ReleaseError, Released, Ticket, TicketSet, Unknown,
 };
 use ticketing_harness::Cluster;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::Common;
 use crate::clock::now_ns;
-use crate::engine::{Failure, Grant, LockClient, Outcome, Params, Queued};
+use crate::engine::{Failure, Grant, LockClient, Outcome, Params, Queued, Terms};
 
 /// File descriptors needed in addition to the connections.
 pub const FILES_RESERVED: u64 = 64;
@@ -165,9 +165,25 @@ impl LockClient for Client {
     type Lock = Held<Ticket, TicketSet>;
 
     async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
-        let options = AcquireOptions::lease(params.lease)
+        self.acquire_on(keys, &Terms::default(), params).await
+    }
+
+    async fn acquire_on(
+        &self,
+        keys: &[u32],
+        terms: &Terms,
+        params: &Params,
+    ) -> Result<Grant<Self::Lock>, Failure> {
+        let mut options = AcquireOptions::lease(params.lease)
             .wait(params.wait)
             .min_work(params.min_work);
+        options = terms
+            .mode(0)
+            .limit()
+            .map_or(options.shared(), |count| options.permits(count.into()));
+        if terms.dismissible {
+            options = options.dismissible();
+        }
         let (mut first_ns, mut last_ns, mut queued_attempt) = (None, 0, 0);
         let on_queued = |position: QueuePosition| {
             (last_ns, queued_attempt) = (now_ns(), position.attempt);
@@ -183,13 +199,16 @@ impl LockClient for Client {
                 .await
                 .map(Held::Key),
             _ => {
-                let names: Vec<_> = keys.iter().map(|key| params.key_name(*key)).collect();
-                self.acquire_set(&names, options).await.map(Held::Set)
+                let names = keys.iter().map(|key| params.key_name(*key));
+                let names: Vec<_> = names.zip((0..).map(|index| terms.mode(index))).collect();
+                self.acquire_mixed(&names, options).await.map(Held::Set)
             }
         };
         let queued = first_ns.map(|first_ns| {
             let is_last_attempt = match &result {
                 Ok(Held::Key(ticket)) => ticket.attempts() == queued_attempt,
+                // Its order is not checked, and `stats` would scan all the other waiters.
+                Err(AcquireError::NotAcquired(NotAcquired::Dismissed { .. })) => false,
                 // An error does not name its attempt.
                 _ => self.stats().resumed == 0,
             };
@@ -222,14 +241,29 @@ impl LockClient for Client {
             Held::Key(ticket) => ticket.release().await,
             Held::Set(set) => set.release().await,
         };
-        Ok(result.map_err(|error| Failure::new(Outcome::Unknown, error))? != Released::NotCurrent)
+        was_held(result)
     }
+
+    async fn dismiss(&self, lock: Self::Lock) -> Result<bool, Failure> {
+        was_held(match lock {
+            Held::Key(ticket) => ticket.release_and_dismiss("sold out").await,
+            Held::Set(set) => {
+                let last = set.keys().last().map(str::to_owned);
+                set.release_and_dismiss(last.as_slice(), "sold out").await
+            }
+        })
+    }
+}
+
+fn was_held(result: Result<Released, ReleaseError>) -> Result<bool, Failure> {
+    Ok(result.map_err(|error| Failure::new(Outcome::Unknown, error))? != Released::NotCurrent)
 }
 
 fn classify(error: &AcquireError) -> Outcome {
     match error {
         AcquireError::NotAcquired(NotAcquired::TimedOut) => Outcome::TimedOut,
         AcquireError::NotAcquired(NotAcquired::Busy) => Outcome::Busy,
+        AcquireError::NotAcquired(NotAcquired::Dismissed { .. }) => Outcome::Dismissed,
         AcquireError::NotAcquired(_) => Outcome::Failed,
         AcquireError::Indeterminate(Unknown::NoReply) => Outcome::NoReply,
         AcquireError::Indeterminate(_) => Outcome::Unknown,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scopeguard::{ScopeGuard, guard};
+use ticketing_client::MaxHolders;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
@@ -24,6 +25,38 @@ pub trait LockClient: Send + Sync + 'static {
 
     /// Releases a lock. Returns false only if the lock was certainly lost before this call.
     fn release(&self, lock: Self::Lock) -> impl Future<Output = Result<bool, Failure>> + Send;
+
+    /// Acquires on `terms`. A client without modes takes exclusive locks, which satisfy every limit.
+    fn acquire_on(
+        &self,
+        keys: &[u32],
+        _terms: &Terms,
+        params: &Params,
+    ) -> impl Future<Output = Result<Grant<Self::Lock>, Failure>> + Send {
+        self.acquire(keys, params)
+    }
+
+    /// Releases a lock and, if the client can, dismisses the waiters of its last key.
+    fn dismiss(&self, lock: Self::Lock) -> impl Future<Output = Result<bool, Failure>> + Send {
+        self.release(lock)
+    }
+}
+
+/// How one acquire shares its keys.
+#[derive(Clone, Debug, Default)]
+pub struct Terms {
+    /// The mode of each key. Keys beyond the end are exclusive.
+    pub modes: Vec<MaxHolders>,
+    /// Whether a holder may end the wait.
+    pub dismissible: bool,
+}
+
+impl Terms {
+    /// The mode of the acquire's key at `index`.
+    #[must_use]
+    pub fn mode(&self, index: usize) -> MaxHolders {
+        self.modes.get(index).copied().unwrap_or_default()
+    }
 }
 
 /// Receives each step of every operation as it happens.
@@ -52,6 +85,8 @@ pub struct Params {
     pub wait: Duration,
     /// The lease duration.
     pub lease: Duration,
+    /// The mode of every key in [`Engine::pair`].
+    pub max_holders: MaxHolders,
     /// The client rejects a grant with less than this much lease left.
     pub min_work: Duration,
     /// How long to hold each lock.
@@ -143,6 +178,8 @@ pub enum Outcome {
     TimedOut,
     /// The key was held or the service was at capacity.
     Busy,
+    /// A holder ended the wait. This does not count as a failed call.
+    Dismissed,
     /// The request may or may not have taken effect.
     #[default]
     Unknown,
@@ -162,6 +199,7 @@ impl Outcome {
             Self::Granted => "granted",
             Self::TimedOut => "timed out",
             Self::Busy => "busy",
+            Self::Dismissed => "dismissed",
             Self::Unknown | Self::NoReply => "unknown",
             Self::Invalid => "invalid",
             Self::Failed => "failed",
@@ -190,6 +228,8 @@ pub struct Op {
     pub task: usize,
     /// The key numbers.
     pub keys: Vec<u32>,
+    /// Their modes.
+    pub terms: Terms,
     /// When the acquire was due to be sent in a fixed-rate workload; otherwise equal to `sent_ns`.
     pub scheduled_ns: u64,
     /// When the acquire was sent.
@@ -212,6 +252,16 @@ pub struct Op {
     pub release: Release,
     /// The error message of a failed acquire or release; otherwise empty.
     pub error: String,
+}
+
+impl Op {
+    /// Each key with its mode.
+    pub fn modes(&self) -> impl Iterator<Item = (u32, MaxHolders)> {
+        self.keys
+            .iter()
+            .enumerate()
+            .map(|(index, &key)| (key, self.terms.mode(index)))
+    }
 }
 
 /// The state shared by a workload's tasks.
@@ -284,15 +334,24 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
 
     /// Acquires `keys`, holds them as configured and releases them.
     pub async fn pair(&self, task: usize, keys: Vec<u32>, scheduled_ns: Option<u64>) -> Outcome {
-        let work = |_| pause(self.params.hold, self.params.yields);
-        self.pair_with(task, keys, scheduled_ns, work).await
+        let mut terms = Terms::default();
+        if !self.params.max_holders.is_exclusive() {
+            terms.modes = vec![self.params.max_holders; keys.len()];
+        }
+        let work = async |_| {
+            pause(self.params.hold, self.params.yields).await;
+            false
+        };
+        self.pair_with(task, keys, terms, scheduled_ns, work).await
     }
 
-    /// Acquires `keys`, runs `work` with the fencing token and releases them.
-    pub async fn pair_with<F: Future<Output = ()>>(
+    /// Acquires `keys`, runs `work` with the fencing token and releases them. `work` returns whether to
+    /// dismiss waiters.
+    pub async fn pair_with<F: Future<Output = bool>>(
         &self,
         task: usize,
         keys: Vec<u32>,
+        terms: Terms,
         scheduled_ns: Option<u64>,
         work: impl FnOnce(Option<u64>) -> F,
     ) -> Outcome {
@@ -301,12 +360,13 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
         let mut op = Op {
             task,
             keys,
+            terms,
             scheduled_ns: scheduled_ns.unwrap_or(sent_ns),
             sent_ns,
             ..Op::default()
         };
         let pending = guard(observer.requested(&op), |it| observer.canceled(it));
-        let result = client.acquire(&op.keys, &self.params).await;
+        let result = client.acquire_on(&op.keys, &op.terms, &self.params).await;
         let pending = ScopeGuard::into_inner(pending);
         op.replied_ns = now_ns();
         match result {
@@ -321,9 +381,13 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                     op.release_sent_ns = now_ns();
                     observer.releasing(op);
                 });
-                work(grant.token).await;
+                let dismisses = work(grant.token).await;
                 drop(holding);
-                match client.release(grant.lock).await {
+                let released = match dismisses {
+                    true => client.dismiss(grant.lock).await,
+                    false => client.release(grant.lock).await,
+                };
+                match released {
                     Ok(true) => op.release = Release::Released,
                     Ok(false) => op.release = Release::NotCurrent,
                     Err(it) => (op.release, op.error) = (Release::Failed(it.outcome), it.message),
@@ -341,7 +405,7 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
     }
 }
 
-async fn pause(duration: Duration, yields: bool) {
+pub(crate) async fn pause(duration: Duration, yields: bool) {
     if !duration.is_zero() {
         sleep(duration).await;
     } else if yields {

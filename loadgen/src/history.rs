@@ -9,6 +9,7 @@ use flate2::Compression;
 use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
+use ticketing_client::MaxHolders;
 
 use crate::engine::Op;
 
@@ -24,13 +25,15 @@ pub struct Header {
 }
 
 /// The supported format version.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// One period for which a client held a key, in monotonic time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holding {
     /// The key number.
     pub key: u32,
+    /// The holder's limit.
+    pub mode: MaxHolders,
     /// The fencing token.
     pub token: u64,
     /// When the acquire was sent.
@@ -41,12 +44,13 @@ pub struct Holding {
     pub until_ns: u64,
 }
 
-const HOLDING_BYTES: usize = 36;
+const HOLDING_BYTES: usize = 38;
 
 impl Holding {
-    fn from_op(op: &Op) -> Option<Self> {
+    fn from_op(op: &Op, (key, mode): (u32, MaxHolders)) -> Option<Self> {
         Some(Self {
-            key: op.keys[0],
+            key,
+            mode,
             token: op.token?,
             sent_ns: op.sent_ns,
             from_ns: op.replied_ns,
@@ -57,6 +61,7 @@ impl Holding {
     fn encode(&self) -> [u8; HOLDING_BYTES] {
         let mut bytes = [0; HOLDING_BYTES];
         bytes[..4].copy_from_slice(&self.key.to_le_bytes());
+        bytes[36..].copy_from_slice(&self.mode.others().to_le_bytes());
         let rest = [self.token, self.sent_ns, self.from_ns, self.until_ns];
         for (field, value) in bytes[4..].chunks_exact_mut(8).zip(rest) {
             field.copy_from_slice(&value.to_le_bytes());
@@ -74,6 +79,7 @@ impl Holding {
         };
         Self {
             key: u32::from_le_bytes(key),
+            mode: MaxHolders::from_others(u16::from_le_bytes([bytes[36], bytes[37]])),
             token: value(0),
             sent_ns: value(1),
             from_ns: value(2),
@@ -106,11 +112,11 @@ impl Writer {
 
     /// Appends `op` if it was granted. Errors are deferred to [`Self::finish`].
     pub fn add(&self, op: &Op) {
-        let Some(holding) = Holding::from_op(op) else {
-            return;
-        };
+        let mut holdings = op.modes().filter_map(|key| Holding::from_op(op, key));
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = file.as_mut().map(|file| file.write_all(&holding.encode()));
+        let written = file
+            .as_mut()
+            .map(|file| holdings.try_for_each(|it| file.write_all(&it.encode())));
         if let Some(Err(error)) = written {
             *file = None;
             *self.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
@@ -205,6 +211,7 @@ mod tests {
         assert_eq!(read_header, header);
         let expected = Holding {
             key: 1,
+            mode: MaxHolders::EXCLUSIVE,
             token: u64::MAX,
             sent_ns: 2,
             from_ns: u64::MAX,

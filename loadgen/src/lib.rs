@@ -19,6 +19,7 @@ pub mod history;
 pub mod html;
 pub mod latency;
 pub mod merge;
+mod mixed;
 pub mod plot;
 pub mod progress;
 pub mod report;

@@ -162,6 +162,12 @@ impl SaleResult {
             busy_retries: self.busy_retries + other.busy_retries,
             oversold: self.oversold + other.oversold,
             refused_by_fence: self.refused_by_fence + other.refused_by_fence,
+            sold_out_ms: self
+                .sold_out_ms
+                .into_iter()
+                .chain(other.sold_out_ms)
+                .reduce(f64::max),
+            waiting_at_sold_out: self.waiting_at_sold_out + other.waiting_at_sold_out,
         }
     }
 }

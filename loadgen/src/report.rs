@@ -18,7 +18,7 @@ use crate::saturation::Load;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 6;
+pub const VERSION: u32 = 7;
 
 fn command() -> String {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -348,6 +348,12 @@ impl Report {
                     format!("{:.0} ms", queues.longest_stall_ms),
                 ),
             ]);
+        }
+        if let Some(sale) = &self.sale
+            && let Some(ms) = sale.sold_out_ms
+        {
+            let figure = format!("{ms:.0} ms ({} buyers)", sale.waiting_at_sold_out);
+            figures.push(("queue told \"sold out\" in", figure));
         }
         figures
     }

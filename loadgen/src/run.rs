@@ -1,5 +1,6 @@
 //! Runs one scenario of the `loadgen` binary with the history checker and statistics attached.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -90,6 +91,11 @@ pub async fn run(
     };
     let connections = connect::count_connections(&clients);
     let inventory = match scenario {
+        &Scenario::Sale {
+            stock: Some(stock),
+            no_dismiss,
+            ..
+        } => Some(Arc::new(Inventory::general(stock, !no_dismiss))),
         Scenario::Sale { events, seats, .. } => Some(Arc::new(Inventory::new(*events, *seats))),
         _ => None,
     };
@@ -108,6 +114,7 @@ pub async fn run(
         wait: common.wait(),
         lease: common.lease(),
         hold: common.hold(),
+        max_holders: scenario.max_holders(),
         reports_queued: true,
         ..Params::default()
     };
@@ -117,6 +124,8 @@ pub async fn run(
         stats: Stats::new((at(from), at(until)), unix_offset_ns),
         checker: HistoryChecker::default(),
         meter: Meter::default(),
+        hold_ns: params.hold.as_nanos() as u64,
+        held_until_ns: matches!(scenario, Scenario::Mixed { .. }).then(AtomicU64::default),
         history,
         last_poll: Mutex::new((start_ns, disruptions(&clients))),
     };
@@ -170,6 +179,7 @@ pub async fn run(
                 .closed_loop(tasks as usize, move |task, iteration| {
                     Some(vec![((task + iteration) % keys as usize) as u32])
                 }),
+            (&Scenario::Mixed { tasks, .. }, ..) => crate::mixed::start(&engine, tasks as usize),
             (&Scenario::Uncontended { tasks, .. }, ..) => {
                 engine.closed_loop(tasks as usize, |task, _| Some(vec![task as u32]))
             }
@@ -314,6 +324,9 @@ async fn drain(mut running: JoinSet<()>, signals: &Signals, stats: &Stats) -> Re
 /// Feeds operations to the checker, the statistics and the history file.
 struct Monitor {
     wait_ns: u64,
+    hold_ns: u64,
+    /// When the latest hold of any key ends. Kept only for workloads with key sets, which could deadlock.
+    held_until_ns: Option<AtomicU64>,
     queues: QueueChecker,
     stats: Stats,
     meter: Meter,
@@ -362,17 +375,22 @@ impl Monitor {
 }
 
 impl Observer for Monitor {
-    type Pending = (u32, Pending);
+    type Pending = (u32, Vec<Pending>);
 
     fn requested(&self, op: &Op) -> Self::Pending {
         self.meter.requested(op);
         let key = self.queues.requested(op);
-        (key, self.checker.requested(key, op.sent_ns, self.wait_ns))
+        let pending = op.modes().map(|(each, mode)| {
+            self.checker
+                .requested(each, op.sent_ns, self.wait_ns)
+                .with_mode(mode, each == key)
+        });
+        (key, pending.collect())
     }
 
     fn canceled(&self, (key, pending): Self::Pending) {
         self.queues.canceled(key);
-        self.checker.canceled(&pending);
+        pending.iter().for_each(|it| self.checker.canceled(it));
     }
 
     fn replied(&self, (key, pending): Self::Pending, op: &Op) {
@@ -380,14 +398,28 @@ impl Observer for Monitor {
         self.meter.replied(op);
         self.queues.replied(key, op);
         if let Some(token) = op.token {
-            checker.granted(&pending, token, op.replied_ns, op.valid_until_ns);
+            for key in &pending {
+                checker.granted(key, token, op.replied_ns, op.valid_until_ns);
+            }
+            if let Some(until_ns) = &self.held_until_ns {
+                until_ns.fetch_max(op.replied_ns + self.hold_ns, Ordering::Relaxed);
+            }
             stats.granted(op.scheduled_ns, op.replied_ns);
             return;
         }
-        checker.not_granted(&pending, op.replied_ns);
+        pending
+            .iter()
+            .for_each(|it| checker.not_granted(it, op.replied_ns));
         match op.outcome {
             Outcome::Invalid => checker.acquire_rejected(op.error.clone()),
-            Outcome::NoReply => checker.no_reply(&pending, op.replied_ns),
+            Outcome::NoReply => checker.no_reply(&pending[0], op.replied_ns),
+            Outcome::Dismissed if op.terms.dismissible => return,
+            Outcome::Dismissed => checker.acquire_rejected(op.error.clone()),
+            Outcome::TimedOut => {
+                if let Some(until_ns) = &self.held_until_ns {
+                    checker.timed_out(&pending[0], until_ns.load(Ordering::Relaxed), op.replied_ns);
+                }
+            }
             _ => {}
         }
         stats.failed(op.outcome, &op.error);
@@ -395,7 +427,9 @@ impl Observer for Monitor {
 
     fn releasing(&self, op: &Op) {
         if let Some(token) = op.token {
-            self.checker.releasing(op.keys[0], token);
+            for (key, mode) in op.modes() {
+                self.checker.releasing(key, token, mode);
+            }
         }
         self.queues.releasing(op);
         if let Some(history) = &self.history {

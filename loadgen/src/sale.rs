@@ -4,9 +4,11 @@
 //! so two simultaneous lock holders would sell it twice.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use serde::{Deserialize, Serialize};
+
+use crate::clock::{millis, now_ns};
 
 /// The seats of all events.
 pub struct Inventory {
@@ -21,6 +23,14 @@ pub struct Inventory {
     taken: AtomicU64,
     oversold: AtomicU64,
     stale: AtomicU64,
+    /// Whether the seats are sold in order, under one key.
+    is_general: bool,
+    dismisses: bool,
+    /// When the last general-admission ticket was sold.
+    sold_out_ns: OnceLock<u64>,
+    /// The buyers who were waiting then, and when the last of their waits ended.
+    left_waiting: AtomicU64,
+    all_know_ns: AtomicU64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -30,7 +40,7 @@ struct Seat {
 }
 
 /// The result of a sale.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SaleResult {
     /// Buyers that arrived.
     pub buyers: u64,
@@ -38,7 +48,7 @@ pub struct SaleResult {
     pub seats: u64,
     /// Seats sold.
     pub sold: u64,
-    /// Buyers that got the lock but found the seat sold.
+    /// Buyers that found their seat sold, or the tickets gone.
     pub taken: u64,
     /// Buyers that never got the lock.
     pub unserved: u64,
@@ -48,6 +58,11 @@ pub struct SaleResult {
     pub oversold: u64,
     /// Writes rejected because of a stale fencing token.
     pub refused_by_fence: u64,
+    /// With `--stock`: the time from the last sale until the wait of every buyer who was then waiting
+    /// had ended. `None` if tickets are left.
+    pub sold_out_ms: Option<f64>,
+    /// The number of those buyers.
+    pub waiting_at_sold_out: u64,
 }
 
 impl Inventory {
@@ -68,6 +83,55 @@ impl Inventory {
             taken: AtomicU64::new(0),
             oversold: AtomicU64::new(0),
             stale: AtomicU64::new(0),
+            is_general: false,
+            dismisses: false,
+            sold_out_ns: OnceLock::new(),
+            left_waiting: AtomicU64::new(0),
+            all_know_ns: AtomicU64::new(0),
+        }
+    }
+
+    /// Creates a general-admission sale. If it `dismisses`, so does every holder once it is sold out.
+    #[must_use]
+    pub fn general(stock: u32, dismisses: bool) -> Self {
+        Self {
+            is_general: true,
+            dismisses,
+            ..Self::new(1, stock)
+        }
+    }
+
+    /// Whether buyers are dismissible.
+    #[must_use]
+    pub fn dismisses(&self) -> bool {
+        self.dismisses
+    }
+
+    /// Whether the last general-admission ticket is gone.
+    #[must_use]
+    pub fn is_sold_out(&self) -> bool {
+        self.sold_out_ns.get().is_some()
+    }
+
+    /// The seat that the holder of `key` tries to buy.
+    #[must_use]
+    pub fn seat_under(&self, key: u32) -> u32 {
+        match self.is_general {
+            true => (self.sold.load(Ordering::Relaxed) as u32).min(self.per_event - 1),
+            false => key,
+        }
+    }
+
+    /// Counts a buyer that learned without the lock that the tickets are gone.
+    pub fn record_turned_away(&self) {
+        self.taken.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Call when an acquire ends that began while tickets were left.
+    pub fn record_wait_ended(&self) {
+        if self.is_sold_out() {
+            self.left_waiting.fetch_add(1, Ordering::Relaxed);
+            self.all_know_ns.fetch_max(now_ns(), Ordering::Relaxed);
         }
     }
 
@@ -114,7 +178,10 @@ impl Inventory {
     /// The key number of a seat.
     #[must_use]
     pub fn seat(&self, event: u32, seat: u32) -> u32 {
-        event * self.per_event + seat
+        match self.is_general {
+            true => 0,
+            false => event * self.per_event + seat,
+        }
     }
 
     fn at(&self, seat: u32) -> std::sync::MutexGuard<'_, Seat> {
@@ -144,6 +211,9 @@ impl Inventory {
             Some(_) => self.oversold.fetch_add(1, Ordering::Relaxed),
             None => self.sold.fetch_add(1, Ordering::Relaxed),
         };
+        if self.is_general && seat + 1 == self.per_event {
+            self.sold_out_ns.get_or_init(now_ns);
+        }
         let event = (seat / self.per_event) as usize;
         if self.stock[event].fetch_sub(1, Ordering::Relaxed) <= 0 {
             self.oversold.fetch_add(1, Ordering::Relaxed);
@@ -163,6 +233,11 @@ impl Inventory {
             busy_retries: read(&self.busy_retries),
             oversold: read(&self.oversold),
             refused_by_fence: read(&self.stale),
+            sold_out_ms: self
+                .sold_out_ns
+                .get()
+                .map(|&at_ns| millis(read(&self.all_know_ns).saturating_sub(at_ns))),
+            waiting_at_sold_out: read(&self.left_waiting),
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::clock::now_ns;
-use crate::engine::{Engine, LockClient, Observer, Outcome};
+use crate::engine::{Engine, LockClient, Observer, Outcome, Terms};
 use crate::sale::{Inventory, Zipf};
 use crate::saturation::{Meter, Schedule};
 
@@ -205,19 +205,33 @@ impl Buyer {
     async fn shop(&self, engine: &Engine<impl LockClient, impl Observer>, inventory: &Inventory) {
         inventory.record_arrival();
         let buy = |token: Option<u64>| async move {
-            if inventory.is_free(self.seat) {
+            inventory.record_wait_ended();
+            let seat = inventory.seat_under(self.seat);
+            if inventory.is_free(seat) {
                 sleep(self.work).await;
-                inventory.sell(self.seat, self.number, token.unwrap_or(0));
+                inventory.sell(seat, self.number, token.unwrap_or(0));
             }
+            inventory.dismisses() && inventory.is_sold_out()
         };
         let deadline_ns = self.arrival_ns + engine.params.wait.as_nanos() as u64;
         let (task, mut failures) = (self.number as usize, 0);
         for retry in 0.. {
-            let pair = engine.pair_with(task, vec![self.seat], Some(self.arrival_ns), buy);
+            if inventory.is_sold_out() {
+                return inventory.record_turned_away();
+            }
+            let terms = Terms {
+                dismissible: inventory.dismisses(),
+                ..Terms::default()
+            };
+            let pair = engine.pair_with(task, vec![self.seat], terms, Some(self.arrival_ns), buy);
             let outcome = pair.await;
+            if outcome != Outcome::Granted {
+                inventory.record_wait_ended();
+            }
             let retry_ns = now_ns() + backoff(retry, fastrand::f64()).as_nanos() as u64;
             match outcome {
                 Outcome::Granted => return,
+                Outcome::Dismissed => return inventory.record_turned_away(),
                 Outcome::Busy if retry_ns < deadline_ns => {}
                 Outcome::Busy | Outcome::TimedOut | Outcome::Invalid => break,
                 _ if failures == BUYER_RETRIES => break,

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 
+use crate::checker::holders::Holders;
 use crate::checker::{Violation, Violations};
 use crate::history::Holding;
 
@@ -55,21 +56,25 @@ fn find_overlaps(entries: &mut [Entry<'_>], histories: &[ProcessHistory], found:
         let begins = a.holding.from_ns.cmp(&b.holding.from_ns);
         name(a).cmp(&name(b)).then(begins)
     });
-    let mut holder: Option<Entry<'_>> = None;
-    for next in entries.iter() {
-        if let Some(holder) = holder.filter(|holder| name(holder) == name(next)) {
-            if next.holding.from_ns < holder.holding.until_ns && next.process != holder.process {
+    for of_key in entries.chunk_by(|a, b| name(a) == name(b)) {
+        let mut holders = Holders::default();
+        // Identify each holder by its position, which also leads to its process.
+        for (position, &Entry { process, holding }) in (0..).zip(of_key) {
+            if holders
+                .add(holding.mode, position, holding.from_ns, holding.until_ns)
+                .is_some()
+                && let Some(other) = holders
+                    .tokens()
+                    .map(|at| of_key[at as usize])
+                    .find(|it| it.process != process)
+            {
                 found.add(&Violation::Overlap {
-                    key: next.holding.key,
-                    first: holder.holding.token,
-                    second: next.holding.token,
+                    key: holding.key,
+                    first: other.holding.token,
+                    second: holding.token,
                 });
             }
-            if holder.holding.until_ns > next.holding.until_ns {
-                continue;
-            }
         }
-        holder = Some(*next);
     }
 }
 
@@ -110,6 +115,7 @@ mod tests {
             .iter()
             .map(|(key, token, [sent_ns, from_ns, until_ns])| Holding {
                 key: *key,
+                mode: Default::default(),
                 token: *token,
                 sent_ns: *sent_ns,
                 from_ns: *from_ns,

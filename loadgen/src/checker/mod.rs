@@ -1,4 +1,4 @@
-//! The history checker. While the load runs, it verifies mutual exclusion, unique and increasing
+//! The history checker. While the load runs, it verifies the holder rule, unique and increasing
 //! fencing tokens, timely replies, and that leases do not expire early. [`QueueChecker`] verifies
 //! FIFO order.
 //!
@@ -11,12 +11,15 @@
 
 pub mod cross_process;
 mod exclusion;
+mod holders;
 mod queues;
 mod violation;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use ticketing_client::MaxHolders;
 
 pub use exclusion::ExclusionChecker;
 pub use queues::{QueueChecker, QueueSummary};
@@ -58,6 +61,20 @@ pub struct Pending {
     wait_ns: u64,
     /// The highest token seen before the acquire was sent.
     floor: u64,
+    mode: MaxHolders,
+    is_first: bool,
+}
+
+impl Pending {
+    /// Sets the mode, and whether this is the acquire's first key. A key set has one `Pending` per key.
+    #[must_use]
+    pub fn with_mode(self, mode: MaxHolders, is_first: bool) -> Self {
+        Self {
+            mode,
+            is_first,
+            ..self
+        }
+    }
 }
 
 /// Checks the operations of one process as they happen.
@@ -71,13 +88,9 @@ pub struct HistoryChecker {
 #[derive(Default)]
 struct Key {
     pending: usize,
-    holder: Option<Holder>,
+    holders: holders::Holders,
     last_token: u64,
-}
-
-struct Holder {
-    token: u64,
-    valid_until_ns: u64,
+    last_exclusive_token: u64,
 }
 
 /// A suspected violation. It is dismissed if a stall or disconnect between `from_ns` and
@@ -123,6 +136,8 @@ impl HistoryChecker {
             key,
             sent_ns: now_ns,
             wait_ns,
+            mode: MaxHolders::EXCLUSIVE,
+            is_first: true,
             floor: self.highest.load(Ordering::SeqCst),
         };
         self.shard(key).entry(key).or_default().pending += 1;
@@ -144,29 +159,33 @@ impl HistoryChecker {
             }
             return;
         }
-        if let Some(holder) = &state.holder
-            && now_ns < holder.valid_until_ns
+        if let Some(first) = state
+            .holders
+            .add(pending.mode, token, now_ns, valid_until_ns)
         {
             found.push(Violation::Overlap {
                 key: pending.key,
-                first: holder.token,
+                first,
                 second: token,
             });
         }
-        let previous = pending.floor.max(state.last_token);
+        // Co-holders can learn of their grants in any order.
+        let previous = pending.floor.max(match pending.mode.is_exclusive() {
+            true => state.last_token,
+            false => state.last_exclusive_token,
+        });
         if token < previous || (token == previous && token > 0) {
             found.push(match token == previous {
                 true => Violation::DuplicateToken { token },
                 false => Violation::TokenRegression { token, previous },
             });
-        } else if !locked(&self.tokens).insert(token) {
+        } else if pending.is_first && !locked(&self.tokens).insert(token) {
             found.push(Violation::DuplicateToken { token });
         }
         state.last_token = state.last_token.max(token);
-        state.holder = Some(Holder {
-            token,
-            valid_until_ns,
-        });
+        if pending.mode.is_exclusive() {
+            state.last_exclusive_token = state.last_token;
+        }
         drop(keys);
         self.highest.fetch_max(token, Ordering::SeqCst);
         if !found.is_empty() {
@@ -195,6 +214,19 @@ impl HistoryChecker {
         });
     }
 
+    /// Records a timeout. If no key has been held since `held_until_ns`, and that covers the second
+    /// half of the wait, then the waiters were blocking each other.
+    pub fn timed_out(&self, pending: &Pending, held_until_ns: u64, now_ns: u64) {
+        if held_until_ns + pending.wait_ns / 2 < now_ns {
+            locked(&self.findings).suspects.push(Suspect {
+                violation: Violation::Deadlock { key: pending.key },
+                from_ns: pending.sent_ns,
+                explained_by: ANY_DISTURBANCE,
+                decide_at_ns: now_ns + DETECTION_DELAY_NS,
+            });
+        }
+    }
+
     /// Forgets a pending acquire.
     pub fn canceled(&self, pending: &Pending) {
         let mut keys = self.shard(pending.key);
@@ -207,12 +239,10 @@ impl HistoryChecker {
     }
 
     /// Records a release that is about to be sent.
-    pub fn releasing(&self, key: u32, token: u64) {
+    pub fn releasing(&self, key: u32, token: u64, mode: MaxHolders) {
         let mut keys = self.shard(key);
-        if let Some(state) = keys.get_mut(&key)
-            && state.holder.as_ref().is_some_and(|it| it.token == token)
-        {
-            state.holder = None;
+        if let Some(state) = keys.get_mut(&key) {
+            state.holders.remove(mode, token);
             if state.is_idle() {
                 keys.remove(&key);
             }
@@ -340,7 +370,7 @@ impl Key {
     /// Whether the key's state can be dropped. Losing `last_token` is safe, because later grants
     /// are checked against the highest token seen on any key.
     fn is_idle(&self) -> bool {
-        self.pending == 0 && self.holder.is_none()
+        self.pending == 0 && self.holders.is_empty()
     }
 }
 

@@ -7,7 +7,7 @@
 //! A waiter that resumes late loses the turns given out while it was in no queue. Losing any later
 //! turn is a violation.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -60,7 +60,8 @@ impl fmt::Display for QueueSummary {
     }
 }
 
-/// Observes a workload of single keys. It does not support key sets.
+/// Observes a workload. A key set must not overtake the waiters of any of its keys, but its own wait
+/// is not checked for order, and counts toward the stall of its first key.
 pub struct QueueChecker {
     wait_ns: u64,
     state: Mutex<State>,
@@ -80,8 +81,10 @@ struct Key {
     waiting_since_ns: u64,
     /// When the latest acquire failed, unless a grant followed.
     failed_ns: Option<u64>,
-    /// When the latest holder sent its release. Until it does, the end of its lease.
-    free_from_ns: u64,
+    /// The latest time at which a hold ended.
+    released_ns: u64,
+    /// The end of the lease and the time of the grant, for each holder that has not sent its release.
+    holders: BTreeSet<(u64, u64)>,
     /// Grants, oldest first, without those that a later grant of a later acquire supersedes. Send
     /// times therefore decrease, so there are never more entries than concurrent waiters.
     turns: Vec<Turn>,
@@ -171,35 +174,44 @@ impl Observer for QueueChecker {
         }
         let key = state.remove_waiter(key, op.replied_ns);
         key.failed_ns = (!is_held).then_some(op.replied_ns);
-        if is_held {
+        for (key, mode) in op.modes().filter(|_| is_held) {
+            let key = state.keys.entry(key).or_default();
+            let mut chosen_after_ns = op.sent_ns;
+            if mode.is_exclusive() {
+                chosen_after_ns = chosen_after_ns.max(key.free_from_ns());
+                key.holders.clear();
+            }
             while key.turns.pop_if(|it| it.sent_ns <= op.sent_ns).is_some() {}
             key.turns.push(Turn {
                 token: op.token.unwrap_or(0),
                 sent_ns: op.sent_ns,
-                chosen_after_ns: op.sent_ns.max(key.free_from_ns),
+                chosen_after_ns,
                 granted_ns: op.replied_ns,
             });
-            key.free_from_ns = op.valid_until_ns;
+            key.holders.insert((op.valid_until_ns, op.replied_ns));
         }
     }
 
     fn releasing(&self, op: &Op) {
         let keys = &mut self.state().keys;
-        if let Some(key) = keys.get_mut(&op.keys[0])
-            && key
-                .turns
-                .last()
-                .is_some_and(|it| it.granted_ns == op.replied_ns)
-        {
-            key.free_from_ns = key.free_from_ns.min(op.release_sent_ns);
-            if key.is_idle(op.release_sent_ns) {
-                keys.remove(&op.keys[0]);
+        for number in &op.keys {
+            if let Some(key) = keys.get_mut(number)
+                && key.holders.remove(&(op.valid_until_ns, op.replied_ns))
+            {
+                key.released_ns = key
+                    .released_ns
+                    .max(op.valid_until_ns.min(op.release_sent_ns));
+                if key.is_idle(op.release_sent_ns) {
+                    keys.remove(number);
+                }
             }
         }
     }
 
     fn finished(&self, op: &Op) {
-        if matches!(op.release, Release::None | Release::Failed(_)) {
+        if matches!(op.release, Release::None | Release::Failed(_))
+            && op.outcome != Outcome::Dismissed
+        {
             self.state().summary.failed_calls += 1;
         }
     }
@@ -209,7 +221,7 @@ impl State {
     fn remove_waiter(&mut self, key: u32, now_ns: u64) -> &mut Key {
         let key = self.keys.get_mut(&key).expect("keys with waiters are kept");
         key.waiters -= 1;
-        let since_ns = key.free_from_ns.max(key.waiting_since_ns);
+        let since_ns = key.free_from_ns().max(key.waiting_since_ns);
         let stall_ms = millis(now_ns.saturating_sub(since_ns.max(self.measure_from_ns)));
         self.summary.longest_stall_ms = self.summary.longest_stall_ms.max(stall_ms);
         key
@@ -222,7 +234,12 @@ impl State {
         let turns = &self.keys[&op.keys[0]].turns;
         let lost =
             turns.partition_point(|it| it.sent_ns > queued.first_ns && it.granted_ns < until_ns);
-        let Some(turn) = turns[..lost].last() else {
+        // Co-holders can learn of their grants in any order, so their tokens decide.
+        let own = op.token.filter(|_| !op.terms.mode(0).is_exclusive());
+        let Some(turn) = turns[..lost]
+            .iter()
+            .rfind(|it| own.is_none_or(|own| it.token < own))
+        else {
             return;
         };
         if queued
@@ -242,6 +259,11 @@ impl State {
 }
 
 impl Key {
+    fn free_from_ns(&self) -> u64 {
+        self.released_ns
+            .max(self.holders.last().map_or(0, |it| it.0))
+    }
+
     fn is_wanted(&self, now_ns: u64) -> bool {
         self.waiters > 0
             || self
@@ -250,7 +272,7 @@ impl Key {
     }
 
     fn is_idle(&self, now_ns: u64) -> bool {
-        !self.is_wanted(now_ns) && self.free_from_ns <= now_ns
+        !self.is_wanted(now_ns) && self.free_from_ns() <= now_ns
     }
 }
 
@@ -313,6 +335,24 @@ mod tests {
                 (summary.longest_stall_ms, summary.failed_calls),
                 (stall_ms, 1)
             );
+        }
+    }
+
+    #[test]
+    fn orders_co_holders_by_token() {
+        for (rival_token, overtaken) in [(4, 1), (6, 0)] {
+            let checker = checker();
+            let [mut waiter, rival] = [0, 20].map(|ms| send(&checker, 1, ms));
+            waiter.queued = Some(Queued {
+                first_ns: MS,
+                last_attempt_ns: Some(MS),
+            });
+            for (mut op, token, at_ms) in [(rival, rival_token, 30), (waiter, 5, 31)] {
+                (op.token, op.terms.modes) =
+                    (Some(token), vec![ticketing_client::MaxHolders::SHARED]);
+                reply(&checker, op, Outcome::Granted, at_ms);
+            }
+            assert_eq!(checker.summary().overtaken, overtaken);
         }
     }
 

@@ -28,7 +28,7 @@ fn accepts_handoffs_and_forgets_idle_keys() {
     for (pending, token) in waiting.iter().zip(100..) {
         grant(&checker, pending, token, 3_000 + token);
         assert_eq!(checker.active_keys(), 1);
-        checker.releasing(7, token);
+        checker.releasing(7, token, MaxHolders::EXCLUSIVE);
     }
     assert_eq!(violation_kinds(&checker), [""; 0]);
     assert_eq!(checker.active_keys(), 0);
@@ -43,7 +43,7 @@ fn detects_overlap() {
     assert_eq!(violation_kinds(&checker), ["overlap"]);
     // After the first holder releases, the second still holds the key, so a third grant overlaps
     // too.
-    checker.releasing(1, 100);
+    checker.releasing(1, 100, MaxHolders::EXCLUSIVE);
     grant(&checker, &requested(&checker, 1, 5), 102, 6);
     assert_eq!(violation_kinds(&checker), ["overlap", "overlap"]);
 }
@@ -78,7 +78,7 @@ fn detects_duplicate_and_decreasing_tokens() {
     // Tokens of one key must increase even for concurrent acquires.
     let (third, fourth) = (requested(&checker, 9, 6), requested(&checker, 9, 6));
     grant(&checker, &third, 201, 7);
-    checker.releasing(9, 201);
+    checker.releasing(9, 201, MaxHolders::EXCLUSIVE);
     grant(&checker, &fourth, 200, 9);
     assert_eq!(
         violation_kinds(&checker).last().unwrap(),
@@ -91,10 +91,10 @@ fn detects_regression_without_waiting() {
     let checker = HistoryChecker::default();
     let (first, second) = (checker.requested(1, 0, 0), checker.requested(1, 0, 0));
     grant(&checker, &first, 201, 1);
-    checker.releasing(1, 201);
+    checker.releasing(1, 201, MaxHolders::EXCLUSIVE);
     grant(&checker, &second, 200, 3);
     assert_eq!(violation_kinds(&checker), ["token regression"]);
-    checker.releasing(1, 200);
+    checker.releasing(1, 200, MaxHolders::EXCLUSIVE);
     assert_eq!(checker.active_keys(), 0);
 }
 
@@ -192,4 +192,30 @@ fn exclusion_checker_covers_every_key_of_a_set() {
     assert_eq!(grant(&[0], Some(7)), Err("token regression"));
     assert_eq!(grant(&[1], None), Ok(()));
     assert_eq!(grant(&[1], None), Err("overlap"));
+}
+
+#[test]
+fn applies_the_limit_of_every_holder() {
+    for (limits, overlaps) in [
+        ([0, 3, 0], 0),
+        ([2, 0, 0], 1),
+        ([0, 0, 2], 1),
+        ([0, 0, 0], 0),
+    ] {
+        let checker = HistoryChecker::default();
+        let mode = |limit| MaxHolders::permits(limit).unwrap_or(MaxHolders::SHARED);
+        let pending = limits.map(|limit| requested(&checker, 1, 0).with_mode(mode(limit), true));
+        for (pending, token) in pending.iter().zip([101, 100, 102]) {
+            grant(&checker, pending, token, 1);
+        }
+        assert_eq!(violation_kinds(&checker), vec!["overlap"; overlaps]);
+    }
+}
+
+#[test]
+fn a_timeout_without_any_holder_is_a_deadlock() {
+    let checker = HistoryChecker::default();
+    checker.timed_out(&requested(&checker, 1, 0), WAIT - MS, WAIT);
+    checker.timed_out(&requested(&checker, 1, 0), MS, WAIT);
+    assert_eq!(violation_kinds(&checker), ["deadlock"]);
 }

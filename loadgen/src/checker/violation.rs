@@ -9,7 +9,7 @@ pub const EXAMPLES_MAX: usize = 5;
 /// An invariant violation. Keys are numbers: 7 stands for `PREFIX-7`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// Two clients held a key at the same time.
+    /// A key had more holders than one of them allowed.
     Overlap {
         /// The key.
         key: u32,
@@ -38,6 +38,11 @@ pub enum Violation {
         token: u64,
         /// Time between the two acquires.
         later_ms: u64,
+    },
+    /// An acquire timed out although no client held any key.
+    Deadlock {
+        /// Its first key.
+        key: u32,
     },
     /// A reply was late or missing.
     LateReply {
@@ -70,6 +75,7 @@ impl Violation {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Overlap { .. } => "overlap",
+            Self::Deadlock { .. } => "deadlock",
             Self::DuplicateToken { .. } => "duplicate token",
             Self::TokenRegression { .. } => "token regression",
             Self::OutOfOrder { .. } => "out of order",
@@ -124,6 +130,9 @@ impl fmt::Display for Violation {
                 f,
                 "key {key} (token {token}) expired with {left_ms} ms of its lease left"
             ),
+            Self::Deadlock { key } => {
+                write!(f, "an acquire of key {key} timed out while no key was held")
+            }
             Self::Rejected { reason } => write!(f, "a valid request failed: {reason}"),
         }
     }

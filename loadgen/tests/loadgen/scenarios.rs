@@ -15,6 +15,7 @@ fn scenarios_run_without_violations() {
     for (name, args, floor) in [
         ("steady", "--rate 500 --keys 40 --hold 2", 400.0),
         ("hot-key", "--tasks 40 --keys 2", 100.0),
+        ("hot-key", "--tasks 40 --permits 4 --hold 2", 100.0),
         ("uncontended", "--tasks 20", 100.0),
     ] {
         let args = format!("{name} {args} {common} --connections 3 --warm-up 1 --json -");
@@ -204,5 +205,38 @@ fn rejects_invalid_arguments() {
     ] {
         let mut command = loadgen(&format!("{args} --connect 127.0.0.1:1"));
         assert_stderr(&command.output().unwrap(), 2, expected);
+    }
+}
+
+#[test]
+fn mixed_modes_survive_a_killed_leader() {
+    let cluster = Cluster::start().unwrap();
+    let pids = [0, 1, 2]
+        .map(|slot| cluster.pid(slot).to_string())
+        .join(",");
+    let mut command = loadgen(&format!(
+        "mixed --warm-up 0 --seconds 3 --failed-at-most 0 --chaos --pids {pids} --json -"
+    ));
+    command
+        .arg("--config")
+        .arg(cluster.root().join("client/client.toml"));
+    let report = run(command, 0);
+    assert!(
+        report["outcomes"]["dismissed"].as_u64() > Some(0),
+        "{report}"
+    );
+}
+
+#[test]
+fn the_last_sale_dismisses_the_queue() {
+    let server = Server::start(Options::in_memory());
+    for (flag, dismisses) in [("", true), (" --no-dismiss", false)] {
+        let args = format!("sale --stock 20 --buyers 1500 --seconds 1 --hold 50{flag}");
+        let report = run(against(server.address, &args), 0);
+        let sale = &report["sale"];
+        assert_eq!([&sale["sold"], &sale["taken"]], [20, 1_480], "{sale}");
+        assert!(sale["sold_out_ms"].as_f64() > Some(0.0), "{sale}");
+        assert_eq!(report["outcomes"]["dismissed"].is_u64(), dismisses);
+        assert_eq!(report["queues"]["failed_calls"], 0);
     }
 }

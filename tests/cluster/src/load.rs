@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use ticketing_client::Client;
+use ticketing_client::{Client, MaxHolders};
 use ticketing_harness::{Result, TIMEOUT, millis, secs};
 use ticketing_loadgen::checker::{ExclusionChecker, QueueChecker};
 use ticketing_loadgen::clock::{self, now_ns};
@@ -33,6 +33,8 @@ pub struct Workload {
     pub keys: usize,
     /// Whether workers also acquire sets of adjacent keys.
     pub sets: bool,
+    /// Holders per key; at least 1.
+    pub permits: u16,
     pub hold: Duration,
     pub wait: Duration,
     pub lease: Duration,
@@ -91,7 +93,10 @@ impl<C: Library> Load<C> {
     /// Connects, checks that one acquire succeeds, and starts the workers.
     pub fn start_with_library(workload: &Workload) -> Result<Self> {
         let recorder = Recorder {
-            checker: Arc::new(ExclusionChecker::new(workload.keys)),
+            checker: Arc::new(ExclusionChecker::with_permits(
+                workload.keys,
+                workload.permits,
+            )),
             queues: (!workload.sets).then(|| Arc::new(QueueChecker::new(workload.wait))),
             state: Arc::default(),
             has_vanished: Arc::default(),
@@ -124,6 +129,7 @@ impl<C: Library> Load<C> {
             min_work: hold + MIN_WORK,
             hold,
             yields: false,
+            max_holders: MaxHolders::from_others(workload.permits - 1),
             reports_queued: true,
             retry_delay: millis(5),
         };

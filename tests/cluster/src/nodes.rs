@@ -94,6 +94,7 @@ impl Cluster {
             prefix: "load".to_owned(),
             keys: 4,
             sets: false,
+            permits: 1,
             hold: Duration::from_millis(5),
             wait: Duration::from_secs(4),
             lease: Duration::from_secs(10),

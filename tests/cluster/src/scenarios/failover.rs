@@ -47,6 +47,9 @@ pub struct Args {
     /// Number of keys. Each worker moves to the next key after every acquire.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
     keys: u16,
+    /// Holders per key.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
+    permits: u16,
     /// The lease, in seconds.
     #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(5..=50))]
     lease: u64,
@@ -299,7 +302,8 @@ impl<'a> Round<'a> {
         };
         let mut workload = Workload {
             clients: CLIENTS,
-            workers: waiters + 1,
+            workers: waiters + usize::from(self.args.permits),
+            permits: self.args.permits,
             prefix: format!("{}-{}", self.fault.name(), self.number),
             keys: self.args.keys.into(),
             hold: millis(hold_ms),
@@ -320,11 +324,13 @@ impl<'a> Round<'a> {
                 self.fault,
                 Fault::Transfer | Fault::Shutdown | Fault::Vanish | Fault::VanishV3
             );
+        // A grant whose reply was lost is issued again, with a higher token than its co-holders'.
+        let reissued = u64::from(self.args.permits - 1) * u64::from(self.args.keys);
         let problem = if queues.failed_calls > 0 && !may_fail {
             Some(format!("calls failed: {}", load.summary()))
         } else if no_resume && resumed > 0 {
             Some(format!("{resumed} acquires were sent twice"))
-        } else if queues.late > late_resumes {
+        } else if queues.late > late_resumes + reissued {
             Some(format!(
                 "{} waiters were overtaken, but only {late_resumes} resumed late",
                 queues.late
