@@ -1,8 +1,12 @@
 //! One shard's lock table, with every proposal committed immediately.
 
+use std::collections::VecDeque;
+use std::num::NonZeroU32;
+
 use criterion::{Criterion, Throughput};
 use ticketing::locks::{
-    Command, ConnectionId, LockReply, LockTable, Operation, Outputs, Request, TableLimits, key_hash,
+    Attempt, ClientId, Command, ConnectionId, LockReply, LockTable, MaxHolders, Operation, Outputs,
+    Owner, Request, TableLimits, Waiter, key_hash,
 };
 
 const HELD: usize = 1_000_000;
@@ -48,6 +52,19 @@ pub fn run(criterion: &mut Criterion) {
         });
         assert_eq!(shard.table.stats().waiting, waiters as u64);
     }
+    for holders in [100, 100_000] {
+        let (mut shard, key) = (Shard::new(), Key::new("shared", 0));
+        shard.mode = MaxHolders::SHARED;
+        let mut tokens = VecDeque::from_iter((0..holders).map(|_| shard.acquire(&key)));
+        let name = format!("acquire and release, {holders} shared holders");
+        group.bench_function(name, |bencher| {
+            bencher.iter(|| {
+                tokens.push_back(shard.acquire(&key));
+                shard.release(&key, tokens.pop_front().expect("a holder"));
+            });
+        });
+        assert_eq!(shard.table.stats().held, holders);
+    }
     group.finish();
 }
 
@@ -70,6 +87,7 @@ struct Shard {
     committed: Outputs,
     index: u64,
     requests: u64,
+    mode: MaxHolders,
     /// The last token granted.
     granted: u64,
 }
@@ -84,6 +102,7 @@ impl Shard {
             committed: Outputs::default(),
             index: 0,
             requests: 0,
+            mode: MaxHolders::EXCLUSIVE,
             granted: 0,
         }
     }
@@ -108,14 +127,29 @@ impl Shard {
     }
 
     fn request(&mut self, key: &Key) {
-        let (waiter, lease_s) = (WAIT_S.into(), LEASE_S);
+        let (mut waiter, lease_s) = (WAIT_S.into(), LEASE_S);
+        if !self.mode.is_exclusive() {
+            let owner = Owner {
+                client: ClientId([1; 16]),
+                acquire_id: self.requests,
+            };
+            waiter = Waiter::Owned {
+                attempt: Attempt {
+                    owner,
+                    number: NonZeroU32::MIN,
+                },
+                sequence: None,
+                wait_ms: 0,
+            };
+        }
         self.execute(key, Operation::Acquire { waiter, lease_s });
     }
 
     fn execute(&mut self, key: &Key, operation: Operation) {
         self.requests += 1;
         let origin = ConnectionId::default().origin(0, self.requests);
-        let request = Request::new(origin, 0, key.hash, key.name.as_bytes(), operation);
+        let mut request = Request::new(origin, 0, key.hash, key.name.as_bytes(), operation);
+        request.sharing.modes.0[0] = self.mode;
         self.table.execute(0, &request, &mut self.out);
     }
 
