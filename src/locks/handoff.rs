@@ -1,4 +1,4 @@
-//! Serves the head of a wait queue, and dismisses waiters (`docs/adr/0026-sharing.md`).
+//! Serves the head of a wait queue, and dismisses waiters (`docs/adr/0024-sharing.md`).
 //!
 //! Either can affect a whole queue, so the work is done in slices. A lock with work left is in the
 //! *backlog*, and grants nothing until [`LockTable::advance`] continues it.

@@ -1,4 +1,4 @@
-//! The set of a key's holders, and the holder rule (`docs/adr/0026-sharing.md`).
+//! The set of a key's holders, and the holder rule (`docs/adr/0024-sharing.md`).
 //!
 //! Two holders, which is all that an exclusive lock needs for a handoff, are stored inline and
 //! scanned. More are indexed, so that no operation visits them all.

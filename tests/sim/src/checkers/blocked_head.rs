@@ -1,5 +1,5 @@
 //! A wait queue stands still only while the holder rule blocks its head. Since key sets also reserve
-//! in ascending order (see `sets`), waiters cannot deadlock (docs/adr/0026-sharing.md).
+//! in ascending order (see `sets`), waiters cannot deadlock (docs/adr/0024-sharing.md).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
