@@ -30,7 +30,8 @@ define_steps() {
 	local name
 	for name in lint test test-clients sim sim-mutants powercut demo; do step "$name" "$name"; done
 	step fuzz fuzz FUZZ_SECONDS=10
-	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1'
+	# This step checks safety at full speed. `make bench` enforces the floors.
+	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1 --no-bounds'
 	while read -r name; do
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
 	done < <(sed -n 's/^\([a-z0-9-]*\)).*/\1/p' scripts/system-test.sh)

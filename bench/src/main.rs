@@ -39,6 +39,9 @@ struct Cli {
     /// Shards per node, instead of the server's default.
     #[arg(long)]
     shards: Option<u16>,
+    /// Report a ratio below its floor without failing.
+    #[arg(long)]
+    no_bounds: bool,
 }
 
 fn main() -> ExitCode {
@@ -78,15 +81,8 @@ fn run(cli: Cli) -> Result<()> {
             it.own.pairs_per_s / it.reference.pairs_per_s
         })
     };
-    if cli.credentials.is_some()
-        && cli
-            .loads
-            .iter()
-            .any(|&load| ratio(load) < CREDENTIALS_FLOOR)
-    {
-        return Err(format!("a ratio is below {CREDENTIALS_FLOOR}").into());
-    }
-    match passed {
+    let is_slow = |&load| cli.credentials.is_some() && ratio(load) < CREDENTIALS_FLOOR;
+    match cli.no_bounds || (passed && !cli.loads.iter().any(is_slow)) {
         true => Ok(()),
         false => Err("a ratio is below its floor".into()),
     }
