@@ -30,6 +30,8 @@ kill_on_output() {
 	done
 	kill -KILL -- "-$pid"
 	wait "$pid" || true
+	# An ssh command in flight has its own process group, and holds the lock until it ends.
+	flock --wait 60 "$INVENTORY.cluster/lock" true
 	cat "$TEST_DIR/output"
 }
 
