@@ -95,8 +95,9 @@ pub(in crate::cli) fn run(Command::Add(args): &Command) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives the new node in `to` the named credentials of the node in `from`.
+/// Gives the new node in `to` the named credentials and access restrictions of the node in `from`.
 pub(super) fn inherit(from: &Path, to: &Path) -> Result<(), Failure> {
+    inherit_restrictions(&settings(&from.join(CONFIG_FILE))?, to)?;
     let Some(path) = configured_file(&from.join(CONFIG_FILE))? else {
         return Ok(());
     };
@@ -118,6 +119,20 @@ pub(super) fn inherit(from: &Path, to: &Path) -> Result<(), Failure> {
         0o644,
     )?;
     enable(&to.join(CONFIG_FILE))?.write()
+}
+
+/// Keeps the generated config in `to` from admitting callers that the `old` config refuses.
+fn inherit_restrictions(old: &toml::Table, to: &Path) -> Result<(), Failure> {
+    const REQUIRE_READ_TOKEN: &str = "require_read_token = true\n";
+    let mut config = String::from_utf8(read(&to.join(CONFIG_FILE))?).map_err(Failure::failed)?;
+    if old.contains_key("credentials_file") && !old.contains_key("client_token_file") {
+        config = config.replace("client_token_file = \"client.token\"\n", "");
+    }
+    let is_required = old.get("require_read_token").and_then(|it| it.as_bool());
+    if is_required == Some(true) && !config.contains(REQUIRE_READ_TOKEN) {
+        config.insert_str(0, REQUIRE_READ_TOKEN);
+    }
+    write_file(to, CONFIG_FILE, config, 0o644)
 }
 
 impl Add {
@@ -221,12 +236,15 @@ fn node_configs(root: &Path) -> Result<Vec<PathBuf>, Failure> {
 
 /// The path in a node config's `credentials_file`.
 fn configured_file(config: &Path) -> Result<Option<PathBuf>, Failure> {
-    let table: toml::Table = toml::from_slice(&read(config)?)
-        .map_err(|error| Failure::failed(format!("{}: {}", config.display(), error.message())))?;
-    Ok(table
+    Ok(settings(config)?
         .get("credentials_file")
         .and_then(|it| it.as_str())
         .map(|it| parent(config).join(it)))
+}
+
+fn settings(config: &Path) -> Result<toml::Table, Failure> {
+    toml::from_slice(&read(config)?)
+        .map_err(|error| Failure::failed(format!("{}: {}", config.display(), error.message())))
 }
 
 /// Adds `credentials_file` to a node config.

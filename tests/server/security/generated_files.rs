@@ -50,3 +50,27 @@ fn a_copy_of_the_client_directory_works_and_has_no_other_secret() -> Result {
         .command(&["lock", "k", &config, "--", "true"])
         .map(drop)
 }
+
+#[test]
+fn a_replacement_node_admits_no_more_callers_than_the_others() -> Result {
+    let cluster = Cluster::create()?;
+    let dir = format!("--dir={}", cluster.root().display());
+    cluster.command(&["credential", "add", "shop", "--prefix=a/", &dir])?;
+    for slot in 0..3 {
+        let path = cluster.root().join(format!("slot-{slot}/ticketing.toml"));
+        let config = fs::read_to_string(&path).expect("read config");
+        let config = config.replace(
+            "client_token_file = \"client.token\"",
+            "require_read_token = true",
+        );
+        fs::write(path, config).expect("write config");
+    }
+    let output = cluster.command(&["cluster", "add-node", "--slot=1", &dir])?;
+    let path = output
+        .lines()
+        .find_map(|it| it.strip_prefix("ticketing serve --config "));
+    let config = fs::read_to_string(path.expect("a serve command")).expect("read config");
+    assert!(!config.contains("client_token_file"), "{config}");
+    assert!(config.contains("require_read_token = true"), "{config}");
+    Ok(())
+}
