@@ -192,7 +192,12 @@ impl Add {
         // Append, which keeps the operator's comments.
         let table = toml::to_string(&entry).map_err(Failure::failed)?;
         bytes.extend(format!("\n[{name}]\n{table}").bytes());
-        let mut changes = vec![
+        let mut changes = Vec::new();
+        // Git already ignores a cluster's directories.
+        if self.config.is_some() {
+            changes.extend(ignore_tokens(parent(&path))?);
+        }
+        changes.extend([
             Change {
                 path: token_path,
                 bytes: token.into(),
@@ -203,7 +208,7 @@ impl Add {
                 bytes,
                 mode: 0o644,
             },
-        ];
+        ]);
         if configured.is_none() {
             changes.push(enable(config)?);
         }
@@ -256,6 +261,31 @@ fn enable(config: &Path) -> Result<Change, Failure> {
         bytes: [line.into_bytes(), read(config)?].concat(),
         mode,
     })
+}
+
+/// Adds the credentials' token files to the `.gitignore` in `dir`, unless it lists them.
+fn ignore_tokens(dir: &Path) -> Result<Option<Change>, Failure> {
+    const PATTERN: &str = "/credential-*.token";
+    let path = dir.join(".gitignore");
+    let mut bytes = match path.exists() {
+        true => read(&path)?,
+        false => Vec::new(),
+    };
+    if String::from_utf8_lossy(&bytes)
+        .lines()
+        .any(|it| it == PATTERN)
+    {
+        return Ok(None);
+    }
+    if bytes.last().is_some_and(|&it| it != b'\n') {
+        bytes.push(b'\n');
+    }
+    bytes.extend(format!("{PATTERN}\n").bytes());
+    Ok(Some(Change {
+        path,
+        bytes,
+        mode: 0o644,
+    }))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use ticketing_harness::process::{copy_dir, stdout_of, temp_dir};
+use ticketing_harness::process::{copy_dir, stdout_of, temp_dir, ticketing};
 use ticketing_harness::{Cluster, Result};
 
 #[test]
@@ -72,5 +72,21 @@ fn a_replacement_node_admits_no_more_callers_than_the_others() -> Result {
     let config = fs::read_to_string(path.expect("a serve command")).expect("read config");
     assert!(!config.contains("client_token_file"), "{config}");
     assert!(config.contains("require_read_token = true"), "{config}");
+    Ok(())
+}
+
+#[test]
+fn git_ignores_the_credential_tokens_of_a_single_node() -> Result {
+    let dir = temp_dir();
+    let [config, ignore] = ["node.toml", ".gitignore"].map(|it| dir.path().join(it));
+    let settings = "mode = 'single'\nlisten = '127.0.0.1:5225'\ndata_dir = 'data'\n";
+    fs::write(&config, settings).expect("write config");
+    fs::write(&ignore, "data").expect("write file");
+    for name in ["shop", "bank"] {
+        let args = ["credential", "add", name, "--prefix=a/", "--config"];
+        stdout_of(ticketing().args(args).arg(&config))?;
+    }
+    let patterns = fs::read_to_string(ignore).expect("read file");
+    assert_eq!(patterns, "data\n/credential-*.token\n");
     Ok(())
 }
