@@ -81,6 +81,12 @@ pub(in crate::cli) fn run(Command::Add(args): &Command) -> Result<(), Failure> {
         changes.extend(args.changes(config, &token)?);
     }
     let dir = root.join(format!("client-{}", args.name));
+    if dir.join("client.toml").exists() {
+        return Err(Failure::bad_usage(format!(
+            "{} is left from an earlier credential; delete it or choose another name",
+            dir.display()
+        )));
+    }
     client_dir::make(&dir, &client, &token)?;
     changes.iter().try_for_each(Change::write)?;
     outln!(

@@ -90,3 +90,19 @@ fn git_ignores_the_credential_tokens_of_a_single_node() -> Result {
     assert_eq!(patterns, "data\n/credential-*.token\n");
     Ok(())
 }
+
+#[test]
+fn adding_a_revoked_credential_again_names_the_leftover_directory() -> Result {
+    let cluster = Cluster::create()?;
+    let dir = format!("--dir={}", cluster.root().display());
+    let add = || cluster.command(&["credential", "add", "shop", "--prefix=a/", &dir]);
+    add()?;
+    for slot in 0..3 {
+        let path = cluster.root().join(format!("slot-{slot}/credentials.toml"));
+        fs::write(path, "").expect("write file");
+    }
+    let error = add().expect_err("the directory exists");
+    assert!(error.contains("client-shop is left from"), "{error}");
+    fs::remove_dir_all(cluster.root().join("client-shop")).expect("delete");
+    add().map(drop)
+}
