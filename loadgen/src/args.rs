@@ -300,7 +300,8 @@ pub struct Common {
     /// A client config file, such as the `client.toml` written by `ticketing cluster init`.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["connect", "identity", "tls_ca", "token_file", "local_cluster"])]
     pub config: Option<PathBuf>,
-    /// Server address, or any of the cluster's addresses.
+    /// Server address, or the cluster's addresses in any order. List them all: `--connections`,
+    /// `--chaos` and the report take the node count from this list.
     #[arg(
         long,
         value_name = "HOST:PORT",

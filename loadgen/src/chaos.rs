@@ -44,7 +44,7 @@ impl Fault {
 pub struct Injected {
     /// The fault.
     pub fault: Fault,
-    /// The old leader's position in the list of server addresses.
+    /// The old leader's slot.
     pub slot: usize,
     /// Monotonic time of the fault.
     pub at_ns: u64,
