@@ -82,6 +82,9 @@ impl Secrets {
         {
             return Err("enabling or disabling TLS requires a restart".to_owned());
         }
+        if new.credentials.is_open() && !self.credentials.get().is_open() {
+            return Err("disabling client authentication requires a restart".to_owned());
+        }
         let status = status_of(&new);
         self.credentials
             .set(new.credentials.succeeding(&self.credentials.get()));
@@ -142,6 +145,19 @@ mod tests {
             secrets.admin_tokens.get().admin.clone(),
             secrets.peer_tokens.get().current.clone(),
         ]
+    }
+
+    #[test]
+    fn reload_cannot_open_a_loopback_address_to_everyone() {
+        const LISTEN: &str = "listen = '127.0.0.1:5225'";
+        let dir = tempfile::tempdir().expect("temp dir");
+        let write = |lines: &str| write_config(dir.path(), lines, "10.0.0.1:6225");
+        write_tokens(dir.path(), "old");
+        let path = write(&format!("{LISTEN}\nclient_token_file = 'client.token'"));
+        let config = Config::from_file(&path).expect("valid config");
+        let secrets = Secrets::of(&config);
+        let error = secrets.try_reload(&write(LISTEN), &config).unwrap_err();
+        assert!(error.contains("disabling client authentication"), "{error}");
     }
 
     #[test]
