@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ticketing_raftlog::{ClusterId, NewMember, NodeId};
 
 use super::certificates::Authority;
+use super::credential::{CREDENTIALS_FILE, inherit};
 use super::file::{AddedNode, CLUSTER_FILE, ClusterFile};
 use super::node_dir::{NodeDir, TOKENS, config_flag, lock};
 use super::random_id;
@@ -73,6 +74,11 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         ticketing_diagnostics::report(
             "ticketing: warning: there is no ca.key, so set up TLS for the new node yourself",
         );
+    } else if authority.is_none() && !cluster.allow_cleartext && !host.is_loopback() {
+        ticketing_diagnostics::report(
+            "ticketing: warning: the cluster has no CA and the new node is not on loopback, so it \
+             will not start until you set up TLS or set allow_cleartext",
+        );
     }
     let node = NodeDir {
         dir: args.dir.join(name),
@@ -99,12 +105,25 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         segment_bytes: SEGMENT_BYTES_DEFAULT,
     };
     node.make(&member)?;
-    let mut dirs = cluster
+    let dirs = cluster
         .nodes()
         .into_iter()
         .map(|it| args.dir.join(it.dir_name));
-    if let Some(newest) = dirs.rfind(|it| it.join(super::CONFIG_FILE).exists()) {
-        super::credential::inherit(&newest, &node.dir)?;
+    let dirs = Vec::from_iter(dirs.filter(|it| it.join(super::CONFIG_FILE).exists()));
+    if let Some(newest) = dirs.last() {
+        inherit(newest, &node.dir)?;
+        let credentials = |dir: &Path| fs::read(dir.join(CREDENTIALS_FILE)).ok();
+        if let Some(other) = dirs
+            .iter()
+            .find(|it| credentials(it) != credentials(newest))
+        {
+            ticketing_diagnostics::report(format_args!(
+                "ticketing: warning: copied {CREDENTIALS_FILE} from {}, but that of {} differs; \
+                 check the copy for revoked credentials before you start the node",
+                newest.display(),
+                other.display()
+            ));
+        }
     }
     let made = node.dir.clone();
     cluster.added.push(AddedNode {

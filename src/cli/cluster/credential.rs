@@ -15,7 +15,7 @@ use crate::config::{Config, CredentialEntry, CredentialsFile};
 use crate::limits::{CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT};
 use crate::security::files;
 
-const CREDENTIALS_FILE: &str = "credentials.toml";
+pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
 const CLIENT_TEMPLATE: &str = "client/client.toml";
 

@@ -106,3 +106,21 @@ fn adding_a_revoked_credential_again_names_the_leftover_directory() -> Result {
     fs::remove_dir_all(cluster.root().join("client-shop")).expect("delete");
     add().map(drop)
 }
+
+#[test]
+fn add_node_warns_of_stale_credentials_and_of_cleartext() -> Result {
+    let cluster = Cluster::create()?;
+    let dir = format!("--dir={}", cluster.root().display());
+    cluster.command(&["credential", "add", "shop", "--prefix=a/", &dir])?;
+    let warnings = |host| {
+        let output = ticketing()
+            .args(["cluster", "add-node", "--slot=1", &dir, "--host", host])
+            .output();
+        String::from_utf8(output.expect("run").stderr).expect("UTF-8")
+    };
+    assert_eq!(warnings("127.0.0.1"), "");
+    assert!(warnings("10.0.0.4").contains("allow_cleartext"));
+    fs::write(cluster.root().join("slot-0/credentials.toml"), "").expect("write file");
+    assert!(warnings("127.0.0.1").contains("slot-0 differs"));
+    Ok(())
+}
