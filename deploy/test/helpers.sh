@@ -68,7 +68,7 @@ LOAD_ARGS=(--tls-ca "$INVENTORY.cluster/ca.pem")
 under_load() {
 	local load code=0
 	cp "$INVENTORY.cluster/slot-0/client.token" "$TEST_DIR/load.token"
-	"$LOADGEN" steady --rate 200 --keys 50 --wait 20 --warm-up 0 --seconds 240 --prefix "load-$SECONDS" \
+	"$LOADGEN" steady --rate 200 --keys 50 --wait 20 --warm-up 0 --seconds "$TIMEOUT_S" --prefix "load-$SECONDS" \
 		--connect "$LOAD_ADDRESSES" "${LOAD_ARGS[@]}" --token-file "$TEST_DIR/load.token" \
 		--identity "$("$BINARY" cluster fingerprint --dir "$INVENTORY.cluster")" \
 		> "$TEST_DIR/load" 2> "$TEST_DIR/load.log" &
