@@ -251,7 +251,8 @@ fn start_cluster() -> Result<(Cluster, usize)> {
     let admin = cluster.admin(2);
     let public = format!("0.0.0.0:{}", admin.port());
     edit_config(&cluster.node_dir(2), &[(&admin.to_string(), &public)])?;
-    cluster.start_all()?;
+    // `start_all` would wait in vain if node 2 won, because it reads the status without a token.
+    (0..3).try_for_each(|slot| cluster.spawn(slot))?;
     let is_ready = |slot| {
         cluster
             .status(slot)
