@@ -273,6 +273,8 @@ fn start_load(cluster: &Cluster) -> Process {
     Process::spawn(
         clean_command(binary().with_file_name("loadgen"))
             .args(["uncontended", "--tasks", "1", "--seconds", "600"])
+            // A killed run can leave its key held, which blocks the next run for one lease.
+            .args(["--lease", "2"])
             .args(["--connect", &cluster.client_addresses().join(",")])
             .args(["--identity", cluster.fingerprint_hex()])
             .env("TICKETING_CLIENT_TOKEN", cluster.token("client"))
