@@ -119,6 +119,8 @@ pub struct Host {
     pub hung_since_us: Us,
     /// Whether an I/O error has been injected since the process started.
     pub disk_fails: bool,
+    /// Whether any start has succeeded.
+    pub has_run: bool,
 }
 
 /// A running server, and the state of its drivers.
@@ -190,6 +192,7 @@ impl Host {
             hung_until_us: 0,
             hung_since_us: 0,
             disk_fails: false,
+            has_run: false,
         }
     }
 

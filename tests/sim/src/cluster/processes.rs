@@ -31,6 +31,7 @@ impl Sim {
         machine.disk_fails = fails;
         machine.disk.fail_after(fails.then(|| self.rng.below(150)));
         let started = machine.start(host, now_us, &self.plan, &mut self.rng);
+        machine.has_run |= started.is_ok();
         self.resend_held();
         match (started, &self.hosts[host].process) {
             (Ok(hard_state), Some(process)) if is_genuine => {
@@ -61,6 +62,11 @@ impl Sim {
             }
             // Only the first start on a data directory needs free space.
             Fatal::DataDir if error.message.contains("incarnation: No space") => {
+                self.restart_later(host)
+            }
+            Fatal::Disk | Fatal::DataDir
+                if !machine.has_run && error.message.contains("No space") =>
+            {
                 self.restart_later(host)
             }
             // Without its identity, a directory looks uninitialized.
