@@ -211,7 +211,7 @@ fn public_dashboard_requires_token_and_does_not_store_it() -> Result {
     wait_for_text(&browser, "this node");
     let stored = "return localStorage.length + sessionStorage.length + document.cookie.length";
     assert_eq!(browser.run(stored), 0);
-    // What the page sends to a stopped node's port is worthless, even to that node.
+    // A restart invalidates the session, so another process on the stopped node's port cannot use it.
     cluster.kill(2)?;
     cluster.spawn(2)?;
     wait_for_text(&browser, "The session has ended");
