@@ -27,7 +27,7 @@ async fn one_followers_address_outlasts_the_replacement_of_every_node() -> Resul
     let follower = (cluster.leader()? + 1) % 3;
     let connect = || {
         client_of(&cluster, &[follower])
-            .tls_ca_file(cluster.root().join("ca.pem"))
+            .tls_ca(cluster.root().join("ca.pem"))
             .connect()
             .unwrap()
     };

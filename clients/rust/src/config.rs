@@ -271,7 +271,7 @@ impl Builder {
     }
 
     /// Enables TLS, trusting only the certificates in this PEM file. It is read during `connect`.
-    pub fn tls_ca_file(self, path: impl Into<PathBuf>) -> Self {
+    pub fn tls_ca(self, path: impl Into<PathBuf>) -> Self {
         Self {
             trust: Trust::CaFile(path.into()),
             ..self
@@ -279,7 +279,7 @@ impl Builder {
     }
 
     /// Enables TLS with a custom rustls configuration.
-    pub fn tls_config(self, config: Arc<ClientConfig>) -> Self {
+    pub fn tls(self, config: Arc<ClientConfig>) -> Self {
         Self {
             trust: Trust::Config(config),
             ..self

@@ -14,7 +14,7 @@ pub struct ConfigFile {
     pub connect: Vec<String>,
     /// The cluster's fingerprint; `None` for a single server.
     pub identity: Option<String>,
-    /// See [`Builder::tls_ca_file`].
+    /// See [`Builder::tls_ca`].
     pub tls_ca: Option<PathBuf>,
     /// See [`Builder::token_file`].
     pub token_file: Option<PathBuf>,
@@ -62,7 +62,7 @@ impl ConfigFile {
             builder = builder.token_file(path);
         }
         if let Some(path) = &self.tls_ca {
-            builder = builder.tls_ca_file(path);
+            builder = builder.tls_ca(path);
         }
         Ok(builder.resume(self.resume.unwrap_or(false)))
     }

@@ -118,7 +118,7 @@ fn validates_max_pending() {
 fn validates_tls_settings() {
     let dir = tempfile::tempdir().expect("temp dir");
     let file = dir.path().join("ca.pem");
-    let here = || Client::single("127.0.0.1:5225").tls_ca_file(&file);
+    let here = || Client::single("127.0.0.1:5225").tls_ca(&file);
     assert!(matches!(refusal(here()), ConfigError::CaFile { .. }));
     std::fs::write(&file, "no certificate").expect("written");
     assert!(matches!(refusal(here()), ConfigError::CaFile { .. }));

@@ -66,7 +66,7 @@ async fn grants_at_most_once_under_resets_with_tls() {
     let server = Server::start(Options::in_memory().sections(&certificate.client_section()));
     let proxy = FaultProxy::to(server.address).await;
     let client = Client::single(proxy.address.to_string())
-        .tls_ca_file(&certificate.file)
+        .tls_ca(&certificate.file)
         .tls_server_name("locks.example")
         .connect()
         .expect("valid config");
@@ -175,7 +175,7 @@ async fn reconnects_after_a_server_restart() {
 async fn tls_verifies_the_server_name() {
     let certificate = Certificate::new("locks.example");
     let server = Server::start(Options::in_memory().sections(&certificate.client_section()));
-    let builder = || Client::single(server.address.to_string()).tls_ca_file(&certificate.file);
+    let builder = || Client::single(server.address.to_string()).tls_ca(&certificate.file);
     let client = builder()
         .tls_server_name("locks.example")
         .connect()
