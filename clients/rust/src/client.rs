@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout_at;
 use tracing::Instrument;
 
 use crate::MaxHolders;
@@ -13,12 +12,16 @@ use crate::config::{Builder, ConfigError, ConfigFile, Domain};
 use crate::driver::task::Task;
 use crate::driver::{OnQueued, Shared};
 use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, ReleaseError};
+use crate::events::{Event, LOGGER};
 use crate::key::{Key, Keys};
+use crate::limits::EVENT_FLUSH_TIMEOUT;
 use crate::options::AcquireOptions;
 use crate::sans_io::{Core, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Released, Ticket, TicketSet};
-use crate::timing::Outcome;
+
+/// Stands in for longer timeouts, which would overflow the clock.
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// A client of one server or cluster. Clones are cheap and share connections.
 ///
@@ -149,6 +152,20 @@ impl Client {
         Ok(TicketSet::new(held.await?))
     }
 
+    /// Like [`acquire_with_position`](Client::acquire_with_position), with a mode for each key.
+    ///
+    /// # Errors
+    /// As for [`acquire`](Client::acquire).
+    pub async fn acquire_mixed_with_position<K: AsRef<str>>(
+        &self,
+        keys: &[(K, MaxHolders)],
+        options: AcquireOptions,
+        mut on_queued: impl FnMut(QueuePosition) + Send,
+    ) -> Result<TicketSet, AcquireError> {
+        let held = self.acquire_timed(Keys::mixed(keys)?, options, Some(&mut on_queued));
+        Ok(TicketSet::new(held.await?))
+    }
+
     /// Ends the hold of `key` that has `token`, whichever process acquired it. See
     /// [`Ticket::into_token`].
     ///
@@ -179,7 +196,11 @@ impl Client {
         let shared = &self.handle.shared;
         let is_settled =
             |core: &Core| core.route().is_some() || core.is_refused() || core.is_closed();
-        let _ = tokio::time::timeout(timeout, shared.wait_until(is_settled)).await;
+        let deadline = shared.now() + timeout.min(FOREVER);
+        shared
+            .runtime
+            .timeout_at(deadline, shared.wait_until(is_settled))
+            .await;
         let core = &shared.lock().core;
         match core.route() {
             Some(_) if !core.is_closed() => Ok(()),
@@ -213,15 +234,27 @@ impl Client {
     }
 
     /// Closes the client and all its clones. Pending acquires fail and are canceled. Waits up to
-    /// 5 s for pending releases and cancellations. Release your tickets before calling this.
+    /// 5 s for pending releases and cancellations, and up to 1 s for the hook. Release your tickets
+    /// before calling this.
     pub async fn close(&self) {
-        self.handle.shared.start_close();
-        self.handle.shared.wait_until(Core::is_stopped).await;
+        let shared = &self.handle.shared;
+        shared.start_close();
+        shared.wait_until(Core::is_stopped).await;
+        let flushed = async {
+            if let Some(hook) = &shared.settings.on_event {
+                hook.worker.flush().await;
+            }
+            LOGGER.flush().await;
+        };
+        shared
+            .runtime
+            .real_timeout(EVENT_FLUSH_TIMEOUT, flushed)
+            .await;
     }
 
-    pub(crate) fn start(shared: Shared, runtime: &tokio::runtime::Handle) -> Self {
+    pub(crate) fn start(shared: Shared) -> Self {
         let shared = Arc::new(shared);
-        runtime.spawn(Task::new(Arc::clone(&shared), runtime));
+        shared.runtime.handle.spawn(Task::new(Arc::clone(&shared)));
         Self {
             handle: Arc::new(Handle { shared }),
         }
@@ -233,7 +266,7 @@ impl Client {
         }
         self.handle
             .shared
-            .release(&keys, token, None, &mut true)
+            .release(&keys, token, None, &mut None)
             .await
     }
 
@@ -245,12 +278,23 @@ impl Client {
     ) -> Result<Held, AcquireError> {
         let shared = &self.handle.shared;
         let called_at = shared.now();
+        options.checked_lease_s()?;
+        let mut report = shared.settings.on_event.as_ref().map(|_| Report {
+            shared,
+            keys: keys.clone(),
+            called_at,
+            outcome: "canceled",
+        });
         let span = tracing::debug_span!("acquire", %keys, ?options);
         let result = self
             .acquire_keys(called_at, keys, options, on_queued)
             .instrument(span)
             .await;
-        shared.report_timing(Outcome::of_acquire(&result), called_at);
+        if let Some(report) = &mut report {
+            report.outcome = result
+                .as_ref()
+                .map_or_else(AcquireError::outcome, |_| "acquired");
+        }
         result
     }
 
@@ -265,23 +309,49 @@ impl Client {
         let _permit = match shared.pending.try_acquire() {
             Ok(permit) => permit,
             Err(_) => {
-                options.checked_lease_s()?;
-                let deadline = shared.epoch + called_at + options.send_window();
-                timeout_at(deadline, shared.pending.acquire())
+                let deadline = called_at + options.send_window();
+                shared
+                    .runtime
+                    .timeout_at(deadline, shared.pending.acquire())
                     .await
-                    .map_err(|_| AcquireError::NotAcquired(NotAcquired::ClientFull))?
+                    .ok_or(AcquireError::NotAcquired(NotAcquired::ClientFull))?
                     .map_err(|_| AcquireError::NotAcquired(NotAcquired::Closed))?
             }
         };
         let grant = shared.acquire(called_at, &keys, options, on_queued).await?;
-        let held = Held::new(&self.handle, keys, grant, options.max_holders()?);
-        let (left, needed) = (held.time_left(), options.min_work);
+        let now = shared.now();
+        let (left, needed) = (grant.valid_until.saturating_sub(now), options.min_work);
         if left.is_zero() || left < needed {
+            shared.update(|state| state.core.release_in_background(now, keys, grant.token));
             return Err(AcquireError::NotAcquired(NotAcquired::LeaseTooShort {
                 left,
                 needed,
             }));
         }
-        Ok(held)
+        Ok(Held::new(
+            &self.handle,
+            keys,
+            grant,
+            options.max_holders()?,
+            now,
+        ))
+    }
+}
+
+/// Reports an acquire to the hook when it returns or its future is dropped.
+struct Report<'a> {
+    shared: &'a Shared,
+    keys: Keys,
+    called_at: Time,
+    outcome: &'static str,
+}
+
+impl Drop for Report<'_> {
+    fn drop(&mut self) {
+        self.shared.emit(|| Event::AcquireEnded {
+            keys: self.keys.to_vec(),
+            outcome: self.outcome,
+            wait: self.shared.now().saturating_sub(self.called_at),
+        });
     }
 }

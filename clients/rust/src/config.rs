@@ -2,11 +2,11 @@
 
 mod error;
 mod file;
+mod identity;
 
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,66 +18,20 @@ use ticketing_protocol::limits::{CLIENT_NAME_MAX_BYTES, CLIENT_TOKEN_MIN_BYTES};
 
 pub use self::error::ConfigError;
 pub use self::file::ConfigFile;
+pub use self::identity::{Domain, Fingerprint};
 use crate::client::Client;
 use crate::driver::Shared;
+use crate::driver::runtime::Runtime;
+use crate::events::{Event, Hook};
+use crate::fake::Fake;
 use crate::limits::{
     ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SEEDS_MAX, SILENCE_TIMEOUT,
     SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN, SINGLE_CONNECTIONS,
 };
 use crate::sans_io::{self, ClientId, Core, Mode, Recovery};
-use crate::timing::{Hook, Outcome};
 use crate::tls;
 
 const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
-
-/// The identity fingerprint of a cluster: 32 bytes, written as 64 hex digits.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Fingerprint([u8; FINGERPRINT_LEN]);
-
-impl Fingerprint {
-    /// The bytes.
-    pub const fn bytes(&self) -> &[u8; FINGERPRINT_LEN] {
-        &self.0
-    }
-}
-
-impl From<[u8; FINGERPRINT_LEN]> for Fingerprint {
-    fn from(bytes: [u8; FINGERPRINT_LEN]) -> Self {
-        Self(bytes)
-    }
-}
-
-impl FromStr for Fingerprint {
-    type Err = ConfigError;
-
-    fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let mut bytes = [0; FINGERPRINT_LEN];
-        let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-        if pairs.len() != FINGERPRINT_LEN || !rest.is_empty() {
-            return Err(ConfigError::Fingerprint);
-        }
-        for (byte, &[high, low]) in bytes.iter_mut().zip(pairs) {
-            let digit = |digit: u8| char::from(digit).to_digit(16).map(|digit| digit as u8);
-            let (Some(high), Some(low)) = (digit(high), digit(low)) else {
-                return Err(ConfigError::Fingerprint);
-            };
-            *byte = high << 4 | low;
-        }
-        Ok(Self(bytes))
-    }
-}
-
-impl fmt::Display for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
 
 /// The client token, redacted in `Debug` output.
 #[derive(Clone, Default)]
@@ -104,7 +58,9 @@ pub(crate) struct Settings {
     pub(crate) max_pending: usize,
     pub(crate) mode: Mode,
     server_name: Option<String>,
-    pub(crate) on_timing: Option<Hook>,
+    pub(crate) on_event: Option<Hook>,
+    /// Replaces the network.
+    pub(crate) fake: Option<Fake>,
 }
 
 impl Settings {
@@ -124,24 +80,6 @@ impl Settings {
         match self.mode {
             Mode::Single => Domain::Single(u128::from_be_bytes(cluster_id)),
             Mode::Cluster => Domain::Cluster(self.fingerprint.into()),
-        }
-    }
-}
-
-/// The issuer of fencing tokens. Tokens are comparable only within one domain.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Domain {
-    /// A single server, identified by the random ID of its data directory.
-    Single(u128),
-    /// A cluster, identified by its fingerprint.
-    Cluster(Fingerprint),
-}
-
-impl fmt::Display for Domain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Single(id) => write!(f, "single:{id:032x}"),
-            Self::Cluster(fingerprint) => write!(f, "cluster:{fingerprint}"),
         }
     }
 }
@@ -175,7 +113,9 @@ pub struct Builder {
     recovery: Recovery,
     name: Option<String>,
     silence_timeout: Duration,
-    on_timing: Option<Hook>,
+    on_event: Option<Hook>,
+    own_thread: Option<bool>,
+    fake: Option<Fake>,
 }
 
 impl Builder {
@@ -191,7 +131,18 @@ impl Builder {
             recovery: Recovery::Cancel,
             name: None,
             silence_timeout: SILENCE_TIMEOUT,
-            on_timing: None,
+            on_event: None,
+            own_thread: None,
+            fake: None,
+        }
+    }
+
+    pub(crate) fn of_fake(fake: Fake) -> Self {
+        Self {
+            fake: Some(fake),
+            own_thread: Some(false),
+            connections: 1,
+            ..Self::new(vec!["localhost:5225".into()], None)
         }
     }
 
@@ -234,11 +185,24 @@ impl Builder {
         }
     }
 
-    /// Calls `hook` with the outcome and duration of each completed acquire and explicit release.
-    /// It runs in the caller's task and must not block.
-    pub fn on_timing(self, hook: impl Fn(Outcome, Duration) + Send + Sync + 'static) -> Self {
+    /// Calls `hook` with each [`Event`], in order and on a separate thread, so it may block or panic.
+    /// Beyond [`EVENTS_MAX`](crate::limits::EVENTS_MAX) waiting events, further ones are dropped.
+    pub fn on_event(self, hook: impl Fn(Event) + Send + Sync + 'static) -> Self {
         Self {
-            on_timing: Some(Hook(Arc::new(hook))),
+            on_event: Some(Hook::new(hook)),
+            ..self
+        }
+    }
+
+    /// Whether the client does its I/O on a thread of its own, at the cost of two thread switches per
+    /// call. It then keeps its connections while the caller's runtime is blocked, outlives that
+    /// runtime, and needs none.
+    ///
+    /// By default it does so only if tokio's clock is paused during `connect`, because a real server
+    /// does not follow that clock.
+    pub fn own_thread(self, own_thread: bool) -> Self {
+        Self {
+            own_thread: Some(own_thread),
             ..self
         }
     }
@@ -340,13 +304,14 @@ impl Builder {
             max_pending: self.max_pending,
             mode,
             server_name: self.server_name,
-            on_timing: self.on_timing,
+            on_event: self.on_event,
+            fake: self.fake,
         };
         for address in &self.addresses {
             settings.check_address(address)?;
         }
-        let runtime = tokio::runtime::Handle::try_current().map_err(|_| ConfigError::NoRuntime)?;
-        Ok(Client::start(Shared::new(settings, core), &runtime))
+        let runtime = Runtime::new(self.own_thread)?;
+        Ok(Client::start(Shared::new(settings, core, runtime)))
     }
 
     fn core(&self, mode: Mode) -> Result<Core, ConfigError> {

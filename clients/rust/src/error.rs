@@ -27,6 +27,29 @@ impl AcquireError {
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::Indeterminate(_))
     }
+
+    /// The name that all client libraries give this result, such as `timed_out`.
+    pub fn outcome(&self) -> &'static str {
+        match self {
+            Self::NotAcquired(NotAcquired::Busy) => "busy",
+            Self::NotAcquired(NotAcquired::TimedOut) => "timed_out",
+            Self::NotAcquired(NotAcquired::Dismissed { .. }) => "dismissed",
+            Self::NotAcquired(NotAcquired::LeaseTooShort { .. }) => "lease_too_short",
+            Self::NotAcquired(NotAcquired::Closed) => "closed",
+            Self::NotAcquired(_) => "unavailable",
+            Self::Indeterminate(_) => "indeterminate",
+            Self::InvalidArgument(InvalidArgument::PermissionDenied) => "permission_denied",
+            Self::InvalidArgument(_) => "invalid_argument",
+        }
+    }
+}
+
+/// The work of a [`scope`](crate::Ticket::scope) succeeded, but may have overlapped with another holder.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the lock on {keys:?} was lost before the work ended; check which writes succeeded")]
+pub struct LockLost {
+    /// In ascending order.
+    pub keys: Vec<crate::Key>,
 }
 
 impl From<InvalidArgument> for AcquireError {
@@ -90,6 +113,9 @@ pub enum Unknown {
     /// The connection was lost after the request was sent.
     #[error("the connection was lost before the reply ({0})")]
     ConnectionLost(LinkError),
+    /// An attempt got no definite reply, and the leader was unreachable when the wait ended.
+    #[error("the request got no definite reply and could not be resumed ({0})")]
+    NotResumed(LinkError),
     /// Another node became the leader before the reply.
     #[error("the leader changed before the reply")]
     LeaderChanged,
@@ -207,15 +233,23 @@ pub enum LinkError {
         /// The OS error.
         error: String,
     },
-    /// TLS failed.
+    /// The certificate was rejected, or the server does not use TLS.
     #[error(
-        "{address}: TLS: {error}: check the CA, the server name and that the server has TLS on"
+        "{address}: TLS: {error}: check `tls_ca`, the server name and that the server has TLS on"
     )]
     Tls {
         /// The server's address.
         address: Arc<str>,
         /// The TLS error.
         error: String,
+    },
+    /// The server uses TLS, and the client does not.
+    #[error(
+        "{address}: the server requires TLS: set `tls_ca`, and check that this is its client port"
+    )]
+    TlsRequired {
+        /// The server's address.
+        address: Arc<str>,
     },
     /// The server closed the connection.
     #[error("{address}: closed by the server")]
@@ -233,7 +267,7 @@ pub enum LinkError {
         address: Arc<str>,
     },
     /// The server did not send a valid Ticketing hello.
-    #[error("{address}: {error}")]
+    #[error("{address}: {error} (the `connect` setting)")]
     Hello {
         /// The server's address.
         address: Arc<str>,
@@ -303,12 +337,16 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Whether the error suggests a misconfigured client: a wrong token, cluster fingerprint or mode
-    /// (single or cluster).
+    /// Whether the error suggests a misconfigured client: a wrong port, token, cluster fingerprint,
+    /// mode (single or cluster) or TLS setting.
     pub fn is_refusal(&self) -> bool {
         matches!(
             self,
-            Self::Hello { .. } | Self::OtherServer { .. } | Self::Refused { .. }
+            Self::Hello { .. }
+                | Self::OtherServer { .. }
+                | Self::Refused { .. }
+                | Self::Tls { .. }
+                | Self::TlsRequired { .. }
         )
     }
 }

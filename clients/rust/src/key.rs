@@ -131,6 +131,10 @@ impl Keys {
         }
     }
 
+    pub(crate) fn to_vec(&self) -> Vec<Key> {
+        (0..).map_while(|index| self.get(index)).collect()
+    }
+
     pub(crate) fn modes(&self, default: MaxHolders) -> Modes {
         match &self.0 {
             Repr::One(_) => Modes::from_iter([default]),

@@ -63,15 +63,20 @@
 //!
 //! The client keeps one connection per cluster node, or two to a single server. It reconnects with
 //! jittered backoff from 0.1 s to 3.2 s, or every 0.1 s while acquires are pending. After an
-//! authentication or configuration failure it retries every 15 to 30 s; while that applies to every
+//! authentication or configuration failure it retries every 1.6 to 3.2 s; while that applies to every
 //! address, acquires fail with [`InvalidArgument::Refused`].
 //!
 //! A connection with outstanding requests exchanges heartbeats, and either side closes it after 3 s
-//! of silence. So do not block the client's runtime for that long. [`sans_io`] lists every rule.
+//! of silence. If your runtime may be blocked for that long, use [`Builder::own_thread`].
+//! [`sans_io`] lists every rule.
+//!
+//! # Testing
+//!
+//! A [`Fake`] gives your tests a [`Client`] that needs no server.
 //!
 //! # Monitoring
 //!
-//! Use [`Client::stats`], [`Client::links`] and [`Builder::on_timing`]. The client also emits
+//! Use [`Client::stats`], [`Client::links`] and [`Builder::on_event`]. The client also emits
 //! `tracing` spans and events, which never contain the client token.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -80,21 +85,24 @@ mod client;
 mod config;
 mod driver;
 mod error;
+mod events;
+mod fake;
 mod key;
 pub mod limits;
 mod options;
 pub mod sans_io;
 mod stats;
 mod ticket;
-mod timing;
 mod tls;
 
 pub use client::Client;
 pub use config::{Builder, ConfigError, ConfigFile, Domain, Fingerprint};
 pub use error::{
-    AcquireError, Fault, InvalidArgument, LinkError, NotAcquired, ReleaseError, Unconfirmed,
-    Unknown,
+    AcquireError, Fault, InvalidArgument, LinkError, LockLost, NotAcquired, ReleaseError,
+    Unconfirmed, Unknown,
 };
+pub use events::Event;
+pub use fake::{Fake, FakeFailure};
 pub use key::Key;
 pub use options::AcquireOptions;
 pub use rustls;
@@ -105,4 +113,7 @@ pub use ticketing_protocol::ErrorCode;
 pub use ticketing_protocol::extension::{MaxHolders, Sequence};
 pub use ticketing_protocol::handshake::HelloError;
 pub use ticketing_protocol::{KeyError, KeySetError, Malformed};
-pub use timing::Outcome;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

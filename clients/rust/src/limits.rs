@@ -43,7 +43,9 @@ pub const RECONNECT_MIN: Duration = Duration::from_millis(100);
 /// Longest pause before a reconnect.
 pub const RECONNECT_MAX: Duration = Duration::from_millis(3_200);
 /// Longest reconnect delay after an authentication or configuration failure.
-pub const REFUSED_RETRY: Duration = Duration::from_secs(30);
+pub const REFUSED_RETRY: Duration = RECONNECT_MAX;
+/// How long a client without TLS awaits the server's hello before it checks whether the server uses TLS.
+pub const TLS_PROBE_DELAY: Duration = Duration::from_millis(500);
 
 /// First pause before a request is sent again; it doubles.
 pub const RETRY_MIN: Duration = Duration::from_millis(10);
@@ -74,6 +76,18 @@ pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 pub const SILENCE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Longest configurable silence timeout.
 pub const SILENCE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+
+/// A timer that fires this late shows that the process was stopped or the runtime blocked.
+pub const STALL_MIN: Duration = Duration::from_millis(200);
+/// After such a stall, the client reads for this long before it runs its timers.
+pub const STALL_GRACE: Duration = Duration::from_millis(50);
+
+/// The most events that wait for a slow hook or logger. Further ones are dropped and counted.
+pub const EVENTS_MAX: usize = 16_384;
+/// How long closing the client waits for the hook and the logger.
+pub const EVENT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The thread of a hook or logger exits after this long without events.
+pub const EVENT_THREAD_IDLE: Duration = Duration::from_secs(1);
 
 /// Minimum interval from one check of all calls' deadlines to the next scheduled one.
 pub const SWEEP_INTERVAL: Duration = Duration::from_millis(10);

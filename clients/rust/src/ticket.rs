@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ticketing_protocol::extension::{Dismissal, MaxHolders};
-use tokio::time::sleep_until;
 
 use crate::client::Handle;
 use crate::config::Domain;
-use crate::error::ReleaseError;
+use crate::error::{LockLost, ReleaseError};
+use crate::events::{Event, log};
 use crate::key::{Key, Keys};
-use crate::sans_io::{Grant, QueuePosition};
+use crate::sans_io::{Grant, QueuePosition, Time};
 
 /// The result of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ macro_rules! held_methods {
             /// The earliest time at which the lease can expire. The monotonic clock stops while the
             /// machine is suspended, so this does not replace fencing.
             pub fn valid_until(&self) -> std::time::Instant {
-                (self.held.handle.shared.epoch + self.held.grant.valid_until).into_std()
+                (self.held.handle.shared.runtime.epoch + self.held.grant.valid_until).into_std()
             }
 
             /// A lower bound on the remaining lease.
@@ -82,7 +82,22 @@ macro_rules! held_methods {
             /// borrow the ticket.
             pub fn ending(&self, margin: Duration) -> impl Future<Output = ()> + Send + use<> {
                 let at = self.held.grant.valid_until.saturating_sub(margin);
-                sleep_until(self.held.handle.shared.epoch + at)
+                let shared = Arc::clone(&self.held.handle.shared);
+                async move { shared.runtime.sleep_until(at).await }
+            }
+
+            /// Runs `work` and then releases the lock. An unconfirmed release after work that ended
+            /// in time is only logged.
+            ///
+            /// # Errors
+            /// The error of `work`, or else [`LockLost`] if the lock was lost before `work` ended.
+            pub async fn scope<T, E: From<LockLost>>(
+                self,
+                work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+            ) -> Result<T, E> {
+                let result = work(&self).await;
+                let kept = self.held.end_scope().await;
+                result.and_then(|value| kept.map(|()| value).map_err(E::from))
             }
 
             /// Releases the lock, retrying for up to 5 s. If the future is dropped, the release
@@ -99,7 +114,7 @@ macro_rules! held_methods {
             /// [`release_set`](crate::Client::release_set).
             #[must_use = "the lock cannot be released without its token"]
             pub fn into_token(mut self) -> u64 {
-                self.held.is_armed = false;
+                self.held.detach();
                 self.token()
             }
         }
@@ -180,8 +195,8 @@ pub(crate) struct Held {
     keys: Keys,
     grant: Grant,
     max_holders: MaxHolders,
-    /// Whether `Drop` must still release the grant.
-    is_armed: bool,
+    /// Set while `Drop` must still release the grant.
+    hold: Option<Hold>,
 }
 
 impl Held {
@@ -190,20 +205,46 @@ impl Held {
         keys: Keys,
         grant: Grant,
         max_holders: MaxHolders,
+        now: Time,
     ) -> Self {
         Self {
             handle: Arc::clone(handle),
             keys,
             grant,
             max_holders,
-            is_armed: true,
+            hold: Some(Hold {
+                start: now,
+                end: now,
+                valid_until: grant.valid_until,
+            }),
         }
     }
 
-    pub(crate) fn time_left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         self.grant
             .valid_until
             .saturating_sub(self.handle.shared.now())
+    }
+
+    fn detach(&mut self) {
+        if let Some(hold) = self.hold.take() {
+            let shared = &self.handle.shared;
+            shared.emit(|| hold.until(shared.now()).event(&self.keys, "detached"));
+        }
+    }
+
+    async fn end_scope(self) -> Result<(), LockLost> {
+        let (hold, now, keys) = (self.hold, self.handle.shared.now(), self.keys.clone());
+        let result = self.release(None).await;
+        if hold.is_some_and(|it| it.until(now).is_lost(result.as_ref().ok())) {
+            return Err(LockLost {
+                keys: keys.to_vec(),
+            });
+        }
+        if let Err(error) = result {
+            log!(WARN, %keys, %error, "release failed");
+        }
+        Ok(())
     }
 
     async fn dismiss<K: AsRef<str>>(
@@ -218,17 +259,60 @@ impl Held {
     async fn release(mut self, dismissal: Option<&Dismissal>) -> Result<Released, ReleaseError> {
         let (shared, token) = (&self.handle.shared, self.grant.token);
         shared
-            .release(&self.keys, token, dismissal, &mut self.is_armed)
+            .release(&self.keys, token, dismissal, &mut self.hold)
             .await
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        if self.is_armed {
+        if let Some(hold) = self.hold {
             let shared = &self.handle.shared;
             let (now, keys, token) = (shared.now(), self.keys.clone(), self.grant.token);
-            shared.update(|state| state.core.release_in_background(now, keys, token));
+            shared.update(|state| {
+                let release = state.core.release_or_count(now, keys, token);
+                state.track(release, &self.keys, hold.until(now));
+            });
+        }
+    }
+}
+
+/// The time for which a caller had a ticket.
+#[derive(Clone, Copy)]
+pub(crate) struct Hold {
+    start: Time,
+    end: Time,
+    valid_until: Time,
+}
+
+impl Hold {
+    pub(crate) fn until(self, end: Time) -> Self {
+        Self { end, ..self }
+    }
+
+    /// `released` is `None` if the release failed.
+    pub(crate) fn outcome(self, released: Option<&Released>) -> &'static str {
+        match released {
+            _ if self.is_lost(released) => "lost",
+            Some(_) => "released",
+            None => "unconfirmed",
+        }
+    }
+
+    pub(crate) fn event(self, keys: &Keys, outcome: &'static str) -> Event {
+        Event::LockEnded {
+            keys: keys.to_vec(),
+            outcome,
+            hold: self.end.saturating_sub(self.start),
+        }
+    }
+
+    /// The rule of `docs/reference/clients.md`.
+    fn is_lost(self, released: Option<&Released>) -> bool {
+        match released {
+            Some(Released::Released) => false,
+            Some(Released::NotCurrent) => true,
+            Some(Released::NotCurrentAfterRetry) | None => self.end >= self.valid_until,
         }
     }
 }

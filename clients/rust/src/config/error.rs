@@ -101,6 +101,9 @@ pub enum ConfigError {
     #[error("cannot generate a client id: {0}")]
     Random(String),
     /// There is no tokio runtime for the client's background tasks.
-    #[error("connect() must be called inside a tokio runtime")]
+    #[error("connect() must be called inside a tokio runtime, or after own_thread(true)")]
     NoRuntime,
+    /// The operating system refused the client its own thread.
+    #[error("cannot start the client's thread: {0}")]
+    Thread(std::io::Error),
 }

@@ -39,7 +39,7 @@ impl ConfigFile {
             ConfigError::Syntax {
                 path: path.to_owned(),
                 line: before.filter(|&byte| byte == b'\n').count() + 1,
-                reason: error.message().to_owned(),
+                reason: without_value(error.message()),
             }
         })?;
         let base = path.parent().unwrap_or(Path::new(""));
@@ -65,5 +65,15 @@ impl ConfigFile {
             builder = builder.tls_ca(path);
         }
         Ok(builder.resume(self.resume.unwrap_or(false)))
+    }
+}
+
+/// Removes the offending value from a type error, since it might be a misplaced secret.
+fn without_value(message: &str) -> String {
+    match message.rsplit_once(", expected ") {
+        Some((found, expected)) if found.starts_with("invalid type") => {
+            format!("the value must be {expected}")
+        }
+        _ => message.to_owned(),
     }
 }

@@ -1,8 +1,14 @@
 //! Connecting and authenticating.
 
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use socket2::{SockRef, TcpKeepalive};
+use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::handshake::{ACCEPTED, HELLO_LEN, Mode, REFUSED, ServerHello, client_auth};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,7 +16,13 @@ use tokio_rustls::TlsConnector;
 
 use crate::config::Settings;
 use crate::error::{Fault, LinkError};
-use crate::limits::{HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
+use crate::limits::{
+    HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT, TLS_PROBE_DELAY,
+};
+
+/// An empty ClientHello. It is shorter than an HMAC, so a server without TLS logs no refusal.
+const TLS_PROBE: [u8; 9] = [0x16, 3, 1, 0, 4, 1, 0, 0, 0];
+const TLS_ALERT: [u8; 2] = [0x15, 3];
 
 /// A connection, with or without TLS.
 pub(crate) type Stream = Box<dyn Duplex>;
@@ -25,7 +37,22 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 /// Connects and completes the TLS and token handshakes, with a timeout.
 pub(crate) async fn connect(settings: &Settings, endpoint: &Arc<str>) -> Connected {
     let address = || Arc::clone(endpoint);
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt(settings, endpoint))
+    if let Some(fake) = &settings.fake {
+        return Ok((Box::new(fake.connect()), SLOT_UNKNOWN));
+    }
+    // Tokio's DNS lookup panics at the thread limit, and so might a custom TLS verifier. That must end
+    // only this attempt, not the client's task.
+    let mut attempt = pin!(attempt(settings, endpoint));
+    let supervised = poll_fn(|cx| {
+        catch_unwind(AssertUnwindSafe(|| attempt.as_mut().poll(cx))).unwrap_or_else(|_| {
+            let error = "the attempt to connect panicked".to_owned();
+            Poll::Ready(Err(LinkError::Io {
+                address: address(),
+                error,
+            }))
+        })
+    });
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, supervised)
         .await
         .unwrap_or_else(|_| Err(LinkError::HandshakeTimeout { address: address() }))
 }
@@ -39,19 +66,49 @@ async fn attempt(settings: &Settings, endpoint: &Arc<str>) -> Connected {
     tcp.set_nodelay(true).map_err(io)?;
     set_keepalive(&tcp).map_err(io)?;
     let mut stream: Stream = match &settings.tls {
-        None => Box::new(tcp),
+        None => {
+            let (peer, mut first) = (tcp.peer_addr().map_err(io)?, [0]);
+            tokio::select! {
+                biased;
+                peeked = tcp.peek(&mut first) => peeked.map_err(io)?,
+                Ok(TLS_ALERT) = probe_tls(peer) => {
+                    return Err(LinkError::TlsRequired { address: Arc::clone(endpoint) });
+                }
+            };
+            Box::new(tcp)
+        }
         Some(tls) => {
             let connector = TlsConnector::from(Arc::clone(tls));
             let connected = connector.connect(server_name, tcp).await;
-            let stream = connected.map_err(|error| LinkError::Tls {
-                address: Arc::clone(endpoint),
-                error: error.to_string(),
-            })?;
-            Box::new(stream)
+            Box::new(connected.map_err(|error| tls_error(endpoint, &error))?)
         }
     };
     let slot = handshake(settings, endpoint, &mut stream).await?;
     Ok((stream, slot))
+}
+
+/// A TLS server stays silent until the client speaks. A second connection tells it from a slow server.
+async fn probe_tls(peer: SocketAddr) -> std::io::Result<[u8; 2]> {
+    tokio::time::sleep(TLS_PROBE_DELAY).await;
+    let mut tcp = TcpStream::connect(peer).await?;
+    tcp.write_all(&TLS_PROBE).await?;
+    tcp.read_u16().await.map(u16::to_be_bytes)
+}
+
+/// Separates configuration errors from connections that merely broke during the TLS handshake.
+fn tls_error(endpoint: &Arc<str>, error: &std::io::Error) -> LinkError {
+    use rustls::Error::{InvalidCertificate, InvalidMessage, PeerIncompatible};
+    let address = Arc::clone(endpoint);
+    match error.get_ref().and_then(|it| it.downcast_ref()) {
+        Some(InvalidCertificate(_) | InvalidMessage(_) | PeerIncompatible(_)) => LinkError::Tls {
+            address,
+            error: error.to_string(),
+        },
+        _ => LinkError::Io {
+            address,
+            error: format!("during the TLS handshake: {error}"),
+        },
+    }
 }
 
 /// Enables TCP keepalive and the user timeout, to detect a vanished server.

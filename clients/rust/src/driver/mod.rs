@@ -1,6 +1,7 @@
 //! Runs the sans-IO core on tokio. Callers and one background task share the core under a mutex.
 
 mod connect;
+pub(crate) mod runtime;
 mod socket;
 pub(crate) mod task;
 
@@ -9,13 +10,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::Instant;
 
+use self::runtime::Runtime;
 use crate::config::Settings;
 use crate::error::{AcquireError, NotAcquired, ReleaseError, Unconfirmed};
+use crate::events::Hook;
 use crate::limits::{RELEASE_RETRY_MAX, RELEASE_TIMEOUT};
 use crate::sans_io::{CallId, Core, Dismissal, Event, Grant, IdMap, Keys, QueuePosition, Time};
-use crate::timing::{Hook, Outcome};
+use crate::ticket::Hold;
 use crate::{AcquireOptions, Released};
 
 /// The caller's callback for queue positions.
@@ -23,8 +25,7 @@ pub(crate) type OnQueued<'a> = Option<&'a mut (dyn FnMut(QueuePosition) + Send)>
 
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
-    /// The origin of the core's clock.
-    pub(crate) epoch: Instant,
+    pub(crate) runtime: Runtime,
     /// Limits concurrent acquires.
     pub(crate) pending: Semaphore,
     /// Notified when a link goes up or down, and when the core stops.
@@ -35,6 +36,9 @@ pub(crate) struct Shared {
 pub(crate) struct State {
     pub(crate) core: Core,
     mailboxes: IdMap<Mailbox>,
+    hook: Option<Hook>,
+    /// The pending releases of tickets, if there is a hook.
+    holds: IdMap<(Keys, Hold)>,
     /// Set while the background task is idle.
     task: Option<Waker>,
 }
@@ -48,22 +52,25 @@ struct Mailbox {
 }
 
 impl Shared {
-    pub(crate) fn new(settings: Settings, core: Core) -> Self {
+    pub(crate) fn new(settings: Settings, core: Core, runtime: Runtime) -> Self {
+        let hook = settings.on_event.clone();
         Self {
             pending: Semaphore::new(settings.max_pending),
             settings,
-            epoch: Instant::now(),
+            runtime,
             changed: Notify::new(),
             state: Mutex::new(State {
                 core,
                 mailboxes: IdMap::default(),
+                hook,
+                holds: IdMap::default(),
                 task: None,
             }),
         }
     }
 
     pub(crate) fn now(&self) -> Time {
-        self.epoch.elapsed()
+        self.runtime.now()
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
@@ -100,46 +107,52 @@ impl Shared {
         options: AcquireOptions,
         on_queued: OnQueued<'_>,
     ) -> Result<Grant, AcquireError> {
-        let start = |core: &mut Core| core.acquire(called_at, keys.clone(), options);
+        let start = |state: &mut State| state.core.acquire(called_at, keys.clone(), options);
         match self.call(keys, on_queued, start).await? {
             Event::Acquired(_, result) => result,
             other => unreachable!("an acquire ended with {other:?}"),
         }
     }
 
-    /// Clears `is_held` once the core has accepted the release, which it then completes even if this
-    /// future is dropped.
+    /// Takes a ticket's `hold` once the core has accepted the release, which it then completes even if
+    /// this future is dropped.
     pub(crate) async fn release(
         &self,
         keys: &Keys,
         token: u64,
         dismissal: Option<&Dismissal>,
-        is_held: &mut bool,
+        hold: &mut Option<Hold>,
     ) -> Result<Released, ReleaseError> {
         let called_at = self.now();
-        let start = |core: &mut Core| match dismissal {
-            Some(dismissal) => core.release_and_dismiss(called_at, keys.clone(), token, *dismissal),
-            None => core
-                .release(called_at, keys.clone(), token)
-                .map_err(ReleaseError::Unconfirmed),
+        let mut start = |state: &mut State| {
+            let core = &mut state.core;
+            let started = match dismissal {
+                Some(dismissal) => {
+                    core.release_and_dismiss(called_at, keys.clone(), token, *dismissal)
+                }
+                None => core
+                    .release(called_at, keys.clone(), token)
+                    .map_err(ReleaseError::Unconfirmed),
+            };
+            if let Some(hold) = hold.take_if(|_| started.is_ok() || core.is_stopped()) {
+                state.track(started.as_ref().ok().copied(), keys, hold.until(called_at));
+            }
+            started
         };
-        let result = loop {
-            *is_held = false;
-            let error = match self.call(keys, None, start).await {
-                Ok(Event::Released(_, result)) => break result,
+        loop {
+            let error = match self.call(keys, None, &mut start).await {
+                Ok(Event::Released(_, result)) => return result,
                 Ok(other) => unreachable!("a release ended with {other:?}"),
                 Err(error) => error,
             };
-            *is_held = error != ReleaseError::Unconfirmed(Unconfirmed::Closed);
+            let retry_at = self.now() + RELEASE_RETRY_MAX;
             if error != ReleaseError::Unconfirmed(Unconfirmed::QueueFull)
-                || self.now() + RELEASE_RETRY_MAX >= called_at + RELEASE_TIMEOUT
+                || retry_at >= called_at + RELEASE_TIMEOUT
             {
-                break Err(error);
+                return Err(error);
             }
-            tokio::time::sleep(RELEASE_RETRY_MAX).await;
-        };
-        self.report_timing(Outcome::of_release(&result), called_at);
-        result
+            self.runtime.sleep_until(retry_at).await;
+        }
     }
 
     pub(crate) fn start_close(&self) {
@@ -148,9 +161,10 @@ impl Shared {
         self.changed.notify_waiters();
     }
 
-    pub(crate) fn report_timing(&self, outcome: Outcome, called_at: Time) {
-        if let Some(Hook(hook)) = &self.settings.on_timing {
-            hook(outcome, self.now().saturating_sub(called_at));
+    /// Builds the event only if there is a hook.
+    pub(crate) fn emit(&self, event: impl FnOnce() -> crate::Event) {
+        if let Some(hook) = &self.settings.on_event {
+            hook.emit(event());
         }
     }
 
@@ -159,7 +173,7 @@ impl Shared {
         &self,
         keys: &Keys,
         mut on_queued: OnQueued<'_>,
-        start: impl Fn(&mut Core) -> Result<CallId, E>,
+        mut start: impl FnMut(&mut State) -> Result<CallId, E>,
     ) -> Result<Event, E> {
         let mut guard = CallGuard {
             shared: self,
@@ -176,7 +190,7 @@ impl Shared {
             };
             let Some(id) = guard.id else {
                 return self.update(|state| {
-                    let id = start(&mut state.core)?;
+                    let id = start(state)?;
                     state.mailboxes.insert(id, mailbox());
                     guard.id = Some(id);
                     Poll::Pending
@@ -203,6 +217,15 @@ impl Shared {
 }
 
 impl State {
+    /// Reports a ticket's end to the hook once its release has ended, or now if none could start.
+    pub(crate) fn track(&mut self, release: Option<CallId>, keys: &Keys, hold: Hold) {
+        match (&self.hook, release) {
+            (None, _) => {}
+            (Some(hook), None) => hook.emit(hold.event(keys, hold.outcome(None))),
+            (Some(_), Some(id)) => drop(self.holds.insert(id, (keys.clone(), hold))),
+        }
+    }
+
     /// Closes the core, and releases the grants that callers have not taken yet. By the time those
     /// callers run, the core may have stopped and could no longer send a release.
     fn close(&mut self, now: Time) {
@@ -229,6 +252,11 @@ impl State {
     /// an accepted grant in its mailbox.
     fn deliver(&mut self, wakers: &mut Vec<Waker>, others: &mut Vec<Event>) {
         while let Some(event) = self.core.poll_event() {
+            if let (Some(hook), Event::Released(id, result)) = (&self.hook, &event)
+                && let Some((keys, hold)) = self.holds.remove(id)
+            {
+                hook.emit(hold.event(&keys, hold.outcome(result.as_ref().ok())));
+            }
             let mailbox = match &event {
                 Event::Queued(id, _) => self
                     .mailboxes

@@ -1,18 +1,20 @@
 //! The background task, which owns the sockets and the timer.
 
+use std::collections::HashMap;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::RuntimeFlavor;
 use tokio::time::Sleep;
 
 use super::connect::{Connected, connect, io_error};
 use super::socket::Socket;
 use super::{Shared, State};
 use crate::error::LinkError;
-use crate::limits::{READ_BUFFER, WRITE_CHUNK};
+use crate::events::log;
+use crate::limits::{READ_BUFFER, STALL_GRACE, STALL_MIN, WRITE_CHUNK};
 use crate::sans_io::{Event, Time};
 
 /// Consecutive reads from one socket before writes get a turn.
@@ -57,6 +59,12 @@ pub(crate) struct Task {
     timer: Pin<Box<Sleep>>,
     /// The timer is reset only for a deadline earlier than this one.
     armed: Option<Time>,
+    /// When the timer should fire: at `armed`, or at once if that had passed already.
+    due_at: Time,
+    /// No timer runs before this time, which follows the last stall.
+    grace_until: Time,
+    /// By link: the address last dialed, and the failure last reported.
+    reported: HashMap<usize, (Arc<str>, Option<LinkError>)>,
     yields: u8,
     /// False on a multi-threaded runtime, where `yield_now` can delay this task until its worker
     /// thread is idle.
@@ -118,16 +126,19 @@ impl Future for Task {
 }
 
 impl Task {
-    pub(crate) fn new(shared: Arc<Shared>, runtime: &Handle) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self {
             io: Io {
                 connections: Vec::new(),
                 input: vec![0; READ_BUFFER].into(),
             },
-            timer: Box::pin(tokio::time::sleep_until(shared.epoch)),
+            timer: Box::pin(shared.runtime.sleep_until(Time::ZERO)),
             armed: None,
+            due_at: Time::ZERO,
+            grace_until: Time::ZERO,
+            reported: HashMap::new(),
             yields: 0,
-            may_defer: runtime.runtime_flavor() == RuntimeFlavor::CurrentThread,
+            may_defer: shared.runtime.handle.runtime_flavor() == RuntimeFlavor::CurrentThread,
             read_wakers: Vec::new(),
             wakers: Vec::new(),
             events: Vec::new(),
@@ -156,6 +167,7 @@ impl Task {
                         .connections
                         .resize_with(link + 1, || Connection::Closed);
                 }
+                self.reported.entry(link).or_default().0 = Arc::clone(&address);
                 let shared = Arc::clone(&self.shared);
                 self.io.connections[link] = Connection::Connecting(Box::pin(async move {
                     connect(&shared.settings, &address).await
@@ -165,16 +177,11 @@ impl Task {
                 }
             }
             Event::Up(link) => {
-                let address = self.shared.lock().core.address(link);
-                tracing::debug!(%address, "connected");
+                self.report(link, None);
                 self.shared.changed.notify_waiters();
             }
             Event::Down(link, reason) => {
-                if reason.is_refusal() {
-                    tracing::warn!(%reason, "handshake rejected; retrying in 15 to 30 s");
-                } else {
-                    tracing::debug!(%reason, "disconnected");
-                }
+                self.report(link, Some(reason));
                 self.io.connections[link] = Connection::Closed;
                 self.shared.changed.notify_waiters();
             }
@@ -182,8 +189,35 @@ impl Task {
                 self.shared.pending.close();
                 self.shared.changed.notify_waiters();
             }
-            Event::Released(_, Err(error)) => tracing::warn!(%error, "background release failed"),
+            Event::Released(_, Err(error)) => log!(WARN, %error, "background release failed"),
             Event::Queued(..) | Event::Acquired(..) | Event::Released(..) => {}
+        }
+    }
+
+    /// Passes a link's new state to the hook and the log, unless it repeats the last failure.
+    fn report(&mut self, link: usize, failure: Option<LinkError>) {
+        let (address, last) = self.reported.entry(link).or_default();
+        let is_repeated = std::mem::replace(last, failure.clone()) == failure;
+        let address = Arc::clone(address);
+        match failure {
+            None => {
+                self.shared.emit(|| crate::Event::Connected {
+                    address: Arc::clone(&address),
+                });
+                log!(DEBUG, %address, "connected");
+            }
+            Some(_) if is_repeated => {}
+            Some(cause) => {
+                self.shared.emit(|| crate::Event::Disconnected {
+                    address,
+                    cause: cause.clone(),
+                });
+                if cause.is_refusal() {
+                    log!(WARN, %cause, "handshake rejected");
+                } else {
+                    log!(DEBUG, %cause, "disconnected");
+                }
+            }
         }
     }
 
@@ -272,15 +306,29 @@ impl Task {
     /// Returns whether the timer fired.
     fn run_timer(&mut self, cx: &mut Context<'_>, timeout: Option<Time>) -> bool {
         let Some(timeout) = timeout else { return false };
+        let timeout = timeout.max(self.grace_until);
         if self.armed.is_none_or(|armed| timeout < armed) {
-            self.timer.as_mut().reset(self.shared.epoch + timeout);
+            self.timer
+                .as_mut()
+                .reset(self.shared.runtime.epoch + timeout);
             self.armed = Some(timeout);
+            self.due_at = timeout.max(self.shared.now());
         }
         if self.timer.as_mut().poll(cx).is_pending() {
             return false;
         }
-        self.armed = None;
+        let ends_grace = self.armed.take() == Some(self.grace_until);
         let now = self.shared.now();
+        let delay = now.saturating_sub(self.due_at);
+        if delay >= STALL_MIN {
+            self.step(|state, _| state.core.stalled(now, delay));
+            // After SIGCONT, tokio fires timers before it polls the sockets. One grace never follows
+            // another, so that deadlines also pass on a runtime that is always late.
+            if !ends_grace {
+                self.grace_until = now + STALL_GRACE;
+                return true;
+            }
+        }
         self.step(|state, _| state.core.handle_timeout(now));
         true
     }

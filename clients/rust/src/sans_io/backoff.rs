@@ -74,11 +74,9 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_spread_over_15_to_30_s() {
-        let reconnect = Reconnect::new();
-        let pause = |random| reconnect.refused_pause(random).as_secs_f64();
-        assert_eq!([pause(0), pause(15_000_000)], [15.0, 30.0]);
-        assert!((20.0..22.0).contains(&pause(6_000_000)));
+    fn refusals_start_at_the_longest_delay() {
+        let pause = |random| Reconnect::new().refused_pause(random).as_millis();
+        assert_eq!([pause(0), pause(1_600_000)], [1_600, 3_200]);
     }
 
     #[test]

@@ -175,10 +175,13 @@ impl Core {
             .sent_on()
             .map(|_| why)
             .or_else(|| call.doubt.as_deref().cloned());
-        let was_redirected =
-            call.attempt > 0 && self.route().is_some() && self.unreachable_leader().is_none();
+        let is_reachable = self.route().is_some() && self.unreachable_leader().is_none();
+        let was_redirected = call.attempt > 0 && is_reachable;
         if call.is_acquire() {
             let error = match doubt {
+                Some(_) if !is_reachable && self.may_repeat(id) && !self.is_closed() => {
+                    AcquireError::Indeterminate(Unknown::NotResumed(self.problem()))
+                }
                 Some(why) => AcquireError::Indeterminate(why),
                 None if self.is_closed() => AcquireError::NotAcquired(NotAcquired::Closed),
                 None if self.is_refused() => InvalidArgument::Refused(self.problem()).into(),

@@ -182,6 +182,14 @@ impl Core {
         self.discover(now);
     }
 
+    /// Reports that the driver could neither ping nor read for `duration`, which therefore does not
+    /// count as the servers' silence.
+    pub fn stalled(&mut self, now: Time, duration: Time) {
+        for link in &mut self.links {
+            link.silent_since = now.min(link.silent_since + duration);
+        }
+    }
+
     /// The status of each configured link, and then of each discovered one.
     pub fn links(&self) -> Vec<LinkStatus> {
         let status = |link: &Link| LinkStatus {
@@ -236,7 +244,9 @@ impl Core {
                 let leader = self
                     .leader
                     .and_then(|slot| self.links.iter().find(|it| it.serves(slot)));
-                leader.unwrap_or(&self.links[0]).problem.clone()
+                let mut used = self.links.iter().filter(|it| it.state != State::Unused);
+                let refused = used.find(|it| it.problem.is_refusal());
+                refused.or(leader).unwrap_or(&self.links[0]).problem.clone()
             }
         }
     }

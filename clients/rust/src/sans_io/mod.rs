@@ -284,9 +284,13 @@ impl Core {
 
     /// Like [`release`](Self::release), but only counts a failure to start.
     pub fn release_in_background(&mut self, now: Time, keys: Keys, token: u64) {
-        if self.release(now, keys, token).is_err() {
-            self.stats.releases_dropped += 1;
-        }
+        self.release_or_count(now, keys, token);
+    }
+
+    pub(crate) fn release_or_count(&mut self, now: Time, keys: Keys, token: u64) -> Option<CallId> {
+        let id = self.release(now, keys, token).ok();
+        self.stats.releases_dropped += u64::from(id.is_none());
+        id
     }
 
     /// Fails all acquires, and stops once releases and Cancels have ended, or after 5 s.

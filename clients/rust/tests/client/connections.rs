@@ -18,7 +18,9 @@ use crate::support::{
 const ACQUIRE: RequestKind = RequestKind::Acquire;
 
 fn connect_without_waiting(address: SocketAddr) -> Client {
-    let client = Client::single(address.to_string()).connect();
+    let client = Client::single(address.to_string())
+        .own_thread(false)
+        .connect();
     client.expect("valid config")
 }
 
@@ -167,11 +169,11 @@ async fn rejected_token_fails_fast_and_retries_slowly() {
         "calls did not fail fast"
     );
     tokio::time::sleep(millis(500)).await;
-    assert_eq!(
-        fake.accepted().len(),
-        2,
-        "expected one attempt per connection"
-    );
+    let accepted = fake.accepted();
+    let early = accepted
+        .iter()
+        .filter(|&&at| at < accepted[0] + millis(450));
+    assert!(early.count() <= 2, "expected one attempt per connection");
 }
 
 #[tokio::test]

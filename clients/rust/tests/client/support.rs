@@ -41,7 +41,9 @@ pub fn assert_indeterminate<T: std::fmt::Debug>(result: Result<T, AcquireError>)
 
 /// Connects to a single-mode server and waits until the client is ready.
 pub async fn connect(address: std::net::SocketAddr) -> Client {
-    let client = Client::single(address.to_string()).connect();
+    let client = Client::single(address.to_string())
+        .own_thread(false)
+        .connect();
     let client = client.expect("valid config");
     client.ready(TIMEOUT).await.expect("ready");
     client
@@ -77,7 +79,9 @@ where
 pub fn connect_cluster(addresses: Vec<std::net::SocketAddr>) -> Client {
     let addresses = addresses.iter().map(ToString::to_string);
     let fingerprint = ticketing_client::Fingerprint::from(fake::FINGERPRINT);
-    let client = Client::cluster(addresses, fingerprint.to_string()).connect();
+    let client = Client::cluster(addresses, fingerprint.to_string())
+        .own_thread(false)
+        .connect();
     client.expect("valid config")
 }
 
@@ -91,7 +95,7 @@ pub async fn acquire(client: &Client, key: &str) -> Result<ticketing_client::Tic
 /// Makes Tokio's clock stand still while this thread is busy or descheduled, so that machine load
 /// cannot reorder the client's deadlines. The clock never runs faster than real time.
 ///
-/// Requires a current-thread runtime. Does nothing under `strict_timing`.
+/// Requires a current-thread runtime and `own_thread(false)`. Does nothing under `strict_timing`.
 pub fn use_load_independent_clock() {
     if strict_timing() {
         return;
