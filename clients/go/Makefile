@@ -16,6 +16,11 @@ package:
 	rm -rf build/example && mkdir -p build/example
 	cd build/example && go mod init example && ../../../conformance/install-readme.sh ../../README.md go main.go
 	cd build/example && go run . | grep 'sold A-12 with fencing token'
+	for file in buy_test.go metrics.go; do \
+		sed -n '/^```go '$$file'/,/^```$$/{/^```/!p}' README.md >build/example/$$file; \
+	done
+	cp testdata/metrics_test.go build/example
+	cd build/example && rm client.toml && go get go.opentelemetry.io/otel/metric@v1.37.0 && go test -vet off .
 
 driver:
 	go build -o build/driver ./internal/driver

@@ -6,6 +6,7 @@ package ticketing
 import (
 	"cmp"
 	"container/heap"
+	"slices"
 	"time"
 )
 
@@ -44,9 +45,15 @@ type call struct {
 	sequence  sequence
 	acquireID uint64 // of the acquire that a Cancel ends
 
+	modes       []Mode // nil for an exclusive acquire that is not dismissible
+	dismissible bool
+	dismissal   dismissal
+	ticket      *Ticket // the one that a release ends, if any
+
 	events     chan int // carries queue positions, and is closed when the call ends
 	err        error
 	token      uint64
+	clusterID  [16]byte
 	validUntil time.Time
 	outcome    ReleaseOutcome
 }
@@ -64,6 +71,7 @@ type request struct {
 
 func newAcquire(keys []string, options *Options) *call {
 	call := &call{opcode: opAcquire, keys: keys, lease: options.roundedLease()}
+	call.modes, call.dismissible = options.modes(keys), options.Dismissible
 	if len(keys) > 1 {
 		call.opcode = opAcquireSet
 	}
@@ -79,6 +87,14 @@ func newAcquire(keys []string, options *Options) *call {
 
 func (call *call) isAcquire() bool { return call.opcode == opAcquire || call.opcode == opAcquireSet }
 
+// modeOf requires one of the call's keys.
+func (call *call) modeOf(key string) Mode {
+	if call.modes == nil {
+		return Exclusive()
+	}
+	return call.modes[slices.Index(call.keys, key)]
+}
+
 // suspendCancelDeadline clears a Cancel's deadline until it is next sent, because only time with a
 // ready leader counts.
 func (call *call) suspendCancelDeadline() {
@@ -87,12 +103,17 @@ func (call *call) suspendCancelDeadline() {
 	}
 }
 
-func (c *Client) startRelease(keys []string, token uint64) *call {
+func newRelease(keys []string, token uint64) *call {
 	deadline := time.Now().Add(releaseTimeout)
 	call := &call{opcode: opRelease, keys: keys, token: token, sendBy: deadline, replyBy: deadline}
 	if len(keys) > 1 {
 		call.opcode = opReleaseSet
 	}
+	return call
+}
+
+func (c *Client) startRelease(keys []string, token uint64) *call {
+	call := newRelease(keys, token)
 	c.start(call, nil)
 	return call
 }
@@ -136,6 +157,13 @@ func (c *Client) setTimer(call *call, wakeAt time.Time) {
 func (c *Client) sweep() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	// After a stall, let the links read first. One grace never follows another, so that deadlines also
+	// pass in a process that is always late.
+	c.inGrace = !c.inGrace && isDue(c.sweepAt, time.Now().Add(-minStall))
+	if c.inGrace {
+		c.sweeper.Reset(stallGrace)
+		return
+	}
 	c.sweptAt, c.sweepAt = time.Now(), time.Time{}
 	for call := range c.calls {
 		c.checkTimer(call, c.sweptAt)
@@ -205,7 +233,7 @@ func (c *Client) giveUp(call *call, why error) {
 	case !call.isAcquire():
 		c.finish(call, wrap(ErrUnconfirmed, "%v", cmp.Or(call.doubt, c.problem())))
 	case call.doubt != nil:
-		c.fail(call, wrap(ErrIndeterminate, "%v", call.doubt))
+		c.fail(call, wrap(ErrIndeterminate, "%v", c.explain(call.doubt)))
 	default:
 		c.fail(call, cmp.Or(c.unusable(), wrap(ErrUnavailable, "%v", c.problem())))
 	}
@@ -219,18 +247,18 @@ func (c *Client) giveUpAcquires(why error) {
 	}
 }
 
-// fail ends an acquire without a grant, and sends Cancel if the server may still know it.
-func (c *Client) fail(acquire *call, err error) {
-	sent := acquire.sent
-	c.finish(acquire, err)
-	if sent == nil && acquire.doubt == nil {
+// fail ends a call with err. For an acquire that the server may still know, it sends Cancel.
+func (c *Client) fail(failed *call, err error) {
+	sent := failed.sent
+	c.finish(failed, err)
+	if !failed.isAcquire() || (sent == nil && failed.doubt == nil) {
 		return
 	}
 	var on *link
 	if sent != nil && sent.link.up && !sent.deposed {
 		on = sent.link // so that the Cancel cannot overtake the acquire
 	}
-	c.start(&call{opcode: opCancel, keys: acquire.keys[:1], acquireID: acquire.id}, on)
+	c.start(&call{opcode: opCancel, keys: failed.keys[:1], acquireID: failed.id}, on)
 }
 
 func (c *Client) finish(call *call, err error) {
@@ -240,6 +268,9 @@ func (c *Client) finish(call *call, err error) {
 		c.acquires--
 	}
 	call.err = err
+	if call.ticket != nil {
+		call.ticket.report()
+	}
 	close(call.events)
 	if c.closed && len(c.calls) == 0 {
 		c.notifyChanged()

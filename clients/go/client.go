@@ -3,14 +3,10 @@
 //
 // Create one [Client] per process and share it:
 //
-//	ticket, err := client.Acquire(ctx, "seat/A-12", ticketing.Options{Lease: 5 * time.Second, Wait: time.Minute})
-//	if err != nil {
-//		return err
-//	}
-//	defer ticket.Release()
-//	ctx, cancel := ticket.Context(ctx, time.Second)
-//	defer cancel()
-//	return sell(ctx, "A-12", ticket.Token())
+//	options := ticketing.Options{Lease: 5 * time.Second, Wait: time.Minute}
+//	return client.WithLock(ctx, []string{"seat/A-12"}, options, func(ctx context.Context, t *ticketing.Ticket) error {
+//		return sell(ctx, "A-12", t.Token())
+//	})
 //
 // A paused process can outlive its lease, so the database must check the fencing token.
 package ticketing
@@ -19,6 +15,8 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/hex"
+	"log/slog"
 	"math"
 	"slices"
 	"strings"
@@ -29,12 +27,14 @@ import (
 // Client is a client of one server or cluster. It reconnects by itself, and is safe for concurrent
 // use.
 type Client struct {
-	config     *Config
-	id         [16]byte
-	links      []*link
-	disconnect context.CancelFunc
-	goroutines sync.WaitGroup
-	closeOnce  sync.Once
+	config      *Config
+	id          [16]byte
+	inBubble    bool
+	hook, logs  worker
+	connections context.Context // the parent of every link
+	disconnect  context.CancelCauseFunc
+	goroutines  sync.WaitGroup
+	closeOnce   sync.Once
 
 	// mu guards the fields below, and all links and calls. It is never held during I/O or callbacks.
 	mu      sync.Mutex
@@ -52,11 +52,15 @@ type Client struct {
 	sweeper *time.Timer
 	sweepAt time.Time // the earliest wakeAt of any call; zero if no sweep is scheduled
 	sweptAt time.Time
+	inGrace bool // the last sweep was postponed
 
-	leader   *link  // nil if unknown
+	links      []*link // the seeds, then the discovered ones
+	advertised [maxSlots]string
+
+	leader   byte   // a slot, or slotUnknown
 	term     uint64 // the highest term whose leader was announced
 	notices  uint64 // counts leader notices, to recognize a redirect that predates the last one
-	fallback int    // the first link to try while the leader is unknown or unreachable
+	fallback *link  // the first link to try while the leader is unknown or unreachable
 }
 
 // Open calls [LoadConfig] and [New].
@@ -72,32 +76,49 @@ func Open(path string) (*Client, error) {
 func New(config Config) (*Client, error) {
 	config.Name = cmp.Or(config.Name, defaultName())
 	config.SilenceTimeout = cmp.Or(config.SilenceTimeout, defaultSilenceTimeout)
-	if err := config.validate(); err != nil {
+	if err := cmp.Or(config.readFiles(), config.validate()); err != nil {
 		return nil, wrap(ErrInvalidArgument, "%v", err)
 	}
-	ctx, disconnect := context.WithCancel(context.Background())
-	c := &Client{
-		config:     &config,
-		disconnect: disconnect,
-		changed:    make(chan struct{}),
-		calls:      map[*call]struct{}{},
-		untaken:    map[*call]struct{}{},
+	if isInBubble() {
+		return nil, errBubble
 	}
-	c.sweeper = time.AfterFunc(math.MaxInt64, c.sweep)
-	rand.Read(c.id[:])
-	addresses := config.Addresses
+	c, seeds := newClient(&config), config.Connect
 	if !config.isCluster() {
 		// With a standby connection, one broken socket does not stop service.
-		addresses = slices.Repeat(addresses, 2)
+		seeds = slices.Repeat(seeds, 2)
 	}
-	for index, address := range addresses {
-		c.links = append(c.links, newLink(index, address))
-	}
-	for _, l := range c.links {
-		c.goroutines.Add(1)
-		go c.maintain(ctx, l)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, address := range seeds {
+		c.addLink(newLink(address, true), 0)
 	}
 	return c, nil
+}
+
+func newClient(config *Config) *Client {
+	c := &Client{
+		config:   config,
+		inBubble: isInBubble(),
+		changed:  make(chan struct{}),
+		calls:    map[*call]struct{}{},
+		untaken:  map[*call]struct{}{},
+		leader:   slotUnknown,
+	}
+	c.connections, c.disconnect = context.WithCancelCause(context.Background())
+	c.sweeper = time.AfterFunc(math.MaxInt64, c.sweep)
+	rand.Read(c.id[:])
+	c.hook.onPanic = func(value any) { c.log(slog.LevelError, "OnEvent panicked", "panic", value) }
+	c.hook.onDrops = func(count int) { c.log(slog.LevelWarn, "OnEvent is too slow", "dropped", count) }
+	c.logs.onPanic = func(any) {} // There is no other place to report it.
+	c.logs.onDrops = func(count int) { config.logger().Warn("ticketing: the logger is too slow", "dropped", count) }
+	return c
+}
+
+// isInBubble detects testing/synctest, whose clock has no monotonic reading. That clock stands still
+// while a socket is being read, so a real client's deadlines would never pass.
+func isInBubble() bool {
+	now := time.Now()
+	return now == now.Round(0)
 }
 
 // Ready waits for a connection, which is useful for checking the configuration at startup. It fails
@@ -112,18 +133,28 @@ func (c *Client) Ready(ctx context.Context) error {
 }
 
 // Domain identifies the server or cluster that issues the fencing tokens. Tokens are comparable
-// only within one domain.
+// only within one domain. It is empty while a single node is not connected; see [Client.Ready].
 func (c *Client) Domain() string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	l := c.route()
+	if l == nil && !c.config.isCluster() {
+		return ""
+	}
+	return c.domain(cmp.Or(l, c.links[0]).topology.clusterID)
+}
+
+func (c *Client) domain(clusterID [16]byte) string {
 	if c.config.isCluster() {
 		return "cluster:" + strings.ToLower(c.config.Identity)
 	}
-	return "single:" + c.links[0].address
+	return "single:" + hex.EncodeToString(clusterID[:])
 }
 
 // Acquire acquires a key: 1 to 128 bytes of UTF-8 without space, LF or CR. It returns at most 0.5 s
 // after the wait ends, or within 5 s if the wait is zero.
 //
-// If ctx ends first, Acquire leaves the queue and returns ctx.Err(). Other errors match
+// If ctx ends first, Acquire leaves the queue and its error matches ctx.Err(). Other errors match
 // [ErrNotAcquired], [ErrIndeterminate] or [ErrInvalidArgument]. Once Acquire has returned, ctx has
 // no effect on the lock.
 func (c *Client) Acquire(ctx context.Context, key string, options Options) (*Ticket, error) {
@@ -136,16 +167,59 @@ func (c *Client) AcquireSet(ctx context.Context, keys []string, options Options)
 	return c.acquire(ctx, slices.Sorted(slices.Values(keys)), &options)
 }
 
+// WithLock acquires keys like [Client.AcquireSet], runs work, and releases the lock, also after a
+// panic. The work's context ends with the lease.
+//
+// It returns the acquire's error, the work's error, or else [ErrLockLost] if the lock was lost before
+// the work ended. An unconfirmed release after work that ended in time is only logged. If the work
+// releases or detaches the ticket itself, WithLock checks nothing.
+func (c *Client) WithLock(
+	ctx context.Context, keys []string, options Options, work func(context.Context, *Ticket) error,
+) (err error) {
+	ticket, err := c.AcquireSet(ctx, keys, options)
+	if err != nil {
+		return err
+	}
+	defer func() {
+		if ticket.end(dismissal{}) && ticket.isLost() && err == nil {
+			err = wrap(ErrLockLost, "%q", ticket.Keys())
+		}
+	}()
+	ctx, cancel := ticket.Context(ctx, 0)
+	defer cancel()
+	return work(ctx, ticket)
+}
+
+// Release is like [Ticket.Release] for a lock that any process acquired; see [Ticket.Detach]. It needs
+// all the keys of a set, in any order, and otherwise fails with [ErrInvalidArgument].
+func (c *Client) Release(keys []string, token uint64) (ReleaseOutcome, error) {
+	if err := c.validateCall(keys); err != nil {
+		return "", err
+	}
+	if token == 0 {
+		return "", wrap(ErrInvalidArgument, "token 0 is never issued")
+	}
+	c.mu.Lock()
+	call := c.startRelease(slices.Sorted(slices.Values(keys)), token)
+	c.mu.Unlock()
+	<-call.events
+	return call.outcome, call.err
+}
+
 // Close fails and cancels pending acquires, waits up to 5 s for pending releases and cancellations,
-// and stops the client's goroutines. It always returns nil.
+// stops the client's goroutines, and waits up to 1 s for the hook. It always returns nil.
 //
 // Release your tickets first. Close leaves them to expire, because their work may still be running.
 func (c *Client) Close() error {
 	c.closeOnce.Do(func() {
 		c.drain()
-		c.disconnect()
+		c.disconnect(errClientClosed)
 		c.goroutines.Wait()
 		c.sweeper.Stop()
+		ctx, cancel := context.WithTimeout(context.Background(), eventFlushTimeout)
+		defer cancel()
+		c.hook.flush(ctx)
+		c.logs.flush(ctx)
 	})
 	return nil
 }
@@ -171,10 +245,19 @@ func (c *Client) drain() {
 // acquire and its callees keep their stack frames small. A waiting caller then usually fits into a
 // goroutine's initial 2 KiB of stack.
 func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (*Ticket, error) {
-	if err := validateAcquire(ctx, keys, options); err != nil {
+	if err := c.validateAcquire(keys, options); err != nil {
 		return nil, err
 	}
-	call := newAcquire(keys, options)
+	calledAt := time.Now()
+	ticket, err := c.await(ctx, newAcquire(keys, options), options)
+	c.reportAcquire(keys, err, calledAt)
+	return ticket, err
+}
+
+func (c *Client) await(ctx context.Context, call *call, options *Options) (*Ticket, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, c.interrupted(err)
+	}
 	if err := c.startAcquire(call); err != nil {
 		return nil, err
 	}
@@ -187,7 +270,7 @@ func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (
 		case <-ctx.Done():
 		}
 		if err := ctx.Err(); err != nil {
-			return nil, err
+			return nil, c.interrupted(err)
 		}
 		if waiting && options.OnQueued != nil {
 			options.OnQueued(ahead)
@@ -196,8 +279,21 @@ func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (
 	return c.take(call, options.MinWork)
 }
 
-func validateAcquire(ctx context.Context, keys []string, options *Options) error {
-	return cmp.Or(validateKeys(keys), options.validate(), ctx.Err())
+func (c *Client) interrupted(err error) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.explain(err)
+}
+
+func (c *Client) validateAcquire(keys []string, options *Options) error {
+	return cmp.Or(c.validateCall(keys), options.validate(), options.validateModes(keys))
+}
+
+func (c *Client) validateCall(keys []string) error {
+	if isInBubble() != c.inBubble {
+		return errBubble
+	}
+	return validateKeys(keys)
 }
 
 func (c *Client) startAcquire(call *call) error {
@@ -211,11 +307,7 @@ func (c *Client) startAcquire(call *call) error {
 	}
 	c.acquires++
 	c.start(call, nil)
-	for _, l := range c.links {
-		if !l.up {
-			l.wake() // to end its reconnect backoff
-		}
-	}
+	c.hurryReconnects()
 	return nil
 }
 

@@ -39,7 +39,7 @@ func connectToSilentServer(t *testing.T) *Client {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	wantError(t, err, nil)
 	t.Cleanup(func() { listener.Close() })
-	client, err := New(Config{Addresses: []string{listener.Addr().String()}})
+	client, err := New(Config{Connect: []string{listener.Addr().String()}})
 	wantError(t, err, nil)
 	t.Cleanup(func() { client.Close() })
 	return client
@@ -215,15 +215,40 @@ func TestReleasedTicketHasNoTimeLeft(t *testing.T) {
 	}
 }
 
-func TestDomainMatchesTheOtherLibraries(t *testing.T) {
-	if got := hold(t, connect(t)).Domain(); got != "single:"+os.Getenv("TEST_SERVER_ADDRESS") {
-		t.Errorf("a single node has the domain %q", got)
+func TestClientKnowsItsDomainOnceConnected(t *testing.T) {
+	client := connect(t)
+	if got, want := client.Domain(), hold(t, client).Domain(); got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
-	addresses := []string{"127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"}
-	cluster, err := New(Config{Addresses: addresses, Identity: strings.Repeat("AB", 32)})
-	wantError(t, err, nil)
-	defer cluster.Close()
-	if got := cluster.Domain(); got != "cluster:"+strings.Repeat("ab", 32) {
-		t.Errorf("a cluster has the domain %q", got)
+	if got := connectToSilentServer(t).Domain(); got != "" {
+		t.Errorf("got %q without a connection", got)
+	}
+}
+
+func TestDeadlineCarriesTheConnectionError(t *testing.T) {
+	client := connectToSilentServer(t)
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
+	defer cancel()
+	_, err := client.Acquire(ctx, "k", long)
+	wantError(t, err, context.DeadlineExceeded)
+	if !strings.Contains(err.Error(), client.config.Connect[0]) {
+		t.Error(err)
+	}
+}
+
+func TestWithLockReleasesAfterAPanicButNotAfterDetach(t *testing.T) {
+	client, keys, token := connect(t), []string{t.Name()}, uint64(0)
+	func() {
+		defer func() { recover() }()
+		client.WithLock(t.Context(), keys, long, func(context.Context, *Ticket) error { panic("the work failed") })
+		t.Error("the panic did not reach the caller")
+	}()
+	wantError(t, client.WithLock(t.Context(), keys, long, func(_ context.Context, ticket *Ticket) error {
+		defer ticket.Release()
+		token = ticket.Detach()
+		return nil
+	}), nil)
+	if outcome, err := client.Release(keys, token); outcome != Released {
+		t.Errorf("got %q, %v", outcome, err)
 	}
 }

@@ -1,12 +1,14 @@
 package ticketing
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -18,16 +20,20 @@ import (
 	"github.com/BurntSushi/toml"
 )
 
-// Config configures a [Client]. Only Addresses is required for a single node on loopback.
+// Config configures a [Client]. Only Connect is required for a single node on loopback.
 type Config struct {
-	// Addresses holds the host:port of a single node, or of 3 or 5 nodes in slot order.
-	Addresses []string
+	// Connect holds the host:port of a single node, or 1 to 16 addresses of a cluster in any order.
+	Connect []string
 	// Identity is the output of `ticketing cluster fingerprint`, or empty for a single node.
 	Identity string
 	// Token is the client token, at least 16 bytes long. It may be empty only on loopback.
 	Token Secret
-	// TLS enables TLS if it is not nil.
-	TLS *tls.Config
+	// TokenFile is read if Token is empty.
+	TokenFile string
+	// TLSCA enables TLS, trusting only the certificates in this PEM file.
+	TLSCA string
+	// TLS enables TLS with your own settings, in place of TLSCA.
+	TLS *tls.Config `json:"-"`
 	// Resume lets an acquire keep its place in the queue when its connection or the leader fails.
 	// Otherwise such an acquire fails with [ErrIndeterminate].
 	Resume bool
@@ -36,13 +42,38 @@ type Config struct {
 	// SilenceTimeout closes a silent connection that has outstanding requests: 1 s to 1 h, by
 	// default 3 s.
 	SilenceTimeout time.Duration
+	// OnEvent receives one event at a time on a separate goroutine, so it may block or panic. Up to
+	// 16,384 events wait for it; further ones are dropped, and their number is logged.
+	OnEvent func(Event) `json:"-"`
+	// Logger records connection changes and unconfirmed releases. The default is [slog.Default].
+	Logger *slog.Logger `json:"-"`
 }
 
-// Secret is a string that package fmt does not print.
-type Secret string
+// Secret holds a client token so that no logger, encoder or reflection can print it. The zero value
+// is empty.
+type Secret struct{ reveal func() string }
 
-// Format implements [fmt.Formatter].
-func (Secret) Format(state fmt.State, _ rune) { fmt.Fprint(state, "[redacted]") }
+// NewSecret hides value.
+func NewSecret(value string) Secret { return Secret{func() string { return value }} }
+
+// String returns a placeholder.
+func (Secret) String() string { return "[redacted]" }
+
+// MarshalText returns a placeholder, which is too short to be accepted as a token.
+func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// UnmarshalText lets configuration libraries set the secret.
+func (s *Secret) UnmarshalText(text []byte) error {
+	*s = NewSecret(string(text))
+	return nil
+}
+
+func (s Secret) value() string {
+	if s.reveal == nil {
+		return ""
+	}
+	return s.reveal()
+}
 
 // LoadConfig reads a client.toml, resolving relative paths against its directory. The environment
 // variable TICKETING_CLIENT_TOKEN overrides its token file. Errors match [ErrInvalidArgument].
@@ -74,19 +105,36 @@ func readConfig(path string) (config Config, err error) {
 		const known = "connect, identity, token_file, tls_ca or resume"
 		return config, fmt.Errorf("unknown key %s; expected %s", meta.Undecoded()[0], known)
 	}
-	config = Config{Addresses: file.Connect, Identity: file.Identity, Resume: file.Resume}
-	config.Token = Secret(strings.TrimSuffix(os.Getenv("TICKETING_CLIENT_TOKEN"), "\n"))
-	if config.Token == "" && file.TokenFile != "" {
-		config.Token, err = readToken(resolve(path, file.TokenFile))
+	return Config{
+		Connect:   file.Connect,
+		Identity:  file.Identity,
+		Token:     NewSecret(strings.TrimSuffix(os.Getenv("TICKETING_CLIENT_TOKEN"), "\n")),
+		TokenFile: resolve(path, file.TokenFile),
+		TLSCA:     resolve(path, file.TLSCA),
+		Resume:    file.Resume,
+	}, nil
+}
+
+// readFiles sets Token and TLS from TokenFile and TLSCA.
+func (c *Config) readFiles() (err error) {
+	if c.TLS != nil && c.TLSCA != "" {
+		return errors.New("set either TLS or TLSCA")
 	}
-	if err == nil && file.TLSCA != "" {
-		config.TLS, err = readCA(resolve(path, file.TLSCA))
+	if c.Token.value() == "" && c.TokenFile != "" {
+		if c.Token, err = readToken(c.TokenFile); err != nil {
+			return fmt.Errorf("token_file: %w", err)
+		}
 	}
-	return config, err
+	if c.TLSCA != "" {
+		if c.TLS, err = readCA(c.TLSCA); err != nil {
+			return fmt.Errorf("tls_ca: %w", err)
+		}
+	}
+	return nil
 }
 
 func resolve(configPath, path string) string {
-	if filepath.IsAbs(path) {
+	if path == "" || filepath.IsAbs(path) {
 		return path
 	}
 	return filepath.Join(filepath.Dir(configPath), path)
@@ -94,11 +142,11 @@ func resolve(configPath, path string) string {
 
 func readToken(path string) (Secret, error) {
 	content, err := os.ReadFile(path)
-	token := Secret(strings.TrimRight(string(content), " \t\n\f\r"))
+	token := strings.TrimRight(string(content), " \t\n\f\r")
 	if err == nil && token == "" {
-		err = fmt.Errorf("token file %s is empty", path)
+		err = fmt.Errorf("%s is empty", path)
 	}
-	return token, err
+	return NewSecret(token), err
 }
 
 func readCA(path string) (*tls.Config, error) {
@@ -128,33 +176,44 @@ func (c *Config) fingerprint() []byte {
 }
 
 func (c *Config) validate() error {
-	switch count := len(c.Addresses); {
+	switch count := len(c.Connect); {
 	case !c.isCluster() && count != 1:
 		return fmt.Errorf("%d addresses: give one, or set the cluster's identity", count)
-	case c.isCluster() && count != 3 && count != 5:
-		return fmt.Errorf("%d addresses: a cluster has 3 or 5", count)
+	case count == 0 || count > maxSeeds:
+		return fmt.Errorf("%d addresses: a cluster needs 1 to %d", count, maxSeeds)
 	case c.fingerprint() == nil:
 		return errors.New("the identity must be the 64 hex digits of `ticketing cluster fingerprint`")
-	case c.Token != "" && len(c.Token) < minTokenBytes:
+	case c.Token.value() != "" && len(c.Token.value()) < minTokenBytes:
 		return fmt.Errorf("the client token must have at least %d bytes", minTokenBytes)
 	case len(c.Name) > maxNameBytes || strings.ContainsFunc(c.Name, isUnprintable):
 		return fmt.Errorf("the name must be at most %d bytes of printable ASCII", maxNameBytes)
 	case c.SilenceTimeout < time.Second || c.SilenceTimeout > time.Hour:
 		return fmt.Errorf("silence timeout of %v: must be 1s to 1h", c.SilenceTimeout)
 	}
-	for i, address := range c.Addresses {
-		host, port, _ := net.SplitHostPort(address)
-		switch number, err := strconv.ParseUint(port, 10, 16); {
-		case err != nil || number == 0 || host == "":
-			return fmt.Errorf("address %q: expected host:port", address)
-		case slices.Contains(c.Addresses[:i], address):
+	for i, address := range c.Connect {
+		if slices.Contains(c.Connect[:i], address) {
 			return fmt.Errorf("address %s is listed twice", address)
-		case c.Token == "" && host != "localhost" && !net.ParseIP(host).IsLoopback():
-			return fmt.Errorf("address %s is not on loopback, so set a client token", address)
+		}
+		if err := c.checkAddress(address); err != nil {
+			return err
 		}
 	}
 	return nil
 }
+
+// checkAddress applies to configured and advertised addresses alike.
+func (c *Config) checkAddress(address string) error {
+	host, port, _ := net.SplitHostPort(address)
+	switch number, err := strconv.ParseUint(port, 10, 16); {
+	case err != nil || number == 0 || host == "":
+		return fmt.Errorf("address %q: expected host:port", address)
+	case c.Token.value() == "" && host != "localhost" && !net.ParseIP(host).IsLoopback():
+		return fmt.Errorf("address %s is not on loopback, so set a client token", address)
+	}
+	return nil
+}
+
+func (c *Config) logger() *slog.Logger { return cmp.Or(c.Logger, slog.Default()) }
 
 func isUnprintable(r rune) bool { return r < ' ' || r > '~' }
 

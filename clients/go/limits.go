@@ -2,12 +2,14 @@ package ticketing
 
 import "time"
 
-// Limits of the arguments of an acquire.
+// Limits of the arguments of an acquire or a dismissal.
 const (
-	MaxWait     = 255 * time.Second
-	MaxLease    = 250 * time.Second
-	MaxKeyBytes = 128
-	MaxSetKeys  = 16
+	MaxWait        = 255 * time.Second
+	MaxLease       = 250 * time.Second
+	MaxKeyBytes    = 128
+	MaxSetKeys     = 16
+	MaxPermits     = 65_535
+	MaxReasonBytes = 64
 )
 
 // MaxPending limits a client's concurrent acquires and, separately, its releases and cancellations.
@@ -15,8 +17,15 @@ const (
 const MaxPending = 65_536
 
 const (
-	minTokenBytes = 16
-	maxNameBytes  = 64
+	minTokenBytes   = 16
+	maxNameBytes    = 64
+	maxAddressBytes = 259
+	maxSeeds        = 16
+	maxSlots        = 5
+	// One per slot, and one for its predecessor's outstanding replies.
+	maxDiscoveredLinks = 2 * maxSlots
+	// The events that wait for a slow hook or logger.
+	maxEvents = 16_384
 
 	// The server's default limits on unanswered requests per connection. Further requests wait in
 	// the client.
@@ -32,7 +41,7 @@ const (
 	handshakeTimeout      = 10 * time.Second
 	minReconnectPause     = 100 * time.Millisecond
 	maxReconnectPause     = 3200 * time.Millisecond
-	refusedPause          = 30 * time.Second
+	refusedPause          = maxReconnectPause
 	pingInterval          = 500 * time.Millisecond
 	defaultSilenceTimeout = 3 * time.Second
 
@@ -46,4 +55,17 @@ const (
 	trySendWindow    = 4500 * time.Millisecond
 	tryTimeout       = 5 * time.Second
 	releaseTimeout   = 5 * time.Second
+)
+
+const (
+	// How long seeds may take to connect before advertised addresses are dialed too.
+	seedGrace = 100 * time.Millisecond
+	// How long a client without TLS awaits the hello before it checks whether the server uses TLS.
+	tlsProbeDelay = 500 * time.Millisecond
+	// A timer that fires minStall late shows that the process was stopped. The client then reads for
+	// stallGrace before it judges deadlines.
+	minStall   = 200 * time.Millisecond
+	stallGrace = 50 * time.Millisecond
+	// How long Close waits for the hook and the logger.
+	eventFlushTimeout = time.Second
 )

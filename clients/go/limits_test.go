@@ -1,7 +1,9 @@
 package ticketing
 
 import (
+	"encoding/json"
 	"fmt"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -9,7 +11,7 @@ import (
 
 func TestPendingCallsAndRequestsInFlightAreBounded(t *testing.T) {
 	// This client has no goroutines, so the test decides when requests are sent.
-	l, keys, now := newLink(0, "server:1"), []string{"k"}, time.Now()
+	l, keys, now := newLink("server:1", true), []string{"k"}, time.Now()
 	l.up = true
 	client := &Client{config: &Config{}, links: []*link{l}, calls: map[*call]struct{}{}}
 	wantInFlight := func(want int) {
@@ -42,7 +44,10 @@ func TestInvalidArguments(t *testing.T) {
 		_, err := client.AcquireSet(t.Context(), keys, long)
 		wantError(t, err, ErrInvalidArgument)
 	}
-	for _, options := range []Options{{Lease: -1}, {Lease: 1, Wait: -1}, {Lease: 1, MinWork: -1}} {
+	for _, options := range []Options{
+		{Lease: -1}, {Lease: 1, Wait: -1}, {Lease: 1, MinWork: -1},
+		{Lease: 1, Mode: Permits(-1)}, {Lease: 1, Modes: map[string]Mode{"other": Shared()}},
+	} {
 		_, err := client.Acquire(t.Context(), "k", options)
 		wantError(t, err, ErrInvalidArgument)
 	}
@@ -50,16 +55,21 @@ func TestInvalidArguments(t *testing.T) {
 
 func TestInvalidConfigs(t *testing.T) {
 	local, identity := []string{"[::1]:1"}, strings.Repeat("ab", 32)
+	var seeds []string
+	for port := range maxSeeds + 1 {
+		seeds = append(seeds, fmt.Sprint("localhost:", port+1))
+	}
 	for _, config := range []Config{
 		{},
-		{Addresses: []string{"localhost:65536"}},
-		{Addresses: local, Identity: identity},
-		{Addresses: []string{"[::1]:1", "[::1]:2", "[::1]:1"}, Identity: identity},
-		{Addresses: local, Token: Secret(strings.Repeat("t", minTokenBytes-1))},
-		{Addresses: local, Name: strings.Repeat("n", maxNameBytes+1)},
-		{Addresses: local, Name: "café"},
-		{Addresses: local, SilenceTimeout: time.Second - 1},
-		{Addresses: local, SilenceTimeout: time.Hour + 1},
+		{Connect: []string{"localhost:65536"}},
+		{Identity: identity},
+		{Connect: seeds, Identity: identity},
+		{Connect: []string{"[::1]:1", "[::1]:2", "[::1]:1"}, Identity: identity},
+		{Connect: local, Token: NewSecret(strings.Repeat("t", minTokenBytes-1))},
+		{Connect: local, Name: strings.Repeat("n", maxNameBytes+1)},
+		{Connect: local, Name: "café"},
+		{Connect: local, SilenceTimeout: time.Second - 1},
+		{Connect: local, SilenceTimeout: time.Hour + 1},
 	} {
 		_, err := New(config)
 		wantError(t, err, ErrInvalidArgument)
@@ -67,7 +77,42 @@ func TestInvalidConfigs(t *testing.T) {
 }
 
 func TestTokenIsNotPrinted(t *testing.T) {
-	if text := fmt.Sprintf("%v %+[1]v %#[1]v", Config{Token: "hunter2"}); strings.Contains(text, "hunter2") {
-		t.Error(text)
+	const token = "hunter2-hunter2-hunter2"
+	config := Config{Connect: []string{"127.0.0.1:1"}, Token: NewSecret(token)}
+	client, err := New(config)
+	wantError(t, err, nil)
+	client.Close()
+	var out strings.Builder
+	// Package fmt calls no methods on unexported fields.
+	for _, value := range []any{config, &config, config.Token, struct{ config Config }{config}, client} {
+		for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%d", "%p"} {
+			fmt.Fprintf(&out, verb, value)
+		}
+		wantError(t, json.NewEncoder(&out).Encode(value), nil)
+		slog.New(slog.NewTextHandler(&out, nil)).Info("", "value", value)
+		slog.New(slog.NewJSONHandler(&out, nil)).Info("", "value", value)
+	}
+	if strings.Contains(out.String(), token) {
+		t.Error(out.String())
+	}
+}
+
+func TestDiscoveredLinksAreBounded(t *testing.T) {
+	client, seed := newClient(&Config{Connect: []string{"seed:1"}}), newLink("seed:1", true)
+	defer client.Close()
+	client.disconnect(nil) // so that no link dials
+	client.links = []*link{seed}
+	for port := range maxDiscoveredLinks + 1 {
+		seed.topology.addresses = []string{fmt.Sprint("node:", port)}
+		client.discover()
+		client.links[len(client.links)-1].requests[1] = &request{}
+	}
+	if len(client.links) != 1+maxDiscoveredLinks {
+		t.Errorf("%d links", len(client.links))
+	}
+	clear(client.links[1].requests)
+	client.discover()
+	if last := client.links[maxDiscoveredLinks].address; last != client.advertised[0] {
+		t.Errorf("the newest link dials %s", last)
 	}
 }

@@ -3,6 +3,7 @@ package ticketing
 // This file contains the goroutines that do the I/O. Its methods lock Client.mu themselves.
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -16,33 +17,53 @@ const heartbeatResolution = 100 * time.Millisecond
 
 // link represents the successive connections to one address.
 type link struct {
-	index   int // the slot, in a cluster
+	isSeed  bool
+	stop    context.CancelCauseFunc
 	address string
 	wakeup  chan struct{}
 
-	up           bool // the server has replied to Hello
-	refused      bool
+	slot     byte     // from the last successful handshake
+	topology topology // the last one that this server sent
+	replaced bool     // another node has taken over this server's slot
+	wanted   bool     // if not, a seed redials slowly and any other link is retired
+	retired  bool     // no longer in Client.links
+
+	negotiating  bool   // the handshake is done, and the reply to Hello is due
+	failed       bool   // a failure was reported since the link was last up
+	up           bool   // the server has replied to Hello
+	refused      bool   // the last attempt ended in a configuration error
 	problem      error  // why the link is not up
 	term         uint64 // the last one that this server announced
 	requests     map[uint64]*request
 	readyCancels callQueue
 	backoff      time.Duration
 
+	probed      bool      // the server owes a Pong, although no request may be outstanding
+	checkedAt   time.Time // the last check for silence
 	pingDue     bool
 	pingedAt    time.Time
 	sentAt      time.Time
 	silentSince time.Time // restarts when bytes arrive, and when an idle link sends a request
 }
 
-func newLink(index int, address string) *link {
+func newLink(address string, isSeed bool) *link {
 	return &link{
-		index:    index,
+		isSeed:   isSeed,
+		wanted:   true,
+		slot:     slotUnknown,
 		address:  address,
 		wakeup:   make(chan struct{}, 1),
 		problem:  fmt.Errorf("%s: not connected yet", address),
 		requests: map[uint64]*request{},
 	}
 }
+
+func (l *link) serves(slot byte) bool { return slot != slotUnknown && l.slot == slot && !l.replaced }
+
+func (l *link) isIdle() bool { return l.up && !l.probed && len(l.requests) == 0 }
+
+// isDrained reports whether a discovered link is not needed, and can close without losing a reply.
+func (l *link) isDrained() bool { return !l.isSeed && !l.wanted && len(l.requests) == 0 }
 
 // wake makes the link write its ready calls or, if it is down, reconnect soon.
 func (l *link) wake() {
@@ -53,8 +74,9 @@ func (l *link) wake() {
 }
 
 // maintain keeps a link connected until ctx ends.
-func (c *Client) maintain(ctx context.Context, l *link) {
+func (c *Client) maintain(ctx context.Context, l *link, delay time.Duration) {
 	defer c.goroutines.Done()
+	sleepJittered(ctx, delay, nil)
 	for ctx.Err() == nil {
 		started := time.Now()
 		err := c.serve(ctx, l)
@@ -63,12 +85,12 @@ func (c *Client) maintain(ctx context.Context, l *link) {
 		if l.up && time.Since(started) >= maxReconnectPause {
 			l.backoff = 0
 		}
-		c.onLinkDown(l, err)
+		c.onLinkDown(l, cmp.Or(context.Cause(ctx), err))
 		l.backoff = min(max(2*l.backoff, minReconnectPause), maxReconnectPause)
 		pause, idlePause := minReconnectPause, l.backoff-minReconnectPause
 		if l.refused {
 			pause, idlePause = refusedPause, 0
-		} else if c.acquires > 0 {
+		} else if c.acquires > 0 && l.wanted {
 			idlePause = 0
 		}
 		c.mu.Unlock()
@@ -89,6 +111,9 @@ func sleepJittered(ctx context.Context, pause time.Duration, interrupt <-chan st
 
 // serve runs one connection and returns its first error.
 func (c *Client) serve(ctx context.Context, l *link) error {
+	if err := c.config.checkAddress(l.address); err != nil {
+		return err
+	}
 	dialer := net.Dialer{Timeout: handshakeTimeout}
 	socket, err := dialer.DialContext(ctx, "tcp", l.address)
 	if err != nil {
@@ -98,12 +123,13 @@ func (c *Client) serve(ctx context.Context, l *link) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	context.AfterFunc(ctx, func() { socket.Close() })
-	conn, err := handshake(socket, c.config, l)
+	conn, slot, err := handshake(socket, c.config, l.address)
 	if err != nil {
 		return err
 	}
 	c.mu.Lock()
-	l.silentSince = time.Now()
+	l.slot, l.negotiating, l.refused = slot, true, false
+	l.silentSince, l.checkedAt = time.Now(), time.Now()
 	c.mu.Unlock()
 
 	var loops sync.WaitGroup
@@ -134,8 +160,8 @@ func (c *Client) readLoop(l *link, conn net.Conn) error {
 func (c *Client) receive(l *link, in []byte) ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	l.silentSince = time.Now()
-	for {
+	l.silentSince, l.probed = time.Now(), false
+	for !l.retired {
 		reply, size, err := parseReply(in)
 		if size > 0 {
 			err = c.onFrame(l, &reply)
@@ -147,6 +173,10 @@ func (c *Client) receive(l *link, in []byte) ([]byte, error) {
 			break
 		}
 		in = in[size:]
+	}
+	if l.isDrained() {
+		c.retire(l)
+		return nil, errUnneeded
 	}
 	// The replies may have freed capacity or changed the route.
 	c.wakeRoute()
@@ -179,8 +209,11 @@ func (c *Client) transmit(out []byte, l *link) []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := time.Now()
-	if l.up && len(l.requests) == 0 {
+	if l.isIdle() {
 		l.silentSince = now
+	}
+	if l.retired {
+		return out
 	}
 	if l.pingDue {
 		out, l.pingDue = appendPing(out), false
@@ -210,14 +243,35 @@ func (c *Client) heartbeatLoop(ctx context.Context, l *link) error {
 func (c *Client) heartbeat(l *link) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if l.up && len(l.requests) == 0 {
+	now := time.Now()
+	// A stopped process could neither ping nor read, so that time is not the server's silence.
+	if stall := now.Sub(l.checkedAt) - heartbeatResolution; stall >= minStall {
+		l.silentSince = l.silentSince.Add(min(stall, now.Sub(l.silentSince)))
+	}
+	l.checkedAt = now
+	if l.isIdle() {
 		return true
 	}
-	silence := time.Since(l.silentSince)
+	silence := now.Sub(l.silentSince)
 	isQuiet := max(silence, time.Since(l.sentAt)) >= pingInterval
 	if l.up && isQuiet && time.Since(l.pingedAt) >= pingInterval {
-		l.pingDue, l.pingedAt = true, time.Now()
+		l.pingDue, l.pingedAt = true, now
 		l.wake()
+		if silence >= 2*pingInterval && len(l.requests) > 0 {
+			c.probeIdleLinks(now, silence)
+		}
 	}
 	return silence < c.config.SilenceTimeout
+}
+
+// probeIdleLinks requires c.mu. The cause of one link's silence, such as a NAT that forgot it, may
+// affect the others. They share its deadline, but get at least half the timeout to reply.
+func (c *Client) probeIdleLinks(now time.Time, silence time.Duration) {
+	for _, l := range c.links {
+		if l.isIdle() {
+			l.probed, l.pingDue, l.pingedAt = true, true, now
+			l.silentSince = now.Add(-min(silence, c.config.SilenceTimeout/2, now.Sub(l.silentSince)))
+			l.wake()
+		}
+	}
 }

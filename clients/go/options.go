@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 	"unicode/utf8"
 )
 
@@ -17,9 +18,61 @@ type Options struct {
 	// MinWork is the time that the work needs. A grant with less of its lease left is released, and
 	// the acquire fails with [ErrLeaseTooShort].
 	MinWork time.Duration
+	// Mode applies to the keys that Modes does not list. The default is [Exclusive].
+	Mode Mode
+	// Modes gives keys of a set their own mode.
+	Modes map[string]Mode
+	// Dismissible lets a holder end the wait with a [DismissedError].
+	Dismissible bool
 	// OnQueued receives the approximate number of waiters ahead when the acquire joins the queue,
 	// and again after a resume. It runs on the caller's goroutine.
 	OnQueued func(ahead int)
+}
+
+// Mode limits the number of a key's holders. The zero value is [Exclusive].
+type Mode struct {
+	shared bool
+	others int // the holders allowed besides this one, unless shared
+}
+
+// Exclusive allows no other holder.
+func Exclusive() Mode { return Mode{} }
+
+// Shared allows any number of holders. They have different tokens, so they need two fences; see the
+// fencing guide.
+func Shared() Mode { return Mode{shared: true} }
+
+// Permits allows count holders, 1 to [MaxPermits]. Permits cannot be fenced, so a holder that outlives
+// its lease makes it one more.
+func Permits(count int) Mode { return Mode{others: count - 1} }
+
+// modes returns the mode of each key, or nil if the options use neither modes nor dismissal.
+func (o *Options) modes(keys []string) (modes []Mode) {
+	if o.Mode == Exclusive() && len(o.Modes) == 0 && !o.Dismissible {
+		return nil
+	}
+	for _, key := range keys {
+		mode, isListed := o.Modes[key]
+		if !isListed {
+			mode = o.Mode
+		}
+		modes = append(modes, mode)
+	}
+	return modes
+}
+
+func (o *Options) validateModes(keys []string) error {
+	for key := range o.Modes {
+		if !slices.Contains(keys, key) {
+			return wrap(ErrInvalidArgument, "Modes lists %q, which is not among the keys", key)
+		}
+	}
+	for _, mode := range o.modes(keys) {
+		if mode.others < 0 || mode.others >= MaxPermits {
+			return wrap(ErrInvalidArgument, "%d permits: must be 1 to %d", mode.others+1, MaxPermits)
+		}
+	}
+	return nil
 }
 
 func (o *Options) roundedLease() time.Duration {
@@ -53,4 +106,9 @@ func validateKeys(keys []string) error {
 		}
 	}
 	return nil
+}
+
+func isValidReason(reason string) bool {
+	isText := utf8.ValidString(reason) && !strings.ContainsFunc(reason, unicode.IsControl)
+	return isText && reason != "" && len(reason) <= MaxReasonBytes
 }

@@ -4,6 +4,7 @@ package ticketing
 
 import (
 	"cmp"
+	"slices"
 	"time"
 )
 
@@ -11,7 +12,7 @@ import (
 const queuedCreditPerMS = 999 * time.Microsecond
 
 func (c *Client) onFrame(l *link, r *reply) error {
-	if r.slot != slotUnknown && (!c.config.isCluster() || int(r.slot) >= len(c.links)) {
+	if r.slot != slotUnknown && (!c.config.isCluster() || int(r.slot) >= cmp.Or(len(l.topology.addresses), maxSlots)) {
 		return wrap(errProtocol, "invalid leader slot %d", r.slot)
 	}
 	switch r.opcode {
@@ -22,11 +23,17 @@ func (c *Client) onFrame(l *link, r *reply) error {
 		}
 		c.onLinkUp(l)
 		c.onNotice(l, r.term, r.slot)
+	case replyTopology:
+		if !c.config.isCluster() && len(r.topology.addresses) > 0 {
+			return wrap(errProtocol, "a single node lists slots")
+		}
+		l.topology = r.topology
+		c.discover()
 	case replyLeader:
 		c.onNotice(l, r.term, r.slot)
 	default:
 		request := l.requests[r.requestID]
-		if request == nil || !r.answers(request.call.opcode) {
+		if request == nil || !r.answers(request.call) {
 			return wrap(errProtocol, "unexpected reply %q to request %d", r.opcode, r.requestID)
 		}
 		if r.opcode != replyQueued {
@@ -52,7 +59,7 @@ func (c *Client) onReply(request *request, r *reply) {
 			c.startRelease(call.keys, r.token)
 			return
 		}
-		call.token = r.token
+		call.token, call.clusterID = r.token, request.link.topology.clusterID
 		call.validUntil = request.sentAt.Add(call.lease + time.Duration(r.queuedMS)*queuedCreditPerMS)
 		c.untaken[call] = struct{}{}
 		c.finish(call, nil)
@@ -64,7 +71,10 @@ func (c *Client) onReply(request *request, r *reply) {
 		}
 	default:
 		if r.isRedirect() && c.config.isCluster() && c.route() == request.link {
-			c.fallback = request.link.index + 1
+			c.fallback = c.links[(slices.Index(c.links, request.link)+1)%len(c.links)]
+		}
+		if r.code == codeNoLeader && request.notices == c.notices && c.linkOf(c.leader) == nil {
+			c.leader = slotUnknown // The presumed leader is not just out of this client's reach.
 		}
 		if r.opcode == replyMoved {
 			c.onLeaderHint(request.link, r.slot)
@@ -96,10 +106,12 @@ func (c *Client) onFailure(request *request, r *reply) {
 		c.fail(call, ErrTimedOut)
 	case r.opcode == replyBusy && call.isAcquire():
 		c.fail(call, ErrBusy)
-	case r.opcode == replyError && call.isAcquire():
-		c.fail(call, wrap(ErrInvalidArgument, "the server replied: %s", errorTexts[r.code]))
+	case r.opcode == replyDismissed:
+		c.fail(call, &DismissedError{call.keys[r.keyIndex], r.reason})
+	case r.code == codeDenied:
+		c.fail(call, ErrPermissionDenied)
 	case r.opcode == replyError:
-		c.finish(call, wrap(ErrUnconfirmed, "the server replied: %s", errorTexts[r.code]))
+		c.fail(call, wrap(ErrInvalidArgument, "the server replied: %s", errorTexts[r.code]))
 	case r.opcode == replyNotFound:
 		call.outcome = NotCurrent
 		if call.doubt != nil {

@@ -6,17 +6,20 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"log/slog"
+	"slices"
 	"time"
 )
 
 // route returns the link that takes requests now, or nil. Using one link at a time batches writes
 // and preserves their order.
 func (c *Client) route() *link {
-	if c.leader != nil && c.leader.up {
-		return c.leader
+	if l := c.linkOf(c.leader); l != nil {
+		return l
 	}
+	first := max(slices.Index(c.links, c.fallback), 0)
 	for offset := range c.links {
-		if l := c.links[(c.fallback+offset)%len(c.links)]; l.up {
+		if l := c.links[(first+offset)%len(c.links)]; l.up {
 			return l
 		}
 	}
@@ -79,24 +82,65 @@ func (c *Client) unusable() error {
 
 // problem tells why no server took a request.
 func (c *Client) problem() error {
-	if l := c.route(); l != nil {
-		return fmt.Errorf("%s: there is no leader, or the connection is congested", l.address)
+	if err := c.connectionError(); err != nil {
+		return err
 	}
-	return cmp.Or(c.leader, c.links[0]).problem
+	return fmt.Errorf("%s: there is no leader, or the connection is congested", c.route().address)
+}
+
+// connectionError returns nil unless all links are down, or the leader is known and unreachable.
+func (c *Client) connectionError() error {
+	last := c.findLink(func(l *link) bool { return l.serves(c.leader) })
+	if c.route() == nil {
+		return cmp.Or(c.findLink(func(l *link) bool { return l.refused }), last, c.links[0]).problem
+	}
+	if c.leader == slotUnknown || c.linkOf(c.leader) != nil {
+		return nil
+	}
+	advertised := c.findLink(func(l *link) bool { return !l.up && l.address == c.advertised[c.leader] })
+	if l := cmp.Or(advertised, last); l != nil {
+		return fmt.Errorf("the leader, slot %d, is unreachable at %w", c.leader, l.problem)
+	}
+	return fmt.Errorf("no known address leads to the leader, slot %d; check its advertise setting", c.leader)
+}
+
+// explain adds the connection error to err, if there is one.
+func (c *Client) explain(err error) error {
+	if last := c.connectionError(); last != nil && last != err {
+		return wrap(err, "last connection error: %v", last)
+	}
+	return err
 }
 
 func (c *Client) onLinkUp(l *link) {
 	// Stay on the current link, because requests on a new one could overtake earlier ones.
-	c.fallback = cmp.Or(c.route(), l).index
-	l.up, l.refused = true, false
+	c.fallback = cmp.Or(c.route(), l)
+	l.up, l.negotiating, l.failed = true, false, false
+	c.emit(Connected{l.address})
+	c.log(slog.LevelDebug, "connected", "address", l.address)
 	c.notifyChanged()
 }
 
 func (c *Client) onLinkDown(l *link, why error) {
-	l.up, l.refused, l.pingDue = false, errors.Is(why, errRefused), false
+	refused := errors.Is(why, errRefused)
+	if !l.failed || refused != l.refused {
+		level := slog.LevelWarn
+		if l.retired || c.stopped {
+			level = slog.LevelDebug
+		}
+		c.emit(Disconnected{l.address, why})
+		c.log(level, "disconnected", "address", l.address, "cause", why)
+	}
+	l.failed, l.refused = true, refused
+	l.up, l.negotiating, l.probed, l.pingDue = false, false, false, false
 	l.problem = fmt.Errorf("%s: %w", l.address, why)
 	if c.route() == nil {
 		c.term = 0 // Servers that lost their state come back with lower terms.
+		for _, other := range c.links {
+			if !other.negotiating {
+				other.topology.addresses = nil
+			}
+		}
 	}
 	c.rerouteCancels(l)
 	for _, request := range l.requests {
@@ -105,6 +149,7 @@ func (c *Client) onLinkDown(l *link, why error) {
 		}
 	}
 	clear(l.requests)
+	c.discover()
 	if c.unusable() != nil {
 		c.giveUpAcquires(l.problem)
 	}
@@ -121,20 +166,19 @@ func (c *Client) rerouteCancels(l *link) {
 // onNotice handles the term and slot of a leader notice or a reply to Hello.
 func (c *Client) onNotice(from *link, term uint64, slot byte) {
 	from.term = term
+	c.discover()
 	if term < c.term {
 		return
 	}
-	leader := from
 	if c.config.isCluster() {
 		c.onLeaderHint(from, slot)
 		if slot == slotUnknown {
 			return // There is no leader to resume at yet.
 		}
-		leader = c.links[slot]
 	}
 	if term > c.term {
-		c.term, c.fallback = term, leader.index
-		c.leaveOldLeaders(leader)
+		c.term, c.fallback = term, cmp.Or(c.linkOf(slot), from)
+		c.leaveOldLeaders(from, slot)
 	}
 	c.notices++
 	for call := range c.calls {
@@ -147,20 +191,19 @@ func (c *Client) onNotice(from *link, term uint64, slot byte) {
 
 // onLeaderHint follows a server's opinion of the leader, unless the client has better information.
 func (c *Client) onLeaderHint(from *link, slot byte) {
-	if slot != slotUnknown && (from.term >= c.term || from == c.leader) {
-		c.leader = c.links[slot]
-	} else if from == c.leader {
-		c.leader = nil
+	if (slot != slotUnknown && from.term >= c.term) || from.serves(c.leader) {
+		c.leader = slot
 	}
 }
 
-func (c *Client) leaveOldLeaders(leader *link) {
+func (c *Client) leaveOldLeaders(from *link, slot byte) {
+	leads := func(l *link) bool { return l.serves(slot) || (l == from && !c.config.isCluster()) }
 	for _, l := range c.links {
 		c.rerouteCancels(l)
 	}
 	for call := range c.calls {
 		sent := call.sent
-		if sent == nil || sent.link == leader || sent.term >= c.term {
+		if sent == nil || leads(sent.link) || sent.term >= c.term {
 			continue
 		}
 		sent.deposed = true

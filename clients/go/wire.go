@@ -4,15 +4,18 @@ package ticketing
 
 import (
 	"encoding/binary"
+	"strings"
 	"time"
 )
 
 const (
 	headerBytes      = 3
-	extensionVersion = 1
+	extensionVersion = 2
 	slotUnknown      = 255
 	codeNotServing   = 3
 	codeNoLeader     = 4
+	codeOtherKeys    = 6
+	codeDenied       = 8
 )
 
 const (
@@ -23,6 +26,9 @@ const (
 	opCancel     = 'c'
 	opRelease    = 'R'
 	opReleaseSet = 'G'
+	// These replace the opcode of an acquire or a release on the wire only.
+	opAcquireModes = 'm'
+	opDismiss      = 'd'
 )
 
 const (
@@ -42,6 +48,8 @@ const (
 	replyMoved         = 'M'
 	replyIndeterminate = 'I'
 	replyError         = 'E'
+	replyDismissed     = 'd'
+	replyTopology      = 't'
 )
 
 var replyBodyBytes = map[byte]int{
@@ -57,6 +65,7 @@ var errorTexts = map[byte]string{
 	5: "invalid key set",
 	6: "the token was granted for different keys",
 	7: "invalid token",
+	8: "permission denied",
 }
 
 var bigEndian = binary.BigEndian
@@ -70,6 +79,51 @@ type reply struct {
 	requestID, term, token      uint64
 	ahead, queuedMS             uint32
 	sequence                    sequence
+	keyIndex                    byte
+	reason                      string
+	topology                    topology
+}
+
+// topology is a server's view of its cluster. An empty address is unknown.
+type topology struct {
+	clusterID   [16]byte
+	configIndex uint64
+	ownAddress  string
+	addresses   []string // by slot
+}
+
+// dismissal selects keys of a release by their positions. The zero value selects none.
+type dismissal struct {
+	mask   uint16
+	reason string
+}
+
+func isValidLength(opcode byte, length int) bool {
+	switch opcode {
+	case replyDismissed:
+		return length > 9 && length <= 9+MaxReasonBytes
+	case replyTopology:
+		return length >= 26 && length <= 24+(1+maxSlots)*(2+maxAddressBytes)
+	}
+	expected, known := replyBodyBytes[opcode]
+	return known && length == expected
+}
+
+// parse reports whether the body is valid.
+func (t *topology) parse(body []byte) bool {
+	var addresses []string
+	for rest := body[24:]; len(rest) > 0; {
+		if len(rest) < 2 || int(bigEndian.Uint16(rest)) > min(len(rest)-2, maxAddressBytes) {
+			return false
+		}
+		address := string(rest[2:][:bigEndian.Uint16(rest)])
+		if strings.ContainsFunc(address, isUnprintable) {
+			return false
+		}
+		addresses, rest = append(addresses, address), rest[2+len(address):]
+	}
+	*t = topology{[16]byte(body), bigEndian.Uint64(body[16:]), addresses[0], addresses[1:]}
+	return len(t.addresses) <= maxSlots
 }
 
 // parseReply decodes the frame at the start of in. Its size is 0 if it is incomplete.
@@ -79,7 +133,7 @@ func parseReply(in []byte) (r reply, size int, err error) {
 	}
 	r = reply{opcode: in[0], slot: slotUnknown}
 	length, body := int(bigEndian.Uint16(in[1:])), in[headerBytes:]
-	if expected, known := replyBodyBytes[r.opcode]; !known || length != expected {
+	if !isValidLength(r.opcode, length) {
 		return r, 0, wrap(errProtocol, "invalid frame with opcode %q and %d bytes", r.opcode, length)
 	}
 	if len(body) < length {
@@ -91,9 +145,13 @@ func parseReply(in []byte) (r reply, size int, err error) {
 		r.version, r.term, r.slot = body[0], bigEndian.Uint64(body[1:]), body[9]
 	case replyLeader:
 		r.term, r.slot = bigEndian.Uint64(body), body[8]
+	case replyTopology:
+		if !r.topology.parse(body[:length]) {
+			return r, 0, wrap(errProtocol, "invalid topology")
+		}
 	default:
 		r.requestID = bigEndian.Uint64(body)
-		if !r.parseFields(body[8:]) {
+		if !r.parseFields(body[8:length]) {
 			return r, 0, wrap(errProtocol, "invalid field in a frame with opcode %q", r.opcode)
 		}
 	}
@@ -109,6 +167,9 @@ func (r *reply) parseFields(fields []byte) bool {
 	case replyAcquired:
 		r.token, r.queuedMS = bigEndian.Uint64(fields), bigEndian.Uint32(fields[8:])
 		return r.token != 0
+	case replyDismissed:
+		r.keyIndex, r.reason = fields[0], string(fields[1:])
+		return isValidReason(r.reason)
 	case replyMoved:
 		r.slot = fields[0]
 	case replyError:
@@ -122,10 +183,12 @@ func (r *reply) isRedirect() bool {
 	return r.opcode == replyMoved || r.code == codeNotServing || r.code == codeNoLeader
 }
 
-// answers reports whether the reply is allowed for a request with this opcode.
-func (r *reply) answers(request byte) bool {
-	isAcquire := request == opAcquire || request == opAcquireSet
+// answers reports whether the reply is allowed for a call.
+func (r *reply) answers(call *call) bool {
+	request, isAcquire := call.opcode, call.isAcquire()
 	switch r.opcode {
+	case replyDismissed:
+		return isAcquire && int(r.keyIndex) < len(call.keys)
 	case replyQueued, replyAcquired, replyStale, replyTimedOut:
 		return isAcquire
 	case replyBusy:
@@ -162,15 +225,41 @@ func appendRequest(out []byte, requestID uint64, call *call, now time.Time) []by
 	case opCancel:
 		out = bigEndian.AppendUint64(out, call.acquireID)
 	}
-	out = appendKeys(out, call.keys)
+	switch {
+	case call.modes != nil:
+		out[start] = opAcquireModes
+		out = appendKeyList(append(out, byte(bit(call.dismissible))), call.keys)
+		for _, mode := range call.modes {
+			out = bigEndian.AppendUint16(out, mode.maxHolders())
+		}
+	case call.dismissal.mask != 0:
+		out[start] = opDismiss
+		out = append(bigEndian.AppendUint16(out, call.dismissal.mask), byte(len(call.dismissal.reason)))
+		out = appendKeyList(append(out, call.dismissal.reason...), call.keys)
+	case len(call.keys) == 1:
+		out = append(out, call.keys[0]...)
+	default:
+		out = appendKeyList(out, call.keys)
+	}
 	bigEndian.PutUint16(out[start+1:], uint16(len(out)-start-headerBytes))
 	return out
 }
 
-func appendKeys(out []byte, keys []string) []byte {
-	if len(keys) == 1 {
-		return append(out, keys[0]...)
+func (m Mode) maxHolders() uint16 {
+	if m.shared {
+		return 0
 	}
+	return uint16(m.others + 1)
+}
+
+func bit(isSet bool) uint64 {
+	if isSet {
+		return 1
+	}
+	return 0
+}
+
+func appendKeyList(out []byte, keys []string) []byte {
 	out = append(out, byte(len(keys)))
 	for _, key := range keys {
 		out = append(append(out, byte(len(key))), key...)

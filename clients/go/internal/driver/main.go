@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -15,19 +16,22 @@ import (
 	"ticketing.local/ticketing"
 )
 
+var errWork = errors.New("as requested")
+
 type driver struct {
+	fake    *ticketing.Fake
 	client  *ticketing.Client
 	tickets sync.Map
 }
 
 func main() {
-	client, err := ticketing.Open(os.Args[1])
-	if err != nil {
+	d := &driver{}
+	if err := d.connect(); err != nil {
 		fmt.Printf("0\t%s\n", failure(err))
 		return
 	}
 	fmt.Println("0\tstarted")
-	d := &driver{client: client}
+	finishes := map[string]chan string{}
 	cancels := map[string]context.CancelFunc{}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		fields := strings.Split(lines.Text(), "\t")
@@ -36,35 +40,70 @@ func main() {
 			cancels[args[0]]()
 			continue
 		}
+		if command == "finish" {
+			finishes[args[0]] <- args[1]
+			continue
+		}
+		finish := make(chan string, 1)
 		ctx, cancel := context.WithCancel(context.Background())
-		cancels[id] = cancel
-		go func() { fmt.Printf("%s\t%s\n", id, d.run(ctx, id, command, args)) }()
+		cancels[id], finishes[id] = cancel, finish
+		go func() { fmt.Printf("%s\t%s\n", id, d.run(ctx, id, command, args, finish)) }()
 	}
 }
 
-func (d *driver) run(ctx context.Context, id, command string, args []string) string {
+func (d *driver) connect() error {
+	config, err := ticketing.LoadConfig(os.Args[1])
+	if os.Getenv("DRIVER_HOOK") != "" {
+		config.OnEvent = hook
+	}
+	if slices.Contains(os.Args, "--fake") {
+		d.fake = ticketing.NewFake(config)
+		d.client, err = d.fake.Client, nil
+	} else if err == nil {
+		d.client, err = ticketing.New(config)
+	}
+	return err
+}
+
+func (d *driver) run(ctx context.Context, id, command string, args []string, finish <-chan string) string {
 	switch command {
 	case "acquire":
-		ticket, err := d.client.AcquireSet(ctx, args[3:], ticketing.Options{
-			Wait:     millis(args[0]),
-			Lease:    millis(args[1]),
-			MinWork:  millis(args[2]),
-			OnQueued: func(ahead int) { fmt.Printf("%s\tqueued\t%d\n", id, ahead) },
-		})
+		keys, options := parseAcquire(id, args)
+		ticket, err := d.client.AcquireSet(ctx, keys, options)
 		if err != nil {
 			return failure(err)
 		}
 		d.tickets.Store(id, ticket)
-		return fmt.Sprintf("acquired\t%d\t%d", ticket.Token(), ticket.TimeLeft().Milliseconds())
-	case "release":
-		outcome, err := d.ticket(args[0]).Release()
+		return acquired(ticket)
+	case "scope":
+		keys, options := parseAcquire(id, args)
+		err := d.client.WithLock(ctx, keys, options, func(_ context.Context, ticket *ticketing.Ticket) error {
+			fmt.Printf("%s\t%s\n", id, acquired(ticket))
+			if <-finish != "ok" {
+				return errWork
+			}
+			return nil
+		})
 		if err != nil {
 			return failure(err)
 		}
-		if outcome != ticketing.Released {
-			return "not_current"
-		}
-		return "released"
+		return "done"
+	case "release":
+		return released(d.ticket(args[0]).Release())
+	case "dismiss":
+		return released(d.ticket(args[0]).ReleaseAndDismiss(args[1], args[2:]...))
+	case "release_token":
+		token, _ := strconv.ParseUint(args[0], 10, 64)
+		return released(d.client.Release(args[1:], token))
+	case "detach":
+		d.ticket(args[0]).Detach()
+		return "detached"
+	case "fail_next":
+		d.fake.FailNext(map[string]error{"busy": ticketing.ErrBusy, "indeterminate": ticketing.ErrIndeterminate}[args[0]])
+		return "done"
+	case "lose":
+		d.fake.Lose(args[0])
+		return "done"
 	case "ending":
 		ticket := d.ticket(args[0])
 		ctx, cancel := ticket.Context(ctx, millis(args[1]))
@@ -88,23 +127,67 @@ func millis(field string) time.Duration {
 	return time.Duration(count) * time.Millisecond
 }
 
-var kinds = map[error]string{
-	ticketing.ErrBusy:            "busy",
-	ticketing.ErrTimedOut:        "timed_out",
-	ticketing.ErrLeaseTooShort:   "lease_too_short",
-	ticketing.ErrUnavailable:     "unavailable",
-	ticketing.ErrClosed:          "closed",
-	ticketing.ErrIndeterminate:   "indeterminate",
-	ticketing.ErrInvalidArgument: "invalid_argument",
-	ticketing.ErrUnconfirmed:     "unconfirmed",
-	context.Canceled:             "canceled",
+func parseAcquire(id string, args []string) (keys []string, options ticketing.Options) {
+	options = ticketing.Options{
+		Wait:        millis(args[0]),
+		Lease:       millis(args[1]),
+		MinWork:     millis(args[2]),
+		Dismissible: args[3] == "true",
+		Modes:       map[string]ticketing.Mode{},
+		OnQueued:    func(ahead int) { fmt.Printf("%s\tqueued\t%d\n", id, ahead) },
+	}
+	for pair := range slices.Chunk(args[4:], 2) {
+		mode, key := pair[0], pair[1]
+		keys = append(keys, key)
+		if count, err := strconv.Atoi(mode); err == nil {
+			options.Modes[key] = ticketing.Permits(count)
+		} else if mode == "shared" {
+			options.Modes[key] = ticketing.Shared()
+		}
+	}
+	return keys, options
+}
+
+func acquired(ticket *ticketing.Ticket) string {
+	return fmt.Sprintf("acquired\t%d\t%d\t%s", ticket.Token(), ticket.TimeLeft().Milliseconds(), ticket.Domain())
+}
+
+func released(outcome ticketing.ReleaseOutcome, err error) string {
+	switch {
+	case err != nil:
+		return failure(err)
+	case outcome != ticketing.Released:
+		return "not_current"
+	}
+	return "released"
 }
 
 func failure(err error) string {
-	for target, kind := range kinds {
-		if errors.Is(err, target) {
-			return fmt.Sprintf("error\t%s\t%v", kind, err)
-		}
+	var dismissed *ticketing.DismissedError
+	switch {
+	case err == errWork:
+		return "error\twork_failed\t" + err.Error()
+	case errors.As(err, &dismissed):
+		return fmt.Sprintf("error\t%s\t%s\t%s", ticketing.Outcome(err), dismissed.Key, dismissed.Reason)
 	}
-	panic(err)
+	return fmt.Sprintf("error\t%s\t%v", ticketing.Outcome(err), err)
+}
+
+func hook(event ticketing.Event) {
+	switch e := event.(type) {
+	case ticketing.AcquireEnded:
+		fmt.Printf("hook\tacquire_ended\t%s\t%d\t%s\n", e.Outcome, e.Wait.Milliseconds(), strings.Join(e.Keys, "\t"))
+	case ticketing.LockEnded:
+		fmt.Printf("hook\tlock_ended\t%s\t%d\t%s\n", e.Outcome, e.Hold.Milliseconds(), strings.Join(e.Keys, "\t"))
+	case ticketing.Connected:
+		fmt.Printf("hook\tconnected\t%s\n", e.Address)
+	case ticketing.Disconnected:
+		fmt.Printf("hook\tdisconnected\t%s\t%v\n", e.Address, e.Cause)
+	}
+	switch os.Getenv("DRIVER_HOOK") {
+	case "throw":
+		panic("the hook failed")
+	case "block":
+		select {}
+	}
 }
