@@ -4,6 +4,8 @@
 
 read -ra languages <<<"${CLIENT:-rust go typescript java python}"
 read -ra steps <<<"${STEPS:-lint test package conformance mixed}"
+# Most scenarios only wait for timers, so each language runs more of them at once than there are cores.
+threads=${THREADS:-6}
 
 require_toolchain() {
 	case $1 in
@@ -25,15 +27,18 @@ announce() {
 }
 
 drivers_of() {
-	if [ "$1" = rust ]; then
-		echo rust
-	else
-		compgen -G "clients/conformance/drivers/$1*" | xargs basename -a
-	fi
+	compgen -G "clients/conformance/drivers/$1*" | xargs -r basename -a
 }
 
 scenarios() {
-	cargo test --quiet --workspace --locked --test scenarios -- "$@"
+	(cd clients/conformance && "$runner" "$@")
+}
+
+# Lists the scenarios that a driver's script selects.
+scenarios_of() {
+	local filters
+	read -ra filters < <(sed -n 's/^# scenarios: //p' "clients/conformance/drivers/$1") || filters=(--skip fake::)
+	scenarios --list "${filters[@]}" | sed -n 's/: test$//p' | grep . || fail "driver $1 selects no scenario"
 }
 
 # Runs a library's own targets against a new server, in a subshell that stops it on exit.
@@ -56,6 +61,30 @@ run_targets() (
 	done
 )
 
+clean_up() {
+	for job in $(jobs -pr); do
+		kill -- "-$job" || true
+	done
+	rm -rf "$logs"
+}
+
+test_language() {
+	# `make lint` and `make test` cover the Rust client, and Cargo builds its driver.
+	if [ -f "clients/$1/Makefile" ]; then
+		run_targets "$1"
+		if [ -n "$runner" ] && [ -n "$(drivers_of "$1")" ]; then
+			make --no-print-directory -C "clients/$1" driver
+		fi
+	fi
+	selected conformance || return 0
+	for driver in $(drivers_of "$1"); do
+		all=$(scenarios_of "$driver")
+		mapfile -t names < <(grep -F -- "${ONLY:-}" <<<"$all")
+		announce "$driver: ${#names[@]} scenarios"
+		((${#names[@]} == 0)) || DRIVER=$driver scenarios --quiet --test-threads "$threads" --exact "${names[@]}"
+	done
+}
+
 for step in "${steps[@]}"; do
 	case $step in
 	lint | test | package) ;;
@@ -74,27 +103,40 @@ mkdir -p "$target"
 TEST_SERVER_BINARY=$(realpath -e "${BINARY:-$debug/ticketing}")
 export TEST_SERVER_BINARY
 
-drivers=
-for language in "${languages[@]}"; do
-	# `make lint` and `make test` cover the Rust client, and Cargo builds its driver.
-	if [ "$language" != rust ]; then
-		run_targets "$language"
-		if selected conformance || selected mixed; then
-			make --no-print-directory -C "clients/$language" driver
-		fi
-	fi
-	drivers+=" $(drivers_of "$language")"
-done
-
-if selected conformance; then
-	for driver in $drivers; do
-		announce "$driver: conformance"
-		# Most scenarios only wait for timers, so run more of them at once than there are cores.
-		DRIVER=$driver scenarios --test-threads 6 "${ONLY:-}"
-	done
+runner=
+if selected conformance || selected mixed; then
+	runner=${RUNNER:-$(cargo test --workspace --locked --test scenarios --no-run --message-format json-render-diagnostics |
+		sed -n 's/.*"executable":"\([^"]*\/scenarios-[^"]*\)".*/\1/p')}
+	runner=$(realpath -e "$runner")
 fi
+
+# The languages mostly wait for timers and downloads, so they run side by side. Job control gives each its own
+# process group, so that an interrupt can stop its servers too.
+logs=$(mktemp -d -p "$target")
+trap clean_up EXIT
+declare -A pids
+set -m
+for language in "${languages[@]}"; do
+	: >"$logs/$language"
+	test_language "$language" </dev/null >"$logs/$language" 2>&1 &
+	pids[$language]=$!
+done
+set +m
+failed=()
+for language in "${languages[@]}"; do
+	tail --lines +1 --follow --sleep-interval 0.1 --pid "${pids[$language]}" "$logs/$language"
+	wait "${pids[$language]}" || failed+=("$language")
+done
+((${#failed[@]} == 0)) || fail "tests failed for: ${failed[*]}"
+
 if selected mixed; then
-	announce 'all drivers: leader kills and freezes'
-	DRIVERS=$drivers scenarios --ignored --nocapture mixed::
+	drivers=()
+	for language in "${languages[@]}"; do
+		for driver in $(drivers_of "$language"); do
+			[[ $(scenarios_of "$driver") != *mixed::* ]] || drivers+=("$driver")
+		done
+	done
+	announce "leader kills and freezes: ${drivers[*]:-no driver takes part}"
+	((${#drivers[@]} == 0)) || DRIVERS=${drivers[*]} scenarios --quiet --ignored --nocapture mixed::
 fi
 announce 'done'

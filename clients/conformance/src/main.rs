@@ -1,11 +1,13 @@
-//! The Rust client's driver. `README.md` describes its protocol.
+//! The Rust client's driver. `README.md` describes its protocol. A second argument selects the fake.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ticketing_client::{
-    AcquireError, AcquireOptions, Client, NotAcquired, QueuePosition, Released, Ticket, TicketSet,
+    AcquireError, AcquireOptions, Client, ConfigError, ConfigFile, ErrorCode, Event, Fake,
+    FakeFailure, InvalidArgument, Key, LockLost, MaxHolders, NotAcquired, QueuePosition,
+    ReleaseError, Released, Ticket, TicketSet,
 };
 use tokio::sync::oneshot;
 
@@ -24,56 +26,142 @@ macro_rules! with_ticket {
     };
 }
 
+/// An error's kind and message.
+struct Failure(&'static str, String);
+
 struct Driver {
     client: Client,
+    fake: Fake,
     tickets: Mutex<HashMap<String, Held>>,
 }
 
 #[tokio::main(worker_threads = 1)]
 async fn main() {
-    let path = std::env::args()
-        .nth(1)
-        .expect("usage: rust-driver CLIENT_TOML");
-    let client = match Client::from_config_file(path) {
+    let fake = Fake::new();
+    let client = match connect(&fake) {
         Ok(client) => client,
         Err(error) => return println!("0\terror\tinvalid_argument\t{error}"),
     };
     println!("0\tstarted");
     let tickets = Mutex::default();
-    let driver = Arc::new(Driver { client, tickets });
-    // Dropping a sender cancels its command.
-    let mut running = HashMap::new();
+    let driver = Arc::new(Driver {
+        client,
+        fake,
+        tickets,
+    });
+    // Dropping a sender cancels its command, or fails the work of its scope.
+    let (mut cancels, mut finishes) = (HashMap::new(), HashMap::<_, oneshot::Sender<()>>::new());
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let fields: Vec<String> = line.split('\t').map(str::to_owned).collect();
         if fields[1] == "cancel" {
-            running.remove(&fields[2]);
+            cancels.remove(&fields[2]);
             continue;
         }
-        let (sender, canceled) = oneshot::channel::<()>();
-        running.insert(fields[0].clone(), sender);
+        if fields[1] == "finish" {
+            if let Some(finish) = finishes.remove(&fields[2]).filter(|_| fields[3] == "ok") {
+                let _ = finish.send(());
+            }
+            continue;
+        }
+        let [(cancel, canceled), (finish, finished)] = [(); 2].map(|()| oneshot::channel());
+        cancels.insert(fields[0].clone(), cancel);
+        finishes.insert(fields[0].clone(), finish);
         let driver = Arc::clone(&driver);
         tokio::spawn(async move {
-            let event = tokio::select! {
-                event = driver.run(&fields[0], &fields[1], &fields[2..]) => event,
-                _ = canceled => "error\tcanceled\tthe future was dropped".to_owned(),
+            let result = tokio::select! {
+                result = driver.run(&fields[0], &fields[1], &fields[2..], finished) => result,
+                _ = canceled => Err(Failure("canceled", "the future was dropped".into())),
             };
-            println!("{}\t{event}", fields[0]);
+            match result {
+                Ok(event) => println!("{}\t{event}", fields[0]),
+                Err(Failure(kind, message)) => println!("{}\terror\t{kind}\t{message}", fields[0]),
+            }
         });
     }
 }
 
+fn connect(fake: &Fake) -> Result<Client, ConfigError> {
+    let builder = match &Vec::from_iter(std::env::args())[1..] {
+        [path] => ConfigFile::load(path)?.builder()?.token_from_env(),
+        [_, flag] if flag == "--fake" => fake.builder(),
+        _ => panic!("usage: rust-driver CLIENT_TOML [--fake]"),
+    };
+    match std::env::var("DRIVER_HOOK") {
+        Ok(behavior) => builder
+            .on_event(move |event| hook(&behavior, event))
+            .connect(),
+        Err(_) => builder.connect(),
+    }
+}
+
+fn hook(behavior: &str, event: Event) {
+    let timed = |name, outcome, time: Duration, keys: Vec<Key>| {
+        let keys = Vec::from_iter(keys.iter().map(Key::as_str)).join("\t");
+        println!("hook\t{name}\t{outcome}\t{}\t{keys}", time.as_millis());
+    };
+    match event {
+        Event::AcquireEnded {
+            keys,
+            outcome,
+            wait,
+        } => timed("acquire_ended", outcome, wait, keys),
+        Event::LockEnded {
+            keys,
+            outcome,
+            hold,
+        } => timed("lock_ended", outcome, hold, keys),
+        Event::Connected { address } => println!("hook\tconnected\t{address}"),
+        Event::Disconnected { address, cause } => {
+            println!("hook\tdisconnected\t{address}\t{cause}")
+        }
+        _ => {}
+    }
+    match behavior {
+        "throw" => panic!("the hook failed"),
+        "block" => std::thread::sleep(Duration::MAX),
+        _ => {}
+    }
+}
+
 impl Driver {
-    async fn run(&self, id: &str, command: &str, args: &[String]) -> String {
-        match command {
+    async fn run(
+        &self,
+        id: &str,
+        command: &str,
+        args: &[String],
+        finished: oneshot::Receiver<()>,
+    ) -> Result<String, Failure> {
+        Ok(match command {
             "acquire" => {
-                let result = self.acquire(id, args).await;
-                result.unwrap_or_else(|error| format!("error\t{}\t{error}", kind(&error)))
+                let held = self.acquire(id, args).await?;
+                let event = acquired(&held);
+                self.keep(id, held);
+                event
             }
-            "release" => match with_ticket!(self.take(&args[0]), it => it.release().await) {
-                Ok(Released::Released) => "released".to_owned(),
-                Ok(_) => "not_current".to_owned(),
-                Err(error) => format!("error\tunconfirmed\t{error}"),
-            },
+            "scope" => {
+                let held = self.acquire(id, args).await?;
+                println!("{id}\t{}", acquired(&held));
+                let work = async {
+                    finished
+                        .await
+                        .map_err(|_| Failure("work_failed", "as requested".into()))
+                };
+                with_ticket!(held, it => it.scope(async |_| work.await).await)?;
+                "done".into()
+            }
+            "release" => released(with_ticket!(self.take(&args[0]), it => it.release().await)?),
+            "dismiss" => released(match self.take(&args[0]) {
+                Held::Key(it) => it.release_and_dismiss(&args[1]).await?,
+                Held::Set(it) => it.release_and_dismiss(&args[2..], &args[1]).await?,
+            }),
+            "release_token" => released(match (args[0].parse().expect("a token"), &args[1..]) {
+                (token, [key]) => self.client.release(key, token).await?,
+                (token, keys) => self.client.release_set(keys, token).await?,
+            }),
+            "detach" => {
+                let _ = with_ticket!(self.take(&args[0]), it => it.into_token());
+                "detached".into()
+            }
             "ending" => {
                 let held = self.take(&args[0]);
                 with_ticket!(&held, it => it.ending(millis(&args[1])).await);
@@ -83,29 +171,48 @@ impl Driver {
             }
             "close" => {
                 self.client.close().await;
-                "closed".to_owned()
+                "closed".into()
+            }
+            "fail_next" => {
+                self.fake.fail_next(match &*args[0] {
+                    "busy" => FakeFailure::Busy,
+                    _ => FakeFailure::Indeterminate,
+                });
+                "done".into()
+            }
+            "lose" => {
+                self.fake.lose(&args[0]);
+                "done".into()
             }
             _ => panic!("unknown command {command}"),
-        }
+        })
     }
 
-    async fn acquire(&self, id: &str, args: &[String]) -> Result<String, AcquireError> {
-        let options = AcquireOptions::lease(millis(&args[1]))
+    async fn acquire(&self, id: &str, args: &[String]) -> Result<Held, AcquireError> {
+        let mut options = AcquireOptions::lease(millis(&args[1]))
             .wait(millis(&args[0]))
             .min_work(millis(&args[2]));
+        if args[3] == "true" {
+            options = options.dismissible();
+        }
         let queued = |position: QueuePosition| println!("{id}\tqueued\t{}", position.ahead);
-        let client = &self.client;
-        let held = match &args[3..] {
-            [key] => Held::Key(client.acquire_with_position(key, options, queued).await?),
-            keys => Held::Set(
-                client
-                    .acquire_set_with_position(keys, options, queued)
-                    .await?,
-            ),
-        };
-        let (token, left) = with_ticket!(&held, it => (it.token(), it.time_left()));
-        self.keep(id, held);
-        Ok(format!("acquired\t{token}\t{}", left.as_millis()))
+        if let [mode, key] = &args[4..] {
+            let options = permits(mode).map_or(options.shared(), |count| options.permits(count));
+            return self
+                .client
+                .acquire_with_position(key, options, queued)
+                .await
+                .map(Held::Key);
+        }
+        let mut keys = Vec::new();
+        for [mode, key] in args[4..].as_chunks().0 {
+            let limited = |count| MaxHolders::permits(count).ok_or(InvalidArgument::Permits(count));
+            keys.push((key, permits(mode).map_or(Ok(MaxHolders::SHARED), limited)?));
+        }
+        self.client
+            .acquire_mixed_with_position(&keys, options, queued)
+            .await
+            .map(Held::Set)
     }
 
     fn keep(&self, id: &str, held: Held) {
@@ -123,14 +230,51 @@ fn millis(field: &str) -> Duration {
     Duration::from_millis(field.parse().expect("a number"))
 }
 
-fn kind(error: &AcquireError) -> &'static str {
-    match error {
-        AcquireError::NotAcquired(NotAcquired::Busy) => "busy",
-        AcquireError::NotAcquired(NotAcquired::TimedOut) => "timed_out",
-        AcquireError::NotAcquired(NotAcquired::LeaseTooShort { .. }) => "lease_too_short",
-        AcquireError::NotAcquired(NotAcquired::Closed) => "closed",
-        AcquireError::NotAcquired(_) => "unavailable",
-        AcquireError::Indeterminate(_) => "indeterminate",
-        AcquireError::InvalidArgument(_) => "invalid_argument",
+fn permits(mode: &str) -> Option<u32> {
+    match mode {
+        "shared" => None,
+        "exclusive" => Some(1),
+        count => Some(count.parse().expect("a number")),
+    }
+}
+
+fn acquired(held: &Held) -> String {
+    let (token, left, domain) = with_ticket!(held, it => (it.token(), it.time_left(), it.domain()));
+    format!("acquired\t{token}\t{}\t{domain}", left.as_millis())
+}
+
+fn released(result: Released) -> String {
+    match result {
+        Released::Released => "released".into(),
+        _ => "not_current".into(),
+    }
+}
+
+impl From<AcquireError> for Failure {
+    fn from(error: AcquireError) -> Self {
+        let message = match &error {
+            AcquireError::NotAcquired(NotAcquired::Dismissed { key, reason }) => {
+                format!("{key}\t{reason}")
+            }
+            _ => error.to_string(),
+        };
+        Self(error.outcome(), message)
+    }
+}
+
+impl From<ReleaseError> for Failure {
+    fn from(error: ReleaseError) -> Self {
+        let kind = match error {
+            ReleaseError::Unconfirmed(_) => "unconfirmed",
+            ReleaseError::Rejected(ErrorCode::PermissionDenied) => "permission_denied",
+            _ => "invalid_argument",
+        };
+        Self(kind, error.to_string())
+    }
+}
+
+impl From<LockLost> for Failure {
+    fn from(error: LockLost) -> Self {
+        Self("lock_lost", error.to_string())
     }
 }

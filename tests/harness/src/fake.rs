@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use ticketing_protocol::extension::{
-    ClientId, ExtReply, ExtRequest, ParsedExt, Sequence, Target, VERSION, parse_ext_request,
+    ClientId, Dismissal, ExtReply, ExtRequest, ParsedExt, Sequence, Sharing, Target, Topology,
+    VERSION, parse_ext_request,
 };
 use ticketing_protocol::handshake::{
     ACCEPTED, AUTH_LEN, Mode, REFUSED, ServerHello, single_fingerprint, verify_client_auth,
@@ -37,6 +38,8 @@ pub struct Received {
     pub lease_s: u8,
     pub token: u64,
     pub keys: Vec<String>,
+    pub sharing: Sharing,
+    pub dismissal: Option<Dismissal>,
 }
 
 /// A script's reaction to a request.
@@ -105,6 +108,10 @@ struct State {
     received: Vec<Received>,
     hellos: Vec<(ClientId, String)>,
     cancels: Vec<(u64, String)>,
+    /// The frame that precedes each reply to Hello.
+    topology: Vec<u8>,
+    /// Connections with a lower index ignore their input.
+    muted_below: usize,
 }
 
 impl State {
@@ -237,6 +244,25 @@ impl FakeServer {
         self.enqueue(connection, Some(bytes));
     }
 
+    /// Sends `bytes` on every open connection.
+    pub fn broadcast(&self, bytes: &[u8]) {
+        (0..self.accepted().len()).for_each(|connection| self.send(connection, bytes.to_vec()));
+    }
+
+    /// Sends `topology` on current and future connections.
+    pub fn set_topology(&self, topology: &Topology) {
+        let mut bytes = Vec::new();
+        topology.encode(&mut bytes);
+        self.state.lock().expect("lock mutex").topology = bytes.clone();
+        self.broadcast(&bytes);
+    }
+
+    /// Ignores further input on the current connections, like a NAT that has forgotten them.
+    pub fn mute(&self) {
+        let mut state = self.state.lock().expect("lock mutex");
+        state.muted_below = state.accepted.len();
+    }
+
     pub fn send_reply(&self, connection: usize, reply: Reply) {
         self.send(connection, encoded(&[reply]));
     }
@@ -304,6 +330,9 @@ async fn serve(
                 _ => return,
             },
         }
+        if index < state.lock().expect("lock mutex").muted_below {
+            buffer.clear();
+        }
         while let ParsedExt::Frame { request, consumed } = parse_ext_request(&buffer) {
             let request = request.expect("the client should send valid requests");
             state.lock().expect("lock mutex").record_control(&request);
@@ -317,7 +346,12 @@ async fn serve(
                     script(&received)
                 }
                 Err(reply) => {
-                    let mut bytes = Vec::new();
+                    let mut bytes = match reply {
+                        ExtReply::Hello { .. } => {
+                            state.lock().expect("lock mutex").topology.clone()
+                        }
+                        _ => Vec::new(),
+                    };
                     reply.encode(&mut bytes);
                     Action::Bytes(bytes)
                 }
@@ -378,12 +412,15 @@ fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, E
         ExtRequest::V3(it @ Request::ReleaseSet { token, keys, .. }) => {
             (it.kind(), 0, 0, token, Target::Set(keys))
         }
-        ExtRequest::Dismiss { .. } => panic!("the fake server has no waiters to dismiss"),
+        ExtRequest::Dismiss { token, target, .. } => match target {
+            Target::Key(_) => (RequestKind::Release, 0, 0, token, target),
+            Target::Set(_) => (RequestKind::ReleaseSet, 0, 0, token, target),
+        },
         ExtRequest::V3(other) => panic!("expected an extended acquire, got {other:?}"),
     };
-    let (acquire_id, attempt, sequence) = match request {
-        ExtRequest::Acquire(it) => (it.acquire_id, it.attempt, it.sequence),
-        _ => (0, 0, None),
+    let (acquire_id, attempt, sequence, sharing) = match request {
+        ExtRequest::Acquire(it) => (it.acquire_id, it.attempt, it.sequence, it.sharing),
+        _ => (0, 0, None, Sharing::default()),
     };
     Ok(Received {
         connection,
@@ -396,6 +433,11 @@ fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, E
         wait_ms,
         lease_s,
         token,
+        sharing,
+        dismissal: match request {
+            ExtRequest::Dismiss { dismissal, .. } => Some(dismissal),
+            _ => None,
+        },
         keys: match target {
             Target::Key(key) => vec![text(key)],
             Target::Set(keys) => keys.iter().map(text).collect(),

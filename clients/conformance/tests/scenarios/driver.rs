@@ -8,10 +8,11 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tempfile::{NamedTempFile, TempDir};
 use ticketing_harness::process::{clean_command, temp_dir};
-use ticketing_harness::{Process, Signal, TIMEOUT};
+use ticketing_harness::{Process, Signal, TIMEOUT, millis, wait_until};
 
 /// The default wait. The default lease is longer, so a leaked grant fails the scenario.
 pub const WAIT_MS: u64 = 30_000;
@@ -53,10 +54,8 @@ pub fn command(dir: &Path) -> Command {
 }
 
 pub fn command_of(driver: &str, dir: &Path) -> Command {
-    let mut command = match driver {
-        "rust" => clean_command(env!("CARGO_BIN_EXE_rust-driver")),
-        _ => clean_command(Path::new("drivers").join(driver)),
-    };
+    let mut command = clean_command(Path::new("drivers").join(driver));
+    command.env("RUST_DRIVER", env!("CARGO_BIN_EXE_rust-driver"));
     command.arg(dir.join("client.toml"));
     command
 }
@@ -67,12 +66,21 @@ pub struct Driver {
     stderr: NamedTempFile,
     routes: Arc<Routes>,
     next_id: AtomicU64,
+    hook_events: Mutex<Receiver<String>>,
 }
 
 impl Driver {
     /// Starts a client of a single node.
     pub fn single(address: impl Display, resume: bool) -> Self {
         Config::single(address, &format!("resume = {resume}")).start()
+    }
+
+    pub fn with_hook(address: impl Display, behavior: &str) -> Self {
+        Self::start(
+            Config::single(address, "")
+                .command()
+                .env("DRIVER_HOOK", behavior),
+        )
     }
 
     pub fn start(command: &mut Command) -> Self {
@@ -87,7 +95,9 @@ impl Driver {
         command.stderr(stderr.reopen().expect("open file"));
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let stdout = process.0.stdout.take().expect("piped stdout");
+        let (hook, hook_events) = channel();
         let driver = Self {
+            hook_events: hook_events.into(),
             process: Mutex::new(process),
             stderr,
             routes: Arc::default(),
@@ -95,10 +105,11 @@ impl Driver {
         };
         let startup = driver.register("start");
         let routes = Arc::clone(&driver.routes);
-        std::thread::spawn(move || route_events(stdout, &routes));
+        std::thread::spawn(move || route_events(stdout, &routes, &hook));
         (driver, startup)
     }
 
+    /// Each key is `KEY`, or `KEY=MODE` if it is not exclusive.
     pub fn acquire(&self, keys: &[&str]) -> Call {
         self.acquire_with(keys, WAIT_MS, LEASE_MS, 0)
     }
@@ -110,10 +121,38 @@ impl Driver {
         lease_ms: u64,
         min_work_ms: u64,
     ) -> Call {
-        let keys = keys.join("\t");
-        self.send(&format!(
-            "acquire\t{wait_ms}\t{lease_ms}\t{min_work_ms}\t{keys}"
-        ))
+        self.send_keys(
+            &format!("acquire\t{wait_ms}\t{lease_ms}\t{min_work_ms}\tfalse"),
+            keys,
+        )
+    }
+
+    pub fn dismissible(&self, keys: &[&str]) -> Call {
+        self.send_keys(&format!("acquire\t{WAIT_MS}\t{LEASE_MS}\t0\ttrue"), keys)
+    }
+
+    pub fn scope(&self, keys: &[&str], lease_ms: u64) -> Call {
+        self.send_keys(&format!("scope\t{WAIT_MS}\t{lease_ms}\t0\tfalse"), keys)
+    }
+
+    pub fn finish(&self, scope: &Call, result: &str) {
+        self.send(&format!("finish\t{}\t{result}", scope.id));
+    }
+
+    #[track_caller]
+    pub fn assert_busy(&self, keys: &[&str]) {
+        self.acquire_with(keys, 0, LEASE_MS, 0).fails("busy", &[]);
+    }
+
+    /// Repeats a short acquire until it is unavailable for a reason that has all of `words`.
+    #[track_caller]
+    pub fn wait_unavailable(&self, words: &[&str]) {
+        wait_until(&format!("the error names {words:?}"), || {
+            let error = self.acquire_with(&["k"], 1, LEASE_MS, 0).expect("error");
+            println!("{error}");
+            assert!(!error.starts_with("invalid_argument"));
+            error.starts_with("unavailable") && words.iter().all(|word| error.contains(word))
+        });
     }
 
     /// Acquires and releases `key`.
@@ -131,6 +170,40 @@ impl Driver {
         self.send(&format!("release\t{}", ticket.id))
     }
 
+    pub fn dismiss(&self, ticket: &Ticket, reason: &str, keys: &[&str]) -> Call {
+        self.send(&format!(
+            "dismiss\t{}\t{reason}\t{}",
+            ticket.id,
+            keys.join("\t")
+        ))
+    }
+
+    pub fn detach(&self, ticket: &Ticket) {
+        self.send(&format!("detach\t{}", ticket.id))
+            .expect("detached");
+    }
+
+    pub fn release_token(&self, token: u64, keys: &[&str]) -> Call {
+        self.send(&format!("release_token\t{token}\t{}", keys.join("\t")))
+    }
+
+    /// Skips the hook's events until one matches.
+    #[track_caller]
+    pub fn hook_event(&self, matches: impl Fn(&str) -> bool) -> String {
+        let events = self.hook_events.lock().expect("lock mutex");
+        let mut events = std::iter::from_fn(|| events.recv_timeout(TIMEOUT).ok());
+        events.find(|event| matches(event)).expect("a hook event")
+    }
+
+    /// Checks the hook's next event about a call, and returns its duration.
+    #[track_caller]
+    pub fn call_event(&self, name: &str, outcome: &str, keys: &str) -> Duration {
+        let event = self.hook_event(|event| event.contains("_ended\t"));
+        let fields = Vec::from_iter(event.splitn(4, '\t'));
+        assert_eq!([fields[0], fields[1], fields[3]], [name, outcome, keys]);
+        millis(fields[2].parse().expect("whole milliseconds"))
+    }
+
     pub fn ending(&self, ticket: &Ticket, margin_ms: u64) -> Call {
         self.send(&format!("ending\t{}\t{margin_ms}", ticket.id))
     }
@@ -143,7 +216,7 @@ impl Driver {
         self.process.lock().expect("lock mutex").signal(signal);
     }
 
-    fn send(&self, command: &str) -> Call {
+    pub fn send(&self, command: &str) -> Call {
         let call = self.register(command);
         let mut process = self.process.lock().expect("lock mutex");
         let stdin = process.0.stdin.as_mut().expect("piped stdin");
@@ -152,6 +225,14 @@ impl Driver {
             .write_all(line.as_bytes())
             .expect("write to the driver");
         call
+    }
+
+    fn send_keys(&self, command: &str, keys: &[&str]) -> Call {
+        let mut fields = vec![command];
+        for (key, mode) in keys.iter().map(|key| split_mode(key)) {
+            fields.extend([mode, key]);
+        }
+        self.send(&fields.join("\t"))
     }
 
     fn register(&self, command: &str) -> Call {
@@ -175,12 +256,18 @@ impl Drop for Driver {
     }
 }
 
-fn route_events(stdout: ChildStdout, routes: &Routes) {
+/// Splits `KEY=MODE`.
+pub fn split_mode(key: &str) -> (&str, &str) {
+    key.split_once('=').unwrap_or((key, "exclusive"))
+}
+
+fn route_events(stdout: ChildStdout, routes: &Routes, hook: &Sender<String>) {
     for line in BufReader::new(stdout).lines().map_while(Result::ok) {
         let (id, event) = line.split_once('\t').unwrap_or_default();
         let routes = routes.lock().expect("lock mutex");
         match id.parse().ok().and_then(|id| routes.get(&id)) {
             Some(route) => drop(route.send(event.to_owned())),
+            None if id == "hook" => drop(hook.send(event.to_owned())),
             None => eprintln!("unexpected output from the driver: {line}"),
         }
     }
@@ -198,10 +285,23 @@ pub struct Call {
 pub struct Ticket {
     id: u64,
     pub token: u64,
+    pub domain: String,
     pub time_left_ms: u64,
 }
 
 impl Call {
+    /// Waits until the acquire is in the queue.
+    #[track_caller]
+    pub fn waiting(self) -> Self {
+        self.queued();
+        self
+    }
+
+    #[track_caller]
+    pub fn assert_pending(&self) {
+        assert_eq!(self.events.try_recv().ok(), None, "{}", self.command);
+    }
+
     /// Returns the number of waiters ahead.
     #[track_caller]
     pub fn queued(&self) -> usize {
@@ -275,9 +375,12 @@ impl Call {
     #[track_caller]
     fn parse_ticket(&self, event: &str) -> Ticket {
         let fields = self.fields(event, "acquired");
-        let (token, time_left_ms) = fields.split_once('\t').expect("two fields");
+        let [token, time_left_ms, domain] = Vec::from_iter(fields.split('\t'))[..] else {
+            panic!("expected three fields: {event}")
+        };
         Ticket {
             id: self.id,
+            domain: domain.to_owned(),
             token: token.parse().expect("an unsigned token"),
             time_left_ms: time_left_ms.parse().expect("whole milliseconds"),
         }

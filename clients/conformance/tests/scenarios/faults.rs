@@ -137,3 +137,30 @@ fn resuming_client_rides_out_random_resets() {
     std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(contend))));
     server.wait_metric("locks_held", 0);
 }
+
+#[test]
+fn silence_of_one_connection_makes_the_client_probe_the_idle_ones() {
+    let (script, client) = Script::cluster(true);
+    client.acquire_with(&["k"], 255_000, LEASE_MS, 0);
+    let slot = script.next().slot;
+    let [active, alive, dead] = [0, 1, 2].map(|it| &script.servers[(slot + it) % 3]);
+    dead.mute();
+    active.mute();
+    wait_until("both dead connections are replaced", || {
+        active.hellos().len() > 1 && dead.hellos().len() > 1
+    });
+    assert_eq!(alive.hellos().len(), 1);
+}
+
+#[test]
+fn hook_reports_connection_changes() {
+    let mut server = start_server();
+    let (client, address) = (Driver::with_hook(server.address, "print"), server.address);
+    let is_up = |event: &str| event == format!("connected\t{address}");
+    client.hook_event(is_up);
+    server.kill();
+    let event = client.hook_event(|it| it.starts_with(&format!("disconnected\t{address}\t")));
+    assert!(!event.ends_with('\t'), "the cause is missing");
+    server.restart();
+    client.hook_event(is_up);
+}

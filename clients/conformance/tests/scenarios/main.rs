@@ -1,10 +1,12 @@
 //! The scenarios that every client library must pass. `DRIVER` selects the library, by default
 //! `rust`. See `README.md`.
 
+mod api;
 mod config;
+mod discovery;
 mod driver;
+mod fake;
 mod faults;
-mod locking;
 mod mixed;
 mod replies;
 mod resume;

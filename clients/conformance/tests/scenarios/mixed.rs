@@ -12,11 +12,20 @@ use ticketing_harness::process::{stdout_of, temp_dir};
 use ticketing_harness::{Cluster, Result, Signal, millis, secs};
 
 use crate::block_on;
-use crate::driver::{Driver, LEASE_MS, command_of};
+use crate::driver::{Driver, LEASE_MS, command_of, split_mode};
 
 const FAULTS: usize = 20;
 const WORKERS_PER_DRIVER: usize = 2;
-const TARGETS: [&[&str]; 4] = [&["a"], &["b"], &["c"], &["a", "b"]];
+const TARGETS: [&[&str]; 8] = [
+    &["a"],
+    &["a=shared"],
+    &["a=shared", "b"],
+    &["a=shared", "c=2"],
+    &["a", "b"],
+    &["b=shared"],
+    &["c=2"],
+    &["c=3"],
+];
 const HOLD: Duration = millis(3);
 const PUBLISHED: &str = "ticketing-0.4";
 /// The published client cannot cancel, so each grant that it loses blocks a key for this long.
@@ -27,6 +36,7 @@ const PUBLISHED_LEASE: Duration = secs(2);
 struct Hold<'a> {
     client: &'a str,
     key: &'a str,
+    mode: &'a str,
     token: u64,
     lease: Duration,
     acquire: [Duration; 2],
@@ -80,8 +90,8 @@ fn history_is_linearizable_across_leader_faults() -> Result {
         println!("{name}: {holds} locks held");
     }
     assert_eq!(verdict(&history)?, "Ok");
-    for broken in broken_copies(&history) {
-        assert_eq!(verdict(&broken)?, "Illegal");
+    for (defect, broken) in broken_copies(&history) {
+        assert_eq!(verdict(&broken)?, "Illegal", "{defect}");
     }
     Ok(())
 }
@@ -104,10 +114,11 @@ impl<'a> Run<'a> {
             sleep(HOLD);
             let (outcome, release) =
                 self.timed(|| driver.release(&ticket).released_or_not_current());
-            for key in keys {
+            for (key, mode) in keys.iter().map(|key| split_mode(key)) {
                 self.record(Hold {
                     client,
                     key,
+                    mode,
                     token: ticket.token,
                     lease: millis(LEASE_MS),
                     acquire,
@@ -121,7 +132,7 @@ impl<'a> Run<'a> {
     /// The published client cannot resume, so its calls may fail.
     fn work_published(&self, broker: &TicketBroker) {
         while !self.is_over.load(Ordering::Relaxed) {
-            let key = TARGETS[fastrand::usize(..TARGETS.len())][0];
+            let (key, _) = split_mode(TARGETS[fastrand::usize(..TARGETS.len())][0]);
             let (result, acquire) =
                 self.timed(|| block_on(broker.acquire(key, secs(1), PUBLISHED_LEASE, HOLD)));
             sleep(HOLD);
@@ -135,6 +146,7 @@ impl<'a> Run<'a> {
             self.record(Hold {
                 client: PUBLISHED,
                 key,
+                mode: "exclusive",
                 token,
                 lease: PUBLISHED_LEASE,
                 acquire,
@@ -201,24 +213,48 @@ fn connect_published(cluster: &Cluster) -> TicketBroker {
     block_on(async { builder.connect() }).expect("valid config")
 }
 
-/// Returns a copy in which two holders overlap, and one in which a token decreases.
-fn broken_copies<'a>(history: &[Hold<'a>]) -> [Vec<Hold<'a>>; 2] {
-    let mut holds = history.to_vec();
-    holds.retain(|hold| hold.key == "a" && hold.client != PUBLISHED);
-    holds.sort_by_key(|hold| hold.token);
-    let (first, second) = (holds.len() / 2, holds.len() / 2 + 1);
-    let (mut overlapping, mut reordered) = (holds.clone(), holds.clone());
-    overlapping[first].release = holds[second].release;
-    reordered[first].token = holds[second].token;
-    reordered[second].token = holds[first].token;
-    [overlapping, reordered]
+/// Returns parts of the history with one defect each.
+fn broken_copies<'a>(history: &[Hold<'a>]) -> [(&'static str, Vec<Hold<'a>>); 5] {
+    let select = |key, mode| {
+        let mut holds = history.to_vec();
+        holds.retain(|it| (it.key, it.mode) == (key, mode) && it.client != PUBLISHED);
+        holds.sort_by_key(|hold| hold.token);
+        holds
+    };
+    let overlapping = |holds: &[Hold<'a>]| {
+        let end = holds.iter().map(|it| it.release[1]).max().expect("a hold");
+        Vec::from_iter(holds.iter().map(|it| Hold {
+            release: [end; 2],
+            ..it.clone()
+        }))
+    };
+    let (mut writers, mut readers) = (select("a", "exclusive"), select("a", "shared"));
+    let two_writers = overlapping(&writers[..2]);
+    let writer_and_reader = overlapping(&[writers[0].clone(), readers[0].clone()]);
+    (writers[0].token, writers[1].token) = (writers[1].token, writers[0].token);
+    // This copy is illegal only if the run really had concurrent shared holders.
+    readers.iter_mut().for_each(|it| it.mode = "exclusive");
+    [
+        ("two exclusive holders", two_writers),
+        ("an exclusive and a shared holder", writer_and_reader),
+        (
+            "three holders of two permits",
+            overlapping(&select("c", "2")[..3]),
+        ),
+        ("a token decreases", writers),
+        ("shared holders taken as exclusive", readers),
+    ]
 }
 
 /// Runs `checker/main.go`, which documents the file format.
 fn verdict(history: &[Hold<'_>]) -> Result<String> {
     let mut text = String::new();
     for hold in history {
-        let _ = write!(text, "{} {} {}", hold.key, hold.token, hold.outcome);
+        let _ = write!(
+            text,
+            "{} {} {} {}",
+            hold.key, hold.mode, hold.token, hold.outcome
+        );
         for time in [&[hold.lease][..], &hold.acquire, &hold.release].concat() {
             let _ = write!(text, " {}", time.as_nanos());
         }

@@ -10,36 +10,6 @@ use crate::driver::{LEASE_MS, WAIT_MS};
 use crate::script::{REDIRECTS, Request, Script};
 
 #[test]
-fn invalid_arguments_are_not_sent() {
-    let (script, client) = Script::single(false);
-    // 65 characters, but 129 bytes.
-    let long = "é".repeat(64) + "k";
-    let seventeen: Vec<_> = "a b c d e f g h i j k l m n o p q".split(' ').collect();
-    let invalid: [&[&str]; 6] = [
-        &[""],
-        &["a b"],
-        &[&long],
-        &["a", "a"],
-        &["a", "b c"],
-        &seventeen,
-    ];
-    for keys in invalid {
-        client.acquire(keys).fails("invalid_argument", &[]);
-    }
-    for (wait, lease, min_work) in [
-        (255_001, 1_000, 0),
-        (0, 0, 0),
-        (0, 250_001, 0),
-        (0, 5_000, 5_001),
-    ] {
-        client
-            .acquire_with(&["k"], wait, lease, min_work)
-            .fails("invalid_argument", &[]);
-    }
-    script.hold(&client, "valid");
-}
-
-#[test]
 fn sends_the_remaining_wait_and_rounds_the_lease_up() {
     let (script, client) = Script::single(false);
     for (wait_ms, lease_ms, lease_s) in [(0, 1_001, 2), (255_000, 250_000, 250)] {
@@ -99,8 +69,10 @@ fn definite_failures_are_neither_retried_nor_canceled() {
         (b'T', &[], "timed_out"),
         (b'E', &[1], "invalid_argument"),
         (b'E', &[2], "invalid_argument"),
+        (b'E', &[8], "permission_denied"),
+        (b'd', b"\0gone", "dismissed"),
     ] {
-        let call = client.acquire(&["k"]);
+        let call = client.dismissible(&["k"]);
         script.next().reply(opcode, fields);
         call.fails(kind, &[]);
         script.hold(&client, "next");
@@ -167,6 +139,55 @@ fn grant_that_ages_while_the_process_is_paused_is_released() {
 }
 
 #[test]
+fn grant_that_arrives_during_a_long_pause_is_read_before_silence_is_judged() {
+    // Reading and timing out race after the pause, so several clients try it at once.
+    let paused = [(); 4].map(|()| {
+        let (script, client) = Script::single(false);
+        let call = client.acquire_with(&["k"], 255_000, LEASE_MS, 0);
+        let request = script.next();
+        client.signal(Signal::STOP);
+        sleep(millis(50));
+        request.grant(7, 0);
+        (script, client, call)
+    });
+    sleep(millis(3_500));
+    for (_script, client, call) in paused {
+        client.signal(Signal::CONT);
+        assert_eq!(call.ticket().token, 7);
+    }
+}
+
+#[test]
+fn unclear_release_is_a_loss_only_if_the_work_outlasted_the_lease() {
+    let (script, client) = Script::single(false);
+    let cases = [
+        (2_000, Some(b'R'), "done"),
+        (2_000, Some(b'N'), "error\tlock_lost"),
+        (LEASE_MS, Some(b'N'), "done"),
+        (2_000, None, "error\tlock_lost"),
+        (LEASE_MS, None, "done"),
+    ];
+    let scopes = cases.map(|(lease_ms, ..)| {
+        let scope = client.scope(&["k"], lease_ms);
+        script.next().grant(7, 0);
+        scope.ticket();
+        scope
+    });
+    sleep(secs(2));
+    for (scope, (_, reply, _)) in scopes.iter().zip(cases) {
+        client.finish(scope, "ok");
+        script.next().reply(b'I', &[]);
+        let retry = script.next();
+        if let Some(opcode) = reply {
+            retry.reply(opcode, &[]);
+        }
+    }
+    for (scope, (.., expected)) in scopes.iter().zip(cases) {
+        scope.expect(expected);
+    }
+}
+
+#[test]
 fn release_is_retried_with_the_same_token() {
     let (script, client) = Script::single(false);
     let ticket = script.hold(&client, "k");
@@ -193,7 +214,7 @@ fn unanswered_calls_time_out_without_closing_the_connection() {
     }
     release.fails("unconfirmed", &[]);
     wait_until("both acquires are canceled", || script.cancels() == 2);
-    assert_eq!(script.servers[0].accepted().len(), 2);
+    assert_eq!(script.servers[0].hellos().len(), 2);
 }
 
 #[test]
@@ -218,7 +239,7 @@ fn close_finishes_releases_and_cancels_before_disconnecting() {
 #[test]
 fn garbage_gives_a_protocol_error_and_a_reconnect() {
     type Garbage = fn(&Request<'_>) -> Vec<u8>;
-    let cases: [(&str, Garbage); 11] = [
+    let cases: [(&str, Garbage); 16] = [
         ("text", |_| b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec()),
         ("unknown opcode", |it| it.frame(b'Z', &[])),
         ("oversized length", |_| b"a\xff\xff".to_vec()),
@@ -232,6 +253,15 @@ fn garbage_gives_a_protocol_error_and_a_reconnect() {
         ("reply to a Cancel", |it| it.frame(b'c', &[])),
         ("redirect to an invalid slot", |it| it.frame(b'M', &[9])),
         ("leader in an invalid slot", |_| frame(b'l', &[9; 9])),
+        ("dismissal of an unknown key", |it| {
+            it.frame(b'd', b"\x01gone")
+        }),
+        ("empty reason", |it| it.frame(b'd', &[0])),
+        ("control character in a reason", |it| {
+            it.frame(b'd', b"\0a\x1b")
+        }),
+        ("truncated address", |_| frame(b't', &[1; 30])),
+        ("six slots", |_| frame(b't', &[0; 38])),
     ];
     let (script, client) = Script::single(false);
     let address = script.servers[0].address.to_string();

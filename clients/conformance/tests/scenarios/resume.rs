@@ -138,3 +138,25 @@ fn without_resume_a_leader_change_cancels_at_the_new_leader() {
     script.wait_cancel(leader, &request);
     script.hold(&client, "next");
 }
+
+#[test]
+fn every_attempt_repeats_its_modes_or_its_dismissal() {
+    let (script, client) = Script::single(true);
+    let call = client.dismissible(&["seat", "event=shared"]);
+    let first = script.next();
+    first.disconnect();
+    let second = script.next();
+    assert!(second.sharing.dismissible && second.sharing == first.sharing);
+    second.grant(7, 0);
+    let release = client.dismiss(&call.ticket(), "sold out", &["seat"]);
+    for opcode in *b"IG" {
+        let request = script.next();
+        let dismissal = request.dismissal.expect("a dismissal");
+        assert_eq!(
+            (dismissal.keys, dismissal.reason.as_str()),
+            (0b10, "sold out")
+        );
+        request.reply(opcode, &[]);
+    }
+    release.expect("released");
+}

@@ -6,14 +6,21 @@ use std::sync::mpsc::{Receiver, channel};
 use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, Received};
 use ticketing_harness::raw::frame;
 use ticketing_harness::{TIMEOUT, wait_until};
-use ticketing_protocol::RequestKind;
-use ticketing_protocol::extension::{ExtReply, Sequence};
+use ticketing_protocol::extension::{ExtReply, Sequence, Topology};
+use ticketing_protocol::{Reply, RequestKind};
 
 use crate::block_on;
 use crate::driver::{Config, Driver, Ticket};
 
 /// The replies after which a request is sent again: Moved without a leader, and errors 3 and 4.
 pub const REDIRECTS: [(u8, &[u8]); 3] = [(b'M', &[255]), (b'E', &[3]), (b'E', &[4])];
+
+pub fn cluster_config(seeds: &[impl std::fmt::Debug], resume: bool) -> Config {
+    let identity = hex::encode(FINGERPRINT);
+    Config::new(&format!(
+        "connect = {seeds:?}\nidentity = {identity:?}\nresume = {resume}\n"
+    ))
+}
 
 pub struct Script {
     pub servers: Vec<FakeServer>,
@@ -37,6 +44,23 @@ impl Script {
         (script, client)
     }
 
+    /// Starts one node, which redirects every request to `slot`.
+    pub fn redirecting(own_slot: u8, slot: u8) -> Self {
+        let moved = move |it: &Received| {
+            Action::reply(Reply::Moved {
+                request_id: it.id,
+                slot,
+            })
+        };
+        Self {
+            servers: vec![block_on(FakeServer::start(
+                Handshake::slot(own_slot),
+                moved,
+            ))],
+            requests: channel().1,
+        }
+    }
+
     pub fn start(handshakes: impl IntoIterator<Item = Handshake>) -> Self {
         let (sender, requests) = channel();
         let servers = handshakes.into_iter().enumerate().map(|(slot, handshake)| {
@@ -58,10 +82,7 @@ impl Script {
             .iter()
             .map(|it| it.address.to_string())
             .collect();
-        let identity = hex::encode(FINGERPRINT);
-        Config::new(&format!(
-            "connect = {addresses:?}\nidentity = {identity:?}\nresume = {resume}\n"
-        ))
+        cluster_config(&addresses, resume)
     }
 
     pub fn wait_hellos(&self, per_server: usize) {
@@ -105,9 +126,28 @@ impl Script {
 
     /// Makes a node announce itself as the leader of `term`.
     pub fn elect(&self, slot: usize, term: u64) {
-        let body = [&term.to_be_bytes()[..], &[slot as u8]].concat();
-        let server = &self.servers[slot];
-        server.send(server.accepted().len() - 1, frame(b'l', &body));
+        self.announce(slot, slot, term);
+    }
+
+    pub fn announce(&self, server: usize, leader_slot: usize, term: u64) {
+        let body = [&term.to_be_bytes()[..], &[leader_slot as u8]].concat();
+        self.servers[server].broadcast(&frame(b'l', &body));
+    }
+
+    /// Makes a server send a topology in which its own address is that of `slot`.
+    pub fn advertise<const N: usize>(
+        &self,
+        server: usize,
+        slot: usize,
+        config_index: u64,
+        addresses: [&str; N],
+    ) {
+        self.servers[server].set_topology(&Topology {
+            cluster_id: [0x0c; 16],
+            config_index,
+            own_address: addresses.get(slot).copied().unwrap_or_default().into(),
+            addresses: addresses.map(String::from).into(),
+        });
     }
 
     pub fn cancels(&self) -> usize {
@@ -126,6 +166,7 @@ impl Script {
 /// A request that awaits its reply.
 pub struct Request<'a> {
     server: &'a FakeServer,
+    /// The server's position in the script, which is usually its slot.
     pub slot: usize,
     received: Received,
 }

@@ -3,19 +3,16 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use ticketing_harness::{RawClient, millis, secs};
+use ticketing_harness::{millis, secs, wait_until};
 
-use crate::driver::{Driver, LEASE_MS, WAIT_MS};
-use crate::start_server;
+use super::start;
+use crate::driver::{LEASE_MS, WAIT_MS};
 
 #[test]
 fn held_key_gives_busy_or_a_grant_in_fifo_order() {
-    let server = start_server();
-    let client = Driver::single(server.address, false);
+    let (_server, client) = start();
     let mut held = client.acquire(&["k"]).ticket();
-    client
-        .acquire_with(&["k"], 0, LEASE_MS, 0)
-        .fails("busy", &[]);
+    client.assert_busy(&["k"]);
     let waiters = [0, 1, 2, 3].map(|ahead| {
         let waiter = client.acquire(&["k"]);
         assert_eq!(waiter.queued(), ahead);
@@ -31,15 +28,12 @@ fn held_key_gives_busy_or_a_grant_in_fifo_order() {
 
 #[test]
 fn key_set_is_sorted_bytewise_and_held_atomically() {
-    let server = start_server();
-    let client = Driver::single(server.address, false);
+    let (_server, client) = start();
     // The last two keys sort in the opposite order in UTF-16.
     let keys = ["b", "a", "B", "\u{1f3ab}", "\u{ff21}"];
     let set = client.acquire(&keys).ticket();
     for key in keys {
-        client
-            .acquire_with(&[key], 0, LEASE_MS, 0)
-            .fails("busy", &[]);
+        client.assert_busy(&[key]);
     }
     client.release(&set).expect("released");
     keys.iter().for_each(|key| client.assert_usable(key));
@@ -53,8 +47,7 @@ fn key_set_is_sorted_bytewise_and_held_atomically() {
 
 #[test]
 fn wait_may_exceed_the_lease_and_the_silence_timeout() {
-    let server = start_server();
-    let client = Driver::single(server.address, false);
+    let (_server, client) = start();
     let held = client.acquire(&["k"]).ticket();
     let waiter = client.acquire_with(&["k"], WAIT_MS, 3_000, 0);
     waiter.queued();
@@ -65,8 +58,7 @@ fn wait_may_exceed_the_lease_and_the_silence_timeout() {
 
 #[test]
 fn signals_the_end_of_the_lease() {
-    let server = start_server();
-    let client = Driver::single(server.address, false);
+    let (_server, client) = start();
     let started = Instant::now();
     let ticket = client.acquire(&["k"]).ticket();
     let margin_ms = LEASE_MS - 500;
@@ -80,33 +72,62 @@ fn signals_the_end_of_the_lease() {
 
 #[test]
 fn release_of_a_lost_lock_is_not_current() {
-    let server = start_server();
-    let client = Driver::single(server.address, false);
+    let (_server, client) = start();
     let lost = client.acquire(&["k"]).ticket();
-    RawClient::connect(server.address).release_held("k", lost.token);
+    client.release_token(lost.token, &["k"]).expect("released");
     let current = client.acquire(&["k"]).ticket();
     client.release(&lost).expect("not_current");
     client.release(&current).expect("released");
 }
 
 #[test]
-fn cancel_removes_the_waiter() {
-    let server = start_server();
-    let client = Driver::single(server.address, true);
-    client.acquire(&["k"]).ticket();
+fn detached_lock_stays_held_until_it_is_released_by_token() {
+    let (_server, client) = start();
     for keys in [&["k"][..], &["z", "k"]] {
-        let waiter = client.acquire_with(keys, 255_000, LEASE_MS, 0);
-        server.wait_metric("waiting", 1);
+        let ticket = client.acquire(keys).ticket();
+        client.detach(&ticket);
+        client
+            .release_token(ticket.token + 1, keys)
+            .expect("not_current");
+        client
+            .release_token(ticket.token, &["k", "other"])
+            .fails("invalid_argument", &[]);
+        client.assert_busy(&["k"]);
+        client.release_token(ticket.token, keys).expect("released");
+        client
+            .release_token(ticket.token, keys)
+            .expect("not_current");
+    }
+}
+
+#[test]
+fn waiter_times_out_and_drops_its_reservations() {
+    let (_server, client) = start();
+    client.acquire(&["k"]).ticket();
+    wait_until("TimedOut arrives in time", || {
+        let call = client.acquire_with(&["a", "k"], 100, LEASE_MS, 0);
+        call.expect("error").starts_with("timed_out")
+    });
+    client.assert_usable("a");
+}
+
+#[test]
+fn cancel_removes_the_waiter_and_its_reservations() {
+    let (_server, client) = start();
+    client.acquire(&["k=shared"]).ticket();
+    for keys in [&["k"][..], &["z", "k"], &["a", "k"]] {
+        let waiter = client.acquire_with(keys, 255_000, LEASE_MS, 0).waiting();
+        client.assert_busy(&[if keys[0] == "a" { "a" } else { "k=shared" }]);
         client.cancel(&waiter);
         waiter.fails("canceled", &[]);
-        server.wait_metric("waiting", 0);
+        client.assert_usable("k=shared");
+        client.assert_usable("a");
     }
 }
 
 #[test]
 fn cancel_racing_a_grant_leaks_no_lock() {
-    let server = start_server();
-    let client = Driver::single(server.address, true);
+    let (_server, client) = start();
     for round in 0..200 {
         let call = client.acquire(&["k"]);
         sleep(Duration::from_micros(round % 40 * 25));
@@ -120,15 +141,50 @@ fn cancel_racing_a_grant_leaks_no_lock() {
 
 #[test]
 fn close_fails_pending_and_later_acquires() {
-    let server = start_server();
-    RawClient::connect(server.address).hold("k", 200);
-    let client = Driver::single(server.address, true);
+    let (_server, client) = start();
+    client.acquire(&["k"]).ticket();
     let waiter = client.acquire_with(&["k"], 255_000, LEASE_MS, 0);
-    server.wait_metric("waiting", 1);
     waiter.queued();
     client.close().expect("closed");
     waiter.fails("indeterminate", &[]);
-    server.wait_metric("waiting", 0);
     client.acquire(&["other"]).fails("closed", &[]);
     client.close().expect("closed");
+}
+
+#[test]
+fn invalid_arguments_are_rejected() {
+    let (_server, client) = start();
+    // 65 characters, but 129 bytes.
+    let long = "é".repeat(64) + "k";
+    let seventeen: Vec<_> = "a b c d e f g h i j k l m n o p q".split(' ').collect();
+    let invalid: [&[&str]; 9] = [
+        &[""],
+        &["a b"],
+        &[&long],
+        &["a", "a"],
+        &["a", "b c"],
+        &seventeen,
+        &["a=0"],
+        &["a=65536"],
+        &["a", "a=shared"],
+    ];
+    for keys in invalid {
+        client.acquire(keys).fails("invalid_argument", &[]);
+    }
+    for (wait, lease, min_work) in [
+        (255_001, 1_000, 0),
+        (0, 0, 0),
+        (0, 250_001, 0),
+        (0, 5_000, 5_001),
+    ] {
+        client
+            .acquire_with(&["k"], wait, lease, min_work)
+            .fails("invalid_argument", &[]);
+    }
+    for (token, key) in [(0, "k"), (7, ""), (7, &long)] {
+        client
+            .release_token(token, &[key])
+            .fails("invalid_argument", &[]);
+    }
+    client.assert_usable("valid");
 }
