@@ -20,13 +20,16 @@ docs:
 test:
 	$(MVN) test -DargLine='$(QUICK)'
 
+# Each example in the README starts with a comment that names its file.
 package:
 	rm -rf $(PROJECT)
-	mkdir -p $(PROJECT)/src/main/java
-	cd $(PROJECT) && ../../../conformance/install-readme.sh ../../README.md java src/main/java/BuyASeat.java
-	sed -n '/<dependency>/,/<.dependency>/p' README.md | sed '/<dependencies>/r /dev/stdin' src/test/empty-pom.xml >$(PROJECT)/pom.xml
-	cd $(PROJECT) && $(MVN) --quiet compile
-	cd $(PROJECT) && java -cp 'target/classes:../*' BuyASeat
+	mkdir -p $(PROJECT)/src/test/java
+	cd $(PROJECT) && ../../../conformance/install-readme.sh ../../README.md java examples
+	cd $(PROJECT) && awk '/^\/\/ .*\.java$$/ { file = "src/test/java/" $$2 } { print >file }' examples
+	cp src/test/readme/*.java $(PROJECT)/src/test/java
+	sed -n '/<dependency>/,/<.dependency>/p' README.md | sed '/<dependencies>/r /dev/stdin' src/test/readme/pom.xml >$(PROJECT)/pom.xml
+	cd $(PROJECT) && $(MVN) --quiet test -DforkCount=0 -Dtest=ShopTest,LockMetricsTest
+	cd $(PROJECT) && java -cp 'target/test-classes:../*' BuyASeat
 
 driver:
 	$(MVN) --quiet test-compile

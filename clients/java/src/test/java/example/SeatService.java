@@ -1,9 +1,11 @@
 package example;
 
 import io.ticketing.client.AcquireOptions;
+import io.ticketing.client.LockLostException;
 import io.ticketing.client.Ticket;
 import io.ticketing.client.TicketingClient;
 import java.time.Duration;
+import java.util.List;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
@@ -14,6 +16,15 @@ import org.springframework.util.Assert;
 /** Sells seats in Spring transactions. The table is the one in {@code docs/guide/fencing.md}. */
 @Service
 public class SeatService {
+  /** A seat is sold, or a newer lock holder has written to it. */
+  public static class SeatTakenException extends RuntimeException {
+    private static final long serialVersionUID = 1;
+
+    SeatTakenException(String seat) {
+      super("seat " + seat + " is taken");
+    }
+  }
+
   private static final AcquireOptions OPTIONS =
       AcquireOptions.ofLease(Duration.ofSeconds(30)).withWait(Duration.ofSeconds(60));
   private static final String SELL =
@@ -30,28 +41,56 @@ public class SeatService {
     this.jdbc = jdbc;
   }
 
-  /** Returns false if the seat is sold, or if a newer lock holder has written to it. */
+  /**
+   * Sells up to 16 seats, all or none. Call it once per transaction.
+   *
+   * @throws LockLostException if the lock was lost; the sale may have committed, so look it up
+   */
   @Transactional(rollbackFor = InterruptedException.class)
-  public boolean sell(String seat, String buyer) throws InterruptedException {
-    Ticket ticket = lockForTransaction("seat/" + seat);
-    return jdbc.update(SELL, buyer, ticket.token(), seat, ticket.domain(), ticket.token()) == 1;
+  public void sell(List<String> seats, String buyer) throws InterruptedException {
+    Ticket ticket = lockForTransaction(seats.stream().map(seat -> "seat/" + seat).toList());
+    for (String seat : seats) {
+      if (jdbc.update(SELL, buyer, ticket.token(), seat, ticket.domain(), ticket.token()) != 1) {
+        throw new SeatTakenException(seat);
+      }
+    }
   }
 
   /**
    * Holds the lock until the transaction has committed or rolled back. Spring commits after the
    * method returns, so try-with-resources would let the next holder read the old row.
    */
-  private Ticket lockForTransaction(String key) throws InterruptedException {
+  private Ticket lockForTransaction(List<String> keys) throws InterruptedException {
     Assert.state(
         TransactionSynchronizationManager.isSynchronizationActive(), "no transaction is active");
-    Ticket ticket = locks.acquire(key, OPTIONS);
-    TransactionSynchronizationManager.registerSynchronization(
-        new TransactionSynchronization() {
-          @Override
-          public void afterCompletion(int status) {
-            ticket.close();
-          }
-        });
+    // One key set cannot deadlock with another, but two acquires in a row can.
+    Assert.state(
+        TransactionSynchronizationManager.getSynchronizations().stream()
+            .noneMatch(Unlock.class::isInstance),
+        "this transaction already holds locks; take all of its keys in one call");
+    Ticket ticket = locks.acquire(keys, OPTIONS);
+    TransactionSynchronizationManager.registerSynchronization(new Unlock(ticket));
     return ticket;
+  }
+
+  private record Unlock(Ticket ticket) implements TransactionSynchronization {
+    /** This is the last chance to roll back. */
+    @Override
+    public void beforeCommit(boolean readOnly) {
+      if (ticket.timeLeft().isZero()) {
+        throw new LockLostException(ticket.keys());
+      }
+    }
+
+    /** Spring passes a LockLostException from here to the caller. */
+    @Override
+    public void afterCommit() {
+      ticket.close();
+    }
+
+    @Override
+    public void afterCompletion(int status) {
+      ticket.close();
+    }
   }
 }

@@ -3,6 +3,7 @@ package io.ticketing.client;
 import static io.ticketing.client.InvalidArgumentException.check;
 
 import java.time.Duration;
+import java.util.Objects;
 import java.util.function.IntConsumer;
 
 /**
@@ -14,12 +15,22 @@ public final class AcquireOptions {
   final Duration maxWait;
   final Duration minWork;
   final IntConsumer onQueued;
+  final Mode mode;
+  final boolean isDismissible;
 
-  private AcquireOptions(Duration lease, Duration maxWait, Duration minWork, IntConsumer onQueued) {
+  private AcquireOptions(
+      Duration lease,
+      Duration maxWait,
+      Duration minWork,
+      IntConsumer onQueued,
+      Mode mode,
+      boolean isDismissible) {
     this.lease = lease;
     this.maxWait = maxWait;
     this.minWork = minWork;
     this.onQueued = onQueued;
+    this.mode = mode;
+    this.isDismissible = isDismissible;
   }
 
   /**
@@ -32,13 +43,13 @@ public final class AcquireOptions {
         "lease of %s: must be 1 to 250 s",
         lease);
     var rounded = lease.minusNanos(1).withNanos(0).plusSeconds(1);
-    return new AcquireOptions(rounded, Duration.ZERO, Duration.ZERO, null);
+    return new AcquireOptions(rounded, Duration.ZERO, Duration.ZERO, null, Mode.EXCLUSIVE, false);
   }
 
   /** Waits in the queue for up to {@code wait}, at most 255 s. The default of zero tries once. */
   public AcquireOptions withWait(Duration wait) {
     check(isWithin(wait, Limits.WAIT_MAX), "wait of %s: must be 0 to 255 s", wait);
-    return new AcquireOptions(lease, wait, minWork, onQueued);
+    return new AcquireOptions(lease, wait, minWork, onQueued, mode, isDismissible);
   }
 
   /**
@@ -47,16 +58,27 @@ public final class AcquireOptions {
    */
   public AcquireOptions withMinWork(Duration minWork) {
     check(isWithin(minWork, lease), "minWork of %s: must be from 0 to the lease", minWork);
-    return new AcquireOptions(lease, maxWait, minWork, onQueued);
+    return new AcquireOptions(lease, maxWait, minWork, onQueued, mode, isDismissible);
   }
 
   /**
    * Calls {@code onQueued} with the approximate number of waiters ahead, when the acquire joins the
-   * wait queue or rejoins it after a resume. It runs on the caller's thread, or on the client's
-   * executor for an asynchronous acquire. If it throws, the acquire fails with that exception.
+   * wait queue or rejoins it after a resume. It runs on the caller's thread, or on a worker thread
+   * for an asynchronous acquire. If it throws, the acquire fails with that exception.
    */
-  public AcquireOptions withQueueListener(IntConsumer onQueued) {
-    return new AcquireOptions(lease, maxWait, minWork, onQueued);
+  public AcquireOptions withOnQueued(IntConsumer onQueued) {
+    return new AcquireOptions(lease, maxWait, minWork, onQueued, mode, isDismissible);
+  }
+
+  /** Sets the mode of all keys, by default exclusive. Keys given as a map have their own modes. */
+  public AcquireOptions withMode(Mode mode) {
+    return new AcquireOptions(
+        lease, maxWait, minWork, onQueued, Objects.requireNonNull(mode), isDismissible);
+  }
+
+  /** Sets whether a holder may end the wait with {@link DismissedException}; by default not. */
+  public AcquireOptions withDismissible(boolean isDismissible) {
+    return new AcquireOptions(lease, maxWait, minWork, onQueued, mode, isDismissible);
   }
 
   private static boolean isWithin(Duration value, Duration max) {

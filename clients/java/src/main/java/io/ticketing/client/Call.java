@@ -1,10 +1,11 @@
 package io.ticketing.client;
 
 import static io.ticketing.client.Limits.NEVER;
+import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.nio.ByteBuffer;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.Executor;
+import java.util.function.IntConsumer;
 
 /**
  * An operation that is sent, possibly several times, until it gets a definite reply. Times are
@@ -19,9 +20,11 @@ abstract sealed class Call {
     ENDED
   }
 
+  record Grant(long token, String domain, long validUntil) {}
+
   final Keys keys;
 
-  /** Completed on one of the client's threads, so it must never be exposed to callers. */
+  /** Completed under the backend's lock, so dependents must not block or run the caller's code. */
   final CompletableFuture<Void> ended = new CompletableFuture<>();
 
   TicketingException error;
@@ -77,22 +80,18 @@ abstract sealed class Call {
   static final class Acquire extends Call {
     final AcquireOptions options;
 
-    /** Runs the caller's code. */
-    final Executor executor;
+    /** Called under the backend's lock. */
+    final IntConsumer onQueued;
 
-    final CompletableFuture<Ticket> result = new CompletableFuture<>();
     final byte[] sequence = new byte[16];
     private final long waitUntil;
     boolean hasSequence;
-    long validUntil;
+    Grant grant;
 
-    /** The release of the accepted grant. It is shared, so the grant is released only once. */
-    Release release;
-
-    Acquire(Keys keys, AcquireOptions options, Executor executor, long now) {
+    Acquire(Keys keys, AcquireOptions options, IntConsumer onQueued, long now) {
       super(keys);
       this.options = options;
-      this.executor = executor;
+      this.onQueued = onQueued;
       waitUntil = now + options.maxWait.toNanos();
       if (options.maxWait.isZero()) {
         sendBy = now + Limits.TRY_SEND_WINDOW_NS;
@@ -105,6 +104,9 @@ abstract sealed class Call {
 
     @Override
     char opcode() {
+      if (hasModes()) {
+        return 'm';
+      }
       return keys.isSet() ? 's' : 'a';
     }
 
@@ -114,12 +116,22 @@ abstract sealed class Call {
       long leftMs = Math.max(1, (waitUntil - now + Limits.NS_PER_MS - 1) / Limits.NS_PER_MS);
       out.putLong(id).putInt(attempt).put(sequence);
       out.putInt(options.maxWait.isZero() ? 0 : (int) leftMs).put((byte) options.lease.toSeconds());
-      keys.encode(out);
+      if (hasModes()) {
+        keys.encodeList(out.put((byte) (options.isDismissible ? 1 : 0)));
+        keys.modes().forEach(mode -> out.putShort((short) mode.maxHolders));
+      } else {
+        keys.encode(out);
+      }
+    }
+
+    private boolean hasModes() {
+      return options.isDismissible || !keys.modes().stream().allMatch(Mode.EXCLUSIVE::equals);
     }
   }
 
   static final class Release extends Call {
     final long token;
+    Dismissal dismissal;
     boolean wasCurrent = true;
 
     Release(Keys keys, long token) {
@@ -127,14 +139,30 @@ abstract sealed class Call {
       this.token = token;
     }
 
+    /** Returns whether the ended release's token was current, or throws its error. */
+    boolean result() {
+      throwIfFailed();
+      return wasCurrent;
+    }
+
     @Override
     char opcode() {
+      if (dismissal != null) {
+        return 'd';
+      }
       return keys.isSet() ? 'G' : 'R';
     }
 
     @Override
     void encodeFields(ByteBuffer out, long now) {
-      keys.encode(out.putLong(token));
+      out.putLong(token);
+      if (dismissal == null) {
+        keys.encode(out);
+      } else {
+        byte[] reason = dismissal.reason().getBytes(UTF_8);
+        out.putShort((short) dismissal.mask()).put((byte) reason.length).put(reason);
+        keys.encodeList(out);
+      }
     }
   }
 

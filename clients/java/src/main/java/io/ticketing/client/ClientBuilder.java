@@ -1,6 +1,7 @@
 package io.ticketing.client;
 
 import static io.ticketing.client.InvalidArgumentException.check;
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
@@ -9,12 +10,13 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
+import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
-import java.util.concurrent.Executor;
-import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.ThreadFactory;
+import java.util.function.Consumer;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.TrustManagerFactory;
 
@@ -25,12 +27,12 @@ import javax.net.ssl.TrustManagerFactory;
 public final class ClientBuilder {
   private final List<Address> addresses;
   private final String identity;
-  private byte[] token = {};
+  private Secret token = Secret.NONE;
   private SSLContext tls;
   private boolean resume;
   private String name;
   private Duration silenceTimeout = Duration.ofSeconds(3);
-  private Executor executor = ForkJoinPool.commonPool();
+  private Consumer<? super Event> onEvent;
 
   ClientBuilder(List<String> addresses, String identity) {
     this.addresses = addresses.stream().map(Address::parse).toList();
@@ -42,12 +44,23 @@ public final class ClientBuilder {
     return token(token.getBytes(UTF_8));
   }
 
-  ClientBuilder token(byte[] token) {
+  /** Reads the client token from a file, ignoring trailing whitespace. */
+  public ClientBuilder tokenFile(Path path) {
+    try {
+      // Latin-1 preserves arbitrary bytes.
+      return token(
+          Files.readString(path, ISO_8859_1).replaceFirst("\\s+\\z", "").getBytes(ISO_8859_1));
+    } catch (IOException e) {
+      throw new InvalidArgumentException("token_file: " + e);
+    }
+  }
+
+  private ClientBuilder token(byte[] token) {
     check(
         token.length >= Limits.TOKEN_MIN_BYTES,
         "the client token needs at least %d bytes",
         Limits.TOKEN_MIN_BYTES);
-    this.token = token;
+    this.token = new Secret(token);
     return this;
   }
 
@@ -58,21 +71,24 @@ public final class ClientBuilder {
   }
 
   /** Enables TLS, trusting only the certificates in this PEM file. */
-  public ClientBuilder tlsCaFile(Path path) {
+  public ClientBuilder tlsCa(Path path) {
     try (var in = Files.newInputStream(path)) {
       var store = KeyStore.getInstance(KeyStore.getDefaultType());
       store.load(null, null);
       for (var certificate : CertificateFactory.getInstance("X.509").generateCertificates(in)) {
         store.setCertificateEntry("ca-" + store.size(), certificate);
       }
-      check(store.size() > 0, "CA file %s: no certificate found", path);
+      check(store.size() > 0, "tls_ca %s: no certificate found", path);
       var trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
       trust.init(store);
       var context = SSLContext.getInstance("TLS");
       context.init(null, trust.getTrustManagers(), null);
       return tls(context);
+    } catch (CertificateException e) {
+      // The parser's message can quote the file, which might be a secret.
+      throw new InvalidArgumentException("tls_ca " + path + ": expected PEM certificates");
     } catch (IOException | GeneralSecurityException e) {
-      throw new InvalidArgumentException("CA file " + path + ": " + e);
+      throw new InvalidArgumentException("tls_ca " + path + ": " + e);
     }
   }
 
@@ -108,23 +124,27 @@ public final class ClientBuilder {
   }
 
   /**
-   * Sets the executor that completes futures, by default the common pool. If it runs tasks
-   * directly, callbacks run on the client's threads and must not block.
+   * Sets the hook for metrics and logs. It gets one event at a time, in order, on a worker thread.
+   * If it throws or blocks, no call is affected. Up to 16,384 events wait for it, and the number of
+   * dropped ones is logged.
    */
-  public ClientBuilder executor(Executor executor) {
-    this.executor = Objects.requireNonNull(executor);
+  public ClientBuilder onEvent(Consumer<? super Event> hook) {
+    onEvent = Objects.requireNonNull(hook);
     return this;
   }
 
   /** Creates the client, which connects in the background. */
   public TicketingClient connect() {
-    return new TicketingClient(new Driver(settings()));
+    return connect(Workers::newThread);
+  }
+
+  TicketingClient connect(ThreadFactory threads) {
+    return new TicketingClient(new Driver(settings(), threads, onEvent));
   }
 
   Settings settings() {
     String name = Objects.requireNonNullElseGet(this.name, ClientBuilder::defaultName);
-    return new Settings(
-        addresses, identity, token, tls, resume, name, silenceTimeout.toNanos(), executor);
+    return new Settings(addresses, identity, token, tls, resume, name, silenceTimeout.toNanos());
   }
 
   private static String defaultName() {

@@ -1,7 +1,6 @@
 package io.ticketing.client;
 
 import static io.ticketing.client.InvalidArgumentException.check;
-import static java.nio.charset.StandardCharsets.ISO_8859_1;
 
 import java.io.IOException;
 import java.nio.file.Files;
@@ -47,19 +46,17 @@ final class ConfigFile {
     }
   }
 
-  private ClientBuilder builder() throws IOException {
+  private ClientBuilder builder() {
     check(!connect.isEmpty(), "%s: connect is missing; list the server addresses", path);
     var builder = new ClientBuilder(connect, values.get("identity"));
     String token = System.getenv().getOrDefault("TICKETING_CLIENT_TOKEN", "");
     if (!token.isEmpty()) {
       builder.token(token.replaceFirst("\n\\z", ""));
     } else if (values.containsKey("token_file")) {
-      // Latin-1 preserves arbitrary bytes.
-      token = Files.readString(path.resolveSibling(values.get("token_file")), ISO_8859_1);
-      builder.token(token.replaceFirst("\\s+\\z", "").getBytes(ISO_8859_1));
+      builder.tokenFile(path.resolveSibling(values.get("token_file")));
     }
     if (values.containsKey("tls_ca")) {
-      builder.tlsCaFile(path.resolveSibling(values.get("tls_ca")));
+      builder.tlsCa(path.resolveSibling(values.get("tls_ca")));
     }
     return builder.resume("true".equals(values.get("resume")));
   }
@@ -74,9 +71,12 @@ final class ConfigFile {
       case "connect" -> parseAddresses();
       case "identity", "token_file", "tls_ca" -> values.put(key, parseString());
       case "resume" -> values.put(key, expect("true|false", "true or false"));
-      default ->
-          throw error(
-              "unknown key " + key + "; expected connect, identity, token_file, tls_ca or resume");
+      default -> {
+        // A base64 token with padding looks like a key.
+        String shown = key.length() < Limits.TOKEN_MIN_BYTES ? " " + key : "";
+        throw error(
+            "unknown key" + shown + "; expected connect, identity, token_file, tls_ca or resume");
+      }
     }
     expect("[ \t]*(#[^\n]*)?(\r?\n|\\z)", "the end of the line");
   }

@@ -1,7 +1,6 @@
 package io.ticketing.client;
 
 import static io.ticketing.client.Limits.NEVER;
-import static java.lang.System.Logger.Level.WARNING;
 import static java.nio.charset.StandardCharsets.US_ASCII;
 
 import io.ticketing.client.Call.Acquire;
@@ -10,16 +9,13 @@ import io.ticketing.client.Call.Release;
 import io.ticketing.client.Call.Stage;
 import io.ticketing.client.Link.Request;
 import io.ticketing.client.Link.State;
-import io.ticketing.client.NotAcquiredException.Reason;
 import java.io.IOException;
 import java.nio.ByteBuffer;
-import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeMap;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Predicate;
 
 /**
@@ -27,17 +23,15 @@ import java.util.function.Predicate;
  * implements the tables in {@code clients/rust/src/sans_io/states.md}.
  */
 final class Core {
-  static final System.Logger LOG = System.getLogger(Core.class.getPackageName());
   static final String LEADER_CHANGED = "the leader changed before the reply";
   private static final String NO_REPLY = "timed out waiting for the server's reply";
 
+  final Settings settings;
+  final Reporter reporter;
   final Router router;
 
-  /** Accepted grants that their callers have not taken yet. Removing one takes ownership. */
-  final Set<Acquire> unclaimed = ConcurrentHashMap.newKeySet();
-
-  /** Notifications, which the driver runs after unlocking. */
-  final List<Runnable> events = new ArrayList<>();
+  /** See {@link Backend#unclaimed}. */
+  final Set<Acquire> unclaimed;
 
   /** The driver sets this before each input. */
   long now;
@@ -45,7 +39,6 @@ final class Core {
   boolean isClosed;
   boolean isStopped;
 
-  private final Settings settings;
   private final byte[] clientId;
   private final Map<Long, Call> calls = new LinkedHashMap<>();
   private final TreeMap<Long, Call> readyAcquires = new TreeMap<>();
@@ -55,10 +48,15 @@ final class Core {
   private long sweepAt = NEVER;
   private long stopAt = NEVER;
 
-  Core(Settings settings, byte[] clientId) {
+  /** No reply is reported as missing before this time. */
+  private long catchUpUntil;
+
+  Core(Settings settings, byte[] clientId, Reporter reporter, Set<Acquire> unclaimed) {
+    this.reporter = reporter;
+    this.unclaimed = unclaimed;
     this.settings = settings;
     this.clientId = clientId;
-    router = new Router(settings.addresses());
+    router = new Router(settings);
   }
 
   // Inputs from callers
@@ -67,68 +65,77 @@ final class Core {
     if (isClosed || router.isRefused()) {
       giveUp(call, NO_REPLY);
     } else if (acquires >= Limits.ACQUIRES_MAX) {
-      end(call, new NotAcquiredException(Reason.CLIENT_FULL));
+      end(
+          call,
+          new NotAcquiredException(
+              Outcome.UNAVAILABLE,
+              "too many pending acquires; lower the concurrency or use more clients"));
     } else {
       acquires++;
       start(call, null);
     }
   }
 
-  /** Cancels an acquire, or releases its grant. Repeating this is harmless. */
+  /** Cancels an acquire, or releases its unclaimed grant. Repeating this is harmless. */
   void abandon(Acquire call) {
-    if (call.release != null) {
-      unclaimed.remove(call);
-      release(call.release);
+    if (unclaimed.remove(call)) {
+      release(new Release(call.keys, call.grant.token()));
     } else if (call.stage != Stage.ENDED) {
       failAcquire(call, null);
     }
   }
 
   void release(Release call) {
-    if (call.stage == Stage.NEW) {
-      call.sendBy = call.replyBy = now + Limits.RELEASE_TIMEOUT_NS;
-      startRelease(call, null);
-    }
+    call.sendBy = call.replyBy = now + Limits.RELEASE_TIMEOUT_NS;
+    startRelease(call, null);
   }
 
   /** Fails all acquires, and stops once the releases and Cancels have ended. */
   void close() {
     isClosed = true;
     stopAt = Math.min(stopAt, now + Limits.RELEASE_TIMEOUT_NS);
-    for (Acquire call : unclaimed) {
-      if (unclaimed.remove(call)) {
-        release(call.release);
-      }
-    }
+    unclaimed.forEach(this::abandon);
     giveUpAcquires("the client was closed before the reply");
   }
 
   // Inputs from the driver
 
-  void connected(Link link) {
+  void connected(Link link, byte slot) {
+    link.slot = slot;
     link.state = State.NEGOTIATING;
     link.isRefused = false;
     link.isControlDue = true;
     link.silentSince = now;
   }
 
-  void disconnected(Link link, Exception error) {
+  void disconnected(Link link, Throwable error) {
     boolean wasUp = link.isUp();
-    String previous = link.problem;
+    boolean isExpected = isStopped || link.isDrained();
+    String previous = link.cause;
     link.goDown(now, error);
-    if (wasUp || !link.problem.equals(previous)) {
-      warn(link.problem + "; reconnecting");
+    if (wasUp || (!isExpected && !link.cause.equals(previous))) {
+      reporter.report(new Event.Disconnected(link.address, link.cause));
+      if (!isExpected) {
+        reporter.warn(link.problem() + "; reconnecting", null);
+      }
     }
+    if (wasUp) {
+      router.onDown(link);
+      String why = "the connection was lost before the reply (" + link.problem() + ")";
+      select(call -> call.link == link).forEach(call -> loseAttempt(call, why));
+    }
+    router.discover(now);
     if (router.isRefused()) {
       giveUpAcquires(NO_REPLY);
     }
-    if (router.route() == null) {
-      // Servers that lost their state come back with lower terms.
-      router.term = 0;
-    }
-    if (wasUp) {
-      String why = "the connection was lost before the reply (" + link.problem + ")";
-      select(call -> call.link == link).forEach(call -> loseAttempt(call, why));
+  }
+
+  /** The process did not run for a while, so it sent no Pings, and replies may be unread. */
+  void paused(long pauseNs) {
+    router.links.forEach(link -> link.silentSince = Math.min(now, link.silentSince + pauseNs));
+    // Back-to-back pauses must not postpone the deadlines forever.
+    if (now - pauseNs > catchUpUntil) {
+      catchUpUntil = now + Limits.PAUSE_NS;
     }
   }
 
@@ -156,9 +163,12 @@ final class Core {
   }
 
   long nextTimeout() {
-    long next = isClosed && calls.isEmpty() ? 0 : Math.min(sweepAt, stopAt);
+    if (isStopped) {
+      return NEVER;
+    }
+    long next = isClosed && calls.isEmpty() ? 0 : Math.min(Math.max(sweepAt, catchUpUntil), stopAt);
     for (Link link : router.links) {
-      next = Math.min(next, link.timeout(settings.silenceNs(), acquires > 0));
+      next = Math.min(next, link.timeout(deadAt(link), acquires > 0));
     }
     return next;
   }
@@ -166,16 +176,17 @@ final class Core {
   void handleTimeout() {
     if (isClosed && (calls.isEmpty() || stopAt <= now)) {
       isStopped = true;
-      select(call -> true).forEach(call -> giveUp(call, Reason.CLOSED.text));
-      router.links.forEach(link -> link.state = State.DOWN);
+      select(call -> true).forEach(call -> giveUp(call, Backend.CLOSED));
+      List.copyOf(router.links)
+          .forEach(link -> disconnected(link, new IOException(Backend.CLOSED)));
       return;
     }
-    for (Link link : router.links) {
-      if (link.timeout(settings.silenceNs(), acquires > 0) <= now) {
+    for (Link link : List.copyOf(router.links)) {
+      if (link.timeout(deadAt(link), acquires > 0) <= now) {
         handleLinkTimeout(link);
       }
     }
-    if (sweepAt <= now) {
+    if (Math.max(sweepAt, catchUpUntil) <= now) {
       sweep();
     }
   }
@@ -206,7 +217,7 @@ final class Core {
     }
     call.error = error;
     move(call, Stage.ENDED, null, NEVER);
-    events.add(() -> call.ended.complete(null));
+    call.ended.complete(null);
   }
 
   void failAcquire(Call call, TicketingException error) {
@@ -218,20 +229,19 @@ final class Core {
     end(call, error);
   }
 
-  void failRelease(Call call, String why) {
-    end(call, new UnconfirmedReleaseException(why));
-    warn(call.keys + ": " + call.error.getMessage());
+  void failRelease(Call call, TicketingException error) {
+    reporter.warn(call.keys + ": " + error.getMessage(), null);
+    end(call, error);
   }
 
   /** Ends a call without a definite reply. {@code why} is reported if an attempt is unanswered. */
   void giveUp(Call call, String why) {
     String doubt = call.stage == Stage.SENT ? why : call.doubt;
     if (!(call instanceof Acquire)) {
-      failRelease(call, doubt != null ? doubt : router.problem());
+      failRelease(
+          call, new UnconfirmedReleaseException(explain(doubt != null ? doubt : whyUnsent())));
     } else if (doubt != null) {
-      failAcquire(call, new IndeterminateException(doubt));
-    } else if (!isClosed && call.attempt > 0 && router.route() != null) {
-      end(call, new NotAcquiredException(Reason.NO_LEADER));
+      failAcquire(call, new IndeterminateException(explain(doubt)));
     } else {
       end(call, unavailable());
     }
@@ -239,11 +249,17 @@ final class Core {
 
   TicketingException unavailable() {
     if (isClosed) {
-      return new NotAcquiredException(Reason.CLOSED);
+      return new NotAcquiredException(Outcome.CLOSED);
     }
     return router.isRefused()
         ? new InvalidArgumentException(router.problem())
-        : new NotAcquiredException(Reason.NOT_CONNECTED, router.problem());
+        : new NotAcquiredException(Outcome.UNAVAILABLE, explain(whyUnsent()));
+  }
+
+  /** Adds the last connection errors to a message. */
+  String explain(String message) {
+    String problem = router.problem();
+    return message.contains(problem) ? message : message + " (" + problem + ")";
   }
 
   boolean mayRepeat(Call call) {
@@ -273,9 +289,11 @@ final class Core {
 
   private void startRelease(Call call, Link link) {
     if (isStopped) {
-      failRelease(call, Reason.CLOSED.text);
+      failRelease(call, new UnconfirmedReleaseException(Backend.CLOSED));
     } else if (calls.size() - acquires >= Limits.RELEASES_MAX) {
-      failRelease(call, Limits.RELEASES_MAX + " releases are already pending");
+      failRelease(
+          call,
+          new UnconfirmedReleaseException(Limits.RELEASES_MAX + " releases are already pending"));
     } else {
       start(call, link);
     }
@@ -304,14 +322,15 @@ final class Core {
   }
 
   private void send(Call call, Link link, ByteBuffer out) {
-    if (now >= call.sendBy) {
+    // Send a release even if a pause made it late, or its key would stay held.
+    if (now >= call.sendBy && !(call instanceof Release && call.attempt == 0)) {
       giveUp(call, NO_REPLY);
       return;
     }
     // From here on, grants of earlier attempts are no longer accepted.
     call.attempt++;
     call.term = link.term;
-    if (link.requests.isEmpty()) {
+    if (!link.awaitsReply()) {
       link.silentSince = now;
     }
     long requestId = ++lastId;
@@ -320,15 +339,50 @@ final class Core {
     move(call, Stage.SENT, link, NEVER);
   }
 
+  private String whyUnsent() {
+    return router.route() == null
+        ? "no connection to a server"
+        : "the request did not reach a leader in time";
+  }
+
+  private long deadAt(Link link) {
+    return Math.max(link.silentSince + settings.silenceNs(), catchUpUntil);
+  }
+
   private void handleLinkTimeout(Link link) {
-    if (link.state == State.DOWN) {
+    if (link.isDrained()) {
+      disconnected(link, new IOException("no longer needed"));
+    } else if (link.state == State.DOWN) {
       link.state = State.CONNECTING;
-    } else if (now >= link.silentSince + settings.silenceNs()) {
-      disconnected(link, new IOException("the server is silent"));
     } else {
-      link.isControlDue = true;
-      link.pingedAt = now;
+      ping(link);
+      if (now - link.silentSince >= 2 * Limits.PING_INTERVAL_NS && !link.requests.isEmpty()) {
+        probeIdleLinks(link.silentSince);
+      }
+      if (now >= deadAt(link)) {
+        disconnected(link, new IOException("the server is silent"));
+      }
     }
+  }
+
+  /**
+   * The cause of one link's silence, such as a NAT that forgot it, may affect the others. They
+   * share its deadline, but get at least half the timeout to reply.
+   */
+  private void probeIdleLinks(long silentSince) {
+    long since = Math.max(silentSince, now - settings.silenceNs() / 2);
+    for (Link link : router.links) {
+      if (link.isUp() && !link.awaitsReply()) {
+        link.isProbed = true;
+        link.silentSince = Math.max(link.silentSince, since);
+        ping(link);
+      }
+    }
+  }
+
+  private void ping(Link link) {
+    link.isControlDue = true;
+    link.pingedAt = now;
   }
 
   /** Runs the calls' timers. Few calls time out, so a rare scan is cheaper than a heap. */
@@ -342,9 +396,5 @@ final class Core {
     }
     long earliest = calls.values().stream().mapToLong(Call::timeout).min().orElse(NEVER);
     sweepAt = Math.max(earliest, now + Limits.SWEEP_INTERVAL_NS);
-  }
-
-  private void warn(String message) {
-    events.add(() -> LOG.log(WARNING, message));
   }
 }

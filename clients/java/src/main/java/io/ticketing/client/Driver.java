@@ -1,20 +1,26 @@
 package io.ticketing.client;
 
-import static java.lang.System.Logger.Level.WARNING;
-
+import io.ticketing.client.Call.Acquire;
+import io.ticketing.client.Call.Release;
 import io.ticketing.client.Link.State;
 import java.io.EOFException;
 import java.io.IOException;
 import java.net.Socket;
 import java.nio.ByteBuffer;
-import java.security.GeneralSecurityException;
 import java.security.SecureRandom;
+import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.LockSupport;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.Consumer;
+import java.util.function.Supplier;
 
 /**
  * Runs the core with a timer thread, and a reader and a writer thread per connection.
@@ -22,26 +28,36 @@ import java.util.concurrent.locks.ReentrantLock;
  * <p>Callers never touch a socket, so an interrupt cannot close one. No thread blocks while it
  * holds the lock, and no monitors are used, because they pin virtual threads before Java 24.
  */
-final class Driver {
+final class Driver extends Backend {
   private static final long EPOCH = System.nanoTime();
 
-  final Settings settings;
-  final Core core;
-
+  private final Core core;
   private final ReentrantLock lock = new ReentrantLock();
   private final Condition changed = lock.newCondition();
   private final CompletableFuture<Void> stopped = new CompletableFuture<>();
-  private final Connection[] connections;
-  private final Thread timer = daemon("timer", this::runTimer);
-  private volatile long timerAt;
+  private final Map<Link, Connection> connections = new HashMap<>();
+  private final Thread timer = workers.named("timer", this::runTimer);
+  private volatile long timerAt = now();
 
-  Driver(Settings settings) {
-    this.settings = settings;
+  Driver(Settings settings, ThreadFactory threads, Consumer<? super Event> hook) {
+    super(threads, hook);
     byte[] clientId = new byte[16];
     new SecureRandom().nextBytes(clientId);
-    core = new Core(settings, clientId);
-    connections = new Connection[core.router.links.size()];
-    timer.start();
+    core = new Core(settings, clientId, reporter, unclaimed);
+    var watchdog = workers.repeat(Limits.WATCHDOG_NS, this::supervise);
+    try {
+      timer.start();
+    } catch (OutOfMemoryError e) {
+      watchdog.cancel(false);
+      throw e;
+    }
+    workers.reserve(Limits.WORKERS_RESERVE);
+    stopped.thenRun(
+        () -> {
+          watchdog.cancel(false);
+          workers.reserve(0);
+          LockSupport.unpark(timer);
+        });
   }
 
   /** Returns monotonic nanoseconds. They start at zero, so they can be compared directly. */
@@ -49,27 +65,38 @@ final class Driver {
     return System.nanoTime() - EPOCH;
   }
 
-  /** Applies an input to the core, then acts on its outputs. */
-  void update(Runnable input) {
-    List<Runnable> events;
-    lock.lock();
-    try {
-      core.now = now();
-      input.run();
-      core.router.links.forEach(this::reconcile);
-      if (core.nextTimeout() < timerAt) {
-        timerAt = 0;
-        LockSupport.unpark(timer);
-      }
-      changed.signalAll();
-      events = List.copyOf(core.events);
-      core.events.clear();
-    } finally {
-      lock.unlock();
-    }
-    events.forEach(Runnable::run);
+  @Override
+  void acquire(Acquire call) {
+    update(() -> core.acquire(call));
   }
 
+  @Override
+  void abandon(Acquire call) {
+    update(() -> core.abandon(call));
+  }
+
+  @Override
+  void release(Release call) {
+    update(() -> core.release(call));
+  }
+
+  @Override
+  Optional<String> domain() {
+    if (core.router.isCluster) {
+      return Optional.of(core.settings.domain(Topology.UNKNOWN));
+    }
+    return read(
+        () ->
+            Optional.ofNullable(core.router.route())
+                .map(link -> core.settings.domain(link.topology)));
+  }
+
+  @Override
+  String explain(String message) {
+    return read(() -> core.explain(message));
+  }
+
+  @Override
   void awaitReady(long timeoutNs) throws InterruptedException {
     lock.lock();
     try {
@@ -84,43 +111,109 @@ final class Driver {
     }
   }
 
+  @Override
   void close() {
     update(core::close);
-    stopped.join();
+    await(stopped);
   }
 
-  /** Opens, closes or wakes the link's connection, according to the link's state. */
-  private void reconcile(Link link) {
-    Connection connection = connections[link.index];
-    if (connection == null && link.state == State.CONNECTING) {
-      connections[link.index] = new Connection(link);
-      core.events.add(daemon("reader-" + link.address, connections[link.index]::runReader)::start);
-    } else if (connection != null && link.state == State.DOWN) {
-      connections[link.index] = null;
-      connection.isOpen = false;
-      core.events.add(connection::close);
-    } else if (connection != null && !connection.isWriteDue && core.wantsTransmit(link)) {
-      connection.isWriteDue = true;
-      core.events.add(connection.writes::release);
+  @Override
+  void supervise() {
+    try {
+      workers.repair();
+      update(this::reapConnections);
+      if (timerAt <= now()) {
+        update(this::handleTimeout);
+      }
+    } catch (Throwable e) {
+      survive(e);
+    }
+  }
+
+  private <T> T read(Supplier<T> query) {
+    lock.lock();
+    try {
+      return query.get();
+    } finally {
+      lock.unlock();
+    }
+  }
+
+  /** Applies an input to the core, then acts on its outputs. */
+  private void update(Runnable input) {
+    var actions = new ArrayList<Runnable>();
+    lock.lock();
+    try {
+      core.now = now();
+      input.run();
+      reconcile(actions);
+      long next = Math.max(core.nextTimeout(), core.now);
+      if (next < timerAt) {
+        timerAt = next;
+        LockSupport.unpark(timer);
+      }
+      changed.signalAll();
+    } finally {
+      lock.unlock();
+      actions.forEach(Runnable::run);
+    }
+  }
+
+  /** Closes, wakes and opens connections, according to the links' states. */
+  private void reconcile(List<Runnable> actions) {
+    for (var open = connections.values().iterator(); open.hasNext(); ) {
+      Connection connection = open.next();
+      if (connection.link.state == State.DOWN) {
+        actions.add(connection::close);
+        connection.isOpen = false;
+        open.remove();
+      } else if (!connection.isWriteDue && core.wantsTransmit(connection.link)) {
+        actions.add(connection.writes::release);
+        connection.isWriteDue = true;
+      }
+    }
+    for (Link link : core.router.links) {
+      if (link.state == State.CONNECTING && !connections.containsKey(link)) {
+        actions.add(connections.computeIfAbsent(link, Connection::new)::start);
+      }
+    }
+    if (core.isStopped) {
+      actions.add(() -> stopped.complete(null));
+    }
+  }
+
+  private void handleTimeout() {
+    if (core.now - timerAt >= Limits.PAUSE_NS) {
+      core.paused(core.now - timerAt);
+    }
+    core.handleTimeout();
+    timerAt = Math.max(core.nextTimeout(), core.now);
+  }
+
+  private void reapConnections() {
+    for (Connection connection : connections.values()) {
+      if (connection.failure != null) {
+        core.disconnected(connection.link, connection.failure);
+      }
     }
   }
 
   private void runTimer() {
-    while (!core.isStopped) {
+    while (!stopped.isDone()) {
+      // With the interrupt status set, parking would spin.
+      Thread.interrupted();
       LockSupport.parkNanos(timerAt - now());
-      update(
-          () -> {
-            core.handleTimeout();
-            timerAt = core.nextTimeout();
-          });
+      supervise();
     }
-    stopped.complete(null);
   }
 
-  private static Thread daemon(String name, Runnable task) {
-    var thread = new Thread(task, "ticketing-" + name);
-    thread.setDaemon(true);
-    return thread;
+  private void survive(Throwable error) {
+    LockSupport.parkNanos(Limits.THREAD_RETRY_NS);
+    try {
+      reporter.warn("handling a timeout failed; retrying", error);
+    } catch (OutOfMemoryError e) {
+      // The deadlines matter more than the message.
+    }
   }
 
   private final class Connection {
@@ -129,16 +222,32 @@ final class Driver {
     final Semaphore writes = new Semaphore(0);
     boolean isWriteDue;
     volatile boolean isOpen = true;
+    volatile Throwable failure;
 
     Connection(Link link) {
       this.link = link;
     }
 
+    void start() {
+      try {
+        workers.named("reader-" + link.address, this::runReader).start();
+      } catch (Throwable e) {
+        fail(e);
+      }
+    }
+
+    /** If the heap is full, the watchdog repeats the update. */
+    void fail(Throwable error) {
+      failure = error;
+      update(Driver.this::reapConnections);
+    }
+
     void runReader() {
       try {
-        Socket socket = Handshake.connect(settings, link, tcp);
-        daemon("writer-" + link.address, () -> runWriter(socket)).start();
-        updateIfOpen(() -> core.connected(link));
+        var handshake = Handshake.connect(core.settings, link, tcp);
+        Socket socket = handshake.socket();
+        workers.named("writer-" + link.address, () -> runWriter(socket)).start();
+        updateIfOpen(() -> core.connected(link, handshake.slot()));
         var receiver = new Receiver(core, link);
         var stream = socket.getInputStream();
         for (var in = ByteBuffer.allocate(Limits.CHUNK_BYTES); isOpen; in.compact()) {
@@ -149,8 +258,8 @@ final class Driver {
           in.position(in.position() + count).flip();
           updateIfOpen(() -> receiver.received(in));
         }
-      } catch (IOException | GeneralSecurityException | RuntimeException e) {
-        updateIfOpen(() -> core.disconnected(link, e));
+      } catch (Throwable e) {
+        fail(e);
       }
     }
 
@@ -166,8 +275,10 @@ final class Driver {
               });
           stream.write(out.array(), 0, out.position());
         }
-      } catch (IOException | RuntimeException e) {
-        updateIfOpen(() -> core.disconnected(link, e));
+      } catch (IOException e) {
+        // The reader reports the broken socket, after it has read the replies that arrived.
+      } catch (Throwable e) {
+        fail(e);
       }
     }
 
@@ -177,7 +288,7 @@ final class Driver {
       try {
         tcp.close();
       } catch (IOException e) {
-        Core.LOG.log(WARNING, link.address + ": failed to close the socket", e);
+        reporter.warn(link.address + ": failed to close the socket", e);
       }
     }
 

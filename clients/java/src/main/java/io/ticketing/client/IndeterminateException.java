@@ -4,7 +4,8 @@ package io.ticketing.client;
 public final class IndeterminateException extends TicketingException {
   private static final long serialVersionUID = 1;
 
-  IndeterminateException(String why) {
-    super("outcome unknown; do not enter the critical section: " + why);
+  /** {@code why} becomes the end of the message. */
+  public IndeterminateException(String why) {
+    super(Outcome.INDETERMINATE, "outcome unknown; do not enter the critical section: " + why);
   }
 }

@@ -7,22 +7,25 @@ import java.nio.ByteBuffer;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collection;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Set;
+import java.util.function.Function;
 import java.util.regex.Pattern;
 
-/** A validated key or key set, in bytewise order. */
-record Keys(List<byte[]> sorted) {
+/** A validated key or key set, in bytewise order, with the mode of each key. */
+record Keys(List<byte[]> sorted, List<String> names, List<Mode> modes) {
   /** The category Cs matches unpaired surrogates, which have no UTF-8 encoding. */
   private static final Pattern KEY = Pattern.compile("[^ \r\n\\p{Cs}]+");
 
   private static final Pattern INVISIBLE = Pattern.compile("\\p{C}");
 
-  static Keys of(Collection<String> keys) {
+  static Keys of(Collection<String> keys, Function<String, Mode> modeOf) {
     check(
         !keys.isEmpty() && keys.size() <= Limits.KEYS_MAX && Set.copyOf(keys).size() == keys.size(),
         "a key set must have 1 to %d keys, all distinct",
         Limits.KEYS_MAX);
+    var modes = new HashMap<String, Mode>();
     var sorted = new ArrayList<byte[]>(keys.size());
     for (String key : keys) {
       byte[] bytes = key.getBytes(UTF_8);
@@ -32,17 +35,16 @@ record Keys(List<byte[]> sorted) {
           escape(key),
           Limits.KEY_MAX_BYTES);
       sorted.add(bytes);
+      modes.put(key, modeOf.apply(key));
     }
     sorted.sort(Arrays::compareUnsigned);
-    return new Keys(sorted);
+    var names = sorted.stream().map(key -> new String(key, UTF_8)).toList();
+    check(!modes.containsValue(null), "every key needs a mode");
+    return new Keys(sorted, names, names.stream().map(modes::get).toList());
   }
 
   boolean isSet() {
     return sorted.size() > 1;
-  }
-
-  List<String> names() {
-    return sorted.stream().map(key -> new String(key, UTF_8)).toList();
   }
 
   @Override
@@ -51,16 +53,20 @@ record Keys(List<byte[]> sorted) {
   }
 
   /** Keys often contain user input, which must not control a terminal that shows a log. */
-  private static String escape(String text) {
+  static String escape(String text) {
     return INVISIBLE.matcher(text).replaceAll(c -> "<U+%04X>".formatted(c.group().codePointAt(0)));
   }
 
   void encode(ByteBuffer out) {
     if (isSet()) {
-      out.put((byte) sorted.size());
-      sorted.forEach(key -> out.put((byte) key.length).put(key));
+      encodeList(out);
     } else {
       out.put(sorted.get(0));
     }
+  }
+
+  void encodeList(ByteBuffer out) {
+    out.put((byte) sorted.size());
+    sorted.forEach(key -> out.put((byte) key.length).put(key));
   }
 }

@@ -12,6 +12,8 @@ final class Limits {
 
   static final int KEY_MAX_BYTES = 128;
   static final int KEYS_MAX = 16;
+  static final int PERMITS_MAX = 65_535;
+  static final int REASON_MAX_BYTES = 64;
   static final int NAME_MAX_BYTES = 64;
   static final int TOKEN_MIN_BYTES = 16;
   static final Duration WAIT_MAX = Duration.ofSeconds(255);
@@ -29,12 +31,21 @@ final class Limits {
   static final int CHUNK_BYTES = 64 << 10;
 
   /** An upper bound on the size of a request. */
-  static final int FRAME_MAX_BYTES = 64 + KEYS_MAX * (1 + KEY_MAX_BYTES);
+  static final int FRAME_MAX_BYTES = 64 + REASON_MAX_BYTES + KEYS_MAX * (3 + KEY_MAX_BYTES);
 
+  static final int SEEDS_MAX = 16;
+  static final int SLOTS_MAX = 5;
+  static final int ADDRESS_MAX_BYTES = 259;
+
+  /** One per slot, and one for its predecessor's outstanding replies. */
+  static final int DISCOVERED_LINKS_MAX = 2 * SLOTS_MAX;
+
+  static final int TLS_PROBE_AFTER_MS = 500;
+  static final int TLS_PROBE_POLL_MS = 20;
   static final int HANDSHAKE_TIMEOUT_MS = 10_000;
   static final long RECONNECT_MIN_NS = 100 * NS_PER_MS;
   static final long RECONNECT_MAX_NS = 3_200 * NS_PER_MS;
-  static final long REFUSED_RETRY_NS = 30_000 * NS_PER_MS;
+  static final long SEED_GRACE_NS = 100 * NS_PER_MS;
   static final long PING_INTERVAL_NS = 500 * NS_PER_MS;
 
   static final long RETRY_MIN_NS = 10 * NS_PER_MS;
@@ -47,6 +58,30 @@ final class Limits {
   static final long REPLY_GRACE_NS = 250 * NS_PER_MS;
   static final long OLD_LEADER_GRACE_NS = 250 * NS_PER_MS;
   static final long SWEEP_INTERVAL_NS = 10 * NS_PER_MS;
+
+  /** A timer this late means that the process was paused. Readers then get as long to catch up. */
+  static final long PAUSE_NS = 250 * NS_PER_MS;
+
+  /** How often other threads check that the timer thread does its work. */
+  static final long WATCHDOG_NS = 500 * NS_PER_MS;
+
+  /** How long an asynchronous result waits for its acquire's {@code onQueued} to return. */
+  static final long ON_QUEUED_GRACE_NS = 250 * NS_PER_MS;
+
+  /** Events that wait for the hook and, separately, messages that wait for the logger. */
+  static final int EVENTS_MAX = 16_384;
+
+  static final long FLUSH_TIMEOUT_NS = 1_000 * NS_PER_MS;
+
+  /** Callbacks that can block at once. Further ones wait for a thread. */
+  static final int WORKERS_MAX = ACQUIRES_MAX;
+
+  /** Idle workers that an open client keeps, in case the process reaches its thread limit. */
+  static final int WORKERS_RESERVE = 2;
+
+  static final int WORKERS_IDLE_MAX = 64;
+  static final long WORKER_IDLE_NS = 1_000 * NS_PER_MS;
+  static final long THREAD_RETRY_NS = 100 * NS_PER_MS;
 
   private Limits() {}
 }

@@ -2,6 +2,8 @@ package io.ticketing.client;
 
 import static io.ticketing.client.Limits.NEVER;
 
+import java.io.IOException;
+import java.net.UnknownHostException;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
@@ -20,8 +22,10 @@ final class Link {
   /** One attempt of a call. */
   record Request(Call call, int attempt, long sentAt, long notices) {}
 
-  final int index;
-  final Address address;
+  final String address;
+
+  /** Whether the address is configured, not advertised. */
+  final boolean isSeed;
 
   /** Every unanswered request by id, even if its call has ended or moved on. */
   final Map<Long, Request> requests = new HashMap<>();
@@ -32,8 +36,23 @@ final class Link {
   /** Whether to send Hello (while negotiating) or Ping (while up). */
   boolean isControlDue;
 
+  /** Whether the server owes a Pong, although no request may be outstanding. */
+  boolean isProbed;
+
+  /** Whether another node has taken over this server's slot. */
+  boolean isReplaced;
+
+  /** False if other links do its job. A seed then redials slowly, and any other link closes. */
+  boolean isWanted = true;
+
+  /** Whether the last attempt to connect ended in a configuration error. */
   boolean isRefused;
-  String problem;
+
+  /** Why the last connection or attempt ended; null if none has. */
+  String cause;
+
+  byte slot = Reply.SLOT_UNKNOWN;
+  Topology topology = Topology.UNKNOWN;
   int failedDials;
   long term;
   long backoffNs = Limits.RECONNECT_MIN_NS;
@@ -44,37 +63,59 @@ final class Link {
   private long retryAt;
   private long urgentRetryAt;
 
-  Link(int index, Address address) {
-    this.index = index;
+  Link(String address, boolean isSeed, long dialAt) {
     this.address = address;
-    problem = address + ": not connected yet";
+    this.isSeed = isSeed;
+    retryAt = urgentRetryAt = dialAt;
+  }
+
+  String problem() {
+    return address + ": " + Objects.requireNonNullElse(cause, "not connected yet");
+  }
+
+  boolean serves(int slot) {
+    return slot != Reply.SLOT_UNKNOWN && this.slot == slot && !isReplaced;
+  }
+
+  boolean awaitsReply() {
+    return isProbed || !requests.isEmpty();
+  }
+
+  /** Whether the link is no longer needed, and can close without losing a reply. */
+  boolean isDrained() {
+    return !isSeed && !isWanted && requests.isEmpty();
   }
 
   boolean isUp() {
     return state == State.UP;
   }
 
-  long timeout(long silenceNs, boolean isUrgent) {
+  long timeout(long deadAt, boolean isUrgent) {
+    if (isDrained()) {
+      return 0;
+    }
     long pingAt = Math.max(Math.min(sentAt, silentSince), pingedAt) + Limits.PING_INTERVAL_NS;
     return switch (state) {
-      case DOWN -> isUrgent ? urgentRetryAt : retryAt;
+      case DOWN -> isUrgent && isWanted ? urgentRetryAt : retryAt;
       case CONNECTING -> NEVER;
-      case NEGOTIATING -> silentSince + silenceNs;
-      case UP -> requests.isEmpty() ? NEVER : Math.min(silentSince + silenceNs, pingAt);
+      case NEGOTIATING -> deadAt;
+      case UP -> awaitsReply() ? Math.min(deadAt, pingAt) : NEVER;
     };
   }
 
-  void goDown(long now, Exception error) {
+  void goDown(long now, Throwable error) {
     if (isUp() && now >= upSince + Limits.RECONNECT_MAX_NS) {
       backoffNs = Limits.RECONNECT_MIN_NS;
     }
     state = State.DOWN;
-    problem = address + ": " + Objects.requireNonNullElse(error.getMessage(), error);
+    boolean isSelfExplanatory =
+        error instanceof IOException && !(error instanceof UnknownHostException);
+    cause = isSelfExplanatory && error.getMessage() != null ? error.getMessage() : error.toString();
     isRefused = error instanceof Handshake.RefusedException;
-    retryAt = now + jittered(isRefused ? Limits.REFUSED_RETRY_NS : backoffNs);
+    retryAt = now + jittered(isRefused ? Limits.RECONNECT_MAX_NS : backoffNs);
     urgentRetryAt = isRefused ? retryAt : now + jittered(Limits.RECONNECT_MIN_NS);
     backoffNs = Math.min(2 * backoffNs, Limits.RECONNECT_MAX_NS);
-    isControlDue = false;
+    isControlDue = isProbed = false;
     requests.clear();
   }
 

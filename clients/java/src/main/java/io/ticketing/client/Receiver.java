@@ -1,16 +1,17 @@
 package io.ticketing.client;
 
 import static io.ticketing.client.Limits.NEVER;
+import static java.nio.charset.StandardCharsets.UTF_8;
 
 import io.ticketing.client.Call.Acquire;
 import io.ticketing.client.Call.Release;
 import io.ticketing.client.Call.Stage;
 import io.ticketing.client.Link.Request;
 import io.ticketing.client.Link.State;
-import io.ticketing.client.NotAcquiredException.Reason;
 import java.net.ProtocolException;
 import java.nio.ByteBuffer;
 import java.util.Objects;
+import java.util.function.Predicate;
 
 /** Validates the replies on one link and applies them to the core. */
 final class Receiver {
@@ -27,11 +28,13 @@ final class Receiver {
   /** Consumes the complete frames in the buffer. */
   void received(ByteBuffer in) {
     link.silentSince = core.now;
+    link.isProbed = false;
     try {
       for (Reply reply = Reply.peek(in); reply != null; reply = Reply.peek(in)) {
         int body = in.position() + Reply.HEADER_BYTES;
-        onFrame(reply, in.position(body));
-        in.position(body + reply.length);
+        int length = in.getChar(in.position() + 1);
+        onFrame(reply, in.slice(body, length));
+        in.position(body + length);
       }
     } catch (ProtocolException e) {
       core.disconnected(link, e);
@@ -40,11 +43,29 @@ final class Receiver {
 
   private void onFrame(Reply reply, ByteBuffer in) throws ProtocolException {
     switch (reply) {
-      case HELLO -> onHello(in.get(), in.getLong(), router.linkOf(in.get()));
-      case LEADER -> onNotice(in.getLong(), router.linkOf(in.get()));
+      case HELLO -> onHello(in.get(), in.getLong(), checkSlot(in.get()));
+      case LEADER -> onNotice(in.getLong(), checkSlot(in.get()));
+      case TOPOLOGY -> onTopology(Topology.decode(in));
       case LEADER_V3, PONG -> {}
       default -> onReply(reply, in.getLong(), in);
     }
+  }
+
+  private byte checkSlot(byte slot) throws ProtocolException {
+    int slots =
+        link.topology.addresses().isEmpty() ? Limits.SLOTS_MAX : link.topology.addresses().size();
+    if (slot != Reply.SLOT_UNKNOWN && (!router.isCluster || slot < 0 || slot >= slots)) {
+      throw Reply.violation("invalid leader slot " + Byte.toUnsignedInt(slot));
+    }
+    return slot;
+  }
+
+  private void onTopology(Topology topology) throws ProtocolException {
+    if (topology.addresses().size() > (router.isCluster ? Limits.SLOTS_MAX : 0)) {
+      throw Reply.violation("a topology with too many slots");
+    }
+    link.topology = topology;
+    router.discover(core.now);
   }
 
   private void onReply(Reply reply, long requestId, ByteBuffer in) throws ProtocolException {
@@ -57,13 +78,14 @@ final class Receiver {
     switch (reply) {
       case QUEUED -> onQueued(request, in);
       case ACQUIRED -> onGrant(request, in.getLong(), Integer.toUnsignedLong(in.getInt()));
+      case DISMISSED -> onDismissed(request, in);
       case RELEASED, SET_RELEASED, CANCELLED -> {
         if (request.call().stage != Stage.ENDED) {
           core.end(request.call(), null);
         }
       }
       case MOVED -> {
-        Link named = router.linkOf(in.get());
+        byte named = checkSlot(in.get());
         onRedirect(request);
         router.onHint(link, named);
       }
@@ -87,9 +109,18 @@ final class Receiver {
       call.hasSequence = true;
     }
     call.pauseNs = Limits.RETRY_MIN_NS;
-    if (call.options.onQueued != null) {
-      core.events.add(
-          () -> Futures.run(call.executor, call.result, () -> call.options.onQueued.accept(ahead)));
+    call.onQueued.accept(ahead);
+  }
+
+  private void onDismissed(Request request, ByteBuffer in) throws ProtocolException {
+    var keys = request.call().keys.names();
+    int index = Byte.toUnsignedInt(in.get());
+    String reason = UTF_8.decode(in.slice()).toString();
+    if (index >= keys.size() || !Dismissal.isReason(reason) || !UTF_8.encode(reason).equals(in)) {
+      throw Reply.violation("an invalid dismissal");
+    }
+    if (markAnswered(request)) {
+      core.failAcquire(request.call(), new DismissedException(keys.get(index), reason));
     }
   }
 
@@ -104,9 +135,9 @@ final class Receiver {
       core.release(new Release(call.keys, token));
       return;
     }
-    call.validUntil =
+    long validUntil =
         request.sentAt() + queuedMs * Limits.NS_PER_QUEUED_MS + call.options.lease.toNanos();
-    call.release = new Release(call.keys, token);
+    call.grant = new Call.Grant(token, core.settings.domain(link.topology), validUntil);
     core.unclaimed.add(call);
     core.end(call, null);
   }
@@ -123,14 +154,16 @@ final class Receiver {
     if (code < 1 || code > Reply.ERROR_MAX) {
       throw Reply.violation("unknown error code " + Byte.toUnsignedInt(code));
     }
+    if (code == Reply.ERROR_NO_LEADER && request.notices() == router.notices) {
+      router.onNoLeader();
+    }
     if (code == Reply.ERROR_NOT_SERVING || code == Reply.ERROR_NO_LEADER) {
       onRedirect(request);
     } else if (markAnswered(request)) {
-      String why = "the server rejected the request: error " + code;
       if (request.call() instanceof Acquire) {
-        core.failAcquire(request.call(), new InvalidArgumentException(why));
+        core.failAcquire(request.call(), Reply.rejection(code));
       } else {
-        core.failRelease(request.call(), why);
+        core.failRelease(request.call(), Reply.rejection(code));
       }
     }
   }
@@ -141,9 +174,9 @@ final class Receiver {
     }
     Call call = request.call();
     if (reply == Reply.TIMED_OUT) {
-      core.failAcquire(call, new NotAcquiredException(Reason.TIMED_OUT));
+      core.failAcquire(call, new NotAcquiredException(Outcome.TIMED_OUT));
     } else if (reply == Reply.BUSY && call instanceof Acquire) {
-      core.failAcquire(call, new NotAcquiredException(Reason.BUSY));
+      core.failAcquire(call, new NotAcquiredException(Outcome.BUSY));
     } else if (reply == Reply.NOT_FOUND) {
       ((Release) call).wasCurrent = false;
       core.end(call, null);
@@ -185,31 +218,35 @@ final class Receiver {
     }
   }
 
-  private void onHello(byte version, long term, Link named) throws ProtocolException {
+  private void onHello(byte version, long term, byte named) throws ProtocolException {
     if (version != Reply.EXTENSION_VERSION || link.isUp()) {
       throw Reply.violation("an invalid reply to Hello");
     }
     // Stay on the current link, because requests on a new one could overtake earlier ones.
-    router.fallback = Objects.requireNonNullElse(router.route(), link).index;
+    router.fallback = Objects.requireNonNullElse(router.route(), link);
     link.state = State.UP;
     link.upSince = core.now;
+    core.reporter.report(new Event.Connected(link.address));
     onNotice(term, named);
   }
 
-  private void onNotice(long term, Link named) {
+  private void onNotice(long term, byte named) {
     link.term = term;
+    router.discover(core.now);
     if (term < router.term) {
       return;
     }
     router.onHint(link, named);
-    Link leader = router.isCluster ? named : link;
-    if (leader == null) {
+    if (router.isCluster && named == Reply.SLOT_UNKNOWN) {
       return;
     }
     if (term > router.term) {
       router.term = term;
-      router.fallback = leader.index;
-      core.select(call -> call.link != null && call.link != leader && call.term < term)
+      if (link.isUp()) {
+        router.fallback = Objects.requireNonNullElse(router.linkOf(named), link);
+      }
+      Predicate<Link> leads = other -> router.isCluster ? other.serves(named) : other == link;
+      core.select(call -> call.link != null && !leads.test(call.link) && call.term < term)
           .forEach(this::leaveOldLeader);
     }
     router.notices++;

@@ -1,25 +1,31 @@
 package io.ticketing.client;
 
-import static java.lang.System.Logger.Level.WARNING;
+import static io.ticketing.client.InvalidArgumentException.check;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
-import io.ticketing.client.Call.Acquire;
 import io.ticketing.client.Call.Release;
 import java.time.Duration;
+import java.util.Collection;
 import java.util.List;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 
 /** A held lock. Any thread may release it. If it is never released, it expires with its lease. */
 public final class Ticket implements AutoCloseable {
-  private final Driver driver;
+  private final Backend backend;
+  private final Call.Grant grant;
   private final Release release;
-  private final long validUntil;
-  private final CompletableFuture<Void> releasing = new CompletableFuture<>();
+  private final long acquiredAt = Driver.now();
 
-  Ticket(Driver driver, Release release, long validUntil) {
-    this.driver = driver;
-    this.release = release;
-    this.validUntil = validUntil;
+  /** Completed when the work ends, with true for a release and false for a detach. */
+  private final CompletableFuture<Boolean> releasing = new CompletableFuture<>();
+
+  private final CompletableFuture<Outcome> ended = new CompletableFuture<>();
+
+  Ticket(Backend backend, Keys keys, Call.Grant grant) {
+    this.backend = backend;
+    this.grant = grant;
+    release = new Release(keys, grant.token());
   }
 
   /**
@@ -36,12 +42,13 @@ public final class Ticket implements AutoCloseable {
 
   /** Identifies the issuer of the token. Tokens are comparable only within one domain. */
   public String domain() {
-    return driver.settings.domain();
+    return grant.domain();
   }
 
-  /** Returns a lower bound on the remaining lease, or zero once a release has started. */
+  /** Returns a lower bound on the remaining lease, or zero after a release or detach. */
   public Duration timeLeft() {
-    return Duration.ofNanos(releasing.isDone() ? 0 : Math.max(0, validUntil - Driver.now()));
+    return Duration.ofNanos(
+        releasing.isDone() ? 0 : Math.max(0, grant.validUntil() - Driver.now()));
   }
 
   /**
@@ -49,20 +56,19 @@ public final class Ticket implements AutoCloseable {
    * first.
    */
   public CompletableFuture<Void> ending(Duration margin) {
-    var result = new CompletableFuture<Void>();
-    Runnable finish =
+    var due = releasing.copy();
+    var timer =
+        backend.workers.schedule(
+            NANOSECONDS.convert(timeLeft().minus(margin)), () -> due.complete(null));
+    return backend.workers.deliver(
+        due,
         () -> {
+          timer.cancel(false);
           if (releasing.isDone()) {
-            result.cancel(false);
-          } else {
-            result.complete(null);
+            throw new CancellationException("the ticket was released or detached");
           }
-        };
-    releasing
-        .copy()
-        .completeOnTimeout(null, NANOSECONDS.convert(timeLeft().minus(margin)), NANOSECONDS)
-        .thenRun(() -> Futures.run(driver.settings.executor(), result, finish));
-    return result;
+          return null;
+        });
   }
 
   /**
@@ -72,27 +78,73 @@ public final class Ticket implements AutoCloseable {
    * @return false if the token was no longer current: the lease had expired, or the reply to an
    *     earlier attempt was lost
    * @throws UnconfirmedReleaseException if no definite reply arrived
+   * @throws InvalidArgumentException if the ticket is detached, or the server rejects the release
    */
   public boolean release() {
-    close();
-    release.throwIfFailed();
-    return release.wasCurrent;
+    startRelease(null);
+    backend.await(ended);
+    return result();
   }
 
   /** Like {@link #release}, without blocking. Canceling the future does not stop the release. */
   public CompletableFuture<Boolean> releaseAsync() {
-    var result = new CompletableFuture<Boolean>();
-    startRelease()
-        .thenRun(
-            () ->
-                Futures.run(driver.settings.executor(), result, () -> result.complete(release())));
-    return result;
+    startRelease(null);
+    return backend.workers.deliver(ended, this::result);
   }
 
-  /** Like {@link #release}, but only logs a failure, so that finished work does not look failed. */
+  /** Like {@link #releaseAndDismiss(Collection, String)}, for all of the ticket's keys. */
+  public boolean releaseAndDismiss(String reason) {
+    return releaseAndDismiss(keys(), reason);
+  }
+
+  /**
+   * Like {@link #release}, but first ends the wait of the dismissible acquires of {@code keys}. A
+   * ticket that has expired or was released dismisses no waiter.
+   *
+   * @param keys at least one key that this ticket holds exclusively
+   * @param reason 1 to 64 bytes of UTF-8 without control characters
+   * @throws InvalidArgumentException if an argument is invalid; the lock is released regardless
+   */
+  public boolean releaseAndDismiss(Collection<String> keys, String reason) {
+    startDismissal(keys, reason);
+    return release();
+  }
+
+  /** Like {@link #releaseAndDismiss(Collection, String)}, without blocking. */
+  public CompletableFuture<Boolean> releaseAndDismissAsync(Collection<String> keys, String reason) {
+    try {
+      startDismissal(keys, reason);
+      return releaseAsync();
+    } catch (InvalidArgumentException e) {
+      return CompletableFuture.failedFuture(e);
+    }
+  }
+
+  /**
+   * Returns the token and leaves the lock held, until its lease ends or any process calls {@link
+   * TicketingClient#release(Collection, long)}.
+   *
+   * @throws InvalidArgumentException if a release has started
+   */
+  public long detach() {
+    if (releasing.complete(false)) {
+      end(Outcome.DETACHED, Driver.now());
+    }
+    check(!releasing.join(), "cannot detach a ticket after its release");
+    return token();
+  }
+
+  /**
+   * Releases the lock, unless the ticket was released or detached. An unconfirmed release is only
+   * logged, so that work that ended in time does not look failed.
+   *
+   * @throws LockLostException if the lock was lost before this call
+   */
   @Override
   public void close() {
-    startRelease().join();
+    boolean isFirst = startRelease(null);
+    backend.await(ended);
+    checkNotLost(isFirst);
   }
 
   @Override
@@ -100,17 +152,56 @@ public final class Ticket implements AutoCloseable {
     return "Ticket" + release.keys + " token=" + Long.toUnsignedString(token());
   }
 
-  boolean isFor(Acquire call) {
-    return release == call.release;
+  CompletableFuture<Void> closeAsync() {
+    boolean isFirst = startRelease(null);
+    return ended.thenRunAsync(() -> checkNotLost(isFirst), backend.workers);
   }
 
-  private CompletableFuture<Void> startRelease() {
-    if (releasing.complete(null)) {
-      driver.update(() -> driver.core.release(release));
-      if (Driver.now() >= validUntil) {
-        Core.LOG.log(WARNING, this + " outlived its lease; use a longer lease");
-      }
+  private void checkNotLost(boolean isFirstRelease) {
+    if (isFirstRelease && ended.join() == Outcome.LOST) {
+      throw new LockLostException(keys());
     }
-    return release.ended;
+  }
+
+  private boolean result() {
+    check(releasing.join(), "the ticket is detached; release the lock by its keys and token");
+    return release.result();
+  }
+
+  private void startDismissal(Collection<String> keys, String reason) {
+    Dismissal dismissal = null;
+    try {
+      dismissal = Dismissal.of(release.keys, keys, reason);
+    } finally {
+      startRelease(dismissal);
+    }
+  }
+
+  /** Returns false if the ticket was already released or detached. */
+  private boolean startRelease(Dismissal dismissal) {
+    if (!releasing.complete(true)) {
+      return false;
+    }
+    long now = Driver.now();
+    release.dismissal = dismissal;
+    release.ended.thenRun(() -> end(outcome(now < grant.validUntil()), now));
+    backend.release(release);
+    return true;
+  }
+
+  /** The table under "Lost locks" in {@code docs/reference/clients.md}. */
+  private Outcome outcome(boolean isInTime) {
+    if (release.error != null) {
+      return isInTime ? Outcome.UNCONFIRMED : Outcome.LOST;
+    }
+    return release.wasCurrent || (isInTime && release.doubt != null)
+        ? Outcome.RELEASED
+        : Outcome.LOST;
+  }
+
+  private void end(Outcome outcome, long heldUntil) {
+    backend.reporter.report(
+        new Event.LockEnded(keys(), outcome, Duration.ofNanos(heldUntil - acquiredAt)));
+    ended.complete(outcome);
   }
 }

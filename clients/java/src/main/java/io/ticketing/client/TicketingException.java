@@ -7,10 +7,19 @@ public abstract sealed class TicketingException extends RuntimeException
     permits NotAcquiredException,
         IndeterminateException,
         InvalidArgumentException,
+        LockLostException,
         UnconfirmedReleaseException {
   private static final long serialVersionUID = 1;
 
-  TicketingException(String message) {
+  private final Outcome outcome;
+
+  TicketingException(Outcome outcome, String message) {
     super(message);
+    this.outcome = outcome;
+  }
+
+  /** Returns the kind of failure, for a {@code switch} or a metric label. */
+  public Outcome outcome() {
+    return outcome;
   }
 }

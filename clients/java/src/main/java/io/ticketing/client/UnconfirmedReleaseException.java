@@ -4,7 +4,8 @@ package io.ticketing.client;
 public final class UnconfirmedReleaseException extends TicketingException {
   private static final long serialVersionUID = 1;
 
-  UnconfirmedReleaseException(String why) {
-    super("release not acknowledged; the lease will expire instead: " + why);
+  /** {@code why} becomes the end of the message. */
+  public UnconfirmedReleaseException(String why) {
+    super(Outcome.UNCONFIRMED, "release not acknowledged; the lease will expire instead: " + why);
   }
 }

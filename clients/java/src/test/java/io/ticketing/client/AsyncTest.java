@@ -2,11 +2,12 @@ package io.ticketing.client;
 
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import io.ticketing.client.NotAcquiredException.Reason;
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CancellationException;
@@ -14,59 +15,55 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
-import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.RejectedExecutionException;
-import java.util.function.Consumer;
+import java.util.function.Function;
 import org.junit.jupiter.api.Test;
 
 class AsyncTest extends ServerFixture {
-  /** Holds back the delivery of grants that have arrived. */
-  private final LinkedBlockingQueue<Runnable> deliveries = new LinkedBlockingQueue<>();
-
   @Test
-  void completingTheFutureReleasesAnUndeliveredGrant() throws Exception {
-    List<Consumer<CompletableFuture<Ticket>>> ways =
+  void completingTheFutureOrADependentStageCancelsTheAcquire() throws Exception {
+    List<Function<CompletableFuture<Ticket>, ?>> ways =
         List.of(
             future -> future.cancel(true),
             future -> future.orTimeout(0, MILLISECONDS),
-            future -> future.complete(null));
-    try (var other = builder().executor(deliveries::add).connect()) {
-      for (var giveUp : ways) {
-        var future = other.acquireAsync(key, OPTIONS);
-        deliveries.take();
-        giveUp.accept(future);
-        assertFree();
-      }
+            future -> future.complete(null),
+            future -> future.thenAccept(Ticket::close).orTimeout(0, MILLISECONDS),
+            future -> future.thenApplyAsync(Ticket::release).copy().cancel(true));
+    for (var giveUp : ways) {
+      var holder = client.acquire(key, OPTIONS);
+      var future = client.acquireAsync(key, OPTIONS.withWait(Limits.WAIT_MAX));
+      giveUp.apply(future);
+      assertNull(future.exceptionally(error -> null).get());
+      holder.close();
     }
   }
 
   @Test
-  void closeReleasesAnUndeliveredGrant() throws Exception {
-    var other = builder().executor(deliveries::add).connect();
-    var future = other.acquireAsync(key, OPTIONS);
-    var delivery = deliveries.take();
-    other.close();
-    delivery.run();
-    assertEquals(Reason.CLOSED, failure(NotAcquiredException.class, future).reason());
-  }
-
-  @Test
-  void slowExecutorCountsAgainstTheLease() {
-    try (var other =
-        builder().executor(CompletableFuture.delayedExecutor(200, MILLISECONDS)).connect()) {
-      var future = other.acquireAsync(key, OPTIONS.withMinWork(Duration.ofMillis(249_800)));
-      assertEquals(Reason.LEASE_TOO_SHORT, failure(NotAcquiredException.class, future).reason());
-    }
-  }
-
-  @Test
-  void rejectedDeliveryReleasesTheGrant() throws Exception {
+  void scopeReleasesWhenAnExecutorRejectsTheWork() {
     var executor = Executors.newSingleThreadExecutor();
     executor.shutdown();
-    try (var other = builder().executor(executor).connect()) {
-      failure(RejectedExecutionException.class, other.acquireAsync(key, OPTIONS));
-      assertFree();
-    }
+    failure(
+        RejectedExecutionException.class,
+        client.withLockAsync(
+            key, OPTIONS, ticket -> CompletableFuture.runAsync(() -> {}, executor)));
+  }
+
+  @Test
+  void canceledScopeKeepsTheLockUntilItsWorkEnds() throws Exception {
+    var started = new CompletableFuture<Ticket>();
+    var work = new CompletableFuture<Void>();
+    var scope =
+        client.withLockAsync(
+            key,
+            OPTIONS,
+            ticket -> {
+              started.complete(ticket);
+              return work;
+            });
+    var ticket = started.get();
+    assertTrue(scope.cancel(true));
+    assertFalse(ticket.timeLeft().isZero());
+    work.complete(null);
   }
 
   @Test

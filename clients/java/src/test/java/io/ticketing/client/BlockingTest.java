@@ -34,7 +34,7 @@ class BlockingTest extends ServerFixture {
   @Test
   void interruptCancelsAWaiter() throws Exception {
     var holder = client.acquire(key, OPTIONS);
-    var options = OPTIONS.withQueueListener(ahead -> Thread.currentThread().interrupt());
+    var options = OPTIONS.withOnQueued(ahead -> Thread.currentThread().interrupt());
     assertThrows(InterruptedException.class, () -> client.acquire(key, options));
     holder.close();
   }
@@ -43,7 +43,7 @@ class BlockingTest extends ServerFixture {
   void interruptReleasesAGrantThatArrivesAnyway() throws Exception {
     var holder = client.acquire(key, OPTIONS);
     var options =
-        OPTIONS.withQueueListener(
+        OPTIONS.withOnQueued(
             ahead -> {
               holder.close();
               Thread.currentThread().interrupt();
@@ -59,6 +59,23 @@ class BlockingTest extends ServerFixture {
       assertTrue(ticket.release());
     }
     assertTrue(Thread.interrupted());
+  }
+
+  @Test
+  void closeReleasesAnUndeliveredGrant() throws Exception {
+    var other = builder().connect();
+    var holder = other.acquire(key, OPTIONS);
+    var options =
+        OPTIONS.withOnQueued(
+            ahead -> {
+              holder.close();
+              // This round trip follows the grant on the same connection.
+              other.release(key, 1);
+              other.close();
+            });
+    assertEquals(
+        Outcome.CLOSED,
+        assertThrows(NotAcquiredException.class, () -> other.acquire(key, options)).outcome());
   }
 
   @Test
@@ -84,7 +101,7 @@ class BlockingTest extends ServerFixture {
   void failingListenerCancelsTheAcquire() throws Exception {
     var holder = client.acquire(key, OPTIONS);
     var options =
-        OPTIONS.withQueueListener(
+        OPTIONS.withOnQueued(
             ahead -> {
               throw new IllegalStateException();
             });
@@ -103,9 +120,7 @@ class BlockingTest extends ServerFixture {
   @Test
   void closeEndsAllThreads() throws Exception {
     var group = new ThreadGroup("client");
-    var connect = new FutureTask<>(builder()::connect);
-    new Thread(group, connect).start();
-    try (var other = connect.get()) {
+    try (var other = builder().connect(task -> new Thread(group, task))) {
       other.acquire(key, OPTIONS).close();
       assertTrue(group.activeCount() >= 3);
     }

@@ -1,11 +1,16 @@
 package io.ticketing.client;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.junit.jupiter.api.Assertions.assertArrayEquals;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.fasterxml.jackson.annotation.JsonAutoDetect.Visibility;
+import com.fasterxml.jackson.annotation.PropertyAccessor;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.SerializationFeature;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -18,7 +23,7 @@ class ConfigFileTest {
   @TempDir Path dir;
 
   @Test
-  void parsesCommentsEscapesAndMultilineArrays() throws IOException {
+  void parsesCommentsEscapesAndMultilineArrays() throws Exception {
     Files.writeString(dir.resolve("a\"#$b"), "0123456789abcdef\r\n");
     var settings =
         load(
@@ -28,8 +33,10 @@ class ConfigFileTest {
         ]\r
         token_file = "\\u0061\\"#\\U00000024b" # relative
         resume=true""");
-    assertEquals("single:[::1]:5225", settings.domain());
-    assertEquals("0123456789abcdef", new String(settings.token(), UTF_8));
+    assertEquals("[[::1]:5225]", settings.addresses().toString());
+    assertArrayEquals(
+        new Secret("0123456789abcdef".getBytes(UTF_8)).newMac().doFinal(),
+        settings.token().newMac().doFinal());
     assertTrue(settings.resume());
   }
 
@@ -37,6 +44,7 @@ class ConfigFileTest {
   @ValueSource(
       strings = {
         "secret",
+        "aBase64secretWithPadding==",
         "token = 'secret'",
         "identity = 'secret",
         "identity = \"\\secret\"",
@@ -50,6 +58,18 @@ class ConfigFileTest {
     var error = assertThrows(InvalidArgumentException.class, () -> load("resume = true\n" + line));
     assertTrue(error.getMessage().contains("client.toml, line 2"), error.getMessage());
     assertFalse(error.getMessage().contains("secret"));
+  }
+
+  @Test
+  void serializerThatReadsPrivateFieldsFindsNoToken() throws IOException {
+    var settings =
+        TicketingClient.single("localhost:1").token("the-secret-client-token").settings();
+    var mapper =
+        new ObjectMapper()
+            .setVisibility(PropertyAccessor.FIELD, Visibility.ANY)
+            .disable(SerializationFeature.FAIL_ON_EMPTY_BEANS);
+    assertTrue(mapper.writeValueAsString(settings).contains("\"token\":{}"));
+    assertFalse(settings.toString().contains("secret"));
   }
 
   private Settings load(String text) throws IOException {

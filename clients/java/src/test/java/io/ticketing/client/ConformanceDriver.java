@@ -6,34 +6,45 @@ import java.io.PrintStream;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.HashMap;
+import java.util.IdentityHashMap;
 import java.util.List;
-import java.util.Locale;
 import java.util.Map;
 import java.util.Scanner;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executors;
+import java.util.concurrent.Semaphore;
 import java.util.function.Consumer;
+import java.util.function.Function;
+import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 
-/** The driver for the conformance suite: {@code ConformanceDriver blocking|async CLIENT_TOML}. */
+/**
+ * The driver for the conformance suite: {@code ConformanceDriver blocking|async|fake CLIENT_TOML}.
+ */
 final class ConformanceDriver {
   private static final PrintStream OUT = new PrintStream(System.out, true, UTF_8);
+  private static final String HOOK = System.getenv().getOrDefault("DRIVER_HOOK", "");
+  private static final RuntimeException WORK_FAILED = new RuntimeException("the work failed");
 
   private final Map<String, Ticket> tickets = new ConcurrentHashMap<>();
   private final Map<String, Runnable> cancels = new HashMap<>();
+  private final Map<String, CompletableFuture<String>> finishes = new HashMap<>();
+  private final FakeServer fake = new FakeServer();
   private final TicketingClient client;
   private final boolean isBlocking;
 
   private ConformanceDriver(String api, Path config) {
     isBlocking = api.equals("blocking");
-    // One thread keeps the events in order.
+    Consumer<Event> hook = HOOK.isEmpty() ? event -> {} : ConformanceDriver::onEvent;
     client =
-        TicketingClient.fromConfigFile(config)
-            .executor(Executors.newSingleThreadExecutor())
-            .connect();
+        api.equals("fake")
+            ? fake.client(hook)
+            : TicketingClient.fromConfigFile(config).onEvent(hook).connect();
   }
 
   public static void main(String[] args) {
@@ -52,13 +63,41 @@ final class ConformanceDriver {
 
   private void execute(String[] fields) {
     String id = fields[0];
+    Ticket ticket = fields.length > 2 ? tickets.get(fields[2]) : null;
     try {
       switch (fields[1]) {
-        case "acquire" -> acquire(id, fields);
+        case "acquire", "scope" -> acquire(id, fields);
+        case "finish" -> finishes.get(fields[2]).complete(fields[3]);
         case "cancel" -> cancels.getOrDefault(fields[2], () -> {}).run();
-        case "release" -> release(id, tickets.get(fields[2]));
+        case "release" -> release(id, ticket::release, ticket::releaseAsync);
+        case "dismiss" -> {
+          var keys = List.of(fields).subList(4, fields.length);
+          release(
+              id,
+              () -> ticket.releaseAndDismiss(keys, fields[3]),
+              () -> ticket.releaseAndDismissAsync(keys, fields[3]));
+        }
+        case "release_token" -> {
+          var keys = List.of(fields).subList(3, fields.length);
+          long token = Long.parseUnsignedLong(fields[2]);
+          release(id, () -> client.release(keys, token), () -> client.releaseAsync(keys, token));
+        }
+        case "detach" -> {
+          ticket.detach();
+          emit(id, "detached");
+        }
+        case "fail_next" -> {
+          fake.failNext(
+              fields[2].equals("busy")
+                  ? new NotAcquiredException(Outcome.BUSY)
+                  : new IndeterminateException("scripted"));
+          emit(id, "done");
+        }
+        case "lose" -> {
+          fake.lose(fields[2]);
+          emit(id, "done");
+        }
         case "ending" -> {
-          Ticket ticket = tickets.get(fields[2]);
           ticket
               .ending(millis(fields[3]))
               .thenRun(() -> emit(id, "ending", ticket.timeLeft().toMillis()));
@@ -77,24 +116,67 @@ final class ConformanceDriver {
         AcquireOptions.ofLease(millis(fields[3]))
             .withWait(millis(fields[2]))
             .withMinWork(millis(fields[4]))
-            .withQueueListener(ahead -> emit(id, "queued", ahead));
-    var keys = List.of(fields).subList(5, fields.length);
-    var result =
-        isBlocking
-            ? spawn(id, () -> client.acquire(keys, options))
-            : client.acquireAsync(keys, options);
-    cancels.putIfAbsent(id, () -> result.cancel(false));
-    report(
-        id,
-        result,
-        ticket -> {
-          tickets.put(id, ticket);
-          emit(id, "acquired", Long.toUnsignedString(ticket.token()), ticket.timeLeft().toMillis());
-        });
+            .withDismissible(Boolean.parseBoolean(fields[5]))
+            .withOnQueued(ahead -> emit(id, "queued", ahead));
+    // This map keeps duplicate keys, for the library to reject.
+    var keys = new IdentityHashMap<String, Mode>();
+    for (int i = 6; i < fields.length; i += 2) {
+      keys.put(fields[i + 1], mode(fields[i]));
+    }
+    if (fields[1].equals("scope")) {
+      scope(id, keys, options);
+    } else {
+      report(
+          id,
+          call(id, () -> client.acquire(keys, options), () -> client.acquireAsync(keys, options)),
+          ticket -> keep(id, ticket));
+    }
   }
 
-  private void release(String id, Ticket ticket) {
-    var result = isBlocking ? spawn(id, ticket::release) : ticket.releaseAsync();
+  private void scope(String id, Map<String, Mode> keys, AcquireOptions options) {
+    var finish = finishes.computeIfAbsent(id, key -> new CompletableFuture<>());
+    Function<Ticket, CompletableFuture<Void>> work =
+        ticket -> {
+          keep(id, ticket);
+          return finish.thenAccept(
+              result -> {
+                if (!result.equals("ok")) {
+                  throw WORK_FAILED;
+                }
+              });
+        };
+    Callable<Void> blocking =
+        () -> {
+          try (var ticket = client.acquire(keys, options)) {
+            return work.apply(ticket).join();
+          }
+        };
+    report(
+        id,
+        call(id, blocking, () -> client.withLockAsync(keys, options, work)),
+        nothing -> emit(id, "done"));
+  }
+
+  private void keep(String id, Ticket ticket) {
+    tickets.put(id, ticket);
+    emit(
+        id,
+        "acquired",
+        Long.toUnsignedString(ticket.token()),
+        ticket.timeLeft().toMillis(),
+        ticket.domain());
+  }
+
+  private <T> CompletableFuture<T> call(
+      String id, Callable<T> blocking, Supplier<CompletableFuture<T>> async) {
+    var result = isBlocking ? spawn(id, blocking) : async.get();
+    cancels.putIfAbsent(id, () -> result.cancel(false));
+    return result;
+  }
+
+  private void release(
+      String id, Callable<Boolean> blocking, Supplier<CompletableFuture<Boolean>> async) {
+    var result = call(id, blocking, async);
     report(id, result, wasCurrent -> emit(id, wasCurrent ? "released" : "not_current"));
   }
 
@@ -120,7 +202,7 @@ final class ConformanceDriver {
           if (error == null) {
             onSuccess.accept(value);
           } else {
-            emitError(id, error);
+            emitError(id, error instanceof CompletionException ? error.getCause() : error);
           }
         });
   }
@@ -129,24 +211,52 @@ final class ConformanceDriver {
     return Duration.ofMillis(Long.parseLong(field));
   }
 
-  private static String kindOf(Throwable error) {
-    if (error instanceof NotAcquiredException e) {
-      return switch (e.reason()) {
-        case NOT_CONNECTED, NO_LEADER, CLIENT_FULL -> "unavailable";
-        default -> e.reason().name().toLowerCase(Locale.ROOT);
-      };
-    }
-    return switch (error.getClass().getSimpleName()) {
-      case "IndeterminateException" -> "indeterminate";
-      case "InvalidArgumentException" -> "invalid_argument";
-      case "UnconfirmedReleaseException" -> "unconfirmed";
-      case "InterruptedException", "CancellationException" -> "canceled";
-      default -> error.getClass().getName();
+  private static Mode mode(String field) {
+    return switch (field) {
+      case "exclusive" -> Mode.EXCLUSIVE;
+      case "shared" -> Mode.SHARED;
+      default -> Mode.permits(Integer.parseInt(field));
     };
   }
 
+  private static void onEvent(Event event) {
+    if (event instanceof Event.AcquireEnded e) {
+      emit(
+          "hook",
+          "acquire_ended",
+          e.outcome(),
+          e.waitTime().toMillis(),
+          String.join("\t", e.keys()));
+    } else if (event instanceof Event.LockEnded e) {
+      emit("hook", "lock_ended", e.outcome(), e.holdTime().toMillis(), String.join("\t", e.keys()));
+    } else if (event instanceof Event.Connected e) {
+      emit("hook", "connected", e.address());
+    } else if (event instanceof Event.Disconnected e) {
+      emit("hook", "disconnected", e.address(), e.cause());
+    }
+    if (HOOK.equals("throw")) {
+      throw new AssertionError("the hook failed");
+    } else if (HOOK.equals("block")) {
+      new Semaphore(0).acquireUninterruptibly();
+    }
+  }
+
+  private static Object kindOf(Throwable error) {
+    if (error instanceof TicketingException e) {
+      return e.outcome();
+    }
+    if (error instanceof InterruptedException || error instanceof CancellationException) {
+      return Outcome.CANCELED;
+    }
+    return error == WORK_FAILED ? "work_failed" : error.getClass().getName();
+  }
+
   private static void emitError(String id, Throwable error) {
-    emit(id, "error", kindOf(error), String.valueOf(error.getMessage()).replaceAll("\\s", " "));
+    if (error instanceof DismissedException e) {
+      emit(id, "error", e.outcome(), e.key(), e.reason());
+    } else {
+      emit(id, "error", kindOf(error), String.valueOf(error.getMessage()).replaceAll("\\s", " "));
+    }
   }
 
   private static void emit(Object... fields) {

@@ -6,11 +6,14 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import example.SeatService;
-import io.ticketing.client.NotAcquiredException.Reason;
+import example.SeatService.SeatTakenException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.FutureTask;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
@@ -28,7 +31,7 @@ class SpringTest extends ServerFixture {
   private final String seat = key.substring("seat/".length());
   private final JdbcTemplate jdbc =
       new JdbcTemplate(new DriverManagerDataSource("jdbc:h2:mem:" + seat + ";DB_CLOSE_DELAY=-1"));
-  private final List<Boolean> heldAtCommit = new ArrayList<>();
+  private final List<Boolean> heldAtCommit = new CopyOnWriteArrayList<>();
   private final DataSourceTransactionManager manager =
       new DataSourceTransactionManager(jdbc.getDataSource()) {
         @Override
@@ -41,9 +44,12 @@ class SpringTest extends ServerFixture {
   private SeatService service;
 
   @BeforeEach
-  void startSpring() {
+  void startSpring() throws InterruptedException {
+    client.awaitReady(Duration.ofMinutes(1));
     jdbc.execute("CREATE TABLE seats (seat text, buyer text, domain text, fence bigint)");
-    jdbc.update("INSERT INTO seats VALUES (?, NULL, ?, 0)", seat, client.domain());
+    for (String name : List.of(seat, "other")) {
+      jdbc.update("INSERT INTO seats VALUES (?, NULL, ?, 0)", name, client.domain().orElseThrow());
+    }
     var context = new AnnotationConfigApplicationContext();
     context.register(Transactions.class);
     context.registerBean(DataSourceTransactionManager.class, () -> manager);
@@ -54,10 +60,10 @@ class SpringTest extends ServerFixture {
 
   @Test
   void lockIsHeldUntilAfterTheCommit() throws Exception {
-    assertTrue(service.sell(seat, "ada"));
+    service.sell(List.of(seat), "ada");
     assertEquals(List.of(true), heldAtCommit);
     assertFalse(isHeld());
-    assertFalse(service.sell(seat, "bob"));
+    assertThrows(SeatTakenException.class, () -> service.sell(List.of(seat), "bob"));
   }
 
   @Test
@@ -74,24 +80,83 @@ class SpringTest extends ServerFixture {
   @Test
   void lockIsHeldUntilAnOuterTransactionRollsBack() throws Exception {
     var outer = manager.getTransaction(transaction);
-    assertTrue(service.sell(seat, "ada"));
+    service.sell(List.of(seat), "ada");
     assertTrue(isHeld());
     manager.rollback(outer);
     assertFalse(isHeld());
-    assertTrue(service.sell(seat, "bob"));
+    service.sell(List.of(seat), "bob");
   }
 
   @Test
   void staleTokenIsRejected() throws Exception {
     jdbc.update("UPDATE seats SET fence = ?", Long.MAX_VALUE);
-    assertFalse(service.sell(seat, "ada"));
+    assertThrows(SeatTakenException.class, () -> service.sell(List.of(seat), "ada"));
   }
 
   @Test
   void missingTransactionLeaksNoLock() {
     assertThrows(
-        IllegalStateException.class, () -> new SeatService(client, jdbc).sell(seat, "ada"));
+        IllegalStateException.class,
+        () -> new SeatService(client, jdbc).sell(List.of(seat), "ada"));
     assertFalse(isHeld());
+  }
+
+  @Test
+  void buyersWithOppositeOrdersDoNotDeadlock() throws Exception {
+    var blocker = client.acquire(List.of(key, "seat/other"), OPTIONS);
+    var sales = new ArrayList<FutureTask<Boolean>>();
+    for (var seats : List.of(List.of(seat, "other"), List.of("other", seat))) {
+      var sale =
+          new FutureTask<>(
+              () -> {
+                try {
+                  service.sell(seats, "ada");
+                  return true;
+                } catch (SeatTakenException e) {
+                  return false;
+                }
+              });
+      sales.add(sale);
+      new Thread(sale).start();
+    }
+    // Both wait for the same key, so neither can hold a seat that the other needs.
+    while (countWaiters() < 2) {
+      Thread.sleep(10);
+    }
+    blocker.close();
+    assertTrue(sales.get(0).get() ^ sales.get(1).get());
+  }
+
+  @Test
+  void orderWithASoldSeatIsRolledBack() throws Exception {
+    service.sell(List.of("other"), "ada");
+    assertThrows(SeatTakenException.class, () -> service.sell(List.of(seat, "other"), "bob"));
+    service.sell(List.of(seat), "eve");
+  }
+
+  @Test
+  void secondAcquireInATransactionIsRefused() throws Exception {
+    var outer = manager.getTransaction(transaction);
+    service.sell(List.of(seat), "ada");
+    assertThrows(IllegalStateException.class, () -> service.sell(List.of("other"), "ada"));
+    manager.rollback(outer);
+  }
+
+  @Test
+  void lostLockReachesTheCaller() throws Exception {
+    var outer = manager.getTransaction(transaction);
+    service.sell(List.of(seat), "ada");
+    assertTrue(
+        client.release(key, jdbc.queryForObject("SELECT max(fence) FROM seats", Long.class)));
+    assertThrows(LockLostException.class, () -> manager.commit(outer));
+  }
+
+  private int countWaiters() throws Exception {
+    var ahead = new CompletableFuture<Integer>();
+    var probe = client.acquireAsync(key, OPTIONS.withOnQueued(ahead::complete));
+    int count = ahead.get();
+    probe.cancel(false);
+    return count;
   }
 
   private boolean isHeld() {
@@ -99,7 +164,7 @@ class SpringTest extends ServerFixture {
       client.acquireAsync(key, OPTIONS.withWait(Duration.ZERO)).join().close();
       return false;
     } catch (CompletionException e) {
-      assertEquals(Reason.BUSY, ((NotAcquiredException) e.getCause()).reason());
+      assertEquals(Outcome.BUSY, ((NotAcquiredException) e.getCause()).outcome());
       return true;
     }
   }

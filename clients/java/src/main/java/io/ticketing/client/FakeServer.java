@@ -1,0 +1,285 @@
+package io.ticketing.client;
+
+import io.ticketing.client.Call.Acquire;
+import io.ticketing.client.Call.Release;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Queue;
+import java.util.TreeMap;
+import java.util.concurrent.Future;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.Consumer;
+import java.util.stream.Stream;
+
+/**
+ * An in-memory server for unit tests, with FIFO queues, rising tokens, leases, all modes, key sets
+ * and dismissal. It is thread-safe, opens no socket and needs no cleanup.
+ *
+ * <pre>{@code
+ * var fake = new FakeServer();
+ * var shop = new Shop(fake.client());
+ * fake.failNext(new NotAcquiredException(Outcome.BUSY));
+ * }</pre>
+ */
+public final class FakeServer {
+  private static final String DOMAIN = "single:" + Topology.UNKNOWN.clusterId();
+
+  private final ReentrantLock lock = new ReentrantLock();
+  private final Map<String, KeyState> table = new HashMap<>();
+  private final Queue<TicketingException> failures = new ArrayDeque<>();
+  private long lastToken;
+
+  /** Creates a server without locks. Its first token is 1. */
+  public FakeServer() {}
+
+  /** Returns a new client. All clients of this server compete for the same locks. */
+  public TicketingClient client() {
+    return client(null);
+  }
+
+  /** Returns a new client with a {@linkplain ClientBuilder#onEvent hook}. */
+  public TicketingClient client(Consumer<? super Event> onEvent) {
+    return new TicketingClient(new FakeBackend(onEvent));
+  }
+
+  /** Makes the next valid acquire throw {@code error}. Several calls apply in order. */
+  public void failNext(TicketingException error) {
+    locked(() -> failures.add(error));
+  }
+
+  /** Ends every hold of {@code key}, as if an operator had released it. Key sets end as a whole. */
+  public void lose(String key) {
+    locked(() -> remove(granted(key).toList()));
+  }
+
+  private void locked(Runnable action) {
+    lock.lock();
+    try {
+      action.run();
+    } finally {
+      lock.unlock();
+    }
+  }
+
+  private Stream<Owner> granted(String key) {
+    return table.getOrDefault(key, new KeyState()).holders.keySet().stream()
+        .filter(owner -> owner.call.grant != null);
+  }
+
+  /** Reserves keys in ascending order, until the owner has to wait or has them all. */
+  private void advance(Owner owner) {
+    Acquire call = owner.call;
+    while (owner.reserved < call.keys.names().size()) {
+      KeyState state = table.computeIfAbsent(owner.nextKey(), key -> new KeyState());
+      if (!state.waiters.isEmpty() || !state.tryReserve(owner)) {
+        enqueue(owner, state);
+        return;
+      }
+    }
+    long leaseNs = call.options.lease.toNanos();
+    call.grant = new Call.Grant(++lastToken, DOMAIN, Driver.now() + leaseNs);
+    setTimer(owner, leaseNs, () -> remove(List.of(owner)));
+    owner.backend.unclaimed.add(call);
+    end(call, null);
+  }
+
+  private void enqueue(Owner owner, KeyState state) {
+    long waitNs = owner.call.options.maxWait.toNanos();
+    if (waitNs == 0) {
+      fail(owner, new NotAcquiredException(Outcome.BUSY));
+      return;
+    }
+    if (owner.timer == null) {
+      setTimer(owner, waitNs, () -> fail(owner, new NotAcquiredException(Outcome.TIMED_OUT)));
+      owner.call.onQueued.accept(state.waiters.size());
+    }
+    state.waiters.add(owner);
+  }
+
+  private void setTimer(Owner owner, long delayNs, Runnable action) {
+    owner.cancelTimer();
+    owner.timer = owner.backend.workers.schedule(delayNs, () -> locked(action));
+  }
+
+  private void fail(Owner owner, TicketingException error) {
+    if (!owner.call.ended.isDone()) {
+      end(owner.call, error);
+      remove(List.of(owner));
+    }
+  }
+
+  /** Removes all the owners before it admits any waiter. */
+  private void remove(List<Owner> owners) {
+    var changed = new TreeMap<String, KeyState>();
+    for (Owner owner : owners) {
+      owner.cancelTimer();
+      owner.backend.owners.remove(owner.call);
+      for (String key : owner.call.keys.names()) {
+        KeyState state = table.get(key);
+        if (state != null && (state.holders.remove(owner) != null || state.waiters.remove(owner))) {
+          changed.put(key, state);
+        }
+      }
+    }
+    changed.forEach(
+        (key, state) -> {
+          while (!state.waiters.isEmpty() && state.tryReserve(state.waiters.peek())) {
+            advance(state.waiters.remove());
+          }
+          if (state.holders.isEmpty()) {
+            table.remove(key);
+          }
+        });
+  }
+
+  private void applyRelease(Release call) {
+    var keys = call.keys.names();
+    Owner holder =
+        keys.stream()
+            .flatMap(this::granted)
+            .filter(owner -> owner.call.grant.token() == call.token)
+            .findAny()
+            .orElse(null);
+    // The lease may have ended just before its timer runs.
+    call.wasCurrent = holder != null && Driver.now() < holder.call.grant.validUntil();
+    if (!call.wasCurrent) {
+      end(call, null);
+    } else if (!holder.call.keys.names().equals(keys)) {
+      end(call, Reply.rejection(Reply.ERROR_OTHER_KEYS));
+    } else {
+      end(call, null);
+      var leaving = new ArrayList<>(List.of(holder));
+      for (int i = 0; call.dismissal != null && i < keys.size(); i++) {
+        if ((call.dismissal.mask() & 1 << i) != 0) {
+          leaving.addAll(dismiss(keys.get(i), call.dismissal.reason()));
+        }
+      }
+      remove(leaving);
+    }
+  }
+
+  private List<Owner> dismiss(String key, String reason) {
+    var dismissed =
+        table.get(key).waiters.stream().filter(owner -> owner.call.options.isDismissible).toList();
+    dismissed.forEach(owner -> end(owner.call, new DismissedException(key, reason)));
+    return dismissed;
+  }
+
+  private static void end(Call call, TicketingException error) {
+    call.error = error;
+    call.ended.complete(null);
+  }
+
+  /** An acquire, from its arrival until it fails or its lock ends. */
+  private static final class Owner {
+    final FakeBackend backend;
+    final Acquire call;
+    int reserved;
+    Future<?> timer;
+
+    Owner(FakeBackend backend, Acquire call) {
+      this.backend = backend;
+      this.call = call;
+    }
+
+    String nextKey() {
+      return call.keys.names().get(reserved);
+    }
+
+    void cancelTimer() {
+      if (timer != null) {
+        timer.cancel(false);
+      }
+    }
+  }
+
+  private static final class KeyState {
+    final Map<Owner, Mode> holders = new HashMap<>();
+    final Queue<Owner> waiters = new ArrayDeque<>();
+
+    boolean tryReserve(Owner owner) {
+      Mode mode = owner.call.keys.modes().get(owner.reserved);
+      if (!allowsAnother(mode) || !holders.values().stream().allMatch(this::allowsAnother)) {
+        return false;
+      }
+      holders.put(owner, mode);
+      owner.reserved++;
+      return true;
+    }
+
+    private boolean allowsAnother(Mode mode) {
+      return mode == Mode.SHARED || holders.size() < mode.maxHolders;
+    }
+  }
+
+  private final class FakeBackend extends Backend {
+    final Map<Acquire, Owner> owners = new HashMap<>();
+    private volatile boolean isClosed;
+
+    FakeBackend(Consumer<? super Event> hook) {
+      super(Workers::newThread, hook);
+    }
+
+    @Override
+    void acquire(Acquire call) {
+      locked(
+          () -> {
+            var error = isClosed ? new NotAcquiredException(Outcome.CLOSED) : failures.poll();
+            if (error == null) {
+              advance(owners.computeIfAbsent(call, key -> new Owner(this, call)));
+            } else {
+              end(call, error);
+            }
+          });
+    }
+
+    @Override
+    void abandon(Acquire call) {
+      locked(
+          () -> {
+            if ((unclaimed.remove(call) || call.ended.complete(null)) && owners.containsKey(call)) {
+              remove(List.of(owners.get(call)));
+            }
+          });
+    }
+
+    @Override
+    void release(Release call) {
+      if (isClosed) {
+        end(call, new UnconfirmedReleaseException(CLOSED));
+        reporter.warn(call.keys + ": " + call.error.getMessage(), null);
+      } else {
+        locked(() -> applyRelease(call));
+      }
+    }
+
+    @Override
+    void awaitReady(long timeoutNs) {
+      if (isClosed) {
+        throw new NotAcquiredException(Outcome.CLOSED);
+      }
+    }
+
+    @Override
+    Optional<String> domain() {
+      return Optional.of(DOMAIN);
+    }
+
+    @Override
+    void close() {
+      locked(
+          () -> {
+            isClosed = true;
+            var waiting =
+                owners.values().stream().filter(owner -> owner.call.grant == null).toList();
+            waiting.forEach(owner -> end(owner.call, new IndeterminateException(CLOSED)));
+            remove(waiting);
+            unclaimed.forEach(this::abandon);
+          });
+    }
+  }
+}
