@@ -14,21 +14,23 @@ lint: $(INSTALLED)
 	npm run --silent docs
 
 test: driver
-	timeout 120 npm test --silent
+	timeout 600 npm test --silent
 
-# The example is also type-checked against the packaged declarations. The project is outside this
-# directory, so that it cannot find our node_modules.
-package: $(INSTALLED)
-	dir=$$(mktemp -d) && trap 'rm -rf "$$dir"' EXIT && cd "$$dir" && npm init --yes >/dev/null && \
+# The project is outside this directory, so that it cannot find our node_modules. The tools have
+# their own lock file, so that building the library does not install them.
+package: $(INSTALLED) test/runtimes/$(INSTALLED)
+	dir=$$(mktemp -d) && trap 'rm -rf "$$dir"' EXIT && cd "$$dir" && echo {} >package.json && \
 	$(CURDIR)/../conformance/install-readme.sh $(CURDIR)/README.md js buy.mjs && \
-	$(CURDIR)/node_modules/.bin/tsc --noEmit --strict --checkJs --skipLibCheck --module nodenext \
-		--typeRoots $(CURDIR)/node_modules/@types --types node --lib es2022 buy.mjs && \
-	node buy.mjs >output && grep 'sold A-12 with fencing token' output
+	timeout 600 node $(CURDIR)/test/runtimes/run.mjs
 
 driver: build/test/driver.js
 
 build/test/driver.js: tsconfig.json $(wildcard src/*.ts test/*.ts) | $(INSTALLED)
 	npm run --silent build
+	touch $@
 
 $(INSTALLED): package-lock.json
 	npm ci
+
+test/runtimes/$(INSTALLED): test/runtimes/package-lock.json
+	npm ci --prefix test/runtimes --ignore-scripts

@@ -1,7 +1,8 @@
+import { realClock, type Timer } from "./clock.js";
 import * as limits from "./limits.js";
 import type { Link } from "./link.js";
+import type { Dismissal, Terms } from "./options.js";
 import type { ReleaseOutcome } from "./ticket.js";
-import type { Timer } from "./timer.js";
 
 export type Call = Acquire | Release | Cancel;
 
@@ -21,6 +22,7 @@ export interface Request {
 
 export interface Grant {
   readonly token: bigint;
+  readonly domain: string;
   readonly validUntil: number;
 }
 
@@ -29,7 +31,7 @@ export interface Listener<T> {
   fail(error: unknown): void;
 }
 
-/** The state that all calls share. Times are readings of `performance.now()`. */
+/** The state that all calls share. Times are readings of `realClock.now()`. */
 abstract class BaseCall {
   id = 0;
   stage: "ready" | "sent" | "paused" | "ended" = "ready";
@@ -57,13 +59,12 @@ export class Acquire extends BaseCall {
   sequence: string | undefined;
 
   constructor(
-    keys: readonly string[],
-    waitMs: number,
-    readonly leaseMs: number,
+    readonly terms: Terms,
     readonly listener: Listener<Grant> & { queued(ahead: number): void },
   ) {
-    super(keys);
-    const now = performance.now();
+    super(terms.keys);
+    const { waitMs } = terms;
+    const now = realClock.now();
     if (waitMs === 0) {
       this.sendBy = now + limits.TRY_SEND_WINDOW_MS;
       this.replyBy = now + limits.TRY_TIMEOUT_MS;
@@ -80,9 +81,10 @@ export class Release extends BaseCall {
     keys: readonly string[],
     readonly token: bigint,
     readonly listener?: Listener<ReleaseOutcome>,
+    readonly dismissal?: Dismissal,
   ) {
     super(keys);
-    this.sendBy = this.replyBy = performance.now() + limits.RELEASE_TIMEOUT_MS;
+    this.sendBy = this.replyBy = realClock.now() + limits.RELEASE_TIMEOUT_MS;
   }
 }
 

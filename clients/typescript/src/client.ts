@@ -1,8 +1,16 @@
+import { Backend } from "./backend.js";
+import { Release } from "./call.js";
 import { type Config, loadConfig, Settings } from "./config.js";
 import { Core } from "./core.js";
 import { HANDSHAKE_TIMEOUT_MS } from "./limits.js";
-import { type AcquireOptions, checkRange, type Keys } from "./options.js";
-import type { Ticket } from "./ticket.js";
+import {
+  type AcquireOptions,
+  checkFencingToken,
+  checkKeys,
+  checkRange,
+  type Keys,
+} from "./options.js";
+import type { ReleaseOutcome, Ticket } from "./ticket.js";
 import { Waiter } from "./waiter.js";
 
 /** Node fires a longer timeout immediately. */
@@ -19,7 +27,7 @@ const TIMEOUT_MAX_MS = 2 ** 31 - 1;
  * ```
  */
 export class Client {
-  readonly #core: Core;
+  readonly #backend: Backend;
   #closing: Promise<void> | undefined;
 
   /**
@@ -27,18 +35,29 @@ export class Client {
    *
    * @throws {@link InvalidArgumentError} if the configuration is invalid.
    */
-  constructor(config: Config) {
-    this.#core = new Core(new Settings(config));
+  constructor(config: Config);
+  /** @internal */
+  constructor(backend: Backend);
+  constructor(source: Config | Backend) {
+    this.#backend = source instanceof Backend ? source : new Core(new Settings(source));
   }
 
-  /** Creates a client from a `client.toml`; see {@link loadConfig}. */
-  static fromFile(path: string): Client {
-    return new Client(loadConfig(path));
+  /**
+   * Creates a client from a `client.toml` and any `overrides`, such as `onEvent`. The environment
+   * variable `TICKETING_CLIENT_TOKEN` takes precedence over a token file.
+   *
+   * @throws {@link InvalidArgumentError} if a file is unreadable or a setting is invalid.
+   */
+  static fromFile(path: string, overrides: Partial<Config> = {}): Client {
+    return new Client(loadConfig(path, overrides));
   }
 
-  /** The server or cluster that issues the tokens. They are comparable only within one domain. */
-  get domain(): string {
-    return this.#core.settings.domain;
+  /**
+   * The server or cluster that issues the tokens. They are comparable only within one domain. It is
+   * undefined while a single server is not connected.
+   */
+  get domain(): string | undefined {
+    return this.#backend.domain;
   }
 
   /**
@@ -48,7 +67,7 @@ export class Client {
    * {@link NotAcquiredError} with the connection errors.
    */
   async ready(timeoutMs = HANDSHAKE_TIMEOUT_MS): Promise<void> {
-    await this.#core.ready(checkRange("timeoutMs", timeoutMs, 0, TIMEOUT_MAX_MS));
+    await this.#backend.ready(checkRange("timeoutMs", timeoutMs, 0, TIMEOUT_MAX_MS));
   }
 
   /**
@@ -59,7 +78,7 @@ export class Client {
    */
   acquire(keys: Keys, options: AcquireOptions): Promise<Ticket> {
     return new Promise((resolve, reject) => {
-      new Waiter(this.#core, keys, options, resolve, reject).start();
+      new Waiter(this.#backend, keys, options, resolve, reject).start();
     });
   }
 
@@ -79,7 +98,7 @@ export class Client {
       return await work(ticket);
     } catch (error) {
       // Releasing here keeps a LockLostError from replacing the work's own error.
-      await ticket.release().catch((unconfirmed) => process.emitWarning(unconfirmed));
+      await ticket[Symbol.asyncDispose]().catch(() => {});
       throw error;
     } finally {
       await ticket[Symbol.asyncDispose]();
@@ -87,12 +106,27 @@ export class Client {
   }
 
   /**
+   * Like {@link Ticket.release}, for a lock that any process acquired; see {@link Ticket.detach}.
+   * A string `token` is decimal.
+   *
+   * @throws {@link UnconfirmedError}, or {@link InvalidArgumentError} if an argument is invalid or
+   * the token holds a different key set.
+   */
+  release(keys: Keys, token: number | bigint | string): Promise<ReleaseOutcome> {
+    return new Promise((succeed, fail) => {
+      this.#backend.release(
+        new Release(checkKeys(keys).keys, checkFencingToken(token), { succeed, fail }),
+      );
+    });
+  }
+
+  /**
    * Rejects and cancels pending acquires, waits up to 5 s for pending releases and cancellations,
-   * and disconnects. Release your tickets first: they are left to expire, because their work may
-   * still be running.
+   * disconnects, and waits up to 1 s for the hook. Release your tickets first: they are left to
+   * expire, because their work may still be running.
    */
   close(): Promise<void> {
-    this.#closing ??= this.#core.close();
+    this.#closing ??= this.#backend.close().then(() => this.#backend.reporter.flush());
     return this.#closing;
   }
 

@@ -1,4 +1,10 @@
-import { createHash, randomBytes, X509Certificate } from "node:crypto";
+import {
+  createHash,
+  createSecretKey,
+  type KeyObject,
+  randomBytes,
+  X509Certificate,
+} from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isIPv4 } from "node:net";
 import { hostname } from "node:os";
@@ -6,18 +12,23 @@ import { dirname, resolve } from "node:path";
 import { type ConnectionOptions, createSecureContext } from "node:tls";
 import { parse, TomlError } from "smol-toml";
 import { InvalidArgumentError } from "./errors.js";
+import type { Hook } from "./events.js";
 import * as limits from "./limits.js";
-import { check, checkRange } from "./options.js";
+import { check, checkFields, checkRange } from "./options.js";
 
-/** The settings of a {@link Client}. Only `addresses` is required for a single node on loopback. */
+/** The settings of a {@link Client}. Only `connect` is required for a single node on loopback. */
 export interface Config {
-  /** The `host:port` of a single node, or of 3 or 5 nodes in slot order. */
-  addresses: readonly string[];
+  /** The `host:port` of a single node, or of 1 to 16 nodes of a cluster in any order. */
+  connect: readonly string[];
   /** The output of `ticketing cluster fingerprint`. Omit it for a single node. */
   identity?: string | undefined;
   /** The client token, at least 16 bytes long. It may be omitted only on loopback. */
   token?: string | Uint8Array | undefined;
-  /** Enables TLS with these options, such as `ca`. */
+  /** The file with the client token, read if there is no `token`. */
+  tokenFile?: string | undefined;
+  /** Enables TLS, and trusts only the certificates in this PEM file. */
+  tlsCa?: string | undefined;
+  /** Enables TLS with Node's own options. Their `ca` takes precedence over `tlsCa`. */
   tls?: ConnectionOptions | undefined;
   /**
    * Lets an acquire keep its place in the queue when its connection or the leader fails. By default
@@ -28,6 +39,8 @@ export interface Config {
   name?: string | undefined;
   /** Closes a silent connection that has outstanding requests: 1 s to 1 h, by default 3 s. */
   silenceTimeoutMs?: number | undefined;
+  /** The hook for metrics and logs. Without one, connection errors become process warnings. */
+  onEvent?: Hook | undefined;
 }
 
 interface ConfigFile {
@@ -38,28 +51,45 @@ interface ConfigFile {
   resume?: boolean;
 }
 
-const FILE_TYPES = new Map([
-  ["connect", "array"],
-  ["identity", "string"],
-  ["token_file", "string"],
-  ["tls_ca", "string"],
-  ["resume", "boolean"],
-]);
+const FILE_TYPES: Record<keyof ConfigFile, string> = {
+  connect: "array",
+  identity: "string",
+  token_file: "string",
+  tls_ca: "string",
+  resume: "boolean",
+};
 
-/**
- * Reads a `client.toml`, resolving relative paths against its directory. The environment variable
- * `TICKETING_CLIENT_TOKEN` overrides its token file.
- *
- * @throws {@link InvalidArgumentError} if a file is unreadable or invalid.
- */
-export function loadConfig(path: string): Config {
+const SETTING_TYPES: Record<keyof Config, string> = {
+  connect: "array",
+  identity: "string",
+  token: "string or bytes",
+  tokenFile: "string",
+  tlsCa: "string",
+  tls: "object",
+  resume: "boolean",
+  name: "string",
+  silenceTimeoutMs: "number",
+  onEvent: "function",
+};
+
+/** The result can contain the token, so it must not reach the application. */
+export function loadConfig(path: string, overrides: Partial<Config>): Config {
+  checkFields("setting", overrides, SETTING_TYPES);
+  const { connect = [], identity, token_file, tls_ca, resume } = parseFile(path);
+  const [tokenFile, tlsCa] = [token_file, tls_ca].map(
+    (file) => file && resolve(dirname(path), file),
+  );
+  const token = process.env.TICKETING_CLIENT_TOKEN?.replace(/\n$/, "") || undefined;
+  // An undefined override must not turn off TLS, for example.
+  const given = Object.entries(overrides).filter(([, value]) => value !== undefined);
+  return { connect, identity, token, tokenFile, tlsCa, resume, ...Object.fromEntries(given) };
+}
+
+function parseFile(path: string): ConfigFile {
   try {
-    const { connect = [], identity, token_file, tls_ca, resume } = parseFile(path);
-    const config: Config = { addresses: connect, identity, resume };
-    config.token = process.env.TICKETING_CLIENT_TOKEN?.replace(/\n$/, "");
-    if (token_file !== undefined) config.token ||= readToken(resolve(dirname(path), token_file));
-    if (tls_ca !== undefined) config.tls = { ca: readCa(resolve(dirname(path), tls_ca)) };
-    return config;
+    const file = parse(readFileSync(path, "utf8"));
+    checkFields("key", file, FILE_TYPES);
+    return file;
   } catch (error) {
     // The parser's message quotes the file, which could contain a secret.
     const detail =
@@ -68,38 +98,33 @@ export function loadConfig(path: string): Config {
   }
 }
 
-function parseFile(path: string): ConfigFile {
-  const file = parse(readFileSync(path, "utf8"));
-  for (const [key, value] of Object.entries(file)) {
-    const type = FILE_TYPES.get(key);
-    check(type, `unknown key ${key}; expected one of ${[...FILE_TYPES.keys()].join(", ")}`);
-    check(
-      type === (Array.isArray(value) ? "array" : typeof value),
-      `${key} must have type ${type}`,
-    );
+/** Latin-1 preserves every byte. */
+function readFile(setting: string, path: string): string {
+  try {
+    return readFileSync(path, "latin1");
+  } catch (error) {
+    throw new InvalidArgumentError(`${setting}: ${(error as Error).message}`);
   }
-  return file;
 }
 
-function readToken(path: string): Buffer {
-  // Latin-1 preserves every byte.
-  const token = readFileSync(path, "latin1").replace(/[ \t\n\f\r]+$/, "");
-  check(token, `token file ${path} is empty`);
-  return Buffer.from(token, "latin1");
+function readToken({ token, tokenFile }: Config): Buffer {
+  if (token !== undefined || tokenFile === undefined) return Buffer.from(token ?? "");
+  const text = readFile("token_file", tokenFile).replace(/[ \t\n\f\r]+$/, "");
+  check(text, `token_file: ${tokenFile} is empty`);
+  return Buffer.from(text, "latin1");
 }
 
 function readCa(path: string): string {
-  const pem = readFileSync(path, "utf8");
+  const pem = readFile("tls_ca", path);
   try {
     new X509Certificate(pem);
   } catch {
-    throw new InvalidArgumentError(`${path} contains no PEM certificate`);
+    throw new InvalidArgumentError(`tls_ca: ${path} contains no PEM certificate`);
   }
   return pem;
 }
 
 export interface Endpoint {
-  address: string;
   host: string;
   port: number;
 }
@@ -108,24 +133,28 @@ export interface Endpoint {
 export class Settings {
   readonly clientId = randomBytes(16);
   readonly isCluster: boolean;
-  readonly endpoints: Endpoint[];
+  readonly seeds: readonly string[];
   readonly fingerprint: Buffer;
-  readonly domain: string;
-  readonly token: Buffer;
+  readonly token: KeyObject | undefined;
+  readonly onEvent: Hook | undefined;
   readonly tls: ConnectionOptions | undefined;
   readonly resume: boolean;
   readonly name: string;
   readonly silenceTimeoutMs: number;
 
   constructor(config: Config) {
+    checkFields("setting", config, SETTING_TYPES);
     this.isCluster = config.identity !== undefined;
-    this.endpoints = checkAddresses(config.addresses, this.isCluster);
     this.fingerprint = fingerprint(config.identity);
-    this.domain = this.isCluster
-      ? `cluster:${this.fingerprint.toString("hex")}`
-      : `single:${config.addresses[0]}`;
-    this.token = checkToken(Buffer.from(config.token ?? ""), this.endpoints);
-    this.tls = config.tls && withContext(config.tls);
+    this.token = checkToken(readToken(config));
+    this.seeds = checkSeeds(config.connect, this.isCluster);
+    for (const address of this.seeds) this.endpoint(address);
+    const tls =
+      config.tlsCa === undefined
+        ? config.tls
+        : { ...config.tls, ca: config.tls?.ca ?? readCa(config.tlsCa) };
+    this.tls = tls && withContext(tls);
+    this.onEvent = config.onEvent;
     this.resume = config.resume ?? false;
     this.name = config.name ?? defaultName();
     check(/^[ -~]*$/.test(this.name), "the name must be printable ASCII");
@@ -138,20 +167,36 @@ export class Settings {
       limits.SILENCE_MAX_MS,
     );
   }
-}
 
-function checkAddresses(addresses: readonly string[], isCluster: boolean): Endpoint[] {
-  check(Array.isArray(addresses), "addresses must be an array");
-  const count = addresses.length;
-  check(isCluster || count === 1, `${count} addresses: give one, or set the cluster's identity`);
-  check(!isCluster || count === 3 || count === 5, `${count} addresses: a cluster has 3 or 5`);
-  check(new Set(addresses).size === count, "an address is listed twice");
-  return addresses.map((address) => {
+  /** Checks a configured or advertised address. */
+  endpoint(address: string): Endpoint {
     const [, ipv6, name, port] = /^(?:\[(\S+)\]|([^\s:]+)):(\d+)$/.exec(address) ?? [];
     const host = ipv6 ?? name;
     check(host, `address ${JSON.stringify(address)}: expected host:port`);
-    return { address, host, port: checkRange(`the port of ${host}`, Number(port), 1, 65_535) };
-  });
+    const isLoopback = isIPv4(host) ? host.startsWith("127.") : ["localhost", "::1"].includes(host);
+    check(this.token || isLoopback, `address ${address} is not on loopback, so set a client token`);
+    return { host, port: checkRange(`the port of ${host}`, Number(port), 1, 65_535) };
+  }
+
+  domain(clusterId: string): string {
+    return this.isCluster ? `cluster:${this.fingerprint.toString("hex")}` : `single:${clusterId}`;
+  }
+}
+
+function checkSeeds(connect: readonly string[], isCluster: boolean): string[] {
+  const count = checkRange(
+    "the number of addresses in connect",
+    connect?.length ?? 0,
+    1,
+    limits.SEEDS_MAX,
+  );
+  check(
+    connect.every((address) => typeof address === "string"),
+    "connect must list strings of the form host:port",
+  );
+  check(isCluster || count === 1, `${count} addresses: give one, or set the cluster's identity`);
+  check(new Set(connect).size === count, "an address is listed twice");
+  return [...connect];
 }
 
 function fingerprint(identity: string | undefined): Buffer {
@@ -163,14 +208,13 @@ function fingerprint(identity: string | undefined): Buffer {
   return Buffer.from(identity, "hex");
 }
 
-function checkToken(token: Buffer, endpoints: Endpoint[]): Buffer {
-  if (token.length >= limits.TOKEN_MIN_BYTES) return token;
-  check(token.length === 0, `the client token must have at least ${limits.TOKEN_MIN_BYTES} bytes`);
-  for (const { address, host } of endpoints) {
-    const isLoopback = isIPv4(host) ? host.startsWith("127.") : ["localhost", "::1"].includes(host);
-    check(isLoopback, `address ${address} is not on loopback, so set a client token`);
-  }
-  return token;
+function checkToken(token: Buffer): KeyObject | undefined {
+  if (token.length === 0) return undefined;
+  check(
+    token.length >= limits.TOKEN_MIN_BYTES,
+    `the client token must have at least ${limits.TOKEN_MIN_BYTES} bytes`,
+  );
+  return createSecretKey(token);
 }
 
 /** Parses the certificates once, instead of on every reconnect. */
@@ -178,7 +222,8 @@ function withContext(tls: ConnectionOptions): ConnectionOptions {
   try {
     return { secureContext: createSecureContext(tls), ...tls };
   } catch (error) {
-    throw new InvalidArgumentError(`tls: ${(error as Error).message}`);
+    // Node quotes an invalid value, which could be a key or passphrase.
+    throw new InvalidArgumentError(`tls: ${(error as Error).message.split(" Received")[0]}`);
   }
 }
 

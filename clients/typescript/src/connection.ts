@@ -1,9 +1,9 @@
 import { createHmac } from "node:crypto";
 import net from "node:net";
 import tls from "node:tls";
+import { realClock, Timer } from "./clock.js";
 import type { Endpoint, Settings } from "./config.js";
-import { HANDSHAKE_TIMEOUT_MS, PING_INTERVAL_MS } from "./limits.js";
-import { Timer } from "./timer.js";
+import { HANDSHAKE_TIMEOUT_MS, PING_INTERVAL_MS, SLOTS_MAX, TLS_PROBE_AFTER_MS } from "./limits.js";
 import {
   decodeFrames,
   encodeHello,
@@ -14,6 +14,9 @@ import {
 } from "./wire.js";
 
 const HELLO_BYTES = 28;
+const HELLO_PREFIX = "TCKCLI3\0\0\x03";
+const EMPTY_CLIENT_HELLO = Buffer.from("160301000401000000", "hex");
+const TLS_ALERT = "1503";
 const HEARTBEAT_RESOLUTION_MS = 100;
 const KEEPALIVE_IDLE_MS = 10_000;
 
@@ -21,11 +24,13 @@ const KEEPALIVE_IDLE_MS = 10_000;
 export class RefusedError extends Error {}
 
 export interface ConnectionOwner {
-  readonly endpoint: Endpoint;
-  readonly index: number;
+  readonly address: string;
   readonly awaitsReply: boolean;
   /** An exception closes the connection. */
   onFrame(frame: Frame): void;
+  onAuthenticated(slot: number): void;
+  /** A Ping is overdue, and nothing has arrived since `since`. */
+  onSilent(since: number): void;
   onDrain(): void;
   onClose(error: Error): void;
 }
@@ -40,15 +45,21 @@ export class Connection {
   #sentAt = 0;
   #pingedAt = 0;
   #silentSince = 0;
+  /** When the oldest unanswered Ping was sent. */
+  #pongOwedSince: number | undefined;
+  #isProbed = false;
+  #slot = SLOT_UNKNOWN;
+  #stopTlsProbe: (() => void) | undefined;
 
   constructor(
     private readonly settings: Settings,
     private readonly owner: ConnectionOwner,
   ) {
-    this.#socket = dial(owner.endpoint, settings.tls).setNoDelay().unref();
+    this.#socket = dial(settings.endpoint(owner.address), settings.tls).setNoDelay().unref();
     this.#socket
       .on("connect", () => {
         this.#stage = settings.tls ? "tls" : "hello";
+        if (!settings.tls) this.#scheduleTlsProbe();
       })
       .on("secureConnect", () => {
         this.#stage = "hello";
@@ -58,7 +69,11 @@ export class Connection {
       .on("error", (error) => this.#fail(error))
       .on("end", () => this.#fail(new Error("closed by the server")));
     const timeOut = () => this.#fail(new Error(`no handshake within ${HANDSHAKE_TIMEOUT_MS} ms`));
-    this.#timer = new Timer(HANDSHAKE_TIMEOUT_MS, timeOut).unref();
+    this.#timer = new Timer(HANDSHAKE_TIMEOUT_MS, timeOut);
+  }
+
+  get isAuthenticated(): boolean {
+    return this.#stage === "frames";
   }
 
   get isCongested(): boolean {
@@ -68,33 +83,68 @@ export class Connection {
   /** If the connection was idle, the server's silence until now does not count. */
   write(bytes: Buffer, wasIdle = false): void {
     this.#socket.write(bytes);
-    this.#sentAt = performance.now();
-    if (wasIdle) this.#silentSince = this.#sentAt;
+    this.#sentAt = realClock.now();
+    if (wasIdle && !this.#isProbed) this.#silentSince = this.#sentAt;
     if (!this.#timer) this.#scheduleHeartbeat();
+  }
+
+  /**
+   * Pings an idle connection, because another has been silent since `since`. The cause, such as a
+   * NAT that forgot it, may affect both. They share a deadline, but this one gets half the timeout.
+   */
+  probe(since: number): void {
+    if (this.#isProbed || this.owner.awaitsReply) return;
+    this.#isProbed = true;
+    this.#silentSince = Math.max(
+      this.#silentSince,
+      since,
+      realClock.now() - this.settings.silenceTimeoutMs / 2,
+    );
+    this.#ping();
   }
 
   /** Closes the socket without notifying the owner. */
   close(): void {
     this.#stage = "closed";
     this.#timer?.cancel();
+    this.#stopTlsProbe?.();
     this.#socket.destroy();
   }
 
   #fail(error: Error): void {
     if (this.#stage === "closed") return;
     // A host name with several addresses fails with an AggregateError that has no message.
-    if (error instanceof AggregateError) error.message = error.errors.join("; ");
-    if (this.#stage === "tls") {
-      error.message = `TLS: ${error.message.trim()}; check the CA, the host name and that the server has TLS on`;
-    }
+    if ("errors" in error) error.message = (error as AggregateError).errors.join("; ");
+    const cause = this.#stage === "tls" ? classifyTls(error, this.#socket as tls.TLSSocket) : error;
     this.close();
-    this.owner.onClose(error);
+    this.owner.onClose(cause);
+  }
+
+  /** A TLS server never speaks first, so a second connection tests for TLS. */
+  #scheduleTlsProbe(): void {
+    const { host, port } = this.settings.endpoint(this.owner.address);
+    const timer = new Timer(TLS_PROBE_AFTER_MS, () => {
+      const probe = net.connect(port, this.#socket.remoteAddress ?? host).unref();
+      this.#stopTlsProbe = () => probe.destroy();
+      // A failed probe proves nothing.
+      probe.on("error", () => {}).write(EMPTY_CLIENT_HELLO);
+      probe.on("readable", () => {
+        const reply = probe.read(2)?.toString("hex");
+        if (reply === TLS_ALERT)
+          this.#fail(new RefusedError("the server requires TLS; set tls_ca"));
+        else if (reply) probe.destroy();
+      });
+    });
+    this.#stopTlsProbe = () => timer.cancel();
   }
 
   #onData(bytes: Buffer): void {
-    this.#silentSince = performance.now();
+    this.#silentSince = realClock.now();
+    this.#pongOwedSince = undefined;
+    this.#isProbed = false;
     let input = this.#unread.length > 0 ? Buffer.concat([this.#unread, bytes]) : bytes;
     try {
+      if (this.#stage === "hello") this.#onHelloStart(input);
       if (this.#stage === "hello" && input.length >= HELLO_BYTES) {
         this.#onHello(input.subarray(0, HELLO_BYTES));
         input = input.subarray(HELLO_BYTES);
@@ -112,17 +162,27 @@ export class Connection {
     }
   }
 
-  #onHello(hello: Buffer): void {
-    const { isCluster, token, fingerprint } = this.settings;
-    if (hello.toString("latin1", 0, 10) !== "TCKCLI3\0\0\x03") {
-      throw new RefusedError(
-        "the server does not speak Ticketing's wire version 3; check the port",
-      );
+  /** Another service's banner may be shorter than a hello. */
+  #onHelloStart(input: Buffer): void {
+    this.#stopTlsProbe?.();
+    if (!HELLO_PREFIX.startsWith(input.toString("latin1", 0, HELLO_PREFIX.length))) {
+      throw new RefusedError("not a Ticketing client port with wire version 3; check connect");
     }
-    const slot = isCluster ? this.owner.index : SLOT_UNKNOWN;
-    if (hello[10] !== Number(isCluster) || hello[11] !== slot) {
-      const mismatch = `expected ${describe(slot)}, found ${describe(hello.readUInt8(11))}`;
-      throw new RefusedError(`${mismatch}; check the identity and the order of the addresses`);
+  }
+
+  #onHello(hello: Buffer): void {
+    const { token = "", fingerprint } = this.settings;
+    this.#slot = hello.readUInt8(11);
+    const isCluster = hello[10] === 1 && this.#slot < SLOTS_MAX;
+    if (!isCluster && (hello[10] !== 0 || this.#slot !== SLOT_UNKNOWN)) {
+      throw new RefusedError("an invalid mode or slot in the server's hello; check connect");
+    }
+    if (isCluster !== this.settings.isCluster) {
+      throw new RefusedError(
+        isCluster
+          ? "found a node of a cluster; set identity"
+          : "found a single server; remove identity",
+      );
     }
     const [versionAndMode, slotAndNonce] = [hello.subarray(8, 11), hello.subarray(11)];
     const hmac = createHmac("sha256", token).update("TCK/CLIENT/AUTH3").update(versionAndMode);
@@ -136,29 +196,36 @@ export class Connection {
     }
     if (verdict !== 1) throw new ProtocolError(`invalid handshake result ${verdict}`);
     this.#stage = "frames";
+    this.owner.onAuthenticated(this.#slot);
     this.#timer?.cancel();
     this.#timer = undefined;
     this.write(encodeHello(this.settings.clientId, this.settings.name));
   }
 
   #scheduleHeartbeat(): void {
-    this.#timer = new Timer(HEARTBEAT_RESOLUTION_MS, () => this.#heartbeat()).unref();
+    this.#timer = new Timer(HEARTBEAT_RESOLUTION_MS, (firedAt) => this.#heartbeat(firedAt));
   }
 
-  #heartbeat(): void {
-    const now = performance.now();
+  #heartbeat(now: number): void {
+    const { silenceTimeoutMs } = this.settings;
     const quietSince = Math.max(Math.min(this.#sentAt, this.#silentSince), this.#pingedAt);
-    if (!this.owner.awaitsReply) {
+    // A paused process sends no Ping, so the server had no reason to speak.
+    const isOverdue = now - (this.#pongOwedSince ?? now) >= PING_INTERVAL_MS;
+    if (isOverdue && this.owner.awaitsReply) this.owner.onSilent(this.#silentSince);
+    if (!this.owner.awaitsReply && !this.#isProbed) {
       this.#timer = undefined;
-    } else if (now - this.#silentSince >= this.settings.silenceTimeoutMs) {
-      this.#fail(new Error(`the server was silent for ${this.settings.silenceTimeoutMs} ms`));
+    } else if (isOverdue && now - this.#silentSince >= silenceTimeoutMs) {
+      this.#fail(new Error(`the server was silent for ${silenceTimeoutMs} ms`));
     } else {
-      if (now - quietSince >= PING_INTERVAL_MS && !this.isCongested) {
-        this.#pingedAt = now;
-        this.write(PING);
-      }
+      if (now - quietSince >= PING_INTERVAL_MS) this.#ping();
       this.#scheduleHeartbeat();
     }
+  }
+
+  #ping(): void {
+    if (!this.isCongested) this.write(PING);
+    this.#pingedAt = realClock.now();
+    this.#pongOwedSince ??= this.#pingedAt;
   }
 }
 
@@ -170,6 +237,12 @@ function dial({ host, port }: Endpoint, options: tls.ConnectionOptions | undefin
   return socket.setKeepAlive(true, KEEPALIVE_IDLE_MS);
 }
 
-function describe(slot: number): string {
-  return slot === SLOT_UNKNOWN ? "a single node" : `slot ${slot} of a cluster`;
+/** A server that merely closes the connection may be restarting, so that is no refusal. */
+function classifyTls(error: Error, socket: tls.TLSSocket): Error {
+  const message = `TLS: ${error.message.trim()}`;
+  if (socket.authorizationError)
+    return new RefusedError(`${message}; check tls_ca and the host name in connect`);
+  return /wrong version number|packet length too long/i.test(message)
+    ? new RefusedError("the server does not use TLS; remove tls_ca, or enable TLS there")
+    : new Error(message);
 }

@@ -1,22 +1,23 @@
+import { Backend, CLOSED } from "./backend.js";
 import { Acquire, type Call, CallQueue, Cancel, Release, type Request } from "./call.js";
+import { nextTurn, realClock, Timer } from "./clock.js";
 import type { Settings } from "./config.js";
 import {
+  DismissedError,
   IndeterminateError,
   InvalidArgumentError,
   NotAcquiredError,
   UnconfirmedError,
 } from "./errors.js";
 import * as limits from "./limits.js";
-import { Link, type LinkOwner } from "./link.js";
+import type { Link, LinkOwner } from "./link.js";
 import { Router } from "./router.js";
 import type { ReleaseOutcome } from "./ticket.js";
-import { Timer } from "./timer.js";
-import { encodeRequest, type Reply } from "./wire.js";
+import { encodeRequest, type Reply, rejection } from "./wire.js";
 
 const NO_REPLY = "timed out waiting for the server's reply";
 const LEADER_CHANGED = "the leader changed before the reply";
 const SERVER_UNSURE = "the server does not know whether the request committed";
-const CLOSED = "the client was closed";
 
 /** Scales down the queue time that the server reports, because its clock may run fast. */
 const QUEUED_CREDIT = 0.999;
@@ -25,33 +26,35 @@ const QUEUED_CREDIT = 0.999;
  * The life cycle of calls, as specified in clients/rust/src/sans_io/states.md. Only the timers of
  * pending calls keep the process alive.
  */
-export class Core implements LinkOwner {
+export class Core extends Backend implements LinkOwner {
   readonly #router: Router;
   readonly #calls = new Set<Call>();
   readonly #readyAcquires = new CallQueue();
   /** Includes Cancels. */
   readonly #readyReleases = new CallQueue();
   readonly #watchers = new Set<() => void>();
-  #state: "open" | "closing" | "stopped" = "open";
+  #isStopped = false;
   #acquires = 0;
   #lastId = 0;
-  #flushing: NodeJS.Immediate | undefined;
+  #isFlushDue = false;
 
   constructor(readonly settings: Settings) {
-    const { endpoints, isCluster } = settings;
-    // With a standby connection to a single node, one broken socket does not stop service.
-    const targets = isCluster ? endpoints : [...endpoints, ...endpoints];
-    const links = targets.map((endpoint, index) => new Link(index, endpoint, settings, this));
-    this.#router = new Router(links, isCluster);
+    super(realClock, settings.onEvent);
+    this.#router = new Router(settings, this);
   }
 
-  get hasAcquires(): boolean {
-    return this.#acquires > 0;
+  get domain(): string | undefined {
+    const clusterId = this.#router.route?.topology.clusterId ?? "";
+    return clusterId || this.settings.isCluster ? this.settings.domain(clusterId) : undefined;
+  }
+
+  get problem(): string {
+    return this.#router.problem;
   }
 
   /** Returns an error if the client is closed, or if every server refuses it. */
   unusable(): Error | undefined {
-    if (this.#state !== "open") return new NotAcquiredError("closed", CLOSED);
+    if (this.isClosed) return new NotAcquiredError("closed");
     return this.#router.isRefused ? new InvalidArgumentError(this.#router.problem) : undefined;
   }
 
@@ -72,7 +75,7 @@ export class Core implements LinkOwner {
   }
 
   release(call: Release | Cancel, queue?: CallQueue): void {
-    if (this.#state === "stopped") {
+    if (this.#isStopped) {
       this.fail(call, new UnconfirmedError(CLOSED));
     } else if (this.#calls.size - this.#acquires >= limits.PENDING_MAX) {
       this.fail(call, new UnconfirmedError(`${limits.PENDING_MAX} releases are pending`));
@@ -95,15 +98,15 @@ export class Core implements LinkOwner {
   }
 
   async close(): Promise<void> {
-    this.#state = "closing";
+    this.isClosed = true;
     this.#giveUpAcquires(CLOSED);
     this.#notifyWatchers();
-    // Grants on their way to their callers are released before this immediate runs.
-    await new Promise(setImmediate);
+    // Grants on their way to their callers are released in this turn.
+    await nextTurn();
     await this.#waitUntil(() => this.#calls.size === 0, limits.RELEASE_TIMEOUT_MS);
-    this.#state = "stopped";
+    this.#isStopped = true;
     for (const call of this.#calls) this.#giveUp(call, CLOSED);
-    for (const link of this.#router.links) link.close();
+    for (const link of this.#router.links) link.close(CLOSED);
   }
 
   onUp(link: Link): void {
@@ -117,21 +120,32 @@ export class Core implements LinkOwner {
     for (const request of link.requests.values()) {
       if (request.call.sent === request) this.#loseAttempt(request.call, link.problem);
     }
+    this.onTopology();
     if (this.#router.isRefused) this.#giveUpAcquires(link.problem);
     this.scheduleFlush();
     this.#notifyWatchers();
   }
 
+  onTopology(): void {
+    this.#router.discover();
+    if (this.#acquires > 0) for (const link of this.#router.links) link.hurry();
+  }
+
+  onSilent(since: number): void {
+    for (const link of this.#router.links) link.connection?.probe(since);
+  }
+
   onNotice(link: Link, slot: number): void {
+    this.onTopology();
     const isNewTerm = link.term > this.#router.term;
-    const leader = this.#router.onNotice(link, slot);
-    if (!leader) return;
+    if (!this.#router.onNotice(link, slot)) return;
+    const leads = (other: Link) => (this.settings.isCluster ? other.serves(slot) : other === link);
     for (const call of this.#calls) {
       const { sent } = call;
       if (call.stage === "paused" || (isNewTerm && call.stage === "ready")) {
         call.lastPauseMs = 0;
         this.#makeReady(call);
-      } else if (isNewTerm && sent && sent.link !== leader && sent.term < link.term) {
+      } else if (isNewTerm && sent && !leads(sent.link) && sent.term < link.term) {
         this.#onDeposed(sent);
       }
     }
@@ -150,9 +164,10 @@ export class Core implements LinkOwner {
         break;
       case "acquired":
         if (isLatest) {
-          const validUntil = request.sentAt + QUEUED_CREDIT * reply.queuedMs + call.leaseMs;
+          const validUntil = request.sentAt + QUEUED_CREDIT * reply.queuedMs + call.terms.leaseMs;
+          const domain = this.settings.domain(request.link.topology.clusterId);
           this.#finish(call);
-          call.listener.succeed({ token: reply.token, validUntil });
+          call.listener.succeed({ token: reply.token, domain, validUntil });
         } else {
           // Release by token, because Cancel would also release a later attempt's grant.
           this.release(new Release(call.keys, reply.token));
@@ -165,26 +180,31 @@ export class Core implements LinkOwner {
         if (call.stage !== "ended") this.#finishRelease(call, "released");
         break;
       default:
-        if (reply.type === "redirect") this.#router.onRedirect(request.link, reply.slot);
+        if (reply.type === "redirect") {
+          this.#router.onRedirect(request.link, reply.slot);
+          if (reply.isLeaderless && request.notices === this.#router.notices)
+            this.#router.onLeaderless();
+        }
         if (call.sent === request) this.#onFailure(request, reply);
     }
   }
 
   /** Writes after this turn of the event loop, so that its requests share one system call. */
   scheduleFlush(): void {
-    const { links } = this.#router;
-    const routed = this.#readyAcquires.size + this.#readyReleases.size;
-    if (routed === 0 && links.every((link) => link.readyCancels.size === 0)) return;
-    this.#flushing ??= setImmediate(() => {
-      this.#flushing = undefined;
-      for (const link of links) {
-        if (link.isUp && !link.connection.isCongested) this.#flush(link);
+    if (this.#isFlushDue) return;
+    this.#isFlushDue = true;
+    realClock.defer(() => {
+      this.#isFlushDue = false;
+      if (this.#isStopped) return;
+      this.#router.closeDrainedLinks();
+      for (const link of this.#router.links) {
+        if (link.isUp && !link.connection?.isCongested) this.#flush(link);
       }
     });
   }
 
   #flush(link: Link): void {
-    const [now, wasIdle] = [performance.now(), !link.awaitsReply];
+    const [now, wasIdle] = [realClock.now(), !link.awaitsReply];
     const frames: Buffer[] = [];
     let bytes = 0;
     for (const call of this.#readyFor(link)) {
@@ -202,7 +222,7 @@ export class Core implements LinkOwner {
       bytes += frame.length;
     }
     if (bytes === 0) return;
-    link.connection.write(Buffer.concat(frames, bytes), wasIdle);
+    link.connection?.write(Buffer.concat(frames, bytes), wasIdle);
     this.scheduleFlush();
   }
 
@@ -233,11 +253,13 @@ export class Core implements LinkOwner {
       if (call instanceof Cancel) call.clearDeadline();
       this.#retry(request);
     } else if (reply.type === "timedOut") {
-      this.fail(call, new NotAcquiredError("timed_out", "the wait timed out"));
+      this.fail(call, new NotAcquiredError("timed_out"));
     } else if (reply.type === "busy" && isAcquire) {
-      this.fail(call, new NotAcquiredError("busy", "the key is held, or the server is full"));
+      this.fail(call, new NotAcquiredError("busy"));
     } else if (reply.type === "error") {
-      this.fail(call, new (isAcquire ? InvalidArgumentError : UnconfirmedError)(reply.text));
+      this.fail(call, rejection(reply.code));
+    } else if (reply.type === "dismissed") {
+      this.fail(call, new DismissedError(call.keys[reply.keyIndex] ?? "", reply.reason));
     } else if (reply.type === "notFound") {
       this.#finishRelease(call, call.doubt ? "not_current_after_retry" : "not_current");
     } else {
@@ -255,7 +277,7 @@ export class Core implements LinkOwner {
     if (this.#mayRepeat(call)) {
       this.#loseAttempt(call, LEADER_CHANGED);
     } else {
-      this.#setTimer(call, Math.min(call.replyBy, performance.now() + limits.OLD_LEADER_GRACE_MS));
+      this.#setTimer(call, Math.min(call.replyBy, realClock.now() + limits.OLD_LEADER_GRACE_MS));
     }
   }
 
@@ -268,9 +290,7 @@ export class Core implements LinkOwner {
     }
     const max = call instanceof Acquire ? limits.ACQUIRE_RETRY_MAX_MS : limits.RELEASE_RETRY_MAX_MS;
     call.lastPauseMs = Math.min(2 * call.lastPauseMs || limits.RETRY_MIN_MS, max);
-    this.#setStage(call, "paused", performance.now() + call.lastPauseMs);
-    // Without a leader, a Cancel is retried indefinitely.
-    if (call.sendBy === Infinity) call.timer?.unref();
+    this.#setStage(call, "paused", realClock.now() + call.lastPauseMs);
   }
 
   /** Whether a call may be sent again although it may have taken effect. */
@@ -291,9 +311,9 @@ export class Core implements LinkOwner {
   #giveUp(call: Call, why: string): void {
     const doubt = call.sent ? why : call.doubt;
     if (call instanceof Acquire) {
-      this.fail(call, doubt ? new IndeterminateError(doubt) : this.#unavailable());
+      this.fail(call, doubt ? new IndeterminateError(this.#explain(doubt)) : this.#unavailable());
     } else {
-      this.fail(call, new UnconfirmedError(doubt ?? this.#router.problem));
+      this.fail(call, new UnconfirmedError(this.#explain(doubt)));
     }
   }
 
@@ -304,7 +324,15 @@ export class Core implements LinkOwner {
   }
 
   #unavailable(): Error {
-    return this.unusable() ?? new NotAcquiredError("unavailable", this.#router.problem);
+    return this.unusable() ?? new NotAcquiredError("unavailable", this.#explain());
+  }
+
+  /** Says why a call got no definite reply, with the last connection errors. */
+  #explain(doubt?: string): string {
+    const { route, problem } = this.#router;
+    const why =
+      doubt ?? (route ? "the request did not reach a leader in time" : "no connection to a server");
+    return why.includes(problem) ? why : `${why} (${problem})`;
   }
 
   #start(call: Call, queue?: CallQueue): void {
@@ -344,10 +372,12 @@ export class Core implements LinkOwner {
   #setTimer(call: Call, wakeAt: number): void {
     call.timer?.cancel();
     if (wakeAt === Infinity) return;
-    call.timer = new Timer(wakeAt - performance.now(), () => {
+    const wake = () => {
       if (call.stage === "paused") this.#makeReady(call);
       else this.#giveUp(call, call.sent?.deposed ? LEADER_CHANGED : NO_REPLY);
-    });
+    };
+    // Without a leader, a Cancel is retried indefinitely, so it must not keep the process alive.
+    call.timer = new Timer(wakeAt - realClock.now(), wake, call.sendBy !== Infinity);
   }
 
   /** Resolves when the condition holds or the timeout has passed. */
@@ -358,7 +388,7 @@ export class Core implements LinkOwner {
         this.#watchers.delete(watcher);
         resolve();
       };
-      const timer = new Timer(timeoutMs, done);
+      const timer = new Timer(timeoutMs, done, true);
       const watcher = () => condition() && done();
       this.#watchers.add(watcher);
       watcher();

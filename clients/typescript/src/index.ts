@@ -6,7 +6,9 @@
  */
 
 export { Client } from "./client.js";
-export { type Config, loadConfig } from "./config.js";
+export type { Config } from "./config.js";
 export * from "./errors.js";
-export type { AcquireOptions, Keys } from "./options.js";
+export type { ClientEvent, Hook } from "./events.js";
+export { FakeServer } from "./fake.js";
+export type { AcquireOptions, Key, Keys, Mode } from "./options.js";
 export { type ReleaseOutcome, Ticket } from "./ticket.js";

@@ -2,8 +2,22 @@ export const WAIT_MAX_MS = 255_000;
 export const LEASE_MAX_MS = 250_000;
 export const KEY_MAX_BYTES = 128;
 export const SET_KEYS_MAX = 16;
+export const PERMITS_MAX = 65_535;
+export const REASON_MAX_BYTES = 64;
 export const TOKEN_MIN_BYTES = 16;
 export const NAME_MAX_BYTES = 64;
+
+export const SEEDS_MAX = 16;
+export const SLOTS_MAX = 5;
+export const ADDRESS_MAX_BYTES = 259;
+/** One per slot, and one for its predecessor's outstanding replies. */
+export const DISCOVERED_LINKS_MAX = 2 * SLOTS_MAX;
+
+/** Events that wait for a slow hook. */
+export const EVENTS_MAX = 16_384;
+/** After this long in the hook, the event loop gets a turn. */
+export const HOOK_SLICE_MS = 5;
+export const HOOK_FLUSH_MS = 1_000;
 
 /** Limits a client's concurrent acquires and, separately, its releases and Cancels. */
 export const PENDING_MAX = 65_536;
@@ -16,7 +30,8 @@ export const WRITE_BATCH_BYTES = 65_536;
 export const HANDSHAKE_TIMEOUT_MS = 10_000;
 export const RECONNECT_MIN_MS = 100;
 export const RECONNECT_MAX_MS = 3_200;
-export const REFUSED_PAUSE_MS = 30_000;
+export const SEED_GRACE_MS = 100;
+export const TLS_PROBE_AFTER_MS = 500;
 export const PING_INTERVAL_MS = 500;
 export const SILENCE_DEFAULT_MS = 3_000;
 export const SILENCE_MIN_MS = 1_000;

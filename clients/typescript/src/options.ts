@@ -1,11 +1,36 @@
 import { InvalidArgumentError } from "./errors.js";
-import { KEY_MAX_BYTES, LEASE_MAX_MS, SET_KEYS_MAX, WAIT_MAX_MS } from "./limits.js";
+import {
+  KEY_MAX_BYTES,
+  LEASE_MAX_MS,
+  PERMITS_MAX,
+  REASON_MAX_BYTES,
+  SET_KEYS_MAX,
+  TOKEN_MIN_BYTES,
+  WAIT_MAX_MS,
+} from "./limits.js";
+import { printable } from "./printable.js";
 
-/**
- * One key, or up to 16 distinct keys in any order, which are granted atomically. A key is 1 to 128
- * bytes of UTF-8 without space, LF or CR.
- */
-export type Keys = string | readonly string[];
+/** Whether an acquire tolerates no other holder of a key, any number, or a limited number. */
+export type Mode =
+  | "exclusive"
+  | "shared"
+  | {
+      /** The most holders at once, 1 to 65,535. Permits limit concurrency, but cannot be fenced. */
+      permits: number;
+    };
+
+/** 1 to 128 bytes of UTF-8 without space, LF or CR, optionally with a mode of its own. */
+export type Key =
+  | string
+  | {
+      /** The name of the lock. */
+      key: string;
+      /** Overrides {@link AcquireOptions.mode}. */
+      mode: Mode;
+    };
+
+/** One key, or up to 16 distinct keys in any order, which are granted atomically. */
+export type Keys = Key | readonly Key[];
 
 /** The parameters of an acquire. */
 export interface AcquireOptions {
@@ -21,7 +46,15 @@ export interface AcquireOptions {
    * rejects with {@link NotAcquiredError}.
    */
   minWorkMs?: number | undefined;
-  /** Cancels the acquire. It has no effect once the lock is held. */
+  /** The mode of the keys that have none of their own, by default exclusive. */
+  mode?: Mode | undefined;
+  /** Lets a holder end the wait with {@link DismissedError}. */
+  dismissible?: boolean | undefined;
+  /**
+   * Cancels a pending acquire, which rejects with the signal's reason. While the leader is
+   * unreachable, a standard `AbortError` or `TimeoutError` is replaced by one with the same name,
+   * the connection error in its message, and the reason as its `cause`.
+   */
   signal?: AbortSignal | undefined;
   /**
    * Receives the approximate number of waiters ahead when the acquire joins the queue, and again
@@ -30,6 +63,33 @@ export interface AcquireOptions {
    */
   onQueued?: ((ahead: number) => void) | undefined;
 }
+
+/** A validated acquire. The keys are sorted by their UTF-8 bytes, as the server requires. */
+export interface Terms {
+  readonly keys: readonly string[];
+  /** One for each key. As on the wire, 0 means no limit. */
+  readonly maxHolders: readonly number[];
+  readonly leaseMs: number;
+  readonly waitMs: number;
+  readonly minWorkMs: number;
+  readonly dismissible: boolean;
+}
+
+export interface Dismissal {
+  /** The bit `1 << i` selects the key at position i. */
+  readonly mask: number;
+  readonly reason: string;
+}
+
+const OPTION_TYPES: Record<keyof AcquireOptions, string> = {
+  leaseMs: "number",
+  waitMs: "number",
+  minWorkMs: "number",
+  mode: "string or object",
+  dismissible: "boolean",
+  signal: "object",
+  onQueued: "function",
+};
 
 export function check(condition: unknown, message: string): asserts condition {
   if (!condition) throw new InvalidArgumentError(message);
@@ -40,19 +100,104 @@ export function checkRange(name: string, value: unknown, min: number, max: numbe
   throw new InvalidArgumentError(`${name} is ${value}, but must be a number from ${min} to ${max}`);
 }
 
-export function checkDurations(options: AcquireOptions) {
-  const leaseMs = Math.ceil(checkRange("leaseMs", options?.leaseMs, 1, LEASE_MAX_MS) / 1000) * 1000;
-  const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0, WAIT_MAX_MS);
-  const minWorkMs = checkRange("minWorkMs", options.minWorkMs ?? 0, 0, leaseMs);
-  return { leaseMs, waitMs, minWorkMs };
+/** Rejects unknown fields and wrong types. It never quotes a value, which could be a secret. */
+export function checkFields(noun: string, fields: unknown, types: Record<string, string>): void {
+  check(typeOf(fields) === "object", `the ${noun}s must be an object`);
+  for (const [name, value] of Object.entries(fields as object)) {
+    if (!Object.hasOwn(types, name)) {
+      // A token can end up in the place of a name.
+      const isSafe = name.length < TOKEN_MIN_BYTES || /^[a-z]+([A-Z_][a-z]+)+$/.test(name);
+      const shown = isSafe ? ` ${printable(name)}` : "";
+      throw new InvalidArgumentError(
+        `unknown ${noun}${shown}; expected ${Object.keys(types).join(", ")}`,
+      );
+    }
+    check(
+      value === undefined || types[name]?.includes(typeOf(value)),
+      `${name} must have type ${types[name]}`,
+    );
+  }
 }
 
-/** Returns the keys sorted by their UTF-8 bytes, as the server requires. */
-export function checkKeys(keys: Keys): readonly string[] {
-  if (!Array.isArray(keys)) return [checkKey(keys)];
-  checkRange("the number of keys", keys.length, 1, SET_KEYS_MAX);
-  check(new Set(keys).size === keys.length, "the keys of a set must be distinct");
-  return Array.from(keys, checkKey).sort((a, b) => Buffer.from(a).compare(Buffer.from(b)));
+export function checkAcquire(keys: Keys, options: AcquireOptions): Terms {
+  checkFields("option", options, OPTION_TYPES);
+  check(!options.signal || "aborted" in options.signal, "signal must be an AbortSignal");
+  const leaseMs = Math.ceil(checkRange("leaseMs", options.leaseMs, 1, LEASE_MAX_MS) / 1000) * 1000;
+  return {
+    ...checkKeys(keys, options.mode),
+    leaseMs,
+    waitMs: checkRange("waitMs", options.waitMs ?? 0, 0, WAIT_MAX_MS),
+    minWorkMs: checkRange("minWorkMs", options.minWorkMs ?? 0, 0, leaseMs),
+    dismissible: options.dismissible ?? false,
+  };
+}
+
+export function checkKeys(
+  keys: Keys,
+  mode: Mode = "exclusive",
+): Pick<Terms, "keys" | "maxHolders"> {
+  const list: readonly Key[] = Array.isArray(keys) ? keys : [keys];
+  checkRange("the number of keys", list.length, 1, SET_KEYS_MAX);
+  const sorted = Array.from(list, (item) => {
+    if (typeof item !== "object") return { key: checkKey(item), max: checkMode(mode) };
+    checkFields("key field", item, { key: "string", mode: OPTION_TYPES.mode });
+    return { key: checkKey(item.key), max: checkMode(item.mode) };
+  }).sort((a, b) => Buffer.from(a.key).compare(Buffer.from(b.key)));
+  const names = Object.freeze(sorted.map(({ key }) => key));
+  check(new Set(names).size === names.length, "the keys of a set must be distinct");
+  return { keys: names, maxHolders: sorted.map(({ max }) => max) };
+}
+
+export function checkFencingToken(token: number | bigint | string): bigint {
+  const isExact = typeof token !== "number" || Number.isSafeInteger(token);
+  check(
+    isExact && /^[1-9]\d{0,19}$/.test(String(token)) && BigInt(token) < 2 ** 64,
+    "the token must be a ticket's positive integer",
+  );
+  return BigInt(token);
+}
+
+export function checkDismissal(
+  held: Terms,
+  reason: string,
+  keys: string | readonly string[],
+): Dismissal {
+  check(isReason(reason), "the reason must be 1 to 64 bytes without control characters");
+  let mask = 0;
+  for (const key of [keys].flat()) {
+    const index = held.keys.indexOf(key);
+    check(
+      held.maxHolders[index] === 1,
+      `cannot dismiss the waiters of ${printable(key)}: the ticket must hold that key exclusively`,
+    );
+    mask |= 1 << index;
+  }
+  check(mask, "a dismissal must name at least one key");
+  return { mask, reason };
+}
+
+export function isReason(text: unknown): boolean {
+  return (
+    typeof text === "string" &&
+    Buffer.byteLength(text) <= REASON_MAX_BYTES &&
+    /^[^\p{Cc}\p{Cs}]+$/u.test(text)
+  );
+}
+
+function typeOf(value: unknown): string {
+  if (value === null) return "null";
+  if (ArrayBuffer.isView(value)) return "bytes";
+  return Array.isArray(value) ? "array" : typeof value;
+}
+
+function checkMode(mode: Mode): number {
+  if (mode === "exclusive") return 1;
+  if (mode === "shared") return 0;
+  check(
+    Number.isInteger(mode?.permits) && Object.keys(mode).length === 1,
+    'mode must be "exclusive", "shared" or { permits: integer }',
+  );
+  return checkRange("permits", mode.permits, 1, PERMITS_MAX);
 }
 
 function checkKey(key: unknown): string {
@@ -62,9 +207,4 @@ function checkKey(key: unknown): string {
   throw new InvalidArgumentError(
     `key ${printable(key)} must be valid Unicode without space, LF or CR`,
   );
-}
-
-/** Quotes keys for a message. They often contain user input, which must not control a terminal. */
-export function printable(keys: unknown): string {
-  return `${JSON.stringify(keys)}`.replace(/\p{C}/gu, encodeURIComponent);
 }

@@ -1,7 +1,9 @@
+import type { Backend } from "./backend.js";
 import { type Grant, Release } from "./call.js";
-import type { Core } from "./core.js";
-import { LockLostError } from "./errors.js";
-import { checkRange, printable } from "./options.js";
+import { InvalidArgumentError, LockLostError } from "./errors.js";
+import { warn } from "./events.js";
+import { check, checkDismissal, checkRange, type Dismissal, type Terms } from "./options.js";
+import { printable } from "./printable.js";
 
 /**
  * The server's reply to a release. In every case the lock is no longer held.
@@ -12,26 +14,42 @@ import { checkRange, printable } from "./options.js";
  */
 export type ReleaseOutcome = "released" | "not_current" | "not_current_after_retry";
 
+type LockOutcome = "released" | "lost" | "unconfirmed" | "detached";
+
 /** A held lock. Declare it with `await using`, or call {@link Ticket.release}. */
 export class Ticket {
-  /** The fencing token. Pass it to the database with every write that the lock protects. */
-  readonly token: bigint;
+  /**
+   * The fencing token. Pass it to the database with every write that the lock protects. Servers
+   * keep tokens below 2^53, so the number is exact, also in JSON.
+   */
+  readonly token: number;
   /** The issuer of the token. Tokens are comparable only within one domain. */
   readonly domain: string;
   /** The keys, sorted by their UTF-8 bytes. */
   readonly keys: readonly string[];
-  readonly #core: Core;
-  readonly #validUntil: number;
-  readonly #timers = new Map<AbortController, NodeJS.Timeout>();
+  readonly #backend: Backend;
+  readonly #terms: Terms;
+  readonly #grant: Grant;
+  readonly #acquiredAt: number;
+  readonly #timers = new Map<AbortController, () => void>();
   #release: Promise<ReleaseOutcome> | undefined;
+  #outcome: LockOutcome | undefined;
 
   /** @internal */
-  constructor(core: Core, keys: readonly string[], grant: Grant) {
-    this.token = grant.token;
-    this.domain = core.settings.domain;
-    this.keys = Object.freeze(keys);
-    this.#core = core;
-    this.#validUntil = grant.validUntil;
+  constructor(backend: Backend, terms: Terms, grant: Grant) {
+    // No real server issues a larger token. Rounding one could make it equal another holder's.
+    this.token = grant.token <= Number.MAX_SAFE_INTEGER ? Number(grant.token) : NaN;
+    this.domain = grant.domain;
+    this.keys = terms.keys;
+    this.#backend = backend;
+    this.#terms = terms;
+    this.#grant = grant;
+    this.#acquiredAt = backend.clock.now();
+  }
+
+  /** The token as a `bigint`, for database drivers that need one. It has all 64 bits. */
+  get tokenBigInt(): bigint {
+    return this.#grant.token;
   }
 
   /**
@@ -41,7 +59,7 @@ export class Ticket {
    */
   get timeLeftMs(): number {
     if (this.#release) return 0;
-    return Math.max(Math.floor(this.#validUntil - performance.now()), 0);
+    return Math.max(Math.floor(this.#grant.validUntil - this.#backend.clock.now()), 0);
   }
 
   /**
@@ -52,7 +70,11 @@ export class Ticket {
     const delayMs = this.timeLeftMs - checkRange("marginMs", marginMs, 0, Infinity);
     const controller = new AbortController();
     if (delayMs <= 0) this.#abort(controller);
-    else this.#timers.set(controller, setTimeout(() => this.#abort(controller), delayMs).unref());
+    else
+      this.#timers.set(
+        controller,
+        this.#backend.clock.after(delayMs, () => this.#abort(controller)),
+      );
     return controller.signal;
   }
 
@@ -60,38 +82,102 @@ export class Ticket {
    * Releases the lock, retrying for up to 5 s. Further calls return the same promise. Ignoring it
    * never causes an unhandled rejection.
    *
-   * @throws {@link UnconfirmedError} if the release was not acknowledged.
+   * @throws {@link UnconfirmedError} if the release was not acknowledged, or
+   * {@link InvalidArgumentError} if the ticket is detached or the server rejects the release.
    */
   release(): Promise<ReleaseOutcome> {
-    if (!this.#release) {
-      this.#release = new Promise((succeed, fail) => {
-        this.#core.release(new Release(this.keys, this.token, { succeed, fail }));
-      });
-      this.#release.catch(() => {});
-      for (const controller of this.#timers.keys()) this.#abort(controller);
-    }
-    return this.#release;
+    return this.#release ?? this.#startRelease();
   }
 
   /**
-   * Releases the lock, unless {@link Ticket.release} was called. An unconfirmed release does not
+   * Like {@link Ticket.release}, but first ends the wait of the dismissible acquires of `keys`. A
+   * ticket that has expired or was released dismisses no waiter.
+   *
+   * @param reason 1 to 64 bytes of UTF-8 without control characters.
+   * @param keys Keys that this ticket holds exclusively, by default all of its keys.
+   * @throws {@link InvalidArgumentError} if an argument is invalid. The lock is released regardless.
+   */
+  releaseAndDismiss(
+    reason: string,
+    keys: string | readonly string[] = this.keys,
+  ): Promise<ReleaseOutcome> {
+    try {
+      const dismissal = checkDismissal(this.#terms, reason, keys);
+      return this.#release ?? this.#startRelease(dismissal);
+    } catch (error) {
+      this.release();
+      return Promise.reject(error);
+    }
+  }
+
+  /**
+   * Returns the token and leaves the lock held, until its lease ends or any process calls
+   * {@link Client.release}.
+   *
+   * @throws {@link InvalidArgumentError} if a release has started.
+   */
+  detach(): number {
+    if (!this.#release) {
+      this.#report("detached", this.#backend.clock.now());
+      const detail = "the ticket is detached; release the lock by its keys and token";
+      this.#end(Promise.reject(new InvalidArgumentError(detail)));
+    }
+    check(this.#outcome === "detached", "cannot detach a ticket after its release");
+    return this.token;
+  }
+
+  /**
+   * Releases the lock, unless the ticket was released or detached. An unconfirmed release does not
    * invalidate the finished work, so it is reported through `process.emitWarning`.
    *
    * @throws {@link LockLostError} if the lock may have been lost before this call.
    */
   async [Symbol.asyncDispose](): Promise<void> {
     if (this.#release) return;
-    const mayHaveExpired = this.timeLeftMs === 0;
-    const outcome = await this.release().catch((error) => process.emitWarning(error));
-    if (outcome === "not_current" || (mayHaveExpired && outcome !== "released")) {
+    await this.release().catch(warn);
+    if (this.#outcome === "lost") {
       throw new LockLostError(`the lock on ${printable(this.keys)} was lost before the work ended`);
     }
   }
 
+  /** Applies the table under "Lost locks" in docs/reference/clients.md. */
+  #startRelease(dismissal?: Dismissal): Promise<ReleaseOutcome> {
+    const now = this.#backend.clock.now();
+    const isInTime = now < this.#grant.validUntil;
+    const release = new Promise<ReleaseOutcome>((resolve, reject) => {
+      const succeed = (result: ReleaseOutcome) => {
+        const wasHeld = result === "released" || (isInTime && result === "not_current_after_retry");
+        this.#report(wasHeld ? "released" : "lost", now);
+        resolve(result);
+      };
+      const fail = (error: unknown) => {
+        this.#report(isInTime ? "unconfirmed" : "lost", now);
+        reject(error);
+      };
+      this.#backend.release(
+        new Release(this.keys, this.#grant.token, { succeed, fail }, dismissal),
+      );
+    });
+    this.#end(release);
+    return release;
+  }
+
+  #end(release: Promise<ReleaseOutcome>): void {
+    this.#release = release;
+    release.catch(() => {});
+    for (const controller of this.#timers.keys()) this.#abort(controller);
+  }
+
+  #report(outcome: LockOutcome, heldUntil: number): void {
+    this.#outcome = outcome;
+    const holdMs = heldUntil - this.#acquiredAt;
+    this.#backend.reporter.report({ type: "lock_ended", keys: this.keys, outcome, holdMs });
+  }
+
   #abort(controller: AbortController): void {
-    clearTimeout(this.#timers.get(controller));
+    this.#timers.get(controller)?.();
     this.#timers.delete(controller);
-    const state = this.#release ? "was released" : "is about to expire";
+    const state = this.#release ? "was released or detached" : "is about to expire";
     controller.abort(new LockLostError(`the lock on ${printable(this.keys)} ${state}`));
   }
 }

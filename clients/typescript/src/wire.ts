@@ -1,16 +1,21 @@
 // Encodes and decodes the frames of docs/reference/client-protocol.md.
 
+import { isUtf8 } from "node:buffer";
 import { Acquire, type Call, Cancel, Release } from "./call.js";
-import { WAIT_MAX_MS } from "./limits.js";
+import { InvalidArgumentError, PermissionDeniedError } from "./errors.js";
+import { ADDRESS_MAX_BYTES, REASON_MAX_BYTES, WAIT_MAX_MS } from "./limits.js";
+import { isReason } from "./options.js";
 
 export const SLOT_UNKNOWN = 255;
 export const PING = Buffer.from("p\0\0");
 
 const HEADER_BYTES = 3;
-const EXTENSION_VERSION = 1;
+const EXTENSION_VERSION = 2;
 const NO_SEQUENCE = "00".repeat(16);
 const ERROR_NOT_SERVING = 3;
 const ERROR_NO_LEADER = 4;
+export const ERROR_OTHER_KEYS = 6;
+const ERROR_PERMISSION = 8;
 const ERROR_TEXTS: Record<number, string> = {
   1: "invalid key",
   2: "invalid lease",
@@ -24,6 +29,21 @@ export class ProtocolError extends Error {
     super(`protocol violation by the server: ${detail}`);
   }
 }
+
+/** A server's view of the advertised addresses, by slot. An unknown address is empty. */
+export interface Topology {
+  clusterId: string;
+  configIndex: bigint;
+  ownAddress: string;
+  addresses: string[];
+}
+
+export const NO_TOPOLOGY: Topology = {
+  clusterId: "00".repeat(16),
+  configIndex: 0n,
+  ownAddress: "",
+  addresses: [],
+};
 
 type BareReply =
   | "released"
@@ -39,13 +59,17 @@ export type Reply =
   | { type: BareReply; id: number }
   | { type: "queued"; id: number; sequence: string; ahead: number }
   | { type: "acquired"; id: number; token: bigint; queuedMs: number }
-  | { type: "redirect"; id: number; slot?: number }
-  | { type: "error"; id: number; text: string };
+  | { type: "redirect"; id: number; slot?: number; isLeaderless?: boolean }
+  | { type: "dismissed"; id: number; keyIndex: number; reason: string }
+  | { type: "error"; id: number; code: number };
 
 export type Frame =
-  Reply | { type: "hello" | "leader"; term: bigint; slot: number } | { type: "ignored" };
+  | Reply
+  | { type: "hello" | "leader"; term: bigint; slot: number }
+  | { type: "topology"; topology: Topology }
+  | { type: "ignored" };
 
-type Layout = [bodyBytes: number, decode: (body: Buffer) => Frame];
+type Layout = [minBytes: number, decode: (body: Buffer) => Frame, maxBytes?: number];
 
 const readId = (body: Buffer) => Number(body.readBigUInt64BE());
 const bare = (type: BareReply): Layout => [8, (body) => ({ type, id: readId(body) })];
@@ -55,6 +79,8 @@ const LAYOUTS: Record<string, Layout> = {
   l: [9, (body) => ({ type: "leader", term: body.readBigUInt64BE(), slot: body.readUInt8(8) })],
   L: [1, () => ({ type: "ignored" })],
   p: [0, () => ({ type: "ignored" })],
+  t: [26, decodeTopology, 1590],
+  d: [10, decodeDismissed, 9 + REASON_MAX_BYTES],
   q: [28, decodeQueued],
   a: [20, decodeAcquired],
   M: [9, (body) => ({ type: "redirect", id: readId(body), slot: body.readUInt8(8) })],
@@ -75,8 +101,8 @@ export function decodeFrames(input: Buffer, handle: (frame: Frame) => void): num
   while (start + HEADER_BYTES <= input.length) {
     const opcode = input.readUInt8(start);
     const length = input.readUInt16BE(start + 1);
-    const [expected, decode] = LAYOUTS[String.fromCharCode(opcode)] ?? [];
-    if (!decode || length !== expected) {
+    const [min = 0, decode, max = min] = LAYOUTS[String.fromCharCode(opcode)] ?? [];
+    if (!decode || length < min || length > max) {
       throw new ProtocolError(`invalid frame with opcode ${opcode} and ${length} bytes`);
     }
     const end = start + HEADER_BYTES + length;
@@ -104,11 +130,39 @@ function decodeAcquired(body: Buffer): Reply {
   return { type: "acquired", id: readId(body), token, queuedMs: body.readUInt32BE(16) };
 }
 
+function decodeTopology(body: Buffer): Frame {
+  const all: string[] = [];
+  for (let rest = body.subarray(24); rest.length > 0; ) {
+    const length = rest.length < 2 ? Infinity : rest.readUInt16BE();
+    const address = rest.toString("latin1", 2, 2 + length);
+    if (length > Math.min(address.length, ADDRESS_MAX_BYTES) || /[^!-~]/.test(address)) {
+      throw new ProtocolError("invalid advertised address");
+    }
+    all.push(address);
+    rest = rest.subarray(2 + length);
+  }
+  const [ownAddress = "", ...addresses] = all;
+  const [clusterId, configIndex] = [body.toString("hex", 0, 16), body.readBigUInt64BE(16)];
+  return { type: "topology", topology: { clusterId, configIndex, ownAddress, addresses } };
+}
+
+function decodeDismissed(body: Buffer): Reply {
+  const reason = body.toString("utf8", 9);
+  if (!isUtf8(body.subarray(9)) || !isReason(reason)) throw new ProtocolError("invalid reason");
+  return { type: "dismissed", id: readId(body), keyIndex: body.readUInt8(8), reason };
+}
+
 function decodeError(body: Buffer): Reply {
   const [id, code] = [readId(body), body.readUInt8(8)];
-  if (code === ERROR_NOT_SERVING || code === ERROR_NO_LEADER) return { type: "redirect", id };
-  if (!ERROR_TEXTS[code]) throw new ProtocolError(`unknown error code ${code}`);
-  return { type: "error", id, text: `the server replied: ${ERROR_TEXTS[code]}` };
+  const isLeaderless = code === ERROR_NO_LEADER;
+  if (code === ERROR_NOT_SERVING || isLeaderless) return { type: "redirect", id, isLeaderless };
+  if (code === ERROR_PERMISSION || ERROR_TEXTS[code]) return { type: "error", id, code };
+  throw new ProtocolError(`unknown error code ${code}`);
+}
+
+export function rejection(code: number): InvalidArgumentError {
+  if (code === ERROR_PERMISSION) return new PermissionDeniedError();
+  return new InvalidArgumentError(`the server replied: ${ERROR_TEXTS[code]}`);
 }
 
 /** Whether the protocol allows this reply to this call. */
@@ -119,6 +173,8 @@ export function answers(reply: Reply, call: Call): boolean {
     case "stale":
     case "timedOut":
       return call instanceof Acquire;
+    case "dismissed":
+      return call instanceof Acquire && reply.keyIndex < call.keys.length;
     case "busy":
       return !(call instanceof Release);
     case "notFound":
@@ -139,30 +195,51 @@ export function encodeHello(clientId: Buffer, name: string): Buffer {
   return Buffer.concat([Buffer.from("h"), Buffer.of(0, body.length), body]);
 }
 
-/** Holds the largest request, an acquire of 16 keys of 128 bytes. */
+/** Holds the largest request, with 16 keys of 128 bytes. */
 const scratch = Buffer.alloc(4096);
 
-export function encodeRequest(requestId: number, call: Call, now: number): Buffer {
+function opcodeOf(call: Call): string {
   const isSet = call.keys.length > 1;
+  if (call instanceof Cancel) return "c";
+  if (call instanceof Release) {
+    if (call.dismissal) return "d";
+    return isSet ? "G" : "R";
+  }
+  if (call.terms.dismissible || call.terms.maxHolders.some((max) => max !== 1)) return "m";
+  return isSet ? "s" : "a";
+}
+
+function writeCounted(text: string, offset: number): number {
+  const length = scratch.write(text, offset + 1);
+  return scratch.writeUInt8(length, offset) + length;
+}
+
+export function encodeRequest(requestId: number, call: Call, now: number): Buffer {
+  const opcode = opcodeOf(call);
+  scratch.write(opcode);
   let end = scratch.writeBigUInt64BE(BigInt(requestId), HEADER_BYTES);
   if (call instanceof Acquire) {
-    scratch.write(isSet ? "s" : "a");
     end = scratch.writeBigUInt64BE(BigInt(call.id), end);
     end = scratch.writeUInt32BE(call.attempt, end);
     end += scratch.write(call.sequence ?? NO_SEQUENCE, end, "hex");
     end = scratch.writeUInt32BE(remainingWaitMs(call, now), end);
-    end = scratch.writeUInt8(call.leaseMs / 1000, end);
+    end = scratch.writeUInt8(call.terms.leaseMs / 1000, end);
+    if (opcode === "m") end = scratch.writeUInt8(Number(call.terms.dismissible), end);
   } else if (call instanceof Release) {
-    scratch.write(isSet ? "G" : "R");
     end = scratch.writeBigUInt64BE(call.token, end);
+    if (call.dismissal) {
+      end = scratch.writeUInt16BE(call.dismissal.mask, end);
+      end = writeCounted(call.dismissal.reason, end);
+    }
   } else {
-    scratch.write("c");
     end = scratch.writeBigUInt64BE(BigInt(call.acquireId), end);
   }
-  if (isSet) end = scratch.writeUInt8(call.keys.length, end);
-  for (const key of call.keys) {
-    if (isSet) end = scratch.writeUInt8(Buffer.byteLength(key), end);
-    end += scratch.write(key, end);
+  const isList = "sGmd".includes(opcode);
+  if (isList) end = scratch.writeUInt8(call.keys.length, end);
+  for (const key of call.keys)
+    end = isList ? writeCounted(key, end) : end + scratch.write(key, end);
+  if (call instanceof Acquire && opcode === "m") {
+    for (const max of call.terms.maxHolders) end = scratch.writeUInt16BE(max, end);
   }
   scratch.writeUInt16BE(end - HEADER_BYTES, 1);
   return Buffer.from(scratch.subarray(0, end));

@@ -4,10 +4,11 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { getEventListeners, once } from "node:events";
+import net from "node:net";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
-import { Client, IndeterminateError, LockLostError, UnconfirmedError } from "../src/index.js";
+import { Client, FakeServer, LockLostError, UnconfirmedError } from "../src/index.js";
 
 const CONFIG = process.env.TEST_CLIENT_CONFIG ?? assert.fail("run `make test-clients`");
 /** The lease exceeds the wait, so a leaked grant fails the test. */
@@ -26,7 +27,7 @@ function blockEventLoop(ms: number): void {
 test("only pending calls keep the process alive", async () => {
   const script = `
     import { Client } from "${new URL("../src/index.js", import.meta.url)}";
-    new Client({ addresses: ["127.0.0.1:1"] });
+    new Client({ connect: ["127.0.0.1:1"] });
     const client = Client.fromFile(process.env.TEST_CLIENT_CONFIG);
     const options = ${JSON.stringify(LONG)};
     (await client.acquire("exit/held", options)).ending();
@@ -55,10 +56,10 @@ test("withLock and await using release on return and on throw", async () => {
 });
 
 test("close settles every promise before it resolves", async () => {
-  const [client, offline] = [await connect(), new Client({ addresses: ["127.0.0.1:1"] })];
+  const [client, offline] = [await connect(), new Client({ connect: ["127.0.0.1:1"] })];
   const results: Record<string, unknown> = {};
   const track = async (name: string, promise: Promise<unknown>) => {
-    results[name] = await promise.catch((error) => error.reason ?? error.constructor);
+    results[name] = await promise.catch((error) => error.outcome);
   };
   const held = await client.acquire("close", LONG);
   const other = await client.acquire("close/other", LONG);
@@ -68,7 +69,7 @@ test("close settles every promise before it resolves", async () => {
   track("ready", offline.ready());
   await Promise.all([client.close(), offline.close()]);
   assert.deepEqual(results, {
-    sent: IndeterminateError,
+    sent: "indeterminate",
     release: "released",
     unsent: "closed",
     ready: "closed",
@@ -161,8 +162,8 @@ test("an exception in onQueued cancels the acquire", async () => {
 test("a release is sent even if the event loop blocks past its deadline", async (context) => {
   await using client = await connect();
   const released = (await client.acquire("late", LONG)).release();
-  const now = performance.now.bind(performance);
-  context.mock.method(performance, "now", () => now() + 6_000);
+  const { uptime } = process;
+  context.mock.method(process, "uptime", () => uptime() + 6);
   await Promise.allSettled([released]);
   await client.acquire("late", LONG);
 });
@@ -174,11 +175,64 @@ test("a released ticket has no time left", async () => {
   assert.ok(ticket.ending().aborted);
 });
 
-test("the domain matches the other libraries", async () => {
+test("a token survives JSON, and another client releases it", async () => {
   await using client = await connect();
-  await using ticket = await client.acquire("domain", LONG);
-  assert.equal(ticket.domain, `single:${process.env.TEST_SERVER_ADDRESS}`);
-  const addresses = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
-  await using cluster = new Client({ addresses, identity: "AB".repeat(32) });
-  assert.equal(cluster.domain, `cluster:${"ab".repeat(32)}`);
+  await using other = await connect();
+  await using ticket = await client.acquire(["json/2", "json/1"], LONG);
+  const { keys, token, domain } = JSON.parse(JSON.stringify(ticket));
+  assert.deepEqual(
+    [BigInt(token), token, domain],
+    [ticket.tokenBigInt, ticket.detach(), other.domain],
+  );
+  await assert.rejects(ticket.release(), /detached/);
+  assert.equal(await other.release(keys, token), "released");
+});
+
+test("the caller's timeout names the connection error, and its own reason is kept", async () => {
+  const warned = once(process, "warning");
+  await using client = new Client({ connect: ["127.0.0.1:1"] });
+  const controller = new AbortController();
+  const pending = client.acquire("k", { ...LONG, signal: controller.signal });
+  assert.match((await warned)[0].message, /ECONNREFUSED/);
+  await assert.rejects(client.acquire("k", { ...LONG, signal: AbortSignal.timeout(1) }), {
+    name: "TimeoutError",
+    message: /ECONNREFUSED/,
+  });
+  controller.abort(new RangeError());
+  await assert.rejects(pending, (error) => error === controller.signal.reason);
+});
+
+test("a dial that throws is retried", async (context) => {
+  const dial = context.mock.method(net, "connect", () => assert.fail("no sockets"), { times: 4 });
+  await using client = await connect();
+  await client.acquire("dial", LONG);
+  assert.equal(dial.mock.callCount(), 4);
+});
+
+test("a blocked event loop is not the server's silence", async () => {
+  await using client = Client.fromFile(CONFIG, { silenceTimeoutMs: 1_000, resume: false });
+  const held = await client.acquire("silence", LONG);
+  const onQueued = () => {
+    blockEventLoop(1_100);
+    setTimeout(() => held.release(), 50);
+  };
+  await client.acquire("silence", { ...LONG, onQueued });
+});
+
+test("retrying a call that fails at once does not starve the event loop", async () => {
+  const [busy, closed] = [new FakeServer().client(), await connect()];
+  await Promise.all([busy.acquire("k", LONG), closed.close()]);
+  for (const client of [busy, closed]) {
+    const turn = setImmediate("turn");
+    assert.equal(
+      await Promise.race([turn, client.acquire("k", { leaseMs: 1 }).catch(() => {})]),
+      "turn",
+    );
+  }
+});
+
+test("instanceof tells the error classes and their subclasses apart", () => {
+  class Own extends LockLostError {}
+  assert.ok(new Own() instanceof LockLostError && new Own() instanceof Own);
+  for (const type of [Own, UnconfirmedError]) assert.ok(!(new LockLostError() instanceof type));
 });

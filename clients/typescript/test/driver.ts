@@ -6,40 +6,94 @@ import * as ticketing from "../src/index.js";
 
 const tickets = new Map<unknown, ticketing.Ticket>();
 const controllers = new Map<unknown, AbortController>();
+const finishers = new Map<unknown, (result: unknown) => void>();
+const fake = new ticketing.FakeServer();
+const WORK_FAILED = new Error("the work failed");
 const emit = (...fields: unknown[]) => console.log(fields.join("\t"));
 
-function kind(error: unknown): string {
-  if (error instanceof ticketing.NotAcquiredError) return error.reason;
-  if (error instanceof ticketing.IndeterminateError) return "indeterminate";
-  if (error instanceof ticketing.InvalidArgumentError) return "invalid_argument";
-  if (error instanceof ticketing.UnconfirmedError) return "unconfirmed";
-  if (error instanceof Error && error.name === "AbortError") return "canceled";
+function describe(error: unknown): unknown[] {
+  if (error instanceof ticketing.DismissedError) return [error.outcome, error.key, error.reason];
+  if (error instanceof ticketing.TicketingError) return [error.outcome, error];
+  if (error instanceof Error && error.name === "AbortError") return ["canceled", error];
+  if (error === WORK_FAILED) return ["work_failed", error];
   throw error;
 }
 
-async function acquire(client: ticketing.Client, id: unknown, args: string[]): Promise<void> {
+function onEvent(event: ticketing.ClientEvent): unknown {
+  if ("keys" in event) {
+    const ms = Math.floor("waitMs" in event ? event.waitMs : event.holdMs);
+    emit("hook", event.type, event.outcome, ms, ...event.keys);
+  } else {
+    emit("hook", ...Object.values(event));
+  }
+  if (process.env.DRIVER_HOOK === "throw") throw new Error("the hook failed");
+  return process.env.DRIVER_HOOK === "block" && new Promise(() => {});
+}
+
+function parseAcquire(id: unknown, args: string[]): [ticketing.Keys, ticketing.AcquireOptions] {
   const controller = new AbortController();
   controllers.set(id, controller);
-  const ticket = await client.acquire(args.slice(3), {
-    waitMs: Number(args[0]),
-    leaseMs: Number(args[1]),
-    minWorkMs: Number(args[2]),
-    signal: controller.signal,
-    onQueued: (ahead) => emit(id, "queued", ahead),
-  });
+  const keys: ticketing.Key[] = [];
+  for (let index = 4; index < args.length; index += 2) {
+    const [mode, key = ""] = args.slice(index);
+    keys.push({
+      key,
+      mode: mode === "exclusive" || mode === "shared" ? mode : { permits: Number(mode) },
+    });
+  }
+  return [
+    keys,
+    {
+      waitMs: Number(args[0]),
+      leaseMs: Number(args[1]),
+      minWorkMs: Number(args[2]),
+      dismissible: args[3] === "true",
+      signal: controller.signal,
+      onQueued: (ahead) => emit(id, "queued", ahead),
+    },
+  ];
+}
+
+function keep(id: unknown, ticket: ticketing.Ticket): void {
   tickets.set(id, ticket);
-  emit(id, "acquired", ticket.token, ticket.timeLeftMs);
+  emit(id, "acquired", ticket.tokenBigInt, ticket.timeLeftMs, ticket.domain);
 }
 
 async function run(client: ticketing.Client, [id, command, ...args]: string[]): Promise<void> {
   const ticket = tickets.get(args[0]) as ticketing.Ticket;
+  const released = (outcome: string) => emit(id, outcome === "released" ? outcome : "not_current");
   switch (command) {
     case "acquire":
-      return acquire(client, id, args);
+      return keep(id, await client.acquire(...parseAcquire(id, args)));
+    case "scope":
+      await client.withLock(...parseAcquire(id, args), async (ticket) => {
+        keep(id, ticket);
+        if ((await new Promise((finish) => finishers.set(id, finish))) !== "ok") throw WORK_FAILED;
+      });
+      return emit(id, "done");
+    case "finish":
+      return finishers.get(args[0])?.(args[1]);
     case "cancel":
       return controllers.get(args[0])?.abort();
     case "release":
-      return emit(id, (await ticket.release()) === "released" ? "released" : "not_current");
+      return released(await ticket.release());
+    case "dismiss":
+      return released(await ticket.releaseAndDismiss(args[1] ?? "", args.slice(2)));
+    case "release_token":
+      return released(await client.release(args.slice(1), args[0] ?? ""));
+    case "detach":
+      ticket.detach();
+      return emit(id, "detached");
+    case "fail_next":
+      fake.failNext(
+        args[0] === "busy"
+          ? new ticketing.NotAcquiredError("busy")
+          : new ticketing.IndeterminateError(),
+      );
+      return emit(id, "done");
+    case "lose":
+      fake.lose(args[0] ?? "");
+      return emit(id, "done");
     case "ending": {
       const signal = ticket.ending(Number(args[1]));
       if (!signal.aborted) await once(signal, "abort");
@@ -54,13 +108,14 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
 }
 
 try {
-  const client = ticketing.Client.fromFile(process.argv[2] ?? "");
+  const [path, hook] = [process.argv[2] ?? "", process.env.DRIVER_HOOK ? { onEvent } : {}];
+  const client = path === "--fake" ? fake.client(hook) : ticketing.Client.fromFile(path, hook);
   emit(0, "started");
   for await (const line of createInterface(process.stdin)) {
     const fields = line.split("\t");
-    run(client, fields).catch((error) => emit(fields[0], "error", kind(error), error));
+    run(client, fields).catch((error) => emit(fields[0], "error", ...describe(error)));
   }
   process.exit();
 } catch (error) {
-  emit(0, "error", kind(error), error);
+  emit(0, "error", ...describe(error));
 }
