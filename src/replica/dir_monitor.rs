@@ -79,6 +79,9 @@ impl Replica {
         if std::mem::replace(&mut dir.syncs_seen, syncs) != syncs {
             dir.probe_due_ms = now_ms + DIR_CHECK_MS;
         }
+        if self.scrubber.wants_dir_check(self.writer.log()) {
+            dir.due_ms = now_ms;
+        }
         let is_last = self.writer.is_closed();
         if dir
             .next_deadline_ms()
@@ -93,7 +96,7 @@ impl Replica {
         (dir.busy_since_ms, dir.is_last) = (Some(now_ms), is_last);
         let check = dir.data_dir.check(
             self.writer.log(),
-            self.scrubber.snapshot_to_check(),
+            self.scrubber.start_dir_check(self.writer.log()),
             self.writer.store(),
             self.cluster.as_ref().and_then(|it| it.peers.saved_file()),
         );
@@ -134,6 +137,7 @@ impl Replica {
         }));
         for finding in findings.iter().filter(|it| !self.dir.findings.contains(it)) {
             tracing::error!("{finding}");
+            self.counters.storage_damaged.set(1);
             self.counters.storage_errors.add(1);
             // Whatever changed one file may have changed others.
             self.scrubber.hasten(now_ms);

@@ -50,6 +50,7 @@ pub(super) struct Scrubber {
     // The snapshot that a check of the directory is opening, unless it has been replaced since.
     checked_snapshot: Option<LogIndex>,
     is_repairing: bool,
+    verification: Verification,
     // When `prioritize_snapshot` may next interrupt a pass.
     interrupt_ms: u64,
 }
@@ -59,6 +60,15 @@ enum State {
     BetweenFiles,
     BetweenReads(Scrub),
     Reading { is_snapshot_replaced: bool },
+}
+
+/// The check of the directory that ends a repair. The repair may have moved the log into a file
+/// that is also lost, such as a spare segment in a directory that was renamed.
+#[derive(PartialEq)]
+enum Verification {
+    Needed,
+    Running,
+    Done,
 }
 
 /// A partly verified file.
@@ -95,6 +105,7 @@ impl Scrubber {
             is_snapshot_damaged: false,
             checked_snapshot: None,
             is_repairing: false,
+            verification: Verification::Done,
             interrupt_ms: 0,
         }
     }
@@ -117,7 +128,10 @@ impl Scrubber {
         counters: &ReplicaCounters,
         actions: &mut Actions,
     ) {
-        let is_damaged = self.is_snapshot_damaged || log.is_damaged() || dir.is_damaged();
+        if self.is_snapshot_damaged || log.is_damaged() {
+            self.verification = Verification::Needed;
+        }
+        let is_damaged = self.verification != Verification::Done || dir.is_damaged();
         if std::mem::replace(&mut self.is_repairing, is_damaged) && !is_damaged {
             tracing::warn!("storage repaired; the damaged files have been replaced");
         }
@@ -196,6 +210,9 @@ impl Scrubber {
         log: &mut Log,
         counters: &ReplicaCounters,
     ) {
+        if self.verification == Verification::Running {
+            self.verification = Verification::Done;
+        }
         // Repairing the newest one also deletes the others.
         if let Some((id, damage)) = found.segments.last()
             && log.mark_damaged(*id)
@@ -210,8 +227,16 @@ impl Scrubber {
         }
     }
 
-    /// The snapshot for the next check of the directory, unless it is known to be damaged.
-    pub(super) fn snapshot_to_check(&mut self) -> Option<LogIndex> {
+    /// Whether a repair is complete except for a check of the directory.
+    pub(super) fn wants_dir_check(&self, log: &Log) -> bool {
+        self.verification == Verification::Needed && !self.is_snapshot_damaged && !log.is_damaged()
+    }
+
+    /// Returns the snapshot to check, unless it is known to be damaged.
+    pub(super) fn start_dir_check(&mut self, log: &Log) -> Option<LogIndex> {
+        if self.wants_dir_check(log) {
+            self.verification = Verification::Running;
+        }
         let intact = self.snapshot.filter(|_| !self.is_snapshot_damaged);
         self.checked_snapshot = intact.map(|last| last.index);
         self.checked_snapshot
