@@ -15,13 +15,13 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 use super::commands::DISABLED;
-use super::{Listen, TOO_MANY_REQUESTS, dashboard};
+use super::{Listen, TOO_MANY_REQUESTS};
 use crate::config::AdminTokens;
 use crate::limits::{ADMIN_QUERIES, ADMIN_REQUEST_INTERVAL, ADMIN_REQUESTS};
 use crate::security::auth_log::{self, Port};
 use crate::security::shared::Shared;
 use crate::security::token::Token;
-use crate::security::token_tls;
+use crate::security::{rebinding, token_tls};
 
 /// Names the node that a request is for: `slot K`, or comma-separated socket addresses. All nodes
 /// know the same tokens, so a process on a stopped node's port could forward to any of them.
@@ -212,7 +212,7 @@ pub(super) async fn check_host(
     request: Request,
     next: Next,
 ) -> Response {
-    if !access.allows_anonymous_reads() || dashboard::is_local_name(request.headers()) {
+    if !access.allows_anonymous_reads() || rebinding::is_local_name(request.headers()) {
         return next.run(request).await;
     }
     let reason = "the Host header must be an IP address or localhost; behind a proxy, set \

@@ -6,7 +6,6 @@
 
 mod descendants;
 pub(super) mod guard;
-mod servers;
 mod signals;
 
 use std::ffi::OsString;
@@ -73,7 +72,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     permits: u16,
     #[command(flatten)]
-    servers: servers::Servers,
+    servers: super::servers::Servers,
     /// The command and its arguments, after `--`.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,

@@ -16,6 +16,7 @@ mod locks;
 mod log;
 mod member;
 mod serve;
+mod servers;
 mod status;
 
 use std::io::{self, Write};

@@ -7,6 +7,7 @@ pub mod credentials;
 pub mod files;
 pub mod handshake;
 pub mod port;
+pub(crate) mod rebinding;
 pub mod shared;
 pub mod sources;
 pub mod tls;
