@@ -1,6 +1,7 @@
 //! The server side of the client handshake: a challenge-response proof of the client token.
 
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_lite::future;
@@ -74,18 +75,20 @@ pub async fn accept(
     throttle: &Throttle,
     admission: &mut Admission,
 ) -> Result<Login, Failure> {
-    let handshake = async {
+    // Pass the futures by reference. Each wrapper would otherwise hold several copies, for as long
+    // as the connection's task lives.
+    let handshake = pin!(async {
         let evicted = async {
             admission.evicted().await;
             Err(Failure::Evicted)
         };
-        let login = future::or(evicted, throttle.run(challenge(stream, gate))).await?;
+        let login = future::or(evicted, throttle.run(pin!(challenge(stream, gate)))).await?;
         if !admission.authenticate() {
             return Err(Failure::Evicted);
         }
         stream.write_all(&[ACCEPTED]).await?;
         Ok(login)
-    };
+    });
     runtime::timeout(gate.deadline, handshake).await?
 }
 
