@@ -4,7 +4,8 @@ export TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 RELEASE := $(TARGET_DIR)/release
 # Always select the whole workspace: a subset changes features and rebuilds the dependencies.
 WORKSPACE := --workspace --locked
-CLUSTER_TEST = $(RELEASE)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
+# DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
+CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
@@ -21,7 +22,7 @@ help:
 demo: build ## Run a ticket-sale spike on three local nodes, kill the leader in it, then sell out a queue
 	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --connections 24 \
 		--buyers 100000 --seconds 20 --half-life 2 --events 4 --seats 5000 --hold 20 --lease 10 \
-		--chaos --chaos-at 3 --failed-at-most 0 --stall-at-most $(or $(DEMO_STALL_MS),1000) --html $(TARGET_DIR)/demo.html
+		--chaos --chaos-at 3 --failed-at-most 0 --stall-at-most 1000 --html $(TARGET_DIR)/demo.html
 	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --connections 24 \
 		--stock 200 --buyers 20000 --seconds 2 --hold 15 --lease 10 --failed-at-most 0
 
@@ -94,7 +95,7 @@ soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 		SCENARIO="chaos --seconds $$(($(or $(MINUTES),10) * 60)) --seed $(or $(SEED),$$(date +%s)) $(if $(SETS),--sets)"
 
 cluster-test: ## Run SCENARIO=name on real processes (root), or list the scenarios; NODES=3 SHARDS=n ARGS=
-	cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
+	cargo build $(if $(DEBUG_BUILD),--test repository,--release) $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
 	$(CLUSTER_TEST) $(or $(SCENARIO),--help) $(ARGS)
 
 system-test: ## Run a SUITE=name that is slow or needs extra packages, or list the suites
