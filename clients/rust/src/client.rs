@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ticketing_protocol::extension::Dismissal;
 use tracing::Instrument;
 
 use crate::MaxHolders;
@@ -172,7 +173,7 @@ impl Client {
     /// # Errors
     /// As for [`Ticket::release`]. Also if the key or token is invalid, or the token holds a key set.
     pub async fn release(&self, key: impl Into<Key>, token: u64) -> Result<Released, ReleaseError> {
-        self.release_keys(Keys::one(key.into())?, token).await
+        self.release_keys(Keys::one(key.into())?, token, None).await
     }
 
     /// Like [`release`](Client::release), for all the keys of a set, in any order.
@@ -184,7 +185,28 @@ impl Client {
         keys: &[K],
         token: u64,
     ) -> Result<Released, ReleaseError> {
-        self.release_keys(Keys::set(keys)?, token).await
+        self.release_keys(Keys::set(keys)?, token, None).await
+    }
+
+    /// Releases one key or a key set by its token, like [`TicketSet::release_and_dismiss`]. The
+    /// server skips the `dismissed` keys that the token does not hold exclusively.
+    ///
+    /// # Errors
+    /// As for [`release_set`](Client::release_set). Also if the reason is invalid, or `dismissed`
+    /// is empty or not part of `keys`.
+    pub async fn release_and_dismiss<K: AsRef<str>>(
+        &self,
+        keys: &[K],
+        token: u64,
+        dismissed: &[K],
+        reason: &str,
+    ) -> Result<Released, ReleaseError> {
+        let keys = match keys {
+            [key] => Keys::one(key.as_ref().into())?,
+            _ => Keys::set(keys)?,
+        };
+        let dismissal = keys.dismissal(MaxHolders::EXCLUSIVE, dismissed, reason)?;
+        self.release_keys(keys, token, Some(&dismissal)).await
     }
 
     /// Waits up to `timeout` for a connection. Optional, but useful for checking the configuration
@@ -260,13 +282,18 @@ impl Client {
         }
     }
 
-    async fn release_keys(&self, keys: Keys, token: u64) -> Result<Released, ReleaseError> {
+    async fn release_keys(
+        &self,
+        keys: Keys,
+        token: u64,
+        dismissal: Option<&Dismissal>,
+    ) -> Result<Released, ReleaseError> {
         if token == 0 {
             return Err(InvalidArgument::ZeroToken.into());
         }
         self.handle
             .shared
-            .release(&keys, token, None, &mut None)
+            .release(&keys, token, dismissal, &mut None)
             .await
     }
 

@@ -409,6 +409,9 @@ fn host_of(address: &str) -> Result<&str, ConfigError> {
     if address.chars().any(|c| c.is_whitespace() || c.is_control()) {
         return Err(refuse("a space or control character"));
     }
+    if address.contains("://") {
+        return Err(refuse("a URL"));
+    }
     let (host, port) = address.rsplit_once(':').ok_or_else(|| refuse("no port"))?;
     if !matches!(port.parse::<u16>(), Ok(1..)) || port.starts_with('+') {
         return Err(refuse("the port is not 1 to 65535"));
