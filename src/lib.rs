@@ -19,6 +19,7 @@ pub mod cli;
 pub mod config;
 mod disk;
 pub mod fatal;
+pub mod gateway;
 pub mod limits;
 pub mod locks;
 pub mod metrics;

@@ -60,6 +60,17 @@ lock_as shop shop/seat
 lock_as billing billing/invoice
 ! lock_as shop billing/invoice || fail "a credential locked another's key"
 
+begin_case "the gateway's unit serves a credential's keys, and stops cleanly"
+scp -qpr -F "$TEST_DIR/ssh.conf" -O "$INVENTORY.cluster/client-shop" root@10.99.0.10:/etc/ticketing-gateway
+sed 's|/usr/local/bin|/opt/ticketing/current|' "$DEPLOY/ticketing-gateway.service" |
+	ssh -F "$TEST_DIR/ssh.conf" root@10.99.0.10 'cat > /run/systemd/system/ticketing-gateway.service'
+on_host "$TEST_DIR" 0 'useradd --system ticketing-gateway && chown -R ticketing-gateway: /etc/ticketing-gateway &&
+	systemctl start ticketing-gateway && for key in shop/http billing/http; do
+		curl -sS --retry 4 --retry-connrefused 127.0.0.1:8225/v1/acquire --json "{\"key\": \"$key\", \"lease_s\": 1}"
+	done && systemctl stop ticketing-gateway && ! systemctl is-failed ticketing-gateway' > "$TEST_DIR/output"
+expect_output '"token":'
+expect_output '"code":"forbidden"'
+
 begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
 mkdir -p "$TEST_DIR/prometheus/ticketing"
 cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"

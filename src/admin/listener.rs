@@ -35,10 +35,9 @@ use crate::limits::{
 };
 use crate::security::auth_log::{self, Port};
 use crate::security::sources::{BySource, Source};
+use crate::security::tls::TLS_HANDSHAKE;
 use crate::security::token_tls;
 
-/// The first byte of a TLS connection. No HTTP method starts with it.
-const TLS_HANDSHAKE: u8 = 22;
 /// More than the TLS ClientHello of a command.
 const COMMAND_HELLO_BYTES: usize = 512;
 /// A TLS record with the fatal alert `unrecognized_name`.

@@ -92,7 +92,11 @@ pub(super) fn run(args: &Args) -> Result<u8, Failure> {
     let signals = Signals::new().map_err(Failure::failed)?;
     let interrupt = signals::Interrupt::watch().map_err(Failure::failed)?;
     let result = runtime.block_on(async {
-        let client = args.servers.connect()?;
+        let client = args
+            .servers
+            .builder()?
+            .connect()
+            .map_err(Failure::bad_usage)?;
         let result = hold_and_run(args, &client, signals).await;
         // Let background releases finish before exiting.
         client.close().await;

@@ -10,6 +10,7 @@ macro_rules! outln {
 mod admin;
 mod check_config;
 mod cluster;
+mod gateway;
 mod help;
 mod lock;
 mod locks;
@@ -49,6 +50,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Serve(serve::Args),
+    Gateway(gateway::Args),
     CheckConfig(check_config::Args),
     #[command(subcommand)]
     Cluster(cluster::Command),
@@ -141,12 +143,13 @@ pub fn run() -> ExitCode {
     let command = parse_args::<Cli>().command;
     if !matches!(
         command,
-        Command::Serve(_) | Command::Lock(_) | Command::LockGuard(_)
+        Command::Serve(_) | Command::Gateway(_) | Command::Lock(_) | Command::LockGuard(_)
     ) {
         exit_on_sigpipe();
     }
     let done = match command {
         Command::Serve(args) => serve::run(args),
+        Command::Gateway(args) => gateway::run(args),
         Command::CheckConfig(args) => check_config::run(&args),
         Command::Cluster(command) => cluster::run(&command),
         Command::Credential(command) => cluster::credential::run(&command),

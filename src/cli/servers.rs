@@ -1,8 +1,8 @@
-//! Connection settings for `ticketing lock`.
+//! Connection settings for `ticketing lock` and `ticketing gateway`.
 
 use std::path::PathBuf;
 
-use ticketing_client::{Client, ConfigFile};
+use ticketing_client::{Builder, ConfigFile};
 
 use crate::cli::Failure;
 use crate::security::token::{CLIENT_TOKEN_VARIABLE, Token};
@@ -31,14 +31,13 @@ pub(super) struct Servers {
     /// A client config file, such as the `client.toml` written by `ticketing cluster init`.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Exit as indeterminate if the connection or the leader fails during the wait.
+    /// Fail as indeterminate if the connection or the leader fails during the wait.
     #[arg(long)]
     no_resume: bool,
 }
 
 impl Servers {
-    /// Creates the client. Must be called inside a tokio runtime.
-    pub(super) fn connect(&self) -> Result<Client, Failure> {
+    pub(super) fn builder(&self) -> Result<Builder, Failure> {
         let file = match &self.config {
             Some(path) => ConfigFile::load(path).map_err(Failure::bad_usage)?,
             None => ConfigFile {
@@ -60,9 +59,6 @@ impl Servers {
             (_, None) => Ok(Token::none()),
         };
         let token = token.map_err(Failure::bad_usage)?;
-        builder
-            .token(token.bytes())
-            .connect()
-            .map_err(Failure::bad_usage)
+        Ok(builder.token(token.bytes()))
     }
 }

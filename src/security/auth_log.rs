@@ -16,6 +16,7 @@ pub enum Port {
     Client,
     Peer,
     Admin,
+    Gateway,
 }
 
 /// Logs a warning, unless the source of `address` has had its share of lines. `reason` must contain
@@ -29,6 +30,7 @@ pub fn failed(port: Port, address: SocketAddr, reason: impl Display) {
     match port {
         Port::Client => tracing::warn!(%address, "client authentication failed: {reason}"),
         Port::Peer => tracing::warn!(%address, "peer authentication failed: {reason}"),
+        Port::Gateway => tracing::warn!(%address, "gateway authentication failed: {reason}"),
         Port::Admin => tracing::warn!(%address, "admin authentication failed: {reason}"),
     }
 }

@@ -24,6 +24,9 @@ use crate::address::Host;
 use crate::limits::TLS_RECORD_BYTES;
 use crate::runtime::Socket;
 
+/// The first byte of a TLS connection. No HTTP method starts with it.
+pub(crate) const TLS_HANDSHAKE: u8 = 22;
+
 /// The server side of TLS.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
@@ -37,7 +40,16 @@ impl Acceptor {
     /// # Errors
     /// A message with the file, the cause and a remedy.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, String> {
-        let own = Identity::from_files("client", certificate, key)?;
+        Self::named("client", certificate, key)
+    }
+
+    /// Like [`Self::from_files`]. Messages call the certificate by the `name` of its port.
+    pub(crate) fn named(
+        name: &'static str,
+        certificate: &Path,
+        key: &Path,
+    ) -> Result<Self, String> {
+        let own = Identity::from_files(name, certificate, key)?;
         let config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("TLS: {error}"))?

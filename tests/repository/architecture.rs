@@ -204,7 +204,7 @@ fn imports_go_one_way() {
 #[test]
 fn server_modules_have_no_import_cycles() {
     // Each module may import only those listed before it.
-    const LAYERS: [&str; 16] = [
+    const LAYERS: [&str; 17] = [
         "address.rs",
         "locks",
         "limits.rs",
@@ -214,6 +214,7 @@ fn server_modules_have_no_import_cycles() {
         "channels",
         "runtime",
         "security",
+        "gateway",
         "config",
         "peers",
         "replica",

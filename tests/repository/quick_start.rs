@@ -51,7 +51,7 @@ fn normalize(line: &str) -> String {
 
 #[test]
 fn quick_start_output_matches() {
-    let steps = quick_start();
+    let mut steps = quick_start();
     assert_eq!(steps[0].0, "cargo install --path . --locked");
     let dir = tempfile::tempdir().expect("create directory");
     // Skip `cargo install` and put the binary under test on the path instead.
@@ -62,27 +62,27 @@ fn quick_start_output_matches() {
         bin_dir.display(),
         std::env::var("PATH").unwrap_or_default()
     );
+    // The README's Rust example needs the same server. `--workspace` reuses the test build, whereas
+    // `cargo run` selects other features and would recompile for minutes.
+    let example = format!(
+        "cargo build --quiet --workspace --locked --manifest-path '{}/Cargo.toml' --example buy_a_seat && '{}'",
+        env!("CARGO_MANIFEST_DIR"),
+        bin_dir.join("examples/buy_a_seat").display()
+    );
+    let output = ["acquired seat/A-12, fencing token #", "released seat/A-12"];
+    steps.insert(steps.len() - 1, (example, output.map(String::from).into()));
     let mut script = String::from("set -u\n");
     for (command, _) in &steps[1..] {
-        // `--workspace` reuses the test build. A plain `cargo run` selects other features and would
-        // recompile for minutes.
-        let command = match command.strip_prefix("cargo run --quiet --example ") {
-            Some(example) => format!(
-                "cargo build --quiet --workspace --locked --manifest-path '{}/Cargo.toml' --example {example} && '{}'",
-                env!("CARGO_MANIFEST_DIR"),
-                bin_dir.join("examples").join(example).display()
-            ),
-            None => command.clone(),
-        };
         script.push_str("echo '@@@'\n");
         if command.ends_with('&') {
             // Wait for the ready line, as a user would.
+            script.push_str(": > served\n");
             script.push_str(&command.replace('&', "> served 2> log &\n"));
             script.push_str(
                 "for i in $(seq 1 300); do grep -q ready served && break; sleep 0.1; done; cat served\n",
             );
         } else {
-            script.push_str(&command);
+            script.push_str(command);
             script.push('\n');
         }
     }

@@ -1,0 +1,128 @@
+//! `ticketing gateway`
+
+use std::time::Duration;
+
+use clap::builder::RangedU64ValueParser;
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use super::Failure;
+use super::servers::Servers;
+use crate::address::Address;
+use crate::fatal::Fatal;
+use crate::gateway::limits::{
+    CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max,
+};
+use crate::gateway::{self, Access, AccessFiles, Gateway};
+use crate::runtime::logging;
+
+/// Serve locks over HTTP/JSON until SIGTERM or SIGINT; prints one line when ready.
+///
+/// The API is described at /openapi.json. SIGHUP reloads the bearer tokens and the certificate.
+#[derive(Debug, clap::Args)]
+pub(super) struct Args {
+    /// HTTP address; requires a bearer token and TLS unless on loopback.
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8225")]
+    listen: Address,
+    #[command(flatten)]
+    access: AccessFiles,
+    /// Allow an address other than loopback without TLS. Use it only on a trusted network.
+    #[arg(long)]
+    allow_cleartext: bool,
+    /// HTTP connections, of which 80% may wait for locks [default: 20480, or as many as the
+    /// open-files limit allows].
+    #[arg(long, value_name = "N")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::from(CONNECTIONS_MIN as u64..=CONNECTIONS_MAX as u64))]
+    max_connections: Option<usize>,
+    /// How long to keep serving waiters and holders after SIGTERM, from 0 to 255.
+    #[arg(long, value_name = "SECONDS", default_value_t = 15)]
+    drain_timeout: u8,
+    /// Format of the log lines on stderr.
+    #[arg(long, value_enum, default_value_t = logging::Format::Text)]
+    log_format: logging::Format,
+    #[command(flatten, next_help_heading = "Connection to the cluster")]
+    servers: Servers,
+}
+
+pub(super) fn run(args: Args) -> Result<(), Failure> {
+    logging::init(args.log_format);
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime =
+        runtime.map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
+    let result = runtime.block_on(serve(args));
+    // Do not wait for a DNS lookup.
+    runtime.shutdown_background();
+    result
+}
+
+async fn serve(args: Args) -> Result<(), Failure> {
+    let listen = &args.listen;
+    let cannot_listen = |error| {
+        Failure::with_code(
+            Fatal::Listen as u8,
+            format!("cannot listen on {listen}: {error}; check --listen"),
+        )
+    };
+    let address = listen.resolve().map_err(cannot_listen)?[0];
+    let access = Access::load(args.access).map_err(Failure::bad_usage)?;
+    if !address.ip().is_loopback() {
+        access
+            .check_exposure(args.allow_cleartext)
+            .map_err(|lack| {
+                Failure::bad_usage(format!("{listen} is not a loopback address, so {lack}"))
+            })?;
+    }
+    let connections_max = reserve_connections(args.max_connections)?;
+    let builder = args
+        .servers
+        .builder()?
+        .max_pending(acquires_max(connections_max));
+    let client = builder.connect().map_err(Failure::bad_usage)?;
+    let listener = gateway::listen(address).map_err(cannot_listen)?;
+    if let Err(error) = client.ready(STARTUP_WAIT).await {
+        let links = client.links();
+        if links
+            .iter()
+            .all(|link| link.problem.as_ref().is_some_and(|it| it.is_refusal()))
+        {
+            return Err(Failure::bad_usage(error));
+        }
+        tracing::warn!("not connected to the cluster yet: {error}");
+    }
+    let (scheme, address) = (
+        access.scheme(),
+        listener.local_addr().map_err(cannot_listen)?,
+    );
+    let on_ready = || outln!("ticketing gateway ready: listening on {scheme}://{address}");
+    Gateway::new(client, access, connections_max)
+        .serve(
+            listener,
+            Duration::from_secs(args.drain_timeout.into()),
+            on_ready,
+        )
+        .await
+        .map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
+}
+
+/// Raises the open-files limit, and returns the limit on connections.
+fn reserve_connections(requested: Option<usize>) -> Result<usize, Failure> {
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files)
+        .map_err(|error| Failure::failed(format!("cannot raise the open-files limit: {error}")))?;
+    let possible = (files.maximum.unwrap_or(u64::MAX) as usize).saturating_sub(FILES_RESERVE);
+    let wanted = requested.unwrap_or(CONNECTIONS_MAX);
+    if possible < wanted {
+        let message = format!(
+            "the open-files limit allows only {possible} connections; raise LimitNOFILE (ulimit -Hn) \
+             to {}, or lower --max-connections",
+            wanted + FILES_RESERVE
+        );
+        if possible < requested.unwrap_or(CONNECTIONS_MIN) {
+            return Err(Failure::bad_usage(message));
+        }
+        tracing::warn!("{message}");
+    }
+    Ok(wanted.min(possible))
+}

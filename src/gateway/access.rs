@@ -1,0 +1,143 @@
+//! Decides which callers may use the gateway.
+
+use std::path::PathBuf;
+
+use axum::http::{HeaderMap, header};
+
+use super::problem::{Code, Problem};
+use crate::security::rebinding::is_local_name;
+use crate::security::tls::Acceptor;
+use crate::security::token::Token;
+
+const TOKEN_VARIABLE: &str = "TICKETING_GATEWAY_TOKEN";
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
+
+/// The files that [`Access`] is loaded from, at startup and on SIGHUP.
+#[derive(Clone, Debug, clap::Args)]
+pub struct AccessFiles {
+    /// Require this bearer token, or the one in TICKETING_GATEWAY_TOKEN. Repeat it to accept several.
+    #[arg(long, value_name = "FILE")]
+    bearer_token_file: Vec<PathBuf>,
+    /// Serve HTTPS with this PEM certificate chain.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The certificate's PEM key.
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+}
+
+/// The accepted bearer tokens and the gateway's certificate.
+pub struct Access {
+    files: AccessFiles,
+    tokens: Vec<Token>,
+    pub(super) tls: Option<Acceptor>,
+}
+
+impl Access {
+    /// # Errors
+    /// A message with the file, the cause and a remedy.
+    pub fn load(files: AccessFiles) -> Result<Self, String> {
+        let mut tokens = Vec::new();
+        if let Some(value) = std::env::var_os(TOKEN_VARIABLE) {
+            let token = Token::new(value.as_encoded_bytes(), TOKEN_VARIABLE)?;
+            tokens.push(fit_for_header(token, TOKEN_VARIABLE)?);
+        }
+        for path in &files.bearer_token_file {
+            tokens.push(fit_for_header(Token::from_file(path)?, path.display())?);
+        }
+        let tls = files.tls_cert.as_ref().zip(files.tls_key.as_ref());
+        let tls = tls
+            .map(|(cert, key)| Acceptor::named("gateway", cert, key))
+            .transpose()?;
+        Ok(Self { files, tokens, tls })
+    }
+
+    /// Checks that the gateway may listen on an address other than loopback.
+    ///
+    /// # Errors
+    /// The missing protection and the flags that add it.
+    pub fn check_exposure(&self, allow_cleartext: bool) -> Result<(), &'static str> {
+        if self.tokens.is_empty() {
+            Err(
+                "it needs a bearer token; pass --bearer-token-file FILE or set TICKETING_GATEWAY_TOKEN",
+            )
+        } else if self.tls.is_none() && !allow_cleartext {
+            Err(
+                "it needs TLS; pass --tls-cert and --tls-key, or --allow-cleartext on a trusted network",
+            )
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The URL scheme that callers must use.
+    #[must_use]
+    pub fn scheme(&self) -> &'static str {
+        self.tls.as_ref().map_or("http", |_| "https")
+    }
+
+    pub(super) fn reload(&mut self) {
+        match Self::load(self.files.clone()) {
+            Ok(access) => {
+                *self = access;
+                tracing::info!(
+                    "reloaded the bearer tokens and the certificate; a changed client.toml needs a restart"
+                );
+            }
+            Err(error) => tracing::error!("reload failed; keeping the current settings: {error}"),
+        }
+    }
+
+    pub(super) fn warn_of_expiry(&self) {
+        if let Some(warning) = self.tls.as_ref().and_then(|tls| tls.expiry().warning()) {
+            // The rest is the remedy for a node.
+            let finding = warning.split("; ").next().unwrap_or_default();
+            tracing::warn!("{finding}; replace it and send SIGHUP");
+        }
+    }
+
+    pub(super) fn authorize(&self, headers: &HeaderMap) -> Result<(), Problem> {
+        // `none` means that the user typed the URL.
+        let is_from_page = headers.contains_key(header::ORIGIN)
+            || headers
+                .get("sec-fetch-site")
+                .is_some_and(|site| site != "none");
+        if is_from_page {
+            return Err(Code::Forbidden.because("web pages may not use the gateway; call it from a server, without an Origin or Sec-Fetch-Site header"));
+        }
+        if self.tokens.is_empty() {
+            let is_proxied = PROXY_HEADERS.iter().any(|&name| headers.contains_key(name));
+            let cause = match (is_proxied, is_local_name(headers)) {
+                (true, _) => "the request came through a proxy",
+                (_, false) => "the Host header is neither an IP address nor localhost",
+                _ => return Ok(()),
+            };
+            return Err(Code::Forbidden.because(format_args!(
+                "{cause}; that requires a gateway with --bearer-token-file"
+            )));
+        }
+        let value = headers.get(header::AUTHORIZATION);
+        match value.and_then(|it| it.to_str().ok()?.split_once(' ')) {
+            Some((scheme, shown))
+                if scheme.eq_ignore_ascii_case("bearer")
+                    && self
+                        .tokens
+                        .iter()
+                        .any(|it| it.is(shown.trim_start().as_bytes())) =>
+            {
+                Ok(())
+            }
+            _ => Err(Code::Unauthorized
+                .because("send the gateway's token as `Authorization: Bearer TOKEN`")),
+        }
+    }
+}
+
+fn fit_for_header(token: Token, source: impl std::fmt::Display) -> Result<Token, String> {
+    match token.bytes().iter().all(u8::is_ascii_graphic) {
+        true => Ok(token),
+        false => Err(format!(
+            "the token in {source} cannot be sent in an HTTP header; use one line of ASCII without spaces"
+        )),
+    }
+}

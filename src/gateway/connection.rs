@@ -1,0 +1,385 @@
+//! Serves HTTP/1.1 on one connection.
+//!
+//! hyper keeps 16 KiB of buffers per connection, which would be most of a waiting caller's memory. So
+//! it is dropped once it has read an acquire, and the response to that is written directly.
+
+use std::cell::Cell;
+use std::future::{pending, poll_fn};
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use axum::http::{HeaderValue, Method, StatusCode, Version, header};
+use axum::response::{IntoResponse as _, Response};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body as _, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use jiff::fmt::rfc2822::DateTimePrinter;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::idle::Activity;
+use super::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT};
+use super::problem::{Code, Problem, json};
+use super::socket::Socket;
+use super::{Gateway, Phase, api, metrics};
+use crate::security::auth_log::{self, Port};
+use crate::security::tls::TLS_HANDSHAKE;
+
+const JSON: &str = "application/json";
+const DRAINING: &str = "this gateway is shutting down; use another one";
+
+type Request = hyper::Request<Incoming>;
+/// A call's label in the metrics, and its response.
+type Outcome = Result<(&'static str, Response), Problem>;
+
+/// An acquire that has been read.
+struct Acquire {
+    request: api::AcquireRequest,
+    keeps_alive: bool,
+}
+
+struct Connection<'a> {
+    gateway: &'a Gateway,
+    from: SocketAddr,
+    socket: Socket,
+    activity: Activity<'a>,
+    next_acquire: Cell<Option<Acquire>>,
+}
+
+pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr) {
+    let connection = Connection {
+        gateway,
+        from,
+        socket: Socket::new(stream),
+        activity: gateway.idle.track(from.ip()),
+        next_acquire: Cell::default(),
+    };
+    tokio::select! {
+        // An evicted connection must not start a call.
+        biased;
+        () = connection.activity.ended() => {}
+        _ = connection.run() => {}
+    }
+    if connection.socket.has_unwritten_grant() {
+        gateway.metrics.unwritten_grants.inc();
+    }
+}
+
+impl Connection<'_> {
+    async fn run(&self) -> io::Result<()> {
+        let tls = self
+            .gateway
+            .access
+            .borrow()
+            .tls
+            .as_ref()
+            .map(|it| it.config());
+        match tls {
+            // Boxed, so that a cleartext connection does not reserve the space.
+            Some(config) if self.socket.peek().await? == TLS_HANDSHAKE => {
+                Box::pin(self.serve_tls(config.into())).await?
+            }
+            _ => self.serve_http(&self.socket, tls.is_some()).await?,
+        }
+        // Closing with unread input would reset the connection, and the caller could miss a response.
+        self.activity.set_idle(false);
+        timeout(
+            READ_TIMEOUT,
+            tokio::io::copy(&mut &self.socket, &mut tokio::io::sink()),
+        )
+        .await?
+        .map(drop)
+    }
+
+    async fn serve_tls(&self, acceptor: TlsAcceptor) -> io::Result<()> {
+        let stream = acceptor
+            .accept(&self.socket)
+            .await
+            .map(Box::new)
+            .inspect_err(|error| {
+                if error.kind() == ErrorKind::InvalidData {
+                    auth_log::failed(Port::Gateway, self.from, error);
+                }
+            })?;
+        self.serve_http(stream, false).await
+    }
+
+    async fn serve_http(
+        &self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        lacks_tls: bool,
+    ) -> io::Result<()> {
+        while let Some(acquire) = self.serve_until_acquire(&mut stream, lacks_tls).await {
+            let began = Instant::now();
+            self.activity.set_busy();
+            let outcome = tokio::select! {
+                biased;
+                () = self.socket.hung_up() => {
+                    self.gateway.metrics.record("acquire", "canceled", began.elapsed());
+                    return Err(ErrorKind::ConnectionAborted.into());
+                }
+                outcome = self.acquire(acquire.request) => outcome,
+            };
+            self.activity.set_idle(true);
+            let keeps_alive = acquire.keeps_alive && !self.gateway.is_draining();
+            let bytes = encode(self.finish("acquire", outcome, began), keeps_alive).await?;
+            stream.write_all(&bytes).await?;
+            stream.flush().await?;
+            if !keeps_alive {
+                break;
+            }
+        }
+        stream.shutdown().await
+    }
+
+    /// Returns `None` if the connection ends first.
+    async fn serve_until_acquire(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        lacks_tls: bool,
+    ) -> Option<Acquire> {
+        let service = service_fn(|request| self.respond(request, lacks_tls));
+        let mut http = http1::Builder::new()
+            .max_buf_size(HEAD_BYTES_MAX)
+            // A release must proceed after a disconnect.
+            .half_close(true)
+            .serve_connection(TokioIo::new(stream), service);
+        let mut acquire = poll_fn(|cx| match Pin::new(&mut http).poll(cx) {
+            Poll::Ready(_) => Poll::Ready(None),
+            // Earlier responses are still in hyper's buffer.
+            Poll::Pending if self.socket.is_write_blocked() => Poll::Pending,
+            Poll::Pending => self
+                .next_acquire
+                .take()
+                .map(Some)
+                .map_or(Poll::Pending, Poll::Ready),
+        })
+        .await?;
+        // A close makes the caller repeat the requests that it pipelined (RFC 9112, section 9.3.2).
+        acquire.keeps_alive &= http.into_parts().read_buf.trim_ascii().is_empty();
+        Some(acquire)
+    }
+
+    async fn respond(&self, request: Request, lacks_tls: bool) -> io::Result<Response> {
+        let (began, is_post) = (Instant::now(), request.method() == Method::POST);
+        let access = self.gateway.access.borrow().authorize(request.headers());
+        let is_authorized = access.is_ok() && !lacks_tls;
+        self.activity.set_idle(is_authorized);
+        let (operation, outcome) = match request.uri().path() {
+            _ if lacks_tls => (
+                "other",
+                Err(Code::Invalid.because("this gateway requires TLS; use https://")),
+            ),
+            "/v1/acquire" if is_post => ("acquire", self.read_acquire(request, access).await),
+            "/v1/release" if is_post => ("release", self.release(request, access).await),
+            _ => ("other", self.get(&request, access).await),
+        };
+        self.activity.set_idle(is_authorized);
+        let mut response = self.finish(operation, outcome, began);
+        if self.gateway.is_draining() {
+            response
+                .headers_mut()
+                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response)
+    }
+
+    fn finish(&self, operation: &'static str, outcome: Outcome, began: Instant) -> Response {
+        let (outcome, response) = outcome.unwrap_or_else(|problem| {
+            let (name, _, title) = problem.code.describe();
+            if problem.code == Code::Unauthorized {
+                auth_log::failed(Port::Gateway, self.from, title);
+            }
+            (name, problem.into_response())
+        });
+        self.gateway
+            .metrics
+            .record(operation, outcome, began.elapsed());
+        response
+    }
+
+    /// Completes only with an error. Otherwise [`Self::serve_until_acquire`] takes over.
+    async fn read_acquire(&self, request: Request, access: Result<(), Problem>) -> Outcome {
+        access?;
+        let keeps_alive = keeps_alive(&request);
+        let request = read_json(request).await?;
+        self.next_acquire.set(Some(Acquire {
+            request,
+            keeps_alive,
+        }));
+        pending().await
+    }
+
+    async fn acquire(&self, request: api::AcquireRequest) -> Outcome {
+        let gateway = self.gateway;
+        if gateway.is_draining() {
+            return Err(Code::Unavailable.because(DRAINING));
+        }
+        if gateway.connected_at.get().elapsed() > OUTAGE_MAX
+            && let Err(error) = gateway.client.ready(Duration::ZERO).await
+            && !error.is_refusal()
+        {
+            return Err(Code::Unavailable.because(format_args!(
+                "this gateway has reached no node for over {OUTAGE_MAX:?}: {error}"
+            )));
+        }
+        let _slot = gateway.acquires.try_take().ok_or_else(|| {
+            Code::Unavailable.because(format_args!(
+                "this gateway has {} acquires in progress, which is its limit; use more gateways",
+                gateway.acquires.limit
+            ))
+        })?;
+        let mut phase = gateway.phase.subscribe();
+        let (grant, held) = tokio::select! {
+            biased;
+            _ = phase.wait_for(|it| *it == Phase::Canceling) => Err(Code::Unavailable.because(DRAINING)),
+            result = api::acquire(&gateway.client, request, self.from) => result,
+        }?;
+        gateway.holders.add(held.valid_until());
+        self.socket.hold_until_written(held);
+        Ok(("granted", json(JSON, &grant)))
+    }
+
+    async fn release(&self, request: Request, access: Result<(), Problem>) -> Outcome {
+        access?;
+        let request = read_json(request).await?;
+        self.activity.set_busy();
+        let _slot = self.gateway.releases.take().await;
+        let release = api::release(&self.gateway.client, request).await?;
+        if release.released || release.retried {
+            self.gateway.holders.remove();
+        }
+        let outcome = if release.released {
+            "released"
+        } else {
+            "not_current"
+        };
+        Ok((outcome, json(JSON, &release)))
+    }
+
+    async fn get(&self, request: &Request, access: Result<(), Problem>) -> Outcome {
+        let (gateway, is_read) = (
+            self.gateway,
+            matches!(*request.method(), Method::GET | Method::HEAD),
+        );
+        let response = match request.uri().path() {
+            "/v1/acquire" | "/v1/release" => return wrong_method("POST"),
+            "/healthz" | "/readyz" | "/openapi.json" | "/metrics" if !is_read => {
+                return wrong_method("GET, HEAD");
+            }
+            "/healthz" => "ok\n".into_response(),
+            "/readyz" => self.readiness(access.is_ok()).await.into_response(),
+            "/openapi.json" => {
+                ([(header::CONTENT_TYPE, JSON)], gateway.openapi.clone()).into_response()
+            }
+            "/metrics" => {
+                access?;
+                (
+                    [(header::CONTENT_TYPE, metrics::MEDIA_TYPE)],
+                    gateway.scrape(),
+                )
+                    .into_response()
+            }
+            _ => {
+                let problem = Code::Invalid.because(
+                    "unknown path; use /v1/acquire or /v1/release, as /openapi.json describes",
+                );
+                return Err(problem.with_status(StatusCode::NOT_FOUND));
+            }
+        };
+        Ok(("ok", response))
+    }
+
+    /// An election does not make a gateway unready: a load balancer would drop all of them at once.
+    async fn readiness(&self, is_authorized: bool) -> (StatusCode, String) {
+        let reason = match self.gateway.client.ready(Duration::ZERO).await {
+            _ if self.gateway.is_draining() => "draining\n".to_owned(),
+            Ok(()) => return (StatusCode::OK, "ready\n".to_owned()),
+            Err(error) if is_authorized => format!("not connected: {error}\n"),
+            Err(_) => "not connected\n".to_owned(),
+        };
+        (StatusCode::SERVICE_UNAVAILABLE, reason)
+    }
+}
+
+/// RFC 9112, section 9.3.
+fn keeps_alive(request: &Request) -> bool {
+    let has_option = |name: &[u8]| {
+        let values = request.headers().get_all(header::CONNECTION).iter();
+        let mut options = values.flat_map(|it| it.as_bytes().split(|&byte| byte == b','));
+        options.any(|it| it.trim_ascii().eq_ignore_ascii_case(name))
+    };
+    // A proxy may have framed a chunked request by a Content-Length (section 6.1).
+    !request.headers().contains_key(header::TRANSFER_ENCODING)
+        && !has_option(b"close")
+        && (request.version() == Version::HTTP_11 || has_option(b"keep-alive"))
+}
+
+async fn encode(response: Response, keeps_alive: bool) -> io::Result<Vec<u8>> {
+    let (head, body) = response.into_parts();
+    let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
+    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&jiff::Timestamp::now());
+    let head = format!(
+        "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: {}\r\ndate: {}\r\n\r\n",
+        head.status,
+        head.headers[header::CONTENT_TYPE].as_bytes().escape_ascii(),
+        body.len(),
+        if keeps_alive { "keep-alive" } else { "close" },
+        date.map_err(io::Error::other)?,
+    );
+    Ok([head.as_bytes(), &body].concat())
+}
+
+fn wrong_method(allowed: &'static str) -> Outcome {
+    let problem = Code::Invalid.because(format_args!("this path accepts only {allowed}"));
+    let response = (
+        [(header::ALLOW, allowed)],
+        problem.with_status(StatusCode::METHOD_NOT_ALLOWED),
+    );
+    Ok(("invalid", response.into_response()))
+}
+
+async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, Problem> {
+    // A web page can send this media type only after a CORS preflight, which the gateway fails.
+    let media_type = request.headers().get(header::CONTENT_TYPE);
+    let media_type = media_type.and_then(|it| it.to_str().ok()?.split(';').next());
+    if !media_type.is_some_and(|it| it.trim().eq_ignore_ascii_case(JSON)) {
+        let problem =
+            Code::Invalid.because("send `Content-Type: application/json`; with curl, use --json");
+        return Err(problem.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+    }
+    let too_large = || {
+        let problem =
+            Code::Invalid.because(format_args!("the body exceeds {BODY_BYTES_MAX} bytes"));
+        problem.with_status(StatusCode::PAYLOAD_TOO_LARGE)
+    };
+    if request.size_hint().lower() > BODY_BYTES_MAX as u64 {
+        return Err(too_large());
+    }
+    let (mut body, mut bytes) = (request.into_body(), Vec::new());
+    // Copy each chunk, because even one byte would keep its whole read buffer allocated.
+    let read = async {
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Code::Invalid.because(error))?;
+            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+            if bytes.len() > BODY_BYTES_MAX {
+                return Err(too_large());
+            }
+        }
+        Ok(())
+    };
+    timeout(READ_TIMEOUT, read).await.map_err(|_| {
+        Code::Invalid.because(format_args!(
+            "the body did not arrive within {READ_TIMEOUT:?}; check Content-Length"
+        ))
+    })??;
+    api::parse(&bytes)
+}

@@ -1,0 +1,49 @@
+//! The gateway's bounds and timeouts.
+
+use std::time::Duration;
+
+use ticketing_client::limits::MAX_PENDING_MAX;
+
+/// The default and highest limit on connections.
+pub const CONNECTIONS_MAX: usize = 20_480;
+/// The lowest limit on connections that leaves some for releases and new callers.
+pub const CONNECTIONS_MIN: usize = 20;
+/// File descriptors for the cluster's connections, the listener and reloads.
+pub const FILES_RESERVE: usize = 64;
+
+/// Fits 16 keys and their dismissal with every byte escaped.
+pub const BODY_BYTES_MAX: usize = 32 << 10;
+/// The request line and the headers.
+pub const HEAD_BYTES_MAX: usize = 16 << 10;
+
+/// For a body, and for each request head until the connection has made an authorized request.
+pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exceeds the idle timeouts of load balancers, so that they never reuse a closing connection.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
+/// How often a drain, or an accept that finds every connection busy, checks again.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// After this long without any node, new acquires fail at once, so that callers try another gateway.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(10);
+/// How often the connection to the cluster is checked for that.
+pub const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long startup waits for the cluster to accept or refuse the configuration.
+pub const STARTUP_WAIT: Duration = Duration::from_secs(2);
+/// The shortest drain, which serves the releases that a load balancer has already routed here.
+pub const DRAIN_LINGER: Duration = Duration::from_secs(1);
+/// How often a certificate that expires soon is logged.
+pub const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The most acquires in progress. Waiters must leave connections for the releases that they wait for.
+#[must_use]
+pub const fn acquires_max(connections_max: usize) -> usize {
+    connections_max * 4 / 5
+}
+
+/// The connections without an authorized request that may displace idle ones with such a request.
+#[must_use]
+pub const fn anonymous_reserve(connections_max: usize) -> usize {
+    connections_max / 10
+}
+
+const _: () = assert!(acquires_max(CONNECTIONS_MAX) == MAX_PENDING_MAX);

@@ -1,0 +1,83 @@
+//! The gateway's Prometheus metrics.
+
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::registry::{Metric, Registry};
+
+pub(super) const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+type Durations = Family<[(&'static str, &'static str); 2], Histogram>;
+
+pub(super) struct Metrics {
+    registry: Registry,
+    durations: Durations,
+    pub(super) connections: Gauge,
+    pub(super) pending_acquires: Gauge,
+    pub(super) server_connections: Gauge,
+    pub(super) evictions: Counter,
+    pub(super) unwritten_grants: Counter,
+}
+
+impl Metrics {
+    pub(super) fn new() -> Self {
+        fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+            let metric = M::default();
+            registry.register(name, help, metric.clone());
+            metric
+        }
+        let mut registry = Registry::with_prefix("ticketing_gateway");
+        // From 0.5 ms to beyond the longest wait.
+        let durations = Durations::new_with_constructor(|| {
+            Histogram::new(exponential_buckets(0.0005, 2.0, 20))
+        });
+        registry.register(
+            "call_duration_seconds",
+            "Time from a request to its outcome, including the wait",
+            durations.clone(),
+        );
+        Self {
+            durations,
+            connections: add(&mut registry, "connections", "Open HTTP connections"),
+            pending_acquires: add(&mut registry, "pending_acquires", "Acquires in progress"),
+            server_connections: add(
+                &mut registry,
+                "server_connections",
+                "Established connections to the cluster",
+            ),
+            evictions: add(
+                &mut registry,
+                "evictions",
+                "Idle connections closed at the connection limit",
+            ),
+            unwritten_grants: add(
+                &mut registry,
+                "unwritten_grants",
+                "Grants released because their response could not be written",
+            ),
+            registry,
+        }
+    }
+
+    pub(super) fn record(
+        &self,
+        operation: &'static str,
+        outcome: &'static str,
+        duration: Duration,
+    ) {
+        let labels = [("operation", operation), ("outcome", outcome)];
+        self.durations
+            .get_or_create(&labels)
+            .observe(duration.as_secs_f64());
+    }
+
+    pub(super) fn encode(&self) -> String {
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &self.registry)
+            .expect("writing to a string cannot fail");
+        text
+    }
+}

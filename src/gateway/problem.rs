@@ -1,0 +1,148 @@
+//! Errors as RFC 9457 problem documents.
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use ticketing_client::{AcquireError, ErrorCode, InvalidArgument, NotAcquired, ReleaseError};
+use utoipa::ToSchema;
+
+const MEDIA_TYPE: &str = "application/problem+json";
+
+/// The kind of error. After any of them, the caller must not enter its critical section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Code {
+    Busy,
+    TimedOut,
+    LeaseTooShort,
+    Dismissed,
+    Unavailable,
+    Indeterminate,
+    Misconfigured,
+    Unauthorized,
+    Forbidden,
+    Invalid,
+}
+
+/// An RFC 9457 problem document.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Problem {
+    /// `urn:ticketing:problem:` followed by the code.
+    r#type: Box<str>,
+    title: &'static str,
+    status: u16,
+    pub(super) code: Code,
+    /// The cause and the remedy, for people.
+    detail: Box<str>,
+    /// With `dismissed`: the key whose holder ended the wait.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    /// With `dismissed`: that holder's text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+}
+
+impl Code {
+    /// The name, status and title. Proxies and HTTP libraries retry 408, 409, 421, 425, 429 and 5xx,
+    /// which would queue a caller again and multiply the load of a spike.
+    pub(super) fn describe(self) -> (&'static str, u16, &'static str) {
+        match self {
+            Self::Busy => ("busy", 423, "The key or the server is busy"),
+            Self::TimedOut => ("timed_out", 423, "The wait timed out"),
+            Self::LeaseTooShort => ("lease_too_short", 423, "The grant arrived too late"),
+            Self::Dismissed => ("dismissed", 410, "The holder ended the wait"),
+            Self::Unavailable => ("unavailable", 424, "The service is unavailable"),
+            Self::Indeterminate => ("indeterminate", 424, "The outcome is unknown"),
+            Self::Misconfigured => ("misconfigured", 424, "The cluster refuses the gateway"),
+            Self::Unauthorized => ("unauthorized", 401, "The bearer token is missing or wrong"),
+            Self::Forbidden => ("forbidden", 403, "The request is not allowed"),
+            Self::Invalid => ("invalid", 400, "The request is invalid"),
+        }
+    }
+
+    pub(super) fn because(self, detail: impl ToString) -> Problem {
+        let (name, status, title) = self.describe();
+        Problem {
+            r#type: format!("urn:ticketing:problem:{name}").into(),
+            title,
+            status,
+            code: self,
+            detail: detail.to_string().into(),
+            key: None,
+            reason: None,
+        }
+    }
+}
+
+impl Problem {
+    pub(super) fn with_status(mut self, status: StatusCode) -> Self {
+        self.status = status.as_u16();
+        self
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.status).expect("a standard status");
+        let challenge =
+            (self.code == Code::Unauthorized).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (status, challenge, json(MEDIA_TYPE, &self)).into_response()
+    }
+}
+
+impl From<InvalidArgument> for Problem {
+    fn from(error: InvalidArgument) -> Self {
+        match error {
+            InvalidArgument::PermissionDenied => {
+                Code::Forbidden.because("a key is outside the prefixes of the gateway's credential")
+            }
+            InvalidArgument::Refused(cause) => Code::Misconfigured.because(cause),
+            _ => Code::Invalid.because(error),
+        }
+    }
+}
+
+impl From<AcquireError> for Problem {
+    fn from(error: AcquireError) -> Self {
+        let cause = match error {
+            AcquireError::NotAcquired(cause) => cause,
+            AcquireError::Indeterminate(cause) => return Code::Indeterminate.because(cause),
+            AcquireError::InvalidArgument(cause) => return cause.into(),
+        };
+        match &cause {
+            NotAcquired::Busy => Code::Busy.because(cause),
+            NotAcquired::TimedOut => Code::TimedOut.because(cause),
+            NotAcquired::LeaseTooShort { left, .. } if left.is_zero() => {
+                Code::LeaseTooShort.because("the lease had ended when the gateway read the grant")
+            }
+            NotAcquired::LeaseTooShort { .. } => Code::LeaseTooShort.because(cause),
+            NotAcquired::Dismissed { key, reason } => Self {
+                key: Some(key.to_string()),
+                reason: Some(reason.to_string()),
+                ..Code::Dismissed.because(&cause)
+            },
+            _ => Code::Unavailable.because(cause),
+        }
+    }
+}
+
+impl From<ReleaseError> for Problem {
+    fn from(error: ReleaseError) -> Self {
+        match error {
+            ReleaseError::Unconfirmed(_) => Code::Indeterminate.because(error),
+            ReleaseError::InvalidArgument(cause) => cause.into(),
+            ReleaseError::Rejected(ErrorCode::PermissionDenied) => {
+                InvalidArgument::PermissionDenied.into()
+            }
+            ReleaseError::Rejected(_) => Code::Invalid.because(format_args!(
+                "{error}; send exactly the keys that were acquired with this token"
+            )),
+        }
+    }
+}
+
+/// A response with one line of JSON. The line feed keeps `curl`'s output off the shell's prompt.
+pub(super) fn json(media_type: &'static str, body: &impl Serialize) -> Response {
+    let line = serde_json::to_string(body).expect("the body has only string keys") + "\n";
+    ([(header::CONTENT_TYPE, media_type)], line).into_response()
+}

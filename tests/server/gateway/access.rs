@@ -1,0 +1,176 @@
+//! Web pages, bearer tokens, TLS and refused configurations.
+
+use std::io::BufReader;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use ticketing_harness::gateway::{Caller, post};
+use ticketing_harness::process::{
+    EXIT_LISTEN, EXIT_USAGE, binary, clean_command, run_to_exit, ticketing,
+};
+use ticketing_harness::{Certificate, Gateway, Options, Server, Signal, raw, wait_until};
+
+use super::{start, waiting};
+
+const TOKEN: &str = "the-first-bearer-token";
+
+#[test]
+fn web_pages_are_refused() {
+    let (server, gateway) = start(&[]);
+    let call = |request: &str| gateway.connect().call(request);
+    for header in [
+        "origin: https://evil.example\r\n",
+        "origin: null\r\n",
+        "origin: http://localhost:3000\r\n",
+        "sec-fetch-site: same-site\r\n",
+        "x-forwarded-for: 192.0.2.1\r\n",
+        "host: rebound.example:8225\r\n",
+    ] {
+        call(&post("acquire", header, waiting("seat"))).assert_problem(403, "forbidden", "");
+        call(&post("release", header, "{}")).assert_problem(403, "forbidden", "");
+        call(&format!("GET /metrics HTTP/1.1\r\n{header}\r\n")).assert_problem(
+            403,
+            "forbidden",
+            "",
+        );
+    }
+    for form in ["text/plain", "text/plain; application/json", ""] {
+        let request = post("acquire", "", waiting("seat")).replace("application/json", form);
+        call(&request).assert_problem(415, "invalid", "Content-Type");
+    }
+    let preflight = call("OPTIONS /v1/acquire HTTP/1.1\r\norigin: null\r\n\r\n");
+    assert!(preflight.status == 405 && !preflight.head.contains("access-control"));
+    assert_eq!(server.metric("locks_held"), 0);
+    // As Node.js's `fetch` sends.
+    call(&post(
+        "acquire",
+        "host: localhost:8225\r\nsec-fetch-mode: cors\r\n",
+        waiting("seat"),
+    ))
+    .token();
+}
+
+#[test]
+fn token_and_certificate_are_required_and_reloaded() {
+    let (certificate, file) = (
+        Certificate::loopback(),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
+    std::fs::write(&file, format!("{TOKEN}\n")).unwrap();
+    let (_server, gateway) = start(&[
+        &format!("--bearer-token-file={}", file.path().display()),
+        &format!("--tls-cert={}", certificate.file.display()),
+        &format!("--tls-key={}", certificate.key_file.display()),
+    ]);
+    let connect = || {
+        let mut roots = RootCertStore::empty();
+        roots
+            .add(CertificateDer::from_pem_file(&certificate.file).unwrap())
+            .unwrap();
+        let config =
+            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let config = config
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let session = ClientConnection::new(config.into(), gateway.address.ip().into()).unwrap();
+        Caller(BufReader::new(StreamOwned::new(
+            session,
+            raw::open(gateway.address).unwrap(),
+        )))
+    };
+    let acquire = |key, token| {
+        post(
+            "acquire",
+            &format!("host: locks.example\r\nauthorization: bearer {token}\r\n"),
+            waiting(key),
+        )
+    };
+    let reload = |token, logged| {
+        std::fs::write(&file, token).unwrap();
+        gateway.process.signal(Signal::HUP);
+        wait_until(logged, || gateway.log().contains(logged));
+    };
+    gateway
+        .connect()
+        .call(&acquire("a", TOKEN))
+        .assert_problem(400, "invalid", "https://");
+    for request in [
+        &acquire("a", ""),
+        &acquire("a", &TOKEN[1..]),
+        &post("release", "", "{}"),
+        "GET /metrics HTTP/1.1\r\n\r\n",
+    ] {
+        connect()
+            .call(request)
+            .assert_problem(401, "unauthorized", "Bearer");
+    }
+    assert_eq!(connect().call("GET /healthz HTTP/1.1\r\n\r\n").status, 200);
+
+    reload("", "reload failed");
+    let mut open = connect();
+    open.call(&acquire("a", TOKEN)).token();
+    certificate.replace_with(&Certificate::loopback());
+    reload("the-second-bearer-token", "reloaded");
+    assert_eq!(open.call(&acquire("b", TOKEN)).status, 401);
+    connect()
+        .call(&acquire("b", "the-second-bearer-token"))
+        .token();
+    let log = gateway.log();
+    assert!(
+        log.contains("authentication failed") && !log.contains(&TOKEN[1..]),
+        "{log}"
+    );
+}
+
+#[test]
+fn mistakes_stop_the_start() {
+    let server = Server::start(Options::in_memory());
+    let taken = format!("--listen={}", server.admin);
+    for (flag, token, code, message) in [
+        (
+            "--listen=0.0.0.0:0",
+            None,
+            EXIT_USAGE,
+            "--bearer-token-file",
+        ),
+        ("--listen=0.0.0.0:0", Some(TOKEN), EXIT_USAGE, "--tls-cert"),
+        ("--no-resume", Some(""), EXIT_USAGE, "at least 16"),
+        (
+            "--no-resume",
+            Some("a-token-from-windows\r\n"),
+            EXIT_USAGE,
+            "HTTP header",
+        ),
+        ("--max-connections=500", None, EXIT_USAGE, "LimitNOFILE"),
+        (&taken, None, EXIT_LISTEN, "in use"),
+    ] {
+        let mut command = clean_command("prlimit");
+        command.arg("--nofile=512").arg(binary());
+        command.args(["gateway", flag, "--connect", &server.address.to_string()]);
+        let output = run_to_exit(command.envs(token.map(|it| ("TICKETING_GATEWAY_TOKEN", it))));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(code) && stderr.contains(message),
+            "{flag}: {stderr}"
+        );
+    }
+}
+
+#[test]
+fn refusal_by_the_server_names_the_client_token() {
+    let (mut open, gateway) = start(&[]);
+    let address = open.address.to_string();
+    open.kill();
+    let _closed = Server::start(Options::in_memory().listen(&address).token(TOKEN));
+    wait_until("the gateway is refused", || {
+        gateway.get("/readyz").body.contains("token")
+    });
+    gateway
+        .call("acquire", &waiting("seat"))
+        .assert_problem(424, "misconfigured", "token");
+    let error = Gateway::spawn(ticketing(), &["--connect", &address]).err();
+    assert!(error.expect("the start should fail").contains("token"));
+}

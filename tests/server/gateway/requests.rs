@@ -1,0 +1,214 @@
+//! Outcomes and invalid requests.
+
+use std::time::Instant;
+
+use serde_json::json;
+use ticketing::gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX};
+use ticketing_harness::gateway::post;
+use ticketing_harness::{Gateway, Signal, millis, secs, wait_until};
+
+use super::{start, waiting};
+use crate::sandbox::denying;
+
+#[test]
+fn lock_outlives_its_gateway_and_another_releases_it_without_io_uring() {
+    let (server, first) = start(&[]);
+    let token = first.hold("seat");
+    drop(first);
+    let second = denying(libc::SYS_io_uring_setup, libc::ENOSYS, || {
+        Gateway::start(server.address, &[])
+    });
+    second
+        .call("acquire", &json!({"keys": ["seat"], "lease_s": 1}))
+        .assert_problem(423, "busy", "held");
+    second.release_held("seat", token);
+    let again = second.call("release", &json!({"key": "seat", "token": token}));
+    assert_eq!(again.json(), json!({"released": false, "retried": false}));
+    second.wait_metric(
+        r#"call_duration_seconds_count{operation="acquire",outcome="busy"}"#,
+        1,
+    );
+}
+
+#[test]
+fn validity_includes_the_wait_but_not_a_pause_of_the_gateway() {
+    let (server, gateway) = start(&[]);
+    let mut holder = ticketing_harness::RawClient::connect(server.address);
+    let token = holder.hold("seat", 250);
+    let sent_at = Instant::now();
+    let mut caller = gateway.send("acquire", &waiting("seat"));
+    server.wait_metric("waiting", 1);
+    std::thread::sleep(millis(600));
+    gateway.process.signal(Signal::STOP);
+    holder.release_held("seat", token);
+    server.wait_metric("waiting", 0);
+    let granted_by = sent_at.elapsed();
+    std::thread::sleep(millis(300));
+    gateway.process.signal(Signal::CONT);
+    let valid_for = millis(caller.response().json()["valid_for_ms"].as_u64().unwrap());
+    assert!(
+        secs(250) < valid_for && valid_for <= granted_by + secs(250),
+        "{valid_for:?}"
+    );
+}
+
+#[test]
+fn dismissal_names_the_key_and_the_reason() {
+    let (server, gateway) = start(&[]);
+    let keys = json!(["quota", {"key": "event", "shared": true}]);
+    let body = json!({"keys": keys, "lease_s": 250, "wait_s": 255, "dismissible": true});
+    let token = gateway.call("acquire", &body).token();
+    let mut waiter = gateway.send("acquire", &body);
+    server.wait_metric("waiting", 1);
+    let release = |keys, dismiss| {
+        gateway.call(
+            "release",
+            &json!({"keys": keys, "token": token, "dismiss": dismiss}),
+        )
+    };
+    release(json!(["quota"]), json!(null)).assert_problem(400, "invalid", "exactly the keys");
+    release(keys.clone(), json!({"reason": "sold out"})).assert_problem(
+        400,
+        "invalid",
+        "dismiss.keys",
+    );
+    assert_eq!(
+        release(keys, json!({"reason": "sold out", "keys": ["quota"]})).status,
+        200
+    );
+    let response = waiter.response();
+    response.assert_problem(410, "dismissed", "");
+    assert_eq!(
+        [&response.json()["key"], &response.json()["reason"]],
+        ["quota", "sold out"]
+    );
+}
+
+#[test]
+fn invalid_fields_are_named() {
+    let (server, gateway) = start(&[]);
+    let mut caller = gateway.connect();
+    let nested = format!(r#"{{"keys":{}"#, "[".repeat(20_000));
+    for (body, detail) in [
+        ("", "JSON object"),
+        (r#"["a",null,5,null,null,null,null,null]"#, "JSON object"),
+        (&nested, "recursion"),
+        (r#"{"key":"a","lease_s":5} x"#, "trailing"),
+        (r#"{"key":"a"}"#, "lease_s"),
+        (r#"{"key":"a","key":"b","lease_s":5}"#, "duplicate"),
+        (
+            r#"{"key":"a","lease_s":5,"wait":5}"#,
+            "unknown field `wait`",
+        ),
+        (r#"{"key":"a","lease_s":"5"}"#, "lease_s"),
+        (r#"{"key":"a","lease_s":0.9}"#, "lease_s: must be 1 to 250"),
+        (
+            r#"{"key":"a","lease_s":1e300}"#,
+            "lease_s: must be 1 to 250",
+        ),
+        (
+            r#"{"key":"a","lease_s":5,"wait_s":-1}"#,
+            "wait_s: must be 0 to 255",
+        ),
+        (
+            r#"{"key":"a","lease_s":5,"wait_s":256}"#,
+            "wait_s: must be 0 to 255",
+        ),
+        (r#"{"key":"a","lease_s":5,"min_work_ms":5001}"#, "min_work"),
+        (r#"{"key":"a","lease_s":5,"permits":0}"#, "permits"),
+        (
+            r#"{"key":"a","lease_s":5,"permits":2,"shared":true}"#,
+            "not both",
+        ),
+        (r#"{"key":"a b","lease_s":5}"#, "space"),
+        (r#"{"lease_s":5}"#, "exactly one"),
+        (r#"{"key":"a","keys":["b"],"lease_s":5}"#, "exactly one"),
+        (r#"{"keys":[],"lease_s":5}"#, "1 to 16"),
+        (r#"{"keys":["a","a"],"lease_s":5}"#, "twice"),
+        (r#"{"keys":["a",""],"lease_s":5}"#, "keys[1]"),
+        (r#"{"keys":[["a",true,null]],"lease_s":5}"#, "keys[0]"),
+        (
+            r#"{"keys":["a",{"key":"b","share":true}],"lease_s":5}"#,
+            "keys[1]",
+        ),
+    ] {
+        caller
+            .call(&post("acquire", "", body))
+            .assert_problem(400, "invalid", detail);
+    }
+    for token in [
+        "0",
+        "-1",
+        "1.5e15",
+        "null",
+        r#""x""#,
+        r#""18446744073709551616""#,
+    ] {
+        let request = post("release", "", format!(r#"{{"key":"a","token":{token}}}"#));
+        caller
+            .call(&request)
+            .assert_problem(400, "invalid", "token");
+    }
+    assert_eq!(server.metric("locks_held"), 0);
+}
+
+#[test]
+fn requests_are_bounded() {
+    let (_server, gateway) = start(&[]);
+    let call = |request: &str| gateway.connect().call(request);
+    let padded = |bytes: usize| {
+        let body = waiting("seat").to_string();
+        " ".repeat(bytes - body.len()) + &body
+    };
+    let mut stalled = gateway.connect();
+    stalled.send(post("acquire", "", "{}").trim_end_matches('}'));
+    call(&post("acquire", "", padded(BODY_BYTES_MAX))).token();
+    // The caller gets its error although the gateway stops reading the body.
+    for bytes in [BODY_BYTES_MAX + 1, 8 << 20] {
+        call(&post("acquire", "", padded(bytes))).assert_problem(413, "invalid", "32768");
+        let head =
+            post("acquire", "", "").replace("content-length: 0", "transfer-encoding: chunked");
+        call(&format!(
+            "{head}{bytes:x}\r\n{}\r\n0\r\n\r\n",
+            padded(bytes)
+        ))
+        .assert_problem(413, "invalid", "32768");
+    }
+    let header = format!("x: {}\r\n", "x".repeat(2 * HEAD_BYTES_MAX));
+    assert_eq!(call(&post("acquire", &header, "{}")).status, 431);
+    gateway
+        .get("/v1/acquire")
+        .assert_problem(405, "invalid", "POST");
+    gateway
+        .get("/v2")
+        .assert_problem(404, "invalid", "/openapi.json");
+    stalled
+        .response()
+        .assert_problem(400, "invalid", "Content-Length");
+}
+
+#[test]
+fn outage_is_reported_without_a_retried_status() {
+    let (mut server, gateway) = start(&["--no-resume"]);
+    gateway.hold("seat");
+    assert_eq!(gateway.get("/readyz").status, 200);
+    let mut waiter = gateway.send("acquire", &waiting("seat"));
+    server.wait_metric("waiting", 1);
+    server.kill();
+    waiter.response().assert_problem(424, "indeterminate", "");
+    wait_until("the gateway is not ready", || {
+        gateway.get("/readyz").status == 503
+    });
+    assert_eq!(gateway.get("/healthz").status, 200);
+    let response = gateway.call("acquire", &json!({"key": "a", "lease_s": 1, "wait_s": 0.1}));
+    response.assert_problem(424, "unavailable", &server.address.to_string());
+    std::thread::sleep(OUTAGE_MAX);
+    gateway
+        .call("acquire", &waiting("a"))
+        .assert_problem(424, "unavailable", "no node");
+    server.restart();
+    wait_until("the gateway is ready", || {
+        gateway.get("/readyz").status == 200
+    });
+    gateway.hold("a");
+}
