@@ -2,7 +2,7 @@
 # Tests the client libraries; see clients/conformance/README.md. It installs no toolchains.
 . scripts/common.sh
 
-read -ra languages <<<"${CLIENT:-rust go typescript java python}"
+read -ra languages <<<"${CLIENT:-rust gateway go typescript java python}"
 read -ra steps <<<"${STEPS:-lint test package conformance mixed}"
 # Most scenarios only wait for timers, so each language runs more of them at once than there are cores.
 threads=${THREADS:-6}
@@ -10,11 +10,12 @@ threads=${THREADS:-6}
 require_toolchain() {
 	case $1 in
 	rust) require cargo 'Rust' ;;
+	gateway) require_toolchain python && require curl 'curl' && require jq 'jq' && require ruby 'Ruby' ;;
 	go) require go 'Go 1.24 or later' ;;
 	typescript) require node 'Node.js 20 or later' && require npm 'npm' ;;
 	java) require javac 'JDK 17 or later' && require mvn 'Maven' ;;
 	python) require python3 'Python 3.10 or later' ;;
-	*) fail "unknown language $1; choose from rust, go, typescript, java and python" ;;
+	*) fail "unknown language $1; choose from rust, gateway, go, typescript, java and python" ;;
 	esac
 }
 
@@ -37,7 +38,7 @@ scenarios() {
 # Lists the scenarios that a driver's script selects.
 scenarios_of() {
 	local filters
-	read -ra filters < <(sed -n 's/^# scenarios: //p' "clients/conformance/drivers/$1") || filters=(--skip fake::)
+	read -ra filters < <(sed -n 's/^# scenarios: //p' "clients/conformance/drivers/$1" | xargs -r) || filters=(--skip fake::)
 	scenarios --list "${filters[@]}" | sed -n 's/: test$//p' | grep . || fail "driver $1 selects no scenario"
 }
 

@@ -35,7 +35,10 @@ impl Config {
     }
 
     pub fn with_file(self, name: &str, text: &str) -> Self {
-        std::fs::write(self.0.path().join(name), text).expect("write file");
+        // A temporary file is private, as the gateway requires of a token.
+        let file = NamedTempFile::new_in(&self.0).expect("create file");
+        std::fs::write(&file, text).expect("write file");
+        file.persist(self.0.path().join(name)).expect("rename file");
         self
     }
 
