@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use ticketing_bench::Result;
 use ticketing_harness::cluster::log_tail;
 use ticketing_harness::process::{dying_with_parent, stdout_of, temp_dir};
-use ticketing_harness::{Cluster, Options, Process, Server};
+use ticketing_harness::{Cluster, Gateway, Options, Process, Server};
 use ticketing_loadgen::connect::Target;
 
 use crate::systems::System;
@@ -37,7 +37,7 @@ pub struct Service {
 }
 
 enum Nodes {
-    Cluster(Cluster),
+    Cluster(Cluster, Option<Gateway>),
     Single(Server),
     Other {
         nodes: Vec<(Process, TempDir)>,
@@ -73,16 +73,25 @@ impl Service {
         // Flush the previous system's dirty pages, so that they do not slow this one down.
         rustix::fs::sync();
         match system {
-            System::Ticketing => {
+            System::Ticketing | System::TicketingHttp => {
                 let flags = tls.then_some("--tls");
                 let mut cluster = Cluster::with_defaults(temp_dir(), ticketing, flags.as_slice())?;
                 cluster.start_all()?;
+                let (mut target, mut pids) = (Target::from_cluster(&cluster)?, cluster.pids());
+                let config = format!("--config={}/client/client.toml", cluster.root().display());
+                let spawn = || Gateway::spawn(dying_with_parent(ticketing), &[&config]);
+                let gateway = (system == System::TicketingHttp).then(spawn).transpose()?;
+                if let Some(gateway) = &gateway {
+                    target.addresses = vec![gateway.address.to_string()];
+                    pids.push(gateway.process.pid());
+                }
                 Ok(Self {
-                    target: Target::from_cluster(&cluster)?,
-                    pids: cluster.pids(),
-                    nodes: Nodes::Cluster(cluster),
+                    target,
+                    pids,
+                    nodes: Nodes::Cluster(cluster, gateway),
                 })
             }
+            System::EtcdHttp => Self::start_other(System::Etcd, ticketing, tls),
             System::TicketingSingle => {
                 let options = Options::shards(1).default_log();
                 let mut server = Server::new(options.launcher(vec![ticketing.into()]));
@@ -103,7 +112,7 @@ impl Service {
     /// The index of a cluster's leader.
     pub fn leader(&self, system: System) -> Option<usize> {
         let (request, reply): (&[u8], _) = match (&self.nodes, system) {
-            (Nodes::Cluster(cluster), _) => return cluster.leader().ok(),
+            (Nodes::Cluster(cluster, _), _) => return cluster.leader().ok(),
             (_, System::Etcd) => (
                 b"GET /metrics HTTP/1.0\r\n\r\n",
                 "\netcd_server_is_leader 1",
@@ -125,7 +134,9 @@ impl Service {
     /// Appends the nodes' logs to an error message.
     pub fn with_logs(&self, error: impl ToString) -> String {
         let logs = match &self.nodes {
-            Nodes::Cluster(cluster) => cluster.log_tails(),
+            Nodes::Cluster(cluster, gateway) => {
+                cluster.log_tails() + &gateway.as_ref().map(Gateway::log).unwrap_or_default()
+            }
             Nodes::Single(server) => format!("\n{}", server.stderr()),
             Nodes::Other { nodes, .. } => nodes.iter().map(|it| log_tail(it.1.path())).collect(),
         };
@@ -133,7 +144,7 @@ impl Service {
     }
 
     fn start_other(system: System, ticketing: &Path, tls: bool) -> Result<Self> {
-        let count = if system.is_cluster() { 3 } else { 1 };
+        let count = if system == System::Redis { 1 } else { 3 };
         let reserved = Vec::from_iter((0..count).map(|_| ticketing_harness::Ports::reserve()));
         let ports = Vec::from_iter(reserved.iter().map(|block| {
             let address = |offset| SocketAddr::from(([127, 0, 0, 1], block.first + offset));
@@ -327,6 +338,7 @@ fn redis(addr: SocketAddr, node_dir: &Path) -> Command {
 pub fn version(system: System) -> Result<String> {
     const ZOOKEEPER_VERSION: &str = "org.apache.zookeeper.version.VersionInfoMain";
     let (program, args, packages): (_, &[&str], _) = match system {
+        System::EtcdHttp => return version(System::Etcd),
         System::Etcd => ("etcd", &["--version"], "etcd-server"),
         System::Zookeeper => (
             "java",

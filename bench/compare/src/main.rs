@@ -46,10 +46,14 @@ struct Cli {
     #[arg(long)]
     quick: bool,
     /// Systems to compare with, comma-separated.
-    #[arg(long, value_delimiter = ',', default_value = "etcd,zookeeper")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "etcd,etcd-http,zookeeper"
+    )]
     only: Vec<System>,
     /// Workloads to run, comma-separated. Give no value to run none.
-    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "production,contended")]
+    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "production,contended,lone")]
     loads: Vec<Load>,
     /// Leader faults to inject, comma-separated. Give no value to inject none.
     #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "kill,freeze")]
@@ -103,9 +107,11 @@ fn measure(cli: &Cli) -> Result<(Report, Vec<String>)> {
     let awake = Awake::keep();
     let server =
         std::fs::read(&cli.server).map_err(|error| format!("{}: {error}", cli.server.display()))?;
+    let mut versions: Vec<_> = Result::from_iter(cli.only.iter().copied().map(launch::version))?;
+    versions.dedup();
     let setup = Setup {
         machine: describe(&awake)?,
-        versions: Result::from_iter(cli.only.iter().copied().map(launch::version))?,
+        versions,
         server_hash: BuildHasherDefault::<DefaultHasher>::new().hash_one(server),
         is_root: rustix::process::geteuid().is_root(),
         is_quick: cli.quick,

@@ -96,8 +96,8 @@ fn summary(report: &Report) -> String {
 fn chart(report: &Report) -> BarChart {
     let groups = Load::value_variants().iter().filter_map(|&load| {
         let rates = System::CLUSTERS.map(|system| report.median(system, load, |it| it.pairs_per_s));
-        let is_measured = rates.iter().any(Option::is_some);
-        is_measured.then(|| (load.name().to_owned(), rates.to_vec()))
+        let is_compared = rates.iter().flatten().count() > 1;
+        is_compared.then(|| (load.name().to_owned(), rates.to_vec()))
     });
     BarChart {
         title: format!("Throughput of three nodes, commit {}", report.commit),

@@ -84,7 +84,7 @@ fn steps(cli: &Cli) -> Vec<Step> {
     let mut steps = Vec::from_iter(cli.publish.then_some(Step::Throughput));
     for &load in &cli.loads {
         let systems = System::ALL.into_iter().filter(is_selected);
-        let systems = systems.filter(|it| it.is_cluster() || load != Load::Production);
+        let systems = systems.filter(|it| it.runs(load));
         steps.extend(systems.map(|system| Step::Load(system, load)));
     }
     for &fault in &cli.faults {

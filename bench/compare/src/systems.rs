@@ -18,6 +18,8 @@ pub enum Load {
     Uncontended,
     /// 256 waiters on one key.
     HotKey,
+    /// One task, for the latency that the HTTP gateway adds; Ticketing only.
+    Lone,
 }
 
 impl Load {
@@ -27,6 +29,7 @@ impl Load {
             Load::Contended => "contended",
             Load::Uncontended => "uncontended",
             Load::HotKey => "hot-key",
+            Load::Lone => "lone",
         }
     }
 
@@ -36,6 +39,11 @@ impl Load {
             Load::Contended => Workload::contended(seed),
             Load::Uncontended => Workload::uncontended(),
             Load::HotKey => Workload::hot_key(),
+            Load::Lone => Workload {
+                tasks: 1,
+                keys: 1,
+                ..Workload::uncontended()
+            },
         };
         Workload {
             prefix: self.name(),
@@ -56,6 +64,10 @@ pub enum System {
     /// Three nodes.
     Zookeeper,
     #[value(skip)]
+    TicketingHttp,
+    /// Three nodes through their HTTP gateways, against `ticketing gateway`.
+    EtcdHttp,
+    #[value(skip)]
     TicketingSingle,
     /// One node with `appendfsync always`, against one Ticketing node with one shard.
     Redis,
@@ -63,10 +75,12 @@ pub enum System {
 
 impl System {
     /// In the order of measurement and of the tables.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 7] = [
         Self::Ticketing,
         Self::Zookeeper,
         Self::Etcd,
+        Self::TicketingHttp,
+        Self::EtcdHttp,
         Self::TicketingSingle,
         Self::Redis,
     ];
@@ -77,20 +91,27 @@ impl System {
             Self::Ticketing => "Ticketing",
             Self::Etcd => "etcd",
             Self::Zookeeper => "ZooKeeper",
+            Self::TicketingHttp => "Ticketing, HTTP",
+            Self::EtcdHttp => "etcd, HTTP",
             Self::TicketingSingle => "Ticketing, 1 node",
             Self::Redis => "Redis, 1 node",
         }
     }
 
-    pub fn is_cluster(self) -> bool {
-        Self::CLUSTERS.contains(&self)
+    pub fn runs(self, load: Load) -> bool {
+        match load {
+            Load::Production => Self::CLUSTERS.contains(&self),
+            Load::Lone => matches!(self, Self::Ticketing | Self::TicketingHttp),
+            _ => true,
+        }
     }
 
-    /// Ticketing with as many nodes as this system.
+    /// Ticketing with as many nodes as this system, and the same kind of protocol.
     pub fn counterpart(self) -> Self {
-        match self.is_cluster() {
-            true => Self::Ticketing,
-            false => Self::TicketingSingle,
+        match self {
+            Self::Ticketing | Self::Etcd | Self::Zookeeper => Self::Ticketing,
+            Self::TicketingHttp | Self::EtcdHttp => Self::TicketingHttp,
+            Self::TicketingSingle | Self::Redis => Self::TicketingSingle,
         }
     }
 
@@ -100,6 +121,7 @@ impl System {
             (Load::Production, Self::Zookeeper) => Some(5.0),
             (Load::Production, Self::Etcd) => Some(8.0),
             (Load::Contended, Self::Zookeeper | Self::Etcd) => Some(15.0),
+            (Load::Contended, Self::EtcdHttp) => Some(3.0),
             (Load::Contended, Self::Redis) => Some(2.0),
             _ => None,
         }

@@ -1,6 +1,7 @@
 //! Adapts each system's client library to the workload engine.
 
 pub mod etcd;
+mod http;
 mod redis;
 pub mod zookeeper;
 
@@ -41,6 +42,10 @@ pub async fn run(
         }
         System::Zookeeper => {
             let clients = zookeeper::ZooKeeper::connect(target, connections, tasks).await?;
+            workload.run(clients, length, pids).await
+        }
+        System::TicketingHttp | System::EtcdHttp => {
+            let clients = http::Caller::connect(system, addrs, tasks).await?;
             workload.run(clients, length, pids).await
         }
         System::Redis => {
