@@ -1,9 +1,11 @@
 # `make test-clients CLIENT=python` in the repository root runs these targets with a server.
+# `test` needs the PostgreSQL server binaries.
 
 PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/installed
-SOURCES := --config pyproject.toml . ../../examples/shop
+SHOP := ../../examples/shop
+SOURCES := --config pyproject.toml . $(SHOP)
 
 .PHONY: lint fix docs test package driver
 
@@ -17,7 +19,8 @@ fix: $(INSTALLED)
 	$(BIN)/ruff check --no-cache --fix $(SOURCES)
 
 docs: $(INSTALLED)
-	$(BIN)/pdoc --docformat google --no-search --output-directory build/docs ticketing_client
+	$(BIN)/pdoc --docformat google --no-search --output-directory build/docs \
+		ticketing_client ticketing_client.django ticketing_client.testing
 
 test: $(INSTALLED)
 	$(BIN)/pytest -q
@@ -31,7 +34,8 @@ package: $(INSTALLED)
 
 driver: $(INSTALLED)
 
-$(INSTALLED): pyproject.toml
+$(INSTALLED): pyproject.toml $(SHOP)/requirements.txt
 	$(PYTHON) -m venv .venv
-	$(BIN)/pip install -q --disable-pip-version-check --no-compile 'pip>=22.3' --editable '.[dev]'
+	$(BIN)/pip install -q --disable-pip-version-check --no-compile 'pip>=22.3' --editable '.[dev]' \
+		-r $(SHOP)/requirements.txt
 	touch $@

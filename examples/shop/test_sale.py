@@ -1,5 +1,6 @@
 """Sells out under HTTP load while a worker is paused past its lease and the leader is killed."""
 
+import json
 import os
 import signal
 import unittest
@@ -9,7 +10,8 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 
 import psycopg
-from launch import SEATS, TIMEOUT_S, Shop, http, poll
+from launch import SEATS, STANDING, Shop
+from services import TIMEOUT_S, http, poll
 
 from ticketing_client import Client, Config, TicketingError
 
@@ -26,9 +28,10 @@ class SaleTest(unittest.TestCase):
             psycopg.connect(self.shop.database_url, autocommit=True)
         )
         self.confirmed = []
+        self.totals = {}
 
     def test_sale(self):
-        for seats in ([], ["Z-99"], ["A-01", "A-01"], SEATS[:17]):
+        for seats in ([], ["Z-99"], ["A-01", "A-01"], SEATS[:16]):
             self.assertEqual(self.order("ada", seats), 400)
 
         *hall, spare, contested = SEATS
@@ -38,7 +41,7 @@ class SaleTest(unittest.TestCase):
             self.assertEqual(self.order("rival", [contested]), 201)
         self.assertEqual(paused.result(), 409)
         log = (self.shop.dir / "shop.log").read_text()
-        self.assertIn("the fence rejected the order of paused", log)
+        self.assertIn("retrying for paused: the fence rejected", log)
 
         # Hold the spare seat, so that a buyer is certain to be waiting when the leader dies.
         key = f"seat/{spare}"
@@ -58,11 +61,24 @@ class SaleTest(unittest.TestCase):
         )
         print(f"{len(statuses)} orders; leader killed with {sold_at_kill} of {len(SEATS)} sold")
 
-    def order(self, buyer, seats):
-        form = urlencode({"buyer": buyer, "seat": seats}, doseq=True).encode()
+    def test_price_change_and_standing_tickets(self):
+        # The change gets the event once the paused order's lease has expired.
+        with self.paused_order("paused", SEATS[:1]) as paused:
+            http.open(f"{self.shop.url}/price", b"price=55", 2 * TIMEOUT_S).close()
+        self.assertEqual(paused.result(), 201)
+        self.assertEqual(self.totals.pop("paused"), 55)
+
+        statuses = self.pool.map(lambda n: self.order(f"fan-{n}", [], standing=""), range(60))
+        self.assertCountEqual(statuses, [201] * STANDING + [409] * (60 - STANDING))
+        (buyers,) = self.database.execute("SELECT buyers FROM standing").fetchone()
+        self.assertCountEqual(self.totals, buyers)
+
+    def order(self, buyer, seats, **fields):
+        form = urlencode({"buyer": buyer, "seat": seats, **fields}, doseq=True).encode()
         try:
             with http.open(f"{self.shop.url}/orders", form, 2 * TIMEOUT_S) as response:
                 self.confirmed.extend([(seat, buyer) for seat in seats])
+                self.totals[buyer] = json.load(response)["total"]
                 return response.status
         except HTTPError as error:
             with error:

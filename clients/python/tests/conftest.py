@@ -1,7 +1,9 @@
 import os
 import uuid
+from contextlib import ExitStack
 
 import pytest
+from services import Services
 
 from ticketing_client import Client, Config
 
@@ -26,3 +28,9 @@ def key(config):
     yield key
     with Client(config) as client:
         client.acquire(key, lease=30, wait=20).release()
+
+
+@pytest.fixture
+def services():
+    with ExitStack() as cleanup:
+        yield Services(cleanup)

@@ -1,80 +1,213 @@
-"""The driver for the conformance suite.
-
-It uses `AsyncClient`, because Python cannot cancel a blocking call on another thread.
-"""
+"""The conformance driver: `driver.py asyncio|blocking [CLIENT_TOML]`. No file means the fake."""
 
 import asyncio
+import ctypes
+import os
 import sys
-from contextlib import suppress
+import threading
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from datetime import timedelta
 
 import ticketing_client as ticketing
-from ticketing_client import AsyncClient, AsyncTicket, Config, Reason
+from ticketing_client.testing import Fake
 
-KINDS: dict[object, str] = {
-    Reason.BUSY: "busy",
-    Reason.TIMED_OUT: "timed_out",
-    Reason.LEASE_TOO_SHORT: "lease_too_short",
-    Reason.NOT_CONNECTED: "unavailable",
-    Reason.NO_LEADER: "unavailable",
-    Reason.CLIENT_FULL: "unavailable",
-    Reason.CLOSED: "closed",
-    ticketing.IndeterminateError: "indeterminate",
-    ticketing.InvalidArgumentError: "invalid_argument",
-    ticketing.UnconfirmedReleaseError: "unconfirmed",
-    asyncio.CancelledError: "canceled",
-}
+FAILURES = {"busy": ticketing.BusyError, "indeterminate": ticketing.IndeterminateError}
 
-tasks: dict[str, asyncio.Task[None]] = {}
-tickets: dict[str, AsyncTicket] = {}
+fake = Fake()
+tickets = {}
+# The result of each scope's work.
+works = {}
+# The task or thread of each acquire that can still be canceled.
+pending = {}
+pending_lock = threading.Lock()
 
 
-def emit(*fields: object) -> None:
-    print(*fields, sep="\t", flush=True)
+class WorkError(Exception):
+    outcome = "work_failed"
 
 
-def emit_error(id: str, error: BaseException) -> None:
-    emit(id, "error", KINDS[getattr(error, "reason", type(error))], error)
+def emit(*fields):
+    os.write(1, "\t".join(map(str, fields)).encode() + b"\n")
 
 
-async def execute(client: AsyncClient, id: str, command: list[str]) -> None:
+def hook(event):
+    match event:
+        case ticketing.AcquireEnded(keys, outcome, wait):
+            emit("hook", "acquire_ended", outcome, int(wait * 1000), *keys)
+        case ticketing.LockEnded(keys, outcome, hold):
+            emit("hook", "lock_ended", outcome, int(hold * 1000), *keys)
+        case ticketing.Connected(address):
+            emit("hook", "connected", address)
+        case ticketing.Disconnected(address, cause):
+            emit("hook", "disconnected", address, cause)
+    if os.environ["DRIVER_HOOK"] == "throw":
+        raise WorkError
+    if os.environ["DRIVER_HOOK"] == "block":
+        threading.Event().wait()
+
+
+@contextmanager
+def reporting(id):
     try:
+        yield
+    except ticketing.DismissedError as error:
+        emit(id, "error", error.outcome, error.key, error.reason)
+    except (ticketing.TicketingError, WorkError, asyncio.CancelledError) as error:
+        emit(id, "error", getattr(error, "outcome", "canceled"), error)
+
+
+def millis(text):
+    return timedelta(milliseconds=int(text))
+
+
+def with_mode(mode, key):
+    if mode == "exclusive":
+        return key
+    return ticketing.Shared(key) if mode == "shared" else ticketing.Permits(key, int(mode))
+
+
+def acquire(client, id, wait, lease, min_work, dismissible, *keys):
+    return client.acquire(
+        map(with_mode, keys[::2], keys[1::2]),
+        wait=millis(wait),
+        lease=millis(lease),
+        min_work=millis(min_work),
+        dismissible=dismissible == "true",
+        on_queued=lambda ahead: emit(id, "queued", ahead),
+    )
+
+
+def keep(id, ticket):
+    pending.pop(id, None)
+    tickets[id], works[id] = ticket, Future()
+    emit(id, "acquired", ticket.token, int(ticket.time_left() * 1000), ticket.domain)
+
+
+def release(client, command):
+    match command:
+        case ["release", target]:
+            return tickets[target].release()
+        case ["dismiss", target, reason, *keys]:
+            return tickets[target].release_and_dismiss(reason, keys)
+        case ["release_token", token, *keys]:
+            return client.release(keys, int(token))
+    raise SystemExit(f"unknown command {command}")
+
+
+def next_call():
+    """Run the commands that do not wait, until one does."""
+    while line := sys.stdin.buffer.readline():
+        match line.decode().removesuffix("\n").split("\t"):
+            case [_, "finish", target, "ok"]:
+                works[target].set_result(None)
+            case [_, "finish", target, "fail"]:
+                works[target].set_exception(WorkError())
+            case [id, "detach", target]:
+                tickets.pop(target).detach()
+                emit(id, "detached")
+            case [id, "fail_next", kind]:
+                fake.fail_next(FAILURES[kind]())
+                emit(id, "done")
+            case [id, "lose", key]:
+                fake.lose(key)
+                emit(id, "done")
+            case [id, *command]:
+                return id, command
+    return None
+
+
+async def execute_async(client, id, command):
+    with reporting(id):
         match command:
-            case ["acquire", wait_ms, lease_ms, min_work_ms, *keys]:
-                tickets[id] = ticket = await client.acquire(
-                    keys,
-                    wait=int(wait_ms) / 1000,
-                    lease=int(lease_ms) / 1000,
-                    min_work=int(min_work_ms) / 1000,
-                    on_queued=lambda ahead: emit(id, "queued", ahead),
-                )
-                emit(id, "acquired", ticket.token, int(ticket.time_left() * 1000))
-            case ["cancel", acquire]:
-                tasks[acquire].cancel()
-            case ["release", acquire]:
-                emit(id, "released" if await tickets[acquire].release() else "not_current")
-            case ["ending", acquire, margin_ms]:
-                await tickets[acquire].ending(int(margin_ms) / 1000)
-                emit(id, "ending", int(tickets[acquire].time_left() * 1000))
+            case ["acquire", *arguments]:
+                keep(id, await acquire(client, id, *arguments))
+            case ["scope", *arguments]:
+                async with acquire(client, id, *arguments) as ticket:
+                    keep(id, ticket)
+                    await asyncio.wrap_future(works[id])
+                emit(id, "done")
+            case ["cancel", target]:
+                if target in pending:
+                    pending[target].cancel()
+            case ["ending", target, margin]:
+                await tickets[target].ending(millis(margin))
+                emit(id, "ending", int(tickets[target].time_left() * 1000))
             case ["close"]:
                 await client.aclose()
                 emit(id, "closed")
             case _:
-                sys.exit(f"unknown command {command}")
-    except (ticketing.TicketingError, asyncio.CancelledError) as error:
-        emit_error(id, error)
+                emit(id, "released" if await release(client, command) else "not_current")
 
 
-async def main(client: AsyncClient) -> None:
+def acquire_on_thread(client, id, arguments, started):
+    """Let `cancel` raise an exception in this thread, as Ctrl-C does in the main thread."""
+    try:
+        pending[id] = ctypes.c_ulong(threading.get_ident())
+        started.set()
+        return acquire(client, id, *arguments)
+    finally:
+        with pending_lock:
+            pending.pop(id, None)
+
+
+def execute_blocking(client, id, command, started):
+    if command[0] not in ("acquire", "scope"):
+        started.set()
+    with reporting(id):
+        match command:
+            case ["acquire", *arguments]:
+                keep(id, acquire_on_thread(client, id, arguments, started))
+            case ["scope", *arguments]:
+                with acquire_on_thread(client, id, arguments, started) as ticket:
+                    keep(id, ticket)
+                    works[id].result()
+                emit(id, "done")
+            case ["cancel", target]:
+                with pending_lock:
+                    if thread := pending.pop(target, None):
+                        error = ctypes.py_object(asyncio.CancelledError)
+                        ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, error)
+            case ["ending", target, margin]:
+                tickets[target].ending(millis(margin))
+                emit(id, "ending", int(tickets[target].time_left() * 1000))
+            case ["close"]:
+                client.close()
+                emit(id, "closed")
+            case _:
+                emit(id, "released" if release(client, command) else "not_current")
+
+
+async def serve_async(client):
     # The client connects on first use, and the scenarios expect it to have started.
     with suppress(ticketing.TicketingError):
         await client.ready(0)
     emit(0, "started")
-    while line := await asyncio.to_thread(sys.stdin.buffer.readline):
-        id, *command = line.decode().removesuffix("\n").split("\t")
-        tasks[id] = asyncio.create_task(execute(client, id, command))
+    while call := await asyncio.to_thread(next_call):
+        pending[call[0]] = asyncio.create_task(execute_async(client, *call))
 
 
-try:
-    asyncio.run(main(AsyncClient(Config.from_file(sys.argv[1]))))
-except ticketing.InvalidArgumentError as error:
-    emit_error("0", error)
+def serve_blocking(client):
+    with suppress(ticketing.TicketingError):
+        client.ready(0)
+    emit(0, "started")
+    while call := next_call():
+        started = threading.Event()
+        threading.Thread(
+            target=execute_blocking, args=(client, *call, started), daemon=True
+        ).start()
+        started.wait()
+
+
+def main(interface, path=None):
+    on_event = hook if os.environ.get("DRIVER_HOOK") else None
+    config = path and ticketing.Config.from_file(path, on_event=on_event)
+    if interface == "blocking":
+        serve_blocking(ticketing.Client(config) if config else fake.client(on_event=on_event))
+    else:
+        client = ticketing.AsyncClient(config) if config else fake.async_client(on_event=on_event)
+        asyncio.run(serve_async(client))
+
+
+with reporting(0):
+    main(*sys.argv[1:])

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from ticketing_client import AsyncClient, NotAcquiredError, Reason
+from ticketing_client import AsyncClient, LeaseTooShortError, NotAcquiredError
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ async def granted_but_not_taken(aclient, key, **options):
     """Start an acquire, and block the event loop until its grant has arrived."""
     task = asyncio.create_task(aclient.acquire(key, lease=250, **options))
     await asyncio.sleep(0)
-    while not aclient._driver.core._unclaimed:
+    while not aclient._backend._core._unclaimed:
         time.sleep(0.001)
     return task
 
@@ -54,9 +54,8 @@ def test_blocked_loop_counts_against_the_lease(aclient, key):
         time.sleep(0.2)
         await task
 
-    with pytest.raises(NotAcquiredError) as caught:
+    with pytest.raises(LeaseTooShortError):
         asyncio.run(scenario())
-    assert caught.value.reason is Reason.LEASE_TOO_SHORT
 
 
 def test_cancel_does_not_stop_a_release(aclient, client, key):

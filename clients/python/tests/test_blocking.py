@@ -1,4 +1,5 @@
 import gc
+import inspect
 import itertools
 import os
 import pickle
@@ -10,14 +11,16 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from services import poll
 
+import ticketing_client
 from ticketing_client import (
     Client,
     Config,
     IndeterminateError,
     InvalidArgumentError,
     NotAcquiredError,
-    Reason,
+    Permits,
     UnconfirmedReleaseError,
 )
 
@@ -37,20 +40,25 @@ def test_threads_exclude_each_other(client, key):
     assert len(set(tokens)) == 50
 
 
-def test_errors_survive_pickling(client, key):
-    with client.acquire(key, lease=250), pytest.raises(NotAcquiredError) as caught:
-        client.acquire(key, lease=250)
-    assert pickle.loads(pickle.dumps(caught.value)).reason is Reason.BUSY
+@pytest.mark.parametrize("name", [it for it in ticketing_client.__all__ if it.endswith("Error")])
+def test_errors_can_be_constructed_and_pickled(name):
+    arguments = ["key", "sold out"] if name == "DismissedError" else ["sold out"]
+    error = getattr(ticketing_client, name)(*arguments)
+    assert "sold out" in str(error) == str(pickle.loads(pickle.dumps(error)))
 
 
-@pytest.mark.parametrize("keys", [b"bytes", None, 7, [], ["a", 7], "\ud800"], ids=ascii)
-def test_keys_must_be_text(client, keys):
+@pytest.mark.parametrize(
+    "keys",
+    [b"bytes", None, 7, [], ["a", 7], "\ud800", {"a": "shared"}, Permits("a", 2.5)],
+    ids=ascii,
+)
+def test_invalid_keys(client, keys):
     with pytest.raises(InvalidArgumentError):
         client.acquire(keys, lease=1)
 
 
 @pytest.mark.parametrize("option", ["lease", "wait", "min_work"])
-@pytest.mark.parametrize("value", [-1, float("nan"), float("inf")])
+@pytest.mark.parametrize("value", [-1, float("nan"), float("inf"), "1", None, True])
 def test_durations_must_be_in_range(client, option, value):
     with pytest.raises(InvalidArgumentError, match=option):
         client.acquire("key", **{"lease": 1, option: value})
@@ -86,7 +94,10 @@ def interrupt_at(step, spared):
     """Return a trace function that raises KeyboardInterrupt at its `step`th event."""
     steps = itertools.count()
 
-    def trace(frame, *_):
+    def trace(frame, event, _):
+        # Unlike a signal, an exception from these events would skip the generator's handlers.
+        if event != "line" and frame.f_code.co_flags & inspect.CO_GENERATOR:
+            return trace
         if frame.f_code.co_name not in spared and next(steps) == step:
             raise KeyboardInterrupt
         return trace
@@ -94,7 +105,6 @@ def interrupt_at(step, spared):
     return trace
 
 
-@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("keeps_ticket", [False, True])
 def test_keyboard_interrupt_at_every_line_leaks_nothing(client, key, keeps_ticket):
     # No Python code can guard the entry into __exit__. There, only garbage collection helps.
@@ -116,19 +126,15 @@ def test_keyboard_interrupt_at_every_line_leaks_nothing(client, key, keeps_ticke
             pass
         finally:
             sys.settrace(None)
+        if sys.version_info < (3, 11):
+            gc.collect()  # Tracing copies a frame's locals, which can put the ticket in a cycle.
         assert client.acquire(key, lease=250, wait=20).release(), step
     assert step > 100
 
 
-def test_dropped_ticket_is_released_and_dropped_client_stops(config, key):
-    before = set(threading.enumerate())
-    ticket = Client(config).acquire(key, lease=250)
-    threads = set(threading.enumerate()) - before
-    with pytest.warns(RuntimeWarning):
-        del ticket
-    assert threads
-    for thread in threads:
-        thread.join()
+def test_dropped_ticket_is_released_and_dropped_client_stops(config, key, caplog):
+    driver = Client(config).acquire(key, lease=250)._hold.backend
+    poll(lambda: (driver._is_stopped and f"{key}', because" in caplog.text) or None)
 
 
 def test_close_fails_waiters(client, config, key):
@@ -149,7 +155,9 @@ def test_close_keeps_held_locks(client, config):
         client.acquire(key, lease=250)
 
 
-@pytest.mark.parametrize("script", ["fork_with_held_lock", "fork_under_load", "exit_without_close"])
+@pytest.mark.parametrize(
+    "script", ["fork_with_held_lock", "fork_under_load", "exit_without_close", "thread_limit"]
+)
 def test_process(script, key):
     path = os.path.join(os.path.dirname(__file__), "processes.py")
     subprocess.run([sys.executable, path, script, key], check=True, timeout=100)

@@ -6,32 +6,56 @@ Use `Client` with threads and `AsyncClient` with asyncio:
         with client.acquire("seat/A-12", lease=5, wait=60) as ticket:
             sell("A-12", fence=ticket.token)
 
-All durations are in seconds. Connection problems go to the `ticketing_client` logger.
+A duration is a number of seconds or a `timedelta`. Connection problems go to the `ticketing_client`
+logger. See also `ticketing_client.testing` and `ticketing_client.django`.
 """
 
+from ._arguments import Permits, Shared
 from ._async import AsyncClient, AsyncTicket, PendingTicket
 from ._blocking import Client, Ticket
 from ._config import Config
 from ._errors import (
+    BusyError,
+    ClosedError,
+    DismissedError,
     IndeterminateError,
     InvalidArgumentError,
+    LeaseTooShortError,
+    LockLostError,
     NotAcquiredError,
-    Reason,
+    PermissionDeniedError,
     TicketingError,
+    TimedOutError,
+    UnavailableError,
     UnconfirmedReleaseError,
 )
+from ._events import AcquireEnded, Connected, Disconnected, Event, LockEnded
 
 __all__ = [
+    "AcquireEnded",
     "AsyncClient",
     "AsyncTicket",
+    "BusyError",
     "Client",
+    "ClosedError",
     "Config",
+    "Connected",
+    "Disconnected",
+    "DismissedError",
+    "Event",
     "IndeterminateError",
     "InvalidArgumentError",
+    "LeaseTooShortError",
+    "LockEnded",
+    "LockLostError",
     "NotAcquiredError",
     "PendingTicket",
-    "Reason",
+    "PermissionDeniedError",
+    "Permits",
+    "Shared",
     "Ticket",
     "TicketingError",
+    "TimedOutError",
+    "UnavailableError",
     "UnconfirmedReleaseError",
 ]

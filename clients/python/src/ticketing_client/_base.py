@@ -1,17 +1,33 @@
-"""The parts that the blocking and asyncio interfaces share."""
+"""The operations that the blocking and asyncio interfaces share."""
 
+import logging
 import os
-import threading
-import time
-import warnings
 import weakref
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, TypeVar
 
-from ._calls import Acquire, Listener
+from . import _limits as limits
+from ._arguments import Dismissal, Duration, Keys, KeysLike, check_callback, check_integer, seconds
+from ._backend import Backend, receive
+from ._calls import Acquire, Listener, Release
 from ._config import Config
 from ._driver import Driver
-from ._errors import InvalidArgumentError, NotAcquiredError, Reason, log
+from ._errors import (
+    ClosedError,
+    IndeterminateError,
+    InvalidArgumentError,
+    LeaseTooShortError,
+    LockLostError,
+    TicketingError,
+    UnavailableError,
+    UnconfirmedReleaseError,
+)
+from ._events import AcquireEnded, LockEnded, Reporter, log
+from ._runtime import EXPIRED, Mailbox, RLock, Steps, current_hub, now
 
-READY_POLL_S = 0.01
+_Ticket = TypeVar("_Ticket", bound="BaseTicket")
+_STUCK = "the client's I/O thread did not respond in time"
 
 
 class BaseClient:
@@ -25,43 +41,87 @@ class BaseClient:
             config: The settings, or the `host:port` of a single server on loopback.
         """
         self.config = config if isinstance(config, Config) else Config(config)
-        self._driver: Driver | None = None
+        self._new_backend: Callable[[Config], Backend] = Driver
+        self._backend: Backend | None = None
         self._is_closed = False
-        self._locks: dict[int, threading.Lock] = {}
+        self._locks: dict[int, Any] = {}
 
-    def _lock(self) -> threading.Lock:
-        """One lock per process, because another thread may hold the parent's during a fork."""
-        return self._locks.setdefault(os.getpid(), threading.Lock())
+    def _acquire(
+        self, ticket_type: type[_Ticket], call: Acquire, on_queued: Callable[[int], object] | None
+    ) -> Steps[_Ticket]:
+        check_callback("on_queued", on_queued)
+        events = Mailbox()
+        call.listeners.append(events.put)
+        call.reports_position = on_queued is not None
+        backend, outcome = None, "canceled"
+        try:
+            backend = yield from self._start(call.send_by)
+            backend.acquire(call)
+            while isinstance(event := (yield from receive(events, call.reply_by)), int):
+                if on_queued is not None:
+                    on_queued(event)
+            if event is EXPIRED:
+                raise IndeterminateError(_STUCK)
+            ticket = ticket_type(self, backend, call)
+            outcome = "acquired"
+            return ticket
+        except BaseException as error:
+            if backend:
+                backend.abandon(call)
+            if isinstance(error, TicketingError):
+                outcome = error.outcome
+            raise
+        finally:
+            report = backend.report if backend else Reporter(self.config.on_event)
+            report(AcquireEnded(call.keys.names, outcome, now() - call.started_at))
 
-    def _started(self) -> Driver:
-        if self._driver and not self._driver.is_inherited():
-            return self._driver
-        with self._lock():
-            if self._is_closed:
-                raise NotAcquiredError(Reason.CLOSED)
-            if not self._driver or self._driver.is_inherited():
-                self._driver = driver = Driver(self.config)
-                weakref.finalize(self, driver.submit, driver.core.close).atexit = False
-            return self._driver
+    def _release(self, keys: KeysLike, token: int) -> Steps[bool]:
+        call = Release(Keys(keys), check_integer("the token", token, limits.TOKEN_MAX))
+        deadline = now() + limits.RELEASE_TIMEOUT_S
+        try:
+            backend = yield from self._start(deadline)
+        except (ClosedError, UnavailableError) as error:
+            raise UnconfirmedReleaseError(*error.args or ["the client is closed"]) from None
+        return (yield from _await_release(backend, call, deadline))
 
-    def _start_close(self) -> Driver | None:
+    def _ready(self, timeout: Duration) -> Steps[None]:
+        deadline = now() + seconds("timeout", timeout, 0, limits.NEVER)
+        backend = yield from self._start(deadline)
+        while error := ClosedError() if self._is_closed else backend.connection_error():
+            if not isinstance(error, UnavailableError) or now() >= deadline:
+                raise error
+            yield Mailbox(), now() + limits.POLL_S
+
+    def _close(self) -> Steps[None]:
         with self._lock():
             self._is_closed = True
-        if self._driver:
-            self._driver.submit(self._driver.core.close)
-        return self._driver
+        if self._backend:
+            yield from self._backend.shut_down()
 
-    def _is_ready(self, deadline: float) -> bool:
-        router = self._started().core.router
-        if self._is_closed:
-            raise NotAcquiredError(Reason.CLOSED)
-        if router.route():
-            return True
-        if router.is_refused():
-            raise InvalidArgumentError(router.problem())
-        if time.monotonic() >= deadline:
-            raise NotAcquiredError(Reason.NOT_CONNECTED, router.problem())
-        return False
+    def _start(self, deadline: float) -> Steps[Backend]:
+        """Return this process's backend. Starting one needs a thread and file descriptors."""
+        while not self._backend or self._backend.is_inherited():
+            try:
+                # Find the runtime before the first event needs it.
+                current_hub()
+                self._start_backend()
+            except (OSError, RuntimeError) as error:
+                if now() >= deadline:
+                    raise UnavailableError(f"cannot start the I/O thread: {error}") from error
+                yield Mailbox(), min(deadline, now() + limits.RECONNECT_MIN_S)
+        return self._backend
+
+    def _start_backend(self) -> None:
+        with self._lock():
+            if self._is_closed:
+                raise ClosedError
+            if not self._backend or self._backend.is_inherited():
+                self._backend = self._new_backend(self.config)
+                weakref.finalize(self, self._backend.close).atexit = False
+
+    def _lock(self) -> Any:
+        """One lock per process, because another thread may hold the parent's during a fork."""
+        return self._locks.setdefault(os.getpid(), RLock())
 
 
 class BaseTicket:
@@ -72,57 +132,139 @@ class BaseTicket:
     domain: str
     """The issuer of the token. Tokens are comparable only within one domain."""
 
-    def __init__(self, client: BaseClient, driver: Driver, call: Acquire) -> None:
+    def __init__(self, client: BaseClient, backend: Backend, call: Acquire) -> None:
         """@private Take the grant of an ended acquire, or raise its error."""
         if call.error:
             raise call.error
         assert call.release
-        left = max(0.0, call.valid_until - time.monotonic())
+        left = max(0.0, call.valid_until - now())
         if left == 0 or left < call.min_work_s:
-            raise NotAcquiredError(Reason.LEASE_TOO_SHORT, f"{left:.3f} s left")
-        if not driver.core.claim(call):
-            raise NotAcquiredError(Reason.CLOSED)
+            raise LeaseTooShortError(f"{left:.3f} s left")
+        if backend.is_inherited() or not backend.claim(call):
+            raise ClosedError
         self.token = call.release.token
         self.keys = call.keys.names
-        self.domain = client.config.domain
-        self._driver = driver
-        self._release = call.release
-        self._valid_until = call.valid_until
-        self._ending_listeners: list[Listener] = []
+        self.domain = call.domain
+        self._hold = _Hold(backend, call.release, call.valid_until)
         # This also covers a KeyboardInterrupt just outside the `with` block's protection.
-        self._finalizer = weakref.finalize(self, _release_dropped, client, driver, call)
+        self._finalizer = weakref.finalize(self, self._hold.drop, client)
         self._finalizer.atexit = False
 
     def time_left(self) -> float:
         """Return a lower bound on the lease's remaining seconds.
 
-        It is 0 after `release`, and in a forked child, which does not hold its parent's locks.
+        It is 0 after a release or `detach`, and in a forked child, which does not hold its parent's
+        locks.
         """
-        if self._driver.is_inherited():
-            return 0.0
-        return max(0.0, self._valid_until - time.monotonic())
+        return max(0.0, self._hold.valid_until - now()) if self._hold.is_active() else 0.0
+
+    def detach(self) -> int:
+        """Return the token and leave the lock held, for any process to pass to `Client.release`."""
+        self._hold.detach()
+        return self.token
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {' '.join(self.keys)!r} token={self.token}>"
 
-    def _start_release(self, listener: Listener | None) -> None:
-        if self._valid_until and not self.time_left():
-            log.warning("%r outlived its lease; use a longer lease", self)
-        self._valid_until = 0.0
-        self._driver.submit(self._driver.core.release, self._release, listener)
+    def _release(self, dismissal: Dismissal | None = None) -> Steps[bool]:
+        hold = self._hold
+        if not hold.is_owned():
+            return False
+        hold.end(dismissal)
+        deadline = now() + limits.RELEASE_TIMEOUT_S
+        was_current = yield from _await_release(hold.backend, hold.call, deadline)
         self._finalizer.detach()
-        for ending in self._ending_listeners.copy():
-            ending(None)
+        return was_current
 
-    def _release_result(self) -> bool:
-        if self._release.error:
-            raise self._release.error
-        return self._release.was_current
+    def _dismiss(self, reason: str, keys: str | Iterable[str] | None) -> Steps[bool]:
+        try:
+            dismissal = self._hold.call.keys.dismissal(reason, keys)
+        except InvalidArgumentError:
+            self._hold.release_in_background()
+            raise
+        return (yield from self._release(dismissal))
+
+    def _ending(self, margin: Duration) -> Steps[None]:
+        deadline = self._hold.valid_until - seconds("margin", margin, 0, limits.NEVER)
+        ended = Mailbox()
+        self._hold.listeners.append(ended.put)
+        try:
+            if self._hold.is_active():
+                yield ended, deadline
+        finally:
+            self._hold.listeners.remove(ended.put)
+
+    def _exit(self, has_failed: bool) -> Steps[None]:
+        is_checked = self._hold.is_active() and not has_failed
+        with suppress(TicketingError):
+            yield from self._release()
+        if is_checked and self._hold.outcome() == "lost":
+            raise LockLostError(f"{' '.join(self.keys)!r} with token {self.token}")
 
 
-def _release_dropped(_keep_open: BaseClient, driver: Driver, call: Acquire) -> None:
-    if not driver.is_inherited():
-        driver.submit(driver.core.abandon, call)
-        message = "a lock was released because its ticket was garbage-collected; use a `with` block"
-        # Python hides a ResourceWarning by default, and the caller may still rely on the lock.
-        warnings.warn(message, RuntimeWarning, stacklevel=1)
+class _Hold:
+    """A ticket's state, which outlives a garbage-collected ticket."""
+
+    def __init__(self, backend: Backend, call: Release, valid_until: float) -> None:
+        self.backend = backend
+        self.call = call
+        self.valid_until = valid_until
+        # Notified when the work ends.
+        self.listeners: list[Listener] = []
+        self._started_at = now()
+        self._ended_at = limits.NEVER
+        self._is_detached = False
+        call.listeners.append(self._report)
+
+    def is_owned(self) -> bool:
+        return not self._is_detached and not self.backend.is_inherited()
+
+    def is_active(self) -> bool:
+        return self._ended_at == limits.NEVER and self.is_owned()
+
+    def end(self, dismissal: Dismissal | None = None) -> None:
+        if self._ended_at == limits.NEVER:
+            self._ended_at, self.call.dismissal = now(), dismissal
+        for listener in self.listeners.copy():
+            listener(None)
+
+    def release_in_background(self, dismissal: Dismissal | None = None) -> None:
+        if self.is_owned():
+            self.end(dismissal)
+            self.backend.release(self.call)
+
+    def detach(self) -> None:
+        if self.is_active():
+            self._is_detached = True
+            self.end()
+            self._report(None)
+
+    def drop(self, _keep_open: BaseClient) -> None:
+        if self.is_active():
+            cause = "its ticket was garbage-collected; use a `with` block"
+            log(logging.WARNING, f"releasing {self.call.keys.names[0]!r}, because {cause}")
+        if not self.call.has_ended():
+            self.release_in_background()
+
+    def outcome(self) -> str:
+        """The table of `docs/reference/clients.md#lost-locks`."""
+        call, is_late = self.call, self._ended_at >= self.valid_until
+        if self._is_detached:
+            return "detached"
+        if call.error or not call.has_ended():
+            return "lost" if is_late else "unconfirmed"
+        return "released" if call.was_current or (call.doubt and not is_late) else "lost"
+
+    def _report(self, _: object) -> None:
+        hold_s = min(self._ended_at, now()) - self._started_at
+        self.backend.report(LockEnded(self.call.keys.names, self.outcome(), hold_s))
+
+
+def _await_release(backend: Backend, call: Release, deadline: float) -> Steps[bool]:
+    done = Mailbox()
+    backend.release(call, done.put)
+    if (yield from receive(done, deadline)) is EXPIRED:
+        raise UnconfirmedReleaseError(_STUCK)
+    if call.error:
+        raise call.error
+    return call.was_current

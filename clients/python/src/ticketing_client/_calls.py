@@ -5,12 +5,14 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable
+from struct import pack
 from typing import TYPE_CHECKING
 
 from . import _limits as limits
+from ._arguments import EXCLUSIVE, Dismissal, Duration, Keys, seconds
 from ._errors import InvalidArgumentError, TicketingError
 from ._limits import NEVER
-from ._wire import NO_SEQUENCE, Keys, Reply, request
+from ._wire import NO_SEQUENCE, Reply, request
 
 if TYPE_CHECKING:
     from ._link import Link
@@ -56,6 +58,14 @@ class Call:
     def timeout(self) -> float:
         return min(self.wake_at, self.reply_by if self.stage is Stage.SENT else self.send_by)
 
+    def has_ended(self) -> bool:
+        return self.stage is Stage.ENDED
+
+    def end(self, error: TicketingError | None = None) -> None:
+        self.error, self.stage, self.link = error, Stage.ENDED, None
+        self.notify(None)
+        self.listeners.clear()
+
     def notify(self, ahead: int | None) -> None:
         for listener in self.listeners:
             listener(ahead)
@@ -68,19 +78,34 @@ class Call:
 
 
 class Acquire(Call):
-    replies = (Reply.QUEUED, Reply.ACQUIRED, Reply.STALE, Reply.TIMED_OUT, Reply.BUSY, *_FAILURES)
+    replies = (
+        Reply.QUEUED,
+        Reply.ACQUIRED,
+        Reply.STALE,
+        Reply.TIMED_OUT,
+        Reply.BUSY,
+        Reply.DISMISSED,
+        *_FAILURES,
+    )
     retry_max_s = limits.ACQUIRE_RETRY_MAX_S
 
-    def __init__(self, keys: Keys, now: float, lease: float, wait: float, min_work: float) -> None:
+    def __init__(
+        self,
+        keys: Keys,
+        now: float,
+        lease: Duration,
+        wait: Duration,
+        min_work: Duration,
+        dismissible: bool,
+    ) -> None:
         super().__init__(keys)
-        if not 0 < lease <= limits.LEASE_MAX_S:
-            raise InvalidArgumentError(f"lease of {lease} s: must be 1 to {limits.LEASE_MAX_S} s")
-        if not 0 <= wait <= limits.WAIT_MAX_S:
-            raise InvalidArgumentError(f"wait of {wait} s: must be 0 to {limits.WAIT_MAX_S} s")
-        self.lease_s = math.ceil(lease)
-        if not 0 <= min_work <= self.lease_s:
-            raise InvalidArgumentError(f"min_work of {min_work} s: must be from 0 to the lease")
-        self.min_work_s = min_work
+        self.lease_s = math.ceil(seconds("lease", lease, 0.001, limits.LEASE_MAX_S))
+        wait = seconds("wait", wait, 0, limits.WAIT_MAX_S)
+        self.min_work_s = seconds("min_work", min_work, 0, self.lease_s)
+        if not isinstance(dismissible, bool):
+            raise InvalidArgumentError("dismissible must be a bool")
+        self.is_dismissible = dismissible
+        self.started_at = now
         self.wait_until = now + wait if wait else None
         if wait:
             self.send_by = now + max(wait, limits.SEND_WINDOW_MIN_S)
@@ -91,16 +116,26 @@ class Acquire(Call):
         self.sequence = NO_SEQUENCE
         self.reports_position = False
         self.valid_until = 0.0
+        self.domain = ""
         # The release of the accepted grant. It is shared, so the grant is released only once.
         self.release: Release | None = None
+
+    def grant(self, token: int, domain: str, granted_at: float) -> None:
+        self.valid_until = granted_at + self.lease_s
+        self.domain = domain
+        self.release = Release(self.keys, token)
 
     def encode(self, request_id: int, now: float) -> bytes:
         wait_ms = 0
         if self.wait_until is not None:
             # Never round down to 0, which would turn TimedOut into Busy.
             wait_ms = max(1, math.ceil(min(self.wait_until - now, limits.WAIT_MAX_S) * 1000))
-        opcode = b"s" if self.keys.is_set else b"a"
         fields = request_id, self.id, self.attempt, self.sequence, wait_ms, self.lease_s
+        modes = self.keys.modes.values()
+        if self.is_dismissible or set(modes) != {EXCLUSIVE}:
+            keys = self.keys.listed + pack(f">{len(modes)}H", *modes)
+            return request(b"m", ">QQI16sIB?", *fields, self.is_dismissible, keys=keys)
+        opcode = b"s" if self.keys.is_set else b"a"
         return request(opcode, ">QQI16sIB", *fields, keys=self.keys.encoded)
 
 
@@ -111,8 +146,14 @@ class Release(Call):
         self.replies = (success, Reply.NOT_FOUND, *_FAILURES)
         self.token = token
         self.was_current = True
+        self.dismissal: Dismissal | None = None
 
     def encode(self, request_id: int, now: float) -> bytes:
+        if self.dismissal:
+            mask = sum(1 << self.keys.names.index(key) for key in self.dismissal.keys)
+            reason = self.dismissal.reason.encode()
+            fields = request_id, self.token, mask, len(reason)
+            return request(b"d", ">QQHB", *fields, keys=reason + self.keys.listed)
         opcode = b"G" if self.keys.is_set else b"R"
         return request(opcode, ">QQ", request_id, self.token, keys=self.keys.encoded)
 

@@ -4,6 +4,7 @@ This implements the tables in `clients/rust/src/sans_io/states.md`.
 """
 
 import itertools
+import logging
 from typing import Any
 
 from . import _limits as limits
@@ -11,32 +12,39 @@ from . import _wire as wire
 from ._calls import Acquire, Call, Cancel, Listener, Release, Stage
 from ._config import Config
 from ._errors import (
+    BusyError,
+    ClosedError,
+    DismissedError,
     IndeterminateError,
     InvalidArgumentError,
-    NotAcquiredError,
     ProtocolError,
-    Reason,
     TicketingError,
+    TimedOutError,
+    UnavailableError,
     UnconfirmedReleaseError,
-    log,
 )
+from ._events import Connected, Disconnected, Hook, log
 from ._limits import NEVER
-from ._link import Link, Request, Router, State
+from ._link import Link, Request, State
+from ._router import Router
 from ._wire import Reply
 
 _NO_REPLY = "timed out waiting for the server's reply"
+_CLOSED = "the client is closed"
+_FULL = "too many pending acquires; lower the concurrency or use more clients"
 _LEADER_CHANGED = "the leader changed before the reply"
 
 
 class Core:
     """The state machine of one client. The driver sets `now` before each input."""
 
-    def __init__(self, config: Config, hello: bytes) -> None:
+    def __init__(self, config: Config, hello: bytes, report: Hook) -> None:
         self.now = 0.0
         self.router = Router(config)
         self.is_closed = self.is_stopped = False
         self._config = config
         self._hello = hello
+        self._report = report
         self._ids = itertools.count(1)
         self._calls: dict[int, Call] = {}
         self._acquires = 0
@@ -54,7 +62,7 @@ class Core:
         if self.is_closed or self.router.is_refused():
             self._give_up(call, _NO_REPLY)
         elif self._acquires >= limits.ACQUIRES_MAX:
-            self._end(call, NotAcquiredError(Reason.CLIENT_FULL))
+            self._end(call, UnavailableError(_FULL))
         else:
             self._acquires += 1
             self._start(call)
@@ -93,33 +101,39 @@ class Core:
         self.close()
         self.is_stopped = True
         for call in list(self._calls.values()):
-            self._give_up(call, Reason.CLOSED.value)
+            self._give_up(call, _CLOSED)
+        for link in self.router.links:
+            if link.state is State.UP:
+                self._report(Disconnected(link.address, _CLOSED))
 
     # Inputs from the driver
 
-    def connected(self, link: Link) -> None:
-        link.state = State.NEGOTIATING
+    def connected(self, link: Link, slot: int) -> None:
+        link.state, link.slot = State.NEGOTIATING, slot
         link.is_refused = False
         link.silent_since = self.now
         link.output += self._hello
 
-    def disconnected(self, link: Link, error: Exception) -> None:
-        was_up, previous = link.state is State.UP, link.problem
+    def disconnected(self, link: Link, error: BaseException) -> None:
+        if link.state is State.DOWN:
+            return
+        was_up, previous = link.state is State.UP, link.cause
         link.go_down(self.now, error)
-        if was_up or link.problem != previous:
-            log.warning("%s; reconnecting", link.problem)
+        if was_up or link.cause != previous:
+            log(logging.INFO if link.is_drained() else logging.WARNING, link.problem)
+            self._report(Disconnected(link.address, link.cause))
+        if was_up and not self.router.route():
+            self.router.on_all_down()
+        self.router.discover(self.now)
         if self.router.is_refused():
             self._give_up_acquires(_NO_REPLY)
         if not was_up:
             return
-        if not self.router.route():
-            # Servers that lost their state come back with lower terms.
-            self.router.term = 0
         for call in [call for call in self._calls.values() if call.link is link]:
             self._lose_attempt(call, f"the connection was lost before the reply ({link.problem})")
 
     def received(self, link: Link, data: bytes) -> None:
-        link.silent_since = self.now
+        link.silent_since, link.is_probed = self.now, False
         link.input += data
         try:
             while frame := wire.take_reply(link.input):
@@ -145,26 +159,39 @@ class Core:
             return self.now
         return min(self._sweep_at, self._stop_at, *map(self._link_timeout, self.router.links))
 
-    def handle_timeout(self) -> list[Link]:
-        """Run the timers that are due, and return the links that the driver must connect."""
+    def handle_timeout(self) -> None:
+        """Run the timers that are due. The driver must then dial the links that are connecting."""
         if self.is_closed and (not self._calls or self._stop_at <= self.now):
             self.stop()
-            return []
-        due = [link for link in self.router.links if self._link_timeout(link) <= self.now]
-        for link in due:
-            if link.state is State.DOWN:
-                link.state = State.CONNECTING
-            elif self.now >= link.silent_since + self._config.silence_timeout:
-                self.disconnected(link, TimeoutError("the server is silent"))
-            else:
-                link.output += wire.PING
-                link.pinged_at = link.sent_at = self.now
+            return
+        for link in self.router.links:
+            if self._link_timeout(link) <= self.now:
+                self._handle_link_timeout(link)
         if self._sweep_at <= self.now:
             self._sweep()
-        return [link for link in due if link.state is State.CONNECTING]
 
     def _link_timeout(self, link: Link) -> float:
-        return link.timeout(self._config.silence_timeout, self._acquires > 0)
+        return link.timeout(self._config._silence_s, self._acquires > 0)
+
+    def _handle_link_timeout(self, link: Link) -> None:
+        if link.requests and self.now >= link.silent_since + 2 * limits.PING_INTERVAL_S:
+            self._probe_idle_links(link.silent_since)
+        if link.state is State.DOWN:
+            link.state = State.CONNECTING
+        elif link.is_drained():
+            self.disconnected(link, ConnectionError("the connection is no longer needed"))
+        elif self.now >= link.silent_since + self._config._silence_s:
+            self.disconnected(link, TimeoutError("the server is silent"))
+        else:
+            link.ping(self.now)
+
+    def _probe_idle_links(self, silent_since: float) -> None:
+        """A NAT may have dropped them too. They share the deadline, but get half the timeout."""
+        since = max(silent_since, self.now - self._config._silence_s / 2)
+        for link in self.router.links:
+            if link.state is State.UP and not link.awaits_reply():
+                link.is_probed, link.silent_since = True, max(link.silent_since, since)
+                link.ping(self.now)
 
     # The life cycle of a call
 
@@ -175,7 +202,7 @@ class Core:
 
     def _start_release(self, call: Release | Cancel, link: Link | None = None) -> None:
         if self.is_stopped:
-            self._fail_release(call, Reason.CLOSED.value)
+            self._fail_release(call, _CLOSED)
         elif len(self._calls) - self._acquires >= limits.RELEASES_MAX:
             self._fail_release(call, f"{limits.RELEASES_MAX} releases are already pending")
         else:
@@ -199,7 +226,7 @@ class Core:
         # From here on, grants of earlier attempts are no longer accepted.
         call.attempt += 1
         call.term = link.term
-        if not link.requests:
+        if not link.awaits_reply():
             link.silent_since = self.now
         request_id = next(self._ids)
         link.requests[request_id] = Request(call, call.attempt, self.now, self._notices)
@@ -210,10 +237,9 @@ class Core:
     def _end(self, call: Call, error: TicketingError | None = None) -> None:
         if self._calls.pop(call.id, None) and isinstance(call, Acquire):
             self._acquires -= 1
-        call.error = error
-        self._move(call, Stage.ENDED)
-        call.notify(None)
-        call.listeners.clear()
+        self._ready_acquires.pop(call.id, None)
+        self._ready_releases.pop(call.id, None)
+        call.end(error)
 
     def _fail_acquire(self, call: Acquire, error: TicketingError | None) -> None:
         if call.link or call.doubt:
@@ -222,26 +248,28 @@ class Core:
             self._start_release(Cancel(call), call.link if is_usable else None)
         self._end(call, error)
 
-    def _fail_release(self, call: Call, why: str) -> None:
-        error = UnconfirmedReleaseError(why)
-        log.warning("%r: %s", call.keys.names[0], error)
+    def _fail_release(self, call: Call, why: str | TicketingError) -> None:
+        error = UnconfirmedReleaseError(why) if isinstance(why, str) else why
+        log(logging.WARNING, f"{call.keys.names[0]!r}: {error}")
         self._end(call, error)
 
     def _give_up(self, call: Call, why: str) -> None:
         """End a call without a definite reply. `why` is reported if an attempt is unanswered."""
         doubt = why if call.stage is Stage.SENT else call.doubt
+        problem = self.router.problem()
+        cause = doubt if problem in doubt else "; ".join(filter(None, (doubt, problem)))
+        if not cause:
+            cause = "no leader was available" if call.attempt else "the connection is congested"
         if not isinstance(call, Acquire):
-            self._fail_release(call, doubt or self.router.problem())
+            self._fail_release(call, cause)
         elif doubt:
-            self._fail_acquire(call, IndeterminateError(doubt))
+            self._fail_acquire(call, IndeterminateError(cause))
         elif self.is_closed:
-            self._end(call, NotAcquiredError(Reason.CLOSED))
+            self._end(call, ClosedError())
         elif self.router.is_refused():
-            self._end(call, InvalidArgumentError(self.router.problem()))
-        elif call.attempt and self.router.route():
-            self._end(call, NotAcquiredError(Reason.NO_LEADER))
+            self._end(call, InvalidArgumentError(cause))
         else:
-            self._end(call, NotAcquiredError(Reason.NOT_CONNECTED, self.router.problem()))
+            self._end(call, UnavailableError(cause))
 
     def _give_up_acquires(self, why: str) -> None:
         for call in [call for call in self._calls.values() if isinstance(call, Acquire)]:
@@ -289,6 +317,8 @@ class Core:
                 self._on_hello(link, *fields)
             case Reply.LEADER:
                 self._on_notice(link, *fields)
+            case Reply.TOPOLOGY:
+                self._on_topology(link, wire.Topology(*fields))
             case Reply.LEADER_V3 | Reply.PONG:
                 pass
             case _:
@@ -304,7 +334,7 @@ class Core:
             return
         del link.requests[request_id]
         if reply is Reply.ACQUIRED:
-            self._on_grant(request, *fields)
+            self._on_grant(link, request, *fields)
         elif reply not in (Reply.RELEASED, Reply.SET_RELEASED, Reply.CANCELLED):
             self._on_failure(link, request, reply, *fields)
         elif request.call.stage is not Stage.ENDED:
@@ -320,7 +350,7 @@ class Core:
             if call.reports_position:
                 call.notify(ahead)
 
-    def _on_grant(self, request: Request, token: int, queued_ms: int) -> None:
+    def _on_grant(self, link: Link, request: Request, token: int, queued_ms: int) -> None:
         """The safety rule: accept a grant only for the latest attempt of a pending acquire."""
         call = request.call
         assert isinstance(call, Acquire)
@@ -330,21 +360,28 @@ class Core:
             # Release by token, because Cancel would also release a later attempt's grant.
             self.release(Release(call.keys, token))
             return
-        call.valid_until = request.sent_at + limits.QUEUED_CREDIT * queued_ms / 1000 + call.lease_s
-        call.release = Release(call.keys, token)
+        identity = self._config.identity
+        domain = f"cluster:{identity}" if identity else f"single:{link.topology.cluster_id.hex()}"
+        call.grant(token, domain.lower(), request.sent_at + limits.QUEUED_CREDIT * queued_ms / 1000)
         self._unclaimed[call.id] = call
         self._end(call)
 
-    def _on_failure(self, link: Link, request: Request, reply: Reply, detail: int = 0) -> None:
-        """`detail` is the slot of a Moved reply or the code of an Error reply."""
-        if reply is Reply.ERROR and detail not in wire.ERROR_CODES:
-            raise ProtocolError(f"unknown error code {detail}")
-        is_redirect = reply is Reply.MOVED or detail in wire.REDIRECT_CODES
+    def _on_failure(
+        self, link: Link, request: Request, reply: Reply, detail: int = 0, reason: str = ""
+    ) -> None:
+        """`detail` is the slot of Moved, the code of Error, or the key's position in Dismissed."""
+        call, code = request.call, detail if reply is Reply.ERROR else None
+        if reply is Reply.ERROR and code not in wire.ERROR_CODES:
+            raise ProtocolError(f"unknown error code {code}")
+        if reply is Reply.DISMISSED and detail >= len(call.keys.names):
+            raise ProtocolError("a dismissal for a key that was not requested")
+        is_redirect = reply is Reply.MOVED or code in (wire.NOT_SERVING, wire.NO_LEADER)
         if is_redirect:
             self.router.on_redirect(link)
+        if code == wire.NO_LEADER and request.notices == self._notices:
+            self.router.on_no_leader()
         if reply is Reply.MOVED:
-            self.router.on_hint(link, self.router.link_of(detail))
-        call = request.call
+            self.router.on_hint(link, self.router.check_slot(link, detail))
         if call.attempt != request.attempt or call.stage is not Stage.SENT:
             return
         # The attempt is answered, so the call needs no Cancel unless it is in doubt.
@@ -353,13 +390,16 @@ class Core:
             case _ if is_redirect:
                 call.on_leader_lost()
                 self._retry(request)
-            case Acquire() as acquire, Reply.TIMED_OUT | Reply.BUSY:
-                self._fail_acquire(acquire, NotAcquiredError(Reason[reply.name]))
+            case Acquire() as acquire, Reply.TIMED_OUT:
+                self._fail_acquire(acquire, TimedOutError())
+            case Acquire() as acquire, Reply.BUSY:
+                self._fail_acquire(acquire, BusyError())
+            case Acquire() as acquire, Reply.DISMISSED:
+                self._fail_acquire(acquire, DismissedError(call.keys.names[detail], reason))
             case Acquire() as acquire, Reply.ERROR:
-                error = InvalidArgumentError(f"the server rejected the acquire: error {detail}")
-                self._fail_acquire(acquire, error)
+                self._fail_acquire(acquire, wire.rejection(detail))
             case _, Reply.ERROR:
-                self._fail_release(call, f"the server rejected it: error {detail}")
+                self._fail_release(call, wire.rejection(detail))
             case Release() as release, Reply.NOT_FOUND:
                 release.was_current = False
                 self._end(release)
@@ -382,30 +422,40 @@ class Core:
         if version != wire.EXTENSION_VERSION or link.state is State.UP:
             raise ProtocolError("an invalid reply to Hello")
         # Stay on the current link, because requests on a new one could overtake earlier ones.
-        self.router.fallback = (self.router.route() or link).index
+        self.router.fallback = self.router.route() or link
         link.state, link.up_since = State.UP, self.now
+        log(logging.INFO, f"{link.address}: connected")
+        self._report(Connected(link.address))
         self._on_notice(link, term, slot)
+
+    def _on_topology(self, link: Link, topology: wire.Topology) -> None:
+        if topology.addresses and not self.router.is_cluster:
+            raise ProtocolError("a single server listed slots")
+        link.topology = topology
+        self.router.discover(self.now)
 
     def _on_notice(self, link: Link, term: int, slot: int) -> None:
         router = self.router
-        named = router.link_of(slot)
+        named = router.check_slot(link, slot)
         link.term = term
+        router.discover(self.now)
         if term < router.term:
             return
         router.on_hint(link, named)
-        if not (leader := named if router.is_cluster else link):
+        if router.is_cluster and named is None:
             return
         if term > router.term:
-            router.term, router.fallback = term, leader.index
-            self._leave_old_leaders(leader)
+            router.term, router.fallback = term, router.link_of(named) or link
+            leaders = [it for it in router.links if it.serves(named)]
+            self._leave_old_leaders(leaders if router.is_cluster else [link])
         self._notices += 1
         for call in self._calls.values():
             if call.stage is Stage.PAUSED:
                 self._retry_now(call)
 
-    def _leave_old_leaders(self, leader: Link) -> None:
+    def _leave_old_leaders(self, leaders: list[Link]) -> None:
         for call in self._calls.values():
-            if call.link in (None, leader) or call.term >= self.router.term:
+            if call.link in (None, *leaders) or call.term >= self.router.term:
                 continue
             if self._may_repeat(call):
                 self._lose_attempt(call, _LEADER_CHANGED)

@@ -1,113 +1,152 @@
-"""The I/O thread, which runs the core and owns the sockets.
+"""The I/O thread, which runs the core and owns the sockets. It never runs application code.
 
 Python raises `KeyboardInterrupt` only in the main thread, and callers only append to a queue. So
 neither a signal nor a cancellation can leave a frame half written or the core half updated.
 """
 
 import atexit
+import logging
 import os
 import re
-import selectors
 import socket
-import ssl
-import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from selectors import EVENT_READ, EVENT_WRITE
 from typing import ParamSpec
 
 from . import _wire as wire
+from ._backend import Backend
+from ._calls import Acquire, Listener, Release
 from ._config import Config
-from ._connect import connect
+from ._connect import Stream, connect
 from ._core import Core
-from ._limits import CHUNK_BYTES, NAME_MAX_BYTES, NEVER
+from ._errors import InvalidArgumentError, TicketingError, UnavailableError
+from ._events import log
+from ._limits import CHUNK_BYTES, NAME_MAX_BYTES, RECONNECT_MIN_S
 from ._link import Link, State
+from ._runtime import now, poll, run, sleep, socket_pair, start_thread
 
 _P = ParamSpec("_P")
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-# Unlike epoll, poll keeps no kernel state that a forked child would share with its parent.
-_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 _running: set["Driver"] = set()
 
 
-class Driver:
+class Driver(Backend):
     def __init__(self, config: Config) -> None:
+        super().__init__(config)
         name = _default_name() if config.name is None else config.name
-        self.core = Core(config, wire.hello(os.urandom(16), name))
-        self.config = config
-        self._pid = os.getpid()
+        self._core = Core(config, wire.hello(os.urandom(16), name), self.report)
+        self._config = config
         self._commands: deque[Callable[[], None]] = deque()
-        self._sockets: dict[Link, socket.socket] = {}
-        self._wake_reader, self._wake_writer = socket.socketpair()
-        self._wake_writer.setblocking(False)
-        self._selector = _Selector()
-        self._selector.register(self._wake_reader, EVENT_READ)
-        self._is_polling = False
-        self._stopped = threading.Event()
+        self._streams: dict[Link, Stream] = {}
+        self._dialing: set[Link] = set()
+        self._stop_listeners: list[Listener] = []
+        self._is_polling = self._is_stopped = False
+        self._wake_reader, self._wake_writer = socket_pair()
+        try:
+            start_thread(self._run)
+        except RuntimeError:
+            self._close_sockets()
+            raise
         _running.add(self)
-        threading.Thread(target=self._run, name="ticketing-io", daemon=True).start()
 
-    def is_inherited(self) -> bool:
-        """Whether this is a forked child's copy, which has no thread."""
-        return self._pid != os.getpid()
+    def acquire(self, call: Acquire) -> None:
+        self._submit(self._core.acquire, call)
 
-    def submit(self, command: Callable[_P, None], *args: _P.args, **kwargs: _P.kwargs) -> None:
+    def claim(self, call: Acquire) -> bool:
+        return self._core.claim(call)
+
+    def abandon(self, call: Acquire) -> None:
+        self._submit(self._core.abandon, call)
+
+    def release(self, call: Release, listener: Listener | None = None) -> None:
+        self._submit(self._core.release, call, listener)
+
+    def close(self, listener: Listener | None = None) -> None:
+        self._submit(self._close, listener)
+
+    def connection_error(self) -> TicketingError | None:
+        router = self._core.router
+        if router.route():
+            return None
+        return (InvalidArgumentError if router.is_refused() else UnavailableError)(router.problem())
+
+    def _submit(self, command: Callable[_P, None], *args: _P.args, **kwargs: _P.kwargs) -> None:
         """Run `command` on the I/O thread. This takes no lock, so finalizers may call it."""
         if self.is_inherited():
             return
         self._commands.append(partial(command, *args, **kwargs))
-        if self._stopped.is_set():
+        if self._is_stopped:
             # A stopped core only rejects calls, which is safe on any thread.
             self._run_commands()
         elif self._is_polling:
             with suppress(OSError):
                 self._wake_writer.send(b"\0")
 
-    def close(self) -> None:
-        if not self.is_inherited():
-            self.submit(self.core.close)
-            self._stopped.wait()
-
-    def close_sockets(self) -> None:
-        for sock in (*self._sockets.values(), self._wake_writer, self._wake_reader):
-            sock.close()
+    def _close(self, listener: Listener | None) -> None:
+        self._core.close()
+        if listener and self._is_stopped:
+            listener(None)
+        elif listener:
+            self._stop_listeners.append(listener)
 
     def _run(self) -> None:
-        try:
-            while not self.core.is_stopped:
+        while not self._core.is_stopped:
+            try:
                 self._turn()
-        finally:
-            self.core.stop()
-            self.close_sockets()
-            _running.discard(self)
-            self._stopped.set()
-            self._run_commands()
+            except BaseException as error:
+                with suppress(BaseException):
+                    self._recover(error)
+                sleep(RECONNECT_MIN_S)
+        self._close_sockets()
+        _running.discard(self)
+        self._is_stopped = True
+        self._run_commands()
+        for listener in self._stop_listeners:
+            listener(None)
+
+    def _recover(self, error: BaseException) -> None:
+        """After an error such as MemoryError, any stream may have lost bytes."""
+        # The next turn must not wait, because this one is unfinished.
+        self._commands.append(lambda: None)
+        log(logging.ERROR, "the I/O thread failed; reconnecting", error)
+        self._core.now = now()
+        for link in self._streams:
+            self._core.disconnected(link, ConnectionError(f"the I/O thread failed: {error!r}"))
+        self._drop_closed_streams()
+
+    def _close_sockets(self) -> None:
+        for stream in self._streams.values():
+            stream.sock.close()
+        self._wake_writer.close()
+        self._wake_reader.close()
 
     def _turn(self) -> None:
-        core = self.core
-        deadline = core.next_timeout()
-        timeout = None if deadline == NEVER else deadline - time.monotonic()
+        core, streams = self._core, self._streams
+        deadline, polled_at = core.next_timeout(), now()
+        readers = [self._wake_reader, *(stream.sock for stream in streams.values())]
+        writers = [stream.sock for stream in streams.values() if stream.unsent]
         self._is_polling = True
-        events = self._selector.select(0 if self._commands else timeout)
+        ready = poll(readers, writers, polled_at if self._commands else deadline)
         self._is_polling = False
-        core.now = time.monotonic()
-        # Read before running timers, so that a pause of this process does not look like silence.
-        for key, mask in events:
-            if key.data is None:
-                self._wake_reader.recv(CHUNK_BYTES)
-            elif mask & EVENT_READ:
-                self._read(key.data)
+        core.now = now()
+        if self._wake_reader in ready:
+            self._wake_reader.recv(CHUNK_BYTES)
+        for link, stream in streams.items():
+            if stream.sock in ready:
+                self._read(link, stream)
         self._run_commands()
-        if deadline <= core.now:
-            for link in core.handle_timeout():
-                threading.Thread(
-                    target=self._dial, args=(link,), name="ticketing-connect", daemon=True
-                ).start()
+        # Timers see the time before the poll. So wherever this process is paused, it reads what
+        # has arrived before it declares a server silent.
+        if deadline <= polled_at:
+            core.now = polled_at
+            core.handle_timeout()
         self._flush()
+        self._drop_closed_streams()
+        for link in core.router.links:
+            if link.state is State.CONNECTING and link not in self._dialing:
+                self._start_dial(link)
 
     def _run_commands(self) -> None:
         for _ in range(len(self._commands)):
@@ -117,53 +156,66 @@ class Driver:
                 return
             command()
 
-    def _read(self, link: Link) -> None:
+    def _read(self, link: Link, stream: Stream) -> None:
         try:
-            if not (data := self._sockets[link].recv(CHUNK_BYTES)):
-                raise ConnectionError("closed by the server")
-        except _WOULD_BLOCK:
-            pass
+            if data := stream.receive():
+                self._core.received(link, data)
         except OSError as error:
-            self.core.disconnected(link, error)
-        else:
-            self.core.received(link, data)
+            self._core.disconnected(link, error)
 
     def _flush(self) -> None:
         has_progress = True
         while has_progress:
-            self.core.now = time.monotonic()
-            self.core.transmit()
-            has_progress = any([self._write(link) for link in self._sockets if link.output])
-        for link, sock in list(self._sockets.items()):
-            if link.state is State.DOWN:
-                self._selector.unregister(sock)
-                self._sockets.pop(link).close()
-            else:
-                self._selector.modify(sock, EVENT_READ | (EVENT_WRITE if link.output else 0), link)
+            self._core.now = now()
+            self._core.transmit()
+            has_progress = any([self._write(*pair) for pair in self._streams.items()])
 
-    def _write(self, link: Link) -> bool:
-        try:
-            del link.output[: self._sockets[link].send(link.output)]
-        except _WOULD_BLOCK:
+    def _write(self, link: Link, stream: Stream) -> bool:
+        if not (link.output or stream.unsent) or not link.is_open():
             return False
+        try:
+            stream.send()
+            if stream.unsent or not link.output:
+                return False
+            stream.send(bytes(link.output))
+            link.output.clear()
         except OSError as error:
-            self.core.disconnected(link, error)
+            # The server may have sent a grant before it closed the connection.
+            self._read(link, stream)
+            self._core.disconnected(link, error)
         return True
 
-    def _dial(self, link: Link) -> None:
+    def _drop_closed_streams(self) -> None:
+        for link in [link for link in self._streams if not link.is_open()]:
+            self._streams.pop(link).sock.close()
+
+    def _start_dial(self, link: Link) -> None:
         """Connect on a short-lived thread, because name resolution blocks."""
         try:
-            self.submit(self._adopt, link, connect(self.config, link))
-        except (OSError, ValueError) as error:
-            self.submit(self.core.disconnected, link, error)
+            start_thread(self._dial, link)
+            self._dialing.add(link)
+        except RuntimeError as error:
+            self._core.disconnected(link, error)
 
-    def _adopt(self, link: Link, sock: socket.socket) -> None:
-        if self.core.is_stopped:
-            sock.close()
+    def _dial(self, link: Link) -> None:
+        try:
+            self._submit(self._adopt, link, *connect(self._config, link.address))
+        except BaseException as error:
+            self._submit(self._fail_dial, link, error)
+
+    def _fail_dial(self, link: Link, error: BaseException) -> None:
+        self._dialing.discard(link)
+        if not self._core.is_stopped:
+            self._core.disconnected(link, error)
+
+    def _adopt(self, link: Link, stream: Stream, slot: int) -> None:
+        self._dialing.discard(link)
+        if self._core.is_stopped:
+            stream.sock.close()
             return
-        self._sockets[link] = sock
-        self._selector.register(sock, EVENT_READ, link)
-        self.core.connected(link)
+        self._streams[link] = stream
+        self._core.connected(link, slot)
+        self._core.received(link, stream.unread)
 
 
 def _default_name() -> str:
@@ -174,14 +226,4 @@ def _default_name() -> str:
 @atexit.register
 def _finish_releases() -> None:
     for driver in _running.copy():
-        driver.close()
-
-
-def _close_inherited_sockets() -> None:
-    """Close a forked child's copies of the sockets, which would keep the connections open."""
-    while _running:
-        _running.pop().close_sockets()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_close_inherited_sockets)
+        run(driver.shut_down())

@@ -10,6 +10,14 @@ WAIT_MAX_S = 255
 LEASE_MAX_S = 250
 NAME_MAX_BYTES = 64
 TOKEN_MIN_BYTES = 16
+TOKEN_MAX = 2**64 - 1
+PERMITS_MAX = 65_535
+REASON_MAX_BYTES = 64
+ADDRESS_MAX_BYTES = 259
+SLOTS_MAX = 5
+SEEDS_MAX = 16
+# One per slot, and one for its predecessor's outstanding replies.
+DISCOVERED_LINKS_MAX = 2 * SLOTS_MAX
 
 ACQUIRES_MAX = 16_384
 # Pending releases and Cancels.
@@ -17,14 +25,16 @@ RELEASES_MAX = 16_384
 # Unanswered requests per connection, including abandoned ones. These are the server's defaults.
 IN_FLIGHT_MAX = 32_768
 IN_FLIGHT_RELEASE_RESERVE = 4_096
-# Bytes per read or write. This exceeds a TLS record, because poll() cannot see the unread rest
-# of a record that has been decrypted.
+# Events that wait for a slow hook, or messages for a slow logger.
+EVENTS_MAX = 16_384
+# Bytes per read or write.
 CHUNK_BYTES = 64 << 10
 
 HANDSHAKE_TIMEOUT_S = 10.0
 RECONNECT_MIN_S = 0.1
 RECONNECT_MAX_S = 3.2
-REFUSED_RETRY_S = 30.0
+SEED_GRACE_S = 0.1
+TLS_PROBE_S = 0.5
 PING_INTERVAL_S = 0.5
 KEEPALIVE_IDLE_S = 10
 
@@ -38,6 +48,15 @@ SEND_WINDOW_MIN_S = 0.25
 REPLY_GRACE_S = 0.25
 OLD_LEADER_GRACE_S = 0.25
 SWEEP_INTERVAL_S = 0.01
+
+# How long a caller waits for the I/O thread beyond the call's deadline.
+BACKEND_GRACE_S = 1.0
+# A native wait sees neither Ctrl-C on Windows nor an exception that another thread has raised in
+# it, as Dramatiq's time limit does. So it returns to the interpreter this often.
+WAIT_SLICE_S = 0.25
+POLL_S = 0.01
+FLUSH_TIMEOUT_S = 1.0
+DISPATCHER_IDLE_S = 1.0
 
 # Scales down the queue time that the server reports, because its clock may run fast.
 QUEUED_CREDIT = 0.999

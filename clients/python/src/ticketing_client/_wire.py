@@ -1,20 +1,19 @@
 """The frames of `docs/reference/client-protocol.md`."""
 
 import enum
-from collections.abc import Iterable
 from struct import Struct, pack
-from typing import Any
+from typing import Any, NamedTuple
 
-from ._errors import InvalidArgumentError, ProtocolError
-from ._limits import KEY_MAX_BYTES, KEYS_MAX
+from ._arguments import is_reason
+from ._errors import InvalidArgumentError, PermissionDeniedError, ProtocolError
+from ._limits import ADDRESS_MAX_BYTES, REASON_MAX_BYTES, SLOTS_MAX
 
-EXTENSION_VERSION = 1
+EXTENSION_VERSION = 2
 SLOT_UNKNOWN = 255
 NO_SEQUENCE = bytes(16)
 PING = b"p\0\0"
-ERROR_CODES = range(1, 8)
-# The error codes for "not serving" and "no known leader".
-REDIRECT_CODES = (3, 4)
+ERROR_CODES = range(1, 9)
+NOT_SERVING, NO_LEADER, _OTHER_KEYS, _PERMISSION_DENIED = 3, 4, 6, 8
 
 _HEADER = Struct(">cH")
 
@@ -38,26 +37,32 @@ class Reply(enum.Enum):
     MOVED = b"M", "QB"
     INDETERMINATE = b"I", "Q"
     ERROR = b"E", "QB"
+    DISMISSED = b"d", "QB"
+    TOPOLOGY = b"t", "16sQ"
 
 
 _REPLIES = {reply.value[0]: (reply, Struct(">" + reply.value[1])) for reply in Reply}
+# The longest variable part after the fixed fields.
+_TAIL_MAX = {
+    Reply.DISMISSED: REASON_MAX_BYTES,
+    Reply.TOPOLOGY: (1 + SLOTS_MAX) * (2 + ADDRESS_MAX_BYTES),
+}
 
 
-class Keys:
-    """A validated key or key set."""
+class Topology(NamedTuple):
+    cluster_id: bytes = bytes(16)
+    config_index: int = 0
+    own_address: str = ""
+    # By slot. An unknown address is empty.
+    addresses: tuple[str, ...] = ()
 
-    __slots__ = ("encoded", "first", "is_set", "names")
 
-    def __init__(self, keys: str | Iterable[str]) -> None:
-        names = [keys] if isinstance(keys, str | bytes) or not isinstance(keys, Iterable) else keys
-        parts = sorted(map(_encode_key, names))
-        if not 1 <= len(parts) <= KEYS_MAX or len(set(parts)) < len(parts):
-            raise InvalidArgumentError(f"a key set must have 1 to {KEYS_MAX} keys, all distinct")
-        self.names = tuple(map(bytes.decode, parts))
-        self.is_set = len(parts) > 1
-        self.first = self.encoded = parts[0]
-        if self.is_set:
-            self.encoded = bytes([len(parts)]) + b"".join(bytes([len(key)]) + key for key in parts)
+def rejection(code: int) -> InvalidArgumentError:
+    if code == _PERMISSION_DENIED:
+        return PermissionDeniedError()
+    if code == _OTHER_KEYS:
+        return InvalidArgumentError("the token was granted for a different set of keys")
+    return InvalidArgumentError(f"the server rejected the request: error {code}")
 
 
 def hello(client_id: bytes, name: str) -> bytes:
@@ -80,23 +85,35 @@ def take_reply(buffer: bytearray) -> tuple[Reply, tuple[Any, ...]] | None:
     if opcode not in _REPLIES:
         raise ProtocolError(f"unknown opcode 0x{opcode.hex()}")
     reply, body = _REPLIES[opcode]
-    if length != body.size:
+    if not 0 <= length - body.size <= _TAIL_MAX.get(reply, 0):
         raise ProtocolError(f"a {reply.name} reply of {length} bytes")
     if len(buffer) < _HEADER.size + length:
         return None
     fields = body.unpack_from(buffer, _HEADER.size)
+    tail = bytes(buffer[_HEADER.size + body.size : _HEADER.size + length])
     del buffer[: _HEADER.size + length]
+    if reply is Reply.DISMISSED:
+        fields += (_parse_reason(tail),)
+    elif reply is Reply.TOPOLOGY:
+        fields += _parse_addresses(tail)
     return reply, fields
 
 
-def _encode_key(key: object) -> bytes:
-    try:
-        data = key.encode() if isinstance(key, str) else b""
-    except UnicodeEncodeError:
-        data = b""
-    if not 1 <= len(data) <= KEY_MAX_BYTES or data.translate(None, b" \r\n") != data:
-        raise InvalidArgumentError(
-            f"key {key!r:.140}: must be a str of 1 to {KEY_MAX_BYTES} UTF-8 bytes"
-            " without space, LF or CR"
-        )
-    return data
+def _parse_reason(data: bytes) -> str:
+    if not is_reason(reason := data.decode(errors="surrogateescape")):
+        raise ProtocolError("an invalid reason for a dismissal")
+    return reason
+
+
+def _parse_addresses(data: bytes) -> tuple[str, tuple[str, ...]]:
+    addresses = []
+    while data:
+        end = 2 + int.from_bytes(data[:2], "big")
+        is_graphic = all(0x20 < byte < 0x7F for byte in data[2:end])
+        if end > min(len(data), 2 + ADDRESS_MAX_BYTES) or not is_graphic:
+            raise ProtocolError("an invalid address in a topology")
+        addresses.append(data[2:end].decode())
+        data = data[end:]
+    if not 1 <= len(addresses) <= 1 + SLOTS_MAX:
+        raise ProtocolError(f"a topology with {len(addresses)} addresses")
+    return addresses[0], tuple(addresses[1:])

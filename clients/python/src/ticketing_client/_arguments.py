@@ -1,0 +1,122 @@
+"""Validation of keys, modes, durations and callbacks."""
+
+import inspect
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from numbers import Real
+from typing import NamedTuple
+
+from ._errors import InvalidArgumentError
+from ._limits import KEY_MAX_BYTES, KEYS_MAX, PERMITS_MAX, REASON_MAX_BYTES
+
+# Values of `max_holders`.
+SHARED, EXCLUSIVE = 0, 1
+
+
+@dataclass(frozen=True)
+class Shared:
+    """A key to hold together with any number of other shared holders."""
+
+    key: str
+
+
+@dataclass(frozen=True)
+class Permits:
+    """A key that at most `count` clients hold at once, 1 to 65,535. Permits cannot be fenced."""
+
+    key: str
+    count: int
+
+
+Duration = float | timedelta
+KeysLike = str | Shared | Permits | Iterable[str | Shared | Permits]
+
+
+class Dismissal(NamedTuple):
+    keys: frozenset[str]
+    reason: str
+
+
+class Keys:
+    """A validated key or key set in ascending order, with each key's `max_holders`."""
+
+    __slots__ = ("encoded", "first", "is_set", "listed", "modes", "names")
+
+    def __init__(self, keys: KeysLike) -> None:
+        # Iterating over a mapping would ignore its values, which look like modes.
+        if isinstance(keys, str | bytes | Mapping) or not isinstance(keys, Iterable):
+            pairs = [_parse_key(keys)]
+        else:
+            pairs = sorted(map(_parse_key, keys))
+        if not 1 <= len(pairs) <= KEYS_MAX or len(dict(pairs)) < len(pairs):
+            raise InvalidArgumentError(f"a key set must have 1 to {KEYS_MAX} keys, all distinct")
+        self.modes = {key.decode(): mode for key, mode in pairs}
+        self.names = tuple(self.modes)
+        self.is_set = len(pairs) > 1
+        self.first = pairs[0][0]
+        self.listed = bytes([len(pairs)]) + b"".join(bytes([len(key)]) + key for key, _ in pairs)
+        self.encoded = self.listed if self.is_set else self.first
+
+    def dismissal(self, reason: str, keys: str | Iterable[str] | None) -> Dismissal:
+        if not is_reason(reason):
+            raise InvalidArgumentError(
+                f"the reason must be 1 to {REASON_MAX_BYTES} bytes without control characters"
+            )
+        exclusive = [key for key, mode in self.modes.items() if mode == EXCLUSIVE]
+        names = (exclusive or self.names) if keys is None else Keys(keys).names
+        for key in names:
+            if key not in exclusive:
+                raise InvalidArgumentError(
+                    f"cannot dismiss the waiters of {key!r}: the ticket must hold it exclusively"
+                )
+        return Dismissal(frozenset(names), reason)
+
+
+def is_reason(text: str) -> bool:
+    return 1 <= len(_utf8(text)) <= REASON_MAX_BYTES and not re.search("[\0-\x1f\x7f-\x9f]", text)
+
+
+def seconds(name: str, value: object, least: float, most: float) -> float:
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, (int, float, Real)):
+        raise InvalidArgumentError(f"{name} must be a number of seconds or a timedelta")
+    if not (value <= most and not value < least):
+        raise InvalidArgumentError(f"{name} of {value} s: must be {least} to {most} s")
+    return float(value)
+
+
+def check_integer(name: str, value: int, most: int) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value <= most:
+        raise InvalidArgumentError(f"{name} must be an int from 1 to {most}")
+    return value
+
+
+def check_callback(name: str, value: object) -> None:
+    if value is not None and (not callable(value) or inspect.iscoroutinefunction(value)):
+        raise InvalidArgumentError(f"{name} must be a function, and not an `async def`")
+
+
+def _parse_key(key: object) -> tuple[bytes, int]:
+    mode = EXCLUSIVE
+    if isinstance(key, Shared):
+        key, mode = key.key, SHARED
+    elif isinstance(key, Permits):
+        mode = check_integer("the number of permits", key.count, PERMITS_MAX)
+        key = key.key
+    data = _utf8(key)
+    if not 1 <= len(data) <= KEY_MAX_BYTES or data.translate(None, b" \r\n") != data:
+        raise InvalidArgumentError(
+            f"key {key!r:.140}: must be a str of 1 to {KEY_MAX_BYTES} UTF-8 bytes"
+            " without space, LF or CR"
+        )
+    return data, mode
+
+
+def _utf8(text: object) -> bytes:
+    try:
+        return text.encode() if isinstance(text, str) else b""
+    except UnicodeEncodeError:
+        return b""

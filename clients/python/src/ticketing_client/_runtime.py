@@ -1,0 +1,284 @@
+"""Clocks, threads and waiting that work however the application has patched Python.
+
+gevent, eventlet and freezegun replace parts of the standard library, before or after this module
+is imported. So I/O always runs on a native thread with unpatched functions, and only a waiting
+caller adapts to its runtime.
+"""
+
+from __future__ import annotations
+
+import _socket
+import asyncio
+import importlib.util
+import os
+import socket
+import sys
+import weakref
+from _queue import Empty, SimpleQueue
+from collections.abc import Callable, Collection, Generator
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from ._limits import CHUNK_BYTES, NEVER, WAIT_SLICE_S
+
+_T = TypeVar("_T")
+
+
+def _unpatched(name: str) -> Any:
+    """Load a private instance of a module that is written in C."""
+    spec = importlib.util.find_spec(name)
+    assert spec and spec.loader
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+_select, _thread, _time = map(_unpatched, ("select", "_thread", "time"))
+_main_thread = _thread.get_ident()
+
+# This clock is monotonic too. Some versions of time-machine patch `monotonic` itself, in C.
+now: Callable[[], float] = _time.perf_counter
+_MONOTONIC_OFFSET = _time.monotonic() - now() if sys.platform == "win32" else 0
+sleep: Callable[[float], None] = _time.sleep
+# Code that holds one of these must not switch greenlets, unless all acquires are non-blocking.
+Lock, RLock = _thread.allocate_lock, _thread.RLock
+
+
+def start_thread(function: Callable[..., object], *args: object) -> None:
+    """Start a native daemon thread. At the thread limit, this raises RuntimeError."""
+    _thread.start_new_thread(function, args)
+
+
+def spawn(function: Callable[[], None]) -> None:
+    """Run application code in the background: on a greenlet if its locks are patched."""
+    if hub := _main_hubs.get(os.getpid()):
+        hub.call_soon(partial(hub.spawn, function))
+    else:
+        start_thread(function)
+
+
+# Sockets
+
+
+class Socket(_socket.socket):
+    """A non-blocking socket. A forked child closes its copy, which would keep a connection open."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        _sockets.add(self)
+        self.setblocking(False)
+
+
+def socket_pair() -> list[Socket]:
+    pair = getattr(_socket, "socketpair", socket.socketpair)()
+    return [Socket(fileno=sock.detach()) for sock in pair]
+
+
+def poll(readers: Collection[Socket], writers: Collection[Socket], deadline: float) -> list[Socket]:
+    """Wait until one of the sockets is ready or has failed, and return all such sockets."""
+    timeout = None if deadline == NEVER else max(0, deadline - now())
+    if not hasattr(_select, "poll"):
+        return [it for ready in _select.select(readers, writers, writers, timeout) for it in ready]
+    poller = _select.poll()
+    sockets = {sock.fileno(): sock for sock in (*readers, *writers)}
+    for fd, sock in sockets.items():
+        mask = _select.POLLIN * (sock in readers) | _select.POLLOUT * (sock in writers)
+        poller.register(fd, mask)
+    return [sockets[fd] for fd, _ in poller.poll(timeout and timeout * 1000)]
+
+
+def _after_fork() -> None:
+    global _main_thread
+    _main_thread = _thread.get_ident()
+    for sock in list(_sockets):
+        sock.close()
+
+
+_sockets: weakref.WeakSet[Socket] = weakref.WeakSet()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+# Waiting
+
+
+class Mailbox:
+    """A queue that any thread can fill, and one thread, greenlet or task can wait for."""
+
+    __slots__ = ("_items", "_wake")
+
+    def __init__(self) -> None:
+        # This is written in C, so a signal cannot leave it locked.
+        self._items: SimpleQueue[Any] = SimpleQueue()
+        self._wake: Callable[[], object] | None = None
+
+    def size(self) -> int:
+        return self._items.qsize()
+
+    def put(self, item: object = None) -> None:
+        self._items.put(item)
+        if wake := self._wake:
+            # The waiter's event loop may be closed.
+            with suppress(Exception):
+                wake()
+
+    def get(self, deadline: float) -> Any:
+        """Return the next item, or `EXPIRED` at the deadline.
+
+        Other greenlets or tasks always get a turn, so that a retry loop cannot starve the holder.
+        """
+        if (hub := current_hub()) and self.size():
+            hub.sleep(0)
+        while (left := deadline - now()) > 0 and not self.size():
+            if not hub:
+                with suppress(Empty):
+                    return self._items.get(timeout=min(left, WAIT_SLICE_S))
+                continue
+            woken = hub.semaphore(0)
+            self._wake = partial(hub.call_soon, woken.release)
+            if not self.size():
+                woken.acquire(timeout=left)
+        return self.take()
+
+    async def get_async(self, deadline: float) -> Any:
+        await asyncio.sleep(0)
+        loop = asyncio.get_running_loop()
+        while (left := deadline - now()) > 0 and not self.size():
+            woken = asyncio.Event()
+            self._wake = partial(loop.call_soon_threadsafe, woken.set)
+            if abs(loop.time() - now() - _MONOTONIC_OFFSET) > 1:
+                # A test has replaced the loop's clock, so its timers may never fire.
+                with suppress(RuntimeError):
+                    start_thread(_call_later, min(left, WAIT_SLICE_S), self._wake)
+            timer = loop.call_later(left, woken.set)
+            try:
+                if not self.size():
+                    await woken.wait()
+            finally:
+                timer.cancel()
+        return self.take()
+
+    def take(self) -> Any:
+        self._wake = None
+        return self._items.get() if self.size() else EXPIRED
+
+
+EXPIRED = object()
+
+# An operation for both interfaces. It yields a mailbox and a deadline, and is sent the result of
+# `get`. It is closed if the caller is interrupted or canceled.
+Steps = Generator[tuple[Mailbox, float], Any, _T]
+
+
+def run(steps: Steps[_T]) -> _T:
+    try:
+        mailbox, deadline = next(steps)
+        while True:
+            mailbox, deadline = steps.send(mailbox.get(deadline))
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    finally:
+        steps.close()
+
+
+async def run_async(steps: Steps[_T]) -> _T:
+    try:
+        mailbox, deadline = next(steps)
+        while True:
+            mailbox, deadline = steps.send(await mailbox.get_async(deadline))
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    finally:
+        steps.close()
+
+
+def _call_later(seconds: float, wake: Callable[[], object]) -> None:
+    sleep(seconds)
+    with suppress(RuntimeError):
+        wake()
+
+
+# Greenlets
+
+
+class Hub(NamedTuple):
+    """One thread's gevent or eventlet scheduler. Only `call_soon` works from other threads."""
+
+    call_soon: Callable[[Callable[[], object]], object]
+    spawn: Callable[[Callable[[], None]], object]
+    sleep: Callable[[float], object]
+    semaphore: Callable[[int], Any]
+
+
+# By process id, if the standard library is patched.
+_main_hubs: dict[int, Hub] = {}
+
+
+def current_hub() -> Hub | None:
+    """Return the scheduler that a native wait on this thread would block."""
+    if not (getcurrent := _loaded("greenlet", "getcurrent")):
+        return None
+    is_main, current = _thread.get_ident() == _main_thread, getcurrent()
+    if not is_main and current.parent is None:
+        return None
+    for make_hub, patches, task_type in (
+        (_gevent_hub, _loaded("gevent.monkey", "saved"), _loaded("gevent", "Greenlet")),
+        (
+            _eventlet_hub,
+            _loaded("eventlet.patcher", "already_patched"),
+            _loaded("eventlet.greenthread", "GreenThread"),
+        ),
+    ):
+        if patches or isinstance(current, task_type or ()):
+            hub = make_hub()
+            if patches and is_main:
+                _main_hubs[os.getpid()] = hub
+            return hub
+    return None
+
+
+def _loaded(module: str, name: str) -> Any:
+    return getattr(sys.modules.get(module), name, None)
+
+
+def _gevent_hub() -> Hub:
+    import gevent.lock
+
+    call_soon = gevent.get_hub().loop.run_callback_threadsafe
+    return Hub(call_soon, gevent.spawn, gevent.sleep, gevent.lock.Semaphore)
+
+
+def _eventlet_hub() -> Hub:
+    """eventlet has no thread-safe call, so each of its hubs gets a socket that wakes it."""
+    import eventlet.hubs
+
+    scheduler = eventlet.hubs.get_hub()
+    hub: Hub
+    pid, hub = vars(scheduler).get("_ticketing", (0, None))
+    if pid == os.getpid():
+        return hub
+    # Not a `Socket`: closing it in a forked child would break the inherited hub.
+    reader, writer = eventlet.patcher.original("socket").socketpair()
+    calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+    pid = os.getpid()
+
+    def call_soon(function: Callable[[], object]) -> None:
+        calls.put(function)
+        with suppress(BlockingIOError):
+            writer.send(b"\0")
+
+    def run_calls(_fd: int) -> None:
+        # A child must not consume its parent's wakeups.
+        if pid == os.getpid():
+            with suppress(BlockingIOError):
+                reader.recv(CHUNK_BYTES)
+            while not calls.empty():
+                calls.get()()
+
+    reader.setblocking(False)
+    writer.setblocking(False)
+    hub = Hub(call_soon, eventlet.spawn_n, eventlet.sleep, eventlet.Semaphore)
+    scheduler.add(scheduler.READ, reader.fileno(), run_calls, lambda _: None, lambda: None)
+    scheduler._ticketing = pid, hub
+    return hub

@@ -1,0 +1,204 @@
+"""Locks that last until the surrounding Django transaction has committed or rolled back.
+
+A `with` block inside a transaction releases its lock before the commit, so the next holder reads
+old data. `transaction.on_commit(ticket.release)` is no remedy, because a rollback skips it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from django.db import transaction
+
+from ._arguments import EXCLUSIVE, Dismissal, Duration, Keys, KeysLike
+from ._blocking import Client, Ticket
+from ._calls import Acquire
+from ._errors import InvalidArgumentError, LeaseTooShortError, LockLostError, TicketingError
+from ._runtime import now, run
+
+__all__ = ["TransactionLock", "lock_for_transaction"]
+
+# Stands in for the savepoint id of an `atomic(savepoint=False)` block, to learn when it ends.
+_NO_SAVEPOINT = "ticketing_no_savepoint"
+
+
+def lock_for_transaction(
+    client: Client,
+    keys: KeysLike,
+    *,
+    lease: Duration,
+    wait: Duration = 0,
+    min_work: Duration = 0,
+    dismissible: bool = False,
+    on_queued: Callable[[int], object] | None = None,
+    using: str | None = None,
+) -> TransactionLock:
+    """Acquire a lock like `Client.acquire`, and hold it until the current transaction has ended.
+
+    That is the end of the outermost `atomic` block on the database `using`, before its `on_commit`
+    callbacks run. The blocks that `TestCase` puts around a test do not count. If the transaction
+    already has a lock that covers all the keys, this returns that lock, with its lease.
+
+    If the lease has run out before the commit, the block rolls back and raises `LockLostError`. If
+    only the release reveals a loss, the block raises it after the commit. The message says which.
+
+    Above `READ COMMITTED`, call this before the transaction's first query, which takes a snapshot.
+
+    Raises:
+        TransactionManagementError: No transaction is open.
+        InvalidArgumentError: The transaction holds some of the keys, so it would wait for itself.
+        TicketingError: As for `Client.acquire`.
+    """
+    if not isinstance(client, Client):
+        raise InvalidArgumentError("Django's transactions are synchronous, so pass a Client")
+    call = Acquire(Keys(keys), now(), lease, wait, min_work, dismissible)
+    connection = transaction.get_connection(using)
+    if not hasattr(connection, "_ticketing_locks"):
+        connection._ticketing_locks = _Locks(connection)
+    locks: _Locks = connection._ticketing_locks
+    locks.join_transaction()
+    if not (lock := locks.covering(call)):
+        lock = TransactionLock(run(client._acquire(Ticket, call, on_queued)), connection)
+        locks.held.append(lock)
+    return lock
+
+
+class TransactionLock:
+    """A lock that only its transaction can release. The attributes are those of `Ticket`."""
+
+    token: int
+    keys: tuple[str, ...]
+    domain: str
+
+    def __init__(self, ticket: Ticket, connection: Any) -> None:
+        """@private"""
+        self.token, self.keys, self.domain = ticket.token, ticket.keys, ticket.domain
+        self._ticket = ticket
+        self._connection = connection
+        self._dismissals: list[tuple[Callable[[], None], Dismissal]] = []
+
+    def time_left(self) -> float:
+        """Return a lower bound on the lease's remaining seconds; 0 after the transaction."""
+        return self._ticket.time_left()
+
+    def dismiss_on_commit(self, reason: str, keys: str | Iterable[str] | None = None) -> None:
+        """Release with `Ticket.release_and_dismiss`, unless the current `atomic` block rolls back.
+
+        A release has one dismissal, so the last call that was not rolled back applies.
+        """
+
+        def marker() -> None:
+            """Django discards this callback if a surrounding savepoint rolls back."""
+
+        self._dismissals.append((marker, self._ticket._hold.call.keys.dismissal(reason, keys)))
+        self._connection.on_commit(marker)
+
+    def _committed_dismissal(self) -> Dismissal | None:
+        callbacks = [entry[1] for entry in self._connection.run_on_commit]
+        return next((it for marker, it in reversed(self._dismissals) if marker in callbacks), None)
+
+
+class _Locks:
+    """The locks of one connection. Django has no rollback hook, so this wraps its methods."""
+
+    def __init__(self, connection: Any) -> None:
+        self.held: list[TransactionLock] = []
+        self._connection = connection
+        # In a TestCase, the savepoint that takes the place of the transaction.
+        self._savepoint: str | None = None
+        for name in ("commit", "rollback", "close", "savepoint_commit", "savepoint_rollback"):
+            setattr(connection, name, partial(getattr(self, f"_{name}"), getattr(connection, name)))
+
+    def join_transaction(self) -> None:
+        connection = self._connection
+        depth = sum(not block._from_testcase for block in connection.atomic_blocks)
+        is_test = depth < len(connection.atomic_blocks)
+        if not depth and (is_test or connection.get_autocommit()):
+            raise transaction.TransactionManagementError(
+                "lock_for_transaction needs transaction.atomic() or ATOMIC_REQUESTS;"
+                " the transaction of a TestCase does not count"
+            )
+        connection.validate_no_broken_transaction()
+        self._savepoint = None
+        if is_test:
+            ids = connection.savepoint_ids
+            self._savepoint = ids[-depth] = ids[-depth] or _NO_SAVEPOINT
+
+    def covering(self, call: Acquire) -> TransactionLock | None:
+        for lock in self.held:
+            modes = lock._ticket._hold.call.keys.modes
+            if all(modes.get(key) in (mode, EXCLUSIVE) for key, mode in call.keys.modes.items()):
+                if (left := lock.time_left()) <= call.min_work_s:
+                    raise LeaseTooShortError(f"{left:.3f} s left")
+                return lock
+            if common := modes.keys() & call.keys.names:
+                raise InvalidArgumentError(
+                    f"this transaction already holds {min(common)!r}; lock all its keys in one call"
+                )
+        return None
+
+    def _commit(self, commit: Callable[[], None]) -> None:
+        self._connection.validate_no_atomic_block()
+        self._finish(commit, self._connection.rollback)
+
+    def _rollback(self, rollback: Callable[[], None]) -> None:
+        self._connection.validate_no_atomic_block()
+        self._abort(rollback)
+
+    def _close(self, close: Callable[[], None]) -> None:
+        try:
+            close()
+        finally:
+            # An in-memory SQLite database ignores `close`.
+            if self._connection.connection is None or self._connection.closed_in_transaction:
+                self._release(has_committed=False)
+
+    def _savepoint_commit(self, commit: Callable[[str], None], sid: str) -> None:
+        def step() -> None:
+            if sid != _NO_SAVEPOINT:
+                commit(sid)
+
+        if sid == self._savepoint:
+            self._finish(step, partial(self._connection.savepoint_rollback, sid))
+        else:
+            step()
+
+    def _savepoint_rollback(self, rollback: Callable[[str], None], sid: str) -> None:
+        if sid == _NO_SAVEPOINT:
+            self._abort(partial(self._connection.set_rollback, True))
+        elif sid == self._savepoint:
+            self._abort(partial(rollback, sid))
+        else:
+            rollback(sid)
+
+    def _finish(self, commit: Callable[[], None], rollback: Callable[[], None]) -> None:
+        if expired := [lock for lock in self.held if not lock.time_left()]:
+            rollback()
+            raise LockLostError(f"{expired[0].keys[0]!r} expired, so the transaction rolled back")
+        try:
+            commit()
+        except BaseException:
+            self._release(has_committed=False)
+            raise
+        if lost := self._release(has_committed=True):
+            raise LockLostError(f"{lost[0].keys[0]!r}, but the transaction has committed")
+
+    def _abort(self, rollback: Callable[[], None]) -> None:
+        try:
+            rollback()
+        finally:
+            self._release(has_committed=False)
+
+    def _release(self, has_committed: bool) -> list[TransactionLock]:
+        """Release all locks concurrently, and return those that were lost."""
+        locks, self.held = self.held, []
+        for lock in locks:
+            dismissal = lock._committed_dismissal() if has_committed else None
+            lock._ticket._hold.release_in_background(dismissal)
+        for lock in locks:
+            with suppress(TicketingError):
+                lock._ticket.release()
+        return [lock for lock in locks if lock._ticket._hold.outcome() == "lost"]

@@ -1,0 +1,251 @@
+"""An in-memory lock server for your tests. It opens no socket.
+
+fake = Fake()
+shop = Shop(locks=fake.client())
+fake.fail_next(BusyError())
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+from ._arguments import SHARED, Keys
+from ._async import AsyncClient
+from ._backend import Backend
+from ._blocking import Client
+from ._calls import Acquire, Listener, Release
+from ._config import Config
+from ._errors import (
+    BusyError,
+    ClosedError,
+    DismissedError,
+    IndeterminateError,
+    InvalidArgumentError,
+    TicketingError,
+    TimedOutError,
+    UnconfirmedReleaseError,
+)
+from ._events import Hook
+from ._limits import POLL_S
+from ._runtime import RLock, now, sleep, start_thread
+
+__all__ = ["Fake"]
+
+_Client = TypeVar("_Client", Client, AsyncClient)
+
+
+class Fake:
+    """A lock table with FIFO queues, rising tokens, all modes, key sets and dismissal.
+
+    All its clients compete for the same keys. Leases and waits take real time, even if the test
+    freezes the clock; use `lose` to end a lease early. Tickets have the domain `fake`.
+    """
+
+    def __init__(self) -> None:
+        self._table = _Table()
+
+    def client(self, *, on_event: Hook | None = None) -> Client:
+        """Return a new blocking client of this fake."""
+        return self._attach(Client, on_event)
+
+    def async_client(self, *, on_event: Hook | None = None) -> AsyncClient:
+        """Return a new asyncio client of this fake."""
+        return self._attach(AsyncClient, on_event)
+
+    def fail_next(self, error: TicketingError) -> None:
+        """Make the next valid acquire raise `error` and hold nothing. Calls apply in order."""
+        if not isinstance(error, TicketingError):
+            raise InvalidArgumentError("fail_next needs an error instance, such as BusyError()")
+        self._table.failures.append(error)
+
+    def lose(self, key: str) -> None:
+        """End every hold of `key`, as if an operator had released it. A key set ends as a whole."""
+        self._table.run(self._table.lose, Keys([key]).names[0])
+
+    def _attach(self, client_type: type[_Client], on_event: Hook | None) -> _Client:
+        client = client_type(Config("localhost:5225", token="", on_event=on_event))
+        client._new_backend = partial(_Session, self._table)
+        return client
+
+
+@dataclass
+class _Key:
+    # The `max_holders` of each grant and reservation.
+    holders: dict[Acquire, int] = field(default_factory=dict)
+    waiters: deque[Acquire] = field(default_factory=deque)
+
+    def admits(self, mode: int) -> bool:
+        return all(it == SHARED or it > len(self.holders) for it in (mode, *self.holders.values()))
+
+
+class _Table:
+    def __init__(self) -> None:
+        self.failures: deque[TicketingError] = deque()
+        self._keys: dict[str, _Key] = {}
+        # The key that each waiter is queued for.
+        self._waiting: dict[Acquire, str] = {}
+        self._grants: dict[int, Acquire] = {}
+        self._tokens = itertools.count(1)
+        self._lock = RLock()
+        self._commands: deque[Callable[[], object]] = deque()
+        self._is_running = self._is_ticking = False
+
+    def run(self, command: Callable[..., object], *args: object) -> None:
+        """Run one command at a time. A finalizer that interrupts a command only queues its own."""
+        with self._lock:
+            self._commands.append(partial(command, *args))
+            while self._commands and not self._is_running:
+                try:
+                    self._is_running = True
+                    self._expire()
+                    self._commands.popleft()()
+                    self._admit()
+                finally:
+                    self._is_running = False
+
+    def acquire(self, call: Acquire) -> None:
+        keys = [(self._keys.get(name, _Key()), mode) for name, mode in call.keys.modes.items()]
+        if self.failures:
+            call.end(self.failures.popleft())
+        elif call.wait_until is None and any(k.waiters or not k.admits(mode) for k, mode in keys):
+            call.end(BusyError())
+        else:
+            self._advance(call)
+            self._admit()
+        if name := self._waiting.get(call):
+            if call.reports_position:
+                call.notify(len(self._keys[name].waiters) - 1)
+            if not self._is_ticking:
+                start_thread(self._tick)
+                self._is_ticking = True
+
+    def release(self, call: Release) -> None:
+        grant = self._grants.get(call.token)
+        if not grant or not grant.keys.modes.keys() & call.keys.names:
+            call.was_current = False
+        elif grant.keys.names != call.keys.names:
+            call.end(InvalidArgumentError("the token was granted for a different set of keys"))
+            return
+        else:
+            for waiter, name in list(self._waiting.items()):
+                if call.dismissal and waiter.is_dismissible and name in call.dismissal.keys:
+                    self.remove(waiter, DismissedError(name, call.dismissal.reason))
+            self.remove(grant)
+        call.end()
+
+    def lose(self, name: str) -> None:
+        for grant in [it for it in self._grants.values() if name in it.keys.names]:
+            self.remove(grant)
+
+    def remove(self, call: Acquire, error: TicketingError | None = None) -> None:
+        """Remove a grant, or end a waiter with `error`."""
+        for name in call.keys.names:
+            self._keys.get(name, _Key()).holders.pop(call, None)
+        if call.release:
+            self._grants.pop(call.release.token, None)
+        elif call in self._waiting:
+            self._keys[self._waiting.pop(call)].waiters.remove(call)
+            call.end(error)
+
+    def _advance(self, call: Acquire) -> None:
+        """Queue for the first key that is not reserved yet, or grant them all."""
+        for name in call.keys.names:
+            key = self._keys.setdefault(name, _Key())
+            if call not in key.holders:
+                key.waiters.append(call)
+                self._waiting[call] = name
+                return
+        del self._waiting[call]
+        token = next(self._tokens)
+        self._grants[token] = call
+        call.grant(token, "fake", now())
+        call.end()
+
+    def _admit(self) -> None:
+        has_progress = True
+        while has_progress:
+            has_progress = False
+            for name, key in list(self._keys.items()):
+                while key.waiters and key.admits(mode := key.waiters[0].keys.modes[name]):
+                    call = key.waiters.popleft()
+                    key.holders[call] = mode
+                    self._advance(call)
+                    has_progress = True
+                if not key.holders:
+                    del self._keys[name]
+
+    def _expire(self) -> None:
+        time = now()
+        due = [(call.valid_until, call) for call in self._grants.values()]
+        due += [(call.wait_until or time, call) for call in self._waiting]
+        for at, call in sorted((it for it in due if it[0] <= time), key=lambda it: it[0]):
+            # An earlier expiry may have turned this waiter into a holder.
+            if call.valid_until <= at:
+                self.remove(call, TimedOutError())
+                self._admit()
+
+    def _tick(self) -> None:
+        """Expire leases and waits for as long as a waiter depends on it."""
+        while True:
+            sleep(POLL_S)
+            with self._lock:
+                self.run(lambda: None)
+                if not self._waiting:
+                    self._is_ticking = False
+                    return
+
+
+class _Session(Backend):
+    def __init__(self, table: _Table, config: Config) -> None:
+        super().__init__(config)
+        self._table = table
+        self._unclaimed: dict[Acquire, bool] = {}
+        self._is_closed = False
+
+    def acquire(self, call: Acquire) -> None:
+        self._table.run(self._acquire, call)
+
+    def claim(self, call: Acquire) -> bool:
+        return self._unclaimed.pop(call, False)
+
+    def abandon(self, call: Acquire) -> None:
+        self.claim(call)
+        self._table.run(self._table.remove, call)
+
+    def release(self, call: Release, listener: Listener | None = None) -> None:
+        self._table.run(self._release, call)
+        if listener:
+            self._table.run(listener, None)
+
+    def close(self, listener: Listener | None = None) -> None:
+        self._table.run(self._close)
+        if listener:
+            self._table.run(listener, None)
+
+    def connection_error(self) -> None:
+        return None
+
+    def _acquire(self, call: Acquire) -> None:
+        if self._is_closed:
+            call.end(ClosedError())
+        else:
+            self._unclaimed[call] = True
+            self._table.acquire(call)
+
+    def _release(self, call: Release) -> None:
+        if call.has_ended():
+            return
+        if self._is_closed:
+            call.end(UnconfirmedReleaseError("the client is closed"))
+        else:
+            self._table.release(call)
+
+    def _close(self) -> None:
+        self._is_closed = True
+        for call in filter(self.claim, self._unclaimed.copy()):
+            self._table.remove(call, IndeterminateError("the client was closed before the reply"))

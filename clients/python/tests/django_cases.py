@@ -1,0 +1,248 @@
+"""A Django project and its tests, on the PostgreSQL server in `PGHOST`."""
+
+import os
+import sys
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import django
+from django import test
+from django.conf import settings
+from django.db import DatabaseError, IntegrityError, connection, models, transaction
+from django.db.transaction import TransactionManagementError, atomic
+from django.http import HttpResponse
+from django.test.runner import DiscoverRunner
+from django.urls import path
+from readme import run_example
+
+from ticketing_client import (
+    BusyError,
+    Client,
+    Config,
+    DismissedError,
+    InvalidArgumentError,
+    LockLostError,
+    Shared,
+)
+from ticketing_client.django import lock_for_transaction
+from ticketing_client.testing import Fake
+
+real = Client(Config.from_file(os.environ["TEST_CLIENT_CONFIG"]))
+
+
+def sql(statement, *parameters):
+    with connection.cursor() as cursor:
+        cursor.execute(statement, parameters)
+        return cursor.fetchone()[0] if cursor.description else None
+
+
+def sold():
+    return sql("SELECT count(*) FROM sales")
+
+
+def sell():
+    """Without exclusion until the commit, two sales get the same number."""
+    sql("INSERT INTO sales VALUES (%s)", sold())
+
+
+def view(request):
+    lock_for_transaction(real, request.GET["key"], lease=250, wait=60)
+    sell()
+    time.sleep(0.005)
+    if "fail" in request.GET:
+        raise ZeroDivisionError
+    return HttpResponse()
+
+
+urlpatterns = [path("", view)]
+
+
+class Cases:
+    """Behavior that must be the same in production and in a TestCase."""
+
+    locks = real
+
+    def setUp(self):
+        self.key = uuid.uuid4().hex
+        sql("DROP TABLE IF EXISTS sales; CREATE TABLE sales (number int UNIQUE INITIALLY DEFERRED)")
+
+    def tearDown(self):
+        assert not self.is_held()
+
+    def lock(self, keys=None, lease=250, **options):
+        return lock_for_transaction(self.locks, keys or self.key, lease=lease, **options)
+
+    def is_held(self):
+        with suppress(BusyError), self.locks.acquire(self.key, lease=250):
+            return False
+        return True
+
+    def test_outlasts_nested_blocks(self):
+        for savepoint in (True, False, False):
+            with atomic(savepoint=savepoint):
+                with atomic(), atomic(savepoint=False):
+                    self.lock()
+                assert self.is_held()
+            assert not self.is_held()
+
+    def test_outlasts_the_rollback_of_a_savepoint(self):
+        with atomic(durable=True):
+            with suppress(ZeroDivisionError), atomic():
+                lock = self.lock()
+                raise ZeroDivisionError
+            assert self.is_held()
+            assert self.lock() is lock
+
+    def test_exception_releases(self):
+        with self.assertRaises(DatabaseError), atomic():
+            self.lock()
+            sell()
+            sql("SELECT 1 / 0")
+        assert sold() == 0
+
+    def test_exception_releases_without_a_savepoint(self):
+        with self.assertRaises(KeyboardInterrupt), atomic(savepoint=False):
+            self.lock()
+            raise KeyboardInterrupt
+
+    def test_set_rollback_releases(self):
+        with atomic():
+            self.lock()
+            transaction.set_rollback(True)
+
+    def test_needs_a_transaction(self):
+        self.assertRaises(TransactionManagementError, self.lock)
+
+    def test_does_not_wait_for_itself(self):
+        with atomic():
+            lock = self.lock([Shared(self.key), self.key + "/a"])
+            assert self.lock(Shared(self.key + "/a")) is lock
+            self.assertRaises(InvalidArgumentError, self.lock)
+
+    def test_expired_lease_rolls_back(self):
+        with self.assertRaisesRegex(LockLostError, "rolled back"), atomic():
+            lock = self.lock(lease=2)
+            sell()
+            time.sleep(lock.time_left())
+        assert sold() == 0
+
+    def test_loss_that_only_the_release_reveals(self):
+        with self.assertRaisesRegex(LockLostError, "has committed"), atomic():
+            self.locks.release(self.key, self.lock().token)
+            sell()
+        assert sold() == 1
+
+    def test_dismisses_only_after_a_commit(self):
+        def wait(queued):
+            options = {"lease": 250, "wait": 60, "dismissible": True, "on_queued": queued.append}
+            self.locks.acquire(self.key, **options).release()
+
+        for rolled_back in ("inner", "outer", None):
+            with ThreadPoolExecutor() as pool, atomic():
+                lock, queued = self.lock(), []
+                waiter = pool.submit(wait, queued)
+                while not queued:
+                    time.sleep(0.001)
+                with atomic():
+                    lock.dismiss_on_commit("sold out")
+                    transaction.set_rollback(rolled_back == "inner")
+                transaction.set_rollback(rolled_back == "outer")
+            assert isinstance(waiter.exception(), type(None) if rolled_back else DismissedError)
+
+    def test_atomic_requests(self):
+        self.client.get("/", {"key": self.key})
+        self.assertRaises(ZeroDivisionError, self.client.get, "/", {"key": self.key, "fail": ""})
+        self.client.get("/", {"key": self.key})
+        assert sold() == 2
+
+
+class InTestCase(Cases, test.TestCase):
+    locks = Fake().client()
+
+    def test_readme(self):
+        class Seat(models.Model):
+            buyer = models.TextField(null=True)
+            domain = models.TextField(default="fake")
+            fence = models.BigIntegerField(default=0)
+
+            class Meta:
+                app_label = "shop"
+
+        with connection.schema_editor() as editor:
+            editor.create_model(Seat)
+        sell, seat = run_example("Django", Seat=Seat)["sell"], Seat.objects.create().pk
+        assert sell(self.locks, seat, "ada")
+        assert not sell(self.locks, seat, "bob")
+
+
+class InProduction(Cases, test.TransactionTestCase):
+    databases = "__all__"
+
+    def test_next_holder_reads_the_commit(self):
+        def request(_):
+            with closing(connection):
+                test.Client().get("/", {"key": self.key})
+
+        sql("""
+            CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN PERFORM pg_sleep(0.03); RETURN NULL; END';
+            CREATE CONSTRAINT TRIGGER slow_commit AFTER INSERT ON sales INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION pause()
+        """)
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(request, range(12)))
+        assert sold() == 12
+
+    def test_releases_before_a_failing_on_commit_callback(self):
+        with self.assertRaises(ZeroDivisionError), atomic():
+            transaction.on_commit(lambda: 1 / self.is_held())
+            self.lock()
+
+    def test_failed_commit_releases(self):
+        with self.assertRaises(IntegrityError), atomic():
+            self.lock()
+            sql("INSERT INTO sales VALUES (1), (1)")
+
+    def test_lost_connection_releases(self):
+        with self.assertRaises(DatabaseError), atomic():
+            self.lock()
+            sql("SELECT pg_terminate_backend(pg_backend_pid())")
+        with atomic():
+            self.lock()
+            connection.close()
+
+    def test_forbidden_commit_does_not_release(self):
+        with atomic():
+            self.lock()
+            self.assertRaises(TransactionManagementError, transaction.commit)
+            self.assertRaises(TransactionManagementError, transaction.rollback)
+            assert self.is_held()
+
+    def test_without_autocommit(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        with atomic():
+            self.lock()
+        assert self.is_held()
+        transaction.commit()
+
+    def test_follows_the_named_database(self):
+        with atomic(using="other"):
+            with atomic():
+                self.lock(using="other")
+            assert self.is_held()
+
+
+postgres = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "shop"}
+settings.configure(
+    DATABASES={
+        "default": postgres | {"ATOMIC_REQUESTS": True},
+        "other": {"ENGINE": "django.db.backends.sqlite3"},
+    },
+    ROOT_URLCONF=__name__,
+    SECRET_KEY="test",
+)
+django.setup()
+sys.exit(DiscoverRunner().run_tests([__name__]))

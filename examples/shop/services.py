@@ -1,0 +1,130 @@
+"""Runs PostgreSQL, a three-node cluster and other processes in a temporary directory."""
+
+import glob
+import json
+import os
+import random
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import psycopg
+
+NODES = 3
+TIMEOUT_S = 60
+
+http = build_opener(ProxyHandler({}))
+
+
+class Services:
+    """Closing `cleanup` stops the processes and deletes their data."""
+
+    def __init__(self, cleanup: ExitStack):
+        self._cleanup = cleanup
+        self._starting = {}
+        self.dir = Path(cleanup.enter_context(tempfile.TemporaryDirectory("", "shop-", "/var/tmp")))
+
+    def leader(self) -> int | None:
+        """Return the leader's slot."""
+        for slot, url in enumerate(self.dashboards):
+            with suppress(OSError), http.open(f"{url}/status", timeout=1) as response:
+                members = json.load(response)["members"]
+                if any(member["is_self"] and member["role"] == "leader" for member in members):
+                    return slot
+        return None
+
+    def start_cluster(self, binary):
+        cluster = self.dir / "cluster"
+        client, peer, admin = free_ports(3 * NODES)[::NODES]
+        ports = [f"--client-port={client}", f"--peer-port={peer}", f"--admin-port={admin}"]
+        run([binary, "cluster", "init", "--dir", cluster, f"--nodes={NODES}", *ports])
+        self.config = cluster / "client/client.toml"
+        self.dashboards = [f"http://127.0.0.1:{admin + slot}" for slot in range(NODES)]
+        self.nodes = [
+            self.spawn(node.name, [binary, "serve", "--config", node / "ticketing.toml"])
+            for node in sorted(cluster.glob("slot-*"))
+        ]
+
+    def start_database(self):
+        data = self.dir / "postgres"
+        data.mkdir()
+        options = {"cwd": data}
+        if os.geteuid() == 0:
+            # PostgreSQL refuses to run as root.
+            options["user"] = "nobody"
+            self.dir.chmod(0o711)
+            shutil.chown(data, "nobody")
+        run([postgres_tool("initdb"), "--no-sync", "-Atrust", "-Ushop", "-EUTF8", data], **options)
+        command = [postgres_tool("postgres"), "-D", data, "-k", data, "--listen_addresses="]
+        self.spawn("postgres", command, **options)
+        self.database_url = f"postgresql://shop@/postgres?host={data}"
+        self.wait_for(lambda: psycopg.connect(self.database_url)).close()
+
+    def spawn(self, name, command, **options):
+        log = self.dir / f"{name}.log"
+        with log.open("w") as out:
+            # In its own session, the process misses Ctrl-C and is stopped in order instead.
+            process = subprocess.Popen(
+                command, stdout=out, stderr=out, start_new_session=True, **options
+            )
+        self._cleanup.callback(stop, process)
+        self._starting[process] = log
+        return process
+
+    def wait_for(self, probe):
+        def attempt():
+            for process, log in self._starting.items():
+                if process.poll() is not None:
+                    sys.exit(f"{log.stem} failed to start:\n{log.read_text()}")
+            with suppress(OSError, psycopg.OperationalError):
+                return probe()
+
+        return poll(attempt)
+
+
+def poll(probe):
+    """Return the first result of `probe` that is not None."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while (result := probe()) is None:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"no progress within {TIMEOUT_S} s")
+        time.sleep(0.02)
+    return result
+
+
+def run(command, **options):
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL, **options)
+
+
+def stop(process):
+    process.send_signal(signal.SIGINT)
+    try:
+        process.wait(5)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def postgres_tool(name):
+    found = shutil.which(name) or max(glob.glob(f"/usr/lib/postgresql/*/bin/{name}"), default=None)
+    return found or sys.exit(f"error: {name} is missing; install Debian's postgresql")
+
+
+def free_ports(count):
+    """Find consecutive ports below the range that outgoing connections use."""
+
+    def attempt():
+        first = random.randrange(20_000, 30_000)
+        with suppress(OSError):
+            for port in range(first, first + count):
+                socket.create_server(("127.0.0.1", port)).close()
+            return range(first, first + count)
+
+    return poll(attempt)
