@@ -28,6 +28,11 @@ shop) # The example shop under HTTP load, with a paused worker and a killed lead
 	[ -n "${BINARY:-}" ] || build_debug
 	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_sale.py
 	;;
+php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and nginx, composer and php-{fpm,curl,pgsql}
+	require composer "Debian's composer"
+	[ -n "${BINARY:-}" ] || build_debug
+	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_php_sale.py
+	;;
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_debug --bin loadgen

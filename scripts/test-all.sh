@@ -58,10 +58,13 @@ needs_of() {
 	test | bounds | powercut* | cluster-*) echo root ;;&
 	test | bounds | cluster-*) echo mkfs.ext4:e2fsprogs ;;&
 	cluster-*) echo ip:iproute2 nft:nftables ;;&
-	fencing | shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
-	shop | test-clients) echo python3:python3-venv ;;&
+	fencing | *shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
+	*shop | test-clients) echo python3:python3-venv ;;&
 	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&
 	powercut-nosync) echo git:git patch:patch ;;
+	php-shop) echo /usr/sbin/nginx:nginx '/usr/sbin/php-fpm*:php-fpm' '/usr/lib/php/*/pdo_pgsql.so:php-pgsql' ;;&
+	php-shop | test-clients) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
+	test-clients) echo phpunit:phpunit phpcs:php-codesniffer ;;&
 	test-clients) echo go:golang node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;
 	fuzz) echo c++:g++ ;;
 	dashboard*) echo chromedriver:chromium-driver ;;

@@ -2,7 +2,7 @@
 # Tests the client libraries; see clients/conformance/README.md. It installs no toolchains.
 . scripts/common.sh
 
-read -ra languages <<<"${CLIENT:-rust gateway go typescript java python}"
+read -ra languages <<<"${CLIENT:-rust go typescript java python php gateway}"
 read -ra steps <<<"${STEPS:-lint test package conformance mixed}"
 # Most scenarios only wait for timers, so each language runs more of them at once than there are cores.
 threads=${THREADS:-6}
@@ -15,7 +15,9 @@ require_toolchain() {
 	typescript) require node 'Node.js 20 or later' && require npm 'npm' ;;
 	java) require javac 'JDK 17 or later' && require mvn 'Maven' ;;
 	python) require python3 'Python 3.10 or later' ;;
-	*) fail "unknown language $1; choose from rust, gateway, go, typescript, java and python" ;;
+	php) require php 'PHP 8.2 or later' && require composer Composer && require phpunit PHPUnit &&
+		require phpcs PHP_CodeSniffer ;;
+	*) fail "unknown language $1; choose from rust, go, typescript, java, python, php and gateway" ;;
 	esac
 }
 

@@ -1,0 +1,87 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Ticketing\Internal;
+
+use Ticketing\{Event, Exception, Ticket};
+
+/**
+ * @internal Releases the tickets that are still held when the request ends.
+ *
+ * `exit` skips `finally` blocks, and a fatal error also skips destructors, so this uses a shutdown function. An
+ * earlier shutdown function that exits or throws skips even that. PHP still closes open streams then, so this class
+ * is also the wrapper of a stream that stays open.
+ */
+final class RequestEnd
+{
+    /** Freed first, so that the releases can run after the script has exhausted its memory limit. */
+    private const RESERVE_BYTES = 256 << 10;
+    /** Classes that a release needs. By then, the autoloader may be gone or out of memory. */
+    private const PRELOAD = [
+        Released::class,
+        Event\Connected::class,
+        Event\Disconnected::class,
+        Event\LockEnded::class,
+        Exception\PermissionDeniedException::class,
+        Exception\UnconfirmedReleaseException::class,
+    ];
+
+    /** @var resource|null PHP sets this on every stream wrapper. */
+    public $context;
+
+    /** @var array<int, Ticket> */
+    private static array $tickets = [];
+    private static string $reserve = '';
+    /** @var resource|null */
+    private static $stream = null;
+
+    public static function add(Ticket $ticket): void
+    {
+        // Forgetting expired tickets bounds the memory of a worker that never ends.
+        self::$tickets = array_filter(self::$tickets, fn (Ticket $held) => $held->timeLeft() > 0);
+        self::$tickets[spl_object_id($ticket)] = $ticket;
+    }
+
+    public static function remove(Ticket $ticket): void
+    {
+        unset(self::$tickets[spl_object_id($ticket)]);
+    }
+
+    public static function releaseAll(): void
+    {
+        while ($ticket = array_pop(self::$tickets)) {
+            $ticket->finish();
+        }
+    }
+
+    public static function install(): void
+    {
+        if (self::$stream !== null) {
+            return;
+        }
+        array_map(class_exists(...), self::PRELOAD);
+        self::$reserve = str_repeat(' ', self::RESERVE_BYTES);
+        // The name differs between copies of this library in other namespaces.
+        $scheme = 'ticketing' . crc32(self::class);
+        stream_wrapper_register($scheme, self::class);
+        self::$stream = fopen("$scheme://", 'r');
+        register_shutdown_function(static function (): void {
+            self::$reserve = '';
+            // Run last, because the application's shutdown functions may still need their locks.
+            register_shutdown_function(self::releaseAll(...));
+        });
+    }
+
+    // phpcs:disable PSR1.Methods.CamelCapsMethodName
+    public function stream_open(): bool
+    {
+        return true;
+    }
+
+    public function stream_close(): void
+    {
+        self::$reserve = '';
+        self::releaseAll();
+    }
+}

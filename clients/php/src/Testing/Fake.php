@@ -1,0 +1,114 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Ticketing\Testing;
+
+use Ticketing\Exception\{BusyException, InvalidArgumentException, TicketingException, TimedOutException};
+use Ticketing\Internal\{Backend, Grant, Keys, Options, Released};
+use Ticketing\{Client, Key};
+
+/**
+ * An in-memory lock table with rising tokens, leases, all modes and key sets. Its domain is `fake`.
+ *
+ * A PHP test has one thread, so only the end of a lease can help a waiter. The fake therefore has its own clock,
+ * which a wait advances without sleeping.
+ */
+final class Fake implements Backend
+{
+    private float $time = 0;
+    private int $lastToken = 0;
+    /** @var array<int, Grant> By token. */
+    private array $grants = [];
+    /** @var list<TicketingException> */
+    private array $failures = [];
+    private array $dismissals = [];
+
+    /** Returns a new client. All clients of a fake compete for the same keys. */
+    public function client(?callable $onEvent = null): Client
+    {
+        return new Client($this, onEvent: $onEvent);
+    }
+
+    /** Makes the next valid acquire throw `$error` and hold nothing. Several calls apply in order. */
+    public function failNext(TicketingException $error): void
+    {
+        $this->failures[] = $error;
+    }
+
+    /** Ends every hold of a key, as if an operator had released it. A key set ends as a whole. */
+    public function lose(string $key): void
+    {
+        $this->grants = array_filter($this->grants, fn (Grant $it) => !in_array($key, $it->keys->names, true));
+    }
+
+    /** Moves the clock forward, which ends the leases that are due. */
+    public function advance(float $seconds): void
+    {
+        if (!is_finite($seconds) || $seconds < 0) {
+            throw new InvalidArgumentException("cannot advance the clock by $seconds s");
+        }
+        $this->moveTo($this->time + $seconds);
+    }
+
+    /** @return list<array{reason: string, keys: list<string>}> The dismissals by holders with a current token. */
+    public function dismissals(): array
+    {
+        return $this->dismissals;
+    }
+
+    /** The clock's seconds, from 0. */
+    public function now(): float
+    {
+        return $this->time;
+    }
+
+    /** @internal */
+    public function acquire(Keys $keys, Options $options): Grant
+    {
+        if ($this->failures) {
+            throw array_shift($this->failures);
+        }
+        $deadline = $this->time + $options->wait;
+        while (array_filter($keys->keys, $this->isFull(...))) {
+            if ($this->time >= $deadline) {
+                throw $options->wait > 0
+                    ? new TimedOutException('not acquired: the wait timed out')
+                    : new BusyException('not acquired: the key is held');
+            }
+            $this->moveTo(min($deadline, ...array_column($this->grants, 'validUntil')));
+        }
+        $token = ++$this->lastToken;
+        return $this->grants[$token] = new Grant($keys, (string) $token, 'fake', $this->time + $options->lease);
+    }
+
+    /** @internal */
+    public function release(Keys $keys, string $token, ?array $dismissal = null): Released
+    {
+        $held = $this->grants[$token]->keys->names ?? [];
+        if (!array_intersect($held, $keys->names)) {
+            return Released::NotCurrent;
+        }
+        if ($held !== $keys->names) {
+            throw new InvalidArgumentException('the token was granted for a different set of keys');
+        }
+        if ($dismissal !== null) {
+            $this->dismissals[] = $dismissal;
+        }
+        unset($this->grants[$token]);
+        return Released::Yes;
+    }
+
+    private function moveTo(float $time): void
+    {
+        $this->time = $time;
+        $this->grants = array_filter($this->grants, fn (Grant $grant) => $grant->validUntil > $time);
+    }
+
+    private function isFull(Key $wanted): bool
+    {
+        $all = array_merge([$wanted], ...array_map(fn (Grant $grant) => $grant->keys->keys, $this->grants));
+        $holders = array_filter($all, fn (Key $key) => $key->name === $wanted->name);
+        return count($holders) > min(array_map(fn (Key $key) => $key->maxHolders ?? PHP_INT_MAX, $holders));
+    }
+}

@@ -1,0 +1,130 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Ticketing;
+
+use Ticketing\Event\LockEnded;
+use Ticketing\Exception\{InvalidArgumentException, TicketingException};
+use Ticketing\Internal\{Backend, Grant, Hook, Released, RequestEnd};
+
+/** A held lock. Unless you release or detach it, it is released at the end of the request. */
+final class Ticket
+{
+    /** The fencing token, an unsigned 64-bit integer in decimal. Have the database reject older ones. */
+    public readonly string $token;
+    /** The issuer of the token. Tokens are comparable only within one domain. */
+    public readonly string $domain;
+    /** @var list<string> The locked keys, sorted. */
+    public readonly array $keys;
+
+    private readonly float $startedAt;
+    private readonly int|false $pid;
+    private ?string $outcome = null;
+    private Released|TicketingException $result = Released::NotCurrent;
+
+    /** @internal */
+    public function __construct(
+        private readonly Backend $backend,
+        private readonly Hook $hook,
+        private readonly Grant $grant,
+    ) {
+        $this->token = $grant->token;
+        $this->domain = $grant->domain;
+        $this->keys = $grant->keys->names;
+        $this->startedAt = $backend->now();
+        $this->pid = getmypid();
+        RequestEnd::add($this);
+    }
+
+    /** A lower bound on the lease's remaining seconds. It is 0 after a release or detach, and in a forked child. */
+    public function timeLeft(): float
+    {
+        return $this->isActive() ? max(0, $this->grant->validUntil - $this->backend->now()) : 0;
+    }
+
+    /**
+     * Releases the lock, trying the gateways for up to 5 s. Further calls give the same result.
+     *
+     * @return bool Whether the token was still current. After a detach or in a forked child, this only returns false.
+     * @throws Exception\UnconfirmedReleaseException No definite reply arrived.
+     * @throws InvalidArgumentException The gateways rejected the release.
+     */
+    public function release(): bool
+    {
+        $this->send(null);
+        return $this->result instanceof Released ? $this->result === Released::Yes : throw $this->result;
+    }
+
+    /**
+     * Like release(), but the dismissible waiters get a DismissedException in place of the lock.
+     *
+     * @param string $reason 1 to 64 bytes of UTF-8 without control characters, such as "sold out".
+     * @param string|list<string>|null $keys Whose waiters to dismiss; by default, all exclusively held keys.
+     * @throws InvalidArgumentException An argument is invalid. The lock is released without a dismissal.
+     */
+    public function releaseAndDismiss(string $reason, string|array|null $keys = null): bool
+    {
+        try {
+            $dismissal = $this->grant->keys->dismissal($reason, $keys);
+        } finally {
+            $this->send($dismissal ?? null);
+        }
+        return $this->release();
+    }
+
+    /** Returns the token and leaves the lock held, for a later request to pass to Client::release(). */
+    public function detach(): string
+    {
+        if ($this->isActive()) {
+            $this->end('detached', $this->backend->now());
+        }
+        return $this->token;
+    }
+
+    /** @internal Releases without throwing, unless the ticket has ended. Returns false if that reveals a loss. */
+    public function finish(): bool
+    {
+        if (!$this->isActive()) {
+            return true;
+        }
+        $this->send(null);
+        if ($this->result instanceof TicketingException) {
+            error_log('ticketing: ' . json_encode($this->keys) . ": {$this->result->getMessage()}");
+        }
+        return $this->outcome !== 'lost';
+    }
+
+    private function isActive(): bool
+    {
+        return $this->outcome === null && $this->pid === getmypid();
+    }
+
+    private function send(?array $dismissal): void
+    {
+        if (!$this->isActive()) {
+            return;
+        }
+        $endedAt = $this->backend->now();
+        try {
+            $this->result = $this->backend->release($this->grant->keys, $this->token, $dismissal);
+        } catch (TicketingException $error) {
+            $this->result = $error;
+        }
+        // The table of docs/reference/clients.md#lost-locks.
+        $outcome = match (true) {
+            $this->result === Released::Yes => 'released',
+            $this->result === Released::NotCurrent, $endedAt >= $this->grant->validUntil => 'lost',
+            $this->result === Released::NotCurrentAfterRetry => 'released',
+            default => 'unconfirmed',
+        };
+        $this->end($outcome, $endedAt);
+    }
+
+    private function end(string $outcome, float $endedAt): void
+    {
+        $this->outcome = $outcome;
+        RequestEnd::remove($this);
+        $this->hook->flush(new LockEnded($this->keys, $outcome, $endedAt - $this->startedAt));
+    }
+}

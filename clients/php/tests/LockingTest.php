@@ -1,0 +1,127 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Ticketing\Tests;
+
+use Ticketing\Exception as E;
+use Ticketing\Testing\Fake;
+use Ticketing\{Client, Key, Ticket};
+
+final class LockingTest extends TestCase
+{
+    public static function backends(): array
+    {
+        return ['gateway' => [false], 'fake' => [true]];
+    }
+
+    /** @dataProvider backends */
+    public function testModesSetsAndLeases(bool $isFake): void
+    {
+        $locks = $this->client($isFake);
+        [$event, $till] = [Key::shared("$this->key/e"), Key::permits("$this->key/t", 2)];
+        $set = $locks->acquire([$till, $this->key, $event], lease: new \DateInterval('PT4M'));
+        $this->assertSame([$this->key, $event->name, $till->name], $set->keys);
+        $this->assertEqualsWithDelta(210, $set->timeLeft(), 30);
+        $locks->acquire($event, lease: 250);
+        $this->assertThrows(E\BusyException::class, fn () => $locks->acquire($event->name, lease: 5));
+        $this->assertThrows(E\TimedOutException::class, fn () => $locks->acquire($this->key, lease: 5, wait: 0.05));
+
+        $second = $locks->acquire($till, lease: 2);
+        $third = $locks->acquire($till, lease: 250, wait: 255);
+        $this->assertGreaterThan((int) $second->token, (int) $third->token);
+        $this->assertSame([0.0, false], [$second->timeLeft(), $second->release()]);
+
+        $this->assertThrows(E\InvalidArgumentException::class, fn () => $locks->release($this->key, $set->detach()));
+        Client::releaseAll();
+        $this->assertTrue($locks->release($set->keys, $set->token));
+        $this->assertTrue($locks->acquire($set->keys, lease: 250)->release());
+    }
+
+    /** @dataProvider backends */
+    public function testScopeAndAHookThatThrows(bool $isFake): void
+    {
+        $this->iniSet('error_log', "$this->dir/errors");
+        $locks = $this->client($isFake, function (object $event) use (&$outcomes) {
+            $outcomes[] = $event->outcome ?? null;
+            throw new \Error('broken hook');
+        });
+        $scope = fn (callable $work) => fn () => $locks->withLock($this->key, $work, lease: 250);
+        $lose = fn (Ticket $ticket) => $locks->release($ticket->keys, $ticket->token);
+        $this->assertSame(7, $scope(fn () => 7)());
+        $this->assertThrows(E\BusyException::class, $scope($scope(fn () => 7)));
+        $this->assertThrows(E\LockLostException::class, $scope($lose));
+        $this->assertThrows(\Error::class, $scope(fn (Ticket $it) => $lose($it) && throw new \Error()));
+        $this->assertFalse($scope(fn (Ticket $it) => $lose($it) && $it->release())());
+        $scope(fn (Ticket $it) => $it->detach())();
+        $this->assertSame(
+            'acquired released acquired busy released acquired lost acquired lost acquired lost acquired detached',
+            implode(' ', array_filter($outcomes)),
+        );
+        $this->assertStringContainsString('broken hook', file_get_contents("$this->dir/errors"));
+    }
+
+    public function testShortGrantIsReleased(): void
+    {
+        $locks = $this->client(false);
+        $this->assertThrows(E\LeaseTooShortException::class, fn () => $locks->acquire($this->key, 250, minWork: 250));
+        $this->assertTrue($locks->acquire($this->key, lease: 250)->release());
+    }
+
+    public function testDismissesAnotherProcess(): void
+    {
+        $url = $this->gateway();
+        $this->startPhp($url, 'while (true) {
+            $locks->acquire([$key, Ticketing\Key::shared("$key/e")], 250, 60)->releaseAndDismiss("sold out");
+        }');
+        $error = $this->assertThrows(E\DismissedException::class, function () use ($url) {
+            for ($end = time() + 60; time() < $end;) {
+                (new Client($url))->acquire($this->key, lease: 250, wait: 60, dismissible: true)->release();
+            }
+        });
+        $this->assertSame([$this->key, 'sold out'], [$error->key, $error->reason]);
+    }
+
+    public function testFakeRecordsOnlyCurrentDismissals(): void
+    {
+        $fake = new Fake();
+        $lost = $fake->client()->acquire(['1', '2'], lease: 5);
+        $fake->lose('2');
+        $this->assertFalse($lost->releaseAndDismiss('late'));
+        $fake->client()->acquire(['1', Key::shared('2')], lease: 5)->releaseAndDismiss('sold out');
+        $this->assertSame([['reason' => 'sold out', 'keys' => ['1']]], $fake->dismissals());
+    }
+
+    public function testInvalidArguments(): void
+    {
+        $locks = $this->client(true);
+        $rejects = fn (callable $call) => $this->assertThrows(E\InvalidArgumentException::class, $call);
+        $long = str_repeat('é', 64) . 'k';
+        foreach (['', 'a b', "a\n", "\xff", $long, [], [7], ['a', 'a'], range('a', 'q'), ['a' => 'shared']] as $keys) {
+            $rejects(fn () => $locks->acquire($keys, lease: 1));
+        }
+        foreach ([[0], [251], [NAN], [1, -1], [1, 256], [1, 0, 2], [new \DateInterval('P1D')]] as $durations) {
+            $rejects(fn () => $locks->acquire('k', ...$durations));
+        }
+        foreach ([[''], ["a\n"], [str_repeat('r', 65)], ['r', 'e'], ['r', 'other'], ['r', []]] as $dismissal) {
+            $ticket = $locks->acquire(['k', Key::shared('e')], lease: 1);
+            $rejects(fn () => $ticket->releaseAndDismiss(...$dismissal));
+        }
+        foreach ([0, -1, '1e3', '18446744073709551616'] as $token) {
+            $rejects(fn () => $locks->release('k', $token));
+        }
+        foreach ([[], [7], '127.0.0.1:8225', 'file:///a', 'http://a:99999', 'http://user:password@a'] as $connect) {
+            $rejects(fn () => new Client($connect));
+        }
+        $rejects(fn () => Key::permits('k', 0));
+        $rejects(fn () => Key::permits('k', 65_536));
+        $rejects(fn () => $locks->withLock('k', fn () => yield, lease: 1));
+        $rejects(fn () => new Client(token: "a\r\nHeader: b"));
+        $rejects(fn () => new Client(tlsCa: __FILE__));
+    }
+
+    private function client(bool $isFake, ?callable $onEvent = null): Client
+    {
+        return $isFake ? (new Fake())->client($onEvent) : new Client($this->gateway(), onEvent: $onEvent);
+    }
+}

@@ -1,0 +1,37 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Ticketing\Tests;
+
+use Ticketing\Client;
+
+final class RequestEndTest extends TestCase
+{
+    public static function endings(): iterable
+    {
+        $endings = [
+            'bye' => 'exit("bye");',
+            'Uncaught' => 'throw new Error();',
+            'Cannot redeclare' => 'eval("function strlen() {}");',
+            'Allowed memory' => 'for ($i = 0;; $i++) { $GLOBALS["a"][$i % 999][] = str_repeat("x", $i % 300); }',
+            'memory size' => 'function recurse() { recurse(); } recurse();',
+        ];
+        foreach ($endings as $output => $code) {
+            yield $output => ['', $code, $output];
+            yield "$output, and a handler exits" => ['register_shutdown_function(fn () => exit(1));', $code, $output];
+        }
+        yield 'time limit' => ['', 'set_time_limit(1); while (true);', 'Maximum execution time'];
+        yield 'held for handlers' => ['', 'register_shutdown_function(fn () => var_dump($t->timeLeft() > 0));', 'true'];
+        yield 'fork' => ['', 'pcntl_fork() || exit; pcntl_wait($status); var_dump($t->release());', 'true'];
+    }
+
+    /** @dataProvider endings */
+    public function testReleases(string $before, string $ending, string $output): void
+    {
+        $url = $this->gateway();
+        $script = $this->startPhp($url, "$before \$t = \$locks->acquire(\$key, lease: 250); $ending");
+        $this->assertStringContainsString($output, stream_get_contents($script));
+        $this->assertTrue((new Client($url))->acquire($this->key, lease: 250)->release());
+    }
+}
