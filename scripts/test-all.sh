@@ -64,7 +64,7 @@ needs_of() {
 	powercut-nosync) echo git:git patch:patch ;;
 	php-shop) echo /usr/sbin/nginx:nginx '/usr/sbin/php-fpm*:php-fpm' '/usr/lib/php/*/pdo_pgsql.so:php-pgsql' ;;&
 	php-shop | test-clients) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
-	test-clients) echo phpunit:phpunit phpcs:php-codesniffer ;;&
+	test-clients) echo phpunit:phpunit phpcs:php-codesniffer curl:curl jq:jq ruby:ruby ;;&
 	test-clients) echo go:golang node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;
 	fuzz) echo c++:g++ ;;
 	dashboard*) echo chromedriver:chromium-driver ;;
