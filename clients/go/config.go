@@ -101,9 +101,16 @@ func readConfig(path string) (config Config, err error) {
 		return config, fmt.Errorf("line %d: invalid TOML", syntax.Position.Line)
 	case err != nil:
 		return config, err
-	case len(meta.Undecoded()) > 0:
-		const known = "connect, identity, token_file, tls_ca or resume"
-		return config, fmt.Errorf("unknown key %s; expected %s", meta.Undecoded()[0], known)
+	}
+	// The decoder ignores the case of keys, and a Config cannot tell an empty value from a missing one.
+	texts := map[string]string{"identity": file.Identity, "token_file": file.TokenFile, "tls_ca": file.TLSCA}
+	for _, key := range meta.Keys() {
+		switch text, isText := texts[key[0]]; {
+		case isText && text == "":
+			return config, fmt.Errorf("%s is empty; set it or remove it", key)
+		case !isText && key[0] != "connect" && key[0] != "resume":
+			return config, fmt.Errorf("unknown key %s; expected connect, identity, token_file, tls_ca or resume", key)
+		}
 	}
 	return Config{
 		Connect:   file.Connect,

@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -72,6 +74,15 @@ func TestInvalidConfigs(t *testing.T) {
 		{Connect: local, SilenceTimeout: time.Hour + 1},
 	} {
 		_, err := New(config)
+		wantError(t, err, ErrInvalidArgument)
+	}
+}
+
+func TestInvalidConfigFiles(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "client.toml")
+	for _, line := range []string{"tls_ca = ''", "token_file = ''", "identity = ''", "Resume = true", "[tls]"} {
+		wantError(t, os.WriteFile(path, []byte("connect = ['localhost:1']\n"+line), 0o600), nil)
+		_, err := LoadConfig(path)
 		wantError(t, err, ErrInvalidArgument)
 	}
 }
