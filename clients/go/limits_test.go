@@ -47,8 +47,8 @@ func TestInvalidArguments(t *testing.T) {
 		wantError(t, err, ErrInvalidArgument)
 	}
 	for _, options := range []Options{
-		{Lease: -1}, {Lease: 1, Wait: -1}, {Lease: 1, MinWork: -1},
-		{Lease: 1, Mode: Permits(-1)}, {Lease: 1, Modes: map[string]Mode{"other": Shared()}},
+		{Lease: -1}, {Lease: 30}, {Lease: MaxLease, Wait: -1}, {Lease: MaxLease, MinWork: -1},
+		{Lease: MaxLease, Mode: Permits(-1)}, {Lease: MaxLease, Modes: map[string]Mode{"other": Shared()}},
 	} {
 		_, err := client.Acquire(t.Context(), "k", options)
 		wantError(t, err, ErrInvalidArgument)

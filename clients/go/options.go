@@ -81,7 +81,7 @@ func (o *Options) roundedLease() time.Duration {
 
 func (o *Options) validate() error {
 	switch {
-	case o.Lease <= 0 || o.Lease > MaxLease:
+	case o.Lease < time.Millisecond || o.Lease > MaxLease: // "Lease: 30" means 30 ns.
 		return wrap(ErrInvalidArgument, "Lease of %v: must be 1s to %v", o.Lease, MaxLease)
 	case o.Wait < 0 || o.Wait > MaxWait:
 		return wrap(ErrInvalidArgument, "Wait of %v: must be 0 to %v", o.Wait, MaxWait)
