@@ -160,7 +160,7 @@ export function checkFencingToken(token: number | bigint | string): bigint {
 export function checkDismissal(
   held: Terms,
   reason: string,
-  keys: string | readonly string[],
+  keys: string | readonly string[] = held.keys.filter((_, index) => held.maxHolders[index] === 1),
 ): Dismissal {
   check(isReason(reason), "the reason must be 1 to 64 bytes without control characters");
   let mask = 0;
@@ -172,7 +172,7 @@ export function checkDismissal(
     );
     mask |= 1 << index;
   }
-  check(mask, "a dismissal must name at least one key");
+  check(mask, "a dismissal needs at least one key that the ticket holds exclusively");
   return { mask, reason };
 }
 

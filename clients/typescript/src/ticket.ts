@@ -94,13 +94,10 @@ export class Ticket {
    * ticket that has expired or was released dismisses no waiter.
    *
    * @param reason 1 to 64 bytes of UTF-8 without control characters.
-   * @param keys Keys that this ticket holds exclusively, by default all of its keys.
+   * @param keys Keys that this ticket holds exclusively, by default all such keys.
    * @throws {@link InvalidArgumentError} if an argument is invalid. The lock is released regardless.
    */
-  releaseAndDismiss(
-    reason: string,
-    keys: string | readonly string[] = this.keys,
-  ): Promise<ReleaseOutcome> {
+  releaseAndDismiss(reason: string, keys?: string | readonly string[]): Promise<ReleaseOutcome> {
     try {
       const dismissal = checkDismissal(this.#terms, reason, keys);
       return this.#release ?? this.#startRelease(dismissal);

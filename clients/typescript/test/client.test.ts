@@ -236,3 +236,13 @@ test("instanceof tells the error classes and their subclasses apart", () => {
   assert.ok(new Own() instanceof LockLostError && new Own() instanceof Own);
   for (const type of [Own, UnconfirmedError]) assert.ok(!(new LockLostError() instanceof type));
 });
+
+test("a dismissal applies to the exclusive keys by default", async () => {
+  await using client = new FakeServer().client();
+  const ticket = await client.acquire([{ key: "event", mode: "shared" }, "quota"], LONG);
+  const waiter = client.acquire("quota", { ...LONG, dismissible: true });
+  await Promise.all([
+    ticket.releaseAndDismiss("sold out"),
+    assert.rejects(waiter, { outcome: "dismissed" }),
+  ]);
+});
