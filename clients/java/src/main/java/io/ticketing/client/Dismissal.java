@@ -12,15 +12,14 @@ record Dismissal(int mask, String reason) {
 
   static Dismissal of(Keys held, Collection<String> keys, String reason) {
     check(isReason(reason), "the reason must be 1 to 64 bytes without control characters");
-    check(!keys.isEmpty(), "a dismissal must name at least one key");
+    check(!keys.isEmpty(), "a dismissal needs at least one key that the ticket holds exclusively");
     int mask = 0;
     for (String key : keys) {
-      int index = held.names().indexOf(key);
       check(
-          index >= 0 && held.modes().get(index).equals(Mode.EXCLUSIVE),
+          held.isExclusive(key),
           "cannot dismiss the waiters of \"%.140s\": the ticket must hold that key exclusively",
           Keys.escape(key));
-      mask |= 1 << index;
+      mask |= 1 << held.names().indexOf(key);
     }
     return new Dismissal(mask, reason);
   }

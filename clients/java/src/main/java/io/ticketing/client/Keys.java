@@ -47,6 +47,10 @@ record Keys(List<byte[]> sorted, List<String> names, List<Mode> modes) {
     return sorted.size() > 1;
   }
 
+  boolean isExclusive(String key) {
+    return names.contains(key) && modes.get(names.indexOf(key)).equals(Mode.EXCLUSIVE);
+  }
+
   @Override
   public String toString() {
     return escape(names().toString());

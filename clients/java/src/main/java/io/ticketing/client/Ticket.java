@@ -92,9 +92,9 @@ public final class Ticket implements AutoCloseable {
     return backend.workers.deliver(ended, this::result);
   }
 
-  /** Like {@link #releaseAndDismiss(Collection, String)}, for all of the ticket's keys. */
+  /** Like {@link #releaseAndDismiss(Collection, String)}, for all exclusively held keys. */
   public boolean releaseAndDismiss(String reason) {
-    return releaseAndDismiss(keys(), reason);
+    return releaseAndDismiss(keys().stream().filter(release.keys::isExclusive).toList(), reason);
   }
 
   /**

@@ -13,6 +13,7 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Collections;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
@@ -31,6 +32,14 @@ import org.junit.jupiter.api.condition.JRE;
 import org.junit.jupiter.api.io.TempDir;
 
 class BlockingTest extends ServerFixture {
+  @Test
+  void dismissalAppliesToTheExclusiveKeysByDefault() throws Exception {
+    var holder = client.acquire(Map.of("event/" + key, Mode.SHARED, key, Mode.EXCLUSIVE), OPTIONS);
+    var options = OPTIONS.withOnQueued(ahead -> holder.releaseAndDismiss("sold out"));
+    var dismissible = options.withDismissible(true);
+    assertThrows(DismissedException.class, () -> client.acquire(key, dismissible));
+  }
+
   @Test
   void interruptCancelsAWaiter() throws Exception {
     var holder = client.acquire(key, OPTIONS);
