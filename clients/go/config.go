@@ -212,6 +212,8 @@ func (c *Config) validate() error {
 func (c *Config) checkAddress(address string) error {
 	host, port, _ := net.SplitHostPort(address)
 	switch number, err := strconv.ParseUint(port, 10, 16); {
+	case strings.Contains(address, "@"):
+		return errors.New("an address must be host:port, without a user or password")
 	case err != nil || number == 0 || host == "":
 		return fmt.Errorf("address %q: expected host:port", address)
 	case c.Token.value() == "" && host != "localhost" && !net.ParseIP(host).IsLoopback():

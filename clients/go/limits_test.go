@@ -103,6 +103,8 @@ func TestTokenIsNotPrinted(t *testing.T) {
 		slog.New(slog.NewTextHandler(&out, nil)).Info("", "value", value)
 		slog.New(slog.NewJSONHandler(&out, nil)).Info("", "value", value)
 	}
+	_, err = New(Config{Connect: []string{"tcp://shop:" + token + "@localhost:1"}})
+	fmt.Fprint(&out, err)
 	if strings.Contains(out.String(), token) {
 		t.Error(out.String())
 	}

@@ -170,6 +170,7 @@ export class Settings {
 
   /** Checks a configured or advertised address. */
   endpoint(address: string): Endpoint {
+    check(!address.includes("@"), "an address must be host:port, without a user or password");
     const [, ipv6, name, port] = /^(?:\[(\S+)\]|([^\s:]+)):(\d+)$/.exec(address) ?? [];
     const host = ipv6 ?? name;
     check(host, `address ${JSON.stringify(address)}: expected host:port`);

@@ -246,3 +246,10 @@ test("a dismissal applies to the exclusive keys by default", async () => {
     assert.rejects(waiter, { outcome: "dismissed" }),
   ]);
 });
+
+test("an error does not quote the password of a URL", () => {
+  assert.throws(
+    () => new Client({ connect: ["tcp://shop:secret@localhost:1"] }),
+    (error: Error) => !error.message.includes("secret"),
+  );
+});

@@ -12,6 +12,7 @@ record Address(String host, int port) {
       Pattern.compile("(?:\\[([\\p{XDigit}:.]+)]|([\\w.-]+)):(\\d{1,5})");
 
   static Address parse(String text) {
+    check(!text.contains("@"), "an address must be host:port, without a user or password");
     Matcher match = FORMAT.matcher(text);
     int port = match.matches() ? Integer.parseInt(match.group(3)) : 0;
     check(port > 0 && port < 1 << 16, "address \"%s\": expected host:port or [IPv6]:port", text);

@@ -61,6 +61,13 @@ class ConfigFileTest {
   }
 
   @Test
+  void errorDoesNotQuoteThePasswordOfAUrl() {
+    String url = "tcp://shop:secret@localhost:1";
+    var error = assertThrows(InvalidArgumentException.class, () -> TicketingClient.single(url));
+    assertFalse(error.getMessage().contains("secret"));
+  }
+
+  @Test
   void serializerThatReadsPrivateFieldsFindsNoToken() throws IOException {
     var settings =
         TicketingClient.single("localhost:1").token("the-secret-client-token").settings();
