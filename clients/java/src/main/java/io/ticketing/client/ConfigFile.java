@@ -32,7 +32,8 @@ final class ConfigFile {
 
   private ConfigFile(Path path) throws IOException {
     this.path = path;
-    text = Files.readString(path);
+    // Some Windows tools write a byte order mark.
+    text = Files.readString(path).replaceFirst("^\uFEFF", "");
     for (take(BLANK); position < text.length(); take(BLANK)) {
       parseSetting();
     }

@@ -40,6 +40,11 @@ class ConfigFileTest {
     assertTrue(settings.resume());
   }
 
+  @Test
+  void ignoresAByteOrderMark() throws IOException {
+    assertTrue(load("\uFEFFresume = true\nconnect = ['localhost:1']").resume());
+  }
+
   @ParameterizedTest
   @ValueSource(
       strings = {
