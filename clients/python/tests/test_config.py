@@ -56,3 +56,8 @@ async def async_hook(_):
 def test_invalid_setting_is_named(name, value):
     with pytest.raises(InvalidArgumentError, match=name):
         Config(**{"connect": "localhost:1", "identity": "ab" * 32, name: value})
+
+
+def test_byte_order_mark_is_ignored(tmp_path):
+    (tmp_path / "client.toml").write_text("connect = ['localhost:1']", "utf-8-sig")
+    assert Config.from_file(tmp_path / "client.toml").addresses == ["localhost:1"]

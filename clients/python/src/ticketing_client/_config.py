@@ -195,7 +195,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _read_settings(path: Path) -> dict[str, Any]:
-    settings: dict[str, Any] = tomllib.loads(path.read_text("utf-8"))
+    settings: dict[str, Any] = tomllib.loads(path.read_text("utf-8-sig"))
     for key, value in settings.items():
         if key not in _FILE_KEYS:
             raise ValueError(f"unknown key {key!r}; expected one of {', '.join(_FILE_KEYS)}")
