@@ -131,7 +131,11 @@ export class Connection {
       probe.on("readable", () => {
         const reply = probe.read(2)?.toString("hex");
         if (reply === TLS_ALERT)
-          this.#fail(new RefusedError("the server requires TLS; set tls_ca"));
+          this.#fail(
+            new RefusedError(
+              "the server requires TLS; set tls_ca, and check that this is its client port",
+            ),
+          );
         else if (reply) probe.destroy();
       });
     });

@@ -253,3 +253,14 @@ test("an error does not quote the password of a URL", () => {
     (error: Error) => !error.message.includes("secret"),
   );
 });
+
+test("a TLS alert may also mean the admin port", async (t) => {
+  const server = net.createServer((socket) => {
+    socket.on("error", () => {}).once("data", () => socket.end("\x15\x03"));
+  });
+  t.after(() => server.close());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const { port } = server.address() as net.AddressInfo;
+  await using client = new Client({ connect: [`127.0.0.1:${port}`] });
+  await assert.rejects(client.ready(), /client port/);
+});
