@@ -127,7 +127,8 @@ final class Handshake {
         }
       }
     }
-    throw new RefusedException("the server requires TLS; set tls_ca");
+    throw new RefusedException(
+        "the server requires TLS; set tls_ca, and check that this is its client port");
   }
 
   private static void advanceProbe(SocketChannel probe, Socket tcp, ByteBuffer reply)

@@ -8,6 +8,9 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.PrintWriter;
 import java.io.StringWriter;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -32,6 +35,21 @@ import org.junit.jupiter.api.condition.JRE;
 import org.junit.jupiter.api.io.TempDir;
 
 class BlockingTest extends ServerFixture {
+  @Test
+  void tlsAlertMayAlsoMeanTheAdminPort() throws Exception {
+    try (var server = new ServerSocket(0, 0, InetAddress.getByName("127.0.0.1"))) {
+      var seeds = List.of("127.0.0.1:" + server.getLocalPort());
+      try (var refused = TicketingClient.cluster(seeds, "ab".repeat(32)).connect();
+          Socket first = server.accept();
+          Socket probe = server.accept()) {
+        probe.getOutputStream().write(new byte[] {0x15, 0x03});
+        assertEquals(-1, first.getInputStream().read());
+        var error = assertThrows(TicketingException.class, () -> refused.acquire(key, OPTIONS));
+        assertTrue(error.getMessage().contains("client port"), error.getMessage());
+      }
+    }
+  }
+
   @Test
   void dismissalAppliesToTheExclusiveKeysByDefault() throws Exception {
     var holder = client.acquire(Map.of("event/" + key, Mode.SHARED, key, Mode.EXCLUSIVE), OPTIONS);
