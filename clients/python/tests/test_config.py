@@ -3,7 +3,9 @@ import dataclasses
 import json
 import pickle
 import pprint
+import socket
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
@@ -61,3 +63,12 @@ def test_invalid_setting_is_named(name, value):
 def test_byte_order_mark_is_ignored(tmp_path):
     (tmp_path / "client.toml").write_text("connect = ['localhost:1']", "utf-8-sig")
     assert Config.from_file(tmp_path / "client.toml").addresses == ["localhost:1"]
+
+
+def test_tls_alert_may_also_mean_the_admin_port():
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        client = Client(Config(f"127.0.0.1:{server.getsockname()[1]}", identity="ab" * 32))
+        ready = pool.submit(client.ready, 30)
+        with client, server.accept()[0], server.accept()[0] as probe:
+            probe.sendall(b"\x15\x03")
+            assert "client port" in str(ready.exception())

@@ -101,7 +101,9 @@ def connect(config: Config, address: str) -> tuple[Stream, int]:
         if config._tls_context:
             _start_tls(stream, config._tls_context, host, deadline)
         elif _requires_tls(stream.sock, deadline):
-            raise RefusedError("the server requires TLS; set `tls_ca`")
+            raise RefusedError(
+                "the server requires TLS; set `tls_ca`, and check that this is its client port"
+            )
         if stream.read(len(_MAGIC + _VERSION), deadline) != _MAGIC + _VERSION:
             raise RefusedError(_NOT_TICKETING)
         mode, slot, *nonce = stream.read(_HELLO_BYTES - len(_MAGIC + _VERSION), deadline)
