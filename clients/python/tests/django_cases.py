@@ -200,6 +200,12 @@ class InProduction(Cases, test.TransactionTestCase):
             transaction.on_commit(lambda: 1 / self.is_held())
             self.lock()
 
+    def test_lock_of_another_server_does_not_count(self):
+        with atomic(), Fake().client() as other:
+            lock_for_transaction(other, self.key, lease=250)
+            self.lock()
+            assert self.is_held()
+
     def test_failed_commit_releases(self):
         with self.assertRaises(IntegrityError), atomic():
             self.lock()

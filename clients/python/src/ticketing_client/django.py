@@ -60,8 +60,9 @@ def lock_for_transaction(
         connection._ticketing_locks = _Locks(connection)
     locks: _Locks = connection._ticketing_locks
     locks.join_transaction()
-    if not (lock := locks.covering(call)):
-        lock = TransactionLock(run(client._acquire(Ticket, call, on_queued)), connection)
+    server = (client.config.identity or client.config.addresses[0]).lower()
+    if not (lock := locks.covering(server, call)):
+        lock = TransactionLock(run(client._acquire(Ticket, call, on_queued)), server, connection)
         locks.held.append(lock)
     return lock
 
@@ -73,10 +74,11 @@ class TransactionLock:
     keys: tuple[str, ...]
     domain: str
 
-    def __init__(self, ticket: Ticket, connection: Any) -> None:
+    def __init__(self, ticket: Ticket, server: str, connection: Any) -> None:
         """@private"""
         self.token, self.keys, self.domain = ticket.token, ticket.keys, ticket.domain
         self._ticket = ticket
+        self._server = server
         self._connection = connection
         self._dismissals: list[tuple[Callable[[], None], Dismissal]] = []
 
@@ -127,8 +129,10 @@ class _Locks:
             ids = connection.savepoint_ids
             self._savepoint = ids[-depth] = ids[-depth] or _NO_SAVEPOINT
 
-    def covering(self, call: Acquire) -> TransactionLock | None:
+    def covering(self, server: str, call: Acquire) -> TransactionLock | None:
         for lock in self.held:
+            if lock._server != server:
+                continue
             modes = lock._ticket._hold.call.keys.modes
             if all(modes.get(key) in (mode, EXCLUSIVE) for key, mode in call.keys.modes.items()):
                 if (left := lock.time_left()) <= call.min_work_s:
