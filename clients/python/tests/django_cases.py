@@ -151,6 +151,11 @@ class Cases:
                 transaction.set_rollback(rolled_back == "outer")
             assert isinstance(waiter.exception(), type(None) if rolled_back else DismissedError)
 
+    def test_cannot_dismiss_after_the_transaction(self):
+        with atomic():
+            lock = self.lock()
+        self.assertRaises(TransactionManagementError, lock.dismiss_on_commit, "sold out")
+
     def test_atomic_requests(self):
         self.client.get("/", {"key": self.key})
         self.assertRaises(ZeroDivisionError, self.client.get, "/", {"key": self.key, "fail": ""})

@@ -90,7 +90,14 @@ class TransactionLock:
         """Release with `Ticket.release_and_dismiss`, unless the current `atomic` block rolls back.
 
         A release has one dismissal, so the last call that was not rolled back applies.
+
+        Raises:
+            TransactionManagementError: The lock's transaction has ended.
         """
+        if not self._ticket._hold.is_active():
+            raise transaction.TransactionManagementError(
+                "the lock was released with its transaction; call dismiss_on_commit inside it"
+            )
 
         def marker() -> None:
             """Django discards this callback if a surrounding savepoint rolls back."""
