@@ -400,7 +400,13 @@ fn host_name() -> String {
 /// Extracts the host from `host:port`, removing IPv6 brackets.
 fn host_of(address: &str) -> Result<&str, ConfigError> {
     let refuse = |reason| ConfigError::Address {
-        address: address.chars().take(64).collect(),
+        // Omit the password of a URL.
+        address: address
+            .rsplit('@')
+            .take(1)
+            .flat_map(str::chars)
+            .take(64)
+            .collect(),
         reason,
     };
     if address.len() > ADDRESS_MAX_BYTES {
@@ -409,7 +415,7 @@ fn host_of(address: &str) -> Result<&str, ConfigError> {
     if address.chars().any(|c| c.is_whitespace() || c.is_control()) {
         return Err(refuse("a space or control character"));
     }
-    if address.contains("://") {
+    if address.contains(['/', '@']) {
         return Err(refuse("a URL"));
     }
     let (host, port) = address.rsplit_once(':').ok_or_else(|| refuse("no port"))?;

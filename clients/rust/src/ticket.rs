@@ -87,7 +87,8 @@ macro_rules! held_methods {
             }
 
             /// Runs `work` and then releases the lock. An unconfirmed release after work that ended
-            /// in time is only logged.
+            /// in time is only logged. To dismiss waiters, use
+            /// [`release_and_dismiss`](Self::release_and_dismiss) in place of a scope.
             ///
             /// # Errors
             /// The error of `work`, or else [`LockLost`] if the lock was lost before `work` ended.

@@ -41,6 +41,11 @@ fn validates_addresses() {
             "{bad:?}"
         );
     }
+    let error = host_of("tcp://me:secret@host:1").unwrap_err().to_string();
+    assert!(
+        error.contains("URL") && !error.contains("secret"),
+        "{error}"
+    );
     let longest = format!("{}:1", "h".repeat(ADDRESS_MAX_BYTES - 2));
     assert!(host_of(&longest).is_ok());
     assert!(host_of(&format!("h{longest}")).is_err());
