@@ -59,14 +59,15 @@ final class Client
         float|DateInterval $minWork = 0,
         bool $dismissible = false,
     ): mixed {
-        if ((new \ReflectionFunction($work(...)))->isGenerator()) {
-            throw new InvalidArgumentException('the work must not be a generator, which would run after the release');
-        }
         $ticket = $this->acquire($keys, $lease, $wait, $minWork, $dismissible);
+        $ticket->isScoped = true;
         try {
             $result = $work($ticket);
         } finally {
             $wasHeld = $ticket->finish();
+        }
+        if ($result instanceof \Generator) {
+            throw new InvalidArgumentException('the work returned a generator, which would run after the release');
         }
         return $wasHeld ? $result : throw new LockLostException(
             'the lock was lost before the work ended: ' . implode(' ', $ticket->keys) . " with token $ticket->token"
@@ -96,15 +97,19 @@ final class Client
         RequestEnd::install();
         [$startedAt, $outcome] = [$this->backend->now(), 'canceled'];
         try {
-            $ticket = $this->accept($this->backend->acquire($keys, $options), $options);
+            $grant = $this->backend->acquire($keys, $options);
+            $this->checkLease($grant, $options);
+            $ticket = new Ticket($this->backend, $this->hook, $grant);
             $outcome = 'acquired';
-            return $ticket;
         } catch (TicketingException $error) {
             $outcome = $error::OUTCOME;
             throw $error;
         } finally {
             $this->hook->flush(new AcquireEnded($keys->names, $outcome, $this->backend->now() - $startedAt));
         }
+        // The hook has used some of the lease.
+        $this->checkLease($grant, $options, $ticket);
+        return $ticket;
     }
 
     /**
@@ -125,19 +130,19 @@ final class Client
         }
     }
 
-    /** Releases the tickets of all clients. Call it between the jobs or requests of a long-running worker. */
+    /** Releases all clients' tickets, except those of a running withLock(). Call it between a worker's jobs. */
     public static function releaseAll(): void
     {
-        RequestEnd::releaseAll();
+        RequestEnd::releaseUnscoped();
     }
 
-    private function accept(Grant $grant, Options $options): Ticket
+    private function checkLease(Grant $grant, Options $options, ?Ticket $ticket = null): void
     {
         $left = $grant->validUntil - $this->backend->now();
         if ($left > 0 && $left >= $options->minWork) {
-            return new Ticket($this->backend, $this->hook, $grant);
+            return;
         }
-        (new Ticket($this->backend, new Hook(null), $grant))->finish();
+        ($ticket ?? new Ticket($this->backend, new Hook(null), $grant))->finish();
         throw new LeaseTooShortException(
             sprintf('not acquired: only %.3F s of the lease was left; use a longer lease', max(0, $left))
         );

@@ -17,6 +17,8 @@ final class Ticket
     public readonly string $domain;
     /** @var list<string> The locked keys, sorted. */
     public readonly array $keys;
+    /** @internal Whether Client::withLock() will release it. */
+    public bool $isScoped = false;
 
     private readonly float $startedAt;
     private readonly int|false $pid;
@@ -93,6 +95,20 @@ final class Ticket
             error_log('ticketing: ' . json_encode($this->keys) . ": {$this->result->getMessage()}");
         }
         return $this->outcome !== 'lost';
+    }
+
+    /** @internal Releases on behalf of the holder, whose own release() then returns false. */
+    public function revoke(): void
+    {
+        if ($this->isActive()) {
+            $this->finish();
+            $this->result = Released::NotCurrent;
+        }
+    }
+
+    /** A copy would not know that the original was released or detached. */
+    private function __clone()
+    {
     }
 
     private function isActive(): bool

@@ -68,6 +68,31 @@ final class LockingTest extends TestCase
         $this->assertTrue($locks->acquire($this->key, lease: 250)->release());
     }
 
+    public function testSlowHookCountsAgainstMinWork(): void
+    {
+        $fake = new Fake();
+        $locks = $fake->client(fn () => $fake->advance(2));
+        $this->assertThrows(E\LeaseTooShortException::class, fn () => $locks->acquire('k', lease: 10, minWork: 9));
+        $this->assertTrue($locks->acquire('k', lease: 10)->release());
+    }
+
+    public function testReleaseAllSparesARunningScope(): void
+    {
+        $locks = $this->client(true);
+        $forgotten = $locks->acquire('forgotten', lease: 5);
+        $locks->withLock('k', function () use ($locks) {
+            Client::releaseAll();
+            $this->assertTrue($locks->acquire('forgotten', lease: 5)->release());
+            $this->assertThrows(E\BusyException::class, fn () => $locks->acquire('k', lease: 5));
+        }, lease: 5);
+        $this->assertFalse($forgotten->release());
+    }
+
+    public function testTicketCannotBeCloned(): void
+    {
+        $this->assertThrows(\Error::class, fn () => clone $this->client(true)->acquire('k', lease: 5), '__clone');
+    }
+
     public function testDismissesAnotherProcess(): void
     {
         $url = $this->gateway();
@@ -115,7 +140,7 @@ final class LockingTest extends TestCase
         }
         $rejects(fn () => Key::permits('k', 0));
         $rejects(fn () => Key::permits('k', 65_536));
-        $rejects(fn () => $locks->withLock('k', fn () => yield, lease: 1));
+        $rejects(fn () => $locks->withLock('k', fn () => (fn () => yield)(), lease: 1));
         $rejects(fn () => new Client(token: "a\r\nHeader: b"));
         $rejects(fn () => new Client(tlsCa: __FILE__));
     }

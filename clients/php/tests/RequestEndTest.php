@@ -23,6 +23,14 @@ final class RequestEndTest extends TestCase
         }
         yield 'time limit' => ['', 'set_time_limit(1); while (true);', 'Maximum execution time'];
         yield 'held for handlers' => ['', 'register_shutdown_function(fn () => var_dump($t->timeLeft() > 0));', 'true'];
+        yield 'held for destructors' => ['', '$a = $b = new class ($t) {
+            public function __construct(private $t) {}
+            public function __destruct() { var_dump($this->t->timeLeft() > 0); }
+        };', 'true'];
+        yield 'held for the session' => ['', '$ok = fn () => true;
+            $write = fn () => (bool) file_put_contents("php://stdout", json_encode($t->timeLeft() > 0));
+            session_set_save_handler($ok, $ok, fn () => "", $write, $ok, $ok);
+            session_start();', 'true'];
         yield 'fork' => ['', 'pcntl_fork() || exit; pcntl_wait($status); var_dump($t->release());', 'true'];
     }
 

@@ -9,9 +9,9 @@ use Ticketing\{Event, Exception, Ticket};
 /**
  * @internal Releases the tickets that are still held when the request ends.
  *
- * `exit` skips `finally` blocks, and a fatal error also skips destructors, so this uses a shutdown function. An
- * earlier shutdown function that exits or throws skips even that. PHP still closes open streams then, so this class
- * is also the wrapper of a stream that stays open.
+ * `exit` skips `finally` blocks, and a fatal error also skips destructors. A shutdown function can be skipped too, and
+ * runs before destructors and session writes that may need the lock. PHP always closes open streams after all of
+ * those, so this class is the wrapper of a stream that stays open.
  */
 final class RequestEnd
 {
@@ -48,10 +48,12 @@ final class RequestEnd
         unset(self::$tickets[spl_object_id($ticket)]);
     }
 
-    public static function releaseAll(): void
+    public static function releaseUnscoped(): void
     {
-        while ($ticket = array_pop(self::$tickets)) {
-            $ticket->finish();
+        foreach (self::$tickets as $ticket) {
+            if (!$ticket->isScoped) {
+                $ticket->revoke();
+            }
         }
     }
 
@@ -66,11 +68,6 @@ final class RequestEnd
         $scheme = 'ticketing' . crc32(self::class);
         stream_wrapper_register($scheme, self::class);
         self::$stream = fopen("$scheme://", 'r');
-        register_shutdown_function(static function (): void {
-            self::$reserve = '';
-            // Run last, because the application's shutdown functions may still need their locks.
-            register_shutdown_function(self::releaseAll(...));
-        });
     }
 
     // phpcs:disable PSR1.Methods.CamelCapsMethodName
@@ -82,6 +79,8 @@ final class RequestEnd
     public function stream_close(): void
     {
         self::$reserve = '';
-        self::releaseAll();
+        while ($ticket = array_pop(self::$tickets)) {
+            $ticket->revoke();
+        }
     }
 }
