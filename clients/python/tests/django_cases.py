@@ -26,7 +26,7 @@ from ticketing_client import (
     LockLostError,
     Shared,
 )
-from ticketing_client.django import lock_for_transaction
+from ticketing_client.django import RolledBackError, lock_for_transaction
 from ticketing_client.testing import Fake
 
 real = Client(Config.from_file(os.environ["TEST_CLIENT_CONFIG"]))
@@ -122,16 +122,17 @@ class Cases:
             self.assertRaises(InvalidArgumentError, self.lock)
 
     def test_expired_lease_rolls_back(self):
-        with self.assertRaisesRegex(LockLostError, "rolled back"), atomic():
+        with self.assertRaises(RolledBackError), atomic():
             lock = self.lock(lease=2)
             sell()
             time.sleep(lock.time_left())
         assert sold() == 0
 
     def test_loss_that_only_the_release_reveals(self):
-        with self.assertRaisesRegex(LockLostError, "has committed"), atomic():
+        with self.assertRaisesRegex(LockLostError, "has committed") as caught, atomic():
             self.locks.release(self.key, self.lock().token)
             sell()
+        assert not isinstance(caught.exception, RolledBackError)
         assert sold() == 1
 
     def test_dismisses_only_after_a_commit(self):

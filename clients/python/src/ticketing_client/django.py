@@ -19,7 +19,7 @@ from ._calls import Acquire
 from ._errors import InvalidArgumentError, LeaseTooShortError, LockLostError, TicketingError
 from ._runtime import now, run
 
-__all__ = ["TransactionLock", "lock_for_transaction"]
+__all__ = ["RolledBackError", "TransactionLock", "lock_for_transaction"]
 
 # Stands in for the savepoint id of an `atomic(savepoint=False)` block, to learn when it ends.
 _NO_SAVEPOINT = "ticketing_no_savepoint"
@@ -42,8 +42,8 @@ def lock_for_transaction(
     callbacks run. The blocks that `TestCase` puts around a test do not count. If the transaction
     already has a lock that covers all the keys, this returns that lock, with its lease.
 
-    If the lease has run out before the commit, the block rolls back and raises `LockLostError`. If
-    only the release reveals a loss, the block raises it after the commit. The message says which.
+    If the lease has run out before the commit, the block rolls back and raises `RolledBackError`.
+    If only the release reveals a loss, the block raises a plain `LockLostError` after the commit.
 
     Above `READ COMMITTED`, call this before the transaction's first query, which takes a snapshot.
 
@@ -65,6 +65,10 @@ def lock_for_transaction(
         lock = TransactionLock(run(client._acquire(Ticket, call, on_queued)), server, connection)
         locks.held.append(lock)
     return lock
+
+
+class RolledBackError(LockLostError):
+    """The lock was lost and its transaction rolled back, so retrying the transaction is safe."""
 
 
 class TransactionLock:
@@ -188,7 +192,7 @@ class _Locks:
     def _finish(self, commit: Callable[[], None], rollback: Callable[[], None]) -> None:
         if expired := [lock for lock in self.held if not lock.time_left()]:
             rollback()
-            raise LockLostError(f"{expired[0].keys[0]!r} expired, so the transaction rolled back")
+            raise RolledBackError(f"{expired[0].keys[0]!r} expired, so the transaction rolled back")
         try:
             commit()
         except BaseException:
