@@ -217,6 +217,24 @@ class InProduction(Cases, test.TransactionTestCase):
             self.lock()
             sql("INSERT INTO sales VALUES (1), (1)")
 
+    def test_swallowed_sql_error_dismisses_no_waiter(self):
+        queued = []
+        options = {"lease": 250, "wait": 60, "dismissible": True, "on_queued": queued.append}
+        with ThreadPoolExecutor() as pool, atomic():
+            self.lock().dismiss_on_commit("sold out")
+            waiter = pool.submit(self.locks.acquire, self.key, **options)
+            while not queued:
+                time.sleep(0.001)
+            self.assertRaises(DatabaseError, sql, "SELECT 1 / 0")
+        assert waiter.result().release()
+
+    def test_loss_after_a_swallowed_sql_error_is_a_rollback(self):
+        with self.assertRaises(RolledBackError), atomic():
+            self.locks.release(self.key, self.lock().token)
+            sell()
+            self.assertRaises(DatabaseError, sql, "SELECT 1 / 0")
+        assert sold() == 0
+
     def test_lost_connection_releases(self):
         with self.assertRaises(DatabaseError), atomic():
             self.lock()

@@ -23,6 +23,8 @@ __all__ = ["RolledBackError", "TransactionLock", "lock_for_transaction"]
 
 # Stands in for the savepoint id of an `atomic(savepoint=False)` block, to learn when it ends.
 _NO_SAVEPOINT = "ticketing_no_savepoint"
+# libpq's transaction status after an SQL error.
+_PQTRANS_INERROR = 3
 
 
 def lock_for_transaction(
@@ -193,13 +195,23 @@ class _Locks:
         if expired := [lock for lock in self.held if not lock.time_left()]:
             rollback()
             raise RolledBackError(f"{expired[0].keys[0]!r} expired, so the transaction rolled back")
+        is_aborted = self._is_aborted()
         try:
             commit()
         except BaseException:
             self._release(has_committed=False)
             raise
-        if lost := self._release(has_committed=True):
+        if lost := self._release(has_committed=not is_aborted):
+            if is_aborted:
+                raise RolledBackError(f"{lost[0].keys[0]!r}, and an SQL error caused a rollback")
             raise LockLostError(f"{lost[0].keys[0]!r}, but the transaction has committed")
+
+    def _is_aborted(self) -> bool:
+        """After an SQL error, PostgreSQL turns COMMIT into a rollback and reports success."""
+        raw = self._connection.connection
+        if raw is None or self._connection.vendor != "postgresql":
+            return False
+        return bool(raw.info.transaction_status == _PQTRANS_INERROR)
 
     def _abort(self, rollback: Callable[[], None]) -> None:
         try:
