@@ -72,3 +72,14 @@ def test_tls_alert_may_also_mean_the_admin_port():
         with client, server.accept()[0], server.accept()[0] as probe:
             probe.sendall(b"\x15\x03")
             assert "client port" in str(ready.exception())
+
+
+def test_environment_token_applies_only_to_from_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("TICKETING_CLIENT_TOKEN", SECRET)
+    (tmp_path / "token").write_text("f" * 16)
+    path = tmp_path / "client.toml"
+    path.write_text("connect = ['a:1']\ntoken_file = 'token'")
+    assert Config("a:1", token_file=tmp_path / "token")._secret.length == 16
+    assert Config.from_file(path, token="t" * 17)._secret.length == 17
+    config = Config.from_file(path)
+    assert config._secret.length == pickle.loads(pickle.dumps(config))._secret.length == len(SECRET)

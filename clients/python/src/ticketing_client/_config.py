@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, fields
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from ._arguments import Duration, check_callback, seconds
 from ._errors import InvalidArgumentError
@@ -45,8 +45,19 @@ class Secret:
     def __deepcopy__(self, _memo: object) -> Secret:
         return self
 
-    def __reduce__(self) -> NoReturn:
+    def __reduce__(self) -> tuple[Any, ...]:
         raise TypeError("a client token cannot be pickled; use token_file in place of token")
+
+
+class _EnvironmentSecret(Secret):
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Unpickling reads the environment again."""
+        return _environment_secret, ()
+
+
+def _environment_secret() -> Secret | None:
+    secret = _EnvironmentSecret(os.environ.get("TICKETING_CLIENT_TOKEN", "").removesuffix("\n"))
+    return secret if secret.length else None
 
 
 @dataclass(frozen=True)
@@ -61,7 +72,7 @@ class Config:
     token: str | bytes | Secret | None = None
     """The client token, at least 16 bytes. Required unless on loopback. It cannot be read back."""
     token_file: str | os.PathLike[str] | None = None
-    """The file with the token. `token` takes precedence, and then `TICKETING_CLIENT_TOKEN`."""
+    """The file with the token, read if there is no `token`."""
     tls_ca: str | os.PathLike[str] | None = None
     """Enables TLS, and trusts only the certificates in this PEM file."""
     tls: ssl.SSLContext | None = None
@@ -81,9 +92,13 @@ class Config:
     def from_file(cls, path: str | os.PathLike[str], **settings: Any) -> Config:
         """Load a `client.toml`. `settings` add to those of the file, or replace them.
 
+        `TICKETING_CLIENT_TOKEN` takes precedence over `token_file`, but not over `token`.
+
         Raises:
             InvalidArgumentError: The file, or a file that it names, is unreadable or invalid.
         """
+        if settings.get("token") is None:
+            settings["token"] = _environment_secret()
         try:
             return cls(**_read_settings(Path(path)) | settings)
         except (OSError, ValueError) as error:
@@ -155,9 +170,8 @@ class Config:
     def _secret(self) -> Secret:
         if isinstance(self.token, Secret):
             return self.token
-        secret = Secret(os.environ.get("TICKETING_CLIENT_TOKEN", "").removesuffix("\n"))
-        if secret.length or self.token_file is None:
-            return secret
+        if self.token_file is None:
+            return Secret("")
         try:
             secret = Secret(Path(self.token_file).read_bytes().rstrip())
         except OSError as error:
