@@ -4,6 +4,7 @@ import json
 import pickle
 import pprint
 import socket
+import ssl
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -83,3 +84,8 @@ def test_environment_token_applies_only_to_from_file(tmp_path, monkeypatch):
     assert Config.from_file(path, token="t" * 17)._secret.length == 17
     config = Config.from_file(path)
     assert config._secret.length == pickle.loads(pickle.dumps(config))._secret.length == len(SECRET)
+
+
+def test_tls_conflicts_with_tls_ca():
+    with pytest.raises(InvalidArgumentError, match="either tls or tls_ca"):
+        Config("localhost:1", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), tls_ca="ca.pem")

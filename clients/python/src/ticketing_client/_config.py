@@ -76,7 +76,7 @@ class Config:
     tls_ca: str | os.PathLike[str] | None = None
     """Enables TLS, and trusts only the certificates in this PEM file."""
     tls: ssl.SSLContext | None = None
-    """Enables TLS with your own context, in place of `tls_ca`."""
+    """Enables TLS with your own context. Setting `tls_ca` too is an error."""
     resume: bool = False
     """Whether a waiter keeps its place when its connection or the leader fails.
 
@@ -182,8 +182,10 @@ class Config:
 
     @cached_property
     def _tls_context(self) -> ssl.SSLContext | None:
-        if self.tls or self.tls_ca is None:
+        if self.tls_ca is None:
             return self.tls
+        if self.tls is not None:
+            raise InvalidArgumentError("set either tls or tls_ca; to use tls, pass tls_ca=None")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             context.load_verify_locations(self.tls_ca)
