@@ -28,7 +28,7 @@ export interface Config {
   tokenFile?: string | undefined;
   /** Enables TLS, and trusts only the certificates in this PEM file. */
   tlsCa?: string | undefined;
-  /** Enables TLS with Node's own options. Their `ca` takes precedence over `tlsCa`. */
+  /** Enables TLS with Node's own options. Their `ca` and `secureContext` conflict with `tlsCa`. */
   tls?: ConnectionOptions | undefined;
   /**
    * Lets an acquire keep its place in the queue when its connection or the leader fails. By default
@@ -149,10 +149,12 @@ export class Settings {
     this.token = checkToken(readToken(config));
     this.seeds = checkSeeds(config.connect, this.isCluster);
     for (const address of this.seeds) this.endpoint(address);
+    check(
+      config.tlsCa === undefined || !(config.tls?.ca || config.tls?.secureContext),
+      "tls_ca conflicts with tls.ca and tls.secureContext; set only one",
+    );
     const tls =
-      config.tlsCa === undefined
-        ? config.tls
-        : { ...config.tls, ca: config.tls?.ca ?? readCa(config.tlsCa) };
+      config.tlsCa === undefined ? config.tls : { ...config.tls, ca: readCa(config.tlsCa) };
     this.tls = tls && withContext(tls);
     this.onEvent = config.onEvent;
     this.resume = config.resume ?? false;

@@ -7,6 +7,7 @@ import { getEventListeners, once } from "node:events";
 import net from "node:net";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
+import { createSecureContext } from "node:tls";
 import { promisify } from "node:util";
 import { Client, FakeServer, LockLostError, UnconfirmedError } from "../src/index.js";
 
@@ -263,4 +264,10 @@ test("a TLS alert may also mean the admin port", async (t) => {
   const { port } = server.address() as net.AddressInfo;
   await using client = new Client({ connect: [`127.0.0.1:${port}`] });
   await assert.rejects(client.ready(), /client port/);
+});
+
+test("tlsCa conflicts with other trusted certificates", () => {
+  for (const tls of [{ ca: "pem" }, { secureContext: createSecureContext() }]) {
+    assert.throws(() => Client.fromFile(CONFIG, { tls, tlsCa: "ca.pem" }), /conflicts/);
+  }
 });
