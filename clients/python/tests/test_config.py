@@ -31,7 +31,9 @@ def test_no_serializer_shows_the_token(tmp_path):
     assert len({config._secret.sign(b"") for config in copies}) == 1
 
 
-@pytest.mark.parametrize("text", ["token = '{}'", "a = '{}", "{}\xff", "connect = ['u:{}@a:1']"])
+@pytest.mark.parametrize(
+    "text", ["token = '{}'", "a = '{}", "{}\xff", "connect = ['u:{}@a:1']", "{} = 1"]
+)
 def test_error_reporters_cannot_find_a_secret_in_an_invalid_file(tmp_path, text):
     (tmp_path / "client.toml").write_text(text.format(SECRET), "latin-1")
     with pytest.raises(InvalidArgumentError) as caught:

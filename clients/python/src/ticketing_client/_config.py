@@ -214,7 +214,9 @@ def _read_settings(path: Path) -> dict[str, Any]:
     settings: dict[str, Any] = tomllib.loads(path.read_text("utf-8-sig"))
     for key, value in settings.items():
         if key not in _FILE_KEYS:
-            raise ValueError(f"unknown key {key!r}; expected one of {', '.join(_FILE_KEYS)}")
+            # A base64 token with padding looks like a key.
+            shown = f" {key!r}" if len(key.encode()) < TOKEN_MIN_BYTES else ""
+            raise ValueError(f"unknown key{shown}; expected one of {', '.join(_FILE_KEYS)}")
         if not isinstance(value, _FILE_KEYS[key]):
             raise ValueError(f"{key} must be a {_FILE_KEYS[key].__name__}")
     if "connect" not in settings:
