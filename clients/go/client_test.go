@@ -252,3 +252,15 @@ func TestWithLockReleasesAfterAPanicButNotAfterDetach(t *testing.T) {
 		t.Errorf("got %q, %v", outcome, err)
 	}
 }
+
+func TestUnknownKeyIsShownUnlessItCouldBeAToken(t *testing.T) {
+	path := t.TempDir() + "/client.toml"
+	for key, isShown := range map[string]bool{"conect": true, "the-secret-token": false} {
+		wantError(t, os.WriteFile(path, []byte(key+" = 1"), 0o600), nil)
+		_, err := LoadConfig(path)
+		wantError(t, err, ErrInvalidArgument)
+		if strings.Contains(err.Error(), key) != isShown {
+			t.Error(err)
+		}
+	}
+}

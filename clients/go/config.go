@@ -109,7 +109,12 @@ func readConfig(path string) (config Config, err error) {
 		case isText && text == "":
 			return config, fmt.Errorf("%s is empty; set it or remove it", key)
 		case !isText && key[0] != "connect" && key[0] != "resume":
-			return config, fmt.Errorf("unknown key %s; expected connect, identity, token_file, tls_ca or resume", key)
+			// A base64 token with padding looks like a key.
+			shown := ""
+			if len(key.String()) < minTokenBytes {
+				shown = " " + key.String()
+			}
+			return config, fmt.Errorf("unknown key%s; expected connect, identity, token_file, tls_ca or resume", shown)
 		}
 	}
 	return Config{
