@@ -243,10 +243,10 @@ func TestWithLockReleasesAfterAPanicButNotAfterDetach(t *testing.T) {
 		client.WithLock(t.Context(), keys, long, func(context.Context, *Ticket) error { panic("the work failed") })
 		t.Error("the panic did not reach the caller")
 	}()
-	wantError(t, client.WithLock(t.Context(), keys, long, func(_ context.Context, ticket *Ticket) error {
+	wantError(t, client.WithLock(t.Context(), keys, long, func(_ context.Context, ticket *Ticket) (err error) {
 		defer ticket.Release()
-		token = ticket.Detach()
-		return nil
+		token, err = ticket.Detach()
+		return err
 	}), nil)
 	if outcome, err := client.Release(keys, token); outcome != Released {
 		t.Errorf("got %q, %v", outcome, err)
@@ -263,4 +263,11 @@ func TestUnknownKeyIsShownUnlessItCouldBeAToken(t *testing.T) {
 			t.Error(err)
 		}
 	}
+}
+
+func TestDetachFailsAfterARelease(t *testing.T) {
+	ticket := hold(t, connect(t))
+	ticket.Release()
+	_, err := ticket.Detach()
+	wantError(t, err, ErrInvalidArgument)
 }

@@ -114,13 +114,17 @@ func (t *Ticket) ReleaseAndDismiss(reason string, keys ...string) (ReleaseOutcom
 
 // Detach returns the token and leaves the lock held, until its lease ends or any process calls
 // [Client.Release]. The ticket then counts as released, and a deferred Release has no effect.
-func (t *Ticket) Detach() uint64 {
+// Detach fails with [ErrInvalidArgument] if a release has started.
+func (t *Ticket) Detach() (uint64, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.release != nil {
+		return 0, wrap(ErrInvalidArgument, "cannot detach a ticket after its release")
+	}
 	if t.markEnded() {
 		t.report()
 	}
-	return t.Token()
+	return t.Token(), nil
 }
 
 func (t *Ticket) dismissal(reason string, keys []string) (none dismissal, _ error) {

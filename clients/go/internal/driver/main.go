@@ -96,7 +96,9 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 		token, _ := strconv.ParseUint(args[0], 10, 64)
 		return released(d.client.Release(args[1:], token))
 	case "detach":
-		d.ticket(args[0]).Detach()
+		if _, err := d.ticket(args[0]).Detach(); err != nil {
+			return released("", err)
+		}
 		return "detached"
 	case "fail_next":
 		d.fake.FailNext(map[string]error{"busy": ticketing.ErrBusy, "indeterminate": ticketing.ErrIndeterminate}[args[0]])
