@@ -161,3 +161,15 @@ def test_close_keeps_held_locks(client, config):
 def test_process(script, key):
     path = os.path.join(os.path.dirname(__file__), "processes.py")
     subprocess.run([sys.executable, path, script, key], check=True, timeout=100)
+
+
+def test_detach_and_release_exclude_each_other(client, key):
+    with client.acquire(key, lease=250) as released:
+        pass
+    with pytest.raises(InvalidArgumentError):
+        released.detach()
+    with client.acquire(key, lease=250) as detached:
+        detached.detach()
+        with pytest.raises(InvalidArgumentError):
+            detached.release()
+    assert client.release(key, detached.detach())

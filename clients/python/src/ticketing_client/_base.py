@@ -159,7 +159,11 @@ class BaseTicket:
         return max(0.0, self._hold.valid_until - now()) if self._hold.is_active() else 0.0
 
     def detach(self) -> int:
-        """Return the token and leave the lock held, for any process to pass to `Client.release`."""
+        """Return the token and leave the lock held, for any process to pass to `Client.release`.
+
+        Raises:
+            InvalidArgumentError: A release has started.
+        """
         self._hold.detach()
         return self.token
 
@@ -168,6 +172,8 @@ class BaseTicket:
 
     def _release(self, dismissal: Dismissal | None = None) -> Steps[bool]:
         hold = self._hold
+        if hold.is_detached:
+            raise InvalidArgumentError("the ticket is detached; use the client's release")
         if not hold.is_owned():
             return False
         hold.end(dismissal)
@@ -213,11 +219,11 @@ class _Hold:
         self.listeners: list[Listener] = []
         self._started_at = now()
         self._ended_at = limits.NEVER
-        self._is_detached = False
+        self.is_detached = False
         call.listeners.append(self._report)
 
     def is_owned(self) -> bool:
-        return not self._is_detached and not self.backend.is_inherited()
+        return not self.is_detached and not self.backend.is_inherited()
 
     def is_active(self) -> bool:
         return self._ended_at == limits.NEVER and self.is_owned()
@@ -234,8 +240,10 @@ class _Hold:
             self.backend.release(self.call)
 
     def detach(self) -> None:
+        if self._ended_at != limits.NEVER and not self.is_detached:
+            raise InvalidArgumentError("cannot detach a ticket after its release")
         if self.is_active():
-            self._is_detached = True
+            self.is_detached = True
             self.end()
             self._report(None)
 
@@ -249,7 +257,7 @@ class _Hold:
     def outcome(self) -> str:
         """The table of `docs/reference/clients.md#lost-locks`."""
         call, is_late = self.call, self._ended_at >= self.valid_until
-        if self._is_detached:
+        if self.is_detached:
             return "detached"
         if call.error or not call.has_ended():
             return "lost" if is_late else "unconfirmed"

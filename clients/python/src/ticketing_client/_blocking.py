@@ -86,11 +86,11 @@ class Ticket(BaseTicket):
 
         Returns:
             False if the token was no longer current: the lease had expired, or the reply to an
-            earlier attempt was lost. After `detach` or in a forked child, this only returns False.
+            earlier attempt was lost. In a forked child, this only returns False.
 
         Raises:
             UnconfirmedReleaseError: No definite reply arrived.
-            InvalidArgumentError: The server rejected the release.
+            InvalidArgumentError: The ticket is detached, or the server rejected the release.
         """
         return run(self._release())
 
