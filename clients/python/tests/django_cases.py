@@ -170,7 +170,7 @@ class InTestCase(Cases, test.TestCase):
     def test_readme(self):
         class Seat(models.Model):
             buyer = models.TextField(null=True)
-            domain = models.TextField(default="fake")
+            domain = models.TextField(default="single:" + "0" * 32)
             fence = models.BigIntegerField(default=0)
 
             class Meta:

@@ -43,7 +43,8 @@ class Fake:
     """A lock table with FIFO queues, rising tokens, all modes, key sets and dismissal.
 
     All its clients compete for the same keys. Leases and waits take real time, even if the test
-    freezes the clock; use `lose` to end a lease early. Tickets have the domain `fake`.
+    freezes the clock; use `lose` to end a lease early.
+    The domain of its tickets is `single:` followed by 32 zeros.
     """
 
     def __init__(self) -> None:
@@ -163,7 +164,7 @@ class _Table:
         del self._waiting[call]
         token = next(self._tokens)
         self._grants[token] = call
-        call.grant(token, "fake", now())
+        call.grant(token, "single:" + "0" * 32, now())
         call.end()
 
     def _admit(self) -> None:
