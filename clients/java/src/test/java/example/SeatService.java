@@ -25,6 +25,15 @@ public class SeatService {
     }
   }
 
+  /** The lease ended before the commit and the sale rolled back, so retrying is safe. */
+  public static class RolledBackException extends RuntimeException {
+    private static final long serialVersionUID = 1;
+
+    RolledBackException(LockLostException cause) {
+      super("the lease expired, so the transaction rolled back", cause);
+    }
+  }
+
   private static final AcquireOptions OPTIONS =
       AcquireOptions.ofLease(Duration.ofSeconds(30)).withWait(Duration.ofSeconds(60));
   private static final String SELL =
@@ -44,7 +53,8 @@ public class SeatService {
   /**
    * Sells up to 16 seats, all or none. Call it once per transaction.
    *
-   * @throws LockLostException if the lock was lost; the sale may have committed, so look it up
+   * @throws RolledBackException if the lease ended before the commit
+   * @throws LockLostException if the lock was lost but the sale has committed; do not retry
    */
   @Transactional(rollbackFor = InterruptedException.class)
   public void sell(List<String> seats, String buyer) throws InterruptedException {
@@ -78,7 +88,7 @@ public class SeatService {
     @Override
     public void beforeCommit(boolean readOnly) {
       if (ticket.timeLeft().isZero()) {
-        throw new LockLostException(ticket.keys());
+        throw new RolledBackException(new LockLostException(ticket.keys()));
       }
     }
 

@@ -16,12 +16,14 @@ import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.FutureTask;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
+import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.support.DefaultTransactionStatus;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
 class SpringTest extends ServerFixture {
@@ -149,6 +151,18 @@ class SpringTest extends ServerFixture {
     assertTrue(
         client.release(key, jdbc.queryForObject("SELECT max(fence) FROM seats", Long.class)));
     assertThrows(LockLostException.class, () -> manager.commit(outer));
+    assertThrows(SeatTakenException.class, () -> service.sell(List.of(seat), "bob"));
+  }
+
+  @Test
+  void lossBeforeTheCommitIsSafeToRetry() throws Exception {
+    var outer = manager.getTransaction(transaction);
+    service.sell(List.of(seat), "ada");
+    // A release leaves no time, like an expiry, without a wait of 30 s.
+    var unlock = TransactionSynchronizationManager.getSynchronizations().get(0);
+    ((Ticket) new DirectFieldAccessor(unlock).getPropertyValue("ticket")).release();
+    assertThrows(SeatService.RolledBackException.class, () -> manager.commit(outer));
+    service.sell(List.of(seat), "ada");
   }
 
   private int countWaiters() throws Exception {
