@@ -251,7 +251,9 @@ fn glommio_tokio_and_unsafe_are_confined() {
             "{} must not use `unsafe`",
             name.display()
         );
-        let may_use_tokio = name.starts_with("src/cli") || name.starts_with("src/admin");
+        let may_use_tokio = ["src/admin", "src/cli", "src/gateway"]
+            .iter()
+            .any(|dir| name.starts_with(dir));
         assert!(
             may_use_tokio || !mentions(&code, "tokio"),
             "{} must not use tokio",
