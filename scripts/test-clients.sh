@@ -73,7 +73,7 @@ clean_up() {
 
 test_language() {
 	# `make lint` and `make test` cover the Rust client, and Cargo builds its driver.
-	if [ -f "clients/$1/Makefile" ]; then
+	if [ "$1" != rust ]; then
 		run_targets "$1"
 		if [ -n "$runner" ] && [ -n "$(drivers_of "$1")" ]; then
 			make --no-print-directory -C "clients/$1" driver

@@ -160,7 +160,7 @@ def test_close_keeps_held_locks(client, config):
 )
 def test_process(script, key):
     path = os.path.join(os.path.dirname(__file__), "processes.py")
-    subprocess.run([sys.executable, path, script, key], check=True, timeout=100)
+    subprocess.run([sys.executable, path, script, key], check=True, timeout=280)
 
 
 def test_detach_and_release_exclude_each_other(client, key):

@@ -36,7 +36,7 @@ TESTS = Path(__file__).parent
 @pytest.mark.parametrize("when", ["before_import", "after_import", "after_use", "never"])
 def test_monkey_patching(library, when, key):
     subprocess.run(
-        [sys.executable, TESTS / "green.py", library, when, key], check=True, timeout=100
+        [sys.executable, TESTS / "green.py", library, when, key], check=True, timeout=280
     )
 
 

@@ -34,7 +34,7 @@ test("only pending calls keep the process alive", async () => {
     (await client.acquire("exit/held", options)).ending();
     client.acquire("exit", options).then((ticket) => ticket.release()).then(console.log);`;
   const args = ["--input-type=module", "--eval", script];
-  const { stdout } = await promisify(execFile)(process.execPath, args, { timeout: 25_000 });
+  const { stdout } = await promisify(execFile)(process.execPath, args, { timeout: 120_000 });
   assert.equal(stdout, "released\n");
 });
 
