@@ -72,7 +72,6 @@ fn commands_need_the_token_and_replays_are_harmless() {
 
 #[test]
 fn idle_and_slow_connections_do_not_block_probes() {
-    let server = Server::start(Options::in_memory());
     // No peer has this ID, so the handler waits for its timeout.
     let slow = format!("GET /peers/{}/status HTTP/1.1\r\n\r\n", "1".repeat(32));
     for sent in [
@@ -81,6 +80,9 @@ fn idle_and_slow_connections_do_not_block_probes() {
         "POST /commands HTTP/1.1\r\nContent-Length: 9\r\n\r\n{",
         &slow,
     ] {
+        // A slow server would see consecutive floods as one that exceeds `ADMIN_ACCEPT_STREAK`,
+        // and shed the probe because it has the same source.
+        let server = Server::start(Options::in_memory());
         let flood = [(); 200].map(|()| {
             let mut stream = TcpStream::connect(server.admin).expect("connect");
             stream.write_all(sent.as_bytes()).expect("send");
