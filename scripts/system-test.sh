@@ -6,7 +6,7 @@ export RUST_TEST_THREADS=1 RUST_TEST_NOCAPTURE=1
 
 run_tests() {
 	build_debug --bin loadgen
-	cargo test --workspace --locked "$@"
+	cargo test --workspace --locked --no-fail-fast "$@"
 }
 
 powercut() {
