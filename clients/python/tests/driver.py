@@ -1,5 +1,6 @@
 """The conformance driver: `driver.py asyncio|blocking [CLIENT_TOML]`. No file means the fake."""
 
+import _thread
 import asyncio
 import ctypes
 import os
@@ -8,8 +9,10 @@ import threading
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from queue import SimpleQueue
 
 import ticketing_client as ticketing
+from ticketing_client import _runtime
 from ticketing_client.testing import Fake
 
 FAILURES = {"busy": ticketing.BusyError, "indeterminate": ticketing.IndeterminateError}
@@ -20,7 +23,7 @@ tickets = {}
 works = {}
 # The task or thread of each acquire that can still be canceled.
 pending = {}
-pending_lock = threading.Lock()
+pending_lock = threading.RLock()
 
 
 class WorkError(Exception):
@@ -151,6 +154,19 @@ def acquire_on_thread(client, id, arguments, started):
             pending.pop(id, None)
 
 
+def start_thread_between_cancels(function, args):
+    """Until it runs, a new thread has its creator's ID (CPython 3.11) and would get its cancel."""
+    running = SimpleQueue()
+
+    def run():
+        running.put(None)
+        function(*args)
+
+    with pending_lock:
+        _thread.start_new_thread(run, ())
+        running.get()
+
+
 def execute_blocking(client, id, command, started):
     if command[0] not in ("acquire", "scope"):
         started.set()
@@ -188,6 +204,7 @@ async def serve_async(client):
 
 
 def serve_blocking(client):
+    _runtime._thread.start_new_thread = start_thread_between_cancels
     with suppress(ticketing.TicketingError):
         client.ready(0)
     emit(0, "started")
