@@ -1,12 +1,12 @@
 //! A follower behind a slow link catches up while the leader keeps compacting its log.
 
 use ticketing_harness::cluster::edit_config;
-use ticketing_harness::{Cluster, FaultProxy, NetworkFault, RawClient, Signal, wait_until};
+use ticketing_harness::{Cluster, FaultProxy, NetworkFault, RawClient, wait_until};
 use ticketing_protocol::Reply;
 
 const INSTALLING: &str = "installing the leader's snapshot";
 
-/// A cluster with a 600 kB snapshot, which one follower needs but has yet to request.
+/// A cluster with a 600 kB snapshot, which one stopped follower needs.
 struct Lagging {
     cluster: Cluster,
     follower: usize,
@@ -17,7 +17,7 @@ struct Lagging {
 }
 
 impl Lagging {
-    fn start(settings: &str, bytes_per_second: u32) -> Self {
+    fn start(settings: &str) -> Self {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let mut cluster = Cluster::create().unwrap();
         let proxy = |slot| runtime.block_on(FaultProxy::to(cluster.peer(slot)));
@@ -45,11 +45,17 @@ impl Lagging {
         for _ in 0..20 {
             lagging.acquire(200, 250);
         }
-        // Each of these takes a 4 KiB batch, so they push the locks into a snapshot.
-        (0..500).for_each(|_| lagging.acquire(1, 1));
-        lagging.set(NetworkFault::Throttle(bytes_per_second));
-        lagging.cluster.spawn(follower).unwrap();
+        // Four snapshots cover more log than a leader keeps for a follower that merely lags.
+        lagging.load_until("the log is compacted", |cluster, _| {
+            let log = cluster.log(cluster.leader().unwrap());
+            log.matches("snapshot written").count() >= 4
+        });
         lagging
+    }
+
+    fn start_follower(&mut self, bytes_per_second: u32) {
+        self.set(NetworkFault::Throttle(bytes_per_second));
+        self.cluster.spawn(self.follower).unwrap();
     }
 
     fn set(&self, fault: NetworkFault) {
@@ -86,10 +92,15 @@ impl Lagging {
     }
 }
 
+fn term(cluster: &Cluster) -> u64 {
+    cluster.terms().into_iter().max().flatten().unwrap()
+}
+
 #[test]
 fn needs_only_one_snapshot() {
-    let mut lagging = Lagging::start("", 250_000);
-    let terms = lagging.cluster.terms().into_iter().max().flatten().unwrap();
+    let mut lagging = Lagging::start("");
+    let first_term = term(&lagging.cluster);
+    lagging.start_follower(250_000);
     lagging.load_until("the follower catches up", |cluster, follower| {
         let commit = |slot| cluster.status_field(slot, "commit_index");
         let leader = commit(cluster.leader().unwrap());
@@ -98,7 +109,7 @@ fn needs_only_one_snapshot() {
             .is_some_and(|(follower, leader)| follower + 100 > leader)
     });
     // Only a new leader may lack the entries.
-    let leaders = lagging.cluster.terms().into_iter().max().flatten().unwrap() - terms + 1;
+    let leaders = term(&lagging.cluster) - first_term + 1;
     let installs = lagging
         .cluster
         .log(lagging.follower)
@@ -112,17 +123,27 @@ fn needs_only_one_snapshot() {
 
 #[test]
 fn leader_names_the_limit_that_prevents_it() {
-    let mut lagging = Lagging::start("catch_up_bytes = 0", 20_000);
-    // Freeze the follower in the middle of a transfer, which at this rate takes half a minute.
-    let (cluster, follower) = (&lagging.cluster, lagging.follower);
-    wait_until("the leader reaches the follower", || {
-        cluster.is_connected(cluster.leader().unwrap(), follower)
-    });
-    cluster.signal(follower, Signal::STOP).unwrap();
-    lagging.set(NetworkFault::None);
-    lagging.load_until("the leader warns", |cluster, _| {
+    let mut lagging = Lagging::start("catch_up_bytes = 0");
+    let has_warned = |cluster: &Cluster| {
         cluster
             .logs()
             .any(|(_, log)| log.contains("raise log.catch_up_bytes"))
+    };
+    // The slow links can cause an election. A new leader knows nothing of the transfer, so repeat it.
+    wait_until("a leader outlasts the transfer", || {
+        lagging.cluster.leader().unwrap();
+        let (first_term, follower) = (term(&lagging.cluster), lagging.follower);
+        // Kill the follower in the middle of a transfer, which at this rate takes half a minute.
+        lagging.start_follower(20_000);
+        let cluster = &mut lagging.cluster;
+        wait_until("the leader reaches the follower", || {
+            cluster.is_connected(cluster.leader().unwrap(), follower)
+        });
+        cluster.kill(follower).unwrap();
+        lagging.set(NetworkFault::None);
+        lagging.load_until("the leader warns or is replaced", |cluster, _| {
+            has_warned(cluster) || term(cluster) > first_term
+        });
+        has_warned(&lagging.cluster)
     });
 }
