@@ -50,7 +50,8 @@ struct Driver {
 }
 
 struct Client {
-    stream: ClientStream,
+    /// Boxed, because `Driver::sockets` has several slots per connection and never shrinks.
+    stream: Box<ClientStream>,
     /// Wakes the connection's task.
     waker: Waker,
     /// The value of `Driver::turn` at the last read.
@@ -60,7 +61,7 @@ struct Client {
 }
 
 impl Client {
-    fn new(stream: ClientStream, waker: Waker) -> Self {
+    fn new(stream: Box<ClientStream>, waker: Waker) -> Self {
         Self {
             stream,
             waker,
@@ -118,7 +119,7 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
 }
 
 async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
-    let throttle = Rc::new(Throttle::new(HANDSHAKE_SLICE));
+    let (gate, throttle) = (Rc::new(gate), Rc::new(Throttle::new(HANDSHAKE_SLICE)));
     loop {
         while gate.capacity.is_backlogged() {
             runtime::sleep(EVICTION_PAUSE).await;
@@ -135,12 +136,13 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
             Ok(socket) => {
                 let admitted = driver.borrow_mut().admit(&socket, &gate);
                 if let Some(admitted) = admitted {
+                    let stream = open_stream(socket, &gate, driver.borrow().tcp_timeout);
                     let (driver, throttle) = (Rc::clone(&driver), Rc::clone(&throttle));
                     runtime::spawn_local(connection(
                         driver,
-                        socket,
+                        Box::new(stream),
                         admitted,
-                        gate.clone(),
+                        Rc::clone(&gate),
                         throttle,
                     ));
                 } else {
@@ -157,22 +159,26 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
     }
 }
 
-async fn connection(
-    driver: Rc<RefCell<Driver>>,
-    socket: Socket,
-    (address, mut admission): (SocketAddr, Admission),
-    gate: HandshakeConfig,
-    throttle: Rc<Throttle>,
-) {
-    if let Err(error) = socket.fail_if_unreachable(driver.borrow().tcp_timeout) {
+fn open_stream(socket: Socket, gate: &HandshakeConfig, tcp_timeout: Duration) -> ClientStream {
+    if let Err(error) = socket.fail_if_unreachable(tcp_timeout) {
         tracing::warn!("cannot set a client connection's TCP timeout: {error}");
     }
-    let stream = match &gate.tls {
+    match &gate.tls {
         None => ClientStream::Plain(socket),
         Some(tls) => tls.get().accept(socket).unwrap_or_else(|error| {
             Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         }),
-    };
+    }
+}
+
+/// Large values stay behind pointers, because the task keeps room for them until it ends.
+async fn connection(
+    driver: Rc<RefCell<Driver>>,
+    stream: Box<ClientStream>,
+    (address, mut admission): (SocketAddr, Admission),
+    gate: Rc<HandshakeConfig>,
+    throttle: Rc<Throttle>,
+) {
     let outcome = handshake::accept(&stream, &gate, &throttle, &mut admission).await;
     // A reload during the handshake has not seen this connection.
     let outcome = outcome.and_then(|mut login| {
@@ -290,7 +296,7 @@ impl Driver {
     fn end_handshake(
         &mut self,
         outcome: Result<Login, Failure>,
-        stream: ClientStream,
+        stream: Box<ClientStream>,
         waker: Waker,
         address: SocketAddr,
     ) -> Option<ConnectionId> {

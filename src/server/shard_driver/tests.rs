@@ -75,7 +75,7 @@ fn check(race: fn(&mut Driver, ConnectionId)) {
 
             let (shard, id, _replica) = about_to_grant();
             let mut driver = Driver::new(shard, Clock::start(), Arc::default(), Duration::ZERO);
-            let socket = Client::new(stream, Waker::noop().clone());
+            let socket = Client::new(Box::new(stream), Waker::noop().clone());
             driver.sockets.insert(id, socket);
             race(&mut driver, id);
             if closes {
