@@ -13,5 +13,6 @@ mod power_loss;
 mod recovery;
 mod recycling;
 mod restarts;
+mod scrub;
 mod snapshot_format;
 mod writing;

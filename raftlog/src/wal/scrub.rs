@@ -40,14 +40,16 @@ impl SegmentScrub {
     /// # Errors
     /// The file is damaged or unreadable, or the log changed it during the read. Use
     /// [`Log::confirms_damage`] to rule out the latter.
-    pub fn step(&mut self, bytes: usize) -> Result<usize, OpenError> {
+    pub fn step(&mut self, mut bytes: usize) -> Result<usize, OpenError> {
         if self.offset == self.layout.segment_bytes as usize {
             return Ok(0);
         }
         let mut end = self.verify(bytes)?;
-        if end == self.offset {
-            // The first batch is larger than `bytes`, or damaged.
-            end = self.verify(MAX_BATCH_BYTES)?;
+        // The first batch is larger than `bytes`, or damaged. Grow the read gradually: a large one
+        // delays appends, and the allocator keeps its buffer in every thread that ran a step.
+        while end == self.offset && bytes < MAX_BATCH_BYTES {
+            bytes = (2 * bytes).clamp(BLOCK_BYTES, MAX_BATCH_BYTES);
+            end = self.verify(bytes)?;
         }
         match end > self.offset {
             true => Ok(end - std::mem::replace(&mut self.offset, end)),
