@@ -278,6 +278,12 @@ pub(crate) fn claimed_position(bytes: &[u8]) -> Position {
     Position::from_u64(header.map_or(0, |header| header.position))
 }
 
+/// The size declared by the batch header at the start of `bytes`, unvalidated but bounded.
+pub(crate) fn claimed_bytes(bytes: &[u8]) -> usize {
+    let body_bytes = read::<BatchHeader>(bytes).map_or(0, |header| header.body_bytes);
+    padded_batch_bytes(body_bytes as usize).min(MAX_BATCH_BYTES)
+}
+
 /// Interprets the end of `block` as a trailer and returns the batch position that it encodes.
 pub(crate) fn trailer_of(block: &[u8]) -> Position {
     debug_assert_eq!(block.len(), BLOCK_BYTES);

@@ -6,13 +6,13 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use super::log::Log;
-use super::parse::{Block, inspect, is_zero};
+use super::parse::{Block, claimed_bytes, inspect, is_zero};
 use super::segment::{SegmentLayout, file_name, validate_header};
 use crate::datadir::check::Expected;
 use crate::error::OpenError;
 use crate::format::crc_seed;
 use crate::fs::Fs;
-use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, SEGMENT_HEADER_BYTES};
+use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
 use crate::types::{ClusterId, LogIndex, Position, SegmentId};
 
 /// Verifies one segment file in steps. It does not prevent the file from being recycled.
@@ -23,6 +23,8 @@ pub struct SegmentScrub {
     cluster_id: ClusterId,
     layout: SegmentLayout,
     offset: usize,
+    /// The declared size of the batch at which the last read stopped, or 0.
+    next_batch_bytes: usize,
     /// Whether batches may be appended to the file while it is being read.
     is_writable: bool,
 }
@@ -40,15 +42,13 @@ impl SegmentScrub {
     /// # Errors
     /// The file is damaged or unreadable, or the log changed it during the read. Use
     /// [`Log::confirms_damage`] to rule out the latter.
-    pub fn step(&mut self, mut bytes: usize) -> Result<usize, OpenError> {
+    pub fn step(&mut self, bytes: usize) -> Result<usize, OpenError> {
         if self.offset == self.layout.segment_bytes as usize {
             return Ok(0);
         }
         let mut end = self.verify(bytes)?;
-        // The first batch is larger than `bytes`, or damaged. Grow the read gradually: a large one
-        // delays appends, and the allocator keeps its buffer in every thread that ran a step.
-        while end == self.offset && bytes < MAX_BATCH_BYTES {
-            bytes = (2 * bytes).clamp(BLOCK_BYTES, MAX_BATCH_BYTES);
+        if end == self.offset {
+            // The first batch is larger than `bytes`, or damaged. Its size is known now.
             end = self.verify(bytes)?;
         }
         match end > self.offset {
@@ -62,7 +62,9 @@ impl SegmentScrub {
     }
 
     /// Returns the offset up to which the next `bytes` of the file are intact.
-    fn verify(&self, bytes: usize) -> Result<usize, OpenError> {
+    fn verify(&mut self, bytes: usize) -> Result<usize, OpenError> {
+        // Read a large batch whole, with the header that gives the size of the following one.
+        let bytes = bytes.max(std::mem::take(&mut self.next_batch_bytes) + BLOCK_BYTES);
         let SegmentLayout {
             segment_id,
             segment_bytes,
@@ -97,7 +99,10 @@ impl SegmentScrub {
                 {
                     BLOCK_BYTES
                 }
-                _ => break,
+                _ => {
+                    self.next_batch_bytes = claimed_bytes(rest);
+                    break;
+                }
             };
         }
         Ok(at)
@@ -125,6 +130,7 @@ impl Log {
                 .layouts()
                 .find(|layout| layout.segment_id == segment_id && segment_id > self.damaged)?,
             offset: 0,
+            next_batch_bytes: 0,
             is_writable: segment_id >= self.written_end().segment_id(),
         })
     }
