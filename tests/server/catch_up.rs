@@ -130,7 +130,7 @@ fn leader_names_the_limit_that_prevents_it() {
             .any(|(_, log)| log.contains("raise log.catch_up_bytes"))
     };
     // The slow links can cause an election. A new leader knows nothing of the transfer, so repeat it.
-    wait_until("a leader outlasts the transfer", || {
+    let warned = (0..5).any(|_| {
         lagging.cluster.leader().unwrap();
         let (first_term, follower) = (term(&lagging.cluster), lagging.follower);
         // Kill the follower in the middle of a transfer, which at this rate takes half a minute.
@@ -146,4 +146,5 @@ fn leader_names_the_limit_that_prevents_it() {
         });
         has_warned(&lagging.cluster)
     });
+    assert!(warned, "every attempt ended in an election");
 }
