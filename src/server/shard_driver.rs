@@ -50,7 +50,7 @@ struct Driver {
 }
 
 struct Client {
-    /// Boxed, because `Driver::sockets` has several slots per connection and never shrinks.
+    /// Boxed, because `Driver::sockets` has spare capacity and never shrinks.
     stream: Box<ClientStream>,
     /// Wakes the connection's task.
     waker: Waker,
