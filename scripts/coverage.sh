@@ -7,8 +7,8 @@ require cargo-llvm-cov 'it with cargo install cargo-llvm-cov and rustup componen
 cargo llvm-cov clean --workspace
 cargo llvm-cov --no-report run --locked --package ticketing-sim -- --count 200 --from 100000
 for module in shard replica; do
-	others=$(find src -mindepth 1 -maxdepth 1 ! -name "$module" | paste -sd '|')
-	cargo llvm-cov report --package ticketing --package ticketing-sim \
+	others=$(find crates/core/src -mindepth 1 -maxdepth 1 ! -name "$module" | paste -sd '|')
+	cargo llvm-cov report --package ticketing-core --package ticketing-sim \
 		--ignore-filename-regex "tests/sim|$others" --fail-under-lines 85
 done
 cargo llvm-cov --no-report --locked --package ticketing-raftlog

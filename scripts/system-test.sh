@@ -15,7 +15,7 @@ powercut() {
 
 case ${1:-} in
 bounds) # Memory, connection and timing bounds at full size; needs an idle machine and 16,000 open files
-	STRICT_TIMING=1 run_tests --test server --test client --test conformance -- --include-ignored --skip 100k_cancel
+	STRICT_TIMING=1 run_tests --test server --test client --test compatibility -- --include-ignored --skip 100k_cancel
 	;;
 client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
 	run_tests --test client cancel:: -- --include-ignored

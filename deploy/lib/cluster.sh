@@ -197,7 +197,7 @@ check_config() {
 	for file in "$STATE/$dir"/{*.token,*.pem,*.key,credentials.toml}; do
 		[[ ! -f $file ]] || ln -sf "$file" "$dest/"
 	done
-	# Ignore CPU affinity errors (src/config/cores.rs): they describe this machine, not the target host.
+	# Ignore CPU affinity errors (crates/node/src/config/cores.rs): they describe this machine, not the target host.
 	"$BINARY" check-config "$dest/ticketing.toml" > "$WORK/stderr" 2>&1 \
 		|| ! grep -v 'this process may' "$WORK/stderr" > "$WORK/problems" || {
 		echo "$(name_of "$slot"): invalid config${SETTINGS:+ (see $SETTINGS)}; no node was changed:" >&2

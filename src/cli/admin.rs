@@ -9,11 +9,11 @@ use std::sync::mpsc;
 
 pub(super) use endpoint::Endpoint;
 pub(super) use execute::execute;
+use ticketing_core::address::Address;
+use ticketing_node::admin::NodeStatus;
+use ticketing_node::config::AdminAccess;
 
 use super::{Failure, cluster};
-use crate::address::Address;
-use crate::admin::NodeStatus;
-use crate::config::AdminAccess;
 
 /// Flags that select the nodes to contact. Any running node can relay requests to the others.
 #[derive(Clone, Debug, clap::Args)]

@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use ticketing_node::config::{self, Config};
+
 use super::Failure;
-use crate::config::{self, Config};
 
 /// Validate a config file and print "ok" or the problems found.
 #[derive(Debug, clap::Args)]

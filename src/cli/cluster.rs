@@ -3,17 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use certificates::Authority;
+use file::ClusterFile;
+use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
+use ticketing_core::address::{Address, Host};
+use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_node::config::AdminAccess;
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::raft::Config as Members;
 use ticketing_raftlog::{ClusterId, NewMember, NodeId};
 
 use super::Failure;
-use crate::address::{Address, Host};
-use crate::config::AdminAccess;
-use crate::limits::SEGMENT_BYTES_DEFAULT;
-use certificates::Authority;
-use file::ClusterFile;
-use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
 
 mod add_node;
 mod certificates;

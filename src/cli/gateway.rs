@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use ticketing_core::address::Address;
+use ticketing_core::fatal::Fatal;
+use ticketing_node::runtime::logging;
 
 use super::Failure;
 use super::servers::Servers;
-use crate::address::Address;
-use crate::fatal::Fatal;
 use crate::gateway::limits::{
     CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max,
 };
 use crate::gateway::{self, Access, AccessFiles, Gateway};
-use crate::runtime::logging;
 
 /// Serve locks over HTTP/JSON until SIGTERM or SIGINT; prints one line when ready.
 ///

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use rustix::process::kill_process;
 use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released, Ticket};
+use ticketing_core::limits::{LOCK_LEASE_S, LOCK_STOP_MARGIN, LOCK_WAIT_S};
 use tokio::runtime;
 
 use self::descendants::{Descendants, Lease, exit_code, now_ms};
 use self::signals::Signals;
 use super::{BAD_USAGE, FAILED, Failure};
-use crate::limits::{LOCK_LEASE_S, LOCK_STOP_MARGIN, LOCK_WAIT_S};
 
 /// The key is held and --wait was 0, or the server is at capacity.
 const BUSY: u8 = 120;

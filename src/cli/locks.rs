@@ -1,11 +1,11 @@
 //! `ticketing locks` and `ticketing force-release`
 
+use ticketing_core::channels::inspect::{ClientStatus, LockStatus};
 use ticketing_diagnostics::escape;
+use ticketing_node::admin::CommandBody;
 
 use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};
-use crate::admin::CommandBody;
-use crate::channels::inspect::{ClientStatus, LockStatus};
 
 /// List held locks with their holders, leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
@@ -16,7 +16,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
     /// Maximum number of locks to show.
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=crate::limits::LOCKS_LISTED_MAX as i64))]
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=ticketing_core::limits::LOCKS_LISTED_MAX as i64))]
     top: u32,
     /// Print JSON.
     #[arg(long)]

@@ -8,13 +8,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
+use ticketing_core::tokens::{Noop, TokenOffsets};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
 
 use super::Failure;
-use crate::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
-use crate::tokens::{Noop, TokenOffsets};
 
 /// Inspect the log of a stopped or running node.
 #[derive(Debug, clap::Subcommand)]
@@ -402,8 +402,9 @@ fn print_line(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ticketing_raftlog::raft::{Replacement, Slot};
+
+    use super::*;
 
     #[test]
     fn formats_config_as_text_and_json() {

@@ -1,11 +1,11 @@
 //! `ticketing member`, `transfer-leader` and `drain`.
 
+use ticketing_core::address::Address;
+use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
 use ticketing_raftlog::NodeId;
 
 use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};
-use crate::address::Address;
-use crate::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
 
 /// List or change the cluster's members, one change at a time.
 #[derive(Debug, clap::Subcommand)]

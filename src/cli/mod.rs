@@ -131,7 +131,7 @@ fn exit_on_sigpipe() {
 }
 
 /// Runs the CLI and returns its exit code: 0, [`FAILED`], [`BAD_USAGE`], or a code specific to
-/// `ticketing lock`. The server may also exit with a [`crate::fatal::Fatal`] code.
+/// `ticketing lock`. The server may also exit with a [`ticketing_core::fatal::Fatal`] code.
 #[must_use]
 pub fn run() -> ExitCode {
     // Keep tokens and TLS keys out of core dumps, and away from the user's other processes.

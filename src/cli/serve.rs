@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
+use ticketing_core::address::Address;
+use ticketing_node::config::{Config, SingleFlags};
+use ticketing_node::runtime::{self, logging};
+use ticketing_node::server;
 use ticketing_raftlog::Durability;
 
 use super::Failure;
-use crate::address::Address;
-use crate::config::{Config, SingleFlags};
-use crate::runtime::{self, logging};
-use crate::server;
 
 /// Run a node until SIGTERM or SIGINT; prints one line when ready.
 #[derive(Debug, clap::Args)]

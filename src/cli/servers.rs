@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use ticketing_client::{Builder, ConfigFile};
+use ticketing_core::auth::token::{CLIENT_TOKEN_VARIABLE, Token};
+use ticketing_node::security::files;
 
 use crate::cli::Failure;
-use crate::security::token::{CLIENT_TOKEN_VARIABLE, Token};
 
 /// Flags that select the servers.
 #[derive(Debug, clap::Args)]
@@ -55,7 +56,7 @@ impl Servers {
             (Some(value), _) if !value.is_empty() => {
                 Token::new(&value.into_encoded_bytes(), CLIENT_TOKEN_VARIABLE)
             }
-            (_, Some(path)) => Token::from_file(path),
+            (_, Some(path)) => files::read_token(path),
             (_, None) => Ok(Token::none()),
         };
         let token = token.map_err(Failure::bad_usage)?;

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
+use ticketing_node::admin::NodeStatus;
+
 use super::Failure;
 use super::admin::{Endpoint, Nodes, statuses};
-use crate::admin::NodeStatus;
 
 /// Show each member's role, term, indexes, lag and problems, and the lock counts.
 ///

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 
 use axum::http::{HeaderMap, header};
+use ticketing_core::auth::token::Token;
+use ticketing_node::security::files;
+use ticketing_node::security::rebinding::is_local_name;
+use ticketing_node::security::tls::Acceptor;
 
 use super::problem::{Code, Problem};
-use crate::security::rebinding::is_local_name;
-use crate::security::tls::Acceptor;
-use crate::security::token::Token;
 
 const TOKEN_VARIABLE: &str = "TICKETING_GATEWAY_TOKEN";
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
@@ -43,7 +44,7 @@ impl Access {
             tokens.push(fit_for_header(token, TOKEN_VARIABLE)?);
         }
         for path in &files.bearer_token_file {
-            tokens.push(fit_for_header(Token::from_file(path)?, path.display())?);
+            tokens.push(fit_for_header(files::read_token(path)?, path.display())?);
         }
         let tls = files.tls_cert.as_ref().zip(files.tls_key.as_ref());
         let tls = tls

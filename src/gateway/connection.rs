@@ -20,6 +20,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use jiff::fmt::rfc2822::DateTimePrinter;
 use serde::de::DeserializeOwned;
+use ticketing_node::security::auth_log::{self, Port};
+use ticketing_node::security::tls::TLS_HANDSHAKE;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -30,8 +32,6 @@ use super::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT};
 use super::problem::{Code, Problem, json};
 use super::socket::Socket;
 use super::{Gateway, Phase, api, metrics};
-use crate::security::auth_log::{self, Port};
-use crate::security::tls::TLS_HANDSHAKE;
 
 const JSON: &str = "application/json";
 const DRAINING: &str = "this gateway is shutting down; use another one";

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use ticketing_core::auth::sources::BySource;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::limits::{IDLE_TIMEOUT, READ_TIMEOUT};
-use crate::security::sources::BySource;
 
 /// The idle connections. Reading a request and writing a response count as idle, because the caller
 /// controls how long they take.

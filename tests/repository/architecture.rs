@@ -1,4 +1,5 @@
-//! Enforces the import rules, and that the pure modules use no I/O, clocks or randomness.
+//! Enforces the rules that crate boundaries cannot: imports between the modules of a crate, and that
+//! the pure modules use none of the standard library's I/O, clocks or randomness.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -77,11 +78,16 @@ fn mentions_matches_whole_identifiers() {
 
 #[test]
 fn executor_state_uses_no_locks() {
-    for path in ["src/locks", "src/shard", "src/replica", "src/channels"] {
+    for path in [
+        "crates/core/src/locks",
+        "crates/core/src/shard",
+        "crates/core/src/replica",
+        "crates/core/src/channels",
+    ] {
         forbid(
             path,
-            &["Mutex", "RwLock", "Condvar", "tokio"],
-            "executor-local state must not use locks or tokio",
+            &["Mutex", "RwLock", "Condvar"],
+            "executor-local state must not use locks",
         );
     }
 }
@@ -91,8 +97,6 @@ fn pure_modules_are_deterministic() {
     const IMPURE: &[&str] = &[
         "Instant",
         "SystemTime",
-        "rand",
-        "getrandom",
         "HashMap",
         "HashSet",
         "thread",
@@ -101,15 +105,13 @@ fn pure_modules_are_deterministic() {
         "fs",
         "net",
         "io",
-        "glommio",
-        "tokio",
         "tracing",
         "unsafe",
         "println",
     ];
     for path in [
-        "src/locks",
-        "src/shard",
+        "crates/core/src/locks",
+        "crates/core/src/shard",
         "raftlog/src/raft",
         "raftlog/src/wal/batch.rs",
         "raftlog/src/format.rs",
@@ -121,16 +123,14 @@ fn pure_modules_are_deterministic() {
     ] {
         forbid(path, IMPURE, "this module must be deterministic");
     }
-    for path in ["src/replica", "src/peers"] {
+    for path in ["crates/core/src/replica", "crates/core/src/peers"] {
         let words = [
             "Instant",
             "SystemTime",
-            "getrandom",
             "HashMap",
             "thread",
             "async",
             "std::fs",
-            "runtime",
             "process::exit",
         ];
         forbid(
@@ -149,7 +149,6 @@ fn pure_modules_are_deterministic() {
             "File",
             "fs",
             "net",
-            "tokio",
             "unsafe",
         ],
         "the protocol crate must not do I/O",
@@ -157,121 +156,75 @@ fn pure_modules_are_deterministic() {
 }
 
 #[test]
-fn imports_go_one_way() {
-    forbid(
-        "src/locks",
-        &[
-            "ticketing_raftlog",
-            "replica",
-            "channels",
-            "runtime",
-            "server",
-        ],
-        "the lock table must not depend on the log, the executors or sockets",
-    );
-    forbid(
-        "raftlog/src",
-        &["ticketing_protocol", "glommio"],
-        "the log must not depend on locks, the protocol or the runtime",
-    );
-    forbid(
-        "protocol/src",
-        &["ticketing_raftlog", "glommio"],
-        "the protocol must not depend on the log or the runtime",
-    );
-    for path in ["raftlog/src", "protocol/src"] {
-        for (file, code) in code_of(path) {
-            assert!(
-                !code.contains("ticketing::"),
-                "{} imports the server",
-                file.display()
-            );
+fn modules_import_only_lower_layers() {
+    let core =
+        "address.rs locks limits.rs fatal.rs disk.rs metrics channels auth peers replica shard";
+    let node = "runtime security config admin server";
+    for (dir, layers) in [
+        ("crates/core/src", core),
+        ("crates/node/src", node),
+        ("src", "gateway cli"),
+    ] {
+        let layers: Vec<&str> = layers.split(' ').collect();
+        for (index, layer) in layers.iter().enumerate() {
+            for higher in &layers[index + 1..] {
+                let import = format!("crate::{}", higher.trim_end_matches(".rs"));
+                forbid(
+                    &format!("{dir}/{layer}"),
+                    &[&import],
+                    "import only lower layers",
+                );
+            }
         }
     }
-    // The shard and replica modules must communicate only through channels.
-    for (path, word) in [("src/shard", "replica"), ("src/replica", "shard")] {
-        for (file, code) in code_of(path) {
-            let import = format!("crate::{word}");
-            assert!(
-                !code.contains(&import),
-                "{} imports {import}: use a channel message instead",
-                file.display()
-            );
-        }
-    }
-}
-
-#[test]
-fn server_modules_have_no_import_cycles() {
-    // Each module may import only those listed before it.
-    const LAYERS: [&str; 17] = [
-        "address.rs",
-        "locks",
-        "limits.rs",
-        "fatal.rs",
-        "disk.rs",
-        "metrics",
-        "channels",
-        "runtime",
-        "security",
-        "gateway",
-        "config",
-        "peers",
-        "replica",
-        "shard",
-        "admin",
-        "server",
-        "cli",
-    ];
-    for (index, layer) in LAYERS.iter().enumerate() {
-        for higher in &LAYERS[index + 1..] {
-            let import = format!("crate::{}", higher.trim_end_matches(".rs"));
-            forbid(
-                &format!("src/{layer}"),
-                &[&import],
-                "import only lower layers",
-            );
-        }
-    }
+    forbid(
+        "crates/core/src/locks",
+        &["ticketing_raftlog"],
+        "the lock table must not depend on the log",
+    );
+    forbid(
+        "crates/core/src/shard",
+        &["crate::replica"],
+        "use a channel message instead",
+    );
 }
 
 #[test]
 fn glommio_tokio_and_unsafe_are_confined() {
-    for (file, code) in code_of("src") {
-        let name = file
-            .strip_prefix(env!("CARGO_MANIFEST_DIR"))
-            .expect("below the root");
-        assert!(
-            name.starts_with("src/runtime") || !code.contains("glommio::"),
-            "{} must not use glommio directly",
-            name.display()
-        );
-        assert!(
-            name == Path::new("src/runtime/fd.rs") || !mentions(&code, "unsafe"),
-            "{} must not use `unsafe`",
-            name.display()
-        );
-        let may_use_tokio = ["src/admin", "src/cli", "src/gateway"]
-            .iter()
-            .any(|dir| name.starts_with(dir));
-        assert!(
-            may_use_tokio || !mentions(&code, "tokio"),
-            "{} must not use tokio",
-            name.display()
-        );
-    }
-    for (file, code) in code_of("raftlog/src") {
-        assert!(
-            file.ends_with("fs/mapping.rs") || !mentions(&code, "unsafe"),
-            "{} must not use `unsafe`",
-            file.display()
-        );
+    for (word, allowed) in [
+        ("glommio", &["crates/node/src/runtime"][..]),
+        ("tokio", &["crates/node/src/admin", "src"]),
+        (
+            "unsafe",
+            &["crates/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],
+        ),
+    ] {
+        for (file, code) in ["crates", "raftlog/src", "src"]
+            .into_iter()
+            .flat_map(code_of)
+        {
+            let name = file
+                .strip_prefix(env!("CARGO_MANIFEST_DIR"))
+                .expect("below the root");
+            assert!(
+                allowed.iter().any(|path| name.starts_with(path)) || !mentions(&code, word),
+                "{} must not use `{word}`",
+                name.display()
+            );
+        }
     }
 }
 
 #[test]
 fn no_file_has_a_thousand_lines() {
-    for path in ["src", "protocol/src", "raftlog/src", "bench/src", "tests"] {
+    for path in [
+        "src",
+        "crates",
+        "protocol/src",
+        "raftlog/src",
+        "bench/src",
+        "tests",
+    ] {
         let mut files = Vec::new();
         collect(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join(path),
@@ -293,6 +246,7 @@ fn string_continuations_use_one_backslash() {
     // inserts a backslash and a newline into it.
     for part in [
         "src",
+        "crates",
         "raftlog/src",
         "protocol/src",
         "loadgen/src",

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use ticketing::fatal::Fatal;
+use ticketing_core::fatal::Fatal;
 
 fn document(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
@@ -53,7 +53,7 @@ fn config_reference_is_up_to_date() {
     let shown = shown.and_then(|rest| rest.split("```").next());
     assert_eq!(
         shown.expect("TOML block"),
-        ticketing::config::reference(),
+        ticketing_node::config::reference(),
         "the config reference is out of date; run `make fix`"
     );
 }
@@ -71,7 +71,7 @@ fn example_config_is_valid() {
     let dir = tempfile::tempdir().expect("create directory");
     let path = dir.path().join("ticketing.toml");
     fs::write(&path, example).expect("write file");
-    ticketing::config::Config::from_file(&path).expect("valid config");
+    ticketing_node::config::Config::from_file(&path).expect("valid config");
 }
 
 /// The link anchor of a Markdown heading.

@@ -8,15 +8,15 @@ use std::time::Instant;
 
 use rustix::io::ioctl_fionbio;
 use rustix::process::Signal;
-use ticketing::fatal::Fatal;
-use ticketing::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
-use ticketing::runtime::{self, Executor};
-use ticketing::server::crash::exit_on_panic;
+use ticketing_core::fatal::Fatal;
+use ticketing_core::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::process::{binary, run, ticketing};
 use ticketing_harness::raw::open_from;
 use ticketing_harness::{Cluster, Options, Process, Result, Server, TIMEOUT, wait_until};
+use ticketing_node::runtime::{self, Executor};
+use ticketing_node::server::crash::exit_on_panic;
 
 /// Set when this test binary runs one of its `child_` functions as a subprocess.
 const CHILD: &str = "TICKETING_TEST_CHILD";

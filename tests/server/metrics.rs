@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use ticketing::locks::Refusal;
-use ticketing::metrics::health::Problem;
+use ticketing_core::locks::Refusal;
+use ticketing_core::metrics::health::Problem;
 use ticketing_harness::{Options, RawClient, Server, strict_timing, wait_until};
 
 const ALERTS: &str = "deploy/alerts/ticketing.yml";

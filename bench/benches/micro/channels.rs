@@ -4,8 +4,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use ticketing::channels::{Doorbell, channel};
-use ticketing::limits::SHARD_CHANNEL_MESSAGES;
+use ticketing_core::channels::{Doorbell, channel};
+use ticketing_core::limits::SHARD_CHANNEL_MESSAGES;
 
 pub fn run(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("channel, one message");

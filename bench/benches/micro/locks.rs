@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroU32;
 
 use criterion::{Criterion, Throughput};
-use ticketing::locks::{
+use ticketing_core::locks::{
     Attempt, ClientId, Command, ConnectionId, LockReply, LockTable, MaxHolders, Operation, Outputs,
     Owner, Request, TableLimits, Waiter, key_hash,
 };

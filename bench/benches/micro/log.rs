@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use ticketing::locks::Command;
+use ticketing_core::locks::Command;
 use ticketing_raftlog::{
     ClusterId, DataDir, EntryKind, Log, LogIndex, OpenOptions, PendingWrite, Planner, PlannerStart,
     Position, SegmentId, SegmentInfo, Term, blocking,

@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
+use ticketing_core::address::Address;
+use ticketing_core::limits::ADMIN_RELAY_TIMEOUT;
+use ticketing_node::config::AdminAccess;
+use ticketing_node::security::{tls, token_tls};
 use ureq::Agent;
 use ureq::config::Config;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
-
-use crate::address::Address;
-use crate::config::AdminAccess;
-use crate::limits::ADMIN_RELAY_TIMEOUT;
-use crate::security::{tls, token_tls};
 
 const REQUEST_TIMEOUT: Duration = ADMIN_RELAY_TIMEOUT.saturating_add(Duration::from_millis(500));
 

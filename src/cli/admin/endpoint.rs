@@ -3,15 +3,15 @@
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData, UnexpectedEof};
 
 use serde::de::DeserializeOwned;
+use ticketing_core::auth::token::ADMIN_TOKEN_VARIABLE;
+use ticketing_core::channels::admin::AdminResult;
+use ticketing_node::admin::{CommandBody, MemberStatus, NODE_HEADER, NodeStatus, Submission};
+use ticketing_node::config::AdminAccess;
 use ureq::RequestBuilder;
 use ureq::http::{Response, StatusCode};
 
 use super::agent;
-use crate::admin::{CommandBody, MemberStatus, NODE_HEADER, NodeStatus, Submission};
-use crate::channels::admin::AdminResult;
 use crate::cli::Failure;
-use crate::config::AdminAccess;
-use crate::security::token::ADMIN_TOKEN_VARIABLE;
 
 /// How often a read is tried if its connection is closed. A flood from the same source address, as
 /// on loopback, can evict a connection before its first byte.

@@ -5,9 +5,10 @@
 
 use std::time::{Duration, Instant};
 
+use ticketing_core::channels::admin::AdminResult;
+use ticketing_node::admin::{CommandBody, NodeStatus};
+
 use super::{Endpoint, Nodes, leader_or_any};
-use crate::admin::{CommandBody, NodeStatus};
-use crate::channels::admin::AdminResult;
 use crate::cli::Failure;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

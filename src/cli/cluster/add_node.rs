@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ticketing_core::address::Host;
+use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
 use ticketing_raftlog::{ClusterId, NewMember, NodeId};
 
 use super::certificates::Authority;
@@ -11,9 +13,7 @@ use super::credential::{CREDENTIALS_FILE, inherit};
 use super::file::{AddedNode, CLUSTER_FILE, ClusterFile};
 use super::node_dir::{NodeDir, TOKENS, config_flag, lock};
 use super::random_id;
-use crate::address::Host;
 use crate::cli::Failure;
-use crate::limits::SEGMENT_BYTES_DEFAULT;
 
 /// Create the directory for a replacement node, with a new node ID and an empty log.
 #[derive(Debug, clap::Args)]

@@ -8,14 +8,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData as _,
 };
+use ticketing_core::address::Host;
+use ticketing_node::security::certificate::CertificateFile;
+use ticketing_node::security::files;
 
 use super::file::ClusterFile;
 use super::node_dir::{lock, write_file};
 use super::{client_dir, random_id};
-use crate::address::Host;
 use crate::cli::Failure;
-use crate::security::certificate::CertificateFile;
-use crate::security::files;
 
 pub(super) const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use ticketing_client::ConfigFile;
+use ticketing_node::security::files;
 
 use super::node_dir::{make_secret_dir, write_file};
 use crate::cli::Failure;
-use crate::security::files;
 
 /// The subdirectory of a cluster's directory for the clients that use the client token.
 pub(super) const DEFAULT: &str = "client";

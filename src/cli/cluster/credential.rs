@@ -5,15 +5,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use ticketing_client::ConfigFile;
+use ticketing_core::address::Address;
+use ticketing_core::limits::{CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT};
+use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
+use ticketing_node::security::files;
 
 use super::file::ClusterFile;
 use super::node_dir::{CONFIG_FILE, lock, write_file};
 use super::{client_dir, new_token};
-use crate::address::Address;
 use crate::cli::Failure;
-use crate::config::{Config, CredentialEntry, CredentialsFile};
-use crate::limits::{CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT};
-use crate::security::files;
 
 pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use ticketing_core::address::{Address, Host};
 
 use super::super::Failure;
 use super::node_dir::write_file;
-use crate::address::{Address, Host};
 
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
 /// Added to a new node's port numbers if its host already runs another node.

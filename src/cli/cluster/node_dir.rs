@@ -5,11 +5,11 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use ticketing_core::address::{Address, Host};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::{DataDir, NewMember};
 
 use super::certificates::{Authority, TLS_SETTINGS};
-use crate::address::{Address, Host};
 use crate::cli::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";

@@ -12,10 +12,10 @@ use rustix::process::{
     set_child_subreaper, wait,
 };
 use rustix::time::{ClockId, clock_gettime};
+use ticketing_core::limits::LOCK_KILL_TIMEOUT;
 
 use super::BY_SIGNAL;
 use crate::cli::Failure;
-use crate::limits::LOCK_KILL_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

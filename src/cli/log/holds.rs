@@ -8,16 +8,16 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::json;
+use ticketing_core::channels::admin::AdminResult;
+use ticketing_core::locks::{Command, Shape, held_locks};
+use ticketing_core::tokens::TokenOffsets;
+use ticketing_node::admin::{AUDIT_FILES, CommandBody, Submission};
 use ticketing_raftlog::{
     LogReader, LogReport, OpenError, Position, RecordKind, RecordRef, SnapshotReader,
 };
 
 use super::ledger::{End, Hold, Ledger, Since, UnixMs};
 use super::{DumpArgs, Failure, is_wanted, mode_names, names, open, time, token_offsets};
-use crate::admin::{AUDIT_FILES, CommandBody, Submission};
-use crate::channels::admin::AdminResult;
-use crate::locks::{Command, Shape, held_locks};
-use crate::tokens::TokenOffsets;
 
 /// How many times to try opening the log. A try can fail if a running node replaces its snapshot.
 const MAX_ATTEMPTS: u32 = 5;
@@ -336,8 +336,9 @@ fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ticketing_raftlog::SegmentId;
+
+    use super::*;
 
     #[test]
     fn finds_entries_dropped_by_later_truncations() {

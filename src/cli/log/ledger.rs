@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
-use crate::locks::{Command, MaxHolders};
+use ticketing_core::locks::{Command, MaxHolders};
 
 /// The node's wall-clock time in Unix milliseconds, if the log records it.
 pub(super) type UnixMs = Option<u64>;

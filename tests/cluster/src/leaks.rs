@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use server::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
 use ticketing_harness::Result;
 use ticketing_harness::usage::{anonymous_kib, descriptors};
 

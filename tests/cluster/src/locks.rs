@@ -1,6 +1,6 @@
 //! Bulk lock operations for setting up and checking cluster state.
 
-use server::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
 use ticketing_harness::{RawClient, Result, TIMEOUT, raw};
 use ticketing_protocol::Reply;
 

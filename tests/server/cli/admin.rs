@@ -7,11 +7,11 @@ use std::process::Output;
 use std::thread;
 
 use rustix::process::Signal;
-use ticketing::security::token::Token;
-use ticketing::security::token_tls::server_config;
+use ticketing_core::auth::token::Token;
 use ticketing_harness::admin::http_get;
 use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
+use ticketing_node::security::token_tls::server_config;
 use ticketing_protocol::Reply;
 
 const TOKEN: &str = "test-admin-token-one";

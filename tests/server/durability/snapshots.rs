@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use ticketing::locks::Command;
+use ticketing_core::locks::Command;
 use ticketing_harness::process::run_to_exit;
 use ticketing_harness::raw::{acquire, acquire_set, release, release_set};
 use ticketing_harness::{Options, RawClient, Server, strict_timing, time_limit, wait_until};

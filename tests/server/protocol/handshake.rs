@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use ticketing::limits::BACKLOG_WAIT_MAX;
+use ticketing_core::limits::BACKLOG_WAIT_MAX;
 use ticketing_harness::raw::{open, read_hello, read_until_closed, release};
 use ticketing_harness::{Options, RawClient, SLACK, Server, time_limit};
 use ticketing_protocol::handshake::{

@@ -94,7 +94,7 @@ fn sigbus_has_its_own_exit_code() {
     let (status, _) = server.wait_exit();
     assert_eq!(
         status.code(),
-        Some(ticketing::fatal::Fatal::MappedRead.code())
+        Some(ticketing_core::fatal::Fatal::MappedRead.code())
     );
 }
 
@@ -103,7 +103,7 @@ fn only_executors_are_pinned_and_only_if_configured() {
     let all_cores = threads(std::process::id()).remove(0).cpus_allowed_list;
     let mut cases = vec![(String::new(), [all_cores.clone(), all_cores.clone()])];
     // Pinning needs a core for each of the two executors.
-    if let [.., low, high] = ticketing::runtime::allowed_cores()[..] {
+    if let [.., low, high] = ticketing_node::runtime::allowed_cores()[..] {
         let only = |core: usize| Some(vec![(core as u32, core as u32)]);
         cases.push((format!("cores = [{low}, {high}]"), [low, high].map(only)));
         cases.push(("cores = \"pinned\"".to_owned(), [high, low].map(only)));

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Write};
 use std::net::TcpStream;
 
-use ticketing::limits::{
+use ticketing_core::limits::{
     ADMIN_ACCEPT_STREAK, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_REQUESTS,
     AUTH_LOG_BURST_LINES,
 };

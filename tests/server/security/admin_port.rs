@@ -1,10 +1,10 @@
 //! Admin commands with a missing or wrong token, replayed ones, and connection floods. The unit
-//! tests in `src/admin` cover read access.
+//! tests in `crates/node/src/admin` cover read access.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
-use ticketing::limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
+use ticketing_core::limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_until};
 

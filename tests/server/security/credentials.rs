@@ -276,7 +276,7 @@ async fn one_command_equips_every_node_and_a_movable_client_directory() {
         .find(|it| it.ends_with("ticketing.toml"))
         .unwrap();
     assert_eq!(
-        ticketing::config::Config::from_file(config.as_ref())
+        ticketing_node::config::Config::from_file(config.as_ref())
             .unwrap()
             .credentials
             .named()

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rustls::ClientConfig;
-use ticketing::limits::PEER_UNAUTHENTICATED_MAX;
+use ticketing_core::limits::PEER_UNAUTHENTICATED_MAX;
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::raw::{open_from, read_until_closed};
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};

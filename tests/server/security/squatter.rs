@@ -6,11 +6,11 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Mutex;
 use std::thread;
 
-use ticketing::security::token::Token;
-use ticketing::security::token_tls::server_config;
+use ticketing_core::auth::token::Token;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{open, read_until_closed};
 use ticketing_harness::{Cluster, Result, TIMEOUT, millis};
+use ticketing_node::security::token_tls::server_config;
 
 /// Runs `victim` while `attack` serves `address`. Returns all the bytes that `attack` captured.
 fn squat(
@@ -94,7 +94,7 @@ fn commands_send_no_token_to_an_impostor() -> Result {
         let [read, admin] =
             ["read", "admin"].map(|kind| Token::new(cluster.token(kind).as_bytes(), kind));
         let forged = ticketing_harness::Certificate::new(
-            &ticketing::security::token_tls::server_name(&admin?),
+            &ticketing_node::security::token_tls::server_name(&admin?),
         );
         for config in [server_config(&read?), super::wire::server_config(&forged)] {
             let decrypt = |stream| {

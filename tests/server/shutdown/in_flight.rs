@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use ticketing::locks::Command;
+use ticketing_core::locks::Command;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{acquire, release};
 use ticketing_harness::{

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use ticketing::address::Host;
-use ticketing::security::port::claim;
+use ticketing_core::address::Host;
 use ticketing_harness::process::{EXIT_LISTEN, run_to_exit, ticketing};
 use ticketing_harness::{Options, Ports, Process, RawClient, Server, wait_until};
+use ticketing_node::security::port::claim;
 
 const TOKEN: &str = "a-token-of-many-bytes";
 

@@ -2,9 +2,9 @@
 
 use std::process::{Command, Output};
 
-use ticketing::fatal::Fatal;
-use ticketing::runtime::{DirectFile, Executor};
+use ticketing_core::fatal::Fatal;
 use ticketing_harness::process::{binary, run_to_exit};
+use ticketing_node::runtime::{DirectFile, Executor};
 
 use crate::sandbox::denying;
 

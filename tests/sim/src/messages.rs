@@ -3,7 +3,7 @@
 use std::fmt;
 use std::rc::Rc;
 
-use ticketing::locks::{Attempt, Dismissal, KeySet, Owner, Sequence, Sharing, Waiter};
+use ticketing_core::locks::{Attempt, Dismissal, KeySet, Owner, Sequence, Sharing, Waiter};
 use ticketing_protocol::extension::{ExtReply, ExtRequest, ParsedExt, Target, parse_ext_request};
 use ticketing_protocol::{ErrorCode, Reply, Request as V3, SLOT_UNKNOWN};
 

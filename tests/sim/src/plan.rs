@@ -1,10 +1,10 @@
 //! The parameters of a run, drawn from its seed: cluster size, workload, latencies and faults.
 
 use clap::ValueEnum;
-use ticketing::config::RaftConfig;
-use ticketing::replica::{ScrubPolicy, SnapshotPolicy};
-use ticketing::shard::ShardLimits;
 use ticketing_client::sans_io::Recovery;
+use ticketing_core::replica::{ScrubPolicy, SnapshotPolicy};
+use ticketing_core::shard::ShardLimits;
+use ticketing_node::config::RaftConfig;
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 use ticketing_raftlog::raft::Timing;

@@ -1,5 +1,6 @@
+use ticketing_core::locks::KeySet;
+
 use super::*;
-use crate::locks::KeySet;
 
 const KEY: &[u8] = b"seat";
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use server::fatal::Fatal;
-use server::locks::{HeldLock, Shape};
+use ticketing_core::fatal::Fatal;
+use ticketing_core::locks::{HeldLock, Shape};
 use ticketing_harness::TIMEOUT;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::snapshot::SNAPSHOT_DIR;

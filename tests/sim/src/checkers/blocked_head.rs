@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::{LockTable, MaxHolders, Owner};
+use ticketing_core::locks::{LockTable, MaxHolders, Owner};
 
 use super::Check;
 use super::history::obeys_rule;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use ticketing::metrics::counters::ReplicaCounters;
+use ticketing_core::metrics::counters::ReplicaCounters;
 
 use super::Check;
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use ticketing::locks::Waiter;
-use ticketing::locks::limits::GRANT_REPLY_MS;
+use ticketing_core::locks::Waiter;
+use ticketing_core::locks::limits::GRANT_REPLY_MS;
 
 use super::Check;
 use crate::host::SocketId;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::Owner;
+use ticketing_core::locks::Owner;
 
 use super::Check;
 use super::history::{Granted, History};

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ticketing::locks::{key_hash, owner_of};
+use ticketing_core::locks::{key_hash, owner_of};
 
 use super::Check;
 use super::history::History;

@@ -1,6 +1,6 @@
 //! A lease never expires early (docs/reference/client-protocol.md, "Lock semantics").
 
-use ticketing::limits::COMMIT_ALLOWANCE_MS;
+use ticketing_core::limits::COMMIT_ALLOWANCE_MS;
 
 use super::Check;
 use super::history::Granted;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::Reservation;
+use ticketing_core::locks::Reservation;
 
 use super::Check;
 

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::{Attempt, Command, MaxHolders, Modes, Owner};
-use ticketing::tokens::Noop;
+use ticketing_core::locks::{Attempt, Command, MaxHolders, Modes, Owner};
+use ticketing_core::tokens::Noop;
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{RecordKind, RecordRef};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use crate::host::{GENESIS, HASH_EVERY};
-
 use crate::messages::{AcquireId, keys_of};
 use crate::world::events::Us;
 

@@ -41,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use ticketing::locks::{Origin, Owner, Sequence};
+use ticketing_core::locks::{Origin, Owner, Sequence};
 use ticketing_raftlog::NodeId;
 
 use self::history::History;

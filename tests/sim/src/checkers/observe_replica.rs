@@ -1,6 +1,6 @@
 //! Passes the events of a node's replica to the checkers.
 
-use ticketing::replica::RaftEvent;
+use ticketing_core::replica::RaftEvent;
 use ticketing_raftlog::raft::{Output, Role};
 use ticketing_raftlog::{HardState, RecordRef};
 

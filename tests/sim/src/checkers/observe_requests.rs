@@ -1,11 +1,11 @@
 //! Passes the events of clients and shards to the checkers.
 
-use ticketing::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
-use ticketing::locks::{
+use ticketing_client::sans_io::Grant;
+use ticketing_core::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
+use ticketing_core::locks::{
     KeySet, LockReply, LockTable, Origin, SetMessage, Waiter, key_hash, owner_of,
 };
-use ticketing::shard::{Event, Message};
-use ticketing_client::sans_io::Grant;
+use ticketing_core::shard::{Event, Message};
 use ticketing_raftlog::raft::Role;
 
 use super::sequence_order::Served;

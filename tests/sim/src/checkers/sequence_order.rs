@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::Sequence;
+use ticketing_core::locks::Sequence;
 
 use super::Check;
 use crate::world::events::Us;

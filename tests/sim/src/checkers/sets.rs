@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ticketing::locks::{Reservation, key_hash};
+use ticketing_core::locks::{Reservation, key_hash};
 
 use super::Check;
 use super::history::History;

@@ -1,9 +1,9 @@
 //! `ticketing status` reports a node as serving only while it knows a leader, and reports a hung
 //! disk even if nothing is being written.
 
-use ticketing::admin::cluster_phase;
-use ticketing::limits::{DIR_CHECK_MS, DISK_TIMEOUT_MS_DEFAULT, HEALTH_CHECK_MS};
-use ticketing::metrics::health::Problem;
+use ticketing_core::limits::{DIR_CHECK_MS, DISK_TIMEOUT_MS_DEFAULT, HEALTH_CHECK_MS};
+use ticketing_core::metrics::health::Problem;
+use ticketing_node::admin::cluster_phase;
 
 use super::Check;
 use crate::host::{Host, Process};

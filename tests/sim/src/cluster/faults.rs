@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use ticketing::channels::admin::AdminCommand;
-use ticketing::channels::messages::ToReplica;
-use ticketing::locks::{Command, Proposals};
+use ticketing_core::channels::admin::AdminCommand;
+use ticketing_core::channels::messages::ToReplica;
+use ticketing_core::locks::{Command, Proposals};
 
 use super::sim::{Event, Sim};
 use super::transport::Packet;

@@ -4,10 +4,10 @@
 use std::ops::Range;
 use std::sync::mpsc::sync_channel;
 
-use ticketing::channels::admin::{AdminCommand, AdminRequest};
-use ticketing::channels::inspect::{LockFilter, ShardQuery};
-use ticketing::channels::messages::{ToReplica, ToShard};
-use ticketing::locks::{key_hash, owner_of};
+use ticketing_core::channels::admin::{AdminCommand, AdminRequest};
+use ticketing_core::channels::inspect::{LockFilter, ShardQuery};
+use ticketing_core::channels::messages::{ToReplica, ToShard};
+use ticketing_core::locks::{key_hash, owner_of};
 use ticketing_raftlog::raft::Config;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};

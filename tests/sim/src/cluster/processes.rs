@@ -5,7 +5,7 @@
 
 use std::task::{Context, Waker};
 
-use ticketing::fatal::{Fatal, FatalError};
+use ticketing_core::fatal::{Fatal, FatalError};
 
 use super::sim::{Event, Sim};
 use super::transport::{Owner, Packet};

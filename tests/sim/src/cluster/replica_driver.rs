@@ -2,9 +2,9 @@
 
 use std::io::ErrorKind;
 
-use ticketing::fatal::FatalError;
-use ticketing::peers::{self, ConnectionId};
-use ticketing::replica::{Action, DiskDone, RaftEvent};
+use ticketing_core::fatal::FatalError;
+use ticketing_core::peers::{self, ConnectionId};
+use ticketing_core::replica::{Action, DiskDone, RaftEvent};
 use ticketing_protocol::peer::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
 use ticketing_protocol::peer::{Body, Parsed, parse};
 use ticketing_raftlog::raft::Output;
@@ -188,14 +188,19 @@ impl Sim {
     }
 
     fn flush_peers(&mut self, host: usize) {
-        use peers::Action::{Close, Dial, Finish, Read, Write};
+        use peers::Action::{Close, Dial, Finish, LogAuthFailure, Read, Write};
         while let Some(action) = self
             .process(host)
             .replica
             .peers_mut()
             .and_then(peers::Peers::poll_action)
         {
-            let (Dial(id, ..) | Write(id) | Read(id) | Finish(id) | Close(id)) = action;
+            let (Dial(id, ..)
+            | Write(id)
+            | Read(id)
+            | Finish(id)
+            | LogAuthFailure(id, ..)
+            | Close(id)) = action;
             match (&action, self.process(host).peer_sockets.get(&id).copied()) {
                 (Dial(_, address, _), _) => {
                     let socket = self.dial(Some(host), Owner::Peers(id), host_at(address));
@@ -211,6 +216,7 @@ impl Sim {
                     self.read_peer_socket(host, socket);
                 }
                 (Finish(_), Some(socket)) => self.send(socket, Packet::End),
+                (LogAuthFailure(..), Some(_)) => {}
                 (Close(_), Some(socket)) => {
                     self.process(host).peer_sockets.remove(&id);
                     self.close(socket, true);

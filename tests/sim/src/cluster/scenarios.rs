@@ -1,15 +1,14 @@
 //! Scripted scenarios that random faults rarely produce, such as figure 8 of the Raft paper. A
 //! script watches the nodes and steers them with partitions, message loss and leadership transfers.
 
-use ticketing::channels::admin::AdminCommand;
-use ticketing::peers::{self, Received};
+use ticketing_core::channels::admin::AdminCommand;
+use ticketing_core::peers::{self, Received};
 use ticketing_protocol::peer::Frame;
 use ticketing_raftlog::raft::{Body, EntryId, Role};
 use ticketing_raftlog::{LogIndex, Term};
 
 use super::sim::{Event, Sim};
 use crate::host::host_of;
-
 use crate::plan::MS;
 use crate::world::events::Us;
 use crate::world::network::Block;

@@ -1,9 +1,9 @@
 //! Drives the production shards and their client connections, in place of glommio.
 
-use ticketing::channels::messages::{Committed, FromReplica};
-use ticketing::fatal::FatalError;
-use ticketing::locks::Command;
-use ticketing::shard::{Action, ConnectionId, Event, Message, Shard};
+use ticketing_core::channels::messages::{Committed, FromReplica};
+use ticketing_core::fatal::FatalError;
+use ticketing_core::locks::Command;
+use ticketing_core::shard::{Action, ConnectionId, Event, Message, Shard};
 use ticketing_protocol::extension::{ParsedExtReply, parse_ext_reply};
 
 use super::faults::STALE_TOKEN;

@@ -2,15 +2,12 @@
 
 use std::collections::VecDeque;
 
-use ticketing::limits::PEER_TCP_USER_TIMEOUT;
-use ticketing::{peers, shard};
-
+use ticketing_core::limits::PEER_TCP_USER_TIMEOUT;
+use ticketing_core::{peers, shard};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::sim::{Event, Sim};
-
 use crate::host::SocketId;
-
 use crate::plan::MS;
 use crate::world::events::Us;
 use crate::world::network::Block;

@@ -1,0 +1,172 @@
+//! The state and buffers of one peer connection.
+
+use std::io;
+use std::net::SocketAddr;
+
+use ticketing_protocol::peer::hello::Hello;
+use ticketing_raftlog::NodeId;
+use ticketing_raftlog::peers::{Claim, Reason};
+
+use super::handshake::Transcript;
+use crate::address::Address;
+use crate::auth::token::Token;
+use crate::limits::PEER_OUTPUT_BYTES;
+use crate::metrics::health::Problems;
+
+#[derive(Default)]
+pub(super) struct Connection {
+    pub(super) state: State,
+    /// `None` for an inbound connection.
+    pub(super) dialed: Option<Address>,
+    /// `None` for an outbound connection.
+    pub(super) from: Option<SocketAddr>,
+    /// Whether the peer has announced its listen address.
+    pub(super) has_announced: bool,
+    pub(super) heard_ms: u64,
+    /// When [`super::Event::Receiving`] was last reported.
+    pub(super) progress_ms: u64,
+    /// The problems and the lag flag in the last keepalive received.
+    pub(super) received_health: (Problems, bool),
+    /// The next keepalive of an admitted connection, or the timeout of any other.
+    pub(super) deadline_ms: u64,
+    pub(super) input: Input,
+    pub(super) output: Output,
+}
+
+#[derive(Default)]
+pub(super) enum State {
+    #[default]
+    Connecting,
+    /// Outbound, with the token to use.
+    AwaitingHello(Token),
+    /// Inbound, with the hello that was sent.
+    AwaitingProof(Hello),
+    /// Outbound.
+    AwaitingVerdict(Transcript),
+    /// The peer is authenticated, but its identity is not yet saved.
+    Checking(Transcript),
+    /// Inbound: this node has accepted the peer, and waits for the peer's verdict.
+    Accepted(Transcript),
+    Admitted(Claim),
+    /// Flushes the output, then waits for the peer to close. Input is discarded.
+    Closing {
+        refused: Option<(Claim, Reason)>,
+    },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CloseReason {
+    #[error("{0}")]
+    Io(io::Error),
+    /// One side rejected the other's token, identity or data.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("timed out")]
+    TimedOut,
+    #[error("evicted by a newer connection")]
+    Evicted,
+    #[error("this node is shutting down")]
+    Shutdown,
+}
+
+impl CloseReason {
+    /// Whether one side just left, as a TCP health check does. TLS errors are `InvalidData`.
+    pub(super) fn is_hang_up(&self) -> bool {
+        match self {
+            Self::Io(error) => error.kind() != io::ErrorKind::InvalidData,
+            other => matches!(other, Self::Shutdown),
+        }
+    }
+
+    pub(super) fn is_timeout(&self) -> bool {
+        match self {
+            Self::Io(error) => error.kind() == io::ErrorKind::TimedOut,
+            other => matches!(other, Self::TimedOut),
+        }
+    }
+}
+
+impl Connection {
+    /// The peer, if the connection carries frames.
+    pub(super) fn admitted(&self) -> Option<NodeId> {
+        match &self.state {
+            State::Admitted(claim) => Some(claim.node_id),
+            _ => None,
+        }
+    }
+
+    /// The peer's identity, if it is authenticated and was not refused.
+    pub(super) fn claim(&self) -> Option<Claim> {
+        match &self.state {
+            State::Checking(transcript) | State::Accepted(transcript) => Some(transcript.claim()),
+            State::Admitted(claim) => Some(*claim),
+            _ => None,
+        }
+    }
+}
+
+/// Received bytes, followed by free space that the driver reads into.
+#[derive(Default)]
+pub(super) struct Input {
+    bytes: Vec<u8>,
+    filled: usize,
+}
+
+impl Input {
+    pub(super) fn free(&mut self) -> &mut [u8] {
+        &mut self.bytes[self.filled..]
+    }
+
+    pub(super) fn fill(&mut self, count: usize) {
+        self.filled += count;
+    }
+
+    pub(super) fn unread(&self) -> &[u8] {
+        &self.bytes[..self.filled]
+    }
+
+    pub(super) fn consume(&mut self, count: usize) {
+        if count > 0 {
+            self.bytes.copy_within(count..self.filled, 0);
+            self.filled -= count;
+        }
+    }
+
+    /// Consumes `N` bytes, if they have arrived.
+    pub(super) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
+        let bytes = *self.unread().first_chunk()?;
+        self.consume(N);
+        Some(bytes)
+    }
+
+    pub(super) fn set_capacity(&mut self, capacity: usize) {
+        assert!(capacity > self.filled, "reading must be able to continue");
+        self.bytes.resize(capacity, 0);
+        self.bytes.shrink_to_fit();
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Output {
+    bytes: Vec<u8>,
+    sent: usize,
+}
+
+impl Output {
+    pub(super) fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        encode(&mut self.bytes);
+    }
+
+    pub(super) fn unsent(&self) -> &[u8] {
+        &self.bytes[self.sent..]
+    }
+
+    pub(super) fn consume(&mut self, count: usize) {
+        self.sent += count;
+        // Move the unsent bytes only if a slow peer never lets the buffer drain.
+        if self.sent == self.bytes.len() || self.sent >= PEER_OUTPUT_BYTES {
+            self.bytes.drain(..self.sent);
+            self.sent = 0;
+        }
+    }
+}

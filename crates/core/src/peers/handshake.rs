@@ -1,0 +1,179 @@
+//! The token handshake: the acceptor sends a hello, the dialer replies with a hello and a proof, the
+//! acceptor sends its verdict on the dialer, and the dialer its verdict on the acceptor.
+
+use sha2::{Digest, Sha256};
+use ticketing_protocol::limits::SLOT_UNKNOWN;
+use ticketing_protocol::peer::EntryId;
+use ticketing_protocol::peer::hello::{
+    self, HELLO_LEN, Hello, PROOF_LEN, Refusal as WireRefusal, VERDICT_LEN, Verdict,
+};
+use ticketing_raftlog::peers::{Claim, Incarnation, ProcessId, Reason, StartHistory};
+use ticketing_raftlog::{ClusterId, LogIndex, NodeId, Term};
+
+use super::connection::State;
+use super::{ConnectionId, Peers};
+use crate::auth::token::Token;
+
+const WRONG_TOKEN: &str = "the peer has the wrong peer token";
+
+/// The inputs of a handshake's proofs.
+#[derive(Clone)]
+pub(super) struct Transcript {
+    token: Token,
+    own: Hello,
+    remote: Hello,
+}
+
+impl Transcript {
+    /// The identity that the peer claims.
+    pub(super) fn claim(&self) -> Claim {
+        let remote = &self.remote;
+        Claim {
+            cluster_id: ClusterId(remote.cluster_id),
+            node_id: NodeId(remote.node_id),
+            incarnation: Incarnation(remote.incarnation),
+            starts: remote.start_counter,
+            process: ProcessId(remote.process),
+            start_history: StartHistory(remote.start_history),
+            term: Term(remote.term),
+            last_index: LogIndex(remote.last.index),
+        }
+    }
+
+    /// The term of the peer's last entry, and that term's token offset if it has one.
+    pub(super) fn token_offset(&self) -> Option<(Term, u64)> {
+        let Hello {
+            last, token_offset, ..
+        } = self.remote;
+        (token_offset > 0).then_some((Term(last.term), token_offset))
+    }
+
+    /// Encodes this node's verdict on the peer.
+    pub(super) fn verdict(&self, refusal: Option<Reason>) -> [u8; VERDICT_LEN] {
+        let verdict = refusal
+            .map(wire_refusal)
+            .map_or(Verdict::Accepted, Verdict::Refused);
+        hello::encode_verdict(self.token.bytes(), &self.own, &self.remote, verdict)
+    }
+}
+
+impl Peers {
+    pub(super) fn own_hello(&self, id: ConnectionId) -> Hello {
+        let setup = &self.setup;
+        // Connection IDs are never reused, so neither are nonces.
+        let nonce = Sha256::new_with_prefix(setup.nonce_seed).chain_update(id.0.to_le_bytes());
+        Hello {
+            versions: hello::SUPPORTED_VERSIONS,
+            slot: setup.slot.unwrap_or(SLOT_UNKNOWN),
+            cluster_id: setup.cluster_id.0,
+            node_id: setup.node_id.0,
+            incarnation: setup.incarnation.0,
+            start_counter: setup.starts,
+            process: setup.process.0,
+            term: self.raft.term.0,
+            last: EntryId {
+                term: self.raft.last.term.0,
+                index: self.raft.last.index.0,
+            },
+            nonce: nonce.finalize().into(),
+            token_offset: self
+                .token_offsets
+                .get(&self.raft.last.term)
+                .map_or(0, |it| *it),
+            start_history: setup.start_history.0,
+        }
+    }
+
+    /// On the dialer: replies to the acceptor's hello.
+    pub(super) fn on_hello(
+        &mut self,
+        id: ConnectionId,
+        token: Token,
+        remote: &[u8; HELLO_LEN],
+    ) -> Result<(), String> {
+        let remote = Hello::parse(remote).map_err(|error| error.to_string())?;
+        let own = self.own_hello(id);
+        self.write(id, |out| {
+            out.extend(own.encode());
+            out.extend(hello::dialer_proof(token.bytes(), &remote, &own));
+        });
+        self.connection(id).state = State::AwaitingVerdict(Transcript { token, own, remote });
+        Ok(())
+    }
+
+    /// On the acceptor: verifies the dialer's proof.
+    pub(super) fn on_proof(
+        &mut self,
+        id: ConnectionId,
+        own: Hello,
+        remote: &[u8; HELLO_LEN],
+        proof: &[u8; PROOF_LEN],
+    ) -> Result<(), String> {
+        let remote = Hello::parse(remote).map_err(|error| error.to_string())?;
+        let tokens = self.setup.tokens.get();
+        let proves = |token: &&Token| hello::verify_dialer(token.bytes(), &own, &remote, proof);
+        let token = tokens.iter().find(proves).ok_or(WRONG_TOKEN)?.clone();
+        self.authenticated(id, Transcript { token, own, remote })
+    }
+
+    /// Verifies the peer's verdict on this node.
+    pub(super) fn on_verdict(
+        &mut self,
+        id: ConnectionId,
+        transcript: Transcript,
+        verdict: &[u8; VERDICT_LEN],
+    ) -> Result<(), String> {
+        let Transcript { token, own, remote } = &transcript;
+        let verdict =
+            hello::parse_verdict(token.bytes(), remote, own, verdict).ok_or(WRONG_TOKEN)?;
+        let (claim, dialed) = (transcript.claim(), self.connection(id).dialed.clone());
+        if claim.node_id == self.setup.node_id {
+            return Err("this node dialed itself; correct peers.addresses".into());
+        }
+        if let Verdict::Refused(refusal) = verdict {
+            let reason = reason(refusal);
+            if let (Some(address), Reason::DuplicateProcess) = (&dialed, reason) {
+                self.dialer.target(address).deferred();
+            }
+            self.refused_by(&claim, reason);
+            return Err(format!("the peer rejected this node: {reason}"));
+        }
+        if dialed.is_some() {
+            return self.authenticated(id, transcript);
+        }
+        self.admit(id, claim);
+        Ok(())
+    }
+
+    fn authenticated(&mut self, id: ConnectionId, transcript: Transcript) -> Result<(), String> {
+        let version = transcript.remote.versions.agree(hello::SUPPORTED_VERSIONS);
+        tracing::debug!(node = %transcript.claim().node_id, version, "peer authenticated");
+        self.begin_identity_check(id, transcript)
+    }
+}
+
+fn wire_refusal(reason: Reason) -> WireRefusal {
+    match reason {
+        Reason::OtherCluster => WireRefusal::OtherCluster,
+        Reason::NotAMember => WireRefusal::NotAMember,
+        Reason::DuplicateProcess => WireRefusal::DuplicateProcess,
+        Reason::Replaced => WireRefusal::Replaced,
+        Reason::IncarnationMismatch => WireRefusal::IncarnationMismatch,
+        Reason::StaleStartCounter => WireRefusal::StaleStartCounter,
+        Reason::LogLost => WireRefusal::LogLost,
+        Reason::Forked => WireRefusal::Forked,
+    }
+}
+
+fn reason(refusal: WireRefusal) -> Reason {
+    match refusal {
+        WireRefusal::OtherCluster => Reason::OtherCluster,
+        WireRefusal::NotAMember => Reason::NotAMember,
+        WireRefusal::DuplicateProcess => Reason::DuplicateProcess,
+        WireRefusal::Replaced => Reason::Replaced,
+        WireRefusal::IncarnationMismatch => Reason::IncarnationMismatch,
+        WireRefusal::StaleStartCounter => Reason::StaleStartCounter,
+        WireRefusal::LogLost => Reason::LogLost,
+        WireRefusal::Forked => Reason::Forked,
+    }
+}

@@ -1,0 +1,202 @@
+//! Routes the lock table's replies to their requesters.
+
+use ticketing_protocol::extension::ExtReply;
+use ticketing_protocol::reply::{ErrorCode, Reply};
+
+use super::connections::ReplyFormat;
+use super::{ConnectionId, Shard};
+use crate::auth::credentials::UNNAMED;
+use crate::channels::messages::{Routed, ToReplica};
+use crate::locks::{LockReply, Origin};
+use crate::metrics::counters::between_us;
+
+/// The order of a turn's replies. The sooner a client has a lock, the sooner it can release it, and
+/// that matters most for a key with a wait queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Urgency {
+    Handoff,
+    Grant,
+    Other,
+}
+
+impl Urgency {
+    fn of(reply: LockReply) -> Self {
+        match reply {
+            LockReply::Acquired { queued_ms: 1.., .. } => Self::Handoff,
+            LockReply::Acquired { .. } => Self::Grant,
+            _ => Self::Other,
+        }
+    }
+}
+
+impl Shard {
+    pub(super) fn route_replies(&mut self) {
+        // Releasing an undeliverable grant can produce further replies.
+        while !self.outputs.replies.is_empty() {
+            let count = self.outputs.replies.len();
+            for urgency in [Urgency::Handoff, Urgency::Grant, Urgency::Other] {
+                for position in 0..count {
+                    let (origin, reply) = self.outputs.replies[position];
+                    if Urgency::of(reply) == urgency {
+                        self.route_reply(origin, reply);
+                    }
+                }
+            }
+            self.outputs.replies.drain(..count);
+        }
+    }
+
+    fn route_reply(&mut self, origin: Origin, reply: LockReply) {
+        use LockReply::{GroupMismatch, NotFound, Released};
+        // A single key is recorded when its grant is applied. A key set's reply comes later.
+        if let LockReply::Acquired { token, .. } = reply
+            && matches!(origin, Origin::Client { connection, .. } if connection.credential != UNNAMED)
+            && self.table.holds_set(token)
+        {
+            self.inspection.attribution.granted(token, origin);
+        }
+        let has_ended = matches!(reply, Released | NotFound | GroupMismatch);
+        match origin {
+            Origin::Client {
+                shard,
+                connection,
+                request_id,
+            } => match shard == self.setup.id {
+                true => self.deliver(shard, connection, request_id, reply),
+                false => self.to_shards[usize::from(shard)].reply(connection, request_id, reply),
+            },
+            Origin::Peer { number, token, .. } if has_ended => {
+                self.to_replica.push(ToReplica::PeerReleased {
+                    peer: self.orphans.peer(number),
+                    number: token,
+                });
+            }
+            Origin::Orphan { token, .. } if has_ended => self.orphans.done(token),
+            // The release will be retried.
+            Origin::Peer { .. } | Origin::Orphan { .. } => {}
+            Origin::Operator { number } => {
+                let released = u64::from(reply == Released);
+                self.setup.counters.force_releases.add(released);
+                self.inspection.finish_force_release(number, reply);
+            }
+            Origin::Reservation(_) => unreachable!("a reservation gets no reply"),
+        }
+    }
+
+    /// Passes a reply from `shard` to a client of this shard.
+    pub(super) fn deliver(
+        &mut self,
+        shard: u16,
+        id: ConnectionId,
+        request_id: u64,
+        reply: LockReply,
+    ) {
+        if let LockReply::Queued { .. } = reply {
+            return self.reply_as(ReplyFormat::ExtendedAcquire, id, request_id, reply);
+        }
+        if let Some(connection) = self.connections.get_mut(id) {
+            let request = connection.end_request(request_id);
+            let elapsed_us = between_us(request.arrived_us, self.now_us as u32);
+            let shedder = &mut self.shedders[usize::from(shard)];
+            match reply {
+                LockReply::Acquired { queued_ms, .. } => {
+                    self.setup.counters.acquire_us.record(elapsed_us);
+                    let queued_us = u64::from(queued_ms) * 1_000;
+                    shedder.replied(self.now_us, elapsed_us.saturating_sub(queued_us));
+                }
+                LockReply::Released if request.format != ReplyFormat::Cancel => {
+                    self.setup.counters.release_us.record(elapsed_us);
+                    shedder.replied(self.now_us, elapsed_us);
+                }
+                _ => {}
+            }
+            self.reply_as(request.format, id, request_id, reply);
+        }
+        if let LockReply::Acquired { grant, .. } = reply {
+            match self.connections.get_mut(id) {
+                Some(connection) => connection.track_grant(shard, grant),
+                None => self.route(shard, Routed::Undelivered(grant)),
+            }
+        }
+    }
+
+    pub(super) fn reply_as(
+        &mut self,
+        format: ReplyFormat,
+        id: ConnectionId,
+        request_id: u64,
+        reply: LockReply,
+    ) {
+        if let LockReply::Busy(refusal) = reply {
+            self.setup.counters.refusals(refusal).add(1);
+        }
+        self.reply(id, self.frame(request_id, format, reply));
+    }
+
+    /// Counts and buffers the reply to a request.
+    pub(super) fn reply(&mut self, id: ConnectionId, reply: impl Into<ExtReply>) {
+        use ExtReply::V3;
+        let (counters, reply) = (&self.setup.counters, reply.into());
+        match reply {
+            V3(Reply::Acquired { .. } | Reply::SetAcquired { .. }) | ExtReply::Acquired { .. } => {
+                counters.replies_acquired.add(1)
+            }
+            V3(Reply::Released { .. } | Reply::SetReleased { .. }) => {
+                counters.replies_released.add(1)
+            }
+            V3(Reply::NotFound { .. }) => counters.replies_not_found.add(1),
+            V3(Reply::TimedOut { .. }) => counters.replies_timed_out.add(1),
+            V3(Reply::Busy { .. }) => counters.replies_busy.add(1),
+            V3(Reply::Indeterminate { .. }) => counters.replies_indeterminate.add(1),
+            V3(Reply::Moved { .. }) => counters.replies_moved.add(1),
+            V3(Reply::Error { .. }) => counters.replies_error.add(1),
+            ExtReply::Dismissed { .. } => counters.replies_dismissed.add(1),
+            ExtReply::Stale { .. } => counters.stale_attempts.add(1),
+            _ => {}
+        }
+        self.connections.reply(id, reply);
+    }
+
+    fn frame(&self, request_id: u64, format: ReplyFormat, reply: LockReply) -> ExtReply {
+        match reply {
+            LockReply::Acquired {
+                token, queued_ms, ..
+            } => match format {
+                ReplyFormat::ExtendedAcquire => ExtReply::Acquired {
+                    request_id,
+                    token,
+                    queued_ms,
+                },
+                ReplyFormat::AcquireSet => Reply::SetAcquired { request_id, token }.into(),
+                _ => Reply::Acquired { request_id, token }.into(),
+            },
+            LockReply::Queued { sequence, ahead } => ExtReply::Queued {
+                request_id,
+                sequence,
+                ahead,
+            },
+            LockReply::Dismissed { key_index, reason } => ExtReply::Dismissed {
+                request_id,
+                key_index,
+                reason,
+            },
+            LockReply::Stale => ExtReply::Stale { request_id },
+            LockReply::Released | LockReply::NotFound if format == ReplyFormat::Cancel => {
+                ExtReply::Cancelled { request_id }
+            }
+            LockReply::Released if format == ReplyFormat::ReleaseSet => {
+                Reply::SetReleased { request_id }.into()
+            }
+            LockReply::Released => Reply::Released { request_id }.into(),
+            LockReply::NotFound => Reply::NotFound { request_id }.into(),
+            LockReply::TimedOut => Reply::TimedOut { request_id }.into(),
+            LockReply::Busy(_) => Reply::Busy { request_id }.into(),
+            LockReply::Indeterminate => Reply::Indeterminate { request_id }.into(),
+            LockReply::NotActive => self.refusal(request_id).into(),
+            LockReply::GroupMismatch => {
+                let code = ErrorCode::GroupMismatch;
+                Reply::Error { request_id, code }.into()
+            }
+        }
+    }
+}

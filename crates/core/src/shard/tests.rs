@@ -1,0 +1,266 @@
+//! Tests that drive one shard through its channels and one client connection.
+
+mod resume;
+
+use ticketing_protocol::reply::{ErrorCode, Reply};
+use ticketing_protocol::request::Request;
+use ticketing_raftlog::Term;
+
+use super::fixture::{Fixture, acquire, encode, grant};
+use super::*;
+use crate::channels::messages::LeaderState::{Elected, Follower, Ready};
+use crate::channels::messages::{Forwarded, Routed, ToReplica};
+use crate::limits::{PARKED_MS, SHUTDOWN_TIMEOUT, STALLED_WRITE};
+use crate::locks::{self, Command, KeySet, LockReply, Operation, Origin, ProposalOutcome, Scope};
+
+/// An encoded key set.
+const SET: &[u8] = b"\x02\x01x\x01y";
+
+impl Fixture {
+    fn new() -> Self {
+        Self::with(|_| {})
+    }
+
+    fn forward_release(&mut self, arrived_ms: u64, key: &[u8], scope: Scope, token: u64) {
+        let (origin, release) = (self.client.origin(0, 8), Operation::Release { token });
+        let request = locks::Request::new(origin, arrived_ms, 0, key, release);
+        let mut batch = Forwarded::default();
+        batch.push(&Routed::Request(request.with_scope(scope)));
+        self.handle(Event::Message(Message::Shard(ToShard::Forwarded(batch))));
+    }
+
+    fn drained(&mut self) -> bool {
+        matches!(self.tick()[..], [ToReplica::Drained])
+    }
+
+    fn actions(&mut self) -> Vec<Action> {
+        std::iter::from_fn(|| self.shard.poll_action()).collect()
+    }
+
+    /// Checks that the turn produces exactly these replies, and no message for the replica.
+    #[track_caller]
+    fn expect(&mut self, replies: &[Reply]) {
+        let (messages, mut bytes) = (self.tick(), Vec::new());
+        assert!(messages.is_empty(), "{messages:?}");
+        replies.iter().for_each(|reply| reply.encode(&mut bytes));
+        assert_eq!(self.shard.output(self.client), bytes);
+        self.handle(Event::Written(self.client, bytes.len()));
+    }
+}
+
+fn release(request_id: u64, key: &[u8], token: u64) -> Request<'_> {
+    Request::Release {
+        request_id,
+        token,
+        key,
+    }
+}
+
+fn moved(request_id: u64) -> Reply {
+    let slot = 1;
+    Reply::Moved { request_id, slot }
+}
+
+fn error(request_id: u64, code: ErrorCode) -> Reply {
+    Reply::Error { request_id, code }
+}
+
+#[test]
+fn lease_starts_when_its_message_is_received() {
+    let mut f = Fixture::new();
+    f.now_ms = 40;
+    f.commit(&encode(grant(b"c")), false);
+    let held = f.shard.table().locks(50).map(|lock| lock.held_for_ms);
+    assert_eq!(Vec::from_iter(held), [50, 50, 10]);
+}
+
+#[test]
+fn frames_may_be_split_anywhere() {
+    let (mut f, mut bytes) = (Fixture::new(), Vec::new());
+    (1..=3).for_each(|id| release(id, b"free", 1).encode(&mut bytes));
+    for size in 1..=bytes.len() {
+        for chunk in bytes.chunks(size) {
+            f.handle(Event::Bytes(f.client, chunk));
+        }
+        f.expect(&[1, 2, 3].map(|request_id| Reply::NotFound { request_id }));
+    }
+}
+
+#[test]
+fn handoffs_are_sent_before_other_grants_and_releases() {
+    let mut f = Fixture::new();
+    f.request(acquire(7, b"a"));
+    f.expect(&[]);
+    f.now_ms = 10;
+    f.request(acquire(8, b"c"));
+    f.request(release(9, b"a", 1));
+    f.tick();
+    let (key, token) = (b"a", 1);
+    for command in [grant(b"c"), Command::Release { key, token }, grant(key)] {
+        f.commit(&encode(command), true);
+    }
+    let acquired = |request_id, token| Reply::Acquired { request_id, token };
+    let released = Reply::Released { request_id: 9 };
+    f.expect(&[acquired(7, 5), acquired(8, 3), released]);
+}
+
+#[test]
+fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
+    let mut f = Fixture::with(|limits| limits.output_bytes = 1);
+    for (request_id, key) in [(7, b"c"), (8, b"d")] {
+        f.request(acquire(request_id, key));
+        f.proposal();
+        f.commit(&encode(grant(key)), true);
+    }
+    f.tick();
+    assert_eq!(f.actions(), [Action::Write(f.client); 2]);
+    f.handle(Event::Written(f.client, f.shard.output(f.client).len() - 1));
+    assert!(!f.shard.wants_read(f.client));
+    f.now_ms = millis(STALLED_WRITE);
+    assert_eq!(f.shard.next_deadline_ms(), Some(f.now_ms));
+    f.tick();
+    assert_eq!(f.actions(), [Action::Close(f.client)]);
+    f.handle(Event::Closed(f.client));
+    let (key, token) = (b"d", 4);
+    assert_eq!(f.proposal(), encode(Command::Release { key, token }));
+}
+
+#[test]
+fn closed_connections_waiters_are_removed_in_slices_within_a_bounded_backlog() {
+    let mut f = Fixture::with(|_| {});
+    f.shard.setup.table.waiters_per_slice = 2;
+    (1..=9).for_each(|id| f.request(acquire(id, b"a")));
+    f.handle(Event::Closed(f.client));
+    for waiting in [7, 5] {
+        f.tick();
+        assert_eq!(f.shard.table().stats().waiting, waiting);
+    }
+    f.shard.setup.table.waiters_total = 1;
+    f.tick();
+    assert_eq!(f.shard.table().stats().waiting, 2);
+}
+
+#[test]
+fn undeliverable_reply_on_a_follower_schedules_a_release() {
+    let mut f = Fixture::new();
+    f.request(acquire(7, b"c"));
+    let grant = f.proposal();
+    f.lead(Follower(Some(1)));
+    f.commit(&grant, true);
+    f.handle(Event::Closed(f.client));
+    f.tick();
+    assert_eq!(f.shard.next_deadline_ms(), Some(0));
+    assert!(matches!(f.tick()[..], [ToReplica::Orphan { token: 3, .. }]));
+}
+
+#[test]
+fn parking_is_bounded_and_does_not_bypass_a_full_disk() {
+    let mut f = Fixture::with(|limits| limits.parked = 1);
+    f.lead(Elected);
+    f.request(acquire(7, b"c"));
+    f.request(acquire(8, b"c"));
+    f.expect(&[error(8, ErrorCode::NoLeader)]);
+    f.shard.setup.flags.set_log_refusal(Some(Refusal::DiskFull));
+    f.lead(Ready(Term(2)));
+    f.expect(&[Reply::Busy { request_id: 7 }]);
+}
+
+#[test]
+fn parked_requests_time_out_in_arrival_order() {
+    let mut f = Fixture::new();
+    f.lead(Elected);
+    f.now_ms = 200;
+    f.request(acquire(7, b"c"));
+    let (arrived_ms, token) = (5, 1);
+    f.forward_release(arrived_ms, b"a", Scope::Key, token);
+    assert_eq!(f.shard.next_deadline_ms(), Some(arrived_ms + PARKED_MS));
+}
+
+#[test]
+fn releases_get_definite_replies_after_a_transfer() {
+    let mut f = Fixture::new();
+    f.commit(&encode(grant(b"c")), false);
+    f.request(release(6, b"a", 1));
+    let appended = f.proposal();
+    f.request(release(7, b"b", 2));
+    let (commands, outcome) = (vec![f.proposal()], ProposalOutcome::Dropped);
+    // A duplicate, and a release that has not left the shard.
+    f.request(release(8, b"b", 2));
+    f.request(release(9, b"c", 3));
+    f.send(FromReplica::Transferred);
+    f.lead(Follower(Some(1)));
+    f.expect(&[moved(8), moved(9)]);
+    f.send(FromReplica::Dropped { commands, outcome });
+    f.commit(&appended, true);
+    f.expect(&[moved(7), Reply::Released { request_id: 6 }]);
+    assert_eq!(f.shard.next_deadline_ms(), None, "no grant is orphaned");
+    // The next step-down is unplanned.
+    f.lead(Ready(Term(3)));
+    f.request(release(7, b"b", 2));
+    f.proposal();
+    f.lead(Follower(None));
+    f.expect(&[Reply::Indeterminate { request_id: 7 }]);
+}
+
+#[test]
+fn set_release_is_redirected_after_a_transfer() {
+    let mut f = Fixture::new();
+    let (keys, lease_ms) = (KeySet::parse(SET).unwrap(), 60_000);
+    f.commit(
+        &encode(Command::GrantSet {
+            keys,
+            lease_ms,
+            attempt: None,
+            modes: Default::default(),
+        }),
+        false,
+    );
+    let (arrived_ms, token) = (0, 3);
+    f.forward_release(arrived_ms, SET, Scope::Set, token);
+    f.send(FromReplica::Transferred);
+    f.lead(Follower(Some(1)));
+    let out = f.shard.table_outputs();
+    assert!(matches!(out.replies[..], [(_, LockReply::NotActive)]));
+    assert_eq!(out.orphans, []);
+}
+
+#[test]
+fn shutdown_proposes_releases_only_between_transfer_attempts() {
+    let mut f = Fixture::new();
+    f.shard.setup.flags.request_shutdown();
+    assert!(f.drained());
+    f.request(acquire(6, b"c"));
+    f.request(release(7, b"a", 1));
+    f.expect(&[]);
+    f.send(FromReplica::TransferFailed);
+    let proposal = f.proposal();
+    f.send(FromReplica::RetryTransfer);
+    // Draining waits for the release in flight, but not for this new one.
+    f.request(release(8, b"b", 2));
+    f.expect(&[]);
+    f.commit(&proposal, true);
+    assert!(f.drained());
+    f.expect(&[Reply::Released { request_id: 7 }]);
+    // The transfer's target has started its election but has not won yet.
+    f.lead(Follower(None));
+    f.expect(&[]);
+    f.lead(Follower(Some(1)));
+    f.expect(&[moved(6), moved(8)]);
+}
+
+#[test]
+fn rejects_parked_requests_before_the_shutdown_deadline() {
+    let mut f = Fixture::new();
+    f.shard.setup.flags.request_shutdown();
+    assert!(f.drained());
+    f.now_ms = millis(SHUTDOWN_TIMEOUT) - 200;
+    f.request(release(7, b"a", 1));
+    f.expect(&[]);
+    f.now_ms += 150;
+    f.expect(&[error(7, ErrorCode::NotActive)]);
+    f.request(release(8, b"a", 1));
+    f.expect(&[error(8, ErrorCode::NotActive)]);
+    f.now_ms += 50;
+    assert!(matches!(f.tick()[..], [ToReplica::Idle { active: false }]));
+    assert_eq!(f.actions().last(), Some(&Action::Close(f.client)));
+}

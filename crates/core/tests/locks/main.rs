@@ -1,0 +1,82 @@
+//! Tests of the lock table through its public API. They use no I/O or real time.
+
+mod encoding;
+mod foreign;
+mod limits;
+mod matrix;
+mod model;
+mod random;
+mod requests;
+mod script;
+mod set_requests;
+mod sets;
+mod sharing;
+mod snapshot;
+mod step_down;
+
+use ticketing_core::locks::{
+    Attempt, ClientId, ConnectionId, Dismissal, MaxHolders, Operation, Origin, Owner, Reason,
+    Request, Sharing, Waiter,
+};
+
+fn attempt(acquire_id: u64, number: u32) -> Attempt {
+    let client = ClientId([0xc1; 16]);
+    Attempt {
+        owner: Owner { client, acquire_id },
+        number: number.try_into().expect("a positive number"),
+    }
+}
+
+fn origin(request_id: u64) -> Origin {
+    ConnectionId::default().origin(3, request_id)
+}
+
+fn request_id(origin: Origin) -> u64 {
+    match origin {
+        Origin::Client { request_id, .. } => request_id,
+        _ => panic!("{origin:?} is not a client"),
+    }
+}
+
+fn acquire(
+    origin: Origin,
+    arrived_ms: u64,
+    hash: u64,
+    key: &[u8],
+    waiter: impl Into<Waiter>,
+    lease_s: u8,
+) -> Request<'_> {
+    let waiter = waiter.into();
+    let operation = Operation::Acquire { waiter, lease_s };
+    Request::new(origin, arrived_ms, hash, key, operation)
+}
+
+fn release(origin: Origin, arrived_ms: u64, hash: u64, key: &[u8], token: u64) -> Request<'_> {
+    Request::new(origin, arrived_ms, hash, key, Operation::Release { token })
+}
+
+/// `limits` has each key's `max_holders`, or 0 for a shared lock.
+fn sharing(limits: &[u32], dismissible: bool) -> Sharing {
+    let mode = |&limit| MaxHolders::permits(limit).unwrap_or(MaxHolders::SHARED);
+    Sharing {
+        modes: limits.iter().map(mode).collect(),
+        dismissible,
+    }
+}
+
+/// Dismisses the waiters of the keys in the bit mask, if there are any.
+fn dismissal(keys: u16) -> Option<Box<Dismissal>> {
+    let reason = Reason::new("sold out")?;
+    (keys != 0).then(|| Box::new(Dismissal { keys, reason }))
+}
+
+/// Encodes a key set without sorting or validating it.
+fn key_set(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let mut bytes = vec![0];
+    for key in keys {
+        bytes[0] += 1;
+        bytes.push(key.as_ref().len() as u8);
+        bytes.extend_from_slice(key.as_ref());
+    }
+    bytes
+}

@@ -1,0 +1,78 @@
+//! Modes and dismissal across shards, and across a loss of leadership.
+
+use ticketing_core::locks::{LockReply, ProposalOutcome};
+
+use super::{Node, three};
+
+fn share(node: &mut Node, keys: &[String], limits: &[u32], attempt: (u64, u32)) -> u64 {
+    node.sharing = crate::sharing(limits, true);
+    node.attempt(keys, attempt, None, 9_000)
+}
+
+#[test]
+fn dismissal_reaches_other_shards_before_the_release() {
+    let (mut node, keys) = three();
+    let holder = node.acquire(&keys[1..], 0, 60);
+    node.settle();
+    let set = share(&mut node, &[keys[0].clone(), keys[2].clone()], &[], (1, 1));
+    let after_reservation = share(&mut node, &keys[..1], &[], (2, 1));
+    let unselected = share(&mut node, &keys[1..2], &[], (3, 1));
+    node.settle();
+    node.dismisses = 0b10;
+    let release = node.release(&keys[1..], node.token(holder));
+    assert_eq!(node.waiting_to_commit(), 0);
+    node.settle();
+    assert!(matches!(
+        node.requests[&set].reply,
+        Some(LockReply::Dismissed { key_index: 1, .. })
+    ));
+    assert_eq!(
+        [release, after_reservation, unselected].map(|id| node.reply(id)),
+        ["R", "A", "A"]
+    );
+}
+
+#[test]
+fn another_shard_cannot_count_on_a_proposed_release() {
+    let (mut node, keys) = three();
+    let holders = [1, 2].map(|owner| share(&mut node, &keys[1..2], &[2], (owner, 1)));
+    let set = share(&mut node, &keys[..2], &[1, 2], (3, 1));
+    node.settle();
+    node.release(&keys[1..2], node.token(holders[0]));
+    node.deliver_all();
+    assert_eq!(node.waiting_to_commit(), 1);
+    node.settle();
+    assert_eq!(node.reply(set), "A");
+}
+
+#[test]
+fn a_resume_never_holds_beside_its_earlier_attempt() {
+    for count in [1, 3] {
+        let (mut node, keys) = three();
+        let attempts = [1, 2].map(|number| {
+            let id = share(&mut node, &keys[..count], &[0; 3][..count], (1, number));
+            node.deliver_all();
+            id
+        });
+        while node.commit() {
+            assert!(node.held.len() <= count);
+            node.deliver_all();
+        }
+        assert_eq!(attempts.map(|id| node.reply(id)), ["S", "A"]);
+    }
+}
+
+#[test]
+fn each_grant_in_flight_gets_its_own_outcome() {
+    let (mut node, keys) = three();
+    let logged = [1, 2].map(|owner| share(&mut node, &keys[..1], &[0], (owner, 1)));
+    node.step_down();
+    let unsent = share(&mut node, &keys[..1], &[0], (3, 1));
+    node.decide(None);
+    node.decide(Some(ProposalOutcome::Unknown));
+    node.settle();
+    assert_eq!(
+        [logged[0], logged[1], unsent].map(|id| node.reply(id)),
+        ["A", "I", "E4"]
+    );
+}

@@ -1,0 +1,258 @@
+//! Validates admin commands, writes them to the audit log, and forwards them to the replica
+//! or a shard.
+
+use std::sync::Arc;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+use ticketing_core::address::Address;
+use ticketing_core::auth::shared::Shared;
+use ticketing_core::channels::Sender;
+use ticketing_core::channels::admin::{AdminCommand, AdminRequest, AdminResult};
+use ticketing_core::channels::inspect::ForceReleaseResult;
+use ticketing_core::channels::messages::ToReplica;
+use ticketing_core::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
+use ticketing_core::metrics::counters::ReplicaCounters;
+use ticketing_core::metrics::health::Problem;
+use ticketing_protocol::validate_key;
+use ticketing_raftlog::NodeId;
+
+use super::access::Caller;
+use super::audit::{AuditLog, Origin};
+use super::shards::Shards;
+use crate::config::AdminTokens;
+
+/// How long to wait for a forced release. Exceeds the lock table's own 1.5 s reply deadline.
+const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) const DISABLED: &str = "admin commands are disabled because the node has no admin token; set \
+                        admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
+
+/// State of the `/commands` route.
+#[derive(Debug)]
+pub struct CommandHandler {
+    /// Sends admin commands to the replica.
+    pub to_replica: Sender<ToReplica>,
+    pub shards: Shards,
+    pub tokens: Shared<AdminTokens>,
+    /// Records every command.
+    pub audit: AuditLog,
+    /// Shows whether the audit log's disk is hung.
+    pub counters: Arc<ReplicaCounters>,
+}
+
+/// An admin command in its JSON form.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", tag = "command")]
+pub enum CommandBody {
+    /// Add a non-voting member.
+    AddLearner {
+        /// The learner's node ID, in hex.
+        node_id: String,
+        peer_addr: String,
+    },
+    /// Remove a non-voting member.
+    RemoveLearner {
+        /// The learner's node ID, in hex.
+        node_id: String,
+    },
+    /// Replace a voter with a learner.
+    Replace {
+        /// The slot of the voter to replace.
+        slot: u8,
+        /// The learner's node ID, in hex.
+        node_id: String,
+    },
+    Transfer {
+        slot: u8,
+    },
+    /// Give up leadership and decline transfers until restarted.
+    Drain,
+    /// Release a lock on behalf of its holder.
+    ForceRelease {
+        key: String,
+        /// The fencing token of the grant to release. No other grant is affected.
+        token: u64,
+        /// Free text for the audit log.
+        reason: String,
+    },
+}
+
+/// The body of a POST to `/commands`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Submission {
+    #[serde(flatten)]
+    pub command: CommandBody,
+    /// The operator's name for the audit log. It is not verified.
+    #[serde(default)]
+    pub by: String,
+}
+
+/// A validated command and the component that executes it.
+enum Target {
+    Replica(AdminCommand),
+    Shards { key: Box<[u8]>, token: u64 },
+}
+
+impl CommandBody {
+    fn parse(&self) -> Result<Target, String> {
+        let node = |text: &String| node_id(text);
+        Ok(Target::Replica(match self {
+            Self::ForceRelease { key, token, reason } => {
+                validate_key(key.as_bytes())
+                    .map_err(|error| format!("invalid key \"{key}\": {error}"))?;
+                if reason.trim().is_empty() || reason.len() > REASON_BYTES {
+                    return Err(format!(
+                        "a reason of 1 to {REASON_BYTES} bytes is required for the audit log"
+                    ));
+                }
+                let key = key.as_bytes().into();
+                return Ok(Target::Shards { key, token: *token });
+            }
+            Self::AddLearner { node_id, peer_addr } => AdminCommand::AddLearner {
+                node: node(node_id)?,
+                address: Address::dialable(peer_addr)?,
+            },
+            Self::RemoveLearner { node_id } => AdminCommand::RemoveLearner(node(node_id)?),
+            Self::Replace { slot, node_id } => AdminCommand::Replace {
+                slot: *slot,
+                new: node(node_id)?,
+            },
+            Self::Transfer { slot } => AdminCommand::Transfer(Some(*slot)),
+            Self::Drain => AdminCommand::Drain,
+        }))
+    }
+}
+
+/// Parses a node ID from hex.
+///
+/// # Errors
+/// A message that describes the expected format.
+pub fn node_id(text: &str) -> Result<NodeId, String> {
+    NodeId::parse(text).ok_or_else(|| {
+        format!(
+            "invalid node ID \"{text}\": expected 32 lower-case hex digits, as shown by \
+             `ticketing status`"
+        )
+    })
+}
+
+/// Handles a POST to `/commands`.
+pub(super) async fn handle(
+    State(command_handler): State<Arc<CommandHandler>>,
+    Extension(caller): Extension<Caller>,
+    Json(submission): Json<Submission>,
+) -> Response {
+    match submission.check() {
+        Ok(()) => Json(command_handler.run(submission, caller.from.into()).await).into_response(),
+        Err(refusal) => refusal.into_response(),
+    }
+}
+
+impl Submission {
+    /// Checks the command's arguments.
+    pub(super) fn check(&self) -> Result<(), (StatusCode, String)> {
+        self.command
+            .parse()
+            .map(drop)
+            .map_err(|message| (StatusCode::BAD_REQUEST, message))
+    }
+}
+
+impl CommandHandler {
+    /// Runs an authenticated command. A follower only names the leader, and audits nothing.
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        submission: Submission,
+        origin: Origin,
+    ) -> AdminResult {
+        if let Some(state) = self.shards.cluster.as_ref().map(|cluster| cluster.get())
+            && !state.is_ready
+            && submission.command != CommandBody::Drain
+        {
+            return AdminResult::NotLeader {
+                leader_slot: state.leader_slot,
+            };
+        }
+        // The command would hold a helper thread, and then run whenever the disk recovers.
+        if self.counters.health.get().contains(Problem::DiskHung) {
+            let message = format!("cannot write the audit log: {}", Problem::DiskHung);
+            return AdminResult::Later { message };
+        }
+        let this = Arc::clone(self);
+        tokio::task::spawn_blocking(move || this.audit_and_execute(&submission, &origin))
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .unwrap_or_else(|message| AdminResult::Refused { message })
+    }
+
+    fn audit_and_execute(
+        &self,
+        submission: &Submission,
+        origin: &Origin,
+    ) -> Result<AdminResult, String> {
+        if self.tokens.get().admin.is_none() {
+            return Err(DISABLED.to_owned());
+        }
+        let command = submission.command.parse()?;
+        self.audit
+            .write(submission, origin, None)
+            .map_err(|error| {
+                format!("cannot write the audit log ({error}); the command was not run")
+            })?;
+        let done = self.execute(command);
+        if let Err(error) = self.audit.write(submission, origin, Some(&done)) {
+            tracing::error!("cannot write the command's result to the audit log: {error}");
+        }
+        Ok(done)
+    }
+
+    fn execute(&self, command: Target) -> AdminResult {
+        let done = match command {
+            Target::Replica(command) => {
+                let (reply, receiver) = sync_channel(1);
+                let message = ToReplica::Admin(AdminRequest { command, reply });
+                match self.to_replica.try_send(message) {
+                    Ok(()) => receiver.recv_timeout(ADMIN_COMMAND_TIMEOUT).ok(),
+                    Err(_) => None,
+                }
+            }
+            Target::Shards { key, token } => self.force_release(key, token),
+        };
+        done.unwrap_or_else(|| AdminResult::Later {
+            message: "the node did not process the command in time".to_owned(),
+        })
+    }
+
+    fn force_release(&self, key: Box<[u8]>, token: u64) -> Option<AdminResult> {
+        let refused = |message: &str| AdminResult::Refused {
+            message: message.to_owned(),
+        };
+        Some(
+            match self
+                .shards
+                .force_release(key, token, FORCE_RELEASE_TIMEOUT)?
+            {
+                ForceReleaseResult::Released => AdminResult::Accepted,
+                ForceReleaseResult::NotCurrent => {
+                    refused("the key is not held with that token; see `ticketing locks --key KEY`")
+                }
+                ForceReleaseResult::PartOfSet => refused(
+                    "the key is part of a key set; name the set's first key (in byte order) among \
+                 those that `ticketing locks` shows with this token",
+                ),
+                ForceReleaseResult::NotLeading => AdminResult::NotLeader {
+                    leader_slot: self.shards.leader_slot(),
+                },
+                ForceReleaseResult::Unknown => AdminResult::Later {
+                    message: "the release was proposed but has not committed yet".to_owned(),
+                },
+            },
+        )
+    }
+}

@@ -1,0 +1,286 @@
+//! The cluster's recent activity, for the dashboard's charts.
+//!
+//! Only the leader serves requests, and its counters are lost when it dies. It therefore sends each
+//! sample to its peers, and every node keeps the samples of all recent leaders.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::extract::{Query, State};
+use serde::{Deserialize, Serialize};
+use ticketing_core::limits::{HISTORY_INTERVAL, HISTORY_SAMPLES};
+use tokio::time::{MissedTickBehavior, interval};
+
+use super::metrics::Distribution;
+use super::{NodeStatus, NodeView};
+use crate::runtime;
+
+#[cfg(test)]
+mod tests;
+
+/// A sample is current until the next one is overdue.
+const CURRENT_FOR_MS: u64 = 2 * HISTORY_INTERVAL.as_millis() as u64;
+
+/// One node's activity during one [`HISTORY_INTERVAL`]. The gauges are from the interval's end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sample {
+    /// The slot of the measured node; `None` in single mode.
+    slot: Option<u8>,
+    /// The term in which that node led, or else its current term.
+    term: u64,
+    acquired_per_s: u64,
+    released_per_s: u64,
+    busy_per_s: u64,
+    timed_out_per_s: u64,
+    indeterminate_per_s: u64,
+    error_per_s: u64,
+    locks_held: u64,
+    waiting: u64,
+    connections: u64,
+    acquire: Option<Latency>,
+    release: Option<Latency>,
+    log_append: Option<Latency>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Latency {
+    p50_us: u64,
+    p99_us: u64,
+}
+
+impl Sample {
+    fn add_refusals(&mut self, other: &Self) {
+        let add = |own: &mut u64, other| *own = own.saturating_add(other);
+        add(&mut self.busy_per_s, other.busy_per_s);
+        add(&mut self.timed_out_per_s, other.timed_out_per_s);
+        add(&mut self.indeterminate_per_s, other.indeterminate_per_s);
+        add(&mut self.error_per_s, other.error_per_s);
+    }
+}
+
+/// The last [`HISTORY_SAMPLES`] samples.
+#[derive(Debug, Default)]
+pub(super) struct History(Mutex<Entries>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    /// Oldest first.
+    list: VecDeque<Entry>,
+    /// The refusals of deposed leaders, to be added to the next sample.
+    carried: Sample,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Entry {
+    /// When this node took or received the sample, so that the nodes' clocks need not agree.
+    at_ms: u64,
+    #[serde(flatten)]
+    sample: Sample,
+}
+
+impl History {
+    /// Appends a sample. `at_ms` is the current time in Unix milliseconds.
+    pub(super) fn record(&self, mut at_ms: u64, mut sample: Sample) {
+        let Entries { list, carried } = &mut *self.lock();
+        if let Some(last) = list.back()
+            && last.at_ms.abs_diff(at_ms) < CURRENT_FOR_MS
+        {
+            if sample.term < last.sample.term {
+                // A deposed leader's rates would show as an outage while its successor is serving.
+                return carried.add_refusals(&sample);
+            }
+            // Samples arrive in a burst after a stall.
+            at_ms = at_ms.max(last.at_ms + 1);
+        }
+        sample.add_refusals(&std::mem::take(carried));
+        // The charts need increasing times, even if the clock is set back.
+        list.retain(|entry| entry.at_ms < at_ms);
+        if list.len() == HISTORY_SAMPLES {
+            list.pop_front();
+        }
+        list.push_back(Entry { at_ms, sample });
+    }
+
+    fn after(&self, after_ms: u64) -> Vec<Entry> {
+        let entries = self.lock();
+        let newer = entries.list.iter().filter(|entry| entry.at_ms > after_ms);
+        newer.cloned().collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct HistoryQuery {
+    #[serde(default)]
+    after_ms: u64,
+}
+
+/// The response of `/history`.
+#[derive(Serialize)]
+pub(super) struct HistoryResponse {
+    now_ms: u64,
+    interval_ms: u128,
+    samples_max: usize,
+    samples: Vec<Entry>,
+}
+
+pub(super) async fn handle(
+    State(history): State<Arc<History>>,
+    Query(query): Query<HistoryQuery>,
+) -> Json<HistoryResponse> {
+    Json(HistoryResponse {
+        samples: history.after(query.after_ms),
+        now_ms: runtime::unix_ms(),
+        interval_ms: HISTORY_INTERVAL.as_millis(),
+        samples_max: HISTORY_SAMPLES,
+    })
+}
+
+/// Samples this node's counters forever. `send` passes a sample to the peer with the given node ID.
+pub(super) async fn run(view: Arc<NodeView>, history: Arc<History>, send: impl Fn(&str, &Sample)) {
+    let mut ticks = interval(HISTORY_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks.tick().await;
+    let mut sampler = Sampler::new(&view, Instant::now());
+    loop {
+        ticks.tick().await;
+        if let Some((sample, peers)) = sampler.sample(&view, Instant::now()) {
+            peers.iter().for_each(|peer| send(peer, &sample));
+            history.record(runtime::unix_ms(), sample);
+        }
+    }
+}
+
+/// Turns the node's cumulative counters into samples.
+struct Sampler {
+    previous: Totals,
+    /// The term, if this node was the leader at the previous sample.
+    led_in: Option<u64>,
+}
+
+impl Sampler {
+    fn new(view: &NodeView, now: Instant) -> Self {
+        Self {
+            previous: Totals::read(view, now),
+            led_in: None,
+        }
+    }
+
+    /// Returns the activity since the previous call, and the peers that should receive it. Returns
+    /// `None` on a follower, which gets its samples from the leader.
+    fn sample(&mut self, view: &NodeView, now: Instant) -> Option<(Sample, Vec<String>)> {
+        let status = view.status();
+        let before = std::mem::replace(&mut self.previous, Totals::read(view, now));
+        let term = view.consensus.term.get();
+        let previous = std::mem::replace(&mut self.led_in, status.is_leader().then_some(term));
+        let led_in = self.led_in.or(previous);
+        // A former leader sends one more sample, which has the requests that its step-down failed.
+        let peers = if led_in.is_some() {
+            let peers = status.connected_peers();
+            peers.map(|peer| peer.node_id.clone()).collect()
+        } else if status.cluster.as_ref()?.leader_slot.is_none() {
+            // Without a leader, each node charts its own replies, so that an outage is visible.
+            Vec::new()
+        } else {
+            return None;
+        };
+        let term = led_in.unwrap_or(term);
+        Some((self.previous.since(&before, &status, term), peers))
+    }
+}
+
+/// The cumulative counters at one instant. The histograms are in microseconds.
+struct Totals {
+    at: Instant,
+    acquired: u64,
+    released: u64,
+    busy: u64,
+    timed_out: u64,
+    indeterminate: u64,
+    error: u64,
+    acquire: Distribution,
+    release: Distribution,
+    log_append: Distribution,
+}
+
+impl Totals {
+    fn read(view: &NodeView, at: Instant) -> Self {
+        let shards = || view.shards.iter();
+        Self {
+            at,
+            acquired: view.sum(|shard| &shard.replies_acquired),
+            released: view.sum(|shard| &shard.replies_released),
+            busy: view.sum(|shard| &shard.replies_busy),
+            timed_out: view.sum(|shard| &shard.replies_timed_out),
+            indeterminate: view.sum(|shard| &shard.replies_indeterminate),
+            error: view.sum(|shard| &shard.replies_error),
+            acquire: Distribution::of(shards().map(|shard| &shard.acquire_us), 1.0),
+            release: Distribution::of(shards().map(|shard| &shard.release_us), 1.0),
+            log_append: Distribution::of(std::iter::once(&view.consensus.append_us), 1.0),
+        }
+    }
+
+    fn since(&self, before: &Self, status: &NodeStatus, term: u64) -> Sample {
+        let elapsed = self.at - before.at;
+        let rate = |of: fn(&Self) -> u64| per_second(of(self).saturating_sub(of(before)), elapsed);
+        Sample {
+            slot: status.cluster.as_ref().map(|cluster| cluster.slot),
+            term,
+            acquired_per_s: rate(|totals| totals.acquired),
+            released_per_s: rate(|totals| totals.released),
+            busy_per_s: rate(|totals| totals.busy),
+            timed_out_per_s: rate(|totals| totals.timed_out),
+            indeterminate_per_s: rate(|totals| totals.indeterminate),
+            error_per_s: rate(|totals| totals.error),
+            locks_held: status.locks_held,
+            waiting: status.waiting,
+            connections: status.connections,
+            acquire: Latency::between(&before.acquire, &self.acquire),
+            release: Latency::between(&before.release, &self.release),
+            log_append: Latency::between(&before.log_append, &self.log_append),
+        }
+    }
+}
+
+fn per_second(count: u64, elapsed: Duration) -> u64 {
+    (count as f64 / elapsed.as_secs_f64()).round() as u64
+}
+
+impl Latency {
+    /// The percentiles of the values recorded between two readings, or `None` if there are none.
+    fn between(before: &Distribution, after: &Distribution) -> Option<Self> {
+        let buckets: Vec<_> = (after.buckets.iter().zip(&before.buckets))
+            .map(|(&(bound, count), &(_, earlier))| (bound, count.saturating_sub(earlier)))
+            .collect();
+        Some(Self {
+            p50_us: quantile(&buckets, 0.5)?,
+            p99_us: quantile(&buckets, 0.99)?,
+        })
+    }
+}
+
+/// Interpolates within the bucket, like Prometheus's `histogram_quantile`.
+fn quantile(buckets: &[(f64, u64)], fraction: f64) -> Option<u64> {
+    let total: u64 = buckets.iter().map(|(_, count)| count).sum();
+    let mut rank = fraction * total as f64;
+    let mut lower = 0.0;
+    for &(upper, count) in buckets {
+        let count = count as f64;
+        if count > 0.0 && rank <= count {
+            let width = if upper.is_finite() {
+                upper - lower
+            } else {
+                0.0
+            };
+            return Some((lower + width * rank / count).round() as u64);
+        }
+        rank -= count;
+        lower = upper;
+    }
+    None
+}

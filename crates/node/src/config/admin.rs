@@ -1,0 +1,131 @@
+//! The settings of the admin address, for its server and for the commands that connect to it.
+
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use ticketing_core::address::Address;
+use ticketing_core::auth::token::{ADMIN_TOKEN_VARIABLE, READ_TOKEN_VARIABLE, Token};
+
+use super::{Config, Problems, parse_file, token};
+
+/// The secrets of the admin address. Either may be empty.
+#[derive(Clone, Debug)]
+pub struct AdminTokens {
+    /// Allows commands and reads. If empty, admin commands are disabled.
+    pub admin: Token,
+    /// Allows only reads.
+    pub read: Token,
+    /// Whether reads need a token even on loopback.
+    pub is_required: bool,
+}
+
+/// How to reach a node's admin server.
+#[derive(Clone, Debug)]
+pub struct AdminAccess {
+    pub address: Address,
+    /// The admin token, or else the read-only token, or else empty.
+    pub token: Token,
+    /// The slot that the node must have, if known.
+    pub slot: Option<u8>,
+}
+
+#[derive(Deserialize)]
+struct FileAdmin {
+    admin: Option<Address>,
+    slot: Option<u8>,
+    admin_token_file: Option<PathBuf>,
+    read_token_file: Option<PathBuf>,
+}
+
+impl AdminTokens {
+    /// Takes each token from the environment, or else from its file.
+    pub(super) fn load(
+        [admin, read]: [Option<PathBuf>; 2],
+        is_required: bool,
+        problems: &mut Vec<String>,
+    ) -> Self {
+        Self {
+            admin: token(admin.as_deref(), ADMIN_TOKEN_VARIABLE, problems),
+            read: token(read.as_deref(), READ_TOKEN_VARIABLE, problems),
+            is_required,
+        }
+    }
+}
+
+impl Config {
+    pub(super) fn check_admin(&self, problems: &mut Vec<String>) {
+        let (Some(admin), tokens) = (&self.admin, &self.admin_tokens) else {
+            return;
+        };
+        for (applies, setting) in [
+            (!admin.host.is_loopback(), "a non-loopback address"),
+            (tokens.is_required, "require_read_token"),
+            (self.admin_tls, "admin_tls"),
+        ] {
+            if applies && tokens.admin.is_none() && tokens.read.is_none() {
+                problems.push(format!(
+                    "admin = {admin}: {setting} requires a token; set admin_token_file, \
+                     read_token_file, {ADMIN_TOKEN_VARIABLE} or {READ_TOKEN_VARIABLE}"
+                ));
+            }
+        }
+        if admin.overlaps(&self.listen) {
+            problems.push(format!(
+                "admin = {admin}: already used by listen; choose another port"
+            ));
+        }
+    }
+}
+
+impl AdminAccess {
+    /// Takes the token from the environment.
+    ///
+    /// # Errors
+    /// The token is invalid.
+    pub fn new(address: Address) -> Result<Self, Problems> {
+        Self::with_files(address, None, [None, None])
+    }
+
+    /// Reads a node's config file. Ignores all other settings, so that a problem such as an expired
+    /// certificate does not lock the operator out.
+    ///
+    /// # Errors
+    /// The file or the token is unreadable, or there is no fixed admin address.
+    pub fn from_file(path: &Path) -> Result<Self, Problems> {
+        let parsed: FileAdmin = parse_file(path)?;
+        let address = parsed.admin.filter(|it| it.port != 0).ok_or_else(|| {
+            Problems::one(format!(
+                "{} has no admin address with a fixed port; pass a node's config with a line like \
+                 admin = \"127.0.0.1:7225\"",
+                path.display()
+            ))
+        })?;
+        let base = path.parent().unwrap_or(Path::new("."));
+        let files = [parsed.admin_token_file, parsed.read_token_file];
+        Self::with_files(
+            address,
+            parsed.slot,
+            files.map(|file| Some(base.join(file?))),
+        )
+    }
+
+    fn with_files(
+        address: Address,
+        slot: Option<u8>,
+        [admin, read]: [Option<PathBuf>; 2],
+    ) -> Result<Self, Problems> {
+        let mut problems = Vec::new();
+        let token = match token(admin.as_deref(), ADMIN_TOKEN_VARIABLE, &mut problems) {
+            admin if !admin.is_none() => admin,
+            _ => token(read.as_deref(), READ_TOKEN_VARIABLE, &mut problems),
+        };
+        problems
+            .is_empty()
+            .then_some(Self {
+                address,
+                token,
+                slot,
+            })
+            .ok_or(Problems(problems))
+    }
+}

@@ -1,0 +1,225 @@
+//! The credentials file: one TOML table per named client credential.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use ticketing_core::auth::credentials::{Credential, Credentials};
+use ticketing_core::auth::token::{Token, Tokens};
+use ticketing_core::limits::{
+    CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
+    CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX, CREDENTIALS_MAX,
+};
+use ticketing_protocol::validate_key;
+
+use super::{Problems, parse_file};
+use crate::security::files;
+
+/// The tables of a credentials file, by name.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub struct CredentialsFile(pub BTreeMap<String, CredentialEntry>);
+
+/// Paths are relative to the file's directory. An absent limit has its default.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct CredentialEntry {
+    pub token_file: PathBuf,
+    pub previous_token_file: Option<PathBuf>,
+    pub prefixes: Vec<String>,
+    pub connections: Option<u32>,
+    pub acquires: Option<u32>,
+}
+
+impl CredentialsFile {
+    /// Parses the file without validating it.
+    ///
+    /// # Errors
+    /// It is unreadable, or has a syntax error.
+    pub fn load(path: &Path) -> Result<Self, Problems> {
+        parse_file(path)
+    }
+
+    /// Validates everything except the token files.
+    #[must_use]
+    pub fn problems(&self) -> Vec<String> {
+        let (mut problems, mut ids) = (Vec::new(), BTreeMap::new());
+        if self.0.len() > CREDENTIALS_MAX {
+            problems.push(format!(
+                "{} credentials: at most {CREDENTIALS_MAX} are allowed",
+                self.0.len()
+            ));
+        }
+        for (name, entry) in &self.0 {
+            let mut report = |problem| problems.push(format!("credential {name:?}: {problem}"));
+            let is_plain = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_');
+            if !(1..=CREDENTIAL_NAME_BYTES).contains(&name.len()) || !name.chars().all(is_plain) {
+                report(format!(
+                    "a name must be 1 to {CREDENTIAL_NAME_BYTES} of a-z, 0-9, - and _"
+                ));
+            }
+            if let Some(other) =
+                ids.insert(Credential::new(name, Tokens::one(Token::none())).id, name)
+            {
+                report(format!(
+                    "the name has the same hash as {other:?}; choose another"
+                ));
+            }
+            entry.check(report);
+        }
+        problems
+    }
+}
+
+impl CredentialEntry {
+    fn check(&self, mut report: impl FnMut(String)) {
+        if !(1..=CREDENTIAL_PREFIXES_MAX).contains(&self.prefixes.len()) {
+            report(format!(
+                "give 1 to {CREDENTIAL_PREFIXES_MAX} prefixes; \"\" allows every key"
+            ));
+        }
+        for prefix in self.prefixes.iter().filter(|it| !it.is_empty()) {
+            if let Err(error) = validate_key(prefix.as_bytes()) {
+                report(format!("no key can start with {prefix:?}: {error}"));
+            } else if prefix.ends_with('*') {
+                report(format!("prefix {prefix:?} is not a pattern; remove the *"));
+            }
+        }
+        for (name, value, range) in [
+            ("connections", self.connections, CONNECTIONS),
+            ("acquires", self.acquires, CREDENTIAL_ACQUIRES),
+        ] {
+            if let Some(value) = value.filter(|it| !range.contains(it)) {
+                report(format!(
+                    "{name} = {value}: must be {} to {}",
+                    range.start(),
+                    range.end()
+                ));
+            }
+        }
+    }
+
+    fn read(self, name: &str, base: &Path) -> Result<Credential, String> {
+        let read = |file: PathBuf| files::read_token(&base.join(file));
+        let tokens = Tokens {
+            current: read(self.token_file)?,
+            previous: self.previous_token_file.map(read).transpose()?,
+        };
+        Ok(Credential {
+            prefixes: self.prefixes,
+            connections_max: self.connections.unwrap_or(CREDENTIAL_CONNECTIONS_DEFAULT),
+            acquires_max: self.acquires.unwrap_or(CREDENTIAL_ACQUIRES_DEFAULT),
+            ..Credential::new(name, tokens)
+        })
+    }
+}
+
+/// Combines the `plain` client token with the credentials in the file at `path`.
+pub(super) fn read(
+    plain: Tokens,
+    path: Option<PathBuf>,
+    problems: &mut Vec<String>,
+) -> Credentials {
+    let mut all = Vec::new();
+    // Even an empty file keeps out clients without a token: removing a credential must admit no one.
+    if !plain.current.is_none() || path.is_none() {
+        all.push(Arc::new(Credential::new("", plain)));
+    }
+    if let Some(path) = path {
+        let file = CredentialsFile::load(&path)
+            .map_err(|it| problems.extend(it.0))
+            .unwrap_or_default();
+        problems.extend(
+            file.problems()
+                .iter()
+                .map(|it| format!("{}: {it}", path.display())),
+        );
+        for (name, entry) in file.0 {
+            match entry.read(&name, path.parent().unwrap_or(Path::new("."))) {
+                Ok(credential) => all.push(Arc::new(credential)),
+                Err(problem) => problems.push(format!("credential {name:?}: {problem}")),
+            }
+        }
+    }
+    Credentials(all)
+}
+
+/// Checks that no token of a named credential is also another credential's, or one of `others`.
+pub(super) fn check_distinct(all: &Credentials, others: &[&Token], problems: &mut Vec<String>) {
+    for own in all.named() {
+        let foreign = all
+            .tokens()
+            .filter(|(it, _)| it.id != own.id)
+            .map(|(_, token)| token);
+        if foreign
+            .chain(others.iter().copied())
+            .any(|token| own.tokens.iter().any(|it| it == token))
+        {
+            problems.push(format!(
+                "credential {:?} shares a token with other clients, peers or operators; give it its own",
+                own.name
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(name: &str, lines: &str) -> String {
+        format!("[{name:?}]\ntoken_file = 't'\n{lines}\n")
+    }
+
+    fn problems(text: &str) -> String {
+        toml::from_str::<CredentialsFile>(text)
+            .unwrap()
+            .problems()
+            .concat()
+    }
+
+    #[test]
+    fn enforces_each_bound() {
+        type Case = (usize, fn(usize) -> String);
+        let cases: [Case; 6] = [
+            (CREDENTIALS_MAX, |n| {
+                (0..n)
+                    .map(|n| table(&n.to_string(), "prefixes = ['']"))
+                    .collect()
+            }),
+            (CREDENTIAL_NAME_BYTES, |n| {
+                table(&"a".repeat(n), "prefixes = ['']")
+            }),
+            (CREDENTIAL_PREFIXES_MAX, |n| {
+                table("a", &format!("prefixes = {:?}", vec!["p"; n]))
+            }),
+            (128, |n| {
+                table("a", &format!("prefixes = ['{}']", "p".repeat(n)))
+            }),
+            (*CONNECTIONS.end() as usize, |n| {
+                table("a", &format!("prefixes = ['']\nconnections = {n}"))
+            }),
+            (*CREDENTIAL_ACQUIRES.end() as usize, |n| {
+                table("a", &format!("prefixes = ['']\nacquires = {n}"))
+            }),
+        ];
+        for (max, text) in cases {
+            assert_eq!(problems(&text(max)), "");
+            assert!(problems(&text(max + 1)).contains(&max.to_string()), "{max}");
+        }
+    }
+
+    #[test]
+    fn rejects_likely_mistakes() {
+        for (name, prefixes, expected) in [
+            ("", "'p'", "a name"),
+            ("../a", "'p'", "a name"),
+            ("a", "", "give 1 to"),
+            ("a", "'p/*'", "not a pattern"),
+            ("a", "'p q'", "no key can"),
+        ] {
+            let found = problems(&table(name, &format!("prefixes = [{prefixes}]")));
+            assert!(found.contains(expected), "{found}");
+        }
+    }
+}

@@ -1,0 +1,610 @@
+//! Parses and validates the configuration, reporting all problems at once.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use ticketing_core::address::Address;
+use ticketing_core::auth::credentials::{Credentials, UNNAMED};
+use ticketing_core::auth::token::{CLIENT_TOKEN_VARIABLE, Token, Tokens};
+use ticketing_core::limits;
+use ticketing_raftlog::Durability;
+
+use crate::runtime::{allowed_cores, memlock_bytes};
+use crate::security::certificate::Expiry;
+use crate::security::files;
+use crate::security::tls::{Acceptor, PeerTls};
+
+mod admin;
+mod cleartext;
+mod cluster;
+mod cores;
+mod credentials;
+mod raft;
+mod reference;
+
+pub use admin::{AdminAccess, AdminTokens};
+pub use cluster::ClusterConfig;
+use cluster::FilePeers;
+pub use cores::CoreChoice;
+pub use credentials::{CredentialEntry, CredentialsFile};
+pub use raft::{LogConfig, RaftConfig};
+pub use reference::reference;
+
+/// A node's validated configuration.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The address for client connections.
+    pub listen: Address,
+    /// Overrides the address that a cluster announces to clients for this node.
+    pub advertise: Option<Address>,
+    pub data_dir: PathBuf,
+    pub shards: u16,
+    /// When a log entry counts as persisted.
+    pub durability: Durability,
+    /// The address of the admin server, if enabled.
+    pub admin: Option<Address>,
+    /// The plain client token and the named credentials.
+    pub credentials: Credentials,
+    pub admin_tokens: AdminTokens,
+    /// Whether the admin address requires TLS, with the certificate of `tls`.
+    pub admin_tls: bool,
+    /// Whether addresses other than loopback may be used without TLS.
+    pub allow_cleartext: bool,
+    /// TLS for client connections.
+    pub tls: Option<Acceptor>,
+    /// CPU pinning of the executors.
+    pub cores: CoreChoice,
+    pub limits: Limits,
+    /// Segment size and snapshot thresholds.
+    pub log: LogConfig,
+    /// Raft's timeouts. A single node uses only the disk timeout, to report a hung disk.
+    pub raft: RaftConfig,
+    /// The config file's path; `None` if configured by flags.
+    pub source: Option<PathBuf>,
+    /// `None` in single mode.
+    pub cluster: Option<ClusterConfig>,
+}
+
+/// The `[limits]` section. Limits are per node unless stated otherwise (see [`ticketing_core::limits`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The maximum number of client connections. If `None`, the default is used, lowered if needed
+    /// to fit the open-files limit.
+    pub connections: Option<u32>,
+    /// The maximum number of client connections that may be in the handshake at once.
+    pub unauthenticated_connections: u32,
+    /// How long a handshake may take, in milliseconds.
+    pub handshake_ms: u32,
+    /// Requests in flight on one connection.
+    pub requests_in_flight: u32,
+    /// Maximum bytes of unsent replies per connection.
+    pub output_bytes: u32,
+    /// Locks that may be held on one shard.
+    pub locks_per_shard: u32,
+    pub waiters_per_shard: u32,
+    /// Waiters per key.
+    pub waiters_per_key: u32,
+    /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
+    pub wait_margin_ms: u32,
+    /// A new leader's grace period in milliseconds; `None` for the mode's default.
+    pub resume_grace_ms: Option<u32>,
+    /// How long a client with requests in flight may be silent, in milliseconds.
+    pub client_silence_ms: u32,
+    /// The queueing delay above which new acquires are shed, in milliseconds.
+    pub queue_delay_ms: u32,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            connections: None,
+            unauthenticated_connections: limits::UNAUTHENTICATED_DEFAULT,
+            handshake_ms: limits::HANDSHAKE_MS_DEFAULT,
+            requests_in_flight: limits::IN_FLIGHT_DEFAULT,
+            output_bytes: limits::OUTPUT_BYTES_DEFAULT,
+            locks_per_shard: limits::LOCKS_PER_SHARD_DEFAULT,
+            waiters_per_shard: limits::WAITERS_PER_SHARD_DEFAULT,
+            waiters_per_key: limits::WAITERS_PER_KEY_DEFAULT,
+            wait_margin_ms: limits::WAIT_MARGIN_MS_DEFAULT,
+            resume_grace_ms: None,
+            client_silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
+            queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
+        }
+    }
+}
+
+/// All validation errors of a configuration.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Problems(Vec<String>);
+
+impl Problems {
+    /// Wraps a single error message.
+    #[must_use]
+    pub fn one(problem: impl Into<String>) -> Self {
+        Self(vec![problem.into()])
+    }
+
+    /// Iterates over the error messages.
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
+    }
+}
+
+impl fmt::Display for Problems {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join("; "))
+    }
+}
+
+impl std::error::Error for Problems {}
+
+/// Command-line settings for single mode.
+#[derive(Clone, Debug)]
+pub struct SingleFlags {
+    /// The address for client connections.
+    pub listen: Address,
+    pub data_dir: PathBuf,
+    /// Number of shards; `None` for the default.
+    pub shards: Option<u16>,
+    /// When a log entry counts as persisted.
+    pub durability: Durability,
+    /// The address of the admin server, if enabled.
+    pub admin: Option<Address>,
+    pub require_read_token: bool,
+    pub allow_cleartext: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FileConfig {
+    mode: FileMode,
+    listen: Address,
+    advertise: Option<Address>,
+    data_dir: PathBuf,
+    shards: Option<u16>,
+    #[serde(default)]
+    durability: FileDurability,
+    admin: Option<Address>,
+    client_token_file: Option<PathBuf>,
+    previous_client_token_file: Option<PathBuf>,
+    credentials_file: Option<PathBuf>,
+    #[serde(default)]
+    cores: CoreChoice,
+    tls: Option<FileTls>,
+    #[serde(default)]
+    limits: FileLimits,
+    #[serde(default)]
+    log: LogConfig,
+    #[serde(default)]
+    raft: RaftConfig,
+    slot: Option<u8>,
+    admin_token_file: Option<PathBuf>,
+    read_token_file: Option<PathBuf>,
+    #[serde(default)]
+    require_read_token: bool,
+    #[serde(default)]
+    admin_tls: bool,
+    #[serde(default)]
+    allow_cleartext: bool,
+    peers: Option<FilePeers>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FileTls {
+    certificate_file: PathBuf,
+    key_file: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum FileMode {
+    Single,
+    Cluster,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum FileDurability {
+    #[default]
+    Sync,
+    Memory,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FileLimits {
+    connections: Option<u32>,
+    unauthenticated_connections: Option<u32>,
+    handshake_ms: Option<u32>,
+    requests_in_flight: Option<u32>,
+    output_bytes: Option<u32>,
+    locks_per_shard: Option<u32>,
+    waiters_per_shard: Option<u32>,
+    waiters_per_key: Option<u32>,
+    wait_margin_ms: Option<u32>,
+    resume_grace_ms: Option<u32>,
+    client_silence_ms: Option<u32>,
+    queue_delay_ms: Option<u32>,
+}
+
+impl Config {
+    /// Builds a config from flags, with tokens from the environment.
+    ///
+    /// # Errors
+    /// All validation problems.
+    pub fn from_flags(flags: SingleFlags) -> Result<Self, Problems> {
+        let mut problems = Vec::new();
+        let client_token = token(None, CLIENT_TOKEN_VARIABLE, &mut problems);
+        let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
+        let config = Self {
+            listen: flags.listen,
+            advertise: None,
+            data_dir: flags.data_dir,
+            shards: shards(flags.shards, &mut problems),
+            durability: flags.durability,
+            admin: flags.admin,
+            credentials: credentials::read(Tokens::one(client_token), None, &mut problems),
+            admin_tokens,
+            admin_tls: false,
+            allow_cleartext: flags.allow_cleartext,
+            tls: None,
+            cores: CoreChoice::default(),
+            limits: Limits::default(),
+            log: LogConfig::default(),
+            raft: RaftConfig::default(),
+            source: None,
+            cluster: None,
+        };
+        config.check(problems)
+    }
+
+    /// Reads a config file. Relative paths are resolved against its directory.
+    ///
+    /// # Errors
+    /// The first syntax error, or all validation problems.
+    pub fn from_file(path: &Path) -> Result<Self, Problems> {
+        let parsed: FileConfig = parse_file(path)?;
+        let base = path.parent().unwrap_or(Path::new("."));
+        let mut problems = Vec::new();
+        let token_files = TokenFiles {
+            current: parsed.client_token_file.map(|file| base.join(file)),
+            previous: parsed
+                .previous_client_token_file
+                .map(|file| base.join(file)),
+        };
+        let client_tokens = token_files.read(CLIENT_TOKEN_VARIABLE, &mut problems);
+        let credentials_file = parsed.credentials_file.map(|file| base.join(file));
+        let admin_files =
+            [parsed.admin_token_file, parsed.read_token_file].map(|file| Some(base.join(file?)));
+        let admin_tokens = AdminTokens::load(admin_files, parsed.require_read_token, &mut problems);
+        if parsed.admin_tls && parsed.tls.is_none() {
+            problems.push("admin_tls uses the certificate in [tls]; add that section".to_owned());
+        }
+        let cluster = match (parsed.mode, parsed.peers) {
+            (FileMode::Single, None) if parsed.slot.is_none() && parsed.advertise.is_none() => None,
+            (FileMode::Single, _) => {
+                problems.push(
+                    "advertise, slot and [peers] require mode = \"cluster\"; set it or remove them"
+                        .to_owned(),
+                );
+                None
+            }
+            (FileMode::Cluster, None) => {
+                problems.push(
+                    "cluster mode requires [peers] with listen, addresses and token_file; \
+                     `ticketing cluster init` writes a complete config"
+                        .to_owned(),
+                );
+                None
+            }
+            (FileMode::Cluster, Some(peers)) => peers.checked(parsed.slot, base, &mut problems),
+        };
+        let config = Self {
+            listen: parsed.listen,
+            advertise: parsed.advertise,
+            data_dir: base.join(parsed.data_dir),
+            shards: shards(parsed.shards, &mut problems),
+            durability: match parsed.durability {
+                FileDurability::Sync => Durability::Sync,
+                FileDurability::Memory => Durability::Memory,
+            },
+            admin: parsed.admin,
+            credentials: credentials::read(client_tokens, credentials_file, &mut problems),
+            admin_tokens,
+            admin_tls: parsed.admin_tls,
+            allow_cleartext: parsed.allow_cleartext,
+            tls: tls(parsed.tls, base, &mut problems),
+            cores: parsed.cores,
+            limits: parsed.limits.checked(&mut problems),
+            log: parsed.log.checked(&mut problems),
+            raft: parsed.raft.checked(&mut problems),
+            source: Some(path.to_path_buf()),
+            cluster,
+        };
+        config.check(problems)
+    }
+
+    /// Validates a reloaded config as if it had the listen addresses of the `running` config. A
+    /// reload does not rebind sockets, so those addresses stay in use.
+    ///
+    /// # Errors
+    /// All validation problems.
+    pub fn at_addresses_of(mut self, running: &Self) -> Result<Self, Problems> {
+        self.listen = running.listen.clone();
+        self.admin = running.admin.clone();
+        if let (Some(cluster), Some(running)) = (&mut self.cluster, &running.cluster) {
+            cluster.peer_listen = running.peer_listen.clone();
+            cluster.advertised = running.advertised.clone();
+        }
+        self.check(Vec::new())
+    }
+
+    /// When each of the configured certificates expires.
+    #[must_use]
+    pub fn certificates(&self) -> Vec<Expiry> {
+        let peer = self.cluster.iter().flat_map(|cluster| &cluster.peer_tls);
+        self.tls
+            .iter()
+            .map(Acceptor::expiry)
+            .chain(peer.flat_map(PeerTls::expiries))
+            .collect()
+    }
+
+    /// The number of executor threads: one per shard, plus the consensus executor.
+    #[must_use]
+    pub fn executors(&self) -> usize {
+        usize::from(self.shards) + 1
+    }
+
+    fn check(self, mut problems: Vec<String>) -> Result<Self, Problems> {
+        self.check_cleartext(&mut problems);
+        if self.credentials.is_open() && !self.listen.host.is_loopback() {
+            problems.push(format!(
+                "listen = {}: a non-loopback address requires a client token; set \
+                 {CLIENT_TOKEN_VARIABLE} or client_token_file, or listen on 127.0.0.1",
+                self.listen
+            ));
+        }
+        self.check_admin(&mut problems);
+        if let Some(cluster) = &self.cluster {
+            cluster.check(&self, &mut problems);
+        }
+        self.check_tokens(&mut problems);
+        if let Err(problem) = self.cores.assign(self.executors(), &allowed_cores()) {
+            problems.push(problem);
+        }
+        if let Some(connections) = self.limits.connections
+            && self.limits.unauthenticated_connections > connections
+        {
+            problems.push(format!(
+                "limits.unauthenticated_connections = {} is more than limits.connections = {connections}",
+                self.limits.unauthenticated_connections
+            ));
+        }
+        if problems.is_empty() {
+            Ok(self)
+        } else {
+            Err(Problems(problems))
+        }
+    }
+}
+
+impl Config {
+    fn check_tokens(&self, problems: &mut Vec<String>) {
+        let peer = self.cluster.as_ref().map(|c| &c.peer_tokens.current);
+        let peers = self.cluster.iter().flat_map(|it| it.peer_tokens.iter());
+        let others: Vec<_> = peers
+            .chain([&self.admin_tokens.admin, &self.admin_tokens.read])
+            .collect();
+        credentials::check_distinct(&self.credentials, &others, problems);
+        let plain = self.credentials.0.iter().find(|it| it.id == UNNAMED);
+        let tokens = [
+            plain.map(|it| &it.tokens.current),
+            Some(&self.admin_tokens.admin),
+            Some(&self.admin_tokens.read),
+            peer,
+        ];
+        let tokens: Vec<&Token> = tokens
+            .into_iter()
+            .flatten()
+            .filter(|token| !token.is_none())
+            .collect();
+        if (1..tokens.len()).any(|at| tokens[..at].contains(&tokens[at])) {
+            problems.push(
+                "the client, peer, admin and read-only tokens must all differ, or a client could \
+                 impersonate a node or an operator"
+                    .to_owned(),
+            );
+        }
+    }
+}
+
+impl FileLimits {
+    fn checked(&self, problems: &mut Vec<String>) -> Limits {
+        let default = Limits::default();
+        let mut bounded =
+            |name: &str, value: Option<u32>, default: u32, range: RangeInclusive<u32>| {
+                let value = value.unwrap_or(default);
+                if !range.contains(&value) {
+                    problems.push(format!(
+                        "limits.{name} = {value}: must be {} to {}",
+                        range.start(),
+                        range.end()
+                    ));
+                }
+                value
+            };
+        Limits {
+            connections: self.connections.map(|connections| {
+                bounded("connections", Some(connections), 0, limits::CONNECTIONS)
+            }),
+            unauthenticated_connections: bounded(
+                "unauthenticated_connections",
+                self.unauthenticated_connections,
+                default
+                    .unauthenticated_connections
+                    .min(self.connections.unwrap_or(u32::MAX)),
+                limits::UNAUTHENTICATED,
+            ),
+            handshake_ms: bounded(
+                "handshake_ms",
+                self.handshake_ms,
+                default.handshake_ms,
+                limits::HANDSHAKE_MS,
+            ),
+            requests_in_flight: bounded(
+                "requests_in_flight",
+                self.requests_in_flight,
+                default.requests_in_flight,
+                limits::IN_FLIGHT,
+            ),
+            output_bytes: bounded(
+                "output_bytes",
+                self.output_bytes,
+                default.output_bytes,
+                limits::OUTPUT_BYTES,
+            ),
+            locks_per_shard: bounded(
+                "locks_per_shard",
+                self.locks_per_shard,
+                default.locks_per_shard,
+                limits::LOCKS_PER_SHARD,
+            ),
+            waiters_per_shard: bounded(
+                "waiters_per_shard",
+                self.waiters_per_shard,
+                default.waiters_per_shard,
+                limits::WAITERS_PER_SHARD,
+            ),
+            waiters_per_key: bounded(
+                "waiters_per_key",
+                self.waiters_per_key,
+                default.waiters_per_key,
+                limits::WAITERS_PER_KEY,
+            ),
+            wait_margin_ms: bounded(
+                "wait_margin_ms",
+                self.wait_margin_ms,
+                default.wait_margin_ms,
+                limits::WAIT_MARGIN_MS,
+            ),
+            resume_grace_ms: self.resume_grace_ms.map(|ms| {
+                bounded(
+                    "resume_grace_ms",
+                    Some(ms),
+                    limits::RESUME_GRACE_MS_DEFAULT,
+                    limits::RESUME_GRACE_MS,
+                )
+            }),
+            client_silence_ms: bounded(
+                "client_silence_ms",
+                self.client_silence_ms,
+                default.client_silence_ms,
+                limits::CLIENT_SILENCE_MS,
+            ),
+            queue_delay_ms: bounded(
+                "queue_delay_ms",
+                self.queue_delay_ms,
+                default.queue_delay_ms,
+                limits::QUEUE_DELAY_MS,
+            ),
+        }
+    }
+}
+
+fn parse_file<T: DeserializeOwned>(path: &Path) -> Result<T, Problems> {
+    let shown = path.display();
+    let bytes = files::read("configuration file", path).map_err(Problems::one)?;
+    let text =
+        String::from_utf8(bytes).map_err(|_| Problems::one(format!("{shown}: not valid UTF-8")))?;
+    toml::from_str(&text)
+        .map_err(|error| Problems::one(format!("{shown}, {}", describe_toml_error(&text, &error))))
+}
+
+/// Formats a TOML error without quoting the offending line, which might contain a secret.
+fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
+    let line = error
+        .span()
+        .map_or(1, |span| text[..span.start].matches('\n').count() + 1);
+    format!("line {line}: {}", error.message())
+}
+
+fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
+    let shards = configured.map_or_else(|| default_shards(cores(), memlock_bytes()), usize::from);
+    if !limits::SHARDS.contains(&shards) {
+        problems.push(format!(
+            "shards = {shards}: must be {} to {}",
+            limits::SHARDS.start(),
+            limits::SHARDS.end()
+        ));
+    }
+    u16::try_from(shards).unwrap_or(u16::MAX)
+}
+
+/// The default number of shards, which leaves one core free for the replica.
+fn default_shards(cores: usize, memlock_bytes: Option<u64>) -> usize {
+    let max = match memlock_bytes {
+        Some(..limits::MEMLOCK_LARGE_BYTES) => limits::SHARDS_DEFAULT_MAX_LOW_MEMLOCK,
+        _ => limits::SHARDS_DEFAULT_MAX,
+    };
+    (cores - 1).clamp(1, max)
+}
+
+fn tls(files: Option<FileTls>, base: &Path, problems: &mut Vec<String>) -> Option<Acceptor> {
+    let files = files?;
+    let read = Acceptor::from_files(
+        &base.join(files.certificate_file),
+        &base.join(files.key_file),
+    );
+    read.map_err(|problem| problems.push(problem)).ok()
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Paths of the current token and, during rotation, the previous one.
+struct TokenFiles {
+    current: Option<PathBuf>,
+    previous: Option<PathBuf>,
+}
+
+impl TokenFiles {
+    fn read(&self, variable: &str, problems: &mut Vec<String>) -> Tokens {
+        let current = token(self.current.as_deref(), variable, problems);
+        let previous = self.previous.as_deref().map(files::read_token);
+        let previous =
+            previous.and_then(|read| read.map_err(|problem| problems.push(problem)).ok());
+        if current.is_none() && previous.is_some() {
+            problems.push(
+                "a previous token without a current one would disable authentication; set the \
+                 current token file"
+                    .to_owned(),
+            );
+        }
+        Tokens { current, previous }
+    }
+}
+
+fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> Token {
+    // Read as bytes, so that a non-UTF-8 token is not treated as unset.
+    let found = match std::env::var_os(variable) {
+        Some(value) if !value.is_empty() => Token::new(value.as_bytes(), variable),
+        _ => match file {
+            Some(file) => files::read_token(file),
+            None => Ok(Token::none()),
+        },
+    };
+    found.unwrap_or_else(|problem| {
+        problems.push(problem);
+        Token::none()
+    })
+}
+
+#[cfg(test)]
+mod tests;

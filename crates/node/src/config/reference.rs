@@ -1,0 +1,566 @@
+//! Generates a config template with every setting, its default and its range.
+
+use std::fmt::{Display, Write as _};
+use std::ops::RangeInclusive;
+
+use ticketing_core::auth::token::{
+    ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE, READ_TOKEN_VARIABLE,
+};
+use ticketing_core::limits;
+
+use super::{Limits, LogConfig, RaftConfig};
+
+struct Section {
+    /// The TOML table name; `None` for the top level.
+    table: Option<&'static str>,
+    description: &'static str,
+    optional: bool,
+    keys: Vec<Key>,
+}
+
+struct Key {
+    name: &'static str,
+    /// The default in TOML syntax, or an example if there is no default.
+    value: String,
+    optional: bool,
+    description: String,
+}
+
+fn required(name: &'static str, example: &str, description: &str) -> Key {
+    Key {
+        name,
+        value: example.to_owned(),
+        optional: false,
+        description: description.to_owned(),
+    }
+}
+
+fn optional(name: &'static str, default: impl Display, description: impl Into<String>) -> Key {
+    Key {
+        name,
+        value: default.to_string(),
+        optional: true,
+        description: description.into(),
+    }
+}
+
+fn bounded<T: Display>(
+    name: &'static str,
+    default: impl Display,
+    range: &RangeInclusive<T>,
+    description: &str,
+) -> Key {
+    let (start, end) = (range.start(), range.end());
+    optional(
+        name,
+        default,
+        format!("{description} Range: {start} to {end}."),
+    )
+}
+
+fn top() -> Section {
+    Section {
+        table: None,
+        description: "",
+        optional: false,
+        keys: vec![
+            required(
+                "mode",
+                "\"cluster\"",
+                "\"single\" for a standalone node, or \"cluster\" for one of 3 or 5 nodes.",
+            ),
+            required(
+                "slot",
+                "0",
+                "Cluster mode only: this node's position in the clients' address list, from 0.",
+            ),
+            required(
+                "listen",
+                "\"10.0.0.1:5225\"",
+                "Host name or IP address, and port, for client connections.",
+            ),
+            optional(
+                "advertise",
+                "\"locks-1.example.com:5225\"",
+                "Cluster mode only: the address at which clients discover this node. The default \
+                 is listen, with the peer address's host in place of 0.0.0.0 or [::].",
+            ),
+            required(
+                "data_dir",
+                "\"data\"",
+                "The data directory. All relative paths are resolved against this file's \
+                 directory.",
+            ),
+            bounded(
+                "shards",
+                1,
+                &limits::SHARDS,
+                &format!(
+                    "Number of shards: threads that each serve part of the connections and keys. \
+                     The default is the number of cores minus one, capped at {}, or at {} if the \
+                     memlock limit is below {} MiB.",
+                    limits::SHARDS_DEFAULT_MAX,
+                    limits::SHARDS_DEFAULT_MAX_LOW_MEMLOCK,
+                    limits::MEMLOCK_LARGE_BYTES >> 20
+                ),
+            ),
+            optional(
+                "durability",
+                "\"sync\"",
+                "When a write is acknowledged: \"sync\" once a majority has it on disk, \
+                 \"memory\" once a majority has it in the page cache.",
+            ),
+            optional(
+                "admin",
+                "\"127.0.0.1:7225\"",
+                "Address for the dashboard, metrics, health probes and admin commands. Disabled \
+                 if unset.",
+            ),
+            optional(
+                "client_token_file",
+                "\"client.token\"",
+                format!(
+                    "The secret that authenticates clients (mode 0600); {CLIENT_TOKEN_VARIABLE} \
+                     takes precedence. Required unless listen is on loopback."
+                ),
+            ),
+            optional(
+                "previous_client_token_file",
+                "\"client-previous.token\"",
+                "A second client token, accepted during rotation.",
+            ),
+            optional(
+                "credentials_file",
+                "\"credentials.toml\"",
+                "Named client credentials, as written by `ticketing credential add`. With this \
+                 setting, client_token_file is optional, and every client needs a token.",
+            ),
+            optional(
+                "admin_token_file",
+                "\"admin.token\"",
+                format!(
+                    "The secret that authenticates operators (mode 0600); {ADMIN_TOKEN_VARIABLE} \
+                     takes precedence. Required for admin commands."
+                ),
+            ),
+            optional(
+                "read_token_file",
+                "\"read.token\"",
+                format!(
+                    "The read-only secret for Prometheus and the dashboard (mode 0600); \
+                     {READ_TOKEN_VARIABLE} takes precedence."
+                ),
+            ),
+            optional(
+                "require_read_token",
+                false,
+                "Whether reads need the read-only or admin token on loopback too. Set it behind a \
+                 proxy. /healthz and /readyz never need a token.",
+            ),
+            optional(
+                "admin_tls",
+                false,
+                "Whether the admin address requires HTTPS, with the certificate in [tls].",
+            ),
+            optional(
+                "allow_cleartext",
+                false,
+                "Whether addresses other than loopback may be used without TLS. An attacker on \
+                 the network can then take over the cluster.",
+            ),
+            optional(
+                "cores",
+                "\"any\"",
+                "CPU pinning of the shard and Raft threads. \
+                 \"any\": unpinned; \"pinned\": the highest-numbered \
+                 cores this process may use; or a list of cores, the first for Raft and then one \
+                 per shard, such as [3, 1, 2]. Pin only to cores that no other busy process uses.",
+            ),
+        ],
+    }
+}
+
+fn tls() -> Section {
+    Section {
+        table: Some("tls"),
+        description: "If present, clients must use TLS.",
+        optional: true,
+        keys: vec![
+            required(
+                "certificate_file",
+                "\"server.pem\"",
+                "The certificate chain in PEM format, starting with the server's certificate.",
+            ),
+            required(
+                "key_file",
+                "\"server.key\"",
+                "The private key in PEM format (mode 0600).",
+            ),
+        ],
+    }
+}
+
+fn bounds() -> Section {
+    let default = Limits::default();
+    Section {
+        table: Some("limits"),
+        description: "Limits are per node unless stated otherwise.",
+        optional: true,
+        keys: vec![
+            bounded(
+                "connections",
+                limits::CONNECTIONS_DEFAULT,
+                &limits::CONNECTIONS,
+                "Client connections. The default is lowered to fit the open-files limit.",
+            ),
+            bounded(
+                "unauthenticated_connections",
+                default.unauthenticated_connections,
+                &limits::UNAUTHENTICATED,
+                "Client connections that have not completed the handshake. At either limit, one \
+                 of them is evicted from the address that has the most.",
+            ),
+            bounded(
+                "handshake_ms",
+                default.handshake_ms,
+                &limits::HANDSHAKE_MS,
+                "Timeout for the client handshake.",
+            ),
+            bounded(
+                "requests_in_flight",
+                default.requests_in_flight,
+                &limits::IN_FLIGHT,
+                "Requests in flight per connection; further acquires get Busy.",
+            ),
+            bounded(
+                "output_bytes",
+                default.output_bytes,
+                &limits::OUTPUT_BYTES,
+                "Bytes of unsent replies per connection; above this the server stops reading from it.",
+            ),
+            bounded(
+                "locks_per_shard",
+                default.locks_per_shard,
+                &limits::LOCKS_PER_SHARD,
+                "Held locks per shard; further acquires get Busy.",
+            ),
+            bounded(
+                "waiters_per_shard",
+                default.waiters_per_shard,
+                &limits::WAITERS_PER_SHARD,
+                "Waiters per shard; further acquires get Busy.",
+            ),
+            bounded(
+                "waiters_per_key",
+                default.waiters_per_key,
+                &limits::WAITERS_PER_KEY,
+                "Waiters per key; further acquires get Busy.",
+            ),
+            bounded(
+                "wait_margin_ms",
+                default.wait_margin_ms,
+                &limits::WAIT_MARGIN_MS,
+                "How long before its deadline a waiter is sent TimedOut, so that the reply \
+                 arrives in time.",
+            ),
+            bounded(
+                "resume_grace_ms",
+                limits::RESUME_GRACE_MS_DEFAULT,
+                &limits::RESUME_GRACE_MS,
+                "How long a new leader holds back acquires, so that resuming waiters keep their \
+                 order. A restarted single node defaults to 500.",
+            ),
+            bounded(
+                "client_silence_ms",
+                default.client_silence_ms,
+                &limits::CLIENT_SILENCE_MS,
+                "A client with requests in flight is disconnected after this long without a \
+                 heartbeat. TCP drops any unreachable client one second later.",
+            ),
+            bounded(
+                "queue_delay_ms",
+                default.queue_delay_ms,
+                &limits::QUEUE_DELAY_MS,
+                "While overload delays requests by more than this, the heaviest connections get \
+                 Busy for some new acquires. Waiting for a held key does not count.",
+            ),
+        ],
+    }
+}
+
+fn log() -> Section {
+    let default = LogConfig::default();
+    Section {
+        table: Some("log"),
+        description: "The Raft log.",
+        optional: true,
+        keys: vec![
+            bounded(
+                "segment_bytes",
+                default.segment_bytes,
+                &limits::SEGMENT_BYTES,
+                "Size of a segment: a multiple of 4096.",
+            ),
+            bounded(
+                "snapshot_log_bytes",
+                default.snapshot_log_bytes,
+                &limits::SNAPSHOT_LOG_BYTES,
+                "Log bytes between snapshots. The log takes about twice this much disk space.",
+            ),
+            bounded(
+                "snapshot_log_entries",
+                default.snapshot_log_entries,
+                &limits::SNAPSHOT_LOG_ENTRIES,
+                "Log entries between snapshots. This bounds the replay at startup.",
+            ),
+            bounded(
+                "catch_up_bytes",
+                default.catch_up_bytes,
+                &limits::CATCH_UP_BYTES,
+                "The most log that a leader keeps for a peer while that peer receives a snapshot \
+                 and catches up.",
+            ),
+            bounded(
+                "scrub_interval_ms",
+                default.scrub_interval_ms,
+                &limits::SCRUB_INTERVAL_MS,
+                "The pause between background checks of the log and snapshot for damage.",
+            ),
+            bounded(
+                "scrub_bytes_per_second",
+                default.scrub_bytes_per_second,
+                &limits::SCRUB_BYTES_PER_SECOND,
+                "The highest rate at which those checks read the disk.",
+            ),
+        ],
+    }
+}
+
+fn raft() -> Section {
+    let default = RaftConfig::default();
+    Section {
+        table: Some("raft"),
+        description: "Timeouts. Use the same values on every node. A single node uses only disk_timeout_ms.",
+        optional: true,
+        keys: vec![
+            bounded(
+                "election_timeout_ms",
+                default.election_timeout_ms,
+                &limits::ELECTION_TIMEOUT_MS,
+                "A follower starts an election after one to two times this long without hearing \
+                 from the leader. Failed elections raise it temporarily.",
+            ),
+            bounded(
+                "heartbeat_interval_ms",
+                default.heartbeat_interval_ms,
+                &limits::HEARTBEAT_INTERVAL_MS,
+                "The time between heartbeats; at most a fifth of the election timeout.",
+            ),
+            bounded(
+                "disk_timeout_ms",
+                default.disk_timeout_ms,
+                &limits::DISK_TIMEOUT_MS,
+                "A leader steps down if a write to its log takes this long, unless the other \
+                 nodes' disks are just as slow.",
+            ),
+        ],
+    }
+}
+
+fn peers() -> Section {
+    Section {
+        table: Some("peers"),
+        description: "Cluster mode only: connections between nodes.",
+        optional: false,
+        keys: vec![
+            required(
+                "listen",
+                "\"10.0.0.1:6225\"",
+                "This node's peer address. With 0.0.0.0 or [::], peers use its entry in addresses.",
+            ),
+            required(
+                "addresses",
+                "[\"10.0.0.1:6225\", \"10.0.0.2:6225\", \"10.0.0.3:6225\"]",
+                "The peer address of each slot, 3 or 5 in total. Nodes learn changed addresses \
+                 from each other, and resolve host names at every dial.",
+            ),
+            optional(
+                "token_file",
+                "\"peer.token\"",
+                format!(
+                    "The secret that authenticates peers (mode 0600); {PEER_TOKEN_VARIABLE} \
+                     takes precedence."
+                ),
+            ),
+            optional(
+                "previous_token_file",
+                "\"peer-previous.token\"",
+                "A second peer token, accepted during rotation.",
+            ),
+        ],
+    }
+}
+
+fn peer_tls() -> Section {
+    Section {
+        table: Some("peers.tls"),
+        description: "If present, peer connections use TLS. Enable it on all nodes or none.",
+        optional: true,
+        keys: vec![
+            required(
+                "certificate_file",
+                "\"peer.pem\"",
+                "The certificate chain in PEM format, starting with the node's certificate, which \
+                 must be valid for the host that its peers dial.",
+            ),
+            required(
+                "key_file",
+                "\"peer.key\"",
+                "The private key in PEM format (mode 0600).",
+            ),
+            required(
+                "authority_file",
+                "\"authority.pem\"",
+                "The certificate of the CA that signed the peers' certificates, in PEM format.",
+            ),
+            optional(
+                "mutual",
+                false,
+                "Whether the connecting node must also present a certificate.",
+            ),
+        ],
+    }
+}
+
+/// Returns the template, with optional settings commented out.
+#[must_use]
+pub fn reference() -> String {
+    let mut out = String::new();
+    let mut line = |text: &str| {
+        let _ = writeln!(out, "{text}");
+    };
+    line(
+        "# Every setting of ticketing.toml. Commented-out settings show their default, or an \
+         example",
+    );
+    line("# if there is none. Unknown settings are rejected.");
+    for section in [top(), tls(), bounds(), log(), raft(), peers(), peer_tls()] {
+        line("");
+        for text in wrapped(section.description) {
+            line(&format!("# {text}"));
+        }
+        let prefix = if section.optional { "# " } else { "" };
+        if let Some(table) = section.table {
+            line(&format!("{prefix}[{table}]"));
+        }
+        for key in section.keys {
+            if section.table.is_none() {
+                line("");
+            }
+            for text in wrapped(&key.description) {
+                line(&format!("# {text}"));
+            }
+            let prefix = if key.optional { "# " } else { prefix };
+            line(&format!("{prefix}{} = {}", key.name, key.value));
+        }
+    }
+    out
+}
+
+/// Wraps text at 90 columns.
+fn wrapped(text: &str) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(last) if last.len() + word.len() < 90 => {
+                last.push(' ');
+                last.push_str(word);
+            }
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::super::FileConfig;
+    use super::*;
+
+    /// The template with all optional settings uncommented.
+    fn uncommented_reference() -> String {
+        let uncommented = |line: &str| match line.strip_prefix("# ") {
+            Some(rest) if rest.starts_with('[') || is_assignment(rest) => rest.to_owned(),
+            _ => line.to_owned(),
+        };
+        let lines: Vec<String> = reference().lines().map(uncommented).collect();
+        lines.join("\n")
+    }
+
+    fn is_assignment(line: &str) -> bool {
+        line.split_once(" = ")
+            .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
+    }
+
+    /// Lists the valid keys of `table` by adding an unknown key and reading the parser's error
+    /// message.
+    fn known(table: &str) -> BTreeSet<String> {
+        let whole = uncommented_reference();
+        let marked = match table {
+            "" => format!("no_such_key = 1\n{whole}"),
+            table => whole.replace(
+                &format!("[{table}]"),
+                &format!("[{table}]\nno_such_key = 1"),
+            ),
+        };
+        let error = toml::from_str::<FileConfig>(&marked)
+            .expect_err("unknown")
+            .to_string();
+        let (_, expected) = error.split_once("expected one of ").expect("a list");
+        let names = expected.split('`').skip(1).step_by(2).map(str::to_owned);
+        names.collect()
+    }
+
+    #[test]
+    fn reference_lists_exactly_the_accepted_keys() {
+        for section in [top(), tls(), bounds(), log(), raft(), peers(), peer_tls()] {
+            let table = section.table.unwrap_or_default();
+            let mut expected: BTreeSet<String> =
+                section.keys.iter().map(|key| key.name.to_owned()).collect();
+            match table {
+                "" => expected.extend(["tls", "limits", "log", "raft", "peers"].map(str::to_owned)),
+                "peers" => expected.extend(["tls".to_owned()]),
+                _ => {}
+            }
+            // `known` reads the valid keys from a parse error. That error has a different format
+            // for tables with only two keys, so skip those tables.
+            if expected.len() > 2 {
+                assert_eq!(known(table), expected, "[{table}]");
+            }
+        }
+    }
+
+    #[test]
+    fn reference_parses_and_shows_the_defaults() {
+        let written: FileConfig = toml::from_str(&reference()).expect("it parses");
+        let whole: FileConfig =
+            toml::from_str(&uncommented_reference()).expect("the uncommented template parses");
+        let mut problems = Vec::new();
+        assert_eq!(
+            whole.log.checked(&mut problems),
+            written.log.checked(&mut problems)
+        );
+        assert_eq!(whole.raft, written.raft);
+        assert_eq!(whole.durability as u8, written.durability as u8);
+        let mut limits = whole.limits.checked(&mut problems);
+        assert_eq!(limits.connections.take(), Some(limits::CONNECTIONS_DEFAULT));
+        assert_eq!(
+            limits.resume_grace_ms.take(),
+            Some(limits::RESUME_GRACE_MS_DEFAULT)
+        );
+        assert_eq!(limits, written.limits.checked(&mut problems));
+        assert_eq!(problems, [""; 0]);
+    }
+}

@@ -1,0 +1,208 @@
+//! Starting glommio executors and scheduling tasks on them.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc;
+use std::task::{Poll, Waker};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use futures_lite::FutureExt as _;
+use glommio::timer::Timer;
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
+use rustix::process::{Resource, getrlimit};
+use rustix::thread::{CapabilitySet, MembarrierCommand, capabilities, membarrier};
+use ticketing_core::limits::{
+    IO_BUFFER_BYTES, MEMLOCK_LARGE_BYTES, MEMLOCK_RETRY_INTERVAL, MEMLOCK_WAIT, RING_DEPTH,
+    RING_DEPTH_LARGE,
+};
+
+use super::cores;
+
+thread_local! {
+    static CATCHING_PANIC: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A glommio executor running on its own thread.
+#[derive(Debug)]
+pub struct Executor {
+    thread: JoinHandle<()>,
+    waker: Waker,
+}
+
+impl Executor {
+    /// Starts a thread called `name`, pinned to `core` if given, and runs `main` to completion.
+    /// glommio leaks the tasks that are still pending then, so close sockets before returning.
+    ///
+    /// # Errors
+    /// The thread or its io_uring instances cannot be created, or the core is unavailable.
+    pub fn spawn<F>(
+        name: &str,
+        core: Option<usize>,
+        main: impl FnOnce() -> F + Send + 'static,
+    ) -> io::Result<Self>
+    where
+        F: Future<Output = ()> + 'static,
+    {
+        let placement = cores::placement(core);
+        let (started, wait) = mpsc::sync_channel(1);
+        // Spawn the thread by hand: `LocalExecutorBuilder::spawn` reports a failed start only on
+        // `join`.
+        let thread = thread::Builder::new().name(name.to_owned());
+        let thread = thread.spawn(move || match retry_memlock(|| build(&placement)) {
+            Ok(executor) => executor.run(async move {
+                let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+                let _ = started.send(Ok(waker));
+                main().await;
+                // Let glommio's reactor close the dropped files, which releases their file locks.
+                // Use a new task, because a pending wake-up of this task would end the yield early.
+                spawn_local(yield_to_reactor()).await;
+            }),
+            Err(error) => drop(started.send(Err(error))),
+        })?;
+        let waker = wait.recv().map_err(io::Error::other)??;
+        Ok(Self { thread, waker })
+    }
+
+    /// A waker that unparks the executor from any thread.
+    #[must_use]
+    pub fn waker(&self) -> &Waker {
+        &self.waker
+    }
+
+    /// Waits for the main future to complete.
+    ///
+    /// # Errors
+    /// The thread panicked.
+    pub fn join(self) -> io::Result<()> {
+        self.thread
+            .join()
+            .map_err(|_| io::Error::other("an executor's thread panicked"))
+    }
+}
+
+/// Registers for `membarrier(2)`, which glommio calls before parking. Call this while the process
+/// has one thread: later, registration blocks the first executor for tens of milliseconds.
+pub fn register_membarrier() {
+    // Ignore errors: glommio has a fallback for kernels without `membarrier`.
+    let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
+}
+
+/// Tries each io_uring system call once. glommio panics without the error code if one fails.
+///
+/// # Errors
+/// The kernel's error; `OutOfMemory` if the user's memlock limit is used up.
+pub fn probe_io_uring() -> io::Result<()> {
+    let ring = retry_memlock(|| io_uring::IoUring::new(1))?;
+    let mut opcodes = io_uring::Probe::new();
+    ring.submitter().register_probe(&mut opcodes)?;
+    ring.submit().map(drop)
+}
+
+/// Whether io_uring's memory is exempt from this process's memlock limit. That takes `CAP_IPC_LOCK`
+/// in the initial user namespace, which root in a container usually lacks.
+#[must_use]
+pub fn is_memlock_exempt() -> bool {
+    /// The kernel's `PROC_USER_INIT_INO`.
+    const INITIAL_NAMESPACE_INODE: u64 = 0xEFFF_FFFD;
+    rustix::fs::stat("/proc/self/ns/user").is_ok_and(|ns| ns.st_ino == INITIAL_NAMESPACE_INODE)
+        && capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK))
+}
+
+/// The memlock limit that applies to this process's io_uring instances, if any.
+#[must_use]
+pub fn memlock_bytes() -> Option<u64> {
+    getrlimit(Resource::Memlock)
+        .current
+        .filter(|_| !is_memlock_exempt())
+}
+
+/// Whether a panic on this thread will be caught and turned into an error. If so, the panic hook
+/// must not exit the process.
+#[must_use]
+pub fn is_catching_panic() -> bool {
+    CATCHING_PANIC.get()
+}
+
+/// Runs `call` and converts a panic into an error, because glommio panics on some OS failures.
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
+    CATCHING_PANIC.set(true);
+    let result = catch_unwind(AssertUnwindSafe(call));
+    CATCHING_PANIC.set(false);
+    result.map_err(|payload| {
+        let formatted = payload.downcast_ref::<String>().map(String::as_str);
+        let message = formatted.or(payload.downcast_ref::<&str>().copied());
+        io::Error::other(format!("glommio: {}", message.unwrap_or("unknown error")))
+    })
+}
+
+/// Queues `task` on the current executor. It runs to completion even if the handle is dropped.
+///
+/// # Panics
+/// Outside an executor.
+pub fn spawn_local<T: 'static>(
+    task: impl Future<Output = T> + 'static,
+) -> glommio::task::JoinHandle<T> {
+    // `glommio::spawn_local` would poll the task now, while the caller may hold a `RefCell` borrow.
+    match glommio::spawn_local_into(task, TaskQueueHandle::default()) {
+        Ok(task) => task.detach(),
+        Err(_) => unreachable!("the default task queue always exists"),
+    }
+}
+
+/// Yields until the reactor has polled for I/O, or until something else wakes this task.
+///
+/// Every loop that can stay busy must call this. glommio polls for I/O only when no task is
+/// runnable or its 100 ms preemption timer fires, so a plain yield would starve the sockets.
+pub async fn yield_to_reactor() {
+    // A zero-length timer would complete without running the reactor. So register a long timer,
+    // then reset it to zero.
+    let mut timer = Timer::new(Duration::from_secs(3_600));
+    let mut yielded = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut yielded, true) {
+            return Poll::Ready(());
+        }
+        let registered = timer.poll(cx).map(drop);
+        timer.reset(Duration::ZERO);
+        registered
+    })
+    .await;
+}
+
+fn build(placement: &Placement) -> io::Result<LocalExecutor> {
+    let built = catch_panic(|| {
+        // Keep the default preemption interval. With a short interval, glommio can go to sleep
+        // while tasks are still runnable.
+        LocalExecutorBuilder::new(placement.clone())
+            .ring_depth(ring_depth(memlock_bytes()))
+            .io_memory(IO_BUFFER_BYTES)
+            .make()
+    });
+    Ok(built??)
+}
+
+pub(super) fn ring_depth(memlock_bytes: Option<u64>) -> usize {
+    match memlock_bytes {
+        Some(..MEMLOCK_LARGE_BYTES) => RING_DEPTH,
+        _ => RING_DEPTH_LARGE,
+    }
+}
+
+/// Retries `attempt` while it fails for lack of locked memory. The kernel frees a dead process's
+/// rings in the background, so they may still count against the limit after a restart.
+fn retry_memlock<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    let deadline = Instant::now() + MEMLOCK_WAIT;
+    loop {
+        match attempt() {
+            Err(error)
+                if error.kind() == io::ErrorKind::OutOfMemory && Instant::now() < deadline =>
+            {
+                thread::sleep(MEMLOCK_RETRY_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The server's diagnostic log: filtered by `RUST_LOG`, rate-limited, and written to stderr
+//! without blocking ([`ticketing_diagnostics`]).
+
+use std::io::{self, IsTerminal as _};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use ticketing_core::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
+use tracing::callsite::Identifier;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer, fmt};
+
+static SUPPRESSED: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum Format {
+    Text,
+    Json,
+}
+
+/// Installs the global subscriber and starts the writer thread. Call it once.
+pub fn init(format: Format) {
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn,ticketing=info"));
+    let quota = Quota::per_second(LOG_LINES_PER_SECOND).allow_burst(LOG_BURST_LINES);
+    let stderr = ticketing_diagnostics::stderr();
+    let output = fmt::layer()
+        .with_writer(move || stderr.clone())
+        .with_ansi(io::stderr().is_terminal())
+        // The layer reports its own errors with `eprintln!`, which can block.
+        .log_internal_errors(false);
+    let subscriber = tracing_subscriber::registry()
+        .with(filter)
+        .with(RateLimit(RateLimiter::keyed(quota)));
+    match format {
+        Format::Text => subscriber.with(output).init(),
+        Format::Json => subscriber.with(output.json()).init(),
+    }
+}
+
+/// Lines that the rate limit has suppressed since startup.
+pub(crate) fn suppressed_lines() -> u64 {
+    SUPPRESSED.load(Ordering::Relaxed)
+}
+
+/// Logs a warning when diagnostic lines have been rate-limited or dropped.
+#[derive(Default)]
+pub(crate) struct LossReporter {
+    suppressed: u64,
+    dropped: u64,
+}
+
+impl LossReporter {
+    /// Warns with the numbers of rate-limited and dropped log lines, if either has grown.
+    pub(crate) fn report(&mut self) {
+        let (suppressed, dropped) = (suppressed_lines(), ticketing_diagnostics::dropped_lines());
+        if suppressed > self.suppressed || dropped > self.dropped {
+            tracing::warn!(suppressed, dropped, "log lines lost since startup");
+            *self = Self {
+                suppressed,
+                dropped,
+            };
+        }
+    }
+}
+
+/// Limits each logging statement separately, so that a flood of one message hides no other.
+struct RateLimit(DefaultKeyedRateLimiter<Identifier>);
+
+impl<S: Subscriber> Layer<S> for RateLimit {
+    fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
+        let metadata = event.metadata();
+        // Do not limit debug and trace lines: an operator who enables them wants all of them.
+        let is_verbose = matches!(*metadata.level(), Level::DEBUG | Level::TRACE);
+        let allowed = is_verbose || self.0.check_key(&metadata.callsite()).is_ok();
+        if !allowed {
+            SUPPRESSED.fetch_add(1, Ordering::Relaxed);
+        }
+        allowed
+    }
+}

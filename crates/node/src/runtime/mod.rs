@@ -1,0 +1,134 @@
+//! The server's interface to glommio: executors, timers, sockets and direct writes. The
+//! workarounds for glommio's pitfalls live here (`docs/adr/0015-glommio.md`).
+//!
+//! Sockets, files and timers belong to one executor and never leave its thread.
+
+mod cores;
+mod executor;
+mod fd;
+mod file;
+pub mod logging;
+mod net;
+mod throttle;
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use futures_lite::future;
+use glommio::timer::Timer;
+
+pub use cores::allowed_cores;
+pub use executor::{
+    Executor, is_catching_panic, is_memlock_exempt, memlock_bytes, probe_io_uring,
+    register_membarrier, spawn_local, yield_to_reactor,
+};
+pub use file::DirectFile;
+pub use glommio::timer::sleep;
+pub use net::{Listener, Socket, ThreadedListener};
+pub use throttle::Throttle;
+
+/// The process clock: monotonic time since a start shared by all executors.
+#[derive(Clone, Copy, Debug)]
+pub struct Clock {
+    start: Instant,
+}
+
+impl Clock {
+    #[must_use]
+    pub fn start() -> Self {
+        Self {
+            start: Instant::now(),
+        }
+    }
+
+    /// Milliseconds since the start. Unaffected by wall-clock jumps.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// As [`Clock::now_ms`], in microseconds.
+    #[must_use]
+    pub fn now_us(&self) -> u64 {
+        u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    /// How long until `deadline_ms`; zero when it has passed.
+    #[must_use]
+    pub fn until(&self, deadline_ms: u64) -> Duration {
+        Duration::from_millis(deadline_ms).saturating_sub(self.start.elapsed())
+    }
+}
+
+/// Wall-clock time in Unix milliseconds. It can jump, so never measure a duration with it.
+#[must_use]
+pub fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| {
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    })
+}
+
+/// Starts `work` on an unpinned thread from a pool that grows on demand. With glommio's fixed-size
+/// pool, persisting a vote could have to wait for a snapshot write.
+pub fn blocking<R: Send + 'static>(
+    work: impl FnOnce() -> R + Send + 'static,
+) -> impl Future<Output = R> + Unpin {
+    blocking::unblock(|| {
+        cores::unpin();
+        work()
+    })
+}
+
+/// A pollable timer whose deadline can change.
+#[derive(Debug, Default)]
+pub struct Alarm {
+    armed: Option<(u64, Timer)>,
+}
+
+impl Alarm {
+    /// Returns `Ready` once `deadline_ms` has passed, and `Pending` if there is no deadline. The
+    /// timer is not re-armed when the deadline moves later, so it may fire early.
+    pub fn poll_due(
+        &mut self,
+        cx: &mut Context<'_>,
+        clock: &Clock,
+        deadline_ms: Option<u64>,
+    ) -> Poll<()> {
+        let Some(deadline_ms) = deadline_ms else {
+            return Poll::Pending;
+        };
+        let keep = matches!(&self.armed, Some((at_ms, _)) if *at_ms <= deadline_ms);
+        if !keep {
+            let timer = Timer::new(clock.until(deadline_ms));
+            self.armed = Some((deadline_ms, timer));
+        }
+        let Some((_, timer)) = &mut self.armed else {
+            return Poll::Pending;
+        };
+        match Pin::new(timer).poll(cx) {
+            Poll::Ready(_) => {
+                self.armed = None;
+                Poll::Ready(())
+            }
+            Poll::Pending => Poll::Pending,
+        }
+    }
+}
+
+/// Runs `work` for at most `limit`.
+///
+/// # Errors
+/// `TimedOut` if the limit is reached; `work` is then dropped.
+pub async fn timeout<T>(limit: Duration, work: impl Future<Output = T>) -> io::Result<T> {
+    let expired = async {
+        sleep(limit).await;
+        Err(io::ErrorKind::TimedOut.into())
+    };
+    future::or(async { Ok(work.await) }, expired).await
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,238 @@
+//! A node's startup and shutdown sequence.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ticketing_core::address::Address;
+use ticketing_core::channels::Doorbell;
+use ticketing_core::channels::admin::RelayChannel;
+use ticketing_core::channels::flags::NodeFlags;
+use ticketing_core::fatal::Fatal;
+use ticketing_core::limits::{CERTIFICATE_CHECK_INTERVAL, CLAIM_TIMEOUT};
+use ticketing_raftlog::Durability;
+
+use self::exit::exit;
+use crate::admin;
+use crate::config::Config;
+use crate::runtime;
+use crate::security::port::{self, Claim};
+use crate::server::signals::{SignalAction, SignalWatcher};
+
+mod appender;
+mod boot_clock;
+mod config_monitor;
+pub mod crash;
+mod exit;
+mod open;
+mod peer_transport;
+mod preflight;
+mod random;
+mod refusals;
+pub mod replica_driver;
+mod resolver;
+mod secrets;
+mod shard_driver;
+mod signals;
+mod storage;
+mod watchdog;
+mod wiring;
+
+use peer_transport::TransportSetup;
+use secrets::Secrets;
+use wiring::Wiring;
+
+/// How often startup checks whether the shards are listening.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Runs a node until SIGTERM or SIGINT. A [`Fatal`] error exits the process.
+pub fn serve(config: &Config) {
+    crash::exit_on_panic();
+    if let Err(error) = crash::exit_on_failed_mapping() {
+        exit(
+            Fatal::Environment,
+            format_args!("cannot install a signal handler: {error}"),
+        );
+    }
+    let stop = SignalWatcher::watch().unwrap_or_else(|error| {
+        exit(Fatal::Environment, format_args!("cannot start the signal thread: {error}; check TasksMax (ulimit -u) and LimitNOFILE (ulimit -n)"))
+    });
+    let capacity = preflight::machine(config.executors(), config.limits.connections)
+        .unwrap_or_else(|missing| exit(Fatal::Environment, missing));
+    // A cluster node claims its client port only once it is a voter, because the node it replaces
+    // may still be using the port.
+    let single = config.cluster.is_none();
+    let (listen, admin) = (resolve(&config.listen), config.admin.as_ref().map(resolve));
+    let peer_listen = config.cluster.as_ref().map(|it| resolve(&it.peer_listen));
+    let mut claims = vec![claim(peer_listen.unwrap_or(listen))];
+    let listen = if single { claims[0].address() } else { listen };
+    let recovered = open::open(config);
+    stop.opened();
+    let flags = Arc::new(NodeFlags::default());
+
+    let secrets = Secrets::of(config);
+    secrets.warn_of_expiry();
+    for warning in config.cleartext_warnings() {
+        tracing::warn!("{warning}");
+    }
+    let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
+    let view = Arc::new(wiring.view(config, &recovered.opened));
+    let (to_peers, to_admin) = RelayChannel::pair();
+    let admin = admin.map(|address| {
+        let listen = admin::Listen {
+            address,
+            tls: secrets.client_tls.clone().filter(|_| config.admin_tls),
+            slot: config.cluster.as_ref().map(|cluster| cluster.slot),
+        };
+        admin::start(
+            listen,
+            Arc::clone(&view),
+            wiring.command_handler(config),
+            to_peers,
+        )
+        .unwrap_or_else(|error| {
+            exit(
+                Fatal::Listen,
+                format_args!("cannot serve the admin address {address}: {error}; choose another"),
+            )
+        })
+    });
+    let doorbells = wiring.doorbells();
+    let cores = cores_of(config);
+    let transport = peer_listen.map(|listen| TransportSetup {
+        listen,
+        tls: secrets.peer_tls.clone(),
+        allow_cleartext: config.allow_cleartext,
+        admin: admin.map(|_| to_admin),
+    });
+    let (running, probes) = wiring.start(config, recovered, transport, &cores);
+    watchdog::start(probes, Arc::clone(&view));
+    config_monitor::start(config, Arc::clone(&view));
+
+    let reload = || {
+        secrets.reload(config);
+        ring(&doorbells);
+    };
+    let mut warned = false;
+    while flags.shards_listening() < config.shards {
+        match stop.wait(POLL_INTERVAL) {
+            Some(SignalAction::Stop) => {
+                flags.request_shutdown();
+                break;
+            }
+            Some(SignalAction::Reload) => reload(),
+            None => {}
+        }
+        if !single && flags.port_wanted() && !flags.port_open() {
+            match port::claim(listen) {
+                Ok(claim) => {
+                    claims.push(claim);
+                    flags.open_port();
+                    ring(&doorbells);
+                }
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                    if !std::mem::replace(&mut warned, true) {
+                        tracing::warn!(
+                            "{listen} is in use, perhaps by the node being replaced; retrying until it \
+                             is free"
+                        );
+                    }
+                }
+                Err(error) => refused(listen, &error),
+            }
+        }
+    }
+    if !flags.shutdown_requested() {
+        view.set_serving();
+        announce(config, listen, admin);
+        loop {
+            match stop.wait(CERTIFICATE_CHECK_INTERVAL) {
+                Some(SignalAction::Stop) => break,
+                Some(SignalAction::Reload) => reload(),
+                None => {}
+            }
+            secrets.warn_of_expiry();
+        }
+        tracing::info!("shutting down; finishing in-flight requests");
+        view.set_stopping();
+        flags.request_shutdown();
+    }
+    ring(&doorbells);
+    for executor in running {
+        if let Err(error) = executor.join() {
+            exit(Fatal::Executor, error);
+        }
+    }
+    tracing::info!("stopped");
+}
+
+fn ring(doorbells: &[Arc<Doorbell>]) {
+    doorbells.iter().for_each(|doorbell| doorbell.ring());
+}
+
+fn cores_of(config: &Config) -> Vec<usize> {
+    let executors = config.executors();
+    let cores = config.cores.assign(executors, &runtime::allowed_cores());
+    let cores = cores.unwrap_or_else(|problem| exit(Fatal::Environment, problem));
+    let names: Vec<_> = cores.iter().map(usize::to_string).collect();
+    let pinned_to = (!cores.is_empty()).then(|| tracing::field::display(names.join(",")));
+    tracing::info!(
+        shards = config.shards,
+        executors,
+        pinned_to,
+        "starting executors"
+    );
+    cores
+}
+
+fn resolve(address: &Address) -> SocketAddr {
+    resolver::listen_address(address).unwrap_or_else(|error| {
+        exit(Fatal::Listen, format_args!(
+            "cannot listen on {address}: {error}; correct the name, or listen on an IP address or 0.0.0.0"
+        ))
+    })
+}
+
+fn claim(listen: SocketAddr) -> Claim {
+    port::claim_within(listen, CLAIM_TIMEOUT).unwrap_or_else(|error| refused(listen, &error))
+}
+
+fn refused(listen: SocketAddr, error: &io::Error) -> ! {
+    let remedy = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "another process is listening on this or an overlapping address; stop it, or choose \
+             another address or port"
+        }
+        io::ErrorKind::AddrNotAvailable => "this machine has no such address",
+        io::ErrorKind::PermissionDenied => {
+            "ports below 1024 need CAP_NET_BIND_SERVICE: choose another"
+        }
+        _ => "choose another address",
+    };
+    exit(
+        Fatal::Listen,
+        format_args!("cannot listen on {listen}: {error}; {remedy}"),
+    )
+}
+
+fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {
+    let durability = match config.durability {
+        Durability::Sync => "sync",
+        Durability::Memory => "memory",
+    };
+    let shards = config.shards;
+    let tls = if config.tls.is_some() { ", TLS" } else { "" };
+    let admin = admin.map_or(String::new(), |admin| format!(", admin {admin}"));
+    let mode = match &config.cluster {
+        None => "single".to_owned(),
+        Some(cluster) => format!("cluster slot {}", cluster.slot),
+    };
+    let ready = format!(
+        "ticketing ready: listening on {listen} ({mode}, {durability}, {shards} shard{}{tls}{admin})",
+        if shards == 1 { "" } else { "s" }
+    );
+    // Flush stderr, so that startup warnings appear before the ready line.
+    ticketing_diagnostics::flush();
+    ticketing_diagnostics::write_with_timeout(io::stdout, ready);
+}

@@ -1,0 +1,157 @@
+//! Opens the data directory and logs the result of recovery.
+
+use std::fs;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use ticketing_core::fatal::Fatal;
+use ticketing_raftlog::fs::Fs;
+use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
+use ticketing_raftlog::peers::{Incarnation, ProcessId};
+use ticketing_raftlog::raft::ConfigEntry;
+use ticketing_raftlog::{
+    BootId, ClusterId, DataDir, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,
+};
+
+use super::exit::{exit, exit_with};
+use super::random::random_id;
+use crate::config::{ClusterConfig, Config, LogConfig};
+
+/// The state recovered from the data directory.
+pub(super) struct Recovered {
+    pub(super) opened: Opened,
+    pub(super) member: Option<Member>,
+}
+
+/// Recovered state that exists only in cluster mode.
+pub(super) struct Member {
+    pub(super) incarnation: Incarnation,
+    pub(super) process: ProcessId,
+    pub(super) peers: PeersFile,
+    pub(super) configs: Vec<ConfigEntry>,
+}
+
+/// Opens the data directory and recovers the log. Exits on failure.
+pub(super) fn open(config: &Config) -> Recovered {
+    let options = OpenOptions {
+        fs: Fs::os(),
+        durability: config.durability,
+        segment_bytes: config.log.segment_bytes,
+        retired_segments: retired_segments(&config.log),
+        boot_id: boot_id(),
+        now_unix_s: SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |since| since.as_secs()),
+        new_cluster_id: ClusterId(random_id()),
+        new_node_id: NodeId(random_id()),
+        new_incarnation: Incarnation(random_id()),
+        process: ProcessId(random_id()),
+    };
+    let recovered = match config.cluster {
+        None => DataDir::open_single(&config.data_dir, &options).map(|opened| Recovered {
+            opened,
+            member: None,
+        }),
+        Some(_) => DataDir::open_member(&config.data_dir, &options).map(|recovered| Recovered {
+            opened: recovered.opened,
+            member: Some(Member {
+                incarnation: recovered.incarnation,
+                process: options.process,
+                peers: recovered.peers,
+                configs: recovered.configs,
+            }),
+        }),
+    };
+    let recovered = recovered.unwrap_or_else(|error| exit_with(error.into()));
+    if let (Some(cluster), Some(member)) = (&config.cluster, &recovered.member) {
+        check_slot(cluster, recovered.opened.identity.node_id, member);
+    }
+    report(&recovered.opened.recovery, &config.data_dir);
+    recovered
+}
+
+/// Exits if the config file contradicts the membership recorded in the log.
+fn check_slot(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
+    let Some(config) = member.configs.last().map(|entry| entry.config) else {
+        return;
+    };
+    let (voters, addresses) = (config.voters().len(), cluster.addresses.len());
+    if voters > 0 && voters != addresses {
+        exit(
+            Fatal::DataDir,
+            format_args!(
+                "peers.addresses has {addresses} addresses, but this data directory's cluster has \
+             {voters} voters; give one address per voter"
+            ),
+        );
+    }
+    if let Some(slot) = config.slot_of(node_id)
+        && slot.0 != cluster.slot
+    {
+        exit(
+            Fatal::DataDir,
+            format_args!(
+                "the data directory belongs to slot {}, but the config file says slot {}; correct \
+             data_dir or slot",
+                slot.0, cluster.slot
+            ),
+        );
+    }
+}
+
+/// The number of segments to keep for reuse: as many as each snapshot frees.
+fn retired_segments(log: &LogConfig) -> usize {
+    let freed = log.snapshot_log_bytes / u64::from(log.segment_bytes) + 1;
+    usize::try_from(freed).map_or(MAX_RETIRED_SEGMENTS, |freed| {
+        freed.min(MAX_RETIRED_SEGMENTS)
+    })
+}
+
+fn report(recovery: &RecoveryReport, data_dir: &Path) {
+    tracing::info!(
+        data_dir = %data_dir.display(),
+        created = recovery.created,
+        entries = recovery.entries,
+        last_index = recovery.last_index.0,
+        clean_stop = recovery.clean_stop,
+        snapshot = recovery.snapshot.map_or(0, |snapshot| snapshot.index.0),
+        "log opened"
+    );
+    if let Some(damaged) = &recovery.damaged_snapshot {
+        tracing::warn!(
+            "the newest snapshot is damaged; recovered fully from an older snapshot or the log: \
+             {damaged}"
+        );
+    }
+    if let Some(index) = recovery.lost_memory_log {
+        tracing::warn!(
+            "all locks were lost because the machine crashed with durability = memory; starting \
+             empty at index {index}, above every token issued so far"
+        );
+    }
+    if let Some(trimmed) = &recovery.trimmed {
+        tracing::warn!(
+            "removed an unacknowledged torn write at segment offset {} ({})",
+            trimmed.at.offset(),
+            trimmed.reason
+        );
+    }
+    if let Some((from, to)) = recovery.gap {
+        tracing::warn!("skipping log indexes {from} to {to}, so that no token is issued twice");
+    }
+}
+
+pub(super) fn boot_id() -> BootId {
+    const FILE: &str = "/proc/sys/kernel/random/boot_id";
+    fs::read_to_string(FILE)
+        .ok()
+        .and_then(|text| BootId::parse(&text))
+        .unwrap_or_else(|| {
+            exit(
+                Fatal::Environment,
+                format_args!(
+                    "cannot read {FILE}, which is needed to detect a machine crash; mount /proc"
+                ),
+            )
+        })
+}

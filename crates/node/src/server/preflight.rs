@@ -1,0 +1,242 @@
+//! Checks the kernel and resource limits before the data directory is opened.
+
+use std::{fs, io, thread};
+
+use rustix::process::{Resource, getrlimit, setrlimit};
+use ticketing_core::limits::{
+    CONNECTIONS_DEFAULT, CONNECTIONS_MIN, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES,
+    OPEN_FILES_PER_EXECUTOR, OPEN_FILES_RESERVE, THREADS_PER_EXECUTOR, THREADS_RESERVE,
+};
+
+use crate::runtime;
+
+/// The oldest supported kernel.
+const KERNEL_MIN: (u32, u32) = (6, 1);
+
+const MEMLOCK_REMEDY: &str =
+    "raise LimitMEMLOCK (ulimit -l), which all processes of this user share";
+
+/// The capacity that the machine allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacity {
+    /// The effective limit on client connections.
+    pub connections: u32,
+}
+
+/// The inputs of the checks, collected up front so that the checks are testable.
+#[derive(Clone, Debug)]
+struct Machine {
+    kernel_release: String,
+    is_memlock_exempt: bool,
+    memlock_bytes: Option<u64>,
+    open_files_hard: Option<u64>,
+}
+
+/// Checks that the machine can run `executors` executors, and raises the soft limits on open files
+/// and locked memory to the hard limits.
+///
+/// # Errors
+/// A one-line message with the missing requirement and its remedy.
+pub fn machine(executors: usize, connections: Option<u32>) -> Result<Capacity, String> {
+    let machine = Machine::detect();
+    let capacity = check(&machine, executors, connections)?;
+    for (resource, name) in [
+        (Resource::Nofile, "open-files"),
+        (Resource::Memlock, "memlock"),
+    ] {
+        let mut limit = getrlimit(resource);
+        limit.current = limit.maximum;
+        setrlimit(resource, limit)
+            .map_err(|error| format!("the {name} limit could not be raised: {error}"))?;
+    }
+    let threads = THREADS_RESERVE + THREADS_PER_EXECUTOR * executors;
+    probe_threads(threads).map_err(|error| {
+        format!("cannot start {threads} threads: {error}; raise TasksMax (ulimit -u)")
+    })?;
+    runtime::probe_io_uring().map_err(|error| {
+        let sysctl = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
+        let remedy = io_uring_remedy(error.kind(), sysctl.trim());
+        format!("io_uring is unavailable: {error}; {remedy}")
+    })?;
+    Ok(capacity)
+}
+
+/// Builds the error message for an executor that failed to start, with the limits to check.
+#[must_use]
+pub fn explain_executor_failure(error: &io::Error) -> String {
+    let remedy = match error.kind() {
+        io::ErrorKind::OutOfMemory => MEMLOCK_REMEDY,
+        _ => "check LimitMEMLOCK (ulimit -l), TasksMax (ulimit -u) and the cores setting",
+    };
+    format!("cannot start an executor: {error}; {remedy}")
+}
+
+/// Checks that `count` threads can run at once. The blocking pool spawns threads on demand, so
+/// hitting a thread limit later would hang it.
+fn probe_threads(count: usize) -> io::Result<()> {
+    if count == 0 {
+        return Ok(());
+    }
+    let next = thread::Builder::new().spawn(move || probe_threads(count - 1))?;
+    next.join().map_err(|_| io::ErrorKind::Other)?
+}
+
+fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static str {
+    match (error, io_uring_disabled) {
+        (io::ErrorKind::OutOfMemory, _) => MEMLOCK_REMEDY,
+        (_, "2") => "enable it with sysctl -w kernel.io_uring_disabled=0",
+        (_, "1") => {
+            "enable it with sysctl -w kernel.io_uring_disabled=0, or add this user to the group \
+             in kernel.io_uring_group"
+        }
+        _ => {
+            "use a kernel with CONFIG_IO_URING, and in a container or sandbox allow the system \
+             calls io_uring_setup, io_uring_enter and io_uring_register"
+        }
+    }
+}
+
+impl Machine {
+    fn detect() -> Self {
+        let uname = rustix::system::uname();
+        Self {
+            kernel_release: uname.release().to_string_lossy().into_owned(),
+            is_memlock_exempt: runtime::is_memlock_exempt(),
+            memlock_bytes: getrlimit(Resource::Memlock).maximum,
+            open_files_hard: getrlimit(Resource::Nofile).maximum,
+        }
+    }
+}
+
+fn check(
+    machine: &Machine,
+    executors: usize,
+    connections: Option<u32>,
+) -> Result<Capacity, String> {
+    if let Some(version) = kernel_version(&machine.kernel_release)
+        && version < KERNEL_MIN
+    {
+        return Err(format!(
+            "Linux {} is too old; version {}.{} or later is required",
+            machine.kernel_release, KERNEL_MIN.0, KERNEL_MIN.1
+        ));
+    }
+    let charged = if machine.is_memlock_exempt {
+        0
+    } else {
+        executors
+    };
+    let needed_bytes = MEMLOCK_MIN_BYTES.max(MEMLOCK_PER_EXECUTOR_BYTES * charged as u64);
+    if let Some(memlock_bytes) = machine.memlock_bytes
+        && memlock_bytes < needed_bytes
+    {
+        return Err(format!(
+            "the memlock limit is {} KiB but this node needs {} KiB; {MEMLOCK_REMEDY}",
+            memlock_bytes / 1024,
+            needed_bytes / 1024
+        ));
+    }
+    let open_files = machine.open_files_hard.unwrap_or(u64::MAX);
+    let reserved = OPEN_FILES_RESERVE + OPEN_FILES_PER_EXECUTOR * executors as u64;
+    let fit = u32::try_from(open_files.saturating_sub(reserved)).unwrap_or(u32::MAX);
+    let wanted = connections.unwrap_or(CONNECTIONS_DEFAULT);
+    if fit >= wanted {
+        return Ok(Capacity {
+            connections: wanted,
+        });
+    }
+    if connections.is_none() && fit >= CONNECTIONS_MIN {
+        return Ok(Capacity { connections: fit });
+    }
+    let connections_min = connections.unwrap_or(CONNECTIONS_MIN);
+    Err(format!(
+        "the open-files limit is {open_files}, but {connections_min} connections need {}; raise \
+         LimitNOFILE (ulimit -Hn), or lower limits.connections",
+        u64::from(connections_min) + reserved
+    ))
+}
+
+fn kernel_version(release: &str) -> Option<(u32, u32)> {
+    let mut parts = release.split(|c: char| !c.is_ascii_digit());
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn good() -> Machine {
+        Machine {
+            kernel_release: "6.1.0-9-amd64".into(),
+            is_memlock_exempt: false,
+            memlock_bytes: Some(8 * 1024 * 1024),
+            open_files_hard: Some(1_048_576),
+        }
+    }
+
+    #[test]
+    fn sufficient_machine_passes() {
+        assert_eq!(
+            check(&good(), 3, Some(500)),
+            Ok(Capacity { connections: 500 })
+        );
+        assert_eq!(
+            check(&good(), 3, None),
+            Ok(Capacity {
+                connections: CONNECTIONS_DEFAULT
+            })
+        );
+    }
+
+    #[test]
+    fn an_old_kernel_is_refused() {
+        let mut machine = good();
+        machine.kernel_release = "6.0.19".into();
+        let refused = check(&machine, 1, None).expect_err("Linux 6.0 should be rejected");
+        assert!(refused.contains("6.1"), "{refused}");
+        machine.kernel_release = "6.1.0".into();
+        assert!(check(&machine, 1, None).is_ok());
+    }
+
+    #[test]
+    fn the_io_uring_remedy_matches_the_cause() {
+        use io::ErrorKind::{OutOfMemory, PermissionDenied};
+        assert!(io_uring_remedy(PermissionDenied, "2").contains("io_uring_disabled=0"));
+        assert!(io_uring_remedy(PermissionDenied, "1").contains("io_uring_group"));
+        assert!(io_uring_remedy(PermissionDenied, "0").contains("io_uring_setup"));
+        assert!(io_uring_remedy(OutOfMemory, "1").contains("LimitMEMLOCK"));
+    }
+
+    #[test]
+    fn locked_memory_is_counted_per_executor_and_root_is_exempt() {
+        let mut machine = good();
+        machine.memlock_bytes = Some(2 * MEMLOCK_PER_EXECUTOR_BYTES);
+        assert!(check(&machine, 2, None).is_ok());
+        let refused = check(&machine, 3, None)
+            .expect_err("the memlock limit should be too low for 3 executors");
+        assert!(refused.contains("LimitMEMLOCK"), "{refused}");
+        machine.is_memlock_exempt = true;
+        assert!(check(&machine, 3, None).is_ok());
+        machine.is_memlock_exempt = false;
+        machine.memlock_bytes = None;
+        assert!(check(&machine, 3, None).is_ok(), "unlimited");
+    }
+
+    #[test]
+    fn open_files_bound_the_connections() {
+        let reserved = OPEN_FILES_RESERVE + OPEN_FILES_PER_EXECUTOR;
+        let mut machine = good();
+        machine.open_files_hard = Some(reserved + 1_000);
+        assert_eq!(
+            check(&machine, 1, None),
+            Ok(Capacity { connections: 1_000 }),
+            "the default connection limit should shrink to fit the open-files limit"
+        );
+        assert!(check(&machine, 1, Some(1_000)).is_ok());
+        let refused = check(&machine, 1, Some(1_001))
+            .expect_err("1,001 connections should exceed the open-files limit");
+        assert!(refused.contains("LimitNOFILE"), "{refused}");
+        machine.open_files_hard = Some(reserved + u64::from(CONNECTIONS_MIN) - 1);
+        assert!(check(&machine, 1, None).is_err());
+    }
+}

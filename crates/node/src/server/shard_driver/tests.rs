@@ -1,0 +1,97 @@
+//! Races between a grant and its client's close, on a real socket.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+
+use futures_lite::future;
+use ticketing_core::address::Host;
+use ticketing_core::shard::fixture::about_to_grant;
+use ticketing_harness::Certificate;
+
+use super::*;
+use crate::runtime::Executor;
+use crate::security::tls::PeerTls;
+
+#[test]
+fn blocked_grant_is_not_written_after_a_close() {
+    check(|driver, id| {
+        driver.shard.tick(0);
+        driver.handle(Event::Written(id, 0));
+        poll(driver, id);
+    });
+}
+
+#[test]
+fn grant_is_not_written_if_a_close_follows_the_last_read() {
+    check(|driver, id| {
+        poll(driver, id);
+        let _ = driver.turn(|| {});
+    });
+}
+
+/// Otherwise a client could hold a grant that the shard releases as unwritten.
+#[test]
+fn tls_read_does_not_complete_a_blocked_write() {
+    let own = Certificate::loopback();
+    let tls = PeerTls::from_files(&own.file, &own.key_file, &own.file, false).unwrap();
+    let main = move || async move {
+        let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let socket = Socket::connect(address.ip(), address).await.unwrap();
+        let client = tls.connect(socket, &Host::LOOPBACK).unwrap();
+        let server = tls.accept(listener.accept().await.unwrap()).unwrap();
+        let handshake = async |stream: &ClientStream| {
+            stream.write_all(&[0]).await.unwrap();
+            stream.read_exact(&mut [0]).await.unwrap();
+        };
+        future::zip(handshake(&client), handshake(&server)).await;
+
+        let (cx, mut written) = (&mut Context::from_waker(Waker::noop()), 0);
+        while let Poll::Ready(count) = server.poll_write(cx, &[0; 4_096]) {
+            written += count.unwrap();
+        }
+        client.read_exact(&mut vec![0; written]).await.unwrap();
+        assert!(server.poll_read(cx, &mut [0]).is_pending());
+        server.finish();
+        assert!(client.read_exact(&mut [0]).await.is_err());
+    };
+    Executor::spawn("test", None, main).unwrap().join().unwrap();
+}
+
+/// Checks that `race` sends the grant to an open connection, and releases that of a closed one.
+fn check(race: fn(&mut Driver, ConnectionId)) {
+    let main = move || async move {
+        for closes in [false, true] {
+            let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            // The start of a frame.
+            client.write_all(b"A").unwrap();
+            if closes {
+                client.shutdown(Shutdown::Write).unwrap();
+            }
+            let stream = ClientStream::Plain(listener.accept().await.unwrap());
+            // Let the reactor find the socket readable.
+            runtime::sleep(Duration::from_millis(20)).await;
+
+            let (shard, id, _replica) = about_to_grant();
+            let mut driver = Driver::new(shard, Clock::start(), Arc::default(), Duration::ZERO);
+            let socket = Client::new(Box::new(stream), Waker::noop().clone());
+            driver.sockets.insert(id, socket);
+            race(&mut driver, id);
+            if closes {
+                let read = poll_fn(|cx| driver.poll_connection(id, cx));
+                let flow = runtime::timeout(Duration::from_secs(30), read).await;
+                assert!(flow.unwrap().is_break());
+            }
+            let released = driver.shard.table().stats().grants_abandoned;
+            driver.close(id);
+            let is_sent = matches!(client.read(&mut [0]), Ok(1));
+            assert_eq!((is_sent, released), (!closes, closes.into()));
+        }
+    };
+    Executor::spawn("test", None, main).unwrap().join().unwrap();
+}
+
+fn poll(driver: &mut Driver, id: ConnectionId) {
+    let _ = driver.poll_connection(id, &mut Context::from_waker(Waker::noop()));
+}

@@ -1,0 +1,165 @@
+//! A thread that wakes the executors periodically and detects those that make no progress.
+//!
+//! glommio can park an executor that has runnable tasks if its preemption timer fires at the wrong
+//! moment (`docs/adr/0015-glommio.md`). The periodic wake-up bounds that delay. Any other stall,
+//! such as a blocked system call, is logged and fails the health probes.
+
+use std::sync::Arc;
+use std::task::Waker;
+
+use ticketing_core::channels::Doorbell;
+use ticketing_core::fatal::Fatal;
+use ticketing_core::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_INTERVAL, WATCHDOG_STALL_CHECKS};
+use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters, StallCounters};
+use ticketing_core::metrics::health::Problem;
+
+use super::exit::exit;
+use super::refusals::RefusalReporter;
+use crate::admin::NodeView;
+use crate::runtime::logging::LossReporter;
+
+/// Something that counts the turns of an executor's main loop.
+pub trait Turns: Send + Sync {
+    /// The number of main loop iterations so far.
+    fn turns(&self) -> u64;
+}
+
+impl Turns for ShardCounters {
+    fn turns(&self) -> u64 {
+        self.turns.get()
+    }
+}
+
+impl Turns for ReplicaCounters {
+    fn turns(&self) -> u64 {
+        self.turns.get()
+    }
+}
+
+/// The watchdog's state for detecting a stall in one shard's main loop or in the replica.
+pub struct ExecutorProbe {
+    name: String,
+    executor: Waker,
+    doorbell: Arc<Doorbell>,
+    turns: Arc<dyn Turns>,
+    turns_seen: u64,
+    // Consecutive checks without progress. Counting checks instead of time keeps a suspended and
+    // resumed process from looking stalled.
+    missed_checks: u32,
+}
+
+impl ExecutorProbe {
+    /// Creates a stall detector for one event loop. `doorbell` wakes the loop's task, and
+    /// `executor` wakes the thread that runs it.
+    pub fn new(
+        name: &str,
+        executor: &Waker,
+        doorbell: Arc<Doorbell>,
+        turns: Arc<dyn Turns>,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            executor: executor.clone(),
+            doorbell,
+            turns_seen: turns.turns(),
+            turns,
+            missed_checks: 0,
+        }
+    }
+
+    fn check(&mut self, stalls: &StallCounters) {
+        let turns = self.turns.turns();
+        if turns != self.turns_seen {
+            if self.is_stalled() {
+                stalls.current.set(stalls.current.get() - 1);
+                tracing::warn!(executor = self.name, "executor recovered");
+            }
+            self.turns_seen = turns;
+            self.missed_checks = 0;
+        } else if self.is_stalled() {
+            // Stop waking a stalled executor: each pending wake-up holds a task reference, and
+            // glommio's 16-bit reference count would overflow.
+            return;
+        } else {
+            self.missed_checks += 1;
+            if self.is_stalled() {
+                stalls.current.add(1);
+                stalls.total.add(1);
+                tracing::error!(
+                    executor = self.name,
+                    "executor stalled; failing health probes"
+                );
+            }
+        }
+        self.doorbell.ring();
+        // `ring` skips the wake-up if an earlier one is still pending, so wake the executor too.
+        self.executor.wake_by_ref();
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.missed_checks >= WATCHDOG_STALL_CHECKS
+    }
+}
+
+/// Starts a thread that checks each executor for stalls and reports refusals and dropped log
+/// lines.
+pub fn start(mut probes: Vec<ExecutorProbe>, view: Arc<NodeView>) {
+    std::thread::Builder::new()
+        .name("watchdog".into())
+        .spawn(move || {
+            let mut lost_lines = LossReporter::default();
+            let mut refusals = RefusalReporter::new(view.shards.clone());
+            loop {
+                for _ in 0..LOG_LOSS_REPORT_CHECKS {
+                    std::thread::sleep(WATCHDOG_INTERVAL);
+                    probes
+                        .iter_mut()
+                        .for_each(|probe| probe.check(&view.stalls));
+                    view.health()
+                        .set(Problem::ExecutorStalled, view.stalls.current.get() > 0);
+                    refusals.check();
+                }
+                lost_lines.report();
+            }
+        })
+        .unwrap_or_else(|error| exit(Fatal::Executor, error));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Wake;
+
+    use ticketing_core::metrics::counters::Counter;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Wakes(Counter);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.add(1);
+        }
+    }
+
+    #[test]
+    fn a_stall_is_counted_once_and_causes_a_bounded_number_of_wake_ups() {
+        let shard = Arc::new(ShardCounters::default());
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(Arc::clone(&wakes));
+        let mut probe =
+            ExecutorProbe::new("shard-0", &waker, Doorbell::new(), Arc::clone(&shard) as _);
+        let stalls = StallCounters::default();
+        let mut check = |times| {
+            (0..times).for_each(|_| probe.check(&stalls));
+            (stalls.current.get(), stalls.total.get())
+        };
+        assert_eq!(check(WATCHDOG_STALL_CHECKS - 1), (0, 0));
+        assert_eq!(check(1), (1, 1));
+        assert_eq!(check(100), (1, 1));
+        assert_eq!(wakes.0.get(), u64::from(WATCHDOG_STALL_CHECKS));
+        shard.turns.add(1);
+        assert_eq!(check(1), (0, 1));
+        assert_eq!(check(WATCHDOG_STALL_CHECKS), (1, 2));
+    }
+}

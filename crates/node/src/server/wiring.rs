@@ -1,0 +1,348 @@
+//! Connects a node's components and starts their executors.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ticketing_core::channels::flags::NodeFlags;
+use ticketing_core::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
+use ticketing_core::channels::{Doorbell, Receiver, Sender, channel};
+use ticketing_core::fatal::Fatal;
+use ticketing_core::limits::{
+    COMMITTED_MESSAGES_WAITING, PROPOSAL_MESSAGES, RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE,
+    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
+};
+use ticketing_core::locks::TableLimits;
+use ticketing_core::metrics::cluster_view::ClusterView;
+use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
+use ticketing_core::peers;
+use ticketing_core::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
+use ticketing_core::shard::{self, ShardLimits, Start};
+use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
+use ticketing_raftlog::Opened;
+
+use super::exit::exit;
+use super::open::{Member, Recovered};
+use super::peer_transport::TransportSetup;
+use super::random::{random_id, secret_seed};
+use super::secrets::Secrets;
+use crate::admin::{AuditLog, Channels, CommandHandler, NodeView, Shards};
+use crate::config::Config;
+use crate::runtime::{self, Clock, Executor};
+use crate::security::capacity::Capacity;
+use crate::security::handshake::HandshakeConfig;
+use crate::server::preflight;
+use crate::server::watchdog::ExecutorProbe;
+
+/// A node's channels and counters, before they move to the executors.
+pub(super) struct Wiring {
+    clock: Clock,
+    key_seed: u64,
+    shards: Vec<ShardWiring>,
+    to_shards: Vec<Sender<ToShard>>,
+    commits: Vec<Sender<FromReplica>>,
+    replica_doorbell: Arc<Doorbell>,
+    to_replica: Sender<ToReplica>,
+    from_shards: Receiver<ToReplica>,
+    to_snapshot: Sender<SnapshotChunk>,
+    snapshot_chunks: Receiver<SnapshotChunk>,
+    replica_counters: Arc<ReplicaCounters>,
+    cluster_view: Arc<ClusterView>,
+    listen: SocketAddr,
+    connections: u32,
+    flags: Arc<NodeFlags>,
+    secrets: Secrets,
+}
+
+struct ShardWiring {
+    doorbell: Arc<Doorbell>,
+    from_shards: Receiver<ToShard>,
+    from_replica: Receiver<FromReplica>,
+    counters: Arc<ShardCounters>,
+}
+
+impl Wiring {
+    pub(super) fn new(
+        config: &Config,
+        listen: SocketAddr,
+        connections: u32,
+        flags: &Arc<NodeFlags>,
+        secrets: &Secrets,
+    ) -> Self {
+        let replica_doorbell = Doorbell::new();
+        let (to_replica, from_shards) = channel(PROPOSAL_MESSAGES, &replica_doorbell);
+        let (to_snapshot, snapshot_chunks) = channel(SNAPSHOT_CHUNKS_WAITING, &replica_doorbell);
+        let mut wiring = Self {
+            to_snapshot,
+            snapshot_chunks,
+            clock: Clock::start(),
+            key_seed: secret_seed(),
+            shards: Vec::new(),
+            to_shards: Vec::new(),
+            commits: Vec::new(),
+            replica_doorbell,
+            to_replica,
+            from_shards,
+            replica_counters: Arc::new(ReplicaCounters::new(usize::from(config.shards))),
+            cluster_view: Arc::default(),
+            listen,
+            connections,
+            flags: Arc::clone(flags),
+            secrets: secrets.clone(),
+        };
+        for _ in 0..config.shards {
+            let doorbell = Doorbell::new();
+            let (to_shard, from_shards) = channel(SHARD_CHANNEL_MESSAGES, &doorbell);
+            let (commits, from_replica) = channel(COMMITTED_MESSAGES_WAITING, &doorbell);
+            wiring.to_shards.push(to_shard);
+            wiring.commits.push(commits);
+            wiring.shards.push(ShardWiring {
+                doorbell,
+                from_shards,
+                from_replica,
+                counters: Arc::default(),
+            });
+        }
+        wiring
+    }
+
+    pub(super) fn view(&self, config: &Config, opened: &Opened) -> NodeView {
+        NodeView::new(
+            opened.identity.node_id,
+            config.durability,
+            self.shards
+                .iter()
+                .map(|shard| Arc::clone(&shard.counters))
+                .collect(),
+            Arc::clone(&self.replica_counters),
+            config
+                .cluster
+                .as_ref()
+                .map(|_| Arc::clone(&self.cluster_view)),
+        )
+        .with(
+            Channels {
+                to_shards: self.to_shards.clone(),
+                committed: self.commits.clone(),
+                to_replica: self.to_replica.clone(),
+            },
+            config.data_dir.clone(),
+            self.secrets.status.clone(),
+            self.secrets.credentials.clone(),
+        )
+    }
+
+    /// Builds the handler for admin commands. It is needed even if no admin token is configured,
+    /// because a config reload may add a token.
+    pub(super) fn command_handler(&self, config: &Config) -> CommandHandler {
+        CommandHandler {
+            to_replica: self.to_replica.clone(),
+            shards: self.shards_handle(config),
+            tokens: self.secrets.admin_tokens.clone(),
+            counters: Arc::clone(&self.replica_counters),
+            audit: AuditLog::in_dir(&config.data_dir),
+        }
+    }
+
+    fn shards_handle(&self, config: &Config) -> Shards {
+        Shards {
+            to_shards: self.to_shards.clone(),
+            key_seed: self.key_seed,
+            cluster: config
+                .cluster
+                .as_ref()
+                .map(|_| Arc::clone(&self.cluster_view)),
+        }
+    }
+
+    pub(super) fn doorbells(&self) -> Vec<Arc<Doorbell>> {
+        self.shards
+            .iter()
+            .map(|shard| Arc::clone(&shard.doorbell))
+            .chain([Arc::clone(&self.replica_doorbell)])
+            .collect()
+    }
+
+    pub(super) fn start(
+        self,
+        config: &Config,
+        recovered: Recovered,
+        transport: Option<TransportSetup>,
+        cores: &[usize],
+    ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
+        let gate = gate(config, &self.secrets, &recovered.opened, self.connections);
+        let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
+
+        let cluster_id = recovered.opened.identity.cluster_id.0;
+        let start = Start::of(&recovered.opened.recovery);
+        let is_volatile = super::storage::warn_if_volatile(&config.data_dir);
+        self.replica_counters
+            .storage_volatile
+            .set(is_volatile.into());
+        let consensus = replica::Setup {
+            opened: recovered.opened,
+            key_seed: self.key_seed,
+            durability: config.durability,
+            doorbell: Arc::clone(&self.replica_doorbell),
+            from_shards: self.from_shards,
+
+            snapshots: SnapshotPolicy {
+                log_bytes: config.log.snapshot_log_bytes,
+                log_entries: config.log.snapshot_log_entries,
+                catch_up_bytes: config.log.catch_up_bytes,
+            },
+            scrub: ScrubPolicy {
+                interval_ms: config.log.scrub_interval_ms,
+                bytes_per_second: config.log.scrub_bytes_per_second,
+            },
+            disk_timeout_ms: config.raft.disk_timeout_ms,
+            snapshot_chunks: self.snapshot_chunks,
+            to_shards: self.commits,
+            counters: Arc::clone(&self.replica_counters),
+            flags: Arc::clone(&self.flags),
+            cluster,
+        };
+        let clock = self.clock;
+        let consensus = executor("consensus", cores.first().copied(), move || {
+            super::replica_driver::run(consensus, clock, transport)
+        });
+        let mut probes = vec![ExecutorProbe::new(
+            "consensus",
+            consensus.waker(),
+            self.replica_doorbell,
+            self.replica_counters,
+        )];
+        let mut running = vec![consensus];
+        for (id, part) in self.shards.into_iter().enumerate() {
+            let name = format!("shard-{id}");
+            let setup = shard::Setup {
+                id: u16::try_from(id).unwrap_or(u16::MAX),
+                unix_ms: runtime::unix_ms,
+                key_seed: self.key_seed,
+                is_cluster: config.cluster.is_some(),
+                cluster_id,
+                start,
+                table: table_limits(config),
+                limits: shard_limits(config),
+                doorbell: Arc::clone(&part.doorbell),
+                from_shards: part.from_shards,
+                from_replica: part.from_replica,
+                to_shards: self.to_shards.clone(),
+                to_replica: self.to_replica.clone(),
+                to_snapshot: self.to_snapshot.clone(),
+                counters: Arc::clone(&part.counters),
+                flags: Arc::clone(&self.flags),
+            };
+            let (listen, gate) = (self.listen, gate.clone());
+            let core = cores.get(running.len()).copied();
+            let shard = executor(&name, core, move || {
+                super::shard_driver::run(setup, clock, listen, gate)
+            });
+            probes.push(ExecutorProbe::new(
+                &name,
+                shard.waker(),
+                part.doorbell,
+                part.counters,
+            ));
+            running.push(shard);
+        }
+        (running, probes)
+    }
+
+    /// Builds the cluster settings for the replica; `None` for a standalone node.
+    fn cluster_setup(
+        &self,
+        config: &Config,
+        opened: &Opened,
+        member: Option<Member>,
+    ) -> Option<ClusterSetup> {
+        let (cluster, member) = (config.cluster.as_ref()?, member?);
+        Some(ClusterSetup {
+            slot: cluster.slot,
+            peers: peers::Setup {
+                cluster_id: opened.identity.cluster_id,
+                node_id: opened.identity.node_id,
+                slot: Some(cluster.slot),
+                incarnation: member.incarnation,
+                starts: opened.store.state().starts,
+                process: member.process,
+                start_history: opened.store.state().start_history,
+                advertised: cluster.advertised.clone(),
+                client_address: cluster.client_address(config),
+                dial: cluster.addresses.clone(),
+                data_dir: config.data_dir.clone(),
+                tokens: self.secrets.peer_tokens.clone(),
+                fs: opened.log.fs().clone(),
+                nonce_seed: random_id(),
+                doorbell: Arc::clone(&self.replica_doorbell),
+            },
+            state_hash_every: STATE_HASH_EVERY,
+            file: member.peers,
+            configs: member.configs,
+            seed: secret_seed(),
+            timing: config.raft.timing(),
+            view: Arc::clone(&self.cluster_view),
+        })
+    }
+}
+
+fn gate(config: &Config, secrets: &Secrets, opened: &Opened, connections: u32) -> HandshakeConfig {
+    let deadline = Duration::from_millis(u64::from(config.limits.handshake_ms));
+    let single = HandshakeConfig::single(
+        secrets.credentials.clone(),
+        Capacity::new(connections, config.limits.unauthenticated_connections),
+        deadline,
+        secrets.client_tls.clone(),
+    );
+    match &config.cluster {
+        None => single,
+        Some(cluster) => HandshakeConfig {
+            fingerprint: cluster_fingerprint(&opened.identity.cluster_id.0),
+            mode: Mode::Cluster,
+            slot: cluster.slot,
+            ..single
+        },
+    }
+}
+
+fn executor<F>(
+    name: &str,
+    core: Option<usize>,
+    main: impl FnOnce() -> F + Send + 'static,
+) -> Executor
+where
+    F: Future<Output = ()> + 'static,
+{
+    Executor::spawn(name, core, main).unwrap_or_else(|error| {
+        exit(
+            Fatal::Environment,
+            preflight::explain_executor_failure(&error),
+        )
+    })
+}
+
+fn shard_limits(config: &Config) -> ShardLimits {
+    let grace_ms = match config.cluster {
+        Some(_) => RESUME_GRACE_MS_DEFAULT,
+        None => RESUME_GRACE_MS_SINGLE,
+    };
+    ShardLimits {
+        in_flight: config.limits.requests_in_flight,
+        queue_delay_ms: config.limits.queue_delay_ms,
+        output_bytes: config.limits.output_bytes,
+        resume_grace_ms: config.limits.resume_grace_ms.unwrap_or(grace_ms),
+        silence_ms: config.limits.client_silence_ms,
+        ..ShardLimits::default()
+    }
+}
+
+fn table_limits(config: &Config) -> TableLimits {
+    TableLimits {
+        waiters_per_key: config.limits.waiters_per_key as usize,
+        waiters_total: config.limits.waiters_per_shard as usize,
+        locks_total: config.limits.locks_per_shard as usize,
+        wait_margin_ms: u64::from(config.limits.wait_margin_ms),
+        origin_seed: secret_seed(),
+        ..TableLimits::default()
+    }
+}
