@@ -4,8 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ticketing_protocol::limits::PEER_HEADER_BYTES;
-use ticketing_protocol::peer::{Parsed, parse};
+use ticketing_core::peers::wire::{HEADER_BYTES, Parsed, parse};
 
 fuzz_target!(|bytes: &[u8]| {
     check(bytes);
@@ -28,7 +27,7 @@ fn check(bytes: &[u8]) {
 
 /// Fixes the length and checksum, which random input would almost never get right.
 fn sealed(bytes: &[u8]) -> Option<Vec<u8>> {
-    let body = bytes.len().checked_sub(PEER_HEADER_BYTES)?;
+    let body = bytes.len().checked_sub(HEADER_BYTES)?;
     let mut frame = bytes.to_vec();
     frame[..4].copy_from_slice(&(body as u32).to_le_bytes());
     frame[5..8].fill(0);

@@ -1,4 +1,4 @@
-//! Sans-IO codecs for Ticketing's client protocol (version 3) and [`peer`] protocol.
+//! Sans-IO codecs for Ticketing's client protocol (version 3).
 //!
 //! The caller supplies nonces and moves the bytes. Integers in the client protocol are big-endian.
 //!
@@ -54,7 +54,6 @@ pub mod handshake;
 mod key;
 mod keyset;
 pub mod limits;
-pub mod peer;
 pub mod reply;
 pub mod request;
 

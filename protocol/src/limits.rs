@@ -1,4 +1,4 @@
-//! Limits of the wire protocols.
+//! Limits of the client protocol.
 //!
 //! Body sizes are derived from their fields and checked against the documented values at compile
 //! time.
@@ -103,25 +103,12 @@ pub const EXT_REQUEST_FRAME_MAX: usize =
     HEADER_BYTES + DISMISS_FIXED_BYTES + REASON_MAX_BYTES + SET_RECORDS_MAX_BYTES;
 /// Longest Topology body: cluster id, config index, and the addresses of the sender and each slot.
 pub const TOPOLOGY_BODY_MAX: usize =
-    16 + U64_BYTES + (1 + VOTERS_MAX as usize) * (2 + PEER_ADDRESS_MAX_BYTES);
+    16 + U64_BYTES + (1 + VOTERS_MAX as usize) * (2 + ADDRESS_MAX_BYTES);
 /// Longest reply frame on an extended connection, header included.
 pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + TOPOLOGY_BODY_MAX;
 
-pub const PEER_HEADER_BYTES: usize = 24;
-/// Maximum entries per peer frame.
-pub const PEER_ENTRIES_MAX: u32 = 16 << 10;
-/// Maximum record bytes per peer frame, equal to the maximum log batch size.
-pub const PEER_RECORDS_MAX_BYTES: usize = 1 << 20;
-/// Maximum snapshot bytes per peer frame.
-pub const PEER_CHUNK_MAX: usize = 256 << 10;
-/// Maximum size of an encoded cluster configuration.
-pub const PEER_CONFIG_MAX_BYTES: usize = 255;
-/// Maximum nodes in an address list: 5 voters, 1 incoming voter and 4 learners.
-pub const PEER_ADDRESSES_MAX: usize = 10;
-/// The longest peer address: a DNS name of 253 bytes, a colon and a port.
-pub const PEER_ADDRESS_MAX_BYTES: usize = 259;
-/// Maximum peer frame body: the records plus an allowance for fixed fields.
-pub const PEER_BODY_MAX: usize = PEER_RECORDS_MAX_BYTES + 1024;
+/// The longest node address: a DNS name of 253 bytes, a colon and a port.
+pub const ADDRESS_MAX_BYTES: usize = 259;
 
 // The sizes given in docs/reference/client-protocol.md.
 const _: () = assert!(ACQUIRE_BODY_MAX == 138);
@@ -156,7 +143,3 @@ const _: () = assert!(LEASE_S_MIN >= 1 && LEASE_S_MIN <= LEASE_S_MAX);
 const _: () = assert!(SET_KEYS_MIN == 2 && SET_KEYS_MIN <= SET_KEYS_MAX);
 // SLOT_UNKNOWN cannot collide with a real slot.
 const _: () = assert!(SLOT_MAX < SLOT_UNKNOWN);
-
-// A configuration's length fits in a u8, and a snapshot chunk fits in a frame.
-const _: () = assert!(PEER_CONFIG_MAX_BYTES <= u8::MAX as usize);
-const _: () = assert!(PEER_CHUNK_MAX + PEER_CONFIG_MAX_BYTES + 64 <= PEER_BODY_MAX);

@@ -229,10 +229,7 @@ mod tests {
     #[test]
     fn the_longest_address_fits_in_a_peer_frame() {
         let longest = format!("{}a:65535", "a.".repeat(126));
-        assert_eq!(
-            longest.len(),
-            ticketing_protocol::limits::PEER_ADDRESS_MAX_BYTES
-        );
+        assert_eq!(longest.len(), ticketing_protocol::limits::ADDRESS_MAX_BYTES);
         assert!(Address::dialable(&longest).is_ok());
         assert!(Address::dialable(&format!("a{longest}")).is_err());
     }

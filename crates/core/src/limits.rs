@@ -41,7 +41,7 @@ pub const ADMIN_BODY_BYTES: usize = 64 << 10;
 /// A reply relayed between admin servers is split into parts of this size.
 pub const ADMIN_RELAY_PART_BYTES: usize = 256 << 10;
 // Embedding a part in a JSON string at most doubles its size.
-const _: () = assert!(3 * ADMIN_RELAY_PART_BYTES < ticketing_protocol::limits::PEER_BODY_MAX);
+const _: () = assert!(3 * ADMIN_RELAY_PART_BYTES < PEER_BODY_MAX);
 /// Relayed messages queued in each direction, and parts per reply. Further ones are dropped, and
 /// their request fails.
 pub const ADMIN_RELAY_MESSAGES: usize = 128;
@@ -83,6 +83,9 @@ pub const PENDING_QUERIES_MAX: usize = 16;
 pub const AUDIT_LOG_BYTES: u64 = 16 << 20;
 /// The maximum length of the operator's reason for a forced release.
 pub const REASON_BYTES: usize = 1_024;
+
+/// The longest body of a peer frame: a full batch of records, and an allowance for fixed fields.
+pub const PEER_BODY_MAX: usize = ticketing_raftlog::limits::MAX_BATCH_BYTES + 1024;
 
 /// Maximum unsent bytes per peer, set to twice Raft's replication window. Further messages are
 /// dropped, and Raft resends them.

@@ -3,11 +3,11 @@
 use super::{Fields, put};
 use crate::frame::{BodyBounds, Malformed};
 use crate::handshake::CLUSTER_ID_LEN;
-use crate::limits::{PEER_ADDRESS_MAX_BYTES, TOPOLOGY_BODY_MAX, VOTERS_MAX};
+use crate::limits::{ADDRESS_MAX_BYTES, TOPOLOGY_BODY_MAX, VOTERS_MAX};
 
 /// `t`, from version 2: sent just before the reply to Hello, and on every change.
 ///
-/// An address is `HOST:PORT` in at most [`PEER_ADDRESS_MAX_BYTES`] of visible ASCII, or empty if
+/// An address is `HOST:PORT` in at most [`ADDRESS_MAX_BYTES`] of visible ASCII, or empty if
 /// unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
@@ -64,6 +64,6 @@ fn address(fields: &mut Fields<'_>) -> Result<String, Malformed> {
     let bytes = fields
         .0
         .split_off(..length)
-        .filter(|it| length <= PEER_ADDRESS_MAX_BYTES && it.iter().all(u8::is_ascii_graphic));
+        .filter(|it| length <= ADDRESS_MAX_BYTES && it.iter().all(u8::is_ascii_graphic));
     Ok(String::from_utf8_lossy(bytes.ok_or(Malformed::InvalidField("address"))?).into_owned())
 }

@@ -6,7 +6,5 @@ mod document;
 mod frames;
 mod handshake;
 mod malformed;
-mod peer;
-mod peer_doc;
 mod roundtrip;
 mod support;

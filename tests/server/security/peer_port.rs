@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use rustls::ClientConfig;
 use ticketing_core::limits::PEER_UNAUTHENTICATED_MAX;
-use ticketing_harness::cluster::extend_config;
-use ticketing_harness::raw::{open_from, read_until_closed};
-use ticketing_harness::{Certificate, Cluster, Result, wait_until};
-use ticketing_protocol::peer::EntryId;
-use ticketing_protocol::peer::hello::{
+use ticketing_core::peers::wire::hello::{
     HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, encode_verdict,
     parse_verdict,
 };
+use ticketing_harness::cluster::extend_config;
+use ticketing_harness::raw::{open_from, read_until_closed};
+use ticketing_harness::{Certificate, Cluster, Result, wait_until};
+use ticketing_raftlog::raft::EntryId;
 
 use super::wire::{Wire, client_config, connect, replay};
 
@@ -38,7 +38,7 @@ pub fn hello(cluster: &Cluster) -> Hello {
         start_counter: 1,
         process: [9; 16],
         term: 0,
-        last: EntryId { term: 0, index: 0 },
+        last: EntryId::default(),
         nonce: [5; 32],
     }
 }

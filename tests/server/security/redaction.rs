@@ -3,12 +3,12 @@
 use std::fs;
 
 use rustix::process::Signal;
+use ticketing_core::peers::wire::hello::Verdict;
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::process::{run_to_exit, ticketing};
 use ticketing_harness::usage::inspect;
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};
-use ticketing_protocol::peer::hello::Verdict;
 
 use super::peer_port::{handshake, hello};
 use super::wire::{client_config, connect};

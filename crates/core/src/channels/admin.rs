@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
-use ticketing_protocol::limits::PEER_BODY_MAX;
 use ticketing_raftlog::NodeId;
 
 use super::{Doorbell, Receiver, Sender, channel};
 use crate::address::Address;
 use crate::limits::ADMIN_RELAY_MESSAGES;
+use crate::limits::PEER_BODY_MAX;
 
 /// A membership or leadership command.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,15 +10,14 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use ticketing_protocol::extension::Topology;
-use ticketing_protocol::peer::{Addresses, AddressesBuffer, Body};
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 
+use super::wire::{Addresses, AddressesBuffer, Body};
+use super::{ConnectionId, DiskOp, Peers};
 use crate::address::Address;
 use crate::limits::PEER_ADDRESSES_MAX;
-
-use super::{ConnectionId, DiskOp, Peers};
 
 /// File name in the data directory.
 const FILE: &str = "peer-addresses.json";

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 
-use ticketing_protocol::peer::hello::Hello;
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::{Claim, Reason};
 
@@ -12,6 +11,7 @@ use crate::address::Address;
 use crate::auth::token::Token;
 use crate::limits::PEER_OUTPUT_BYTES;
 use crate::metrics::health::Problems;
+use crate::peers::wire::hello::Hello;
 
 #[derive(Default)]
 pub(super) struct Connection {

@@ -3,14 +3,11 @@
 
 use sha2::{Digest, Sha256};
 use ticketing_protocol::limits::SLOT_UNKNOWN;
-use ticketing_protocol::peer::EntryId;
-use ticketing_protocol::peer::hello::{
-    self, HELLO_LEN, Hello, PROOF_LEN, Refusal as WireRefusal, VERDICT_LEN, Verdict,
-};
 use ticketing_raftlog::peers::{Claim, Incarnation, ProcessId, Reason, StartHistory};
-use ticketing_raftlog::{ClusterId, LogIndex, NodeId, Term};
+use ticketing_raftlog::{ClusterId, NodeId, Term};
 
 use super::connection::State;
+use super::wire::hello::{self, HELLO_LEN, Hello, PROOF_LEN, VERDICT_LEN, Verdict};
 use super::{ConnectionId, Peers};
 use crate::auth::token::Token;
 
@@ -36,7 +33,7 @@ impl Transcript {
             process: ProcessId(remote.process),
             start_history: StartHistory(remote.start_history),
             term: Term(remote.term),
-            last_index: LogIndex(remote.last.index),
+            last_index: remote.last.index,
         }
     }
 
@@ -45,14 +42,12 @@ impl Transcript {
         let Hello {
             last, token_offset, ..
         } = self.remote;
-        (token_offset > 0).then_some((Term(last.term), token_offset))
+        (token_offset > 0).then_some((last.term, token_offset))
     }
 
     /// Encodes this node's verdict on the peer.
     pub(super) fn verdict(&self, refusal: Option<Reason>) -> [u8; VERDICT_LEN] {
-        let verdict = refusal
-            .map(wire_refusal)
-            .map_or(Verdict::Accepted, Verdict::Refused);
+        let verdict = refusal.map_or(Verdict::Accepted, Verdict::Refused);
         hello::encode_verdict(self.token.bytes(), &self.own, &self.remote, verdict)
     }
 }
@@ -71,10 +66,7 @@ impl Peers {
             start_counter: setup.starts,
             process: setup.process.0,
             term: self.raft.term.0,
-            last: EntryId {
-                term: self.raft.last.term.0,
-                index: self.raft.last.index.0,
-            },
+            last: self.raft.last,
             nonce: nonce.finalize().into(),
             token_offset: self
                 .token_offsets
@@ -130,8 +122,7 @@ impl Peers {
         if claim.node_id == self.setup.node_id {
             return Err("this node dialed itself; correct peers.addresses".into());
         }
-        if let Verdict::Refused(refusal) = verdict {
-            let reason = reason(refusal);
+        if let Verdict::Refused(reason) = verdict {
             if let (Some(address), Reason::DuplicateProcess) = (&dialed, reason) {
                 self.dialer.target(address).deferred();
             }
@@ -149,31 +140,5 @@ impl Peers {
         let version = transcript.remote.versions.agree(hello::SUPPORTED_VERSIONS);
         tracing::debug!(node = %transcript.claim().node_id, version, "peer authenticated");
         self.begin_identity_check(id, transcript)
-    }
-}
-
-fn wire_refusal(reason: Reason) -> WireRefusal {
-    match reason {
-        Reason::OtherCluster => WireRefusal::OtherCluster,
-        Reason::NotAMember => WireRefusal::NotAMember,
-        Reason::DuplicateProcess => WireRefusal::DuplicateProcess,
-        Reason::Replaced => WireRefusal::Replaced,
-        Reason::IncarnationMismatch => WireRefusal::IncarnationMismatch,
-        Reason::StaleStartCounter => WireRefusal::StaleStartCounter,
-        Reason::LogLost => WireRefusal::LogLost,
-        Reason::Forked => WireRefusal::Forked,
-    }
-}
-
-fn reason(refusal: WireRefusal) -> Reason {
-    match refusal {
-        WireRefusal::OtherCluster => Reason::OtherCluster,
-        WireRefusal::NotAMember => Reason::NotAMember,
-        WireRefusal::DuplicateProcess => Reason::DuplicateProcess,
-        WireRefusal::Replaced => Reason::Replaced,
-        WireRefusal::IncarnationMismatch => Reason::IncarnationMismatch,
-        WireRefusal::StaleStartCounter => Reason::StaleStartCounter,
-        WireRefusal::LogLost => Reason::LogLost,
-        WireRefusal::Forked => Reason::Forked,
     }
 }

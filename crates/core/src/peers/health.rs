@@ -1,10 +1,10 @@
 //! Exchanges the members' health in keepalives.
 
-use ticketing_protocol::peer::Body;
 use ticketing_raftlog::NodeId;
 
 use super::{ConnectionId, Peers};
 use crate::metrics::health::Problems;
+use crate::peers::wire::Body;
 
 /// The latest state of a connected peer.
 #[derive(Clone, Copy, Debug)]

@@ -10,13 +10,14 @@
 mod address_table;
 mod admission;
 mod connection;
-mod convert;
 mod dialer;
 mod disk;
 mod handshake;
 mod health;
 mod network;
 mod quarantine;
+mod received;
+pub mod wire;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -24,7 +25,6 @@ use std::sync::Arc;
 
 use address_table::AddressTable;
 use connection::{CloseReason, Connection, State};
-pub use convert::{Received, body, received};
 use dialer::Dialer;
 use disk::RegistryStore;
 pub use disk::{DiskDone, DiskOp};
@@ -32,11 +32,12 @@ pub use health::HealthReport;
 pub use network::{Action, ConnectionId};
 pub use quarantine::Quarantine;
 use quarantine::Refusals;
-use ticketing_protocol::peer::{Body, Frame};
+pub use received::Received;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::peers::{Incarnation, PeerHistory, ProcessId, StartHistory};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
+use wire::{Body, Frame};
 
 use crate::address::Address;
 use crate::auth::shared::Shared;
@@ -342,7 +343,7 @@ impl Peers {
     }
 
     fn send_on(&mut self, id: ConnectionId, term: Term, body: Body<'_>) {
-        self.write(id, |out| Frame { term: term.0, body }.encode(out));
+        self.write(id, |out| Frame { term, body }.encode(out));
     }
 
     /// Calls `encode` to append to a connection's output, unless the output is full.

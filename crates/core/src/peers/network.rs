@@ -4,14 +4,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ticketing_protocol::peer::hello::DIALER_REPLY_LEN;
-use ticketing_protocol::peer::{Body, Parsed, parse};
 use ticketing_raftlog::limits::{MAX_BACKOFF_DOUBLINGS, PEER_SILENT_MS};
 use ticketing_raftlog::peers::{Claim, Reason};
+use ticketing_raftlog::raft::Message;
 use ticketing_raftlog::{LogIndex, NodeId};
 
 use super::connection::{CloseReason, Connection, State};
-use super::{Event, Peers, convert};
+use super::{Event, Peers, Received};
 use crate::address::{Address, Host};
 use crate::auth::sources::BySource;
 use crate::limits::{
@@ -19,6 +18,8 @@ use crate::limits::{
     PEER_READ_BYTES, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
 use crate::metrics::health::Problems;
+use crate::peers::wire::hello::DIALER_REPLY_LEN;
+use crate::peers::wire::{Body, Frame, Parsed, parse};
 
 /// Identifies a connection. IDs are never reused, and calls for a closed connection do nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -351,25 +352,7 @@ impl Peers {
                 Parsed::Malformed(reason) => return Err(reason.to_string()),
             };
             start += consumed;
-            match frame.body {
-                Body::Alive {
-                    problems,
-                    receiver_lags,
-                    durable_commit,
-                } => {
-                    self.connection(id).received_health =
-                        (Problems::from_bits(problems), receiver_lags);
-                    let up_to = LogIndex(durable_commit);
-                    self.record_progress(from, |history| history.record_durable_commit(up_to));
-                }
-                Body::Admin(message) => self.admin_messages.push_back((from, message.to_vec())),
-                Body::Addresses(addresses) => self.on_addresses(id, from, addresses),
-                _ => {
-                    let received = convert::received(&frame)
-                        .ok_or("the peer sent records that do not match their frame header")?;
-                    self.push(Event::Frame(from, received));
-                }
-            }
+            self.on_frame(id, from, frame);
         };
         input.consume(start);
         let now_ms = self.now_ms;
@@ -381,5 +364,35 @@ impl Peers {
         input.set_capacity(need.max(PEER_READ_BYTES));
         self.connection(id).input = input;
         Ok(())
+    }
+
+    fn on_frame(&mut self, id: ConnectionId, from: NodeId, Frame { term, body }: Frame<'_>) {
+        let received = match body {
+            Body::Alive {
+                problems,
+                receiver_lags,
+                durable_commit,
+            } => {
+                self.connection(id).received_health =
+                    (Problems::from_bits(problems), receiver_lags);
+                let up_to = LogIndex(durable_commit);
+                return self.record_progress(from, |history| history.record_durable_commit(up_to));
+            }
+            Body::Admin(message) => return self.admin_messages.push_back((from, message.to_vec())),
+            Body::Addresses(addresses) => return self.on_addresses(id, from, addresses),
+            Body::Raft(body, payload) => Received::Raft {
+                message: Message { term, body },
+                bytes: payload.to_vec(),
+            },
+            Body::Release { number, token, key } => {
+                let key = key.to_vec();
+                Received::Release { number, token, key }
+            }
+            Body::ReleaseReply { number } => Received::ReleaseReply { number },
+            Body::StateHash { index, hash } => Received::StateHash { index, hash },
+            Body::CommitAges(ages) => Received::CommitAges(ages.iter().collect()),
+            Body::Ready => Received::Ready { term },
+        };
+        self.push(Event::Frame(from, received));
     }
 }

@@ -1,12 +1,12 @@
 //! Routes the events that relate log entries to time: fencing tokens to the wall clock, and leases
 //! to the boot clock.
 
-use ticketing_protocol::peer::{Body, CommitAges};
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{LogIndex, NodeId, Opened};
 
 use super::Replica;
 use crate::channels::messages::FromReplica;
+use crate::peers::wire::{Body, CommitAges};
 use crate::tokens::TokenOffsets;
 
 pub(super) fn recover_token_offsets(opened: &Opened) -> TokenOffsets {

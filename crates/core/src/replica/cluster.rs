@@ -4,7 +4,6 @@
 use std::io;
 use std::sync::Arc;
 
-use ticketing_protocol::peer::Body as WireBody;
 use ticketing_raftlog::peers::Reason;
 use ticketing_raftlog::raft::{
     Body, Config, ConfigEntry, Core, EntryId, Extent, ExtentKind, Input, Role, Snapshot, Start,
@@ -29,6 +28,7 @@ use crate::disk::disk_error;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::PEER_EVENTS_PER_TURN;
 use crate::metrics::cluster_view::ClusterView;
+use crate::peers::wire::Body as WireBody;
 use crate::peers::{self, Event, Peers, Quarantine, RaftState, Received};
 
 /// The extra parameters that the replica needs in cluster mode.
@@ -370,7 +370,6 @@ impl Replica {
             return Ok(());
         };
         cluster.hashes.record(cluster.node_id, index, hash);
-        let index = index.0;
         cluster.broadcast(&self.core, WireBody::StateHash { index, hash });
         self.compare_hashes()
     }

@@ -8,7 +8,8 @@ mod file;
 
 use std::io;
 
-use ticketing_protocol::peer::CommitAge;
+use file::CommitTimesFile;
+pub(super) use file::Save;
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{BootTime, NodeId, Opened, Term, bug};
 
@@ -17,10 +18,8 @@ use super::disk::{Actions, Op};
 use crate::limits::{COMMIT_AGES_INTERVAL_MS, COMMIT_ALLOWANCE_MS, COMMIT_TIMES_SAVE_MS};
 use crate::locks::limits::{COMMIT_AGE_MS_MAX, COMMIT_MARKS_MAX, LEASE_STRETCH_PER_MILLE};
 use crate::locks::{CommitMark, CommitTimes};
+use crate::peers::wire::CommitAge;
 use crate::tokens::TokenOffsets;
-
-use file::CommitTimesFile;
-pub(super) use file::Save;
 
 #[derive(Debug)]
 pub(super) struct LeaseClock {

@@ -11,7 +11,7 @@ use super::tail::{Entries, one};
 use super::{Replica, cluster, scrubber};
 use crate::channels::messages::FromReplica;
 use crate::fatal::FatalError;
-use crate::peers;
+use crate::peers::wire;
 
 /// An executed output of the Raft core, recorded for the simulator's checkers.
 #[derive(Debug)]
@@ -312,8 +312,7 @@ impl Replica {
             }
             _ => Bytes::new(),
         };
-        let mut config = Vec::new();
-        let body = peers::body(message, &payload, &mut config);
+        let body = wire::Body::Raft(message.body, &payload);
         cluster.peers.send(to, message.term, body);
         Ok(())
     }

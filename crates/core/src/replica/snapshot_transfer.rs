@@ -16,7 +16,7 @@ use super::disk::{Actions, Op};
 use crate::disk::{disk_error, is_full, restore_reserve, with_reserve};
 use crate::fatal::FatalError;
 use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
-use crate::peers::{self, Peers};
+use crate::peers::{Peers, wire};
 
 /// The snapshots that can be sent to peers, oldest first. The files stay open, so they remain
 /// readable after a newer snapshot replaces them.
@@ -81,8 +81,7 @@ impl SnapshotSender {
     /// Sends a chunk that has been read. To Raft, the read was just a delay in the network.
     pub(super) fn send(&mut self, read: &ReadChunk, peers: &mut Peers) {
         self.reading.retain(|peer| *peer != read.to);
-        let mut config = Vec::new();
-        let body = peers::body(&read.message, &read.chunk, &mut config);
+        let body = wire::Body::Raft(read.message.body, &read.chunk);
         peers.send(read.to, read.message.term, body);
     }
 }

@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN};
 use ticketing_harness::TIMEOUT;
-use ticketing_protocol::peer::hello::{DIALER_REPLY_LEN, HELLO_LEN};
 
 use crate::disks::Disk;
 use crate::load::Load;

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serde_json::Value;
 use ticketing_client::Client;
-use ticketing_harness::TIMEOUT;
-use ticketing_protocol::peer::hello::{
+use ticketing_core::peers::wire::hello::{
     HELLO_LEN, SUPPORTED_VERSIONS, VERDICT_LEN, dialer_proof, parse_verdict,
 };
-use ticketing_protocol::peer::{EntryId, Hello, Refusal, Verdict, Versions};
+use ticketing_core::peers::wire::{Hello, Verdict, Versions};
+use ticketing_harness::TIMEOUT;
+use ticketing_raftlog::peers::Reason;
+use ticketing_raftlog::raft::EntryId;
 
 use crate::load::Load;
 use crate::nodes::{Cluster, host};
@@ -95,7 +97,7 @@ fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
         more: 0,
     };
     let verdict = handshake(cluster, overlapping)?;
-    if verdict != Some(Verdict::Refused(Refusal::OtherCluster)) {
+    if verdict != Some(Verdict::Refused(Reason::OtherCluster)) {
         return Err(format!(
             "a peer with compatible versions ({overlapping}) should get as far as the cluster \
              ID check, but got {verdict:?}"
@@ -131,7 +133,7 @@ fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, S
         start_counter: 1,
         process: [0xee; 16],
         term: 0,
-        last: EntryId { term: 0, index: 0 },
+        last: EntryId::default(),
         nonce: [0xee; 32],
         start_history: Default::default(),
         token_offset: 0,

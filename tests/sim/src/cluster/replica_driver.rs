@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 
 use ticketing_core::fatal::FatalError;
+use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
+use ticketing_core::peers::wire::{Body, Parsed, parse};
 use ticketing_core::peers::{self, ConnectionId};
 use ticketing_core::replica::{Action, DiskDone, RaftEvent};
-use ticketing_protocol::peer::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
-use ticketing_protocol::peer::{Body, Parsed, parse};
 use ticketing_raftlog::raft::Output;
 
 use super::sim::{Event, Sim};

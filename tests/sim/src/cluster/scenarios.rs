@@ -2,8 +2,7 @@
 //! script watches the nodes and steers them with partitions, message loss and leadership transfers.
 
 use ticketing_core::channels::admin::AdminCommand;
-use ticketing_core::peers::{self, Received};
-use ticketing_protocol::peer::Frame;
+use ticketing_core::peers::wire::{self, Frame};
 use ticketing_raftlog::raft::{Body, EntryId, Role};
 use ticketing_raftlog::{LogIndex, Term};
 
@@ -255,10 +254,7 @@ impl Sim {
         let (Some(scenario), Some(to)) = (&self.scenario, to) else {
             return false;
         };
-        let Some(Received::Raft { message, .. }) = peers::received(frame) else {
-            return false;
-        };
-        let Body::Append { previous, run, .. } = message.body else {
+        let wire::Body::Raft(Body::Append { previous, run, .. }, _) = frame.body else {
             return false;
         };
         // Never drop an append that starts beyond the receiver's log: the leader needs the

@@ -1,10 +1,13 @@
 //! The list of peer addresses that nodes exchange.
 
-use super::body::NODE_ID_LEN;
-use super::wire::Reader;
-use crate::limits::{PEER_ADDRESS_MAX_BYTES, PEER_ADDRESSES_MAX};
+use ticketing_protocol::limits::ADDRESS_MAX_BYTES;
 
-/// An encoded list of up to [`PEER_ADDRESSES_MAX`] entries. Layout of each: node id, peer address,
+use super::fields::Reader;
+
+/// Maximum nodes in an address list: 5 voters, 1 incoming voter and 4 learners.
+pub(super) const LISTED_NODES_MAX: usize = 10;
+
+/// An encoded list of up to 10 entries. Layout of each: node id, peer address,
 /// client address. An address is a length u16 and `HOST:PORT` in UTF-8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses<'a>(&'a [u8]);
@@ -15,8 +18,8 @@ pub struct AddressesBuffer(Vec<u8>);
 
 impl AddressesBuffer {
     /// Adds a node; `false` if the list is full, or an address is empty or too long.
-    pub fn push(&mut self, node_id: [u8; NODE_ID_LEN], addresses: [&str; 2]) -> bool {
-        if self.addresses().iter().count() == PEER_ADDRESSES_MAX
+    pub fn push(&mut self, node_id: [u8; 16], addresses: [&str; 2]) -> bool {
+        if self.addresses().iter().count() == LISTED_NODES_MAX
             || !addresses.into_iter().all(has_valid_length)
         {
             return false;
@@ -40,7 +43,7 @@ impl AddressesBuffer {
 impl<'a> Addresses<'a> {
     pub(super) fn read(reader: &mut Reader<'a>) -> Option<Self> {
         let bytes = reader.0;
-        for _ in 0..PEER_ADDRESSES_MAX {
+        for _ in 0..LISTED_NODES_MAX {
             if !reader.0.is_empty() {
                 read_entry(reader)?;
             }
@@ -53,13 +56,13 @@ impl<'a> Addresses<'a> {
     }
 
     /// Each node with its peer and client addresses. The caller must validate their syntax.
-    pub fn iter(&self) -> impl Iterator<Item = ([u8; NODE_ID_LEN], [&'a str; 2])> + use<'a> {
+    pub fn iter(&self) -> impl Iterator<Item = ([u8; 16], [&'a str; 2])> + use<'a> {
         let mut reader = Reader(self.0);
         std::iter::from_fn(move || read_entry(&mut reader))
     }
 }
 
-fn read_entry<'a>(reader: &mut Reader<'a>) -> Option<([u8; NODE_ID_LEN], [&'a str; 2])> {
+fn read_entry<'a>(reader: &mut Reader<'a>) -> Option<([u8; 16], [&'a str; 2])> {
     Some((
         reader.array()?,
         [read_address(reader)?, read_address(reader)?],
@@ -73,5 +76,5 @@ fn read_address<'a>(reader: &mut Reader<'a>) -> Option<&'a str> {
 }
 
 fn has_valid_length(address: &str) -> bool {
-    (1..=PEER_ADDRESS_MAX_BYTES).contains(&address.len())
+    (1..=ADDRESS_MAX_BYTES).contains(&address.len())
 }

@@ -1,6 +1,6 @@
 //! The body of a CommitAges frame.
 
-use super::wire::{Reader, put_u32, put_u64};
+use super::fields::{Reader, put_u32, put_u64};
 
 const AGE_BYTES: usize = 12;
 

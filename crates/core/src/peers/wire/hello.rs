@@ -17,10 +17,11 @@ use std::fmt;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
+use ticketing_protocol::limits::{SLOT_MAX, SLOT_UNKNOWN};
+use ticketing_raftlog::peers::Reason;
+use ticketing_raftlog::raft::EntryId;
 
-use super::body::{EntryId, NODE_ID_LEN};
-use super::wire::{Reader, put_u64};
-use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
+use super::fields::{Reader, put_entry_id, put_u64};
 
 pub const HELLO_LEN: usize = 152 + 4 * START_HISTORY_LEN;
 /// The number of starts in [`Hello::start_history`].
@@ -77,7 +78,7 @@ pub struct Hello {
     /// The node's position among the voters, or [`SLOT_UNKNOWN`] for a learner.
     pub slot: u8,
     pub cluster_id: [u8; 16],
-    pub node_id: [u8; NODE_ID_LEN],
+    pub node_id: [u8; 16],
     /// A random id chosen at the data directory's first start.
     pub incarnation: [u8; 16],
     /// The number of times the node has started; at least 1.
@@ -110,69 +111,44 @@ pub enum HelloError {
     Field,
 }
 
-/// The reason for refusing an authenticated node. See `docs/reference/peer-protocol.md`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(u8)]
-pub enum Refusal {
-    /// The node belongs to another cluster.
-    OtherCluster = 2,
-    /// The node is not a member. Only the leader sends this, as followers may have a stale
-    /// configuration.
-    NotAMember = 3,
-    /// The node's data directory was recreated.
-    IncarnationMismatch = 4,
-    /// The node has no record of a start that was seen, so its data directory is a copy or a backup.
-    StaleStartCounter = 5,
-    /// The node's log lacks entries that it acknowledged.
-    LogLost = 6,
-    /// Another live process is connected with the same node id.
-    DuplicateProcess = 7,
-    /// The node was permanently replaced or removed.
-    Replaced = 8,
-    /// The two nodes have entries from different leaders of one term.
-    Forked = 9,
-}
-
-impl Refusal {
-    pub const ALL: [Self; 8] = [
-        Self::OtherCluster,
-        Self::NotAMember,
-        Self::IncarnationMismatch,
-        Self::StaleStartCounter,
-        Self::LogLost,
-        Self::DuplicateProcess,
-        Self::Replaced,
-        Self::Forked,
-    ];
-}
-
-/// One node's decision about the other. Encoded as 1 for accepted, or 2 to 9 for a [`Refusal`].
+/// One node's decision about the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The node is admitted. Frames follow once both nodes have sent this.
     Accepted,
     /// The connection is closed after this.
-    Refused(Refusal),
+    Refused(Reason),
 }
 
 impl Verdict {
-    const ACCEPTED: u8 = 1;
+    pub(super) const ALL: [Self; 9] = [
+        Self::Accepted,
+        Self::Refused(Reason::OtherCluster),
+        Self::Refused(Reason::NotAMember),
+        Self::Refused(Reason::IncarnationMismatch),
+        Self::Refused(Reason::StaleStartCounter),
+        Self::Refused(Reason::LogLost),
+        Self::Refused(Reason::DuplicateProcess),
+        Self::Refused(Reason::Replaced),
+        Self::Refused(Reason::Forked),
+    ];
 
     fn to_byte(self) -> u8 {
         match self {
-            Self::Accepted => Self::ACCEPTED,
-            Self::Refused(reason) => reason as u8,
+            Self::Accepted => 1,
+            Self::Refused(Reason::OtherCluster) => 2,
+            Self::Refused(Reason::NotAMember) => 3,
+            Self::Refused(Reason::IncarnationMismatch) => 4,
+            Self::Refused(Reason::StaleStartCounter) => 5,
+            Self::Refused(Reason::LogLost) => 6,
+            Self::Refused(Reason::DuplicateProcess) => 7,
+            Self::Refused(Reason::Replaced) => 8,
+            Self::Refused(Reason::Forked) => 9,
         }
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
-        if byte == Self::ACCEPTED {
-            return Some(Self::Accepted);
-        }
-        let reason = Refusal::ALL
-            .into_iter()
-            .find(|reason| *reason as u8 == byte);
-        reason.map(Self::Refused)
+        Self::ALL.into_iter().find(|it| it.to_byte() == byte)
     }
 }
 
@@ -198,8 +174,7 @@ impl Hello {
         put_u64(&mut out, self.start_counter);
         out.extend_from_slice(&self.process);
         put_u64(&mut out, self.term);
-        put_u64(&mut out, self.last.term);
-        put_u64(&mut out, self.last.index);
+        put_entry_id(&mut out, self.last);
         out.extend_from_slice(&self.nonce);
         put_u64(&mut out, self.token_offset);
         out.extend_from_slice(self.start_history.as_flattened());
@@ -244,10 +219,7 @@ impl Hello {
             start_counter: reader.u64()?,
             process: reader.array()?,
             term: reader.u64()?,
-            last: EntryId {
-                term: reader.u64()?,
-                index: reader.u64()?,
-            },
+            last: reader.entry_id()?,
             nonce: reader.array()?,
             token_offset: reader.u64()?,
             start_history: *reader.rest().as_chunks().0.first_chunk()?,

@@ -3,17 +3,22 @@
 //! Frames carry a CRC32C because the receiver computes its own log checksums. Without it, data
 //! corrupted in transit would be stored as valid.
 
-use super::body::Body;
-use super::wire::put_u64;
-use crate::limits::{PEER_BODY_MAX, PEER_HEADER_BYTES};
+use ticketing_raftlog::Term;
 
+use super::body::Body;
+use super::fields::put_u64;
+use crate::limits::PEER_BODY_MAX;
+
+pub const HEADER_BYTES: usize = 24;
+
+const KIND_AT: usize = 4;
 const CRC_AT: usize = 16;
 
 /// A message from one node to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// The sender's term, or the proposed term of a pre-vote.
-    pub term: u64,
+    pub term: Term,
     pub body: Body<'a>,
 }
 
@@ -41,6 +46,10 @@ pub enum Malformed {
 
 /// The result of [`parse`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "almost every value is the large variant"
+)]
 pub enum Parsed<'a> {
     /// More bytes are needed.
     Incomplete {
@@ -63,13 +72,13 @@ impl Frame<'_> {
     /// If the body exceeds its limits.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
-        out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&[self.body.kind(), 0, 0, 0]);
-        put_u64(out, self.term);
         out.extend_from_slice(&[0; 8]);
-        assert_eq!(out.len() - start, PEER_HEADER_BYTES);
-        self.body.encode(out);
-        let length = out.len() - start - PEER_HEADER_BYTES;
+        put_u64(out, self.term.0);
+        out.extend_from_slice(&[0; 8]);
+        assert_eq!(out.len() - start, HEADER_BYTES);
+        let kind = self.body.encode(out);
+        out[start + KIND_AT] = kind;
+        let length = out.len() - start - HEADER_BYTES;
         assert!(
             length <= PEER_BODY_MAX,
             "body of {length} bytes is too long"
@@ -84,10 +93,8 @@ impl Frame<'_> {
 /// arrives.
 #[must_use]
 pub fn parse(buffer: &[u8]) -> Parsed<'_> {
-    let Some((header, rest)) = buffer.split_first_chunk::<PEER_HEADER_BYTES>() else {
-        return Parsed::Incomplete {
-            need: PEER_HEADER_BYTES,
-        };
+    let Some((header, rest)) = buffer.split_first_chunk::<HEADER_BYTES>() else {
+        return Parsed::Incomplete { need: HEADER_BYTES };
     };
     let field = |at: usize| {
         let mut bytes = [0; 4];
@@ -101,7 +108,7 @@ pub fn parse(buffer: &[u8]) -> Parsed<'_> {
     if header[5..8] != [0; 3] || header[20..] != [0; 4] {
         return Parsed::Malformed(Malformed::Reserved);
     }
-    let consumed = PEER_HEADER_BYTES + announced as usize;
+    let consumed = HEADER_BYTES + announced as usize;
     let Some(body) = rest.get(..announced as usize) else {
         return Parsed::Incomplete { need: consumed };
     };
@@ -114,10 +121,10 @@ pub fn parse(buffer: &[u8]) -> Parsed<'_> {
     }
     let mut term = [0; 8];
     term.copy_from_slice(&header[8..16]);
-    match Body::parse(header[4], body) {
+    match Body::parse(header[KIND_AT], body) {
         Ok(body) => Parsed::Frame {
             frame: Frame {
-                term: u64::from_le_bytes(term),
+                term: Term(u64::from_le_bytes(term)),
                 body,
             },
             consumed,

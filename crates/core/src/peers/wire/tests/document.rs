@@ -1,10 +1,15 @@
 //! Round-trips the examples in `docs/reference/peer-protocol.md`.
 
-use crate::document::Document;
-use ticketing_protocol::peer::hello::{HELLO_LEN, dialer_proof, encode_verdict, parse_verdict};
-use ticketing_protocol::peer::{Frame, Hello, Parsed, Verdict, parse};
+#[path = "../../../../../../protocol/tests/protocol/document.rs"]
+mod hex_blocks;
 
-const DOCUMENT: Document = Document(include_str!("../../../docs/reference/peer-protocol.md"));
+use self::hex_blocks::Document;
+use crate::peers::wire::hello::{HELLO_LEN, dialer_proof, encode_verdict, parse_verdict};
+use crate::peers::wire::{Frame, Hello, Parsed, Verdict, parse};
+
+const DOCUMENT: Document = Document(include_str!(
+    "../../../../../../docs/reference/peer-protocol.md"
+));
 
 #[test]
 fn frame_examples_round_trip() {
@@ -18,7 +23,7 @@ fn frame_examples_round_trip() {
         };
         assert_eq!(consumed, bytes.len(), "{label}");
         let kind: u8 = label.parse().unwrap();
-        assert_eq!(frame.body.kind(), kind);
+        assert_eq!(bytes[4], kind);
         let mut round_tripped = Vec::new();
         Frame::encode(&frame, &mut round_tripped);
         assert_eq!(round_tripped, bytes);

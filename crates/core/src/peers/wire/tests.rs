@@ -1,26 +1,44 @@
 //! Peer protocol tests: round trips, malformed frames and handshake authentication.
 
-use proptest::prelude::*;
-use ticketing_protocol::limits::{
-    PEER_ADDRESS_MAX_BYTES, PEER_ADDRESSES_MAX, PEER_BODY_MAX, PEER_CHUNK_MAX,
-    PEER_CONFIG_MAX_BYTES, PEER_ENTRIES_MAX, PEER_HEADER_BYTES, PEER_RECORDS_MAX_BYTES,
-};
-use ticketing_protocol::peer::body::KINDS;
-use ticketing_protocol::peer::hello::{
-    self, HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialer_proof, encode_verdict, parse_verdict,
-    verify_dialer,
-};
-use ticketing_protocol::peer::{
-    AddressesBuffer, Body, CommitAges, EntryId, Frame, Hello, HelloError, Kind, Malformed, Parsed,
-    Refusal, Report, Run, SnapshotId, Verdict, Versions, parse,
-};
+mod document;
 
+use proptest::prelude::*;
+use ticketing_protocol::limits::ADDRESS_MAX_BYTES;
+use ticketing_raftlog::format::RECORD_HEADER_BYTES;
+use ticketing_raftlog::limits::{MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, SNAPSHOT_CHUNK_BYTES};
+use ticketing_raftlog::raft::{
+    AppendKind, Body as Raft, Config, ConfigEntry, EntryId, Report, Run, Snapshot,
+};
+use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RecordRef, Term};
+
+use super::addresses::LISTED_NODES_MAX;
+use super::body::KINDS;
+use super::hello::{
+    HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialer_proof, encode_verdict, parse_verdict, verify_dialer,
+};
+use super::*;
+use crate::limits::PEER_BODY_MAX;
+use crate::tokens::Noop;
+
+const LAST: EntryId = EntryId {
+    term: Term(3),
+    index: LogIndex(70),
+};
+const SNAPSHOT: Snapshot = Snapshot {
+    last: LAST,
+    bytes: 9_000,
+    id: 0x1122_3344_5566_7788,
+};
 const TOKEN: &[u8] = b"a-token-that-only-peers-know";
 
-fn encoded(frame: &Frame<'_>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    frame.encode(&mut bytes);
+fn encoded(body: Body<'_>) -> Vec<u8> {
+    let (mut bytes, term) = (Vec::new(), Term(9));
+    Frame { term, body }.encode(&mut bytes);
     bytes
+}
+
+fn is_valid(body: Body<'_>) -> bool {
+    matches!(parse(&encoded(body)), Parsed::Frame { .. })
 }
 
 /// Recomputes the checksum of a modified frame.
@@ -35,9 +53,53 @@ fn node(n: u8) -> [u8; 16] {
     [n; 16]
 }
 
-/// A dummy Raft membership configuration. The protocol crate never parses these bytes.
-fn members() -> Vec<u8> {
-    vec![7; 84]
+fn members() -> Config {
+    Config::new(&[1, 2, 3].map(|n| NodeId(node(n))), &[]).unwrap()
+}
+
+/// `count` records that follow [`LAST`].
+fn records(kind: RecordKind, count: u32, payload: &[u8]) -> Vec<u8> {
+    let (mut bytes, term) = (Vec::new(), LAST.term);
+    for index in (LAST.index.0 + 1..).map(LogIndex).take(count as usize) {
+        RecordRef {
+            kind,
+            term,
+            index,
+            payload,
+        }
+        .encode(&mut bytes);
+    }
+    bytes
+}
+
+fn append(kind: AppendKind, count: u32, records: &[u8]) -> Body<'_> {
+    let (term, bytes) = (LAST.term, records.len() as u64);
+    let run = Run {
+        term,
+        count,
+        bytes,
+        kind,
+    };
+    let (previous, commit) = (LAST, LogIndex(69));
+    Body::Raft(
+        Raft::Append {
+            previous,
+            run,
+            commit,
+        },
+        records,
+    )
+}
+
+fn chunk(bytes: &[u8]) -> Body<'_> {
+    let (index, config) = (LogIndex(61), members());
+    let chunk = Raft::SnapshotChunk {
+        snapshot: SNAPSHOT,
+        config: ConfigEntry { index, config },
+        offset: 4_096,
+        bytes: bytes.len() as u32,
+    };
+    Body::Raft(chunk, bytes)
 }
 
 fn address_list(count: usize) -> AddressesBuffer {
@@ -53,65 +115,51 @@ fn address(number: usize) -> String {
 }
 
 /// One body of each kind.
-fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'a>> {
-    let last = EntryId { term: 3, index: 70 };
-    let snapshot = SnapshotId {
-        last,
-        bytes: 9_000,
-        id: 0x1122_3344_5566_7788,
+fn bodies() -> Vec<Body<'static>> {
+    let (last, index) = (LAST, LogIndex(72));
+    let raft = |body| Body::Raft(body, &[]);
+    let report = Report {
+        has_space: true,
+        fit_to_lead: false,
     };
     vec![
-        Body::PreVote { last },
-        Body::PreVoteReply { granted: true },
-        Body::Vote {
+        raft(Raft::PreVote { last }),
+        raft(Raft::PreVoteReply { granted: true }),
+        raft(Raft::Vote {
             last,
             transfer: true,
-        },
-        Body::VoteReply { granted: false },
-        Body::Append {
-            previous: last,
-            commit: 69,
-            run: Run {
-                term: 3,
-                count: 2,
-                kind: Kind::Commands,
-                records: b"two records",
-            },
-        },
-        Body::Matched { up_to: 72 },
-        Body::Conflict {
-            refused: 71,
+        }),
+        raft(Raft::VoteReply { granted: false }),
+        append(
+            AppendKind::Commands,
+            2,
+            records(RecordKind::Command, 2, b"command").leak(),
+        ),
+        raft(Raft::Matched { up_to: index }),
+        raft(Raft::Conflict {
+            refused: index,
             hint: last,
-        },
-        Body::Heartbeat {
+        }),
+        raft(Raft::Heartbeat {
             round: 12,
-            commit: 69,
+            commit: index,
             rank: 1,
-        },
-        Body::HeartbeatReply {
+        }),
+        raft(Raft::HeartbeatReply {
             round: 12,
-            received: 72,
-            report: Report {
-                has_space: true,
-                fit_to_lead: false,
-            },
-        },
-        Body::SnapshotChunk {
-            snapshot,
-            offset: 4_096,
-            config_index: 61,
-            config,
-            bytes: b"some of the file",
-        },
-        Body::SnapshotReply {
-            snapshot,
+            received: index,
+            report,
+        }),
+        chunk(b"some of the file"),
+        raft(Raft::SnapshotReply {
+            snapshot: SNAPSHOT,
             next_offset: 8_192,
-        },
-        Body::TimeoutNow,
-        Body::LeaderProbe,
-        Body::NotLeading,
-        Body::StaleTerm,
-        Body::NeedsSnapshot,
+        }),
+        raft(Raft::TimeoutNow),
+        raft(Raft::LeaderProbe),
+        raft(Raft::NotLeading),
+        raft(Raft::StaleTerm),
+        raft(Raft::NeedsSnapshot),
         Body::Release {
             number: 5,
             token: 71,
@@ -119,7 +167,7 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
         },
         Body::ReleaseReply { number: 5 },
         Body::StateHash {
-            index: 70,
+            index,
             hash: u128::MAX - 1,
         },
         Body::Ready,
@@ -128,7 +176,7 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
             receiver_lags: true,
             durable_commit: 9,
         },
-        Body::Addresses(address_list.addresses()),
+        Body::Addresses(Box::leak(Box::new(address_list(2))).addresses()),
         Body::Admin(b"{}"),
         Body::CommitAges(CommitAges(&[7; 24])),
     ]
@@ -136,16 +184,18 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
 
 #[test]
 fn every_kind_round_trips() {
-    let (config, address_list) = (members(), address_list(2));
-    let bodies = bodies(&config, &address_list);
-    let kinds: Vec<u8> = bodies.iter().map(Body::kind).collect();
+    let bodies = bodies();
+    let kinds: Vec<u8> = bodies.iter().map(|body| encoded(*body)[4]).collect();
     assert_eq!(kinds, KINDS, "the samples must cover every kind");
     for body in bodies {
-        let frame = Frame { term: 9, body };
-        let bytes = encoded(&frame);
+        let frame = Frame {
+            term: Term(9),
+            body,
+        };
+        let bytes = encoded(body);
         for end in 0..bytes.len() {
-            let need = if end < PEER_HEADER_BYTES {
-                PEER_HEADER_BYTES
+            let need = if end < HEADER_BYTES {
+                HEADER_BYTES
             } else {
                 bytes.len()
             };
@@ -160,12 +210,11 @@ fn every_kind_round_trips() {
 
 #[test]
 fn detects_every_bit_flip() {
-    let (config, address_list) = (members(), address_list(2));
-    for body in bodies(&config, &address_list) {
-        let bytes = encoded(&Frame { term: 9, body });
+    for body in bodies() {
+        let bytes = encoded(body);
         // Pad the buffer so that a bit flip that increases the length field is reported as
         // `Malformed` rather than `Incomplete`.
-        let mut padded = vec![0; PEER_BODY_MAX + PEER_HEADER_BYTES];
+        let mut padded = vec![0; PEER_BODY_MAX + HEADER_BYTES];
         padded[..bytes.len()].copy_from_slice(&bytes);
         for bit in 0..bytes.len() * 8 {
             padded[bit / 8] ^= 1 << (bit % 8);
@@ -177,30 +226,26 @@ fn detects_every_bit_flip() {
 
 #[test]
 fn validates_body_length_per_kind() {
-    let (config, address_list) = (members(), address_list(2));
-    for body in bodies(&config, &address_list) {
-        let bytes = encoded(&Frame { term: 9, body });
+    for body in bodies() {
+        let bytes = encoded(body);
         let open_ended = matches!(
             body,
-            Body::Append { .. }
-                | Body::SnapshotChunk { .. }
-                | Body::Release { .. }
-                | Body::Admin(_)
+            Body::Raft(Raft::SnapshotChunk { .. }, _) | Body::Release { .. } | Body::Admin(_)
         );
         // A truncated list still parses if it ends between two items.
         let is_list = matches!(body, Body::Addresses(_) | Body::CommitAges(_));
         let longer = {
             let mut frame = bytes.clone();
             frame.push(b'x');
-            let length = (frame.len() - PEER_HEADER_BYTES) as u32;
+            let length = (frame.len() - HEADER_BYTES) as u32;
             frame[..4].copy_from_slice(&length.to_le_bytes());
             sealed(frame)
         };
         let accepted = matches!(parse(&longer), Parsed::Frame { .. });
         assert_eq!(accepted, open_ended, "{body:?} with a trailing byte");
-        for removed in 1..=bytes.len() - PEER_HEADER_BYTES {
+        for removed in 1..=bytes.len() - HEADER_BYTES {
             let mut frame = bytes[..bytes.len() - removed].to_vec();
-            let length = (frame.len() - PEER_HEADER_BYTES) as u32;
+            let length = (frame.len() - HEADER_BYTES) as u32;
             frame[..4].copy_from_slice(&length.to_le_bytes());
             match parse(&sealed(frame)) {
                 Parsed::Malformed(Malformed::Body { .. }) => {}
@@ -215,73 +260,55 @@ fn validates_body_length_per_kind() {
 
 #[test]
 fn rejects_invalid_field_values() {
-    let refused = |body: Body<'_>, change: &dyn Fn(&mut [u8])| {
-        let mut bytes = encoded(&Frame { term: 9, body });
-        change(&mut bytes[PEER_HEADER_BYTES..]);
-        let parsed = matches!(
-            parse(&sealed(bytes)),
-            Parsed::Malformed(Malformed::Body { .. })
+    // The message kind, an offset in the body of that kind's sample, and an invalid byte.
+    for (kind, at, byte) in [
+        (4, 0, 2),      // flag
+        (9, 16, 4),     // status bits
+        (32, 8, 0),     // fencing token
+        (32, 16, b' '), // key
+        (5, 8, 71),     // previous index, which the records no longer follow
+        (5, 24, 2),     // the entries' term
+        (5, 32, 0),     // entry count
+        (5, 32, 1),
+        (5, 32, 3),
+        (5, 36, 0), // entry kind
+        (5, 36, 2),
+        (5, 36, 3),
+        (5, 37, 1),   // reserved
+        (10, 48, 53), // configuration length
+        (10, 49, 1),
+        (10, 52, 2),    // number of voters
+        (37, 16, 0),    // address length
+        (37, 18, 0xff), // address text
+    ] {
+        let mut bytes = bodies()
+            .into_iter()
+            .map(encoded)
+            .find(|it| it[4] == kind)
+            .unwrap();
+        bytes[HEADER_BYTES + at] = byte;
+        let bytes = sealed(bytes);
+        assert!(
+            matches!(parse(&bytes), Parsed::Malformed(Malformed::Body { .. })),
+            "kind {kind}, byte {at}"
         );
-        assert!(parsed, "{body:?}");
-    };
-    refused(Body::VoteReply { granted: true }, &|body| body[0] = 2);
-    let report = Report {
-        has_space: true,
-        fit_to_lead: true,
-    };
-    let reply = Body::HeartbeatReply {
-        round: 1,
-        received: 2,
-        report,
-    };
-    refused(reply, &|body| body[16] = 4);
-    let release = Body::Release {
-        number: 1,
-        token: 7,
-        key: b"k",
-    };
-    refused(release, &|body| body[8] = 0);
-    refused(release, &|body| body[16] = b' ');
-    let append = |count, kind, records| Body::Append {
-        previous: EntryId::default(),
-        commit: 0,
-        run: Run {
-            term: 1,
-            count,
-            kind,
-            records,
+    }
+    let (snapshot, next_offset) = (
+        Snapshot {
+            bytes: 0,
+            ..SNAPSHOT
         },
-    };
-    refused(append(1, Kind::Noop, b"r"), &|body| body[36] = 3);
-    refused(append(1, Kind::Noop, b"r"), &|body| body[37] = 1);
-    refused(append(1, Kind::Noop, b"r"), &|body| body[32] = 2);
-    refused(append(1, Kind::Commands, b"r"), &|body| body[32] = 0);
-    refused(append(2, Kind::Config, b"r"), &|_| {});
-    refused(append(1, Kind::Commands, b""), &|_| {});
-    let config = members();
-    let chunk = Body::SnapshotChunk {
-        snapshot: SnapshotId {
-            last: EntryId::default(),
-            bytes: 1,
-            id: 1,
+        0,
+    );
+    assert!(!is_valid(Body::Raft(
+        Raft::SnapshotReply {
+            snapshot,
+            next_offset
         },
-        offset: 0,
-        config_index: 0,
-        config: &config,
-        bytes: b"",
-    };
-    let address_list = address_list(PEER_ADDRESSES_MAX);
-    let addresses = Body::Addresses(address_list.addresses());
-    refused(addresses, &|body| body[16..18].fill(0));
-    refused(addresses, &|body| body[18] = 0xff);
-    refused(chunk, &|body| body[16] = 0);
-    refused(chunk, &|body| body[49] = 1);
-    refused(chunk, &|body| body[48] = 85);
+        &[]
+    )));
 
-    let frame = encoded(&Frame {
-        term: 9,
-        body: Body::StaleTerm,
-    });
+    let frame = encoded(Body::Ready);
     for (at, byte) in [(5, 1), (7, 1), (20, 1), (23, 1)] {
         let mut changed = frame.clone();
         changed[at] = byte;
@@ -301,13 +328,28 @@ fn rejects_invalid_field_values() {
 }
 
 #[test]
+fn noops_and_configurations_are_valid_and_sent_alone() {
+    let (noop, mut config) = (Noop::new(LAST.index.next(), 0, 0).encode(), Vec::new());
+    members().encode(&mut config);
+    for (kind, record, payload) in [
+        (AppendKind::Noop, RecordKind::Noop, noop),
+        (AppendKind::Config(members()), RecordKind::Config, config),
+    ] {
+        let valid =
+            |count, payload| is_valid(append(kind, count, &records(record, count, payload)));
+        assert!(valid(0, &payload) && valid(1, &payload), "{kind:?}");
+        assert!(!valid(2, &payload) && !valid(1, b"junk"), "{kind:?}");
+    }
+}
+
+#[test]
 fn address_list_round_trips_and_is_bounded() {
-    let mut address_list = address_list(PEER_ADDRESSES_MAX);
+    let mut address_list = address_list(LISTED_NODES_MAX);
     assert!(!address_list.push([99; 16], [&address(99), "c:1"]));
     let fits = |bytes| AddressesBuffer::default().push([1; 16], ["p:1", &"a".repeat(bytes)]);
-    assert!(fits(PEER_ADDRESS_MAX_BYTES) && !fits(PEER_ADDRESS_MAX_BYTES + 1) && !fits(0));
+    assert!(fits(ADDRESS_MAX_BYTES) && !fits(ADDRESS_MAX_BYTES + 1) && !fits(0));
     let body = Body::Addresses(address_list.addresses());
-    let mut frame = encoded(&Frame { term: 9, body });
+    let mut frame = encoded(body);
     let Parsed::Frame { frame: parsed, .. } = parse(&frame) else {
         panic!("{:?}", parse(&frame));
     };
@@ -315,77 +357,42 @@ fn address_list_round_trips_and_is_bounded() {
         panic!("{parsed:?}");
     };
     let read: Vec<_> = read.iter().collect();
-    assert_eq!(read.len(), PEER_ADDRESSES_MAX);
+    assert_eq!(read.len(), LISTED_NODES_MAX);
     for (i, &entry) in read.iter().enumerate() {
         assert_eq!(entry, ([i as u8 + 1; 16], [&*address(i + 1), "c:1"]));
     }
-    let one = frame[PEER_HEADER_BYTES..][..23 + address(1).len()].to_vec();
+    let one = frame[HEADER_BYTES..][..23 + address(1).len()].to_vec();
     frame.extend_from_slice(&one);
-    let length = (frame.len() - PEER_HEADER_BYTES) as u32;
+    let length = (frame.len() - HEADER_BYTES) as u32;
     frame[..4].copy_from_slice(&length.to_le_bytes());
     assert!(matches!(parse(&sealed(frame)), Parsed::Malformed(_)));
 }
 
 #[test]
 fn enforces_size_limits() {
-    let records = vec![7; PEER_RECORDS_MAX_BYTES + 1];
-    let append = |count, records| {
-        encoded(&Frame {
-            term: 1,
-            body: Body::Append {
-                previous: EntryId::default(),
-                commit: 0,
-                run: Run {
-                    term: 1,
-                    count,
-                    kind: Kind::Commands,
-                    records,
-                },
-            },
-        })
+    let commands = |count, payload: &[u8]| {
+        let records = records(RecordKind::Command, count, payload);
+        (
+            records.len() as u64,
+            is_valid(append(AppendKind::Commands, count, &records)),
+        )
     };
-    let at_limit = &records[..PEER_RECORDS_MAX_BYTES];
-    assert!(matches!(
-        parse(&append(PEER_ENTRIES_MAX, at_limit)),
-        Parsed::Frame { .. }
-    ));
-    for frame in [
-        append(PEER_ENTRIES_MAX + 1, at_limit),
-        append(PEER_ENTRIES_MAX, &records),
-    ] {
-        assert!(matches!(
-            parse(&frame),
-            Parsed::Malformed(Malformed::Body { .. })
-        ));
-    }
-    let config = vec![7; PEER_CONFIG_MAX_BYTES];
-    let chunk = |bytes| {
-        encoded(&Frame {
-            term: 1,
-            body: Body::SnapshotChunk {
-                snapshot: SnapshotId {
-                    last: EntryId::default(),
-                    bytes: 1,
-                    id: 1,
-                },
-                offset: 0,
-                config_index: 0,
-                config: &config,
-                bytes,
-            },
-        })
-    };
-    assert!(matches!(
-        parse(&chunk(&records[..PEER_CHUNK_MAX])),
-        Parsed::Frame { .. }
-    ));
-    assert!(matches!(
-        parse(&chunk(&records[..PEER_CHUNK_MAX + 1])),
-        Parsed::Malformed(Malformed::Body { .. })
-    ));
-    let mut header = vec![0; PEER_HEADER_BYTES];
+    let largest =
+        vec![7; (MAX_APPEND_BYTES / u64::from(MAX_APPEND_ENTRIES)) as usize - RECORD_HEADER_BYTES];
+    assert_eq!(
+        commands(MAX_APPEND_ENTRIES, &largest),
+        (MAX_APPEND_BYTES, true)
+    );
+    assert!(!commands(MAX_APPEND_ENTRIES + 1, b"").1);
+    assert_eq!(
+        commands(33, &[7; 31_776 - RECORD_HEADER_BYTES]),
+        (MAX_APPEND_BYTES + 32, false)
+    );
+    let file = vec![7; SNAPSHOT_CHUNK_BYTES as usize + 1];
+    assert!(is_valid(chunk(&file[1..])) && !is_valid(chunk(&file)));
+    let mut header = vec![0; HEADER_BYTES];
     header[..4].copy_from_slice(&(PEER_BODY_MAX as u32).to_le_bytes());
-    let need = PEER_HEADER_BYTES + PEER_BODY_MAX;
+    let need = HEADER_BYTES + PEER_BODY_MAX;
     assert_eq!(parse(&header), Parsed::Incomplete { need });
     let beyond = PEER_BODY_MAX as u32 + 1;
     header[..4].copy_from_slice(&beyond.to_le_bytes());
@@ -408,7 +415,7 @@ fn hello(n: u8) -> Hello {
         start_counter: 7,
         process: [n + 0x30; 16],
         term: 4,
-        last: EntryId { term: 3, index: 70 },
+        last: LAST,
         nonce: [n + 0x20; 32],
     }
 }
@@ -461,8 +468,7 @@ fn proofs_bind_token_direction_and_hellos() {
         assert!(!verify_dialer(TOKEN, &acceptor, &dialer, &changed));
     }
 
-    let refusals = Refusal::ALL.map(Verdict::Refused);
-    for verdict in refusals.into_iter().chain([Verdict::Accepted]) {
+    for verdict in Verdict::ALL {
         let bytes = encode_verdict(TOKEN, &acceptor, &dialer, verdict);
         let parsed = parse_verdict(TOKEN, &acceptor, &dialer, &bytes);
         assert_eq!(parsed, Some(verdict));
@@ -546,11 +552,11 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in any::<u8>()) {
         let _ = parse(&bytes);
-        if bytes.len() >= PEER_HEADER_BYTES {
+        if bytes.len() >= HEADER_BYTES {
             // Give the random bytes a valid header and checksum, so that they reach the body
             // parser.
             let mut frame = bytes;
-            let length = (frame.len() - PEER_HEADER_BYTES) as u32;
+            let length = (frame.len() - HEADER_BYTES) as u32;
             frame[..4].copy_from_slice(&length.to_le_bytes());
             frame[4] = kind % 40;
             frame[5..8].fill(0);
@@ -558,7 +564,9 @@ proptest! {
             let frame = sealed(frame);
             if let Parsed::Frame { frame: read, consumed } = parse(&frame) {
                 prop_assert_eq!(consumed, frame.len());
-                prop_assert_eq!(encoded(&read), frame);
+                let mut again = Vec::new();
+                read.encode(&mut again);
+                prop_assert_eq!(again, frame);
             }
         }
     }

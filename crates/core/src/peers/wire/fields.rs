@@ -1,5 +1,8 @@
 //! Helpers for packed little-endian fields.
 
+use ticketing_raftlog::raft::EntryId;
+use ticketing_raftlog::{LogIndex, Term};
+
 /// A cursor over a message body. Reads return `None` if too few bytes remain.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
@@ -28,6 +31,15 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
+    pub(super) fn index(&mut self) -> Option<LogIndex> {
+        self.u64().map(LogIndex)
+    }
+
+    pub(super) fn entry_id(&mut self) -> Option<EntryId> {
+        let (term, index) = (Term(self.u64()?), self.index()?);
+        Some(EntryId { term, index })
+    }
+
     /// Accepts only 0 or 1.
     pub(super) fn bool(&mut self) -> Option<bool> {
         match self.u8()? {
@@ -54,4 +66,9 @@ pub(super) fn put_u32(out: &mut Vec<u8>, value: u32) {
 
 pub(super) fn put_u64(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(&value.to_le_bytes());
+}
+
+pub(super) fn put_entry_id(out: &mut Vec<u8>, id: EntryId) {
+    put_u64(out, id.term.0);
+    put_u64(out, id.index.0);
 }
