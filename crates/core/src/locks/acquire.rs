@@ -16,9 +16,9 @@ use super::wheel::NIL;
 
 /// The grant that remains to be released after [`LockTable::cancel`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Remaining {
+pub enum GrantToRelease {
     /// The owner has no grant.
-    Nothing,
+    None,
     /// The owner's grant is in flight. The table releases it once it is applied.
     InFlight,
     /// The owner holds the key or key set with this token.
@@ -27,8 +27,8 @@ pub enum Remaining {
 
 /// The result of looking up an attempt's owner.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Earlier {
-    Nothing,
+pub(super) enum PriorAttempt {
+    None,
     /// The same or a higher attempt, or one for different keys.
     Conflict,
     /// A lower attempt was waiting at this position.
@@ -39,11 +39,11 @@ pub(super) enum Earlier {
     Holder(u64),
 }
 
-impl Earlier {
+impl PriorAttempt {
     /// The queue position that the new attempt takes over.
     pub(super) fn position(self) -> Option<Sequence> {
         match self {
-            Self::Nothing | Self::Conflict => None,
+            Self::None | Self::Conflict => None,
             Self::Waiter(sequence) => Some(sequence),
             Self::Granting | Self::Holder(_) => Some(FRONT),
         }
@@ -73,9 +73,9 @@ impl LockTable {
             Err(reply) => return self.reply(origin, reply, out),
         };
         let (found, try_once) = (self.locks.find(key_hash, key), waiter.tries_once());
-        let earlier = match (found, waiter.attempt()) {
+        let prior = match (found, waiter.attempt()) {
             (Some(lock), Some(attempt)) => self.supersede(lock, attempt, out),
-            _ => Earlier::Nothing,
+            _ => PriorAttempt::None,
         };
         let mut pending = Pending::new(origin, NIL, Phase::Queued);
         (pending.try_once, pending.lease_s) = (try_once, lease_s);
@@ -83,19 +83,19 @@ impl LockTable {
         pending.max_holders = request.sharing.modes.0[0];
         pending.dismissible = request.sharing.dismissible;
         let immediate = found.is_none_or(|lock| self.is_immediate(lock, &pending));
-        let refusal = match earlier {
-            Earlier::Conflict => return self.reply(origin, LockReply::Stale, out),
-            Earlier::Granting | Earlier::Holder(_) => None,
+        let refusal = match prior {
+            PriorAttempt::Conflict => return self.reply(origin, LockReply::Stale, out),
+            PriorAttempt::Granting | PriorAttempt::Holder(_) => None,
             // `locks_total` also applies to a key that is being released, because a new grant would
             // keep the key in the table.
             _ if immediate => self.is_full().then_some(Refusal::LocksPerShard),
             _ if try_once => Some(Refusal::KeyHeld),
-            Earlier::Waiter(_) => None,
-            Earlier::Nothing => found.and_then(|lock| self.queue_limit(lock)),
+            PriorAttempt::Waiter(_) => None,
+            PriorAttempt::None => found.and_then(|lock| self.queue_limit(lock)),
         };
         if let Some(refusal) = refusal {
             self.reply(origin, LockReply::Busy(refusal), out);
-            if let (Some(lock), Earlier::Waiter(_)) = (found, earlier) {
+            if let (Some(lock), PriorAttempt::Waiter(_)) = (found, prior) {
                 self.settle(lock, out);
             }
             return;
@@ -108,12 +108,10 @@ impl LockTable {
             let holder = self.mark_granting(request, timeout_ms);
             return out.proposals.push(self.grant_command(holder));
         }
-        let sequence = self
-            .queues
-            .sequence(earlier.position().or(waiter.sequence()));
+        let sequence = self.queues.sequence(prior.position().or(waiter.sequence()));
         let ahead = self.enqueue(request, sequence);
         self.waits.arm(&mut self.requests, request, timeout_ms);
-        if let Earlier::Holder(token) = earlier
+        if let PriorAttempt::Holder(token) = prior
             && let Some(holder) = self.locks.by_token(lock, token)
         {
             return self.propose_removal(holder, Removal::Release, NIL, out);
@@ -122,7 +120,7 @@ impl LockTable {
             self.reply(origin, LockReply::Queued { sequence, ahead }, out);
         }
         // A resume can become the head of the queue.
-        if earlier != Earlier::Nothing || waiter.sequence().is_some() {
+        if prior != PriorAttempt::None || waiter.sequence().is_some() {
             self.settle(lock, out);
         }
     }
@@ -136,11 +134,11 @@ impl LockTable {
         key_hash: u64,
         key: &[u8],
         out: &mut Outputs,
-    ) -> Remaining {
+    ) -> GrantToRelease {
         self.observe(now_ms);
         let set_in_flight = self.cancel_set(owner, key, out);
         let Some(lock) = self.locks.find(key_hash, key) else {
-            return Remaining::Nothing;
+            return GrantToRelease::None;
         };
         self.end_attempt(lock, owner, out);
         let is_first = |token| {
@@ -149,9 +147,11 @@ impl LockTable {
                 .is_some_and(|keys| keys.first() == key)
         };
         let remaining = match self.held_by(lock, owner) {
-            _ if set_in_flight || self.granting_to(lock, owner).is_some() => Remaining::InFlight,
-            Some(it) if !it.is_set_member || is_first(it.token) => Remaining::Held(it.token),
-            _ => Remaining::Nothing,
+            _ if set_in_flight || self.granting_to(lock, owner).is_some() => {
+                GrantToRelease::InFlight
+            }
+            Some(it) if !it.is_set_member || is_first(it.token) => GrantToRelease::Held(it.token),
+            _ => GrantToRelease::None,
         };
         self.settle(lock, out);
         self.flush_set_messages(out);
@@ -164,7 +164,7 @@ impl LockTable {
             return false;
         };
         if let Some(keys) = request.key_set() {
-            return self.earlier_set(attempt, keys) != Earlier::Nothing;
+            return self.earlier_set(attempt, keys) != PriorAttempt::None;
         }
         let found = self.locks.find(request.key_hash, &request.key);
         found.is_some_and(|lock| {
@@ -228,7 +228,7 @@ impl LockTable {
     }
 
     /// Looks up the attempt's owner, and ends the request of a lower attempt.
-    fn supersede(&mut self, lock: u32, attempt: Attempt, out: &mut Outputs) -> Earlier {
+    fn supersede(&mut self, lock: u32, attempt: Attempt, out: &mut Outputs) -> PriorAttempt {
         let owner = attempt.owner;
         let waiter = self
             .queues
@@ -243,16 +243,16 @@ impl LockTable {
         if !known.into_iter().flatten().all(|it| attempt.supersedes(it))
             || holder.is_some_and(|it| it.is_set_member)
         {
-            return Earlier::Conflict;
+            return PriorAttempt::Conflict;
         }
-        let earlier = match (holder, granting, waiter) {
-            (Some(holder), ..) if holder.stage == Stage::Held => Earlier::Holder(holder.token),
-            (_, Some(_), _) => Earlier::Granting,
-            (.., Some(waiter)) => Earlier::Waiter(waiter.sequence),
-            _ => return Earlier::Nothing,
+        let prior = match (holder, granting, waiter) {
+            (Some(holder), ..) if holder.stage == Stage::Held => PriorAttempt::Holder(holder.token),
+            (_, Some(_), _) => PriorAttempt::Granting,
+            (.., Some(waiter)) => PriorAttempt::Waiter(waiter.sequence),
+            _ => return PriorAttempt::None,
         };
         self.end_attempt(lock, owner, out);
-        earlier
+        prior
     }
 
     /// Replies Stale to the owner's pending request. Its in-flight Grant is released once applied.

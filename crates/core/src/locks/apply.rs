@@ -170,8 +170,8 @@ impl LockTable {
         let lock = holder.lock;
         match holder.stage {
             // A key set tracks its removal in its own record.
-            Stage::Leaving(kind) if !own && !holder.is_set_member => {
-                self.locks.set_stage(id, Stage::Gone(kind))
+            Stage::Removing(kind) if !own && !holder.is_set_member => {
+                self.locks.set_stage(id, Stage::Removed(kind))
             }
             _ => self.locks.remove_holder(id),
         }
@@ -271,7 +271,7 @@ impl LockTable {
 
     /// Returns the holder of a Release or Expire that is no longer in flight.
     pub(super) fn take_removal(&mut self, lock: u32, kind: Removal, token: u64) -> Option<u32> {
-        let stages = [Stage::Leaving(kind), Stage::Gone(kind)];
+        let stages = [Stage::Removing(kind), Stage::Removed(kind)];
         let holder = self.locks.by_token(lock, token);
         self.count_outcome(holder.filter(|&id| stages.contains(&self.locks.holder(id).stage)))
     }

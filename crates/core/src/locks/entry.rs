@@ -19,8 +19,8 @@ pub(super) struct Lock {
     pub(super) key: Box<[u8]>,
     pub(super) key_hash: u64,
     pub(super) holders: HolderSet,
-    /// The number of holders for which [`Holder::is_staying`] is true.
-    pub(super) staying: u32,
+    /// The number of holders for which [`Holder::is_active`] is true.
+    pub(super) active_holders: u32,
     /// The FIFO queue of acquires.
     pub(super) waiters: RequestQueue,
 }
@@ -38,7 +38,7 @@ pub(super) struct Locks {
     pub(super) holders: Slab<Holder>,
     /// One more than the highest holder index ever used.
     pub(super) holder_bound: u32,
-    /// The staying holders beyond the first of each key.
+    /// The active holders beyond the first of each key.
     pub(super) co_holders: usize,
     /// One more than the highest slab index ever used.
     index_bound: u32,
@@ -86,7 +86,7 @@ impl Locks {
             key: key.into(),
             key_hash,
             holders: HolderSet::EMPTY,
-            staying: 0,
+            active_holders: 0,
             waiters: RequestQueue::new(),
         });
         assert!(id < NIL as usize, "lock index exceeds 32 bits");

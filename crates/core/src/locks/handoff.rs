@@ -90,7 +90,7 @@ impl LockTable {
         assert_eq!(entry.stage, Stage::Held, "a second removal of one holder");
         entry.request = releaser;
         let (lock, token) = (entry.lock, entry.token);
-        self.locks.set_stage(holder, Stage::Leaving(kind));
+        self.locks.set_stage(holder, Stage::Removing(kind));
         self.stats.in_flight += 1;
 
         let mut budget = self.limits.waiters_per_slice;
@@ -128,7 +128,7 @@ impl LockTable {
     pub(super) fn is_admissible(&self, lock: u32, waiter: &Pending) -> bool {
         let counted = match waiter.origin {
             Origin::Reservation(it) if it.home != self.sharding.shard => Counted::ALL,
-            _ => Counted::STAYING,
+            _ => Counted::ACTIVE,
         };
         // A resume replaces its owner's grant. Holding both would leave one behind after a Cancel.
         self.locks.admits(lock, waiter.max_holders, counted) && !self.follows_itself(lock, waiter)
@@ -146,10 +146,7 @@ impl LockTable {
     pub(super) fn follows_itself(&self, lock: u32, waiter: &Pending) -> bool {
         waiter
             .attempt
-            .and_then(|it| {
-                self.locks
-                    .by_owner(lock, Some(it.owner), Holder::is_staying)
-            })
+            .and_then(|it| self.locks.by_owner(lock, Some(it.owner), Holder::is_active))
             .is_some()
     }
 
@@ -219,7 +216,7 @@ impl LockTable {
             *budget -= 1;
             let entry = self.requests.get(waiter);
             let timeout_ms = entry.timer.deadline_ms();
-            let adds_holder = self.locks.get(lock).staying > 0 && entry.sequence != FRONT;
+            let adds_holder = self.locks.get(lock).active_holders > 0 && entry.sequence != FRONT;
             if !entry.is_reservation() && self.now_ms >= timeout_ms {
                 if bug::GrantsAfterTimedOut.injected() {
                     self.dequeue(lock, waiter);

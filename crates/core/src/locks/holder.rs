@@ -15,7 +15,7 @@ pub(super) enum Removal {
     Expire,
 }
 
-/// A holder's life cycle. Only `Held` and `Leaving` are part of the replicated state.
+/// A holder's life cycle. Only `Held` and `Removing` are part of the replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// Set aside for a key set.
@@ -30,9 +30,9 @@ pub(super) enum Stage {
     Granting,
     Held,
     /// Held, and this table has proposed the removal.
-    Leaving(Removal),
+    Removing(Removal),
     /// Removed by another leader's entry, while this table's own removal is still in flight.
-    Gone(Removal),
+    Removed(Removal),
 }
 
 impl From<Reservation> for Stage {
@@ -75,12 +75,12 @@ impl Holder {
 
     /// Whether the applied state includes this holder.
     pub(super) fn is_held(&self) -> bool {
-        matches!(self.stage, Stage::Held | Stage::Leaving(_))
+        matches!(self.stage, Stage::Held | Stage::Removing(_))
     }
 
     /// Whether this will be a holder once everything in flight is applied.
-    pub(super) fn is_staying(&self) -> bool {
-        !matches!(self.stage, Stage::Leaving(_) | Stage::Gone(_))
+    pub(super) fn is_active(&self) -> bool {
+        !matches!(self.stage, Stage::Removing(_) | Stage::Removed(_))
     }
 
     pub(super) fn reservation(&self) -> Option<Reservation> {

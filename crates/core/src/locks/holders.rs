@@ -15,7 +15,7 @@ use super::owner::{Attempt, Owner};
 use super::wheel::{NIL, TimerNode};
 use crate::bug;
 
-/// Selects the holders that the rule counts: whether they are incoming, held or leaving.
+/// Selects the holders that the rule counts: whether they are incoming, held or being removed.
 #[derive(Clone, Copy)]
 pub(super) struct Counted([bool; 3]);
 
@@ -23,7 +23,7 @@ impl Counted {
     /// For a committed grant.
     pub(super) const APPLIED: Self = Self([false, true, true]);
     /// For a grant that this shard proposes, and that therefore follows its proposed removals.
-    pub(super) const STAYING: Self = Self([true, true, false]);
+    pub(super) const ACTIVE: Self = Self([true, true, false]);
     /// For a grant that another shard proposes, which can overtake this shard's removals.
     pub(super) const ALL: Self = Self([true, true, true]);
     pub(super) const INCOMING: Self = Self([true, false, false]);
@@ -34,8 +34,8 @@ fn class(stage: Stage) -> Option<usize> {
     match stage {
         Stage::Reserved { .. } | Stage::Granting => Some(0),
         Stage::Held => Some(1),
-        Stage::Leaving(_) => Some(2),
-        Stage::Gone(_) => None,
+        Stage::Removing(_) => Some(2),
+        Stage::Removed(_) => None,
     }
 }
 
@@ -131,7 +131,7 @@ impl Locks {
         (count, strictest)
     }
 
-    /// The holder with this token, which may be [`Stage::Gone`].
+    /// The holder with this token, which may be [`Stage::Removed`].
     pub(super) fn by_token(&self, lock: u32, token: u64) -> Option<u32> {
         match &self.get(lock).holders {
             HolderSet::Inline(ids) => ids
@@ -150,7 +150,7 @@ impl Locks {
 
     /// The latest of the owner's holders that `is_match` accepts.
     ///
-    /// An owner has at most one staying holder per key. So do all version 3 acquires together, which
+    /// An owner has at most one active holder per key. So do all version 3 acquires together, which
     /// have no owner, because they are exclusive.
     pub(super) fn by_owner(
         &self,
@@ -219,13 +219,13 @@ impl Locks {
             }
             HolderSet::Indexed(index) => index.insert(id, &self.holders[id as usize]),
         }
-        self.count_staying(lock, false, true);
+        self.count_active(lock, false, true);
         id
     }
 
     pub(super) fn set_stage(&mut self, id: u32, stage: Stage) {
         let holder = &mut self.holders[id as usize];
-        let (lock, was_staying) = (holder.lock, holder.is_staying());
+        let (lock, was_active) = (holder.lock, holder.is_active());
         match &mut self.slab[lock as usize].holders {
             HolderSet::Inline(_) => holder.stage = stage,
             HolderSet::Indexed(index) => {
@@ -234,7 +234,7 @@ impl Locks {
                 index.tally(holder, 1);
             }
         }
-        self.count_staying(lock, was_staying, self.holder(id).is_staying());
+        self.count_active(lock, was_active, self.holder(id).is_active());
     }
 
     /// Makes an incoming holder [`Stage::Held`].
@@ -265,13 +265,13 @@ impl Locks {
                 }
             }
         }
-        self.count_staying(holder.lock, holder.is_staying(), false);
+        self.count_active(holder.lock, holder.is_active(), false);
     }
 
-    fn count_staying(&mut self, lock: u32, before: bool, after: bool) {
-        let staying = &mut self.slab[lock as usize].staying;
-        self.co_holders -= staying.saturating_sub(1) as usize;
-        *staying = *staying + u32::from(after) - u32::from(before);
-        self.co_holders += staying.saturating_sub(1) as usize;
+    fn count_active(&mut self, lock: u32, before: bool, after: bool) {
+        let active_holders = &mut self.slab[lock as usize].active_holders;
+        self.co_holders -= active_holders.saturating_sub(1) as usize;
+        *active_holders = *active_holders + u32::from(after) - u32::from(before);
+        self.co_holders += active_holders.saturating_sub(1) as usize;
     }
 }

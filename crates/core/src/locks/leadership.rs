@@ -62,10 +62,10 @@ impl LockTable {
         self.backlog.forget_dismissals();
         for holder in 0..self.locks.holder_bound {
             match self.locks.lookup_holder(holder).map(|it| it.stage) {
-                Some(Stage::Leaving(_)) if planned => {
+                Some(Stage::Removing(_)) if planned => {
                     self.reply_to_duplicates(holder, LockReply::NotActive, out)
                 }
-                Some(Stage::Leaving(_) | Stage::Gone(_)) if !planned => {
+                Some(Stage::Removing(_) | Stage::Removed(_)) if !planned => {
                     self.reply_for(holder, LockReply::Indeterminate, out);
                     self.reply_to_duplicates(holder, LockReply::Indeterminate, out);
                 }

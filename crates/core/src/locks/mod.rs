@@ -54,7 +54,7 @@ mod table;
 mod types;
 mod wheel;
 
-pub use acquire::Remaining;
+pub use acquire::GrantToRelease;
 pub use capture::CaptureChunk;
 pub use command::{Command, CommandError};
 pub use commit_times::{CommitMark, CommitTimes};
@@ -68,7 +68,7 @@ pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
 pub use proposals::{Proposals, Unit, Units};
 pub use refusal::Refusal;
 pub use request::{ConnectionId, Operation, Origin, Request, Scope};
-pub use reservations::{Claim, Reservation, SetMessage};
+pub use reservations::{Reservation, ReservationTerms, SetMessage};
 pub use stats::{LockState, LockView, TableStats};
 pub use table::LockTable;
 pub use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Reason, Sharing};

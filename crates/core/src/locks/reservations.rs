@@ -13,7 +13,7 @@ use super::types::{LockReply, Outputs, key_hash};
 use super::wheel::NIL;
 use super::{MaxHolders, Reason};
 
-/// Identifies a multi-key acquire's claim on one of its keys, whether still queued or granted.
+/// Identifies a multi-key acquire's terms on one of its keys, whether still queued or granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reservation {
     /// The shard that coordinates the set.
@@ -27,7 +27,7 @@ pub struct Reservation {
 
 /// The terms on which a key set requests one of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct ReservationTerms {
     /// Fail instead of queueing if the key is busy.
     pub try_once: bool,
     /// The set's attempt, if it has an owner.
@@ -58,7 +58,7 @@ pub enum SetMessage {
         /// The lock's name.
         key: Box<[u8]>,
         /// How to wait for the key and hold it.
-        claim: Claim,
+        terms: ReservationTerms,
     },
     /// To the shard that owns a key: cancel a reservation.
     Withdraw {
@@ -158,8 +158,8 @@ impl LockTable {
             SetMessage::Reserve {
                 reservation,
                 key,
-                claim,
-            } => match self.reserve(reservation, &key, claim, None, out) {
+                terms,
+            } => match self.reserve(reservation, &key, terms, None, out) {
                 ReserveResult::Reserved => {
                     self.send_set_message(reservation.home, SetMessage::Reserved { reservation })
                 }
@@ -218,25 +218,25 @@ impl LockTable {
         &mut self,
         reservation: Reservation,
         key: &[u8],
-        claim: Claim,
+        terms: ReservationTerms,
         sequence: Option<Sequence>,
         out: &mut Outputs,
     ) -> ReserveResult {
-        let Claim {
+        let ReservationTerms {
             try_once, attempt, ..
-        } = claim;
+        } = terms;
         let mut request = Pending::new(Origin::Reservation(reservation), NIL, Phase::Queued);
         (request.attempt, request.try_once) = (attempt, try_once);
-        (request.max_holders, request.dismissible) = (claim.max_holders, claim.dismissible);
+        (request.max_holders, request.dismissible) = (terms.max_holders, terms.dismissible);
         let hash = key_hash(self.sharding.key_seed, key);
         let found = self.locks.find(hash, key);
         let Some(lock) = found.filter(|&lock| !self.is_immediate(lock, &request)) else {
-            if self.is_full() && found.is_none_or(|lock| self.locks.get(lock).staying > 0) {
+            if self.is_full() && found.is_none_or(|lock| self.locks.get(lock).active_holders > 0) {
                 return ReserveResult::Refused(Refusal::LocksPerShard);
             }
             let lock = found.unwrap_or_else(|| self.locks.insert(hash, key));
             self.locks
-                .add_holder(lock, reservation.into(), attempt, claim.max_holders);
+                .add_holder(lock, reservation.into(), attempt, terms.max_holders);
             return ReserveResult::Reserved;
         };
         // A resumed set may always wait for the release of its own earlier grant.
@@ -265,7 +265,7 @@ impl LockTable {
         ReserveResult::Queued
     }
 
-    /// Cancels a key set's claim on `key`, whether the claim is unprocessed, queued or already
+    /// Cancels a key set's terms on `key`, whether the terms is unprocessed, queued or already
     /// granted.
     pub(super) fn withdraw(
         &mut self,

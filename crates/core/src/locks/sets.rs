@@ -378,7 +378,7 @@ impl LockTable {
     /// When a set is released or expires, proposes a Grant to the next waiter of each of its keys
     /// on this shard. Other shards do so for their keys only after applying the release or expiry.
     fn hand_off_members(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
-        self.set_members_stage(token, Stage::Leaving(kind), out);
+        self.set_members_stage(token, Stage::Removing(kind), out);
     }
 
     /// Moves the key set's holders on this shard to `stage`.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use super::acquire::Remaining;
+use super::acquire::GrantToRelease;
 use super::capture::Capture;
 use super::commit_times::Backdating;
 use super::entry::Locks;
@@ -116,7 +116,7 @@ impl LockTable {
     }
 
     /// Clears the table before a snapshot is restored. Call it only after stepping down and
-    /// resolving all proposals. Remaining requests get Indeterminate.
+    /// resolving all proposals. GrantToRelease requests get Indeterminate.
     pub fn reset(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
         self.abandon_sets(out);
@@ -210,11 +210,11 @@ impl LockTable {
             },
             Operation::Cancel { owner } => {
                 match self.cancel(now_ms, owner, request.key_hash, &request.key, out) {
-                    Remaining::Nothing => self.reply(request.origin, LockReply::NotFound, out),
-                    Remaining::InFlight => {
+                    GrantToRelease::None => self.reply(request.origin, LockReply::NotFound, out),
+                    GrantToRelease::InFlight => {
                         self.reply(request.origin, LockReply::Indeterminate, out)
                     }
-                    Remaining::Held(token) => self.release_grant(request, token, out),
+                    GrantToRelease::Held(token) => self.release_grant(request, token, out),
                 }
             }
         }
@@ -342,7 +342,7 @@ impl LockTable {
             state: match holder.map(|it| it.stage) {
                 None if next => LockState::Granting,
                 Some(Stage::Held) => LockState::Held,
-                Some(Stage::Leaving(Removal::Expire)) => LockState::Expiring { next },
+                Some(Stage::Removing(Removal::Expire)) => LockState::Expiring { next },
                 _ => LockState::Releasing { next },
             },
         }

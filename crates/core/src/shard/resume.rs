@@ -2,7 +2,7 @@
 
 use crate::limits::LOST_STATE_MS;
 use crate::locks::limits::{GRANT_REPLY_MS, RELEASE_REPLY_MS};
-use crate::locks::{LockReply, Origin, Owner, Remaining, Request, Waiter};
+use crate::locks::{GrantToRelease, LockReply, Origin, Owner, Request, Waiter};
 
 use super::leadership::ReadIndex;
 use super::waitlist::Waitlist;
@@ -145,7 +145,7 @@ impl Shard {
     }
 
     /// Replies Stale to the owner's parked or pending acquires.
-    pub(super) fn end_attempts(&mut self, owner: Owner, cancel: &Request<'_>) -> Remaining {
+    pub(super) fn end_attempts(&mut self, owner: Owner, cancel: &Request<'_>) -> GrantToRelease {
         let (key_hash, key) = (cancel.key_hash, &*cancel.key);
         let parked = self.leadership.take_parked(owner);
         for request in parked
@@ -161,7 +161,7 @@ impl Shard {
     /// Serves a Cancel once ReadIndex has confirmed leadership. If the owner holds the lock, the
     /// Cancel is handled as a release. The client sees Released and NotFound as Cancelled.
     pub(super) fn execute_cancel(&mut self, request: Request<'_>, owner: Owner) {
-        if self.end_attempts(owner, &request) == Remaining::InFlight {
+        if self.end_attempts(owner, &request) == GrantToRelease::InFlight {
             let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
             return self.resumption.cancels.push(deadline_ms, request);
         }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use ticketing_core::locks::{
-    Attempt, MaxHolders, Origin, Owner, Remaining, Sharing, TableLimits, Waiter,
+    Attempt, GrantToRelease, MaxHolders, Origin, Owner, Sharing, TableLimits, Waiter,
 };
 
 /// A key, by number.
@@ -158,8 +158,8 @@ impl Model {
                 .filter(|_| !try_once)
                 .map(|old| old.position);
             match self.supersede(key, new.owner) {
-                Remaining::InFlight => inherited = Some(0),
-                Remaining::Held(token) if !self.removal_in_log(token) => {
+                GrantToRelease::InFlight => inherited = Some(0),
+                GrantToRelease::Held(token) if !self.removal_in_log(token) => {
                     (inherited, old_token) = (Some(0), Some(token))
                 }
                 _ => {}
@@ -216,21 +216,21 @@ impl Model {
         self.grant_waiters(now, key, Vec::new());
     }
 
-    pub fn cancel(&mut self, now: u64, key: Key, owner: Owner) -> Remaining {
+    pub fn cancel(&mut self, now: u64, key: Key, owner: Owner) -> GrantToRelease {
         let remaining = self.supersede(key, owner);
         self.grant_waiters(now, key, Vec::new());
         remaining
     }
 
-    fn supersede(&mut self, key: Key, owner: Owner) -> Remaining {
+    fn supersede(&mut self, key: Key, owner: Owner) -> GrantToRelease {
         if let Some(origin) = self.request_of(key, owner).map(|pending| pending.origin) {
             self.disconnect(origin);
             self.reply(origin, Reply::Stale);
         }
         match self.holders[key].iter().find(|it| is_of(it.attempt, owner)) {
-            _ if self.granting(key).any(|it| is_of(it.0, owner)) => Remaining::InFlight,
-            Some(holder) => Remaining::Held(holder.token),
-            _ => Remaining::Nothing,
+            _ if self.granting(key).any(|it| is_of(it.0, owner)) => GrantToRelease::InFlight,
+            Some(holder) => GrantToRelease::Held(holder.token),
+            _ => GrantToRelease::None,
         }
     }
 
@@ -470,7 +470,7 @@ impl Model {
 
     /// The holder rule. An owner also waits for its own earlier grant.
     fn admits(&self, waiter: &Pending) -> bool {
-        let others = self.staying(waiter.key);
+        let others = self.active_holders(waiter.key);
         let is_own = |attempt| waiter.attempt.is_some_and(|new| is_of(attempt, new.owner));
         waiter.sharing.modes.0[0].allows(others.len() + 1)
             && others
@@ -479,7 +479,7 @@ impl Model {
     }
 
     /// The key's holders once the whole log is applied.
-    fn staying(&self, key: Key) -> Vec<(Option<Attempt>, MaxHolders)> {
+    fn active_holders(&self, key: Key) -> Vec<(Option<Attempt>, MaxHolders)> {
         let held = self.holders[key]
             .iter()
             .filter(|it| !self.removal_in_log(it.token));
@@ -492,7 +492,7 @@ impl Model {
     fn grant_waiters(&mut self, now: u64, key: Key, mut unit: Vec<(Key, Change)>) {
         while self.can_grant(key) {
             let mut head = self.take(self.queue(key)[0].origin);
-            let adds_holder = head.position > 0 && !self.staying(key).is_empty();
+            let adds_holder = head.position > 0 && !self.active_holders(key).is_empty();
             if now >= head.deadline.0 {
                 self.reply(head.origin, head.timeout_reply);
             } else if adds_holder && self.locks() >= self.limits.locks_total {
@@ -610,7 +610,7 @@ impl Model {
     fn locks(&self) -> usize {
         (0..self.holders.len())
             .filter(|&key| self.view(key).is_some())
-            .map(|key| self.staying(key).len().max(1))
+            .map(|key| self.active_holders(key).len().max(1))
             .sum()
     }
 

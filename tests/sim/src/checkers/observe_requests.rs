@@ -126,13 +126,13 @@ impl Checkers {
                     if let SetMessage::Reserve {
                         reservation,
                         key,
-                        claim,
+                        terms,
                     } = message
                     {
                         let check = self.sets.reserves(node, *reservation);
                         self.check("sets", check);
                         // A co-holder reserves while earlier grants are in flight, so it has no rank.
-                        if !claim.try_once && claim.max_holders.is_exclusive() && is_settled {
+                        if !terms.try_once && terms.max_holders.is_exclusive() && is_settled {
                             self.fifo.set_arrived((node, *reservation), key);
                         }
                     }

@@ -1,14 +1,14 @@
 //! Acquiring key sets.
 
 use crate::bug;
-use crate::locks::acquire::Earlier;
+use crate::locks::acquire::PriorAttempt;
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
 use crate::locks::owner::{Attempt, Waiter};
 use crate::locks::refusal::Refusal;
 use crate::locks::request::Request;
-use crate::locks::reservations::{Claim, ReserveResult, SetMessage};
+use crate::locks::reservations::{ReservationTerms, ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
 use crate::locks::types::{GrantRef, LockReply, Outputs};
 
@@ -46,30 +46,27 @@ impl LockTable {
                 timeout_ms,
             )
         };
-        let earlier = waiter
-            .attempt()
-            .map_or(Earlier::Nothing, |attempt| self.earlier_set(attempt, keys));
+        let prior = waiter.attempt().map_or(PriorAttempt::None, |attempt| {
+            self.earlier_set(attempt, keys)
+        });
         let key_bytes = self.set_requests.key_bytes() + keys.as_bytes().len();
         let refusal = match self.set_requests.len() >= self.limits.waiters_total {
             true => Some(Refusal::WaitersPerShard),
             false => (key_bytes > self.limits.set_bytes_total).then_some(Refusal::KeySetBytes),
         };
-        match (earlier, refusal) {
-            (Earlier::Conflict, _) => return self.reply(origin, LockReply::Stale, out),
-            (Earlier::Nothing, Some(refusal)) => {
+        match (prior, refusal) {
+            (PriorAttempt::Conflict, _) => return self.reply(origin, LockReply::Stale, out),
+            (PriorAttempt::None, Some(refusal)) => {
                 return self.reply(origin, LockReply::Busy(refusal), out);
             }
             _ => {}
         }
-        request.sequence = Some(
-            self.queues
-                .sequence(earlier.position().or(waiter.sequence())),
-        );
+        request.sequence = Some(self.queues.sequence(prior.position().or(waiter.sequence())));
         if let Some(request) = self.take_over_set(request, out) {
             let number = self.set_requests.insert(request);
             self.reserve_remaining(number, out);
         }
-        if let Earlier::Holder(token) = earlier {
+        if let PriorAttempt::Holder(token) = prior {
             self.propose_set_release(token, None, out);
         }
         self.flush_set_messages(out);
@@ -104,14 +101,14 @@ impl LockTable {
                 self.sharding.shard_of(key),
             );
             let is_first = key_index == 0;
-            let claim = Claim {
+            let terms = ReservationTerms {
                 try_once,
                 attempt,
                 max_holders: sharing.modes.0[key_index],
                 dismissible: sharing.dismissible,
             };
             last = if shard == self.sharding.shard && (is_first || !self.in_grace) {
-                self.reserve(reservation, key, claim, sequence.filter(|_| is_first), out)
+                self.reserve(reservation, key, terms, sequence.filter(|_| is_first), out)
             } else {
                 let key = key.into();
                 self.send_set_message(
@@ -119,7 +116,7 @@ impl LockTable {
                     SetMessage::Reserve {
                         reservation,
                         key,
-                        claim,
+                        terms,
                     },
                 );
                 ReserveResult::Queued

@@ -1,6 +1,6 @@
 //! Resuming and cancelling acquires of key sets.
 
-use crate::locks::acquire::Earlier;
+use crate::locks::acquire::PriorAttempt;
 use crate::locks::keyset::KeySet;
 use crate::locks::owner::{Attempt, Owner};
 use crate::locks::queues::FRONT;
@@ -45,8 +45,8 @@ impl LockTable {
     }
 
     /// Looks up the attempt's owner.
-    pub(in crate::locks) fn earlier_set(&self, attempt: Attempt, keys: KeySet<'_>) -> Earlier {
-        let mut earlier = Earlier::Nothing;
+    pub(in crate::locks) fn earlier_set(&self, attempt: Attempt, keys: KeySet<'_>) -> PriorAttempt {
+        let mut prior = PriorAttempt::None;
         for number in self.sets_of(attempt.owner) {
             let request = &self.set_requests.requests[&number];
             if request.keys() != keys
@@ -54,13 +54,13 @@ impl LockTable {
                     .attempt
                     .is_some_and(|known| attempt.supersedes(known))
             {
-                return Earlier::Conflict;
+                return PriorAttempt::Conflict;
             }
-            earlier = match (request.state, request.sequence) {
+            prior = match (request.state, request.sequence) {
                 (State::Reserving { .. }, Some(sequence)) if sequence != FRONT => {
-                    Earlier::Waiter(sequence)
+                    PriorAttempt::Waiter(sequence)
                 }
-                _ => Earlier::Granting,
+                _ => PriorAttempt::Granting,
             };
         }
         let hash = key_hash(self.sharding.key_seed, keys.first());
@@ -72,13 +72,13 @@ impl LockTable {
                 .is_some_and(|known| attempt.supersedes(known))
                 || self.sets.keys_of(holder.token) != Some(keys)
             {
-                return Earlier::Conflict;
+                return PriorAttempt::Conflict;
             }
             if self.sets.is_releasable(holder.token) {
-                return Earlier::Holder(holder.token);
+                return PriorAttempt::Holder(holder.token);
             }
         }
-        earlier
+        prior
     }
 
     /// Replies Stale to the owner's lower attempt, and passes its position and reservations on to

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing_core::locks::{
-    Command, GrantRef, LockReply, LockTable, MaxHolders, Orphan, Outputs, ProposalOutcome,
-    Remaining, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter, key_hash,
+    Command, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders, Orphan, Outputs,
+    ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter, key_hash,
     owner_of,
 };
 
@@ -164,7 +164,7 @@ impl Node {
         )
     }
 
-    pub fn cancel(&mut self, key: &str, owner: u64) -> Remaining {
+    pub fn cancel(&mut self, key: &str, owner: u64) -> GrantToRelease {
         let (shard, key, owner) = (self.owner(key), key.as_bytes(), attempt(owner, 1).owner);
         let remaining = self.tables[usize::from(shard)].cancel(
             self.now_ms,

@@ -1,6 +1,6 @@
 //! Resuming and cancelling key sets.
 
-use ticketing_core::locks::Remaining;
+use ticketing_core::locks::GrantToRelease;
 
 use super::three;
 
@@ -86,16 +86,19 @@ fn set_resumes_by_sequence_number_on_a_new_leader() {
 fn cancel_ends_a_set_in_every_state() {
     let (mut node, keys) = three();
     node.attempt(&keys, (1, 1), None, 9_000);
-    assert_eq!(node.cancel(&keys[0], 1), Remaining::Nothing);
+    assert_eq!(node.cancel(&keys[0], 1), GrantToRelease::None);
     node.attempt(&keys, (2, 1), None, 9_000);
     node.deliver_all();
-    assert_eq!(node.cancel(&keys[0], 2), Remaining::InFlight);
+    assert_eq!(node.cancel(&keys[0], 2), GrantToRelease::InFlight);
     node.settle();
     node.assert_empty("cancelled");
     let held = node.attempt(&keys, (3, 1), None, 0);
     node.settle();
-    assert_eq!(node.cancel(&keys[1], 3), Remaining::Nothing);
-    assert_eq!(node.cancel(&keys[0], 3), Remaining::Held(node.token(held)));
+    assert_eq!(node.cancel(&keys[1], 3), GrantToRelease::None);
+    assert_eq!(
+        node.cancel(&keys[0], 3),
+        GrantToRelease::Held(node.token(held))
+    );
 }
 
 #[test]
