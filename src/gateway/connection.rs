@@ -231,7 +231,7 @@ impl Connection<'_> {
                 "this gateway has reached no node for over {OUTAGE_MAX:?}: {error}"
             )));
         }
-        let _slot = gateway.acquires.try_take().ok_or_else(|| {
+        let _permit = gateway.acquires.try_take().ok_or_else(|| {
             Code::Unavailable.because(format_args!(
                 "this gateway has {} acquires in progress, which is its limit; use more gateways",
                 gateway.acquires.limit
@@ -252,7 +252,7 @@ impl Connection<'_> {
         access?;
         let request = read_json(request).await?;
         self.activity.set_busy();
-        let _slot = self.gateway.releases.take().await;
+        let _permit = self.gateway.releases.take().await;
         let release = api::release(&self.gateway.client, request).await?;
         if release.released || release.retried {
             self.gateway.holders.remove();

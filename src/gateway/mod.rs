@@ -41,9 +41,9 @@ pub struct Gateway {
     client: Client,
     access: RefCell<Access>,
     phase: watch::Sender<Phase>,
-    connections: Slots,
-    acquires: Slots,
-    releases: Slots,
+    connections: Capacity,
+    acquires: Capacity,
+    releases: Capacity,
     holders: Holders,
     /// When a node was last seen connected.
     connected_at: Cell<Instant>,
@@ -63,7 +63,7 @@ enum Phase {
 }
 
 /// Counts and bounds work in progress.
-struct Slots {
+struct Capacity {
     semaphore: Arc<Semaphore>,
     limit: usize,
 }
@@ -109,9 +109,9 @@ impl Gateway {
             client,
             access: access.into(),
             phase: watch::Sender::new(Phase::Serving),
-            connections: Slots::new(connections_max),
-            acquires: Slots::new(limits::acquires_max(connections_max)),
-            releases: Slots::new(connections_max),
+            connections: Capacity::new(connections_max),
+            acquires: Capacity::new(limits::acquires_max(connections_max)),
+            releases: Capacity::new(connections_max),
             holders: Holders::default(),
             connected_at: Instant::now().into(),
             idle: IdleSet::default(),
@@ -157,18 +157,18 @@ impl Gateway {
         loop {
             // axum's `accept` retries errors, with a delay if file descriptors run out.
             let (stream, from) = axum::serve::Listener::accept(&mut listener).await;
-            let mut slot = self.connections.try_take();
-            while slot.is_none() {
+            let mut permit = self.connections.try_take();
+            while permit.is_none() {
                 let is_evicted = self
                     .idle
                     .evict(limits::anonymous_reserve(self.connections.limit));
                 self.metrics.evictions.inc_by(is_evicted.into());
-                slot = timeout(POLL_INTERVAL, self.connections.take()).await.ok();
+                permit = timeout(POLL_INTERVAL, self.connections.take()).await.ok();
             }
             let gateway = Rc::clone(&self);
             spawn_local(async move {
                 connection::serve(&gateway, stream, from).await;
-                drop(slot);
+                drop(permit);
             });
             if self.connections.used() == self.connections.limit {
                 // Read this connection's request before newer connections can evict it.
@@ -246,7 +246,7 @@ impl Holders {
     }
 }
 
-impl Slots {
+impl Capacity {
     fn new(limit: usize) -> Self {
         Self {
             semaphore: Semaphore::new(limit).into(),

@@ -1,7 +1,7 @@
-//! The state file: Raft hard state, stored as two checksummed copies, called slots.
+//! The state file: Raft hard state, stored as two checksummed copies.
 //!
-//! Every update is written and synced to one slot and then the other, so the state survives a torn
-//! write or a bad block. If updates merely alternated between slots, losing the newer slot would
+//! Every update is written and synced to one copy and then the other, so the state survives a torn
+//! write or a bad block. If updates merely alternated between copies, losing the newer copy would
 //! silently restore an old vote.
 
 use std::io;
@@ -98,7 +98,7 @@ impl HardStateStore {
     /// See [`HardStateStore::write`].
     pub fn write_second(&mut self) -> io::Result<()> {
         let block = encode(&self.newest.state, self.newest.sequence);
-        self.write_slot(other_slot(&self.newest), &block)
+        self.write_copy(other_copy(&self.newest), &block)
     }
 
     /// Durably raises the upper bound on log indexes ([`NodeState::ceiling`]). Blocks.
@@ -165,8 +165,8 @@ impl HardStateStore {
         let mut next = self.newest;
         change(&mut next.state);
         next.sequence += 1;
-        next.slot = other_slot(&self.newest);
-        self.write_slot(next.slot, &encode(&next.state, next.sequence))?;
+        next.copy = other_copy(&self.newest);
+        self.write_copy(next.copy, &encode(&next.state, next.sequence))?;
         self.newest = next;
         Ok(())
     }
@@ -191,9 +191,9 @@ impl HardStateStore {
         Ok(())
     }
 
-    fn write_slot(&mut self, slot: usize, block: &[u8]) -> io::Result<()> {
+    fn write_copy(&mut self, copy: usize, block: &[u8]) -> io::Result<()> {
         self.sync_name()?;
-        self.file.write_at(block, (slot * BLOCK_BYTES) as u64)?;
+        self.file.write_at(block, (copy * BLOCK_BYTES) as u64)?;
         self.file.sync_data()
     }
 
@@ -207,7 +207,7 @@ impl HardStateStore {
         let file = fs
             .open_for_writing(&path)
             .map_err(|e| missing_or(&path, e))?;
-        let newest = select_slot(&read_slots(&file, &path)?, &path)?;
+        let newest = select_copy(&read_copies(&file, &path)?, &path)?;
         Ok(Self {
             fs: fs.clone(),
             dir: dir.to_path_buf(),
@@ -223,7 +223,7 @@ impl HardStateStore {
 pub(crate) fn read_only(fs: &Fs, dir: &Path) -> Result<NodeState, OpenError> {
     let path = dir.join(STATE_FILE);
     let file = fs.open(&path).map_err(|e| missing_or(&path, e))?;
-    Ok(select_slot(&read_slots(&file, &path)?, &path)?.state)
+    Ok(select_copy(&read_copies(&file, &path)?, &path)?.state)
 }
 
 /// The valid copy of the state with the highest sequence number.
@@ -231,17 +231,17 @@ pub(crate) fn read_only(fs: &Fs, dir: &Path) -> Result<NodeState, OpenError> {
 pub(crate) struct Newest {
     pub state: NodeState,
     sequence: u64,
-    slot: usize,
+    copy: usize,
 }
 
 /// Picks the newer of the two copies of the state in the file's bytes.
 ///
 /// # Errors
 /// If neither copy is valid, or either has an unsupported version.
-pub(crate) fn select_slot(bytes: &[u8], path: &Path) -> Result<Newest, OpenError> {
+pub(crate) fn select_copy(bytes: &[u8], path: &Path) -> Result<Newest, OpenError> {
     let mut newest: Option<Newest> = None;
     let mut worst = BlockFault::WrongMagic;
-    for (slot, block) in bytes.chunks(BLOCK_BYTES).take(2).enumerate() {
+    for (copy, block) in bytes.chunks(BLOCK_BYTES).take(2).enumerate() {
         let layout = match open_block::<StateLayout>(block, &STATE) {
             Ok(layout) => layout,
             Err(fault @ BlockFault::Version { .. }) => return Err(OpenError::block(path, fault)),
@@ -258,18 +258,18 @@ pub(crate) fn select_slot(bytes: &[u8], path: &Path) -> Result<Newest, OpenError
             newest = Some(Newest {
                 state,
                 sequence,
-                slot,
+                copy,
             });
         }
     }
     newest.ok_or_else(|| match worst {
-        BlockFault::Damaged => OpenError::corrupt(path, 0, "both state slots are invalid"),
+        BlockFault::Damaged => OpenError::corrupt(path, 0, "both state copies are invalid"),
         fault => OpenError::block(path, fault),
     })
 }
 
-fn other_slot(newest: &Newest) -> usize {
-    1 - newest.slot
+fn other_copy(newest: &Newest) -> usize {
+    1 - newest.copy
 }
 
 fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
@@ -322,7 +322,7 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
     })
 }
 
-fn read_slots(file: &File, path: &Path) -> Result<Vec<u8>, OpenError> {
+fn read_copies(file: &File, path: &Path) -> Result<Vec<u8>, OpenError> {
     file.read_at_most(2 * BLOCK_BYTES as u64)
         .map_err(|e| OpenError::io(path, "read the state", e))
 }
@@ -355,7 +355,7 @@ mod tests {
     }
 
     fn selected(bytes: &[u8]) -> Newest {
-        select_slot(bytes, Path::new("state")).unwrap()
+        select_copy(bytes, Path::new("state")).unwrap()
     }
 
     #[test]
@@ -363,13 +363,13 @@ mod tests {
         // Also test with one of the two copies already corrupt before the write.
         for damaged in [None, Some(0), Some(1)] {
             let mut bytes = [encode(&in_term(1), 4), encode(&in_term(1), 4)].concat();
-            if let Some(slot) = damaged {
-                bytes[slot * BLOCK_BYTES + 30] ^= 1;
+            if let Some(copy) = damaged {
+                bytes[copy * BLOCK_BYTES + 30] ^= 1;
             }
             let newest = selected(&bytes);
             let block = encode(&in_term(2), newest.sequence + 1);
-            for (done, slot) in [other_slot(&newest), newest.slot].into_iter().enumerate() {
-                let at = slot * BLOCK_BYTES;
+            for (done, copy) in [other_copy(&newest), newest.copy].into_iter().enumerate() {
+                let at = copy * BLOCK_BYTES;
                 for written in 0..128 {
                     let mut torn = bytes.clone();
                     torn[at..at + written].copy_from_slice(&block[..written]);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn two_slots_survive_a_bad_block() {
+    fn two_copies_survive_a_bad_block() {
         let dir = tempfile::tempdir().unwrap();
         HardStateStore::create(&Fs::os(), dir.path(), in_term(1)).unwrap();
         let mut store = HardStateStore::open(&Fs::os(), dir.path()).unwrap();

@@ -185,7 +185,7 @@ impl LockTable {
             let reply = LockReply::Acquired {
                 token,
                 grant: GrantRef {
-                    slot: Some(holder),
+                    holder: Some(holder),
                     token,
                 },
                 queued_ms: self.requests.get(request).queued_ms,

@@ -14,12 +14,12 @@ impl LockTable {
     /// Releases a lock whose Acquired reply could not be sent, unless that grant has already ended.
     pub fn undelivered(&mut self, now_ms: u64, grant: GrantRef, out: &mut Outputs) {
         self.observe(now_ms);
-        let Some(slot) = grant.slot else {
+        let Some(id) = grant.holder else {
             return self.undelivered_set(grant.token, out);
         };
-        let holder = self.locks.lookup_holder(slot);
+        let holder = self.locks.lookup_holder(id);
         if holder.is_some_and(|it| it.token == grant.token && it.stage == Stage::Held) {
-            self.release_abandoned(slot, out);
+            self.release_abandoned(id, out);
             self.flush_set_messages(out);
         }
     }

@@ -61,7 +61,7 @@ impl Sharding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantRef {
     /// The holder's index. `None` for a key set, which is found by its token.
-    pub(super) slot: Option<u32>,
+    pub(super) holder: Option<u32>,
     pub(super) token: u64,
 }
 

@@ -15,7 +15,7 @@ pub(super) const NIL: u32 = u32::MAX;
 /// Deadlines must be less than this many milliseconds ahead.
 pub(super) const HORIZON_MS: u64 = 1 << 18;
 
-const SLOTS: usize = HORIZON_MS as usize;
+const BUCKETS: usize = HORIZON_MS as usize;
 
 /// The timer state embedded in a record.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,7 @@ pub(super) trait TimerArena {
 pub(super) struct TimerWheel {
     /// The wheel's current time. Timers in buckets are due within `HORIZON_MS` after it.
     elapsed_ms: u64,
-    occupied: SlotSet,
+    occupied: BucketSet,
     /// Head and tail of each bucket's list. Valid only for occupied buckets.
     buckets: Buckets,
     /// Head and tail of the list of due timers, or `NIL`.
@@ -65,8 +65,8 @@ pub(super) struct TimerWheel {
     armed: usize,
 }
 
-/// One bit of [`SlotSet::top`] covers a page.
-const PAGE_SLOTS: usize = 64 * 64;
+/// One bit of [`BucketSet::top`] covers a page.
+const PAGE_BUCKETS: usize = 64 * 64;
 
 /// Buckets in pages. Only pages with timers use memory: all of them would take 2 MiB, which a wheel
 /// that is rarely used would take hours to reach.
@@ -79,18 +79,21 @@ struct Buckets {
 impl std::ops::Index<usize> for Buckets {
     type Output = [u32; 2];
 
-    fn index(&self, slot: usize) -> &[u32; 2] {
-        &self.pages[slot / PAGE_SLOTS][slot % PAGE_SLOTS]
+    fn index(&self, bucket: usize) -> &[u32; 2] {
+        &self.pages[bucket / PAGE_BUCKETS][bucket % PAGE_BUCKETS]
     }
 }
 
 impl std::ops::IndexMut<usize> for Buckets {
-    fn index_mut(&mut self, slot: usize) -> &mut [u32; 2] {
-        let page = &mut self.pages[slot / PAGE_SLOTS];
+    fn index_mut(&mut self, bucket: usize) -> &mut [u32; 2] {
+        let page = &mut self.pages[bucket / PAGE_BUCKETS];
         if page.is_empty() {
-            *page = self.spare.pop().unwrap_or_else(|| vec![[0; 2]; PAGE_SLOTS]);
+            *page = self
+                .spare
+                .pop()
+                .unwrap_or_else(|| vec![[0; 2]; PAGE_BUCKETS]);
         }
-        &mut page[slot % PAGE_SLOTS]
+        &mut page[bucket % PAGE_BUCKETS]
     }
 }
 
@@ -99,10 +102,10 @@ impl TimerWheel {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             elapsed_ms: now_ms,
-            occupied: SlotSet::new(),
+            occupied: BucketSet::new(),
             buckets: Buckets {
-                pages: vec![Vec::new(); SLOTS / PAGE_SLOTS],
-                spare: Vec::with_capacity(SLOTS / PAGE_SLOTS),
+                pages: vec![Vec::new(); BUCKETS / PAGE_BUCKETS],
+                spare: Vec::with_capacity(BUCKETS / PAGE_BUCKETS),
             },
             due: [NIL; 2],
             armed: 0,
@@ -142,13 +145,13 @@ impl TimerWheel {
             armed: true,
         };
         self.armed += 1;
-        let slot = slot_of(deadline_ms);
+        let bucket = bucket_of(deadline_ms);
         if ahead_ms == 0 {
             self.append_due(arena, [id, id]);
-        } else if self.occupied.insert(slot) {
-            self.buckets[slot] = [id, id];
+        } else if self.occupied.insert(bucket) {
+            self.buckets[bucket] = [id, id];
         } else {
-            let tail = std::mem::replace(&mut self.buckets[slot][1], id);
+            let tail = std::mem::replace(&mut self.buckets[bucket][1], id);
             join(arena, tail, id);
         }
     }
@@ -173,16 +176,17 @@ impl TimerWheel {
 
         // Unlink the timer from its list, which is either a bucket or the list of due timers. Which
         // list it is matters only if the timer is the head or tail.
-        let slot = slot_of(deadline_ms);
-        let in_bucket = |end: usize| self.occupied.contains(slot) && self.buckets[slot][end] == id;
+        let bucket = bucket_of(deadline_ms);
+        let in_bucket =
+            |end: usize| self.occupied.contains(bucket) && self.buckets[bucket][end] == id;
         let (first, last) = (in_bucket(0), in_bucket(1));
         match (prev == NIL, next == NIL) {
-            (true, true) if first => self.clear_bucket(slot),
+            (true, true) if first => self.clear_bucket(bucket),
             (true, true) => self.due = [NIL; 2],
             (true, false) => {
                 arena.timer_mut(next).prev = NIL;
                 *(if first {
-                    &mut self.buckets[slot][0]
+                    &mut self.buckets[bucket][0]
                 } else {
                     &mut self.due[0]
                 }) = next;
@@ -190,7 +194,7 @@ impl TimerWheel {
             (false, true) => {
                 arena.timer_mut(prev).next = NIL;
                 *(if last {
-                    &mut self.buckets[slot][1]
+                    &mut self.buckets[bucket][1]
                 } else {
                     &mut self.due[1]
                 }) = prev;
@@ -201,13 +205,13 @@ impl TimerWheel {
 
     /// Advances to `now_ms` and moves elapsed buckets to the due list. Time never goes back.
     pub(super) fn advance_to(&mut self, arena: &mut impl TimerArena, now_ms: u64) {
-        while let Some((slot, at_ms)) = self.next_bucket() {
+        while let Some((bucket, at_ms)) = self.next_bucket() {
             if at_ms > now_ms {
                 break;
             }
             self.elapsed_ms = at_ms;
-            self.append_due(arena, self.buckets[slot]);
-            self.clear_bucket(slot);
+            self.append_due(arena, self.buckets[bucket]);
+            self.clear_bucket(bucket);
         }
         self.elapsed_ms = self.elapsed_ms.max(now_ms);
     }
@@ -232,18 +236,18 @@ impl TimerWheel {
 
     /// The next occupied bucket and its deadline.
     fn next_bucket(&self) -> Option<(usize, u64)> {
-        let current_slot = slot_of(self.elapsed_ms);
-        let slot = self
+        let current_bucket = bucket_of(self.elapsed_ms);
+        let bucket = self
             .occupied
-            .first_from(current_slot)
+            .first_from(current_bucket)
             .or_else(|| self.occupied.first_from(0))?;
-        let ahead = (slot + SLOTS - current_slot) % SLOTS;
-        Some((slot, self.elapsed_ms + ahead as u64))
+        let ahead = (bucket + BUCKETS - current_bucket) % BUCKETS;
+        Some((bucket, self.elapsed_ms + ahead as u64))
     }
 
-    fn clear_bucket(&mut self, slot: usize) {
-        self.occupied.remove(slot);
-        let page = slot / PAGE_SLOTS;
+    fn clear_bucket(&mut self, bucket: usize) {
+        self.occupied.remove(bucket);
+        let page = bucket / PAGE_BUCKETS;
         if self.occupied.top & bit(page) == 0 {
             let emptied = std::mem::take(&mut self.buckets.pages[page]);
             self.buckets.spare.push(emptied);
@@ -260,7 +264,7 @@ impl TimerWheel {
     }
 }
 
-fn slot_of(at_ms: u64) -> usize {
+fn bucket_of(at_ms: u64) -> usize {
     (at_ms % HORIZON_MS) as usize
 }
 
@@ -270,40 +274,40 @@ fn join(arena: &mut impl TimerArena, before: u32, after: u32) {
 }
 
 /// A three-level bitmap. Each upper bit marks a non-zero word in the level below.
-struct SlotSet {
+struct BucketSet {
     top: u64,
     middle: [u64; 64],
     bottom: Vec<u64>,
 }
 
-const _: () = assert!(SLOTS == 64 * 64 * 64);
+const _: () = assert!(BUCKETS == 64 * 64 * 64);
 
-impl SlotSet {
+impl BucketSet {
     fn new() -> Self {
         Self {
             top: 0,
             middle: [0; 64],
-            bottom: vec![0; SLOTS / 64],
+            bottom: vec![0; BUCKETS / 64],
         }
     }
 
-    fn contains(&self, slot: usize) -> bool {
-        self.bottom[slot / 64] & bit(slot) != 0
+    fn contains(&self, bucket: usize) -> bool {
+        self.bottom[bucket / 64] & bit(bucket) != 0
     }
 
-    /// Returns whether the slot was newly inserted.
-    fn insert(&mut self, slot: usize) -> bool {
-        let word = &mut self.bottom[slot / 64];
-        let new = *word & bit(slot) == 0;
-        *word |= bit(slot);
-        self.middle[slot / 64 / 64] |= bit(slot / 64);
-        self.top |= bit(slot / 64 / 64);
+    /// Returns whether the bucket was newly inserted.
+    fn insert(&mut self, bucket: usize) -> bool {
+        let word = &mut self.bottom[bucket / 64];
+        let new = *word & bit(bucket) == 0;
+        *word |= bit(bucket);
+        self.middle[bucket / 64 / 64] |= bit(bucket / 64);
+        self.top |= bit(bucket / 64 / 64);
         new
     }
 
-    fn remove(&mut self, slot: usize) {
-        let (word, group) = (slot / 64, slot / 64 / 64);
-        self.bottom[word] &= !bit(slot);
+    fn remove(&mut self, bucket: usize) {
+        let (word, group) = (bucket / 64, bucket / 64 / 64);
+        self.bottom[word] &= !bit(bucket);
         if self.bottom[word] == 0 {
             self.middle[group] &= !bit(word);
         }
@@ -312,10 +316,10 @@ impl SlotSet {
         }
     }
 
-    /// Returns the index of the first set bit at or after `slot`.
-    fn first_from(&self, slot: usize) -> Option<usize> {
-        let (word, group) = (slot / 64, slot / 64 / 64);
-        if let Some(found) = lowest(self.bottom[word] & (u64::MAX << (slot % 64))) {
+    /// Returns the index of the first set bit at or after `bucket`.
+    fn first_from(&self, bucket: usize) -> Option<usize> {
+        let (word, group) = (bucket / 64, bucket / 64 / 64);
+        if let Some(found) = lowest(self.bottom[word] & (u64::MAX << (bucket % 64))) {
             return Some(word * 64 + found);
         }
         let word = match lowest(self.middle[group] & above(word)) {

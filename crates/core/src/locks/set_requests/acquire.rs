@@ -224,7 +224,10 @@ impl LockTable {
         let in_time = self.now_ms < request.deadline_ms;
         let is_wanted = request.origin.is_some() && in_time && all;
         let reply = if is_wanted {
-            let grant = GrantRef { slot: None, token };
+            let grant = GrantRef {
+                holder: None,
+                token,
+            };
             LockReply::Acquired {
                 token,
                 grant,
