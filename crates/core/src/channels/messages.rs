@@ -22,7 +22,7 @@ pub enum ToShard {
     /// Replies for the receiving shard to write to its client connections.
     Replies {
         /// The shard that owns the keys. Undeliverable grants are returned to it.
-        owner: u16,
+        shard: u16,
         /// The replies with their request IDs, in the order they were decided.
         replies: Vec<(ConnectionId, u64, LockReply)>,
     },

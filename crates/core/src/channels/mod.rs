@@ -63,7 +63,7 @@ impl Doorbell {
     }
 }
 
-pub use crate::locks::owner_of;
+pub use crate::locks::shard_of;
 
 /// The sending end of a channel. Clone it for each sender.
 #[derive(Debug)]
@@ -245,10 +245,10 @@ mod tests {
     }
 
     #[test]
-    fn every_hash_has_an_owner_below_the_number_of_shards() {
+    fn every_hash_maps_to_an_existing_shard() {
         for shards in 1..=64 {
             for hash in [0, 1, u64::MAX / 2, u64::MAX - 1, u64::MAX] {
-                assert!(usize::from(owner_of(hash, shards)) < shards);
+                assert!(usize::from(shard_of(hash, shards)) < shards);
             }
         }
     }
@@ -258,7 +258,7 @@ mod tests {
         let mut counts = [0_u32; 4];
         for key in 0..40_000_u32 {
             let hash = crate::locks::key_hash(7, &key.to_le_bytes());
-            counts[usize::from(owner_of(hash, 4))] += 1;
+            counts[usize::from(shard_of(hash, 4))] += 1;
         }
         assert!(counts.iter().all(|&count| (9_000..11_000).contains(&count)));
     }

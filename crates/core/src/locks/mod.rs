@@ -72,4 +72,4 @@ pub use reservations::{Reservation, ReservationTerms, SetMessage};
 pub use stats::{LockState, LockView, TableStats};
 pub use table::LockTable;
 pub use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Reason, Sharing};
-pub use types::{Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, owner_of};
+pub use types::{Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, shard_of};

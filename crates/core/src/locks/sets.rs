@@ -186,7 +186,7 @@ impl HeldSets {
 }
 
 impl LockTable {
-    /// Applies a key set command to the keys that this table owns. The owner of the first key also
+    /// Applies a key set command to the keys that this table owns. The shard of the first key also
     /// updates the record of the set.
     pub(super) fn apply_set(
         &mut self,

@@ -17,7 +17,7 @@ pub fn key_hash(seed: u64, key: &[u8]) -> u64 {
 }
 
 /// Maps a key hash to a shard in `0..shards`.
-pub fn owner_of(key_hash: u64, shards: usize) -> u16 {
+pub fn shard_of(key_hash: u64, shards: usize) -> u16 {
     // Scale the hash's upper 32 bits into `0..shards`, which avoids a division.
     let owner = ((key_hash >> 32) * shards as u64) >> 32;
     u16::try_from(owner).unwrap_or(0)
@@ -47,13 +47,13 @@ impl Sharding {
         if self.shards == 1 {
             return self.shard;
         }
-        owner_of(key_hash(self.key_seed, key), self.shards)
+        shard_of(key_hash(self.key_seed, key), self.shards)
     }
 
     /// The key's hash, if the table owns the key.
     pub fn hash_if_owned(&self, key: &[u8]) -> Option<u64> {
         let hash = key_hash(self.key_seed, key);
-        (owner_of(hash, self.shards) == self.shard).then_some(hash)
+        (shard_of(hash, self.shards) == self.shard).then_some(hash)
     }
 }
 

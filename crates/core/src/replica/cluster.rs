@@ -269,9 +269,9 @@ impl Replica {
             }
             Received::Release { number, token, key } => {
                 if self.is_ready() {
-                    let (owner, peer) = (self.dispatcher.owner_of(&key), from);
+                    let (shard, peer) = (self.dispatcher.shard_of(&key), from);
                     self.dispatcher.send_to(
-                        owner,
+                        shard,
                         FromReplica::PeerRelease {
                             peer,
                             number,

@@ -6,7 +6,7 @@ use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
 use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
-use crate::channels::{Sender, owner_of};
+use crate::channels::{Sender, shard_of};
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::{COMMITTED_RECORDS_PER_MESSAGE, FOLLOWER_APPLY_INTERVAL_US};
 use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
@@ -144,7 +144,7 @@ impl Dispatcher {
         let mut locks = vec![Vec::new(); self.shards()];
         for lock in held_locks(chunk) {
             let lock = lock?;
-            lock.encode(&mut locks[usize::from(self.owner_of(lock.key))]);
+            lock.encode(&mut locks[usize::from(self.shard_of(lock.key))]);
         }
         for (shard, locks) in locks.into_iter().enumerate() {
             self.dispatched_to[shard] = index;
@@ -166,8 +166,8 @@ impl Dispatcher {
     }
 
     /// The shard that owns `key`.
-    pub(super) fn owner_of(&self, key: &[u8]) -> u16 {
-        owner_of(key_hash(self.key_seed, key), self.shards())
+    pub(super) fn shard_of(&self, key: &[u8]) -> u16 {
+        shard_of(key_hash(self.key_seed, key), self.shards())
     }
 
     /// Sends one message to every shard.
@@ -260,8 +260,8 @@ impl Dispatcher {
         let Ok(command) = Command::decode(&pending.payload) else {
             unreachable!("a locally encoded command failed to decode");
         };
-        let (owner, commands) = (self.owner_of(command.key()), vec![pending.payload]);
-        self.send_to(owner, FromReplica::Dropped { commands, outcome });
+        let (shard, commands) = (self.shard_of(command.key()), vec![pending.payload]);
+        self.send_to(shard, FromReplica::Dropped { commands, outcome });
     }
 
     /// Sends the next committed entries in `all` to the shards, and returns whether the cursor
@@ -316,21 +316,21 @@ impl Dispatcher {
                     // exits.
                     let command = Command::decode(record.payload);
                     let hash = command.map_or(0, |command| key_hash(self.key_seed, command.key()));
-                    let owner = usize::from(owner_of(hash, shards));
-                    let mut route_to = |owner: usize| {
+                    let shard = usize::from(shard_of(hash, shards));
+                    let mut route_to = |shard: usize| {
                         // A shard may own several keys of a multi-key entry. Send it the entry only
                         // once.
-                        if self.dispatched_to[owner] != record.index {
+                        if self.dispatched_to[shard] != record.index {
                             let key_hash = hash;
-                            records[owner].push(CommittedRecord { offset, key_hash });
-                            self.dispatched_to[owner] = record.index;
+                            records[shard].push(CommittedRecord { offset, key_hash });
+                            self.dispatched_to[shard] = record.index;
                         }
                     };
-                    route_to(owner);
+                    route_to(shard);
                     let others = command.ok().and_then(|command| command.keys());
                     for key in others.iter().flat_map(KeySet::iter) {
                         let hash = key_hash(self.key_seed, key);
-                        route_to(usize::from(owner_of(hash, shards)));
+                        route_to(usize::from(shard_of(hash, shards)));
                     }
                 }
                 _ if self.barrier == Some(record.index) => {

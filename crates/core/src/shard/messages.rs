@@ -112,9 +112,9 @@ impl Shard {
                     self.route(self.setup.id, routed);
                 }
             }
-            ToShard::Replies { owner, replies } => {
+            ToShard::Replies { shard, replies } => {
                 for (id, request_id, reply) in replies {
-                    self.deliver(owner, id, request_id, reply);
+                    self.deliver(shard, id, request_id, reply);
                 }
             }
             ToShard::SetMessages(messages) => {

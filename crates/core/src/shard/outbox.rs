@@ -106,7 +106,7 @@ impl Outbox {
     pub fn flush(&mut self, own_shard: u16, channel: &Sender<ToShard>) -> bool {
         if !self.replies.is_empty() {
             let message = ToShard::Replies {
-                owner: own_shard,
+                shard: own_shard,
                 replies: std::mem::take(&mut self.replies),
             };
             if let Err(ToShard::Replies { replies, .. }) = channel.try_send(message) {

@@ -3,7 +3,7 @@
 use ticketing_protocol::{ErrorCode, Reply};
 
 use crate::channels::messages::Routed;
-use crate::locks::{LockReply, Operation, Origin, Refusal, Request, Scope, owner_of};
+use crate::locks::{LockReply, Operation, Origin, Refusal, Request, Scope, shard_of};
 
 use super::admission::Checkpoint;
 use super::connections::{InFlight, ReplyFormat};
@@ -18,7 +18,7 @@ impl Shard {
         request_id: u64,
         mut request: Request<'_>,
     ) {
-        let shard = owner_of(request.key_hash, self.to_shards.len());
+        let shard = shard_of(request.key_hash, self.to_shards.len());
         let (counters, format) = (&self.setup.counters, ReplyFormat::of(&request));
         match request.operation {
             Operation::Acquire { waiter, .. } => {

@@ -50,7 +50,7 @@ impl Node {
         keys.extend(command.keys().iter().flat_map(KeySet::iter));
         let mut owners: Vec<u16> = keys
             .iter()
-            .map(|key| ticketing_core::locks::owner_of(key_hash(SEED, key), shards))
+            .map(|key| ticketing_core::locks::shard_of(key_hash(SEED, key), shards))
             .collect();
         owners.sort_unstable();
         owners.dedup();
@@ -95,7 +95,7 @@ impl Node {
         for held in held_locks(snapshot) {
             let held = held.expect("the snapshot record should decode");
             let hash = key_hash(SEED, held.key);
-            let owner = usize::from(ticketing_core::locks::owner_of(hash, shards));
+            let owner = usize::from(ticketing_core::locks::shard_of(hash, shards));
             assert!(node.tables[owner].restore_lock(now_ms, hash, &held));
             assert!(
                 !node.tables[owner].restore_lock(now_ms, hash, &held),
@@ -219,7 +219,7 @@ fn home_shard_expires_the_set_once() {
         for table in &mut node.tables {
             table.step_down(LEASE_END_MS, &mut node.out);
         }
-        let home = usize::from(ticketing_core::locks::owner_of(
+        let home = usize::from(ticketing_core::locks::shard_of(
             key_hash(SEED, b"a"),
             shards,
         ));
@@ -260,7 +260,7 @@ fn waiter_for_a_member_is_granted_after_the_set() {
     let (token, _) = node.apply(0, grant, false);
     node.serve(0);
     let hash = key_hash(SEED, b"d");
-    let owner = usize::from(ticketing_core::locks::owner_of(hash, 3));
+    let owner = usize::from(ticketing_core::locks::shard_of(hash, 3));
     let origin = crate::origin;
     let table = &mut node.tables[owner];
     let request = crate::acquire(origin(1), 1, hash, b"d", 0, 1);

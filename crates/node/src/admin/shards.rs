@@ -10,7 +10,7 @@ use ticketing_core::channels::inspect::{
     ClientStatus, Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery,
 };
 use ticketing_core::channels::messages::ToShard;
-use ticketing_core::channels::{Sender, owner_of};
+use ticketing_core::channels::{Sender, shard_of};
 use ticketing_core::limits::EVENTS_KEPT;
 use ticketing_core::locks::key_hash;
 use ticketing_core::metrics::cluster_view::ClusterView;
@@ -116,10 +116,10 @@ impl Shards {
         token: u64,
         within: Duration,
     ) -> Option<ForceReleaseResult> {
-        let owner = owner_of(key_hash(self.key_seed, &key), self.to_shards.len());
+        let shard = shard_of(key_hash(self.key_seed, &key), self.to_shards.len());
         let (reply, receiver) = sync_channel(1);
         let query = ToShard::ShardQuery(ShardQuery::Release { key, token, reply });
-        self.to_shards[usize::from(owner)].try_send(query).ok()?;
+        self.to_shards[usize::from(shard)].try_send(query).ok()?;
         receiver.recv_timeout(within).ok()
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ticketing_core::locks::{key_hash, owner_of};
+use ticketing_core::locks::{key_hash, shard_of};
 
 use super::Check;
 use super::history::History;
@@ -24,7 +24,7 @@ impl Dismissals {
         };
         for (index, key) in keys_of(&request.name).into_iter().enumerate() {
             let hash = key_hash(process.key_seed, &key);
-            let table = process.shards[usize::from(owner_of(hash, process.shards.len()))].table();
+            let table = process.shards[usize::from(shard_of(hash, process.shards.len()))].table();
             let may_hold = !process.replica.is_ready()
                 || token > table.applied_token()
                 || table

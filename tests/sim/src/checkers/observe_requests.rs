@@ -3,7 +3,7 @@
 use ticketing_client::sans_io::Grant;
 use ticketing_core::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
 use ticketing_core::locks::{
-    KeySet, LockReply, LockTable, Origin, SetMessage, Waiter, key_hash, owner_of,
+    KeySet, LockReply, LockTable, Origin, SetMessage, Waiter, key_hash, shard_of,
 };
 use ticketing_core::shard::{Event, Message};
 use ticketing_raftlog::raft::Role;
@@ -57,7 +57,7 @@ impl Checkers {
         }
         if request.acquires().is_some() && KeySet::parse(&request.name).is_none() {
             let hash = key_hash(process.key_seed, &request.name);
-            let owner = owner_of(hash, process.shards.len());
+            let owner = shard_of(hash, process.shards.len());
             match matches!(origin, Origin::Client { shard, .. } if shard == owner) {
                 true => self.reached_owner(node, request.id),
                 false => drop(self.forwarded.insert((node, origin), request.id)),

@@ -7,7 +7,7 @@ use ticketing_client::{AcquireError, AcquireOptions, LinkError, MaxHolders};
 use ticketing_raftlog::raft::Role;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
-use super::transport::{Owner, Packet};
+use super::transport::{Endpoint, Packet};
 use crate::clients::{Behavior, Task, to_keys};
 use crate::host::host_at;
 use crate::messages::Request;
@@ -262,7 +262,7 @@ impl Sim {
                     };
                     let sockets = &mut self.clients[client].sockets;
                     sockets.resize(sockets.len().max(link + 1), None);
-                    let socket = self.dial(None, Owner::Client { client, link }, host);
+                    let socket = self.dial(None, Endpoint::Client { client, link }, host);
                     self.sockets[socket ^ 1].client = client;
                     self.clients[client].sockets[link] = Some(socket);
                 }

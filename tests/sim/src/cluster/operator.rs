@@ -7,7 +7,7 @@ use std::sync::mpsc::sync_channel;
 use ticketing_core::channels::admin::{AdminCommand, AdminRequest};
 use ticketing_core::channels::inspect::{LockFilter, ShardQuery};
 use ticketing_core::channels::messages::{ToReplica, ToShard};
-use ticketing_core::locks::{key_hash, owner_of};
+use ticketing_core::locks::{key_hash, shard_of};
 use ticketing_raftlog::raft::Config;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
@@ -154,7 +154,7 @@ impl Sim {
             .process
             .as_ref()
             .expect("a running process");
-        let shard = owner_of(key_hash(process.key_seed, &key), process.shards.len());
+        let shard = shard_of(key_hash(process.key_seed, &key), process.shards.len());
         let locks = |wanted| ShardQuery::Locks {
             wanted,
             reply: sync_channel(1).0,

@@ -8,7 +8,7 @@ use std::task::{Context, Waker};
 use ticketing_core::fatal::{Fatal, FatalError};
 
 use super::sim::{Event, Sim};
-use super::transport::{Owner, Packet};
+use super::transport::{Endpoint, Packet};
 use crate::host::{Process, Status};
 use crate::plan::{Fault, MS, SECOND};
 use crate::world::events::Us;
@@ -94,7 +94,7 @@ impl Sim {
             {
                 if power_lost {
                     // The other end finds out by a handshake timeout, or at the latest by TCP keepalive.
-                    let is_new = matches!(self.sockets[socket].owner, Owner::Backlog(_));
+                    let is_new = matches!(self.sockets[socket].endpoint, Endpoint::Backlog(_));
                     let timeout_us = if is_new { SECOND } else { 15 * SECOND };
                     self.events
                         .after(timeout_us, Event::Packet(socket ^ 1, Packet::TimedOut));

@@ -10,7 +10,7 @@ use ticketing_core::replica::{Action, DiskDone, RaftEvent};
 use ticketing_raftlog::raft::Output;
 
 use super::sim::{Event, Sim};
-use super::transport::{Owner, Packet};
+use super::transport::{Endpoint, Packet};
 use crate::checkers::{identity, non_blocking, status};
 use crate::host::{SocketId, host_at};
 use crate::plan::{Fault, MS};
@@ -152,16 +152,16 @@ impl Sim {
     fn read_peer_socket(&mut self, host: usize, socket: SocketId) {
         let now_us = self.now_us();
         let (state, machine) = (&mut self.sockets[socket], &mut self.hosts[host]);
-        if state.inbox.is_empty() && matches!(state.owner, Owner::Peers(_)) {
+        if state.inbox.is_empty() && matches!(state.endpoint, Endpoint::Peers(_)) {
             return;
         }
         let now_us = machine.clock.local_us(now_us);
         let process = machine.process.as_mut().expect("a running process");
-        let id = match state.owner {
-            Owner::Peers(id) => id,
+        let id = match state.endpoint {
+            Endpoint::Peers(id) => id,
             _ => process.peers().accepted(now_us, ([192, 0, 2, 1], 1).into()),
         };
-        state.owner = Owner::Peers(id);
+        state.endpoint = Endpoint::Peers(id);
         process.peer_sockets.insert(id, socket);
         let peers = process.peers();
         while let Some(packet) = state.inbox.front_mut() {
@@ -203,7 +203,7 @@ impl Sim {
             | Close(id)) = action;
             match (&action, self.process(host).peer_sockets.get(&id).copied()) {
                 (Dial(_, address, _), _) => {
-                    let socket = self.dial(Some(host), Owner::Peers(id), host_at(address));
+                    let socket = self.dial(Some(host), Endpoint::Peers(id), host_at(address));
                     let process = self.process(host);
                     process.peer_sockets.insert(id, socket);
                     process.executors[process.shards.len()].sockets.push(socket);
@@ -229,7 +229,7 @@ impl Sim {
         // A closed socket may belong to a process that ran on another data directory.
         if let Some((_, verdict)) = self.process(host).peers().admission(id)
             && let Some(peer) = self.sockets[socket ^ 1].host
-            && self.sockets[socket ^ 1].owner != Owner::Closed
+            && self.sockets[socket ^ 1].endpoint != Endpoint::Closed
             && self.wrong_dirs.kind_of(host).is_none()
         {
             let check = identity::admission(host, peer, self.wrong_dirs.kind_of(peer), verdict);

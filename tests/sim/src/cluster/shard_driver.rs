@@ -8,7 +8,7 @@ use ticketing_protocol::extension::{ParsedExtReply, parse_ext_reply};
 
 use super::faults::STALE_TOKEN;
 use super::sim::{self, Sim};
-use super::transport::{Owner, Packet};
+use super::transport::{Endpoint, Packet};
 use crate::host::SocketId;
 use crate::messages::{Request, Verdict, unique_id};
 
@@ -61,7 +61,7 @@ impl Sim {
             .sockets
             .iter()
             .copied();
-        sockets.find(|socket| self.sockets[*socket].owner == Owner::Shard(shard, id))
+        sockets.find(|socket| self.sockets[*socket].endpoint == Endpoint::Shard(shard, id))
     }
 
     /// Passes a message to the shard. An injected Expire is presented as another node's proposal,
@@ -138,7 +138,7 @@ impl Sim {
     }
 
     fn poll_client_socket(&mut self, at: At, socket: SocketId) -> Result<(), FatalError> {
-        let Owner::Shard(_, id) = self.sockets[socket].owner else {
+        let Endpoint::Shard(_, id) = self.sockets[socket].endpoint else {
             self.accept_client(at, socket);
             return Ok(());
         };
@@ -180,7 +180,7 @@ impl Sim {
             self.close(socket, true);
         } else {
             let now_us = self.hosts[at.0].clock.local_us(self.now_us());
-            self.sockets[socket].owner = Owner::Shard(
+            self.sockets[socket].endpoint = Endpoint::Shard(
                 at.1,
                 self.shard(at).connect(now_us, None, Default::default()),
             );

@@ -227,7 +227,7 @@ impl Sim {
             Event::DiskOp { host, id } => self.run_disk_op(host, id),
             Event::Packet(socket, packet) => self.deliver(socket, packet),
             Event::SendTimeout(socket) => self.send_timed_out(socket),
-            Event::Writable(socket) => self.notify_owner(socket),
+            Event::Writable(socket) => self.notify_endpoint(socket),
             Event::Client(client, timer) => self.client_timer(client, &timer),
             Event::Operator => self.operate(),
             Event::Inspect => self.inspect(),

@@ -29,7 +29,7 @@ pub enum Packet {
 
 /// The code that reads a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
+pub enum Endpoint {
     /// The first packet has not arrived.
     Unconnected,
     /// The socket is in this executor's accept queue.
@@ -48,7 +48,7 @@ pub enum Owner {
 pub struct Socket {
     /// `None` for a client's end.
     pub host: Option<usize>,
-    pub owner: Owner,
+    pub endpoint: Endpoint,
     pub inbox: VecDeque<Packet>,
     /// The client at the other end of a shard's socket.
     pub client: usize,
@@ -68,12 +68,12 @@ pub struct Socket {
 
 impl Sim {
     /// Opens a connection and returns the dialing end.
-    pub fn dial(&mut self, from: Option<usize>, owner: Owner, to: usize) -> SocketId {
+    pub fn dial(&mut self, from: Option<usize>, endpoint: Endpoint, to: usize) -> SocketId {
         let socket = self.sockets.len();
-        for (host, owner) in [(from, owner), (Some(to), Owner::Unconnected)] {
+        for (host, endpoint) in [(from, endpoint), (Some(to), Endpoint::Unconnected)] {
             self.sockets.push(Socket {
                 host,
-                owner,
+                endpoint,
                 inbox: VecDeque::new(),
                 client: 0,
                 sent_bytes: 0,
@@ -174,7 +174,7 @@ impl Sim {
 
     pub fn close(&mut self, socket: SocketId, notifies: bool) {
         let state = &mut self.sockets[socket];
-        state.owner = Owner::Closed;
+        state.endpoint = Endpoint::Closed;
         state.inbox.clear();
         if let Some(process) = state
             .host
@@ -193,27 +193,29 @@ impl Sim {
         if let Packet::Data(bytes) = &packet {
             self.event_log.record(xxh3_64(bytes));
         }
-        match (self.sockets[socket].owner, packet) {
-            (Owner::Unconnected, Packet::Connect) => self.accept(socket),
-            (Owner::Closed, Packet::Data(_)) => self.send(socket, Packet::Reset),
-            (Owner::Closed | Owner::Unconnected, _) => self.sockets[socket].owner = Owner::Closed,
-            (Owner::Client { client, link }, packet) => {
+        match (self.sockets[socket].endpoint, packet) {
+            (Endpoint::Unconnected, Packet::Connect) => self.accept(socket),
+            (Endpoint::Closed, Packet::Data(_)) => self.send(socket, Packet::Reset),
+            (Endpoint::Closed | Endpoint::Unconnected, _) => {
+                self.sockets[socket].endpoint = Endpoint::Closed
+            }
+            (Endpoint::Client { client, link }, packet) => {
                 self.deliver_to_client(client, link, packet)
             }
             (_, packet) => {
                 self.sockets[socket].inbox.push_back(packet);
-                self.notify_owner(socket);
+                self.notify_endpoint(socket);
             }
         }
     }
 
     /// Wakes the executor that owns a server's socket.
-    pub fn notify_owner(&mut self, socket: SocketId) {
-        match (self.sockets[socket].host, self.sockets[socket].owner) {
-            (Some(host), Owner::Backlog(executor) | Owner::Shard(executor, _)) => {
+    pub fn notify_endpoint(&mut self, socket: SocketId) {
+        match (self.sockets[socket].host, self.sockets[socket].endpoint) {
+            (Some(host), Endpoint::Backlog(executor) | Endpoint::Shard(executor, _)) => {
                 self.wake(host, executor, self.now_us())
             }
-            (Some(host), Owner::Peers(_)) => self.peer_socket_ready(host, socket),
+            (Some(host), Endpoint::Peers(_)) => self.peer_socket_ready(host, socket),
             _ => {}
         }
     }
@@ -240,10 +242,10 @@ impl Sim {
             return self.send(socket, Packet::Reset);
         };
         executor.sockets.push(socket);
-        self.sockets[socket].owner = Owner::Backlog(index);
+        self.sockets[socket].endpoint = Endpoint::Backlog(index);
         if is_peer {
             self.send(socket, Packet::Accepted);
         }
-        self.notify_owner(socket);
+        self.notify_endpoint(socket);
     }
 }

@@ -10,7 +10,7 @@ use ticketing_raftlog::ClusterId;
 use ticketing_raftlog::fs::MemFs;
 
 use super::sim::{Event, Sim};
-use super::transport::Owner;
+use super::transport::Endpoint;
 use crate::host::{CLUSTER, Status, WrongDir, host_of, new_disk};
 use crate::plan::{MS, SECOND};
 
@@ -154,7 +154,7 @@ impl Sim {
                 .any(|(id, socket)| {
                     let remote = &self.sockets[socket ^ 1];
                     remote.host == Some(node)
-                        && remote.owner != Owner::Closed
+                        && remote.endpoint != Endpoint::Closed
                         && !remote.is_severed
                         && matches!(
                             self.process(witness).peers().admission(id),

@@ -43,7 +43,7 @@ impl Node {
         let payloads = [0, 1].map(|shard| {
             let mut keys = (b'a'..).map(|byte| [byte; 128]);
             let key = &keys
-                .find(|key| self.dispatcher.owner_of(key) == shard)
+                .find(|key| self.dispatcher.shard_of(key) == shard)
                 .expect("a key");
             let mut payload = Vec::new();
             Command::Release { key, token: 1 }.encode(&mut payload);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ticketing_core::locks::{
     Command, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders, Orphan, Outputs,
     ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter, key_hash,
-    owner_of,
+    shard_of,
 };
 
 use crate::{attempt, key_set};
@@ -103,7 +103,7 @@ impl Node {
     }
 
     pub fn owner(&self, key: &str) -> u16 {
-        owner_of(key_hash(SEED, key.as_bytes()), self.tables.len())
+        shard_of(key_hash(SEED, key.as_bytes()), self.tables.len())
     }
 
     /// Finds a key with the given prefix that `shard` owns.
@@ -213,7 +213,7 @@ impl Node {
     pub fn gone(&mut self, id: u64) {
         let request = self.requests.get_mut(&id).expect("a known request");
         request.is_gone = true;
-        let owner = owner_of(
+        let owner = shard_of(
             key_hash(SEED, request.keys[0].as_bytes()),
             self.tables.len(),
         );
@@ -368,7 +368,7 @@ impl Node {
 
     fn report_dropped(&mut self, payload: Vec<u8>, outcome: ProposalOutcome) {
         let command = Command::decode(&payload).expect("the proposal should decode");
-        let owner = owner_of(key_hash(SEED, command.key()), self.tables.len());
+        let owner = shard_of(key_hash(SEED, command.key()), self.tables.len());
         self.from_replica[usize::from(owner)].push_back(FromReplica::Dropped(payload, outcome));
     }
 
