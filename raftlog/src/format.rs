@@ -235,7 +235,7 @@ pub struct StateLayout {
     pub reserved: [u8; 5],
     /// See [`crate::NodeState::token_offset`].
     pub token_offset: u64,
-    /// See [`crate::peers::StartHistory`].
+    /// See [`crate::admission::StartHistory`].
     pub start_history: [[u8; 4]; crate::limits::REMEMBERED_STARTS],
 }
 

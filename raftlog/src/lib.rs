@@ -75,11 +75,11 @@
 //!
 //! `docs/reference/log-format.md` specifies the file formats and recovery rules.
 
+pub mod admission;
 pub mod bug;
 pub mod format;
 pub mod fs;
 pub mod limits;
-pub mod peers;
 pub mod raft;
 pub mod snapshot;
 

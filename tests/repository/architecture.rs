@@ -116,7 +116,7 @@ fn pure_modules_are_deterministic() {
         "raftlog/src/wal/batch.rs",
         "raftlog/src/format.rs",
         "raftlog/src/wal/index.rs",
-        "raftlog/src/peers",
+        "raftlog/src/admission",
         "raftlog/src/recovery/scan.rs",
         "raftlog/src/snapshot/format.rs",
         "raftlog/src/wal/planner.rs",

@@ -7,12 +7,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::admission::StartHistory;
 use crate::datadir::check::Expected;
 use crate::error::OpenError;
 use crate::format::{BlockFault, STATE, StateLayout, open_block, seal_block};
 use crate::fs::{File, FileId, Fs};
 use crate::limits::BLOCK_BYTES;
-use crate::peers::StartHistory;
 use crate::types::{BootId, Durability, HardState, LogIndex, NodeId, Term};
 
 pub(crate) const STATE_FILE: &str = "state";

@@ -4,11 +4,11 @@
 use std::io;
 use std::path::Path;
 
+use crate::admission::Incarnation;
 use crate::datadir::OpenOptions;
 use crate::datadir::identity::Identity;
 use crate::error::OpenError;
 use crate::format::{INCARNATION, IncarnationLayout, open_block, seal_block};
-use crate::peers::Incarnation;
 use crate::types::Term;
 
 pub(crate) const INCARNATION_FILE: &str = "incarnation";

@@ -23,6 +23,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::admission::{Incarnation, ProcessId};
 use crate::datadir::hardstate::{HardStateStore, NodeState, STATE_FILE};
 use crate::datadir::identity::{IDENTITY_FILE, Identity};
 use crate::datadir::peers_file::{PEERS_FILE, PEERS_TEMP_FILE, PeersFile};
@@ -32,7 +33,6 @@ use crate::limits::{
     AWAIT_WRITES_TIMEOUT, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
     FIRST_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
-use crate::peers::{Incarnation, ProcessId};
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{self, SNAPSHOT_DIR, SnapshotMeta, SnapshotSpec, SnapshotWriter};
 use crate::types::{

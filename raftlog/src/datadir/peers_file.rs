@@ -4,12 +4,12 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::admission::PeerRegistry;
 use crate::datadir::check::Expected;
 use crate::error::OpenError;
 use crate::format::{PEERS, PeersLayout, open_block, seal_block};
 use crate::fs::Fs;
 use crate::limits::BLOCK_BYTES;
-use crate::peers::PeerRegistry;
 use crate::types::{ClusterId, NodeId};
 
 pub(crate) const PEERS_FILE: &str = "peers";
@@ -137,8 +137,8 @@ fn decode(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admission::{Incarnation, PeerHistory, PeerIdentity, ProcessId};
     use crate::fs::MemFs;
-    use crate::peers::{Claim, Incarnation, PeerHistory, ProcessId};
     use crate::raft::Config;
     use crate::types::{LogIndex, Term};
 
@@ -154,7 +154,7 @@ mod tests {
     }
 
     fn history(node_id: NodeId, starts: u64) -> PeerHistory {
-        PeerHistory::first(&Claim {
+        PeerHistory::first(&PeerIdentity {
             cluster_id: CLUSTER,
             node_id,
             incarnation: Incarnation([5; 16]),

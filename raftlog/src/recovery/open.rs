@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use super::repair::{self, RecoveryReport};
+use crate::admission::Incarnation;
 use crate::datadir::hardstate::HardStateStore;
 use crate::datadir::identity::{IDENTITY_FILE, Identity};
 use crate::datadir::peers_file::PeersFile;
 use crate::datadir::{DataDir, OpenOptions, incarnation};
 use crate::error::OpenError;
-use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::SnapshotReader;
 use crate::types::HardState;

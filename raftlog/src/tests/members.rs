@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::dir::{Dir, EIO};
+use crate::admission::Incarnation;
 use crate::error::OpenError;
 use crate::fs::MemFs;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
-use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry, EntryId};
 use crate::snapshot::{SnapshotReader, SnapshotSpec, SnapshotWriter};
 use crate::types::{BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, Term};

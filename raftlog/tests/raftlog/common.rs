@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use ticketing_raftlog::admission::Incarnation;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
-use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::{
     BootId, ClusterId, DataDir, Durability, EntryKind, Log, LogIndex, NodeId, OpenError,
     OpenOptions, Opened, PendingWrite, Position, Term, blocking,
@@ -26,7 +26,7 @@ pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
         retired_segments: 2,
         new_cluster_id: ClusterId([0xc; 16]),
         new_node_id: NodeId([0xd; 16]),
-        process: ticketing_raftlog::peers::ProcessId([4; 16]),
+        process: ticketing_raftlog::admission::ProcessId([4; 16]),
         new_incarnation: Incarnation([0xe; 16]),
     }
 }

@@ -19,8 +19,8 @@ use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::peers::{self, Peers};
 use ticketing_core::replica::{self, ClusterSetup, DiskDone, Now, Replica};
 use ticketing_core::shard::{self, Shard};
+use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::MemFs;
-use ticketing_raftlog::peers::{Incarnation, ProcessId};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
     BootId, BootTime, ClusterId, DataDir, HardState, LogIndex, NewMember, NodeId, OpenOptions,

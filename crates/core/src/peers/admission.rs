@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use ticketing_raftlog::Term;
-use ticketing_raftlog::peers::{Admission, Claim, LiveConnection, Reason, Refusal};
+use ticketing_raftlog::admission::{
+    Admission, AdmissionError, LiveConnection, PeerIdentity, Reason,
+};
 
 use crate::limits::{
     PEER_ACCEPT_TIMEOUT, PEER_ALIVE_MS, PEER_COMPARED_TERMS, PEER_IDENTITY_CHECKS_MAX,
@@ -21,7 +23,7 @@ impl Peers {
     /// The identity that the peer on this connection claimed, and whether this node admitted it.
     /// `None` before the decision and after the connection has closed.
     #[must_use]
-    pub fn admission(&self, id: ConnectionId) -> Option<(Claim, Result<(), Reason>)> {
+    pub fn admission(&self, id: ConnectionId) -> Option<(PeerIdentity, Result<(), Reason>)> {
         match self.connections.get(&id)?.state {
             State::Admitted(claim) => Some((claim, Ok(()))),
             State::Closing { refused } => refused.map(|(claim, reason)| (claim, Err(reason))),
@@ -68,7 +70,7 @@ impl Peers {
         if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
             return self.setup.doorbell.ring();
         }
-        let verdict = transcript.verdict(refusal.as_ref().map(Refusal::reason));
+        let verdict = transcript.verdict(refusal.as_ref().map(AdmissionError::reason));
         self.write(id, |out| out.extend(verdict));
         match refusal {
             None if dialed.is_none() => {
@@ -93,7 +95,7 @@ impl Peers {
 
     /// A node that lost its vote can give a term a second leader. Raft would take the two logs for
     /// identical, but each leader derives the term's token offset from its own clock.
-    fn check_fork(&self, transcript: &Transcript) -> Result<(), Refusal> {
+    fn check_fork(&self, transcript: &Transcript) -> Result<(), AdmissionError> {
         match transcript.token_offset() {
             Some((term, offset))
                 if self
@@ -101,14 +103,14 @@ impl Peers {
                     .get(&term)
                     .is_some_and(|own| *own != offset) =>
             {
-                Err(Refusal::Forked(transcript.claim().node_id, term))
+                Err(AdmissionError::Forked(transcript.claim().node_id, term))
             }
             _ => Ok(()),
         }
     }
 
     /// Checks `claim` and makes its process the only one with that node ID.
-    pub(super) fn register(&mut self, claim: &Claim) -> Result<(), Refusal> {
+    pub(super) fn register(&mut self, claim: &PeerIdentity) -> Result<(), AdmissionError> {
         let other_process = |connection: &Connection| {
             let other = connection.claim()?;
             let is_rival = other.node_id == claim.node_id && other.process != claim.process;
@@ -129,7 +131,7 @@ impl Peers {
         };
         let history = admission.check(live.as_ref(), claim)?;
         if claim.node_id == self.setup.node_id {
-            return Err(Refusal::DuplicateProcess(claim.node_id));
+            return Err(AdmissionError::DuplicateProcess(claim.node_id));
         }
         for id in self.select(|connection| other_process(connection).is_some()) {
             self.close(id, &CloseReason::Evicted);
@@ -139,7 +141,7 @@ impl Peers {
         Ok(())
     }
 
-    pub(super) fn admit(&mut self, id: ConnectionId, claim: Claim) {
+    pub(super) fn admit(&mut self, id: ConnectionId, claim: PeerIdentity) {
         let node = claim.node_id;
         self.enter(
             id,

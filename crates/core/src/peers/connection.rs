@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use ticketing_raftlog::NodeId;
-use ticketing_raftlog::peers::{Claim, Reason};
+use ticketing_raftlog::admission::{PeerIdentity, Reason};
 
 use super::handshake::Transcript;
 use crate::address::Address;
@@ -47,10 +47,10 @@ pub(super) enum State {
     Checking(Transcript),
     /// Inbound: this node has accepted the peer, and waits for the peer's verdict.
     Accepted(Transcript),
-    Admitted(Claim),
+    Admitted(PeerIdentity),
     /// Flushes the output, then waits for the peer to close. Input is discarded.
     Closing {
-        refused: Option<(Claim, Reason)>,
+        refused: Option<(PeerIdentity, Reason)>,
     },
 }
 
@@ -96,7 +96,7 @@ impl Connection {
     }
 
     /// The peer's identity, if it is authenticated and was not refused.
-    pub(super) fn claim(&self) -> Option<Claim> {
+    pub(super) fn claim(&self) -> Option<PeerIdentity> {
         match &self.state {
             State::Checking(transcript) | State::Accepted(transcript) => Some(transcript.claim()),
             State::Admitted(claim) => Some(*claim),

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use ticketing_raftlog::admission::{PeerHistory, PeerRegistry};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::PEERS_SAVE_MS;
-use ticketing_raftlog::peers::{PeerHistory, PeerRegistry};
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{NodeId, PeersFile, Reserve};
 

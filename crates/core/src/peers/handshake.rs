@@ -3,7 +3,7 @@
 
 use sha2::{Digest, Sha256};
 use ticketing_protocol::limits::SLOT_UNKNOWN;
-use ticketing_raftlog::peers::{Claim, Incarnation, ProcessId, Reason, StartHistory};
+use ticketing_raftlog::admission::{Incarnation, PeerIdentity, ProcessId, Reason, StartHistory};
 use ticketing_raftlog::{ClusterId, NodeId, Term};
 
 use super::connection::State;
@@ -23,9 +23,9 @@ pub(super) struct Transcript {
 
 impl Transcript {
     /// The identity that the peer claims.
-    pub(super) fn claim(&self) -> Claim {
+    pub(super) fn claim(&self) -> PeerIdentity {
         let remote = &self.remote;
-        Claim {
+        PeerIdentity {
             cluster_id: ClusterId(remote.cluster_id),
             node_id: NodeId(remote.node_id),
             incarnation: Incarnation(remote.incarnation),

@@ -1,7 +1,7 @@
 //! Connections between nodes, as a sans-IO state machine that the replica owns.
 //!
 //! Each node dials all configured and gossiped addresses. It accepts peers that know the peer token
-//! and pass the identity checks of [`ticketing_raftlog::peers`]. Connections carry traffic both
+//! and pass the identity checks of [`ticketing_raftlog::admission`]. Connections carry traffic both
 //! ways, so a node at an unknown address is reachable as soon as it dials in.
 //!
 //! This file has the replica's side of [`Peers`]. The network driver's side starts at
@@ -33,8 +33,8 @@ pub use network::{Action, ConnectionId};
 pub use quarantine::Quarantine;
 use quarantine::Refusals;
 pub use received::Received;
+use ticketing_raftlog::admission::{Incarnation, PeerHistory, ProcessId, StartHistory};
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::peers::{Incarnation, PeerHistory, ProcessId, StartHistory};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
 use wire::{Body, Frame};

@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ticketing_raftlog::admission::{PeerIdentity, Reason};
 use ticketing_raftlog::limits::{MAX_BACKOFF_DOUBLINGS, PEER_SILENT_MS};
-use ticketing_raftlog::peers::{Claim, Reason};
 use ticketing_raftlog::raft::Message;
 use ticketing_raftlog::{LogIndex, NodeId};
 
@@ -179,7 +179,7 @@ impl Peers {
     }
 
     /// Closes a connection after flushing its output.
-    pub(super) fn finish(&mut self, id: ConnectionId, refused: Option<(Claim, Reason)>) {
+    pub(super) fn finish(&mut self, id: ConnectionId, refused: Option<(PeerIdentity, Reason)>) {
         self.enter(id, State::Closing { refused }, PEER_HANDSHAKE_TIMEOUT);
         self.parse_input(id);
         self.actions.push_back(Action::Read(id));

@@ -7,7 +7,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use ticketing_raftlog::peers::{Claim, Outcome, Reason, Refusal, RefusalTracker};
+use ticketing_raftlog::admission::{AdmissionError, Outcome, PeerIdentity, Reason, RefusalTracker};
 use ticketing_raftlog::{NodeId, Term, bug};
 
 use crate::fatal::{Fatal, FatalError};
@@ -142,12 +142,16 @@ impl Peers {
     }
 
     /// Records that the authenticated peer with the identity `claim` has refused this node.
-    pub(super) fn refused_by(&mut self, claim: &Claim, reason: Reason) {
+    pub(super) fn refused_by(&mut self, claim: &PeerIdentity, reason: Reason) {
         // Remember the peer's identity, so that an older copy of it cannot lift the refusal.
         let is_trusted = match self.register(claim) {
             Ok(()) => true,
             // The peer does not speak for a member.
-            Err(Refusal::OtherCluster(_) | Refusal::Replaced(_) | Refusal::DuplicateProcess(_)) => {
+            Err(
+                AdmissionError::OtherCluster(_)
+                | AdmissionError::Replaced(_)
+                | AdmissionError::DuplicateProcess(_),
+            ) => {
                 return;
             }
             // Each side has evidence against the other. Either may have the only good data.

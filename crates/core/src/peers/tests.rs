@@ -1,8 +1,8 @@
 use std::io::ErrorKind;
 
+use ticketing_raftlog::admission::{PeerIdentity, Reason};
 use ticketing_raftlog::fs::MemFs;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, PEER_SILENT_MS, PEERS_SAVE_MS};
-use ticketing_raftlog::peers::{Claim, Reason};
 use ticketing_raftlog::{DataDir, OpenOptions};
 
 use super::*;
@@ -194,7 +194,7 @@ fn a_starting_node_waits_for_each_reachable_peer() {
 #[test]
 fn a_dialer_refuses_too() {
     let mut dialer = node(1, 1);
-    let seen = Claim {
+    let seen = PeerIdentity {
         cluster_id: CLUSTER,
         node_id: NODES[0],
         incarnation: Incarnation([9; 16]),

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use ticketing_raftlog::peers::Reason;
+use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::{
     Body, Config, ConfigEntry, Core, EntryId, Extent, ExtentKind, Input, Role, Snapshot, Start,
     Timing,

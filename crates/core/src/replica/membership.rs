@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
+use ticketing_raftlog::admission::{Outcome, Reason};
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::peers::{Outcome, Reason};
 use ticketing_raftlog::raft::{Config, Core};
 use ticketing_raftlog::{NodeId, bug};
 

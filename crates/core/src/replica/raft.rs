@@ -169,7 +169,7 @@ impl Replica {
             Output::CommitConflict { index } => tracing::error!(
                 %index,
                 "the leader's log contradicts an entry that this node has committed: {}",
-                ticketing_raftlog::peers::Reason::Forked
+                ticketing_raftlog::admission::Reason::Forked
             ),
             Output::SlowElection {
                 elapsed_ms,

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_core::fatal::Fatal;
+use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
-use ticketing_raftlog::peers::{Incarnation, ProcessId};
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{
     BootId, ClusterId, DataDir, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,

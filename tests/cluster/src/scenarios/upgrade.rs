@@ -14,7 +14,7 @@ use ticketing_core::peers::wire::hello::{
 };
 use ticketing_core::peers::wire::{Hello, Verdict, Versions};
 use ticketing_harness::TIMEOUT;
-use ticketing_raftlog::peers::Reason;
+use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::EntryId;
 
 use crate::load::Load;

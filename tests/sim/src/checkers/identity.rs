@@ -3,7 +3,7 @@
 //!
 //! Throughout this module, `kind` is `None` for a node on its own directory.
 
-use ticketing_raftlog::peers::Reason;
+use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::Role;
 
 use super::Check;

@@ -18,7 +18,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 use ticketing_protocol::limits::{SLOT_MAX, SLOT_UNKNOWN};
-use ticketing_raftlog::peers::Reason;
+use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::EntryId;
 
 use super::fields::{Reader, put_entry_id, put_u64};

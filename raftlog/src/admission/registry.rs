@@ -1,6 +1,6 @@
 //! The peer registry: each peer's last known identity and progress, plus removed nodes.
 
-use super::{Claim, Incarnation, ProcessId};
+use super::{Incarnation, PeerIdentity, ProcessId};
 use crate::format::{PeerRecord, read};
 use crate::limits::{MAX_REMEMBERED_NODES, MAX_REMOVED_NODES};
 use crate::raft::Config;
@@ -24,7 +24,7 @@ pub struct PeerHistory {
 impl PeerHistory {
     /// The history of a peer seen for the first time.
     #[must_use]
-    pub fn first(claim: &Claim) -> Self {
+    pub fn first(claim: &PeerIdentity) -> Self {
         Self {
             incarnation: claim.incarnation,
             starts: claim.starts,

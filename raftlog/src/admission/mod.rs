@@ -53,7 +53,7 @@ impl StartHistory {
 
 /// The identity and progress that a peer reports in its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Claim {
+pub struct PeerIdentity {
     pub cluster_id: ClusterId,
     pub node_id: NodeId,
     /// The random id of the peer's data directory. It changes if the directory is wiped.
@@ -95,7 +95,7 @@ impl LiveConnection {
     }
 }
 
-/// The local state against which a peer's [`Claim`] is checked.
+/// The local state against which a peer's [`PeerIdentity`] is checked.
 #[derive(Debug, Clone, Copy)]
 pub struct Admission<'a> {
     pub cluster_id: ClusterId,
@@ -112,7 +112,7 @@ pub struct Admission<'a> {
 
 /// The reason for refusing a peer, with details for the refusing node's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AdmissionError {
     #[error("node {0} belongs to another cluster; check the peer addresses")]
     OtherCluster(NodeId),
     /// The peer is not in the leader's configuration.
@@ -164,10 +164,10 @@ pub enum Refusal {
 /// The refusal reason, as sent to the refused node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// The two nodes belong to different clusters; see [`Refusal::OtherCluster`].
+    /// The two nodes belong to different clusters; see [`AdmissionError::OtherCluster`].
     #[error("the node at that address belongs to another cluster; correct the address")]
     OtherCluster,
-    /// This node is not a cluster member; see [`Refusal::NotAMember`].
+    /// This node is not a cluster member; see [`AdmissionError::NotAMember`].
     #[error(
         "this node has not been added to the cluster yet; it will join automatically once added"
     )]
@@ -182,7 +182,7 @@ pub enum Reason {
          directory can be deleted"
     )]
     Replaced,
-    /// The node's data directory was wiped or swapped ([`Refusal::IncarnationMismatch`]).
+    /// The node's data directory was wiped or swapped ([`AdmissionError::IncarnationMismatch`]).
     #[error(
         "the peer knows this node id with a different data directory; replace this node with \
          a new one"
@@ -194,13 +194,13 @@ pub enum Reason {
          backup; replace this node with a new one"
     )]
     StaleStartCounter,
-    /// This node has lost log entries that it acknowledged; see [`Refusal::LogLost`].
+    /// This node has lost log entries that it acknowledged; see [`AdmissionError::LogLost`].
     #[error(
         "this node's log lacks entries that it acknowledged: state is lost; replace this node \
          with a new one"
     )]
     LogLost,
-    /// One term has had two leaders; see [`Refusal::Forked`].
+    /// One term has had two leaders; see [`AdmissionError::Forked`].
     #[error(
         "the logs have forked, because a node that had lost state took part in an election; create \
          a new cluster"
@@ -237,7 +237,7 @@ impl Reason {
     }
 }
 
-impl Refusal {
+impl AdmissionError {
     /// The reason to send to the refused node.
     #[must_use]
     pub fn reason(&self) -> Reason {
@@ -266,20 +266,20 @@ impl Admission<'_> {
     pub fn check(
         &self,
         live: Option<&LiveConnection>,
-        claim: &Claim,
-    ) -> Result<PeerHistory, Refusal> {
+        claim: &PeerIdentity,
+    ) -> Result<PeerHistory, AdmissionError> {
         let node = claim.node_id;
         if claim.cluster_id != self.cluster_id {
-            return Err(Refusal::OtherCluster(node));
+            return Err(AdmissionError::OtherCluster(node));
         }
         if !self.config.is_member(node) {
             if self.registry.was_removed(node) {
-                return Err(Refusal::Replaced(node));
+                return Err(AdmissionError::Replaced(node));
             }
             // Only the leader refuses unknown nodes. A follower's configuration may be stale, and
             // it may have to catch up from a member that it does not know yet.
             if self.leads {
-                return Err(Refusal::NotAMember(node));
+                return Err(AdmissionError::NotAMember(node));
             }
         }
         let Some(history) = self.registry.of(node) else {
@@ -298,17 +298,21 @@ impl Admission<'_> {
 }
 
 impl PeerHistory {
-    fn check(&self, live: Option<&LiveConnection>, claim: &Claim) -> Result<Self, Refusal> {
+    fn check(
+        &self,
+        live: Option<&LiveConnection>,
+        claim: &PeerIdentity,
+    ) -> Result<Self, AdmissionError> {
         let node = claim.node_id;
         if claim.incarnation != self.incarnation {
-            return Err(Refusal::IncarnationMismatch(node));
+            return Err(AdmissionError::IncarnationMismatch(node));
         }
         // First check for a second live process with this node id. The start counter check alone
         // would mistake a cloned node for a restarted one.
         if live.is_some_and(|live| live.is_alive() && live.process != claim.process)
             && !bug::AdmitsDuplicateProcess.injected()
         {
-            return Err(Refusal::DuplicateProcess(node));
+            return Err(AdmissionError::DuplicateProcess(node));
         }
         let same_process = claim.process == self.process;
         let continues = match claim.starts.checked_sub(self.starts) {
@@ -324,7 +328,7 @@ impl PeerHistory {
             if bug::AdmitsStaleDataDir.injected() {
                 return Ok(Self::first(claim));
             }
-            return Err(Refusal::StaleStartCounter {
+            return Err(AdmissionError::StaleStartCounter {
                 node,
                 claimed: claim.starts,
                 seen: self.starts,
@@ -343,7 +347,7 @@ impl PeerHistory {
             false => self.committed,
         };
         if claim.term < term || claim.last_index < needs {
-            return Err(Refusal::LogLost {
+            return Err(AdmissionError::LogLost {
                 node,
                 has: claim.last_index,
                 needs,

@@ -21,8 +21,8 @@ fn config(voters: [u8; 3], learners: &[u8]) -> Config {
     Config::new(&voters.map(node), &learners).unwrap()
 }
 
-fn claim(incarnation: u8, starts: u64, process: u8, term: u64, last_index: u64) -> Claim {
-    Claim {
+fn claim(incarnation: u8, starts: u64, process: u8, term: u64, last_index: u64) -> PeerIdentity {
+    PeerIdentity {
         cluster_id: CLUSTER,
         node_id: NODE,
         incarnation: Incarnation([incarnation; 16]),
@@ -49,8 +49,8 @@ fn history() -> PeerHistory {
 fn checked(
     registry: &PeerRegistry,
     live: Option<&LiveConnection>,
-    claim: &Claim,
-) -> Result<PeerHistory, Refusal> {
+    claim: &PeerIdentity,
+) -> Result<PeerHistory, AdmissionError> {
     let admission = Admission {
         cluster_id: CLUSTER,
         config: &config([1, 2, 3], &[]),
@@ -67,7 +67,7 @@ fn sample_registry() -> PeerRegistry {
     registry
 }
 
-fn verdict(claim: &Claim) -> Result<(), Refusal> {
+fn verdict(claim: &PeerIdentity) -> Result<(), AdmissionError> {
     checked(&sample_registry(), None, claim).map(|_| ())
 }
 
@@ -101,12 +101,15 @@ fn admits_restarted_peer() {
 #[test]
 fn refuses_wiped_data_dir() {
     let wiped = claim(2, 1, 40, 0, 0);
-    assert_eq!(verdict(&wiped), Err(Refusal::IncarnationMismatch(NODE)));
+    assert_eq!(
+        verdict(&wiped),
+        Err(AdmissionError::IncarnationMismatch(NODE))
+    );
 }
 
 #[test]
 fn refuses_copied_or_restored_data_dir() {
-    let stale_counter = |claimed| Refusal::StaleStartCounter {
+    let stale_counter = |claimed| AdmissionError::StaleStartCounter {
         node: NODE,
         claimed,
         seen: 3,
@@ -174,7 +177,7 @@ fn refuses_duplicate_of_live_process() {
             let second = claim(1, starts, 40, 4, 50);
             assert_eq!(
                 checked(&registry, Some(&live(silent_ms)), &second),
-                Err(Refusal::DuplicateProcess(NODE)),
+                Err(AdmissionError::DuplicateProcess(NODE)),
                 "a second process with start counter {starts} should be refused"
             );
         }
@@ -197,7 +200,7 @@ fn silent_process_is_displaced() {
     assert!(
         matches!(
             checked(&registry, Some(&silent), &stale),
-            Err(Refusal::StaleStartCounter { .. })
+            Err(AdmissionError::StaleStartCounter { .. })
         ),
         "a peer whose count of starts did not increase should be refused, even if its previous \
          process has stopped responding"
@@ -206,7 +209,7 @@ fn silent_process_is_displaced() {
     let next = checked(&registry, Some(&silent), &newcomer).unwrap();
     registry.remember(&config([1, 2, 3], &[]), NODE, next);
     let earlier = claim(1, 3, 30, 4, 50);
-    let stale_counter = Refusal::StaleStartCounter {
+    let stale_counter = AdmissionError::StaleStartCounter {
         node: NODE,
         claimed: 3,
         seen: 4,
@@ -218,7 +221,7 @@ fn silent_process_is_displaced() {
     };
     assert_eq!(
         checked(&registry, Some(&live), &earlier),
-        Err(Refusal::DuplicateProcess(NODE)),
+        Err(AdmissionError::DuplicateProcess(NODE)),
         "a node's old process should be refused as a duplicate while its new process is alive"
     );
 }
@@ -236,7 +239,7 @@ fn idle_connection_is_pinged_before_timeout() {
 #[test]
 fn refuses_log_missing_acknowledged_entries() {
     let lost = |has, needs| {
-        Err(Refusal::LogLost {
+        Err(AdmissionError::LogLost {
             node: NODE,
             has: LogIndex(has),
             needs: LogIndex(needs),
@@ -294,11 +297,11 @@ fn history_is_monotonic() {
 
 #[test]
 fn checks_cluster_id_first() {
-    let foreign = Claim {
+    let foreign = PeerIdentity {
         cluster_id: ClusterId([8; 16]),
         ..claim(2, 1, 40, 0, 0)
     };
-    assert_eq!(verdict(&foreign), Err(Refusal::OtherCluster(NODE)));
+    assert_eq!(verdict(&foreign), Err(AdmissionError::OtherCluster(NODE)));
 }
 
 #[test]
@@ -323,7 +326,7 @@ fn refuses_removed_and_unknown_nodes() {
             is_unused: false,
             registry: &registry,
         };
-        let claim = Claim {
+        let claim = PeerIdentity {
             node_id,
             ..claim(1, 4, 40, 4, 50)
         };
@@ -332,7 +335,7 @@ fn refuses_removed_and_unknown_nodes() {
     for leads in [false, true] {
         for removed in [1, 5] {
             let result = admit(&now, leads, node(removed));
-            assert_eq!(result, Err(Refusal::Replaced(node(removed))));
+            assert_eq!(result, Err(AdmissionError::Replaced(node(removed))));
         }
         assert_eq!(admit(&now, leads, node(4)), Ok(()));
         let unknown = Config::unknown();
@@ -345,7 +348,7 @@ fn refuses_removed_and_unknown_nodes() {
     let non_member = node(6);
     assert_eq!(
         admit(&now, true, non_member),
-        Err(Refusal::NotAMember(non_member))
+        Err(AdmissionError::NotAMember(non_member))
     );
     assert_eq!(
         admit(&now, false, non_member),
@@ -362,13 +365,16 @@ fn refuses_removed_and_unknown_nodes() {
 #[test]
 fn every_refusal_has_a_consequence() {
     let expect = [
-        (Refusal::OtherCluster(NODE), Consequence::Retry),
-        (Refusal::NotAMember(NODE), Consequence::Retry),
-        (Refusal::DuplicateProcess(NODE), Consequence::RetryForAWhile),
-        (Refusal::Replaced(NODE), Consequence::Exit),
-        (Refusal::IncarnationMismatch(NODE), Consequence::Exit),
+        (AdmissionError::OtherCluster(NODE), Consequence::Retry),
+        (AdmissionError::NotAMember(NODE), Consequence::Retry),
         (
-            Refusal::StaleStartCounter {
+            AdmissionError::DuplicateProcess(NODE),
+            Consequence::RetryForAWhile,
+        ),
+        (AdmissionError::Replaced(NODE), Consequence::Exit),
+        (AdmissionError::IncarnationMismatch(NODE), Consequence::Exit),
+        (
+            AdmissionError::StaleStartCounter {
                 node: NODE,
                 claimed: 1,
                 seen: 2,
@@ -376,7 +382,7 @@ fn every_refusal_has_a_consequence() {
             Consequence::Exit,
         ),
         (
-            Refusal::LogLost {
+            AdmissionError::LogLost {
                 node: NODE,
                 has: LogIndex(1),
                 needs: LogIndex(2),
