@@ -13,7 +13,7 @@ use super::servers::Servers;
 use crate::gateway::limits::{
     CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max,
 };
-use crate::gateway::{self, Access, AccessFiles, Gateway};
+use crate::gateway::{self, AccessFiles, Gateway, GatewayAuth};
 
 /// Serve locks over HTTP/JSON until SIGTERM or SIGINT; prints one line when ready.
 ///
@@ -65,7 +65,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
         )
     };
     let address = listen.resolve().map_err(cannot_listen)?[0];
-    let access = Access::load(args.access).map_err(Failure::bad_usage)?;
+    let access = GatewayAuth::load(args.access).map_err(Failure::bad_usage)?;
     if !address.ip().is_loopback() {
         access
             .check_exposure(args.allow_cleartext)

@@ -13,7 +13,7 @@ use super::problem::{Code, Problem};
 const TOKEN_VARIABLE: &str = "TICKETING_GATEWAY_TOKEN";
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
 
-/// The files that [`Access`] is loaded from, at startup and on SIGHUP.
+/// The files that [`GatewayAuth`] is loaded from, at startup and on SIGHUP.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AccessFiles {
     /// Require this bearer token, or the one in TICKETING_GATEWAY_TOKEN. Repeat it to accept several.
@@ -28,13 +28,13 @@ pub struct AccessFiles {
 }
 
 /// The accepted bearer tokens and the gateway's certificate.
-pub struct Access {
+pub struct GatewayAuth {
     files: AccessFiles,
     tokens: Vec<Token>,
     pub(super) tls: Option<Acceptor>,
 }
 
-impl Access {
+impl GatewayAuth {
     /// # Errors
     /// A message with the file, the cause and a remedy.
     pub fn load(files: AccessFiles) -> Result<Self, String> {

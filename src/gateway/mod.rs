@@ -31,7 +31,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{LocalSet, spawn_local, yield_now};
 use tokio::time::{interval, sleep, timeout};
 
-pub use self::access::{Access, AccessFiles};
+pub use self::access::{AccessFiles, GatewayAuth};
 use self::idle::IdleSet;
 use self::limits::{DRAIN_LINGER, EXPIRY_WARNING_INTERVAL, OUTAGE_CHECK_INTERVAL, POLL_INTERVAL};
 use self::metrics::Metrics;
@@ -39,7 +39,7 @@ use self::metrics::Metrics;
 /// The state that all connections share.
 pub struct Gateway {
     client: Client,
-    access: RefCell<Access>,
+    access: RefCell<GatewayAuth>,
     phase: watch::Sender<Phase>,
     connections: Capacity,
     acquires: Capacity,
@@ -104,7 +104,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 impl Gateway {
     /// `connections_max` bounds the HTTP connections, and with them [the acquires](limits::acquires_max).
     #[must_use]
-    pub fn new(client: Client, access: Access, connections_max: usize) -> Self {
+    pub fn new(client: Client, access: GatewayAuth, connections_max: usize) -> Self {
         Self {
             client,
             access: access.into(),

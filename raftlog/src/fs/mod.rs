@@ -40,7 +40,7 @@ pub struct Fs(Arc<dyn FileSystem>);
 pub struct File(Arc<dyn OpenFile>);
 
 trait FileSystem: Debug + Send + Sync {
-    fn open(&self, path: &Path, access: Access) -> io::Result<File>;
+    fn open(&self, path: &Path, access: OpenMode) -> io::Result<File>;
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
@@ -67,7 +67,7 @@ trait OpenFile: Debug + Send + Sync {
 
 /// How to open a file. Each variant includes the ones before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Access {
+enum OpenMode {
     Read,
     Write,
     Create,
@@ -109,17 +109,17 @@ impl Fs {
     }
 
     pub fn open(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, Access::Read)
+        self.0.open(path, OpenMode::Read)
     }
 
     /// Opens an existing file for reading and writing.
     pub fn open_for_writing(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, Access::Write)
+        self.0.open(path, OpenMode::Write)
     }
 
     /// Creates or truncates a file and opens it for reading and writing.
     pub fn create(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, Access::Truncate)
+        self.0.open(path, OpenMode::Truncate)
     }
 
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -198,7 +198,7 @@ impl Fs {
 
     /// Like [`Fs::create`], but never truncates.
     pub(crate) fn open_or_create(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, Access::Create)
+        self.0.open(path, OpenMode::Create)
     }
 
     /// Reads whole blocks with direct I/O, if the file system supports it. The page cache could

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 
-use super::{Access, File, FileId, FileSystem, Lock, Mapping, OpenFile, Stat};
+use super::{File, FileId, FileSystem, Lock, Mapping, OpenFile, OpenMode, Stat};
 
 /// Owner-only, because the files contain the names of clients' locks.
 const FILE_MODE: u32 = 0o600;
@@ -50,12 +50,12 @@ impl OsFs {
 }
 
 impl FileSystem for OsFs {
-    fn open(&self, path: &Path, access: Access) -> io::Result<File> {
+    fn open(&self, path: &Path, access: OpenMode) -> io::Result<File> {
         let file = fs::OpenOptions::new()
             .read(true)
-            .write(access >= Access::Write)
-            .create(access >= Access::Create)
-            .truncate(access == Access::Truncate)
+            .write(access >= OpenMode::Write)
+            .create(access >= OpenMode::Create)
+            .truncate(access == OpenMode::Truncate)
             .mode(FILE_MODE)
             .open(self.resolve(path))?;
         Ok(File(Arc::new(OsFile(file))))

@@ -44,7 +44,7 @@ pub(super) struct Caller {
     pub(super) to: SocketAddr,
 }
 
-pub(super) struct Access {
+pub(super) struct AdminAuth {
     pub(super) listen: Listen,
     tokens: Shared<AdminTokens>,
     /// Makes sessions worthless once this process has exited.
@@ -55,7 +55,7 @@ pub(super) struct Access {
     queries: [Semaphore; 3],
 }
 
-impl Access {
+impl AdminAuth {
     pub(super) fn new(listen: Listen, tokens: Shared<AdminTokens>) -> io::Result<Arc<Self>> {
         let mut session_salt = [0; 32];
         getrandom::fill(&mut session_salt).map_err(|error| io::Error::other(error.to_string()))?;
@@ -180,7 +180,7 @@ impl Access {
 
 /// Guards every route except the probes and the static page.
 pub(super) async fn guard(
-    State(access): State<Arc<Access>>,
+    State(access): State<Arc<AdminAuth>>,
     Extension(caller): Extension<Caller>,
     request: Request,
     next: Next,
@@ -208,7 +208,7 @@ pub(super) async fn guard(
 /// Rejects unexpected Host headers while reads need no token. Otherwise a remote web page could read
 /// through DNS rebinding.
 pub(super) async fn check_host(
-    State(access): State<Arc<Access>>,
+    State(access): State<Arc<AdminAuth>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -223,7 +223,7 @@ pub(super) async fn check_host(
 /// Exchanges a token for a session. An open dashboard keeps polling after its node has stopped, and
 /// would otherwise send the token to the next process on the port.
 pub(super) async fn session(
-    Extension(access): Extension<Arc<Access>>,
+    Extension(access): Extension<Arc<AdminAuth>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     match caller.role {

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::access::{Access, Caller, Role};
+use super::access::{AdminAuth, Caller, Role};
 use crate::security::auth_log::{self, Port};
 use crate::security::tls::TLS_HANDSHAKE;
 use crate::security::token_tls;
@@ -49,7 +49,7 @@ struct Connection {
     from: SocketAddr,
     to: SocketAddr,
     router: TowerToHyperService<Router>,
-    access: Arc<Access>,
+    access: Arc<AdminAuth>,
     /// The role of the latest request.
     role: Cell<Role>,
     /// Whether the TLS server name was derived from a token. That proves nothing, but on loopback
@@ -64,7 +64,7 @@ struct Connection {
 type Open = Vec<(Rc<Connection>, JoinHandle<()>)>;
 
 /// Serves forever. Must run in a `LocalSet`.
-pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc<Access>) {
+pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc<AdminAuth>) {
     let mut open = Open::new();
     let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
     // The connections accepted since the listen backlog was last empty.
@@ -109,7 +109,7 @@ pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc
 }
 
 /// Whether the source already has an anonymous connection, and this one is not from a command.
-fn is_flood(open: &Open, access: &Access, stream: &TcpStream, from: SocketAddr) -> bool {
+fn is_flood(open: &Open, access: &AdminAuth, stream: &TcpStream, from: SocketAddr) -> bool {
     let source = Source::from(from.ip());
     let mut anonymous = open
         .iter()
@@ -274,7 +274,7 @@ mod tests {
         tasks.spawn_local(serve(
             listener,
             router,
-            Access::new(listen, tokens).unwrap(),
+            AdminAuth::new(listen, tokens).unwrap(),
         ));
         tasks.run_until(clients[FLOODERS].read_u8()).await.unwrap();
         assert!(SERVED.load(Relaxed) < 5 * FLOODERS, "{SERVED:?}");
@@ -291,7 +291,7 @@ mod tests {
         tasks.spawn_local(serve(
             listener,
             Router::new(),
-            Access::new(listen, tokens).unwrap(),
+            AdminAuth::new(listen, tokens).unwrap(),
         ));
         assert_eq!(tasks.run_until(client.read(&mut [0])).await.unwrap(), 0);
         assert!(began.elapsed() >= ADMIN_IDLE_TIMEOUT);

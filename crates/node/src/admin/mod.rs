@@ -20,7 +20,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 pub use access::NODE_HEADER;
-use access::{Access, Caller, Role};
+use access::{AdminAuth, Caller, Role};
 pub use audit::{AUDIT_FILES, AuditLog};
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
@@ -76,7 +76,7 @@ pub fn start(
     // With the default backlog, a burst of connections would make the kernel drop a health probe.
     rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     listener.set_nonblocking(true)?;
-    let access = Access::new(listen, command_handler.tokens.clone())?;
+    let access = AdminAuth::new(listen, command_handler.tokens.clone())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(ADMIN_HELPERS)
@@ -110,7 +110,7 @@ fn router(
     command_handler: Arc<CommandHandler>,
     history: Arc<History>,
     relay_routes: Router,
-    access: &Arc<Access>,
+    access: &Arc<AdminAuth>,
 ) -> Router {
     let shards = command_handler.shards.clone();
     let command_routes = Router::new()
@@ -169,7 +169,7 @@ struct LocksQuery {
 
 impl LocksQuery {
     /// Returns `None` if the shards do not reply in time.
-    async fn run(self, shards: Shards, access: &Access, role: Role) -> Option<Vec<LockStatus>> {
+    async fn run(self, shards: Shards, access: &AdminAuth, role: Role) -> Option<Vec<LockStatus>> {
         let wanted = match self.key {
             Some(key) => LockFilter::Key(key.into_bytes().into()),
             None => LockFilter::Hottest(self.top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX)),
@@ -182,7 +182,7 @@ impl LocksQuery {
 
 async fn locks(
     State(shards): State<Shards>,
-    Extension(access): Extension<Arc<Access>>,
+    Extension(access): Extension<Arc<AdminAuth>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<LocksQuery>,
 ) -> impl IntoResponse {
@@ -202,7 +202,7 @@ struct Events {
 
 async fn events(
     State(shards): State<Shards>,
-    Extension(access): Extension<Arc<Access>>,
+    Extension(access): Extension<Arc<AdminAuth>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     let cluster = shards.cluster.clone();

@@ -17,7 +17,7 @@ use ticketing_core::limits::{ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN
 use ticketing_raftlog::NodeId;
 use tokio::sync::oneshot;
 
-use super::access::{Access, Caller, Role};
+use super::access::{AdminAuth, Caller, Role};
 use super::audit::Origin;
 use super::history::{History, Sample};
 use super::{
@@ -74,7 +74,7 @@ pub(super) struct Relay {
     view: Arc<NodeView>,
     handler: Arc<CommandHandler>,
     history: Arc<History>,
-    access: Arc<Access>,
+    access: Arc<AdminAuth>,
     calls: Mutex<BTreeMap<u64, Call>>,
 }
 
@@ -84,7 +84,7 @@ impl Relay {
         view: &Arc<NodeView>,
         handler: &Arc<CommandHandler>,
         history: &Arc<History>,
-        access: &Arc<Access>,
+        access: &Arc<AdminAuth>,
     ) -> Arc<Self> {
         Arc::new(Self {
             channel,

@@ -14,12 +14,12 @@ use ticketing_core::limits::CLAIMS_PER_PORT;
 
 /// Keeps an address claimed until dropped.
 #[derive(Debug)]
-pub struct Claim {
+pub struct PortClaim {
     address: SocketAddr,
     _names: Vec<UnixListener>,
 }
 
-impl Claim {
+impl PortClaim {
     /// The claimed address. If port 0 was requested, this has the port that the OS assigned.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
@@ -32,7 +32,7 @@ impl Claim {
 ///
 /// # Errors
 /// As [`claim`].
-pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<Claim> {
+pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<PortClaim> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {
@@ -53,7 +53,7 @@ pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<Claim> {
 ///
 /// # Errors
 /// `AddrInUse` on a conflicting listener or claim, or another OS error.
-pub fn claim(address: SocketAddr) -> io::Result<Claim> {
+pub fn claim(address: SocketAddr) -> io::Result<PortClaim> {
     let names = match address.port() {
         // Port 0 cannot be locked yet. It is locked below, once the kernel has assigned a port.
         0 => None,
@@ -74,7 +74,7 @@ pub fn claim(address: SocketAddr) -> io::Result<Claim> {
         .as_socket()
         .ok_or_else(|| io::Error::other("the bound socket has no IP address"))?;
     let names = names.map_or_else(|| hold_names(address), Ok)?;
-    Ok(Claim {
+    Ok(PortClaim {
         address,
         _names: names,
     })
@@ -197,7 +197,7 @@ mod tests {
                     .filter_map(|claim| claim.join().expect("no panic"))
                     .collect()
             });
-            let wild = |claim: &&Claim| claim.address().ip().is_unspecified();
+            let wild = |claim: &&PortClaim| claim.address().ip().is_unspecified();
             let wildcards = claims.iter().filter(wild).count();
             assert!(wildcards == 0 || claims.len() == 1, "{claims:?}");
         }

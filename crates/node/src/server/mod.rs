@@ -17,7 +17,7 @@ use self::exit::exit;
 use crate::admin;
 use crate::config::Config;
 use crate::runtime;
-use crate::security::port::{self, Claim};
+use crate::security::port::{self, PortClaim};
 use crate::server::signals::{SignalAction, SignalWatcher};
 
 mod appender;
@@ -194,7 +194,7 @@ fn resolve(address: &Address) -> SocketAddr {
     })
 }
 
-fn claim(listen: SocketAddr) -> Claim {
+fn claim(listen: SocketAddr) -> PortClaim {
     port::claim_within(listen, CLAIM_TIMEOUT).unwrap_or_else(|error| refused(listen, &error))
 }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::io::Errno;
 
 use self::inode::Inode;
-use super::{Access, File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, Stat};
+use super::{File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, OpenMode, Stat};
 use crate::limits::BLOCK_BYTES;
 
 /// The unit of atomic writes.
@@ -67,7 +67,7 @@ struct MemFile {
     disk: MemFs,
     descriptor: u64,
     inode: InodeId,
-    access: Access,
+    access: OpenMode,
 }
 
 impl MemFs {
@@ -199,13 +199,13 @@ impl fmt::Debug for MemFs {
 }
 
 impl FileSystem for MemFs {
-    fn open(&self, path: &Path, access: Access) -> io::Result<File> {
+    fn open(&self, path: &Path, access: OpenMode) -> io::Result<File> {
         let mut disk = self.step()?;
         let inode = match disk.find(path) {
-            Err(_) if access >= Access::Create => disk.create(path, Inode::new(false))?,
+            Err(_) if access >= OpenMode::Create => disk.create(path, Inode::new(false))?,
             found => found?,
         };
-        if access == Access::Truncate {
+        if access == OpenMode::Truncate {
             disk.inode(inode).resize(0);
         }
         let descriptor = disk.next_id();
@@ -269,7 +269,7 @@ impl FileSystem for MemFs {
 }
 
 impl MemFile {
-    fn step(&self, needs: Access) -> io::Result<MutexGuard<'_, Disk>> {
+    fn step(&self, needs: OpenMode) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk.step()?;
         match self.access >= needs && disk.open.contains_key(&self.descriptor) {
             true => Ok(disk),
@@ -279,7 +279,7 @@ impl MemFile {
 
     /// Changes the file, if the disk has space for it to reach `size`.
     fn modify(&self, size: u64, change: impl FnOnce(&mut Inode)) -> io::Result<()> {
-        let mut disk = self.step(Access::Write)?;
+        let mut disk = self.step(OpenMode::Write)?;
         let growth = size.saturating_sub(disk.inode(self.inode).allocated_bytes());
         if growth > 0 && growth.next_multiple_of(BLOCK_BYTES as u64) > disk.free_bytes() {
             return Err(Errno::NOSPC.into());
@@ -292,7 +292,7 @@ impl MemFile {
 impl OpenFile for MemFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.disk.lock().transferred_bytes += bytes.len() as u64;
-        let inode = &self.step(Access::Read)?.inodes[&self.inode];
+        let inode = &self.step(OpenMode::Read)?.inodes[&self.inode];
         if offset + bytes.len() as u64 > inode.size() {
             return Err(ErrorKind::UnexpectedEof.into());
         }
@@ -307,7 +307,7 @@ impl OpenFile for MemFile {
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.step(Access::Read)?.inode(self.inode).size())
+        Ok(self.step(OpenMode::Read)?.inode(self.inode).size())
     }
 
     fn id(&self) -> io::Result<FileId> {
@@ -324,7 +324,7 @@ impl OpenFile for MemFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.step(Access::Read)?.inode(self.inode).sync();
+        self.step(OpenMode::Read)?.inode(self.inode).sync();
         Ok(())
     }
 
@@ -333,7 +333,7 @@ impl OpenFile for MemFile {
     }
 
     fn try_lock(&self, lock: Lock) -> io::Result<()> {
-        let mut disk = self.step(Access::Read)?;
+        let mut disk = self.step(OpenMode::Read)?;
         for (&descriptor, &(inode, held)) in &disk.open {
             let conflicts = held.is_some_and(|held| [held, lock].contains(&Lock::Exclusive));
             if conflicts && inode == self.inode && descriptor != self.descriptor {
@@ -345,7 +345,7 @@ impl OpenFile for MemFile {
     }
 
     fn map(&self) -> io::Result<Mapping> {
-        Ok(self.step(Access::Read)?.inode(self.inode).map())
+        Ok(self.step(OpenMode::Read)?.inode(self.inode).map())
     }
 
     fn as_os(&self) -> Option<&std::fs::File> {
