@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use ticketing_core::fencing::{Noop, TokenOffsets};
 use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
-use ticketing_core::tokens::{Noop, TokenOffsets};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use ticketing_client::{Builder, ConfigFile};
-use ticketing_core::auth::token::{CLIENT_TOKEN_VARIABLE, Token};
+use ticketing_core::auth::token::{AuthToken, CLIENT_TOKEN_VARIABLE};
 use ticketing_node::security::files;
 
 use crate::cli::Failure;
@@ -54,10 +54,10 @@ impl Servers {
         // Unlike the library, the CLI rejects a token file that other users can read.
         let token = match (std::env::var_os(CLIENT_TOKEN_VARIABLE), &file.token_file) {
             (Some(value), _) if !value.is_empty() => {
-                Token::new(&value.into_encoded_bytes(), CLIENT_TOKEN_VARIABLE)
+                AuthToken::new(&value.into_encoded_bytes(), CLIENT_TOKEN_VARIABLE)
             }
             (_, Some(path)) => files::read_token(path),
-            (_, None) => Ok(Token::none()),
+            (_, None) => Ok(AuthToken::none()),
         };
         let token = token.map_err(Failure::bad_usage)?;
         Ok(builder.token(token.bytes()))

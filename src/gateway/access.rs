@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use axum::http::{HeaderMap, header};
-use ticketing_core::auth::token::Token;
+use ticketing_core::auth::token::AuthToken;
 use ticketing_node::security::files;
 use ticketing_node::security::rebinding::is_local_name;
 use ticketing_node::security::tls::Acceptor;
@@ -30,7 +30,7 @@ pub struct AccessFiles {
 /// The accepted bearer tokens and the gateway's certificate.
 pub struct GatewayAuth {
     files: AccessFiles,
-    tokens: Vec<Token>,
+    tokens: Vec<AuthToken>,
     pub(super) tls: Option<Acceptor>,
 }
 
@@ -40,7 +40,7 @@ impl GatewayAuth {
     pub fn load(files: AccessFiles) -> Result<Self, String> {
         let mut tokens = Vec::new();
         if let Some(value) = std::env::var_os(TOKEN_VARIABLE) {
-            let token = Token::new(value.as_encoded_bytes(), TOKEN_VARIABLE)?;
+            let token = AuthToken::new(value.as_encoded_bytes(), TOKEN_VARIABLE)?;
             tokens.push(fit_for_header(token, TOKEN_VARIABLE)?);
         }
         for path in &files.bearer_token_file {
@@ -134,7 +134,7 @@ impl GatewayAuth {
     }
 }
 
-fn fit_for_header(token: Token, source: impl std::fmt::Display) -> Result<Token, String> {
+fn fit_for_header(token: AuthToken, source: impl std::fmt::Display) -> Result<AuthToken, String> {
     match token.bytes().iter().all(u8::is_ascii_graphic) {
         true => Ok(token),
         false => Err(format!(

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use ticketing_core::tokens::Noop;
+use ticketing_core::fencing::Noop;
 use ticketing_raftlog::{
     BootId, DataDir, Durability, EntryKind, HardState, OpenOptions, Opened, Term, blocking,
 };

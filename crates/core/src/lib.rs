@@ -13,13 +13,13 @@ pub mod auth;
 pub mod channels;
 mod disk;
 pub mod fatal;
+pub mod fencing;
 pub mod limits;
 pub mod locks;
 pub mod metrics;
 pub mod peers;
 pub mod replica;
 pub mod shard;
-pub mod tokens;
 
 // Lets the lock table use the switch without importing the log.
 use ticketing_raftlog::bug;

@@ -9,8 +9,8 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::json;
 use ticketing_core::channels::admin::AdminResult;
+use ticketing_core::fencing::TokenOffsets;
 use ticketing_core::locks::{Command, Shape, held_locks};
-use ticketing_core::tokens::TokenOffsets;
 use ticketing_node::admin::{AUDIT_FILES, CommandBody, Submission};
 use ticketing_raftlog::{
     LogReader, LogReport, OpenError, Position, RecordKind, RecordRef, SnapshotReader,

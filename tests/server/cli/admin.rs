@@ -7,7 +7,7 @@ use std::process::Output;
 use std::thread;
 
 use rustix::process::Signal;
-use ticketing_core::auth::token::Token;
+use ticketing_core::auth::token::AuthToken;
 use ticketing_harness::admin::http_get;
 use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
@@ -220,7 +220,7 @@ fn config_reload_can_add_an_admin_token() {
 /// Fakes an admin server on which the first leadership transfer elects the wrong node and the
 /// second succeeds. Returns the number of transfer commands received.
 fn serve_failed_transfer(listener: TcpListener) -> usize {
-    let token = Token::new(TOKEN.as_bytes(), "a test").expect("valid token");
+    let token = AuthToken::new(TOKEN.as_bytes(), "a test").expect("valid token");
     let mut commands = 0;
     loop {
         let (stream, _) = listener.accept().expect("connection");

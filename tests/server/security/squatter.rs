@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Mutex;
 use std::thread;
 
-use ticketing_core::auth::token::Token;
+use ticketing_core::auth::token::AuthToken;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{open, read_until_closed};
 use ticketing_harness::{Cluster, Result, TIMEOUT, millis};
@@ -92,7 +92,7 @@ fn commands_send_no_token_to_an_impostor() -> Result {
 
         // The read-only token is no help, nor is a certificate for the requested name.
         let [read, admin] =
-            ["read", "admin"].map(|kind| Token::new(cluster.token(kind).as_bytes(), kind));
+            ["read", "admin"].map(|kind| AuthToken::new(cluster.token(kind).as_bytes(), kind));
         let forged = ticketing_harness::Certificate::new(
             &ticketing_node::security::token_tls::server_name(&admin?),
         );

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use ticketing_core::address::{self, Address};
 use ticketing_core::auth::shared::Shared;
-use ticketing_core::auth::token::{Token, Tokens};
+use ticketing_core::auth::token::{AuthToken, AuthTokens};
 use ticketing_core::channels::flags::NodeFlags;
 use ticketing_core::channels::messages::{ToReplica, ToShard};
 use ticketing_core::channels::{Doorbell, Sender, channel};
@@ -264,7 +264,7 @@ impl Host {
                 client_address: peer_address(host).host.with_port(5225),
                 dial: self.dials.iter().copied().map(peer_address).collect(),
                 data_dir: DATA_DIR.into(),
-                tokens: Shared::new(Tokens::one(Token::none())),
+                tokens: Shared::new(AuthTokens::one(AuthToken::none())),
                 fs: options.fs,
                 nonce_seed: rng.bytes(),
                 doorbell: Arc::clone(doorbell),

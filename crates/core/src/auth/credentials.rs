@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::token::{Token, Tokens};
+use super::token::{AuthToken, AuthTokens};
 use crate::locks::ClientId;
 use crate::metrics::counters::Counter;
 
@@ -17,7 +17,7 @@ pub struct Credential {
     /// A hash of the name, so it is the same on every node and after a restart.
     pub id: u32,
     pub name: String,
-    pub tokens: Tokens,
+    pub tokens: AuthTokens,
     /// A key is allowed if it starts with any of these.
     pub prefixes: Vec<String>,
     pub connections_max: u32,
@@ -42,7 +42,7 @@ pub struct Usage {
 impl Credential {
     /// A credential without restrictions. The plain client token has an empty `name`.
     #[must_use]
-    pub fn new(name: &str, tokens: Tokens) -> Self {
+    pub fn new(name: &str, tokens: AuthTokens) -> Self {
         Self {
             id: match name {
                 "" => UNNAMED,
@@ -86,7 +86,7 @@ pub struct Credentials(pub Vec<Arc<Credential>>);
 
 impl Credentials {
     /// Every accepted token with its credential.
-    pub fn tokens(&self) -> impl Iterator<Item = (&Arc<Credential>, &Token)> {
+    pub fn tokens(&self) -> impl Iterator<Item = (&Arc<Credential>, &AuthToken)> {
         self.0
             .iter()
             .flat_map(|it| it.tokens.iter().map(move |token| (it, token)))
@@ -118,13 +118,13 @@ impl Credentials {
 #[derive(Debug)]
 pub struct Login {
     credential: Arc<Credential>,
-    token: Token,
+    token: AuthToken,
 }
 
 impl Login {
     /// `None` if the credential is at its connection limit.
     #[must_use]
-    pub fn new(credential: &Arc<Credential>, token: &Token) -> Option<Self> {
+    pub fn new(credential: &Arc<Credential>, token: &AuthToken) -> Option<Self> {
         let usage = &credential.usage;
         let fits = usage
             .connections
@@ -159,8 +159,8 @@ impl Login {
 impl Default for Login {
     /// A login without a token or restrictions.
     fn default() -> Self {
-        let credential = Credential::new("", Tokens::one(Token::none()));
-        Self::new(&Arc::new(credential), &Token::none()).expect("there is no connection limit")
+        let credential = Credential::new("", AuthTokens::one(AuthToken::none()));
+        Self::new(&Arc::new(credential), &AuthToken::none()).expect("there is no connection limit")
     }
 }
 

@@ -22,9 +22,9 @@ pub const PEER_TOKEN_VARIABLE: &str = "TICKETING_PEER_TOKEN";
 
 /// A secret whose `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Token(Arc<[u8]>);
+pub struct AuthToken(Arc<[u8]>);
 
-impl Token {
+impl AuthToken {
     /// The empty token, which stands for no token being configured.
     #[must_use]
     pub fn none() -> Self {
@@ -74,17 +74,17 @@ impl Token {
 
 /// The accepted tokens: the current one and, during rotation, the previous one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tokens {
+pub struct AuthTokens {
     /// The preferred token.
-    pub current: Token,
+    pub current: AuthToken,
     /// The token being phased out.
-    pub previous: Option<Token>,
+    pub previous: Option<AuthToken>,
 }
 
-impl Tokens {
+impl AuthTokens {
     /// A current token without a previous one.
     #[must_use]
-    pub fn one(current: Token) -> Self {
+    pub fn one(current: AuthToken) -> Self {
         Self {
             current,
             previous: None,
@@ -92,12 +92,12 @@ impl Tokens {
     }
 
     /// Iterates over the tokens, the current one first.
-    pub fn iter(&self) -> impl Iterator<Item = &Token> {
+    pub fn iter(&self) -> impl Iterator<Item = &AuthToken> {
         [&self.current].into_iter().chain(&self.previous)
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for AuthToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_none() {
             "Token(none)"
@@ -113,23 +113,23 @@ mod tests {
 
     #[test]
     fn requires_sixteen_bytes() {
-        assert!(Token::new(&[b'x'; 16], "a test").is_ok());
+        assert!(AuthToken::new(&[b'x'; 16], "a test").is_ok());
         let short =
-            Token::new(&[b'x'; 15], "a test").expect_err("a 15-byte token should be rejected");
+            AuthToken::new(&[b'x'; 15], "a test").expect_err("a 15-byte token should be rejected");
         assert!(short.contains("15 bytes") && short.contains("at least 16"));
     }
 
     #[test]
     fn strips_one_trailing_newline() {
-        let one = Token::new(b"0123456789abcdef\n", "a test").expect("long enough");
+        let one = AuthToken::new(b"0123456789abcdef\n", "a test").expect("long enough");
         assert_eq!(one.bytes(), b"0123456789abcdef");
-        let two = Token::new(b"0123456789abcdef\n\n", "a test").expect("long enough");
+        let two = AuthToken::new(b"0123456789abcdef\n\n", "a test").expect("long enough");
         assert_eq!(two.bytes(), b"0123456789abcdef\n");
     }
 
     #[test]
     fn debug_output_is_redacted() {
-        let token = Token::new(b"very-secret-token", "a test").expect("long enough");
+        let token = AuthToken::new(b"very-secret-token", "a test").expect("long enough");
         assert!(!format!("{token:?}").contains("secret"));
     }
 }

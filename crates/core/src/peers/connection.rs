@@ -8,7 +8,7 @@ use ticketing_raftlog::admission::{PeerIdentity, Reason};
 
 use super::handshake::Transcript;
 use crate::address::Address;
-use crate::auth::token::Token;
+use crate::auth::token::AuthToken;
 use crate::limits::PEER_OUTPUT_BYTES;
 use crate::metrics::health::Problems;
 use crate::peers::wire::hello::Hello;
@@ -38,7 +38,7 @@ pub(super) enum State {
     #[default]
     Connecting,
     /// Outbound, with the token to use.
-    AwaitingHello(Token),
+    AwaitingHello(AuthToken),
     /// Inbound, with the hello that was sent.
     AwaitingProof(Hello),
     /// Outbound.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ticketing_raftlog::NodeId;
 
 use crate::address::Address;
-use crate::auth::token::{Token, Tokens};
+use crate::auth::token::{AuthToken, AuthTokens};
 use crate::limits::{PEER_REDIAL_MAX_MS, PEER_REDIAL_MIN_MS, PEER_TIMEOUT_DOUBLINGS};
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ impl Dialer {
 impl Target {
     /// During secret rotation the peer may know only the previous token, so handshakes alternate
     /// between the two.
-    pub(super) fn next_token(&mut self, tokens: &Tokens) -> Token {
+    pub(super) fn next_token(&mut self, tokens: &AuthTokens) -> AuthToken {
         let previous = tokens
             .previous
             .as_ref()

@@ -9,14 +9,14 @@ use ticketing_raftlog::{ClusterId, NodeId, Term};
 use super::connection::State;
 use super::wire::hello::{self, HELLO_LEN, Hello, PROOF_LEN, VERDICT_LEN, Verdict};
 use super::{ConnectionId, Peers};
-use crate::auth::token::Token;
+use crate::auth::token::AuthToken;
 
 const WRONG_TOKEN: &str = "the peer has the wrong peer token";
 
 /// The inputs of a handshake's proofs.
 #[derive(Clone)]
 pub(super) struct Transcript {
-    token: Token,
+    token: AuthToken,
     own: Hello,
     remote: Hello,
 }
@@ -80,7 +80,7 @@ impl Peers {
     pub(super) fn on_hello(
         &mut self,
         id: ConnectionId,
-        token: Token,
+        token: AuthToken,
         remote: &[u8; HELLO_LEN],
     ) -> Result<(), String> {
         let remote = Hello::parse(remote).map_err(|error| error.to_string())?;
@@ -103,7 +103,7 @@ impl Peers {
     ) -> Result<(), String> {
         let remote = Hello::parse(remote).map_err(|error| error.to_string())?;
         let tokens = self.setup.tokens.get();
-        let proves = |token: &&Token| hello::verify_dialer(token.bytes(), &own, &remote, proof);
+        let proves = |token: &&AuthToken| hello::verify_dialer(token.bytes(), &own, &remote, proof);
         let token = tokens.iter().find(proves).ok_or(WRONG_TOKEN)?.clone();
         self.authenticated(id, Transcript { token, own, remote })
     }

@@ -41,7 +41,7 @@ use wire::{Body, Frame};
 
 use crate::address::Address;
 use crate::auth::shared::Shared;
-use crate::auth::token::Tokens;
+use crate::auth::token::AuthTokens;
 use crate::channels::Doorbell;
 use crate::fatal::FatalError;
 use crate::limits::{
@@ -74,7 +74,7 @@ pub struct Setup {
     /// The data directory, where the address table and refusals are saved.
     pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
-    pub tokens: Shared<Tokens>,
+    pub tokens: Shared<AuthTokens>,
     /// The file system that holds `data_dir`.
     pub fs: Fs,
     /// Handshake nonces are derived from this seed. It must be secret and new at every start.

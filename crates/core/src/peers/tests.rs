@@ -6,7 +6,7 @@ use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, PEER_SILENT_MS, PEERS_SAVE_MS
 use ticketing_raftlog::{DataDir, OpenOptions};
 
 use super::*;
-use crate::auth::token::Token;
+use crate::auth::token::AuthToken;
 use crate::limits::{PEER_ACCEPT_TIMEOUT, PEER_IDENTITY_CHECKS_MAX, PEER_UNAUTHENTICATED_MAX};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -50,7 +50,7 @@ fn node(slot: u8, starts: u8) -> Peers {
         client_address: address(slot),
         dial: Vec::from_iter((slot != 0).then(|| address(0))),
         data_dir,
-        tokens: Shared::new(Tokens::one(Token::none())),
+        tokens: Shared::new(AuthTokens::one(AuthToken::none())),
         fs,
         nonce_seed: [slot; 32],
         doorbell: Doorbell::new(),

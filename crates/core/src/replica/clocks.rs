@@ -6,8 +6,8 @@ use ticketing_raftlog::{LogIndex, NodeId, Opened};
 
 use super::Replica;
 use crate::channels::messages::FromReplica;
+use crate::fencing::TokenOffsets;
 use crate::peers::wire::{Body, CommitAges};
-use crate::tokens::TokenOffsets;
 
 pub(super) fn recover_token_offsets(opened: &Opened) -> TokenOffsets {
     let mut offsets = TokenOffsets::default();

@@ -8,10 +8,10 @@ use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
 use crate::channels::{Sender, shard_of};
 use crate::fatal::{Fatal, FatalError};
+use crate::fencing::TokenOffsets;
 use crate::limits::{COMMITTED_RECORDS_PER_MESSAGE, FOLLOWER_APPLY_INTERVAL_US};
 use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
 use crate::metrics::counters::ReplicaCounters;
-use crate::tokens::TokenOffsets;
 
 use super::backlog::Backlog;
 use super::log_writer::LogWriter;

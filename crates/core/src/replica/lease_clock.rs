@@ -15,11 +15,11 @@ use ticketing_raftlog::{BootTime, NodeId, Opened, Term, bug};
 
 use super::Now;
 use super::disk::{Actions, Op};
+use crate::fencing::TokenOffsets;
 use crate::limits::{COMMIT_AGES_INTERVAL_MS, COMMIT_ALLOWANCE_MS, COMMIT_TIMES_SAVE_MS};
 use crate::locks::limits::{COMMIT_AGE_MS_MAX, COMMIT_MARKS_MAX, LEASE_STRETCH_PER_MILLE};
 use crate::locks::{CommitMark, CommitTimes};
 use crate::peers::wire::CommitAge;
-use crate::tokens::TokenOffsets;
 
 #[derive(Debug)]
 pub(super) struct LeaseClock {

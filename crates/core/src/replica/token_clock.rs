@@ -4,8 +4,8 @@
 use ticketing_raftlog::{LogIndex, bug};
 
 use super::Now;
+use crate::fencing::{Noop, PLAUSIBLE_UNIX_MS, TOKENS_PER_SECOND, token_at};
 use crate::limits::{TOKENS_AHEAD_MS_MAX, TOKENS_AHEAD_REMINDER_MS};
-use crate::tokens::{Noop, PLAUSIBLE_UNIX_MS, TOKENS_PER_SECOND, token_at};
 
 #[derive(Debug)]
 pub(super) struct TokenClock {

@@ -12,7 +12,7 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 use ticketing_core::auth::shared::Shared;
-use ticketing_core::auth::token::Token;
+use ticketing_core::auth::token::AuthToken;
 use ticketing_core::limits::{ADMIN_QUERIES, ADMIN_REQUEST_INTERVAL, ADMIN_REQUESTS};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -85,7 +85,7 @@ impl AdminAuth {
     }
 
     /// The token from which a TLS server name was derived.
-    pub(super) fn token_named(&self, name: &str) -> Option<Token> {
+    pub(super) fn token_named(&self, name: &str) -> Option<AuthToken> {
         let tokens = self.tokens.get();
         let has_name = |token| {
             token_tls::server_name(token)

@@ -302,7 +302,7 @@ async fn status(State(view): State<Arc<NodeView>>) -> Json<NodeStatus> {
 
 #[cfg(test)]
 mod tests {
-    use ticketing_core::auth::token::Token;
+    use ticketing_core::auth::token::AuthToken;
     use ticketing_core::channels::{Doorbell, channel};
     use ticketing_core::metrics::counters::ReplicaCounters;
     use ticketing_raftlog::{Durability, NodeId};
@@ -314,8 +314,8 @@ mod tests {
 
     pub(super) fn settings(address: [u8; 4], has_token: bool) -> (Listen, Shared<AdminTokens>) {
         let admin = match has_token {
-            true => Token::new(TOKEN.as_bytes(), "a test").expect("long enough"),
-            false => Token::none(),
+            true => AuthToken::new(TOKEN.as_bytes(), "a test").expect("long enough"),
+            false => AuthToken::none(),
         };
         let listen = Listen {
             address: (address, 0).into(),
@@ -324,7 +324,7 @@ mod tests {
         };
         let tokens = AdminTokens {
             admin,
-            read: Token::none(),
+            read: AuthToken::none(),
             is_required: false,
         };
         (listen, Shared::new(tokens))

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use ticketing_core::address::Address;
-use ticketing_core::auth::token::{ADMIN_TOKEN_VARIABLE, READ_TOKEN_VARIABLE, Token};
+use ticketing_core::auth::token::{ADMIN_TOKEN_VARIABLE, AuthToken, READ_TOKEN_VARIABLE};
 
 use super::{Config, Problems, parse_file, token};
 
@@ -12,9 +12,9 @@ use super::{Config, Problems, parse_file, token};
 #[derive(Clone, Debug)]
 pub struct AdminTokens {
     /// Allows commands and reads. If empty, admin commands are disabled.
-    pub admin: Token,
+    pub admin: AuthToken,
     /// Allows only reads.
-    pub read: Token,
+    pub read: AuthToken,
     /// Whether reads need a token even on loopback.
     pub is_required: bool,
 }
@@ -24,7 +24,7 @@ pub struct AdminTokens {
 pub struct AdminAccess {
     pub address: Address,
     /// The admin token, or else the read-only token, or else empty.
-    pub token: Token,
+    pub token: AuthToken,
     /// The slot that the node must have, if known.
     pub slot: Option<u8>,
 }

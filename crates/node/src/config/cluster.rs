@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use ticketing_core::address::Address;
-use ticketing_core::auth::token::{PEER_TOKEN_VARIABLE, Tokens};
+use ticketing_core::auth::token::{AuthTokens, PEER_TOKEN_VARIABLE};
 
 use super::{Config, TokenFiles};
 use crate::security::tls::PeerTls;
@@ -24,7 +24,7 @@ pub struct ClusterConfig {
     /// The peer address of each slot.
     pub addresses: Vec<Address>,
     /// The secrets that authenticate peers.
-    pub peer_tokens: Tokens,
+    pub peer_tokens: AuthTokens,
     /// TLS between the nodes.
     pub peer_tls: Option<PeerTls>,
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use ticketing_core::auth::credentials::{Credential, Credentials};
-use ticketing_core::auth::token::{Token, Tokens};
+use ticketing_core::auth::token::{AuthToken, AuthTokens};
 use ticketing_core::limits::{
     CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
     CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX, CREDENTIALS_MAX,
@@ -58,9 +58,10 @@ impl CredentialsFile {
                     "a name must be 1 to {CREDENTIAL_NAME_BYTES} of a-z, 0-9, - and _"
                 ));
             }
-            if let Some(other) =
-                ids.insert(Credential::new(name, Tokens::one(Token::none())).id, name)
-            {
+            if let Some(other) = ids.insert(
+                Credential::new(name, AuthTokens::one(AuthToken::none())).id,
+                name,
+            ) {
                 report(format!(
                     "the name has the same hash as {other:?}; choose another"
                 ));
@@ -101,7 +102,7 @@ impl CredentialEntry {
 
     fn read(self, name: &str, base: &Path) -> Result<Credential, String> {
         let read = |file: PathBuf| files::read_token(&base.join(file));
-        let tokens = Tokens {
+        let tokens = AuthTokens {
             current: read(self.token_file)?,
             previous: self.previous_token_file.map(read).transpose()?,
         };
@@ -116,7 +117,7 @@ impl CredentialEntry {
 
 /// Combines the `plain` client token with the credentials in the file at `path`.
 pub(super) fn read(
-    plain: Tokens,
+    plain: AuthTokens,
     path: Option<PathBuf>,
     problems: &mut Vec<String>,
 ) -> Credentials {
@@ -145,7 +146,7 @@ pub(super) fn read(
 }
 
 /// Checks that no token of a named credential is also another credential's, or one of `others`.
-pub(super) fn check_distinct(all: &Credentials, others: &[&Token], problems: &mut Vec<String>) {
+pub(super) fn check_distinct(all: &Credentials, others: &[&AuthToken], problems: &mut Vec<String>) {
     for own in all.named() {
         let foreign = all
             .tokens()

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use ticketing_core::address::Address;
 use ticketing_core::auth::credentials::{Credentials, UNNAMED};
-use ticketing_core::auth::token::{CLIENT_TOKEN_VARIABLE, Token, Tokens};
+use ticketing_core::auth::token::{AuthToken, AuthTokens, CLIENT_TOKEN_VARIABLE};
 use ticketing_core::limits;
 use ticketing_raftlog::Durability;
 
@@ -248,7 +248,7 @@ impl Config {
             shards: shards(flags.shards, &mut problems),
             durability: flags.durability,
             admin: flags.admin,
-            credentials: credentials::read(Tokens::one(client_token), None, &mut problems),
+            credentials: credentials::read(AuthTokens::one(client_token), None, &mut problems),
             admin_tokens,
             admin_tls: false,
             allow_cleartext: flags.allow_cleartext,
@@ -409,7 +409,7 @@ impl Config {
             Some(&self.admin_tokens.read),
             peer,
         ];
-        let tokens: Vec<&Token> = tokens
+        let tokens: Vec<&AuthToken> = tokens
             .into_iter()
             .flatten()
             .filter(|token| !token.is_none())
@@ -575,7 +575,7 @@ struct TokenFiles {
 }
 
 impl TokenFiles {
-    fn read(&self, variable: &str, problems: &mut Vec<String>) -> Tokens {
+    fn read(&self, variable: &str, problems: &mut Vec<String>) -> AuthTokens {
         let current = token(self.current.as_deref(), variable, problems);
         let previous = self.previous.as_deref().map(files::read_token);
         let previous =
@@ -587,22 +587,22 @@ impl TokenFiles {
                     .to_owned(),
             );
         }
-        Tokens { current, previous }
+        AuthTokens { current, previous }
     }
 }
 
-fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> Token {
+fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
     // Read as bytes, so that a non-UTF-8 token is not treated as unset.
     let found = match std::env::var_os(variable) {
-        Some(value) if !value.is_empty() => Token::new(value.as_bytes(), variable),
+        Some(value) if !value.is_empty() => AuthToken::new(value.as_bytes(), variable),
         _ => match file {
             Some(file) => files::read_token(file),
-            None => Ok(Token::none()),
+            None => Ok(AuthToken::none()),
         },
     };
     found.unwrap_or_else(|problem| {
         problems.push(problem);
-        Token::none()
+        AuthToken::none()
     })
 }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use ticketing_core::auth::token::Token;
+use ticketing_core::auth::token::AuthToken;
 
 /// Reads a file. `what` describes it in errors.
 ///
@@ -36,9 +36,9 @@ pub fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
 ///
 /// # Errors
 /// As [`read_secret`], and when the token is too short.
-pub fn read_token(path: &Path) -> Result<Token, String> {
+pub fn read_token(path: &Path) -> Result<AuthToken, String> {
     let bytes = read_secret("token file", path)?;
-    Token::new(&bytes, &format!("file {}", path.display()))
+    AuthToken::new(&bytes, &format!("file {}", path.display()))
 }
 
 fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use ticketing_core::auth::token::Token;
+use ticketing_core::auth::token::AuthToken;
 
 use super::tls::provider;
 
@@ -21,7 +21,7 @@ const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x
 /// The name that selects the token's certificate. With a fixed name, any caller could fetch the
 /// public key and test guesses of the token offline.
 #[must_use]
-pub fn server_name(token: &Token) -> String {
+pub fn server_name(token: &AuthToken) -> String {
     hex::encode(&token.derive(b"ticketing admin server name")[..NAME_DIGITS / 2]) + NAME_SUFFIX
 }
 
@@ -37,7 +37,7 @@ pub fn find_name(hello: &[u8]) -> Option<&str> {
 
 /// The only certificate for a client to trust. It does not expire.
 #[must_use]
-pub fn certificate(token: &Token) -> CertificateDer<'static> {
+pub fn certificate(token: &AuthToken) -> CertificateDer<'static> {
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&key(token), &PKCS_ED25519);
     key.and_then(|key| CertificateParams::new([server_name(token)])?.self_signed(&key))
         .expect("every token gives a valid key and name")
@@ -46,7 +46,7 @@ pub fn certificate(token: &Token) -> CertificateDer<'static> {
 
 /// The settings for a connection whose client requested [`server_name`].
 #[must_use]
-pub fn server_config(token: &Token) -> Arc<ServerConfig> {
+pub fn server_config(token: &AuthToken) -> Arc<ServerConfig> {
     let config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .and_then(|it| {
@@ -56,7 +56,7 @@ pub fn server_config(token: &Token) -> Arc<ServerConfig> {
     Arc::new(config.expect("the key matches the certificate"))
 }
 
-fn key(token: &Token) -> PrivatePkcs8KeyDer<'static> {
+fn key(token: &AuthToken) -> PrivatePkcs8KeyDer<'static> {
     [PKCS8_PREFIX, &token.derive(b"ticketing admin server key")]
         .concat()
         .into()

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ticketing_core::auth::credentials::Credentials;
 use ticketing_core::auth::shared::Shared;
-use ticketing_core::auth::token::{Token, Tokens};
+use ticketing_core::auth::token::{AuthToken, AuthTokens};
 
 use crate::admin::SecretsStatus;
 use crate::config::{AdminTokens, Config};
@@ -15,7 +15,7 @@ use crate::security::tls::{Acceptor, PeerTls};
 pub(super) struct Secrets {
     pub(super) credentials: Shared<Credentials>,
     pub(super) client_tls: Option<Shared<Acceptor>>,
-    pub(super) peer_tokens: Shared<Tokens>,
+    pub(super) peer_tokens: Shared<AuthTokens>,
     pub(super) peer_tls: Option<Shared<PeerTls>>,
     pub(super) admin_tokens: Shared<AdminTokens>,
     pub(super) status: Shared<SecretsStatus>,
@@ -24,7 +24,7 @@ pub(super) struct Secrets {
 impl Secrets {
     pub(super) fn of(config: &Config) -> Self {
         let cluster = config.cluster.as_ref();
-        let none = || Tokens::one(Token::none());
+        let none = || AuthTokens::one(AuthToken::none());
         Self {
             credentials: Shared::new(config.credentials.clone()),
             client_tls: config.tls.clone().map(Shared::new),
@@ -140,7 +140,7 @@ mod tests {
         path
     }
 
-    fn tokens(secrets: &Secrets) -> [Token; 3] {
+    fn tokens(secrets: &Secrets) -> [AuthToken; 3] {
         [
             secrets.credentials.get().0[0].tokens.current.clone(),
             secrets.admin_tokens.get().admin.clone(),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use ticketing_core::fencing::Noop;
 use ticketing_core::locks::{Attempt, Command, MaxHolders, Modes, Owner};
-use ticketing_core::tokens::Noop;
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{RecordKind, RecordRef};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};

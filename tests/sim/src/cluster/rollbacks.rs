@@ -4,7 +4,7 @@
 //! No node can detect this, so the checkers go back to their view of the log at the time of the
 //! backup. The clients keep running, and their fencing tokens must keep rising.
 
-use ticketing_core::tokens::token_at;
+use ticketing_core::fencing::token_at;
 use ticketing_raftlog::fs::MemFs;
 
 use super::sim::Sim;

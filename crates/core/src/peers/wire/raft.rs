@@ -8,8 +8,8 @@ use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
 use super::body::kind;
 use super::fields::{Reader, put_entry_id, put_u32, put_u64};
+use crate::fencing::Noop;
 use crate::limits::PEER_BODY_MAX;
-use crate::tokens::Noop;
 
 // The kinds of an Append's entries.
 const NOOP: u8 = 0;

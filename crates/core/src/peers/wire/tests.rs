@@ -17,8 +17,8 @@ use super::hello::{
     HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialer_proof, encode_verdict, parse_verdict, verify_dialer,
 };
 use super::*;
+use crate::fencing::Noop;
 use crate::limits::PEER_BODY_MAX;
-use crate::tokens::Noop;
 
 const LAST: EntryId = EntryId {
     term: Term(3),
