@@ -1,15 +1,22 @@
 # CI runs these same targets. CARGO_TARGET_DIR is honored.
 
 export TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
+DEBUG := $(TARGET_DIR)/debug
 RELEASE := $(TARGET_DIR)/release
 # Always select the whole workspace: a subset changes features and rebuilds the dependencies.
 WORKSPACE := --workspace --locked
+# Selecting an example gives the dependencies the features of `make test`, so both share one build.
+export SHARE_TEST_BUILD := --example buy_a_seat
 # DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
 CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
+BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
+LOCAL_BINARY = '$(or $(BINARY),$(DEBUG)/ticketing)'
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
-# Check this before building the binary.
+# Check these before building anything.
+$(if $(BINARY),$(if $(shell test -f '$(BINARY)' -a -x '$(BINARY)' && echo ok),,\
+	$(error BINARY=$(BINARY) is not an executable file; give the path of a ticketing binary)))
 $(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(call required,INVENTORY),))
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
@@ -19,15 +26,16 @@ help:
 
 ## Getting started
 
-demo: build ## Run a ticket-sale spike on three local nodes, kill the leader in it, then sell out a queue
-	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --connections 24 \
+demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINARY=PATH
+	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
+	@exec $(DEBUG)/loadgen sale --local-cluster $(LOCAL_BINARY) --connections 24 \
 		--buyers 100000 --seconds 20 --half-life 2 --events 4 --seats 5000 --hold 20 --lease 10 \
 		--chaos --chaos-at 3 --failed-at-most 0 --stall-at-most 1000 --html $(TARGET_DIR)/demo.html
-	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --connections 24 \
+	@exec $(DEBUG)/loadgen sale --local-cluster $(LOCAL_BINARY) --connections 24 \
 		--stock 200 --buyers 20000 --seconds 2 --hold 15 --lease 10 --failed-at-most 0
 
-shop: $(if $(BINARY),,build) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
-	@exec scripts/shop.sh launch.py $(DEPLOY_BINARY) $(PORT:%=--port %)
+shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
+	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
 
 test: ## Run every test that needs neither root nor extra packages
 	cargo test $(WORKSPACE)
@@ -35,8 +43,11 @@ test: ## Run every test that needs neither root nor extra packages
 build: ## Build optimized ticketing and loadgen binaries
 	cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen
 
-cluster-up: build ## Start three local nodes on ports 5225, 6225 and 7225 upwards
-	@scripts/local-cluster.sh up
+build-debug:
+	$(BUILD_DEBUG) --bin ticketing
+
+cluster-up: $(if $(BINARY),,build-debug) ## Start three local nodes on ports 5225, 6225 and 7225 upwards; BINARY=PATH
+	@scripts/local-cluster.sh up $(LOCAL_BINARY)
 
 cluster-status: ## Show the local cluster, or a deployed one with INVENTORY=FILE
 	@$(if $(INVENTORY),deploy/status.sh '$(INVENTORY)',scripts/local-cluster.sh status)
@@ -48,7 +59,7 @@ cluster-down: ## Stop the local cluster and delete its data
 
 lint: ## Check formatting, clippy, rustdoc and, if cargo-deny is installed, the dependencies
 	cargo fmt --all --check
-	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
+	cargo clippy $(WORKSPACE) --all-targets --features ticketing-bench/micro -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc $(WORKSPACE) --no-deps --quiet
 	$(if $(shell cargo deny --version 2>/dev/null),cargo deny $(WORKSPACE) check licenses sources bans,\
 		@echo 'skipped the dependency checks: cargo-deny is not installed')
@@ -95,7 +106,7 @@ soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 		SCENARIO="chaos --seconds $$(($(or $(MINUTES),10) * 60)) --seed $(or $(SEED),$$(date +%s)) $(if $(SETS),--sets)"
 
 cluster-test: ## Run SCENARIO=name on real processes (root), or list the scenarios; NODES=3 SHARDS=n ARGS=
-	cargo build $(if $(DEBUG_BUILD),--test repository,--release) $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
+	cargo build $(if $(DEBUG_BUILD),$(SHARE_TEST_BUILD),--release) $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
 	$(CLUSTER_TEST) $(or $(SCENARIO),--help) $(ARGS)
 
 system-test: ## Run a SUITE=name that is slow or needs extra packages, or list the suites

@@ -9,7 +9,7 @@ mkdir -p "$target"
 export TMPDIR=$target
 case $suite in
 micro)
-	cargo bench --workspace --locked --bench micro -- "$@"
+	cargo bench --workspace --locked --bench micro --features ticketing-bench/micro -- "$@"
 	;;
 throughput)
 	build_release --bin bench

@@ -16,9 +16,9 @@ require() {
 	command -v "$1" >/dev/null || fail "$1 is missing; install $2"
 }
 
-# Selecting a test gives the dependencies the same features as `make test`, so its build is reused.
 build_debug() {
-	cargo build --workspace --locked --test repository --bin ticketing "$@"
+	# shellcheck disable=SC2086
+	cargo build --workspace --locked $SHARE_TEST_BUILD --bin ticketing "$@"
 }
 
 build_release() {

@@ -1,14 +1,17 @@
 #!/usr/bin/env bash
-# Manages a three-node cluster on loopback: up, status or down.
+# Manages a three-node cluster on loopback: up BINARY, status or down.
 . scripts/common.sh
 
 dir=$target/cluster
-ticketing=$release/ticketing
+# A copy, so that the other commands need neither BINARY nor a build.
+ticketing=$dir/ticketing
 
 case $1 in
 up)
 	[ ! -e "$dir" ] || fail "$dir exists; run make cluster-down first"
-	"$ticketing" cluster init --dir "$dir" --nodes 3 >/dev/null
+	mkdir -p "$target"
+	"$(realpath "$2")" cluster init --dir "$dir" --nodes 3 >/dev/null
+	cp "$2" "$ticketing"
 	for node in "$dir"/slot-*; do
 		"$ticketing" serve --config "$node/ticketing.toml" >"$node/log.txt" 2>&1 &
 		echo $! >"$node/pid"

@@ -88,7 +88,7 @@ sim-mutants)
 	"$debug/sim" --mutants --only "${ONLY:-}"
 	;;
 bench-micro) # Runs each microbenchmark once, in a debug build
-	run_tests --bench micro
+	run_tests --bench micro --features ticketing-bench/micro
 	;;
 raft-mutants) # Checks that the randomized Raft test catches the injected safety bugs
 	run_tests --lib raft::tests:: -- --ignored

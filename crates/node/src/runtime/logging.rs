@@ -8,9 +8,10 @@ use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use ticketing_core::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Layer, fmt};
+use tracing_subscriber::{Layer, fmt};
 
 static SUPPRESSED: AtomicU64 = AtomicU64::new(0);
 
@@ -22,8 +23,14 @@ pub enum Format {
 
 /// Installs the global subscriber and starts the writer thread. Call it once.
 pub fn init(format: Format) {
-    let filter =
-        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn,ticketing=info"));
+    let default = Targets::new()
+        .with_default(Level::WARN)
+        .with_target("ticketing", Level::INFO);
+    let directives = std::env::var("RUST_LOG").ok().filter(|it| !it.is_empty());
+    let (filter, invalid) = match directives.map(|it| it.parse::<Targets>()) {
+        Some(Ok(filter)) => (filter, None),
+        other => (default, other.and_then(Result::err)),
+    };
     let quota = Quota::per_second(LOG_LINES_PER_SECOND).allow_burst(LOG_BURST_LINES);
     let stderr = ticketing_diagnostics::stderr();
     let output = fmt::layer()
@@ -37,6 +44,9 @@ pub fn init(format: Format) {
     match format {
         Format::Text => subscriber.with(output).init(),
         Format::Json => subscriber.with(output.json()).init(),
+    }
+    if let Some(error) = invalid {
+        tracing::warn!("ignoring RUST_LOG: {error}; use a form such as warn,ticketing=debug");
     }
 }
 
