@@ -2,9 +2,11 @@
 
 use clap::ValueEnum;
 use ticketing_client::sans_io::Recovery;
+use ticketing_core::limits::{
+    DISK_TIMEOUT_MS_DEFAULT, ELECTION_TIMEOUT_MS_DEFAULT, HEARTBEAT_INTERVAL_MS_DEFAULT,
+};
 use ticketing_core::replica::{ScrubPolicy, SnapshotPolicy};
 use ticketing_core::shard::ShardLimits;
-use ticketing_node::config::RaftConfig;
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 use ticketing_raftlog::raft::Timing;
@@ -17,6 +19,12 @@ use crate::world::rng::Rng;
 pub const SECOND: Us = 1_000_000;
 /// Microseconds in a millisecond.
 pub const MS: Us = 1_000;
+
+const SERVER_TIMING: Timing = Timing {
+    election_ms: ELECTION_TIMEOUT_MS_DEFAULT,
+    heartbeat_ms: HEARTBEAT_INTERVAL_MS_DEFAULT,
+    disk_hung_ms: DISK_TIMEOUT_MS_DEFAULT,
+};
 
 /// Maximum number of hosts available to replace voters.
 const SPARES_MAX: usize = 2;
@@ -324,7 +332,7 @@ impl Plan {
                 interval_ms: rng.range(500, 2_000),
                 bytes_per_second: rng.range(2, 16) << 20,
             },
-            timing: *rng.pick(&[Timing::default(), RaftConfig::default().timing()]),
+            timing: *rng.pick(&[Timing::default(), SERVER_TIMING]),
             fault_interval_us: rng.range(150, 3_000) * MS,
             heal_at_us: rng.range(8, 30) * SECOND,
             think_us: rng.range(5, 400) * MS,

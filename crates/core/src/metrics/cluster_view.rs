@@ -55,6 +55,18 @@ pub struct ClusterState {
     pub members: Vec<MemberView>,
 }
 
+impl ClusterState {
+    /// The phase of a node that accepts clients: `serving`, or `leaderless` while it can neither
+    /// grant locks nor redirect clients to a leader.
+    #[must_use]
+    pub fn phase(&self) -> &'static str {
+        match self.leader_slot {
+            Some(_) => "serving",
+            None => "leaderless",
+        }
+    }
+}
+
 /// A new leader or term observed by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderChange {

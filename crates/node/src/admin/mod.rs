@@ -46,7 +46,6 @@ use ticketing_core::metrics::health::Problem;
 use tokio::task::LocalSet;
 pub use view::{
     Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, ProblemStatus, SecretsStatus,
-    cluster_phase,
 };
 
 use crate::security::tls::Acceptor;

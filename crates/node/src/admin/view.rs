@@ -284,7 +284,7 @@ impl NodeView {
 
     fn phase(&self, cluster: Option<&ClusterState>) -> &'static str {
         match self.phase.load(Ordering::Acquire) {
-            SERVING => cluster.map_or("serving", cluster_phase),
+            SERVING => cluster.map_or("serving", ClusterState::phase),
             STOPPING => "stopping",
             _ => "starting",
         }
@@ -402,16 +402,6 @@ impl NodeView {
             problems: self.problems(state.as_ref()),
             members,
         }
-    }
-}
-
-/// The phase of a cluster node that accepts clients: `serving`, or `leaderless` while it can neither
-/// grant locks nor redirect clients to a leader.
-#[must_use]
-pub fn cluster_phase(state: &ClusterState) -> &'static str {
-    match state.leader_slot {
-        Some(_) => "serving",
-        None => "leaderless",
     }
 }
 

@@ -3,7 +3,6 @@
 
 use ticketing_core::limits::{DIR_CHECK_MS, DISK_TIMEOUT_MS_DEFAULT, HEALTH_CHECK_MS};
 use ticketing_core::metrics::health::Problem;
-use ticketing_node::admin::cluster_phase;
 
 use super::Check;
 use crate::host::{Host, Process};
@@ -14,8 +13,7 @@ use crate::world::events::Us;
 const HUNG_REPORTED_US: Us = (DIR_CHECK_MS + DISK_TIMEOUT_MS_DEFAULT + 2 * HEALTH_CHECK_MS) * MS;
 
 pub fn published(node: usize, process: &Process) -> Check {
-    if cluster_phase(&process.view.get()) == "serving" && process.replica.core().leader().is_none()
-    {
+    if process.view.get().phase() == "serving" && process.replica.core().leader().is_none() {
         return Err(format!(
             "node {node} reports that it is serving, but knows no leader"
         ));
