@@ -7,7 +7,7 @@ use certificates::Authority;
 use file::ClusterFile;
 use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
 use ticketing_core::address::{Address, Host};
-use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_core::limits::SEGMENT_BYTES;
 use ticketing_node::config::AdminAccess;
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::raft::Config as Members;
@@ -182,7 +182,7 @@ fn init(args: &Init) -> Result<(), Failure> {
             node_id,
             genesis: Some(genesis),
             now_unix_s,
-            segment_bytes: SEGMENT_BYTES_DEFAULT,
+            segment_bytes: SEGMENT_BYTES,
         };
         node.make(&member)?;
     }

@@ -296,11 +296,6 @@ pub const WAITERS_PER_KEY: RangeInclusive<u32> = 0..=1 << 28;
 /// The default for the limit described at [`WAITERS_PER_KEY`].
 pub const WAITERS_PER_KEY_DEFAULT: u32 = 1 << 17;
 
-/// How long before its deadline a waiter is sent TimedOut, so that the reply arrives in time.
-pub const WAIT_MARGIN_MS: RangeInclusive<u32> = 0..=500;
-/// The default for how many milliseconds before its deadline a waiter is sent TimedOut.
-pub const WAIT_MARGIN_MS_DEFAULT: u32 = 50;
-
 /// How long a new leader parks acquires, so that resumed waiters can reclaim their positions.
 pub const RESUME_GRACE_MS: RangeInclusive<u32> = 0..=2_000;
 /// The default of [`RESUME_GRACE_MS`] in a cluster.
@@ -321,9 +316,7 @@ pub const CLIENT_SILENCE_MS_DEFAULT: u32 = 3_000;
 pub const CLIENT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Unauthenticated client connections per node. A further one evicts one of the heaviest source.
-pub const UNAUTHENTICATED: RangeInclusive<u32> = 1..=1_000_000;
-/// The default for the limit described at [`UNAUTHENTICATED`].
-pub const UNAUTHENTICATED_DEFAULT: u32 = 16_384;
+pub const UNAUTHENTICATED_MAX: u32 = 16_384;
 /// Accepting pauses while this many evicted connections are still open. They use reserved files.
 pub const EVICTIONS_PENDING_MAX: usize = OPEN_FILES_RESERVE as usize / 16;
 
@@ -344,9 +337,7 @@ const _: () = assert!(CREDENTIAL_CONNECTIONS_DEFAULT < CONNECTIONS_DEFAULT);
 const _: () = assert!(CREDENTIAL_ACQUIRES_DEFAULT < WAITERS_PER_KEY_DEFAULT);
 
 /// Timeout of the client handshake.
-pub const HANDSHAKE_MS: RangeInclusive<u32> = 100..=60_000;
-/// See [`HANDSHAKE_MS`].
-pub const HANDSHAKE_MS_DEFAULT: u32 = 10_000;
+pub const HANDSHAKE_MS: u32 = 10_000;
 
 /// A connection that waited this long in the listen backlog is closed without a handshake. Clients
 /// give up after 10 s, so in a longer backlog every handshake would be wasted.
@@ -363,11 +354,9 @@ pub const LISTEN_BACKLOG: i32 = 16_384;
 pub const TLS_RECORD_BYTES: usize = 16 * 1024;
 
 /// Requests in flight per connection. Further acquires get Busy.
-pub const IN_FLIGHT: RangeInclusive<u32> = 1..=262_144;
-/// See [`IN_FLIGHT`].
-pub const IN_FLIGHT_DEFAULT: u32 = 32_768;
+pub const IN_FLIGHT_MAX: u32 = 32_768;
 
-/// How many releases a connection may have in flight beyond [`IN_FLIGHT`]. Releases are never
+/// How many releases a connection may have in flight beyond [`IN_FLIGHT_MAX`]. Releases are never
 /// rejected as Busy, so at this limit the server stops reading from the connection.
 pub const IN_FLIGHT_RELEASE_RESERVE: u32 = 4_096;
 
@@ -389,9 +378,7 @@ pub const ADMISSION_WINDOW_MIN: u32 = 2;
 pub const STALLED_READ: Duration = Duration::from_secs(1);
 
 /// Bytes of unsent replies per connection. Above this the server stops reading from it.
-pub const OUTPUT_BYTES: RangeInclusive<u32> = 4_096..=64 * 1024 * 1024;
-/// The default for the limit described at [`OUTPUT_BYTES`].
-pub const OUTPUT_BYTES_DEFAULT: u32 = 1024 * 1024;
+pub const OUTPUT_BYTES: u32 = 1024 * 1024;
 
 /// A connection is closed if its socket accepts no pending output for this long.
 pub const STALLED_WRITE: Duration = Duration::from_secs(10);
@@ -463,10 +450,7 @@ pub const FOLLOWER_APPLY_INTERVAL_US: u64 = 10_000;
 pub const IDLE_MARK_MS: u64 = 50;
 
 /// Size of a log segment, in bytes: a multiple of the log's block size.
-pub const SEGMENT_BYTES: RangeInclusive<u32> =
-    ticketing_raftlog::limits::MIN_SEGMENT_BYTES..=ticketing_raftlog::limits::MAX_SEGMENT_BYTES;
-/// See [`SEGMENT_BYTES`].
-pub const SEGMENT_BYTES_DEFAULT: u32 = ticketing_raftlog::limits::DEFAULT_SEGMENT_BYTES;
+pub const SEGMENT_BYTES: u32 = ticketing_raftlog::limits::DEFAULT_SEGMENT_BYTES;
 
 /// Log bytes between snapshots. The log takes about twice this much disk space.
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = 64 * 1024..=1 << 40;
@@ -474,9 +458,7 @@ pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = 64 * 1024..=1 << 40;
 pub const SNAPSHOT_LOG_BYTES_DEFAULT: u64 = 256 * 1024 * 1024;
 
 /// Log entries between snapshots. This bounds the replay at startup.
-pub const SNAPSHOT_LOG_ENTRIES: RangeInclusive<u64> = 16..=1 << 32;
-/// The default for the setting described at [`SNAPSHOT_LOG_ENTRIES`].
-pub const SNAPSHOT_LOG_ENTRIES_DEFAULT: u64 = 1 << 20;
+pub const SNAPSHOT_LOG_ENTRIES: u64 = 1 << 20;
 
 /// Log retained for lagging peers during compaction, as a multiple of the snapshot threshold or the
 /// snapshot size, whichever is larger.
@@ -515,13 +497,9 @@ pub const SNAPSHOT_LOCKS_PER_CHUNK: u32 = 4_096;
 pub const SNAPSHOT_CHUNKS_WAITING: usize = 4;
 
 /// The pause before each pass of the scrubber.
-pub const SCRUB_INTERVAL_MS: RangeInclusive<u64> = 10..=7 * 24 * 3_600_000;
-/// See [`SCRUB_INTERVAL_MS`].
-pub const SCRUB_INTERVAL_MS_DEFAULT: u64 = 30_000;
-/// The scrubber's highest read rate.
-pub const SCRUB_BYTES_PER_SECOND: RangeInclusive<u64> = 64 << 10..=128 << 20;
-/// Low enough that under 1% of appends coincide with a read.
-pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 1 << 20;
+pub const SCRUB_INTERVAL_MS: u64 = 30_000;
+/// The scrubber's highest read rate, low enough that under 1% of appends coincide with a read.
+pub const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 /// The size of the scrubber's reads. It is small so that an append never waits long for the disk.
 pub const SCRUB_STEP_BYTES: usize = 128 << 10;
 /// How often a node checks its data directory, and the longest that it leaves its disk unwritten.
@@ -620,7 +598,7 @@ const _: () = assert!(
 // the port. They must fit well within the descriptors set aside for the server itself.
 const _: () = assert!((CLAIMS_PER_PORT as u64) < OPEN_FILES_RESERVE / 4);
 const _: () = assert!(PROPOSAL_BYTES_WAITING <= CONSENSUS_BYTES_WAITING);
-const _: () = assert!(UNAUTHENTICATED_DEFAULT <= CONNECTIONS_DEFAULT);
+const _: () = assert!(UNAUTHENTICATED_MAX <= CONNECTIONS_DEFAULT);
 const _: () = assert!(PEER_ALIVE_MS * 4 <= ticketing_raftlog::limits::PEER_SILENT_MS);
 // During shutdown, idle connections must time out before the deadline closes all of them.
 const _: () = assert!(SHUTDOWN_IDLE_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());

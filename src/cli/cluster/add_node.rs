@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_core::address::Host;
-use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_core::limits::SEGMENT_BYTES;
 use ticketing_raftlog::{ClusterId, NewMember, NodeId};
 
 use super::certificates::Authority;
@@ -102,7 +102,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         now_unix_s: SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since| since.as_secs()),
-        segment_bytes: SEGMENT_BYTES_DEFAULT,
+        segment_bytes: SEGMENT_BYTES,
     };
     node.make(&member)?;
     let dirs = cluster

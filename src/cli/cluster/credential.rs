@@ -182,8 +182,8 @@ impl Add {
             token_file: format!("credential-{name}.token").into(),
             previous_token_file: None,
             prefixes: self.prefix.clone(),
-            connections: Some(self.connections),
-            acquires: Some(self.acquires),
+            connections: Some(self.connections.into()),
+            acquires: Some(self.acquires.into()),
         };
         let token_path = parent(&path).join(&entry.token_file);
         if file.0.insert(name.clone(), entry.clone()).is_some() {

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_core::limits::SEGMENT_BYTES;
 use ticketing_harness::Result;
 use ticketing_harness::usage::{anonymous_kib, descriptors};
 
@@ -16,7 +16,7 @@ const JUDGED_FROM: Duration = Duration::from_secs(30 * 60);
 const RESOURCES: [(&str, u64); 3] = [
     ("memory KiB", 4 << 10),
     ("descriptors", 8),
-    ("disk KiB", 2 * (SEGMENT_BYTES_DEFAULT as u64 >> 10)),
+    ("disk KiB", 2 * (SEGMENT_BYTES as u64 >> 10)),
 ];
 
 /// Samples of [`RESOURCES`] from one process.

@@ -1,6 +1,6 @@
 //! Bulk lock operations for setting up and checking cluster state.
 
-use ticketing_core::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_core::limits::SEGMENT_BYTES;
 use ticketing_harness::{RawClient, Result, TIMEOUT, raw};
 use ticketing_protocol::Reply;
 
@@ -59,7 +59,7 @@ pub fn fill_first_segment(cluster: &Cluster) -> Result {
     let keys: Vec<_> = names.iter().map(String::as_str).collect();
     let sets: Vec<_> = keys.chunks(16).collect();
     let bytes_per_round = 2 * names.concat().len();
-    for _ in (0..SEGMENT_BYTES_DEFAULT).step_by(bytes_per_round) {
+    for _ in (0..SEGMENT_BYTES).step_by(bytes_per_round) {
         let encode = |id, set: &&[&str]| raw::acquire_set(id, set, 0, LEASE_S);
         let held = pipeline(cluster, &sets, encode, |set, reply| match reply {
             Reply::SetAcquired { token, .. } => Ok((*set, token)),

@@ -126,6 +126,8 @@ pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    // Lets config files override the constants in crates/node/src/config/sections.rs.
+    command.env("TICKETING_TEST_OVERRIDES", "1");
     command.stdin(Stdio::null());
     command
 }

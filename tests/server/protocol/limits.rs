@@ -8,9 +8,7 @@ use ticketing_protocol::Reply;
 
 fn assert_counted_and_logged(server: &Server, setting: &str, refusals: u64) {
     assert_eq!(server.refusals(setting), refusals);
-    wait_until("the setting is logged", || {
-        server.stderr().contains(&format!("limits.{setting}"))
-    });
+    wait_until("the limit is logged", || server.stderr().contains(setting));
 }
 
 #[test]

@@ -108,7 +108,7 @@ fn usage_errors_exit_with_code_2() {
     fs::write(
         &config,
         "mode = \"single\"\nlisten = \"127.0.0.1:0\"\ndata_dir = \"data\"\nshards = 0\n\
-         [limits]\nhandshake_ms = 99\n",
+         [limits]\nqueue_delay_ms = 0\n",
     )
     .expect("write file");
     let config = config.to_str().expect("valid string");
@@ -141,7 +141,7 @@ fn usage_errors_exit_with_code_2() {
             "loopback",
         ),
         (&["serve", "--config", config, "--shards", "2"], "--shards"),
-        (&["serve", "--config", config], "handshake_ms = 99"),
+        (&["serve", "--config", config], "queue_delay_ms = 0"),
         (&["check-config", config], "shards = 0"),
         (&["status"], "--admin"),
     ];

@@ -57,8 +57,8 @@ refusals! {
     );
     /// The connection has too many requests in flight.
     RequestsInFlight = "requests_in_flight", Some(
-        "a connection reached limits.requests_in_flight, so its acquires get Busy; raise it, or \
-         use more connections"
+        "a connection has too many requests in flight, so its acquires get Busy; use more \
+         connections"
     );
     /// Load shedding.
     Shed = "shed", Some(
@@ -101,8 +101,8 @@ refusals! {
     );
     /// Too many connections are in their handshake.
     UnauthenticatedConnections = "unauthenticated_connections", Some(
-        "limits.unauthenticated_connections is reached, so those of the heaviest source are \
-         evicted; raise it, or block that source"
+        "too many connections are in their handshake, so those of the heaviest source are \
+         evicted; block that source"
     );
     /// The credential has too many connections.
     CredentialConnections = "credential_connections", Some(
@@ -126,8 +126,8 @@ refusals! {
     );
     /// The connection was closed after backpressure had blocked it for too long.
     StalledConnection = "stalled_connection", Some(
-        "closed connections that did not read their replies (limits.output_bytes) or stayed above \
-         limits.requests_in_flight; fix the client"
+        "closed connections that did not read their replies or kept too many requests in flight; \
+         fix the client"
     );
     /// The node is shutting down, or may have been replaced.
     NotServing = "not_serving", None;

@@ -29,7 +29,7 @@ impl Retention {
         let remedy = if is_disk_full {
             "this node's disk is full; free some space"
         } else if log.segment_files() >= SNAPSHOT_SEGMENT_FILES {
-            "the log has too many files; raise log.segment_bytes"
+            "the log has too many files; lower log.snapshot_log_bytes"
         } else {
             let lagging_bytes = policy.log_bytes.max(snapshot_bytes) * LOG_KEPT_FOR_PEERS;
             return Self {

@@ -14,9 +14,7 @@ use super::dir_monitor::DirMonitor;
 use super::disk::{Actions, Op};
 use crate::disk::is_full;
 use crate::fatal::{Fatal, FatalError};
-use crate::limits::{
-    REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND_DEFAULT, SCRUB_INTERVAL_MS_DEFAULT, SCRUB_STEP_BYTES,
-};
+use crate::limits::{REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND, SCRUB_INTERVAL_MS, SCRUB_STEP_BYTES};
 use crate::metrics::counters::ReplicaCounters;
 
 /// The pace of scrubbing.
@@ -31,8 +29,8 @@ pub struct ScrubPolicy {
 impl Default for ScrubPolicy {
     fn default() -> Self {
         Self {
-            interval_ms: SCRUB_INTERVAL_MS_DEFAULT,
-            bytes_per_second: SCRUB_BYTES_PER_SECOND_DEFAULT,
+            interval_ms: SCRUB_INTERVAL_MS,
+            bytes_per_second: SCRUB_BYTES_PER_SECOND,
         }
     }
 }

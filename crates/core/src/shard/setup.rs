@@ -126,11 +126,11 @@ pub struct ShardLimits {
 impl Default for ShardLimits {
     fn default() -> Self {
         Self {
-            in_flight: limits::IN_FLIGHT_DEFAULT,
+            in_flight: limits::IN_FLIGHT_MAX,
             release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
             queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
             light_load_acquires: limits::LIGHT_LOAD_ACQUIRES,
-            output_bytes: limits::OUTPUT_BYTES_DEFAULT,
+            output_bytes: limits::OUTPUT_BYTES,
             parked: limits::PARKED_MAX,
             resume_grace_ms: limits::RESUME_GRACE_MS_DEFAULT,
             silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,

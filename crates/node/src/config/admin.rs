@@ -6,7 +6,7 @@ use serde::Deserialize;
 use ticketing_core::address::Address;
 use ticketing_core::auth::token::{ADMIN_TOKEN_VARIABLE, AuthToken, READ_TOKEN_VARIABLE};
 
-use super::{Config, Problems, parse_file, token};
+use super::{Config, Problems, Source, token};
 
 /// The secrets of the admin address. Either may be empty.
 #[derive(Clone, Debug)]
@@ -92,7 +92,7 @@ impl AdminAccess {
     /// # Errors
     /// The file or the token is unreadable, or there is no fixed admin address.
     pub fn from_file(path: &Path) -> Result<Self, Problems> {
-        let parsed: FileAdmin = parse_file(path)?;
+        let parsed: FileAdmin = Source::read(path)?.parse()?;
         let address = parsed.admin.filter(|it| it.port != 0).ok_or_else(|| {
             Problems::one(format!(
                 "{} has no admin address with a fixed port; pass a node's config with a line like \

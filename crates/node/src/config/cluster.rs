@@ -6,7 +6,7 @@ use serde::Deserialize;
 use ticketing_core::address::Address;
 use ticketing_core::auth::token::{AuthTokens, PEER_TOKEN_VARIABLE};
 
-use super::{Config, TokenFiles};
+use super::{Config, TokenFiles, in_range};
 use crate::security::tls::PeerTls;
 
 /// The supported numbers of voters.
@@ -52,7 +52,7 @@ struct FilePeerTls {
 impl FilePeers {
     pub(super) fn checked(
         self,
-        slot: Option<u8>,
+        slot: Option<i64>,
         base: &Path,
         problems: &mut Vec<String>,
     ) -> Option<ClusterConfig> {
@@ -69,12 +69,9 @@ impl FilePeers {
             );
             return None;
         };
-        if usize::from(slot) >= voters {
-            problems.push(format!(
-                "slot = {slot}: with {voters} addresses it must be 0 to {}",
-                voters.saturating_sub(1)
-            ));
-        }
+        let slot = in_range("slot", slot, &(0..=voters.saturating_sub(1)))
+            .map_err(|it| problems.push(format!("{it}, as peers.addresses has {voters} addresses")))
+            .unwrap_or(voters);
         let files = TokenFiles {
             current: self.token_file.map(|file| base.join(file)),
             previous: self.previous_token_file.map(|file| base.join(file)),
@@ -95,8 +92,8 @@ impl FilePeers {
             ));
         }
         Some(ClusterConfig {
-            slot,
-            advertised: advertised(&self.listen, self.addresses.get(usize::from(slot))).clone(),
+            slot: slot as u8,
+            advertised: advertised(&self.listen, self.addresses.get(slot)).clone(),
             peer_listen: self.listen,
             addresses: self.addresses,
             peer_tokens,

@@ -13,7 +13,7 @@ use ticketing_core::limits::{
 };
 use ticketing_protocol::validate_key;
 
-use super::{Problems, parse_file};
+use super::{Problems, Source, in_range};
 use crate::security::files;
 
 /// The tables of a credentials file, by name.
@@ -27,8 +27,8 @@ pub struct CredentialEntry {
     pub token_file: PathBuf,
     pub previous_token_file: Option<PathBuf>,
     pub prefixes: Vec<String>,
-    pub connections: Option<u32>,
-    pub acquires: Option<u32>,
+    pub connections: Option<i64>,
+    pub acquires: Option<i64>,
 }
 
 impl CredentialsFile {
@@ -37,7 +37,7 @@ impl CredentialsFile {
     /// # Errors
     /// It is unreadable, or has a syntax error.
     pub fn load(path: &Path) -> Result<Self, Problems> {
-        parse_file(path)
+        Source::read(path)?.parse()
     }
 
     /// Validates everything except the token files.
@@ -90,12 +90,8 @@ impl CredentialEntry {
             ("connections", self.connections, CONNECTIONS),
             ("acquires", self.acquires, CREDENTIAL_ACQUIRES),
         ] {
-            if let Some(value) = value.filter(|it| !range.contains(it)) {
-                report(format!(
-                    "{name} = {value}: must be {} to {}",
-                    range.start(),
-                    range.end()
-                ));
+            if let Some(Err(problem)) = value.map(|value| in_range(name, value, &range)) {
+                report(problem);
             }
         }
     }
@@ -108,8 +104,12 @@ impl CredentialEntry {
         };
         Ok(Credential {
             prefixes: self.prefixes,
-            connections_max: self.connections.unwrap_or(CREDENTIAL_CONNECTIONS_DEFAULT),
-            acquires_max: self.acquires.unwrap_or(CREDENTIAL_ACQUIRES_DEFAULT),
+            connections_max: self
+                .connections
+                .map_or(CREDENTIAL_CONNECTIONS_DEFAULT, |it| it as u32),
+            acquires_max: self
+                .acquires
+                .map_or(CREDENTIAL_ACQUIRES_DEFAULT, |it| it as u32),
             ..Credential::new(name, tokens)
         })
     }

@@ -23,16 +23,17 @@ mod cleartext;
 mod cluster;
 mod cores;
 mod credentials;
-mod raft;
 mod reference;
+mod sections;
 
 pub use admin::{AdminAccess, AdminTokens};
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
 pub use credentials::{CredentialEntry, CredentialsFile};
-pub use raft::{LogConfig, RaftConfig};
 pub use reference::reference;
+use sections::Written;
+pub use sections::{Limits, LogConfig, RaftConfig};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug)]
@@ -59,7 +60,6 @@ pub struct Config {
     /// CPU pinning of the executors.
     pub cores: CoreChoice,
     pub limits: Limits,
-    /// Segment size and snapshot thresholds.
     pub log: LogConfig,
     /// Raft's timeouts. A single node uses only the disk timeout, to report a hung disk.
     pub raft: RaftConfig,
@@ -67,54 +67,6 @@ pub struct Config {
     pub source: Option<PathBuf>,
     /// `None` in single mode.
     pub cluster: Option<ClusterConfig>,
-}
-
-/// The `[limits]` section. Limits are per node unless stated otherwise (see [`ticketing_core::limits`]).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// The maximum number of client connections. If `None`, the default is used, lowered if needed
-    /// to fit the open-files limit.
-    pub connections: Option<u32>,
-    /// The maximum number of client connections that may be in the handshake at once.
-    pub unauthenticated_connections: u32,
-    /// How long a handshake may take, in milliseconds.
-    pub handshake_ms: u32,
-    /// Requests in flight on one connection.
-    pub requests_in_flight: u32,
-    /// Maximum bytes of unsent replies per connection.
-    pub output_bytes: u32,
-    /// Locks that may be held on one shard.
-    pub locks_per_shard: u32,
-    pub waiters_per_shard: u32,
-    /// Waiters per key.
-    pub waiters_per_key: u32,
-    /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
-    pub wait_margin_ms: u32,
-    /// A new leader's grace period in milliseconds; `None` for the mode's default.
-    pub resume_grace_ms: Option<u32>,
-    /// How long a client with requests in flight may be silent, in milliseconds.
-    pub client_silence_ms: u32,
-    /// The queueing delay above which new acquires are shed, in milliseconds.
-    pub queue_delay_ms: u32,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            connections: None,
-            unauthenticated_connections: limits::UNAUTHENTICATED_DEFAULT,
-            handshake_ms: limits::HANDSHAKE_MS_DEFAULT,
-            requests_in_flight: limits::IN_FLIGHT_DEFAULT,
-            output_bytes: limits::OUTPUT_BYTES_DEFAULT,
-            locks_per_shard: limits::LOCKS_PER_SHARD_DEFAULT,
-            waiters_per_shard: limits::WAITERS_PER_SHARD_DEFAULT,
-            waiters_per_key: limits::WAITERS_PER_KEY_DEFAULT,
-            wait_margin_ms: limits::WAIT_MARGIN_MS_DEFAULT,
-            resume_grace_ms: None,
-            client_silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
-            queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
-        }
-    }
 }
 
 /// All validation errors of a configuration.
@@ -165,7 +117,7 @@ struct FileConfig {
     listen: Address,
     advertise: Option<Address>,
     data_dir: PathBuf,
-    shards: Option<u16>,
+    shards: Option<i64>,
     #[serde(default)]
     durability: FileDurability,
     admin: Option<Address>,
@@ -176,12 +128,12 @@ struct FileConfig {
     cores: CoreChoice,
     tls: Option<FileTls>,
     #[serde(default)]
-    limits: FileLimits,
+    limits: Written,
     #[serde(default)]
-    log: LogConfig,
+    log: Written,
     #[serde(default)]
-    raft: RaftConfig,
-    slot: Option<u8>,
+    raft: Written,
+    slot: Option<i64>,
     admin_token_file: Option<PathBuf>,
     read_token_file: Option<PathBuf>,
     #[serde(default)]
@@ -215,23 +167,6 @@ enum FileDurability {
     Memory,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct FileLimits {
-    connections: Option<u32>,
-    unauthenticated_connections: Option<u32>,
-    handshake_ms: Option<u32>,
-    requests_in_flight: Option<u32>,
-    output_bytes: Option<u32>,
-    locks_per_shard: Option<u32>,
-    waiters_per_shard: Option<u32>,
-    waiters_per_key: Option<u32>,
-    wait_margin_ms: Option<u32>,
-    resume_grace_ms: Option<u32>,
-    client_silence_ms: Option<u32>,
-    queue_delay_ms: Option<u32>,
-}
-
 impl Config {
     /// Builds a config from flags, with tokens from the environment.
     ///
@@ -245,7 +180,7 @@ impl Config {
             listen: flags.listen,
             advertise: None,
             data_dir: flags.data_dir,
-            shards: shards(flags.shards, &mut problems),
+            shards: shards(flags.shards.map(i64::from), &mut problems),
             durability: flags.durability,
             admin: flags.admin,
             credentials: credentials::read(AuthTokens::one(client_token), None, &mut problems),
@@ -268,7 +203,8 @@ impl Config {
     /// # Errors
     /// The first syntax error, or all validation problems.
     pub fn from_file(path: &Path) -> Result<Self, Problems> {
-        let parsed: FileConfig = parse_file(path)?;
+        let source = Source::read(path)?;
+        let parsed: FileConfig = source.parse()?;
         let base = path.parent().unwrap_or(Path::new("."));
         let mut problems = Vec::new();
         let token_files = TokenFiles {
@@ -320,9 +256,9 @@ impl Config {
             allow_cleartext: parsed.allow_cleartext,
             tls: tls(parsed.tls, base, &mut problems),
             cores: parsed.cores,
-            limits: parsed.limits.checked(&mut problems),
-            log: parsed.log.checked(&mut problems),
-            raft: parsed.raft.checked(&mut problems),
+            limits: Limits::checked(parsed.limits, &source, &mut problems),
+            log: LogConfig::checked(parsed.log, &source, &mut problems),
+            raft: RaftConfig::checked(parsed.raft, &source, &mut problems),
             source: Some(path.to_path_buf()),
             cluster,
         };
@@ -378,23 +314,13 @@ impl Config {
         if let Err(problem) = self.cores.assign(self.executors(), &allowed_cores()) {
             problems.push(problem);
         }
-        if let Some(connections) = self.limits.connections
-            && self.limits.unauthenticated_connections > connections
-        {
-            problems.push(format!(
-                "limits.unauthenticated_connections = {} is more than limits.connections = {connections}",
-                self.limits.unauthenticated_connections
-            ));
-        }
         if problems.is_empty() {
             Ok(self)
         } else {
             Err(Problems(problems))
         }
     }
-}
 
-impl Config {
     fn check_tokens(&self, problems: &mut Vec<String>) {
         let peer = self.cluster.as_ref().map(|c| &c.peer_tokens.current);
         let peers = self.cluster.iter().flat_map(|it| it.peer_tokens.iter());
@@ -424,126 +350,54 @@ impl Config {
     }
 }
 
-impl FileLimits {
-    fn checked(&self, problems: &mut Vec<String>) -> Limits {
-        let default = Limits::default();
-        let mut bounded =
-            |name: &str, value: Option<u32>, default: u32, range: RangeInclusive<u32>| {
-                let value = value.unwrap_or(default);
-                if !range.contains(&value) {
-                    problems.push(format!(
-                        "limits.{name} = {value}: must be {} to {}",
-                        range.start(),
-                        range.end()
-                    ));
-                }
-                value
-            };
-        Limits {
-            connections: self.connections.map(|connections| {
-                bounded("connections", Some(connections), 0, limits::CONNECTIONS)
-            }),
-            unauthenticated_connections: bounded(
-                "unauthenticated_connections",
-                self.unauthenticated_connections,
-                default
-                    .unauthenticated_connections
-                    .min(self.connections.unwrap_or(u32::MAX)),
-                limits::UNAUTHENTICATED,
-            ),
-            handshake_ms: bounded(
-                "handshake_ms",
-                self.handshake_ms,
-                default.handshake_ms,
-                limits::HANDSHAKE_MS,
-            ),
-            requests_in_flight: bounded(
-                "requests_in_flight",
-                self.requests_in_flight,
-                default.requests_in_flight,
-                limits::IN_FLIGHT,
-            ),
-            output_bytes: bounded(
-                "output_bytes",
-                self.output_bytes,
-                default.output_bytes,
-                limits::OUTPUT_BYTES,
-            ),
-            locks_per_shard: bounded(
-                "locks_per_shard",
-                self.locks_per_shard,
-                default.locks_per_shard,
-                limits::LOCKS_PER_SHARD,
-            ),
-            waiters_per_shard: bounded(
-                "waiters_per_shard",
-                self.waiters_per_shard,
-                default.waiters_per_shard,
-                limits::WAITERS_PER_SHARD,
-            ),
-            waiters_per_key: bounded(
-                "waiters_per_key",
-                self.waiters_per_key,
-                default.waiters_per_key,
-                limits::WAITERS_PER_KEY,
-            ),
-            wait_margin_ms: bounded(
-                "wait_margin_ms",
-                self.wait_margin_ms,
-                default.wait_margin_ms,
-                limits::WAIT_MARGIN_MS,
-            ),
-            resume_grace_ms: self.resume_grace_ms.map(|ms| {
-                bounded(
-                    "resume_grace_ms",
-                    Some(ms),
-                    limits::RESUME_GRACE_MS_DEFAULT,
-                    limits::RESUME_GRACE_MS,
-                )
-            }),
-            client_silence_ms: bounded(
-                "client_silence_ms",
-                self.client_silence_ms,
-                default.client_silence_ms,
-                limits::CLIENT_SILENCE_MS,
-            ),
-            queue_delay_ms: bounded(
-                "queue_delay_ms",
-                self.queue_delay_ms,
-                default.queue_delay_ms,
-                limits::QUEUE_DELAY_MS,
-            ),
-        }
+/// A TOML file.
+struct Source {
+    path: PathBuf,
+    text: String,
+}
+
+impl Source {
+    fn read(path: &Path) -> Result<Self, Problems> {
+        let bytes = files::read("configuration file", path).map_err(Problems::one)?;
+        let text = String::from_utf8(bytes)
+            .map_err(|_| Problems::one(format!("{}: not valid UTF-8", path.display())))?;
+        let path = path.to_owned();
+        Ok(Self { path, text })
+    }
+
+    /// An error does not quote the offending line, which might contain a secret.
+    fn parse<T: DeserializeOwned>(&self) -> Result<T, Problems> {
+        toml::from_str(&self.text).map_err(|error| {
+            let place = self.locate(error.span().map_or(0, |span| span.start));
+            Problems::one(format!("{place}: {}", error.message()))
+        })
+    }
+
+    /// Names the file, and the line of a byte offset.
+    fn locate(&self, offset: usize) -> String {
+        let line = self.text[..offset].matches('\n').count() + 1;
+        format!("{}, line {line}", self.path.display())
     }
 }
 
-fn parse_file<T: DeserializeOwned>(path: &Path) -> Result<T, Problems> {
-    let shown = path.display();
-    let bytes = files::read("configuration file", path).map_err(Problems::one)?;
-    let text =
-        String::from_utf8(bytes).map_err(|_| Problems::one(format!("{shown}: not valid UTF-8")))?;
-    toml::from_str(&text)
-        .map_err(|error| Problems::one(format!("{shown}, {}", describe_toml_error(&text, &error))))
+/// Converts the `value` of the setting `name` to the type of its range.
+fn in_range<T>(name: &str, value: i64, range: &RangeInclusive<T>) -> Result<T, String>
+where
+    T: TryFrom<i64> + PartialOrd + fmt::Display,
+{
+    let (start, end) = (range.start(), range.end());
+    let converted = T::try_from(value).ok().filter(|it| range.contains(it));
+    converted.ok_or_else(|| format!("{name} = {value}: must be {start} to {end}"))
 }
 
-/// Formats a TOML error without quoting the offending line, which might contain a secret.
-fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
-    let line = error
-        .span()
-        .map_or(1, |span| text[..span.start].matches('\n').count() + 1);
-    format!("line {line}: {}", error.message())
-}
-
-fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
-    let shards = configured.map_or_else(|| default_shards(cores(), memlock_bytes()), usize::from);
-    if !limits::SHARDS.contains(&shards) {
-        problems.push(format!(
-            "shards = {shards}: must be {} to {}",
-            limits::SHARDS.start(),
-            limits::SHARDS.end()
-        ));
-    }
-    u16::try_from(shards).unwrap_or(u16::MAX)
+fn shards(configured: Option<i64>, problems: &mut Vec<String>) -> u16 {
+    let shards = match configured {
+        Some(shards) => in_range("shards", shards, &limits::SHARDS),
+        None => Ok(default_shards(cores(), memlock_bytes())),
+    };
+    shards
+        .map_err(|problem| problems.push(problem))
+        .unwrap_or(1) as u16
 }
 
 /// The default number of shards, which leaves one core free for the replica.

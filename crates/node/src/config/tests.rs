@@ -29,13 +29,13 @@ fn minimal_file_has_defaults_and_relative_paths() {
 #[test]
 fn reports_all_problems_at_once() {
     let text = "mode = \"single\"\nlisten = \"0.0.0.0:5225\"\ndata_dir = \"data\"\nshards = 65\n\
-                admin = \"0.0.0.0:7225\"\n[limits]\nconnections = 0\nwait_margin_ms = 70000\n";
+                admin = \"0.0.0.0:7225\"\n[limits]\nconnections = 0\nqueue_delay_ms = 70000\n";
     let refused = parse(text).expect_err("must be refused");
     let all: Vec<&str> = refused.iter().collect();
     for part in [
         "shards = 65",
         "connections = 0",
-        "wait_margin_ms = 70000",
+        "queue_delay_ms = 70000",
         "token",
         "admin",
     ] {
@@ -55,85 +55,42 @@ fn syntax_errors_name_the_line() {
 }
 
 #[test]
-fn validates_timeouts_and_scrubbing() {
-    for (section, name, range, others) in [
-        (
-            "raft",
-            "election_timeout_ms",
-            limits::ELECTION_TIMEOUT_MS,
-            "heartbeat_interval_ms = 10",
-        ),
-        (
-            "raft",
-            "heartbeat_interval_ms",
-            limits::HEARTBEAT_INTERVAL_MS,
-            "election_timeout_ms = 2000",
-        ),
-        ("raft", "disk_timeout_ms", limits::DISK_TIMEOUT_MS, ""),
-        ("log", "scrub_interval_ms", limits::SCRUB_INTERVAL_MS, ""),
-        (
-            "log",
-            "scrub_bytes_per_second",
-            limits::SCRUB_BYTES_PER_SECOND,
-            "",
-        ),
-    ] {
-        let text = |value| format!("{SMALLEST}[{section}]\n{name} = {value}\n{others}");
+fn range_errors_give_the_range_of_the_setting() {
+    let mut cases = vec![("shards".to_owned(), 1..=64)];
+    for section in [Limits::SECTION, LogConfig::SECTION, RaftConfig::SECTION] {
+        let settings = section.settings.iter();
+        cases
+            .extend(settings.map(|it| (format!("{}.{}", section.name, it.name), it.range.clone())));
+    }
+    for (name, range) in cases {
         let (start, end) = range.into_inner();
-        assert!(
-            parse(&text(start)).is_ok() && parse(&text(end)).is_ok(),
-            "{name}"
-        );
-        for value in [start - 1, end + 1] {
-            assert!(
-                problems_of(&text(value))
-                    .contains(&format!("{name} = {value}: must be {start} to {end}"))
-            );
+        let other = match name.as_str() {
+            "raft.election_timeout_ms" => "raft.heartbeat_interval_ms = 10",
+            "raft.heartbeat_interval_ms" => "raft.election_timeout_ms = 2000",
+            _ => "",
+        };
+        let text = |value| format!("{SMALLEST}{name} = {value}\n{other}");
+        for value in [start, end] {
+            parse(&text(value)).expect(&name);
+        }
+        for value in [start - 1, end + 1, -1, i64::MAX] {
+            let expected = format!("{name} = {value}: must be {start} to {end}");
+            assert_eq!(problems_of(&text(value)), expected);
         }
     }
+}
+
+#[test]
+fn election_timeout_must_span_five_heartbeats() {
     let refused = problems_of(&format!("{SMALLEST}[raft]\nheartbeat_interval_ms = 61"));
     assert!(refused.contains("at least 5 times"), "{refused}");
 }
 
 #[test]
-fn enforces_limit_ranges() {
-    let cases = [
-        ("connections", limits::CONNECTIONS),
-        ("unauthenticated_connections", limits::UNAUTHENTICATED),
-        ("handshake_ms", limits::HANDSHAKE_MS),
-        ("requests_in_flight", limits::IN_FLIGHT),
-        ("output_bytes", limits::OUTPUT_BYTES),
-        ("locks_per_shard", limits::LOCKS_PER_SHARD),
-        ("waiters_per_shard", limits::WAITERS_PER_SHARD),
-        ("waiters_per_key", limits::WAITERS_PER_KEY),
-        ("wait_margin_ms", limits::WAIT_MARGIN_MS),
-        ("resume_grace_ms", limits::RESUME_GRACE_MS),
-        ("client_silence_ms", limits::CLIENT_SILENCE_MS),
-        ("queue_delay_ms", limits::QUEUE_DELAY_MS),
-    ];
-    for (name, range) in cases {
-        let with = |value: i64| {
-            let more = if name == "unauthenticated_connections" {
-                format!("connections = {}\n", limits::CONNECTIONS.end())
-            } else {
-                String::new()
-            };
-            parse(&format!("{SMALLEST}[limits]\n{name} = {value}\n{more}"))
-        };
-        let (low, high) = (i64::from(*range.start()), i64::from(*range.end()));
-        assert!(with(low).is_ok(), "{name} = {low}");
-        assert!(with(high).is_ok(), "{name} = {high}");
-        assert!(with(low - 1).is_err(), "{name} = {}", low - 1);
-        assert!(with(high + 1).is_err(), "{name} = {}", high + 1);
-    }
-}
-
-#[test]
-fn enforces_shard_range() {
-    for (shards, valid) in [(0, false), (1, true), (64, true), (65, false)] {
-        let parsed = parse(&format!("{SMALLEST}shards = {shards}\n"));
-        assert_eq!(parsed.is_ok(), valid, "shards = {shards}");
-    }
+fn constants_are_unknown_keys() {
+    let refused = problems_of(&format!("{SMALLEST}[log]\nsegment_bytes = 65536\n"));
+    let expected = "line 5: unknown field `segment_bytes`, expected one of `snapshot_log_bytes`";
+    assert!(refused.contains(expected), "{refused}");
 }
 
 #[test]
@@ -145,43 +102,6 @@ fn public_address_requires_a_token() {
     let ipv6 = SMALLEST.replace("127.0.0.1", "[::]");
     assert!(problems_of(&ipv6).contains(CLIENT_TOKEN_VARIABLE));
     assert!(parse(&SMALLEST.replace("127.0.0.1", "[::1]")).is_ok());
-}
-
-#[test]
-fn enforces_log_ranges() {
-    let with = |name: &str, value: u64| {
-        parse(&format!("{SMALLEST}[log]\n{name} = {value}\n")).map(|config| config.log)
-    };
-    for (name, range) in [
-        ("snapshot_log_bytes", limits::SNAPSHOT_LOG_BYTES),
-        ("snapshot_log_entries", limits::SNAPSHOT_LOG_ENTRIES),
-    ] {
-        let (low, high) = (*range.start(), *range.end());
-        assert!(
-            with(name, low).is_ok() && with(name, high).is_ok(),
-            "{name}"
-        );
-        assert!(
-            with(name, low - 1).is_err() && with(name, high + 1).is_err(),
-            "{name}"
-        );
-    }
-    let (low, high) = (
-        u64::from(*limits::SEGMENT_BYTES.start()),
-        u64::from(*limits::SEGMENT_BYTES.end()),
-    );
-    assert_eq!(
-        with("segment_bytes", low).map(|log| log.segment_bytes),
-        Ok(65_536)
-    );
-    assert!(with("segment_bytes", high).is_ok());
-    for wrong in [low - 4_096, low + 1, high + 4_096] {
-        assert!(with("segment_bytes", wrong).is_err(), "{wrong}");
-    }
-    assert_eq!(
-        parse(SMALLEST).map(|config| config.log),
-        Ok(LogConfig::default())
-    );
 }
 
 #[test]

@@ -341,7 +341,6 @@ fn table_limits(config: &Config) -> TableLimits {
         waiters_per_key: config.limits.waiters_per_key as usize,
         waiters_total: config.limits.waiters_per_shard as usize,
         locks_total: config.limits.locks_per_shard as usize,
-        wait_margin_ms: u64::from(config.limits.wait_margin_ms),
         origin_seed: secret_seed(),
         ..TableLimits::default()
     }
