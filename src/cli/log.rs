@@ -1,8 +1,5 @@
 //! `ticketing log`
 
-mod holds;
-mod ledger;
-
 use std::borrow::Cow;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,10 +43,6 @@ pub(super) struct DumpArgs {
     /// Show only this key.
     #[arg(long, value_name = "K")]
     key: Option<String>,
-    /// Print one line per grant, with its token, start, end and how it ended. With --from, omit
-    /// grants that ended before that index.
-    #[arg(long)]
-    holds: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
@@ -134,9 +127,6 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
 }
 
 fn dump(args: &DumpArgs) -> Result<(), Failure> {
-    if args.holds {
-        return holds::dump(args);
-    }
     let (reader, report) = open(&args.dir)?;
     let offsets = token_offsets(&reader, &report)?;
     let from = match (args.from, report.snapshot) {

@@ -128,11 +128,9 @@ fn survive_a_lost_log_with_a_wrong_clock() {
     for _ in 0..2 {
         machine.reboot();
         issue(&mut server, &mut highest);
-        assert_eq!(
-            server.dump_log(&["--holds"]).len(),
-            200,
-            "the log should have been lost"
-        );
+        let log = server.dump_log(&[]);
+        let grants = log.iter().filter(|line| line["command"] == "grant");
+        assert_eq!(grants.count(), 200, "the log should have been lost");
     }
 }
 

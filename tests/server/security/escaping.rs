@@ -46,7 +46,7 @@ fn every_output_escapes_keys() {
     run(&format!(
         "force-release {key} {admin} --token={token} --reason={key}"
     ));
-    for flags in ["", " --json", " --holds", " --holds --json"] {
+    for flags in ["", " --json"] {
         run(&format!("log dump .{flags}"));
     }
     check(&std::fs::read_to_string(server.data_dir().join("audit.jsonl")).expect("read audit log"));

@@ -34,11 +34,9 @@ async fn permits_survive_a_restart_and_are_released_by_token() {
         AcquireError::NotAcquired(NotAcquired::Busy)
     );
     assert_eq!(server.metric("locks_shared"), 3);
-    let holds = server.dump_log(&["--holds"]);
-    assert_eq!(
-        [&holds[0]["mode"], &holds[1]["mode"]],
-        ["permits:2", "shared,shared"]
-    );
+    let log = server.dump_log(&[]);
+    let modes = Vec::from_iter(log.iter().filter_map(|line| line["mode"].as_str()));
+    assert_eq!(modes, ["permits:2", "shared,shared"]);
     assert_eq!(other.release("pay", token).await, Ok(Released::Released));
     assert_eq!(other.release("pay", token).await, Ok(Released::NotCurrent));
     assert_eq!(

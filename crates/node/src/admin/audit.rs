@@ -15,11 +15,9 @@ use ticketing_diagnostics::escape;
 use super::commands::Submission;
 
 /// File name of the audit log in the data directory.
-pub const AUDIT_FILE: &str = "audit.jsonl";
+const AUDIT_FILE: &str = "audit.jsonl";
 /// File name after rotation.
 const ROTATED_FILE: &str = "audit.1.jsonl";
-/// The audit log's files, oldest first.
-pub const AUDIT_FILES: [&str; 2] = [ROTATED_FILE, AUDIT_FILE];
 
 /// An append-only file with one JSON object per line.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 pub use access::NODE_HEADER;
 use access::{AdminAuth, Caller, Role};
-pub use audit::{AUDIT_FILES, AuditLog};
+pub use audit::AuditLog;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::middleware;
