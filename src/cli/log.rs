@@ -3,10 +3,12 @@
 use std::borrow::Cow;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::json;
 use ticketing_core::fencing::{Noop, TokenOffsets};
 use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
+use ticketing_diagnostics::time::rfc3339_millis;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
@@ -225,7 +227,7 @@ fn open(dir: &Path) -> Result<(LogReader, LogReport), Failure> {
 }
 
 fn show(args: &DumpArgs, record: &RecordRef<'_>, token: Option<u64>, written_unix_ms: Option<u64>) {
-    let at = written_unix_ms.and_then(time);
+    let at = written_unix_ms.map(time);
     let (index, term) = (record.index.0, record.term.0);
     let command = match record.kind {
         RecordKind::Command => LockCommand::decode(record.payload),
@@ -298,11 +300,8 @@ fn mode_names(modes: &[MaxHolders]) -> Option<String> {
 }
 
 /// Formats a timestamp as RFC 3339 with milliseconds.
-fn time(unix_ms: u64) -> Option<String> {
-    let ms = i64::try_from(unix_ms).ok()?;
-    jiff::Timestamp::from_millisecond(ms)
-        .ok()
-        .map(|at| format!("{at:.3}"))
+fn time(unix_ms: u64) -> String {
+    rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
 }
 
 fn names<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> Vec<Cow<'a, str>> {
@@ -412,7 +411,7 @@ mod tests {
         let joint = joint.expect("valid");
         let (four, five) = (hex(0x44), hex(0x55));
         assert_eq!(
-            config_line(false, 71, 3, &joint, time(1_800_000_000_123).as_deref()),
+            config_line(false, 71, 3, &joint, Some(&time(1_800_000_000_123))),
             format!(
                 "71 term=3 config voters={one},{two},{three} replacing=1:{four} learners={five} at=2027-01-15T08:00:00.123Z"
             )

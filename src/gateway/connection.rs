@@ -18,8 +18,8 @@ use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use jiff::fmt::rfc2822::DateTimePrinter;
 use serde::de::DeserializeOwned;
+use ticketing_diagnostics::time::printable;
 use ticketing_node::security::auth_log::{self, Port};
 use ticketing_node::security::tls::TLS_HANDSHAKE;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
@@ -326,14 +326,13 @@ fn keeps_alive(request: &Request) -> bool {
 async fn encode(response: Response, keeps_alive: bool) -> io::Result<Vec<u8>> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    let date = DateTimePrinter::new().timestamp_to_rfc9110_string(&jiff::Timestamp::now());
+    let date = httpdate::fmt_http_date(printable(std::time::SystemTime::now()));
     let head = format!(
-        "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: {}\r\ndate: {}\r\n\r\n",
+        "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: {}\r\ndate: {date}\r\n\r\n",
         head.status,
         head.headers[header::CONTENT_TYPE].as_bytes().escape_ascii(),
         body.len(),
         if keeps_alive { "keep-alive" } else { "close" },
-        date.map_err(io::Error::other)?,
     );
     Ok([head.as_bytes(), &body].concat())
 }

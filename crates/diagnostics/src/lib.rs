@@ -4,6 +4,8 @@
 //! through `tracing-appender`'s bounded queue to a writer thread. Lines that do not fit or cannot
 //! be written are dropped and counted. Call [`flush`] or [`report_fatal`] before exiting.
 
+pub mod time;
+
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, RawFd};

@@ -162,7 +162,7 @@ impl Authority {
             .ok_or_else(|| invalid(&path, "no certificate matches ca.key; restore both files"))?;
         Ok(Some(Self {
             issuer: Issuer::new(ca_params(&key)?, key),
-            expires: SystemTime::try_from(expires).map_err(Failure::failed)?,
+            expires,
             bundle: read_bundle(dir)?,
         }))
     }

@@ -17,7 +17,10 @@ fn path(cluster: &Cluster, name: &str) -> String {
 fn days_left(cluster: &Cluster, slot: usize, certificate: &str) -> i64 {
     let name = format!("certificate_expiry_time_seconds{{certificate=\"{certificate}\"}}");
     let expires_s = metric(cluster.admin(slot), &name).cast_signed();
-    (expires_s - jiff::Timestamp::now().as_second() + 43_200) / 86_400
+    let now = std::time::UNIX_EPOCH
+        .elapsed()
+        .expect("the clock is after 1970");
+    (expires_s - now.as_secs().cast_signed() + 43_200) / 86_400
 }
 
 /// Reloads a node's config, and returns whether that succeeded.

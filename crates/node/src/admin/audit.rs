@@ -6,11 +6,13 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
 
 use serde::Serialize;
 use ticketing_core::channels::admin::AdminResult;
 use ticketing_core::limits::AUDIT_LOG_BYTES;
 use ticketing_diagnostics::escape;
+use ticketing_diagnostics::time::rfc3339_millis;
 
 use super::commands::Submission;
 
@@ -74,7 +76,7 @@ impl AuditLog {
         origin: &Origin,
         done: Option<&AdminResult>,
     ) -> io::Result<()> {
-        let at = jiff::Timestamp::now().to_string();
+        let at = rfc3339_millis(SystemTime::now()).to_string();
         let json = escape(serde_json::to_string(&submission.command)?);
         let result = done.map(escape);
         tracing::warn!(from = %origin.from, via = origin.via, by = escape(&submission.by), result, "admin command {json}");

@@ -1,12 +1,13 @@
 //! Reads certificate files and checks their validity periods.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use jiff::Timestamp;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use ticketing_core::limits::CERTIFICATE_WARNING;
+use ticketing_diagnostics::time::rfc3339_seconds;
 use yasna::parse_der;
 
 use super::files;
@@ -28,14 +29,16 @@ impl Expiry {
     /// A message for the operator if the certificate has expired or soon will.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let at = Timestamp::from_second(self.expires_at_s).ok()?;
-        let now = Timestamp::now();
+        let at = UNIX_EPOCH.checked_add(Duration::from_secs(self.expires_at_s.try_into().ok()?))?;
+        let now = SystemTime::now();
         let verb = if at < now { "expired" } else { "expires" };
         let Self {
             certificate, file, ..
         } = self;
-        (at < now + CERTIFICATE_WARNING)
-            .then(|| format!("the {certificate} certificate {file} {verb} at {at}; {RENEW}"))
+        (at < now + CERTIFICATE_WARNING).then(|| {
+            let at = rfc3339_seconds(at);
+            format!("the {certificate} certificate {file} {verb} at {at}; {RENEW}")
+        })
     }
 }
 
@@ -50,8 +53,8 @@ struct Fields {
     subject: Vec<u8>,
     issuer: Vec<u8>,
     public_key: Vec<u8>,
-    not_before: Timestamp,
-    not_after: Timestamp,
+    not_before: SystemTime,
+    not_after: SystemTime,
 }
 
 impl CertificateFile {
@@ -100,7 +103,7 @@ impl CertificateFile {
     }
 
     /// When the certificate with this DER-encoded public key expires, if the file has one.
-    pub fn expiry_of(&self, public_key: &[u8]) -> Option<Timestamp> {
+    pub fn expiry_of(&self, public_key: &[u8]) -> Option<SystemTime> {
         Some(
             self.fields
                 .iter()
@@ -115,20 +118,26 @@ impl CertificateFile {
             not_after,
             ..
         } = fields;
-        let (now, file) = (Timestamp::now(), self.path.display().to_string());
+        let (now, file) = (SystemTime::now(), self.path.display().to_string());
         let name = format!("the {role} certificate {file}");
         if now < *not_before {
             return Err(format!(
-                "{name} is not valid until {not_before}; check the clock"
+                "{name} is not valid until {}; check the clock",
+                rfc3339_seconds(*not_before)
             ));
         }
         if now > *not_after {
-            return Err(format!("{name} expired at {not_after}; {RENEW}"));
+            return Err(format!(
+                "{name} expired at {}; {RENEW}",
+                rfc3339_seconds(*not_after)
+            ));
         }
         Ok(Expiry {
             certificate: role.to_owned(),
             file,
-            expires_at_s: not_after.as_second(),
+            expires_at_s: not_after
+                .duration_since(UNIX_EPOCH)
+                .map_or(0, |it| it.as_secs() as i64),
         })
     }
 }
@@ -171,9 +180,8 @@ fn sequence(der: &[u8]) -> Option<Vec<Vec<u8>>> {
     parse_der(der, |it| it.collect_sequence_of(|item| item.read_der())).ok()
 }
 
-fn time(der: &[u8]) -> Option<Timestamp> {
+fn time(der: &[u8]) -> Option<SystemTime> {
     let time = parse_der(der, |it| Ok(*it.read_utctime()?.datetime()))
         .or_else(|_| parse_der(der, |it| Ok(*it.read_generalized_time()?.datetime())));
-    // Certificates that never expire end on 9999-12-31, just beyond the range of `Timestamp`.
-    Some(Timestamp::from_second(time.ok()?.unix_timestamp()).unwrap_or(Timestamp::MAX))
+    Some(time.ok()?.into())
 }
