@@ -38,7 +38,7 @@ func handshake(conn net.Conn, config *Config, address string) (_ net.Conn, slot 
 	_, err = io.ReadFull(conn, hello[:])
 	switch mode, slot := hello[10], hello[11]; {
 	case needsTLS():
-		err = wrap(errRefused, "the server requires TLS; set tls_ca, and check that this is its client port")
+		err = wrap(errRefused, "this is an admin port, or a client port with TLS; check connect, or set tls_ca")
 	case err != nil:
 		err = fmt.Errorf("reading the server's hello: %w", err)
 	case string(hello[:10]) != "TCKCLI3\x00\x00\x03",

@@ -27,6 +27,12 @@ pub const ACCEPTED: u8 = 1;
 /// HMAC.
 pub const REFUSED: u8 = 0;
 
+/// An empty ClientHello, with which a client finds out why a server is silent. It is shorter than an
+/// HMAC, so a server without TLS logs no refusal.
+pub const TLS_PROBE: [u8; 9] = [22, 3, 1, 0, 4, 1, 0, 0, 0];
+/// A TLS record with the fatal alert `unrecognized_name`: an admin port's reply to [`TLS_PROBE`].
+pub const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
+
 const MAGIC: [u8; 8] = *b"TCKCLI3\0";
 const AUTH_DOMAIN: [u8; 16] = *b"TCK/CLIENT/AUTH3";
 const SINGLE_IDENTITY: &[u8] = b"ticketing/single/v3";

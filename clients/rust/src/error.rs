@@ -244,10 +244,16 @@ pub enum LinkError {
         error: String,
     },
     /// The server uses TLS, and the client does not.
-    #[error(
-        "{address}: the server requires TLS: set `tls_ca`, and check that this is its client port"
-    )]
+    #[error("{address}: the server requires TLS: set `tls_ca`")]
     TlsRequired {
+        /// The server's address.
+        address: Arc<str>,
+    },
+    /// The address is a node's admin port, or belongs to another HTTP server.
+    #[error(
+        "{address}: this is an admin port or another HTTP port: set `connect` to a client port"
+    )]
+    NotClientPort {
         /// The server's address.
         address: Arc<str>,
     },
@@ -343,6 +349,7 @@ impl LinkError {
         matches!(
             self,
             Self::Hello { .. }
+                | Self::NotClientPort { .. }
                 | Self::OtherServer { .. }
                 | Self::Refused { .. }
                 | Self::Tls { .. }

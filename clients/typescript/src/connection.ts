@@ -133,7 +133,7 @@ export class Connection {
         if (reply === TLS_ALERT)
           this.#fail(
             new RefusedError(
-              "the server requires TLS; set tls_ca, and check that this is its client port",
+              "this is an admin port, or a client port with TLS; check connect, or set tls_ca",
             ),
           );
         else if (reply) probe.destroy();

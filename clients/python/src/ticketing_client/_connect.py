@@ -102,7 +102,7 @@ def connect(config: Config, address: str) -> tuple[Stream, int]:
             _start_tls(stream, config._tls_context, host, deadline)
         elif _requires_tls(stream.sock, deadline):
             raise RefusedError(
-                "the server requires TLS; set `tls_ca`, and check that this is its client port"
+                "this is an admin port, or a client port with TLS; check `connect`, or set `tls_ca`"
             )
         if stream.read(len(_MAGIC + _VERSION), deadline) != _MAGIC + _VERSION:
             raise RefusedError(_NOT_TICKETING)

@@ -9,7 +9,9 @@ use std::task::Poll;
 
 use socket2::{SockRef, TcpKeepalive};
 use ticketing_protocol::SLOT_UNKNOWN;
-use ticketing_protocol::handshake::{ACCEPTED, HELLO_LEN, Mode, REFUSED, ServerHello, client_auth};
+use ticketing_protocol::handshake::{
+    ACCEPTED, HELLO_LEN, Mode, REFUSED, ServerHello, TLS_PROBE, UNRECOGNIZED_NAME, client_auth,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -20,8 +22,6 @@ use crate::limits::{
     HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT, TLS_PROBE_DELAY,
 };
 
-/// An empty ClientHello. It is shorter than an HMAC, so a server without TLS logs no refusal.
-const TLS_PROBE: [u8; 9] = [0x16, 3, 1, 0, 4, 1, 0, 0, 0];
 const TLS_ALERT: [u8; 2] = [0x15, 3];
 
 /// A connection, with or without TLS.
@@ -71,9 +71,7 @@ async fn attempt(settings: &Settings, endpoint: &Arc<str>) -> Connected {
             tokio::select! {
                 biased;
                 peeked = tcp.peek(&mut first) => peeked.map_err(io)?,
-                Ok(TLS_ALERT) = probe_tls(peer) => {
-                    return Err(LinkError::TlsRequired { address: Arc::clone(endpoint) });
-                }
+                Some(error) = probe(peer, endpoint) => return Err(error),
             };
             Box::new(tcp)
         }
@@ -87,23 +85,35 @@ async fn attempt(settings: &Settings, endpoint: &Arc<str>) -> Connected {
     Ok((stream, slot))
 }
 
-/// A TLS server stays silent until the client speaks. A second connection tells it from a slow server.
-async fn probe_tls(peer: SocketAddr) -> std::io::Result<[u8; 2]> {
+/// TLS and HTTP servers stay silent until the client speaks. A second connection distinguishes them
+/// from a slow server.
+async fn probe(peer: SocketAddr, endpoint: &Arc<str>) -> Option<LinkError> {
     tokio::time::sleep(TLS_PROBE_DELAY).await;
-    let mut tcp = TcpStream::connect(peer).await?;
-    tcp.write_all(&TLS_PROBE).await?;
-    tcp.read_u16().await.map(u16::to_be_bytes)
+    let mut tcp = TcpStream::connect(peer).await.ok()?;
+    tcp.write_all(&TLS_PROBE).await.ok()?;
+    let mut reply = [0; UNRECOGNIZED_NAME.len()];
+    tcp.read_exact(&mut reply).await.ok()?;
+    let address = Arc::clone(endpoint);
+    if reply == UNRECOGNIZED_NAME || reply.starts_with(b"HTTP/") {
+        return Some(LinkError::NotClientPort { address });
+    }
+    reply
+        .starts_with(&TLS_ALERT)
+        .then_some(LinkError::TlsRequired { address })
 }
 
 /// Separates configuration errors from connections that merely broke during the TLS handshake.
 fn tls_error(endpoint: &Arc<str>, error: &std::io::Error) -> LinkError {
-    use rustls::Error::{InvalidCertificate, InvalidMessage, PeerIncompatible};
+    use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage, PeerIncompatible};
     let address = Arc::clone(endpoint);
     match error.get_ref().and_then(|it| it.downcast_ref()) {
         Some(InvalidCertificate(_) | InvalidMessage(_) | PeerIncompatible(_)) => LinkError::Tls {
             address,
             error: error.to_string(),
         },
+        Some(AlertReceived(rustls::AlertDescription::UnrecognisedName)) => {
+            LinkError::NotClientPort { address }
+        }
         _ => LinkError::Io {
             address,
             error: format!("during the TLS handshake: {error}"),

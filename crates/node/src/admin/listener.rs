@@ -26,6 +26,7 @@ use ticketing_core::limits::{
     ADMIN_ACCEPT_STREAK, ADMIN_BODY_BYTES, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN,
     ADMIN_IDLE_TIMEOUT,
 };
+use ticketing_protocol::handshake::{TLS_PROBE, UNRECOGNIZED_NAME};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
@@ -40,8 +41,6 @@ use crate::security::token_tls;
 
 /// More than the TLS ClientHello of a command.
 const COMMAND_HELLO_BYTES: usize = 512;
-/// A TLS record with the fatal alert `unrecognized_name`.
-const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 const TLS_REQUIRED: &str = "this address requires TLS; use https://, or give a command --config FILE, \
                             TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN\n";
 
@@ -157,11 +156,18 @@ impl Connection {
     }
 
     async fn serve(&self, mut stream: TcpStream) {
-        let mut first = [0];
-        if stream.peek(&mut first).await.is_err() || first != [TLS_HANDSHAKE] {
+        let mut first = [0; TLS_PROBE.len()];
+        if stream.peek(&mut first).await.is_err() || first[0] != TLS_HANDSHAKE {
             return self
                 .serve_http(stream, self.access.listen.tls.is_some())
                 .await;
+        }
+        // The usual alert would make a client conclude that this is a client port with TLS.
+        if first == TLS_PROBE {
+            // Closing a socket with unread bytes would reset the connection.
+            let _ = stream.try_read(&mut first);
+            let _ = stream.write_all(&UNRECOGNIZED_NAME).await;
+            return;
         }
         let error = match self.accept_tls(&mut stream).await {
             Ok(stream) => return self.serve_http(stream, false).await,

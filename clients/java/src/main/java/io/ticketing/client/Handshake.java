@@ -128,7 +128,7 @@ final class Handshake {
       }
     }
     throw new RefusedException(
-        "the server requires TLS; set tls_ca, and check that this is its client port");
+        "this is an admin port, or a client port with TLS; check connect, or set tls_ca");
   }
 
   private static void advanceProbe(SocketChannel probe, Socket tcp, ByteBuffer reply)
