@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::TypedValueParser as _;
 use clap::{Args, Parser, Subcommand};
+use ticketing_args::values::{self, MILLISECONDS, SECONDS, duration, number, whole};
+use ticketing_args::{Servers, json_flag, output_file};
 use ticketing_client::MaxHolders;
 
 use crate::chaos::Fault;
@@ -13,10 +16,12 @@ use crate::chaos::Fault;
 /// Checks that no key has too many holders, fencing tokens increase, waiters are served in FIFO
 /// order and replies arrive within the wait timeout.
 ///
+/// A DURATION is written like 30s, 5ms or 1m30s.
+///
 /// Exit code: 0 on success, 1 on a violation or error, 2 on bad usage. SIGINT or SIGTERM ends the
 /// run with a partial report; a second signal exits immediately.
 #[derive(Debug, Parser)]
-#[command(name = "loadgen", version, disable_help_subcommand = true)]
+#[command(name = "loadgen", version)]
 pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
@@ -30,6 +35,7 @@ pub enum Command {
     #[command(flatten)]
     Run(Box<Scenario>),
     /// Combine the results of concurrent loadgen processes and cross-check their histories.
+    #[command(mut_arg("json", |arg| arg.value_parser(merged_file)))]
     Merge {
         /// Files written by `--json`. Histories are cross-checked for runs that used `--history`.
         #[arg(value_name = "RESULT.json", required = true, num_args = 2..)]
@@ -48,23 +54,23 @@ pub enum Scenario {
     /// Each buyer locks a seat, checks that it is free and buys it. No seat may be sold twice.
     Sale {
         /// Number of buyers.
-        #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+        #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = number(1_u32..=1_000_000))]
         buyers: u32,
         /// Number of events (such as concerts) on sale.
-        #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        #[arg(long, value_name = "N", default_value_t = 3, value_parser = number(1_u32..=1_000))]
         events: u32,
         /// Seats per event.
-        #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        #[arg(long, value_name = "N", default_value_t = 500, value_parser = number(1_u32..=100_000))]
         seats: u32,
         /// Zipf exponent for the popularity of events and seats; 0 is uniform.
-        #[arg(long, value_name = "X", default_value_t = 1.0, value_parser = skew)]
+        #[arg(long, value_name = "X", default_value_t = 1.0, value_parser = number(0.0..=5.0))]
         skew: f64,
-        /// Make the sale a spike: the arrival rate halves every S seconds. By default it is
-        /// constant.
-        #[arg(long, value_name = "S", value_parser = seconds)]
+        /// Make the sale a spike, whose arrival rate halves in this time; a number means seconds. By
+        /// default the rate is constant.
+        #[arg(long, value_name = "DURATION", value_parser = duration(0.001..=DAY_S, SECONDS))]
         half_life: Option<Duration>,
         /// Sell N general-admission tickets under one key. The last sale dismisses the waiting buyers.
-        #[arg(long, value_name = "N", conflicts_with_all = ["events", "seats", "skew"], value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+        #[arg(long, value_name = "N", conflicts_with_all = ["events", "seats", "skew"], value_parser = number(1_u32..=1_000_000))]
         stock: Option<u32>,
         /// With `--stock`: make every waiting buyer take the lock to learn that the tickets are gone.
         #[arg(long, requires = "stock")]
@@ -76,7 +82,7 @@ pub enum Scenario {
     /// Acquire at a fixed rate (open loop), measuring latency from each request's scheduled time.
     Steady {
         /// Acquires per second.
-        #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
+        #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = number(1..=RATE_MAX))]
         rate: u64,
         /// The keys.
         #[command(flatten)]
@@ -90,21 +96,21 @@ pub enum Scenario {
     /// Each step offers one rate for `--warm-up` plus `--seconds`. An acquire that is refused,
     /// fails or cannot be sent counts as missing the target.
     #[command(
-        mut_arg("seconds", |arg| arg.default_value("3")),
-        mut_arg("warm_up", |arg| arg.default_value("1")),
+        mut_arg("seconds", |arg| arg.default_value("3s")),
+        mut_arg("warm_up", |arg| arg.default_value("1s")),
         mut_arg("chaos", |arg| arg.hide(true)),
         mut_arg("chaos_at", |arg| arg.hide(true)),
         mut_arg("pids", |arg| arg.hide(true))
     )]
     Capacity {
-        /// The target for the p99 acquire latency, in milliseconds.
-        #[arg(long, value_name = "MS", value_parser = positive)]
+        /// The target for the p99 acquire latency; a number means milliseconds.
+        #[arg(long, value_name = "DURATION", value_parser = duration(0.001..=255_000.0, MILLISECONDS).map(|it| it.as_nanos() as f64 / 1e6))]
         p99: f64,
         /// The lowest rate to try.
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = number(1..=RATE_MAX))]
         min_rate: u64,
         /// The highest rate to try.
-        #[arg(long, value_name = "N", default_value_t = RATE_MAX, value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
+        #[arg(long, value_name = "N", default_value_t = RATE_MAX, value_parser = number(1..=RATE_MAX))]
         max_rate: u64,
         /// The keys.
         #[command(flatten)]
@@ -119,13 +125,13 @@ pub enum Scenario {
         #[arg(long, conflicts_with = "permits")]
         shared: bool,
         /// Take one of N permits of each key.
-        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = number(1..=u16::MAX))]
         permits: u16,
         /// Number of keys. Each task moves to the next key after every acquire.
-        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = number(1..=u32::MAX))]
         keys: u32,
         /// Number of concurrent tasks.
-        #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        #[arg(long, value_name = "N", default_value_t = 256, value_parser = number(1_u32..=100_000))]
         tasks: u32,
         /// Common options.
         #[command(flatten)]
@@ -134,7 +140,7 @@ pub enum Scenario {
     /// Mix exclusive locks, permits, shared locks, key sets and dismissals on four keys.
     Mixed {
         /// Number of concurrent tasks.
-        #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        #[arg(long, value_name = "N", default_value_t = 64, value_parser = number(1_u32..=100_000))]
         tasks: u32,
         /// Common options.
         #[command(flatten)]
@@ -143,7 +149,7 @@ pub enum Scenario {
     /// Give each task its own key.
     Uncontended {
         /// Number of concurrent tasks.
-        #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        #[arg(long, value_name = "N", default_value_t = 64, value_parser = number(1_u32..=100_000))]
         tasks: u32,
         /// Common options.
         #[command(flatten)]
@@ -212,7 +218,7 @@ impl Scenario {
     /// A one-line description, printed before the run.
     #[must_use]
     pub fn description(&self) -> String {
-        let seconds = self.common().seconds;
+        let seconds = self.common().seconds.as_secs_f64();
         match self {
             Self::Sale {
                 buyers,
@@ -276,18 +282,18 @@ impl Scenario {
 #[derive(Clone, Debug, Args)]
 pub struct KeySpace {
     /// Number of keys to choose from at random.
-    #[arg(long = "keys", value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long = "keys", value_name = "N", default_value_t = 10_000, value_parser = number(1..=u32::MAX))]
     pub count: u32,
     /// Zipf exponent for the popularity of keys; 0 is uniform.
-    #[arg(long, value_name = "X", default_value_t = 0.0, value_parser = skew)]
+    #[arg(long, value_name = "X", default_value_t = 0.0, value_parser = number(0.0..=5.0))]
     pub skew: f64,
 }
 
 /// Output options.
 #[derive(Clone, Debug, Args)]
+#[command(mut_arg("json", json_flag))]
 pub struct Output {
-    /// Write the result to this file as JSON; `-` prints JSON instead of the table.
-    #[arg(long, value_name = "FILE", value_parser = output_file)]
+    #[arg(long)]
     pub json: Option<PathBuf>,
     /// Write a self-contained HTML report with plots to this file.
     #[arg(long, value_name = "FILE", value_parser = output_file)]
@@ -296,79 +302,60 @@ pub struct Output {
 
 /// Options common to all scenarios.
 #[derive(Clone, Debug, Args)]
+#[command(mut_arg("connect", |arg| arg.required_unless_present("local_cluster").help(
+    "The server's address, or all of the cluster's: --connections, --chaos and the report count them"
+)))]
 pub struct Common {
-    /// A client config file, such as the `client.toml` written by `ticketing cluster init`.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["connect", "identity", "tls_ca", "token_file", "local_cluster"])]
-    pub config: Option<PathBuf>,
-    /// Server address, or the cluster's addresses in any order. List them all: `--connections`,
-    /// `--chaos` and the report take the node count from this list.
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        value_delimiter = ',',
-        required_unless_present_any = ["local_cluster", "config"],
-        conflicts_with = "local_cluster"
-    )]
-    pub connect: Vec<String>,
-    /// Cluster fingerprint, from `ticketing cluster fingerprint`. Omit for a single node.
-    #[arg(long, value_name = "HEX", conflicts_with = "local_cluster")]
-    pub identity: Option<String>,
-    /// Use TLS, trusting the CA certificates in this PEM file.
-    #[arg(long, value_name = "FILE", conflicts_with = "local_cluster")]
-    pub tls_ca: Option<PathBuf>,
-    /// File containing the client token. TICKETING_CLIENT_TOKEN takes precedence.
-    #[arg(long, value_name = "FILE", conflicts_with = "local_cluster")]
-    pub token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub servers: Servers,
     /// Run against a temporary local 3-node cluster, started from this `ticketing` binary.
-    #[arg(long, value_name = "BINARY")]
+    #[arg(long, value_name = "BINARY", conflicts_with_all = ["config", "connect", "identity", "tls_ca", "token_file"])]
     pub local_cluster: Option<PathBuf>,
     /// Total connections; for a cluster, rounded down to a multiple of the node count. Defaults to
     /// one per node, or two for a single node.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(CONNECTIONS_MAX)))]
+    #[arg(long, value_name = "N", value_parser = number(1..=CONNECTIONS_MAX))]
     pub connections: Option<u32>,
-    /// Seconds to measure; for `sale`, the period over which buyers arrive; for `capacity`, per
-    /// step.
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    pub seconds: u64,
-    /// Seconds of warm-up, which is checked but not measured. Ignored by `sale`.
-    #[arg(long, value_name = "S", default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=3_600))]
-    pub warm_up: u64,
-    /// Milliseconds to hold each lock. In `sale`, hold times are random and this is their mean.
-    #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=200_000))]
-    pub hold: u64,
-    /// Wait timeout of each acquire, in seconds.
-    #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=255))]
-    pub wait: u64,
-    /// Lease duration in seconds.
-    #[arg(long, value_name = "S", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=250))]
-    pub lease: u64,
+    /// How long to measure; a number means seconds. For `sale`, the period over which buyers arrive;
+    /// for `capacity`, per step.
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration(0.1..=DAY_S, SECONDS))]
+    pub seconds: Duration,
+    /// The warm-up, which is checked but not measured; a number means seconds. Ignored by `sale`.
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = duration(0.0..=3_600.0, SECONDS))]
+    pub warm_up: Duration,
+    /// How long to hold each lock; a number means milliseconds. In `sale`, the mean of random times.
+    #[arg(long, value_name = "DURATION", default_value = "0ms", value_parser = duration(0.0..=200_000.0, MILLISECONDS))]
+    pub hold: Duration,
+    /// How long each acquire waits, up to 255s; a number means seconds.
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = values::wait())]
+    pub wait: Duration,
+    /// The lease: 1s to 250s; a number means seconds.
+    #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = values::lease())]
+    pub lease: Duration,
     /// Key prefix. Processes with the same prefix contend for the same keys.
     #[arg(long, value_name = "TEXT", default_value = "load")]
     pub prefix: String,
-    /// Fail an acquire that gets no reply, instead of resuming it.
-    #[arg(long)]
-    pub no_resume: bool,
     /// Inject a leader fault halfway through, by default `kill`. Requires `--local-cluster` or
     /// `--pids`.
     #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "kill")]
     pub chaos: Option<Fault>,
-    /// With `--chaos`: inject the fault this many seconds into the measurement instead.
-    #[arg(long, value_name = "S", requires = "chaos", value_parser = seconds)]
+    /// With `--chaos`: inject the fault this far into the measurement instead; a number means seconds.
+    #[arg(long, value_name = "DURATION", requires = "chaos", value_parser = duration(0.001..=DAY_S, SECONDS))]
     pub chaos_at: Option<Duration>,
     /// With `--chaos`: the nodes' process IDs, in slot order.
     #[arg(
         long,
         value_name = "PID",
         value_delimiter = ',',
+        value_parser = number(1..=i32::MAX as u32),
         requires = "chaos",
         conflicts_with = "local_cluster"
     )]
     pub pids: Vec<u32>,
-    /// Fail if any key has waiters but no holder for more than this many milliseconds.
-    #[arg(long, value_name = "MS", visible_alias = "gap-at-most")]
+    /// Fail if any key has waiters but no holder for longer than this; a number means milliseconds.
+    #[arg(long, value_name = "DURATION", visible_alias = "gap-at-most", value_parser = whole(0..=86_400_000, MILLISECONDS))]
     pub stall_at_most: Option<u64>,
     /// Fail if more than this many calls fail.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = number(0..=u64::MAX))]
     pub failed_at_most: Option<u64>,
     /// Record every grant in this file (about 20 bytes each) for `loadgen merge` to cross-check.
     #[arg(long, value_name = "FILE")]
@@ -380,39 +367,22 @@ pub struct Common {
 
 /// Maximum connections per process.
 pub const CONNECTIONS_MAX: u32 = 20_000;
+const DAY_S: f64 = 86_400.0;
 /// Maximum acquires per second and process.
 const RATE_MAX: u64 = 1_000_000;
 /// Maximum keys with `--skew`, whose table takes 8 bytes per key.
 const SKEWED_KEYS_MAX: u32 = 10_000_000;
 
 impl Common {
-    /// The wait timeout of each acquire.
-    #[must_use]
-    pub fn wait(&self) -> Duration {
-        Duration::from_secs(self.wait)
-    }
-
-    /// The lease of each acquire.
-    #[must_use]
-    pub fn lease(&self) -> Duration {
-        Duration::from_secs(self.lease)
-    }
-
-    /// How long each lock is held.
-    #[must_use]
-    pub fn hold(&self) -> Duration {
-        Duration::from_millis(self.hold)
-    }
-
     fn check(&self, nodes: usize) -> Result<(), String> {
-        if self.hold() >= self.lease() {
-            return Err("--hold (in ms) must be shorter than --lease (in s)".to_owned());
+        if self.hold >= self.lease {
+            return Err("--hold must be shorter than --lease".to_owned());
         }
         // The longest key that a scenario can use.
         let key = format!("{}-{}", self.prefix, u32::MAX);
         ticketing_client::sans_io::Keys::one(key.into())
             .map_err(|error| format!("--prefix gives invalid keys: {error}"))?;
-        if self.chaos_at >= Some(Duration::from_secs(self.seconds)) {
+        if self.chaos_at >= Some(self.seconds) {
             return Err("--chaos-at must be less than --seconds".to_owned());
         }
         match self.chaos.filter(|_| self.local_cluster.is_none()) {
@@ -427,37 +397,20 @@ impl Common {
     }
 }
 
-/// Rejects a mistyped path before the run instead of after it.
-fn output_file(text: &str) -> Result<PathBuf, String> {
-    let path = PathBuf::from(text);
-    match path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        _ if path.is_dir() || text.ends_with('/') => Err("is a directory; name a file".to_owned()),
-        Some(dir) if !dir.is_dir() => Err(format!("create the directory {} first", dir.display())),
+/// Parses the `--json` of `merge`.
+///
+/// # Errors
+/// The file holds the result of one run. In `merge --json a.json b.json c.json`, that is meant as an
+/// input.
+pub fn merged_file(text: &str) -> Result<PathBuf, String> {
+    let path = output_file(text)?;
+    let bytes = path.is_file().then(|| std::fs::read(&path).ok()).flatten();
+    let report = bytes.and_then(|it| serde_json::from_slice::<serde_json::Value>(&it).ok());
+    match report.and_then(|it| Some(it["commands"].as_array()?.len())) {
+        Some(1) => Err(
+            "this would overwrite the result of a run; to print JSON, put --json last".to_owned(),
+        ),
         _ => Ok(path),
-    }
-}
-
-fn skew(text: &str) -> Result<f64, String> {
-    let skew: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
-    match (0.0..=5.0).contains(&skew) {
-        true => Ok(skew),
-        false => Err("must be between 0 and 5".to_owned()),
-    }
-}
-
-fn positive(text: &str) -> Result<f64, String> {
-    let number = text
-        .parse()
-        .ok()
-        .filter(|it: &f64| it.is_finite() && *it > 0.0);
-    number.ok_or_else(|| "must be a number above 0".to_owned())
-}
-
-fn seconds(text: &str) -> Result<Duration, String> {
-    let seconds = positive(text)?;
-    match (0.001..=86_400.0).contains(&seconds) {
-        true => Ok(Duration::from_secs_f64(seconds)),
-        false => Err("must be between 0.001 and 86400".to_owned()),
     }
 }
 
@@ -469,5 +422,20 @@ mod tests {
     #[test]
     fn cli_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn merge_does_not_overwrite_the_result_of_a_run() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let path = file.path().to_str().unwrap();
+        for (commands, is_allowed) in [(vec!["a"], false), (vec!["a", "b"], true)] {
+            std::fs::write(
+                path,
+                serde_json::json!({ "commands": commands }).to_string(),
+            )
+            .unwrap();
+            let parsed = Cli::try_parse_from(["loadgen", "merge", "--json", path, "x", "y"]);
+            assert_eq!(parsed.is_ok(), is_allowed);
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ticketing_client::limits::{MAX_PENDING_MAX, SINGLE_CONNECTIONS};
 use ticketing_client::{
-    AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, NotAcquired,
+    AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, LinkError, NotAcquired,
     QueuePosition, ReleaseError, Released, Ticket, TicketSet, Unknown,
 };
 use ticketing_harness::Cluster;
@@ -17,6 +17,7 @@ use crate::engine::{Failure, Grant, LockClient, Outcome, Params, Queued, Terms};
 
 /// File descriptors needed in addition to the connections.
 pub const FILES_RESERVED: u64 = 64;
+const UNREACHABLE_NOTICE_DELAY: Duration = Duration::from_millis(600);
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for all connections. The run then starts anyway, as a node may be down.
 const ALL_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,20 +63,10 @@ impl Target {
     /// # Errors
     /// Fails if the `--config` file is invalid.
     pub fn from_args(common: &Common) -> Result<Self, String> {
-        let file = match &common.config {
-            Some(path) => ConfigFile::load(path).map_err(|error| error.to_string())?,
-            None => ConfigFile {
-                connect: common.connect.clone(),
-                identity: common.identity.clone(),
-                token_file: common.token_file.clone(),
-                tls_ca: common.tls_ca.clone(),
-                resume: None,
-            },
-        };
-        let mut target = Self::from(file);
-        target.reads_environment = true;
-        target.no_resume |= common.no_resume;
-        Ok(target)
+        Ok(Self {
+            reads_environment: true,
+            ..common.servers.settings()?.into()
+        })
     }
 
     /// The target of a local cluster.
@@ -122,6 +113,9 @@ impl Target {
                 };
                 clients.push(builder.connect().map_err(|error| error.to_string())?);
             }
+            if from == 0 {
+                report_if_unreachable(&clients[0]).await;
+            }
             let deadline = Instant::now() + ALL_CONNECTIONS_TIMEOUT;
             for (client, share) in clients[from..].iter().zip(batch) {
                 let ready = client.ready(FIRST_CONNECTION_TIMEOUT).await;
@@ -150,6 +144,16 @@ impl Target {
             true => Ok(file.builder()?.token_from_env()),
             false => file.builder(),
         }
+    }
+}
+
+/// Explains the wait for a server that is down.
+async fn report_if_unreachable(client: &Client) {
+    // Other errors mean that the connection is merely slow, or end the run at once.
+    if let Err(error @ LinkError::Io { .. }) = client.ready(UNREACHABLE_NOTICE_DELAY).await {
+        ticketing_diagnostics::report(format_args!(
+            "loadgen: cannot connect to {error}; retrying for {FIRST_CONNECTION_TIMEOUT:?}"
+        ));
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use ticketing_diagnostics::{flush, parse_args, report_fatal};
+use ticketing_diagnostics::{flush, report_fatal};
 use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario};
 use ticketing_loadgen::chaos::Chaos;
@@ -29,7 +29,7 @@ const BAD_USAGE: u8 = 2;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
-    let result = match parse_args::<Cli>().command {
+    let result = match ticketing_args::parse::<Cli>().command {
         Command::Run(scenario) => run_scenario(&scenario),
         Command::Merge { results, output } => merge::merge(&results)
             .and_then(|report| write_report(&report, &output).map(|()| report.passed()))
@@ -106,7 +106,7 @@ async fn run_against_target(
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
             let cluster = start_cluster(binary).await?;
             target = Target {
-                no_resume: common.no_resume,
+                no_resume: common.servers.no_resume,
                 ..Target::from_cluster(&cluster)?
             };
             let args = ["transfer-leader", "--admin", &cluster.admins()];

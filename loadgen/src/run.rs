@@ -99,7 +99,7 @@ pub async fn run(
         Scenario::Sale { events, seats, .. } => Some(Arc::new(Inventory::new(*events, *seats))),
         _ => None,
     };
-    let [warm_up, duration] = [common.warm_up, common.seconds].map(Duration::from_secs);
+    let [warm_up, duration] = [common.warm_up, common.seconds];
     let (from, until, planned) = match scenario {
         // A sale has no warm-up and lasts until the last buyer is done.
         Scenario::Sale { .. } => (Duration::ZERO, SALE_TIMEOUT, Some(duration)),
@@ -111,9 +111,9 @@ pub async fn run(
     let at = |offset: Duration| start_ns + offset.as_nanos() as u64;
     let params = Params {
         prefix: common.prefix.clone(),
-        wait: common.wait(),
-        lease: common.lease(),
-        hold: common.hold(),
+        wait: common.wait,
+        lease: common.lease,
+        hold: common.hold,
         max_holders: scenario.max_holders(),
         reports_queued: true,
         ..Params::default()
@@ -293,11 +293,11 @@ async fn offer(
     signals: &Signals,
 ) -> Result<Load, String> {
     let Monitor { meter, stats, .. } = &engine.observer;
-    let [warm_up, duration] = [common.warm_up, common.seconds].map(Duration::from_secs);
+    let [warm_up, duration] = [common.warm_up, common.seconds];
     let schedule = Schedule::new(rate, start_ns, warm_up, duration);
     let running = workloads::steady(engine, meter, schedule, keys).await?;
     drain(running, signals, stats).await?;
-    Ok(meter.load(common.hold()))
+    Ok(meter.load(common.hold))
 }
 
 /// Waits for all tasks, aborting them shortly after an interrupt.

@@ -4,22 +4,29 @@ mod agent;
 mod endpoint;
 mod execute;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 pub(super) use endpoint::Endpoint;
 pub(super) use execute::execute;
-use ticketing_core::address::Address;
+use ticketing_core::address::{Address, Host};
 use ticketing_node::admin::NodeStatus;
 use ticketing_node::config::AdminAccess;
 
-use super::{Failure, cluster};
+use super::{DEPLOYED_CONFIG, Failure, cluster, node_config};
+
+/// The admin address of the first node that `cluster init` creates.
+const DEFAULT_ADDRESS: Address = Address {
+    host: Host::LOOPBACK,
+    port: cluster::ADMIN_PORT,
+};
 
 /// Flags that select the nodes to contact. Any running node can relay requests to the others.
 #[derive(Clone, Debug, clap::Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 pub(super) struct Nodes {
-    /// The config file of any node, from which the admin address and token are read.
+    /// A config file: any node's ticketing.toml, for its admin address and token [default:
+    /// /etc/ticketing/ticketing.toml if it exists, or else --admin 127.0.0.1:7225].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// The directory created by `cluster init`, whose nodes are all tried.
@@ -37,11 +44,22 @@ impl Nodes {
             let endpoint = |access| Endpoint::new(access, Some(cluster_id.clone()));
             return Ok(nodes.into_iter().map(endpoint).collect());
         }
-        let listed = self.admin.iter().map(|it| AdminAccess::new(it.clone()));
-        listed
-            .chain(self.config.as_deref().map(AdminAccess::from_file))
-            .map(|access| Ok(Endpoint::new(access.map_err(Failure::bad_usage)?, None)))
-            .collect()
+        let nodes = self.access(Path::new(DEPLOYED_CONFIG))?;
+        Ok(nodes
+            .into_iter()
+            .map(|it| Endpoint::new(it, None))
+            .collect())
+    }
+
+    /// Without flags, selects the local node: the one with the `deployed` config, if that exists.
+    fn access(&self, deployed: &Path) -> Result<Vec<AdminAccess>, Failure> {
+        let nodes = match (&self.config, &self.admin[..]) {
+            (Some(path), _) => vec![AdminAccess::from_file(node_config(path)?)],
+            (None, []) if deployed.exists() => vec![AdminAccess::from_file(deployed)],
+            (None, []) => vec![AdminAccess::new(DEFAULT_ADDRESS)],
+            (None, listed) => listed.iter().cloned().map(AdminAccess::new).collect(),
+        };
+        Result::from_iter(nodes).map_err(Failure::bad_usage)
     }
 }
 
@@ -86,4 +104,28 @@ fn concurrently<T: Send + 'static>(
         std::thread::spawn(move || drop(sender.send((index, request(&endpoint)))));
     }
     results
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_to_the_deployed_config_or_else_the_usual_address() {
+        let dir = tempfile::tempdir().expect("create directory");
+        let deployed = dir.path().join("ticketing.toml");
+        let nodes = Nodes {
+            config: None,
+            dir: None,
+            admin: Vec::new(),
+        };
+        let address = || {
+            nodes.access(&deployed).expect("a node")[0]
+                .address
+                .to_string()
+        };
+        assert_eq!(address(), "127.0.0.1:7225");
+        std::fs::write(&deployed, "admin = '127.0.0.1:9'").expect("write file");
+        assert_eq!(address(), "127.0.0.1:9");
+    }
 }

@@ -1,11 +1,13 @@
 //! `ticketing cluster`: creates a cluster's identity and its node directories.
 
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use certificates::Authority;
+use clap::builder::TypedValueParser;
 use file::ClusterFile;
 use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
+use ticketing_args::values::number;
 use ticketing_core::address::{Address, Host};
 use ticketing_core::limits::SEGMENT_BYTES;
 use ticketing_node::config::AdminAccess;
@@ -21,6 +23,8 @@ mod client_dir;
 pub(super) mod credential;
 mod file;
 mod node_dir;
+
+pub(super) const ADMIN_PORT: u16 = 7225;
 
 /// Create the identity, config files and data directories of a cluster.
 #[derive(Debug, clap::Subcommand)]
@@ -41,20 +45,20 @@ pub(super) struct Init {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Number of nodes: 3 or 5.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = voters)]
     nodes: usize,
     /// Each node's host name or IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
     /// port numbers].
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable)]
     hosts: Vec<Host>,
     /// Port for client connections.
-    #[arg(long, value_name = "PORT", default_value_t = 5225)]
+    #[arg(long, value_name = "PORT", default_value_t = 5225, value_parser = first_port())]
     client_port: u16,
     /// Port for connections between nodes.
-    #[arg(long, value_name = "PORT", default_value_t = 6225)]
+    #[arg(long, value_name = "PORT", default_value_t = 6225, value_parser = first_port())]
     peer_port: u16,
     /// Port for metrics, health and status, on each node's loopback address.
-    #[arg(long, value_name = "PORT", default_value_t = 7225)]
+    #[arg(long, value_name = "PORT", default_value_t = ADMIN_PORT, value_parser = first_port())]
     admin_port: u16,
     /// Create a CA and node certificates, and enable TLS on all ports [default, unless all hosts are
     /// loopback].
@@ -71,6 +75,16 @@ pub(super) struct Fingerprint {
     /// The directory created by `cluster init`.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
+}
+
+fn voters(text: &str) -> Result<usize, &'static str> {
+    let voters = text.parse().ok().filter(|it| matches!(it, 3 | 5));
+    voters.ok_or("must be 3 or 5")
+}
+
+/// Parses a port to which a slot may be added.
+fn first_port() -> impl TypedValueParser<Value = u16> {
+    number(1..=u16::MAX - u16::from(ticketing_protocol::limits::SLOT_MAX))
 }
 
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
@@ -117,34 +131,14 @@ pub(super) fn admin_access(dir: &Path) -> Result<(String, Vec<AdminAccess>), Fai
 
 fn init(args: &Init) -> Result<(), Failure> {
     let nodes = args.nodes;
-    if nodes != 3 && nodes != 5 {
-        return Err(Failure::bad_usage(format!(
-            "--nodes {nodes}: must be 3 or 5"
-        )));
-    }
     if !args.hosts.is_empty() && args.hosts.len() != nodes {
         return Err(Failure::bad_usage(format!(
             "--hosts has {} addresses for {nodes} nodes; give one per node, in slot order",
             args.hosts.len()
         )));
     }
-    for (name, port) in [
-        ("--client-port", args.client_port),
-        ("--peer-port", args.peer_port),
-        ("--admin-port", args.admin_port),
-    ] {
-        if port == 0 || usize::from(port) + nodes > usize::from(u16::MAX) {
-            return Err(Failure::bad_usage(format!(
-                "{name} {port}: must be 1 to {}",
-                usize::from(u16::MAX) - nodes
-            )));
-        }
-    }
     let addresses = Addresses::of(args);
     addresses.check()?;
-    let now_unix_s = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs());
     let cluster_id = ClusterId(random_id()?);
     let node_ids = (0..nodes)
         .map(|_| random_id().map(NodeId))
@@ -177,14 +171,7 @@ fn init(args: &Init) -> Result<(), Failure> {
             authority: authority.as_ref(),
             allow_cleartext: file.allow_cleartext,
         };
-        let member = NewMember {
-            cluster_id,
-            node_id,
-            genesis: Some(genesis),
-            now_unix_s,
-            segment_bytes: SEGMENT_BYTES,
-        };
-        node.make(&member)?;
+        node.make(&new_member(cluster_id, node_id, Some(genesis)))?;
     }
     let client = ticketing_client::ConfigFile {
         connect: addresses.client.iter().map(Address::to_string).collect(),
@@ -222,7 +209,6 @@ impl Addresses {
         let on_one_host = args.hosts.is_empty();
         let location = |slot: usize, port: u16| {
             let host = args.hosts.get(slot).cloned().unwrap_or(Host::LOOPBACK);
-            // `init` has checked that `port + slot` does not overflow.
             let offset = if on_one_host { slot as u16 } else { 0 };
             host.with_port(port + offset)
         };
@@ -259,6 +245,17 @@ impl Addresses {
             }
         }
         Ok(())
+    }
+}
+
+/// Only a founding member has a `genesis`.
+fn new_member(cluster_id: ClusterId, node_id: NodeId, genesis: Option<Members>) -> NewMember {
+    NewMember {
+        cluster_id,
+        node_id,
+        genesis,
+        now_unix_s: UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()),
+        segment_bytes: SEGMENT_BYTES,
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use clap::builder::RangedU64ValueParser;
 use rustix::process::{Resource, getrlimit, setrlimit};
+use ticketing_args::Servers;
+use ticketing_args::values::{SECONDS, duration, number};
 use ticketing_core::address::Address;
 use ticketing_core::fatal::Fatal;
 use ticketing_node::runtime::logging;
 
-use super::Failure;
-use super::servers::Servers;
+use super::{Failure, servers};
 use crate::gateway::limits::{
     CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max,
 };
@@ -30,12 +30,11 @@ pub(super) struct Args {
     allow_cleartext: bool,
     /// HTTP connections, of which 80% may wait for locks [default: 20480, or as many as the
     /// open-files limit allows].
-    #[arg(long, value_name = "N")]
-    #[arg(value_parser = RangedU64ValueParser::<usize>::from(CONNECTIONS_MIN as u64..=CONNECTIONS_MAX as u64))]
+    #[arg(long, value_name = "N", value_parser = number(CONNECTIONS_MIN..=CONNECTIONS_MAX))]
     max_connections: Option<usize>,
-    /// How long to keep serving waiters and holders after SIGTERM, from 0 to 255.
-    #[arg(long, value_name = "SECONDS", default_value_t = 15)]
-    drain_timeout: u8,
+    /// How long to keep serving waiters and holders after SIGTERM, up to 255s; a number means seconds.
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration(0.0..=255.0, SECONDS))]
+    drain_timeout: Duration,
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
@@ -45,11 +44,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: Args) -> Result<(), Failure> {
     logging::init(args.log_format);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime =
-        runtime.map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))?;
+    let runtime = super::runtime()?;
     let result = runtime.block_on(serve(args));
     // Do not wait for a DNS lookup.
     runtime.shutdown_background();
@@ -74,10 +69,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
             })?;
     }
     let connections_max = reserve_connections(args.max_connections)?;
-    let builder = args
-        .servers
-        .builder()?
-        .max_pending(acquires_max(connections_max));
+    let builder = servers::builder(&args.servers)?.max_pending(acquires_max(connections_max));
     let client = builder.connect().map_err(Failure::bad_usage)?;
     let listener = gateway::listen(address).map_err(cannot_listen)?;
     if let Err(error) = client.ready(STARTUP_WAIT).await {
@@ -96,11 +88,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
     );
     let on_ready = || outln!("ticketing gateway ready: listening on {scheme}://{address}");
     Gateway::new(client, access, connections_max)
-        .serve(
-            listener,
-            Duration::from_secs(args.drain_timeout.into()),
-            on_ready,
-        )
+        .serve(listener, args.drain_timeout, on_ready)
         .await
         .map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
 }

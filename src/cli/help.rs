@@ -34,5 +34,5 @@ pub(super) fn completions(args: &Completions, cli: &mut clap::Command) -> Result
 pub(super) fn man(args: &Man, cli: clap::Command) -> Result<(), Failure> {
     fs::create_dir_all(&args.dir)
         .and_then(|()| clap_mangen::generate_to(cli, &args.dir))
-        .map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))
+        .map_err(|error| Failure::at(&args.dir, error))
 }

@@ -8,17 +8,20 @@ mod descendants;
 pub(super) mod guard;
 mod signals;
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::time::Duration;
 
 use rustix::process::kill_process;
+use ticketing_args::Servers;
+use ticketing_args::values::{self, number};
 use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released, Ticket};
-use ticketing_core::limits::{LOCK_LEASE_S, LOCK_STOP_MARGIN, LOCK_WAIT_S};
-use tokio::runtime;
+use ticketing_core::limits::LOCK_STOP_MARGIN;
+use tokio::time::sleep;
 
 use self::descendants::{Descendants, Lease, exit_code, now_ms};
 use self::signals::Signals;
-use super::{BAD_USAGE, FAILED, Failure};
+use super::{BAD_USAGE, FAILED, Failure, servers};
 
 /// The key is held and --wait was 0, or the server is at capacity.
 const BUSY: u8 = 120;
@@ -32,6 +35,10 @@ const CANNOT_RUN: u8 = 126;
 const NOT_FOUND: u8 = 127;
 /// If a signal kills the command, the exit code is this plus the signal number, as in a shell.
 const BY_SIGNAL: u8 = 128;
+/// How often the connections are checked during the wait.
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// This many failed checks in a row are reported. Together they outlast a usual failover.
+const OUTAGE_POLLS: u32 = 6;
 
 /// Run a command while holding a lock
 ///
@@ -43,7 +50,8 @@ const BY_SIGNAL: u8 = 128;
 /// If an operator force-releases the lock, the command keeps running, and only a warning is printed
 /// when it exits.
 ///
-/// A waiting request keeps its place in the queue if its connection or the leader fails.
+/// A waiting request keeps its place in the queue if its connection or the leader fails. An outage
+/// is reported within a second, and connecting is retried until the wait ends.
 /// Signals cancel the wait, or are forwarded to the command once it runs.
 ///
 /// The exit code is the command's (128 + N if signal N killed it), or:
@@ -59,20 +67,20 @@ const BY_SIGNAL: u8 = 128;
 pub(super) struct Args {
     /// The key: 1 to 128 bytes of UTF-8 without spaces or line breaks.
     key: String,
-    /// Seconds to wait for the lock, 0 to 255; 0 tries once.
-    #[arg(long, value_name = "S", default_value_t = LOCK_WAIT_S)]
-    wait: u8,
-    /// Lease in seconds, counted from the grant, 1 to 250.
-    #[arg(long, value_name = "S", default_value_t = LOCK_LEASE_S)]
-    lease: u8,
+    /// How long to wait for the lock, up to 255s; a number means seconds, and 0 tries once.
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = values::wait())]
+    wait: Duration,
+    /// The lease, counted from the grant: 1s to 250s; a number means seconds.
+    #[arg(long, value_name = "DURATION", default_value = "250s", value_parser = values::lease())]
+    lease: Duration,
     /// Share the key with other holders, as far as their own modes allow.
     #[arg(long, conflicts_with = "permits")]
     shared: bool,
     /// Take one of N permits, 1 to 65535. The default makes the lock exclusive.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = number(1..=u16::MAX))]
     permits: u16,
     #[command(flatten)]
-    servers: super::servers::Servers,
+    servers: Servers,
     /// The command and its arguments, after `--`.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -80,21 +88,11 @@ pub(super) struct Args {
 
 /// Runs the command and returns the exit code for this process.
 pub(super) fn run(args: &Args) -> Result<u8, Failure> {
-    let longest = ticketing_protocol::limits::LEASE_S_MAX;
-    if !(1..=longest).contains(&args.lease) {
-        return Err(Failure::bad_usage(format!(
-            "--lease {}: must be 1 to {longest} seconds",
-            args.lease
-        )));
-    }
-    let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(Failure::failed)?;
+    let runtime = super::runtime()?;
     let signals = Signals::new().map_err(Failure::failed)?;
     let interrupt = signals::Interrupt::watch().map_err(Failure::failed)?;
     let result = runtime.block_on(async {
-        let client = args
-            .servers
-            .builder()?
+        let client = servers::builder(&args.servers)?
             .connect()
             .map_err(Failure::bad_usage)?;
         let result = hold_and_run(args, &client, signals).await;
@@ -112,12 +110,11 @@ pub(super) fn run(args: &Args) -> Result<u8, Failure> {
 
 async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Result<u8, Failure> {
     let descendants = Descendants::adopt()?;
-    let seconds = |s: u8| Duration::from_secs(s.into());
-    let lease = seconds(args.lease);
+    let lease = args.lease;
     // Require a quarter of the lease to remain, or the command could be stopped as soon as it
     // starts.
     let options = AcquireOptions::lease(lease)
-        .wait(seconds(args.wait))
+        .wait(args.wait)
         .min_work(lease / 4);
     let options = match args.shared {
         true => options.shared(),
@@ -126,6 +123,7 @@ async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Res
     let acquire = client.acquire(&*args.key, options);
     let ticket = tokio::select! {
         result = acquire => result.map_err(|error| not_acquired(&args.key, &error))?,
+        never = report_outages(client) => match never {},
         signal = signals.next() => {
             return Ok(BY_SIGNAL + signal.map_err(Failure::failed)?.as_raw() as u8);
         }
@@ -144,6 +142,26 @@ async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Res
     let result = result.await;
     release(&args.key, ticket).await;
     result.map_err(Failure::failed)?
+}
+
+/// Reports each time that no server, or the known leader, has been unreachable for a while.
+async fn report_outages(client: &Client) -> Infallible {
+    let mut failed_polls = 0;
+    loop {
+        sleep(CONNECTION_POLL_INTERVAL).await;
+        let leader = client.links().into_iter().find(|link| link.is_leader);
+        let problem = client.ready(Duration::ZERO).await.err();
+        let Some(problem) = problem.or(leader.and_then(|link| link.problem)) else {
+            failed_polls = 0;
+            continue;
+        };
+        failed_polls += 1;
+        if failed_polls == OUTAGE_POLLS {
+            ticketing_diagnostics::report(format_args!(
+                "ticketing: cannot connect to {problem}; retrying until the wait ends"
+            ));
+        }
+    }
 }
 
 /// Runs the guard, and returns once no descendant is left or the lease has expired.

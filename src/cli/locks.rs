@@ -1,11 +1,14 @@
 //! `ticketing locks` and `ticketing force-release`
 
+use ticketing_args::values::number;
 use ticketing_core::channels::inspect::{ClientStatus, LockStatus};
+use ticketing_core::limits::LOCKS_LISTED_MAX;
 use ticketing_diagnostics::escape;
 use ticketing_node::admin::CommandBody;
 
 use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};
+use super::output::Format;
 
 /// List held locks with their holders, leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
@@ -16,11 +19,10 @@ pub(super) struct Args {
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
     /// Maximum number of locks to show.
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=ticketing_core::limits::LOCKS_LISTED_MAX as i64))]
-    top: u32,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = number(1..=LOCKS_LISTED_MAX))]
+    top: usize,
+    #[command(flatten)]
+    format: Format,
 }
 
 /// Release a lock on behalf of its holder.
@@ -35,7 +37,7 @@ pub(super) struct ForceRelease {
     #[command(flatten)]
     nodes: Nodes,
     /// The fencing token shown by `ticketing locks`; no other grant is released.
-    #[arg(long, value_name = "T")]
+    #[arg(long, value_name = "T", value_parser = number(1..=u64::MAX))]
     token: u64,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]
@@ -56,17 +58,14 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
              leader has wait queues"
         ));
     }
-    if args.json {
-        outln!(
-            "{}",
-            serde_json::to_string_pretty(&locks).map_err(Failure::failed)?
-        );
-    } else {
+    let output = args.format.open()?;
+    output.json(&locks);
+    output.text(|| {
         super::write_stdout(table(&locks));
         if let (Some(_), [lock]) = (&args.key, &locks[..]) {
             super::write_stdout(queue(lock));
         }
-    }
+    });
     Ok(())
 }
 

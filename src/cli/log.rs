@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::json;
+use serde_json::{Value, json};
+use ticketing_args::values::number;
+use ticketing_args::{STDOUT, json_flag};
 use ticketing_core::fencing::{Noop, TokenOffsets};
 use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
 use ticketing_diagnostics::time::rfc3339_millis;
@@ -14,40 +16,41 @@ use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
 
 use super::Failure;
+use super::output::Output;
+
+const UNREADABLE: &str = "unreadable";
 
 /// Inspect the log of a stopped or running node.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
-    Verify(VerifyArgs),
+    /// Check the log for damage, using the same rules as startup recovery.
+    #[command(override_usage = "ticketing log verify [OPTIONS] <DIR>")]
+    Verify(Log),
     Dump(DumpArgs),
 }
 
-/// Check the log for damage, using the same rules as startup recovery.
 #[derive(Debug, clap::Args)]
-pub(super) struct VerifyArgs {
+#[command(mut_arg("json", |arg| json_flag(arg).value_parser(clap::value_parser!(PathBuf))))]
+pub(super) struct Log {
     /// The data directory.
-    #[arg(value_name = "DIR")]
-    dir: PathBuf,
-    /// Print JSON.
+    #[arg(value_name = "DIR", required_unless_present = "json")]
+    dir: Option<PathBuf>,
     #[arg(long)]
-    json: bool,
+    json: Option<PathBuf>,
 }
 
-/// Print the locks in the snapshot and the entries in the log.
+/// Print the locks in the snapshot and the entries in the log, one per line.
 #[derive(Debug, clap::Args)]
+#[command(override_usage = "ticketing log dump [OPTIONS] <DIR>")]
 pub(super) struct DumpArgs {
-    /// The data directory.
-    #[arg(value_name = "DIR")]
-    dir: PathBuf,
+    #[command(flatten)]
+    log: Log,
     /// Start at this log index [default: the newest snapshot, then the entries after it].
-    #[arg(long, value_name = "I")]
+    #[arg(long, value_name = "I", value_parser = number(0..=u64::MAX))]
     from: Option<u64>,
     /// Show only this key.
     #[arg(long, value_name = "K")]
     key: Option<String>,
-    /// Print one JSON object per line.
-    #[arg(long)]
-    json: bool,
 }
 
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
@@ -57,21 +60,19 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
     }
 }
 
-fn verify(args: &VerifyArgs) -> Result<(), Failure> {
-    let (reader, report) = open(&args.dir)?;
+fn verify(log: &Log) -> Result<(), Failure> {
+    let (reader, report, output) = log.open()?;
     let (verdict, at) = match &report.verdict {
         Verdict::Clean => ("clean", None),
         Verdict::TornTail { at, reason } => ("torn tail", Some((*at, *reason))),
         Verdict::Corrupt { at, reason } => ("corrupt", Some((*at, *reason))),
     };
     let location = at.map(|(at, reason)| (reader.path_of(at), at.offset(), reason));
-    if args.json {
+    output.json_line(|| {
         let location = location.as_ref().map(
             |(file, offset, reason)| json!({ "file": file.display().to_string(), "offset": offset, "reason": reason }),
         );
-        outln!(
-            "{}",
-            json!({
+        json!({
                 "verdict": verdict,
                 "at": location,
                 "segments": report.segments,
@@ -88,8 +89,8 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
                 })),
                 "damaged_snapshot": report.damaged_snapshot,
             })
-        );
-    } else {
+    });
+    output.text(|| {
         outln!(
             "{verdict}: {} entries in {} batches in {} segments, indexes {} to {}, last term {}{}",
             report.entries,
@@ -118,7 +119,7 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         if let Some((file, offset, reason)) = &location {
             outln!("{} at offset {offset}: {reason}", file.display());
         }
-    }
+    });
     match report.verdict {
         Verdict::Corrupt { .. } => Err(Failure::failed(
             "acknowledged data is damaged; keep the data directory for inspection and replace \
@@ -129,13 +130,15 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
 }
 
 fn dump(args: &DumpArgs) -> Result<(), Failure> {
-    let (reader, report) = open(&args.dir)?;
+    let (reader, report, output) = args.log.open()?;
+    let key = args.key.as_deref();
+    let printer = Printer { output, key };
     let offsets = token_offsets(&reader, &report)?;
     let from = match (args.from, report.snapshot) {
         (Some(from), _) => from,
         (None, None) => 0,
         (None, Some(covered)) => {
-            show_snapshot(args, &reader)?;
+            show_snapshot(&printer, &reader)?;
             covered.index.next().0
         }
     };
@@ -146,7 +149,10 @@ fn dump(args: &DumpArgs) -> Result<(), Failure> {
                     let token = offsets
                         .get(record.term)
                         .map(|offset| record.index.0 + offset);
-                    show(args, &record, token, batch.written_unix_ms());
+                    let mut line = Line::of(&record, token);
+                    line.details
+                        .extend(batch.written_unix_ms().map(|ms| ("at", json!(time(ms)))));
+                    printer.print(&line);
                 }
             }
         })
@@ -179,101 +185,177 @@ fn token_offsets(reader: &LogReader, report: &LogReport) -> Result<TokenOffsets,
 }
 
 /// Prints every lock in the newest snapshot.
-fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
+fn show_snapshot(printer: &Printer<'_>, reader: &LogReader) -> Result<(), Failure> {
     let Some(mut snapshot) = reader.snapshot().map_err(Failure::failed)? else {
         return Ok(());
     };
-    let meta = snapshot.meta();
-    if args.key.is_none() {
-        let token = meta.index.0 + snapshot.token_offset();
-        let locks = &[("locks", json!(snapshot.items())), ("token", json!(token))];
-        print_line(
-            args,
-            meta.index.0,
-            meta.term.0,
-            "snapshot",
-            &[],
-            locks,
-            None,
-        );
-    }
+    let (index, term) = (snapshot.meta().index.0, snapshot.meta().term.0);
+    let token = index + snapshot.token_offset();
+    printer.print(&Line {
+        details: vec![("locks", json!(snapshot.items())), ("token", json!(token))],
+        ..Line::new(index, term, "snapshot")
+    });
     let mut body = Vec::new();
     while let Some(_locks) = snapshot.next_chunk(&mut body).map_err(Failure::failed)? {
         for lock in held_locks(&body) {
-            let lock = lock.map_err(|error| {
-                Failure::failed(format!("{}: {error}", snapshot.path().display()))
-            })?;
-            let (what, keys) = match lock.shape {
+            let lock = lock.map_err(|error| Failure::at(snapshot.path(), error))?;
+            let (command, keys) = match lock.shape {
                 Shape::Set(keys) => ("held-set", names(keys.iter())),
                 Shape::Lock | Shape::SetMember => ("held", names([lock.key])),
             };
-            if is_wanted(args, &keys) {
-                let token = &details(("token", lock.token), lock.attempt, &[lock.max_holders]);
-                print_line(args, meta.index.0, meta.term.0, what, &keys, token, None);
-            }
+            printer.print(&Line {
+                keys,
+                details: details(("token", lock.token), lock.attempt, &[lock.max_holders]),
+                ..Line::new(index, term, command)
+            });
         }
     }
     Ok(())
 }
 
-fn open(dir: &Path) -> Result<(LogReader, LogReport), Failure> {
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .ok()
-        .and_then(|text| BootId::parse(&text))
-        .ok_or_else(|| Failure::failed("/proc/sys/kernel/random/boot_id cannot be read"))?;
-    let reader = LogReader::open(&Fs::os(), dir).map_err(Failure::failed)?;
-    let report = reader.verify(boot_id).map_err(Failure::failed)?;
-    Ok((reader, report))
+impl Log {
+    fn open(&self) -> Result<(LogReader, LogReport, Output), Failure> {
+        let stdout = Path::new(STDOUT);
+        let (dir, json) = match (self.dir.as_deref(), self.json.as_deref()) {
+            (Some(dir), json) => (dir, json),
+            // In `--json DIR`, the flag has no value.
+            (None, Some(dir)) if dir != stdout => (dir, Some(stdout)),
+            (None, _) => return Err(Failure::bad_usage("name the data directory")),
+        };
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .ok()
+            .and_then(|text| BootId::parse(&text))
+            .ok_or_else(|| Failure::failed("/proc/sys/kernel/random/boot_id cannot be read"))?;
+        let reader = LogReader::open(&Fs::os(), dir).map_err(Failure::failed)?;
+        let report = reader.verify(boot_id).map_err(Failure::failed)?;
+        Ok((reader, report, Output::open(json)?))
+    }
 }
 
-fn show(args: &DumpArgs, record: &RecordRef<'_>, token: Option<u64>, written_unix_ms: Option<u64>) {
-    let at = written_unix_ms.map(time);
-    let (index, term) = (record.index.0, record.term.0);
-    let command = match record.kind {
-        RecordKind::Command => LockCommand::decode(record.payload),
-        RecordKind::Config => {
-            if args.key.is_none() {
-                match record.config() {
-                    Some(entry) => print_config(args, index, term, &entry.config, at.as_deref()),
-                    None => print_line(args, index, term, "unreadable", &[], &[], at),
-                }
-            }
-            return;
+struct Printer<'a> {
+    output: Output,
+    key: Option<&'a str>,
+}
+
+impl Printer<'_> {
+    fn print(&self, line: &Line<'_>) {
+        let is_wanted = |wanted| line.keys.iter().any(|key| key == wanted);
+        // An unreadable entry might concern any key.
+        if self.key.is_none_or(is_wanted) || line.command == UNREADABLE {
+            self.output.json_line(|| line.json());
+            self.output.text(|| outln!("{}", line.text()));
         }
-        other => {
-            if args.key.is_none() {
-                let what = format!("{other:?}").to_lowercase();
-                print_line(args, index, term, &what, &[], &[], at);
-            }
-            return;
+    }
+}
+
+/// A log entry, or a lock in a snapshot.
+struct Line<'a> {
+    index: u64,
+    term: u64,
+    command: String,
+    keys: Vec<Cow<'a, str>>,
+    details: Vec<(&'static str, Value)>,
+}
+
+impl<'a> Line<'a> {
+    fn new(index: u64, term: u64, command: &str) -> Self {
+        Self {
+            index,
+            term,
+            command: command.to_owned(),
+            keys: Vec::new(),
+            details: Vec::new(),
         }
-    };
-    let Ok(command) = command else {
-        print_line(args, index, term, "unreadable", &[], &[], at);
-        return;
-    };
-    let keys = match command.keys() {
-        Some(keys) => names(keys.iter()),
-        None => names([command.key()]),
-    };
-    if !is_wanted(args, &keys) {
-        return;
     }
-    let (what, detail) = match command {
-        LockCommand::Grant { lease_ms, .. } => ("grant", ("lease_ms", u64::from(lease_ms))),
-        LockCommand::Release { token, .. } => ("release", ("token", token)),
-        LockCommand::Expire { token, .. } => ("expire", ("token", token)),
-        LockCommand::GrantSet { lease_ms, .. } => ("grant-set", ("lease_ms", u64::from(lease_ms))),
-        LockCommand::ReleaseSet { token, .. } => ("release-set", ("token", token)),
-        LockCommand::ExpireSet { token, .. } => ("expire-set", ("token", token)),
-    };
-    let mut details = details(detail, command.attempt(), command.modes());
-    if let (LockCommand::Grant { .. } | LockCommand::GrantSet { .. }, Some(token)) =
-        (command, token)
-    {
-        details.insert(1, ("token", json!(token)));
+
+    /// `token` is the fencing token that the record has if it is a grant.
+    fn of(record: &RecordRef<'a>, token: Option<u64>) -> Self {
+        let line = |command: &str| Self::new(record.index.0, record.term.0, command);
+        let command = match record.kind {
+            RecordKind::Command => LockCommand::decode(record.payload),
+            RecordKind::Config => {
+                return record.config().map_or(line(UNREADABLE), |entry| Self {
+                    details: config_details(&entry.config),
+                    ..line("config")
+                });
+            }
+            other => return line(&format!("{other:?}").to_lowercase()),
+        };
+        let Ok(command) = command else {
+            return line(UNREADABLE);
+        };
+        let (name, detail) = match command {
+            LockCommand::Grant { lease_ms, .. } => ("grant", ("lease_ms", lease_ms.into())),
+            LockCommand::Release { token, .. } => ("release", ("token", token)),
+            LockCommand::Expire { token, .. } => ("expire", ("token", token)),
+            LockCommand::GrantSet { lease_ms, .. } => ("grant-set", ("lease_ms", lease_ms.into())),
+            LockCommand::ReleaseSet { token, .. } => ("release-set", ("token", token)),
+            LockCommand::ExpireSet { token, .. } => ("expire-set", ("token", token)),
+        };
+        let mut details = details(detail, command.attempt(), command.modes());
+        if let (LockCommand::Grant { .. } | LockCommand::GrantSet { .. }, Some(token)) =
+            (command, token)
+        {
+            details.insert(1, ("token", json!(token)));
+        }
+        let keys = match command.keys() {
+            Some(keys) => names(keys.iter()),
+            None => names([command.key()]),
+        };
+        Self {
+            keys,
+            details,
+            ..line(name)
+        }
     }
-    print_line(args, index, term, what, &keys, &details, at);
+
+    fn json(&self) -> Value {
+        let mut line = json!({ "index": self.index, "term": self.term, "command": self.command });
+        match &self.keys[..] {
+            [] => {}
+            [key] => line["key"] = json!(key),
+            keys => line["keys"] = json!(keys),
+        }
+        for (name, value) in &self.details {
+            line[name] = value.clone();
+        }
+        line
+    }
+
+    fn text(&self) -> String {
+        let mut line = format!("{} term={} {}", self.index, self.term, self.command);
+        // Keys cannot contain spaces, so a space is a safe separator.
+        line.extend(self.keys.iter().map(|key| format!(" {key}")));
+        let details = self.details.iter().map(|(name, it)| (name, plain(it)));
+        line.extend(
+            details
+                .filter(|(_, it)| !it.is_empty())
+                .map(|(name, it)| format!(" {name}={it}")),
+        );
+        line
+    }
+}
+
+/// A detail's value as text; empty if there is none.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => Vec::from_iter(items.iter().map(plain)).join(","),
+        Value::Object(replacing) => format!("{}:{}", replacing["slot"], plain(&replacing["by"])),
+        _ => value.to_string(),
+    }
+}
+
+fn config_details(config: &Config) -> Vec<(&'static str, Value)> {
+    let ids = |nodes: &[NodeId]| Value::from_iter(nodes.iter().map(NodeId::to_string));
+    let replacing = config.replacement();
+    let replacing = replacing.map(|it| json!({ "slot": it.slot.0, "by": it.new.to_string() }));
+    vec![
+        ("voters", ids(config.voters())),
+        ("replacing", json!(replacing)),
+        ("learners", ids(config.learners())),
+    ]
 }
 
 /// A line's named values: one number, then the modes and the owner, if any.
@@ -281,7 +363,7 @@ fn details(
     (name, value): (&'static str, u64),
     attempt: Option<Attempt>,
     modes: &[MaxHolders],
-) -> Vec<(&'static str, serde_json::Value)> {
+) -> Vec<(&'static str, Value)> {
     let mut details = vec![(name, json!(value))];
     details.extend(mode_names(modes).map(|names| ("mode", json!(names))));
     if let Some(Attempt { owner, number }) = attempt {
@@ -308,87 +390,6 @@ fn names<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> Vec<Cow<'a, str>> {
     keys.into_iter().map(String::from_utf8_lossy).collect()
 }
 
-fn is_wanted(args: &DumpArgs, keys: &[Cow<'_, str>]) -> bool {
-    let wanted = args.key.as_deref();
-    wanted.is_none_or(|wanted| keys.iter().any(|key| key == wanted))
-}
-
-fn print_config(args: &DumpArgs, index: u64, term: u64, config: &Config, at: Option<&str>) {
-    outln!("{}", config_line(args.json, index, term, config, at));
-}
-
-fn config_line(as_json: bool, index: u64, term: u64, config: &Config, at: Option<&str>) -> String {
-    let ids = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>();
-    let (voters, learners) = (ids(config.voters()), ids(config.learners()));
-    let replacing = config
-        .replacement()
-        .map(|replacement| (replacement.slot.0, replacement.new.to_string()));
-    if as_json {
-        let replacing = replacing.map(|(slot, by)| json!({ "slot": slot, "by": by }));
-        let mut line = json!({
-            "index": index,
-            "term": term,
-            "command": "config",
-            "voters": voters,
-            "learners": learners,
-            "replacing": replacing,
-        });
-        if let Some(at) = at {
-            line["at"] = json!(at);
-        }
-        return line.to_string();
-    }
-    let mut line = format!("{index} term={term} config voters={}", voters.join(","));
-    if let Some((slot, by)) = replacing {
-        line += &format!(" replacing={slot}:{by}");
-    }
-    if !learners.is_empty() {
-        line += &format!(" learners={}", learners.join(","));
-    }
-    if let Some(at) = at {
-        line += &format!(" at={at}");
-    }
-    line
-}
-
-fn print_line(
-    args: &DumpArgs,
-    index: u64,
-    term: u64,
-    what: &str,
-    keys: &[Cow<'_, str>],
-    details: &[(&str, serde_json::Value)],
-    at: Option<String>,
-) {
-    if args.json {
-        let mut line = json!({ "index": index, "term": term, "command": what });
-        match keys {
-            [] => {}
-            [key] => line["key"] = json!(key),
-            keys => line["keys"] = json!(keys),
-        }
-        for (name, value) in details {
-            line[name] = json!(value);
-        }
-        if let Some(at) = at {
-            line["at"] = json!(at);
-        }
-        outln!("{line}");
-    } else {
-        // Keys cannot contain spaces, so a space is a safe separator.
-        let key: String = keys.iter().map(|key| format!(" {key}")).collect();
-        let detail: String = details
-            .iter()
-            .map(|(name, value)| match value.as_str() {
-                Some(text) => format!(" {name}={text}"),
-                None => format!(" {name}={value}"),
-            })
-            .collect();
-        let at = at.map_or(String::new(), |at| format!(" at={at}"));
-        outln!("{index} term={term} {what}{key}{detail}{at}");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use ticketing_raftlog::raft::{Replacement, Slot};
@@ -400,26 +401,28 @@ mod tests {
         let id = |n| NodeId([n; 16]);
         let hex = |n: u8| format!("{n:02x}").repeat(16);
         let voters = [id(1), id(2), id(3)];
+        let line = |config| Line {
+            details: config_details(config),
+            ..Line::new(71, 3, "config")
+        };
         let rest = Config::new(&voters, &[]).expect("valid");
         let [one, two, three] = [1, 2, 3].map(hex);
         assert_eq!(
-            config_line(false, 70, 3, &rest, None),
-            format!("70 term=3 config voters={one},{two},{three}")
+            line(&rest).text(),
+            format!("71 term=3 config voters={one},{two},{three}")
         );
         let (slot, new) = (Slot(1), id(0x44));
         let joint = Config::joint(&voters, Some(Replacement { slot, new }), &[id(0x55)]);
         let joint = joint.expect("valid");
         let (four, five) = (hex(0x44), hex(0x55));
         assert_eq!(
-            config_line(false, 71, 3, &joint, Some(&time(1_800_000_000_123))),
+            line(&joint).text(),
             format!(
-                "71 term=3 config voters={one},{two},{three} replacing=1:{four} learners={five} at=2027-01-15T08:00:00.123Z"
+                "71 term=3 config voters={one},{two},{three} replacing=1:{four} learners={five}"
             )
         );
-        let line: serde_json::Value =
-            serde_json::from_str(&config_line(true, 71, 3, &joint, None)).expect("JSON");
         assert_eq!(
-            line,
+            line(&joint).json(),
             json!({
                 "index": 71,
                 "term": 3,
@@ -429,5 +432,11 @@ mod tests {
                 "replacing": { "slot": 1, "by": four },
             })
         );
+    }
+
+    #[test]
+    fn formats_any_time() {
+        assert_eq!(time(1_800_000_000_123), "2027-01-15T08:00:00.123Z");
+        assert_eq!(time(u64::MAX), "9999-12-31T23:59:59.000Z");
     }
 }

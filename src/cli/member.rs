@@ -4,8 +4,9 @@ use ticketing_core::address::Address;
 use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
 use ticketing_raftlog::NodeId;
 
-use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};
+use super::output::Format;
+use super::{Failure, slot};
 
 /// List or change the cluster's members, one change at a time.
 #[derive(Debug, clap::Subcommand)]
@@ -21,9 +22,8 @@ pub(super) enum Command {
 pub(super) struct List {
     #[command(flatten)]
     nodes: Nodes,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: Format,
 }
 
 /// Add a learner, which replicates the log but does not vote.
@@ -45,7 +45,7 @@ pub(super) struct Replace {
     #[command(flatten)]
     nodes: Nodes,
     /// The slot of the voter to replace.
-    #[arg(long, value_name = "K")]
+    #[arg(long, value_name = "K", value_parser = slot)]
     slot: u8,
     /// The learner's node ID.
     #[arg(long, value_name = "ID", value_parser = node_id)]
@@ -68,7 +68,7 @@ pub(super) struct TransferLeader {
     #[command(flatten)]
     nodes: Nodes,
     /// The slot of the new leader.
-    #[arg(long, value_name = "SLOT")]
+    #[arg(long, value_name = "SLOT", value_parser = slot)]
     to: u8,
 }
 
@@ -127,20 +127,11 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
 
 fn list(args: &List) -> Result<(), Failure> {
     let (_, status) = leader_or_any(&args.nodes.endpoints()?)?;
-    if args.json {
-        outln!(
-            "{}",
-            serde_json::to_string_pretty(&status.members).map_err(Failure::failed)?
-        );
-        return Ok(());
-    }
+    let output = args.format.open()?;
+    output.json(&status.members);
     for member in &status.members {
-        outln!(
-            "{:<4}  {}  {}",
-            member.slot.map_or("-".to_owned(), |slot| slot.to_string()),
-            member.node_id,
-            member.role
-        );
+        let slot = member.slot.map_or("-".to_owned(), |slot| slot.to_string());
+        output.text(|| outln!("{slot:<4}  {}  {}", member.node_id, member.role));
     }
     Ok(())
 }

@@ -16,11 +16,14 @@ mod lock;
 mod locks;
 mod log;
 mod member;
+mod output;
 mod serve;
 mod servers;
 mod status;
 
+use std::fmt::Display;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -29,19 +32,25 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use signal_hook::consts::SIGPIPE;
 use signal_hook::flag::register_conditional_shutdown;
-use ticketing_diagnostics::{escape, flush, parse_args, report, report_fatal};
+use ticketing_args::ConfigKind;
+use ticketing_diagnostics::{escape, flush, report, report_fatal};
+use ticketing_protocol::limits::SLOT_MAX;
 
 /// Exit code of a failed command.
 pub const FAILED: u8 = 1;
 /// Exit code for invalid arguments or configuration.
 pub const BAD_USAGE: u8 = 2;
+/// Where `make deploy` puts a node's config.
+const DEPLOYED_CONFIG: &str = "/etc/ticketing/ticketing.toml";
 
 /// A distributed lock server for ticket-sale spikes.
 ///
 /// Clients wait for a key in a FIFO queue, receive a monotonic fencing token, and lose the lock
 /// when its lease expires.
+///
+/// A DURATION is written like 30s, 5ms or 1m30s.
 #[derive(Debug, Parser)]
-#[command(name = "ticketing", version, disable_help_subcommand = true)]
+#[command(name = "ticketing", version)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -79,37 +88,66 @@ pub(crate) struct Failure {
     message: String,
 }
 
-impl std::fmt::Display for Failure {
+impl Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)
     }
 }
 
 impl Failure {
-    pub(crate) fn failed(message: impl std::fmt::Display) -> Self {
-        Self {
-            code: FAILED,
-            message: message.to_string(),
-        }
-    }
-
-    pub(crate) fn with_code(code: u8, message: impl std::fmt::Display) -> Self {
+    pub(crate) fn with_code(code: u8, message: impl Display) -> Self {
         Self {
             code,
             message: message.to_string(),
         }
     }
 
-    pub(crate) fn bad_usage(message: impl std::fmt::Display) -> Self {
-        Self {
-            code: BAD_USAGE,
-            message: message.to_string(),
-        }
+    pub(crate) fn failed(message: impl Display) -> Self {
+        Self::with_code(FAILED, message)
+    }
+
+    pub(crate) fn bad_usage(message: impl Display) -> Self {
+        Self::with_code(BAD_USAGE, message)
+    }
+
+    /// A failure that concerns a file or directory.
+    fn at(path: &Path, problem: impl Display) -> Self {
+        Self::failed(format_args!("{}: {problem}", path.display()))
     }
 }
 
+/// Rejects a client's config as the `--config` of a command that needs more than the client port.
+fn node_config(path: &Path) -> Result<&Path, Failure> {
+    if ConfigKind::of(path) != Some(ConfigKind::Client) {
+        return Ok(path);
+    }
+    // `cluster init` writes the clients' directories beside those of the nodes.
+    let sibling = path.parent().and_then(Path::parent);
+    let sibling = sibling.map(|dir| dir.join("slot-0/ticketing.toml"));
+    let example = sibling.filter(|it| it.exists());
+    Err(Failure::bad_usage(format!(
+        "{} is a client's config, which describes only the client port; this command needs a \
+         node's, such as --config {}",
+        path.display(),
+        example.unwrap_or(DEPLOYED_CONFIG.into()).display()
+    )))
+}
+
+/// Parses a slot. Only the cluster knows whether it has three or five.
+fn slot(text: &str) -> Result<u8, &'static str> {
+    let slot = text.parse().ok().filter(|&it| it <= SLOT_MAX);
+    slot.ok_or("must be 0 to 2, or 0 to 4 in a cluster of five")
+}
+
+fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))
+}
+
 /// Prints text that may come from a client or a server, escaping what a terminal would interpret.
-fn write_stdout(text: impl std::fmt::Display) {
+fn write_stdout(text: impl Display) {
     write_unescaped(&escape(text));
 }
 
@@ -117,9 +155,13 @@ fn write_stdout(text: impl std::fmt::Display) {
 fn write_unescaped(text: &str) {
     let mut stdout = io::stdout().lock();
     if let Err(error) = write!(stdout, "{text}").and_then(|()| stdout.flush()) {
-        report_fatal(format_args!("ticketing: cannot write to stdout: {error}"));
-        std::process::exit(FAILED.into());
+        exit_unwritable("stdout", &error);
     }
+}
+
+fn exit_unwritable(name: impl Display, error: &io::Error) -> ! {
+    report_fatal(format_args!("ticketing: cannot write to {name}: {error}"));
+    std::process::exit(FAILED.into())
 }
 
 /// Exits quietly when stdout is closed, as in `ticketing status | head -n 1`.
@@ -140,7 +182,7 @@ pub fn run() -> ExitCode {
             "ticketing: warning: cannot disable core dumps: {error}"
         ));
     }
-    let command = parse_args::<Cli>().command;
+    let command = ticketing_args::parse::<Cli>().command;
     if !matches!(
         command,
         Command::Serve(_) | Command::Gateway(_) | Command::Lock(_) | Command::LockGuard(_)

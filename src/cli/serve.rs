@@ -3,18 +3,20 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
+use ticketing_args::values::number;
 use ticketing_core::address::Address;
+use ticketing_core::limits::SHARDS;
 use ticketing_node::config::{Config, SingleFlags};
 use ticketing_node::runtime::{self, logging};
 use ticketing_node::server;
 use ticketing_raftlog::Durability;
 
-use super::Failure;
+use super::{Failure, node_config};
 
 /// Run a node until SIGTERM or SIGINT; prints one line when ready.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Read all settings from a file instead of flags.
+    /// A config file: the node's ticketing.toml, with all settings.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin", "require_read_token", "allow_cleartext"])]
     config: Option<PathBuf>,
     /// Client address; requires TICKETING_CLIENT_TOKEN unless on loopback.
@@ -25,12 +27,13 @@ pub(super) struct Args {
     data_dir: Option<PathBuf>,
     /// Executors that serve connections and keys [default: cores minus one, from 1 to 8; at most 4
     /// with under 128 MiB of lockable memory].
-    #[arg(long, value_name = "N")]
-    shards: Option<u16>,
+    #[arg(long, value_name = "N", value_parser = number(SHARDS))]
+    shards: Option<usize>,
     /// Acknowledge writes once they are on disk (sync) or in the page cache (memory).
     #[arg(long, value_enum, default_value_t = DurabilityFlag::Sync)]
     durability: DurabilityFlag,
-    /// Address for metrics, health and status; requires a token unless on loopback.
+    /// Address for metrics, health and admin commands, which default to 127.0.0.1:7225; requires a
+    /// token unless on loopback.
     #[arg(long, value_name = "ADDR")]
     admin: Option<Address>,
     /// Require TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN for reads on loopback too.
@@ -54,11 +57,11 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     runtime::register_membarrier();
     logging::init(args.log_format);
     let config = match (args.config, args.data_dir) {
-        (Some(file), _) => Config::from_file(&file),
+        (Some(file), _) => Config::from_file(node_config(&file)?),
         (None, Some(data_dir)) => Config::from_flags(SingleFlags {
             listen: args.listen,
             data_dir,
-            shards: args.shards,
+            shards: args.shards.map(|it| it as u16),
             durability: match args.durability {
                 DurabilityFlag::Sync => Durability::Sync,
                 DurabilityFlag::Memory => Durability::Memory,
@@ -67,11 +70,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
             allow_cleartext: args.allow_cleartext,
             require_read_token: args.require_read_token,
         }),
-        (None, None) => {
-            return Err(Failure::bad_usage(
-                "--data-dir DIR or --config FILE is required",
-            ));
-        }
+        (None, None) => unreachable!("clap requires one of the two flags"),
     };
     server::serve(&config.map_err(Failure::bad_usage)?);
     Ok(())

@@ -6,24 +6,26 @@ use ticketing_node::admin::NodeStatus;
 
 use super::Failure;
 use super::admin::{Endpoint, Nodes, statuses};
+use super::output::{Format, Output};
 
 /// Show each member's role, term, indexes, lag and problems, and the lock counts.
 ///
-/// Exits with code 1 if there is no leader.
+/// Exits with code 1 if there is no leader. The JSON is an object, or an array if --admin lists
+/// several nodes.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
     nodes: Nodes,
-    /// Print JSON: an object, or an array if --admin lists several nodes.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: Format,
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
     let endpoints = args.nodes.endpoints()?;
+    let output = args.format.open()?;
     // A directory also lists replaced nodes and those on other hosts, so one reply is enough.
     if endpoints.len() > 1 && args.nodes.dir.is_none() {
-        return show_each(args, &endpoints);
+        return show_each(&output, &endpoints);
     }
     let mut replies = Vec::from_iter(endpoints.iter().zip(statuses(&endpoints)));
     replies.sort_by_key(|(_, status)| {
@@ -36,10 +38,8 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     });
     let (endpoint, status) = replies.swap_remove(0);
     let report = Report::collect(endpoint, status?);
-    match args.json {
-        true => print_json(&report.status)?,
-        false => report.print(),
-    }
+    output.json(&report.status);
+    output.text(|| report.print());
     require_leader(&[report.status])
 }
 
@@ -55,26 +55,23 @@ fn require_leader(statuses: &[NodeStatus]) -> Result<(), Failure> {
     )))
 }
 
-fn show_each(args: &Args, endpoints: &[Endpoint]) -> Result<(), Failure> {
+fn show_each(output: &Output, endpoints: &[Endpoint]) -> Result<(), Failure> {
     let mut shown = Vec::new();
     for (endpoint, status) in endpoints.iter().zip(statuses(endpoints)) {
         match status.map(|status| Report::collect(endpoint, status)) {
             Ok(report) => {
-                if !args.json {
-                    outln!(
-                        "{}{}",
-                        if shown.is_empty() { "" } else { "\n" },
-                        endpoint.name()
-                    );
+                output.text(|| {
+                    let gap = if shown.is_empty() { "" } else { "\n" };
+                    outln!("{gap}{}", endpoint.name());
                     report.print();
-                }
+                });
                 shown.push(report.status);
             }
             Err(failure) => ticketing_diagnostics::report(format_args!("ticketing: {failure}")),
         }
     }
-    if args.json && !shown.is_empty() {
-        print_json(&shown)?;
+    if !shown.is_empty() {
+        output.json(&shown);
     }
     match endpoints.len() - shown.len() {
         0 => require_leader(&shown),
@@ -154,14 +151,6 @@ impl Report {
             outln!("warning: {warning}");
         }
     }
-}
-
-fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
-    outln!(
-        "{}",
-        serde_json::to_string_pretty(value).map_err(Failure::failed)?
-    );
-    Ok(())
 }
 
 fn print_summary(status: &NodeStatus, waiting: u64) {

@@ -151,13 +151,15 @@ impl FromStr for Address {
         let (host, port) = text
             .rsplit_once(':')
             .filter(|(host, _)| host.starts_with('[') || !host.contains(':'))
-            .and_then(|(host, port)| Some((host, port.parse().ok()?)))
             .ok_or_else(|| {
                 format!(
                     "{text:?} is not a host and port; write it like node-1:5225, 127.0.0.1:5225 or \
                      [::1]:5225"
                 )
             })?;
+        let port = port
+            .parse()
+            .map_err(|_| format!("{text:?}: the port must be 0 to 65535"))?;
         Ok(host.parse::<Host>()?.with_port(port))
     }
 }

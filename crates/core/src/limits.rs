@@ -608,11 +608,6 @@ pub const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
 /// How often a running node repeats those warnings.
 pub const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_hours(1);
 
-/// Default wait of `ticketing lock`, in seconds.
-pub const LOCK_WAIT_S: u8 = 60;
-/// Default lease of `ticketing lock`, in seconds. It is the longest lease allowed, because the
-/// user's command may run for any length of time.
-pub const LOCK_LEASE_S: u8 = 250;
 /// `ticketing lock` sends its command SIGTERM this long before the lease expires (at most a quarter
 /// of the lease). SIGKILL follows halfway between SIGTERM and expiry.
 pub const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);

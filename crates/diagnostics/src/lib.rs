@@ -122,18 +122,6 @@ pub fn dropped_lines() -> u64 {
     overflowed as u64 + FAILED.load(Ordering::Relaxed)
 }
 
-/// Like [`clap::Parser::parse`], but reports a usage error through [`report_fatal`].
-#[must_use]
-pub fn parse_args<T: clap::Parser>() -> T {
-    T::try_parse().unwrap_or_else(|error| {
-        if !error.use_stderr() {
-            error.exit();
-        }
-        report_fatal(error.to_string().trim_end());
-        std::process::exit(error.exit_code())
-    })
-}
-
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         SUBMITTED.fetch_add(1, Ordering::Relaxed);

@@ -171,13 +171,30 @@ fn checks_open_file_limit_before_connecting() {
 }
 
 #[test]
+fn help_describes_a_scenario() {
+    let output = loadgen("help sale").output().unwrap();
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("--buyers")
+    );
+}
+
+#[test]
+fn takes_a_nodes_config_and_units_and_prints_json() {
+    let server = Server::start(Options::shards(1));
+    let mut command =
+        loadgen("uncontended --tasks 2 --seconds 300ms --warm-up 0s --hold 500us --json --config");
+    command.arg(server.data_dir().with_file_name("ticketing.toml"));
+    assert_eq!(run(command, 0)["scenario"], "uncontended");
+}
+
+#[test]
 fn rejects_invalid_arguments() {
     for (args, exit_code, expected) in [
         ("--tasks 1", 2, "--connect"),
         ("--config /no/such/client.toml", 2, "/no/such/client.toml"),
         ("--connect 127.0.0.1:1,127.0.0.1:2", 1, "identity"),
-        ("--connect 127.0.0.1:1 --tasks 0", 2, "1..=100000"),
-        ("--connect 127.0.0.1:1 --connections 20001", 2, "1..=20000"),
+        ("--connect 127.0.0.1:1 --tasks 0", 2, "1 to 100000"),
+        ("--connect 127.0.0.1:1 --connections 20001", 2, "1 to 20000"),
         ("--connect 127.0.0.1:1 --chaos", 2, "--pids"),
         (
             "--connect 127.0.0.1:1 --chaos transfer",
@@ -191,16 +208,19 @@ fn rejects_invalid_arguments() {
     }
     for (args, expected) in [
         ("capacity", "--p99"),
-        ("capacity --p99 0", "above 0"),
+        ("capacity --p99 0", "0.001ms to"),
         ("capacity --p99 5 --max-rate 99", "at least --min-rate"),
         ("capacity --p99 5 --chaos", "use steady"),
-        ("steady --rate 1000001", "1..=1000000"),
+        ("steady --rate 1000001", "1 to 1000000"),
         ("steady --skew 1 --keys 10000001", "at most 10000000"),
         ("steady --json /no/such/run.json", "create the directory"),
         ("steady --html /", "is a directory"),
         ("steady --hold 1000 --lease 1", "shorter than --lease"),
+        ("steady --hold 2m --lease 120000ms", "shorter than --lease"),
+        ("steady --lease 600", "1s to 250s"),
+        ("steady --wait -1", "0s to 255s"),
         (&format!("steady --prefix {}", "x".repeat(118)), "--prefix"),
-        ("sale --half-life 0.0001", "between 0.001"),
+        ("sale --half-life 0.0001", "0.001s to 86400s"),
         ("sale --chaos --chaos-at 10", "less than --seconds"),
     ] {
         let mut command = loadgen(&format!("{args} --connect 127.0.0.1:1"));

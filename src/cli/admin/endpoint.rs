@@ -158,9 +158,13 @@ fn read(
                  admin token or read-only token is missing or wrong on one side, or another program \
                  listens on the address"
             }
+            ureq::Error::Protocol(_) => {
+                "the reply is not HTTP; check that this is the node's admin port, not its client or \
+                 peer port"
+            }
             _ => {
-                "check that the node is running, and run the command on its host if its admin \
-                 address is on loopback"
+                "check that the node is running with this admin address, and run the command on its \
+                 host if that is on loopback; select another node with --admin, --config or --dir"
             }
         };
         Failure::failed(format!("cannot fetch {url}: {error}; {remedy}"))

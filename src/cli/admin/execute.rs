@@ -198,3 +198,17 @@ fn obstacle(command: &CommandBody, status: &NodeStatus) -> Option<String> {
     (!target.is_connected || target.last_contact_ms > Some(SILENT_MS_MAX))
         .then(|| format!("{} is not replying to the leader", target.name()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fails_with_the_obstacle_once_it_has_lasted() {
+        let mut execution = Execution::new(&CommandBody::Drain);
+        assert!(execution.blocked("no leader".to_owned()).is_ok());
+        execution.timeouts.blocked = Duration::ZERO;
+        let failure = execution.blocked("no leader".to_owned()).unwrap_err();
+        assert_eq!(failure.message, "no leader");
+    }
+}

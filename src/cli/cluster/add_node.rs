@@ -2,18 +2,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
+use ticketing_args::values::number;
 use ticketing_core::address::Host;
-use ticketing_core::limits::SEGMENT_BYTES;
-use ticketing_raftlog::{ClusterId, NewMember, NodeId};
+use ticketing_raftlog::{ClusterId, NodeId};
 
 use super::certificates::Authority;
 use super::credential::{CREDENTIALS_FILE, inherit};
 use super::file::{AddedNode, CLUSTER_FILE, ClusterFile};
 use super::node_dir::{NodeDir, TOKENS, config_flag, lock};
-use super::random_id;
-use crate::cli::Failure;
+use super::{new_member, random_id};
+use crate::cli::{Failure, slot};
 
 /// Create the directory for a replacement node, with a new node ID and an empty log.
 #[derive(Debug, clap::Args)]
@@ -22,17 +21,17 @@ pub(in crate::cli) struct AddNode {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The slot that the new node will take over.
-    #[arg(long, value_name = "K")]
+    #[arg(long, value_name = "K", value_parser = slot)]
     slot: u8,
     /// The new node's host name or IP address [default: that of the first node that had this slot].
     #[arg(long, value_name = "HOST", value_parser = Host::dialable)]
     host: Option<Host>,
     /// Port for connections between nodes [default: the replaced slot's peer port, increased by 100
     /// until unused].
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, value_name = "PORT", value_parser = number(1..=u16::MAX))]
     peer_port: Option<u16>,
     /// Port for metrics, health and status [default: chosen like --peer-port].
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, value_name = "PORT", value_parser = number(1..=u16::MAX))]
     admin_port: Option<u16>,
 }
 
@@ -90,21 +89,13 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         authority: authority.as_ref(),
         allow_cleartext: cluster.allow_cleartext,
     };
-    let member = NewMember {
-        cluster_id: ClusterId::parse(&cluster.cluster_id).ok_or_else(|| {
-            Failure::failed(format!(
-                "{CLUSTER_FILE}: invalid cluster ID \"{}\"",
-                cluster.cluster_id
-            ))
-        })?,
-        node_id,
-        genesis: None,
-        now_unix_s: SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_secs()),
-        segment_bytes: SEGMENT_BYTES,
-    };
-    node.make(&member)?;
+    let cluster_id = ClusterId::parse(&cluster.cluster_id).ok_or_else(|| {
+        Failure::failed(format!(
+            "{CLUSTER_FILE}: invalid cluster ID {:?}",
+            cluster.cluster_id
+        ))
+    })?;
+    node.make(&new_member(cluster_id, node_id, None))?;
     let dirs = cluster
         .nodes()
         .into_iter()

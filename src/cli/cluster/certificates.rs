@@ -1,6 +1,5 @@
 //! The cluster's own certificate authority, and `ticketing cluster renew-certs`.
 
-use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -8,6 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData as _,
 };
+use ticketing_args::values::{DAYS, whole};
 use ticketing_core::address::Host;
 use ticketing_node::security::certificate::CertificateFile;
 use ticketing_node::security::files;
@@ -23,8 +23,8 @@ const NODE_FILE: &str = "node.pem";
 const NODE_KEY_FILE: &str = "node.key";
 /// The comma-separated hosts of the node's certificate. `make deploy` reads this file too.
 const HOSTS_FILE: &str = "certified-hosts";
-const CA_DAYS: u16 = 3_650;
-const NODE_DAYS: u16 = 365;
+const CA_DAYS: u64 = 3_650;
+const NODE_DAYS: u64 = 365;
 /// Certificates are valid from this long ago, so that hosts with slow clocks accept them.
 const BACKDATE: Duration = Duration::from_hours(1);
 
@@ -50,9 +50,9 @@ pub(in crate::cli) struct Renew {
     /// The directory created by `cluster init`.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Days for which the new certificates are valid.
-    #[arg(long, value_name = "N", default_value_t = NODE_DAYS, value_parser = clap::value_parser!(u16).range(1..i64::from(CA_DAYS)))]
-    days: u16,
+    /// How long the new certificates are valid; a number means days.
+    #[arg(long, value_name = "DURATION", default_value_t = NODE_DAYS, value_parser = whole(1..=CA_DAYS as u32 - 1, DAYS))]
+    days: u64,
     /// Renew only the node in this subdirectory of DIR, such as slot-1.
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
@@ -76,7 +76,7 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     }
     if nodes.is_empty() {
         let name = args.node.as_deref().unwrap_or("slot-K");
-        return Err(invalid(
+        return Err(Failure::at(
             &args.dir.join(name),
             "no such node directory; correct the name or create the directory",
         ));
@@ -93,7 +93,7 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
         return Ok(());
     }
     let authority = Authority::load(&args.dir)?.ok_or_else(|| {
-        invalid(
+        Failure::at(
             &args.dir.join(CA_KEY_FILE),
             "not found; restore it, or pass --new-ca",
         )
@@ -159,7 +159,9 @@ impl Authority {
         let expires = CertificateFile::read("CA certificate file", &path)
             .map_err(Failure::failed)?
             .expiry_of(&key.subject_public_key_info())
-            .ok_or_else(|| invalid(&path, "no certificate matches ca.key; restore both files"))?;
+            .ok_or_else(|| {
+                Failure::at(&path, "no certificate matches ca.key; restore both files")
+            })?;
         Ok(Some(Self {
             issuer: Issuer::new(ca_params(&key)?, key),
             expires,
@@ -181,7 +183,7 @@ impl Authority {
         self.issue(dir, &hosts, NODE_DAYS)
     }
 
-    fn issue(&self, dir: &Path, hosts: &[Host], days: u16) -> Result<(), Failure> {
+    fn issue(&self, dir: &Path, hosts: &[Host], days: u64) -> Result<(), Failure> {
         let names = hosts
             .iter()
             .map(|host| host.to_string().trim_end_matches('.').to_owned());
@@ -228,7 +230,7 @@ fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
     Ok(params)
 }
 
-fn params(common_name: &str, hosts: Vec<String>, days: u16) -> Result<CertificateParams, Failure> {
+fn params(common_name: &str, hosts: Vec<String>, days: u64) -> Result<CertificateParams, Failure> {
     let mut params = CertificateParams::new(hosts).map_err(Failure::failed)?;
     params
         .distinguished_name
@@ -236,7 +238,7 @@ fn params(common_name: &str, hosts: Vec<String>, days: u16) -> Result<Certificat
     // The default serial number derives from the key, so a renewal would repeat it.
     params.serial_number = Some(random_id()?.to_vec().into());
     params.not_before = (SystemTime::now() - BACKDATE).into();
-    params.not_after = (SystemTime::now() + Duration::from_hours(24 * u64::from(days))).into();
+    params.not_after = (SystemTime::now() + Duration::from_hours(24 * days)).into();
     // RFC 5280 requires this, and Python 3.13 enforces it.
     params.use_authority_key_identifier_extension = true;
     Ok(params)
@@ -257,7 +259,10 @@ fn read_bundle(dir: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 fn read_key(path: &Path) -> Result<Option<KeyPair>, Failure> {
-    if !path.try_exists().map_err(|error| invalid(path, error))? {
+    if !path
+        .try_exists()
+        .map_err(|error| Failure::at(path, error))?
+    {
         return Ok(None);
     }
     let pem = files::read_secret("key file", path).map_err(Failure::failed)?;
@@ -265,13 +270,9 @@ fn read_key(path: &Path) -> Result<Option<KeyPair>, Failure> {
     KeyPair::from_pem(&String::from_utf8_lossy(&pem))
         .map(Some)
         .map_err(|_| {
-            invalid(
+            Failure::at(
                 path,
                 "not a PKCS #8 private key in PEM format; restore or convert it",
             )
         })
-}
-
-fn invalid(path: &Path, problem: impl Display) -> Failure {
-    Failure::failed(format!("{}: {problem}", path.display()))
 }

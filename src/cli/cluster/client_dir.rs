@@ -31,9 +31,7 @@ pub(super) fn make(dir: &Path, template: &ConfigFile, token: &[u8]) -> Result<()
 
 /// The client directories in a cluster's directory.
 pub(super) fn all(root: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let entries = root
-        .read_dir()
-        .map_err(|error| Failure::failed(format!("{}: {error}", root.display())))?;
+    let entries = root.read_dir().map_err(|error| Failure::at(root, error))?;
     let dirs = entries.flatten().map(|entry| entry.path());
     Ok(dirs
         .filter(|dir| dir.join("client.toml").exists())

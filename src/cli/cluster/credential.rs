@@ -4,16 +4,19 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use ticketing_args::values::number;
 use ticketing_client::ConfigFile;
 use ticketing_core::address::Address;
-use ticketing_core::limits::{CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT};
+use ticketing_core::limits::{
+    CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
+};
 use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
 use ticketing_node::security::files;
 
 use super::file::ClusterFile;
 use super::node_dir::{CONFIG_FILE, lock, write_file};
 use super::{client_dir, new_token};
-use crate::cli::Failure;
+use crate::cli::{Failure, node_config};
 
 pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
@@ -35,15 +38,15 @@ pub(in crate::cli) struct Add {
     #[arg(long, value_name = "TEXT", required = true)]
     prefix: Vec<String>,
     /// The most connections to each node.
-    #[arg(long, value_name = "N", default_value_t = CREDENTIAL_CONNECTIONS_DEFAULT)]
+    #[arg(long, value_name = "N", default_value_t = CREDENTIAL_CONNECTIONS_DEFAULT, value_parser = number(CONNECTIONS))]
     connections: u32,
     /// The most acquires that may be outstanding at once.
-    #[arg(long, value_name = "N", default_value_t = CREDENTIAL_ACQUIRES_DEFAULT)]
+    #[arg(long, value_name = "N", default_value_t = CREDENTIAL_ACQUIRES_DEFAULT, value_parser = number(CREDENTIAL_ACQUIRES))]
     acquires: u32,
     /// The directory created by `cluster init` or `make deploy`.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     dir: Option<PathBuf>,
-    /// The config file of a single node.
+    /// A config file: a single node's ticketing.toml.
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     config: Option<PathBuf>,
     /// The address at which clients reach the single node [default: its listen address].
@@ -143,7 +146,7 @@ fn inherit_restrictions(old: &toml::Table, to: &Path) -> Result<(), Failure> {
 
 impl Add {
     fn single_client(&self, path: &Path) -> Result<ConfigFile, Failure> {
-        let config = Config::from_file(path).map_err(Failure::bad_usage)?;
+        let config = Config::from_file(node_config(path)?).map_err(Failure::bad_usage)?;
         if config.cluster.is_some() {
             return Err(Failure::bad_usage(
                 "every node of a cluster needs the credential; pass --dir instead of --config",
@@ -254,8 +257,7 @@ fn configured_file(config: &Path) -> Result<Option<PathBuf>, Failure> {
 }
 
 fn settings(config: &Path) -> Result<toml::Table, Failure> {
-    toml::from_slice(&read(config)?)
-        .map_err(|error| Failure::failed(format!("{}: {}", config.display(), error.message())))
+    toml::from_slice(&read(config)?).map_err(|error| Failure::at(config, error.message()))
 }
 
 /// Adds `credentials_file` to a node config.

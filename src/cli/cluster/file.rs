@@ -55,8 +55,7 @@ impl ClusterFile {
                 path.display()
             ))
         })?;
-        serde_json::from_str(&text)
-            .map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
+        serde_json::from_str(&text).map_err(|error| Failure::at(&path, error))
     }
 
     /// Replaces `cluster.json` atomically.

@@ -110,7 +110,7 @@ pub(super) fn make_secret_dir(dir: &Path) -> Result<(), Failure> {
 }
 
 fn make_empty(dir: &Path) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::failed(format!("{}: {error}", dir.display()));
+    let failed = |error: io::Error| Failure::at(dir, error);
     let made = fs::DirBuilder::new().mode(0o700).create(dir);
     match made {
         Ok(()) => Ok(()),
@@ -131,7 +131,7 @@ fn make_empty(dir: &Path) -> Result<(), Failure> {
 pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
     File::open(dir)
         .and_then(|dir| dir.lock().map(|()| dir))
-        .map_err(|error| Failure::failed(format!("{}: {error}", dir.display())))
+        .map_err(|error| Failure::at(dir, error))
 }
 
 /// Creates or replaces a file atomically and durably.
@@ -155,5 +155,5 @@ pub(super) fn write_file(
         fs::rename(&temporary, &path)?;
         File::open(dir)?.sync_all()
     };
-    write().map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
+    write().map_err(|error| Failure::at(&path, error))
 }

@@ -32,6 +32,42 @@ fn locks(server: &Server, args: &[&str]) -> Vec<serde_json::Value> {
 }
 
 #[test]
+fn status_describes_each_node_or_why_it_cannot() {
+    let server = Server::start(Options::shards(3).admin_token(TOKEN));
+    RawClient::connect(server.address).hold("key", 60);
+    server.wait_metric("locks_held", 1);
+    let output = run(&server, &["status", "--json"]);
+    let status: serde_json::Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
+    let expected = serde_json::json!({
+        "mode": "single", "durability": "sync", "phase": "serving", "shards": 3, "locks_held": 1, "waiting": 0,
+    });
+    for (field, expected) in expected.as_object().expect("object") {
+        assert_eq!(&status[field], expected, "{field} of {status}");
+    }
+
+    let nodes = format!("--admin=127.0.0.1:1,{},{}", server.address, server.admin);
+    let output = ticketing()
+        .args(["status", &nodes])
+        .output()
+        .expect("run command");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("locks held 1"),
+        "{output:?}"
+    );
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let [down, client_port, summary] = Vec::from_iter(stderr.lines())[..] else {
+        panic!("{stderr}");
+    };
+    assert!(down.contains("cannot fetch 127.0.0.1:1/status"), "{down}");
+    assert!(
+        client_port.contains("not its client or peer port"),
+        "{client_port}"
+    );
+    assert_eq!(summary, "ticketing: 2 of 3 nodes did not report a status");
+}
+
+#[test]
 fn lists_locks_by_waiter_count_or_key() {
     let server = Server::start(Options::shards(3).admin_token(TOKEN));
     let mut client = RawClient::connect(server.address);

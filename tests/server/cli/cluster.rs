@@ -1,11 +1,13 @@
 //! Admin commands find the leader from any node, and fail with a reason if they cannot succeed.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
 
 use serde_json::Value;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{binary, clean_command, stdout_of, ticketing};
-use ticketing_harness::{Cluster, Result};
+use ticketing_harness::{Cluster, Process, Result};
 use ticketing_protocol::Reply;
 
 /// Runs a command in the cluster's directory, without the admin token in its environment.
@@ -80,29 +82,28 @@ fn commands_work_through_any_node() -> Result {
 }
 
 #[test]
-fn status_has_no_index_for_a_member_that_never_replied() -> Result {
-    let mut cluster = Cluster::create()?;
-    cluster.bootstrap()?;
-    (0..2).try_for_each(|slot| cluster.start_node(slot))?;
-    cluster.leader()?;
-    let member = &json(&cluster, "status --dir .")["members"][2];
-    assert_eq!(member["slot"], 2, "{member}");
-    assert!(member["synced_index"].is_null(), "{member}");
-    Ok(())
-}
-
-#[test]
 fn hopeless_commands_give_the_reason_and_are_not_audited() -> Result {
     let mut cluster = Cluster::create()?;
     cluster.bootstrap()?;
     (0..2).try_for_each(|slot| cluster.start_node(slot))?;
     cluster.leader()?;
+    let absent = &json(&cluster, "status --dir .")["members"][2];
+    assert!(
+        absent["slot"] == 2 && absent["synced_index"].is_null(),
+        "{absent}"
+    );
     for (slot, reason) in [(1, "Connection refused"), (0, "no leader")] {
-        let error = run(&cluster, "transfer-leader --to 2 --dir .").expect_err("slot 2 is down");
+        let mut command = ticketing();
+        command
+            .args(["transfer-leader", "--to=2", "--dir"])
+            .arg(cluster.root());
+        let mut waiting = Process::spawn(command.stderr(Stdio::piped()));
+        let mut lines = BufReader::new(waiting.0.stderr.take().expect("stderr")).lines();
         assert!(
-            error.contains(reason) && !error.contains("timed out after"),
-            "{error}"
+            lines.any(|line| line.expect("read stderr").contains(reason)),
+            "{reason}"
         );
+        drop(waiting);
         cluster.kill(slot)?;
     }
     let error = run(&cluster, "transfer-leader --to 2 --dir .").expect_err("all are down");

@@ -1,16 +1,16 @@
 //! `ticketing lock`, which runs a command while holding a lock.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
-use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
-use ticketing_harness::process::ticketing;
+use ticketing_harness::process::{run_to_exit, ticketing};
 use ticketing_harness::usage::is_alive;
 use ticketing_harness::{
-    Cluster, FaultProxy, NetworkFault, Options, RawClient, Result, Server, time_limit, wait_until,
+    Certificate, FaultProxy, NetworkFault, Options, RawClient, Server, time_limit, wait_until,
 };
 use ticketing_protocol::Reply;
 
@@ -30,6 +30,12 @@ fn code(output: &Output) -> i32 {
 
 fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).expect("valid string")
+}
+
+/// The lines of stderr, except for the notices that a slow machine can cause.
+fn errors(output: &Output) -> Vec<&str> {
+    let lines = text(&output.stderr).lines();
+    lines.filter(|line| !line.contains("; retrying")).collect()
 }
 
 fn start(mut command: Command) -> Child {
@@ -60,7 +66,7 @@ fn passes_on_exit_code_output_and_token() {
             .expect("stdout should be a fencing token");
         assert!(token > last);
         last = token;
-        assert!(output.stderr.is_empty(), "{output:?}");
+        assert!(errors(&output).is_empty(), "{output:?}");
     }
     let output = lock(server.address, "k", &["--", "sh", "-c", "kill -9 $$"]).output();
     assert_eq!(code(&output.expect("run command")), 128 + 9);
@@ -92,12 +98,12 @@ fn busy_and_timeout_have_distinct_exit_codes() {
     let server = Server::start(Options::shards(1));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
-    for (wait, expected) in [("0", 120), ("1", 121)] {
+    for (wait, expected) in [("0", 120), ("200ms", 121)] {
         let output = lock(server.address, "k", &["--wait", wait, "--", "echo", "ran"]).output();
         let output = output.expect("run command");
         assert_eq!(code(&output), expected, "{output:?}");
         assert!(output.stdout.is_empty(), "{output:?}");
-        assert_eq!(text(&output.stderr).lines().count(), 1, "{output:?}");
+        assert_eq!(errors(&output).len(), 1, "{output:?}");
     }
     holder.release_held("k", token);
 }
@@ -128,13 +134,13 @@ fn lost_connection_runs_the_command_only_if_resuming() {
 }
 
 #[test]
-fn kills_the_process_group_before_lease_expiry() {
+fn sends_sigterm_and_then_sigkill_before_the_lease_expires() {
     let server = Server::start(Options::shards(1));
     let dir = tempfile::tempdir().expect("create directory");
     let pids = dir.path().join("pids");
-    // Both the command and its child ignore SIGTERM.
+    // Both the command and its child survive SIGTERM.
     let script = format!(
-        "trap '' TERM; (trap '' TERM; while :; do sleep 0.05; done) & echo $$ $! > {}; while :; do sleep 0.05; done",
+        "trap 'echo terminated' TERM; (trap '' TERM; while :; do sleep 0.05; done) & echo $$ $! > {}; while :; do sleep 0.05; done",
         pids.display()
     );
     let started = Instant::now();
@@ -152,23 +158,12 @@ fn kills_the_process_group_before_lease_expiry() {
     );
     let output = child.wait_with_output().expect("wait for exit");
     assert_eq!(code(&output), 123, "{output:?}");
+    assert_eq!(text(&output.stdout), "terminated\n");
     assert_eq!(server.metric("expired"), 0);
     for pid in fs::read_to_string(&pids).expect("pids").split_whitespace() {
         let gone = || !is_alive(pid.parse().expect("PID"));
         wait_until("the command and its child are gone", gone);
     }
-}
-
-#[test]
-fn sends_sigterm_before_sigkill() {
-    let server = Server::start(Options::shards(1));
-    let script = "trap 'echo stopped; exit 5' TERM; while :; do sleep 0.05; done";
-    let args = ["--wait", "0", "--lease", "2", "--", "sh", "-c", script];
-    let output = lock(server.address, "k", &args)
-        .output()
-        .expect("run command");
-    assert_eq!(code(&output), 123, "{output:?}");
-    assert_eq!(text(&output.stdout), "stopped\n");
 }
 
 #[test]
@@ -218,7 +213,10 @@ fn releases_the_lock_if_the_command_cannot_start() {
     let dir = tempfile::tempdir().expect("create directory");
     let file = dir.path().join("not-a-program");
     fs::write(&file, "text\n").expect("write file");
-    for (program, expected) in [("/no/such/program", 127), (path_str(&file), 126)] {
+    for (program, expected) in [
+        ("/no/such/program", 127),
+        (file.to_str().expect("valid string"), 126),
+    ] {
         let output = lock(server.address, "k", &["--", program]).output();
         let output = output.expect("run command");
         assert_eq!(code(&output), expected, "{output:?}");
@@ -226,107 +224,53 @@ fn releases_the_lock_if_the_command_cannot_start() {
     }
 }
 
-fn path_str(path: &Path) -> &str {
-    path.to_str().expect("valid string")
-}
-
 #[test]
-fn distinguishes_usage_and_connection_errors() {
+fn names_the_cause_if_it_cannot_use_the_address() {
     let token = "a-client-token-of-enough-bytes";
-    let server = Server::start(Options::shards(1).token(token));
-    let cases: [(&str, &[&str], i32, &str); 6] = [
-        ("k", &["--wait", "256", "--", "true"], 2, "--wait"),
-        ("k", &["--lease", "251", "--", "true"], 2, "1 to 250"),
-        ("a b", &["--", "true"], 2, "key"),
-        ("k", &["true"], 2, "--"),
+    let (server, ca) = (
+        Server::start(Options::shards(1).token(token)),
+        Certificate::loopback(),
+    );
+    let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
+    for (address, flag, cause) in [
+        (server.address, "--wait=60", "token"),
+        (server.admin, "--wait=60", "is an admin port"),
         (
-            "k",
-            &["--token-file", "/no/such/file", "--", "true"],
-            2,
-            "/no/such/file",
+            server.admin,
+            &format!("--tls-ca={}", ca.file.display()),
+            "is an admin port",
         ),
-        // The server requires a client token, and none is given.
-        ("k", &["--wait", "2", "--", "true"], 1, "token"),
-    ];
-    for (key, args, expected, message) in cases {
-        let output = lock(server.address, key, args)
-            .output()
-            .expect("run command");
-        assert_eq!(code(&output), expected, "{key} {args:?}: {output:?}");
+        (nowhere, "--wait=100ms", "127.0.0.1:1: Connection refused"),
+    ] {
+        let output = run_to_exit(&mut lock(address, "k", &[flag, "--", "true"]));
+        let errors = errors(&output).concat();
+        assert_eq!(code(&output), 1, "{output:?}");
         assert!(
-            text(&output.stderr).contains(message),
-            "{key} {args:?}: {output:?}"
+            errors.contains(cause) && !errors.contains("TLS"),
+            "{output:?}"
         );
     }
     let mut right = lock(server.address, "k", &["--", "true"]);
-    let output = right.env("TICKETING_CLIENT_TOKEN", token).output();
-    assert_eq!(code(&output.expect("run command")), 0);
-
-    let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
-    let output = lock(nowhere, "k", &["--wait", "1", "--", "true"]).output();
-    let output = output.expect("run command");
-    assert_eq!(code(&output), 1, "{output:?}");
-    assert!(text(&output.stderr).contains("127.0.0.1:1"), "{output:?}");
-
-    let several = ticketing()
-        .args([
-            "lock",
-            "k",
-            "--connect",
-            "127.0.0.1:1,127.0.0.1:2,127.0.0.1:3",
-        ])
-        .args(["--", "true"])
-        .output()
-        .expect("run command");
-    assert_eq!(code(&several), 2, "{several:?}");
-    assert!(text(&several.stderr).contains("fingerprint"), "{several:?}");
+    assert_eq!(
+        code(&run_to_exit(right.env("TICKETING_CLIENT_TOKEN", token))),
+        0
+    );
 }
 
 #[test]
-fn connects_to_a_cluster_by_config_or_flags() -> Result {
-    let mut cluster = Cluster::start()?;
-    let dir = cluster.root();
-    let config = dir.join("client/client.toml");
-    let run = |args: &[&str]| {
-        let mut command = ticketing();
-        command.arg("lock").arg("k").args(args);
-        command.stdin(Stdio::null());
-        command.output().expect("run command")
-    };
-    let script = "echo $TICKETING_TOKEN";
-    let output = run(&["--config", path_str(&config), "--", "sh", "-c", script]);
-    assert_eq!(code(&output), 0, "{output:?}");
-    let token: u64 = text(&output.stdout).trim().parse().expect("token");
-    assert!(token > 0);
-
-    let fingerprint = ticketing()
-        .args(["cluster", "fingerprint", "--dir", path_str(&dir)])
-        .output()
-        .expect("run command");
-    let addresses = &cluster.client_addresses().join(",");
-    let token_file = dir.join("slot-1/client.token");
-    let output = run(&[
-        "--connect",
-        addresses,
-        "--identity",
-        text(&fingerprint.stdout).trim(),
-        "--token-file",
-        path_str(&token_file),
-        "--",
-        "true",
-    ]);
-    assert_eq!(code(&output), 0, "{output:?}");
-
-    // A node's config is rejected as a client config.
-    let node_file = dir.join("slot-0/ticketing.toml");
-    let output = run(&["--config", path_str(&node_file), "--", "true"]);
-    assert_eq!(code(&output), 2, "{output:?}");
+fn reports_an_outage_and_rides_it_out() {
+    let mut server = Server::start(Options::shards(1));
+    server.kill();
+    let mut child = start(lock(server.address, "k", &["--", "true"]));
+    let mut notice = String::new();
+    let mut stderr = BufReader::new(child.stderr.take().expect("stderr"));
+    stderr.read_line(&mut notice).expect("read stderr");
     assert!(
-        text(&output.stderr).contains("expected a client config"),
-        "{output:?}"
+        notice.contains(&format!("cannot connect to {}", server.address)),
+        "{notice}"
     );
-    assert!((0..3).all(|slot| cluster.is_running(slot)));
-    Ok(())
+    server.restart();
+    assert!(child.wait().expect("wait for exit").success());
 }
 
 #[test]

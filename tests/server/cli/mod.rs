@@ -5,3 +5,4 @@ mod cluster;
 mod lock;
 mod lock_descendants;
 mod log_dump;
+mod usage;

@@ -445,16 +445,20 @@ impl TokenFiles {
     }
 }
 
-fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
+/// Takes a token from the environment `variable`, or else from `file`. With neither, it is empty.
+///
+/// # Errors
+/// The token is too short, or the file is unreadable or readable by others.
+pub fn read_token(file: Option<&Path>, variable: &str) -> Result<AuthToken, String> {
     // Read as bytes, so that a non-UTF-8 token is not treated as unset.
-    let found = match std::env::var_os(variable) {
+    match std::env::var_os(variable) {
         Some(value) if !value.is_empty() => AuthToken::new(value.as_bytes(), variable),
-        _ => match file {
-            Some(file) => files::read_token(file),
-            None => Ok(AuthToken::none()),
-        },
-    };
-    found.unwrap_or_else(|problem| {
+        _ => file.map_or(Ok(AuthToken::none()), files::read_token),
+    }
+}
+
+fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
+    read_token(file, variable).unwrap_or_else(|problem| {
         problems.push(problem);
         AuthToken::none()
     })

@@ -196,11 +196,11 @@ fn invalid_commands(binary: &Path) -> Result<(), String> {
         (&["remove", "--node-id", &unknown], "never been a member"),
         (&["remove", "--node-id", "ab"], "invalid node ID"),
         (
-            &["replace", "--slot", "9", "--node-id", &voter],
+            &["replace", "--slot", "4", "--node-id", &voter],
             "the voter of slot 2",
         ),
         (
-            &["replace", "--slot", "9", "--node-id", &unknown],
+            &["replace", "--slot", "4", "--node-id", &unknown],
             "has 3 slots",
         ),
     ];

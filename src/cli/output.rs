@@ -1,0 +1,69 @@
+//! `--json`, which decides where a command's result goes.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use ticketing_args::{STDOUT, json_flag};
+use ticketing_diagnostics::escape;
+
+use super::{Failure, exit_unwritable};
+
+#[derive(Debug, clap::Args)]
+#[command(mut_arg("json", json_flag))]
+pub(super) struct Format {
+    #[arg(long)]
+    json: Option<PathBuf>,
+}
+
+pub(super) enum Output {
+    Text,
+    Json,
+    /// Text on stdout, and JSON in this file.
+    Both(File, PathBuf),
+}
+
+impl Format {
+    pub(super) fn open(&self) -> Result<Output, Failure> {
+        Output::open(self.json.as_deref())
+    }
+}
+
+impl Output {
+    pub(super) fn open(json: Option<&Path>) -> Result<Self, Failure> {
+        match json {
+            None => Ok(Self::Text),
+            Some(path) if path == Path::new(STDOUT) => Ok(Self::Json),
+            Some(path) => match File::create(path) {
+                Ok(file) => Ok(Self::Both(file, path.to_owned())),
+                Err(error) => Err(Failure::at(path, error)),
+            },
+        }
+    }
+
+    /// Calls `print` if stdout is for text.
+    pub(super) fn text(&self, print: impl FnOnce()) {
+        if !matches!(self, Self::Json) {
+            print();
+        }
+    }
+
+    /// Writes an indented JSON document, if JSON is wanted.
+    pub(super) fn json(&self, value: &impl serde::Serialize) {
+        self.json_line(|| serde_json::to_string_pretty(value).expect("all keys are strings"));
+    }
+
+    /// Writes the result of `json` and a line break, if JSON is wanted.
+    pub(super) fn json_line<T: Display>(&self, json: impl FnOnce() -> T) {
+        match self {
+            Self::Text => {}
+            Self::Json => outln!("{}", json()),
+            Self::Both(file, path) => {
+                if let Err(error) = { file }.write_all((escape(json()) + "\n").as_bytes()) {
+                    exit_unwritable(path.display(), &error);
+                }
+            }
+        }
+    }
+}
