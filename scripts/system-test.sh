@@ -20,13 +20,11 @@ bounds) # Memory, connection and timing bounds at full size; needs an idle machi
 client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
 	run_tests --test client cancel:: -- --include-ignored
 	;;
-fencing) # A seat sale with paused holders and server crashes; needs postgresql
-	compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || require initdb "Debian's postgresql"
-	run_tests --test fencing -- --ignored
-	;;
-shop) # The example shop under HTTP load, with a paused worker and a killed leader; needs postgresql and python3-venv
+shop) # The fencing guide's SQL, and the example shop with a paused worker; needs postgresql and python3-venv
 	[ -n "${BINARY:-}" ] || build_debug
-	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_sale.py
+	export TEST_SERVER_BINARY=${BINARY:-$debug/ticketing}
+	scripts/shop.sh test_fencing.py
+	scripts/shop.sh test_sale.py
 	;;
 php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and nginx, composer and php-{fpm,curl,pgsql}
 	require composer "Debian's composer"

@@ -58,7 +58,7 @@ needs_of() {
 	test | bounds | powercut* | cluster-*) echo root ;;&
 	test | bounds | cluster-*) echo mkfs.ext4:e2fsprogs ;;&
 	cluster-*) echo ip:iproute2 nft:nftables ;;&
-	fencing | *shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
+	*shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
 	*shop | test-clients) echo python3:python3-venv ;;&
 	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&
 	powercut-nosync) echo git:git patch:patch ;;
