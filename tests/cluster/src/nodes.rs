@@ -39,18 +39,30 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with three nodes that use TLS.
     pub fn start_with_tls(binary: &Path) -> Result<Self, String> {
-        let mut cluster = Self::init(binary, 3, &["--tls"])?;
+        let mut cluster = Self::init(binary, (0..3).map(host), &["--tls"])?;
+        cluster.start_all()?;
+        Ok(cluster)
+    }
+
+    /// Like [`Cluster::start`], on the addresses after those of the first cluster.
+    pub fn start_second(binary: &Path, nodes: usize) -> Result<Self, String> {
+        let mut cluster = Self::init(binary, (nodes..2 * nodes).map(host), &[])?;
         cluster.start_all()?;
         Ok(cluster)
     }
 
     /// Creates a cluster without starting it.
     pub fn create(binary: &Path, nodes: usize) -> Result<Self, String> {
-        Self::init(binary, nodes, &[])
+        Self::init(binary, (0..nodes).map(host), &[])
     }
 
-    fn init(binary: &Path, nodes: usize, flags: &[&str]) -> Result<Self, String> {
-        let hosts = (0..nodes).map(host).collect::<Vec<_>>().join(",");
+    fn init(
+        binary: &Path,
+        hosts: impl Iterator<Item = String>,
+        flags: &[&str],
+    ) -> Result<Self, String> {
+        let hosts = Vec::from_iter(hosts);
+        let (nodes, hosts) = (hosts.len(), hosts.join(","));
         let flags = [&["--hosts", &hosts], flags].concat();
         let mut cluster = ticketing_harness::Cluster::init(binary, nodes, &flags)?;
         if let Some(shards) = SHARDS.get() {

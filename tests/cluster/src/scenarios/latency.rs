@@ -12,7 +12,7 @@ use crate::nodes::Cluster;
 
 const WARM_UP: Duration = Duration::from_secs(3);
 const BASELINE_WINDOW: Duration = Duration::from_secs(6);
-/// Maximum p99 latency while a node is being replaced, as a multiple of the baseline p99.
+/// Maximum p99 latency while a node is being replaced, as a multiple of the control's or the baseline.
 const REPLACE_SLOWDOWN_MAX: f64 = 3.0;
 /// Limit on p99 latency while a follower's disk is degraded, relative to the baseline.
 const DISK_SLOWDOWN_MAX: f64 = 1.5;
@@ -50,13 +50,25 @@ pub fn stable_leader(binary: &Path, nodes: usize, seconds: u64) -> Result<(), St
 }
 
 /// Replaces a follower and then the leader under load, `rounds` times.
+///
+/// The new node takes a core while it replays the log, which slows everything on a small machine.
+/// The control is therefore a second cluster with the same load, measured over the same period. The
+/// clusters swap roles in each round.
 pub fn replace_node(binary: &Path, nodes: usize, rounds: usize) -> Result<(), String> {
-    let mut cluster = Cluster::start(binary, nodes)?;
-    let load = Load::start(&cluster.full_load())?;
+    const ROLES: [&str; 2] = ["a follower", "the leader"];
+    let mut clusters = [
+        Cluster::start(binary, nodes)?,
+        Cluster::start_second(binary, nodes)?,
+    ];
+    let [first, second] = clusters.each_ref().map(|it| Load::start(&it.full_load()));
+    let mut loads = [first?, second?];
     std::thread::sleep(WARM_UP);
-    let mut ratios = [Vec::new(), Vec::new()];
+    let mut ratios = ROLES.map(|_| (Vec::new(), Vec::new()));
     for round in 1..=rounds {
-        for (role, ratios) in ["a follower", "the leader"].into_iter().zip(&mut ratios) {
+        clusters.reverse();
+        loads.reverse();
+        let ([cluster, control_cluster], [load, control]) = (&mut clusters, &loads);
+        for (role, (to_control, to_baseline)) in ROLES.into_iter().zip(&mut ratios) {
             let leader = cluster.leader()?;
             let slot = match role {
                 "the leader" => leader,
@@ -65,40 +77,51 @@ pub fn replace_node(binary: &Path, nodes: usize, rounds: usize) -> Result<(), St
             // Create the new data directory before measuring: its writes would slow the disk that
             // all nodes share.
             let replacement = cluster.add_node(slot)?;
-            let began = Instant::now();
-            std::thread::sleep(BASELINE_WINDOW);
-            let (before, _) = load.p99(began);
+            let before = measure_p99(load, BASELINE_WINDOW);
             let began = Instant::now();
             cluster
                 .promote(replacement)
                 .inspect_err(|_| cluster.print_logs())?;
             let elapsed = began.elapsed();
-            let (during, grants) = load.p99(began);
-            let longest = load.longest_gap(began);
-            let ratio = during.as_secs_f64() / before.as_secs_f64();
+            if slot == leader {
+                // Any leader change pauses the grants, and `failover` bounds that pause.
+                control_cluster.make_leader((control_cluster.leader()? + 1) % nodes)?;
+            }
+            control.wait_for_turnover()?;
+            let [(during, grants), (in_control, _)] = [load, control].map(|it| it.p99(began));
             println!(
-                "round {round}: replaced {role} in {:.0} ms; p99 {:.1} ms before, {:.1} ms \
-                 during ({ratio:.2}x, {grants} grants); longest gap {:.1} ms; {} failed requests",
+                "round {round}: replaced {role} in {:.0} ms; p99 {:.1} ms before, {:.1} ms during \
+                 ({grants} grants), {:.1} ms in the control; longest gap {:.1} ms",
                 ms(elapsed),
                 ms(before),
                 ms(during),
-                ms(longest),
-                load.failures()
+                ms(in_control),
+                ms(load.longest_gap(began))
             );
-            ratios.push(ratio);
+            to_control.push(during.div_duration_f64(in_control));
+            to_baseline.push(during.div_duration_f64(before));
             load.check_no_failures()
                 .inspect_err(|_| cluster.print_logs())?;
+            control.check_no_failures()?;
         }
     }
-    println!("replace: {}", load.summary());
-    for (role, ratios) in ["a follower", "the leader"].into_iter().zip(&mut ratios) {
-        let median = median(ratios);
-        println!("replace: {role}: median {median:.2}x (bound {REPLACE_SLOWDOWN_MAX}x)");
-        if median > REPLACE_SLOWDOWN_MAX {
-            return Err(format!("replacing {role} raised p99 latency {median:.2}x"));
+    // Each node has two busy executors, and each load has two busy threads.
+    let cores_needed = 2 * (2 * nodes + 2);
+    let has_cores = std::thread::available_parallelism().is_ok_and(|it| it.get() >= cores_needed);
+    let mut result = Ok(());
+    for (role, (to_control, to_baseline)) in ROLES.into_iter().zip(&mut ratios) {
+        let (to_control, to_baseline) = (median(to_control), median(to_baseline));
+        let summary = format!(
+            "replacing {role}: the median p99 was {to_control:.2}x the control's (bound \
+             {REPLACE_SLOWDOWN_MAX}x) and {to_baseline:.2}x the baseline (the same bound with \
+             {cores_needed} cores or more)"
+        );
+        println!("{summary}");
+        if to_control > REPLACE_SLOWDOWN_MAX || (has_cores && to_baseline > REPLACE_SLOWDOWN_MAX) {
+            result = Err(summary);
         }
     }
-    Ok(())
+    result
 }
 
 /// Hangs and slows a follower's disk, then hangs the leader's.

@@ -17,8 +17,12 @@ use crate::sandbox::inspectable;
 /// The maximum factor by which attackers may increase the p99 lock handoff latency.
 const RATIO_MAX: f64 = 2.0;
 
-/// Only the best of this many rounds is judged, to filter out noise from other load on the machine.
-const ROUNDS: usize = 3;
+/// With fewer cores, the attackers take CPU time from the server and its clients whichever server
+/// they attack, so the latency without attackers is no fair baseline.
+const UNCONTENDED_CORES_MIN: usize = 8;
+
+/// Noise only adds latency, so each condition is judged by its best of this many rounds.
+const ROUNDS: usize = 5;
 
 /// Memory that the allocator may keep after all clients have disconnected.
 const RETAINED_KIB: u64 = 16 * 1024;
@@ -27,33 +31,54 @@ const FIFO_WAITERS: u64 = 200;
 
 const LIMITS: &str = "connections = 19000\nunauthenticated_connections = 16384";
 
-/// This run is too short to measure latency, so it checks correctness only.
 #[test]
 fn clients_1k_attackers_500() {
-    run_contention(1_000, 500, None);
+    check_contention(1_000, 500);
 }
 
 #[test]
 #[ignore = "slow: make system-test SUITE=bounds"]
 fn clients_10k_attackers_5k() {
-    run_contention(10_000, 5_000, Some(RATIO_MAX));
+    let (clients, attackers) = (10_000, 5_000);
+    let (server, decoy) = (check_contention(clients, attackers), start_server());
+    // The control is an attack on another server, which competes for the same cores.
+    let targets = [None, Some(decoy.address), Some(server.address)];
+    let mut best = [Duration::MAX; 3];
+    for round in 0..ROUNDS {
+        for condition in (0..targets.len()).map(|turn| (round + turn) % targets.len()) {
+            let attack = targets[condition].map(|target| Attackers::start(target, attackers));
+            print!("{}: ", ["alone", "control", "attacked"][condition]);
+            best[condition] = best[condition].min(handoff_p99(&server, clients));
+            attack.map(Attackers::stop);
+            server.wait_metric("connections", 0);
+            decoy.wait_metric("connections", 0);
+        }
+    }
+    let [alone, control, attacked] = best;
+    println!("handoff p99: {alone:?} alone, {control:?} in the control, {attacked:?} under attack");
+    assert!(
+        attacked <= control.mul_f64(RATIO_MAX),
+        "slower than the control"
+    );
+    if std::thread::available_parallelism().unwrap().get() >= UNCONTENDED_CORES_MIN {
+        assert!(attacked <= alone.mul_f64(RATIO_MAX), "slower than alone");
+    }
 }
 
-fn run_contention(clients: usize, attackers: usize, ratio_max: Option<f64>) {
+fn start_server() -> Server {
+    let options = Options::shards(2).durability("memory");
+    inspectable(|| Server::start(options.limits(LIMITS).default_log()))
+}
+
+/// Checks order, exclusion and leaks under attack, and returns the idle server.
+fn check_contention(clients: usize, attackers: usize) -> Server {
     let needed = (clients + attackers + 256) as u64;
     let open_files = raise_open_files();
     assert!(
         open_files >= needed,
         "needs {needed} open files, but the limit is {open_files}"
     );
-    let server = inspectable(|| {
-        Server::start(
-            Options::shards(2)
-                .durability("memory")
-                .limits(LIMITS)
-                .default_log(),
-        )
-    });
+    let server = start_server();
     let pid = server.pid();
     let sockets = || {
         descriptors(pid)
@@ -62,40 +87,14 @@ fn run_contention(clients: usize, attackers: usize, ratio_max: Option<f64>) {
             .count()
     };
     // Warm up, so that the baseline includes lazily allocated resources.
-    check(
-        &Burst::run(server.address, "warm", clients).samples,
-        clients,
-    );
+    handoff_p99(&server, clients);
     server.wait_metric("connections", 0);
     let (fds_before, memory_before) = (sockets(), anonymous_kib(pid));
 
-    let mut best = f64::INFINITY;
-    let mut rounds = 0;
-    for round in 1..=ROUNDS {
-        rounds = round;
-        let alone = Burst::run(server.address, "alone", clients);
-        let p99_alone = check(&alone.samples, clients);
-        drop(alone);
-        server.wait_metric("connections", 0);
-
-        let attack = Attackers::start(server.address, attackers);
-        let burst = Burst::run(server.address, "beside", clients);
-        let p99_attacked = check(&burst.samples, clients);
-        drop(burst);
-        let ratio = p99_attacked.as_secs_f64() / p99_alone.as_secs_f64();
-        println!(
-            "{clients} clients: handoff p99 {p99_alone:?}; with {attackers} attackers \
-             {p99_attacked:?} ({ratio:.2}x)"
-        );
-        best = best.min(ratio);
-        if round == 1 {
-            check_fifo_order(&server);
-        }
-        println!("attackers connected {} times", attack.stop());
-        if ratio_max.is_none_or(|max| best <= max) {
-            break;
-        }
-    }
+    let attack = Attackers::start(server.address, attackers);
+    handoff_p99(&server, clients);
+    check_fifo_order(&server);
+    println!("attackers connected {} times", attack.stop());
 
     wait_until("the sockets are closed", || sockets() <= fds_before);
     server.wait_metric("waiting", 0);
@@ -104,17 +103,14 @@ fn run_contention(clients: usize, attackers: usize, ratio_max: Option<f64>) {
     println!("anonymous memory: {memory_before} KiB before, {memory_after} KiB after");
     assert!(memory_after <= memory_before + RETAINED_KIB);
     assert_eq!(server.metric("grants_rejected"), 0);
-    if let Some(max) = ratio_max {
-        println!("handoff p99 under attack: {best:.2}x (limit {max:.1}x, best of {rounds} rounds)");
-    }
-    assert!(
-        ratio_max.is_none_or(|max| best <= max),
-        "p99 lock handoff latency rose {best:.2}x under attack, which exceeds the limit"
-    );
+    server
 }
 
-/// Checks that every client held the lock once, without overlap. Returns the p99 handoff latency.
-fn check(samples: &[Sample], clients: usize) -> Duration {
+/// Runs a burst, checks that every client held the lock once and without overlap, and returns the
+/// p99 handoff latency.
+fn handoff_p99(server: &Server, clients: usize) -> Duration {
+    let burst = Burst::run(server.address, "hot", clients);
+    let samples = &burst.samples;
     assert_eq!(samples.len(), clients, "some clients failed");
     let mut samples: Vec<&Sample> = samples.iter().collect();
     samples.sort_unstable_by_key(|sample| sample.released);
