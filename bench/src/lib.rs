@@ -29,6 +29,33 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     spread(values)[1]
 }
 
+/// Formats a number with three significant digits or, from 100 up, as an integer with commas.
+pub fn format_number(value: f64) -> String {
+    let size = value.abs();
+    if size < 100.0 {
+        let decimals = (2.0 - size.log10().floor()).clamp(1.0, 9.0) as usize;
+        let text = format!("{value:.decimals$}");
+        return text.trim_end_matches('0').trim_end_matches('.').to_owned();
+    }
+    let mut text = format!("{value:.0}");
+    let first_digit = usize::from(value < 0.0);
+    for at in (first_digit + 1..text.len().saturating_sub(2))
+        .rev()
+        .step_by(3)
+    {
+        text.insert(at, ',');
+    }
+    text
+}
+
+#[test]
+fn formats_numbers() {
+    let small = [0.0, 0.00125, 1.0, 10.0, 12.345, 99.96].map(format_number);
+    assert_eq!(small, ["0", "0.00125", "1", "10", "12.3", "100"]);
+    let large = [100.4, 1_234.0, 1e6, -250_000.0].map(format_number);
+    assert_eq!(large, ["100", "1,234", "1,000,000", "-250,000"]);
+}
+
 #[test]
 fn median_handles_odd_even_and_empty_input() {
     assert_eq!(median([3.0, 1.0, 2.0]), 2.0);

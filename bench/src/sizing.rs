@@ -1,7 +1,6 @@
 //! Splits the leader's CPU time into fixed and marginal costs, and projects to more cores.
 
-use ticketing_loadgen::plot::format_number;
-
+use crate::format_number;
 use crate::throughput::{Load, Sample, Trial, loads_in, median_of};
 
 /// The projection's time between batches, which the sizing guide states.

@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 use ticketing_harness::admin::metric;
 use ticketing_harness::process::{stdout_of, temp_dir};
 use ticketing_harness::{Cluster, RawClient, try_wait_for};
-use ticketing_loadgen::plot::format_number;
 
 use crate::machine::thread_cpu_time;
 use crate::measure::Workload;
 use crate::raw_client::Driver;
-use crate::{Result, median, spread};
+use crate::{Result, format_number, median, spread};
 
 /// Idle time after startup, during which the nodes preallocate log segments.
 pub const SETTLE: Duration = Duration::from_secs(6);

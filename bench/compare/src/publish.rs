@@ -2,12 +2,10 @@
 
 use std::fs;
 
-use clap::ValueEnum;
 use ticketing_bench::Result;
 use ticketing_bench::sizing;
 use ticketing_bench::throughput::Load::Pipelined;
 use ticketing_bench::throughput::{cost_table, median_of, rate_table};
-use ticketing_loadgen::plot::{Axis, BarChart};
 
 use crate::failover::Fault;
 use crate::report::{Report, cell};
@@ -15,8 +13,6 @@ use crate::systems::{Load, System};
 
 const PAGE: &str = "docs/reference/benchmarks.md";
 const GUIDE: &str = "docs/guide/sizing.md";
-const CHART: &str = "docs/images/compare.svg";
-const CHART_WIDTH: u32 = 860;
 const END: &str = "<!-- end -->";
 
 pub fn write(report: &Report) -> Result<()> {
@@ -24,8 +20,6 @@ pub fn write(report: &Report) -> Result<()> {
     if trials.is_empty() {
         return Err("there are no throughput results to publish; use --publish --resume".into());
     }
-    fs::write(CHART, chart(report).svg(CHART_WIDTH)?)?;
-    let image = "\n![Throughput by system and load](../images/compare.svg)\n";
     let rounds = format!("\nRounds: {}.\n", report.throughput.len());
     replace(PAGE, "stamp", &stamp)?;
     replace(
@@ -34,7 +28,7 @@ pub fn write(report: &Report) -> Result<()> {
         &(rate_table(&trials, false).0 + &rounds),
     )?;
     replace(PAGE, "cpu", &cost_table(&trials, |it| it.own))?;
-    replace(PAGE, "comparison", &(report.comparison_table().0 + image))?;
+    replace(PAGE, "comparison", &report.comparison_table().0)?;
     replace(PAGE, "failover", &report.failover_table())?;
     replace(
         GUIDE,
@@ -91,18 +85,4 @@ fn summary(report: &Report) -> String {
         stall(system, Fault::Freeze)
     });
     table
-}
-
-fn chart(report: &Report) -> BarChart {
-    let groups = Load::value_variants().iter().filter_map(|&load| {
-        let rates = System::CLUSTERS.map(|system| report.median(system, load, |it| it.pairs_per_s));
-        let is_compared = rates.iter().flatten().count() > 1;
-        is_compared.then(|| (load.name().to_owned(), rates.to_vec()))
-    });
-    BarChart {
-        title: format!("Throughput of three nodes, commit {}", report.commit),
-        axis: Axis::linear("pairs/s"),
-        series: System::CLUSTERS.map(|it| it.name().to_owned()).to_vec(),
-        groups: groups.collect(),
-    }
 }

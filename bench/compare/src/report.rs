@@ -8,9 +8,8 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use ticketing_bench::measure::Measured;
 use ticketing_bench::throughput::Trial;
-use ticketing_bench::{Result, median, spread};
+use ticketing_bench::{Result, format_number, median, spread};
 use ticketing_loadgen::chaos;
-use ticketing_loadgen::plot::format_number;
 
 use crate::failover::{Failover, Fault};
 use crate::systems::{Load, System};
