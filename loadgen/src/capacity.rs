@@ -162,20 +162,6 @@ impl Capacity {
             (Some(_), true, Some(Bottleneck::Service)) => format!("Capacity: {found}."),
         }
     }
-
-    /// Renders the steps as text.
-    #[must_use]
-    pub fn table(&self) -> String {
-        let rows = self.steps.iter().map(Step::cells);
-        let mut text = String::new();
-        for [figures @ .., result] in [COLUMNS.map(str::to_owned)].into_iter().chain(rows) {
-            for (figure, heading) in figures.iter().zip(COLUMNS) {
-                text += &format!("{figure:>0$}  ", heading.len().max(7));
-            }
-            text += &format!("{result}\n");
-        }
-        text
-    }
 }
 
 impl Step {

@@ -24,7 +24,7 @@ const ALL_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients connect in batches because overflowing the listen backlog costs a one-second retry.
 const CONNECT_BATCH: usize = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_LEASE: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The addresses and credentials of a service.
@@ -282,15 +282,14 @@ pub fn count_connections(clients: &[Client]) -> usize {
 }
 
 /// Sends an acquire for `key`, and returns whether the service replies to it or to any other
-/// request within 5 s, which allows for an election. An open connection proves nothing, because a
-/// frozen server keeps it open.
-pub async fn is_serving(clients: &[Client], key: &str) -> bool {
+/// request in time. An open connection proves nothing, because a frozen server keeps it open.
+pub async fn is_serving(clients: &[Client], key: &str, within: Duration) -> bool {
     let replies = || -> u64 {
         let stats = clients.iter().map(Client::stats);
         stats.map(|it| it.granted + it.busy + it.released).sum()
     };
     let before = replies();
-    let options = AcquireOptions::lease(PROBE_TIMEOUT).wait(Duration::ZERO);
+    let options = AcquireOptions::lease(PROBE_LEASE).wait(Duration::ZERO);
     let probe = async {
         while replies() == before {
             // Dropping a ticket releases it.
@@ -298,7 +297,7 @@ pub async fn is_serving(clients: &[Client], key: &str) -> bool {
             sleep(PROBE_INTERVAL).await;
         }
     };
-    let _ = timeout(PROBE_TIMEOUT, probe).await;
+    let _ = timeout(within, probe).await;
     replies() > before
 }
 

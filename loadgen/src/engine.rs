@@ -338,22 +338,22 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
         if !self.params.max_holders.is_exclusive() {
             terms.modes = vec![self.params.max_holders; keys.len()];
         }
-        let work = async |_| {
+        let work = async |_, _| {
             pause(self.params.hold, self.params.yields).await;
             false
         };
         self.pair_with(task, keys, terms, scheduled_ns, work).await
     }
 
-    /// Acquires `keys`, runs `work` with the fencing token and releases them. `work` returns whether to
-    /// dismiss waiters.
+    /// Acquires `keys`, runs `work` with the fencing token and the end of the lease, and releases them.
+    /// `work` returns whether to dismiss waiters.
     pub async fn pair_with<F: Future<Output = bool>>(
         &self,
         task: usize,
         keys: Vec<u32>,
         terms: Terms,
         scheduled_ns: Option<u64>,
-        work: impl FnOnce(Option<u64>) -> F,
+        work: impl FnOnce(Option<u64>, u64) -> F,
     ) -> Outcome {
         let (client, observer) = (&self.clients[task % self.clients.len()], &self.observer);
         let sent_ns = now_ns();
@@ -381,7 +381,7 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                     op.release_sent_ns = now_ns();
                     observer.releasing(op);
                 });
-                let dismisses = work(grant.token).await;
+                let dismisses = work(grant.token, holding.valid_until_ns).await;
                 drop(holding);
                 let released = match dismisses {
                     true => client.dismiss(grant.lock).await,

@@ -3,17 +3,15 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
-use flate2::Compression;
-use flate2::bufread::GzDecoder;
-use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 use ticketing_client::MaxHolders;
 
 use crate::engine::Op;
+use crate::locked;
 
-/// The first line of a history file, as JSON. The whole file is gzipped.
+/// The first line of a history file, as JSON. Fixed-size records follow it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The format version.
@@ -25,7 +23,7 @@ pub struct Header {
 }
 
 /// The supported format version.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 
 /// One period for which a client held a key, in monotonic time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +43,8 @@ pub struct Holding {
 }
 
 const HOLDING_BYTES: usize = 38;
+/// The last record, without which a file is incomplete. No grant has token 0.
+const END: [u8; HOLDING_BYTES] = [0; HOLDING_BYTES];
 
 impl Holding {
     fn from_op(op: &Op, (key, mode): (u32, MaxHolders)) -> Option<Self> {
@@ -89,11 +89,7 @@ impl Holding {
 }
 
 /// Streams grants to a history file, in release order.
-pub struct Writer {
-    // The open history file. `None` after a write error or a call to `finish`.
-    file: Mutex<Option<GzEncoder<BufWriter<File>>>>,
-    failed: Mutex<Option<io::Error>>,
-}
+pub struct Writer(Mutex<io::Result<BufWriter<File>>>);
 
 impl Writer {
     /// Creates or truncates the file.
@@ -102,24 +98,19 @@ impl Writer {
     ///
     /// Returns any I/O error.
     pub fn create(path: &Path, header: &Header) -> io::Result<Self> {
-        let mut file = GzEncoder::new(BufWriter::new(File::create(path)?), Compression::fast());
+        let mut file = BufWriter::new(File::create(path)?);
         writeln!(file, "{}", serde_json::to_string(header)?)?;
-        Ok(Self {
-            file: Mutex::new(Some(file)),
-            failed: Mutex::default(),
-        })
+        Ok(Self(Mutex::new(Ok(file))))
     }
 
     /// Appends `op` if it was granted. Errors are deferred to [`Self::finish`].
     pub fn add(&self, op: &Op) {
         let mut holdings = op.modes().filter_map(|key| Holding::from_op(op, key));
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = file
-            .as_mut()
-            .map(|file| holdings.try_for_each(|it| file.write_all(&it.encode())));
-        if let Some(Err(error)) = written {
-            *file = None;
-            *self.failed.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+        let mut state = locked(&self.0);
+        if let Ok(file) = &mut *state
+            && let Err(error) = holdings.try_for_each(|it| file.write_all(&it.encode()))
+        {
+            *state = Err(error);
         }
     }
 
@@ -129,19 +120,10 @@ impl Writer {
     ///
     /// Returns the first write error.
     pub fn finish(&self) -> io::Result<()> {
-        if let Some(error) = self
-            .failed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
-        {
-            return Err(error);
-        }
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        match file.take() {
-            Some(file) => file.finish()?.flush(),
-            None => Ok(()),
-        }
+        let closed = Err(io::Error::other("the history is already complete"));
+        let mut file = std::mem::replace(&mut *locked(&self.0), closed)?;
+        file.write_all(&END)?;
+        file.flush()
     }
 }
 
@@ -152,7 +134,7 @@ impl Writer {
 /// Fails if the file is malformed, truncated or has more than `grants_max` grants.
 pub fn read(path: &Path, grants_max: usize) -> io::Result<(Header, Vec<Holding>)> {
     let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
-    let mut file = BufReader::new(GzDecoder::new(BufReader::new(File::open(path)?)));
+    let mut file = BufReader::new(File::open(path)?);
     let mut line = String::new();
     file.read_line(&mut line)?;
     let header: Header = serde_json::from_str(&line)
@@ -166,8 +148,12 @@ pub fn read(path: &Path, grants_max: usize) -> io::Result<(Header, Vec<Holding>)
     }
     let mut all = Vec::new();
     let mut bytes = [0; HOLDING_BYTES];
-    while !file.fill_buf()?.is_empty() {
-        file.read_exact(&mut bytes)?;
+    loop {
+        file.read_exact(&mut bytes)
+            .map_err(|error| invalid(format!("the history is incomplete: {error}")))?;
+        if bytes == END {
+            return Ok((header, all));
+        }
         if all.len() == grants_max {
             return Err(invalid(format!(
                 "more than {grants_max} grants: merge shorter runs"
@@ -175,7 +161,6 @@ pub fn read(path: &Path, grants_max: usize) -> io::Result<(Header, Vec<Holding>)
         }
         all.push(Holding::decode(&bytes));
     }
-    Ok((header, all))
 }
 
 #[cfg(test)]
@@ -221,7 +206,7 @@ mod tests {
         assert_eq!((holdings[1].key, holdings.len()), (u32::MAX, 2));
         assert!(read(&path, 1).is_err(), "the grant limit must be enforced");
         let bytes = std::fs::read(&path).expect("read file");
-        std::fs::write(&path, &bytes[..bytes.len() - 9]).expect("truncate file");
+        std::fs::write(&path, &bytes[..bytes.len() - HOLDING_BYTES]).expect("truncate file");
         assert!(read(&path, 2).is_err());
         std::fs::write(&path, "something else").expect("overwrite file");
         assert!(read(&path, 2).is_err());

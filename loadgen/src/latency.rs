@@ -1,9 +1,6 @@
 //! Latency histograms that can be serialized and merged without loss.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use hdrhistogram::Histogram;
-use hdrhistogram::serialization::{Deserializer, Serializer, V2DeflateSerializer};
 use serde::{Deserialize, Serialize};
 
 /// Larger values are clamped. This exceeds the longest wait timeout.
@@ -15,7 +12,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 #[serde(try_from = "Serialized", into = "Serialized")]
 pub struct Latencies(Histogram<u64>);
 
-/// The JSON form. The percentiles are informational; only `histogram` is read back.
+/// The JSON form. The percentiles are informational; only the histogram is read back.
 #[derive(Debug, Serialize, Deserialize)]
 struct Serialized {
     count: u64,
@@ -24,7 +21,9 @@ struct Serialized {
     p99_ms: f64,
     p999_ms: f64,
     max_ms: f64,
-    /// Base64 of HdrHistogram's V2 deflate format, in microseconds.
+    /// The histogram's significant digits.
+    digits: u8,
+    /// `MICROSECONDS:COUNT` for each bucket that has samples, separated by spaces.
     histogram: String,
 }
 
@@ -81,9 +80,10 @@ impl Latencies {
 
 impl From<Latencies> for Serialized {
     fn from(latencies: Latencies) -> Self {
-        let mut bytes = Vec::new();
-        // Cannot fail: the output is in memory and the counts fit the format.
-        let _ = V2DeflateSerializer::new().serialize(&latencies.0, &mut bytes);
+        let buckets = latencies.0.iter_recorded().map(|bucket| {
+            let us = latencies.0.median_equivalent(bucket.value_iterated_to());
+            format!("{us}:{}", bucket.count_at_value())
+        });
         Self {
             count: latencies.count(),
             p50_ms: latencies.percentile_ms(50.0),
@@ -91,7 +91,8 @@ impl From<Latencies> for Serialized {
             p99_ms: latencies.percentile_ms(99.0),
             p999_ms: latencies.percentile_ms(99.9),
             max_ms: latencies.max_ms(),
-            histogram: STANDARD.encode(bytes),
+            digits: latencies.0.sigfig(),
+            histogram: Vec::from_iter(buckets).join(" "),
         }
     }
 }
@@ -100,16 +101,18 @@ impl TryFrom<Serialized> for Latencies {
     type Error = String;
 
     fn try_from(serialized: Serialized) -> Result<Self, String> {
-        let bytes = STANDARD
-            .decode(&serialized.histogram)
-            .map_err(|error| format!("histogram is not valid base64: {error}"))?;
-        let read = Deserializer::new().deserialize(&mut &bytes[..]);
-        let read = read.map_err(|error| format!("malformed histogram: {error}"))?;
-        let mut latencies = Self::with_digits(read.sigfig());
-        latencies
-            .0
-            .add(&read)
-            .map_err(|error| format!("histogram value out of range: {error}"))?;
+        let mut latencies = Self::with_digits(serialized.digits);
+        for bucket in serialized.histogram.split_whitespace() {
+            let parsed = bucket.split_once(':');
+            parsed
+                .and_then(|(us, count)| {
+                    latencies
+                        .0
+                        .record_n(us.parse().ok()?, count.parse().ok()?)
+                        .ok()
+                })
+                .ok_or_else(|| format!("invalid histogram bucket {bucket:?}"))?;
+        }
         Ok(latencies)
     }
 }
@@ -143,9 +146,10 @@ mod tests {
 
     #[test]
     fn rejects_malformed_histogram() {
-        for text in ["?", "", "aGVsbG8="] {
+        for text in ["?", "1:", "1:2 x:3", "99999999999:1"] {
             let json = serde_json::json!({
-                "count": 1, "p50_ms": 1, "p90_ms": 1, "p99_ms": 1, "p999_ms": 1, "max_ms": 1, "histogram": text
+                "count": 1, "p50_ms": 1, "p90_ms": 1, "p99_ms": 1, "p999_ms": 1, "max_ms": 1,
+                "digits": 3, "histogram": text
             });
             let error = serde_json::from_value::<Latencies>(json).expect_err("malformed histogram");
             assert!(error.to_string().contains("histogram"), "{error}");

@@ -3,85 +3,116 @@
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]
 
-use std::io::{self, Write};
-use std::path::Path;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use ticketing_diagnostics::{flush, report_fatal};
+use ticketing_args::{STDOUT, try_parse};
+use ticketing_diagnostics::flush;
 use ticketing_harness::Cluster;
-use ticketing_loadgen::args::{Cli, Command, Output, Scenario};
+use ticketing_loadgen::args::{Cli, Command, Output, Scenario, merged_file};
 use ticketing_loadgen::chaos::Chaos;
 use ticketing_loadgen::connect::{Target, raise_file_limit};
 use ticketing_loadgen::history::{Header, VERSION, Writer};
+use ticketing_loadgen::merge::merge;
 use ticketing_loadgen::progress::Progress;
-use ticketing_loadgen::report::{Machine, Report, Service};
+use ticketing_loadgen::report::{Machine, Service};
 use ticketing_loadgen::run::run;
 use ticketing_loadgen::signals::Signals;
-use ticketing_loadgen::{html, merge};
+use ticketing_loadgen::verdict::{Outputs, Verdict};
 
-/// Exit code for a violation or an error.
-const FAILED: u8 = 1;
-const BAD_USAGE: u8 = 2;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
-    let result = match ticketing_args::parse::<Cli>().command {
-        Command::Run(scenario) => run_scenario(&scenario),
-        Command::Merge { results, output } => merge::merge(&results)
-            .and_then(|report| write_report(&report, &output).map(|()| report.passed()))
-            .map_err(|reason| (FAILED, reason)),
+    let command = match try_parse::<Cli>() {
+        Ok(cli) => cli.command,
+        Err(error) if error.use_stderr() => return reject_usage(&error),
+        Err(help) => help.exit(),
     };
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(FAILED),
-        Err((code, reason)) => {
-            report_fatal(format_args!("loadgen: {reason}"));
-            ExitCode::from(code)
-        }
+    let (outputs, inputs) = match &command {
+        Command::Run(scenario) => (outputs(&scenario.common().output), &[][..]),
+        Command::Merge { results, output } => (outputs(output), &results[..]),
+    };
+    let canonical = |path: &Path| path.canonicalize().ok();
+    if let Some(json) = outputs.json.and_then(canonical)
+        && inputs
+            .iter()
+            .any(|it| canonical(it).as_ref() == Some(&json))
+    {
+        let reason = format!("{} is both an input and an output", json.display());
+        return Verdict::bad_usage(reason).publish(Outputs {
+            json: None,
+            ..outputs
+        });
+    }
+    Verdict::mark_unfinished(outputs);
+    let execute = AssertUnwindSafe(|| match &command {
+        Command::Run(scenario) => run_scenario(scenario),
+        Command::Merge { results, .. } => merge(results),
+    });
+    let result = catch_unwind(execute).unwrap_or_else(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str);
+        let message = message.or(panic.downcast_ref::<&str>().copied());
+        Err(format!("loadgen panicked: {}", message.unwrap_or_default()))
+    });
+    result.unwrap_or_else(Verdict::error).publish(outputs)
+}
+
+fn outputs(output: &Output) -> Outputs<'_> {
+    let prints_json = output.json.as_deref() == Some(Path::new(STDOUT));
+    Outputs {
+        html: output.html.as_deref(),
+        json: output.json.as_deref().filter(|_| !prints_json),
+        prints_json,
     }
 }
 
-/// Runs the scenario and returns whether it passed.
-fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
-    let common = scenario.common();
-    let target = Target::from_args(common).map_err(|reason| (BAD_USAGE, reason))?;
-    scenario
-        .check(target.addresses.len())
-        .map_err(|reason| (BAD_USAGE, reason))?;
-    let failed = |reason: String| (FAILED, reason);
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| failed(error.to_string()))?;
+/// Reports a command line that does not parse, also in the outputs that it names.
+fn reject_usage(error: &clap::Error) -> ExitCode {
+    let words = Vec::from_iter(std::env::args_os().map(|it| it.to_string_lossy().into_owned()));
+    let file = |flag: &str| {
+        let at = words
+            .iter()
+            .position(|it| it.split('=').next() == Some(flag))?;
+        let next = words.get(at + 1).filter(|it| !it.starts_with('-'));
+        let value = words[at].split_once('=').map(|it| it.1);
+        Some(PathBuf::from(
+            value.or(next.map(String::as_str)).unwrap_or(STDOUT),
+        ))
+    };
+    let is_merge = words.get(1).is_some_and(|it| it == "merge");
+    let output = Output {
+        json: file("--json").filter(|it| !is_merge || merged_file(&it.to_string_lossy()).is_ok()),
+        html: file("--html").filter(|it| it != STDOUT),
+    };
+    let message = error.to_string();
+    let reason = message.trim_start_matches("error: ").trim_end();
+    Verdict::bad_usage(reason.to_owned()).publish(outputs(&output))
+}
+
+fn run_scenario(scenario: &Scenario) -> Result<Verdict, String> {
+    let target = Target::from_args(scenario.common());
+    let target = match target.and_then(|it| scenario.check(it.addresses.len()).map(|()| it)) {
+        Ok(target) => target,
+        Err(reason) => return Ok(Verdict::bad_usage(reason)),
+    };
+    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
     let progress = Progress::default();
-    let done = runtime.block_on(async {
+    let verdict = runtime.block_on(async {
         let signals = Signals::listen().map_err(|error| error.to_string())?;
         tokio::select! {
-            report = run_against_target(scenario, target, &progress, &signals) => report,
-            () = signals.wait_for(2) => Err("interrupted twice; exiting without a report".to_owned()),
+            verdict = run_against_target(scenario, target, &progress, &signals) => verdict,
+            () = signals.wait_for(2) => Err("interrupted twice; exiting without results".to_owned()),
         }
     });
-    progress.done();
+    progress.clear();
     flush();
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    let report = done.map_err(failed)?;
-    write_report(&report, &common.output).map_err(failed)?;
-    let stall_ms = report.queues.longest_stall_ms;
-    if let Some(max_ms) = common.stall_at_most
-        && stall_ms > max_ms as f64
-    {
-        let reason = format!("a key stalled for {stall_ms:.0} ms, but --stall-at-most is {max_ms}");
-        return Err(failed(reason));
-    }
-    let failed_calls = report.queues.failed_calls;
-    if let Some(max) = common.failed_at_most
-        && failed_calls > max
-    {
-        let reason = format!("{failed_calls} calls failed, but --failed-at-most is {max}");
-        return Err(failed(reason));
-    }
-    Ok(report.passed())
+    verdict
 }
 
 /// Runs the scenario, starting and stopping a local cluster if requested.
@@ -90,7 +121,7 @@ async fn run_against_target(
     mut target: Target,
     progress: &Progress,
     signals: &Signals,
-) -> Result<Report, String> {
+) -> Result<Verdict, String> {
     let common = scenario.common();
     let mut service = Service {
         nodes: target.addresses.len(),
@@ -104,7 +135,8 @@ async fn run_against_target(
             progress.print("Starting a local 3-node cluster.");
             // Raise the open file limit before starting the nodes, so that they inherit it.
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
-            let cluster = start_cluster(binary).await?;
+            let started = start_cluster(binary).await;
+            let cluster = started.map_err(|it| format!("cannot start the local cluster: {it}"))?;
             target = Target {
                 no_resume: common.servers.no_resume,
                 ..Target::from_cluster(&cluster)?
@@ -125,9 +157,10 @@ async fn run_against_target(
         .as_deref()
         .map(|path| writer(path, &common.prefix));
     progress.print(&scenario.description());
-    let done = run(
+    let verdict = run(
         scenario,
         &target,
+        service,
         chaos,
         history.transpose()?,
         signals,
@@ -137,9 +170,7 @@ async fn run_against_target(
     if cluster.is_some() {
         progress.print("Stopping the nodes.");
     }
-    drop(cluster);
-    let history = common.history.clone();
-    Ok(Report::new(scenario.name(), service, history, &done?))
+    verdict
 }
 
 async fn start_cluster(binary: &Path) -> Result<Cluster, String> {
@@ -191,36 +222,4 @@ fn writer(path: &Path, prefix: &str) -> Result<Writer, String> {
         prefix: prefix.to_owned(),
     };
     Writer::create(path, &header).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-fn write_report(report: &Report, output: &Output) -> Result<(), String> {
-    let with_path = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
-    let json = || serde_json::to_string_pretty(report).map_err(|error| error.to_string());
-    let is_stdout = |file: &Path| file.as_os_str() == "-";
-    let write = |file: &Path, text: String| {
-        std::fs::write(file, ticketing_diagnostics::escape(text)).map_err(|it| with_path(file, it))
-    };
-    let mut table = report.table();
-    // If a file cannot be written, still print the result.
-    let mut written = Ok(());
-    if let Some(file) = output.json.as_deref().filter(|file| !is_stdout(file)) {
-        written = write(file, json()? + "\n");
-    }
-    if let Some(file) = &output.html {
-        let page = html::page(report).map_err(|error| error.to_string())?;
-        written = written.and(write(file, page).map(|()| {
-            let absolute = std::fs::canonicalize(file).unwrap_or_else(|_| file.clone());
-            table += &format!("report with plots: {}\n", absolute.display());
-        }));
-    }
-    let text = match output.json.as_deref().is_some_and(is_stdout) {
-        true => json()? + "\n",
-        false => table + &report.conclusion(),
-    };
-    let mut stdout = io::stdout().lock();
-    stdout
-        .write_all(ticketing_diagnostics::escape(text).as_bytes())
-        .and_then(|()| stdout.flush())
-        .map_err(|error| format!("cannot write to stdout: {error}"))?;
-    written
 }

@@ -2,21 +2,25 @@
 
 use std::path::{Path, PathBuf};
 
+use serde::Deserialize;
+
 use crate::checker::cross_process::{self, ProcessHistory};
 use crate::history;
 use crate::report::{Report, VERSION};
 use crate::sale::SaleResult;
+use crate::verdict::Verdict;
 
 /// Limit on the total grants in all histories, which take about 60 bytes of memory each.
 pub const GRANTS_MAX: usize = 50_000_000;
 
-/// Combines the JSON reports at `paths` and cross-checks their histories.
+/// Combines the JSON reports at `paths` and cross-checks their histories. If any of the runs
+/// failed, so does the result.
 ///
 /// # Errors
 ///
 /// Fails if a file is unreadable or the runs did not overlap in time.
-pub fn merge(paths: &[PathBuf]) -> Result<Report, String> {
-    let reports: Vec<Report> = paths
+pub fn merge(paths: &[PathBuf]) -> Result<Verdict, String> {
+    let (reports, failures): (Vec<Report>, Vec<_>) = paths
         .iter()
         .map(|path| read(path))
         .collect::<Result<_, _>>()?;
@@ -61,26 +65,46 @@ pub fn merge(paths: &[PathBuf]) -> Result<Report, String> {
         .iter()
         .map(|it| format!("across processes: {it}"));
     merged.violation_examples.extend(examples);
-    Ok(merged)
+    let mut verdict = Verdict::judge(merged);
+    failures
+        .into_iter()
+        .flatten()
+        .for_each(|it| verdict.fail(it));
+    Ok(verdict)
 }
 
-fn read(path: &Path) -> Result<Report, String> {
-    let with_path = |reason: String| format!("{}: {reason}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
-    let report: Report = serde_json::from_str(&text)
-        .map_err(|error| with_path(format!("not a `loadgen --json` report: {error}")))?;
-    match report.version {
-        VERSION if !report.timeline.is_valid() => {
-            Err(with_path("invalid timeline step".to_owned()))
-        }
-        VERSION if report.capacity.is_some() => Err(with_path(
-            "capacity searches cannot be merged; use steady".to_owned(),
-        )),
-        VERSION => Ok(report),
-        other => Err(with_path(format!(
-            "unsupported report version {other} (expected {VERSION})"
-        ))),
+/// Returns a run's measurements and the reasons why it failed.
+fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
+    #[derive(Deserialize)]
+    struct Head {
+        /// Absent if the run has no measurements.
+        version: Option<u32>,
+        #[serde(default)]
+        failures: Vec<String>,
     }
+
+    let with_path = |reason: &str| format!("{}: {reason}", path.display());
+    let malformed = |error| with_path(&format!("not a JSON report of loadgen: {error}"));
+    let text = std::fs::read_to_string(path).map_err(|error| with_path(&error.to_string()))?;
+    let Head { version, failures } = serde_json::from_str(&text).map_err(malformed)?;
+    match (version, failures.first()) {
+        (None, Some(reason)) => {
+            return Err(with_path(&format!("the run has no results: {reason}")));
+        }
+        (Some(version), _) if version != VERSION => {
+            let reason = format!("unsupported report version {version} (expected {VERSION})");
+            return Err(with_path(&reason));
+        }
+        _ => {}
+    }
+    let report: Report = serde_json::from_str(&text).map_err(malformed)?;
+    if !report.timeline.is_valid() {
+        return Err(with_path("invalid timeline step"));
+    }
+    if report.capacity.is_some() {
+        return Err(with_path("capacity searches cannot be merged; use steady"));
+    }
+    Ok((report, failures.iter().map(|it| with_path(it)).collect()))
 }
 
 /// Sums counts and histograms. Throughput covers only the period in which all runs were active.
@@ -102,6 +126,8 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
                 all.machines.push(machine.clone());
             }
         }
+        all.scheduling.merge(&report.scheduling);
+        all.first_errors.extend_from_slice(&report.first_errors);
         all.connections += report.connections;
         all.disconnected += report.disconnected;
         all.interrupted |= report.interrupted;
@@ -161,7 +187,7 @@ impl SaleResult {
             unserved: self.unserved + other.unserved,
             busy_retries: self.busy_retries + other.busy_retries,
             oversold: self.oversold + other.oversold,
-            refused_by_fence: self.refused_by_fence + other.refused_by_fence,
+            stale_writes: self.stale_writes + other.stale_writes,
             sold_out_ms: self
                 .sold_out_ms
                 .into_iter()
@@ -176,7 +202,7 @@ impl SaleResult {
 mod tests {
     use super::*;
     use crate::latency::Latencies;
-    use crate::report::{Machine, Service};
+    use crate::report::Machine;
     use crate::stats::Timeline;
 
     /// `rates` holds the number of grants in each second, starting at `from_s`.
@@ -193,42 +219,26 @@ mod tests {
             timeline.steps.insert(second, latencies);
         }
         Report {
-            version: VERSION,
-            scenario: "steady".to_owned(),
             commands: vec!["loadgen".to_owned()],
             machines: vec![Machine::detect()],
-            service: Service::default(),
             connections: 2,
             began_unix_ms: from_s * 1_000,
             measured_s: rates.len() as f64,
-            interrupted: false,
-            lost_service: false,
             pairs_per_s: rates.iter().sum::<u64>() as f64 / rates.len() as f64,
             acquire,
-            release: Latencies::default(),
             outcomes: [("granted".to_owned(), rates.iter().sum())].into(),
-            longest_gap_ms: 3.0,
             disconnected: 1,
-            disturbed_s: 0.0,
-            queues: Default::default(),
-            failover: None,
-            sale: None,
-            load: None,
-            capacity: None,
-            violations: 0,
-            violation_examples: Vec::new(),
-            checked: Vec::new(),
-            history: None,
             timeline,
+            ..Report::default()
         }
     }
 
     #[test]
     fn fails_if_any_run_lost_the_service() {
         let mut reports = [report(100, &[10]), report(100, &[10])];
-        assert!(combine(&reports).unwrap().passed());
+        assert!(Verdict::judge(combine(&reports).unwrap()).passed());
         reports[1].lost_service = true;
-        assert!(!combine(&reports).unwrap().passed());
+        assert!(!Verdict::judge(combine(&reports).unwrap()).passed());
     }
 
     #[test]

@@ -30,7 +30,7 @@ async fn run(engine: Arc<Engine<impl LockClient, impl Observer>>, task: usize) {
             dismissible: rng.bool(),
         };
         let dismisses = terms.mode(keys.len() - 1).is_exclusive() && rng.u8(..4) == 0;
-        let work = async |_| {
+        let work = async |_, _| {
             pause(engine.params.hold, true).await;
             dismisses
         };

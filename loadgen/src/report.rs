@@ -1,32 +1,29 @@
-//! The result of a run, as JSON or text.
+//! The measurements of a run, as JSON or text.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::path::PathBuf;
 
 use procfs::Current;
 use serde::{Deserialize, Serialize};
 
-use crate::capacity::Capacity;
+use crate::capacity::{self, Capacity, Step};
 use crate::chaos::Fault;
 use crate::checker::QueueSummary;
-use crate::clock::{millis, seconds};
 use crate::latency::Latencies;
-use crate::run::RunResult;
 use crate::sale::SaleResult;
 use crate::saturation::Load;
+use crate::scheduling::Scheduling;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 7;
+pub const VERSION: u32 = 8;
 
-fn command() -> String {
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    words.collect::<Vec<_>>().join(" ")
-}
+pub(crate) const LATENCY_COLUMNS: [&str; 7] = [
+    "call", "count", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms",
+];
 
 /// The result of a run, or of several merged runs.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     /// The format version.
     pub version: u32,
@@ -36,6 +33,8 @@ pub struct Report {
     pub commands: Vec<String>,
     /// The machines that generated the load.
     pub machines: Vec<Machine>,
+    /// How promptly the slowest of them ran loadgen.
+    pub scheduling: Scheduling,
     /// The service under test.
     pub service: Service,
     /// Connections at the start of the run.
@@ -56,6 +55,8 @@ pub struct Report {
     pub release: Latencies,
     /// Counts of acquires and failed releases, by outcome.
     pub outcomes: BTreeMap<String, u64>,
+    /// An error message for each kind of failed call.
+    pub first_errors: Vec<String>,
     /// The longest gap between grants while requests were being generated.
     pub longest_gap_ms: f64,
     /// Connections that were lost.
@@ -185,149 +186,92 @@ impl std::fmt::Display for Service {
 }
 
 impl Report {
-    /// Builds the report of one run.
-    #[must_use]
-    pub fn new(
-        scenario: &str,
-        service: Service,
-        history: Option<PathBuf>,
-        result: &RunResult,
-    ) -> Self {
-        let totals = &result.totals;
-        let (from_ns, until_ns) = totals.measured_ns;
-        let measured_s = seconds(until_ns - from_ns);
-        let unix_ms = |ns: u64| (ns + result.unix_offset_ns) / 1_000_000;
-        let oversold = result.sale.as_ref().map_or(0, |sale| sale.oversold) as usize;
-        let mut examples = result.violations.examples().to_vec();
-        if oversold > 0 {
-            examples.push(format!("oversold: {oversold} seats were sold twice"));
-        }
-        let failover = result.injected.map(|(injected, waiting)| Failover {
-            fault: injected.fault,
-            slot: injected.slot,
-            at_unix_ms: unix_ms(injected.at_ns),
-            waiting,
-            gap_ms: millis(totals.gaps.longest_ns.1),
-        });
-        Self {
-            version: VERSION,
-            scenario: scenario.to_owned(),
-            commands: vec![command()],
-            machines: vec![Machine::detect()],
-            service,
-            connections: result.connections,
-            began_unix_ms: unix_ms(from_ns),
-            measured_s,
-            interrupted: result.interrupted,
-            lost_service: result.lost_service,
-            pairs_per_s: totals.pairs as f64 / measured_s.max(1e-9),
-            acquire: totals.acquire.clone(),
-            release: totals.release.clone(),
-            outcomes: totals.outcomes.clone(),
-            longest_gap_ms: millis(totals.gaps.longest_ns.1),
-            disconnected: result.disconnected,
-            disturbed_s: seconds(result.disturbed_ns),
-            queues: result.queues,
-            failover,
-            sale: result.sale.clone(),
-            load: result.load.clone(),
-            capacity: result.capacity.clone(),
-            violations: result.violations.count() + oversold,
-            violation_examples: examples,
-            checked: vec![
-                "mutual exclusion".to_owned(),
-                "increasing and unique tokens".to_owned(),
-                "FIFO order".to_owned(),
-                "replies within the wait timeout".to_owned(),
-                "no early lease expiry".to_owned(),
-            ],
-            history,
-            timeline: totals.timeline.clone(),
-        }
-    }
-
     /// Renders the report as text, without its [`Self::conclusion`].
-    #[must_use]
-    pub fn table(&self) -> String {
+    pub(crate) fn table(&self) -> String {
         let mut text = match &self.capacity {
-            Some(capacity) => capacity.table(),
-            None => self.latency_table(),
+            Some(it) => text_table(capacity::COLUMNS, it.steps.iter().map(Step::cells)),
+            None => self.summary() + "\n" + &text_table(LATENCY_COLUMNS, self.latency_rows()),
         };
-        text += &format!("acquires: {}\n", self.outcome_summary());
-        for line in self.notes() {
-            text += &format!("{line}\n");
+        text.extend(self.notes().iter().map(|line| format!("{line}\n")));
+        for (label, detail) in self.details() {
+            text += &format!("{label}: {detail}\n");
         }
-        text += &format!("service: {}\n", self.service);
-        for machine in &self.machines {
-            text += &format!("client machine: {machine}\n");
-        }
-        text += &format!("checked: {}\n", self.checked.join("; "));
-        for violation in &self.violation_examples {
-            text += &format!("  {violation}\n");
-        }
+        text.extend(self.violation_examples.iter().map(|it| format!("  {it}\n")));
         text
     }
 
-    fn latency_table(&self) -> String {
-        let mut text = format!(
-            "{}: {:.0} pairs/s over {:.1} s{}, {} connections ({} lost); longest gap between \
-             grants {:.0} ms\n",
+    pub(crate) fn summary(&self) -> String {
+        format!(
+            "{}: {:.0} pairs/s over {:.1} s, {} connections ({} lost); longest gap between grants \
+             {:.0} ms",
             self.scenario,
             self.pairs_per_s,
             self.measured_s,
-            if self.interrupted {
-                " (interrupted)"
-            } else {
-                ""
-            },
             self.connections,
             self.disconnected,
             self.longest_gap_ms,
+        )
+    }
+
+    /// The rows under [`LATENCY_COLUMNS`].
+    pub(crate) fn latency_rows(&self) -> [[String; 7]; 2] {
+        [("acquire", &self.acquire), ("release", &self.release)].map(|(name, all)| {
+            let [p50, p90, p99, p999, max] =
+                [50.0, 90.0, 99.0, 99.9, 100.0].map(|it| match all.count() {
+                    0 => "-".to_owned(),
+                    _ => format!("{:.2}", all.percentile_ms(it)),
+                });
+            [
+                name.to_owned(),
+                all.count().to_string(),
+                p50,
+                p90,
+                p99,
+                p999,
+                max,
+            ]
+        })
+    }
+
+    pub(crate) fn details(&self) -> [(&'static str, String); 5] {
+        let machines = Vec::from_iter(self.machines.iter().map(Machine::to_string));
+        [
+            ("acquires", self.outcome_summary()),
+            ("service", self.service.to_string()),
+            ("client machine", machines.join("; ")),
+            ("scheduling", self.scheduling.to_string()),
+            ("checked", self.checked.join("; ")),
+        ]
+    }
+
+    /// Reasons to distrust the figures. They do not fail the run.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let interrupted = "The run was interrupted, so the results are partial.".to_owned();
+        let slow = format!(
+            "Slow machine: {}.\nThe latencies and stalls include these delays. The safety checks \
+             hold at any speed.",
+            self.scheduling
         );
-        text += "              count    p50 ms    p90 ms    p99 ms  p99.9 ms    max ms\n";
-        for (name, latencies) in [("acquire", &self.acquire), ("release", &self.release)] {
-            text += &format!("{name:<9}{:>10}", latencies.count());
-            if latencies.count() == 0 {
-                text += "\n";
-                continue;
-            }
-            for percentile in [50.0, 90.0, 99.0, 99.9] {
-                text += &format!("{:>10.2}", latencies.percentile_ms(percentile));
-            }
-            text += &format!("{:>10.2}\n", latencies.max_ms());
-        }
-        text
+        let warnings = [
+            (self.interrupted, interrupted),
+            (self.scheduling.slow_machine, slow),
+        ];
+        Vec::from_iter(
+            warnings
+                .into_iter()
+                .filter_map(|(applies, it)| applies.then_some(it)),
+        )
     }
 
-    /// Whether the run had no violation and the service was still replying at its end.
-    #[must_use]
-    pub fn passed(&self) -> bool {
-        self.violations == 0 && !self.lost_service
-    }
-
-    /// Whether the run passed, and why not, in one line.
-    #[must_use]
-    pub fn verdict(&self) -> String {
-        let lost = "the service stopped replying; check the servers' logs";
-        match (self.violations, self.lost_service) {
-            (0, false) => "No violations.".to_owned(),
-            (0, true) => format!("FAILED: {lost}."),
-            (count, false) => format!("FAILED: {count} violations."),
-            (count, true) => format!("FAILED: {count} violations, and {lost}."),
-        }
-    }
-
-    /// The last lines of the text report.
-    #[must_use]
-    pub fn conclusion(&self) -> String {
-        let mut text = self.verdict() + "\n";
-        for (label, figure) in self.key_figures() {
-            text += &format!("  {label:<26}{figure}\n");
-        }
-        if let Some(capacity) = &self.capacity {
-            text += &format!("{}\n", capacity.answer());
-        }
-        text
+    /// The lines of the text report that follow the verdict.
+    pub(crate) fn conclusion(&self) -> String {
+        let figures = self.key_figures().into_iter();
+        let lines = figures.map(|(label, figure)| format!("  {label:<26}{figure}"));
+        let lines = lines.chain(self.capacity.as_ref().map(Capacity::answer));
+        lines
+            .chain(self.warnings())
+            .map(|line| line + "\n")
+            .collect()
     }
 
     /// The labels and figures by which a sale or a failover is judged.
@@ -380,14 +324,10 @@ impl Report {
                 sale.buyers, sale.sold, sale.seats, sale.oversold, sale.taken, sale.busy_retries
             );
             if sale.unserved > 0 {
-                let _ = write!(line, "; {} gave up waiting", sale.unserved);
+                line += &format!("; {} gave up waiting", sale.unserved);
             }
-            if sale.refused_by_fence > 0 {
-                let _ = write!(
-                    line,
-                    "; {} stale writes rejected by fencing",
-                    sale.refused_by_fence
-                );
+            if sale.stale_writes > 0 {
+                line += &format!("; {} stale writes rejected", sale.stale_writes);
             }
             notes.push(line);
         }
@@ -400,6 +340,23 @@ impl Report {
             ));
         }
         notes.push(format!("wait queues: {}", self.queues));
+        if self.queues.failed_calls > 0 {
+            notes.extend_from_slice(&self.first_errors);
+        }
         notes
     }
+}
+
+/// Aligns each column to the right.
+fn text_table<const N: usize>(
+    columns: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let rows = Vec::from_iter([columns.map(str::to_owned)].into_iter().chain(rows));
+    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    let line = |row: &[String; N]| {
+        let cells = (0..N).map(|column| format!("{:>1$}", row[column], width(column)));
+        Vec::from_iter(cells).join("  ") + "\n"
+    };
+    rows.iter().map(line).collect()
 }

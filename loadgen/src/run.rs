@@ -1,7 +1,7 @@
 //! Runs one scenario of the `loadgen` binary with the history checker and statistics attached.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ticketing_client::Client;
@@ -10,19 +10,20 @@ use tokio::time::sleep;
 
 use crate::args::{Common, Scenario};
 use crate::capacity::Capacity;
-use crate::chaos::{Chaos, Injected, leader};
-use crate::checker::{
-    Disturbance, HistoryChecker, Pending, QueueChecker, QueueSummary, Violations,
-};
-use crate::clock::{now_ns, unix_offset_ns};
+use crate::chaos::{Chaos, leader};
+use crate::checker::{Disturbance, HistoryChecker, Pending, QueueChecker, QueueSummary};
+use crate::clock::{millis, now_ns, seconds, unix_offset_ns};
 use crate::connect::{self, Target};
 use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
-use crate::sale::{Inventory, SaleResult};
+use crate::report::{Failover, Machine, Report, Service, VERSION};
+use crate::sale::Inventory;
 use crate::saturation::{Load, Meter, Schedule};
+use crate::scheduling::Probe;
 use crate::signals::Signals;
-use crate::stats::{Stats, Totals};
+use crate::stats::{RELEASE_UNKNOWN, Stats};
+use crate::verdict::Verdict;
 use crate::workloads::{self, Crowd, Keys};
 
 const SALE_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -31,6 +32,8 @@ const FAR_FUTURE: Duration = Duration::from_secs(365 * 86_400);
 /// How long in-flight operations may continue after an interrupt.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long the service may take to show that it still replies. This allows for an election.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An apparent violation can be a false alarm caused by a stall or disconnect. After the run, wait
 /// up to this long for such a cause to be reported.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(4_500);
@@ -38,50 +41,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// If a poll runs this much later than planned, this process is considered to have stalled.
 const STALL_THRESHOLD_NS: u64 = 100_000_000;
 
-/// The raw result of a run.
-pub struct RunResult {
-    /// The statistics.
-    pub totals: Totals,
-    /// The offset from monotonic time to Unix time.
-    pub unix_offset_ns: u64,
-    /// Connections at the start of the run.
-    pub connections: usize,
-    /// Connections lost.
-    pub disconnected: u64,
-    /// How long reply times went unchecked because of disconnects or load generator stalls.
-    pub disturbed_ns: u64,
-    /// Whether the run ended early.
-    pub interrupted: bool,
-    /// Whether the service had stopped replying by the end of the run.
-    pub lost_service: bool,
-    /// The result of the `sale` scenario.
-    pub sale: Option<SaleResult>,
-    /// The result of the `steady` scenario.
-    pub load: Option<Load>,
-    /// The result of the `capacity` scenario.
-    pub capacity: Option<Capacity>,
-    /// The fault injected by `--chaos`, and how many acquires were waiting then.
-    pub injected: Option<(Injected, usize)>,
-    /// Stalls, failed calls and order.
-    pub queues: QueueSummary,
-    /// The violations found.
-    pub violations: Violations,
-}
+/// The invariants that every run checks.
+const CHECKED: [&str; 5] = [
+    "mutual exclusion",
+    "increasing and unique tokens",
+    "FIFO order",
+    "replies within the wait timeout",
+    "no early lease expiry",
+];
 
 /// Runs the scenario until it ends or is interrupted.
 ///
 /// # Errors
 ///
-/// Fails if no server is reachable or the fault cannot be injected. Saturation and safety
-/// violations are returned in the result, not as errors.
+/// Fails if the run cannot start. Later failures are part of the verdict.
 pub async fn run(
     scenario: &Scenario,
     target: &Target,
+    service: Service,
     mut chaos: Option<Chaos>,
     history: Option<Writer>,
     signals: &Signals,
     progress: &Progress,
-) -> Result<RunResult, String> {
+) -> Result<Verdict, String> {
     let common = scenario.common();
     let shares = target.shares(common.connections);
     connect::raise_file_limit(shares.iter().sum())?;
@@ -107,6 +89,7 @@ pub async fn run(
         _ => (warm_up, warm_up + duration, Some(warm_up + duration)),
     };
     let mut keys = scenario.key_space().map(|it| Keys::new(it.count, it.skew));
+    let probe = Probe::start();
     let (start_ns, unix_offset_ns) = (now_ns(), unix_offset_ns());
     let at = |offset: Duration| start_ns + offset.as_nanos() as u64;
     let params = Params {
@@ -140,7 +123,8 @@ pub async fn run(
     queues.measure_stalls_from(at(from));
 
     let probe_key = format!("{}-probe", common.prefix);
-    let is_lost = || async { !connect::is_serving(&clients, &probe_key).await };
+    let is_lost =
+        || async { !connect::is_serving(&clients, &probe_key, shortened(PROBE_TIMEOUT)).await };
     let (mut load, mut capacity, mut lost_service) = (None, None, false);
     let workload = async {
         let running = match (scenario, &mut keys, &inventory) {
@@ -207,18 +191,27 @@ pub async fn run(
         };
         drain(running, signals, stats).await
     };
+    let unix_ms = |ns: u64| (ns + unix_offset_ns) / 1_000_000;
+    let mut failover = None;
     let fault = async {
         let Some(chaos) = &mut chaos else {
-            return Ok(None);
+            return Ok(());
         };
         let delay = common.chaos_at.unwrap_or(duration / 2);
         engine.sleep_until(at(from + delay)).await;
         if engine.is_stopping() {
-            return Ok(None);
+            return Ok(());
         }
         let slot = leader(&clients, None).await?;
         let waiting = queues.waiting();
         let injected = chaos.inject(slot).await?;
+        failover = Some(Failover {
+            fault: injected.fault,
+            slot,
+            at_unix_ms: unix_ms(injected.at_ns),
+            waiting,
+            gap_ms: 0.0,
+        });
         let name = injected.fault.name();
         progress.print(&format!(
             "Slot {slot}: {name} while {waiting} acquires were waiting."
@@ -230,7 +223,7 @@ pub async fn run(
             }),
             () = signals.wait_for(1) => {}
         }
-        Ok(Some((injected, waiting)))
+        Ok(())
     };
     let stop = async {
         tokio::select! {
@@ -247,12 +240,13 @@ pub async fn run(
     };
     let status = || inventory.as_ref().map(|inventory| inventory.status());
     let display = progress.show(stats, planned, status);
-    let ((), injected) = tokio::select! {
-        result = async { tokio::try_join!(workload, fault) } => result?,
+    let error = tokio::select! {
+        result = async { tokio::try_join!(workload, fault) } => result.err(),
         _ = async { tokio::join!(stop, poll, display) } => unreachable!("polling never ends"),
     };
-    progress.done();
-    monitor.finish(&clients).await?;
+    progress.clear();
+    let scheduling = probe.finish();
+    let history_error = monitor.finish(&clients).await.err();
 
     let sale = inventory.map(|inventory| inventory.result());
     let mut summary = queues.summary();
@@ -264,23 +258,88 @@ pub async fn run(
     if lost_service && let Some(load) = &mut load {
         (load.saturated, load.bottleneck) = (false, None);
     }
-    let result = RunResult {
-        totals: stats.totals(),
-        unix_offset_ns,
+    let (totals, violations) = (
+        stats.totals(),
+        checker.violations().with(queues.violations()),
+    );
+    let (from_ns, until_ns) = totals.measured_ns;
+    let (measured_s, gap_ms) = (
+        seconds(until_ns - from_ns),
+        millis(totals.gaps.longest_ns.1),
+    );
+    let oversold = sale.as_ref().map_or(0, |sale| sale.oversold) as usize;
+    let mut violation_examples = violations.examples().to_vec();
+    if oversold > 0 {
+        violation_examples.push(format!("oversold: {oversold} seats were sold twice"));
+    }
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let mut verdict = Verdict::judge(Report {
+        version: VERSION,
+        scenario: scenario.name().to_owned(),
+        commands: vec![Vec::from_iter(words).join(" ")],
+        machines: vec![Machine::detect()],
+        scheduling,
+        service,
         connections,
-        disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
-        disturbed_ns: checker.disturbed_ns(),
+        began_unix_ms: unix_ms(from_ns),
+        measured_s,
         interrupted: signals.received() || (sale.is_some() && engine.is_stopping()),
         lost_service,
+        pairs_per_s: totals.pairs as f64 / measured_s.max(1e-9),
+        acquire: totals.acquire,
+        release: totals.release,
+        outcomes: totals.outcomes,
+        first_errors: totals.first_errors,
+        longest_gap_ms: gap_ms,
+        disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
+        disturbed_s: seconds(checker.disturbed_ns()),
+        queues: summary,
+        failover: failover.map(|it| Failover { gap_ms, ..it }),
         sale,
         load,
         capacity,
-        injected,
-        queues: summary,
-        violations: checker.violations().with(queues.violations()),
-    };
-    connect::close(clients, CLOSE_TIMEOUT).await;
-    Ok(result)
+        violations: violations.count() + oversold,
+        violation_examples,
+        checked: CHECKED.map(str::to_owned).into(),
+        history: common.history.clone(),
+        timeline: totals.timeline,
+    });
+    let failures = error
+        .into_iter()
+        .chain(history_error)
+        .chain(missed_bounds(common, &summary));
+    failures.for_each(|reason| verdict.fail(reason));
+    connect::close(clients, shortened(CLOSE_TIMEOUT)).await;
+    Ok(verdict)
+}
+
+fn missed_bounds(common: &Common, queues: &QueueSummary) -> Vec<String> {
+    let mut missed = Vec::new();
+    let stall_ms = queues.longest_stall_ms;
+    if let Some(max_ms) = common.stall_at_most
+        && stall_ms > max_ms as f64
+    {
+        missed.push(format!(
+            "a key stalled for {stall_ms:.0} ms, but --stall-at-most is {max_ms}"
+        ));
+    }
+    let failed_calls = queues.failed_calls;
+    if let Some(max) = common.failed_at_most
+        && failed_calls > max
+    {
+        missed.push(format!(
+            "{failed_calls} calls failed, but --failed-at-most is {max}"
+        ));
+    }
+    missed
+}
+
+/// Lets a test of an unresponsive service skip most of a timeout at the end of the run.
+fn shortened(timeout: Duration) -> Duration {
+    match std::env::var_os("LOADGEN_TEST_SHORT_TIMEOUTS") {
+        Some(_) => timeout / 20,
+        None => timeout,
+    }
 }
 
 /// Offers a fixed rate from `start_ns` on, and waits until the backlog has drained.
@@ -304,7 +363,7 @@ async fn offer(
 async fn drain(mut running: JoinSet<()>, signals: &Signals, stats: &Stats) -> Result<(), String> {
     let mut deadline = std::pin::pin!(async {
         signals.wait_for(1).await;
-        sleep(DRAIN_TIMEOUT).await;
+        sleep(shortened(DRAIN_TIMEOUT)).await;
     });
     loop {
         tokio::select! {
@@ -346,7 +405,7 @@ impl Monitor {
             checker, last_poll, ..
         } = self;
         let (now_ns, count) = (now_ns(), disruptions(clients));
-        let mut last_poll = last_poll.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_poll = crate::locked(last_poll);
         let (last_ns, last_count) = std::mem::replace(&mut *last_poll, (now_ns, count));
         if now_ns - last_ns > POLL_INTERVAL.as_nanos() as u64 + STALL_THRESHOLD_NS {
             checker.disturbed(last_ns, now_ns, Disturbance::Stalled);
@@ -363,7 +422,7 @@ impl Monitor {
     async fn finish(&self, clients: &[Client]) -> Result<(), String> {
         self.stats.end(now_ns());
         self.stats.end_of_demand(now_ns());
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + shortened(SETTLE_TIMEOUT);
         self.poll(clients).await;
         while self.checker.has_suspects() && Instant::now() < deadline {
             self.poll(clients).await;
@@ -422,7 +481,7 @@ impl Observer for Monitor {
             }
             _ => {}
         }
-        stats.failed(op.outcome, &op.error);
+        stats.failed(op.outcome.name(), &op.error);
     }
 
     fn releasing(&self, op: &Op) {
@@ -441,6 +500,9 @@ impl Observer for Monitor {
         if let (Release::NotCurrent, Some(token)) = (op.release, op.token) {
             self.checker
                 .release_rejected(op.keys[0], token, op.done_ns, op.valid_until_ns);
+        }
+        if let Release::Failed(_) = op.release {
+            self.stats.failed(RELEASE_UNKNOWN, &op.error);
         }
         self.meter.finished(op);
         self.queues.finished(op);

@@ -1,10 +1,11 @@
 //! The seat inventory of the `sale` scenario.
 //!
 //! A seat models a database row with a fencing token. Buyers check and update it in separate steps,
-//! so two simultaneous lock holders would sell it twice.
+//! so two simultaneous lock holders would sell it twice. Reads do not advance the fence, as that would
+//! hide such holders. Instead, a seat rejects a buyer that was delayed past its lease.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
@@ -56,8 +57,8 @@ pub struct SaleResult {
     pub busy_retries: u64,
     /// Seats sold twice. Each is a violation.
     pub oversold: u64,
-    /// Writes rejected because of a stale fencing token.
-    pub refused_by_fence: u64,
+    /// Writes rejected because of a stale fencing token or an expired lease.
+    pub stale_writes: u64,
     /// With `--stock`: the time from the last sale until the wait of every buyer who was then waiting
     /// had ended. `None` if tickets are left.
     pub sold_out_ms: Option<f64>,
@@ -185,8 +186,7 @@ impl Inventory {
     }
 
     fn at(&self, seat: u32) -> std::sync::MutexGuard<'_, Seat> {
-        let row = &self.seats[seat as usize];
-        row.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::locked(&self.seats[seat as usize])
     }
 
     /// Checks whether the seat is unsold. The caller should hold its lock.
@@ -199,10 +199,11 @@ impl Inventory {
         is_free
     }
 
-    /// Sells the seat unless `token` is stale.
-    pub fn sell(&self, seat: u32, buyer: u32, token: u64) {
+    /// Sells the seat unless `token` is stale or its lease may have expired.
+    pub fn sell(&self, seat: u32, buyer: u32, token: u64, valid_until_ns: u64) {
         let mut row = self.at(seat);
-        if row.fence >= token {
+        // The row stays locked from this check to the write, so the next holder cannot read between them.
+        if row.fence >= token || now_ns() >= valid_until_ns {
             self.stale.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -232,7 +233,7 @@ impl Inventory {
             unserved: read(&self.unserved),
             busy_retries: read(&self.busy_retries),
             oversold: read(&self.oversold),
-            refused_by_fence: read(&self.stale),
+            stale_writes: read(&self.stale),
             sold_out_ms: self
                 .sold_out_ns
                 .get()
@@ -283,7 +284,7 @@ mod tests {
         let inventory = Inventory::new(2, 3);
         let seat = inventory.seat(1, 2);
         assert!(inventory.is_free(seat));
-        inventory.sell(seat, 7, 100);
+        inventory.sell(seat, 7, 100, u64::MAX);
         assert!(!inventory.is_free(seat));
         let mut expected = SaleResult {
             seats: 6,
@@ -294,19 +295,32 @@ mod tests {
         assert_eq!(inventory.result(), expected);
         // A write with a stale token is rejected, but one with a newer token sells the seat a
         // second time.
-        inventory.sell(seat, 8, 99);
-        expected.refused_by_fence = 1;
+        inventory.sell(seat, 8, 99, u64::MAX);
+        expected.stale_writes = 1;
         assert_eq!(inventory.result(), expected);
-        inventory.sell(seat, 9, 101);
+        inventory.sell(seat, 9, 101, u64::MAX);
         expected.oversold = 1;
         assert_eq!(inventory.result(), expected);
     }
 
     #[test]
+    fn buyer_delayed_past_its_lease_does_not_oversell() {
+        let inventory = Inventory::new(1, 1);
+        assert!(inventory.is_free(0) && inventory.is_free(0));
+        inventory.sell(0, 1, 1, now_ns());
+        inventory.sell(0, 2, 2, u64::MAX);
+        let result = inventory.result();
+        assert_eq!(
+            (result.sold, result.oversold, result.stale_writes),
+            (1, 0, 1)
+        );
+    }
+
+    #[test]
     fn detects_negative_stock() {
         let inventory = Inventory::new(1, 1);
-        inventory.sell(0, 1, 1);
-        inventory.sell(0, 2, 2);
+        inventory.sell(0, 1, 1, u64::MAX);
+        inventory.sell(0, 2, 2, u64::MAX);
         // The second sale counts as two violations: the seat was already sold, and the event's
         // stock went negative.
         assert_eq!(inventory.result().oversold, 2);

@@ -1,4 +1,4 @@
-//! Counts SIGINT, SIGTERM and SIGHUP. The first stops the run; the second exits without a report.
+//! Counts SIGINT, SIGTERM and SIGHUP. The first stops the run; the second exits without results.
 
 use std::io;
 

@@ -1,11 +1,11 @@
 //! Run statistics in bounded memory: counters, latency histograms and a timeline.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Op, Outcome, Release};
+use crate::engine::{Op, Release};
 use crate::latency::Latencies;
 
 /// The timeline doubles its bucket width to stay within this many buckets.
@@ -14,6 +14,8 @@ pub const STEPS_MAX: u64 = 600;
 pub const STEP_MS: u64 = 100;
 /// Significant digits of each bucket's histogram.
 const STEP_DIGITS: u8 = 2;
+/// The outcome of a failed release.
+pub const RELEASE_UNKNOWN: &str = "release: unknown";
 
 /// Collects statistics from all tasks.
 pub struct Stats {
@@ -38,9 +40,11 @@ pub struct Totals {
     pub gaps: GapTracker,
     /// Grants over time.
     pub timeline: Timeline,
+    /// An error message for each kind of failure.
+    pub first_errors: Vec<String>,
     recent: Latencies,
     failed: BTreeMap<&'static str, u64>,
-    first_errors: Vec<String>,
+    errors_shown: usize,
 }
 
 /// Statistics for one update of the progress display.
@@ -52,7 +56,7 @@ pub struct Recent {
     pub p50_ms: f64,
     /// The p99 latency of the grants since the previous update.
     pub p99_ms: f64,
-    /// Failed acquires over the whole run, by outcome.
+    /// Failed calls over the whole run, by outcome.
     pub failed: BTreeMap<&'static str, u64>,
     /// An error message for each kind of failure first seen since the previous update.
     pub first_errors: Vec<String>,
@@ -74,7 +78,7 @@ impl Stats {
     }
 
     fn locked(&self) -> MutexGuard<'_, Totals> {
-        self.totals.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::locked(&self.totals)
     }
 
     /// Records the grant of an acquire scheduled for `scheduled_ns`.
@@ -114,7 +118,7 @@ impl Stats {
         match op.release {
             Release::None | Release::Released => {}
             Release::NotCurrent => count("release: not current"),
-            Release::Failed(_) => count("release: unknown"),
+            Release::Failed(_) => count(RELEASE_UNKNOWN),
         }
         if op.release != Release::None {
             totals
@@ -129,16 +133,13 @@ impl Stats {
         *totals.outcomes.entry("canceled".to_owned()).or_default() += count;
     }
 
-    /// Records a failed acquire.
-    pub fn failed(&self, outcome: Outcome, reason: &dyn std::fmt::Display) {
+    /// Records a failed acquire or release.
+    pub fn failed(&self, outcome: &'static str, reason: &str) {
         let mut totals = self.locked();
-        let count = totals.failed.entry(outcome.name()).or_default();
+        let count = totals.failed.entry(outcome).or_default();
         *count += 1;
         if *count == 1 {
-            let message = format!(
-                "First acquire counted as \"{}\" ({reason}).",
-                outcome.name()
-            );
+            let message = format!("first call counted as \"{outcome}\": {reason}");
             totals.first_errors.push(message);
         }
     }
@@ -162,8 +163,9 @@ impl Stats {
             p50_ms: totals.recent.percentile_ms(50.0),
             p99_ms: totals.recent.percentile_ms(99.0),
             failed: totals.failed.clone(),
-            first_errors: std::mem::take(&mut totals.first_errors),
+            first_errors: totals.first_errors[totals.errors_shown..].to_vec(),
         };
+        totals.errors_shown = totals.first_errors.len();
         totals.recent.clear();
         recent
     }
@@ -308,6 +310,7 @@ impl Timeline {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::Outcome;
 
     #[test]
     fn gap_includes_window_edges() {

@@ -204,12 +204,12 @@ struct Buyer {
 impl Buyer {
     async fn shop(&self, engine: &Engine<impl LockClient, impl Observer>, inventory: &Inventory) {
         inventory.record_arrival();
-        let buy = |token: Option<u64>| async move {
+        let buy = |token: Option<u64>, valid_until_ns| async move {
             inventory.record_wait_ended();
             let seat = inventory.seat_under(self.seat);
             if inventory.is_free(seat) {
                 sleep(self.work).await;
-                inventory.sell(seat, self.number, token.unwrap_or(0));
+                inventory.sell(seat, self.number, token.unwrap_or(0), valid_until_ns);
             }
             inventory.dismisses() && inventory.is_sold_out()
         };

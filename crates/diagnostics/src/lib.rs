@@ -8,7 +8,7 @@ pub mod time;
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{OnceLock, mpsc};
 use std::thread;
@@ -134,13 +134,6 @@ impl Write for Stderr {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-/// Lets progress bars query the terminal's size.
-impl AsRawFd for Stderr {
-    fn as_raw_fd(&self) -> RawFd {
-        io::stderr().as_raw_fd()
     }
 }
 

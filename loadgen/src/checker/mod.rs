@@ -17,9 +17,11 @@ mod violation;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use ticketing_client::MaxHolders;
+
+use crate::locked;
 
 pub use exclusion::ExclusionChecker;
 pub use queues::{QueueChecker, QueueSummary};
@@ -75,6 +77,14 @@ impl Pending {
             ..self
         }
     }
+
+    fn late_reply(&self, now_ns: u64) -> Violation {
+        Violation::LateReply {
+            key: self.key,
+            elapsed_ms: now_ns.saturating_sub(self.sent_ns) / 1_000_000,
+            wait_ms: self.wait_ns / 1_000_000,
+        }
+    }
 }
 
 /// Checks the operations of one process as they happen.
@@ -123,10 +133,6 @@ impl Default for HistoryChecker {
             findings: Mutex::default(),
         }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl HistoryChecker {
@@ -203,11 +209,7 @@ impl HistoryChecker {
     /// Records an acquire that got no reply although its connection appeared healthy.
     pub fn no_reply(&self, pending: &Pending, now_ns: u64) {
         locked(&self.findings).suspects.push(Suspect {
-            violation: Violation::LateReply {
-                key: pending.key,
-                elapsed_ms: now_ns.saturating_sub(pending.sent_ns) / 1_000_000,
-                wait_ms: pending.wait_ns / 1_000_000,
-            },
+            violation: pending.late_reply(now_ns),
             from_ns: pending.sent_ns,
             explained_by: ANY_DISTURBANCE,
             decide_at_ns: now_ns + DISCONNECT_DELAY_NS,
@@ -353,11 +355,7 @@ impl HistoryChecker {
         };
         if elapsed_ns > max_ns + SCHEDULING_NS {
             locked(&self.findings).suspects.push(Suspect {
-                violation: Violation::LateReply {
-                    key: pending.key,
-                    elapsed_ms: elapsed_ns / 1_000_000,
-                    wait_ms: pending.wait_ns / 1_000_000,
-                },
+                violation: pending.late_reply(now_ns),
                 from_ns: pending.sent_ns + max_ns,
                 explained_by: STALLS,
                 decide_at_ns: now_ns + DETECTION_DELAY_NS,

@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Violation, Violations, locked};
+use super::{Violation, Violations};
 use crate::clock::{millis, now_ns};
 use crate::engine::{Observer, Op, Outcome, Release};
+use crate::locked;
 
 /// If all waiters of a key fail, a retry within this time continues their stall.
 const RETRY_WINDOW_NS: u64 = 250_000_000;

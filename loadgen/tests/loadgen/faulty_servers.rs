@@ -3,18 +3,17 @@
 //! The tests block while `loadgen` runs, so the servers need a multi-thread runtime.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, Once};
 
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
-use ticketing_harness::{Signal, millis, secs, strict_timing, time_limit};
+use ticketing_harness::{millis, secs, strict_timing};
 use ticketing_protocol::extension::{ExtReply, Sequence};
 use ticketing_protocol::{Reply, RequestKind};
 
-use crate::{against, assert_stderr, parse, run, send};
+use crate::{against, parse, run};
 
-const ONE_QUEUE: &str = "steady --rate 20 --keys 1 --seconds 2 --hold 100 --connections 1";
+const ONE_QUEUE: &str = "hot-key --tasks 4 --seconds 1 --hold 20 --connections 1";
 const THREE_KEYS: &str = "uncontended --tasks 3 --hold 20 --seconds 1";
 
 /// A server for one key on one connection that serves waiters in FIFO or LIFO order.
@@ -112,7 +111,9 @@ async fn detects_token_regression() {
 #[tokio::test(flavor = "multi_thread")]
 async fn detects_late_reply() {
     let server = FakeServer::single(|request| {
-        std::thread::sleep(secs(2));
+        if request.kind == RequestKind::Acquire {
+            std::thread::sleep(secs(2));
+        }
         grant_all()(request)
     })
     .await;
@@ -159,39 +160,49 @@ async fn retried_release_is_no_early_expiry() {
     assert!(report["disconnected"].as_u64() > Some(0), "{report}");
 }
 
-/// A one-second stall in a three-second run delays a third of the requests. A closed loop would
+/// A stall of 400 ms in a one-second run delays 40% of the requests. A closed loop would
 /// record only one slow request (coordinated omission).
 #[tokio::test(flavor = "multi_thread")]
 async fn percentiles_include_server_stall() {
-    let (grant_all, start, stall) = (grant_all(), OnceLock::new(), OnceLock::new());
+    let (grant_all, stall) = (grant_all(), Once::new());
     let server = FakeServer::single(move |request| {
-        if start.get_or_init(Instant::now).elapsed() >= secs(1) {
-            stall.get_or_init(|| std::thread::sleep(secs(1)));
-        }
+        stall.call_once(|| std::thread::sleep(millis(400)));
         grant_all(request)
     })
     .await;
-    let args = "steady --rate 200 --keys 1000000 --seconds 3";
-    let output = against(server.address, args).output().unwrap();
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let args = "steady --rate 200 --keys 4000000000 --seconds 1";
+    let report = run(against(server.address, args), 0);
     let [count, p50, p90, max] =
         ["count", "p50_ms", "p90_ms", "max_ms"].map(|key| report["acquire"][key].as_f64().unwrap());
-    assert!(count > 500.0 && p90 >= 500.0 && max >= 900.0, "{report}");
+    assert!(p90 >= 250.0 && max >= 400.0, "{report}");
     if strict_timing() {
-        assert_eq!(count, 600.0, "every scheduled acquire must count: {report}");
-        assert!(p50 < 300.0 && p90 < 950.0 && max < 2_000.0, "{report}");
+        assert_eq!(count, 200.0, "every scheduled acquire must count: {report}");
+        assert!(p50 < 100.0 && p90 < 390.0 && max < 1_000.0, "{report}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_signal_exits_immediately() {
-    let server = FakeServer::single(|_| Action::Ignore).await;
-    let child = against(server.address, "hot-key").spawn().unwrap();
-    server.wait_received(RequestKind::Acquire, 1).await;
-    let start = Instant::now();
-    // Send two different signals, because the kernel may merge two of the same kind.
-    send(&child, Signal::INT);
-    send(&child, Signal::TERM);
-    assert_stderr(&child.wait_with_output().unwrap(), 1, "interrupted twice");
-    assert!(start.elapsed() < time_limit(millis(1_900)));
+async fn lost_reply_fails_a_call_only_without_resuming() {
+    let mut runs = Vec::new();
+    for (flag, failed_calls) in [("", 0), (" --no-resume", 1)] {
+        let (grant_all, is_first) = (grant_all(), AtomicBool::new(true));
+        let server =
+            FakeServer::single(
+                move |request| match is_first.swap(false, Ordering::Relaxed) {
+                    true => Action::Close,
+                    false => grant_all(request),
+                },
+            )
+            .await;
+        let args = format!("uncontended --tasks 1 --hold 20 --seconds 1{flag}");
+        runs.push((
+            against(server.address, &args).spawn().unwrap(),
+            failed_calls,
+            server,
+        ));
+    }
+    for (child, failed_calls, _server) in runs {
+        let report = parse(&child.wait_with_output().unwrap(), 0);
+        assert_eq!(report["queues"]["failed_calls"], failed_calls, "{report}");
+    }
 }

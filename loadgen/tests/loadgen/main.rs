@@ -4,7 +4,9 @@ mod faulty_servers;
 mod multi_process;
 mod overload;
 mod scenarios;
+mod verdicts;
 
+use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
 
@@ -13,6 +15,8 @@ use serde_json::Value;
 use ticketing_harness::process::clean_command;
 
 const LOADGEN: &str = env!("CARGO_BIN_EXE_loadgen");
+/// An environment variable for runs against a service that will never reply.
+const SHORT_TIMEOUTS: &str = "LOADGEN_TEST_SHORT_TIMEOUTS";
 
 fn loadgen(args: &str) -> Command {
     let mut command = clean_command(LOADGEN);
@@ -40,6 +44,19 @@ fn assert_stderr(output: &Output, exit_code: i32, expected: &str) {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(exit_code), "{stderr}");
     assert!(stderr.contains(expected), "no {expected:?} in {stderr}");
+}
+
+/// Reads the child's stderr up to a line that contains `expected`.
+fn wait_for_progress(child: &mut Child, expected: &str) {
+    let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
+    assert!(lines.any(|line| line.unwrap().contains(expected)));
+}
+
+fn interrupt(child: Child, signal: Signal) -> Value {
+    send(&child, signal);
+    let report = parse(&child.wait_with_output().unwrap(), 0);
+    assert_eq!(report["interrupted"], true);
+    report
 }
 
 fn send(child: &Child, signal: Signal) {

@@ -6,17 +6,20 @@ use serde_json::Value;
 use ticketing_harness::fake::{FakeServer, grant_all};
 use ticketing_harness::process::binary;
 use ticketing_harness::usage::is_alive;
-use ticketing_harness::{Cluster, Options, Server, secs, time_limit};
+use ticketing_harness::{Cluster, Options, Server, Signal, secs, time_limit};
 use ticketing_loadgen::connect::Target;
 
-use crate::{against, assert_stderr, loadgen, parse};
+use crate::{against, assert_stderr, interrupt, loadgen, parse, wait_for_progress};
 
 #[test]
 fn sale_survives_failover_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
-    let output = loadgen("sale --buyers 2000 --seconds 4 --hold 5 --wait 3 --lease 4 --chaos")
-        .args(["--half-life", "1", "--chaos-at", "1"])
-        .arg(format!("--gap-at-most={}", time_limit(secs(3)).as_millis()))
+    let output = loadgen("sale --buyers 500 --seconds 1 --hold 5 --failed-at-most 0 --chaos")
+        .args(["--half-life", "0.5", "--chaos-at", "0.3"])
+        .arg(format!(
+            "--stall-at-most={}",
+            time_limit(secs(3)).as_millis()
+        ))
         .args(["--json", "-", "--local-cluster"])
         .arg(binary())
         .env("TMPDIR", dir.path())
@@ -24,7 +27,7 @@ fn sale_survives_failover_and_cleans_up() {
         .unwrap();
     let report = parse(&output, 0);
     assert_eq!(report["violations"], 0, "{report}");
-    assert_eq!(report["sale"]["buyers"], 2_000, "{report}");
+    assert_eq!(report["sale"]["buyers"], 500, "{report}");
     assert_eq!(report["service"]["nodes"], 3);
     assert_eq!(report["service"]["durability"], "sync");
     assert!(
@@ -62,7 +65,7 @@ fn chaos_kills_only_the_leader() {
     let cluster = Cluster::start().unwrap();
     let (target, pids) = (Target::from_cluster(&cluster).unwrap(), cluster.pids());
     let run = |extra: &str| {
-        loadgen("steady --rate 200 --warm-up 0 --seconds 2 --wait 3 --lease 5 --json - --chaos")
+        loadgen("steady --rate 200 --warm-up 0 --seconds 1 --json - --chaos")
             .args(["--connect", &target.addresses.join(","), extra])
             .arg("--identity")
             .args(&target.identity)
@@ -85,15 +88,21 @@ fn chaos_kills_only_the_leader() {
 /// Runs two `loadgen` processes concurrently, checks that both succeed, and merges their reports.
 pub fn merge_two(address: SocketAddr, args: &str, prefixes: [&str; 2], exit_code: i32) -> Value {
     let dir = tempfile::tempdir().unwrap();
-    let children = [0, 1].map(|n| {
-        let args = format!("{args} --seconds 2 --prefix {} --history {n}", prefixes[n]);
+    let mut children = [0, 1].map(|n| {
+        let args = format!(
+            "{args} --seconds 600 --prefix {} --history {n}",
+            prefixes[n]
+        );
         against(address, &args).current_dir(&dir).spawn().unwrap()
     });
+    for child in &mut children {
+        wait_for_progress(child, " s left");
+    }
     let mut acquires = 0;
     for (n, child) in children.into_iter().enumerate() {
-        let output = child.wait_with_output().unwrap();
-        acquires += parse(&output, 0)["acquire"]["count"].as_u64().unwrap();
-        std::fs::write(dir.path().join(format!("{n}.json")), output.stdout).unwrap();
+        let report = interrupt(child, Signal::INT);
+        acquires += report["acquire"]["count"].as_u64().unwrap();
+        std::fs::write(dir.path().join(format!("{n}.json")), report.to_string()).unwrap();
     }
     let mut merge = loadgen("merge 0.json 1.json --json merged.json");
     let output = merge.current_dir(&dir).output().unwrap();

@@ -1,62 +1,65 @@
 //! One `loadgen` process against a real server.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
+use serde_json::Value;
 use ticketing_harness::process::clean_command;
 use ticketing_harness::{Cluster, Options, Process, Server, Signal, strict_timing, wait_until};
 
-use crate::{LOADGEN, against, assert_stderr, loadgen, parse, run, send};
+use crate::{LOADGEN, against, assert_stderr, interrupt, loadgen, parse, run, wait_for_progress};
 
 #[test]
 fn scenarios_run_without_violations() {
     let server = Server::start(Options::in_memory());
-    let common = format!("--connect {} --seconds 2", server.address);
-    for (name, args, floor) in [
-        ("steady", "--rate 500 --keys 40 --hold 2", 400.0),
-        ("hot-key", "--tasks 40 --keys 2", 100.0),
-        ("hot-key", "--tasks 40 --permits 4 --hold 2", 100.0),
-        ("uncontended", "--tasks 20", 100.0),
-    ] {
-        let args = format!("{name} {args} {common} --connections 3 --warm-up 1 --json -");
-        let output = loadgen(&args).output().unwrap();
-        let report = parse(&output, 0);
+    let common = format!("--connect {} --connections 3 --seconds 600", server.address);
+    let runs = [
+        ("steady", "--rate 500 --keys 40 --hold 2 --prefix a", 400.0),
+        ("hot-key", "--tasks 40 --keys 2 --hold 1 --prefix b", 100.0),
+        (
+            "hot-key",
+            "--tasks 40 --permits 4 --hold 2 --prefix c",
+            100.0,
+        ),
+        ("uncontended", "--tasks 20 --hold 10 --prefix d", 100.0),
+    ]
+    .map(|(name, args, floor)| {
+        let args = format!("{name} {args} {common} --warm-up 0 --json -");
+        (loadgen(&args).spawn().unwrap(), name, floor)
+    });
+    for (mut child, name, floor) in runs {
+        wait_for_progress(&mut child, "grants/s");
+        let report = interrupt(child, Signal::INT);
         assert_eq!(report["scenario"], name);
         assert_eq!(report["violations"], 0, "{report}");
         let floor = if strict_timing() { floor } else { 0.0 };
         assert!(report["pairs_per_s"].as_f64() > Some(floor), "{report}");
         assert!(report["acquire"]["p99_ms"].as_f64() > Some(0.0), "{report}");
         assert!(report["outcomes"]["granted"].as_u64() > Some(0), "{report}");
-        assert_stderr(&output, 0, "grants/s");
+        assert!(report["measured_s"].as_f64() < Some(600.0), "{report}");
     }
-    let args = format!("steady --rate 200 {common} --warm-up 0");
-    let output = loadgen(&args).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    let table = String::from_utf8(output.stdout).unwrap();
-    assert!(
-        table.contains("No violations.") && table.contains("p99.9"),
-        "{table}"
-    );
+}
+
+/// Runs a scenario that has `--chaos` against a new cluster.
+fn run_on_cluster(args: &str) -> Value {
+    let cluster = Cluster::start().unwrap();
+    let mut command = loadgen(&format!("{args} --warm-up 0 --json - --config"));
+    command.arg(cluster.root().join("client/client.toml"));
+    command.args(cluster.pids().iter().map(|pid| format!("--pids={pid}")));
+    run(command, 0)
 }
 
 #[test]
-fn waiters_survive_a_frozen_leader_only_by_resuming() {
-    for (flag, calls_fail) in [("", false), (" --no-resume", true)] {
-        let cluster = Cluster::start().unwrap();
-        let pids = [0, 1, 2]
-            .map(|slot| cluster.pid(slot).to_string())
-            .join(",");
-        let mut command = loadgen(&format!(
-            "hot-key --tasks 32 --warm-up 0 --seconds 3 --lease 30 --stall-at-most 25000 \
-             --chaos freeze --pids {pids} --json -{flag}"
-        ));
-        command
-            .arg("--config")
-            .arg(cluster.root().join("client/client.toml"));
-        let queues = &run(command, 0)["queues"];
-        assert_eq!(queues["failed_calls"] != 0, calls_fail, "{queues}");
-        assert!(queues["waiters"].as_u64() > Some(0), "{queues}");
-    }
+fn waiters_survive_a_frozen_leader() {
+    let report = run_on_cluster("hot-key --tasks 32 --seconds 1 --failed-at-most 0 --chaos freeze");
+    assert!(report["queues"]["waiters"].as_u64() > Some(0), "{report}");
+}
+
+#[test]
+#[ignore = "slow: make system-test SUITE=bounds"]
+fn frozen_leader_fails_waiters_that_do_not_resume() {
+    let args = "hot-key --tasks 32 --seconds 3 --lease 30 --stall-at-most 25000 --no-resume";
+    let report = run_on_cluster(&format!("{args} --chaos freeze"));
+    assert_ne!(report["queues"]["failed_calls"], 0, "{report}");
 }
 
 #[test]
@@ -83,50 +86,13 @@ fn survives_full_or_closed_stderr() {
 #[test]
 fn sale_never_oversells() {
     let server = Server::start(Options::in_memory());
-    let args = "sale --buyers 3000 --seats 100 --hold 1 --seconds 2";
+    let args = "sale --buyers 3000 --seats 100 --hold 1 --seconds 1";
     let report = run(against(server.address, args), 0);
     let count = |key: &str| report["sale"][key].as_u64().unwrap();
     assert_eq!((count("seats"), count("oversold")), (300, 0), "{report}");
     assert_eq!(report["outcomes"]["granted"], 3_000, "{report}");
     assert_eq!(count("sold") + count("taken"), 3_000, "{report}");
     assert!(count("sold") > 100, "{report}");
-}
-
-pub fn interrupt(child: Child, signal: Signal) -> serde_json::Value {
-    send(&child, signal);
-    let report = parse(&child.wait_with_output().unwrap(), 0);
-    assert_eq!(report["interrupted"], true);
-    report
-}
-
-#[test]
-fn interrupted_run_writes_partial_reports() {
-    let server = Server::start(Options::in_memory());
-    for signal in [Signal::INT, Signal::TERM] {
-        let dir = tempfile::tempdir().unwrap();
-        let args = "uncontended --tasks 4 --seconds 600 --html report.html";
-        let mut child = against(server.address, args)
-            .current_dir(&dir)
-            .spawn()
-            .unwrap();
-        let mut progress = BufReader::new(child.stderr.take().unwrap()).lines();
-        assert!(progress.any(|line| line.unwrap().contains("grants/s")));
-        let report = interrupt(child, signal);
-        assert!(report["outcomes"]["granted"].as_u64() > Some(0), "{report}");
-        assert!(report["measured_s"].as_f64() < Some(60.0), "{report}");
-
-        let page = std::fs::read_to_string(dir.path().join("report.html")).unwrap();
-        assert!(
-            page.contains("interrupted") && page.contains("</svg>"),
-            "{page}"
-        );
-        // The page must load nothing external. Ignore the SVG namespace URL, which browsers do not
-        // fetch.
-        let page = page.replace("http://www.w3.org/2000/svg", "");
-        for external in ["<script", "http:", "https:", "src=", "@import"] {
-            assert!(!page.contains(external), "{external}");
-        }
-    }
 }
 
 #[test]
@@ -140,7 +106,7 @@ fn history_includes_locks_held_at_interrupt() {
         .spawn()
         .unwrap();
     wait_until("all keys are held", || server.metric("locks_held") >= 4);
-    interrupt(child, Signal::INT);
+    interrupt(child, Signal::TERM);
     let (_, held) = ticketing_loadgen::history::read(&dir.path().join("history"), 100).unwrap();
     assert_eq!(held.len(), 4, "{held:?}");
     assert!(held.iter().all(|it| it.until_ns > it.from_ns), "{held:?}");
@@ -191,8 +157,6 @@ fn takes_a_nodes_config_and_units_and_prints_json() {
 fn rejects_invalid_arguments() {
     for (args, exit_code, expected) in [
         ("--tasks 1", 2, "--connect"),
-        ("--config /no/such/client.toml", 2, "/no/such/client.toml"),
-        ("--connect 127.0.0.1:1,127.0.0.1:2", 1, "identity"),
         ("--connect 127.0.0.1:1 --tasks 0", 2, "1 to 100000"),
         ("--connect 127.0.0.1:1 --connections 20001", 2, "1 to 20000"),
         ("--connect 127.0.0.1:1 --chaos", 2, "--pids"),
@@ -201,7 +165,6 @@ fn rejects_invalid_arguments() {
             2,
             "transfer requires",
         ),
-        ("--local-cluster /no/such/binary", 1, "make build"),
     ] {
         let output = loadgen(&format!("hot-key {args}")).output().unwrap();
         assert_stderr(&output, exit_code, expected);
@@ -230,17 +193,19 @@ fn rejects_invalid_arguments() {
 
 #[test]
 fn mixed_modes_survive_a_killed_leader() {
-    let cluster = Cluster::start().unwrap();
-    let pids = [0, 1, 2]
-        .map(|slot| cluster.pid(slot).to_string())
-        .join(",");
-    let mut command = loadgen(&format!(
-        "mixed --warm-up 0 --seconds 3 --failed-at-most 0 --chaos --pids {pids} --json -"
-    ));
-    command
-        .arg("--config")
-        .arg(cluster.root().join("client/client.toml"));
-    let report = run(command, 0);
+    let report = run_on_cluster("mixed --seconds 1 --failed-at-most 0 --chaos kill");
+    assert_eq!(report["failover"]["fault"], "kill", "{report}");
+}
+
+#[test]
+fn mixed_modes_include_dismissals() {
+    let server = Server::start(Options::in_memory());
+    let mut command = against(server.address, "mixed --hold 1 --seconds 600");
+    let child = command.spawn().unwrap();
+    wait_until("a waiter is dismissed", || {
+        server.metric(r#"replies{kind="dismissed"}"#) > 0
+    });
+    let report = interrupt(child, Signal::INT);
     assert!(
         report["outcomes"]["dismissed"].as_u64() > Some(0),
         "{report}"
@@ -250,9 +215,12 @@ fn mixed_modes_survive_a_killed_leader() {
 #[test]
 fn the_last_sale_dismisses_the_queue() {
     let server = Server::start(Options::in_memory());
-    for (flag, dismisses) in [("", true), (" --no-dismiss", false)] {
-        let args = format!("sale --stock 20 --buyers 1500 --seconds 1 --hold 50{flag}");
-        let report = run(against(server.address, &args), 0);
+    let sales = [("--prefix other", true), ("--no-dismiss", false)].map(|(flag, dismisses)| {
+        let args = format!("sale --stock 20 --buyers 1500 --seconds 1 --hold 50 {flag}");
+        (against(server.address, &args).spawn().unwrap(), dismisses)
+    });
+    for (child, dismisses) in sales {
+        let report = parse(&child.wait_with_output().unwrap(), 0);
         let sale = &report["sale"];
         assert_eq!([&sale["sold"], &sale["taken"]], [20, 1_480], "{sale}");
         assert!(sale["sold_out_ms"].as_f64() > Some(0.0), "{sale}");

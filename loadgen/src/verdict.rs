@@ -1,0 +1,175 @@
+//! How an invocation of `loadgen` ended. The exit code and every output derive from one [`Verdict`].
+
+use std::io::{self, IsTerminal, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+use serde::Serialize;
+use ticketing_diagnostics::{escape, report_fatal};
+
+use crate::html;
+use crate::report::Report;
+
+const FAILED: u8 = 1;
+const BAD_USAGE: u8 = 2;
+
+/// Where a verdict goes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Outputs<'a> {
+    pub html: Option<&'a Path>,
+    pub json: Option<&'a Path>,
+    /// Whether stdout gets JSON instead of text.
+    pub prints_json: bool,
+}
+
+/// Whether the invocation passed, every reason why not, and its measurements if it has any.
+#[derive(Debug, Serialize)]
+pub struct Verdict {
+    passed: bool,
+    exit_code: u8,
+    failures: Vec<String>,
+    #[serde(flatten)]
+    report: Option<Report>,
+}
+
+impl Verdict {
+    /// Fails a run that had a violation or lost the service.
+    #[must_use]
+    pub fn judge(report: Report) -> Self {
+        let (violations, lost_service) = (report.violations, report.lost_service);
+        let mut verdict = Self::new(Some(report));
+        if violations > 0 {
+            verdict.fail(format!("{violations} violations"));
+        }
+        if lost_service {
+            verdict.fail("the service stopped replying; check the servers' logs".to_owned());
+        }
+        verdict
+    }
+
+    /// A failure without measurements.
+    #[must_use]
+    pub fn error(reason: String) -> Self {
+        let mut verdict = Self::new(None);
+        verdict.fail(reason);
+        verdict
+    }
+
+    #[must_use]
+    pub fn bad_usage(reason: String) -> Self {
+        Self {
+            exit_code: BAD_USAGE,
+            ..Self::error(reason)
+        }
+    }
+
+    fn new(report: Option<Report>) -> Self {
+        Self {
+            passed: true,
+            exit_code: 0,
+            failures: Vec::new(),
+            report,
+        }
+    }
+
+    pub fn fail(&mut self, reason: String) {
+        (self.passed, self.exit_code) = (false, self.exit_code.max(FAILED));
+        self.failures.push(reason);
+    }
+
+    #[must_use]
+    pub fn passed(&self) -> bool {
+        self.passed
+    }
+
+    pub(crate) fn report(&self) -> Option<&Report> {
+        self.report.as_ref()
+    }
+
+    /// One line if the invocation passed, and otherwise one for each failure.
+    pub(crate) fn headline(&self) -> String {
+        let failures = self.failures.iter().map(|it| format!("FAILED: {it}"));
+        match self.passed {
+            true => "No violations.".to_owned(),
+            false => Vec::from_iter(failures).join("\n"),
+        }
+    }
+
+    /// Replaces the reports of an earlier run, which would outlive this process if it were killed.
+    pub fn mark_unfinished(outputs: Outputs<'_>) {
+        // A pipe or a device keeps nothing, and its reader expects one report.
+        let is_file = |path: &&Path| path.is_file() || !path.exists();
+        let mut outputs = Outputs {
+            html: outputs.html.filter(is_file),
+            json: outputs.json.filter(is_file),
+            ..outputs
+        };
+        let reason = "loadgen has not finished: it is still running, or it was killed";
+        Self::error(reason.to_owned()).write_files(&mut outputs);
+    }
+
+    /// Writes all outputs. One that cannot be written is a further failure, which the others show.
+    #[must_use]
+    pub fn publish(mut self, mut outputs: Outputs<'_>) -> ExitCode {
+        self.write_files(&mut outputs);
+        let text = match (&self.report, outputs.prints_json) {
+            (_, true) => self.json(),
+            (Some(report), false) => self.text(report, outputs.html),
+            (None, false) => String::new(),
+        };
+        let mut stdout = io::stdout().lock();
+        let printed = stdout
+            .write_all(text.as_bytes())
+            .and_then(|()| stdout.flush());
+        if let Err(error) = printed {
+            self.fail(format!("cannot write to stdout: {error}"));
+            self.write_files(&mut outputs);
+        }
+        let is_on_screen = stdout.is_terminal() && self.report.is_some() && !outputs.prints_json;
+        if !self.passed && !is_on_screen {
+            report_fatal(format_args!(
+                "loadgen: {}",
+                self.failures.join("\nloadgen: ")
+            ));
+        }
+        ExitCode::from(self.exit_code)
+    }
+
+    /// Removes the files that cannot be written from `outputs`.
+    fn write_files(&mut self, outputs: &mut Outputs<'_>) {
+        let write = |output: &mut Option<&Path>, render: fn(&Self) -> String| {
+            let Some(path) = *output else { return Ok(()) };
+            std::fs::write(path, render(self)).map_err(|error| {
+                *output = None;
+                // An earlier or a partial report must not remain.
+                if path.symlink_metadata().is_ok_and(|it| it.is_file()) {
+                    let _ = std::fs::remove_file(path);
+                }
+                format!("cannot write {}: {error}", path.display())
+            })
+        };
+        let written = write(&mut outputs.html, html::page);
+        if let Err(reason) = written.and_then(|()| write(&mut outputs.json, Self::json)) {
+            self.fail(reason);
+            self.write_files(outputs);
+        }
+    }
+
+    fn json(&self) -> String {
+        escape(serde_json::to_string_pretty(self).expect("all map keys are strings or integers"))
+            + "\n"
+    }
+
+    fn text(&self, report: &Report, html: Option<&Path>) -> String {
+        let mut text = report.table();
+        if let Some(path) = html {
+            let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+            text += &format!("report with charts: {}\n", absolute.display());
+        }
+        escape(format!(
+            "{text}{}\n{}",
+            self.headline(),
+            report.conclusion()
+        ))
+    }
+}
