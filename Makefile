@@ -12,6 +12,10 @@ CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(BINARY),$(DEBUG)/ticketing)'
+# Buyers wait as long as the protocol allows, because a slow machine needs minutes to serve the hottest seat's queue.
+DEMO_SALE := sale --connections 24 --lease 10s --wait 255s --failed-at-most 0
+export DEMO_SPIKE := $(DEMO_SALE) --buyers 100000 --seconds 20 --half-life 2s --events 4 --seats 5000 \
+	--hold 20ms --chaos --chaos-at 3s
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
 # Check these before building anything.
@@ -27,12 +31,11 @@ help:
 ## Getting started
 
 demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINARY=PATH
+	@rm -f $(TARGET_DIR)/demo.html $(TARGET_DIR)/demo-sold-out.html
 	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
-	@exec $(DEBUG)/loadgen sale --local-cluster $(LOCAL_BINARY) --connections 24 \
-		--buyers 100000 --seconds 20 --half-life 2 --events 4 --seats 5000 --hold 20 --lease 10 \
-		--chaos --chaos-at 3 --failed-at-most 0 --stall-at-most 1000 --html $(TARGET_DIR)/demo.html
-	@exec $(DEBUG)/loadgen sale --local-cluster $(LOCAL_BINARY) --connections 24 \
-		--stock 200 --buyers 20000 --seconds 2 --hold 15 --lease 10 --failed-at-most 0
+	@exec $(DEBUG)/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo.html
+	@exec $(DEBUG)/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
+		--local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo-sold-out.html
 
 shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
 	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)

@@ -15,7 +15,13 @@ powercut() {
 
 case ${1:-} in
 bounds) # Memory, connection and timing bounds at full size; needs an idle machine and 16,000 open files
-	STRICT_TIMING=1 run_tests --test server --test client --test compatibility -- --include-ignored --skip 100k_cancel
+	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
+		--include-ignored --skip 100k_cancel
+	;;
+demo-stall) # The demo's spike on the release build, with a bound on the stall; needs an idle machine
+	build_release --bin loadgen
+	# shellcheck disable=SC2086
+	"$release/loadgen" $DEMO_SPIKE --local-cluster "$release/ticketing" --stall-at-most 1s
 	;;
 client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
 	run_tests --test client cancel:: -- --include-ignored

@@ -115,6 +115,7 @@ class FencingTest(unittest.TestCase):
 
     def start_locks(self):
         self.services.start_cluster(os.environ["TEST_SERVER_BINARY"])
+        self.services.wait_for(self.services.leader)
         self.locks = self.cleanup.enter_context(Client(Config.from_file(self.services.config)))
 
     def abandon(self, keys):
