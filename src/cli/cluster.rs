@@ -10,7 +10,7 @@ use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
 use ticketing_args::values::number;
 use ticketing_core::address::{Address, Host};
 use ticketing_core::limits::SEGMENT_BYTES;
-use ticketing_node::config::AdminAccess;
+use ticketing_node::config::{AdminAccess, overridable};
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::raft::Config as Members;
 use ticketing_raftlog::{ClusterId, NewMember, NodeId};
@@ -255,7 +255,7 @@ fn new_member(cluster_id: ClusterId, node_id: NodeId, genesis: Option<Members>) 
         node_id,
         genesis,
         now_unix_s: UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs()),
-        segment_bytes: SEGMENT_BYTES,
+        segment_bytes: overridable("segment_bytes", SEGMENT_BYTES),
     }
 }
 

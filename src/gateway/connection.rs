@@ -92,7 +92,7 @@ impl Connection<'_> {
         // Closing with unread input would reset the connection, and the caller could miss a response.
         self.activity.set_idle(false);
         timeout(
-            READ_TIMEOUT,
+            *READ_TIMEOUT,
             tokio::io::copy(&mut &self.socket, &mut tokio::io::sink()),
         )
         .await?
@@ -223,12 +223,13 @@ impl Connection<'_> {
         if gateway.is_draining() {
             return Err(Code::Unavailable.because(DRAINING));
         }
-        if gateway.connected_at.get().elapsed() > OUTAGE_MAX
+        if gateway.connected_at.get().elapsed() > *OUTAGE_MAX
             && let Err(error) = gateway.client.ready(Duration::ZERO).await
             && !error.is_refusal()
         {
             return Err(Code::Unavailable.because(format_args!(
-                "this gateway has reached no node for over {OUTAGE_MAX:?}: {error}"
+                "this gateway has reached no node for over {:?}: {error}",
+                *OUTAGE_MAX
             )));
         }
         let _permit = gateway.acquires.try_take().ok_or_else(|| {
@@ -375,9 +376,10 @@ async fn read_json<T: DeserializeOwned>(request: Request) -> Result<T, Problem> 
         }
         Ok(())
     };
-    timeout(READ_TIMEOUT, read).await.map_err(|_| {
+    timeout(*READ_TIMEOUT, read).await.map_err(|_| {
         Code::Invalid.because(format_args!(
-            "the body did not arrive within {READ_TIMEOUT:?}; check Content-Length"
+            "the body did not arrive within {:?}; check Content-Length",
+            *READ_TIMEOUT
         ))
     })??;
     api::parse(&bytes)

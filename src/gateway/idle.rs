@@ -77,7 +77,7 @@ impl Activity<'_> {
         self.set_busy();
         let (group, timeout) = match is_authorized {
             true => (&self.set.authorized, IDLE_TIMEOUT),
-            false => (&self.set.anonymous, READ_TIMEOUT),
+            false => (&self.set.anonymous, *READ_TIMEOUT),
         };
         self.set.last_id.update(|id| id + 1);
         let id = self.set.last_id.get();
@@ -113,7 +113,7 @@ mod tests {
     async fn only_idle_connections_time_out() {
         let set = IdleSet::default();
         let activity = set.track([10, 0, 0, 1].into());
-        for (is_authorized, timeout) in [(false, READ_TIMEOUT), (true, IDLE_TIMEOUT)] {
+        for (is_authorized, timeout) in [(false, *READ_TIMEOUT), (true, IDLE_TIMEOUT)] {
             let began = Instant::now();
             activity.set_idle(is_authorized);
             activity.ended().await;

@@ -1,8 +1,10 @@
 //! The gateway's bounds and timeouts.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use ticketing_client::limits::MAX_PENDING_MAX;
+use ticketing_node::config::overridable;
 
 /// The default and highest limit on connections.
 pub const CONNECTIONS_MAX: usize = 20_480;
@@ -17,14 +19,16 @@ pub const BODY_BYTES_MAX: usize = 32 << 10;
 pub const HEAD_BYTES_MAX: usize = 16 << 10;
 
 /// For a body, and for each request head until the connection has made an authorized request.
-pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub static READ_TIMEOUT: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(overridable("read_timeout_ms", 10_000)));
 /// Exceeds the idle timeouts of load balancers, so that they never reuse a closing connection.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 /// How often a drain, or an accept that finds every connection busy, checks again.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// After this long without any node, new acquires fail at once, so that callers try another gateway.
-pub const OUTAGE_MAX: Duration = Duration::from_secs(10);
+pub static OUTAGE_MAX: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(overridable("outage_ms", 10_000)));
 /// How often the connection to the cluster is checked for that.
 pub const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long startup waits for the cluster to accept or refuse the configuration.

@@ -11,7 +11,7 @@ use ticketing_protocol::reply::Reply;
 use super::output::Output;
 use super::{Action, Setup, ShardLimits, earliest, millis};
 use crate::auth::credentials::{Credentials, Login, UNNAMED};
-use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ, STALLED_WRITE};
+use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ};
 use crate::locks::{ConnectionId, GrantRef, Operation, Refusal, Request, Scope, key_hash};
 use crate::metrics::counters::ShardCounters;
 
@@ -238,6 +238,7 @@ impl Connections {
     }
 
     pub fn written(&mut self, now_ms: u64, id: ConnectionId, bytes: usize) {
+        let due_ms = now_ms + self.limits.stalled_write_ms;
         let Some(connection) = self.get_mut(id) else {
             return;
         };
@@ -247,9 +248,7 @@ impl Connections {
             connection.write_due_ms = None;
         }
         if !connection.output.pending().is_empty() {
-            connection
-                .write_due_ms
-                .get_or_insert(now_ms + millis(STALLED_WRITE));
+            connection.write_due_ms.get_or_insert(due_ms);
         }
         self.apply_backpressure(now_ms, id);
     }

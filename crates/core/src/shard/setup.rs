@@ -107,6 +107,12 @@ pub struct ShardLimits {
     pub resume_grace_ms: u32,
     /// How long an extended connection with requests in flight may be silent.
     pub silence_ms: u32,
+    /// How long a connection may have waited in the listen backlog.
+    pub backlog_wait_ms: u64,
+    /// How long a connection's socket may accept no pending output.
+    pub stalled_write_ms: u64,
+    /// How long a graceful shutdown waits for active connections.
+    pub shutdown_timeout_ms: u64,
     /// Closed connections whose client name and address are kept.
     pub departed_clients: usize,
     /// Orphaned grants awaiting release. Further ones are left to expire.
@@ -134,6 +140,9 @@ impl Default for ShardLimits {
             parked: limits::PARKED_MAX,
             resume_grace_ms: limits::RESUME_GRACE_MS_DEFAULT,
             silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
+            backlog_wait_ms: super::millis(limits::BACKLOG_WAIT_MAX),
+            stalled_write_ms: super::millis(limits::STALLED_WRITE),
+            shutdown_timeout_ms: super::millis(limits::SHUTDOWN_TIMEOUT),
             departed_clients: limits::DEPARTED_CLIENTS_KEPT,
             orphans: limits::ORPHANS_MAX,
             forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,

@@ -5,10 +5,9 @@
 //! repeatedly, until none has had any work since the previous poll.
 
 use crate::channels::messages::ToReplica;
-use crate::limits::SHUTDOWN_TIMEOUT;
 
+use super::Shard;
 use super::outbox::Outbox;
-use super::{Shard, millis};
 
 /// How often to check for idle connections during shutdown.
 const CHECK_INTERVAL_MS: u64 = 25;
@@ -109,7 +108,7 @@ impl Shard {
         self.shutdown.check_at_ms = now_ms + CHECK_INTERVAL_MS;
         match self.shutdown.phase {
             Phase::Running => {
-                let ends_ms = now_ms + millis(SHUTDOWN_TIMEOUT);
+                let ends_ms = now_ms + self.setup.limits.shutdown_timeout_ms;
                 self.shutdown.phase = Phase::Parking { ends_ms };
                 self.table.stop_acquires(now_ms, &mut self.outputs);
             }

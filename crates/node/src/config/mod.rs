@@ -33,7 +33,7 @@ pub use cores::CoreChoice;
 pub use credentials::{CredentialEntry, CredentialsFile};
 pub use reference::reference;
 use sections::Written;
-pub use sections::{Limits, LogConfig, RaftConfig};
+pub use sections::{Limits, LogConfig, RaftConfig, overridable};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug)]

@@ -16,6 +16,15 @@ use super::{Source, in_range};
 /// If this environment variable is set, a config file may override constants, with unchecked values.
 const OVERRIDES_VARIABLE: &str = "TICKETING_TEST_OVERRIDES";
 
+/// Returns `constant`, unless a test sets `TICKETING_TEST_OVERRIDES` to lines like `name = value`.
+/// This serves the commands that read no config file.
+#[must_use]
+pub fn overridable<T: std::str::FromStr>(name: &str, constant: T) -> T {
+    let lines = std::env::var(OVERRIDES_VARIABLE).unwrap_or_default();
+    let value = |line: &str| line.strip_prefix(name)?.strip_prefix(" = ")?.parse().ok();
+    lines.lines().find_map(value).unwrap_or(constant)
+}
+
 /// A section as the file has it. The type is wider than every range, so that errors can give the range.
 pub(super) type Written = BTreeMap<Spanned<String>, i64>;
 
@@ -104,6 +113,9 @@ section! {
         handshake_ms: u32 = limits::HANDSHAKE_MS;
         requests_in_flight: u32 = limits::IN_FLIGHT_MAX;
         output_bytes: u32 = limits::OUTPUT_BYTES;
+        backlog_wait_ms: u64 = limits::BACKLOG_WAIT_MAX.as_millis();
+        stalled_write_ms: u64 = limits::STALLED_WRITE.as_millis();
+        shutdown_timeout_ms: u64 = limits::SHUTDOWN_TIMEOUT.as_millis();
     }
 }
 
@@ -119,6 +131,7 @@ section! {
     }
     constants {
         segment_bytes: u32 = limits::SEGMENT_BYTES;
+        retired_segments_max: u64 = ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
         snapshot_log_entries: u64 = limits::SNAPSHOT_LOG_ENTRIES;
         scrub_interval_ms: u64 = limits::SCRUB_INTERVAL_MS;
         scrub_bytes_per_second: u64 = limits::SCRUB_BYTES_PER_SECOND;

@@ -195,7 +195,10 @@ fn resolve(address: &Address) -> SocketAddr {
 }
 
 fn claim(listen: SocketAddr) -> PortClaim {
-    port::claim_within(listen, CLAIM_TIMEOUT).unwrap_or_else(|error| refused(listen, &error))
+    let timeout_ms =
+        crate::config::overridable("claim_timeout_ms", CLAIM_TIMEOUT.as_millis() as u64);
+    port::claim_within(listen, std::time::Duration::from_millis(timeout_ms))
+        .unwrap_or_else(|error| refused(listen, &error))
 }
 
 fn refused(listen: SocketAddr, error: &io::Error) -> ! {

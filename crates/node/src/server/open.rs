@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ticketing_core::fatal::Fatal;
 use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{
     BootId, ClusterId, DataDir, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,
@@ -102,9 +101,7 @@ fn check_slot(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
 /// The number of segments to keep for reuse: as many as each snapshot frees.
 fn retired_segments(log: &LogConfig) -> usize {
     let freed = log.snapshot_log_bytes / u64::from(log.segment_bytes) + 1;
-    usize::try_from(freed).map_or(MAX_RETIRED_SEGMENTS, |freed| {
-        freed.min(MAX_RETIRED_SEGMENTS)
-    })
+    freed.min(log.retired_segments_max) as usize
 }
 
 fn report(recovery: &RecoveryReport, data_dir: &Path) {

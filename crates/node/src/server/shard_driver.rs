@@ -16,8 +16,8 @@ use hashbrown::HashMap;
 use ticketing_core::auth::credentials::Login;
 use ticketing_core::fatal::Fatal;
 use ticketing_core::limits::{
-    BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
-    HANDSHAKE_SLICE, READ_BUFFER_BYTES,
+    CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS, HANDSHAKE_SLICE,
+    READ_BUFFER_BYTES,
 };
 use ticketing_core::locks::Refusal;
 use ticketing_core::metrics::counters::ShardCounters;
@@ -77,6 +77,7 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
     let (doorbell, flags) = (Arc::clone(&setup.doorbell), Arc::clone(&setup.flags));
     let counters = Arc::clone(&setup.counters);
     let tcp_timeout = Duration::from_millis(setup.limits.silence_ms.into()) + CLIENT_PROBE_INTERVAL;
+    let backlog_wait = Duration::from_millis(setup.limits.backlog_wait_ms);
     let shard = Shard::new(setup, clock.now_us());
     let driver = Driver::new(shard, clock, counters, tcp_timeout);
     let driver = Rc::new(RefCell::new(driver));
@@ -88,7 +89,12 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             )
         });
         flags.shard_listens();
-        runtime::spawn_local(accept(Rc::clone(&driver), listener, gate.clone()));
+        runtime::spawn_local(accept(
+            Rc::clone(&driver),
+            listener,
+            gate.clone(),
+            backlog_wait,
+        ));
     };
     let mut alarm = Alarm::default();
     loop {
@@ -120,7 +126,12 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
     }
 }
 
-async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
+async fn accept(
+    driver: Rc<RefCell<Driver>>,
+    listener: Listener,
+    gate: HandshakeConfig,
+    backlog_wait: Duration,
+) {
     let (gate, throttle) = (Rc::new(gate), Rc::new(Throttle::new(HANDSHAKE_SLICE)));
     loop {
         while gate.capacity.is_backlogged() {
@@ -129,7 +140,7 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
         // Accepts alternate with the handshakes in progress, so that those finish quickly.
         // Otherwise a burst would have them all advance together, and all time out.
         match throttle.run(listener.accept()).await {
-            Ok(socket) if socket.age().is_ok_and(|age| age > BACKLOG_WAIT_MAX) => {
+            Ok(socket) if socket.age().is_ok_and(|age| age > backlog_wait) => {
                 let counters = &driver.borrow().counters;
                 counters.accepted.add(1);
                 counters.refusals(Refusal::ListenBacklog).add(1);

@@ -332,6 +332,9 @@ fn shard_limits(config: &Config) -> ShardLimits {
         output_bytes: config.limits.output_bytes,
         resume_grace_ms: config.limits.resume_grace_ms.unwrap_or(grace_ms),
         silence_ms: config.limits.client_silence_ms,
+        backlog_wait_ms: config.limits.backlog_wait_ms,
+        stalled_write_ms: config.limits.stalled_write_ms,
+        shutdown_timeout_ms: config.limits.shutdown_timeout_ms,
         ..ShardLimits::default()
     }
 }
