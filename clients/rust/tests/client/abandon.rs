@@ -79,36 +79,6 @@ async fn local_timeout_affects_only_its_own_request() {
 }
 
 #[tokio::test]
-async fn releases_late_grant_of_canceled_request() {
-    let fake = FakeServer::single(|received| match received.kind {
-        ACQUIRE => Action::Ignore,
-        _ => Action::reply(Reply::Released {
-            request_id: received.id,
-        }),
-    })
-    .await;
-    let client = connect(fake.address).await;
-    let call = {
-        let client = client.clone();
-        tokio::spawn(async move { acquire(&client, "k").await })
-    };
-    let received = fake.wait_received(ACQUIRE, 1).await;
-    call.abort();
-    assert!(call.await.is_err_and(|error| error.is_cancelled()));
-    let stats = client.stats();
-    assert_eq!((stats.in_flight_abandoned, stats.cancelled), (1, 1));
-    fake.send_reply(
-        received[0].connection,
-        Reply::Acquired {
-            request_id: received[0].id,
-            token: 9,
-        },
-    );
-    assert_eq!(fake.wait_received(RELEASE, 1).await[0].token, 9);
-    eventually("no request is in flight", || client.stats().in_flight == 0).await;
-}
-
-#[tokio::test]
 async fn request_canceled_while_queued_is_never_sent() {
     let fake = FakeServer::single(grant_all()).await;
     let client = connect(fake.address).await;

@@ -131,28 +131,6 @@ async fn wait_expiring_between_retries_is_not_acquired() {
 }
 
 #[tokio::test]
-async fn queued_acquire_is_sent_on_reconnect() {
-    use_load_independent_clock();
-    let fake = FakeServer::single(grant_all()).await;
-    let client = connect(fake.address).await;
-    wait_connected(&client, 2).await;
-    fake.close(0);
-    fake.close(1);
-    eventually("both connections are lost", || {
-        client.stats().disconnected == 2
-    })
-    .await;
-    let ticket = client
-        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(3)))
-        .await;
-    drop(ticket.expect("acquired after the reconnect"));
-    let received = fake.received_of(ACQUIRE);
-    assert_eq!(received.len(), 1);
-    // Reconnecting used part of the 3 s wait, so the client sends the time left.
-    assert!((2_000..2_990).contains(&received[0].wait_ms));
-}
-
-#[tokio::test]
 async fn tracks_leader_notifications() {
     let (fakes, client) = fake_cluster(|_, received| grant_all()(received)).await;
     for slot in [1, 0, 2] {

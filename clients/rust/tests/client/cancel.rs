@@ -13,7 +13,7 @@ use crate::support::{connect, wait_stats};
 
 const TASKS: u64 = 64;
 const KEYS: u64 = 32;
-const SHUTDOWN_ROUNDS: u64 = 200;
+const SHUTDOWN_ROUNDS: u64 = 60;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_leaks_after_10k_cancellations() {

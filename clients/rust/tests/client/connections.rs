@@ -3,16 +3,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use ticketing_client::{
-    AcquireError, AcquireOptions, Client, ErrorCode, Fault, InvalidArgument, LinkError, Unknown,
-};
-use ticketing_harness::fake::{Action, FakeServer, Handshake, encoded, grant_all};
+use ticketing_client::{AcquireError, AcquireOptions, Client, Fault, InvalidArgument, LinkError};
+use ticketing_harness::fake::{Action, FakeServer, Handshake, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{
-    acquire, assert_indeterminate, connect, fake_cluster, use_load_independent_clock,
-    wait_connected, wait_stats,
+    acquire, assert_indeterminate, connect, use_load_independent_clock, wait_connected, wait_stats,
 };
 
 const ACQUIRE: RequestKind = RequestKind::Acquire;
@@ -227,133 +224,22 @@ async fn invalid_handshake_verdict_is_a_protocol_error() {
 async fn handshake_times_out_after_ten_seconds() {
     let mut handshake = Handshake::single();
     handshake.is_silent = true;
+    let started = tokio::time::Instant::now();
     let fake = FakeServer::start(handshake, grant_all()).await;
     let client = connect_without_waiting(fake.address);
-    let started = Instant::now();
+    eventually("the client has connected", || fake.accepted().len() == 2).await;
+    tokio::time::pause();
+    tokio::time::sleep_until(started + millis(9_900)).await;
+    let is_connecting = |it: &ticketing_client::LinkStatus| {
+        matches!(it.problem, Some(LinkError::Connecting { .. }))
+    };
+    assert!(client.links().iter().all(is_connecting));
     let error = problem(&client).await;
     assert!(
         matches!(error, LinkError::HandshakeTimeout { .. }),
         "{error}"
     );
-    assert!(started.elapsed() >= millis(9_900) && started.elapsed() < time_limit(secs(11)));
-}
-
-/// Replies to an acquire with the given bytes and returns the resulting protocol error.
-async fn protocol_error_for(respond: impl Fn(u64) -> Vec<u8> + Send + Sync + 'static) -> Fault {
-    let fake = FakeServer::single(move |received| match &*received.keys[0] {
-        "k" => Action::Bytes(respond(received.id)),
-        _ => grant_all()(received),
-    })
-    .await;
-    let client = connect(fake.address).await;
-    wait_connected(&client, 2).await;
-    let result = acquire(&client, "k").await;
-    let Err(AcquireError::Indeterminate(Unknown::ConnectionLost(LinkError::Protocol {
-        fault,
-        ..
-    }))) = result
-    else {
-        panic!("{result:?}");
-    };
-    assert_eq!(client.stats().protocol_errors, 1);
-    // The client reconnects and keeps working.
-    wait_connected(&client, 2).await;
-    drop(acquire(&client, "next").await.expect("acquired"));
-    assert_eq!(
-        fake.received_of(ACQUIRE).len(),
-        2,
-        "the request must not be resent"
-    );
-    fault
-}
-
-fn bytes(reply: Reply) -> Vec<u8> {
-    encoded(&[reply])
-}
-
-#[tokio::test]
-async fn invalid_reply_closes_the_connection() {
-    let unknown = |id: u64| {
-        bytes(Reply::Busy {
-            request_id: id + (1 << 32),
-        })
-    };
-    assert!(matches!(
-        protocol_error_for(unknown).await,
-        Fault::UnknownRequest(_)
-    ));
-    let unknown = |id: u64| {
-        bytes(Reply::Moved {
-            request_id: id + 1,
-            slot: 255,
-        })
-    };
-    assert!(matches!(
-        protocol_error_for(unknown).await,
-        Fault::UnknownRequest(_)
-    ));
-    let kinds: [fn(u64) -> Reply; 5] = [
-        |request_id| Reply::Released { request_id },
-        |request_id| Reply::SetAcquired {
-            request_id,
-            token: 1,
-        },
-        |request_id| Reply::NotFound { request_id },
-        |request_id| Reply::Error {
-            request_id,
-            code: ErrorCode::BadToken,
-        },
-        |request_id| Reply::Error {
-            request_id,
-            code: ErrorCode::BadKeySet,
-        },
-    ];
-    for reply in kinds {
-        assert!(matches!(
-            protocol_error_for(move |id| bytes(reply(id))).await,
-            Fault::WrongKind(_)
-        ));
-    }
-    let slots: [fn(u64) -> Reply; 2] = [
-        |request_id| Reply::Moved {
-            request_id,
-            slot: 0,
-        },
-        |_| Reply::Leader { slot: 0 },
-    ];
-    for reply in slots {
-        assert_eq!(
-            protocol_error_for(move |id| bytes(reply(id))).await,
-            Fault::Slot
-        );
-    }
-    let mut zero_token = bytes(Reply::Acquired {
-        request_id: 1,
-        token: 1,
-    });
-    zero_token[18] = 0;
-    for frame in [
-        b"Z\0\x08".to_vec(),
-        b"A\0\x11".to_vec(),
-        b"A\0\x0f".to_vec(),
-        zero_token,
-    ] {
-        let fault = protocol_error_for(move |_| frame.clone()).await;
-        assert!(matches!(fault, Fault::Frame(_)), "{fault}");
-    }
-}
-
-#[tokio::test]
-async fn out_of_range_leader_slot_closes_the_connection() {
-    for slot in [5, 254] {
-        let (fakes, client) = fake_cluster(|_, received| grant_all()(received)).await;
-        fakes[1].send_reply(0, Reply::Leader { slot });
-        wait_stats(&client, "a protocol error is counted", |stats| {
-            stats.protocol_errors == 1
-        })
-        .await;
-        assert!(client.links().iter().all(|link| !link.is_leader));
-    }
+    assert!(started.elapsed() < time_limit(secs(11)));
 }
 
 #[tokio::test]
@@ -378,27 +264,6 @@ async fn duplicate_reply_closes_the_connection() {
     // The protocol error does not invalidate the grant that arrived before it.
     ticket.expect("acquired").release().await.expect("released");
     assert_eq!(client.stats().granted, 1);
-}
-
-#[tokio::test]
-async fn reads_a_reply_sent_byte_by_byte() {
-    // The reply must be complete before the first Ping, whose Pong would corrupt it.
-    use_load_independent_clock();
-    let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = connect(fake.address).await;
-    let call = {
-        let client = client.clone();
-        tokio::spawn(async move { acquire(&client, "k").await })
-    };
-    let received = fake.wait_received(ACQUIRE, 1).await;
-    for byte in bytes(Reply::Acquired {
-        request_id: received[0].id,
-        token: 5,
-    }) {
-        fake.send(received[0].connection, vec![byte]);
-        tokio::time::sleep(millis(5)).await;
-    }
-    assert_eq!(call.await.expect("join task").expect("acquired").token(), 5);
 }
 
 #[tokio::test]

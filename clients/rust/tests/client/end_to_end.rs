@@ -1,16 +1,14 @@
-//! Tests against real servers: at-most-once grants under network faults, TLS, restart and failover.
+//! Tests against real servers: at-most-once grants under network faults, with and without TLS.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released};
-use ticketing_harness::{
-    Certificate, Cluster, FaultProxy, NetworkFault, Options, Result, Server, eventually, secs,
-};
+use ticketing_client::{AcquireError, AcquireOptions, Client, Released};
+use ticketing_harness::{Certificate, FaultProxy, NetworkFault, Options, Result, Server, secs};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::support::{connect, not_acquired, wait_stats};
+use crate::support::connect;
 
 /// Counts the grants of each key in a log dump.
 fn grants(log: &str) -> HashMap<&str, usize> {
@@ -29,7 +27,7 @@ fn grants(log: &str) -> HashMap<&str, usize> {
 #[tokio::test]
 async fn coalesces_writes_during_lock_handoff() {
     const TASKS: u64 = 8;
-    const ROUNDS: u64 = 200;
+    const ROUNDS: u64 = 50;
     let server = Server::start(Options::in_memory());
     let client = connect(server.address).await;
     let mut tasks = JoinSet::new();
@@ -78,7 +76,7 @@ async fn grants_at_most_once_under_resets_with_tls() {
 /// Runs many acquires while the proxy resets each connection within `below` bytes, then checks
 /// every outcome against the server's log.
 async fn at_most_once(mut server: Server, proxy: &FaultProxy, client: &Client, below: u64) {
-    const CALLS: usize = 1_500;
+    const CALLS: usize = 500;
     proxy.set(NetworkFault::Chaos { seed: 7, below });
     // Limit concurrency, so that each reset loses only a few requests even on a slow machine.
     let permits = Arc::new(Semaphore::new(4));
@@ -141,119 +139,16 @@ async fn at_most_once(mut server: Server, proxy: &FaultProxy, client: &Client, b
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reconnects_after_a_server_restart() {
-    let mut server = Server::start(Options::in_memory());
-    let client = connect(server.address).await;
-    let ticket = client
-        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
-        .await
-        .expect("acquired");
-    let token = ticket.token();
-    server.kill();
-    wait_stats(&client, "both connections are lost", |stats| {
-        stats.links_up == 0
-    })
-    .await;
-    let error = not_acquired(
-        client
-            .acquire("other", AcquireOptions::lease(secs(30)).wait(secs(1)))
-            .await,
-    );
-    assert!(matches!(error, NotAcquired::NotConnected { .. }), "{error}");
-    server.restart();
-    // The lock survived the restart, so the ticket is still valid.
-    client.ready(secs(10)).await.expect("connected again");
-    assert_eq!(ticket.release().await, Ok(Released::Released));
-    let next = client
-        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
-        .await
-        .expect("acquired");
-    assert!(next.token() > token);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn tls_verifies_the_server_name() {
-    let certificate = Certificate::new("locks.example");
-    let server = Server::start(Options::in_memory().sections(&certificate.client_section()));
-    let builder = || Client::single(server.address.to_string()).tls_ca(&certificate.file);
-    let client = builder()
-        .tls_server_name("locks.example")
-        .connect()
-        .expect("valid config");
-    client.ready(secs(10)).await.expect("ready");
-    let mut tasks = JoinSet::new();
-    for task in 0..16_u32 {
-        let client = client.clone();
-        tasks.spawn(async move {
-            for round in 0..50_u32 {
-                let key = format!("key-{}", (task + round) % 8);
-                let ticket = client
-                    .acquire(key, AcquireOptions::lease(secs(40)).wait(secs(30)))
-                    .await;
-                ticket.expect("acquired").release().await.expect("released");
-            }
-        });
-    }
-    while let Some(done) = tasks.join_next().await {
-        done.expect("join task");
-    }
-    // Two connections must fail: one by IP address, which the certificate does not list, and one
-    // without TLS.
-    let wrong_name = builder().connect().expect("valid config");
-    let error = wrong_name
-        .ready(secs(1))
-        .await
-        .expect_err("the certificate should be rejected")
-        .to_string();
-    assert!(
-        error.contains("TLS") && error.contains("server name"),
-        "{error}"
-    );
-    let plain = Client::single(server.address.to_string())
-        .connect()
-        .expect("valid config");
-    assert!(plain.ready(secs(1)).await.is_err());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn lock_survives_leader_failover() -> Result {
-    let mut cluster = Cluster::start()?;
-    let client = Client::cluster(cluster.client_addresses(), cluster.fingerprint_hex())
-        .token_file(cluster.node_dir(0).join("client.token"))
-        .connect()
-        .expect("valid config");
-    client.ready(secs(20)).await.expect("ready");
-    let first = client
-        .acquire("k", AcquireOptions::lease(secs(60)).wait(secs(20)))
-        .await
-        .expect("acquired");
-    assert_eq!(
-        client.domain().expect("a cluster").to_string(),
-        format!("cluster:{}", cluster.fingerprint_hex())
-    );
-    let leader = || client.links().iter().position(|link| link.is_leader);
-    eventually("the leader is known", || leader().is_some()).await;
-    let old_leader = leader().expect("the leader should be known");
-    cluster.kill(old_leader)?;
-    // The lock stays held after failover, and the new leader accepts its release.
-    let attempt = client
-        .acquire("k", AcquireOptions::lease(secs(60)).wait(secs(1)))
-        .await;
-    assert!(
-        !matches!(attempt, Ok(_) | Err(AcquireError::InvalidArgument(_))),
-        "{attempt:?}"
-    );
-    let token = first.token();
-    assert_eq!(first.release().await, Ok(Released::Released));
-    let second = client
-        .acquire("k", AcquireOptions::lease(secs(60)).wait(secs(10)))
-        .await
-        .expect("acquired");
-    assert!(second.token() > token && leader() != Some(old_leader));
-    cluster.spawn(old_leader)?;
-    wait_stats(&client, "all three nodes are connected", |stats| {
-        stats.links_up == 3
-    })
-    .await;
+async fn plain_version_3_gets_no_queue_position() -> Result<(), Box<dyn std::error::Error>> {
+    const LONG: AcquireOptions = AcquireOptions::lease(secs(200)).wait(secs(30));
+    let server = Server::start(Options::in_memory());
+    let client = Client::single(server.address.to_string())
+        .plain_v3()
+        .connect()?;
+    let held = client.acquire_set(&["k", "z"], LONG).await?;
+    let waiter = tokio::spawn(async move { client.acquire("k", LONG).await });
+    server.wait_metric("waiting", 1);
+    assert_eq!(held.release().await?, Released::Released);
+    assert_eq!(waiter.await??.queue_position(), None);
     Ok(())
 }

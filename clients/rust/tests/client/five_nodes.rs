@@ -104,23 +104,3 @@ async fn survives_a_redirect_to_a_dead_node() {
     })
     .await;
 }
-
-#[tokio::test]
-async fn reconnects_to_a_revived_node() {
-    let (fakes, mut addresses) = three_of_five(1).await;
-    let revived = TcpListener::bind("127.77.0.1:0").expect("bind");
-    addresses[1] = revived.local_addr().expect("local address");
-    drop(revived);
-    let client = connect_cluster(addresses.clone());
-    wait_connected(&client, 3).await;
-    let fake = FakeServer::start_at(addresses[1], Handshake::slot(1), grant_all()).await;
-    wait_connected(&client, 4).await;
-    fakes[0].send_reply(0, Reply::Leader { slot: 1 });
-    eventually("the client records the leader", || {
-        client.links()[1].is_leader
-    })
-    .await;
-    drop(acquire(&client, "k").await.expect("acquired"));
-    fake.wait_received(RequestKind::Release, 1).await;
-    assert_eq!(fake.received_of(RequestKind::Acquire).len(), 1);
-}

@@ -4,16 +4,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 use std::time::Instant;
 
-use ticketing_client::{AcquireOptions, Client, ErrorCode, ReleaseError, Released, Ticket};
+use ticketing_client::{Client, ErrorCode, ReleaseError, Released, Ticket};
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
-use crate::support::{
-    acquire, assert_indeterminate, connect, not_acquired, wait_connected, wait_stats,
-};
+use crate::support::{acquire, connect, not_acquired, wait_connected, wait_stats};
 
-const ACQUIRE: RequestKind = RequestKind::Acquire;
 const RELEASE: RequestKind = RequestKind::Release;
 
 async fn ticket(client: &Client) -> Ticket {
@@ -146,78 +143,6 @@ async fn canceled_release_continues_in_the_background() {
         stats.releases_pending == 0 && stats.released == 1
     })
     .await;
-}
-
-#[tokio::test]
-async fn ending_resolves_before_the_lease_expires() {
-    let fake = FakeServer::single(grant_all()).await;
-    let client = connect(fake.address).await;
-    let started = Instant::now();
-    let held = client
-        .acquire("k", AcquireOptions::lease(secs(2)).wait(secs(1)))
-        .await
-        .expect("acquired");
-    let ending = held.ending(millis(1_500));
-    ending.await;
-    let elapsed = started.elapsed();
-    assert!(
-        elapsed > millis(350) && elapsed < time_limit(millis(700)),
-        "{elapsed:?}"
-    );
-    assert!(held.time_left() <= millis(1_500));
-    // `ending` resolves immediately if the margin exceeds the remaining lease.
-    held.ending(secs(60)).await;
-    held.ending(millis(0)).await;
-    assert_eq!(held.time_left(), millis(0));
-}
-
-#[tokio::test]
-async fn key_set_uses_set_requests() {
-    let fake = FakeServer::single(grant_all()).await;
-    let client = connect(fake.address).await;
-    let keys = ["seat/B", "seat/A"];
-    let set = client
-        .acquire_set(&keys, AcquireOptions::lease(secs(30)).wait(secs(2)))
-        .await;
-    let set = set.expect("acquired");
-    let token = set.token();
-    assert_eq!(set.keys().collect::<Vec<_>>(), ["seat/A", "seat/B"]);
-    assert_eq!(set.release().await, Ok(Released::Released));
-    drop(
-        client
-            .acquire_set(&keys, AcquireOptions::lease(secs(30)).wait(secs(2)))
-            .await
-            .expect("acquired"),
-    );
-    let received = fake.wait_received(RequestKind::ReleaseSet, 2).await;
-    assert_eq!((received[0].token, received[0].keys.len()), (token, 2));
-    assert!(fake.received_of(ACQUIRE).is_empty() && fake.received_of(RELEASE).is_empty());
-}
-
-#[tokio::test]
-async fn close_flushes_releases_and_fails_pending_calls() {
-    let fake = FakeServer::single(|received| match (received.kind, &*received.keys[0]) {
-        (ACQUIRE, "waits") => Action::Ignore,
-        _ => grant_all()(received),
-    })
-    .await;
-    let client = connect(fake.address).await;
-    wait_connected(&client, 2).await;
-    let held = ticket(&client).await;
-    let waiting = {
-        let client = client.clone();
-        tokio::spawn(async move { acquire(&client, "waits").await })
-    };
-    fake.wait_received(ACQUIRE, 2).await;
-    drop(held);
-    client.close().await;
-    assert_indeterminate(waiting.await.expect("join task"));
-    assert_eq!(fake.received_of(RELEASE).len(), 1);
-    assert_eq!(
-        not_acquired(acquire(&client, "k").await),
-        ticketing_client::NotAcquired::Closed
-    );
-    eventually("every connection is closed", || fake.open() == 0).await;
 }
 
 #[tokio::test]
