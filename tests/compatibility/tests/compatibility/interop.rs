@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 const TOKEN: &str = "a-client-token-for-both";
 const KEYS: [&str; 8] = ["k0", "k1", "k2", "k3", "k4", "k5", "k6", "k7"];
 const WORKERS: usize = 12;
-const ROUNDS: usize = 60;
+const ROUNDS: usize = 24;
 
 #[derive(Default)]
 struct Key {

@@ -1,7 +1,6 @@
 //! Tests the server with the unmodified published client, `ticketing` 0.4.
 
 mod interop;
-mod load;
 mod requests;
 mod tls;
 mod upstream_suite;

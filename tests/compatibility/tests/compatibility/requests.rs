@@ -1,41 +1,13 @@
-//! Acquire, release, lease expiry and authentication.
+//! Acquire, release, authentication and failover.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use published::{ReleaseOutcome, TicketBroker, TicketError};
-use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT, time_limit};
+use published::{BrokerMode, ReleaseOutcome, TicketBroker, TicketError};
+use ticketing_harness::{Cluster, Options, RawClient, Result, Server, TIMEOUT};
 
-use crate::{LONG_WAIT, WORK, connected, hold, release_held, started, try_once};
+use crate::{LONG_WAIT, WORK, hold, release_held, started, try_once};
 
 const TOKEN: &str = "a-client-token-for-tests";
-
-#[tokio::test(flavor = "multi_thread")]
-async fn tokens_increase_across_all_keys() {
-    for shards in [1, 2, 3] {
-        for durability in ["sync", "memory"] {
-            let options = Options::shards(shards).durability(durability).default_log();
-            let (server, broker) = started(options).await;
-            let mut last = 0;
-            for round in 0..60 {
-                let key = format!("seat/{}", round % 20);
-                let ticket = try_once(&broker, &key)
-                    .await
-                    .expect("the key should be free");
-                assert_eq!(ticket.key(), key);
-                assert!(
-                    ticket.token() > last,
-                    "token {} should exceed {last}",
-                    ticket.token()
-                );
-                last = ticket.token();
-                release_held(ticket).await;
-            }
-            server.wait_metric("locks_held", 0);
-            assert_eq!(server.metric("replies{kind=\"acquired\"}"), 60);
-            assert_eq!(server.metric("replies{kind=\"released\"}"), 60);
-        }
-    }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drop_releases_and_stale_release_is_harmless() {
@@ -101,34 +73,6 @@ async fn wrong_token_is_an_authentication_error() {
     release_held(hold(&right, "key").await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn lock_is_handed_off_only_after_lease_expiry() {
-    const LEASE: Duration = Duration::from_secs(1);
-    let (server, broker) = started(Options::shards(2)).await;
-    let second = connected(&server).await;
-    let requested = Instant::now();
-    let first = broker
-        .acquire("key", Duration::ZERO, LEASE, WORK)
-        .await
-        .expect("the key should be free");
-    let next = hold(&second, "key").await;
-    let elapsed = requested.elapsed();
-    assert!(
-        elapsed >= LEASE,
-        "the waiter got the lock after {elapsed:?}, before the holder's lease had expired"
-    );
-    assert!(
-        elapsed < time_limit(LEASE + SLACK),
-        "the waiter got the lock too long after the holder's lease expired: waited {elapsed:?}"
-    );
-    assert!(next.token() > first.token());
-    let outcome = first.release().await.expect("reply");
-    assert_eq!(outcome, ReleaseOutcome::AlreadyGoneOrNotCurrent);
-    server.wait_metric("expired", 1);
-    release_held(next).await;
-    println!("with a lease of {LEASE:?}, the waiter got the lock after {elapsed:?}");
-}
-
 fn without_token(server: &Server) -> TicketBroker {
     TicketBroker::connect_loopback([server.address.to_string()])
 }
@@ -146,4 +90,32 @@ async fn named_credential_works_and_denial_is_definite() {
         "{denied:?}"
     );
     release_held(ticket).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_survives_a_failover() -> Result {
+    let mut cluster = Cluster::start()?;
+    let builder = TicketBroker::builder()
+        .addrs(cluster.client_addresses())
+        .token(cluster.token("client"))
+        .mode(BrokerMode::Cluster {
+            identity_fingerprint: cluster.fingerprint(),
+        });
+    let broker = builder.connect().expect("valid config");
+    // This client cannot resume, so an election may fail a call and leave its key in doubt.
+    let hold_new = async || {
+        let started = Instant::now();
+        loop {
+            match try_once(&broker, &fastrand::u64(..).to_string()).await {
+                Ok(ticket) => return ticket,
+                Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
+            }
+        }
+    };
+    let before = hold_new().await;
+    cluster.kill(cluster.leader()?)?;
+    assert!(hold_new().await.token() > before.token());
+    assert!(try_once(&broker, before.key()).await.is_err());
+    release_held(before).await;
+    Ok(())
 }

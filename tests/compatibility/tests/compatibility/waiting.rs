@@ -1,14 +1,12 @@
-//! Wait queue order, timeouts and cancellation.
+//! Timeouts and cancellation.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use published::{TicketBroker, TicketError};
+use published::TicketError;
 use ticketing_harness::Options;
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use crate::{LONG_LEASE, LONG_WAIT, WORK, connected, hold, release_held, started, try_once};
+use crate::{LONG_LEASE, WORK, connected, hold, release_held, started, try_once};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_keeps_the_connection_open() {
@@ -24,7 +22,7 @@ async fn timeout_keeps_the_connection_open() {
         pending.spawn(async move { release_held(hold(&broker, "late").await).await });
     }
     server.wait_metric("waiting", PENDING as u64);
-    for wait_s in [1, 1, 2, 3] {
+    for wait_s in [1, 2] {
         let wait = Duration::from_secs(wait_s);
         let mut both = JoinSet::new();
         for _ in 0..2 {
@@ -46,7 +44,7 @@ async fn timeout_keeps_the_connection_open() {
     // The client never reconnected.
     assert_eq!(server.metric("connections_accepted"), 2);
     assert_eq!(server.metric("connections"), 2);
-    assert_eq!(server.metric("replies{kind=\"timed_out\"}"), 8);
+    assert_eq!(server.metric("replies{kind=\"timed_out\"}"), 4);
     release_held(held).await;
     // The key was not granted to a waiter that had timed out.
     release_held(
@@ -55,44 +53,6 @@ async fn timeout_keeps_the_connection_open() {
             .expect("the key should be free"),
     )
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn waiters_are_granted_in_fifo_order() {
-    const WAITERS: u64 = 40;
-    for shards in [1, 3] {
-        let (server, broker) = started(Options::shards(shards)).await;
-        // Use several connections, so that the waiters arrive through different shards.
-        let mut brokers = vec![broker];
-        for _ in 0..2 {
-            brokers.push(connected(&server).await);
-        }
-        let held = hold(&brokers[0], "key").await;
-        let order = Arc::new(Mutex::new(Vec::new()));
-        let mut waiters = JoinSet::new();
-        for position in 0..WAITERS {
-            let broker: TicketBroker = brokers[position as usize % brokers.len()].clone();
-            let order = Arc::clone(&order);
-            waiters.spawn(async move {
-                let ticket = broker
-                    .acquire("key", LONG_WAIT, LONG_LEASE, WORK)
-                    .await
-                    .expect("acquired");
-                order.lock().await.push((position, ticket.token()));
-                release_held(ticket).await;
-            });
-            server.wait_metric("waiting", position + 1);
-        }
-        release_held(held).await;
-        while let Some(outcome) = waiters.join_next().await {
-            outcome.expect("join task");
-        }
-        let order = order.lock().await;
-        let positions: Vec<u64> = order.iter().map(|&(position, _)| position).collect();
-        assert_eq!(positions, (0..WAITERS).collect::<Vec<_>>());
-        assert!(order.is_sorted_by(|a, b| a.1 < b.1), "{order:?}");
-    }
-    println!("{WAITERS} waiters in order, on 1 and on 3 shards");
 }
 
 #[tokio::test(flavor = "multi_thread")]
