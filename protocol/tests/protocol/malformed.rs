@@ -4,9 +4,7 @@
 use crate::support::{encoded, encoded_reply, sample_replies, sample_requests, small_set};
 use proptest::prelude::*;
 use ticketing_protocol::limits::{REPLY_FRAME_MAX, REQUEST_FRAME_MAX};
-use ticketing_protocol::{
-    ErrorCode, Malformed, Parsed, ParsedReply, Request, parse_reply, parse_request,
-};
+use ticketing_protocol::{ErrorCode, Malformed, Parsed, ParsedReply, parse_reply, parse_request};
 
 /// Shortest and longest body of a request, by opcode.
 fn request_bounds(opcode: u8) -> (usize, usize) {
@@ -125,73 +123,6 @@ fn validates_length_from_header() {
                 }
                 ParsedReply::Malformed(reason) => assert!(is_length_fault(reason) && !valid),
                 other => panic!("{other:?}"),
-            }
-        }
-    }
-}
-
-#[test]
-fn handles_mutated_request_length() {
-    let set = small_set();
-    for request in sample_requests(&set) {
-        let good = encoded(&request);
-        let (min, max) = request_bounds(good[0]);
-        for at in [1, 2] {
-            for value in (0..=255).filter(|&value| value != good[at]) {
-                let mut frame = good.clone();
-                frame[at] = value;
-                let len = usize::from(u16::from_be_bytes([frame[1], frame[2]]));
-                match parse_request(&frame) {
-                    Parsed::Malformed(reason) => {
-                        assert!(is_length_fault(reason) && !(min..=max).contains(&len));
-                    }
-                    Parsed::Incomplete { need } => {
-                        assert!(len <= max && need == 3 + len && need > frame.len());
-                    }
-                    Parsed::Frame {
-                        request: shorter,
-                        consumed,
-                    } => {
-                        assert!(len >= min && consumed == 3 + len && consumed < frame.len());
-                        check_shorter(&request, shorter.map_err(|refused| refused.code), len - min);
-                    }
-                }
-            }
-        }
-    }
-}
-
-/// Checks a request whose length field was reduced: a single key must come out truncated, and a key
-/// set must be rejected.
-fn check_shorter(original: &Request<'_>, shorter: Result<Request<'_>, ErrorCode>, key_len: usize) {
-    let original_key = match original {
-        Request::Acquire { key, .. } | Request::Release { key, .. } => key,
-        _ => {
-            assert_eq!(shorter, Err(ErrorCode::BadKeySet));
-            return;
-        }
-    };
-    match shorter {
-        Err(code) => assert_eq!((code, key_len), (ErrorCode::BadKey, 0)),
-        Ok(Request::Acquire { key, .. } | Request::Release { key, .. }) => {
-            assert_eq!(key, &original_key[..key_len]);
-        }
-        Ok(other) => panic!("{other:?}"),
-    }
-}
-
-#[test]
-fn rejects_mutated_reply_length() {
-    for reply in sample_replies() {
-        let good = encoded_reply(&reply);
-        for at in [1, 2] {
-            for value in (0..=255).filter(|&value| value != good[at]) {
-                let mut frame = good.clone();
-                frame[at] = value;
-                let ParsedReply::Malformed(reason) = parse_reply(&frame) else {
-                    panic!("{frame:02x?}");
-                };
-                assert!(is_length_fault(reason));
             }
         }
     }

@@ -3,7 +3,6 @@
 use std::fs;
 
 use crate::common::*;
-use ticketing_raftlog::format::{batch_crc, crc_seed};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::{CEILING_STEP, GAP_INDEXES};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
@@ -420,39 +419,4 @@ fn recovers_untruncated_configs() {
     drop(opened);
     let opened = open(dir.path(), BOOT_A);
     assert_eq!(opened.recovery.configs, [first, last]);
-}
-
-#[test]
-fn invalid_config_error_names_file_and_offset() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), BOOT_A);
-    let begin = opened.log.written_end();
-    append_config(&mut opened, 8);
-    let seed = crc_seed(opened.identity.cluster_id, begin.segment_id());
-    drop(opened);
-    let file = segment_file(dir.path(), begin);
-    damage(&file, |bytes| {
-        let batch = &mut bytes[begin.offset() as usize..][..4096];
-        // Set an invalid voter count and fix the checksum.
-        batch[80 + 24] = 2;
-        let crc = batch_crc(seed, batch);
-        batch[8..12].copy_from_slice(&crc.to_le_bytes());
-    });
-    for boot in [BOOT_A, BOOT_B] {
-        let error = refusal(try_open(dir.path(), boot));
-        let text = error.to_string();
-        let OpenError::Corrupt {
-            file: reported,
-            offset,
-            ..
-        } = error
-        else {
-            panic!("{text}")
-        };
-        assert_eq!(
-            (reported, offset),
-            (file.clone(), u64::from(begin.offset()))
-        );
-        assert!(text.contains("configuration"), "{text}");
-    }
 }

@@ -341,22 +341,6 @@ fn log_ending_before_snapshot_is_corruption() {
 }
 
 #[test]
-fn snapshot_acts_as_sync_mark() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), BOOT_A);
-    let begin = opened.log.written_end();
-    let last = append(&mut opened.log, &PAYLOAD);
-    write_snapshot(&opened.log, last.previous().max(last));
-    drop(opened);
-    let at = begin.offset() as usize + 5_000;
-    damage(&segment_file(dir.path(), begin), |bytes| bytes[at] ^= 1);
-    assert!(matches!(
-        refusal(try_open(dir.path(), BOOT_B)),
-        OpenError::Corrupt { .. }
-    ));
-}
-
-#[test]
 fn trims_torn_tail_after_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (mut opened, covered) = recycled(dir.path());

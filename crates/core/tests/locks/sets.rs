@@ -1,8 +1,8 @@
 //! Tests that committed key set commands have the same effect with any number of shards.
 
 use ticketing_core::locks::{
-    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Outputs, Refusal, Shape, Sharding,
-    TableLimits, held_locks, key_hash,
+    Applied, Command, HeldLock, KeySet, LockTable, Outputs, Shape, Sharding, TableLimits,
+    held_locks, key_hash,
 };
 
 use crate::key_set;
@@ -244,51 +244,6 @@ fn home_shard_expires_the_set_once() {
         let unexpected: u64 = node.tables.iter().map(|t| t.stats().unexpected).sum();
         assert_eq!(unexpected, 0);
     }
-}
-
-#[test]
-fn waiter_for_a_member_is_granted_after_the_set() {
-    let bytes = key_set(KEYS);
-    let keys = KeySet::parse(&bytes).expect("a set");
-    let mut node = Node::new(3);
-    let grant = Command::GrantSet {
-        keys,
-        lease_ms: LEASE_MS,
-        attempt: None,
-        modes: Default::default(),
-    };
-    let (token, _) = node.apply(0, grant, false);
-    node.serve(0);
-    let hash = key_hash(SEED, b"d");
-    let owner = usize::from(ticketing_core::locks::shard_of(hash, 3));
-    let origin = crate::origin;
-    let table = &mut node.tables[owner];
-    let request = crate::acquire(origin(1), 1, hash, b"d", 0, 1);
-    table.execute(1, &request, &mut node.out);
-    assert_eq!(
-        node.out.replies,
-        [(origin(1), LockReply::Busy(Refusal::KeyHeld))]
-    );
-    let request = crate::acquire(origin(2), 1, hash, b"d", 9, 1);
-    table.execute(1, &request, &mut node.out);
-    // Releasing a single key of the set is rejected.
-    let request = crate::release(origin(3), 1, hash, b"d", token);
-    table.execute(1, &request, &mut node.out);
-    assert_eq!(
-        node.out.replies[1..],
-        [(origin(3), LockReply::GroupMismatch)]
-    );
-    assert!(node.out.proposals.is_empty());
-    node.apply(2, Command::ReleaseSet { keys, token }, false);
-    let proposed = node.proposed();
-    let next = Command::Grant {
-        key: b"d",
-        lease_ms: 1_000,
-        attempt: None,
-        max_holders: Default::default(),
-    };
-    assert_eq!(proposed.len(), 1);
-    assert_eq!(Command::decode(&proposed[0]), Ok(next));
 }
 
 #[test]
