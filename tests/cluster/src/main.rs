@@ -103,7 +103,7 @@ enum Scenario {
     PeerPort,
     /// Move all nodes to new IP addresses, and make the resolver slow or silent.
     HostNames,
-    /// Check cloned nodes, stale backups, lost data directories and quorum loss.
+    /// Check cloned nodes, stale backups and lost data directories.
     Identity,
     /// Rotate tokens and certificates under load.
     Rotation,

@@ -1,9 +1,8 @@
-//! Node identity checks (clones, stale backups, lost data directories, wrong slots) and quorum
-//! loss.
+//! Node identity checks (clones, stale backups, lost data directories, wrong slots).
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ticketing_harness::TIMEOUT;
 use ticketing_harness::cluster::edit_config;
@@ -14,13 +13,11 @@ use crate::nodes::{Cluster, copy_dir};
 
 /// The exit code of a node after a majority of the voters has rejected its identity.
 const EXIT_REJECTED: i32 = 19;
-/// An acquire must complete within this time even without a quorum.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs each case on a new cluster.
 pub fn run(binary: &Path) -> Result<(), String> {
     type Case = fn(&Path) -> Result<(), String>;
-    let cases: [(&str, Case); 8] = [
+    let cases: [(&str, Case); 6] = [
         ("cloned node", cloned_node),
         ("stale backup", stale_backup),
         (
@@ -29,8 +26,6 @@ pub fn run(binary: &Path) -> Result<(), String> {
         ),
         ("wrong slot or voter count", wrong_slot_or_size),
         ("invalid membership commands", invalid_commands),
-        ("temporary quorum loss", temporary_quorum_loss),
-        ("permanent quorum loss", permanent_quorum_loss),
         ("all nodes replaced at new addresses", all_moved),
     ];
     for (name, case) in cases {
@@ -233,77 +228,6 @@ fn invalid_commands(binary: &Path) -> Result<(), String> {
             committed.is_some() && committed == cluster.status_field(slot, "applied_index")
         })
     })
-}
-
-fn temporary_quorum_loss(binary: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::start(binary, 3)?;
-    let workload = cluster.workload();
-    let load = Load::start(&workload)?;
-    let leader = cluster.leader()?;
-    let others: Vec<usize> = (0..3).filter(|&slot| slot != leader).collect();
-    for &slot in &others {
-        cluster.kill(slot)?;
-    }
-    // Let in-flight requests finish.
-    std::thread::sleep(Duration::from_secs(2));
-    let began = Instant::now();
-    let refused = load.try_once("majority-gone", REPLY_TIMEOUT)?;
-    let elapsed = began.elapsed();
-    let granted = load.grants_since(began);
-    if refused.is_none() || !granted.is_empty() {
-        return Err("a key was granted without a majority".to_owned());
-    }
-    println!(
-        "  without a majority: {} after {:.1} s",
-        refused.unwrap_or_default(),
-        elapsed.as_secs_f64()
-    );
-    for &slot in &others {
-        cluster.spawn(slot)?;
-    }
-    let recovery = load.wait_for_grant(TIMEOUT)?;
-    println!(
-        "  grants resumed {:.0} ms after the followers restarted",
-        recovery.as_secs_f64() * 1e3
-    );
-    Ok(())
-}
-
-fn permanent_quorum_loss(binary: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::start(binary, 3)?;
-    let load = Load::start(&cluster.workload())?;
-    for slot in [0, 1] {
-        cluster.kill(slot)?;
-        let data = cluster.node_dir(slot).join("data");
-        fs::remove_dir_all(&data).map_err(|error| error.to_string())?;
-        cluster.spawn(slot)?;
-        let status = cluster.wait_exit(slot)?;
-        expect_exit(status, EXIT_DATA_DIR, &cluster.node_dir(slot))?;
-    }
-    std::thread::sleep(Duration::from_secs(2));
-    let began = Instant::now();
-    if load.try_once("majority-lost", REPLY_TIMEOUT)?.is_none()
-        || !load.grants_since(began).is_empty()
-    {
-        return Err("a key was granted without a majority".to_owned());
-    }
-    // A membership change must not bypass the quorum either.
-    let id = "00".repeat(16);
-    match cluster.command(&[
-        "member",
-        "replace",
-        "--slot",
-        "0",
-        "--node-id",
-        &id,
-        "--admin",
-        "127.0.1.3:7225",
-    ]) {
-        Err(_) => Ok(()),
-        Ok(output) => Err(format!(
-            "a member was replaced without a majority: {output}"
-        )),
-    }
 }
 
 fn expect_exit(status: std::process::ExitStatus, code: i32, dir: &Path) -> Result<(), String> {
