@@ -14,7 +14,7 @@ powercut() {
 }
 
 case ${1:-} in
-bounds) # Memory, connection and timing bounds at full size; needs an idle machine and 16,000 open files
+bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
 		--include-ignored --skip 100k_cancel
 	;;

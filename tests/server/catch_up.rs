@@ -1,7 +1,7 @@
 //! A follower behind a slow link catches up while the leader keeps compacting its log.
 
 use ticketing_harness::cluster::edit_config;
-use ticketing_harness::{Cluster, FaultProxy, NetworkFault, RawClient, wait_until};
+use ticketing_harness::{Cluster, FaultProxy, NetworkFault, RawClient, repeat_until, wait_until};
 use ticketing_protocol::Reply;
 
 const INSTALLING: &str = "installing the leader's snapshot";
@@ -27,10 +27,11 @@ impl Lagging {
         // A node advertises its listed address only if that is a name.
         let proxied =
             list([0, 1, 2].map(|slot| format!("localhost:{}", proxies[slot].address.port())));
-        let log = format!("segment_bytes = 262144\nsnapshot_log_bytes = 524288\n{settings}");
+        let log =
+            format!("log.segment_bytes = 262144\nlog.snapshot_log_bytes = 524288\n{settings}");
+        cluster.add_settings(&log).unwrap();
         for slot in 0..3 {
-            let changes = [(&*direct, &*proxied), ("segment_bytes = 4194304", &log)];
-            edit_config(&cluster.node_dir(slot), &changes).unwrap();
+            edit_config(&cluster.node_dir(slot), &[(&direct, &proxied)]).unwrap();
         }
         cluster.start_all().unwrap();
         let follower = (cluster.leader().unwrap() + 1) % 3;
@@ -85,7 +86,7 @@ impl Lagging {
     }
 
     fn load_until(&mut self, condition: &str, is_met: impl Fn(&Cluster, usize) -> bool) {
-        wait_until(condition, || {
+        repeat_until(condition, || {
             (0..20).for_each(|_| self.acquire(1, 1));
             is_met(&self.cluster, self.follower)
         });
@@ -123,7 +124,7 @@ fn needs_only_one_snapshot() {
 
 #[test]
 fn leader_names_the_limit_that_prevents_it() {
-    let mut lagging = Lagging::start("catch_up_bytes = 0");
+    let mut lagging = Lagging::start("log.catch_up_bytes = 0");
     let has_warned = |cluster: &Cluster| {
         cluster
             .logs()

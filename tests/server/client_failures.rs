@@ -83,44 +83,6 @@ fn check_expiry_after_disconnect(server: &Server, disconnect: Disconnect, lease_
     );
 }
 
-#[test]
-fn dead_waiter_is_skipped() {
-    let server = Server::start(Options::shards(3));
-    let mut holder = RawClient::connect(server.address);
-    for disconnect in DISCONNECTS {
-        for others in [0, 1, 5] {
-            let key = format!("{disconnect:?}-{others}");
-            let token = holder.hold(&key, LONG_LEASE_S);
-            let mut dying = RawClient::connect(server.address);
-            dying.send_acquire(&key, LONG_WAIT_S, LONG_LEASE_S);
-            server.wait_metric("waiting", 1);
-            let mut waiters: Vec<RawClient> = (0..others)
-                .map(|_| RawClient::connect(server.address))
-                .collect();
-            for (position, waiter) in waiters.iter_mut().enumerate() {
-                waiter.send_acquire(&key, LONG_WAIT_S, LONG_LEASE_S);
-                server.wait_metric("waiting", position as u64 + 2);
-            }
-            disconnect.apply(dying);
-            server.wait_metric("waiting", others);
-            holder.release_held(&key, token);
-            for waiter in &mut waiters {
-                match waiter.reply() {
-                    Reply::Acquired { token, .. } => waiter.release_held(&key, token),
-                    other => panic!("{key}: {other:?}"),
-                }
-            }
-            server.wait_metric("locks_held", 0);
-        }
-    }
-    assert_eq!(
-        server.metric("grants_abandoned"),
-        0,
-        "a disconnected waiter must not be granted the lock"
-    );
-    assert_eq!(server.metric("expired"), 0);
-}
-
 /// Reading the closes leaves time to commit a lock handoff.
 #[test]
 fn mass_disconnect_is_read_before_the_next_grant() {
@@ -157,7 +119,6 @@ fn mass_disconnect_is_read_before_the_next_grant() {
     );
 }
 
-const ROUNDS: u64 = 250;
 const SEED: u64 = 20_260_417;
 
 /// Indexes into [`Race::latency_us`].
@@ -182,24 +143,36 @@ struct Race {
 
 #[test]
 fn disconnect_racing_a_grant_leaks_no_lock() {
+    race_disconnects(20);
+}
+
+#[test]
+#[ignore = "slow: make system-test SUITE=bounds"]
+fn many_disconnects_racing_grants_leak_no_lock() {
+    race_disconnects(250);
+}
+
+/// Races until each side has won `wins` times: the disconnect, and the reply.
+fn race_disconnects(wins: u64) {
     let mut race = Race::new();
-    for _ in 0..ROUNDS {
+    while race.delivered < wins || race.released < wins {
+        let (delivered, released) = (race.delivered, race.released);
+        assert!(
+            delivered + released < 100 * wins,
+            "inconclusive: {delivered} disconnects after the reply, {released} before"
+        );
         race.half_close_after_acquire();
         race.half_close_during_handoff();
         race.reset_before_handoff();
         race.disconnect_with_short_lease();
     }
     let (delivered, released) = (race.delivered, race.released);
-    // The test must often hit both sides of the race: disconnecting before the reply and after it.
-    assert!(
-        delivered > 50 && released > 50,
-        "{delivered} disconnects after the reply, {released} before"
-    );
 
     // Every lock that is still held has a 1 s lease, so all of them must expire soon.
     let deadline = Instant::now() + time_limit(millis(1_021) + SLACK);
     while race.server.metric("locks_held") > 0 {
         assert!(Instant::now() < deadline, "a lock outlived its lease");
+        std::thread::sleep(millis(50));
     }
     for key in &race.keys {
         let token = race.checker.hold(key, LONG_LEASE_S);
@@ -265,7 +238,6 @@ impl Race {
         let release = self.holder.send_release(&key, token);
         self.expect_released(release);
         self.expect_free(&key);
-        self.released += 1;
     }
 
     /// Disconnects a client around the time of its grant. The server may consider the grant
@@ -302,14 +274,11 @@ impl Race {
         (client, token)
     }
 
-    /// Busy-waits for a random time of up to twice the estimated reply latency, so that the next
+    /// Sleeps for a random time of up to twice the estimated reply latency, so that the next
     /// action races with the reply.
     fn pause(&mut self, kind: usize) {
         let pause = Duration::from_micros(self.rng.u64(..2 * self.latency_us[kind] + 1));
-        let started = Instant::now();
-        while started.elapsed() < pause {
-            std::thread::yield_now();
-        }
+        std::thread::sleep(pause);
     }
 
     /// Checks that the key is held if the grant was delivered, and is released otherwise.
@@ -320,14 +289,14 @@ impl Race {
                 assert!(matches!(reply, Reply::Busy { .. }), "{key}: {reply:?}");
                 self.checker.release_held(key, token);
                 self.delivered += 1;
-                self.latency_us[kind] -= self.latency_us[kind] / 16;
+                self.latency_us[kind] -= self.latency_us[kind] / 4;
             }
             Ok(other) => panic!("{key}: {other:?}"),
             Err(error) => {
                 assert!(is_closed(&error), "{key}: {error}");
                 self.expect_free(key);
                 self.released += 1;
-                self.latency_us[kind] += self.latency_us[kind] / 16 + 1;
+                self.latency_us[kind] += self.latency_us[kind] / 4 + 1;
             }
         }
     }

@@ -147,12 +147,17 @@ fn exit_codes_survive_broken_stderr() {
             Fatal::DataDir.code(),
         ),
     ];
-    for fault in FAULTS {
+    // In parallel, because each command waits for a while for a full pipe to drain.
+    std::thread::scope(|scope| {
         for (args, code) in &cases {
-            let actual = fault.exit_code(ticketing().args(args.split(' ')));
-            assert_eq!(actual, Some(*code), "{fault:?}: {args}");
+            for fault in FAULTS {
+                scope.spawn(move || {
+                    let actual = fault.exit_code(ticketing().args(args.split(' ')));
+                    assert_eq!(actual, Some(*code), "{fault:?}: {args}");
+                });
+            }
         }
-    }
+    });
 }
 
 #[test]

@@ -44,7 +44,7 @@ async fn one_followers_address_outlasts_the_replacement_of_every_node() -> Resul
     });
     while !replaced.is_finished() {
         lock_and_release(&busy).await;
-        tokio::time::sleep(millis(5)).await;
+        tokio::time::sleep(millis(25)).await;
     }
     let _running = replaced.await.unwrap();
     for client in [busy, idle] {

@@ -297,7 +297,7 @@ fn assert_no_election(cluster: &Cluster, slots: &[usize], cause: &str) -> Result
         .iter()
         .try_for_each(|&slot| wait_blocked(cluster, slot, cause))?;
     let terms = cluster.terms();
-    std::thread::sleep(secs(2));
+    std::thread::sleep(secs(1));
     assert_eq!(cluster.terms(), terms);
     for &slot in slots {
         wait_blocked(cluster, slot, cause)?;

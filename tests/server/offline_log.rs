@@ -13,6 +13,7 @@ pub fn open(data: &Path) -> Opened {
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("read");
     let options = OpenOptions {
         durability: Durability::Sync,
+        segment_bytes: 4 << 20,
         boot_id: BootId::parse(&boot_id).expect("boot id"),
         ..OpenOptions::default()
     };

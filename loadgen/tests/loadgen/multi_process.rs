@@ -6,13 +6,15 @@ use serde_json::Value;
 use ticketing_harness::fake::{FakeServer, grant_all};
 use ticketing_harness::process::binary;
 use ticketing_harness::usage::is_alive;
-use ticketing_harness::{Cluster, Options, Server, Signal, secs, time_limit};
+use ticketing_harness::{Cluster, Memlock, Options, Server, Signal, secs, time_limit};
 use ticketing_loadgen::connect::Target;
 
 use crate::{against, assert_stderr, interrupt, loadgen, parse, wait_for_progress};
 
 #[test]
 fn sale_survives_failover_and_cleans_up() {
+    // Under the usual memlock limit, each node defaults to at most four shards.
+    let _memlock = Memlock::reserve(3 * (4 + 1));
     let dir = tempfile::tempdir().unwrap();
     let output = loadgen("sale --buyers 500 --seconds 1 --hold 5 --failed-at-most 0 --chaos")
         .args(["--half-life", "0.5", "--chaos-at", "0.3"])

@@ -151,15 +151,7 @@ impl FakeServer {
         script: impl Fn(&Received) -> Action + Send + Sync + 'static,
     ) -> Self {
         let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
-        Self::start_at(anywhere, handshake, script).await
-    }
-
-    pub async fn start_at(
-        address: SocketAddr,
-        handshake: Handshake,
-        script: impl Fn(&Received) -> Action + Send + Sync + 'static,
-    ) -> Self {
-        let listener = TcpListener::bind(address).await.expect("bind");
+        let listener = TcpListener::bind(anywhere).await.expect("bind");
         let address = listener.local_addr().expect("local address");
         let state = Arc::new(Mutex::new(State::default()));
         let handshake = Arc::new(Mutex::new(handshake));

@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod fake;
 pub mod gateway;
 pub mod history;
+mod memlock;
 mod ports;
 pub mod process;
 mod proxy;
@@ -26,14 +27,15 @@ pub use certificate::Certificate;
 pub use cluster::Cluster;
 pub use fake::FakeServer;
 pub use gateway::Gateway;
+pub use memlock::Memlock;
 pub use ports::Ports;
 pub use process::{Process, Signal};
 pub use proxy::{FaultProxy, NetworkFault};
 pub use raw::RawClient;
 pub use server::{Options, Server};
 pub use time::{
-    SLACK, TIMEOUT, eventually, millis, secs, strict_timing, time_limit, try_wait_for, wait_for,
-    wait_until,
+    SLACK, TIMEOUT, eventually, millis, repeat_until, secs, strict_timing, time_limit,
+    try_wait_for, wait_for, wait_until,
 };
 
 /// A result whose error is a message for the person running the test.

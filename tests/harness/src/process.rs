@@ -22,6 +22,10 @@ pub const EXIT_DATA_DIR: i32 = 12;
 /// Exit code of a node that has been replaced by another.
 pub const EXIT_REPLACED: i32 = 18;
 
+/// Lets config files override the constants in `crates/node/src/config/sections.rs`. Commands
+/// without a config file take `name = value` lines from its value.
+pub const OVERRIDES_VARIABLE: &str = "TICKETING_TEST_OVERRIDES";
+
 /// A child process that is killed and reaped on drop, so that a failing test does not leak it.
 pub struct Process(pub Child);
 
@@ -126,8 +130,7 @@ pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
-    // Lets config files override the constants in crates/node/src/config/sections.rs.
-    command.env("TICKETING_TEST_OVERRIDES", "1");
+    command.env(OVERRIDES_VARIABLE, "");
     command.stdin(Stdio::null());
     command
 }
@@ -139,9 +142,11 @@ pub fn dying_with_parent(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// A [`clean_command`] for the `ticketing` binary.
+/// A [`clean_command`] for the `ticketing` binary, which creates small data directories.
 pub fn ticketing() -> Command {
-    clean_command(binary())
+    let mut command = clean_command(binary());
+    command.env(OVERRIDES_VARIABLE, crate::server::SMALL_LOG[0]);
+    command
 }
 
 /// Runs `ticketing ARGS` to completion.

@@ -12,19 +12,29 @@ use tempfile::TempDir;
 use crate::admin::{http_get, metric};
 use crate::ports::Ports;
 use crate::process::{clean_command, stdout_of, temp_dir, ticketing};
-use crate::{Process, Result, Signal, try_wait_for};
+use crate::{Memlock, Process, Result, Signal, try_wait_for};
 
-/// Config for 4 MiB log segments. The default of 64 MiB would slow most tests down.
-pub(crate) const SMALL_SEGMENTS: &str = "\n[log]\nsegment_bytes = 4194304\n";
+/// By default, an idle server zero-fills over 300 MiB of segments, and its scrubber rereads them.
+pub(crate) const SMALL_LOG: [&str; 2] = ["segment_bytes = 1048576", "retired_segments_max = 2"];
 
-/// Turns load shedding off unless `sections` configures it. Shedding depends on timing, so a test
-/// that pipelines thousands of acquires would otherwise fail on a busy machine.
-fn without_shedding(sections: &str) -> String {
-    const LIMITS: &str = "[limits]\nqueue_delay_ms = 60000\n";
-    match sections.split_once("[limits]\n") {
-        _ if sections.contains("queue_delay_ms") => sections.to_owned(),
-        Some((before, after)) => format!("{before}{LIMITS}{after}"),
-        None => format!("{sections}\n{LIMITS}"),
+/// Sections and lines that keep a busy machine from causing shed acquires or a hung-disk report.
+pub(crate) const TOLERANT: [(&str, &str); 2] = [
+    ("limits", "queue_delay_ms = 60000"),
+    ("raft", "disk_timeout_ms = 30000"),
+];
+
+/// The key of a `key = value` line.
+pub(crate) fn key_of(line: &str) -> &str {
+    line.split(' ').next().unwrap_or_default()
+}
+
+/// Adds `line` to `section`, unless `sections` sets its key already.
+fn with_default(sections: String, (section, line): (&str, &str)) -> String {
+    let header = format!("[{section}]\n");
+    match sections.split_once(&header) {
+        _ if sections.contains(key_of(line)) => sections,
+        Some((before, after)) => format!("{before}{header}{line}\n{after}"),
+        None => format!("{sections}\n{header}{line}\n"),
     }
 }
 
@@ -53,9 +63,9 @@ impl Options {
         }
     }
 
-    /// A server with three shards and `memory` durability, for tests of clients.
+    /// A server with two shards and `memory` durability, for tests of clients.
     pub fn in_memory() -> Self {
-        Self::shards(3).durability("memory")
+        Self::shards(2).durability("memory")
     }
 
     /// Selects `sync` or `memory` durability.
@@ -129,13 +139,15 @@ pub struct Server {
     process: Option<Process>,
     dir: TempDir,
     ports: Ports,
+    memlock: Memlock,
 }
 
 impl Server {
-    /// Prepares a server without starting it.
+    /// Prepares a server without starting it. Waits for its [`Memlock`].
     pub fn new(options: Options) -> Self {
         let unbound = SocketAddr::from(([127, 0, 0, 1], 0));
         Self {
+            memlock: Memlock::reserve(usize::from(options.shards) + 1),
             address: unbound,
             admin: unbound,
             options,
@@ -202,7 +214,6 @@ impl Server {
         command.envs(token.map(|token| ("TICKETING_CLIENT_TOKEN", token)));
         command.envs(admin_token.map(|token| ("TICKETING_ADMIN_TOKEN", token)));
         let keep_log = self.options.default_log || sections.contains("[log]");
-        let log = if keep_log { "" } else { SMALL_SEGMENTS };
         if keep_log && settings.is_empty() && sections.is_empty() {
             command.args(["--listen", &listen, "--admin", "127.0.0.1:0"]);
             command.args(["--durability", durability, "--shards", &shards.to_string()]);
@@ -210,11 +221,15 @@ impl Server {
         } else {
             let data_dir = data_dir.as_deref().unwrap_or("data".as_ref());
             let file = self.dir.path().join("ticketing.toml");
-            let sections = without_shedding(sections);
+            let log = SMALL_LOG
+                .map(|line| ("log", line))
+                .into_iter()
+                .filter(|_| !keep_log);
+            let sections = log.chain(TOLERANT).fold(sections.clone(), with_default);
             let text = format!(
                 "mode = \"single\"\nlisten = \"{listen}\"\nadmin = \"127.0.0.1:0\"\n\
                  data_dir = {data_dir:?}\nshards = {shards}\ndurability = \"{durability}\"\n\
-                 {settings}\n{sections}{log}"
+                 {settings}\n{sections}"
             );
             fs::write(&file, text).expect("write config");
             command.arg("--config").arg(file);
@@ -225,6 +240,7 @@ impl Server {
     /// Changes the shard count for the next start.
     pub fn set_shards(&mut self, shards: u16) {
         self.options.shards = shards;
+        self.memlock.grow_to(usize::from(shards) + 1);
     }
 
     pub fn pid(&self) -> u32 {

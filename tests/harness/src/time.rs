@@ -10,7 +10,11 @@ pub const TIMEOUT: Duration = secs(30);
 /// Allowance for scheduling and disk delays on an otherwise idle machine.
 pub const SLACK: Duration = millis(700);
 
-const POLL_INTERVAL: Duration = millis(2);
+/// The pause after a failed poll. It grows with the wait, because a poll can cost as much CPU time
+/// as the event that it waits for.
+fn poll_interval(waited: Duration) -> Duration {
+    (waited / 8).clamp(millis(1), millis(100))
+}
 
 /// Shorthand for [`Duration::from_secs`].
 pub const fn secs(seconds: u64) -> Duration {
@@ -39,12 +43,12 @@ pub fn time_limit(expected: Duration) -> Duration {
 
 /// Calls `poll` until it returns a value. Fails after [`TIMEOUT`], quoting `condition`.
 pub fn try_wait_for<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    while Instant::now() < deadline {
+    let started = Instant::now();
+    while started.elapsed() < TIMEOUT {
         if let Some(value) = poll() {
             return Ok(value);
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(poll_interval(started.elapsed()));
     }
     Err(format!("timed out waiting until {condition}"))
 }
@@ -64,14 +68,23 @@ pub fn wait_until(condition: &str, mut poll: impl FnMut() -> bool) {
     wait_for(condition, || poll().then_some(()));
 }
 
+/// Like [`wait_until`] without pauses, for a `step` that itself does the work.
+#[track_caller]
+pub fn repeat_until(condition: &str, mut step: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !step() {
+        assert!(started.elapsed() < TIMEOUT, "timed out before {condition}");
+    }
+}
+
 /// The async version of [`wait_until`].
 pub async fn eventually(condition: &str, mut poll: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
+    let started = Instant::now();
     while !poll() {
         assert!(
-            Instant::now() < deadline,
+            started.elapsed() < TIMEOUT,
             "timed out waiting until {condition}"
         );
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(poll_interval(started.elapsed())).await;
     }
 }

@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use ticketing_harness::admin::http_get;
-use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::binary;
 use ticketing_harness::{Cluster, Options, RawClient, Server, millis, secs, wait_for, wait_until};
 use ticketing_protocol::Reply;
 
 use super::{Machine, hold_new, kill_all, try_hold};
 
-const LEASE_S: u8 = 6;
+const LEASE_S: u8 = 3;
 /// The pause between restarts. A lease that each restart renewed would never expire.
 const UPTIME: Duration = millis(400);
 /// How far a node may understate the age of a lease. A renewed lease is younger than that.
@@ -155,10 +154,9 @@ fn outlast_a_restart_from_a_snapshot() {
 fn reach_a_rebooted_follower_that_installs_a_snapshot() {
     let machine = Machine::new();
     let mut cluster = Cluster::create_by(&machine.binary(), &[]).unwrap();
-    for slot in 0..3 {
-        let log = [("[log]\n", "[log]\nsnapshot_log_entries = 16\n")];
-        edit_config(&cluster.node_dir(slot), &log).unwrap();
-    }
+    cluster
+        .add_settings("log.snapshot_log_entries = 16")
+        .unwrap();
     cluster.start_all().unwrap();
     hold_new(&cluster, 250);
     let follower = (cluster.leader().unwrap() + 1) % 3;

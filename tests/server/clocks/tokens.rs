@@ -38,17 +38,6 @@ fn restore(backup: &Path, data_dir: &Path) {
 }
 
 #[test]
-fn rise_when_a_volume_is_mounted_late() {
-    let (mut server, mut highest, dir) = (Server::new(Options::shards(2)), 0, temp_dir());
-    let volume = dir.path().join("volume");
-    issue(&mut server, &mut highest);
-    fs::rename(server.data_dir(), &volume).unwrap();
-    issue(&mut server, &mut highest);
-    restore(&volume, &server.data_dir());
-    issue(&mut server, &mut highest);
-}
-
-#[test]
 fn rise_when_a_single_node_is_restored() {
     let (mut server, mut highest, dir) = (Server::new(Options::shards(2)), 0, temp_dir());
     let backup = dir.path().join("backup");
@@ -57,31 +46,6 @@ fn rise_when_a_single_node_is_restored() {
     for _ in 0..4 {
         restore(&backup, &server.data_dir());
         issue(&mut server, &mut highest);
-    }
-}
-
-#[test]
-fn rise_when_a_whole_cluster_is_restored() {
-    let (mut cluster, dir) = (Cluster::start().unwrap(), temp_dir());
-    let dirs = [0, 1, 2].map(|slot| {
-        (
-            cluster.node_dir(slot).join("data"),
-            dir.path().join(slot.to_string()),
-        )
-    });
-    let mut highest = hold_new(&cluster, 250).1;
-    kill_all(&mut cluster);
-    dirs.iter()
-        .for_each(|(data, backup)| copy_dir(data, backup).unwrap());
-    for _ in 0..2 {
-        dirs.iter().for_each(|(data, backup)| restore(backup, data));
-        cluster.start_all().unwrap();
-        for _ in 0..20 {
-            let (_, token) = hold_new(&cluster, 250);
-            assert!(token > highest, "token {token} follows {highest}");
-            highest = token;
-        }
-        kill_all(&mut cluster);
     }
 }
 

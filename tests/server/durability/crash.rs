@@ -10,7 +10,6 @@ use ticketing_harness::history::{History, LEASE_S, Op, own_key};
 use ticketing_harness::{Options, RawClient, Server, try_wait_for};
 use ticketing_protocol::Reply;
 
-const ROUNDS: u64 = 20;
 const WORKERS: u64 = 5;
 /// The number of keys per worker that no other worker uses.
 const OWN_KEYS: u64 = 12;
@@ -21,12 +20,19 @@ const WAIT_S: u8 = 60;
 
 #[test]
 fn survives_kills_with_sync_durability() {
-    Trial::new("sync", 3).run();
+    Trial::new("sync", 3).run(3);
 }
 
 #[test]
 fn survives_kills_with_memory_durability() {
-    Trial::new("memory", 2).run();
+    Trial::new("memory", 2).run(3);
+}
+
+#[test]
+#[ignore = "slow: make system-test SUITE=bounds"]
+fn survives_many_kills() {
+    Trial::new("sync", 3).run(20);
+    Trial::new("memory", 2).run(20);
 }
 
 struct Trial {
@@ -61,8 +67,8 @@ impl Trial {
         }
     }
 
-    fn run(mut self) {
-        for round in 0..ROUNDS {
+    fn run(mut self, rounds: u64) {
+        for round in 0..rounds {
             let histories = self.load_and_kill(round);
             self.check_log(&histories);
             self.server.restart();
@@ -77,7 +83,7 @@ impl Trial {
             totals.still_held > 0,
             "inconclusive: the server was never killed while a lock was held"
         );
-        println!("{ROUNDS} rounds: {totals:?}");
+        println!("{rounds} rounds: {totals:?}");
     }
 
     /// Kills the server under load and returns each worker's history.

@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use ticketing_harness::process::stdout_of;
-use ticketing_harness::{Options, RawClient, Server, wait_until};
+use ticketing_harness::{Options, RawClient, Server, repeat_until, wait_until};
 use ticketing_protocol::Reply;
 
 const BATCH_LEN: usize = 500;
 
 /// A small file system that is unmounted on drop.
-pub struct SmallDisk {
+struct SmallDisk {
     mount_point: PathBuf,
 }
 
@@ -37,14 +36,6 @@ impl SmallDisk {
         let formatted = succeeds("mkfs.ext4", &["-q", "-m", "0"]);
         (formatted && succeeds("mount", &["-o", "loop"])).then(|| Self {
             mount_point: mount_point.to_path_buf(),
-        })
-    }
-
-    pub fn tmpfs(mount_point: &Path, size: &str) -> Option<Self> {
-        let args = ["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"];
-        stdout_of(Command::new("mount").args(args).arg(mount_point)).ok()?;
-        Some(Self {
-            mount_point: mount_point.to_owned(),
         })
     }
 
@@ -119,7 +110,7 @@ fn release_all(client: &mut RawClient, numbers: std::ops::Range<usize>, tokens: 
 
 /// Acquires and releases one key until the log is full.
 fn churn_until_full(server: &Server, client: &mut RawClient) {
-    wait_until("an acquire gets Busy", || {
+    repeat_until("an acquire gets Busy", || {
         match client.acquire("churn", 0, 250) {
             Reply::Acquired { token, .. } => {
                 client.release_held("churn", token);
@@ -246,7 +237,7 @@ fn disk_reserve_allows_repeated_compaction() {
     let held = client.hold("held", 250);
     disk.fill();
     let mut granted = 0;
-    wait_until("the log has been compacted five times", || {
+    repeat_until("the log has been compacted five times", || {
         match client.acquire("churn", 0, 250) {
             Reply::Acquired { token, .. } => {
                 granted += 1;
@@ -286,7 +277,7 @@ fn restart_with_a_full_log_uses_the_reserve() {
     // Use up the last segment a few blocks at a time, by repeatedly restarting the server and
     // releasing one lock. Both actions append to the log.
     let mut released = 0;
-    wait_until("a new segment is allocated", || {
+    repeat_until("a new segment is allocated", || {
         server.kill();
         server.restart();
         let mut client = RawClient::connect(server.address);
@@ -325,7 +316,7 @@ fn shutdown_does_not_wait_for_free_space() {
     churn_until_full(&server, &mut client);
     // Each release appends one disk block to the log. Keep releasing until the log is full.
     let mut released = 0;
-    wait_until("a release is indeterminate", || {
+    repeat_until("a release is indeterminate", || {
         match client.release(&long_key(released), tokens[released]) {
             Reply::Released { .. } => {
                 released += 1;

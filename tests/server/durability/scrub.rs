@@ -7,18 +7,10 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 use ticketing_harness::admin::metric;
-use ticketing_harness::cluster::extend_config;
 use ticketing_harness::{Cluster, Options, Result, Server, wait_until};
 
 const LOG: &str =
     "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 262144\nscrub_interval_ms = 10\n";
-
-/// Appends `lines` to each node's config, whose last section is `[log]`.
-fn cluster_with(lines: &str) -> Result<Cluster> {
-    let cluster = Cluster::create()?;
-    (0..3).try_for_each(|slot| extend_config(&cluster.node_dir(slot), lines))?;
-    Ok(cluster)
-}
 
 fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir)
@@ -84,7 +76,8 @@ fn idle_node_repairs_every_part_of_its_files() {
 
 #[test]
 fn every_member_repairs_itself_and_can_restart() -> Result {
-    let mut cluster = cluster_with("scrub_interval_ms = 10\nscrub_bytes_per_second = 134217728")?;
+    let mut cluster = Cluster::create()?;
+    cluster.add_settings("log.scrub_interval_ms = 10\nlog.scrub_bytes_per_second = 134217728")?;
     cluster.start_all()?;
     let token = cluster.connect(cluster.leader()?)?.hold("seat", 250);
     for slot in 0..3 {
@@ -209,11 +202,12 @@ fn cluster_restarts_after_its_files_were_deleted_on_every_node() -> Result {
 
 #[test]
 fn leader_repairs_its_snapshot_when_a_peer_needs_it() -> Result {
-    let mut cluster = cluster_with(
-        "snapshot_log_entries = 100\nscrub_interval_ms = 600000\n\
-         [raft]\nelection_timeout_ms = 2000\ndisk_timeout_ms = 30000",
-    )?;
+    let mut cluster = Cluster::create()?;
     cluster.bootstrap()?;
+    cluster.add_settings(
+        "log.snapshot_log_entries = 100\nlog.scrub_interval_ms = 600000\n\
+         raft.election_timeout_ms = 2000",
+    )?;
     (0..2).try_for_each(|slot| cluster.spawn(slot))?;
     let leader = cluster.leader()?;
     cluster.wait_listening(leader)?;

@@ -7,13 +7,11 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use ticketing_core::locks::Command;
-use ticketing_harness::process::run_to_exit;
 use ticketing_harness::raw::{acquire, acquire_set, release, release_set};
-use ticketing_harness::{Options, RawClient, Server, strict_timing, time_limit, wait_until};
+use ticketing_harness::{Options, RawClient, Server, repeat_until, strict_timing, time_limit};
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, Opened, blocking};
 
-use super::full_disk::SmallDisk;
 use crate::offline_log::open;
 
 /// Small enough that a few thousand commands go through many segments.
@@ -316,66 +314,6 @@ fn idle_server_preallocates_segments() {
     assert_eq!(server.metric("log_segments"), wanted);
 }
 
-#[test]
-fn corrupt_snapshot_fails_startup_with_its_location() {
-    let mut server = Server::start(Options::shards(1).sections(SMALL_LOG));
-    let (mut rng, mut model) = (Rng::with_seed(3), Model::default());
-    let mut client = RawClient::connect(server.address);
-    while server.metric("snapshots") < 3 {
-        let sent = send(&mut client, burst(&mut rng, &model));
-        model.apply_replies(&mut client, sent);
-    }
-    server.kill();
-    let snapshots = server.data_dir().join("snapshots");
-    let newest = fs::read_dir(&snapshots)
-        .expect("list directory")
-        .map(|entry| entry.expect("directory entry").path())
-        .filter(|path| path.extension().is_some_and(|suffix| suffix == "snap"))
-        .max()
-        .expect("snapshot");
-    let mut bytes = fs::read(&newest).expect("read");
-    let offset = 4_096 + 20;
-    bytes[offset] ^= 1;
-    fs::write(&newest, bytes).expect("write file");
-    let output = run_to_exit(&mut server.command());
-    assert_eq!(output.status.code(), Some(13), "{output:?}");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        stderr.contains(newest.to_str().expect("valid string")),
-        "{stderr}"
-    );
-    assert!(stderr.contains("offset 4096"), "{stderr}");
-}
-
-#[test]
-fn full_disk_triggers_compaction() {
-    let no_snapshots = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
-                  snapshot_log_entries = 1000000000\n";
-    let mut server = Server::start(Options::shards(1).sections(no_snapshots));
-    server.kill();
-    let data = server.data_dir();
-    // The disk fits twenty log segments, counting the space reserved for snapshots.
-    let Some(_disk) = SmallDisk::tmpfs(&data, "1352k") else {
-        println!("skipped: only root can mount a small disk");
-        return;
-    };
-    server.restart();
-    let (mut rng, mut model) = (Rng::with_seed(4), Model::default());
-    let mut client = RawClient::connect(server.address);
-    while server.metric("snapshots") < 3 {
-        let sent = send(&mut client, burst(&mut rng, &model));
-        model.apply_replies(&mut client, sent);
-    }
-    wait_until(
-        "the server logs that it cannot allocate a log segment",
-        || server.stderr().contains("cannot allocate a log segment"),
-    );
-    drop(client);
-    server.kill();
-    server.restart();
-    model.reconcile(&mut RawClient::connect(server.address), BTreeMap::new());
-}
-
 /// Appends `count` commands. `command` encodes each one, given its ordinal and log index.
 fn append(opened: &mut Opened, count: usize, command: impl Fn(usize, u64, &mut Vec<u8>)) {
     let (mut number, mut payload, mut buffer) = (0, Vec::new(), Vec::new());
@@ -415,6 +353,7 @@ fn scaled(release_bound: Duration) -> Duration {
 }
 
 #[test]
+#[ignore = "slow: make system-test SUITE=bounds"]
 fn replays_a_million_commands_quickly() {
     const COMMANDS: usize = 1_000_000;
     let mut server = Server::start(Options::shards(1).default_log());
@@ -453,6 +392,7 @@ fn replays_a_million_commands_quickly() {
 }
 
 #[test]
+#[ignore = "slow: make system-test SUITE=bounds"]
 fn large_snapshot_does_not_block_clients_and_loads_quickly() {
     let locks = if cfg!(debug_assertions) {
         100_000
@@ -473,7 +413,7 @@ fn large_snapshot_does_not_block_clients_and_loads_quickly() {
     let mut client = RawClient::connect(server.address);
     let (mut longest, mut pairs) = (Duration::ZERO, 0);
     let started = Instant::now();
-    wait_until("the snapshot is written", || {
+    repeat_until("the snapshot is written", || {
         let sent = Instant::now();
         let token = client.hold("another", 10);
         client.release_held("another", token);

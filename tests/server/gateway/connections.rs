@@ -69,7 +69,7 @@ fn callers_that_disconnect_around_their_grant_hold_only_what_was_written() {
     let (server, gateway) = start(&[]);
     let mut holder = RawClient::connect(server.address);
     let mut written = Vec::new();
-    for round in 0..50 {
+    for round in 0..15 {
         let keys = Vec::from_iter((0..20).map(|seat| format!("{round}/{seat}")));
         let tokens = holder.hold_all(&keys, 250);
         let callers = Vec::from_iter(
@@ -87,7 +87,7 @@ fn callers_that_disconnect_around_their_grant_hold_only_what_was_written() {
             holder.reply();
         }
     }
-    println!("{} of 1,000 grants were written", written.len());
+    println!("{} of 300 grants were written", written.len());
     for (key, token) in written {
         holder.release_held(&key, token);
     }

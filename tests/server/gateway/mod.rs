@@ -5,12 +5,19 @@ mod connections;
 mod requests;
 
 use serde_json::{Value, json};
+use ticketing_harness::process::{OVERRIDES_VARIABLE, ticketing};
 use ticketing_harness::{Gateway, Options, Server};
 
 fn start(flags: &[&str]) -> (Server, Gateway) {
-    let server = Server::start(Options::in_memory());
-    let gateway = Gateway::start(server.address, flags);
-    (server, gateway)
+    start_overriding("", flags)
+}
+
+fn start_overriding(constants: &str, flags: &[&str]) -> (Server, Gateway) {
+    let (server, mut command) = (Server::start(Options::in_memory()), ticketing());
+    command.env(OVERRIDES_VARIABLE, constants);
+    let connect = format!("--connect={}", server.address);
+    let gateway = Gateway::spawn(command, &[&[&*connect], flags].concat());
+    (server, gateway.expect("start the gateway"))
 }
 
 /// An acquire whose wait and lease outlast the test.

@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use serde_json::json;
-use ticketing::gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX};
+use ticketing::gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX};
 use ticketing_harness::gateway::post;
 use ticketing_harness::{Gateway, Signal, millis, secs, wait_until};
 
-use super::{start, waiting};
+use super::{start, start_overriding, waiting};
 use crate::sandbox::denying;
 
 #[test]
@@ -154,7 +154,7 @@ fn invalid_fields_are_named() {
 
 #[test]
 fn requests_are_bounded() {
-    let (_server, gateway) = start(&[]);
+    let (_server, gateway) = start_overriding("read_timeout_ms = 3000", &[]);
     let call = |request: &str| gateway.connect().call(request);
     let padded = |bytes: usize| {
         let body = waiting("seat").to_string();
@@ -189,7 +189,7 @@ fn requests_are_bounded() {
 
 #[test]
 fn outage_is_reported_without_a_retried_status() {
-    let (mut server, gateway) = start(&["--no-resume"]);
+    let (mut server, gateway) = start_overriding("outage_ms = 2000", &["--no-resume"]);
     gateway.hold("seat");
     assert_eq!(gateway.get("/readyz").status, 200);
     let mut waiter = gateway.send("acquire", &waiting("seat"));
@@ -202,7 +202,7 @@ fn outage_is_reported_without_a_retried_status() {
     assert_eq!(gateway.get("/healthz").status, 200);
     let response = gateway.call("acquire", &json!({"key": "a", "lease_s": 1, "wait_s": 0.1}));
     response.assert_problem(424, "unavailable", &server.address.to_string());
-    std::thread::sleep(OUTAGE_MAX);
+    std::thread::sleep(secs(2));
     gateway
         .call("acquire", &waiting("a"))
         .assert_problem(424, "unavailable", "no node");

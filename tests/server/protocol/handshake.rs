@@ -4,7 +4,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use ticketing_core::limits::BACKLOG_WAIT_MAX;
 use ticketing_harness::raw::{open, read_hello, read_until_closed, release};
 use ticketing_harness::{Options, RawClient, SLACK, Server, time_limit};
 use ticketing_protocol::handshake::{
@@ -101,17 +100,17 @@ fn accepts_fragmented_or_pipelined_proof() {
 
 #[test]
 fn connection_that_waited_too_long_in_the_backlog_is_closed() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(1).limits("backlog_wait_ms = 1500"));
     // The signal must take effect before the connect.
     server.signal(Signal::STOP);
     std::thread::sleep(Duration::from_millis(500));
     let stale = open(server.address).expect("connect");
-    std::thread::sleep(BACKLOG_WAIT_MAX + Duration::from_millis(500));
+    std::thread::sleep(Duration::from_secs(2));
     let mut fresh = open(server.address).expect("connect");
     server.signal(Signal::CONT);
     assert_eq!(read_until_closed(stale), b"");
     read_hello(&mut fresh).expect("server hello");
-    server.wait_metric("handshakes_dropped", 1);
+    assert_eq!(server.refusals("listen_backlog"), 1);
 }
 
 #[test]

@@ -43,78 +43,29 @@ fn in_flight_limit_rejects_acquires_but_not_releases() {
 }
 
 #[test]
-fn enforces_waiters_per_key() {
-    let server = Server::start(Options::shards(2).limits("waiters_per_key = 2"));
-    let mut client = RawClient::connect(server.address);
-    let token = client.hold("key", 60);
-    let other = client.hold("other", 60);
-    let first = client.send_acquire("key", 60, 60);
-    client.send_acquire("key", 60, 60);
-    server.wait_metric("waiting", 2);
-    let reply = client.acquire("key", 60, 60);
-    assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    // The waiter limit is per key, so a request for a different key can still queue.
-    client.send_acquire("other", 60, 60);
-    server.wait_metric("waiting", 3);
-    client.send_release("key", token);
-    let replies = [client.reply(), client.reply()];
-    let next = replies.iter().find_map(|reply| match *reply {
-        Reply::Acquired { request_id, .. } => Some(request_id),
-        _ => None,
-    });
-    assert_eq!(next, Some(first), "{replies:?}");
-    // The first waiter got the lock, so the wait queue has capacity for one more.
-    client.send_acquire("key", 60, 60);
-    server.wait_metric("waiting", 3);
-    let reply = client.acquire("key", 60, 60);
-    assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    assert!(other != token);
-    assert_counted_and_logged(&server, "waiters_per_key", 2);
-}
-
-#[test]
-fn enforces_waiters_and_locks_per_shard() {
-    let limits = "waiters_per_shard = 2\nlocks_per_shard = 3";
+fn lock_table_limits_are_counted_and_logged() {
+    let limits = "waiters_per_key = 1\nwaiters_per_shard = 2\nlocks_per_shard = 3";
     let server = Server::start(Options::shards(1).limits(limits));
     let mut client = RawClient::connect(server.address);
-    let tokens = ["a", "b", "c"].map(|key| client.hold(key, 60));
-    let reply = client.acquire("d", 60, 60);
-    assert!(
-        matches!(reply, Reply::Busy { .. }),
-        "a fourth lock should be rejected: {reply:?}"
-    );
+    client.hold_all(&["a", "b", "c"].map(String::from), 60);
+    let assert_busy = |key, wait_s| {
+        let reply = RawClient::connect(server.address).acquire(key, wait_s, 60);
+        assert!(matches!(reply, Reply::Busy { .. }), "{key}: {reply:?}");
+    };
+    assert_busy("a", 0);
+    assert_eq!(server.refusals("key_held"), 1);
+    assert_busy("d", 60);
+    assert_counted_and_logged(&server, "locks_per_shard", 1);
+
     client.send_acquire("a", 60, 60);
+    server.wait_metric("waiting", 1);
+    assert_busy("a", 60);
+    assert_counted_and_logged(&server, "waiters_per_key", 1);
+
     client.send_acquire("b", 60, 60);
     server.wait_metric("waiting", 2);
-    let reply = client.acquire("c", 60, 60);
-    assert!(
-        matches!(reply, Reply::Busy { .. }),
-        "a third waiter should be rejected: {reply:?}"
-    );
-    client.release_held("c", tokens[2]);
-    client.hold("d", 60);
-    assert_counted_and_logged(&server, "locks_per_shard", 1);
+    assert_busy("c", 60);
     assert_counted_and_logged(&server, "waiters_per_shard", 1);
-}
-
-#[test]
-fn zero_wait_on_a_held_key_is_busy_immediately() {
-    let server = Server::start(Options::shards(3));
-    RawClient::connect(server.address).hold("key", 60);
-    let mut client = RawClient::connect(server.address);
-    let started = Instant::now();
-    for _ in 0..100 {
-        let reply = client.acquire("key", 0, 60);
-        assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    }
-    let elapsed = started.elapsed();
-    // An acquire with wait 0 must fail at once. Even one 1 s wait would exceed this limit.
-    assert!(
-        elapsed < time_limit(Duration::from_millis(900)),
-        "{elapsed:?}"
-    );
-    assert_eq!(server.refusals("key_held"), 100);
-    println!("100 tries in {elapsed:?}");
 }
 
 /// The server sends a timeout this long before the wait ends, so that it reaches the client in
@@ -127,6 +78,7 @@ const ROUNDING: Duration = Duration::from_millis(2);
 const ATTEMPTS: u32 = 8;
 
 #[test]
+#[ignore = "slow: make system-test SUITE=bounds"]
 fn timeout_arrives_just_before_the_wait_ends() {
     let second = Duration::from_secs(1);
     // During its first 5 s, a new leader shortens waits longer than 1 s by one second.

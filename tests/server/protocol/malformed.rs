@@ -1,15 +1,9 @@
-//! A malformed frame closes only its own connection and is counted in the metrics.
+//! A malformed frame closes only its own connection and is counted in the metrics. The
+//! protocol crate tests every way in which a frame can be wrong.
 
 use ticketing_harness::raw::{acquire, body, frame, release};
 use ticketing_harness::{Options, RawClient, Server};
-use ticketing_protocol::Reply;
-use ticketing_protocol::limits::{
-    ACQUIRE_BODY_MAX, ACQUIRE_FIXED_BYTES, ACQUIRE_SET_BODY_MAX, ACQUIRE_SET_FIXED_BYTES,
-    KEY_MAX_BYTES, RELEASE_BODY_MAX, RELEASE_FIXED_BYTES, RELEASE_SET_BODY_MAX,
-    RELEASE_SET_FIXED_BYTES,
-};
-
-const OPCODES: &[u8] = b"ARSG";
+use ticketing_protocol::{ErrorCode, Reply};
 
 /// A server and a well-behaved connection that must stay open throughout.
 struct Fixture {
@@ -55,71 +49,31 @@ impl Fixture {
 }
 
 #[test]
-fn every_unknown_opcode() {
+fn invalid_value_gets_an_error_and_keeps_the_connection() {
     let mut fixture = Fixture::new();
-    for opcode in (0..=u8::MAX).filter(|opcode| !OPCODES.contains(opcode)) {
-        let bytes = frame(opcode, &body(&[&1_u64.to_be_bytes(), &[0, 10], b"key"]));
-        fixture.assert_closes(&format!("opcode {opcode}"), &bytes);
-    }
-    assert_eq!(fixture.closed, 252);
-    fixture.finish("unknown opcodes");
-}
-
-#[test]
-fn body_length_out_of_range() {
-    let mut fixture = Fixture::new();
-    let bounds = [
-        (b'A', ACQUIRE_FIXED_BYTES, ACQUIRE_BODY_MAX),
-        (b'R', RELEASE_FIXED_BYTES, RELEASE_BODY_MAX),
-        (b'S', ACQUIRE_SET_FIXED_BYTES, ACQUIRE_SET_BODY_MAX),
-        (b'G', RELEASE_SET_FIXED_BYTES, RELEASE_SET_BODY_MAX),
-    ];
-    for (opcode, shortest, longest) in bounds {
-        let name = char::from(opcode);
-        // Builds a body with request ID 1, padded with 0x01 bytes. The shortest and longest allowed
-        // bodies are valid frames, so the server must reply to both.
-        let body_of = |length: usize| {
-            let mut body = vec![1; length];
-            body[..7].fill(0);
-            body
-        };
-        let mut client = fixture.connect();
-        for length in [shortest, longest] {
-            client.send_bytes(&frame(opcode, &body_of(length)));
-            let reply = client.reply();
-            assert_eq!(
-                reply.request_id(),
-                Some(1),
-                "{name} with a {length}-byte body should get a reply: {reply:?}"
-            );
-        }
-        for length in [0, 8, shortest - 1, longest + 1, usize::from(u16::MAX)] {
-            // The server must reject the header without waiting for the body.
-            let mut header = vec![opcode];
-            header.extend(u16::try_from(length).expect("fits in u16").to_be_bytes());
-            fixture.assert_closes(&format!("{name} header with length {length}"), &header);
-        }
-        let too_long = frame(opcode, &body_of(longest + 1));
-        fixture.assert_closes(&format!("{name} of {} bytes", longest + 1), &too_long);
-    }
-    assert_eq!(bounds[0].2 + 1, ACQUIRE_FIXED_BYTES + KEY_MAX_BYTES + 1);
-    fixture.finish("too short or too long");
-}
-
-#[test]
-fn request_id_0() {
-    let mut fixture = Fixture::new();
-    let zero = 0_u64.to_be_bytes();
-    for (opcode, rest) in [
-        (b'A', &b"\x00\x0akey"[..]),
-        (b'R', b"\0\0\0\0\0\0\0\x01key"),
-        (b'S', b"\x00\x0a\x02\x01a\x01b"),
-        (b'G', b"\0\0\0\0\0\0\0\x01\x02\x01a\x01b"),
+    for (opcode, fields, code) in [
+        (b'A', &b"\0\xfbkey"[..], ErrorCode::BadLease),
+        (b'A', b"\0\x0aa b", ErrorCode::BadKey),
+        (b'R', b"\0\0\0\0\0\0\0\0key", ErrorCode::BadToken),
+        (b'S', b"\0\x0a\x02\x01b\x01a", ErrorCode::BadKeySet),
     ] {
-        let label = format!("{} with id 0", char::from(opcode));
-        fixture.assert_closes(&label, &frame(opcode, &body(&[&zero, rest])));
+        let client = &mut fixture.bystander;
+        let request_id = client.new_id();
+        client.send_bytes(&frame(opcode, &body(&[&request_id.to_be_bytes(), fields])));
+        assert_eq!(client.reply(), Reply::Error { request_id, code });
     }
-    fixture.finish("request id 0");
+    assert_eq!(fixture.server.metric("replies{kind=\"error\"}"), 4);
+    fixture.finish("invalid values");
+}
+
+#[test]
+fn invalid_header_or_request_id() {
+    let mut fixture = Fixture::new();
+    fixture.assert_closes("unknown opcode", b"?");
+    fixture.assert_closes("too short a body", b"A\0\x08");
+    fixture.assert_closes("too long a body", b"S\xff\xff");
+    fixture.assert_closes("request ID 0", &frame(b'A', &[0; 12]));
+    fixture.finish("invalid frames");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use ticketing_harness::{Options, RawClient, SLACK, Server, wait_until};
 use ticketing_protocol::Reply;
 
 /// The server closes a connection whose writes make no progress for this long.
-const STALLED_WRITE: Duration = Duration::from_secs(10);
+const STALLED_WRITE: Duration = Duration::from_secs(2);
 /// The number of releases accepted beyond the in-flight limit.
 const RELEASE_RESERVE: u64 = 4_096;
 
@@ -19,7 +19,7 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
         Options::shards(2)
             .durability("memory")
             // Keep the TCP user timeout from closing the connection first.
-            .limits("output_bytes = 4096\nclient_silence_ms = 60000"),
+            .limits("output_bytes = 4096\nstalled_write_ms = 2000\nclient_silence_ms = 60000"),
     );
     let mut stalled = RawClient::connect(server.address);
     let mut sent = 0_u64;

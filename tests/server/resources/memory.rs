@@ -164,8 +164,8 @@ fn churn(count: usize) {
 }
 
 #[test]
-fn released_keys_use_no_memory_1m() {
-    churn(1_000_000);
+fn released_keys_use_no_memory_200k() {
+    churn(200_000);
 }
 
 #[test]

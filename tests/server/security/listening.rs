@@ -9,7 +9,7 @@ use procfs::net::TcpState;
 use procfs::process::FDTarget;
 use ticketing_harness::process::{EXIT_LISTEN, ticketing};
 use ticketing_harness::usage::inspect;
-use ticketing_harness::{Cluster, Process, Result, TIMEOUT, wait_until};
+use ticketing_harness::{Cluster, Memlock, Process, Result, TIMEOUT, wait_until};
 
 use crate::sandbox::inspectable;
 
@@ -39,13 +39,14 @@ fn listen_addresses(pid: u32) -> BTreeSet<SocketAddr> {
 
 #[test]
 fn single_server_defaults_to_one_loopback_port() {
+    let _memlock = Memlock::reserve(2);
     let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     let started = Instant::now();
     let found = loop {
         let mut command = ticketing();
         command
-            .args(["serve", "--data-dir"])
+            .args(["serve", "--shards=1", "--data-dir"])
             .arg(&data)
             .stdout(Stdio::null())
             .stderr(Stdio::null());

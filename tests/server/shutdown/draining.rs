@@ -8,7 +8,7 @@ use ticketing_protocol::{ErrorCode, Reply};
 
 /// During shutdown, a connection is closed once it has been idle for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
-const DRAIN_MAX: Duration = Duration::from_secs(5);
+const DRAIN_MAX: Duration = Duration::from_secs(1);
 
 #[test]
 fn accepts_releases_and_rejects_acquires() {
@@ -92,7 +92,7 @@ fn idle_server_exits_promptly() {
 
 #[test]
 fn active_client_is_rejected_until_the_drain_deadline() {
-    let mut server = Server::start(Options::shards(2));
+    let mut server = Server::start(Options::shards(2).limits("shutdown_timeout_ms = 1000"));
     let mut client = RawClient::connect(server.address);
     client.assert_usable();
     let started = Instant::now();

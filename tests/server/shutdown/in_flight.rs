@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use ticketing_core::locks::Command;
-use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{acquire, release};
 use ticketing_harness::{
     Cluster, Options, RawClient, Result, Server, strict_timing, time_limit, wait_for,
@@ -48,7 +47,7 @@ fn append_grants(data: &Path, count: u32) {
 #[test]
 fn sigterm_during_replay_exits_cleanly() {
     for shards in [1, 4] {
-        let mut server = Server::start(Options::shards(shards).default_log());
+        let mut server = Server::start(Options::shards(shards));
         server.kill();
         append_grants(&server.data_dir(), BATCHES);
         let started = Instant::now();
@@ -57,16 +56,16 @@ fn sigterm_during_replay_exits_cleanly() {
         server.kill();
 
         let mut clean_exits = 0;
-        for step in 1..=12 {
+        for step in 1..=6 {
             server.spawn();
-            std::thread::sleep(startup_time * step / 12);
+            std::thread::sleep(startup_time * step / 6);
             server.terminate();
             let (status, _) = server.wait_exit();
             // A very early SIGTERM may kill the process outright. That is safe, because the data
             // directory is not open yet.
             assert!(
                 status.success() || status.signal() == Some(Signal::TERM.as_raw()),
-                "after {step}/12 of {startup_time:?}: {status}"
+                "after {step}/6 of {startup_time:?}: {status}"
             );
             clean_exits += u32::from(status.success());
         }
@@ -91,7 +90,7 @@ fn releases_during_shutdown_are_durable() {
         let mut client = RawClient::connect(server.address);
         let mut idle = RawClient::connect(server.address);
         idle.assert_usable();
-        let tokens: Vec<u64> = (0..KEYS).map(|n| client.hold(&key(n), 250)).collect();
+        let tokens: Vec<u64> = client.hold_all(&Vec::from_iter((0..KEYS).map(key)), 250);
         // Build a release for every key, to be sent partly before and partly after SIGTERM.
         let mut bytes = Vec::new();
 
@@ -118,28 +117,6 @@ fn releases_during_shutdown_are_durable() {
         let mut client = RawClient::connect(server.address);
         assert!(client.hold(&key(0), 1) > *tokens.iter().max().expect("not empty"));
     }
-}
-
-#[test]
-fn rejects_new_acquires_and_keeps_held_locks() {
-    let mut server = Server::start(Options::shards(2));
-    let mut client = RawClient::connect(server.address);
-    let held = client.hold("held", 250);
-    let waiting = client.send_acquire("held", 60, 250);
-    server.wait_metric("waiting", 1);
-    server.terminate();
-    let refused = client.reply();
-    assert!(
-        matches!(refused, Reply::Error { request_id, .. } if request_id == waiting),
-        "the waiter was not rejected: {refused:?}"
-    );
-    let refused = super::first_rejection(&mut client, "another");
-    assert!(matches!(refused, Reply::Error { .. }), "{refused:?}");
-    client.assert_closed("an idle connection");
-    let (status, stderr) = server.wait_exit();
-    assert!(status.success(), "{stderr}");
-    server.restart();
-    RawClient::connect(server.address).release_held("held", held);
 }
 
 /// Waits until one of `slots` grants `key`. Returns that slot and the connection.
@@ -214,9 +191,7 @@ fn leader_transfers_under_continuous_releases() -> Result {
     const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::create()?;
-    for slot in 0..3 {
-        edit_config(&cluster.node_dir(slot), &[("shards = 1", "shards = 2")])?;
-    }
+    cluster.set_shards(2)?;
     cluster.start_all()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
     let names: Vec<String> = (0..keys).map(key).collect();

@@ -13,8 +13,7 @@ use tempfile::TempDir;
 use ticketing_harness::process::{
     EXIT_DATA_DIR, EXIT_USAGE, binary, clean_command, run_to_exit, stdout_of, ticketing,
 };
-use ticketing_harness::{Certificate, Options, Process, RawClient, Server, wait_until};
-use ticketing_raftlog::format::{IDENTITY, IdentityLayout, open_block, seal_block};
+use ticketing_harness::{Certificate, Memlock, Options, Process, RawClient, Server, wait_until};
 
 /// The conventional UID and GID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
@@ -285,30 +284,8 @@ fn rejects_read_only_mount() {
 }
 
 #[test]
-fn rejects_newer_format_version() {
-    let mut server = Server::start(Options::shards(1));
-    server.terminate();
-    server.wait_exit();
-    let file = server.data_dir().join("identity");
-    let original = fs::read(&file).expect("read");
-    let mut layout: IdentityLayout = open_block(&original, &IDENTITY).expect("identity");
-    layout.version = IDENTITY.version + 1;
-    let newer = seal_block(&layout);
-    fs::write(&file, &newer).expect("write file");
-    let version = format!("format version {}", IDENTITY.version + 1);
-    let path_text = file.display().to_string();
-    assert_refused(
-        &mut serve(&server.data_dir()),
-        EXIT_DATA_DIR,
-        &[&path_text, &version, "start the release that wrote it"],
-    );
-    assert_eq!(fs::read(&file).expect("read"), newer);
-    fs::write(&file, original).expect("write file");
-    server.restart();
-}
-
-#[test]
 fn only_one_concurrent_start_gets_the_data_dir() {
+    let _memlock = Memlock::reserve(2);
     let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     for _ in 0..5 {

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use ticketing_core::address::Host;
-use ticketing_harness::process::{EXIT_LISTEN, run_to_exit, ticketing};
-use ticketing_harness::{Options, Ports, Process, RawClient, Server, wait_until};
+use ticketing_harness::process::{EXIT_LISTEN, OVERRIDES_VARIABLE, run_to_exit, ticketing};
+use ticketing_harness::{Memlock, Options, Ports, Process, RawClient, Server, wait_until};
 use ticketing_node::security::port::claim;
 
 const TOKEN: &str = "a-token-of-many-bytes";
@@ -26,7 +26,8 @@ fn serve(listen: &str, port: u16, data_dir: &Path) -> Command {
 fn assert_refused(listen: &str, port: u16) {
     let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
-    let output = run_to_exit(&mut serve(listen, port, &data));
+    let output =
+        run_to_exit(serve(listen, port, &data).env(OVERRIDES_VARIABLE, "claim_timeout_ms = 100"));
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(
         output.status.code(),
@@ -108,6 +109,7 @@ fn listens_while_another_programs_connections_are_in_time_wait() {
 
 #[test]
 fn only_one_concurrent_start_gets_the_port() {
+    let _memlock = Memlock::reserve(2);
     let dir = tempfile::tempdir().expect("create directory");
     let port = claim(SocketAddr::from(([0, 0, 0, 0], 0)))
         .expect("free port")

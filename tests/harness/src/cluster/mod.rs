@@ -17,9 +17,9 @@ use tempfile::TempDir;
 
 use crate::admin::{http_get, http_get_within};
 use crate::ports::Ports;
-use crate::process::{binary, clean_command, stdout_of, temp_dir};
-use crate::server::SMALL_SEGMENTS;
-use crate::{Process, RawClient, Result, Signal, millis, try_wait_for};
+use crate::process::{OVERRIDES_VARIABLE, binary, clean_command, stdout_of, temp_dir};
+use crate::server::{SMALL_LOG, TOLERANT, key_of};
+use crate::{Memlock, Process, RawClient, Result, Signal, millis, try_wait_for};
 
 const LOG_TAIL_LINES: usize = 40;
 
@@ -39,10 +39,14 @@ pub struct Cluster {
     /// Directories of every node ever started, including replaced ones.
     started_dirs: Vec<PathBuf>,
     settings: String,
+    /// The value of [`OVERRIDES_VARIABLE`] for commands.
+    overrides: &'static str,
     replacements: u16,
     logs_printed: Once,
     dir: TempDir,
     _ports: Option<Ports>,
+    /// `None` outside `make test`, where no other cluster competes for locked memory.
+    memlock: Option<Memlock>,
 }
 
 struct Node {
@@ -53,7 +57,8 @@ struct Node {
 }
 
 impl Cluster {
-    /// Creates three one-shard nodes on reserved ports of 127.0.0.1, without starting them.
+    /// Creates three one-shard nodes on reserved ports of 127.0.0.1, without starting them. Waits
+    /// for their [`Memlock`].
     pub fn create() -> Result<Self> {
         Self::create_with(&[])
     }
@@ -65,20 +70,31 @@ impl Cluster {
 
     /// Like [`Cluster::create_with`], with another binary.
     pub fn create_by(binary: &Path, flags: &[&str]) -> Result<Self> {
-        let mut cluster = Self::with_defaults(temp_dir(), binary, flags)?;
-        // The default shard count grows with the number of cores, and would exhaust the memlock
-        // limit.
-        cluster.add_settings("shards = 1")?;
-        // Otherwise a busy test machine would make the leader shed acquires.
-        cluster.add_settings("limits.queue_delay_ms = 60000")?;
-        for node in &cluster.nodes {
-            extend_config(&node.dir, SMALL_SEGMENTS)?;
-        }
+        let memlock = Memlock::reserve(3 * 2);
+        let mut cluster = Self::on_reserved_ports(temp_dir(), binary, flags, SMALL_LOG[0])?;
+        cluster.memlock = Some(memlock);
+        // The default shard count grows with the number of cores.
+        cluster.set_shards(1)?;
+        let log = SMALL_LOG.map(|line| ("log", line));
+        let lines = log
+            .iter()
+            .chain(&TOLERANT)
+            .map(|(section, line)| format!("{section}.{line}"));
+        cluster.add_settings(&Vec::from_iter(lines).join("\n"))?;
         Ok(cluster)
     }
 
     /// Like [`Cluster::create_by`], but in `dir` and with the server's default settings.
     pub fn with_defaults(dir: TempDir, binary: &Path, flags: &[&str]) -> Result<Self> {
+        Self::on_reserved_ports(dir, binary, flags, "")
+    }
+
+    fn on_reserved_ports(
+        dir: TempDir,
+        binary: &Path,
+        flags: &[&str],
+        overrides: &'static str,
+    ) -> Result<Self> {
         let ports = Ports::reserve();
         let [client, peer, admin] = [0, 3, 6].map(|offset| (ports.first + offset).to_string());
         let args = [
@@ -89,7 +105,7 @@ impl Cluster {
             "--admin-port",
             &admin,
         ];
-        let mut cluster = Self::init_in(dir, binary, 3, &[&args, flags].concat())?;
+        let mut cluster = Self::init_in(dir, binary, 3, &[&args, flags].concat(), overrides)?;
         cluster._ports = Some(ports);
         Ok(cluster)
     }
@@ -103,13 +119,21 @@ impl Cluster {
 
     /// Runs `cluster init` with the extra `args`, without starting any node.
     pub fn init(binary: &Path, nodes: usize, args: &[&str]) -> Result<Self> {
-        Self::init_in(temp_dir(), binary, nodes, args)
+        Self::init_in(temp_dir(), binary, nodes, args, "")
     }
 
-    fn init_in(dir: TempDir, binary: &Path, nodes: usize, args: &[&str]) -> Result<Self> {
+    fn init_in(
+        dir: TempDir,
+        binary: &Path,
+        nodes: usize,
+        args: &[&str],
+        overrides: &'static str,
+    ) -> Result<Self> {
         let root = dir.path().join("cluster");
         let init = ["cluster", "init", "--nodes", &nodes.to_string(), "--dir"];
-        stdout_of(clean_command(binary).args(init).arg(&root).args(args))?;
+        let mut command = clean_command(binary);
+        command.env(OVERRIDES_VARIABLE, overrides);
+        stdout_of(command.args(init).arg(&root).args(args))?;
         let text = fs::read(root.join("cluster.json")).expect("read cluster.json");
         let identity: Value = serde_json::from_slice(&text).expect("valid JSON");
         let nodes = (0..nodes).map(|slot| Node {
@@ -127,16 +151,27 @@ impl Cluster {
             identity,
             started_dirs: Vec::new(),
             settings: String::new(),
+            overrides,
             replacements: 0,
             logs_printed: Once::new(),
             dir,
             _ports: None,
+            memlock: None,
         })
     }
 
-    /// Adds top-level lines to the config of every node, including future replacements.
+    /// Sets the shard count of every node, for its next start.
+    pub fn set_shards(&mut self, shards: usize) -> Result {
+        if let Some(memlock) = &mut self.memlock {
+            memlock.grow_to(self.nodes.len() * (shards + 1));
+        }
+        self.add_settings(&format!("shards = {shards}"))
+    }
+
+    /// Adds top-level lines, such as `log.catch_up_bytes = 0`, to the config of every node,
+    /// including future replacements. They replace earlier ones with the same key.
     pub fn add_settings(&mut self, lines: &str) -> Result {
-        self.settings += &format!("{lines}\n");
+        self.settings = prepend_settings(lines, &self.settings);
         self.nodes
             .iter()
             .try_for_each(|node| prepend_config(&node.dir, lines))
@@ -324,6 +359,7 @@ impl Cluster {
         let mut command = clean_command(&self.binary);
         command
             .args(args)
+            .env(OVERRIDES_VARIABLE, self.overrides)
             .env("TICKETING_ADMIN_TOKEN", self.token("admin"));
         command
     }
@@ -465,7 +501,13 @@ pub fn extend_config(dir: &Path, sections: &str) -> Result {
 }
 
 fn prepend_config(dir: &Path, lines: &str) -> Result {
-    rewrite_config(dir, |text| Ok(format!("{lines}\n{text}")))
+    rewrite_config(dir, |text| Ok(prepend_settings(lines, &text)))
+}
+
+fn prepend_settings(lines: &str, text: &str) -> String {
+    let is_kept = |old: &&str| lines.lines().all(|new| key_of(new) != key_of(old));
+    let all = lines.lines().chain(text.lines().filter(is_kept));
+    all.flat_map(|line| [line, "\n"]).collect()
 }
 
 fn rewrite_config(dir: &Path, rewrite: impl FnOnce(String) -> Result<String>) -> Result {

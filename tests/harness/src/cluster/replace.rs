@@ -2,9 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::{
-    Cluster, Node, SMALL_SEGMENTS, extend_config, find_member, join_admins, prepend_config,
-};
+use super::{Cluster, Node, find_member, join_admins, prepend_config};
 use crate::process::EXIT_REPLACED;
 use crate::{Result, Signal};
 
@@ -40,7 +38,10 @@ impl Cluster {
             SocketAddr::new(self.admin(slot).ip(), admin_port),
         );
         let replacement = self.add_node_at(slot, peer, admin)?;
-        extend_config(&replacement.node.dir, SMALL_SEGMENTS)?;
+        if let Some(memlock) = &mut self.memlock {
+            // The old node and its replacement run side by side.
+            memlock.grow_to((self.nodes.len() + 1) * 2);
+        }
         self.identity["client_addrs"][slot] =
             SocketAddr::new(host, self.client_address(slot).port())
                 .to_string()

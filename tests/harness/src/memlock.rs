@@ -1,0 +1,91 @@
+//! Admits test servers against the memlock limit, which all processes of a user share.
+//!
+//! Cargo runs one test binary at a time, so the accounting covers only this process.
+
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard};
+use std::thread::{self, ThreadId};
+
+use rustix::process::{Resource, getrlimit};
+
+use crate::TIMEOUT;
+
+/// An executor locks 240 KiB. The rest allows for dead processes, whose rings the kernel frees in
+/// the background.
+const EXECUTOR_BYTES: u64 = 256 << 10;
+/// Keeps a high memlock limit from overloading a small machine.
+const EXECUTORS_PER_CORE_MAX: usize = 16;
+/// Executors that only running tests may take, so that a test can start a second server.
+const HEADROOM: usize = 4;
+
+static BUDGET: LazyLock<usize> = LazyLock::new(|| {
+    // The admitted tests also share this process's file descriptors.
+    crate::usage::raise_open_files();
+    // The server raises its soft limit to the hard one.
+    let limit = getrlimit(Resource::Memlock).maximum.unwrap_or(u64::MAX);
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    (limit / EXECUTOR_BYTES).min((cores * EXECUTORS_PER_CORE_MAX) as u64) as usize
+});
+/// The owner of each reserved executor.
+static OWNERS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
+static FREED: Condvar = Condvar::new();
+
+/// Locked memory for a number of executors: one per shard and one for consensus, in each process.
+///
+/// [`Server`](crate::Server) and [`Cluster::create`](crate::Cluster::create) reserve their own and
+/// keep it across restarts. A test needs this only if it starts a server in another way.
+#[must_use]
+pub struct Memlock {
+    owner: ThreadId,
+    executors: usize,
+}
+
+impl Memlock {
+    /// Blocks until other tests leave enough locked memory.
+    pub fn reserve(executors: usize) -> Self {
+        let mut memlock = Self {
+            owner: thread::current().id(),
+            executors: 0,
+        };
+        memlock.grow_to(executors);
+        memlock
+    }
+
+    pub(crate) fn grow_to(&mut self, executors: usize) {
+        let extra = executors.saturating_sub(self.executors);
+        if extra == 0 {
+            return;
+        }
+        let owners = owners();
+        let mut owners = if owners.contains(&self.owner) {
+            // If every running test waits here, going over the budget is the only way forward.
+            let is_full = |owners: &mut Vec<ThreadId>| {
+                owners.len() + extra > *BUDGET && owners.iter().any(|&it| it != self.owner)
+            };
+            let waited = FREED.wait_timeout_while(owners, TIMEOUT, is_full);
+            waited.expect("not poisoned").0
+        } else {
+            // A test that exceeds the budget runs alone.
+            let is_full = |owners: &mut Vec<ThreadId>| {
+                owners.len() + extra + HEADROOM > *BUDGET && !owners.is_empty()
+            };
+            FREED.wait_while(owners, is_full).expect("not poisoned")
+        };
+        owners.extend(std::iter::repeat_n(self.owner, extra));
+        self.executors = executors;
+    }
+}
+
+impl Drop for Memlock {
+    fn drop(&mut self) {
+        owners().retain(|&owner| {
+            let is_freed = owner == self.owner && self.executors > 0;
+            self.executors -= usize::from(is_freed);
+            !is_freed
+        });
+        FREED.notify_all();
+    }
+}
+
+fn owners() -> MutexGuard<'static, Vec<ThreadId>> {
+    OWNERS.lock().expect("not poisoned")
+}
