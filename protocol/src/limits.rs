@@ -3,8 +3,6 @@
 //! Body sizes are derived from their fields and checked against the documented values at compile
 //! time.
 
-pub const CLIENT_PORT_DEFAULT: u16 = 5225;
-
 pub const KEY_MIN_BYTES: usize = 1;
 /// Longest key, in bytes (not characters).
 pub const KEY_MAX_BYTES: usize = 128;

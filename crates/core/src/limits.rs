@@ -172,7 +172,6 @@ pub const PEER_ADDRESSES_MAX: usize = 32;
 /// Minimum election timeout; the actual one is randomized up to twice this. A leader steps down
 /// after this long without contact with a majority. Failed elections raise it temporarily.
 pub const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 100..=2_000;
-/// See [`ELECTION_TIMEOUT_MS`].
 pub const ELECTION_TIMEOUT_MS_DEFAULT: u64 = 300;
 
 /// Delay before disconnecting a removed peer, so that a removed leader can transfer leadership.
@@ -182,7 +181,6 @@ pub const REMOVED_PEER_CLOSE_MS: u64 = 1_000;
 pub const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 
 pub const HEARTBEAT_INTERVAL_MS: RangeInclusive<u64> = 10..=400;
-/// See [`HEARTBEAT_INTERVAL_MS`].
 pub const HEARTBEAT_INTERVAL_MS_DEFAULT: u64 = 40;
 /// The election timeout must span at least this many heartbeat intervals.
 pub const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
@@ -193,7 +191,6 @@ pub const SHUTDOWN_TRANSFER_RETRY_MS: u64 = 40;
 /// A leader steps down if a write takes this long, unless the other disks are just as slow. The
 /// default tolerates latency spikes but allows failover within a second.
 pub const DISK_TIMEOUT_MS: RangeInclusive<u64> = 100..=30_000;
-/// See [`DISK_TIMEOUT_MS`].
 pub const DISK_TIMEOUT_MS_DEFAULT: u64 = 700;
 
 /// The nodes compare hashes of their lock state once per this many log entries.
@@ -273,7 +270,6 @@ pub const OPEN_FILES_PER_EXECUTOR: u64 = 5;
 /// Client connections per node. A further one evicts an unauthenticated one. If there is none, it is
 /// closed without a reply, which makes its client retry later.
 pub const CONNECTIONS: RangeInclusive<u32> = 1..=1_000_000;
-/// The default for the limit described at [`CONNECTIONS`].
 pub const CONNECTIONS_DEFAULT: u32 = 20_000;
 
 /// With no connection limit configured, startup fails unless the open-files limit allows at least
@@ -283,17 +279,14 @@ pub const CONNECTIONS_MIN: u32 = 64;
 /// The most locks per shard, counting those held or with a command in flight. At the limit,
 /// acquires of new keys get Busy.
 pub const LOCKS_PER_SHARD: RangeInclusive<u32> = 1..=1 << 28;
-/// The default for the limit described at [`LOCKS_PER_SHARD`].
 pub const LOCKS_PER_SHARD_DEFAULT: u32 = 1 << 21;
 
 /// Waiters per shard. Further acquires get Busy.
 pub const WAITERS_PER_SHARD: RangeInclusive<u32> = 0..=1 << 28;
-/// The default for the limit described at [`WAITERS_PER_SHARD`].
 pub const WAITERS_PER_SHARD_DEFAULT: u32 = 1 << 19;
 
 /// Waiters per key. Further acquires get Busy.
 pub const WAITERS_PER_KEY: RangeInclusive<u32> = 0..=1 << 28;
-/// The default for the limit described at [`WAITERS_PER_KEY`].
 pub const WAITERS_PER_KEY_DEFAULT: u32 = 1 << 17;
 
 /// How long a new leader parks acquires, so that resumed waiters can reclaim their positions.
@@ -309,7 +302,6 @@ pub const LOST_STATE_MS: u64 =
 
 /// An extended connection with requests in flight is closed once it has sent nothing for this long.
 pub const CLIENT_SILENCE_MS: RangeInclusive<u32> = 1_000..=300_000;
-/// See [`CLIENT_SILENCE_MS`].
 pub const CLIENT_SILENCE_MS_DEFAULT: u32 = 3_000;
 /// The time between TCP keepalive probes on a client connection. Its `TCP_USER_TIMEOUT` exceeds
 /// [`CLIENT_SILENCE_MS`] by this much.
@@ -330,7 +322,6 @@ pub const CREDENTIAL_PREFIXES_MAX: usize = 64;
 pub const CREDENTIAL_CONNECTIONS_DEFAULT: u32 = 4_096;
 /// Outstanding acquires per credential. Further ones get Busy.
 pub const CREDENTIAL_ACQUIRES: RangeInclusive<u32> = 1..=1 << 28;
-/// See [`CREDENTIAL_ACQUIRES`].
 pub const CREDENTIAL_ACQUIRES_DEFAULT: u32 = 65_536;
 // By default, one credential can fill neither the node nor the wait queue of a shared key.
 const _: () = assert!(CREDENTIAL_CONNECTIONS_DEFAULT < CONNECTIONS_DEFAULT);
@@ -362,7 +353,6 @@ pub const IN_FLIGHT_RELEASE_RESERVE: u32 = 4_096;
 
 /// A shard sheds acquires while grants and releases take this much longer than usual.
 pub const QUEUE_DELAY_MS: RangeInclusive<u32> = 1..=60_000;
-/// See [`QUEUE_DELAY_MS`].
 pub const QUEUE_DELAY_MS_DEFAULT: u32 = 20;
 /// How long that delay must persist before shedding starts, so that bursts are absorbed.
 pub const OVERLOAD_PERSIST_US: u64 = 100_000;
@@ -454,7 +444,6 @@ pub const SEGMENT_BYTES: u32 = ticketing_raftlog::limits::DEFAULT_SEGMENT_BYTES;
 
 /// Log bytes between snapshots. The log takes about twice this much disk space.
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = 64 * 1024..=1 << 40;
-/// The default number of log bytes written between snapshots.
 pub const SNAPSHOT_LOG_BYTES_DEFAULT: u64 = 256 * 1024 * 1024;
 
 /// Log entries between snapshots. This bounds the replay at startup.
@@ -466,7 +455,6 @@ pub const LOG_KEPT_FOR_PEERS: u64 = 2;
 
 /// Log bytes retained for a peer while it receives a snapshot and the entries after it.
 pub const CATCH_UP_BYTES: RangeInclusive<u64> = 0..=1 << 40;
-/// See [`CATCH_UP_BYTES`].
 pub const CATCH_UP_BYTES_DEFAULT: u64 = 1 << 30;
 
 /// How far fencing tokens may be ahead of the leader's clock without a warning. It allows for the

@@ -116,11 +116,6 @@ impl LockTable {
         CaptureChunk { locks, more }
     }
 
-    /// Stops copying the held locks for a snapshot, if a copy is in progress.
-    pub fn abandon_snapshot(&mut self) {
-        self.capture = None;
-    }
-
     /// Adds a lock from a snapshot and counts its remaining lease from now.
     ///
     /// Returns `false` if the snapshot is invalid: the lock is a duplicate or breaks the holder rule.
