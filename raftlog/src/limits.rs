@@ -84,9 +84,6 @@ pub const MAX_APPEND_BYTES: u64 = MAX_PROPOSAL_BYTES;
 /// Flow control window: unacknowledged entries per peer. The last message may overshoot it.
 pub const WINDOW_ENTRIES: u64 = 64 << 10;
 
-/// Maximum bytes read from the `retired` file, which says why a node must never start again.
-pub const MAX_RETIRED_BYTES: u64 = 4 << 10;
-
 /// Maximum entries per message to a learner. Small, so catch-up does not stall the leader.
 pub const LEARNER_APPEND_ENTRIES: u64 = 2 << 10;
 
@@ -157,9 +154,6 @@ pub const PEERS_SAVE_MS: u64 = 1_000;
 
 /// How long startup waits for a previous process's in-flight writes.
 pub const AWAIT_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Polling interval while waiting for a previous process's in-flight writes.
-pub const AWAIT_WRITES_INTERVAL: Duration = Duration::from_millis(5);
 
 const _: () = {
     assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES));

@@ -16,12 +16,15 @@ use rustix::process::kill_process;
 use ticketing_args::Servers;
 use ticketing_args::values::{self, number};
 use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released, Ticket};
-use ticketing_core::limits::LOCK_STOP_MARGIN;
 use tokio::time::sleep;
 
 use self::descendants::{Descendants, Lease, exit_code, now_ms};
 use self::signals::Signals;
 use super::{BAD_USAGE, FAILED, Failure, servers};
+
+/// `ticketing lock` sends its command SIGTERM this long before the lease expires (at most a quarter
+/// of the lease). SIGKILL follows halfway between SIGTERM and expiry.
+const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);
 
 /// The key is held and --wait was 0, or the server is at capacity.
 const BUSY: u8 = 120;

@@ -2,9 +2,9 @@
 
 use ticketing_args::values::number;
 use ticketing_core::channels::inspect::{ClientStatus, LockStatus};
-use ticketing_core::limits::LOCKS_LISTED_MAX;
 use ticketing_diagnostics::escape;
 use ticketing_node::admin::CommandBody;
+use ticketing_node::limits::LOCKS_LISTED_MAX;
 
 use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};

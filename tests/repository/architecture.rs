@@ -159,7 +159,7 @@ fn pure_modules_are_deterministic() {
 fn modules_import_only_lower_layers() {
     let core =
         "address.rs locks limits.rs fatal.rs disk.rs metrics channels auth peers replica shard";
-    let node = "runtime security config admin server";
+    let node = "limits.rs runtime security config admin server";
     for (dir, layers) in [
         ("crates/core/src", core),
         ("crates/node/src", node),

@@ -9,12 +9,12 @@ use std::time::Instant;
 use rustix::io::ioctl_fionbio;
 use rustix::process::Signal;
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::process::{binary, run, ticketing};
 use ticketing_harness::raw::open_from;
 use ticketing_harness::{Cluster, Options, Process, Result, Server, TIMEOUT, wait_until};
+use ticketing_node::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 use ticketing_node::runtime::{self, Executor};
 use ticketing_node::server::crash::exit_on_panic;
 

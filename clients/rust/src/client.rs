@@ -15,11 +15,13 @@ use crate::driver::{OnQueued, Shared};
 use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, ReleaseError};
 use crate::events::{Event, LOGGER};
 use crate::key::{Key, Keys};
-use crate::limits::EVENT_FLUSH_TIMEOUT;
 use crate::options::AcquireOptions;
 use crate::sans_io::{Core, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Released, Ticket, TicketSet};
+
+/// How long closing the client waits for the hook and the logger.
+const EVENT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stands in for longer timeouts, which would overflow the clock.
 const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use crate::limits::{EVENT_THREAD_IDLE, EVENTS_MAX};
+use crate::limits::EVENTS_MAX;
 use crate::{Key, LinkError};
 
 /// An input of the [`on_event`](crate::Builder::on_event) hook. Outcomes suit metric labels.
@@ -89,6 +89,9 @@ macro_rules! log {
     };
 }
 pub(crate) use log;
+
+/// The thread of a hook or logger exits after this long without events.
+const EVENT_THREAD_IDLE: Duration = Duration::from_secs(1);
 
 /// Runs jobs in order, on a thread that exists only while it is needed.
 #[derive(Default)]

@@ -33,8 +33,6 @@ pub const SEEDS_MAX: usize = 16;
 /// Links to advertised addresses: one per slot, and one for its predecessor's outstanding replies.
 /// A further address is dialed once one of them has closed.
 pub const DISCOVERED_LINKS_MAX: usize = 2 * VOTERS_MAX as usize;
-/// How long configured addresses may take to connect before advertised ones are dialed too.
-pub const SEED_GRACE: Duration = Duration::from_millis(100);
 
 /// Timeout for connecting and authenticating.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,11 +42,7 @@ pub const RECONNECT_MIN: Duration = Duration::from_millis(100);
 pub const RECONNECT_MAX: Duration = Duration::from_millis(3_200);
 /// Longest reconnect delay after an authentication or configuration failure.
 pub const REFUSED_RETRY: Duration = RECONNECT_MAX;
-/// How long a client without TLS awaits the server's hello before it checks whether the server uses TLS.
-pub const TLS_PROBE_DELAY: Duration = Duration::from_millis(500);
 
-/// First pause before a request is sent again; it doubles.
-pub const RETRY_MIN: Duration = Duration::from_millis(10);
 /// Longest pause before an acquire is sent again.
 pub const ACQUIRE_RETRY_MAX: Duration = Duration::from_millis(100);
 /// Longest pause before a release is sent again.
@@ -63,10 +57,6 @@ pub const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 pub const REPLY_GRACE: Duration = Duration::from_millis(250);
 /// For how long an acquire with wait 0 may be sent or resumed.
 pub const TRY_SEND_WINDOW: Duration = Duration::from_millis(4_500);
-/// An acquire may be sent for at least this long, so that a very short wait reaches the server.
-pub const SEND_WINDOW_MIN: Duration = Duration::from_millis(250);
-/// How long a replaced leader has to reply to an acquire that may not be resumed.
-pub const OLD_LEADER_GRACE: Duration = Duration::from_millis(250);
 
 /// With requests outstanding, the client pings after this long without sending or without receiving.
 pub const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -77,20 +67,9 @@ pub const SILENCE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Longest configurable silence timeout.
 pub const SILENCE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
-/// A timer that fires this late shows that the process was stopped or the runtime blocked.
-pub const STALL_MIN: Duration = Duration::from_millis(200);
-/// After such a stall, the client reads for this long before it runs its timers.
-pub const STALL_GRACE: Duration = Duration::from_millis(50);
-
 /// The most events that wait for a slow hook or logger. Further ones are dropped and counted.
 pub const EVENTS_MAX: usize = 16_384;
-/// How long closing the client waits for the hook and the logger.
-pub const EVENT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-/// The thread of a hook or logger exits after this long without events.
-pub const EVENT_THREAD_IDLE: Duration = Duration::from_secs(1);
 
-/// Minimum interval from one check of all calls' deadlines to the next scheduled one.
-pub const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// TCP keepalive idle time.
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// TCP keepalive probe interval.
@@ -100,8 +79,6 @@ pub const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Request bytes batched into one write.
 pub const WRITE_CHUNK: usize = 64 << 10;
-/// Bytes of replies that are read at once.
-pub const READ_BUFFER: usize = 32 << 10;
 
 // Only abandoned requests can fill a connection.
 const _: () = assert!(MAX_PENDING_MAX + RELEASES_MAX <= IN_FLIGHT_MAX);

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use crate::MaxHolders;
 use crate::error::InvalidArgument;
-use crate::limits::{
-    LEASE_MAX, REPLY_GRACE, SEND_WINDOW_MIN, TRY_SEND_WINDOW, TRY_TIMEOUT, WAIT_MAX,
-};
+use crate::limits::{LEASE_MAX, REPLY_GRACE, TRY_SEND_WINDOW, TRY_TIMEOUT, WAIT_MAX};
+
+/// An acquire may be sent for at least this long, so that a very short wait reaches the server.
+const SEND_WINDOW_MIN: Duration = Duration::from_millis(250);
 
 /// How long to wait for a lock and how long to hold it. The values are validated on use.
 ///

@@ -9,6 +9,7 @@
 
 pub mod admin;
 pub mod config;
+pub mod limits;
 pub mod runtime;
 pub mod security;
 pub mod server;

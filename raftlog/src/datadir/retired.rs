@@ -5,7 +5,9 @@ use std::path::Path;
 
 use crate::error::OpenError;
 use crate::fs::Fs;
-use crate::limits::MAX_RETIRED_BYTES;
+
+/// Maximum bytes read from the `retired` file, which says why a node must never start again.
+const MAX_RETIRED_BYTES: u64 = 4 << 10;
 
 pub(crate) const RETIRED_FILE: &str = "retired";
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use ticketing_core::address::Address;
-use ticketing_core::limits::ADMIN_RELAY_TIMEOUT;
 use ticketing_node::config::AdminAccess;
+use ticketing_node::limits::ADMIN_RELAY_TIMEOUT;
 use ticketing_node::security::{tls, token_tls};
 use ureq::Agent;
 use ureq::config::Config;

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use ticketing_args::values::number;
 use ticketing_client::ConfigFile;
 use ticketing_core::address::Address;
-use ticketing_core::limits::{
+use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
+use ticketing_node::limits::{
     CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
 };
-use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
 use ticketing_node::security::files;
 
 use super::file::ClusterFile;

@@ -12,10 +12,12 @@ use rustix::process::{
     set_child_subreaper, wait,
 };
 use rustix::time::{ClockId, clock_gettime};
-use ticketing_core::limits::LOCK_KILL_TIMEOUT;
 
 use super::BY_SIGNAL;
 use crate::cli::Failure;
+
+/// How long `ticketing lock` waits at least for processes to exit after SIGKILL.
+const LOCK_KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -38,7 +38,7 @@ fn audit_logs(cluster: &Cluster) -> String {
 fn commands_work_through_any_node() -> Result {
     let cluster = Cluster::start()?;
     // Each lock takes over 200 bytes, so a relayed listing has several parts.
-    const LOCKS: usize = ticketing_core::limits::ADMIN_RELAY_PART_BYTES / 200;
+    const LOCKS: usize = ticketing_node::limits::ADMIN_RELAY_PART_BYTES / 200;
     let key = |number| format!("{number:é>60}");
     let count = |flag: &str| {
         let listing = run(&cluster, &format!("locks --top 10000 {flag}")).ok()?;

@@ -4,14 +4,14 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Write};
 use std::net::TcpStream;
 
-use ticketing_core::limits::{
-    ADMIN_ACCEPT_STREAK, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_REQUESTS,
-    AUTH_LOG_BURST_LINES,
-};
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::process::{stdout_of, ticketing};
 use ticketing_harness::raw::{open, open_from, read_until_closed};
 use ticketing_harness::{Certificate, Cluster, Result, Signal};
+use ticketing_node::limits::{
+    ADMIN_ACCEPT_STREAK, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_REQUESTS,
+    AUTH_LOG_BURST_LINES,
+};
 
 use super::wire::{Wire, client_config, connect};
 

@@ -4,9 +4,9 @@
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
-use ticketing_core::limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_until};
+use ticketing_node::limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
 
 use super::wire::replay;
 

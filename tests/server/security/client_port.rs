@@ -147,7 +147,7 @@ fn small_tls_records_after_a_full_one_are_all_read() {
     let requests: Vec<u8> = (1..=1_600)
         .flat_map(|id| acquire(id, KEY, 0, 100))
         .collect();
-    let (full, rest) = requests.split_at(ticketing_core::limits::TLS_RECORD_BYTES);
+    let (full, rest) = requests.split_at(ticketing_node::limits::TLS_RECORD_BYTES);
     for record in [full].into_iter().chain(rest.chunks(100)) {
         tls.conn.writer().write_all(record).expect("buffered");
     }

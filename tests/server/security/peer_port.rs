@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use rustls::ClientConfig;
-use ticketing_core::limits::PEER_UNAUTHENTICATED_MAX;
 use ticketing_core::peers::wire::hello::{
     HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, encode_verdict,
     parse_verdict,
@@ -11,6 +10,7 @@ use ticketing_core::peers::wire::hello::{
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::raw::{open_from, read_until_closed};
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};
+use ticketing_node::limits::PEER_UNAUTHENTICATED_MAX;
 use ticketing_raftlog::raft::EntryId;
 
 use super::wire::{Wire, client_config, connect, replay};

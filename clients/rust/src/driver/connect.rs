@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use ticketing_protocol::SLOT_UNKNOWN;
@@ -18,9 +19,10 @@ use tokio_rustls::TlsConnector;
 
 use crate::config::Settings;
 use crate::error::{Fault, LinkError};
-use crate::limits::{
-    HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT, TLS_PROBE_DELAY,
-};
+use crate::limits::{HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
+
+/// How long a client without TLS awaits the server's hello before it checks whether the server uses TLS.
+const TLS_PROBE_DELAY: Duration = Duration::from_millis(500);
 
 const TLS_ALERT: [u8; 2] = [0x15, 3];
 

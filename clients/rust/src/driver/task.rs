@@ -5,6 +5,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use tokio::runtime::RuntimeFlavor;
 use tokio::time::Sleep;
@@ -14,8 +15,15 @@ use super::socket::Socket;
 use super::{Shared, State};
 use crate::error::LinkError;
 use crate::events::log;
-use crate::limits::{READ_BUFFER, STALL_GRACE, STALL_MIN, WRITE_CHUNK};
+use crate::limits::WRITE_CHUNK;
 use crate::sans_io::{Event, Time};
+
+/// A timer that fires this late shows that the process was stopped or the runtime blocked.
+const STALL_MIN: Duration = Duration::from_millis(200);
+/// After such a stall, the client reads for this long before it runs its timers.
+const STALL_GRACE: Duration = Duration::from_millis(50);
+/// Bytes of replies that are read at once.
+const READ_BUFFER: usize = 32 << 10;
 
 /// Consecutive reads from one socket before writes get a turn.
 const READS_IN_A_ROW: usize = 8;

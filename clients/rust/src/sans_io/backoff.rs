@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::limits::{RECONNECT_MAX, RECONNECT_MIN, REFUSED_RETRY, RETRY_MIN};
+use crate::limits::{RECONNECT_MAX, RECONNECT_MIN, REFUSED_RETRY};
+
+/// First pause before a request is sent again; it doubles.
+const RETRY_MIN: Duration = Duration::from_millis(10);
 
 /// The delay after `tries` failed attempts: 10 ms, doubling up to `max`.
 pub(crate) fn retry_pause(tries: u32, max: Duration) -> Duration {

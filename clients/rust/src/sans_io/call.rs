@@ -1,6 +1,7 @@
 //! The life cycle that acquires, releases and Cancels share.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ticketing_protocol::extension::{Dismissal, MaxHolders};
 
@@ -9,7 +10,10 @@ use super::{CallId, Core, Event, Keys, NEVER, QueuePosition, Recovery, Time};
 use crate::error::{
     AcquireError, InvalidArgument, NotAcquired, ReleaseError, Unconfirmed, Unknown,
 };
-use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_RETRY_MAX, RELEASES_MAX, SWEEP_INTERVAL};
+use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_RETRY_MAX, RELEASES_MAX};
+
+/// Minimum interval from one check of all calls' deadlines to the next scheduled one.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(super) struct Call {

@@ -4,11 +4,15 @@
 //! addresses of the slots that no connected seed serves.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::link::{Link, State};
 use super::{Core, Time};
 use crate::error::LinkError;
-use crate::limits::{DISCOVERED_LINKS_MAX, SEED_GRACE};
+use crate::limits::DISCOVERED_LINKS_MAX;
+
+/// How long configured addresses may take to connect before advertised ones are dialed too.
+const SEED_GRACE: Duration = Duration::from_millis(100);
 
 impl Core {
     /// The link that is up and serves `slot`, preferring a seed.

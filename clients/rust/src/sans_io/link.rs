@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::extension::Topology;
@@ -12,7 +13,10 @@ use super::call::Stage;
 use super::{CallId, Core, Event, IdMap, Keys, Mode, NEVER, Time};
 use crate::LinkStatus;
 use crate::error::{LinkError, Unknown};
-use crate::limits::{OLD_LEADER_GRACE, PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
+use crate::limits::{PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
+
+/// How long a replaced leader has to reply to an acquire that may not be resumed.
+const OLD_LEADER_GRACE: Duration = Duration::from_millis(250);
 
 /// The successive connections to one address.
 #[derive(Debug)]

@@ -2,7 +2,8 @@
 
 use hashbrown::HashTable;
 
-use super::limits::INDEX_SMALL_IDS;
+/// The number of locks or requests whose index is kept small enough for the CPU's cache (80 KiB).
+const INDEX_SMALL_IDS: usize = 4_096;
 
 /// Maps hashes to IDs, in two tiers.
 ///

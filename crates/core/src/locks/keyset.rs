@@ -1,7 +1,10 @@
 //! The encoding of a key set in commands and snapshots: a `u8` count, then each key prefixed by its
 //! `u8` length.
 
-use super::limits::{KEY_BYTES_MAX, SET_KEYS_MAX, SET_KEYS_MIN};
+use super::limits::{KEY_BYTES_MAX, SET_KEYS_MAX};
+
+/// Fewest keys in a set.
+const SET_KEYS_MIN: usize = 2;
 
 /// Longest encoding of a set's keys, in bytes.
 pub const KEY_SET_BYTES_MAX: usize = 1 + SET_KEYS_MAX * (1 + KEY_BYTES_MAX);

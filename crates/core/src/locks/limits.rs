@@ -4,8 +4,6 @@ use super::wheel::HORIZON_MS;
 
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
-/// Fewest keys in a set.
-pub const SET_KEYS_MIN: usize = 2;
 /// Most keys in a set.
 pub const SET_KEYS_MAX: usize = 16;
 /// Shortest lease a request may specify, in seconds.
@@ -58,13 +56,6 @@ pub const ADVANCE_BUDGET: usize = 8_192;
 
 /// Waiters handled per turn when many are affected at once. This takes under a millisecond.
 pub const WAITERS_PER_SLICE: usize = 1_024;
-
-/// Upper bound of the lock capacity allocated up front.
-pub const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;
-/// Upper bound of the request capacity allocated up front.
-pub const PREALLOCATED_REQUESTS_MAX: usize = 1 << 17;
-/// The number of locks or requests whose index is kept small enough for the CPU's cache (80 KiB).
-pub const INDEX_SMALL_IDS: usize = 4_096;
 
 /// The maximum for any count in [`TableLimits`]. It keeps the sum of the counts within the 32-bit
 /// indexes that the records share.

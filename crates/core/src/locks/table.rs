@@ -10,7 +10,7 @@ use super::entry::Locks;
 use super::handoff::Backlog;
 use super::holder::{Removal, Stage};
 use super::holders::Counted;
-use super::limits::{COUNT_MAX, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, TableLimits};
+use super::limits::{COUNT_MAX, TableLimits};
 use super::pending::{Pending, PendingRequests, Phase, RequestQueue};
 use super::queues::QueueIndex;
 use super::request::{Operation, Origin, Request, Scope};
@@ -20,6 +20,11 @@ use super::sets::HeldSets;
 use super::stats::{LockState, LockView, TableStats};
 use super::types::{LockReply, Outputs, Sharding};
 use super::wheel::{NIL, TimerWheel};
+
+/// Upper bound of the lock capacity allocated up front.
+const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;
+/// Upper bound of the request capacity allocated up front.
+const PREALLOCATED_REQUESTS_MAX: usize = 1 << 17;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {

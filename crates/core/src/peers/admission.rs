@@ -11,13 +11,13 @@ use ticketing_raftlog::admission::{
     Admission, AdmissionError, LiveConnection, PeerIdentity, Reason,
 };
 
-use crate::limits::{
-    PEER_ACCEPT_TIMEOUT, PEER_ALIVE_MS, PEER_COMPARED_TERMS, PEER_IDENTITY_CHECKS_MAX,
-};
-
 use super::connection::{CloseReason, Connection, State};
 use super::handshake::Transcript;
 use super::{Action, ConnectionId, Event, Peers};
+use crate::limits::{PEER_ACCEPT_TIMEOUT, PEER_ALIVE_MS, PEER_IDENTITY_CHECKS_MAX};
+
+/// A node detects a fork if the peer's last entry is from one of this many terms that it saw last.
+const PEER_COMPARED_TERMS: usize = 256;
 
 impl Peers {
     /// The identity that the peer on this connection claimed, and whether this node admitted it.

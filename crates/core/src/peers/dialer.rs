@@ -7,7 +7,12 @@ use ticketing_raftlog::NodeId;
 
 use crate::address::Address;
 use crate::auth::token::{AuthToken, AuthTokens};
-use crate::limits::{PEER_REDIAL_MAX_MS, PEER_REDIAL_MIN_MS, PEER_TIMEOUT_DOUBLINGS};
+use crate::limits::PEER_REDIAL_MAX_MS;
+
+/// How often the connect and handshake timeouts double while attempts to reach a peer time out.
+const PEER_TIMEOUT_DOUBLINGS: u32 = 3;
+/// Initial delay before redialing a peer. It doubles with each failure.
+const PEER_REDIAL_MIN_MS: u64 = 10;
 
 #[derive(Default)]
 pub(super) struct Dialer(BTreeMap<Address, Target>);

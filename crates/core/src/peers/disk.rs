@@ -9,12 +9,15 @@ use ticketing_raftlog::limits::PEERS_SAVE_MS;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{NodeId, PeersFile, Reserve};
 
-use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted, with_reserve};
-use crate::fatal::FatalError;
-use crate::limits::{PEERS_SAVE_INTERVAL_FACTOR, PEERS_SAVE_MAX_MS};
-
 use super::Peers;
 use super::connection::{CloseReason, State};
+use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted, with_reserve};
+use crate::fatal::FatalError;
+use crate::limits::PEERS_SAVE_MAX_MS;
+
+/// The peers' progress is saved after this multiple of the last save's duration, if that exceeds
+/// `ticketing_raftlog::limits::PEERS_SAVE_MS`. Otherwise the saves would monopolize a slow disk.
+const PEERS_SAVE_INTERVAL_FACTOR: u64 = 10;
 
 /// Blocking disk work. One operation of each kind can be in flight.
 #[derive(Debug)]

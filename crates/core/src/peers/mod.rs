@@ -22,6 +22,7 @@ pub mod wire;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use address_table::AddressTable;
 use connection::{CloseReason, Connection, State};
@@ -44,11 +45,15 @@ use crate::auth::shared::Shared;
 use crate::auth::token::AuthTokens;
 use crate::channels::Doorbell;
 use crate::fatal::FatalError;
-use crate::limits::{
-    PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_DIAL_BY_NAME_TIMEOUT, PEER_INPUT_BYTES,
-    PEER_OUTPUT_BYTES, REMOVED_PEER_CLOSE_MS,
-};
+use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES};
 use crate::metrics::health::Problems;
+
+/// How long a dial by name may take to try all of the name's IP addresses.
+const PEER_DIAL_BY_NAME_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long connecting to one IP address of a peer may take. See also `PEER_TIMEOUT_DOUBLINGS`.
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay before disconnecting a removed peer, so that a removed leader can transfer leadership.
+const REMOVED_PEER_CLOSE_MS: u64 = 1_000;
 
 /// Parameters of the peer transport.
 #[derive(Debug)]

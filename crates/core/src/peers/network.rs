@@ -14,12 +14,20 @@ use super::{Event, Peers, Received};
 use crate::address::{Address, Host};
 use crate::auth::sources::BySource;
 use crate::limits::{
-    PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_LARGE_FRAME_BYTES, PEER_PROGRESS_MS,
-    PEER_READ_BYTES, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
+    PEER_ACCEPT_TIMEOUT, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
 use crate::metrics::health::Problems;
 use crate::peers::wire::hello::DIALER_REPLY_LEN;
 use crate::peers::wire::{Body, Frame, Parsed, parse};
+
+/// Size of a peer connection's read buffer. It grows temporarily for larger frames.
+const PEER_READ_BYTES: usize = 64 << 10;
+/// Timeout of an outbound peer handshake. See also `PEER_TIMEOUT_DOUBLINGS`.
+const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// While a frame of at least this size arrives, its bytes stand in for the heartbeats behind it.
+const PEER_LARGE_FRAME_BYTES: usize = 4 << 10;
+/// How often such progress is reported to Raft.
+const PEER_PROGRESS_MS: u64 = 20;
 
 /// Identifies a connection. IDs are never reused, and calls for a closed connection do nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

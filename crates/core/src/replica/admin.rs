@@ -7,8 +7,10 @@ use ticketing_raftlog::raft::{
 
 use super::leadership::leader_slot;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
-use crate::limits::DRAIN_RETRY_MS;
 use crate::peers::Peers;
+
+/// How often a leader that is drained for maintenance retries transferring its leadership.
+const DRAIN_RETRY_MS: u64 = 2_000;
 
 pub(super) const SINGLE_MODE: &str =
     "this command requires a cluster, but the node runs in single mode";

@@ -10,10 +10,17 @@ use super::log_writer::LogWriter;
 use super::storage::DiskSpace;
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted};
 use crate::fatal::FatalError;
-use crate::limits::{
-    FULL_REMINDER_MS, SPARE_RETRY_MS, SPARES_AHEAD_FREE, SPARES_AHEAD_IDLE_MS,
-    SPARES_AHEAD_RETRY_MS,
-};
+use crate::limits::FULL_REMINDER_MS;
+
+/// Delay before retrying a segment allocation that failed on a full disk.
+const SPARE_RETRY_MS: u64 = 100;
+/// How long the log must be idle before extra segment files are preallocated. Preallocation slows
+/// appends, so a brief pause in traffic should not trigger it.
+const SPARES_AHEAD_IDLE_MS: u64 = 3_000;
+/// Extra segments are preallocated only while the disk has space for this many segments.
+const SPARES_AHEAD_FREE: u64 = 16;
+/// Delay before retrying preallocation after finding too little free space.
+const SPARES_AHEAD_RETRY_MS: u64 = 60_000;
 
 /// Allocates one segment at a time.
 #[derive(Debug, Default)]

@@ -26,10 +26,12 @@ use crate::channels::admin::AdminRequest;
 use crate::channels::messages::FromReplica;
 use crate::disk::disk_error;
 use crate::fatal::{Fatal, FatalError};
-use crate::limits::PEER_EVENTS_PER_TURN;
 use crate::metrics::cluster_view::ClusterView;
 use crate::peers::wire::Body as WireBody;
 use crate::peers::{self, Event, Peers, Quarantine, RaftState, Received};
+
+/// Maximum peer events per turn of the replica, so that a flood cannot starve other work.
+const PEER_EVENTS_PER_TURN: usize = 256;
 
 /// The extra parameters that the replica needs in cluster mode.
 #[derive(Debug)]

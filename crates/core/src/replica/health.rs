@@ -6,11 +6,16 @@ use ticketing_raftlog::raft::{Core, Role};
 use ticketing_raftlog::{LogIndex, NodeId, bug};
 
 use super::Replica;
-use crate::limits::{
-    DISK_RECOVERY_MS, HEALTH_CHECK_MS, MEMBER_ABSENT_MS, MEMBER_LAGGING_MS, MEMBER_SILENT_MS,
-};
+use crate::limits::{DISK_RECOVERY_MS, HEALTH_CHECK_MS};
 use crate::metrics::health::{Health, Problem, Problems};
 use crate::peers::{Peers, Quarantine};
+
+/// How long a member may be disconnected before it is unhealthy. It allows for a reconnect.
+const MEMBER_ABSENT_MS: u64 = 1_000;
+/// How long a member may send nothing, or know no leader, before it is unhealthy.
+const MEMBER_SILENT_MS: u64 = 2_000;
+/// How long a member may take to persist a committed entry before it is unhealthy.
+const MEMBER_LAGGING_MS: u64 = 3_000;
 
 #[derive(Debug)]
 pub(super) struct HealthMonitor {

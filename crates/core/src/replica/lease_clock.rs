@@ -16,10 +16,16 @@ use ticketing_raftlog::{BootTime, NodeId, Opened, Term, bug};
 use super::Now;
 use super::disk::{Actions, Op};
 use crate::fencing::TokenOffsets;
-use crate::limits::{COMMIT_AGES_INTERVAL_MS, COMMIT_ALLOWANCE_MS, COMMIT_TIMES_SAVE_MS};
+use crate::limits::COMMIT_ALLOWANCE_MS;
 use crate::locks::limits::{COMMIT_AGE_MS_MAX, COMMIT_MARKS_MAX, LEASE_STRETCH_PER_MILLE};
 use crate::locks::{CommitMark, CommitTimes};
 use crate::peers::wire::CommitAge;
+
+/// The pause between writes of the `commit-times` file.
+const COMMIT_TIMES_SAVE_MS: u64 = 250;
+/// How often a leader and its followers exchange commit times, which they also do on connecting and
+/// after an election. This reaches a follower that was paused, and makes up for dropped frames.
+const COMMIT_AGES_INTERVAL_MS: u64 = 1_000;
 
 #[derive(Debug)]
 pub(super) struct LeaseClock {

@@ -15,8 +15,12 @@ use super::disk::{Action, Actions, Append, Op};
 use super::tail::{self, Entries, Tail};
 use crate::disk::disk_error;
 use crate::fatal::FatalError;
-use crate::limits::{IDLE_MARK_MS, PROPOSALS_AHEAD};
+use crate::limits::PROPOSALS_AHEAD;
 use crate::metrics::counters::ReplicaCounters;
+
+/// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
+/// batches were synced.
+const IDLE_MARK_MS: u64 = 50;
 
 /// Runs one write at a time. A new term or vote is written before any later entry.
 pub(super) struct LogWriter {

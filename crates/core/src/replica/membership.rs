@@ -10,8 +10,13 @@ use ticketing_raftlog::{NodeId, bug};
 
 use crate::channels::flags::NodeFlags;
 use crate::fatal::{Fatal, FatalError};
-use crate::limits::{FIT_TO_LEAD_AFTER_MS, REMOVED_LEADER_EXIT_DELAY_MS};
 use crate::peers::Peers;
+
+/// A node accepts leadership transfers only after its client port has been open this long. Until
+/// then clients may still be in their reconnect backoff.
+const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
+/// Delay before a replaced leader exits, so that its last messages reach its successor.
+const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 
 #[derive(Debug)]
 pub(super) struct Membership {

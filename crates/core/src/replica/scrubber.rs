@@ -14,8 +14,11 @@ use super::dir_monitor::DirMonitor;
 use super::disk::{Actions, Op};
 use crate::disk::is_full;
 use crate::fatal::{Fatal, FatalError};
-use crate::limits::{REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND, SCRUB_INTERVAL_MS, SCRUB_STEP_BYTES};
+use crate::limits::{REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND, SCRUB_INTERVAL_MS};
 use crate::metrics::counters::ReplicaCounters;
+
+/// The size of the scrubber's reads. It is small so that an append never waits long for the disk.
+const SCRUB_STEP_BYTES: usize = 128 << 10;
 
 /// The pace of scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,9 @@ use ticketing_raftlog::raft::{Core, Input, Role};
 
 use super::dispatch::Dispatcher;
 use crate::channels::messages::FromReplica;
-use crate::limits::SHUTDOWN_TRANSFER_RETRY_MS;
+
+/// Delay before a leader that is shutting down retries a failed leadership transfer.
+const SHUTDOWN_TRANSFER_RETRY_MS: u64 = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Shutdown {

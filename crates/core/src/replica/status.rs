@@ -10,9 +10,11 @@ use ticketing_raftlog::{Identity, NodeId};
 use super::Now;
 use super::health::HealthMonitor;
 use super::leadership::leader_slot;
-use crate::limits::PUBLISH_CLUSTER_MS;
 use crate::metrics::cluster_view::{ClusterState, ClusterView, MemberView};
 use crate::peers::{Peers, Quarantine};
+
+/// How often the replica publishes the cluster state for the admin server.
+const PUBLISH_CLUSTER_MS: u64 = 50;
 
 #[derive(Debug)]
 pub(super) struct StatusPublisher {

@@ -5,7 +5,12 @@ use ticketing_raftlog::{LogIndex, bug};
 
 use super::Now;
 use crate::fencing::{Noop, PLAUSIBLE_UNIX_MS, TOKENS_PER_SECOND, token_at};
-use crate::limits::{TOKENS_AHEAD_MS_MAX, TOKENS_AHEAD_REMINDER_MS};
+
+/// How far fencing tokens may be ahead of the leader's clock without a warning. It allows for the
+/// skew between the clocks of successive leaders.
+const TOKENS_AHEAD_MS_MAX: u64 = 1_000;
+/// The interval between warnings while fencing tokens are ahead of the clock.
+const TOKENS_AHEAD_REMINDER_MS: u64 = 600_000;
 
 #[derive(Debug)]
 pub(super) struct TokenClock {

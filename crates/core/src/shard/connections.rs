@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use hashbrown::HashTable;
 use slab::Slab;
@@ -11,9 +12,12 @@ use ticketing_protocol::reply::Reply;
 use super::output::Output;
 use super::{Action, Setup, ShardLimits, earliest, millis};
 use crate::auth::credentials::{Credentials, Login, UNNAMED};
-use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ};
+use crate::limits::SHUTDOWN_IDLE_TIMEOUT;
 use crate::locks::{ConnectionId, GrantRef, Operation, Refusal, Request, Scope, key_hash};
 use crate::metrics::counters::ShardCounters;
+
+/// A connection is closed if it stays at its limit of in-flight requests for this long.
+const STALLED_READ: Duration = Duration::from_secs(1);
 
 /// Selects the frame for a successful reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

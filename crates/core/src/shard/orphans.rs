@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 
 use ticketing_raftlog::{NodeId, bug};
 
-use crate::limits::ORPHAN_RETRY_MS;
 use crate::locks::Orphan;
+
+/// How often a former leader requests the new one to release a lock that no client received.
+const ORPHAN_RETRY_MS: u64 = 150;
 
 /// This shard's orphaned grants, and the peers that have requested it to release theirs.
 #[derive(Default)]

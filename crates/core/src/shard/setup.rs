@@ -11,6 +11,18 @@ use crate::limits;
 use crate::locks::{Request, TableLimits};
 use crate::metrics::counters::ShardCounters;
 
+/// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
+/// takes tens of microseconds.
+const LOCKS_SCANNED_PER_TURN: u32 = 1_000;
+/// Closed connections per shard whose client name and address are kept for lock listings.
+const DEPARTED_CLIENTS_KEPT: usize = 8_192;
+/// How many releases a connection may have in flight beyond `IN_FLIGHT_MAX`. Releases are never
+/// rejected as Busy, so at this limit the server stops reading from the connection.
+const IN_FLIGHT_RELEASE_RESERVE: u32 = 4_096;
+/// Messages that a shard takes from each channel per turn, so that a busy channel cannot starve
+/// other work.
+const SHARD_MESSAGES_PER_TURN: usize = 256;
+
 /// A shard's parameters.
 #[derive(Debug)]
 pub struct Setup {
@@ -133,7 +145,7 @@ impl Default for ShardLimits {
     fn default() -> Self {
         Self {
             in_flight: limits::IN_FLIGHT_MAX,
-            release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
+            release_reserve: IN_FLIGHT_RELEASE_RESERVE,
             queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
             light_load_acquires: limits::LIGHT_LOAD_ACQUIRES,
             output_bytes: limits::OUTPUT_BYTES,
@@ -143,13 +155,13 @@ impl Default for ShardLimits {
             backlog_wait_ms: super::millis(limits::BACKLOG_WAIT_MAX),
             stalled_write_ms: super::millis(limits::STALLED_WRITE),
             shutdown_timeout_ms: super::millis(limits::SHUTDOWN_TIMEOUT),
-            departed_clients: limits::DEPARTED_CLIENTS_KEPT,
+            departed_clients: DEPARTED_CLIENTS_KEPT,
             orphans: limits::ORPHANS_MAX,
             forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,
             proposal_bytes: limits::PROPOSAL_BYTES_WAITING,
-            messages_per_turn: limits::SHARD_MESSAGES_PER_TURN,
+            messages_per_turn: SHARD_MESSAGES_PER_TURN,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
-            locks_per_scan: limits::LOCKS_SCANNED_PER_TURN,
+            locks_per_scan: LOCKS_SCANNED_PER_TURN,
         }
     }
 }

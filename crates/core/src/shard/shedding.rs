@@ -6,11 +6,15 @@
 //! first reply to a command that started in it. Every connection gets the same window, so only the
 //! heaviest connections are refused.
 
-use crate::limits::{
-    ADMISSION_WINDOW_MIN, LIGHT_LOAD_ACQUIRES, OVERLOAD_CLEAR_US, OVERLOAD_PERSIST_US,
-};
-
 use super::{ConnectionId, ShardLimits};
+use crate::limits::LIGHT_LOAD_ACQUIRES;
+
+/// How long that delay must persist before shedding starts, so that bursts are absorbed.
+const OVERLOAD_PERSIST_US: u64 = 100_000;
+/// Shedding ends once it has not been needed for this long.
+const OVERLOAD_CLEAR_US: u64 = 1_000_000;
+/// Acquires per commit round trip that each connection may always send to each shard.
+const ADMISSION_WINDOW_MIN: u32 = 2;
 
 /// The weight of the old baseline against one new sample.
 const BASELINE_INERTIA: u64 = 7;

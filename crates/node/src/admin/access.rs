@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, StatusCode, header};
@@ -13,15 +14,18 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::auth::token::AuthToken;
-use ticketing_core::limits::{ADMIN_QUERIES, ADMIN_REQUEST_INTERVAL, ADMIN_REQUESTS};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 use super::commands::DISABLED;
 use super::{Listen, TOO_MANY_REQUESTS};
 use crate::config::AdminTokens;
+use crate::limits::{ADMIN_QUERIES, ADMIN_REQUESTS};
 use crate::security::auth_log::{self, Port};
 use crate::security::{rebinding, token_tls};
+
+/// The least time between the starts of two requests of the anonymous role, or of the read-only one.
+const ADMIN_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Names the node that a request is for: `slot K`, or comma-separated socket addresses. All nodes
 /// know the same tokens, so a process on a stopped node's port could forward to any of them.

@@ -10,11 +10,11 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use ticketing_core::channels::admin::AdminResult;
-use ticketing_core::limits::AUDIT_LOG_BYTES;
 use ticketing_diagnostics::escape;
 use ticketing_diagnostics::time::rfc3339_millis;
 
 use super::commands::Submission;
+use crate::limits::AUDIT_LOG_BYTES;
 
 /// File name of the audit log in the data directory.
 const AUDIT_FILE: &str = "audit.jsonl";

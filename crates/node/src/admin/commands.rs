@@ -16,7 +16,6 @@ use ticketing_core::channels::Sender;
 use ticketing_core::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use ticketing_core::channels::inspect::ForceReleaseResult;
 use ticketing_core::channels::messages::ToReplica;
-use ticketing_core::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::metrics::health::Problem;
 use ticketing_protocol::validate_key;
@@ -26,6 +25,7 @@ use super::access::Caller;
 use super::audit::{AuditLog, Origin};
 use super::shards::Shards;
 use crate::config::AdminTokens;
+use crate::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
 
 /// How long to wait for a forced release. Exceeds the lock table's own 1.5 s reply deadline.
 const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,6 +7,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -22,10 +23,6 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use rustix::net::{RecvFlags, recv};
 use ticketing_core::auth::sources::{BySource, Source};
-use ticketing_core::limits::{
-    ADMIN_ACCEPT_STREAK, ADMIN_BODY_BYTES, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN,
-    ADMIN_IDLE_TIMEOUT,
-};
 use ticketing_protocol::handshake::{TLS_PROBE, UNRECOGNIZED_NAME};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -35,9 +32,15 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::access::{AdminAuth, Caller, Role};
+use crate::limits::{
+    ADMIN_ACCEPT_STREAK, ADMIN_BODY_BYTES, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN,
+};
 use crate::security::auth_log::{self, Port};
 use crate::security::tls::TLS_HANDSHAKE;
 use crate::security::token_tls;
+
+/// Idle timeout of an admin connection. It is long enough not to cut off a slow response.
+const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// More than the TLS ClientHello of a command.
 const COMMAND_HELLO_BYTES: usize = 512;

@@ -18,6 +18,7 @@ mod view;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use access::NODE_HEADER;
 use access::{AdminAuth, Caller, Role};
@@ -37,10 +38,6 @@ pub use shards::Shards;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::admin::RelayChannel;
 use ticketing_core::channels::inspect::{Expiry, LockFilter, LockStatus};
-use ticketing_core::limits::{
-    ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, LISTEN_BACKLOG, LOCK_LISTING_TIMEOUT, LOCKS_LISTED_MAX,
-    STATVFS_TIMEOUT,
-};
 use ticketing_core::metrics::cluster_view::LeaderChange;
 use ticketing_core::metrics::health::Problem;
 use tokio::task::LocalSet;
@@ -48,7 +45,15 @@ pub use view::{
     Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, ProblemStatus, SecretsStatus,
 };
 
+use crate::limits::{ADMIN_HELPERS, LISTEN_BACKLOG, LOCKS_LISTED_MAX};
 use crate::security::tls::Acceptor;
+
+/// How long a scrape waits for the free disk space to be measured.
+const STATVFS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Effectively forever, so that the admin server's blocking pool is never empty. tokio panics if
+/// the pool is empty and spawning a thread fails.
+const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
+const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where and how the admin server listens.
 #[derive(Debug)]

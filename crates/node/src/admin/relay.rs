@@ -13,7 +13,6 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::{Deserialize, Serialize};
 use ticketing_core::channels::admin::RelayChannel;
-use ticketing_core::limits::{ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN_RELAY_TIMEOUT};
 use ticketing_raftlog::NodeId;
 use tokio::sync::oneshot;
 
@@ -23,6 +22,7 @@ use super::history::{History, Sample};
 use super::{
     CommandHandler, LocksQuery, NodeView, SHARDS_TIMED_OUT, Submission, TOO_MANY_REQUESTS, node_id,
 };
+use crate::limits::{ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN_RELAY_TIMEOUT};
 use crate::runtime;
 
 /// The body of a peer frame of kind Admin.

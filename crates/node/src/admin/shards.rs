@@ -11,9 +11,10 @@ use ticketing_core::channels::inspect::{
 };
 use ticketing_core::channels::messages::ToShard;
 use ticketing_core::channels::{Sender, shard_of};
-use ticketing_core::limits::EVENTS_KEPT;
 use ticketing_core::locks::key_hash;
 use ticketing_core::metrics::cluster_view::ClusterView;
+
+use crate::limits::EVENTS_KEPT;
 
 /// The admin server's handle to the shards.
 #[derive(Clone, Debug)]

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use ticketing_core::auth::credentials::{Credential, Credentials};
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
-use ticketing_core::limits::{
-    CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
-    CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX, CREDENTIALS_MAX,
-};
 use ticketing_protocol::validate_key;
 
 use super::{Problems, Source, in_range};
+use crate::limits::{
+    CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
+    CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX, CREDENTIALS_MAX,
+};
 use crate::security::files;
 
 /// The tables of a credentials file, by name.

@@ -10,9 +10,9 @@ use serde::de::DeserializeOwned;
 use ticketing_core::address::Address;
 use ticketing_core::auth::credentials::{Credentials, UNNAMED};
 use ticketing_core::auth::token::{AuthToken, AuthTokens, CLIENT_TOKEN_VARIABLE};
-use ticketing_core::limits;
 use ticketing_raftlog::Durability;
 
+use crate::limits;
 use crate::runtime::{allowed_cores, memlock_bytes};
 use crate::security::certificate::Expiry;
 use crate::security::files;

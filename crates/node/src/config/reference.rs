@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use ticketing_core::auth::token::{
     ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE, READ_TOKEN_VARIABLE,
 };
-use ticketing_core::limits;
 
 use super::{Limits, LogConfig, RaftConfig, sections};
+use crate::limits;
 
 struct Section {
     /// The TOML table name; `None` for the top level.

@@ -7,11 +7,16 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use ticketing_core::limits::{self, HEARTBEATS_PER_ELECTION_MIN};
 use ticketing_raftlog::raft::Timing;
 use toml::Spanned;
 
 use super::{Source, in_range};
+use crate::limits::{self, HEARTBEATS_PER_ELECTION_MIN};
+
+/// Timeout of the client handshake.
+const HANDSHAKE_MS: u32 = 10_000;
+/// Log entries between snapshots. This bounds the replay at startup.
+const SNAPSHOT_LOG_ENTRIES: u64 = 1 << 20;
 
 /// If this environment variable is set, a config file may override constants, with unchecked values.
 const OVERRIDES_VARIABLE: &str = "TICKETING_TEST_OVERRIDES";
@@ -110,7 +115,7 @@ section! {
     }
     constants {
         unauthenticated_connections: u32 = limits::UNAUTHENTICATED_MAX;
-        handshake_ms: u32 = limits::HANDSHAKE_MS;
+        handshake_ms: u32 = HANDSHAKE_MS;
         requests_in_flight: u32 = limits::IN_FLIGHT_MAX;
         output_bytes: u32 = limits::OUTPUT_BYTES;
         backlog_wait_ms: u64 = limits::BACKLOG_WAIT_MAX.as_millis();
@@ -132,7 +137,7 @@ section! {
     constants {
         segment_bytes: u32 = limits::SEGMENT_BYTES;
         retired_segments_max: u64 = ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
-        snapshot_log_entries: u64 = limits::SNAPSHOT_LOG_ENTRIES;
+        snapshot_log_entries: u64 = SNAPSHOT_LOG_ENTRIES;
         scrub_interval_ms: u64 = limits::SCRUB_INTERVAL_MS;
         scrub_bytes_per_second: u64 = limits::SCRUB_BYTES_PER_SECOND;
     }

@@ -14,12 +14,17 @@ use glommio::timer::Timer;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
 use rustix::process::{Resource, getrlimit};
 use rustix::thread::{CapabilitySet, MembarrierCommand, capabilities, membarrier};
-use ticketing_core::limits::{
-    IO_BUFFER_BYTES, MEMLOCK_LARGE_BYTES, MEMLOCK_RETRY_INTERVAL, MEMLOCK_WAIT, RING_DEPTH,
-    RING_DEPTH_LARGE,
-};
 
 use super::cores;
+use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
+
+/// Memory that each executor registers with io_uring for I/O buffers. This is the least that
+/// glommio allows; larger log writes use heap buffers.
+const IO_BUFFER_BYTES: usize = 64 << 10;
+/// How long startup waits for the kernel to free the locked memory of a process that has exited.
+const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
+/// How often startup retries while it waits for the kernel to free locked memory.
+const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
     static CATCHING_PANIC: Cell<bool> = const { Cell::new(false) };

@@ -5,13 +5,14 @@ use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
-use ticketing_core::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer, fmt};
+
+use crate::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
 
 static SUPPRESSED: AtomicU64 = AtomicU64::new(0);
 

@@ -16,12 +16,14 @@ use glommio::net::{TcpListener, TcpStream};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{Shutdown, shutdown};
 use socket2::{Domain, Protocol, Type};
-use ticketing_core::limits::{
-    CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
-    PEER_TCP_USER_TIMEOUT_ROUND_TRIPS,
-};
 
 use super::fd;
+use crate::limits::{
+    CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
+};
+
+/// On a slow link, that timeout is instead this many round trips, as measured when connecting.
+const PEER_TCP_USER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 
 /// A listening socket of this executor. Several executors may listen on one
 /// address; the kernel spreads the connections over them.

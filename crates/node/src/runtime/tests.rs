@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::sync::mpsc;
 
 use ticketing_core::channels::{Doorbell, channel};
-use ticketing_core::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 use super::*;
+use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 fn run<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {
     let executor = Executor::spawn("test", None, main).expect("the executor should start");
@@ -288,7 +288,8 @@ fn dropping_a_socket_with_a_pending_event_closes_it() {
 #[test]
 fn backlog_holds_a_burst_and_sockets_inherit_options() {
     use rustix::net::sockopt;
-    use ticketing_core::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
+
+    use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
     let somaxconn = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("readable");
     let somaxconn: usize = somaxconn.trim().parse().expect("a number");
     let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);

@@ -4,10 +4,17 @@ use std::fmt::Display;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use ticketing_core::auth::sources::Source;
-use ticketing_core::limits::{AUTH_LOG_BUCKETS, AUTH_LOG_BURST_LINES, AUTH_LOG_INTERVAL};
+
+use crate::limits::AUTH_LOG_BURST_LINES;
+
+/// After that burst, one is logged per this interval.
+const AUTH_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Sources are hashed into this many rate limiters per port, which bounds their memory.
+const AUTH_LOG_BUCKETS: u64 = 16_384;
 
 /// The listener on which authentication failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use ticketing_core::auth::sources::BySource;
-use ticketing_core::limits::EVICTIONS_PENDING_MAX;
 use ticketing_core::locks::Refusal;
+
+use crate::limits::EVICTIONS_PENDING_MAX;
 
 /// Clones share their counts.
 #[derive(Clone, Debug)]

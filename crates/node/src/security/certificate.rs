@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
-use ticketing_core::limits::CERTIFICATE_WARNING;
 use ticketing_diagnostics::time::rfc3339_seconds;
 use yasna::parse_der;
 
 use super::files;
+use crate::limits::CERTIFICATE_WARNING;
 
 const RENEW: &str = "renew it (see `ticketing cluster renew-certs --help`)";
 

@@ -10,7 +10,8 @@ use std::os::unix::net::{SocketAddr as UnixAddr, UnixListener};
 use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, Socket, Type};
-use ticketing_core::limits::CLAIMS_PER_PORT;
+
+use crate::limits::CLAIMS_PER_PORT;
 
 /// Keeps an address claimed until dropped.
 #[derive(Debug)]

@@ -18,10 +18,10 @@ use rustls::{
     ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
 };
 use ticketing_core::address::Host;
-use ticketing_core::limits::TLS_RECORD_BYTES;
 
 use super::certificate::{CertificateFile, Expiry};
 use super::files;
+use crate::limits::TLS_RECORD_BYTES;
 use crate::runtime::Socket;
 
 /// The first byte of a TLS connection. No HTTP method starts with it.

@@ -1,14 +1,17 @@
 //! A thread that checks whether the config, token and certificate files would allow a restart.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::CONFIG_CHECK_INTERVAL;
 use ticketing_core::metrics::health::Problem;
 
 use super::exit::exit;
 use crate::admin::NodeView;
 use crate::config::Config;
+
+/// How often a node checks that its config, token and certificate files are still valid.
+const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Does nothing if the config came from flags or from a pipe, which cannot be read again.
 pub(super) fn start(config: &Config, view: Arc<NodeView>) {

@@ -10,7 +10,6 @@ use ticketing_core::channels::Doorbell;
 use ticketing_core::channels::admin::RelayChannel;
 use ticketing_core::channels::flags::NodeFlags;
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::{CERTIFICATE_CHECK_INTERVAL, CLAIM_TIMEOUT};
 use ticketing_raftlog::Durability;
 
 use self::exit::exit;
@@ -42,6 +41,12 @@ mod wiring;
 use peer_transport::TransportSetup;
 use secrets::Secrets;
 use wiring::Wiring;
+
+/// How long startup waits for its address to become free. After a process exits, io_uring keeps its
+/// listening sockets open for about 200 ms.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a running node repeats those warnings.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_hours(1);
 
 /// How often startup checks whether the shards are listening.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

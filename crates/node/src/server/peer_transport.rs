@@ -13,14 +13,17 @@ use futures_lite::future;
 use ticketing_core::address::Address;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::admin::RelayChannel;
-use ticketing_core::limits::{HANDSHAKE_SLICE, PEER_REDIAL_MAX_MS, PEER_YIELD_BYTES};
 use ticketing_core::peers::{Action, ConnectionId, Peers};
 use ticketing_core::replica::Replica;
 
 use super::resolver::Resolver;
+use crate::limits::{HANDSHAKE_SLICE, PEER_REDIAL_MAX_MS};
 use crate::runtime::{self, Clock, ThreadedListener, Throttle, spawn_local};
 use crate::security::auth_log::{self, Port};
 use crate::security::tls::{ClientStream, PeerTls};
+
+/// Bytes read from one peer before its task yields to the others.
+const PEER_YIELD_BYTES: usize = 1 << 20;
 
 /// The network settings of a cluster node.
 #[derive(Debug)]

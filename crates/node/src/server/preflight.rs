@@ -3,11 +3,11 @@
 use std::{fs, io, thread};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use ticketing_core::limits::{
+
+use crate::limits::{
     CONNECTIONS_DEFAULT, CONNECTIONS_MIN, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES,
     OPEN_FILES_PER_EXECUTOR, OPEN_FILES_RESERVE, THREADS_PER_EXECUTOR, THREADS_RESERVE,
 };
-
 use crate::runtime;
 
 /// The oldest supported kernel.

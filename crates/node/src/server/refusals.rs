@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use ticketing_core::limits::REFUSAL_LOG_CHECKS;
 use ticketing_core::locks::Refusal;
 use ticketing_core::metrics::counters::ShardCounters;
 
-/// Logs each limit when it is first reached, and then at most once per [`REFUSAL_LOG_CHECKS`].
+/// Checks between two warnings about the same limit: ten seconds.
+const REFUSAL_LOG_CHECKS: u32 = 40;
+
+/// Logs each limit when it is first reached, and then at most once per `REFUSAL_LOG_CHECKS`.
 pub(super) struct RefusalReporter {
     shards: Vec<Arc<ShardCounters>>,
     reported: [Reported; Refusal::ALL.len()],

@@ -11,11 +11,15 @@ use std::time::Duration;
 use futures_lite::FutureExt as _;
 use futures_lite::future::BoxedLocal;
 use ticketing_core::address::Address;
-use ticketing_core::limits::{
-    PEER_ADDRESSES_MAX, PEER_LOOKUP_REFRESH_TIMEOUT, PEER_LOOKUP_TIMEOUT,
-};
 
+use crate::limits::PEER_ADDRESSES_MAX;
 use crate::runtime::{self, Socket};
+
+/// How long a dial waits for a host name lookup. A slower lookup continues, and serves a later dial.
+const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a dial waits for a lookup if it can fall back on the previous result. It is short
+/// because a refused dial is how followers detect that the leader has died.
+const PEER_LOOKUP_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Connects to peers without blocking the executor. Each address has at most one lookup running.
 #[derive(Default)]

@@ -15,20 +15,22 @@ use futures_lite::future::yield_now;
 use hashbrown::HashMap;
 use ticketing_core::auth::credentials::Login;
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::{
-    CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS, HANDSHAKE_SLICE,
-    READ_BUFFER_BYTES,
-};
 use ticketing_core::locks::Refusal;
 use ticketing_core::metrics::counters::ShardCounters;
 use ticketing_core::shard::{Action, ConnectionId, Event, Setup, Shard};
 
 use super::exit::{exit, exit_with};
+use crate::limits::{CLIENT_PROBE_INTERVAL, HANDSHAKE_SLICE, READ_BUFFER_BYTES};
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
 use crate::security::auth_log::{self, Port};
 use crate::security::capacity::Admission;
 use crate::security::handshake::{self, Failure, HandshakeConfig};
 use crate::security::tls::ClientStream;
+
+/// Bytes read from one client before its task yields, so that a flood cannot starve other clients.
+const CLIENT_YIELD_BYTES: usize = 128 * 1024;
+/// Likewise for the number of reads. A TLS read takes 4 KiB, however little plaintext that holds.
+const CLIENT_YIELD_READS: usize = 32;
 
 /// Backoff after a failed accept, which would otherwise spin while file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 use ticketing_core::channels::Doorbell;
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_INTERVAL, WATCHDOG_STALL_CHECKS};
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters, StallCounters};
 use ticketing_core::metrics::health::Problem;
 
@@ -17,6 +17,13 @@ use super::exit::exit;
 use super::refusals::RefusalReporter;
 use crate::admin::NodeView;
 use crate::runtime::logging::LossReporter;
+
+/// How often the watchdog wakes each executor and checks its progress.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
+/// Consecutive checks without progress after which an executor counts as stalled: two seconds.
+const WATCHDOG_STALL_CHECKS: u32 = 8;
+/// How often lost log lines are reported, in watchdog intervals (five seconds in total).
+const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
 /// Something that counts the turns of an executor's main loop.
 pub trait Turns: Send + Sync {

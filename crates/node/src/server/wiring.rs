@@ -8,10 +8,6 @@ use ticketing_core::channels::flags::NodeFlags;
 use ticketing_core::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use ticketing_core::channels::{Doorbell, Receiver, Sender, channel};
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::{
-    COMMITTED_MESSAGES_WAITING, PROPOSAL_MESSAGES, RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE,
-    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
-};
 use ticketing_core::locks::TableLimits;
 use ticketing_core::metrics::cluster_view::ClusterView;
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
@@ -28,11 +24,23 @@ use super::random::{random_id, secret_seed};
 use super::secrets::Secrets;
 use crate::admin::{AuditLog, Channels, CommandHandler, NodeView, Shards};
 use crate::config::Config;
+use crate::limits::{
+    RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE, SHARD_CHANNEL_MESSAGES,
+    SNAPSHOT_CHUNKS_WAITING,
+};
 use crate::runtime::{self, Clock, Executor};
 use crate::security::capacity::Capacity;
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
 use crate::server::watchdog::ExecutorProbe;
+
+/// The nodes compare hashes of their lock state once per this many log entries.
+const STATE_HASH_EVERY: u64 = 65_536;
+/// Capacity of the channel from the shards to the replica. Each message holds at most about
+/// `PROPOSAL_BYTES_WAITING`, so this bounds the backlog when the disk hangs.
+const PROPOSAL_MESSAGES: usize = 64;
+/// Capacity of the channel from the replica to a shard.
+const COMMITTED_MESSAGES_WAITING: usize = 64;
 
 /// A node's channels and counters, before they move to the executors.
 pub(super) struct Wiring {

@@ -10,12 +10,15 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::{Query, State};
 use serde::{Deserialize, Serialize};
-use ticketing_core::limits::{HISTORY_INTERVAL, HISTORY_SAMPLES};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::metrics::Distribution;
 use super::{NodeStatus, NodeView};
+use crate::limits::HISTORY_SAMPLES;
 use crate::runtime;
+
+/// Time between the samples of the dashboard's charts.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests;
@@ -23,7 +26,7 @@ mod tests;
 /// A sample is current until the next one is overdue.
 const CURRENT_FOR_MS: u64 = 2 * HISTORY_INTERVAL.as_millis() as u64;
 
-/// One node's activity during one [`HISTORY_INTERVAL`]. The gauges are from the interval's end.
+/// One node's activity during one `HISTORY_INTERVAL`. The gauges are from the interval's end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sample {
     /// The slot of the measured node; `None` in single mode.
