@@ -1,7 +1,7 @@
 # CI runs these same targets. CARGO_TARGET_DIR is honored.
 
 export TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
-DEBUG := $(TARGET_DIR)/debug
+DEBUG_DIR := $(TARGET_DIR)/debug
 RELEASE := $(TARGET_DIR)/release
 # Always select the whole workspace: a subset changes features and rebuilds the dependencies.
 WORKSPACE := --workspace --locked
@@ -11,7 +11,7 @@ export SHARE_TEST_BUILD := --example buy_a_seat
 CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
-LOCAL_BINARY = '$(or $(BINARY),$(DEBUG)/ticketing)'
+LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
 # Buyers wait as long as the protocol allows, because a slow machine needs minutes to serve the hottest seat's queue.
 DEMO_SALE := sale --connections 24 --lease 10s --wait 255s --failed-at-most 0
 export DEMO_SPIKE := $(DEMO_SALE) --buyers 100000 --seconds 20 --half-life 2s --events 4 --seats 5000 \
@@ -19,8 +19,9 @@ export DEMO_SPIKE := $(DEMO_SALE) --buyers 100000 --seconds 20 --half-life 2s --
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
 # Check these before building anything.
-$(if $(BINARY),$(if $(shell test -f '$(BINARY)' -a -x '$(BINARY)' && echo ok),,\
-	$(error BINARY=$(BINARY) is not an executable file; give the path of a ticketing binary)))
+$(if $(BINARY),$(if $(filter demo shop cluster-up,$(MAKECMDGOALS)),\
+	$(if $(filter ticketing,$(firstword $(shell '$(abspath $(BINARY))' --version 2>/dev/null))),,\
+		$(error BINARY=$(BINARY) does not run as ticketing; give the path of a ticketing binary for this machine))))
 $(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(call required,INVENTORY),))
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
@@ -33,8 +34,8 @@ help:
 demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINARY=PATH
 	@rm -f $(TARGET_DIR)/demo.html $(TARGET_DIR)/demo-sold-out.html
 	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
-	@exec $(DEBUG)/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo.html
-	@exec $(DEBUG)/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
+	@exec $(DEBUG_DIR)/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo.html
+	@exec $(DEBUG_DIR)/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
 		--local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo-sold-out.html
 
 shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH

@@ -10,7 +10,7 @@ case $1 in
 up)
 	[ ! -e "$dir" ] || fail "$dir exists; run make cluster-down first"
 	mkdir -p "$target"
-	"$(realpath "$2")" cluster init --dir "$dir" --nodes 3 >/dev/null
+	"$2" cluster init --dir "$dir" --nodes 3 >/dev/null
 	cp "$2" "$ticketing"
 	for node in "$dir"/slot-*; do
 		"$ticketing" serve --config "$node/ticketing.toml" >"$node/log.txt" 2>&1 &

@@ -134,7 +134,12 @@ impl Cluster {
         let mut command = clean_command(binary);
         command.env(OVERRIDES_VARIABLE, overrides);
         stdout_of(command.args(init).arg(&root).args(args))?;
-        let text = fs::read(root.join("cluster.json")).expect("read cluster.json");
+        let text = fs::read(root.join("cluster.json")).map_err(|_| {
+            format!(
+                "{} created no cluster; is it the ticketing binary?",
+                binary.display()
+            )
+        })?;
         let identity: Value = serde_json::from_slice(&text).expect("valid JSON");
         let nodes = (0..nodes).map(|slot| Node {
             dir: root.join(format!("slot-{slot}")),
