@@ -36,6 +36,7 @@ pub enum Command {
     Run(Box<Scenario>),
     /// Combine the results of concurrent loadgen processes and cross-check their histories.
     #[command(mut_arg("json", |arg| arg.value_parser(merged_file)))]
+    #[command(mut_arg("html", |arg| arg.value_parser(merged_file)))]
     Merge {
         /// Files written by `--json`. Histories are cross-checked for runs that used `--history`.
         #[arg(value_name = "RESULT.json", required = true, num_args = 2..)]
@@ -295,7 +296,7 @@ pub struct KeySpace {
 pub struct Output {
     #[arg(long)]
     pub json: Option<PathBuf>,
-    /// Write a self-contained HTML report with plots to this file.
+    /// Write a self-contained HTML report with charts to this file.
     #[arg(long, value_name = "FILE", value_parser = output_file)]
     pub html: Option<PathBuf>,
 }
@@ -408,7 +409,7 @@ pub fn merged_file(text: &str) -> Result<PathBuf, String> {
     let report = bytes.and_then(|it| serde_json::from_slice::<serde_json::Value>(&it).ok());
     match report.and_then(|it| Some(it["commands"].as_array()?.len())) {
         Some(1) => Err(
-            "this would overwrite the result of a run; to print JSON, put --json last".to_owned(),
+            "this would overwrite the result of a run; name a new file, or put --json last to print JSON".to_owned(),
         ),
         _ => Ok(path),
     }
@@ -434,8 +435,10 @@ mod tests {
                 serde_json::json!({ "commands": commands }).to_string(),
             )
             .unwrap();
-            let parsed = Cli::try_parse_from(["loadgen", "merge", "--json", path, "x", "y"]);
-            assert_eq!(parsed.is_ok(), is_allowed);
+            for flag in ["--json", "--html"] {
+                let parsed = Cli::try_parse_from(["loadgen", "merge", flag, path, "x", "y"]);
+                assert_eq!(parsed.is_ok(), is_allowed, "{flag}");
+            }
         }
     }
 }

@@ -38,16 +38,24 @@ fn main() -> ExitCode {
         Command::Merge { results, output } => (outputs(output), &results[..]),
     };
     let canonical = |path: &Path| path.canonicalize().ok();
-    if let Some(json) = outputs.json.and_then(canonical)
-        && inputs
-            .iter()
-            .any(|it| canonical(it).as_ref() == Some(&json))
-    {
-        let reason = format!("{} is both an input and an output", json.display());
+    let is_input = |path: &&Path| {
+        canonical(path).is_some_and(|path| {
+            inputs
+                .iter()
+                .any(|it| canonical(it).as_ref() == Some(&path))
+        })
+    };
+    if let Some(path) = outputs.json.into_iter().chain(outputs.html).find(is_input) {
+        let reason = format!("{} is both an input and an output", path.display());
         return Verdict::bad_usage(reason).publish(Outputs {
-            json: None,
+            json: outputs.json.filter(|it| !is_input(it)),
+            html: outputs.html.filter(|it| !is_input(it)),
             ..outputs
         });
+    }
+    if outputs.json.is_some() && outputs.json == outputs.html {
+        let reason = "--json and --html name the same file; give each its own";
+        return Verdict::bad_usage(reason.to_owned()).publish(outputs);
     }
     Verdict::mark_unfinished(outputs);
     let execute = AssertUnwindSafe(|| match &command {
@@ -85,9 +93,10 @@ fn reject_usage(error: &clap::Error) -> ExitCode {
         ))
     };
     let is_merge = words.get(1).is_some_and(|it| it == "merge");
+    let is_safe = |path: &PathBuf| !is_merge || merged_file(&path.to_string_lossy()).is_ok();
     let output = Output {
-        json: file("--json").filter(|it| !is_merge || merged_file(&it.to_string_lossy()).is_ok()),
-        html: file("--html").filter(|it| it != STDOUT),
+        json: file("--json").filter(is_safe),
+        html: file("--html").filter(|it| it != STDOUT && is_safe(it)),
     };
     let message = error.to_string();
     let reason = message.trim_start_matches("error: ").trim_end();

@@ -109,10 +109,18 @@ async fn failure_of_the_run_and_of_its_merge() {
         (&stalled, "would overwrite", "--stall-at-most is 0"),
         (&unstarted, "both an input and an output", "--connect"),
     ] {
-        let mut command = loadgen("merge json json --json json");
-        assert_stderr(&command.current_dir(dir).output().unwrap(), 2, expected);
-        assert_reports(dir, kept);
+        for flag in ["--json", "--html"] {
+            let mut command = loadgen(&format!("merge json json {flag} json"));
+            assert_stderr(&command.current_dir(dir).output().unwrap(), 2, expected);
+            assert_reports(dir, kept);
+        }
     }
+    let mut command = loadgen("merge json json --json same --html same");
+    assert_stderr(
+        &command.current_dir(&stalled).output().unwrap(),
+        2,
+        "the same file",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
