@@ -12,21 +12,32 @@ use super::{Failure, servers};
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// A config file: a node's ticketing.toml, or a client.toml.
-    #[arg(value_name = "FILE", required_unless_present = "reference")]
+    #[arg(value_name = "FILE", required_unless_present_any = ["config", "reference"])]
     file: Option<PathBuf>,
+    /// The same as FILE.
+    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    config: Option<PathBuf>,
     /// Print a template with every setting of a node, its default and its range.
-    #[arg(long, conflicts_with = "file")]
+    #[arg(long, conflicts_with_all = ["file", "config"])]
     reference: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
-    let Some(file) = &args.file else {
+    let Some(file) = args.file.as_ref().or(args.config.as_ref()) else {
         super::write_stdout(config::reference());
         return Ok(());
     };
     let problems = match ConfigKind::of(file) {
         Some(ConfigKind::Client) => client_problems(file)?,
-        _ => node_problems(file),
+        Some(ConfigKind::Node) => node_problems(file),
+        None => {
+            let mut problems = node_problems(file);
+            if let (Some(last), true) = (problems.last_mut(), file.is_file()) {
+                *last +=
+                    "; if this is meant as a client.toml, it needs `connect = [\"HOST:PORT\"]`";
+            }
+            problems
+        }
     };
     if !problems.is_empty() {
         return Err(Failure::bad_usage(problems.join("\nticketing: ")));

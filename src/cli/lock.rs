@@ -54,7 +54,8 @@ const OUTAGE_POLLS: u32 = 6;
 /// when it exits.
 ///
 /// A waiting request keeps its place in the queue if its connection or the leader fails. An outage
-/// is reported within a second, and connecting is retried until the wait ends.
+/// is reported within a second, and connecting is retried until the wait ends, or for 4.5 s
+/// with `--wait 0`.
 /// Signals cancel the wait, or are forwarded to the command once it runs.
 ///
 /// The exit code is the command's (128 + N if signal N killed it), or:
@@ -161,7 +162,7 @@ async fn report_outages(client: &Client) -> Infallible {
         failed_polls += 1;
         if failed_polls == OUTAGE_POLLS {
             ticketing_diagnostics::report(format_args!(
-                "ticketing: cannot connect to {problem}; retrying until the wait ends"
+                "ticketing: cannot connect to {problem}; retrying"
             ));
         }
     }

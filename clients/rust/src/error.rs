@@ -297,7 +297,9 @@ pub enum LinkError {
         slot: u8,
     },
     /// The server's mode differs from the configuration.
-    #[error("{address}: expected {expected}, found {found}: set `identity` only for a cluster")]
+    #[error(
+        "{address}: expected {expected}, found {found}: a cluster needs `identity` (or --identity), and a single server must have none"
+    )]
     OtherServer {
         /// The server's address.
         address: Arc<str>,

@@ -149,6 +149,16 @@ fn check_config_reports_every_problem_of_a_client_config() {
     for problem in ["64 hex digits", "no.pem", "no.token"] {
         assert!(stderr.contains(problem), "{stderr}");
     }
+    for (config, expected) in [
+        ("conect = ['a:1']", "meant as a client.toml"),
+        ("", "meant as a client.toml"),
+        ("connect = 'a:1'", "a list in [brackets]"),
+        ("connect = []", "0 addresses"),
+    ] {
+        fs::write(dir.path().join("any.toml"), config).expect("write file");
+        let stderr = assert_bad_usage(dir.path(), "check-config --config any.toml", expected);
+        assert!(!stderr.contains("no identity"), "{stderr}");
+    }
 }
 
 #[test]

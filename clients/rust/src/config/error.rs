@@ -71,8 +71,8 @@ pub enum ConfigError {
     MaxPending(usize),
     /// A file that is not a valid `client.toml`.
     #[error(
-        "{}, line {line}: {reason}; expected a client config with connect, identity, tls_ca, \
-         token_file and resume, not a node config",
+        "{}, line {line}: {reason}; a client config has only connect, identity, tls_ca, \
+         token_file and resume",
         .path.display()
     )]
     Syntax {
@@ -83,7 +83,7 @@ pub enum ConfigError {
         /// The parser's message.
         reason: String,
     },
-    /// There is no cluster fingerprint, and not exactly one address.
+    /// There is no cluster fingerprint, but several addresses.
     #[error(
         "{0} addresses but no identity; set `identity` (or --identity) to the output of \
          `ticketing cluster fingerprint`, or give one address for a single server"

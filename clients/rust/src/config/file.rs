@@ -52,8 +52,11 @@ impl ConfigFile {
     /// Returns a builder with these settings.
     ///
     /// # Errors
-    /// There is no identity, and not exactly one address.
+    /// There is no address, or several without an identity.
     pub fn builder(&self) -> Result<Builder, ConfigError> {
+        if self.connect.is_empty() {
+            return Err(ConfigError::AddressCount(0));
+        }
         if self.identity.is_none() && self.connect.len() != 1 {
             return Err(ConfigError::IdentityMissing(self.connect.len()));
         }
@@ -72,7 +75,10 @@ impl ConfigFile {
 fn without_value(message: &str) -> String {
     match message.rsplit_once(", expected ") {
         Some((found, expected)) if found.starts_with("invalid type") => {
-            format!("the value must be {expected}")
+            format!(
+                "the value must be {}",
+                expected.replace("a sequence", "a list in [brackets]")
+            )
         }
         _ => message.to_owned(),
     }
