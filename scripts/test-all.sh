@@ -41,6 +41,7 @@ define_steps() {
 
 	step cluster-failover failover ROUNDS=10
 	scenario failover-permits 'failover --rounds 10 --permits 8'
+	scenario failover-long-queue 'failover --rounds 2 --faults kill --waiters 10000'
 	scenario failover-no-resume 'failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds'
 	scenario chaos 'chaos --seconds 30'
 	scenario chaos-sets 'chaos --seconds 30 --seed 2 --sets --shards 4'

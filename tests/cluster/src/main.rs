@@ -19,7 +19,7 @@ use clap::{Parser, Subcommand};
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
-    lease_expiry, overload, peer_port, rotation, slow_cluster, upgrade, wait_queue,
+    lease_expiry, overload, peer_port, rotation, slow_cluster, upgrade,
 };
 
 /// Run a fault-injection scenario against a real cluster. Requires root.
@@ -81,15 +81,6 @@ enum Scenario {
         /// Number of leases that all expire in the same second.
         #[arg(long, default_value_t = 100_000)]
         count: usize,
-    },
-    /// Kill the leader while many requests wait for one key.
-    WaitQueue {
-        /// Number of connections.
-        #[arg(long, default_value_t = 100)]
-        connections: usize,
-        /// Waiters per connection.
-        #[arg(long, default_value_t = 100)]
-        waiters: usize,
     },
     /// Transfer multi-chunk snapshots and check that no lock is lost.
     LargeSnapshot {
@@ -165,10 +156,6 @@ fn run() -> Result<(), String> {
         Scenario::SlowCluster(args) => slow_cluster::run(&server, cli.nodes, &args),
         Scenario::DiskFull => disk_full::run(&server),
         Scenario::LeaseExpiry { count } => lease_expiry::run(&server, count),
-        Scenario::WaitQueue {
-            connections,
-            waiters,
-        } => wait_queue::run(&server, cli.nodes, connections, waiters),
         Scenario::LargeSnapshot { count } => large_snapshot::run(&server, count),
         Scenario::Divergence => divergence::run(&server),
         Scenario::PeerPort => peer_port::run(&server),

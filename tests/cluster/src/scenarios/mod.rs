@@ -15,4 +15,3 @@ pub mod peer_port;
 pub mod rotation;
 pub mod slow_cluster;
 pub mod upgrade;
-pub mod wait_queue;
