@@ -94,11 +94,16 @@ pub(super) fn entries(opened: &OpenedMember) -> Vec<(u64, u64)> {
     entries
 }
 
+fn created_member() -> (tempfile::TempDir, Dir) {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = Dir::on_os(temp.path().join("node"));
+    dir.create_member(&new_member(true)).unwrap();
+    (temp, dir)
+}
+
 #[test]
 fn founding_member_has_initial_config() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     let opened = open(&dir);
     assert_eq!(opened.opened.identity.cluster_id, CLUSTER);
     assert_eq!(opened.opened.identity.mode, Mode::Cluster);
@@ -126,9 +131,7 @@ fn joining_member_starts_empty() {
 
 #[test]
 fn counts_starts_and_keeps_incarnation() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     for start in 1..=3 {
         let mut other = options(BOOT);
         if start > 1 {
@@ -191,9 +194,7 @@ fn rejects_non_member_directories() {
 
 #[test]
 fn rejects_second_process() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     let opened = open(&dir);
     assert!(matches!(refusal(&dir), OpenError::Locked { .. }));
     drop(opened);
@@ -202,9 +203,7 @@ fn rejects_second_process() {
 
 #[test]
 fn waits_for_in_flight_writes() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (temp, dir) = created_member();
     // Release the directory lock but keep a segment open, as an in-flight write would.
     let opened = open(&dir);
     let written = opened.opened.log.segments().next().unwrap().clone();
@@ -237,9 +236,7 @@ fn waits_for_in_flight_writes() {
 
 #[test]
 fn rejects_lost_incarnation_or_memory_log() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     let mut opened = open(&dir);
     append(&mut opened, 1, b"known to others");
     drop(opened);
@@ -273,9 +270,7 @@ fn rejects_lost_incarnation_or_memory_log() {
 
 #[test]
 fn rejects_retired_directory() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     drop(open(&dir));
     crate::retire(&dir.fs, &dir, 19, "an old backup").unwrap();
     crate::retire(&dir.fs, &dir, 18, "replaced too").unwrap();
@@ -335,18 +330,14 @@ fn interrupted_creation_can_be_retried() {
 
 #[test]
 fn rejects_directory_with_creation_marker() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     fs::write(dir.join("creating"), b"").unwrap();
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
 }
 
 #[test]
 fn trims_torn_tail_without_index_gap() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     let mut opened = open(&dir);
     let kept = append(&mut opened, 1, b"kept");
     let torn = opened.opened.log.written_end();
@@ -468,9 +459,7 @@ fn keeps_log_only_if_it_matches_snapshot() {
     // The snapshot ends at entry 51, term 3. Three cases for the log's entry 51: it is from term 2
     // (a conflict), it starts term 3, or it is in the middle of term 3.
     for (earlier, kept) in [(80, 0), (50, 30), (20, 60)] {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = Dir::on_os(temp.path().join("data"));
-        dir.create_member(&new_member(true)).unwrap();
+        let (_temp, dir) = created_member();
         let mut opened = open(&dir);
         append_many(&mut opened, 2, earlier);
         append_many(&mut opened, 3, 80 - earlier);
@@ -497,9 +486,7 @@ fn keeps_log_only_if_it_matches_snapshot() {
 
 #[test]
 fn reset_log_requires_its_snapshot() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     let last = last_at(50, 3);
     let opened = open(&dir);
     receive(&opened, last, entry_of(last));
@@ -638,9 +625,7 @@ fn install_is_atomic_under_power_loss() {
 
 #[test]
 fn install_rejects_invalid_snapshot() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = Dir::on_os(temp.path().join("data"));
-    dir.create_member(&new_member(true)).unwrap();
+    let (_temp, dir) = created_member();
     let opened = open(&dir);
     let spec = opened.opened.log.install_spec();
     let last = last_at(50, 3);

@@ -123,6 +123,11 @@ fn churn_until_full(server: &Server, client: &mut RawClient) {
     server.wait_metric("log_full", 1);
 }
 
+fn log_without_snapshots(segment_bytes: u32) -> &'static str {
+    let never = "snapshot_log_bytes = 1000000000\nsnapshot_log_entries = 1000000000";
+    format!("\n[log]\nsegment_bytes = {segment_bytes}\n{never}\n").leak()
+}
+
 #[test]
 fn preallocation_leaves_free_space() {
     let log = "\n[log]\nsegment_bytes = 1048576\n";
@@ -148,8 +153,7 @@ fn preallocation_leaves_free_space() {
 fn rejects_acquires_until_space_is_freed() {
     // A segment holds about 250 batches. One more segment's worth of disk is reserved for
     // snapshots.
-    let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 1000000000\n\
-               snapshot_log_entries = 1000000000\n";
+    let log = log_without_snapshots(1048576);
     let Some((mut server, disk)) = server_on_small_disk(48, log) else {
         return;
     };
@@ -228,8 +232,7 @@ fn rejects_acquires_until_space_is_freed() {
 
 #[test]
 fn disk_reserve_allows_repeated_compaction() {
-    let log = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
-               snapshot_log_entries = 1000000000\n";
+    let log = log_without_snapshots(65536);
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {
         return;
     };
@@ -261,8 +264,7 @@ fn disk_reserve_allows_repeated_compaction() {
 
 #[test]
 fn restart_with_a_full_log_uses_the_reserve() {
-    let log = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
-               snapshot_log_entries = 1000000000\n";
+    let log = log_without_snapshots(65536);
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {
         return;
     };
@@ -305,8 +307,7 @@ fn restart_with_a_full_log_uses_the_reserve() {
 
 #[test]
 fn shutdown_does_not_wait_for_free_space() {
-    let log = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
-               snapshot_log_entries = 1000000000\n";
+    let log = log_without_snapshots(65536);
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {
         return;
     };

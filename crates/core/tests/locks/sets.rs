@@ -48,14 +48,14 @@ impl Node {
         let shards = self.tables.len();
         let mut keys: Vec<&[u8]> = vec![command.key()];
         keys.extend(command.keys().iter().flat_map(KeySet::iter));
-        let mut owners: Vec<u16> = keys
+        let mut involved: Vec<u16> = keys
             .iter()
             .map(|key| ticketing_core::locks::shard_of(key_hash(SEED, key), shards))
             .collect();
-        owners.sort_unstable();
-        owners.dedup();
-        let applied = owners.iter().map(|&owner| {
-            self.tables[usize::from(owner)].apply(now_ms, index, hash, command, own, &mut self.out)
+        involved.sort_unstable();
+        involved.dedup();
+        let applied = involved.iter().map(|&shard| {
+            self.tables[usize::from(shard)].apply(now_ms, index, hash, command, own, &mut self.out)
         });
         (index, applied.collect())
     }
@@ -95,10 +95,10 @@ impl Node {
         for held in held_locks(snapshot) {
             let held = held.expect("the snapshot record should decode");
             let hash = key_hash(SEED, held.key);
-            let owner = usize::from(ticketing_core::locks::shard_of(hash, shards));
-            assert!(node.tables[owner].restore_lock(now_ms, hash, &held));
+            let shard = usize::from(ticketing_core::locks::shard_of(hash, shards));
+            assert!(node.tables[shard].restore_lock(now_ms, hash, &held));
             assert!(
-                !node.tables[owner].restore_lock(now_ms, hash, &held),
+                !node.tables[shard].restore_lock(now_ms, hash, &held),
                 "restoring a lock twice should fail"
             );
         }
@@ -111,6 +111,15 @@ impl Node {
 
 const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
+fn grant_set(keys: KeySet<'_>) -> Command<'_> {
+    Command::GrantSet {
+        keys,
+        lease_ms: LEASE_MS,
+        attempt: None,
+        modes: Default::default(),
+    }
+}
+
 #[test]
 fn grants_and_releases_all_keys() {
     let bytes = key_set(KEYS);
@@ -118,12 +127,7 @@ fn grants_and_releases_all_keys() {
     let mut sums = Vec::new();
     for shards in [1, 2, 3, 7] {
         let mut node = Node::new(shards);
-        let grant = Command::GrantSet {
-            keys,
-            lease_ms: LEASE_MS,
-            attempt: None,
-            modes: Default::default(),
-        };
+        let grant = grant_set(keys);
         let (token, applied) = node.apply(5, grant, false);
         assert!(applied.iter().all(|a| *a == Applied::Granted { token }));
         assert!(KEYS.iter().all(|key| node.token_of(key) == Some(token)));
@@ -167,12 +171,7 @@ fn held_key_keeps_its_holder() {
             max_holders: Default::default(),
         };
         let (holder, _) = node.apply(1, single, false);
-        let grant = Command::GrantSet {
-            keys,
-            lease_ms: LEASE_MS,
-            attempt: None,
-            modes: Default::default(),
-        };
+        let grant = grant_set(keys);
         let (token, applied) = node.apply(2, grant, false);
         assert!(applied.contains(&Applied::GrantRejected));
         assert_eq!(node.token_of("c"), Some(holder));
@@ -190,12 +189,7 @@ fn home_shard_expires_the_set_once() {
     let keys = KeySet::parse(&bytes).expect("a set");
     for shards in [1, 4] {
         let mut node = Node::new(shards);
-        let grant = Command::GrantSet {
-            keys,
-            lease_ms: LEASE_MS,
-            attempt: None,
-            modes: Default::default(),
-        };
+        let grant = grant_set(keys);
         let (token, _) = node.apply(0, grant, false);
         let timers: u64 = node.tables.iter().map(|t| t.stats().timers).sum();
         assert_eq!(timers, 1);
@@ -252,12 +246,7 @@ fn snapshot_keeps_a_set_released_during_capture() {
     let keys = KeySet::parse(&bytes).expect("a set");
     for (shards, more_shards) in [(1, 3), (3, 1), (2, 5)] {
         let mut node = Node::new(shards);
-        let grant = Command::GrantSet {
-            keys,
-            lease_ms: LEASE_MS,
-            attempt: None,
-            modes: Default::default(),
-        };
+        let grant = grant_set(keys);
         let (token, _) = node.apply(0, grant, false);
         let sum = node.sum();
         for table in &mut node.tables {

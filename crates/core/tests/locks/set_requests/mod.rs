@@ -53,8 +53,7 @@ fn replies_after_all_shards_have_applied() {
         assert_eq!((node.reply(once), node.reply(part)), ("B", "E6"));
     }
     let two = node.release(&keys[..2], token);
-    let others = node.release(&keys[1..], token);
-    node.settle();
+    let others = node.release_and_settle(&keys[1..], token);
     assert_eq!((node.reply(two), node.reply(others)), ("E6", "E6"));
 
     let release = node.release(&keys, token);
@@ -67,8 +66,7 @@ fn replies_after_all_shards_have_applied() {
     );
     node.settle();
     assert_eq!(node.reply(release), "R");
-    let again = node.release(&keys, token);
-    node.settle();
+    let again = node.release_and_settle(&keys, token);
     assert_eq!(node.reply(again), "N");
     node.assert_empty("released");
 }
@@ -76,13 +74,10 @@ fn replies_after_all_shards_have_applied() {
 #[test]
 fn one_try_takes_all_or_nothing() {
     let (mut node, keys) = three();
-    let last = node.acquire(&keys[2..], 0, 5);
-    node.settle();
-    let set = node.acquire(&keys, 0, 5);
-    node.settle();
+    let last = node.acquire_and_settle(&keys[2..], 0, 5);
+    let set = node.acquire_and_settle(&keys, 0, 5);
     assert_eq!((node.reply(last), node.reply(set)), ("A", "B"));
-    let first = node.acquire(&keys[..1], 0, 5);
-    node.settle();
+    let first = node.acquire_and_settle(&keys[..1], 0, 5);
     assert_eq!(
         node.reply(first),
         "A",
@@ -92,21 +87,17 @@ fn one_try_takes_all_or_nothing() {
         node.release(key, node.token(id));
     }
     node.settle();
-    let set = node.acquire(&keys, 0, 5);
-    node.settle();
+    let set = node.acquire_and_settle(&keys, 0, 5);
     assert_eq!(node.reply(set), "A");
-    node.release(&keys, node.token(set));
-    node.settle();
+    node.release_and_settle(&keys, node.token(set));
     node.assert_empty("released");
 }
 
 #[test]
 fn waits_in_one_queue_at_a_time() {
     let (mut node, keys) = three();
-    let holder = node.acquire(&keys[1..2], 5, 50);
-    node.settle();
-    let set = node.acquire(&keys, 30, 50);
-    node.settle();
+    let holder = node.acquire_and_settle(&keys[1..2], 5, 50);
+    let set = node.acquire_and_settle(&keys, 30, 50);
     let later = node.acquire(&keys[1..2], 30, 50);
     let (kept, free) = (
         node.acquire(&keys[..1], 0, 5),
@@ -124,14 +115,11 @@ fn waits_in_one_queue_at_a_time() {
         "the waiting set should not have reserved its last key yet"
     );
     node.release(&keys[2..], node.token(free));
-    node.release(&keys[1..2], node.token(holder));
-    node.settle();
+    node.release_and_settle(&keys[1..2], node.token(holder));
     assert_eq!((node.reply(set), node.reply(later)), ("A", "-"));
-    node.release(&keys, node.token(set));
-    node.settle();
+    node.release_and_settle(&keys, node.token(set));
     assert_eq!(node.reply(later), "A");
-    node.release(&keys[1..2], node.token(later));
-    node.settle();
+    node.release_and_settle(&keys[1..2], node.token(later));
     node.assert_empty("all locks released");
 }
 
@@ -143,10 +131,8 @@ fn acquire_during_a_release_does_not_overtake_the_set() {
     for (at, queued) in [(0, 1), (2, 2)] {
         let (mut node, keys) = three();
         let key = &keys[at..=at];
-        let holder = node.acquire(key, 5, 50);
-        node.settle();
-        let set = node.acquire(&keys, 30, 50);
-        node.settle();
+        let holder = node.acquire_and_settle(key, 5, 50);
+        let set = node.acquire_and_settle(&keys, 30, 50);
         let release = node.release(key, node.token(holder));
         let late = node.acquire(key, 30, 50);
         node.deliver_all();
@@ -155,10 +141,8 @@ fn acquire_during_a_release_does_not_overtake_the_set() {
         node.settle();
         assert_eq!((node.reply(release), node.reply(set)), ("R", "A"));
         assert_eq!(node.reply(late), "-");
-        node.release(&keys, node.token(set));
-        node.settle();
-        node.release(key, node.token(late));
-        node.settle();
+        node.release_and_settle(&keys, node.token(set));
+        node.release_and_settle(key, node.token(late));
         node.assert_empty("all locks released");
         assert_eq!(node.rejected, 0);
     }
@@ -168,8 +152,7 @@ fn acquire_during_a_release_does_not_overtake_the_set() {
 fn handoff_on_one_shard_takes_one_commit() {
     let mut node = Node::serving(1, &TableLimits::default());
     let all = ["a", "b", "c"];
-    let first = node.acquire(&all, 30, 50);
-    node.settle();
+    let first = node.acquire_and_settle(&all, 30, 50);
     let (second, single) = (node.acquire(&all, 30, 50), node.acquire(&["a"], 30, 50));
     node.settle();
     node.release(&all, node.token(first));
@@ -183,13 +166,11 @@ fn handoff_on_one_shard_takes_one_commit() {
     node.release(&all, node.token(second));
     assert_eq!(node.waiting_to_commit(), 2);
     node.settle();
-    let third = node.acquire(&all, 30, 1);
-    node.settle();
+    let third = node.acquire_and_settle(&all, 30, 1);
     node.release(&["a"], node.token(single));
     assert_eq!(node.waiting_to_commit(), 2);
     node.settle();
-    let fourth = node.acquire(&all, 30, 50);
-    node.settle();
+    let fourth = node.acquire_and_settle(&all, 30, 50);
     assert_eq!((node.reply(third), node.reply(fourth)), ("A", "-"));
     node.pass(1_021);
     assert_eq!(
@@ -199,8 +180,7 @@ fn handoff_on_one_shard_takes_one_commit() {
     );
     node.settle();
     assert_eq!(node.reply(fourth), "A");
-    node.release(&all, node.token(fourth));
-    node.settle();
+    node.release_and_settle(&all, node.token(fourth));
     node.assert_empty("all locks released");
     assert_eq!(node.rejected, 0);
 }
@@ -224,14 +204,11 @@ fn releases_abandoned_sets() {
     // Disconnect the client at each stage of a key set acquire: while queued, proposed, applied on
     // only some shards, and granted but not yet delivered. No key may stay locked.
     let (mut node, keys) = three();
-    let holder = node.acquire(&keys[1..2], 5, 50);
-    node.settle();
-    let queued = node.acquire(&keys, 30, 50);
-    node.settle();
+    let holder = node.acquire_and_settle(&keys[1..2], 5, 50);
+    let queued = node.acquire_and_settle(&keys, 30, 50);
     node.gone(queued);
     node.settle();
-    node.release(&keys[1..2], node.token(holder));
-    node.settle();
+    node.release_and_settle(&keys[1..2], node.token(holder));
     node.assert_empty("disconnected while queued");
 
     let in_log = node.acquire(&keys, 30, 50);
@@ -247,8 +224,7 @@ fn releases_abandoned_sets() {
     node.settle();
     node.assert_empty("disconnected after one shard applied the GrantSet");
 
-    let lost = node.acquire(&keys, 30, 50);
-    node.settle();
+    let lost = node.acquire_and_settle(&keys, 30, 50);
     assert_eq!(node.reply(lost), "A");
     node.undelivered(lost);
     node.settle();
@@ -261,17 +237,14 @@ fn releases_abandoned_sets() {
 #[test]
 fn deadline_reply_depends_on_stage() {
     let (mut node, keys) = three();
-    let holder = node.acquire(&keys[1..2], 5, 250);
-    node.settle();
-    let set = node.acquire(&keys, 2, 50);
-    node.settle();
+    let holder = node.acquire_and_settle(&keys[1..2], 5, 250);
+    let set = node.acquire_and_settle(&keys, 2, 50);
     node.pass(1_949);
     assert_eq!(node.reply(set), "-");
     node.pass(1);
     assert_eq!(node.reply(set), "T");
     node.settle();
-    node.release(&keys[1..2], node.token(holder));
-    node.settle();
+    node.release_and_settle(&keys[1..2], node.token(holder));
     node.assert_empty("timed out");
 
     let set = node.acquire(&keys, 2, 50);
@@ -287,11 +260,9 @@ fn deadline_reply_depends_on_stage() {
 #[test]
 fn expiry_frees_all_keys() {
     let (mut node, keys) = three();
-    let set = node.acquire(&keys, 5, 1);
-    node.settle();
+    let set = node.acquire_and_settle(&keys, 5, 1);
     let token = node.token(set);
-    let waiter = node.acquire(&keys[2..], 30, 50);
-    node.settle();
+    let waiter = node.acquire_and_settle(&keys[2..], 30, 50);
     node.pass(1_020);
     node.settle();
     assert_eq!(node.reply(waiter), "-");
@@ -304,8 +275,7 @@ fn expiry_frees_all_keys() {
     );
     node.settle();
     assert_eq!((node.reply(waiter), node.reply(late)), ("A", "N"));
-    node.release(&keys[2..], node.token(waiter));
-    node.settle();
+    node.release_and_settle(&keys[2..], node.token(waiter));
     node.assert_empty("the lease ended");
 }
 
@@ -317,8 +287,7 @@ fn a_second_release_waits_for_the_first() {
     };
     let mut node = Node::serving(2, &limits);
     let keys = [node.key_of("a", 0), node.key_of("b", 1)];
-    let set = node.acquire(&keys, 5, 50);
-    node.settle();
+    let set = node.acquire_and_settle(&keys, 5, 50);
     let token = node.token(set);
     let releases: Vec<u64> = (0..3).map(|_| node.release(&keys, token)).collect();
     let replies = |node: &Node| -> Vec<_> { releases.iter().map(|&id| node.reply(id)).collect() };
@@ -333,8 +302,7 @@ fn a_second_release_waits_for_the_first() {
 
     // If nothing commits before the deadline, a release and its duplicate both get Indeterminate
     // ("I").
-    let set = node.acquire(&keys, 5, 50);
-    node.settle();
+    let set = node.acquire_and_settle(&keys, 5, 50);
     let releases = [(); 2].map(|()| node.release(&keys, node.token(set)));
     node.pass(RELEASE_REPLY_MS);
     assert_eq!(releases.map(|id| node.reply(id)), ["I", "I"]);
@@ -346,8 +314,7 @@ fn a_second_release_waits_for_the_first() {
 fn release_during_partly_applied_removal_is_not_found() {
     for expires in [false, true] {
         let (mut node, keys) = three();
-        let set = node.acquire(&keys, 5, 1);
-        node.settle();
+        let set = node.acquire_and_settle(&keys, 5, 1);
         let token = node.token(set);
         if expires {
             node.pass(1_021);
@@ -373,22 +340,18 @@ fn release_during_partly_applied_removal_is_not_found() {
 #[test]
 fn wrong_keys_with_current_token_are_a_mismatch() {
     let (mut node, keys) = three();
-    let single = node.acquire(&keys[2..], 5, 50);
-    node.settle();
+    let single = node.acquire_and_settle(&keys[2..], 5, 50);
     let token = node.token(single);
     let (as_set, unknown) = (node.release(&keys, token), node.release(&keys, token + 7));
     node.settle();
     assert_eq!((node.reply(as_set), node.reply(unknown)), ("E6", "N"));
-    node.release(&keys[2..], token);
-    node.settle();
-    let as_set = node.release(&keys, token);
-    node.settle();
+    node.release_and_settle(&keys[2..], token);
+    let as_set = node.release_and_settle(&keys, token);
     assert_eq!(node.reply(as_set), "N");
 
     // Use the set's token to release a different key set. On every shard, the reply must be
     // GroupMismatch if the two sets overlap, and NotFound otherwise.
-    let set = node.acquire(&keys, 5, 50);
-    node.settle();
+    let set = node.acquire_and_settle(&keys, 5, 50);
     let token = node.token(set);
     for shard in 0..3 {
         let others = [node.key_of("d", shard), node.key_of("e", 0)];
@@ -400,18 +363,15 @@ fn wrong_keys_with_current_token_are_a_mismatch() {
         node.settle();
         assert_eq!((node.reply(none), node.reply(some)), ("N", "E6"));
     }
-    node.release(&keys, token);
-    node.settle();
+    node.release_and_settle(&keys, token);
     node.assert_empty("released");
 }
 
 #[test]
 fn shutdown_fails_queued_sets_and_finishes_proposed_ones() {
     let (mut node, keys) = three();
-    let holder = node.acquire(&keys[2..], 5, 50);
-    node.settle();
-    let waits = node.acquire(&keys[1..], 30, 50);
-    node.settle();
+    let holder = node.acquire_and_settle(&keys[2..], 5, 50);
+    let waits = node.acquire_and_settle(&keys[1..], 30, 50);
     let pair = [node.key_of("p", 0), node.key_of("q", 2)];
     let in_log = node.acquire(&pair, 30, 50);
     node.deliver_all();
@@ -425,8 +385,7 @@ fn shutdown_fails_queued_sets_and_finishes_proposed_ones() {
         node.acquire(&pair, 30, 50),
         node.release(&pair, node.token(in_log)),
     );
-    node.release(&keys[2..], node.token(holder));
-    node.settle();
+    node.release_and_settle(&keys[2..], node.token(holder));
     assert_eq!((node.reply(new), node.reply(release)), ("E4", "R"));
     node.assert_empty("stopped");
 }
@@ -440,10 +399,8 @@ fn step_down_fails_queued_sets_and_awaits_proposed_ones() {
     ];
     for (outcome, reply, held) in outcomes {
         let (mut node, keys) = three();
-        let holder = node.acquire(&keys[2..], 5, 50);
-        node.settle();
-        let waits = node.acquire(&keys[1..], 30, 50);
-        node.settle();
+        let holder = node.acquire_and_settle(&keys[2..], 5, 50);
+        let waits = node.acquire_and_settle(&keys[1..], 30, 50);
         let pair = [node.key_of("p", 0), node.key_of("q", 2)];
         let in_log = node.acquire(&pair, 30, 50);
         node.deliver_all();
@@ -461,8 +418,7 @@ fn step_down_fails_queued_sets_and_awaits_proposed_ones() {
         if held > 0 {
             node.release(&pair, node.token(in_log));
         }
-        node.release(&keys[2..], node.token(holder));
-        node.settle();
+        node.release_and_settle(&keys[2..], node.token(holder));
         node.assert_empty("after re-election");
     }
 }
@@ -486,8 +442,7 @@ fn unwanted_set_becomes_an_orphan_after_step_down() {
     node.assert_empty("orphaned grant released");
 
     // If a leader change drops a set's ReleaseSet, the next leader must be requested to release it.
-    let set = node.acquire(&keys, 5, 50);
-    node.settle();
+    let set = node.acquire_and_settle(&keys, 5, 50);
     let release = node.release(&keys, node.token(set));
     node.deliver_all();
     node.step_down();
@@ -516,8 +471,7 @@ fn waits_for_a_shard_that_becomes_ready_late() {
     assert_eq!(node.reply(set), "-");
     node.settle();
     assert_eq!(node.reply(set), "A");
-    node.release(&keys, node.token(set));
-    node.settle();
+    node.release_and_settle(&keys, node.token(set));
     node.assert_empty("served");
 }
 
@@ -529,20 +483,17 @@ fn limits_pending_key_bytes() {
         ..TableLimits::default()
     };
     let mut node = Node::serving(1, &limits);
-    let holder = node.acquire(&["a"], 5, 50);
-    node.settle();
+    let holder = node.acquire_and_settle(&["a"], 5, 50);
     let sets = [(); 3].map(|()| node.acquire(&["a", "b"], 30, 50));
     node.settle();
     assert_eq!(sets.map(|id| node.reply(id)), ["-", "-", "B"]);
     node.gone(sets[0]);
     let longer = node.acquire(&["a", "bc"], 30, 50);
-    let as_long = node.acquire(&["a", "c"], 30, 50);
-    node.settle();
+    let as_long = node.acquire_and_settle(&["a", "c"], 30, 50);
     assert_eq!((node.reply(longer), node.reply(as_long)), ("B", "-"));
     node.gone(sets[1]);
     node.gone(as_long);
-    node.release(&["a"], node.token(holder));
-    node.settle();
+    node.release_and_settle(&["a"], node.token(holder));
     node.assert_empty("all requests finished");
 }
 
@@ -555,8 +506,7 @@ fn limits_waiters_and_locks() {
         ..TableLimits::default()
     };
     let mut node = Node::serving(1, &limits);
-    let holder = node.acquire(&["b"], 5, 50);
-    node.settle();
+    let holder = node.acquire_and_settle(&["b"], 5, 50);
     let sets = [
         node.acquire(&["a", "b"], 30, 50),
         node.acquire(&["a", "c"], 30, 50),
@@ -571,8 +521,7 @@ fn limits_waiters_and_locks() {
     );
     node.gone(sets[1]);
     node.settle();
-    let full_queue = node.acquire(&["b", "c"], 30, 50);
-    node.settle();
+    let full_queue = node.acquire_and_settle(&["b", "c"], 30, 50);
     assert_eq!(
         node.reply(full_queue),
         "B",
@@ -580,16 +529,13 @@ fn limits_waiters_and_locks() {
     );
     // A waiting key set has claimed `a`, and `b` is held. The `locks_total` limit leaves capacity
     // for one more key, so acquiring two gets Busy.
-    let two = node.acquire(&["c", "d"], 30, 50);
-    node.settle();
+    let two = node.acquire_and_settle(&["c", "d"], 30, 50);
     assert_eq!(node.reply(two), "B");
     node.gone(sets[0]);
     node.settle();
-    let two = node.acquire(&["c", "d"], 30, 50);
-    node.settle();
+    let two = node.acquire_and_settle(&["c", "d"], 30, 50);
     assert_eq!(node.reply(two), "A");
     node.release(&["c", "d"], node.token(two));
-    node.release(&["b"], node.token(holder));
-    node.settle();
+    node.release_and_settle(&["b"], node.token(holder));
     node.assert_empty("all requests finished");
 }

@@ -102,25 +102,25 @@ impl Node {
         node
     }
 
-    pub fn owner(&self, key: &str) -> u16 {
+    pub fn shard_of_key(&self, key: &str) -> u16 {
         shard_of(key_hash(SEED, key.as_bytes()), self.tables.len())
     }
 
     /// Finds a key with the given prefix that `shard` owns.
     pub fn key_of(&self, letters: &str, shard: u16) -> String {
         let mut keys = (0..).map(|number| format!("{letters}{number}"));
-        keys.find(|key| self.owner(key) == shard)
+        keys.find(|key| self.shard_of_key(key) == shard)
             .expect("some key should hash to the shard")
     }
 
     pub fn token_of(&self, key: &str) -> Option<u64> {
-        let table = &self.tables[usize::from(self.owner(key))];
+        let table = &self.tables[usize::from(self.shard_of_key(key))];
         let hash = key_hash(SEED, key.as_bytes());
         table.lock(self.now_ms, hash, key.as_bytes())?.token
     }
 
     pub fn waiters_of(&self, key: &str) -> Option<usize> {
-        let table = &self.tables[usize::from(self.owner(key))];
+        let table = &self.tables[usize::from(self.shard_of_key(key))];
         let hash = key_hash(SEED, key.as_bytes());
         Some(table.lock(self.now_ms, hash, key.as_bytes())?.waiters)
     }
@@ -133,15 +133,15 @@ impl Node {
         lease_s: u8,
     ) -> u64 {
         let id = self.register(keys, true);
-        let owner = self.owner(keys[0].as_ref());
+        let shard = self.shard_of_key(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, crate::origin(id));
-        let table = &mut self.tables[usize::from(owner)];
+        let table = &mut self.tables[usize::from(shard)];
         let (hash, key, scope) = target(keys);
         let mut request =
             crate::acquire(origin, now_ms, hash, &key, waiter, lease_s).with_scope(scope);
         request.sharing = std::mem::take(&mut self.sharing);
         table.execute(now_ms, &request, &mut self.out);
-        self.drain(owner);
+        self.drain(shard);
         id
     }
 
@@ -165,7 +165,11 @@ impl Node {
     }
 
     pub fn cancel(&mut self, key: &str, owner: u64) -> GrantToRelease {
-        let (shard, key, owner) = (self.owner(key), key.as_bytes(), attempt(owner, 1).owner);
+        let (shard, key, owner) = (
+            self.shard_of_key(key),
+            key.as_bytes(),
+            attempt(owner, 1).owner,
+        );
         let remaining = self.tables[usize::from(shard)].cancel(
             self.now_ms,
             owner,
@@ -185,14 +189,14 @@ impl Node {
     /// Releases a key or key set, and returns the request ID.
     pub fn release<S: AsRef<str>>(&mut self, keys: &[S], token: u64) -> u64 {
         let id = self.register(keys, false);
-        let owner = self.owner(keys[0].as_ref());
+        let shard = self.shard_of_key(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, crate::origin(id));
-        let table = &mut self.tables[usize::from(owner)];
+        let table = &mut self.tables[usize::from(shard)];
         let (hash, key, scope) = target(keys);
         let mut request = crate::release(origin, now_ms, hash, &key, token).with_scope(scope);
         request.dismissal = crate::dismissal(std::mem::take(&mut self.dismisses));
         table.execute(now_ms, &request, &mut self.out);
-        self.drain(owner);
+        self.drain(shard);
         id
     }
 
@@ -213,19 +217,19 @@ impl Node {
     pub fn gone(&mut self, id: u64) {
         let request = self.requests.get_mut(&id).expect("a known request");
         request.is_gone = true;
-        let owner = shard_of(
+        let shard = shard_of(
             key_hash(SEED, request.keys[0].as_bytes()),
             self.tables.len(),
         );
-        self.tables[usize::from(owner)].disconnect(self.now_ms, crate::origin(id));
-        self.advance(owner);
+        self.tables[usize::from(shard)].disconnect(self.now_ms, crate::origin(id));
+        self.advance(shard);
     }
 
     /// Reports that the request's grant could not be delivered.
     pub fn undelivered(&mut self, id: u64) {
-        let (owner, grant) = self.grants[&id];
-        self.tables[usize::from(owner)].undelivered(self.now_ms, grant, &mut self.out);
-        self.drain(owner);
+        let (shard, grant) = self.grants[&id];
+        self.tables[usize::from(shard)].undelivered(self.now_ms, grant, &mut self.out);
+        self.drain(shard);
     }
 
     /// Releases the grants that never reached their clients, as this node would if re-elected.
@@ -233,12 +237,12 @@ impl Node {
         for orphan in std::mem::take(&mut self.orphans) {
             let key = String::from_utf8(orphan.key.to_vec()).expect("text");
             let id = self.register(&[&key], false);
-            let owner = self.owner(&key);
+            let shard = self.shard_of_key(&key);
             let (now_ms, key, hash) = (self.now_ms, key.as_bytes(), key_hash(SEED, key.as_bytes()));
             let request = crate::release(crate::origin(id), now_ms, hash, key, orphan.token)
                 .with_scope(Scope::FirstKey);
-            self.tables[usize::from(owner)].execute(now_ms, &request, &mut self.out);
-            self.drain(owner);
+            self.tables[usize::from(shard)].execute(now_ms, &request, &mut self.out);
+            self.drain(shard);
         }
     }
 
@@ -300,10 +304,10 @@ impl Node {
             Some(keys) => keys.iter().collect(),
             None => vec![command.key()],
         };
-        let mut owners = Vec::new();
+        let mut shards = Vec::new();
         for (at, key) in keys.into_iter().enumerate() {
             let name = String::from_utf8(key.to_vec()).expect("text");
-            owners.push(self.owner(&name));
+            shards.push(self.shard_of_key(&name));
             match command {
                 Command::Grant { .. } | Command::GrantSet { .. } => {
                     let mode = command.modes()[at];
@@ -322,10 +326,10 @@ impl Node {
                 }
             }
         }
-        owners.sort_unstable();
-        owners.dedup();
-        for owner in owners {
-            self.from_replica[usize::from(owner)]
+        shards.sort_unstable();
+        shards.dedup();
+        for shard in shards {
+            self.from_replica[usize::from(shard)]
                 .push_back(FromReplica::Apply(index, payload.to_vec()));
         }
     }
@@ -368,8 +372,8 @@ impl Node {
 
     fn report_dropped(&mut self, payload: Vec<u8>, outcome: ProposalOutcome) {
         let command = Command::decode(&payload).expect("the proposal should decode");
-        let owner = shard_of(key_hash(SEED, command.key()), self.tables.len());
-        self.from_replica[usize::from(owner)].push_back(FromReplica::Dropped(payload, outcome));
+        let shard = shard_of(key_hash(SEED, command.key()), self.tables.len());
+        self.from_replica[usize::from(shard)].push_back(FromReplica::Dropped(payload, outcome));
     }
 
     /// Steps down. Each shard learns of it when its message is delivered.
@@ -438,6 +442,23 @@ impl Node {
         while self.deliver_all() || self.commit() {}
     }
 
+    pub fn acquire_and_settle<S: AsRef<str>>(
+        &mut self,
+        keys: &[S],
+        waiter: impl Into<Waiter>,
+        lease_s: u8,
+    ) -> u64 {
+        let id = self.acquire(keys, waiter, lease_s);
+        self.settle();
+        id
+    }
+
+    pub fn release_and_settle<S: AsRef<str>>(&mut self, keys: &[S], token: u64) -> u64 {
+        let id = self.release(keys, token);
+        self.settle();
+        id
+    }
+
     /// Delivers all messages without committing. Returns whether there were any.
     pub fn deliver_all(&mut self) -> bool {
         let shards = self.tables.len() as u16;
@@ -478,7 +499,7 @@ impl Node {
             if let LockReply::Acquired { token, grant, .. } = reply {
                 self.grants.insert(id, (shard, grant));
                 for key in self.requests[&id].keys.clone() {
-                    let table = &self.tables[usize::from(self.owner(&key))];
+                    let table = &self.tables[usize::from(self.shard_of_key(&key))];
                     let mut holders =
                         table.holders(0, key_hash(SEED, key.as_bytes()), key.as_bytes());
                     assert!(

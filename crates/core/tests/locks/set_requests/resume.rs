@@ -18,8 +18,7 @@ fn waiting_set_keeps_its_position_and_reservations() {
         node.requests[&second].sequence,
         node.requests[&first].sequence
     );
-    node.release(&keys[2..], node.token(holder));
-    node.settle();
+    node.release_and_settle(&keys[2..], node.token(holder));
     assert_eq!(
         [first, second, duplicate].map(|id| node.reply(id)),
         ["S", "A", "S"]
@@ -61,24 +60,21 @@ fn set_does_not_overtake_on_a_later_key_during_the_grace_period() {
     let single = node.attempt(&keys[2..], (2, 2), None, 9_000);
     node.end_grace(2);
     node.settle();
-    node.release(&keys[2..], node.token(single));
-    node.settle();
+    node.release_and_settle(&keys[2..], node.token(single));
     assert_eq!(node.reply(set), "A");
 }
 
 #[test]
 fn set_resumes_by_sequence_number_on_a_new_leader() {
     let (mut node, keys) = three();
-    let holder = node.acquire(&keys, 0, 60);
-    node.settle();
+    let holder = node.acquire_and_settle(&keys, 0, 60);
     let old = [1, 2].map(|owner| (owner, node.attempt(&keys, (owner, 1), None, 9_000)));
     node.step_down();
     node.lead();
     node.settle();
     let new = [old[1], old[0]]
         .map(|(owner, id)| node.attempt(&keys, (owner, 2), node.requests[&id].sequence, 9_000));
-    node.release(&keys, node.token(holder));
-    node.settle();
+    node.release_and_settle(&keys, node.token(holder));
     assert_eq!(new.map(|id| node.reply(id)), ["-", "A"]);
 }
 

@@ -12,8 +12,7 @@ fn share(node: &mut Node, keys: &[String], limits: &[u32], attempt: (u64, u32)) 
 #[test]
 fn dismissal_reaches_other_shards_before_the_release() {
     let (mut node, keys) = three();
-    let holder = node.acquire(&keys[1..], 0, 60);
-    node.settle();
+    let holder = node.acquire_and_settle(&keys[1..], 0, 60);
     let set = share(&mut node, &[keys[0].clone(), keys[2].clone()], &[], (1, 1));
     let after_reservation = share(&mut node, &keys[..1], &[], (2, 1));
     let unselected = share(&mut node, &keys[1..2], &[], (3, 1));
