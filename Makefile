@@ -111,6 +111,7 @@ soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 
 cluster-test: ## Run SCENARIO=name on real processes (root), or list the scenarios; NODES=3 SHARDS=n ARGS=
 	cargo build $(if $(DEBUG_BUILD),$(SHARE_TEST_BUILD),--release) $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
+	@sync --file-system $(TARGET_DIR) # The writeback of a build would stall the nodes' syncs.
 	$(CLUSTER_TEST) $(or $(SCENARIO),--help) $(ARGS)
 
 system-test: ## Run a SUITE=name that is slow or needs extra packages, or list the suites

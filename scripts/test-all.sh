@@ -96,6 +96,8 @@ check_prerequisites() {
 # A test that finds the machine unsuitable prints `skipped: REASON` and passes. Here that is a failure.
 run_step() {
 	local log=$logs/$1.log
+	# The writeback of an earlier step's files would stall the nodes' syncs.
+	sync --file-system "$target"
 	timeout --verbose --kill-after 10 "$STEP_TIMEOUT" bash -c "${commands[$1]}" >"$log" 2>&1 </dev/null &
 	wait $! && ! grep -aE '(^|\.\.\. )skipped: ' "$log"
 }

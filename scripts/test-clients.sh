@@ -139,6 +139,8 @@ if selected mixed; then
 			[[ $(scenarios_of "$driver") != *mixed::* ]] || drivers+=("$driver")
 		done
 	done
+	# Otherwise the kernel writes back the builds during the test, which stalls the nodes' syncs for seconds.
+	sync --file-system "$target"
 	announce "leader kills and freezes: ${drivers[*]:-no driver takes part}"
 	((${#drivers[@]} == 0)) || DRIVERS=${drivers[*]} scenarios --quiet --ignored --nocapture mixed::
 fi

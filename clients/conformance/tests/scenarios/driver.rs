@@ -8,15 +8,17 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tempfile::{NamedTempFile, TempDir};
 use ticketing_harness::process::{clean_command, temp_dir};
-use ticketing_harness::{Process, Signal, TIMEOUT, millis, wait_until};
+use ticketing_harness::{Process, Signal, TIMEOUT, millis, secs, wait_until};
 
 /// The default wait. The default lease is longer, so a leaked grant fails the scenario.
 pub const WAIT_MS: u64 = 30_000;
 pub const LEASE_MS: u64 = 200_000;
+/// A library retries a release for 5 s, less its last pause.
+const RELEASE_RETRY_MIN: Duration = secs(4);
 
 /// The recipients of events, by command id.
 type Routes = Mutex<HashMap<u64, Sender<String>>>;
@@ -171,6 +173,27 @@ impl Driver {
 
     pub fn release(&self, ticket: &Ticket) -> Call {
         self.send(&format!("release\t{}", ticket.id))
+    }
+
+    /// Releases a ticket while servers fail, and returns `released` or `not_current`. A retry may
+    /// find the lock released already.
+    ///
+    /// A stalled disk can make a failover outlast the library's retries. The release is then
+    /// repeated by token, as an application would.
+    #[track_caller]
+    pub fn release_across_faults(&self, ticket: &Ticket, keys: &[&str]) -> String {
+        let keys = Vec::from_iter(keys.iter().map(|key| split_mode(key).0));
+        let started = Instant::now();
+        let mut event = self.release(ticket).result();
+        while event.starts_with("error\tunconfirmed") {
+            let elapsed = started.elapsed();
+            let may_repeat = (RELEASE_RETRY_MIN..TIMEOUT).contains(&elapsed);
+            assert!(may_repeat, "after {elapsed:?}: {event}");
+            println!("repeating a release after {elapsed:?}");
+            event = self.release_token(ticket.token, &keys).result();
+        }
+        assert!(matches!(&*event, "released" | "not_current"), "{event}");
+        event
     }
 
     pub fn dismiss(&self, ticket: &Ticket, reason: &str, keys: &[&str]) -> Call {
@@ -333,14 +356,6 @@ impl Call {
             assert!(message.contains(word), "`{message}` lacks `{word}`");
         }
         message
-    }
-
-    /// Expects a release to succeed. After a fault, a retry may find the lock released already.
-    #[track_caller]
-    pub fn released_or_not_current(&self) -> String {
-        let event = self.result();
-        assert!(matches!(&*event, "released" | "not_current"), "{event}");
-        event
     }
 
     /// Expects the final event to have this name, and returns its other fields.

@@ -18,14 +18,15 @@ fn assert_order_survives(clients: &[Driver; 2], fault: impl FnOnce()) {
     let held = clients[0].acquire(&["k"]).ticket();
     let waiters: [_; WAITERS] = std::array::from_fn(|ahead| {
         let client = &clients[ahead % 2];
-        let call = client.acquire(if ahead % 3 == 0 { &["k", "z"] } else { &["k"] });
+        let keys: &[&str] = if ahead % 3 == 0 { &["k", "z"] } else { &["k"] };
+        let call = client.acquire(keys);
         assert_eq!(call.queued(), ahead);
-        (client, call)
+        (client, call, keys)
     });
     fault();
-    clients[0].release(&held).released_or_not_current();
-    for (client, call) in waiters {
-        client.release(&call.ticket()).released_or_not_current();
+    clients[0].release_across_faults(&held, &["k"]);
+    for (client, call, keys) in waiters {
+        client.release_across_faults(&call.ticket(), keys);
     }
 }
 
@@ -131,7 +132,7 @@ fn resuming_client_rides_out_random_resets() {
             *last_token = ticket.token;
             std::thread::sleep(ticketing_harness::millis(1));
             drop(last_token);
-            client.release(&ticket).released_or_not_current();
+            client.release_across_faults(&ticket, &["k"]);
         }
     };
     std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(contend))));

@@ -112,8 +112,7 @@ impl<'a> Run<'a> {
             let keys = TARGETS[fastrand::usize(..TARGETS.len())];
             let (ticket, acquire) = self.timed(|| driver.acquire(keys).ticket());
             sleep(HOLD);
-            let (outcome, release) =
-                self.timed(|| driver.release(&ticket).released_or_not_current());
+            let (outcome, release) = self.timed(|| driver.release_across_faults(&ticket, keys));
             for (key, mode) in keys.iter().map(|key| split_mode(key)) {
                 self.record(Hold {
                     client,
