@@ -23,7 +23,9 @@ from ticketing_client import (
     Config,
     DismissedError,
     InvalidArgumentError,
+    LeaseTooShortError,
     LockLostError,
+    Permits,
     Shared,
 )
 from ticketing_client.django import RolledBackError, lock_for_transaction
@@ -120,6 +122,38 @@ class Cases:
             lock = self.lock([Shared(self.key), self.key + "/a"])
             assert self.lock(Shared(self.key + "/a")) is lock
             self.assertRaises(InvalidArgumentError, self.lock)
+
+    def test_acquires_only_the_missing_keys(self):
+        event, other = self.key + "/event", self.key + "/other"
+        with atomic():
+            first = self.lock([Shared(event), other], lease=100)
+            second = self.lock([Shared(event), self.key])
+            assert self.is_held()
+            assert second.token > first.token
+            assert second.tokens == {event: first.token, self.key: second.token}
+            assert second.time_left() <= 100
+            assert self.lock([other, self.key]).keys == (self.key, other)
+            self.assertRaises(LeaseTooShortError, self.lock, [other, other + "2"], min_work=200)
+        assert self.locks.acquire([event, other], lease=250).release()
+
+    def test_refuses_only_an_upgrade(self):
+        with atomic():
+            lock = self.lock(Permits(self.key, 3))
+            assert self.lock(Permits(self.key, 4)) is self.lock(Shared(self.key)) is lock
+            for stricter in (Permits(self.key, 2), self.key):
+                self.assertRaises(InvalidArgumentError, self.lock, [stricter, self.key + "/a"])
+            assert self.locks.acquire(self.key + "/a", lease=250).release()
+
+    def test_dismisses_the_keys_of_several_calls(self):
+        keys, queued = [self.key, self.key + "/a"], []
+        options = {"lease": 250, "wait": 60, "dismissible": True, "on_queued": queued.append}
+        with ThreadPoolExecutor() as pool, atomic():
+            self.lock()
+            self.lock(keys).dismiss_on_commit("sold out")
+            waiters = [pool.submit(self.locks.acquire, key, **options) for key in keys]
+            while len(queued) < len(keys):
+                time.sleep(0.001)
+        assert all(isinstance(waiter.exception(), DismissedError) for waiter in waiters)
 
     def test_expired_lease_rolls_back(self):
         with self.assertRaises(RolledBackError), atomic():

@@ -13,7 +13,7 @@ from typing import Any
 
 from django.db import transaction
 
-from ._arguments import EXCLUSIVE, Dismissal, Duration, Keys, KeysLike
+from ._arguments import SHARED, Dismissal, Duration, Keys, KeysLike, Permits, Shared
 from ._blocking import Client, Ticket
 from ._calls import Acquire
 from ._errors import InvalidArgumentError, LeaseTooShortError, LockLostError, TicketingError
@@ -41,8 +41,10 @@ def lock_for_transaction(
     """Acquire a lock like `Client.acquire`, and hold it until the current transaction has ended.
 
     That is the end of the outermost `atomic` block on the database `using`, before its `on_commit`
-    callbacks run. The blocks that `TestCase` puts around a test do not count. If the transaction
-    already has a lock that covers all the keys, this returns that lock, with its lease.
+    callbacks run. The blocks that `TestCase` puts around a test do not count.
+
+    Only the keys that the transaction does not hold yet are acquired. The others keep their leases.
+    If one earlier lock covers all the keys, this returns that lock.
 
     If the lease has run out before the commit, the block rolls back and raises `RolledBackError`.
     If only the release reveals a loss, the block raises a plain `LockLostError` after the commit.
@@ -51,7 +53,8 @@ def lock_for_transaction(
 
     Raises:
         TransactionManagementError: No transaction is open.
-        InvalidArgumentError: The transaction holds some of the keys, so it would wait for itself.
+        InvalidArgumentError: The transaction holds a key in a weaker mode, and cannot upgrade it.
+        LeaseTooShortError: A key that the transaction already holds has at most `min_work` left.
         TicketingError: As for `Client.acquire`.
     """
     if not isinstance(client, Client):
@@ -63,10 +66,27 @@ def lock_for_transaction(
     locks: _Locks = connection._ticketing_locks
     locks.join_transaction()
     server = (client.config.identity or client.config.addresses[0]).lower()
-    if not (lock := locks.covering(server, call)):
-        lock = TransactionLock(run(client._acquire(Ticket, call, on_queued)), server, connection)
-        locks.held.append(lock)
-    return lock
+    grants = locks.covering(server, call.keys)
+    _check_leases(grants.values(), call)
+    if missing := [_with_mode(*it) for it in call.keys.modes.items() if it[0] not in grants]:
+        rest = Acquire(Keys(missing), call.started_at, lease, wait, min_work, dismissible)
+        grant = _Grant(run(client._acquire(Ticket, rest, on_queued)), server, connection)
+        locks.held.append(grant)
+        # The wait has used some of the earlier leases.
+        _check_leases(grants.values(), call)
+        grants |= dict.fromkeys(rest.keys.names, grant)
+    first, *others = set(grants.values())
+    return TransactionLock(call.keys, grants, connection) if others else first.lock
+
+
+def _with_mode(key: str, max_holders: int) -> Shared | Permits:
+    return Shared(key) if max_holders == SHARED else Permits(key, max_holders)
+
+
+def _check_leases(grants: Iterable[_Grant], call: Acquire) -> None:
+    for grant in grants:
+        if (left := grant.ticket.time_left()) <= call.min_work_s:
+            raise LeaseTooShortError(f"{left:.3f} s left")
 
 
 class RolledBackError(LockLostError):
@@ -74,33 +94,38 @@ class RolledBackError(LockLostError):
 
 
 class TransactionLock:
-    """A lock that only its transaction can release. The attributes are those of `Ticket`."""
+    """A lock that only its transaction can release."""
 
     token: int
+    """The fencing token. If several calls acquired the keys, it is that of the latest."""
+    tokens: dict[str, int]
+    """The fencing token with which each key was granted."""
     keys: tuple[str, ...]
     domain: str
 
-    def __init__(self, ticket: Ticket, server: str, connection: Any) -> None:
+    def __init__(self, keys: Keys, grants: dict[str, _Grant], connection: Any) -> None:
         """@private"""
-        self.token, self.keys, self.domain = ticket.token, ticket.keys, ticket.domain
-        self._ticket = ticket
-        self._server = server
+        self.tokens = {key: grants[key].ticket.token for key in keys.names}
+        self.token, self.keys = max(self.tokens.values()), keys.names
+        self.domain = grants[keys.names[0]].ticket.domain
+        self._keys = keys
+        self._grants = set(grants.values())
         self._connection = connection
-        self._dismissals: list[tuple[Callable[[], None], Dismissal]] = []
 
     def time_left(self) -> float:
-        """Return a lower bound on the lease's remaining seconds; 0 after the transaction."""
-        return self._ticket.time_left()
+        """Return a lower bound on the seconds until a lease ends; 0 after the transaction."""
+        return min(grant.ticket.time_left() for grant in self._grants)
 
     def dismiss_on_commit(self, reason: str, keys: str | Iterable[str] | None = None) -> None:
         """Release with `Ticket.release_and_dismiss`, unless the current `atomic` block rolls back.
 
-        A release has one dismissal, so the last call that was not rolled back applies.
+        Keys that were acquired together are released with one dismissal, so the last call that
+        was not rolled back applies to them.
 
         Raises:
             TransactionManagementError: The lock's transaction has ended.
         """
-        if not self._ticket._hold.is_active():
+        if not all(grant.ticket._hold.is_active() for grant in self._grants):
             raise transaction.TransactionManagementError(
                 "the lock was released with its transaction; call dismiss_on_commit inside it"
             )
@@ -108,19 +133,34 @@ class TransactionLock:
         def marker() -> None:
             """Django discards this callback if a surrounding savepoint rolls back."""
 
-        self._dismissals.append((marker, self._ticket._hold.call.keys.dismissal(reason, keys)))
+        dismissal = self._keys.dismissal(reason, keys)
+        for grant in self._grants:
+            if names := dismissal.keys.intersection(grant.ticket.keys):
+                grant.dismissals.append((marker, Dismissal(names, reason)))
         self._connection.on_commit(marker)
 
-    def _committed_dismissal(self) -> Dismissal | None:
-        callbacks = [entry[1] for entry in self._connection.run_on_commit]
-        return next((it for marker, it in reversed(self._dismissals) if marker in callbacks), None)
+
+class _Grant:
+    """The result of one acquire."""
+
+    def __init__(self, ticket: Ticket, server: str, connection: Any) -> None:
+        self.ticket = ticket
+        self.server = server
+        self.dismissals: list[tuple[Callable[[], None], Dismissal]] = []
+        keys = ticket._hold.call.keys
+        self.modes = keys.modes
+        self.lock = TransactionLock(keys, dict.fromkeys(keys.names, self), connection)
+
+    def committed_dismissal(self, connection: Any) -> Dismissal | None:
+        callbacks = [entry[1] for entry in connection.run_on_commit]
+        return next((it for marker, it in reversed(self.dismissals) if marker in callbacks), None)
 
 
 class _Locks:
     """The locks of one connection. Django has no rollback hook, so this wraps its methods."""
 
     def __init__(self, connection: Any) -> None:
-        self.held: list[TransactionLock] = []
+        self.held: list[_Grant] = []
         self._connection = connection
         # In a TestCase, the savepoint that takes the place of the transaction.
         self._savepoint: str | None = None
@@ -142,20 +182,18 @@ class _Locks:
             ids = connection.savepoint_ids
             self._savepoint = ids[-depth] = ids[-depth] or _NO_SAVEPOINT
 
-    def covering(self, server: str, call: Acquire) -> TransactionLock | None:
-        for lock in self.held:
-            if lock._server != server:
-                continue
-            modes = lock._ticket._hold.call.keys.modes
-            if all(modes.get(key) in (mode, EXCLUSIVE) for key, mode in call.keys.modes.items()):
-                if (left := lock.time_left()) <= call.min_work_s:
-                    raise LeaseTooShortError(f"{left:.3f} s left")
-                return lock
-            if common := modes.keys() & call.keys.names:
+    def covering(self, server: str, keys: Keys) -> dict[str, _Grant]:
+        """Return the grant of each key that the transaction holds already."""
+        grants = {key: it for it in self.held if it.server == server for key in it.modes}
+        grants = {key: grants[key] for key in keys.names if key in grants}
+        for key, grant in grants.items():
+            held, wanted = grant.modes[key], keys.modes[key]
+            if wanted != SHARED and (held == SHARED or held > wanted):
                 raise InvalidArgumentError(
-                    f"this transaction already holds {min(common)!r}; lock all its keys in one call"
+                    f"this transaction already holds {key!r} in a mode that allows more holders,"
+                    " and a lock cannot be upgraded; ask for the stricter mode in the first call"
                 )
-        return None
+        return grants
 
     def _commit(self, commit: Callable[[], None]) -> None:
         self._connection.validate_no_atomic_block()
@@ -192,7 +230,7 @@ class _Locks:
             rollback(sid)
 
     def _finish(self, commit: Callable[[], None], rollback: Callable[[], None]) -> None:
-        if expired := [lock for lock in self.held if not lock.time_left()]:
+        if expired := [it.lock for it in self.held if not it.ticket.time_left()]:
             rollback()
             raise RolledBackError(f"{expired[0].keys[0]!r} expired, so the transaction rolled back")
         is_aborted = self._is_aborted()
@@ -221,11 +259,11 @@ class _Locks:
 
     def _release(self, has_committed: bool) -> list[TransactionLock]:
         """Release all locks concurrently, and return those that were lost."""
-        locks, self.held = self.held, []
-        for lock in locks:
-            dismissal = lock._committed_dismissal() if has_committed else None
-            lock._ticket._hold.release_in_background(dismissal)
-        for lock in locks:
+        grants, self.held = self.held, []
+        for grant in grants:
+            dismissal = grant.committed_dismissal(self._connection) if has_committed else None
+            grant.ticket._hold.release_in_background(dismissal)
+        for grant in grants:
             with suppress(TicketingError):
-                lock._ticket.release()
-        return [lock for lock in locks if lock._ticket._hold.outcome() == "lost"]
+                grant.ticket.release()
+        return [grant.lock for grant in grants if grant.ticket._hold.outcome() == "lost"]
