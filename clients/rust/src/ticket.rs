@@ -1,7 +1,7 @@
 //! Guards for held locks.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ticketing_protocol::extension::{Dismissal, MaxHolders};
@@ -87,8 +87,8 @@ macro_rules! held_methods {
             }
 
             /// Runs `work` and then releases the lock. An unconfirmed release after work that ended
-            /// in time is only logged. To dismiss waiters, use
-            /// [`release_and_dismiss`](Self::release_and_dismiss) in place of a scope.
+            /// in time is only logged. To dismiss waiters, the work calls
+            /// [`dismiss_on_release`](Self::dismiss_on_release).
             ///
             /// # Errors
             /// The error of `work`, or else [`LockLost`] if the lock was lost before `work` ended.
@@ -143,6 +143,16 @@ impl Ticket {
     pub async fn release_and_dismiss(self, reason: &str) -> Result<Released, ReleaseError> {
         self.held.dismiss(&[self.key.as_str()], reason).await
     }
+
+    /// Makes the end of [`scope`](Self::scope), or [`release`](Self::release), act like
+    /// [`release_and_dismiss`](Self::release_and_dismiss), even if the work fails. The first
+    /// successful call applies. A ticket that is dropped dismisses no waiter.
+    ///
+    /// # Errors
+    /// The reason is invalid or the lock is not exclusive. The lock stays held.
+    pub fn dismiss_on_release(&self, reason: &str) -> Result<(), ReleaseError> {
+        self.held.dismiss_on_release(&[self.key.as_str()], reason)
+    }
 }
 
 impl TicketSet {
@@ -167,6 +177,18 @@ impl TicketSet {
         reason: &str,
     ) -> Result<Released, ReleaseError> {
         self.held.dismiss(keys, reason).await
+    }
+
+    /// Like [`Ticket::dismiss_on_release`], for the waiters of `keys`.
+    ///
+    /// # Errors
+    /// Also if `keys` is empty, or has a key that this set does not hold exclusively.
+    pub fn dismiss_on_release<K: AsRef<str>>(
+        &self,
+        keys: &[K],
+        reason: &str,
+    ) -> Result<(), ReleaseError> {
+        self.held.dismiss_on_release(keys, reason)
     }
 }
 
@@ -196,6 +218,8 @@ pub(crate) struct Held {
     keys: Keys,
     grant: Grant,
     max_holders: MaxHolders,
+    /// For a release that names no dismissal of its own.
+    dismissal: OnceLock<Box<Dismissal>>,
     /// Set while `Drop` must still release the grant.
     hold: Option<Hold>,
 }
@@ -213,6 +237,7 @@ impl Held {
             keys,
             grant,
             max_holders,
+            dismissal: OnceLock::new(),
             hold: Some(Hold {
                 start: now,
                 end: now,
@@ -257,7 +282,18 @@ impl Held {
         self.release(Some(&dismissal)).await
     }
 
+    fn dismiss_on_release<K: AsRef<str>>(
+        &self,
+        keys: &[K],
+        reason: &str,
+    ) -> Result<(), ReleaseError> {
+        let dismissal = self.keys.dismissal(self.max_holders, keys, reason)?;
+        self.dismissal.get_or_init(|| Box::new(dismissal));
+        Ok(())
+    }
+
     async fn release(mut self, dismissal: Option<&Dismissal>) -> Result<Released, ReleaseError> {
+        let dismissal = dismissal.or(self.dismissal.get().map(Box::as_ref));
         let (shared, token) = (&self.handle.shared, self.grant.token);
         shared
             .release(&self.keys, token, dismissal, &mut self.hold)
