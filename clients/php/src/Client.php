@@ -96,15 +96,17 @@ final class Client
         [$keys, $options] = [new Keys($keys), new Options($lease, $wait, $minWork, $dismissible)];
         RequestEnd::install();
         [$startedAt, $outcome] = [$this->backend->now(), 'canceled'];
+        $cleanup = RequestEnd::beginAcquire();
         try {
-            $grant = $this->backend->acquire($keys, $options);
+            $grant = $this->backend->acquire($keys, $options, $cleanup);
             $this->checkLease($grant, $options);
             $ticket = new Ticket($this->backend, $this->hook, $grant);
-            $outcome = 'acquired';
+            [$outcome, $cleanup->action] = ['acquired', null];
         } catch (TicketingException $error) {
-            $outcome = $error::OUTCOME;
+            [$outcome, $cleanup->action] = [$error::OUTCOME, null];
             throw $error;
         } finally {
+            RequestEnd::endAcquire($cleanup);
             $this->hook->flush(new AcquireEnded($keys->names, $outcome, $this->backend->now() - $startedAt));
         }
         // The hook has used some of the lease.

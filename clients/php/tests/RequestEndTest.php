@@ -42,4 +42,30 @@ final class RequestEndTest extends TestCase
         $this->assertStringContainsString($output, stream_get_contents($script));
         $this->assertTrue((new Client($url))->acquire($this->key, lease: 250)->release());
     }
+
+    public static function interruptions(): iterable
+    {
+        // The script holds the key itself, so only the handler can end the wait.
+        $grant = '$holder->release(); usleep(300_000);';
+        foreach (['exit' => 'exit("ended");', 'throw' => 'throw new Error("ended");'] as $name => $ending) {
+            yield "$name while waiting" => [$ending];
+            yield "$name with an unread grant" => ["$grant $ending"];
+        }
+        yield 'return' => ["$grant echo 'ended';"];
+    }
+
+    /** @dataProvider interruptions */
+    public function testSignalHandlerRunsDuringAWait(string $handler): void
+    {
+        $url = $this->gateway();
+        $script = $this->startPhp($url, '$holder = $locks->acquire($key, lease: 250);
+            pcntl_async_signals(true);
+            pcntl_signal(SIGTERM, function () use ($holder) {' . $handler . '});
+            $killer = popen("sleep 0.3; kill " . getmypid(), "r");
+            $locks->acquire($key, lease: 250, wait: 255);');
+        [$readable, $none] = [[$script], null];
+        $this->assertSame(1, stream_select($readable, $none, $none, 30), 'the handler did not run');
+        $this->assertStringContainsString('ended', stream_get_contents($script));
+        $this->assertTrue((new Client($url))->acquire($this->key, lease: 250, wait: 30)->release());
+    }
 }

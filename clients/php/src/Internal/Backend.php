@@ -10,7 +10,8 @@ interface Backend
     /** Monotonic seconds. */
     public function now(): float;
 
-    public function acquire(Keys $keys, Options $options): Grant;
+    /** Sets the action of `$cleanup` while an interruption could leave a key held. */
+    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant;
 
     /** @param ?array{reason: string, keys: list<string>} $dismissal */
     public function release(Keys $keys, string $token, ?array $dismissal = null): Released;

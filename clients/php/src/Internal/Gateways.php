@@ -28,7 +28,7 @@ final class Gateways implements Backend
         return \hrtime(true) / 1e9;
     }
 
-    public function acquire(Keys $keys, Options $options): Grant
+    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant
     {
         $deadline = $this->now() + $options->wait;
         $request = self::target($keys->keys) + ['lease_s' => $options->lease, 'dismissible' => $options->dismissible];
@@ -37,7 +37,9 @@ final class Gateways implements Backend
             $sentAt = $this->now();
             // Never round down to 0, which would turn "timed out" into "busy".
             $request['wait_s'] = $options->wait > 0 ? max(0.001, round($deadline - $sentAt, 3)) : 0;
-            $reply = $this->http->post($url, 'acquire', $request, $deadline + self::REPLY_GRACE_S - $sentAt);
+            $transfer = $this->http->prepare($url, 'acquire', $request, $deadline + self::REPLY_GRACE_S - $sentAt);
+            $cleanup->action = fn () => $this->abandon($keys, $transfer);
+            $reply = $this->http->send($url, $transfer);
             if (self::isGrant($reply)) {
                 return new Grant($keys, $reply['token'], $reply['domain'], $sentAt + $reply['valid_for_ms'] / 1000);
             }
@@ -62,7 +64,7 @@ final class Gateways implements Backend
         [$failures, $isInDoubt] = [[], false];
         foreach ($this->attempts($deadline, $deadline) as $url) {
             $timeout = min(self::RELEASE_ATTEMPT_S, $deadline - $this->now());
-            $reply = $this->http->post($url, 'release', $request, $timeout);
+            $reply = $this->http->send($url, $this->http->prepare($url, 'release', $request, $timeout));
             if (is_bool($reply['released'] ?? null)) {
                 return match (true) {
                     $reply['released'] => Released::Yes,
@@ -80,6 +82,19 @@ final class Gateways implements Backend
         throw new Exception\UnconfirmedReleaseException(
             'release not acknowledged; the lease will expire instead: ' . self::describe($failures)
         );
+    }
+
+    /** Closing the connection cancels a waiting acquire, but a grant that has arrived needs a release. */
+    private function abandon(Keys $keys, Transfer $transfer): void
+    {
+        $reply = json_decode($transfer->abort(), true);
+        try {
+            if (is_array($reply) && self::isGrant($reply)) {
+                $this->release($keys, $reply['token']);
+            }
+        } catch (Exception\TicketingException $error) {
+            error_log('ticketing: ' . json_encode($keys->names) . ": {$error->getMessage()}");
+        }
     }
 
     /** Yields the URLs in rounds. No further round starts after `$repeatUntil`, and no attempt after `$stopAt`. */

@@ -17,7 +17,6 @@ use Ticketing\Exception\InvalidArgumentException;
 final class Http
 {
     private const CONNECT_TIMEOUT_MS = 2_000;
-    private const REPLY_MAX_BYTES = 65_536;
 
     /** @var array<string, bool> Whether each gateway replied to its last request. */
     private array $isUp = [];
@@ -36,26 +35,22 @@ final class Http
     }
 
     /** Returns the reply's fields. Any failure has a `code` and a `detail`, as in the gateway's problem documents. */
-    public function post(string $url, string $operation, array $request, float $timeout): array
+    public function send(string $url, Transfer $transfer): array
     {
-        $body = '';
-        $curl = $this->prepare(rtrim($url, '/') . "/v1/$operation", $request, $timeout);
-        curl_setopt($curl, CURLOPT_WRITEFUNCTION, function ($curl, string $data) use (&$body): int {
-            $body .= $data;
-            return strlen($body) <= self::REPLY_MAX_BYTES ? strlen($data) : 0;
-        });
-        $isUp = curl_exec($curl) !== false;
+        $body = $transfer->wait();
+        $isUp = $body !== null;
         if (($this->isUp[$url] ?? null) !== $isUp) {
             $this->isUp[$url] = $isUp;
-            $this->hook->queue($isUp ? new Connected($url) : new Disconnected($url, curl_error($curl)));
+            $this->hook->queue($isUp ? new Connected($url) : new Disconnected($url, $transfer->error()));
         }
-        $reply = $isUp ? self::parse(curl_getinfo($curl, CURLINFO_RESPONSE_CODE), $body) : self::failure($curl);
+        $status = curl_getinfo($transfer->curl, CURLINFO_RESPONSE_CODE);
+        $reply = $isUp ? self::parse($status, $body) : self::failure($transfer);
         return ['detail' => "$url: " . ($reply['detail'] ?? 'an invalid reply')] + $reply + ['code' => null];
     }
 
-    private function prepare(string $url, array $request, float $timeout): \CurlHandle
+    public function prepare(string $url, string $operation, array $request, float $timeout): Transfer
     {
-        $curl = curl_init($url);
+        $curl = curl_init(rtrim($url, '/') . "/v1/$operation");
         $headers = ['Content-Type: application/json', 'Connection: close', 'Expect:'];
         if ($this->token->getValue() !== null) {
             $headers[] = 'Authorization: Bearer ' . $this->token->getValue();
@@ -74,7 +69,7 @@ final class Http
             // A file is no directory of certificates, so this stops libcurl from also trusting the system's.
             curl_setopt_array($curl, [CURLOPT_CAINFO => $this->tlsCa, CURLOPT_CAPATH => $this->tlsCa]);
         }
-        return $curl;
+        return new Transfer($curl);
     }
 
     private static function parse(int $status, string $body): array
@@ -93,9 +88,9 @@ final class Http
         };
     }
 
-    private static function failure(\CurlHandle $curl): array
+    private static function failure(Transfer $transfer): array
     {
-        [$number, $error] = [curl_errno($curl), curl_error($curl)];
+        [$number, $error] = [curl_errno($transfer->curl), $transfer->error()];
         $isPlain = $number === CURLE_SSL_CONNECT_ERROR && str_contains($error, 'wrong version number');
         $remedy = match (true) {
             $number === CURLE_SSL_CACERT, $number === CURLE_SSL_CACERT_BADFILE => 'TLS: check `tlsCa` and the host',
@@ -106,7 +101,6 @@ final class Http
         if ($remedy !== null) {
             return ['code' => 'misconfigured', 'detail' => "$error; $remedy"];
         }
-        $wasSent = curl_getinfo($curl, CURLINFO_REQUEST_SIZE) > 0;
-        return ['code' => $wasSent ? 'indeterminate' : 'unavailable', 'detail' => $error];
+        return ['code' => $transfer->wasSent() ? 'indeterminate' : 'unavailable', 'detail' => $error];
     }
 }

@@ -32,6 +32,8 @@ final class RequestEnd
 
     /** @var array<int, Ticket> */
     private static array $tickets = [];
+    /** @var array<int, Cleanup> One for each running acquire. */
+    private static array $cleanups = [];
     private static string $reserve = '';
     /** @var resource|null */
     private static $stream = null;
@@ -46,6 +48,18 @@ final class RequestEnd
     public static function remove(Ticket $ticket): void
     {
         unset(self::$tickets[spl_object_id($ticket)]);
+    }
+
+    public static function beginAcquire(): Cleanup
+    {
+        $cleanup = new Cleanup();
+        return self::$cleanups[spl_object_id($cleanup)] = $cleanup;
+    }
+
+    public static function endAcquire(Cleanup $cleanup): void
+    {
+        $cleanup->run();
+        unset(self::$cleanups[spl_object_id($cleanup)]);
     }
 
     public static function releaseUnscoped(): void
@@ -79,6 +93,7 @@ final class RequestEnd
     public function stream_close(): void
     {
         self::$reserve = '';
+        array_map(self::endAcquire(...), self::$cleanups);
         while ($ticket = array_pop(self::$tickets)) {
             $ticket->revoke();
         }

@@ -5,7 +5,7 @@ declare(strict_types=1);
 namespace Ticketing\Testing;
 
 use Ticketing\Exception\{BusyException, InvalidArgumentException, TicketingException, TimedOutException};
-use Ticketing\Internal\{Backend, Grant, Keys, Options, Released};
+use Ticketing\Internal\{Backend, Cleanup, Grant, Keys, Options, Released};
 use Ticketing\{Client, Key};
 
 /**
@@ -64,7 +64,7 @@ final class Fake implements Backend
     }
 
     /** @internal */
-    public function acquire(Keys $keys, Options $options): Grant
+    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant
     {
         if ($this->failures) {
             throw array_shift($this->failures);
