@@ -241,7 +241,8 @@ impl Connection<'_> {
         let mut phase = gateway.phase.subscribe();
         let (grant, held) = tokio::select! {
             biased;
-            _ = phase.wait_for(|it| *it == Phase::Canceling) => Err(Code::Unavailable.because(DRAINING)),
+            // The grant may still commit, and nothing has confirmed the Cancel yet.
+            _ = phase.wait_for(|it| *it == Phase::Canceling) => Err(Code::Indeterminate.because(DRAINING)),
             result = api::acquire(&gateway.client, request, self.from) => result,
         }?;
         gateway.holders.add(held.valid_until());

@@ -143,7 +143,7 @@ fn drain_serves_waiters_and_releases_and_keeps_granted_locks() {
     gateway.process.signal(Signal::TERM);
     second
         .response()
-        .assert_problem(424, "unavailable", "shutting down");
+        .assert_problem(424, "indeterminate", "shutting down");
     assert!(gateway.process.wait().unwrap().success());
     RawClient::connect(server.address).release_held("seat", grant.token());
     server.wait_metric("locks_held", 0);
@@ -168,7 +168,7 @@ fn drain_times_out() {
     gateway.process.signal(Signal::INT);
     waiter
         .response()
-        .assert_problem(424, "unavailable", "shutting down");
+        .assert_problem(424, "indeterminate", "shutting down");
     assert!(gateway.process.wait().unwrap().success());
 }
 
