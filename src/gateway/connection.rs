@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use ticketing_diagnostics::time::printable;
 use ticketing_node::security::auth_log::{self, Port};
 use ticketing_node::security::tls::TLS_HANDSHAKE;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -117,12 +117,12 @@ impl Connection<'_> {
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
         lacks_tls: bool,
     ) -> io::Result<()> {
-        while let Some(acquire) = self.serve_until_acquire(&mut stream, lacks_tls).await {
+        while let Some(mut acquire) = self.serve_until_acquire(&mut stream, lacks_tls).await {
             let began = Instant::now();
             self.activity.set_busy();
             let outcome = tokio::select! {
                 biased;
-                () = self.socket.hung_up() => {
+                () = self.hung_up(&mut stream, &mut acquire.keeps_alive) => {
                     self.gateway.metrics.record("acquire", "canceled", began.elapsed());
                     return Err(ErrorKind::ConnectionAborted.into());
                 }
@@ -138,6 +138,21 @@ impl Connection<'_> {
             }
         }
         stream.shutdown().await
+    }
+
+    /// Completes when a waiting caller gives up. With TLS, only a read reveals that: a caller may send
+    /// `close_notify` and keep its TCP connection open. Pipelined requests are discarded, and the
+    /// close after the response makes the caller repeat them.
+    async fn hung_up(&self, mut stream: impl AsyncRead + Unpin, keeps_alive: &mut bool) {
+        let (mut buffer, mut discarded_bytes) = ([0; 64], 0);
+        while discarded_bytes < HEAD_BYTES_MAX {
+            let Ok(count @ 1..) = stream.read(&mut buffer).await else {
+                return;
+            };
+            *keeps_alive &= buffer[..count].trim_ascii().is_empty();
+            discarded_bytes += count;
+        }
+        self.socket.hung_up().await;
     }
 
     /// Returns `None` if the connection ends first.

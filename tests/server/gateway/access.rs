@@ -1,10 +1,12 @@
 //! Web pages, bearer tokens, TLS and refused configurations.
 
-use std::io::BufReader;
+use std::io::{BufReader, Write as _};
+use std::net::TcpStream;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tempfile::NamedTempFile;
 use ticketing_harness::gateway::{Caller, post};
 use ticketing_harness::process::{
     EXIT_LISTEN, EXIT_USAGE, binary, clean_command, run_to_exit, ticketing,
@@ -14,6 +16,35 @@ use ticketing_harness::{Certificate, Gateway, Options, Server, Signal, raw, wait
 use super::{start, waiting};
 
 const TOKEN: &str = "the-first-bearer-token";
+
+fn connect_tls(
+    gateway: &Gateway,
+    certificate: &Certificate,
+) -> Caller<StreamOwned<ClientConnection, TcpStream>> {
+    let mut roots = RootCertStore::empty();
+    roots
+        .add(CertificateDer::from_pem_file(&certificate.file).unwrap())
+        .unwrap();
+    let config =
+        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let session = ClientConnection::new(config.into(), gateway.address.ip().into()).unwrap();
+    Caller(BufReader::new(StreamOwned::new(
+        session,
+        raw::open(gateway.address).unwrap(),
+    )))
+}
+
+fn token_file(token: &str) -> (NamedTempFile, String) {
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, token).unwrap();
+    let flag = format!("--bearer-token-file={}", file.path().display());
+    (file, flag)
+}
 
 #[test]
 fn web_pages_are_refused() {
@@ -53,34 +84,14 @@ fn web_pages_are_refused() {
 
 #[test]
 fn token_and_certificate_are_required_and_reloaded() {
-    let (certificate, file) = (
-        Certificate::loopback(),
-        tempfile::NamedTempFile::new().unwrap(),
-    );
-    std::fs::write(&file, format!("{TOKEN}\n")).unwrap();
+    let certificate = Certificate::loopback();
+    let (file, flag) = token_file(&format!("{TOKEN}\n"));
     let (_server, gateway) = start(&[
-        &format!("--bearer-token-file={}", file.path().display()),
+        &flag,
         &format!("--tls-cert={}", certificate.file.display()),
         &format!("--tls-key={}", certificate.key_file.display()),
     ]);
-    let connect = || {
-        let mut roots = RootCertStore::empty();
-        roots
-            .add(CertificateDer::from_pem_file(&certificate.file).unwrap())
-            .unwrap();
-        let config =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let config = config
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let session = ClientConnection::new(config.into(), gateway.address.ip().into()).unwrap();
-        Caller(BufReader::new(StreamOwned::new(
-            session,
-            raw::open(gateway.address).unwrap(),
-        )))
-    };
+    let connect = || connect_tls(&gateway, &certificate);
     let acquire = |key, token| {
         post(
             "acquire",
@@ -123,6 +134,26 @@ fn token_and_certificate_are_required_and_reloaded() {
         log.contains("authentication failed") && !log.contains(&TOKEN[1..]),
         "{log}"
     );
+}
+
+#[test]
+fn close_notify_cancels_an_acquire() {
+    let certificate = Certificate::loopback();
+    let (server, gateway) = start(&[
+        &format!("--tls-cert={}", certificate.file.display()),
+        &format!("--tls-key={}", certificate.key_file.display()),
+    ]);
+    let acquire = post("acquire", "", waiting("seat"));
+    connect_tls(&gateway, &certificate).call(&acquire).token();
+    for unread in ["", "GET /healthz HTTP/1.1\r\n\r\n"] {
+        let mut caller = connect_tls(&gateway, &certificate);
+        caller.send(&acquire);
+        server.wait_metric("waiting", 1);
+        caller.send(unread);
+        caller.0.get_mut().conn.send_close_notify();
+        caller.0.get_mut().flush().unwrap();
+        server.wait_metric("waiting", 0);
+    }
 }
 
 #[test]
