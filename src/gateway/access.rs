@@ -13,6 +13,8 @@ use super::problem::{Code, Problem};
 const TOKEN_VARIABLE: &str = "TICKETING_GATEWAY_TOKEN";
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
 
+pub(super) type Authorization = Result<Option<AuthToken>, Problem>;
+
 /// The files that [`GatewayAuth`] is loaded from, at startup and on SIGHUP.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AccessFiles {
@@ -97,7 +99,13 @@ impl GatewayAuth {
         }
     }
 
-    pub(super) fn authorize(&self, headers: &HeaderMap) -> Result<(), Problem> {
+    /// Whether a result of [`Self::authorize`] still holds after a reload.
+    pub(super) fn accepts(&self, token: Option<&AuthToken>) -> bool {
+        token.is_none_or(|token| self.tokens.contains(token))
+    }
+
+    /// Returns the caller's bearer token, or `None` if the gateway requires none.
+    pub(super) fn authorize(&self, headers: &HeaderMap) -> Authorization {
         // `none` means that the user typed the URL.
         let is_from_page = headers.contains_key(header::ORIGIN)
             || headers
@@ -111,24 +119,20 @@ impl GatewayAuth {
             let cause = match (is_proxied, is_local_name(headers)) {
                 (true, _) => "the request came through a proxy",
                 (_, false) => "the Host header is neither an IP address nor localhost",
-                _ => return Ok(()),
+                _ => return Ok(None),
             };
             return Err(Code::Forbidden.because(format_args!(
                 "{cause}; that requires a gateway with --bearer-token-file"
             )));
         }
         let value = headers.get(header::AUTHORIZATION);
-        match value.and_then(|it| it.to_str().ok()?.split_once(' ')) {
-            Some((scheme, shown))
-                if scheme.eq_ignore_ascii_case("bearer")
-                    && self
-                        .tokens
-                        .iter()
-                        .any(|it| it.is(shown.trim_start().as_bytes())) =>
-            {
-                Ok(())
-            }
-            _ => Err(Code::Unauthorized
+        let shown = value
+            .and_then(|it| it.to_str().ok()?.split_once(' '))
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+            .map_or("", |(_, shown)| shown.trim_start());
+        match self.tokens.iter().find(|it| it.is(shown.as_bytes())) {
+            Some(token) => Ok(Some(token.clone())),
+            None => Err(Code::Unauthorized
                 .because("send the gateway's token as `Authorization: Bearer TOKEN`")),
         }
     }

@@ -19,6 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
+use ticketing_core::auth::token::AuthToken;
 use ticketing_diagnostics::time::printable;
 use ticketing_node::security::auth_log::{self, Port};
 use ticketing_node::security::tls::TLS_HANDSHAKE;
@@ -27,6 +28,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use super::access::Authorization;
 use super::idle::Activity;
 use super::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT};
 use super::problem::{Code, Problem, json};
@@ -35,6 +37,8 @@ use super::{Gateway, Phase, api, metrics};
 
 const JSON: &str = "application/json";
 const DRAINING: &str = "this gateway is shutting down; use another one";
+const REVOKED: &str =
+    "the bearer token was revoked during the wait; repeat the acquire with a current one";
 
 type Request = hyper::Request<Incoming>;
 /// A call's label in the metrics, and its response.
@@ -43,6 +47,7 @@ type Outcome = Result<(&'static str, Response), Problem>;
 /// An acquire that has been read.
 struct Acquire {
     request: api::AcquireRequest,
+    bearer_token: Option<AuthToken>,
     keeps_alive: bool,
 }
 
@@ -126,7 +131,7 @@ impl Connection<'_> {
                     self.gateway.metrics.record("acquire", "canceled", began.elapsed());
                     return Err(ErrorKind::ConnectionAborted.into());
                 }
-                outcome = self.acquire(acquire.request) => outcome,
+                outcome = self.acquire(acquire.request, acquire.bearer_token.as_ref()) => outcome,
             };
             self.activity.set_idle(true);
             let keeps_alive = acquire.keeps_alive && !self.gateway.is_draining();
@@ -222,18 +227,23 @@ impl Connection<'_> {
     }
 
     /// Completes only with an error. Otherwise [`Self::serve_until_acquire`] takes over.
-    async fn read_acquire(&self, request: Request, access: Result<(), Problem>) -> Outcome {
-        access?;
+    async fn read_acquire(&self, request: Request, access: Authorization) -> Outcome {
+        let bearer_token = access?;
         let keeps_alive = keeps_alive(&request);
         let request = read_json(request).await?;
         self.next_acquire.set(Some(Acquire {
             request,
+            bearer_token,
             keeps_alive,
         }));
         pending().await
     }
 
-    async fn acquire(&self, request: api::AcquireRequest) -> Outcome {
+    async fn acquire(
+        &self,
+        request: api::AcquireRequest,
+        bearer_token: Option<&AuthToken>,
+    ) -> Outcome {
         let gateway = self.gateway;
         if gateway.is_draining() {
             return Err(Code::Unavailable.because(DRAINING));
@@ -253,11 +263,13 @@ impl Connection<'_> {
                 gateway.acquires.limit
             ))
         })?;
-        let mut phase = gateway.phase.subscribe();
+        let (mut phase, mut access) = (gateway.phase.subscribe(), gateway.access.subscribe());
         let (grant, held) = tokio::select! {
             biased;
             // The grant may still commit, and nothing has confirmed the Cancel yet.
             _ = phase.wait_for(|it| *it == Phase::Canceling) => Err(Code::Indeterminate.because(DRAINING)),
+            // This caller could not release a grant.
+            _ = access.wait_for(|it| !it.accepts(bearer_token)) => Err(Code::Unauthorized.because(REVOKED)),
             result = api::acquire(&gateway.client, request, self.from) => result,
         }?;
         gateway.holders.add(held.valid_until());
@@ -265,7 +277,7 @@ impl Connection<'_> {
         Ok(("granted", json(JSON, &grant)))
     }
 
-    async fn release(&self, request: Request, access: Result<(), Problem>) -> Outcome {
+    async fn release(&self, request: Request, access: Authorization) -> Outcome {
         access?;
         let request = read_json(request).await?;
         self.activity.set_busy();
@@ -282,7 +294,7 @@ impl Connection<'_> {
         Ok((outcome, json(JSON, &release)))
     }
 
-    async fn get(&self, request: &Request, access: Result<(), Problem>) -> Outcome {
+    async fn get(&self, request: &Request, access: Authorization) -> Outcome {
         let (gateway, is_read) = (
             self.gateway,
             matches!(*request.method(), Method::GET | Method::HEAD),

@@ -12,7 +12,7 @@ mod metrics;
 mod problem;
 mod socket;
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -39,7 +39,7 @@ use self::metrics::Metrics;
 /// The state that all connections share.
 pub struct Gateway {
     client: Client,
-    access: RefCell<GatewayAuth>,
+    access: watch::Sender<GatewayAuth>,
     phase: watch::Sender<Phase>,
     connections: Capacity,
     acquires: Capacity,
@@ -107,7 +107,7 @@ impl Gateway {
     pub fn new(client: Client, access: GatewayAuth, connections_max: usize) -> Self {
         Self {
             client,
-            access: access.into(),
+            access: watch::Sender::new(access),
             phase: watch::Sender::new(Phase::Serving),
             connections: Capacity::new(connections_max),
             acquires: Capacity::new(limits::acquires_max(connections_max)),
@@ -181,7 +181,7 @@ impl Gateway {
         let mut ticks = interval(EXPIRY_WARNING_INTERVAL);
         loop {
             tokio::select! {
-                _ = hangup.recv() => self.access.borrow_mut().reload(),
+                _ = hangup.recv() => self.access.send_modify(GatewayAuth::reload),
                 _ = ticks.tick() => {}
             }
             self.access.borrow().warn_of_expiry();

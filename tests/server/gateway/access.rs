@@ -11,7 +11,9 @@ use ticketing_harness::gateway::{Caller, post};
 use ticketing_harness::process::{
     EXIT_LISTEN, EXIT_USAGE, binary, clean_command, run_to_exit, ticketing,
 };
-use ticketing_harness::{Certificate, Gateway, Options, Server, Signal, raw, wait_until};
+use ticketing_harness::{
+    Certificate, Gateway, Options, RawClient, Server, Signal, raw, wait_until,
+};
 
 use super::{start, waiting};
 
@@ -154,6 +156,30 @@ fn close_notify_cancels_an_acquire() {
         caller.0.get_mut().flush().unwrap();
         server.wait_metric("waiting", 0);
     }
+}
+
+#[test]
+fn revoking_a_token_ends_only_its_waits() {
+    let tokens = [TOKEN, "the-second-bearer-token"];
+    let [(file, first), (_file, second)] = tokens.map(token_file);
+    let (server, gateway) = start(&[&first, &second]);
+    let mut holder = RawClient::connect(server.address);
+    let held = holder.hold("seat", 250);
+    let [mut revoked, mut kept] = tokens.map(|token| {
+        let mut caller = gateway.connect();
+        let header = format!("authorization: bearer {token}\r\n");
+        caller.send(&post("acquire", &header, waiting("seat")));
+        caller
+    });
+    server.wait_metric("waiting", 2);
+    std::fs::write(&file, "the-third-bearer-token").unwrap();
+    gateway.process.signal(Signal::HUP);
+    revoked
+        .response()
+        .assert_problem(401, "unauthorized", "revoked");
+    server.wait_metric("waiting", 1);
+    holder.release_held("seat", held);
+    kept.response().token();
 }
 
 #[test]
