@@ -25,12 +25,14 @@ use ticketing_node::security::auth_log::{self, Port};
 use ticketing_node::security::tls::TLS_HANDSHAKE;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::access::Authorization;
 use super::idle::Activity;
-use super::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT};
+use super::limits::{
+    BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
+};
 use super::problem::{Code, Problem, json};
 use super::socket::Socket;
 use super::{Gateway, Phase, api, metrics};
@@ -57,6 +59,8 @@ struct Connection<'a> {
     socket: Socket,
     activity: Activity<'a>,
     next_acquire: Cell<Option<Acquire>>,
+    /// When the last unauthorized request was served.
+    unauthorized_at: Cell<Option<Instant>>,
 }
 
 pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr) {
@@ -66,6 +70,7 @@ pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr
         socket: Socket::new(stream),
         activity: gateway.idle.track(from.ip()),
         next_acquire: Cell::default(),
+        unauthorized_at: Cell::default(),
     };
     tokio::select! {
         // An evicted connection must not start a call.
@@ -193,6 +198,12 @@ impl Connection<'_> {
         let access = self.gateway.access.borrow().authorize(request.headers());
         let is_authorized = access.is_ok() && !lacks_tls;
         self.activity.set_idle(is_authorized);
+        if !is_authorized {
+            if let Some(last) = self.unauthorized_at.get() {
+                sleep_until((last + *UNAUTHORIZED_INTERVAL).into()).await;
+            }
+            self.unauthorized_at.set(Some(Instant::now()));
+        }
         let (operation, outcome) = match request.uri().path() {
             _ if lacks_tls => (
                 "other",

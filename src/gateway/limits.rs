@@ -21,6 +21,10 @@ pub const HEAD_BYTES_MAX: usize = 16 << 10;
 /// For a body, and for each request head until the connection has made an authorized request.
 pub static READ_TIMEOUT: LazyLock<Duration> =
     LazyLock::new(|| Duration::from_millis(overridable("read_timeout_ms", 10_000)));
+/// The least time between two unauthorized requests on one connection, so that pipelined probes
+/// cannot take the gateway's only thread from its authorized callers.
+pub static UNAUTHORIZED_INTERVAL: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(overridable("unauthorized_interval_ms", 1_000)));
 /// Exceeds the idle timeouts of load balancers, so that they never reuse a closing connection.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 /// How often a drain, or an accept that finds every connection busy, checks again.

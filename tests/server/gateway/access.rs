@@ -15,7 +15,7 @@ use ticketing_harness::{
     Certificate, Gateway, Options, RawClient, Server, Signal, raw, wait_until,
 };
 
-use super::{start, waiting};
+use super::{start, start_overriding, waiting};
 
 const TOKEN: &str = "the-first-bearer-token";
 
@@ -180,6 +180,20 @@ fn revoking_a_token_ends_only_its_waits() {
     server.wait_metric("waiting", 1);
     holder.release_held("seat", held);
     kept.response().token();
+}
+
+#[test]
+fn only_unauthorized_requests_are_paced() {
+    let (_file, flag) = token_file(TOKEN);
+    let constants = "unauthorized_interval_ms = 3600000";
+    let (_server, gateway) = start_overriding(constants, &[&flag]);
+    let probes = |header| format!("GET /healthz HTTP/1.1\r\n{header}\r\n").repeat(100);
+    let (mut anonymous, mut authorized) = (gateway.connect(), gateway.connect());
+    assert_eq!(anonymous.call(&probes(String::new())).status, 200);
+    authorized.send(&probes(format!("authorization: bearer {TOKEN}\r\n")));
+    assert!((0..100).all(|_| authorized.response().status == 200));
+    anonymous.0.get_ref().set_nonblocking(true).unwrap();
+    assert!(anonymous.try_response().is_err());
 }
 
 #[test]
