@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use ticketing_core::limits::DISK_TIMEOUT_MS_DEFAULT;
 use ticketing_harness::admin::readyz;
 use ticketing_harness::cluster::extend_config;
 
@@ -97,7 +98,10 @@ fn disk_is_mounted_over(cluster: &Cluster, disks: &[Disk]) -> Result<(), String>
 }
 
 fn single_node_hangs(disk: &Disk) -> Result<(), String> {
-    let server = Server::start(Options::shards(1).data_dir(disk.path("single")));
+    // The harness would otherwise tolerate a disk that hangs for this long.
+    let timeout = format!("[raft]\ndisk_timeout_ms = {DISK_TIMEOUT_MS_DEFAULT}\n");
+    let options = Options::shards(1).sections(&timeout);
+    let server = Server::start(options.data_dir(disk.path("single")));
     let wait_for = |code, text: &str| {
         try_wait_for(&format!("/readyz of a single node says {text}"), || {
             readyz(server.admin).filter(|it| it.0 == code && it.1.contains(text))
