@@ -225,9 +225,14 @@ fn client_and_disk_faults(
         2 * CONNECTIONS
     );
     faults.push(watch.expect_alerts(&["TicketingConnectionsRejected"], &description)?);
+    // Each batch stays open until the next. A busy node could otherwise see only closed connections.
+    let mut open = Vec::new();
     let connection_flood = Repeated::start(Duration::from_millis(500), move || {
-        let all: Result<Vec<_>, _> = (0..2 * CONNECTIONS).map(|_| raw::open(address)).collect();
-        all.map(drop).map_err(|error| error.to_string())
+        open.clear();
+        for _ in 0..2 * CONNECTIONS {
+            open.push(raw::open(address).map_err(|error| error.to_string())?);
+        }
+        Ok(())
     });
 
     let description = format!(
