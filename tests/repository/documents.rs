@@ -28,14 +28,14 @@ fn numbered_rows(guide: &str, section: &str) -> Vec<(i32, String)> {
 fn guide_lists_exactly_the_exit_codes() {
     let mut expected = vec![0, 1, 2];
     expected.extend(Fatal::ALL.iter().map(|fatal| fatal.code()));
-    let rows = numbered_rows("docs/guide/operations.md", "\n## Exit codes");
+    let rows = numbered_rows("docs/reference/cli.md", "\n## Exit codes");
     let listed: Vec<i32> = rows.into_iter().map(|(code, _)| code).collect();
     assert_eq!(listed, expected);
 }
 
 #[test]
 fn systemd_restart_policy_matches_the_guide() {
-    let rows = numbered_rows("docs/guide/operations.md", "\n## Exit codes");
+    let rows = numbered_rows("docs/reference/cli.md", "\n## Exit codes");
     let no_restart = rows.iter().filter(|(_, restarts)| restarts == "no");
     // The unit file need not list exit code 0: `Restart=on-failure` never restarts on success.
     let no_restart = no_restart.filter(|(code, _)| *code != 0);
@@ -60,7 +60,7 @@ fn config_reference_is_up_to_date() {
 
 #[test]
 fn example_config_is_valid() {
-    let guide = document("docs/guide/operations.md");
+    let guide = document("docs/guide/running.md");
     let section = guide.split("## Configure").nth(1);
     let example = section
         .expect("section exists")

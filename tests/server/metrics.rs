@@ -57,7 +57,7 @@ fn referenced_metrics_are_exported_and_documented() {
         "deploy/alerts/ticketing_test.yml",
         "deploy/grafana/ticketing.json",
         GUIDE,
-        "docs/guide/operations.md",
+        "docs/guide/monitoring.md",
     ] {
         let mentioned = mentioned(&file(name));
         assert!(!mentioned.is_empty(), "{name} mentions no metrics");

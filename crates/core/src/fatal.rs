@@ -7,7 +7,7 @@ use ticketing_raftlog::OpenError;
 
 /// A reason to exit, with its exit code.
 ///
-/// Codes 1 and 2 belong to the command line. `docs/guide/operations.md` lists all codes.
+/// Codes 1 and 2 belong to the command line. `docs/reference/cli.md` lists all codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Fatal {
