@@ -254,7 +254,8 @@ impl Config {
     }
 
     /// The configuration after leaving joint consensus.
-    pub(super) fn settled(&self) -> Self {
+    #[must_use]
+    pub fn settled(&self) -> Self {
         Self {
             voters: self.incoming().unwrap_or(self.voters),
             replacement: None,

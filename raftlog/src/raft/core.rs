@@ -161,6 +161,7 @@ impl Core {
             }
             Input::DiskSpace { has_space } => self.report.has_space = has_space,
             Input::FitToLead { fit } => self.report.fit_to_lead = fit,
+            Input::Penalty { peer, penalty } => self.set_penalty(peer, penalty),
             Input::Quarantine { active } => self.set_quarantined(active, outputs),
         }
         self.emit_state_changes(outputs);

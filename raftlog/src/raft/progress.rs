@@ -25,6 +25,8 @@ pub(super) struct Progress {
     /// this index are missing, they were dropped in transit and must be resent.
     pub(super) next_at_round: LogIndex,
     pub(super) report: Option<Report>,
+    /// See [`super::Input::Penalty`].
+    pub(super) penalty: u8,
     /// When the peer last made progress, from the start of a snapshot transfer until it has caught up.
     pub(super) catching_up_ms: Option<u64>,
     /// For a peer removed from the cluster: when to stop replicating to it.
@@ -71,6 +73,7 @@ impl Progress {
             acked_round: 0,
             next_at_round: next,
             report: None,
+            penalty: 0,
             catching_up_ms: None,
             leaving_until_ms: None,
         }

@@ -1,5 +1,7 @@
 //! Heartbeat rounds and ReadIndex (thesis 6.2, 6.4).
 
+use std::cmp::Reverse;
+
 use super::core::Core;
 use super::message::{Body, Report};
 use super::progress::State;
@@ -76,14 +78,12 @@ impl Core {
         self.send(to, body, outputs);
     }
 
-    /// A peer's rank among the other voters by match index; 0 is the most up to date.
+    /// A peer's rank among the other voters by match index, then by penalty; 0 is the best.
     fn rank_of(&self, pos: usize) -> u8 {
         let (config, peers) = (self.current_config(), self.state.peers());
-        let peer = &peers[pos];
-        let before = peers.iter().enumerate().filter(|(at, other)| {
-            let further = other.matched > peer.matched;
-            config.is_voter(other.id) && (further || other.matched == peer.matched && *at < pos)
-        });
+        let key = |at: usize| (Reverse(peers[at].matched), peers[at].penalty, at);
+        let before =
+            (0..peers.len()).filter(|&at| config.is_voter(peers[at].id) && key(at) < key(pos));
         before.count() as u8
     }
 

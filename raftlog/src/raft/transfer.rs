@@ -1,5 +1,7 @@
 //! Leadership transfer (thesis 3.10).
 
+use std::cmp::Reverse;
+
 use super::core::Core;
 use super::message::Body;
 use super::progress::Progress;
@@ -58,27 +60,40 @@ impl Core {
         self.advance_transfer(outputs);
     }
 
-    /// The most up-to-date responsive voter that reports it can accept leadership. If `wanted` is
-    /// given, only that voter is considered.
+    /// The best successor, or `wanted` if given, provided that it reports it can accept leadership.
+    /// A voter with a higher penalty is no substitute: waiting costs less than a bad leader.
     pub(super) fn fit_successor(&self, wanted: Option<NodeId>) -> Option<NodeId> {
-        self.best_successor(|peer| peer.is_fit() && wanted.is_none_or(|wanted| wanted == peer.id))
+        let best = self.best_successor(|peer| wanted.is_none_or(|wanted| wanted == peer.id))?;
+        best.is_fit().then_some(best.id)
     }
 
-    /// Picks a leadership transfer target. Prefers a voter that reports it is ready to lead, and
-    /// otherwise takes any voter that has replied to a heartbeat. Other voters may be down.
+    /// The best successor, even if it is not ready to lead. A voter that has not replied to a
+    /// heartbeat may be down.
     pub(super) fn known_successor(&self) -> Option<NodeId> {
-        let fit = self.fit_successor(None);
-        fit.or_else(|| self.best_successor(|peer| peer.report.is_some()))
+        Some(self.best_successor(|peer| peer.report.is_some())?.id)
     }
 
-    fn best_successor(&self, eligible: impl Fn(&Progress) -> bool) -> Option<NodeId> {
+    fn best_successor(&self, eligible: impl Fn(&Progress) -> bool) -> Option<&Progress> {
         let settled = self.current_config().settled();
         let candidates = self.state.peers().iter().filter(|peer| {
             settled.voters().contains(&peer.id) && self.is_responsive(peer) && eligible(peer)
         });
         // `max_by_key` returns the last maximum, so reverse to prefer the first peer in a tie.
-        let best = candidates.rev().max_by_key(|peer| peer.matched)?;
-        Some(best.id)
+        candidates.rev().max_by_key(|peer| {
+            let has_space = peer.report.is_some_and(|report| report.has_space);
+            (
+                has_space,
+                Reverse(peer.penalty),
+                peer.is_fit(),
+                peer.matched,
+            )
+        })
+    }
+
+    pub(super) fn set_penalty(&mut self, peer: NodeId, penalty: u8) {
+        if let Some(pos) = self.peer_position(peer) {
+            self.state.peer_mut(pos).penalty = penalty;
+        }
     }
 
     /// Sends TimeoutNow once the target has caught up.
@@ -130,8 +145,7 @@ impl Core {
     /// Hands leadership to another voter if possible, and steps down. Called once this leader's
     /// removal from the cluster has committed.
     pub(super) fn transfer_and_step_down(&mut self, outputs: &mut Vec<Output>) {
-        let fit = self.fit_successor(None);
-        match fit.or_else(|| self.best_successor(|_| true)) {
+        match self.best_successor(|_| true).map(|peer| peer.id) {
             Some(to) => self.begin_transfer(to, true, outputs),
             None => self.step_down(outputs),
         }

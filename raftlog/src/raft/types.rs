@@ -69,7 +69,7 @@ pub enum Input {
     },
     /// Transfers leadership (thesis 3.10). Results in [`Output::TransferEnded`].
     Transfer {
-        /// The target voter, or `None` for the most up-to-date one.
+        /// The target voter, or `None` for the one with the lowest [`Input::Penalty`].
         to: Option<NodeId>,
     },
     /// Like [`Input::Transfer`], but since this node is shutting down, it may pick a voter that has
@@ -109,6 +109,13 @@ pub enum Input {
         /// Whether this node may be made leader by a transfer. Initially false; the caller should
         /// keep it false just after startup and during shutdown.
         fit: bool,
+    },
+    /// Ranks a peer as this leader's successor. Among equals, the most up-to-date one is chosen.
+    Penalty {
+        peer: NodeId,
+        /// Higher is worse, and every term starts at 0. A transfer waits for the best peer to become
+        /// fit to lead, so give a high penalty to one that never will.
+        penalty: u8,
     },
     /// Starts or ends quarantine. A quarantined node does not lead, campaign, vote or accept entries.
     Quarantine {

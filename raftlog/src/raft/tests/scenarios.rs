@@ -272,6 +272,10 @@ impl Script {
             }
             ["compact", name, "keep", keep] => net.compact(node(name)?, number(keep)?),
             ["fit-to-lead", name] => net.step(node(name)?, Input::FitToLead { fit: true }),
+            ["penalty", name, peer, penalty] => {
+                let (peer, penalty) = (node(peer)?, number(penalty)? as u8);
+                net.step(node(name)?, Input::Penalty { peer, penalty });
+            }
             ["disk-space", name, has] => {
                 let has_space = *has == "yes";
                 net.step(node(name)?, Input::DiskSpace { has_space });
