@@ -10,5 +10,6 @@ show_cluster
 if [[ -n $LEADER ]]; then
 	as_root "$LEADER" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --config /etc/ticketing/ticketing.toml || true
 fi
-problems=$(health_problems)
+# Different settings are not among `health_problems`, which would stop the restart that repairs them.
+problems=$(health_problems; printf '%s\n' "${STATUS[@]}" | sed -n 's|^ *"message": "\(.* differs from .*\)",*$|\1|p' | sort -u)
 [[ -z $problems ]] || { echo "$problems" >&2; dial_errors >&2; exit 1; }

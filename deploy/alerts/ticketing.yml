@@ -81,6 +81,15 @@ groups:
           summary: "{{ $labels.job }} cannot count on slot {{ $labels.slot }}"
           runbook: "docs/reference/metrics.md#ticketingredundancylost"
 
+      - alert: TicketingMembersDiffer
+        # The delay lets a rotation or an upgrade finish.
+        expr: max by (job, slot, setting) (ticketing_member_differs) == 1
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Slot {{ $labels.slot }} of {{ $labels.job }} differs from other members in {{ $labels.setting }}"
+          runbook: "docs/reference/metrics.md#ticketingmembersdiffer"
+
       - alert: TicketingFrequentLeaderChanges
         expr: max by (job) (increase(ticketing_leader_changes_total[10m])) > 3
         labels: { severity: ticket }

@@ -136,3 +136,19 @@ tests:
             exp_annotations:
               summary: "a is rejecting acquires: locks_per_shard"
               runbook: "docs/reference/metrics.md#ticketingoverloaded"
+
+  - name: a slow upgrade, and a node with a revoked token
+    interval: 1m
+    input_series:
+      - { series: 'ticketing_member_differs{job="ticketing", instance="a", slot="2", setting="version"}', values: "_x3 1x8 stale" }
+      - { series: 'ticketing_member_differs{job="ticketing", instance="a", slot="1", setting="client_token"}', values: "1x20" }
+      - { series: 'ticketing_member_differs{job="ticketing", instance="b", slot="1", setting="client_token"}', values: "1x20" }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: TicketingMembersDiffer }
+      - eval_time: 14m
+        alertname: TicketingMembersDiffer
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: ticketing, slot: "1", setting: client_token }
+            exp_annotations:
+              summary: "Slot 1 of ticketing differs from other members in client_token"
+              runbook: "docs/reference/metrics.md#ticketingmembersdiffer"

@@ -8,7 +8,7 @@ use super::Failure;
 use super::admin::{Endpoint, Nodes, statuses};
 use super::output::{Format, Output};
 
-/// Show each member's role, term, indexes, lag and problems, and the lock counts.
+/// Show each member's role, indexes, lag, version, address and problems, and the lock counts.
 ///
 /// Exits with code 1 if there is no leader. The JSON is an object, or an array if --admin lists
 /// several nodes.
@@ -189,7 +189,7 @@ fn print_summary(status: &NodeStatus, waiting: u64) {
 
 fn print_members(status: &NodeStatus) {
     outln!(
-        "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}",
+        "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<7}  address",
         "slot",
         "node id",
         "role",
@@ -198,12 +198,13 @@ fn print_members(status: &NodeStatus) {
         "applied",
         "synced",
         "lag",
-        "last seen"
+        "last seen",
+        "version"
     );
     let shown = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
     for member in &status.members {
         outln!(
-            "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}",
+            "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<7}  {}",
             member.slot.map_or("-".to_owned(), |slot| slot.to_string()),
             member.node_id,
             member.role,
@@ -217,7 +218,9 @@ fn print_members(status: &NodeStatus) {
                 (false, Some(ms)) => format!("{ms} ms"),
                 (false, None) if member.is_connected => "connected".to_owned(),
                 (false, None) => "offline".to_owned(),
-            }
+            },
+            member.version.as_deref().unwrap_or("-"),
+            member.address.as_deref().unwrap_or("-")
         );
     }
     for member in &status.members {

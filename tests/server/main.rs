@@ -20,4 +20,5 @@ mod sandbox;
 mod security;
 mod shutdown;
 mod startup;
+mod successors;
 mod timeouts;

@@ -69,7 +69,8 @@ impl Core {
 
     /// The best successor, even if it is not ready to lead. A voter that has not replied to a
     /// heartbeat may be down.
-    pub(super) fn known_successor(&self) -> Option<NodeId> {
+    #[must_use]
+    pub fn known_successor(&self) -> Option<NodeId> {
         Some(self.best_successor(|peer| peer.report.is_some())?.id)
     }
 

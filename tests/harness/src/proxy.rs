@@ -1,7 +1,7 @@
 //! A TCP proxy that injects network faults between a client and a server.
 
 use fastrand::Rng;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,6 +25,8 @@ pub enum NetworkFault {
     TruncateRequests(usize),
     /// Forward at most this many bytes per second in each direction of each connection.
     Throttle(u32),
+    /// Delay each direction of the connections from or to this host by at least this long.
+    Distant(IpAddr, Duration),
     /// Add random delays and reset each connection after a random number of bytes.
     Chaos {
         /// Seeds the delays and byte counts.
@@ -165,6 +167,13 @@ async fn pump(
             | (NetworkFault::TruncateReplies(bytes), false) => Some(bytes),
             (NetworkFault::Throttle(bytes_per_second), _) => {
                 tokio::time::sleep(Duration::from_secs(count as u64) / bytes_per_second).await;
+                None
+            }
+            (NetworkFault::Distant(host, delay), _) => {
+                let ends = [from.peer_addr(), to.peer_addr()];
+                if ends.iter().flatten().any(|end| end.ip() == host) {
+                    tokio::time::sleep(delay).await;
+                }
                 None
             }
             (NetworkFault::Chaos { seed, below }, _) => {

@@ -265,6 +265,7 @@ impl Host {
                 dial: self.dials.iter().copied().map(peer_address).collect(),
                 data_dir: DATA_DIR.into(),
                 tokens: Shared::new(AuthTokens::one(AuthToken::none())),
+                profile: Shared::new(peers::Profile::default()),
                 fs: options.fs,
                 nonce_seed: rng.bytes(),
                 doorbell: Arc::clone(doorbell),
@@ -277,6 +278,7 @@ impl Host {
                 seed: rng.draw(),
                 timing: plan.timing,
                 state_hash_every: HASH_EVERY,
+                settings_grace_ms: 0,
                 view: Arc::clone(&view),
             };
             (member.opened, Some(cluster))

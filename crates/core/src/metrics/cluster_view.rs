@@ -1,15 +1,18 @@
 //! The cluster state that the replica publishes for the admin server.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
 use super::health::Problems;
 use crate::limits::EVENTS_KEPT;
 
+/// The most differences of one member that a message describes. The metrics list all.
+const DIFFERENCES_LISTED_MAX: usize = 8;
+
 /// One member, as this node sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberView {
     /// The member's slot; `None` for a learner.
     pub slot: Option<u8>,
@@ -27,6 +30,42 @@ pub struct MemberView {
     pub problems: Problems,
     /// The address of a disconnected member, and why the last attempt to reach it failed.
     pub last_error: Option<String>,
+    /// Where clients reach it.
+    pub address: Option<String>,
+    /// `None` while it is disconnected.
+    pub version: Option<String>,
+    /// Only those that have lasted.
+    pub differences: Arc<[Difference]>,
+}
+
+/// A setting in which a member differs from most voters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    pub setting: String,
+    /// Names the setting and the other voters, and the values unless they are secret.
+    pub description: String,
+}
+
+impl Difference {
+    /// The `reason` in `/status`. It is no [`super::health::Problem`], because the member can serve
+    /// and restart, and a restart is often the remedy.
+    pub const REASON: &str = "settings_differ";
+
+    /// The message for the log and `/status`. `deploy/status.sh` parses its start.
+    #[must_use]
+    pub fn message(member: &str, all: &[Self]) -> String {
+        let listed = all.iter().take(DIFFERENCES_LISTED_MAX);
+        let mut listed = Vec::from_iter(listed.map(|it| it.description.clone()));
+        if all.len() > listed.len() {
+            listed.push(format!("and {} more", all.len() - listed.len()));
+        }
+        format!(
+            "{member} differs from other members: {}: {}. Clients would notice a leader change; \
+             give all members the same files and binary, then reload or restart",
+            Self::REASON,
+            listed.join("; ")
+        )
+    }
 }
 
 /// A recent copy of the replica's view of the cluster.
@@ -40,6 +79,8 @@ pub struct ClusterState {
     pub term: u64,
     /// The leader's position in the voter list, if known.
     pub leader_slot: Option<u8>,
+    /// On the leader, the slot that would take over if it stopped now.
+    pub successor_slot: Option<u8>,
     /// Whether this node is the leader and ready to serve.
     pub is_ready: bool,
     /// This node's last log index, sampled together with `members`.

@@ -4,6 +4,7 @@
 //! snapshot.
 
 use std::array;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -115,6 +116,22 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
         let upper_half = (below >> (bit - 1)) & 1;
         let at = 1 + 2 * (bit - FIRST_BIT) as usize + upper_half as usize;
         at.min(BUCKETS - 1)
+    }
+}
+
+/// The lowest of the last `N` samples. It follows a lasting change, but ignores a spike.
+#[derive(Debug, Default)]
+pub struct RecentMin<const N: usize>(VecDeque<u64>);
+
+impl<const N: usize> RecentMin<N> {
+    pub fn record(&mut self, value: u64) {
+        self.0.truncate(N - 1);
+        self.0.push_front(value);
+    }
+
+    #[must_use]
+    pub fn get(&self) -> Option<u64> {
+        self.0.iter().copied().min()
     }
 }
 

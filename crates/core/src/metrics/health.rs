@@ -64,6 +64,15 @@ problems! {
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);
 
 impl Problem {
+    /// Whether the problem concerns only the member's next start, or ends once it leads.
+    #[must_use]
+    pub const fn allows_leading(self) -> bool {
+        matches!(
+            self,
+            Self::StorageDamaged | Self::DataDirMoved | Self::ConfigInvalid | Self::NoLeader
+        )
+    }
+
     const fn bit(self) -> u32 {
         1 << self as u32
     }

@@ -133,6 +133,15 @@ impl Peers {
         self.addresses.client_changes
     }
 
+    /// Where clients reach this node, or a peer that has been connected since startup.
+    #[must_use]
+    pub fn client_address_of(&self, node: NodeId) -> Option<&Address> {
+        match node == self.setup.node_id {
+            true => Some(&self.setup.client_address),
+            false => self.addresses.clients.get(&node),
+        }
+    }
+
     /// The client addresses of the voters in `entry`. While two nodes share a slot, `leader` wins.
     #[must_use]
     pub fn topology(&self, entry: &ConfigEntry, leader: Option<NodeId>) -> Topology {
@@ -143,10 +152,7 @@ impl Peers {
                     .slot_of(node)
                     .is_some_and(|it| usize::from(it.0) == slot)
             });
-            match nodes.min_by_key(|&node| Some(node) != leader)? {
-                node if node == self.setup.node_id => Some(&self.setup.client_address),
-                node => self.addresses.clients.get(&node),
-            }
+            self.client_address_of(nodes.min_by_key(|&node| Some(node) != leader)?)
         };
         let slots = entry
             .config

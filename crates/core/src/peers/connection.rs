@@ -7,10 +7,10 @@ use ticketing_raftlog::NodeId;
 use ticketing_raftlog::admission::{PeerIdentity, Reason};
 
 use super::handshake::Transcript;
+use super::health::Exchange;
 use crate::address::Address;
 use crate::auth::token::AuthToken;
 use crate::limits::PEER_OUTPUT_BYTES;
-use crate::metrics::health::Problems;
 use crate::peers::wire::hello::Hello;
 
 #[derive(Default)]
@@ -25,8 +25,7 @@ pub(super) struct Connection {
     pub(super) heard_ms: u64,
     /// When [`super::Event::Receiving`] was last reported.
     pub(super) progress_ms: u64,
-    /// The problems and the lag flag in the last keepalive received.
-    pub(super) received_health: (Problems, bool),
+    pub(super) exchange: Exchange,
     /// The next keepalive of an admitted connection, or the timeout of any other.
     pub(super) deadline_ms: u64,
     pub(super) input: Input,

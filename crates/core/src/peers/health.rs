@@ -1,48 +1,168 @@
-//! Exchanges the members' health in keepalives.
+//! Exchanges the members' health, round-trip times and settings.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 use ticketing_raftlog::NodeId;
 
 use super::{ConnectionId, Peers};
+use crate::limits::PEER_OUTPUT_BYTES;
+use crate::metrics::counters::RecentMin;
 use crate::metrics::health::Problems;
-use crate::peers::wire::Body;
+use crate::peers::wire::{Body, Keepalive};
 
-/// The latest state of a connected peer.
-#[derive(Clone, Copy, Debug)]
-pub struct HealthReport {
-    /// When the peer last sent anything.
-    pub heard_ms: u64,
-    /// The problems that the peer knows it has.
+/// Describes a node to its peers. It is sent on every connection, and again after a reload.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Profile {
+    /// The settings that must be equal on all members, by name.
+    pub settings: BTreeMap<String, Setting>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Setting {
+    Value(String),
+    /// Stands for a value that is secret or long. It is never displayed.
+    Digest(String),
+}
+
+impl Profile {
+    /// The name of the setting that holds the server's version.
+    pub const VERSION: &str = "version";
+
+    #[must_use]
+    pub fn version(&self) -> Option<&str> {
+        match self.settings.get(Self::VERSION)? {
+            Setting::Value(version) => Some(version),
+            Setting::Digest(_) => None,
+        }
+    }
+}
+
+/// The state that this node's keepalives report.
+#[derive(Debug, Default)]
+pub struct OwnHealth {
     pub problems: Problems,
-    /// Whether the peer leads, and this node is far behind it.
-    pub receiver_lags: bool,
+    /// The members that lag this leader.
+    pub lagging: Vec<NodeId>,
+    /// See [`Keepalive::is_willing`].
+    pub is_willing: bool,
+    /// How long a write to the log takes.
+    pub write_ms: u64,
+}
+
+/// One connection's part of the exchange.
+#[derive(Default)]
+pub(super) struct Exchange {
+    keepalive: Keepalive,
+    received_ms: u64,
+    round_trip_ms: RecentMin<8>,
+    profile: Option<Arc<Profile>>,
+    // The version of `Setup::profile` that the peer has.
+    profile_sent: Option<u64>,
 }
 
 impl Peers {
-    /// Sets what the next keepalives report: this node's problems, and the members that lag it.
-    pub fn set_health(&mut self, problems: Problems, lagging: Vec<NodeId>) {
-        (self.problems, self.lagging) = (problems, lagging);
+    pub fn set_health(&mut self, health: OwnHealth) {
+        self.health = health;
     }
 
-    /// `None` if there is no connection with that node.
+    /// When a peer last sent anything, and its last keepalive. `None` if it is not connected.
     #[must_use]
-    pub fn report_of(&self, node: NodeId) -> Option<HealthReport> {
+    pub fn report_of(&self, node: NodeId) -> Option<(u64, Keepalive)> {
         let all = self.connections.values();
         let connections = all.filter(|it| it.admitted() == Some(node));
-        let latest = connections.max_by_key(|it| it.heard_ms)?;
-        let (problems, receiver_lags) = latest.received_health;
-        Some(HealthReport {
-            heard_ms: latest.heard_ms,
-            problems,
-            receiver_lags,
-        })
+        let heard_ms = connections.map(|it| it.heard_ms).max()?;
+        Some((heard_ms, self.exchange_with(node)?.keepalive))
+    }
+
+    /// The profile of this node or of a connected peer.
+    #[must_use]
+    pub fn profile_of(&self, node: NodeId) -> Option<&Arc<Profile>> {
+        match node == self.setup.node_id {
+            true => Some(&self.profile.1),
+            false => self.exchange_with(node)?.profile.as_ref(),
+        }
     }
 
     pub(super) fn send_keepalive(&mut self, id: ConnectionId, to: NodeId) {
-        let body = Body::Alive {
-            problems: self.problems.bits(),
-            receiver_lags: self.lagging.contains(&to),
+        self.send_profile(id);
+        let (now_ms, exchange) = (self.now_ms, &self.connections[&id].exchange);
+        let body = Body::Alive(Keepalive {
+            problems: self.health.problems.bits(),
+            receiver_lags: self.health.lagging.contains(&to),
             durable_commit: self.raft.durable_commit.0,
-        };
+            is_willing: self.health.is_willing,
+            commit_ms: self.commit_ms().unwrap_or(u64::MAX),
+            sent_ms: now_ms,
+            echo_ms: match exchange.keepalive.sent_ms {
+                0 => 0,
+                sent_ms => sent_ms.saturating_add(now_ms.saturating_sub(exchange.received_ms)),
+            },
+        });
         self.send_on(id, self.raft.term, body);
+    }
+
+    pub(super) fn on_keepalive(&mut self, id: ConnectionId, keepalive: Keepalive) {
+        let (now_ms, exchange) = (self.now_ms, &mut self.connection(id).exchange);
+        (exchange.keepalive, exchange.received_ms) = (keepalive, now_ms);
+        if keepalive.echo_ms > 0 {
+            let round_trip_ms = now_ms.saturating_sub(keepalive.echo_ms);
+            exchange.round_trip_ms.record(round_trip_ms);
+        }
+    }
+
+    pub(super) fn on_profile(&mut self, id: ConnectionId, from: NodeId, json: &[u8]) {
+        match serde_json::from_slice(json) {
+            Ok(profile) => self.connection(id).exchange.profile = Some(Arc::new(profile)),
+            Err(error) => {
+                tracing::warn!(node = %from, "ignoring a peer's invalid settings: {error}")
+            }
+        }
+    }
+
+    /// Picks up a reload.
+    pub(super) fn refresh_profile(&mut self) {
+        let version = self.setup.profile.version();
+        if version != self.profile.0 {
+            self.profile = (version, self.setup.profile.get());
+        }
+    }
+
+    fn send_profile(&mut self, id: ConnectionId) {
+        let version = Some(self.profile.0);
+        // A full output drops frames, so leave the profile to a later keepalive.
+        if self.output(id).len() < PEER_OUTPUT_BYTES
+            && std::mem::replace(&mut self.connection(id).exchange.profile_sent, version) != version
+        {
+            let json = serde_json::to_vec(&*self.profile.1).expect("strings are serializable");
+            self.send_on(id, self.raft.term, Body::Profile(&json));
+        }
+    }
+
+    /// One log write, plus the round trip to the nearest majority. That includes the leader, even
+    /// if it is about to restart, because its successor stays.
+    fn commit_ms(&self) -> Option<u64> {
+        let config = self.raft.config.settled();
+        let mut round_trips_ms =
+            Vec::from_iter(config.voters().iter().filter_map(|&node| {
+                match node == self.setup.node_id {
+                    true => Some(0),
+                    false => self.exchange_with(node)?.round_trip_ms.get(),
+                }
+            }));
+        round_trips_ms.sort_unstable();
+        Some(round_trips_ms.get(config.voters().len() / 2)? + self.health.write_ms)
+    }
+
+    /// Of the connections to `node`, the one with the latest keepalive.
+    fn exchange_with(&self, node: NodeId) -> Option<&Exchange> {
+        let all = self.connections.values();
+        let connections = all.filter(|it| it.admitted() == Some(node));
+        connections
+            .map(|it| &it.exchange)
+            .max_by_key(|it| it.received_ms)
     }
 }

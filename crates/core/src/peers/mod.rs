@@ -29,7 +29,7 @@ use connection::{CloseReason, Connection, State};
 use dialer::Dialer;
 use disk::RegistryStore;
 pub use disk::{DiskDone, DiskOp};
-pub use health::HealthReport;
+pub use health::{OwnHealth, Profile, Setting};
 pub use network::{Action, ConnectionId};
 pub use quarantine::Quarantine;
 use quarantine::Refusals;
@@ -46,7 +46,6 @@ use crate::auth::token::AuthTokens;
 use crate::channels::Doorbell;
 use crate::fatal::FatalError;
 use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES};
-use crate::metrics::health::Problems;
 
 /// How long a dial by name may take to try all of the name's IP addresses.
 const PEER_DIAL_BY_NAME_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,6 +79,8 @@ pub struct Setup {
     pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
     pub tokens: Shared<AuthTokens>,
+    /// A reload replaces it.
+    pub profile: Shared<Profile>,
     /// The file system that holds `data_dir`.
     pub fs: Fs,
     /// Handshake nonces are derived from this seed. It must be secret and new at every start.
@@ -147,9 +148,9 @@ pub struct Peers {
     // No timer expires before this time.
     deadline_ms: Option<u64>,
     ended: bool,
-    // What the keepalives report.
-    problems: Problems,
-    lagging: Vec<NodeId>,
+    health: OwnHealth,
+    // A copy of `setup.profile` with its version, which can be read without a lock.
+    profile: (u64, Arc<Profile>),
 }
 
 impl Peers {
@@ -169,6 +170,7 @@ impl Peers {
             token_offsets: BTreeMap::new(),
             is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
+            profile: (setup.profile.version(), setup.profile.get()),
             setup,
             raft,
             store: RegistryStore::new(file, reserve),
@@ -185,8 +187,7 @@ impl Peers {
             send_backoff: (0, 0),
             deadline_ms: None,
             ended: false,
-            problems: Problems::default(),
-            lagging: Vec::new(),
+            health: OwnHealth::default(),
         };
         peers.dial();
         Ok(peers)
@@ -199,6 +200,7 @@ impl Peers {
         if self.next_deadline_ms().is_none_or(|at_ms| now_ms < at_ms) {
             return;
         }
+        self.refresh_profile();
         for id in self.select(|connection| connection.deadline_ms <= now_ms) {
             let Some(node) = self.connection(id).admitted() else {
                 self.close(id, &CloseReason::TimedOut);

@@ -16,7 +16,6 @@ use crate::auth::sources::BySource;
 use crate::limits::{
     PEER_ACCEPT_TIMEOUT, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
-use crate::metrics::health::Problems;
 use crate::peers::wire::hello::DIALER_REPLY_LEN;
 use crate::peers::wire::{Body, Frame, Parsed, parse};
 
@@ -376,16 +375,12 @@ impl Peers {
 
     fn on_frame(&mut self, id: ConnectionId, from: NodeId, Frame { term, body }: Frame<'_>) {
         let received = match body {
-            Body::Alive {
-                problems,
-                receiver_lags,
-                durable_commit,
-            } => {
-                self.connection(id).received_health =
-                    (Problems::from_bits(problems), receiver_lags);
-                let up_to = LogIndex(durable_commit);
+            Body::Alive(keepalive) => {
+                self.on_keepalive(id, keepalive);
+                let up_to = LogIndex(keepalive.durable_commit);
                 return self.record_progress(from, |history| history.record_durable_commit(up_to));
             }
+            Body::Profile(json) => return self.on_profile(id, from, json),
             Body::Admin(message) => return self.admin_messages.push_back((from, message.to_vec())),
             Body::Addresses(addresses) => return self.on_addresses(id, from, addresses),
             Body::Raft(body, payload) => Received::Raft {

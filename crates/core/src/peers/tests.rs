@@ -51,6 +51,7 @@ fn node(slot: u8, starts: u8) -> Peers {
         dial: Vec::from_iter((slot != 0).then(|| address(0))),
         data_dir,
         tokens: Shared::new(AuthTokens::one(AuthToken::none())),
+        profile: Shared::new(Profile::default()),
         fs,
         nonce_seed: [slot; 32],
         doorbell: Doorbell::new(),

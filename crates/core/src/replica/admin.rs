@@ -135,8 +135,8 @@ impl Admin {
             // The transfer in progress reports its own result later.
             TransferResult::Busy => return,
             TransferResult::NoTarget => later(
-                "no eligible target: it must be reachable, not drained, have free disk space, and \
-                 have accepted clients for 4 s",
+                "the successor is not ready: it must be reachable, not drained, have free disk \
+                 space, and have accepted clients for 4 s",
             ),
         };
         tracing::info!("leadership transfer: {result}");

@@ -18,11 +18,13 @@ use super::membership::Membership;
 use super::raft::Payload;
 use super::read_index::ReadIndex;
 use super::restore::Restore;
+use super::settings::Comparison;
 use super::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
 use super::snapshots::Written;
 use super::status::StatusPublisher;
 use super::{Now, Replica};
 use crate::channels::admin::AdminRequest;
+use crate::channels::flags::NodeFlags;
 use crate::channels::messages::FromReplica;
 use crate::disk::disk_error;
 use crate::fatal::{Fatal, FatalError};
@@ -50,6 +52,8 @@ pub struct ClusterSetup {
     pub timing: Timing,
     /// The nodes compare hashes of their lock state at multiples of this log index.
     pub state_hash_every: u64,
+    /// How long the members' settings may differ before that is reported.
+    pub settings_grace_ms: u64,
     /// Where the cluster state is published for the admin server to read.
     pub view: Arc<ClusterView>,
 }
@@ -62,6 +66,7 @@ pub(super) struct Cluster {
     pub snapshot_receiver: SnapshotReceiver,
     pub admin: Admin,
     pub hashes: Hashes,
+    pub settings: Comparison,
     membership: Membership,
     status: StatusPublisher,
     node_id: NodeId,
@@ -128,6 +133,7 @@ impl Cluster {
             snapshot_receiver: SnapshotReceiver::default(),
             admin: Admin::default(),
             hashes: Hashes::default(),
+            settings: Comparison::new(setup.settings_grace_ms),
             membership: Membership::new(node_id, log.fs().clone(), data_dir, &core),
             status: StatusPublisher::new(setup.view, &opened.identity, setup.slot),
             node_id,
@@ -143,6 +149,10 @@ impl Cluster {
             self.membership.next_deadline_ms(),
         ];
         deadlines.into_iter().flatten().min()
+    }
+
+    pub(super) fn is_willing_to_lead(&self, flags: &NodeFlags) -> bool {
+        self.membership.is_serving() && !self.admin.is_drained() && !flags.shutdown_requested()
     }
 
     fn broadcast(&mut self, core: &Core, body: WireBody<'_>) {
@@ -170,9 +180,8 @@ impl Replica {
             }
         }
         let (now_ms, cluster) = (self.now.ms(), of(&mut self.cluster));
-        let fit = cluster.membership.is_fit_to_lead(now_ms)
-            && !cluster.admin.is_drained()
-            && !self.flags.shutdown_requested();
+        let fit =
+            cluster.membership.is_fit_to_lead(now_ms) && cluster.is_willing_to_lead(&self.flags);
         let drains = self.leadership.is_ready() && cluster.admin.should_transfer(now_ms);
         let retry = cluster.snapshot_receiver.tick(now_ms);
         self.step(retry)?;
@@ -215,10 +224,10 @@ impl Replica {
             cluster.membership.open_port_if_voter(now_ms, &self.flags);
         }
         let is_ready = self.leadership.is_ready();
-        if cluster
-            .status
-            .publish(self.now, core, is_ready, &cluster.peers, &self.health)
-        {
+        let members = (&cluster.peers, &self.health, &cluster.settings);
+        if cluster.status.publish(self.now, core, is_ready, members) {
+            // A new leader has yet to rank its successors.
+            self.health.hasten();
             // The response to diverged lock state depends on which node is the leader.
             self.compare_hashes()?;
         }

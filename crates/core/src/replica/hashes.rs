@@ -95,7 +95,7 @@ impl Hashes {
                     %index,
                     "this leader's lock state differs from the majority's; transferring leadership"
                 );
-                Ok(Some(Input::Transfer { to: None }))
+                Ok(Some(Input::TransferForShutdown))
             }
             Verdict::NoMajority { index } => {
                 tracing::error!(

@@ -1,14 +1,17 @@
-//! Decides which members are unhealthy ([`crate::metrics::health`]). Raft never acts on the result.
+//! Decides which members are unhealthy ([`crate::metrics::health`]), and ranks them as successors.
+//! Only the choice of a successor depends on the result.
 
 use std::collections::BTreeMap;
 
-use ticketing_raftlog::raft::{Core, Role};
+use ticketing_raftlog::raft::{Config, Core, Input, Role};
 use ticketing_raftlog::{LogIndex, NodeId, bug};
 
 use super::Replica;
+use super::settings::Comparison;
+use crate::fatal::FatalError;
 use crate::limits::{DISK_RECOVERY_MS, HEALTH_CHECK_MS};
 use crate::metrics::health::{Health, Problem, Problems};
-use crate::peers::{Peers, Quarantine};
+use crate::peers::{OwnHealth, Peers, Quarantine};
 
 /// How long a member may be disconnected before it is unhealthy. It allows for a reconnect.
 const MEMBER_ABSENT_MS: u64 = 1_000;
@@ -16,6 +19,10 @@ const MEMBER_ABSENT_MS: u64 = 1_000;
 const MEMBER_SILENT_MS: u64 = 2_000;
 /// How long a member may take to persist a committed entry before it is unhealthy.
 const MEMBER_LAGGING_MS: u64 = 3_000;
+/// A successor that takes longer to persist a committed entry would delay the transfer.
+const SUCCESSOR_LAGGING_MS: u64 = 500;
+/// A successor is slow if its commits would take this much longer than 1.5 times the fastest one's.
+const SUCCESSOR_SLOW_MS: u64 = 5;
 
 #[derive(Debug)]
 pub(super) struct HealthMonitor {
@@ -51,7 +58,7 @@ struct Lag {
 
 impl Replica {
     /// Updates the problems of this node and of its peers.
-    pub(super) fn check_health(&mut self) {
+    pub(super) fn check_health(&mut self) -> Result<(), FatalError> {
         let (monitor, health) = (&mut self.health, &self.counters.health);
         let since_ms = [self.writer.busy_since_ms(), self.dir.busy_since_ms()];
         monitor.advance(self.now.ms());
@@ -62,17 +69,26 @@ impl Replica {
         );
         health.set(Problem::StorageDamaged, self.scrubber.is_repairing());
         health.set(Problem::DataDirMoved, self.dir.is_moved());
-        if !monitor.take_due() || !self.writer.is_open() {
-            return;
-        }
-        if let Some(cluster) = &mut self.cluster {
-            health.set(Problem::Diverged, cluster.hashes.has_diverged());
-            let is_refused = matches!(cluster.peers.quarantine(), Some(Quarantine::Refused(..)));
-            health.set(Problem::Refused, is_refused);
-            monitor.check_leader(&self.core, &cluster.peers, health);
-            let lagging = monitor.check_members(&self.core, &cluster.peers);
-            cluster.peers.set_health(health.get(), lagging);
-        }
+        let is_due = monitor.take_due() && self.writer.is_open();
+        let Some(cluster) = self.cluster.as_mut().filter(|_| is_due) else {
+            return Ok(());
+        };
+        health.set(Problem::Diverged, cluster.hashes.has_diverged());
+        let is_refused = matches!(cluster.peers.quarantine(), Some(Quarantine::Refused(..)));
+        health.set(Problem::Refused, is_refused);
+        monitor.check_leader(&self.core, &cluster.peers, health);
+        let lagging = monitor.check_members(&self.core, &cluster.peers);
+        cluster.peers.set_health(OwnHealth {
+            problems: health.get(),
+            lagging,
+            is_willing: cluster.is_willing_to_lead(&self.flags),
+            write_ms: self.writer.write_ms(),
+        });
+        cluster
+            .settings
+            .check(self.now.ms(), &self.core, &cluster.peers);
+        let penalties = monitor.penalties(&self.core, &cluster.peers, &cluster.settings);
+        penalties.into_iter().try_for_each(|input| self.step(input))
     }
 }
 
@@ -93,6 +109,11 @@ impl HealthMonitor {
 
     pub(super) fn next_deadline_ms(&self) -> u64 {
         self.due_ms
+    }
+
+    /// Makes the next turn review the members.
+    pub(super) fn hasten(&mut self) {
+        self.due_ms = self.now_ms;
     }
 
     /// The problems of another member.
@@ -139,7 +160,10 @@ impl HealthMonitor {
         if let Some(leader) = core.leader() {
             self.leader_known_ms = self.now_ms;
             let report = peers.report_of(leader);
-            health.set(Problem::Lagging, report.is_some_and(|it| it.receiver_lags));
+            health.set(
+                Problem::Lagging,
+                report.is_some_and(|(_, it)| it.receiver_lags),
+            );
             health.set(Problem::NoLeader, false);
         } else if self.waited_ms(self.leader_known_ms) >= MEMBER_SILENT_MS {
             health.set(Problem::NoLeader, true);
@@ -167,20 +191,48 @@ impl HealthMonitor {
                     only(Problem::Unreachable)
                 }
                 None => member.problems,
-                Some(report) if self.waited_ms(report.heard_ms) >= MEMBER_SILENT_MS => {
+                Some((heard_ms, _)) if self.waited_ms(heard_ms) >= MEMBER_SILENT_MS => {
                     only(Problem::Silent)
                 }
-                Some(report) => report.problems.with(is_lagging.then_some(Problem::Lagging)),
+                Some((_, report)) => Problems::from_bits(report.problems)
+                    .with(is_lagging.then_some(Problem::Lagging)),
             };
             if peers.is_connected(node) {
                 member.connected_ms = now_ms;
             }
             if std::mem::replace(&mut member.problems, problems) != problems {
-                log_change(node, config.slot_of(node).map(|slot| slot.0), problems);
+                log_change(&name_of(node, &config), problems);
             }
             self.members.insert(node, member);
         }
         lagging
+    }
+
+    /// Ranks the voters as successors of this leader, with one bit per drawback, the worst first.
+    fn penalties(&self, core: &Core, peers: &Peers, settings: &Comparison) -> Vec<Input> {
+        let config = core.config().config.settled();
+        let voters = Vec::from_iter(config.voters().iter().filter_map(|&node| {
+            let member = self.members.get(&node)?;
+            let lag = member.lag.as_ref()?;
+            let (_, report) = peers.report_of(node).unwrap_or_default();
+            let drawbacks = [
+                !report.is_willing,
+                self.waited_ms(lag.since_ms) >= SUCCESSOR_LAGGING_MS
+                    || !member.problems.iter().all(Problem::allows_leading),
+                settings.differs(node),
+            ];
+            let class = drawbacks
+                .iter()
+                .fold(0, |bits, &it| bits << 1 | u8::from(it));
+            Some((class, report.commit_ms, node))
+        }));
+        let best_ms = voters.iter().min().map_or(0, |best| best.1);
+        let slow_ms = best_ms.saturating_add(best_ms / 2 + SUCCESSOR_SLOW_MS);
+        let input = |(class, commit_ms, peer)| Input::Penalty {
+            peer,
+            penalty: class << 1 | u8::from(commit_ms > slow_ms),
+        };
+        voters.into_iter().map(input).collect()
     }
 
     /// A member lags from when it misses a target until it reaches one in time.
@@ -201,8 +253,14 @@ impl HealthMonitor {
     }
 }
 
-fn log_change(node: NodeId, slot: Option<u8>, problems: Problems) {
-    let name = slot.map_or_else(|| format!("node {node}"), |slot| format!("slot {slot}"));
+pub(super) fn name_of(node: NodeId, config: &Config) -> String {
+    match config.slot_of(node) {
+        Some(slot) => format!("slot {}", slot.0),
+        None => format!("node {node}"),
+    }
+}
+
+fn log_change(name: &str, problems: Problems) {
     let described: Vec<_> = problems.iter().map(|it| it.to_string()).collect();
     match problems.is_empty() {
         true => tracing::warn!("{name} is healthy again"),

@@ -16,7 +16,7 @@ use super::tail::{self, Entries, Tail};
 use crate::disk::disk_error;
 use crate::fatal::FatalError;
 use crate::limits::PROPOSALS_AHEAD;
-use crate::metrics::counters::ReplicaCounters;
+use crate::metrics::counters::{RecentMin, ReplicaCounters};
 
 /// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
 /// batches were synced.
@@ -41,6 +41,7 @@ pub(super) struct LogWriter {
     idle_since_ms: u64,
     // When the last append or write of the state file was started.
     started_ms: u64,
+    write_us: RecentMin<16>,
     has_rewrite_failed: bool,
 }
 
@@ -135,6 +136,7 @@ impl LogWriter {
             buffer: Vec::new(),
             idle_since_ms: now.ms(),
             started_ms: now.ms(),
+            write_us: RecentMin::default(),
             has_rewrite_failed: false,
         }
     }
@@ -164,6 +166,11 @@ impl LogWriter {
     /// When the write that is holding up the log was started.
     pub(super) fn busy_since_ms(&self) -> Option<u64> {
         self.in_flight.as_ref().map(|_| self.started_ms)
+    }
+
+    /// How long the fastest recent write took.
+    pub(super) fn write_ms(&self) -> u64 {
+        self.write_us.get().unwrap_or(0) / 1_000
     }
 
     /// `None` while the state file is being written.
@@ -379,6 +386,7 @@ impl LogWriter {
         counters.batches.add(1);
         counters.commands.add(entries);
         counters.append_us.record(now.us - since_us);
+        self.write_us.record(now.us - since_us);
         let (epoch, up_to) = (self.tail.written(), write.last_index);
         if entries == 0 {
             return Ok((0, None));

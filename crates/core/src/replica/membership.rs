@@ -54,6 +54,10 @@ impl Membership {
         }
     }
 
+    pub(super) fn is_serving(&self) -> bool {
+        matches!(self.state, State::Serving { .. })
+    }
+
     /// Whether the client port has been open long enough for clients to have reconnected.
     pub(super) fn is_fit_to_lead(&self, now_ms: u64) -> bool {
         matches!(self.state, State::Serving { since_ms } if now_ms >= since_ms + FIT_TO_LEAD_AFTER_MS)

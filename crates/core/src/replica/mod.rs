@@ -29,6 +29,7 @@ mod read_index;
 mod restore;
 mod retention;
 mod scrubber;
+mod settings;
 mod shutdown;
 mod snapshot_transfer;
 mod snapshots;
@@ -257,7 +258,7 @@ impl Replica {
         self.allocate_segments();
         self.take_snapshot()?;
         self.maintain_clocks();
-        self.check_health();
+        self.check_health()?;
         self.maintain_cluster()?;
         self.publish();
         Ok(())

@@ -8,13 +8,17 @@ use ticketing_raftlog::raft::{ConfigEntry, Core, Role};
 use ticketing_raftlog::{Identity, NodeId};
 
 use super::Now;
-use super::health::HealthMonitor;
+use super::health::{HealthMonitor, name_of};
 use super::leadership::leader_slot;
+use super::settings::Comparison;
 use crate::metrics::cluster_view::{ClusterState, ClusterView, MemberView};
 use crate::peers::{Peers, Quarantine};
 
 /// How often the replica publishes the cluster state for the admin server.
 const PUBLISH_CLUSTER_MS: u64 = 50;
+
+/// The components that know about the members.
+type Members<'a> = (&'a Peers, &'a HealthMonitor, &'a Comparison);
 
 #[derive(Debug)]
 pub(super) struct StatusPublisher {
@@ -67,8 +71,7 @@ impl StatusPublisher {
         now: Now,
         core: &Core,
         is_ready: bool,
-        peers: &Peers,
-        health: &HealthMonitor,
+        members: Members<'_>,
     ) -> bool {
         let leader_slot = leader_slot(core);
         let changed = self.published != (is_ready, leader_slot);
@@ -77,13 +80,16 @@ impl StatusPublisher {
         }
         self.published = (is_ready, leader_slot);
         self.due_ms = now.ms() + PUBLISH_CLUSTER_MS;
-        self.update_blocked(core, peers);
+        self.update_blocked(core, members.0);
         let entry = core.config();
         let non_member = (!entry.config.is_member(self.node_id)).then_some(self.node_id);
         let nodes = entry.config.members().chain(non_member);
         let state = ClusterState {
             term: core.term().0,
             leader_slot,
+            successor_slot: core
+                .known_successor()
+                .and_then(|it| Some(entry.config.slot_of(it)?.0)),
             is_ready,
             last_index: core.last_index().0,
             term_entries: core
@@ -93,7 +99,7 @@ impl StatusPublisher {
             config_committed: entry.index <= core.commit(),
             blocked: self.blocked.clone(),
             members: nodes
-                .map(|node| self.member(now.ms(), node, core, peers, health))
+                .map(|node| self.member(now.ms(), node, core, members))
                 .collect(),
             ..self.template.clone()
         };
@@ -103,10 +109,7 @@ impl StatusPublisher {
 
     /// Finds out why this node cannot take part in an election, and logs a change.
     fn update_blocked(&mut self, core: &Core, peers: &Peers) {
-        let name = |node| match core.config().config.slot_of(node) {
-            Some(slot) => format!("slot {}", slot.0),
-            None => format!("node {node}"),
-        };
+        let name = |node| name_of(node, &core.config().config);
         let blocked = match peers.quarantine() {
             Some(Quarantine::Refused(by, reason)) => Some(format!(
                 "this node neither votes nor serves, because {} refuses it (peer id {by}): {}",
@@ -141,8 +144,7 @@ impl StatusPublisher {
         now_ms: u64,
         node: NodeId,
         core: &Core,
-        peers: &Peers,
-        health: &HealthMonitor,
+        (peers, health, settings): Members<'_>,
     ) -> MemberView {
         let (config, is_leader) = (core.config().config, core.role() == Role::Leader);
         let is_self = node == self.node_id;
@@ -174,6 +176,12 @@ impl StatusPublisher {
             is_connected,
             problems: health.problems_of(node),
             last_error: peers.last_error(node).filter(|_| !is_self),
+            address: peers.client_address_of(node).map(ToString::to_string),
+            version: peers
+                .profile_of(node)
+                .and_then(|it| it.version())
+                .map(str::to_owned),
+            differences: settings.lasting(node),
         }
     }
 }

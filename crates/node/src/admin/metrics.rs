@@ -9,6 +9,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use ticketing_core::locks::Refusal;
+use ticketing_core::metrics::cluster_view::ClusterState;
 use ticketing_core::metrics::counters::{Counter, DurationHistogram, Histogram, ShardCounters};
 use ticketing_core::metrics::health::{Problem, Problems};
 
@@ -130,7 +131,7 @@ struct Snapshot {
     channels: Vec<(&'static str, usize)>,
     status: NodeStatus,
     own_problems: Problems,
-    term_entries: Option<u64>,
+    cluster: ClusterState,
 }
 
 /// Merged histograms: the sum of all samples, and each bucket's upper bound and count.
@@ -382,7 +383,7 @@ impl Snapshot {
                 .map_or_else(Vec::new, |channels| channels.depths().to_vec()),
             status,
             own_problems: view.health().get(),
-            term_entries: view.cluster.as_ref().and_then(|it| it.get().term_entries),
+            cluster: view.cluster.as_ref().map(|it| it.get()).unwrap_or_default(),
             counters,
             gauges,
             refusals: Refusal::ALL
@@ -454,9 +455,21 @@ impl Collector for Snapshot {
                 ConstGauge::new(i64::from(is_present)).encode(metric.encode_family(&labels)?)?;
             }
         }
+        let help = "1 while the voter in the given slot differs from most in the given setting";
+        let mut metric =
+            encoder.encode_descriptor("member_differs", help, None, MetricType::Gauge)?;
+        // During a replacement two members share a slot, and a series must not repeat.
+        let differences = self.cluster.members.iter().flat_map(|member| {
+            let all = member.differences.iter();
+            all.filter_map(|it| Some((member.slot?.to_string(), it.setting.as_str())))
+        });
+        for (slot, setting) in std::collections::BTreeSet::from_iter(differences) {
+            let labels = [("slot", slot.as_str()), ("setting", setting)];
+            ConstGauge::new(1).encode(metric.encode_family(&labels)?)?;
+        }
         // A member that has never replied to this leader lacks at least the entries of its term.
-        let lag =
-            others.filter_map(|(slot, member)| Some((slot, member.lag.or(self.term_entries)?)));
+        let lag = others
+            .filter_map(|(slot, member)| Some((slot, member.lag.or(self.cluster.term_entries)?)));
         let help = "Log entries by which the peer in the given slot lags; reported by the leader";
         by_label(&mut encoder, ("member_lag", help), "slot", lag)?;
         let status = &self.status;

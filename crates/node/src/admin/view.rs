@@ -9,7 +9,7 @@ use ticketing_core::auth::credentials::Credentials;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::Sender;
 use ticketing_core::channels::messages::{FromReplica, ToReplica, ToShard};
-use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView};
+use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView, Difference};
 use ticketing_core::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
 use ticketing_core::metrics::health::{Health, Problem};
 use ticketing_raftlog::{Durability, NodeId};
@@ -98,7 +98,7 @@ pub struct NodeStatus {
 pub struct ProblemStatus {
     /// The member's node ID, in hex.
     pub node_id: String,
-    /// A [`Problem::label`].
+    /// A [`Problem::label`], or [`Difference::REASON`].
     pub reason: String,
     /// Names the member, the problem and the remedy. `deploy/lib/health.sh` parses its start.
     pub message: String,
@@ -138,6 +138,8 @@ pub struct ClusterStatus {
     /// The reporting node's position in the voter list.
     pub slot: u8,
     pub leader_slot: Option<u8>,
+    /// The slot that would take over if the reporting node, as the leader, stopped now.
+    pub successor_slot: Option<u8>,
     /// Whether the reporting node is the leader and ready to serve.
     pub is_ready: bool,
     /// Log index of the current membership configuration.
@@ -175,6 +177,10 @@ pub struct MemberStatus {
     pub last_contact_ms: Option<u64>,
     /// The address of a disconnected member, and why the last attempt to reach it failed.
     pub last_error: Option<String>,
+    /// Where clients reach it; `None` in single mode.
+    pub address: Option<String>,
+    /// `None` while it is disconnected.
+    pub version: Option<String>,
 }
 
 impl NodeStatus {
@@ -216,11 +222,12 @@ impl MemberStatus {
     /// `slot K`, or `node ID` for a member without a slot.
     #[must_use]
     pub fn name(&self) -> String {
-        match self.slot {
-            Some(slot) => format!("slot {slot}"),
-            None => format!("node {}", self.node_id),
-        }
+        member_name(self.slot, &self.node_id)
     }
+}
+
+fn member_name(slot: Option<u8>, node_id: &str) -> String {
+    slot.map_or_else(|| format!("node {node_id}"), |slot| format!("slot {slot}"))
 }
 
 impl NodeView {
@@ -307,12 +314,22 @@ impl NodeView {
         let (own_id, own_slot) = (self.node_id.to_string(), cluster.map(|state| state.slot));
         let own = self.health().get().iter();
         let members = cluster.into_iter().flat_map(|state| &state.members);
+        let differing = members.clone().filter(|it| !it.differences.is_empty());
+        let differing = differing.map(|member| {
+            let name = member_name(member.slot, &member.node_id);
+            ProblemStatus {
+                node_id: member.node_id.clone(),
+                reason: Difference::REASON.to_owned(),
+                message: Difference::message(&name, &member.differences),
+            }
+        });
         let others = members.flat_map(|member| {
             let problems = member.problems.iter();
             problems.map(|problem| status(&member.node_id, member.slot, problem))
         });
         own.map(|problem| status(&own_id, own_slot, problem))
             .chain(others)
+            .chain(differing)
             .collect()
     }
 
@@ -337,6 +354,8 @@ impl NodeView {
             lag: Some(0),
             last_contact_ms: None,
             last_error: None,
+            address: None,
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         };
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
         let members = match &state {
@@ -365,6 +384,8 @@ impl NodeView {
                             .map(|synced| state.last_index.saturating_sub(synced)),
                         last_contact_ms: member.last_contact_ms,
                         last_error: member.last_error.clone(),
+                        address: member.address.clone(),
+                        version: member.version.clone(),
                         ..of_self(&own)
                     }
                 })
@@ -394,6 +415,7 @@ impl NodeView {
                 identity_fingerprint: state.fingerprint.clone(),
                 slot: state.slot,
                 leader_slot: state.leader_slot,
+                successor_slot: state.successor_slot,
                 is_ready: state.is_ready,
                 config_index: state.config_index,
                 config_committed: state.config_committed,

@@ -23,6 +23,7 @@ mod cleartext;
 mod cluster;
 mod cores;
 mod credentials;
+mod profile;
 mod reference;
 mod sections;
 

@@ -15,6 +15,8 @@ use crate::limits::{self, HEARTBEATS_PER_ELECTION_MIN};
 
 /// Timeout of the client handshake.
 const HANDSHAKE_MS: u32 = 10_000;
+/// How long the members' settings may differ before that is reported.
+const SETTINGS_GRACE_MS: u64 = 30_000;
 /// Log entries between snapshots. This bounds the replay at startup.
 const SNAPSHOT_LOG_ENTRIES: u64 = 1 << 20;
 
@@ -72,6 +74,13 @@ macro_rules! section {
                 }),+],
                 constants: &[$(stringify!($constant)),*],
             };
+
+            /// Each setting's full name and value. A default that depends on the machine counts as
+            /// the documented one, so that unequal hosts can have equal settings.
+            #[must_use]
+            pub fn values(&self) -> Vec<(&'static str, i64)> {
+                vec![$((concat!($name, ".", stringify!($key)), self.$key.or_default($default as i64))),+]
+            }
 
             fn new(written: &Written) -> Self {
                 let get = |key: &str| written.get(key).copied();
@@ -157,7 +166,9 @@ section! {
         /// are just as slow.
         disk_timeout_ms: u64 = limits::DISK_TIMEOUT_MS_DEFAULT, limits::DISK_TIMEOUT_MS;
     }
-    constants {}
+    constants {
+        settings_grace_ms: u64 = SETTINGS_GRACE_MS;
+    }
 }
 
 impl Limits {
@@ -233,11 +244,16 @@ impl Section {
 /// The type of a section's field.
 trait Field {
     fn new(written: Option<i64>, default: i64) -> Self;
+    fn or_default(self, default: i64) -> i64;
 }
 
 impl Field for u64 {
     fn new(written: Option<i64>, default: i64) -> Self {
         written.unwrap_or(default) as Self
+    }
+
+    fn or_default(self, _: i64) -> i64 {
+        self.cast_signed()
     }
 }
 
@@ -245,10 +261,18 @@ impl Field for u32 {
     fn new(written: Option<i64>, default: i64) -> Self {
         written.unwrap_or(default) as Self
     }
+
+    fn or_default(self, _: i64) -> i64 {
+        self.into()
+    }
 }
 
 impl Field for Option<u32> {
     fn new(written: Option<i64>, _: i64) -> Self {
         written.map(|value| value as u32)
+    }
+
+    fn or_default(self, default: i64) -> i64 {
+        self.map_or(default, i64::from)
     }
 }

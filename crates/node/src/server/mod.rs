@@ -76,7 +76,7 @@ pub fn serve(config: &Config) {
     stop.opened();
     let flags = Arc::new(NodeFlags::default());
 
-    let secrets = Secrets::of(config);
+    let secrets = Secrets::of(config, recovered.opened.identity.cluster_id);
     secrets.warn_of_expiry();
     for warning in config.cleartext_warnings() {
         tracing::warn!("{warning}");

@@ -5,6 +5,8 @@ use std::path::Path;
 use ticketing_core::auth::credentials::Credentials;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
+use ticketing_core::peers::Profile;
+use ticketing_raftlog::ClusterId;
 
 use crate::admin::SecretsStatus;
 use crate::config::{AdminTokens, Config};
@@ -19,10 +21,12 @@ pub(super) struct Secrets {
     pub(super) peer_tls: Option<Shared<PeerTls>>,
     pub(super) admin_tokens: Shared<AdminTokens>,
     pub(super) status: Shared<SecretsStatus>,
+    pub(super) profile: Shared<Profile>,
+    cluster_id: ClusterId,
 }
 
 impl Secrets {
-    pub(super) fn of(config: &Config) -> Self {
+    pub(super) fn of(config: &Config, cluster_id: ClusterId) -> Self {
         let cluster = config.cluster.as_ref();
         let none = || AuthTokens::one(AuthToken::none());
         Self {
@@ -32,6 +36,8 @@ impl Secrets {
             peer_tls: cluster.and_then(|c| c.peer_tls.clone()).map(Shared::new),
             admin_tokens: Shared::new(config.admin_tokens.clone()),
             status: Shared::new(status_of(config)),
+            profile: Shared::new(config.profile(config, cluster_id)),
+            cluster_id,
         }
     }
 
@@ -87,6 +93,7 @@ impl Secrets {
             return Err("disabling client authentication requires a restart".to_owned());
         }
         let status = status_of(&new);
+        self.profile.set(running.profile(&new, self.cluster_id));
         self.credentials
             .set(new.credentials.succeeding(&self.credentials.get()));
         self.admin_tokens.set(new.admin_tokens);
@@ -156,7 +163,7 @@ mod tests {
         write_tokens(dir.path(), "old");
         let path = write(&format!("{LISTEN}\nclient_token_file = 'client.token'"));
         let config = Config::from_file(&path).expect("valid config");
-        let secrets = Secrets::of(&config);
+        let secrets = Secrets::of(&config, ClusterId([1; 16]));
         let error = secrets.try_reload(&write(LISTEN), &config).unwrap_err();
         assert!(error.contains("disabling client authentication"), "{error}");
     }
@@ -172,7 +179,7 @@ mod tests {
         write_tokens(dir, "old");
         let path = write_config(dir, &[PUBLIC, CLIENT, ADMIN].join("\n"), "10.0.0.1:6225");
         let config = Config::from_file(&path).expect("valid config");
-        let secrets = Secrets::of(&config);
+        let secrets = Secrets::of(&config, ClusterId([1; 16]));
         let old = tokens(&secrets);
         write_tokens(dir, "new");
         for lines in [[PRIVATE, ADMIN].join("\n"), [PRIVATE, CLIENT].join("\n")] {

@@ -255,7 +255,10 @@ impl Sim {
         while let Parsed::Frame { frame, consumed } = parse(frames) {
             let bytes = frames.split_off(..consumed).unwrap_or_default();
             let profile = &self.plan.profile;
-            if matches!(frame.body, Body::Alive { .. } | Body::Addresses(_)) {
+            if matches!(
+                frame.body,
+                Body::Alive(_) | Body::Profile(_) | Body::Addresses(_)
+            ) {
                 ordered.extend(bytes);
             } else if self.block_of(socket) != Some(Block::Frames)
                 && !self.scenario_drops(self.sockets[socket ^ 1].host, &frame)

@@ -42,13 +42,10 @@ kinds! {
     ADDRESSES = 37,
     ADMIN = 38,
     COMMIT_AGES = 39,
+    PROFILE = 40,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "almost every value is the large variant"
-)]
 pub enum Body<'a> {
     /// A Raft message, and the log records or snapshot chunk that it describes.
     Raft(ticketing_raftlog::raft::Body, &'a [u8]),
@@ -62,26 +59,45 @@ pub enum Body<'a> {
         key: &'a [u8],
     },
     /// The reply to `Release`: the lock was released or was no longer held.
-    ReleaseReply { number: u64 },
+    ReleaseReply {
+        number: u64,
+    },
     /// The sum of the hashes of all locks held at a log index.
-    StateHash { index: LogIndex, hash: u128 },
+    StateHash {
+        index: LogIndex,
+        hash: u128,
+    },
     /// The sender is the leader and is serving clients.
     Ready,
-    /// A keepalive, with the sender's health and progress.
-    Alive {
-        /// One bit for each problem of the sender.
-        problems: u32,
-        /// Whether the sender leads, and the receiver is far behind it.
-        receiver_lags: bool,
-        /// The highest committed index that the sender has persisted.
-        durable_commit: u64,
-    },
+    Alive(Keepalive),
     /// The addresses of the sender and its connected peers.
     Addresses(Addresses<'a>),
     /// A JSON message between the nodes' admin servers.
     Admin(&'a [u8]),
     /// How long ago entries committed, from which a leader counts leases.
     CommitAges(CommitAges<'a>),
+    /// The sender's [`crate::peers::Profile`], in JSON.
+    Profile(&'a [u8]),
+}
+
+/// The sender's health and progress.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Keepalive {
+    /// One bit for each problem of the sender.
+    pub problems: u32,
+    /// Whether the sender leads, and the receiver is far behind it.
+    pub receiver_lags: bool,
+    /// The highest committed index that the sender has persisted.
+    pub durable_commit: u64,
+    /// Whether the sender accepts a leadership transfer, now or within seconds.
+    pub is_willing: bool,
+    /// About how long a commit would take if the sender led.
+    pub commit_ms: u64,
+    /// The sender's clock.
+    pub sent_ms: u64,
+    /// The receiver's last `sent_ms` plus the time since it arrived, or 0. The receiver's clock
+    /// is one round trip ahead of it.
+    pub echo_ms: u64,
 }
 
 impl<'a> Body<'a> {
@@ -109,14 +125,14 @@ impl<'a> Body<'a> {
                 kind::STATE_HASH
             }
             Self::Ready => kind::READY,
-            Self::Alive {
-                problems,
-                receiver_lags,
-                durable_commit,
-            } => {
-                put_u32(out, problems);
-                out.push(receiver_lags.into());
-                put_u64(out, durable_commit);
+            Self::Alive(it) => {
+                put_u32(out, it.problems);
+                out.push(it.receiver_lags.into());
+                put_u64(out, it.durable_commit);
+                out.push(it.is_willing.into());
+                put_u64(out, it.commit_ms);
+                put_u64(out, it.sent_ms);
+                put_u64(out, it.echo_ms);
                 kind::ALIVE
             }
             Self::Addresses(addresses) => {
@@ -126,6 +142,10 @@ impl<'a> Body<'a> {
             Self::Admin(message) => {
                 out.extend_from_slice(message);
                 kind::ADMIN
+            }
+            Self::Profile(json) => {
+                out.extend_from_slice(json);
+                kind::PROFILE
             }
             Self::CommitAges(ages) => {
                 out.extend_from_slice(ages.0);
@@ -163,12 +183,17 @@ impl<'a> Body<'a> {
                 hash: u128::from_le_bytes(reader.array()?),
             },
             kind::READY => Self::Ready,
-            kind::ALIVE => Self::Alive {
+            kind::ALIVE => Self::Alive(Keepalive {
                 problems: reader.u32()?,
                 receiver_lags: reader.bool()?,
                 durable_commit: reader.u64()?,
-            },
+                is_willing: reader.bool()?,
+                commit_ms: reader.u64()?,
+                sent_ms: reader.u64()?,
+                echo_ms: reader.u64()?,
+            }),
             kind::ADDRESSES => Self::Addresses(Addresses::read(reader)?),
+            kind::PROFILE => Self::Profile(reader.rest()),
             kind::ADMIN => Self::Admin(reader.rest()),
             kind::COMMIT_AGES => Self::CommitAges(CommitAges::read(reader)?),
             _ => {

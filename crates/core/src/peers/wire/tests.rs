@@ -171,14 +171,19 @@ fn bodies() -> Vec<Body<'static>> {
             hash: u128::MAX - 1,
         },
         Body::Ready,
-        Body::Alive {
+        Body::Alive(super::Keepalive {
             problems: 0x21,
             receiver_lags: true,
             durable_commit: 9,
-        },
+            is_willing: true,
+            commit_ms: 10,
+            sent_ms: 11,
+            echo_ms: 12,
+        }),
         Body::Addresses(Box::leak(Box::new(address_list(2))).addresses()),
         Body::Admin(b"{}"),
         Body::CommitAges(CommitAges(&[7; 24])),
+        Body::Profile(b"{}"),
     ]
 }
 
@@ -230,7 +235,10 @@ fn validates_body_length_per_kind() {
         let bytes = encoded(body);
         let open_ended = matches!(
             body,
-            Body::Raft(Raft::SnapshotChunk { .. }, _) | Body::Release { .. } | Body::Admin(_)
+            Body::Raft(Raft::SnapshotChunk { .. }, _)
+                | Body::Release { .. }
+                | Body::Admin(_)
+                | Body::Profile(_)
         );
         // A truncated list still parses if it ends between two items.
         let is_list = matches!(body, Body::Addresses(_) | Body::CommitAges(_));

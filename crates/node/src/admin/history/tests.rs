@@ -145,15 +145,12 @@ fn sampling_follows_the_leadership() {
     let mut node = Node::new(Some(Arc::clone(&cluster)));
     // This node is slot 1, and slot 2 is disconnected.
     let member = |slot: u8| MemberView {
-        problems: Default::default(),
         slot: Some(slot),
         node_id: format!("node-{slot}"),
         role: "follower",
         is_self: slot == 1,
-        synced_index: None,
-        last_contact_ms: None,
         is_connected: slot != 2,
-        last_error: None,
+        ..MemberView::default()
     };
     let mut second = |leader_slot, busy| {
         let state = ClusterState {
