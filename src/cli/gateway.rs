@@ -11,7 +11,7 @@ use ticketing_node::runtime::logging;
 
 use super::{Failure, servers};
 use crate::gateway::limits::{
-    CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max,
+    CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max, sockets_max,
 };
 use crate::gateway::{self, AccessFiles, Gateway, GatewayAuth};
 
@@ -28,7 +28,7 @@ pub(super) struct Args {
     /// Allow an address other than loopback without TLS. Use it only on a trusted network.
     #[arg(long)]
     allow_cleartext: bool,
-    /// HTTP connections, of which 80% may wait for locks [default: 20480, or as many as the
+    /// Authorized HTTP connections, of which 80% may wait for locks [default: 20480, or as many as the
     /// open-files limit allows].
     #[arg(long, value_name = "N", value_parser = number(CONNECTIONS_MIN..=CONNECTIONS_MAX))]
     max_connections: Option<usize>,
@@ -99,13 +99,16 @@ fn reserve_connections(requested: Option<usize>) -> Result<usize, Failure> {
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)
         .map_err(|error| Failure::failed(format!("cannot raise the open-files limit: {error}")))?;
-    let possible = (files.maximum.unwrap_or(u64::MAX) as usize).saturating_sub(FILES_RESERVE);
+    let sockets = (files.maximum.unwrap_or(u64::MAX) as usize).saturating_sub(FILES_RESERVE);
+    let possible = (1..=CONNECTIONS_MAX)
+        .take_while(|&it| sockets_max(it) <= sockets)
+        .count();
     let wanted = requested.unwrap_or(CONNECTIONS_MAX);
     if possible < wanted {
         let message = format!(
             "the open-files limit allows only {possible} connections; raise LimitNOFILE (ulimit -Hn) \
              to {}, or lower --max-connections",
-            wanted + FILES_RESERVE
+            sockets_max(wanted) + FILES_RESERVE
         );
         if possible < requested.unwrap_or(CONNECTIONS_MIN) {
             return Err(Failure::bad_usage(message));

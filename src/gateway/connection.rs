@@ -59,6 +59,8 @@ struct Connection<'a> {
     socket: Socket,
     activity: Activity<'a>,
     next_acquire: Cell<Option<Acquire>>,
+    /// Whether any request was authorized. A proxy sends those of all callers on one connection.
+    is_authorized: Cell<bool>,
     /// When the last unauthorized request was served.
     unauthorized_at: Cell<Option<Instant>>,
 }
@@ -70,6 +72,7 @@ pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr
         socket: Socket::new(stream),
         activity: gateway.idle.track(from.ip()),
         next_acquire: Cell::default(),
+        is_authorized: Cell::new(false),
         unauthorized_at: Cell::default(),
     };
     tokio::select! {
@@ -197,7 +200,8 @@ impl Connection<'_> {
         let (began, is_post) = (Instant::now(), request.method() == Method::POST);
         let access = self.gateway.access.borrow().authorize(request.headers());
         let is_authorized = access.is_ok() && !lacks_tls;
-        self.activity.set_idle(is_authorized);
+        self.is_authorized.update(|it| it || is_authorized);
+        self.activity.set_idle(self.is_authorized.get());
         if !is_authorized {
             if let Some(last) = self.unauthorized_at.get() {
                 sleep_until((last + *UNAUTHORIZED_INTERVAL).into()).await;
@@ -213,7 +217,7 @@ impl Connection<'_> {
             "/v1/release" if is_post => ("release", self.release(request, access).await),
             _ => ("other", self.get(&request, access).await),
         };
-        self.activity.set_idle(is_authorized);
+        self.activity.set_idle(self.is_authorized.get());
         let mut response = self.finish(operation, outcome, began);
         if self.gateway.is_draining() {
             response

@@ -5,25 +5,32 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
+use prometheus_client::metrics::counter::Counter;
 use ticketing_core::auth::sources::BySource;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::limits::{IDLE_TIMEOUT, READ_TIMEOUT};
 
-/// The idle connections. Reading a request and writing a response count as idle, because the caller
+/// The open connections. Reading a request and writing a response count as idle, because the caller
 /// controls how long they take.
-#[derive(Default)]
+///
+/// A connection is anonymous until its first authorized request. It can displace only connections of
+/// its own kind.
 pub(super) struct IdleSet {
     anonymous: RefCell<Group>,
     authorized: RefCell<Group>,
+    busy: RefCell<Group>,
+    /// Includes the busy connections.
+    authorized_max: usize,
+    evictions: Counter,
     last_id: Cell<u64>,
 }
 
 #[derive(Default)]
 struct Group {
     by_source: BySource<u64>,
-    evictions: HashMap<u64, Rc<Notify>>,
+    members: HashMap<u64, (IpAddr, Rc<Notify>)>,
 }
 
 /// Tracks whether one connection is idle.
@@ -31,67 +38,99 @@ pub(super) struct Activity<'a> {
     set: &'a IdleSet,
     ip: IpAddr,
     eviction: Rc<Notify>,
-    /// While idle: the connection's group, its id there, and its deadline.
-    idle: Cell<Option<(&'a RefCell<Group>, u64, Instant)>>,
+    /// The connection's group, and its id there.
+    place: Cell<(&'a RefCell<Group>, u64)>,
+    /// `None` while busy.
+    deadline: Cell<Option<Instant>>,
 }
 
 impl IdleSet {
+    pub(super) fn new(authorized_max: usize, evictions: Counter) -> Self {
+        Self {
+            anonymous: RefCell::default(),
+            authorized: RefCell::default(),
+            busy: RefCell::default(),
+            authorized_max,
+            evictions,
+            last_id: Cell::new(0),
+        }
+    }
+
     /// Adds a new connection.
     pub(super) fn track(&self, ip: IpAddr) -> Activity<'_> {
         let activity = Activity {
             set: self,
             ip,
             eviction: Rc::default(),
-            idle: Cell::default(),
+            place: Cell::new((&self.anonymous, 0)),
+            deadline: Cell::default(),
         };
         activity.set_idle(false);
         activity
     }
 
-    /// Evicts the longest idle connection of the heaviest source, if any is idle. Anonymous ones go
-    /// first, except for `reserve` of them: every connection starts as anonymous.
-    pub(super) fn evict(&self, reserve: usize) -> bool {
-        let (anonymous, authorized) = (self.anonymous.borrow(), self.authorized.borrow());
-        let group = match anonymous.evictions.len() > reserve || authorized.evictions.is_empty() {
-            true => anonymous,
-            false => authorized,
-        };
-        let victim = group.by_source.victim();
-        victim
-            .inspect(|id| group.evictions[id].notify_one())
-            .is_some()
+    /// Frees capacity for a new connection.
+    pub(super) fn evict_anonymous(&self) {
+        self.evict(&mut self.anonymous.borrow_mut());
+    }
+
+    /// Evicts the longest idle connection of the heaviest source, if there is one.
+    fn evict(&self, group: &mut Group) {
+        if let Some(eviction) = group.by_source.victim().and_then(|id| group.remove(id)) {
+            eviction.notify_one();
+            self.evictions.inc();
+        }
     }
 }
 
-impl Activity<'_> {
+impl Group {
+    fn remove(&mut self, id: u64) -> Option<Rc<Notify>> {
+        let (ip, eviction) = self.members.remove(&id)?;
+        self.by_source.remove(ip, id);
+        Some(eviction)
+    }
+}
+
+impl<'a> Activity<'a> {
     pub(super) fn set_busy(&self) {
-        if let Some((group, id, _)) = self.idle.take() {
-            let mut group = group.borrow_mut();
-            group.by_source.remove(self.ip, id);
-            group.evictions.remove(&id);
-        }
+        self.move_to(&self.set.busy);
+        self.deadline.set(None);
     }
 
     /// Restarts the timeout.
     pub(super) fn set_idle(&self, is_authorized: bool) {
-        self.set_busy();
+        let set = self.set;
         let (group, timeout) = match is_authorized {
-            true => (&self.set.authorized, IDLE_TIMEOUT),
-            false => (&self.set.anonymous, *READ_TIMEOUT),
+            true => (&set.authorized, IDLE_TIMEOUT),
+            false => (&set.anonymous, *READ_TIMEOUT),
         };
+        // This connection must not be the victim.
+        self.set_busy();
+        let count = set.busy.borrow().members.len() + set.authorized.borrow().members.len();
+        if is_authorized && count > set.authorized_max {
+            set.evict(&mut set.authorized.borrow_mut());
+        }
+        self.move_to(group);
+        self.deadline.set(Some(Instant::now() + timeout));
+    }
+
+    fn move_to(&self, group: &'a RefCell<Group>) {
         self.set.last_id.update(|id| id + 1);
         let id = self.set.last_id.get();
-        self.idle.set(Some((group, id, Instant::now() + timeout)));
+        let (old_group, old_id) = self.place.replace((group, id));
+        old_group.borrow_mut().remove(old_id);
         let mut group = group.borrow_mut();
         group.by_source.insert(self.ip, id);
-        group.evictions.insert(id, Rc::clone(&self.eviction));
+        group
+            .members
+            .insert(id, (self.ip, Rc::clone(&self.eviction)));
     }
 
     /// Completes when the connection must be closed.
     pub(super) async fn ended(&self) {
         loop {
             let now = Instant::now();
-            let deadline = self.idle.get().map_or(now + IDLE_TIMEOUT, |idle| idle.2);
+            let deadline = self.deadline.get().unwrap_or(now + IDLE_TIMEOUT);
             if deadline <= now || timeout_at(deadline, self.eviction.notified()).await.is_ok() {
                 return;
             }
@@ -101,7 +140,8 @@ impl Activity<'_> {
 
 impl Drop for Activity<'_> {
     fn drop(&mut self) {
-        self.set_busy();
+        let (group, id) = self.place.get();
+        group.borrow_mut().remove(id);
     }
 }
 
@@ -111,7 +151,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_idle_connections_time_out() {
-        let set = IdleSet::default();
+        let set = IdleSet::new(1, Counter::default());
         let activity = set.track([10, 0, 0, 1].into());
         for (is_authorized, timeout) in [(false, *READ_TIMEOUT), (true, IDLE_TIMEOUT)] {
             let began = Instant::now();
@@ -120,7 +160,7 @@ mod tests {
             assert_eq!(began.elapsed().as_secs(), timeout.as_secs());
         }
         activity.set_busy();
-        assert!(!set.evict(0));
+        set.track([10, 0, 0, 1].into()).set_idle(true);
         assert!(
             tokio::time::timeout(3 * IDLE_TIMEOUT, activity.ended())
                 .await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ticketing_client::limits::MAX_PENDING_MAX;
 use ticketing_node::config::overridable;
 
-/// The default and highest limit on connections.
+/// The default and highest limit on authorized connections.
 pub const CONNECTIONS_MAX: usize = 20_480;
 /// The lowest limit on connections that leaves some for releases and new callers.
 pub const CONNECTIONS_MIN: usize = 20;
@@ -48,10 +48,11 @@ pub const fn acquires_max(connections_max: usize) -> usize {
     connections_max * 4 / 5
 }
 
-/// The connections without an authorized request that may displace idle ones with such a request.
+/// The most open connections. The extra tenth lets new ones show their token without displacing an
+/// authorized one.
 #[must_use]
-pub const fn anonymous_reserve(connections_max: usize) -> usize {
-    connections_max / 10
+pub const fn sockets_max(connections_max: usize) -> usize {
+    connections_max * 11 / 10
 }
 
 const _: () = assert!(acquires_max(CONNECTIONS_MAX) == MAX_PENDING_MAX);

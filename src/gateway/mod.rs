@@ -102,20 +102,21 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 impl Gateway {
-    /// `connections_max` bounds the HTTP connections, and with them [the acquires](limits::acquires_max).
+    /// `connections_max` bounds the authorized connections, and with them [the acquires](limits::acquires_max).
     #[must_use]
     pub fn new(client: Client, access: GatewayAuth, connections_max: usize) -> Self {
+        let metrics = Metrics::new();
         Self {
             client,
             access: watch::Sender::new(access),
             phase: watch::Sender::new(Phase::Serving),
-            connections: Capacity::new(connections_max),
+            connections: Capacity::new(limits::sockets_max(connections_max)),
             acquires: Capacity::new(limits::acquires_max(connections_max)),
             releases: Capacity::new(connections_max),
             holders: Holders::default(),
             connected_at: Instant::now().into(),
-            idle: IdleSet::default(),
-            metrics: Metrics::new(),
+            idle: IdleSet::new(connections_max, metrics.evictions.clone()),
+            metrics,
             openapi: api::openapi().into(),
         }
     }
@@ -159,10 +160,7 @@ impl Gateway {
             let (stream, from) = axum::serve::Listener::accept(&mut listener).await;
             let mut permit = self.connections.try_take();
             while permit.is_none() {
-                let is_evicted = self
-                    .idle
-                    .evict(limits::anonymous_reserve(self.connections.limit));
-                self.metrics.evictions.inc_by(is_evicted.into());
+                self.idle.evict_anonymous();
                 permit = timeout(POLL_INTERVAL, self.connections.take()).await.ok();
             }
             let gateway = Rc::clone(&self);

@@ -197,6 +197,28 @@ fn only_unauthorized_requests_are_paced() {
 }
 
 #[test]
+fn only_authorized_connections_evict_authorized_ones() {
+    let (_file, flag) = token_file(TOKEN);
+    let constants = "unauthorized_interval_ms = 0";
+    let (_server, gateway) = start_overriding(constants, &[&flag, "--max-connections=20"]);
+    let probe = "GET /healthz HTTP/1.1\r\n\r\n";
+    let scrape = format!("GET /metrics HTTP/1.1\r\nauthorization: bearer {TOKEN}\r\n\r\n");
+    let open = |requests: &[&str]| {
+        let mut caller = gateway.connect();
+        requests.iter().for_each(|it| _ = caller.call(it));
+        caller
+    };
+    let mut authorized = [(); 20].map(|()| open(&[&scrape, probe]));
+    let _flood = [(); 100].map(|()| open(&[probe]));
+    for caller in &mut authorized {
+        assert_eq!(caller.call(&scrape).status, 200);
+    }
+    let _newest = open(&[&scrape]);
+    assert!(raw::is_closed(&authorized[0].try_response().unwrap_err()));
+    assert_eq!(authorized[1].call(&scrape).status, 200);
+}
+
+#[test]
 fn mistakes_stop_the_start() {
     let server = Server::start(Options::in_memory());
     let taken = format!("--listen={}", server.admin);

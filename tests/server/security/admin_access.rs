@@ -141,6 +141,7 @@ fn a_flood_evicts_neither_another_source_nor_another_role() -> Result {
     let open_as = |token: &str| {
         let mut stream = open(1);
         call(&mut stream, "GET /healthz", token).expect("a reply");
+        call(&mut stream, "GET /healthz", "").expect("a reply");
         stream
     };
     let (silent, operator) = (open(2), open_as(&admin));

@@ -52,7 +52,7 @@ struct Connection {
     to: SocketAddr,
     router: TowerToHyperService<Router>,
     access: Arc<AdminAuth>,
-    /// The role of the latest request.
+    /// The role of the latest request with a valid token. A probe without one does not change it.
     role: Cell<Role>,
     /// Whether the TLS server name was derived from a token. That proves nothing, but on loopback
     /// it is all that distinguishes a command's handshake from a flood.
@@ -215,8 +215,11 @@ impl Connection {
 
     async fn serve_http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, lacks_tls: bool) {
         let service = service_fn(|request: Request<Incoming>| async move {
-            self.role.set(self.access.role(request.headers()));
-            self.access.pace(self.role.get()).await;
+            let role = self.access.role(request.headers());
+            if role != Role::Anonymous {
+                self.role.set(role);
+            }
+            self.access.pace(role).await;
             if lacks_tls {
                 auth_log::failed(Port::Admin, self.from, "the caller does not use TLS");
                 return Ok((StatusCode::UPGRADE_REQUIRED, TLS_REQUIRED).into_response());
