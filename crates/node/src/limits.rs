@@ -20,11 +20,11 @@ pub const ADMIN_CONNECTIONS: usize = 64;
 pub const ADMIN_ACCEPT_STREAK: usize = 256;
 /// Further admin connections for each of the read-only token and the admin token.
 pub const ADMIN_CONNECTIONS_PER_TOKEN: usize = 40;
-/// Concurrent admin requests other than health probes, for each of the three roles: anonymous,
-/// read-only and admin. Further ones get status 503.
-pub const ADMIN_REQUESTS: usize = 32;
-// Some connection must always be idle, so that eviction need not cut off a request.
-const _: () = assert!(ADMIN_REQUESTS < ADMIN_CONNECTIONS_PER_TOKEN);
+/// Concurrent admin requests other than health probes, for each path or peer and each of the three
+/// roles: anonymous, read-only and admin. Further ones get status 503.
+pub const ADMIN_REQUESTS: usize = 16;
+// Even with two stalled peers some connection is idle, so that eviction need not cut off a request.
+const _: () = assert!(2 * ADMIN_REQUESTS < ADMIN_CONNECTIONS_PER_TOKEN);
 /// Queries to the shards that run at once for each role. Further ones wait.
 pub const ADMIN_QUERIES: usize = 2;
 // Queries must leave a helper thread for commands.

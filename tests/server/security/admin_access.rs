@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write};
-use std::net::TcpStream;
 
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::process::{stdout_of, ticketing};
@@ -172,22 +171,35 @@ fn a_backlog_is_shed_at_the_expense_of_its_source() -> Result {
 }
 
 #[test]
-fn slow_requests_use_up_only_their_own_roles_limit() -> Result {
-    let cluster = start_node()?;
-    // No peer has this ID, so the handler waits for its timeout.
-    let slow = format!("GET /peers/{}/status", "1".repeat(32));
-    for [flooder, other] in
-        [["none", "read"], ["read", "admin"]].map(|it| it.map(|kind| cluster.token(kind)))
-    {
-        let mut flood = Vec::<TcpStream>::new();
+fn slow_requests_use_up_only_the_limit_of_their_role_and_peer() -> Result {
+    let cluster = Cluster::start()?;
+    cluster.wait_healthy()?;
+    let leader = cluster.leader()?;
+    let frozen = if leader == 1 { 2 } else { 1 };
+    let members = cluster.status(0).expect("a status")["members"].take();
+    let relayed = |id: &str| format!("GET /peers/{id}/status");
+    let [slow, fast] =
+        [frozen, 3 - frozen].map(|slot| relayed(members[slot]["node_id"].as_str().expect("an ID")));
+    let mut stream = open(cluster.admin(0)).expect("connect");
+    let refusal = call(&mut stream, &relayed(&"1".repeat(32)), "").expect("a reply");
+    assert!(refusal.1.contains("not a connected peer"), "{refusal:?}");
+    for kinds in [["none", "read"], ["read", "admin"]] {
+        let [token, other_token] = kinds.map(|kind| cluster.token(kind));
+        cluster.signal(frozen, Signal::STOP)?;
+        let mut flood =
+            Vec::from_iter((0..2 * ADMIN_REQUESTS).flat_map(|_| open(cluster.admin(0))));
+        flood.iter_mut().for_each(|it| _ = send(it, &slow, &token));
         cluster.wait_until("the limit is reached", || {
-            flood = Vec::from_iter((0..ADMIN_REQUESTS).flat_map(|_| open(cluster.admin(0))));
-            flood
-                .iter_mut()
-                .for_each(|stream| _ = send(stream, &slow, &flooder));
-            code(&cluster, "GET /status", &flooder) == Some(503)
+            code(&cluster, &slow, &token) == Some(503)
         })?;
-        assert_eq!(code(&cluster, "GET /locks", &other), Some(200));
+        for request in ["GET /metrics", "GET /status", "GET /locks", &fast] {
+            assert_eq!(code(&cluster, request, &token), Some(200), "{request}");
+        }
+        let mut other = open(cluster.admin(0)).expect("connect");
+        send(&mut other, &slow, &other_token);
+        cluster.signal(frozen, Signal::CONT)?;
+        let head = BufReader::new(other).lines().next().expect("a reply");
+        assert!(!head.expect("a status line").contains("503"));
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
 use ticketing_harness::admin::http_get;
-use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_until};
+use ticketing_harness::{Cluster, Options, RawClient, Result, Server};
 use ticketing_node::limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
 
 use super::wire::replay;
@@ -72,13 +72,10 @@ fn commands_need_the_token_and_replays_are_harmless() {
 
 #[test]
 fn idle_and_slow_connections_do_not_block_probes() {
-    // No peer has this ID, so the handler waits for its timeout.
-    let slow = format!("GET /peers/{}/status HTTP/1.1\r\n\r\n", "1".repeat(32));
     for sent in [
         "",
         "GET /healthz HT",
         "POST /commands HTTP/1.1\r\nContent-Length: 9\r\n\r\n{",
-        &slow,
     ] {
         // A slow server would see consecutive floods as one that exceeds `ADMIN_ACCEPT_STREAK`,
         // and shed the probe because it has the same source.
@@ -97,14 +94,6 @@ fn idle_and_slow_connections_do_not_block_probes() {
             })
         };
         assert!(pending().count() <= ADMIN_CONNECTIONS, "{sent}");
-        if sent == slow {
-            wait_until("excess requests are refused", || {
-                let mut start = [0; 12];
-                flood
-                    .iter()
-                    .any(|it| it.peek(&mut start).is_ok() && &start == b"HTTP/1.1 503")
-            });
-        }
     }
 }
 

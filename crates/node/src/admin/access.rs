@@ -1,8 +1,9 @@
 //! Decides what a caller may do, and keeps each role from using up the capacity of the others.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use axum::extract::{Request, State};
@@ -18,7 +19,7 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
 use super::commands::DISABLED;
-use super::{Listen, TOO_MANY_REQUESTS};
+use super::{Listen, TOO_MANY_REQUESTS, node_id};
 use crate::config::AdminTokens;
 use crate::limits::{ADMIN_QUERIES, ADMIN_REQUESTS};
 use crate::security::auth_log::{self, Port};
@@ -31,7 +32,7 @@ const ADMIN_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 /// know the same tokens, so a process on a stopped node's port could forward to any of them.
 pub const NODE_HEADER: &str = "ticketing-node";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Role {
     Anonymous,
@@ -53,9 +54,10 @@ pub(super) struct AdminAuth {
     tokens: Shared<AdminTokens>,
     /// Makes sessions worthless once this process has exited.
     session_salt: [u8; 32],
+    /// The requests in progress, by role and [`target`].
+    requests: std::sync::Mutex<HashMap<(Role, String), Arc<Semaphore>>>,
     // These are indexed by role.
     turns: [Mutex<Instant>; 2],
-    requests: [Arc<Semaphore>; 3],
     queries: [Semaphore; 3],
 }
 
@@ -68,7 +70,7 @@ impl AdminAuth {
             tokens,
             session_salt,
             turns: [Instant::now(); 2].map(Mutex::new),
-            requests: [ADMIN_REQUESTS; 3].map(Semaphore::new).map(Arc::new),
+            requests: Default::default(),
             queries: [ADMIN_QUERIES; 3].map(Semaphore::new),
         }))
     }
@@ -115,11 +117,14 @@ impl AdminAuth {
         *next = Instant::now() + ADMIN_REQUEST_INTERVAL;
     }
 
-    /// Returns `None` if the role has too many requests in progress.
-    pub(super) fn admit(&self, role: Role) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.requests[role as usize])
-            .try_acquire_owned()
-            .ok()
+    /// Returns `None` if the role has too many requests in progress for the target of `path`.
+    pub(super) fn admit(&self, role: Role, path: &str) -> Option<OwnedSemaphorePermit> {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        requests.retain(|_, it| it.available_permits() < ADMIN_REQUESTS);
+        let semaphore = requests
+            .entry((role, target(path)))
+            .or_insert_with(|| Semaphore::new(ADMIN_REQUESTS).into());
+        Arc::clone(semaphore).try_acquire_owned().ok()
     }
 
     /// Runs a blocking query to the shards, within the role's share of the helper threads.
@@ -182,6 +187,19 @@ impl AdminAuth {
     }
 }
 
+/// The peer to which a request is relayed, or else its path. Each has its own limit, so that a slow
+/// one blocks no other.
+fn target(path: &str) -> String {
+    let node = path
+        .strip_prefix("/peers/")
+        .and_then(|it| it.split('/').next());
+    match node.map(node_id) {
+        // An ID has many spellings.
+        Some(id) => id.map(|id| id.to_string()).unwrap_or_default(),
+        None => path.to_owned(),
+    }
+}
+
 /// Guards every route except the probes and the static page.
 pub(super) async fn guard(
     State(access): State<Arc<AdminAuth>>,
@@ -201,7 +219,7 @@ pub(super) async fn guard(
     if let Err(reason) = access.check_node(caller, request.headers()) {
         return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
     }
-    let Some(permit) = access.admit(caller.role) else {
+    let Some(permit) = access.admit(caller.role, request.uri().path()) else {
         return TOO_MANY_REQUESTS.into_response();
     };
     // Work on helper threads and peers continues if the caller hangs up, so it must stay counted.

@@ -110,7 +110,12 @@ impl Relay {
             let (peer, bytes) = self.channel.recv().await;
             match serde_json::from_slice(&bytes) {
                 Ok(Message::Request { id, role, request }) => {
-                    let (this, permit) = (Arc::clone(&self), self.access.admit(role));
+                    let path = match request {
+                        Request::Status => "/status",
+                        Request::Locks(_) => "/locks",
+                        Request::Command { .. } => "/commands",
+                    };
+                    let (this, permit) = (Arc::clone(&self), self.access.admit(role, path));
                     tokio::spawn(async move {
                         match permit {
                             Some(_permit) => {
@@ -193,6 +198,13 @@ impl Relay {
     }
 
     async fn call(&self, node: &str, role: Role, request: Request) -> Reply {
+        let peer = node_id(node)?;
+        let (status, name) = (self.view.status(), peer.to_string());
+        if !status.connected_peers().any(|it| it.node_id == name) {
+            return Err(format!(
+                "node {name} is not a connected peer; /status lists the members"
+            ));
+        }
         // The ID is random, so that a late reply cannot match a request made after a restart.
         let id = getrandom::u64().map_err(|error| error.to_string())?;
         let (done, reply) = oneshot::channel();
@@ -204,7 +216,7 @@ impl Relay {
                 done,
             },
         );
-        self.send(node_id(node)?, &Message::Request { id, role, request });
+        self.send(peer, &Message::Request { id, role, request });
         match tokio::time::timeout(ADMIN_RELAY_TIMEOUT, reply).await {
             Ok(Ok(reply)) => reply,
             _ => Err(
