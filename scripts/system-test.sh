@@ -16,7 +16,7 @@ powercut() {
 case ${1:-} in
 bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
-		--include-ignored --skip 100k_cancel
+		--include-ignored --skip 100k_cancel --skip gateway::proxies
 	;;
 demo-stall) # The demo's spike on the release build, with a bound on the stall; needs an idle machine
 	build_release --bin loadgen
@@ -36,6 +36,12 @@ php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and ngin
 	require composer "Debian's composer"
 	[ -n "${BINARY:-}" ] || build_debug
 	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_php_sale.py
+	;;
+proxies) # Rolling restarts of two gateways behind the shipped proxy configurations; needs haproxy and nginx
+	PATH+=:/usr/sbin
+	require haproxy "Debian's haproxy"
+	require nginx "Debian's nginx"
+	run_tests --test server gateway::proxies -- --ignored --test-threads 3
 	;;
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"

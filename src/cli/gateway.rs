@@ -1,10 +1,8 @@
 //! `ticketing gateway`
 
-use std::time::Duration;
-
 use rustix::process::{Resource, getrlimit, setrlimit};
 use ticketing_args::Servers;
-use ticketing_args::values::{SECONDS, duration, number};
+use ticketing_args::values::number;
 use ticketing_core::address::Address;
 use ticketing_core::fatal::Fatal;
 use ticketing_node::runtime::logging;
@@ -13,7 +11,7 @@ use super::{Failure, servers};
 use crate::gateway::limits::{
     CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max, sockets_max,
 };
-use crate::gateway::{self, AccessFiles, Gateway, GatewayAuth};
+use crate::gateway::{self, AccessFiles, DrainOptions, Gateway, GatewayAuth};
 
 /// Serve locks over HTTP/JSON until SIGTERM or SIGINT; prints one line when ready.
 ///
@@ -32,9 +30,8 @@ pub(super) struct Args {
     /// open-files limit allows].
     #[arg(long, value_name = "N", value_parser = number(CONNECTIONS_MIN..=CONNECTIONS_MAX))]
     max_connections: Option<usize>,
-    /// How long to keep serving waiters and holders after SIGTERM, up to 255s; a number means seconds.
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration(0.0..=255.0, SECONDS))]
-    drain_timeout: Duration,
+    #[command(flatten)]
+    drain: DrainOptions,
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
@@ -88,7 +85,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
     );
     let on_ready = || outln!("ticketing gateway ready: listening on {scheme}://{address}");
     Gateway::new(client, access, connections_max)
-        .serve(listener, args.drain_timeout, on_ready)
+        .serve(listener, args.drain, on_ready)
         .await
         .map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
 }

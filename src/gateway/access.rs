@@ -115,8 +115,7 @@ impl GatewayAuth {
             return Err(Code::Forbidden.because("web pages may not use the gateway; call it from a server, without an Origin or Sec-Fetch-Site header"));
         }
         if self.tokens.is_empty() {
-            let is_proxied = PROXY_HEADERS.iter().any(|&name| headers.contains_key(name));
-            let cause = match (is_proxied, is_local_name(headers)) {
+            let cause = match (is_proxied(headers), is_local_name(headers)) {
                 (true, _) => "the request came through a proxy",
                 (_, false) => "the Host header is neither an IP address nor localhost",
                 _ => return Ok(None),
@@ -136,6 +135,10 @@ impl GatewayAuth {
                 .because("send the gateway's token as `Authorization: Bearer TOKEN`")),
         }
     }
+}
+
+pub(super) fn is_proxied(headers: &HeaderMap) -> bool {
+    PROXY_HEADERS.iter().any(|&name| headers.contains_key(name))
 }
 
 fn fit_for_header(token: AuthToken, source: impl std::fmt::Display) -> Result<AuthToken, String> {

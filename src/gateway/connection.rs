@@ -28,10 +28,10 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use super::access::Authorization;
+use super::access::{Authorization, is_proxied};
 use super::idle::Activity;
 use super::limits::{
-    BODY_BYTES_MAX, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
+    BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
 };
 use super::problem::{Code, Problem, json};
 use super::socket::Socket;
@@ -51,6 +51,7 @@ struct Acquire {
     request: api::AcquireRequest,
     bearer_token: Option<AuthToken>,
     keeps_alive: bool,
+    is_proxied: bool,
 }
 
 struct Connection<'a> {
@@ -131,7 +132,8 @@ impl Connection<'_> {
         lacks_tls: bool,
     ) -> io::Result<()> {
         while let Some(mut acquire) = self.serve_until_acquire(&mut stream, lacks_tls).await {
-            let began = Instant::now();
+            let (began, is_late) = (Instant::now(), self.gateway.phase() >= Phase::Refusing);
+            self.gateway.last_acquire_at.set(began);
             self.activity.set_busy();
             let outcome = tokio::select! {
                 biased;
@@ -142,7 +144,11 @@ impl Connection<'_> {
                 outcome = self.acquire(acquire.request, acquire.bearer_token.as_ref()) => outcome,
             };
             self.activity.set_idle(true);
-            let keeps_alive = acquire.keeps_alive && !self.gateway.is_draining();
+            // A holder may be unable to open another connection for its release. A proxy would use
+            // this one for other callers, and so might the caller of a late acquire.
+            let awaits_release = outcome.is_ok() && !acquire.is_proxied && !is_late;
+            let keeps_alive =
+                acquire.keeps_alive && (self.gateway.phase() == Phase::Serving || awaits_release);
             let bytes = encode(self.finish("acquire", outcome, began), keeps_alive).await?;
             stream.write_all(&bytes).await?;
             stream.flush().await?;
@@ -219,7 +225,7 @@ impl Connection<'_> {
         };
         self.activity.set_idle(self.is_authorized.get());
         let mut response = self.finish(operation, outcome, began);
-        if self.gateway.is_draining() {
+        if self.gateway.phase() != Phase::Serving {
             response
                 .headers_mut()
                 .insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -244,12 +250,13 @@ impl Connection<'_> {
     /// Completes only with an error. Otherwise [`Self::serve_until_acquire`] takes over.
     async fn read_acquire(&self, request: Request, access: Authorization) -> Outcome {
         let bearer_token = access?;
-        let keeps_alive = keeps_alive(&request);
+        let (keeps_alive, is_proxied) = (keeps_alive(&request), is_proxied(request.headers()));
         let request = read_json(request).await?;
         self.next_acquire.set(Some(Acquire {
             request,
             bearer_token,
             keeps_alive,
+            is_proxied,
         }));
         pending().await
     }
@@ -260,9 +267,6 @@ impl Connection<'_> {
         bearer_token: Option<&AuthToken>,
     ) -> Outcome {
         let gateway = self.gateway;
-        if gateway.is_draining() {
-            return Err(Code::Unavailable.because(DRAINING));
-        }
         if gateway.connected_at.get().elapsed() > *OUTAGE_MAX
             && let Err(error) = gateway.client.ready(Duration::ZERO).await
             && !error.is_refusal()
@@ -279,10 +283,15 @@ impl Connection<'_> {
             ))
         })?;
         let (mut phase, mut access) = (gateway.phase.subscribe(), gateway.access.subscribe());
+        let canceled = async {
+            let earliest = Instant::now() + DRAIN_LINGER;
+            let _ = phase.wait_for(|it| *it == Phase::Canceling).await;
+            sleep_until(earliest.into()).await;
+        };
         let (grant, held) = tokio::select! {
             biased;
             // The grant may still commit, and nothing has confirmed the Cancel yet.
-            _ = phase.wait_for(|it| *it == Phase::Canceling) => Err(Code::Indeterminate.because(DRAINING)),
+            () = canceled => Err(Code::Indeterminate.because(DRAINING)),
             // This caller could not release a grant.
             _ = access.wait_for(|it| !it.accepts(bearer_token)) => Err(Code::Unauthorized.because(REVOKED)),
             result = api::acquire(&gateway.client, request, self.from) => result,
@@ -345,7 +354,7 @@ impl Connection<'_> {
     /// An election does not make a gateway unready: a load balancer would drop all of them at once.
     async fn readiness(&self, is_authorized: bool) -> (StatusCode, String) {
         let reason = match self.gateway.client.ready(Duration::ZERO).await {
-            _ if self.gateway.is_draining() => "draining\n".to_owned(),
+            _ if self.gateway.phase() != Phase::Serving => "draining\n".to_owned(),
             Ok(()) => return (StatusCode::OK, "ready\n".to_owned()),
             Err(error) if is_authorized => format!("not connected: {error}\n"),
             Err(_) => "not connected\n".to_owned(),

@@ -37,7 +37,8 @@ pub static OUTAGE_MAX: LazyLock<Duration> =
 pub const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long startup waits for the cluster to accept or refuse the configuration.
 pub const STARTUP_WAIT: Duration = Duration::from_secs(2);
-/// The shortest drain, which serves the releases that a load balancer has already routed here.
+/// How long a drain waits for the requests of the last connections. It is also the least time that
+/// an acquire gets before the drain cancels it.
 pub const DRAIN_LINGER: Duration = Duration::from_secs(1);
 /// How often a certificate that expires soon is logged.
 pub const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(3_600);

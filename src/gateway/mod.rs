@@ -6,6 +6,7 @@
 mod access;
 mod api;
 mod connection;
+mod drain;
 mod idle;
 pub mod limits;
 mod metrics;
@@ -20,11 +21,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use socket2::{Domain, Socket, TcpKeepalive, Type};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use ticketing_client::Client;
-use ticketing_client::limits::{
-    KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, RELEASE_TIMEOUT, TCP_USER_TIMEOUT,
-};
+use ticketing_client::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -32,8 +31,10 @@ use tokio::task::{LocalSet, spawn_local, yield_now};
 use tokio::time::{interval, sleep, timeout};
 
 pub use self::access::{AccessFiles, GatewayAuth};
+pub use self::drain::DrainOptions;
+use self::drain::{Holders, Phase};
 use self::idle::IdleSet;
-use self::limits::{DRAIN_LINGER, EXPIRY_WARNING_INTERVAL, OUTAGE_CHECK_INTERVAL, POLL_INTERVAL};
+use self::limits::{EXPIRY_WARNING_INTERVAL, OUTAGE_CHECK_INTERVAL, POLL_INTERVAL};
 use self::metrics::Metrics;
 
 /// The state that all connections share.
@@ -45,6 +46,7 @@ pub struct Gateway {
     acquires: Capacity,
     releases: Capacity,
     holders: Holders,
+    last_acquire_at: Cell<Instant>,
     /// When a node was last seen connected.
     connected_at: Cell<Instant>,
     idle: IdleSet,
@@ -52,28 +54,10 @@ pub struct Gateway {
     openapi: Bytes,
 }
 
-/// Releases are served in every phase.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Serving,
-    /// New acquires are refused.
-    Draining,
-    /// Waiting acquires are canceled too.
-    Canceling,
-}
-
 /// Counts and bounds work in progress.
 struct Capacity {
     semaphore: Arc<Semaphore>,
     limit: usize,
-}
-
-/// Estimates how many callers still have to release, so that a drain can wait for them. It is off
-/// when callers release at other gateways, but then they do not depend on this one.
-#[derive(Default)]
-struct Holders {
-    count: Cell<usize>,
-    last_expiry: Cell<Option<Instant>>,
 }
 
 /// Opens the listening socket. Must be called inside a tokio runtime.
@@ -114,6 +98,7 @@ impl Gateway {
             acquires: Capacity::new(limits::acquires_max(connections_max)),
             releases: Capacity::new(connections_max),
             holders: Holders::default(),
+            last_acquire_at: Instant::now().into(),
             connected_at: Instant::now().into(),
             idle: IdleSet::new(connections_max, metrics.evictions.clone()),
             metrics,
@@ -121,15 +106,15 @@ impl Gateway {
         }
     }
 
-    /// Calls `on_ready`, serves until SIGTERM or SIGINT, and then gives waiters and holders up to
-    /// `drain_timeout`, or until a second signal.
+    /// Calls `on_ready`, serves until SIGTERM or SIGINT, and then drains. A second signal cuts the
+    /// drain short.
     ///
     /// # Errors
     /// The signal handlers cannot be installed.
     pub async fn serve(
         self,
         listener: TcpListener,
-        drain_timeout: Duration,
+        drain: DrainOptions,
         on_ready: impl FnOnce(),
     ) -> io::Result<()> {
         let (mut terminate, mut interrupt) = (
@@ -138,15 +123,14 @@ impl Gateway {
         );
         let mut stop =
             async || _ = futures_lite::future::or(terminate.recv(), interrupt.recv()).await;
+        let port = SockRef::from(&listener).try_clone()?;
         let (gateway, tasks) = (Rc::new(self), LocalSet::new());
         tasks.spawn_local(Rc::clone(&gateway).maintain_access(signal(SignalKind::hangup())?));
         tasks.spawn_local(Rc::clone(&gateway).accept(listener));
         tasks.spawn_local(Rc::clone(&gateway).watch_cluster());
         on_ready();
         tasks.run_until(stop()).await;
-        tasks
-            .run_until(gateway.drain(timeout(drain_timeout, stop())))
-            .await;
+        tasks.run_until(gateway.drain(drain, &port, stop())).await;
         // Closing the connections starts the release of unwritten grants, which the client completes.
         drop(tasks);
         gateway.client.close().await;
@@ -195,26 +179,6 @@ impl Gateway {
         }
     }
 
-    async fn drain(&self, deadline: impl Future) {
-        self.phase.send_replace(Phase::Draining);
-        tracing::info!(acquires = self.acquires.used(), "draining");
-        tokio::select! {
-            () = wait_until(|| self.acquires.used() + self.holders.count() == 0) => {}
-            _ = deadline => tracing::warn!(canceled = self.acquires.used(), "the drain timed out"),
-        }
-        self.phase.send_replace(Phase::Canceling);
-        sleep(DRAIN_LINGER).await;
-        let _ = timeout(
-            RELEASE_TIMEOUT,
-            wait_until(|| self.acquires.used() + self.releases.used() == 0),
-        )
-        .await;
-    }
-
-    fn is_draining(&self) -> bool {
-        *self.phase.borrow() != Phase::Serving
-    }
-
     fn scrape(&self) -> String {
         let metrics = &self.metrics;
         metrics.connections.set(self.connections.used() as i64);
@@ -223,24 +187,6 @@ impl Gateway {
             .server_connections
             .set(self.client.stats().links_up as i64);
         metrics.encode()
-    }
-}
-
-impl Holders {
-    fn add(&self, valid_until: Instant) {
-        self.count.set(self.count() + 1);
-        self.last_expiry.update(|it| it.max(Some(valid_until)));
-    }
-
-    fn remove(&self) {
-        self.count.update(|count| count.saturating_sub(1));
-    }
-
-    fn count(&self) -> usize {
-        match self.last_expiry.get() > Some(Instant::now()) {
-            true => self.count.get(),
-            false => 0,
-        }
     }
 }
 
@@ -263,11 +209,5 @@ impl Capacity {
 
     fn used(&self) -> usize {
         self.limit - self.semaphore.available_permits()
-    }
-}
-
-async fn wait_until(condition: impl Fn() -> bool) {
-    while !condition() {
-        sleep(POLL_INTERVAL).await;
     }
 }

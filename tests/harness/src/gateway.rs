@@ -36,12 +36,13 @@ impl Gateway {
             .expect("start the gateway")
     }
 
-    /// Runs `ticketing gateway FLAGS` on a free port until it is ready. The error is its log.
+    /// Runs `ticketing gateway FLAGS`, by default on a free port, until it is ready. The error is its log.
     pub fn spawn(mut ticketing: Command, flags: &[&str]) -> Result<Self> {
         let log = NamedTempFile::new().expect("create temporary file");
-        ticketing
-            .args(["gateway", "--listen", "127.0.0.1:0"])
-            .args(flags);
+        ticketing.arg("gateway").args(flags);
+        if !flags.iter().any(|it| it.starts_with("--listen")) {
+            ticketing.arg("--listen=127.0.0.1:0");
+        }
         ticketing.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut process = Process::spawn(ticketing.stderr(log.reopen().expect("open the log")));
         let line = BufReader::new(process.0.stdout.take().expect("piped"))

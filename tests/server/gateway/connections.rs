@@ -1,13 +1,14 @@
 //! Disconnects, connection limits and the drain.
 
+use std::io::BufReader;
 use std::net::Shutdown;
 use std::time::Duration;
 
 use serde_json::json;
 use ticketing::gateway::limits::{DRAIN_LINGER, acquires_max};
-use ticketing_harness::gateway::post;
+use ticketing_harness::gateway::{Caller, post};
 use ticketing_harness::usage::{inspect, raise_open_files};
-use ticketing_harness::{RawClient, Signal, wait_until};
+use ticketing_harness::{RawClient, Signal, raw, repeat_until, wait_until};
 
 use super::{start, waiting};
 
@@ -114,9 +115,7 @@ fn release_gets_past_waiters_and_idle_connections() {
     gateway
         .call("acquire", &waiting("seat"))
         .assert_problem(424, "unavailable", "32 acquires");
-    assert!(ticketing_harness::raw::is_closed(
-        &idle[0].try_response().unwrap_err()
-    ));
+    assert!(raw::is_closed(&idle[0].try_response().unwrap_err()));
     for mut waiter in waiters {
         gateway.release_held("seat", token);
         token = waiter.response().token();
@@ -134,12 +133,8 @@ fn drain_serves_waiters_and_releases_and_keeps_granted_locks() {
     });
     gateway.process.signal(Signal::TERM);
     wait_until("the drain starts", || gateway.get("/readyz").status == 503);
-    gateway
-        .call("acquire", &waiting("other"))
-        .assert_problem(424, "unavailable", "shutting down");
     gateway.release_held("seat", token);
     let grant = first.response();
-    assert!(grant.head.contains("connection: close"));
     gateway.process.signal(Signal::TERM);
     second
         .response()
@@ -150,8 +145,44 @@ fn drain_serves_waiters_and_releases_and_keeps_granted_locks() {
 }
 
 #[test]
+fn drain_serves_new_acquires_and_then_refuses_connections() {
+    let (server, mut gateway) = start(&["--drain-delay", "0", "--drain-timeout", "255"]);
+    let mut holder = gateway.send("acquire", &waiting("seat"));
+    let token = holder.response().token();
+    let mut waiter = gateway.send("acquire", &waiting("seat"));
+    server.wait_metric("waiting", 1);
+    gateway.process.signal(Signal::TERM);
+    let shared = json!({"key": "event", "lease_s": 1, "shared": true});
+    // Each connection that is established must be served.
+    let is_served = |stream| {
+        Caller(BufReader::new(stream))
+            .call(&post("acquire", "", &shared))
+            .token()
+            > 0
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                repeat_until("a connection is refused", || {
+                    !raw::open(gateway.address).is_ok_and(is_served)
+                })
+            });
+        }
+    });
+    let release = |caller: &mut Caller, token: u64| {
+        let response = caller.call(&post("release", "", json!({"key": "seat", "token": token})));
+        assert!(response.json()["released"] == true && response.head.contains("connection: close"));
+    };
+    release(&mut holder, token);
+    let token = waiter.response().token();
+    release(&mut waiter, token);
+    drop((holder, waiter));
+    assert!(gateway.process.wait().unwrap().success());
+}
+
+#[test]
 fn drain_ends_when_the_last_holder_releases() {
-    let (_server, mut gateway) = start(&["--drain-timeout", "255"]);
+    let (_server, mut gateway) = start(&["--drain-delay", "0", "--drain-timeout", "255"]);
     let token = gateway.hold("seat");
     gateway.process.signal(Signal::TERM);
     std::thread::sleep(2 * DRAIN_LINGER);
@@ -161,7 +192,7 @@ fn drain_ends_when_the_last_holder_releases() {
 
 #[test]
 fn drain_times_out() {
-    let (server, mut gateway) = start(&["--drain-timeout", "0"]);
+    let (server, mut gateway) = start(&["--drain-delay", "0", "--drain-timeout", "0"]);
     gateway.hold("seat");
     let mut waiter = gateway.send("acquire", &waiting("seat"));
     server.wait_metric("waiting", 1);

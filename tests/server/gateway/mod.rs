@@ -2,6 +2,7 @@
 
 mod access;
 mod connections;
+mod proxies;
 mod requests;
 
 use serde_json::{Value, json};

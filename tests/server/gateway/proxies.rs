@@ -1,0 +1,128 @@
+//! Rolling restarts behind the proxy configurations in `deploy/proxies`.
+
+use std::fs;
+use std::net::TcpStream;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use serde_json::{Value, json};
+use ticketing_harness::process::{dying_with_parent, ticketing};
+use ticketing_harness::{
+    Certificate, Gateway, Options, Ports, Process, Server, Signal, TIMEOUT, millis, wait_until,
+};
+use ureq::tls::TlsConfig;
+
+const TOKEN: &str = "the-bearer-token-of-the-gateways";
+const HAPROXY: &str = include_str!("../../../deploy/proxies/haproxy.cfg");
+const NGINX: &str = include_str!("../../../deploy/proxies/nginx.conf");
+
+#[test]
+#[ignore = "needs HAProxy: make system-test SUITE=proxies"]
+fn haproxy_with_checks() {
+    restart_both_gateways("haproxy -db -f", HAPROXY);
+}
+
+#[test]
+#[ignore = "needs HAProxy: make system-test SUITE=proxies"]
+fn haproxy_without_checks() {
+    let config = HAPROXY.replace("default-server check", "default-server no-check");
+    assert_ne!(config, HAPROXY);
+    restart_both_gateways("haproxy -db -f", &config);
+}
+
+#[test]
+#[ignore = "needs nginx: make system-test SUITE=proxies"]
+fn nginx() {
+    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let paths = paths.map(|it| format!("{it}_temp_path .;")).concat();
+    let config = format!(
+        "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
+         http {{ access_log off; {paths}\n{NGINX} }}"
+    );
+    restart_both_gateways("nginx -e stderr -p . -c", &config);
+}
+
+fn restart_both_gateways(proxy: &str, config: &str) {
+    let (server, ports) = (Server::start(Options::in_memory()), Ports::reserve());
+    let [front, first, second] = [0, 1, 2].map(|it| format!("127.0.0.1:{}", ports.first + it));
+    let certificate = Certificate::new("gateway.internal");
+    let dir = certificate.file.parent().unwrap();
+    let pem = [&certificate.file, &certificate.key_file].map(|it| fs::read(it).unwrap());
+    let config = config
+        .replace("10.0.0.10:443", &front)
+        .replace("10.0.0.1:8225", &first)
+        .replace("10.0.0.2:8225", &second)
+        .replace("/etc/ticketing-proxy", dir.to_str().unwrap());
+    fs::write(dir.join("ca.pem"), &pem[0]).unwrap();
+    fs::write(dir.join("proxy.pem"), pem.concat()).unwrap();
+    fs::write(dir.join("config"), config).unwrap();
+
+    let start = |listen: &str| {
+        let (mut command, connect) = (ticketing(), server.address.to_string());
+        command
+            .current_dir(dir)
+            .env("TICKETING_GATEWAY_TOKEN", TOKEN);
+        let tls = ["--tls-cert=node.pem", "--tls-key=node.key"];
+        let flags = [["--listen", listen], ["--connect", &connect], tls].concat();
+        Gateway::spawn(command, &flags).unwrap()
+    };
+    let mut gateways = [start(&first), start(&second)];
+    let (program, flags) = proxy.split_once(' ').unwrap();
+    let mut proxy = dying_with_parent(program);
+    let _proxy = Process::spawn(proxy.args(flags.split(' ')).arg("config").current_dir(dir));
+    wait_until("the proxy listens", || TcpStream::connect(&front).is_ok());
+
+    let (is_done, pairs) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let keep_locking = |key: String| {
+        let call = caller(&front);
+        while !is_done.load(Relaxed) {
+            let grant = call("acquire", json!({"key": key, "lease_s": 30, "wait_s": 30}));
+            std::thread::sleep(millis(10));
+            let release = call("release", json!({"key": key, "token": grant["token"]}));
+            assert_eq!(release["released"], true);
+            pairs.fetch_add(1, Relaxed);
+        }
+    };
+    let wait_for_load = || {
+        let wanted = pairs.load(Relaxed) + 50;
+        wait_until("calls succeed", || pairs.load(Relaxed) > wanted);
+    };
+    std::thread::scope(|scope| {
+        // Half of the callers wait for the same key.
+        for caller in 0..12 {
+            scope.spawn(move || keep_locking(format!("seat/{}", caller.max(6))));
+        }
+        let restarts = scope.spawn(|| {
+            wait_for_load();
+            for gateway in &mut gateways {
+                gateway.process.signal(Signal::TERM);
+                assert!(gateway.process.wait().unwrap().success());
+                *gateway = start(&gateway.address.to_string());
+            }
+            wait_for_load();
+        });
+        let result = restarts.join();
+        is_done.store(true, Relaxed);
+        result.unwrap();
+    });
+}
+
+/// Makes calls on a persistent connection, and panics if one fails.
+fn caller(address: &str) -> impl Fn(&str, Value) -> Value {
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+        .disable_verification(true);
+    let config = ureq::Agent::config_builder()
+        .proxy(None)
+        .timeout_global(Some(TIMEOUT))
+        .tls_config(tls.build());
+    let agent = config.build().new_agent();
+    move |operation, body| {
+        let response = agent
+            .post(format!("https://{address}/v1/{operation}"))
+            .header("authorization", format!("Bearer {TOKEN}"))
+            .content_type("application/json")
+            .send(body.to_string());
+        serde_json::from_reader(response.expect(operation).into_body().into_reader()).unwrap()
+    }
+}
