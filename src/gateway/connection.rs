@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse as _, Response};
@@ -31,7 +31,7 @@ use tokio_rustls::TlsAcceptor;
 use super::access::{Authorization, is_proxied};
 use super::idle::Activity;
 use super::limits::{
-    BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, OUTAGE_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
+    BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
 };
 use super::problem::{Code, Problem, json};
 use super::socket::Socket;
@@ -221,7 +221,7 @@ impl Connection<'_> {
             ),
             "/v1/acquire" if is_post => ("acquire", self.read_acquire(request, access).await),
             "/v1/release" if is_post => ("release", self.release(request, access).await),
-            _ => ("other", self.get(&request, access).await),
+            _ => ("other", self.get(&request, access)),
         };
         self.activity.set_idle(self.is_authorized.get());
         let mut response = self.finish(operation, outcome, began);
@@ -267,15 +267,7 @@ impl Connection<'_> {
         bearer_token: Option<&AuthToken>,
     ) -> Outcome {
         let gateway = self.gateway;
-        if gateway.connected_at.get().elapsed() > *OUTAGE_MAX
-            && let Err(error) = gateway.client.ready(Duration::ZERO).await
-            && !error.is_refusal()
-        {
-            return Err(Code::Unavailable.because(format_args!(
-                "this gateway has reached no node for over {:?}: {error}",
-                *OUTAGE_MAX
-            )));
-        }
+        gateway.check_outage()?;
         let _permit = gateway.acquires.try_take().ok_or_else(|| {
             Code::Unavailable.because(format_args!(
                 "this gateway has {} acquires in progress, which is its limit; use more gateways",
@@ -318,7 +310,7 @@ impl Connection<'_> {
         Ok((outcome, json(JSON, &release)))
     }
 
-    async fn get(&self, request: &Request, access: Authorization) -> Outcome {
+    fn get(&self, request: &Request, access: Authorization) -> Outcome {
         let (gateway, is_read) = (
             self.gateway,
             matches!(*request.method(), Method::GET | Method::HEAD),
@@ -329,7 +321,14 @@ impl Connection<'_> {
                 return wrong_method("GET, HEAD");
             }
             "/healthz" => "ok\n".into_response(),
-            "/readyz" => self.readiness(access.is_ok()).await.into_response(),
+            "/readyz" => match gateway.readiness() {
+                Ok(()) => "ready\n".into_response(),
+                Err((summary, cause)) => {
+                    let body =
+                        access.map_or(format!("{summary}\n"), |_| format!("{summary}: {cause}\n"));
+                    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+                }
+            },
             "/openapi.json" => {
                 ([(header::CONTENT_TYPE, JSON)], gateway.openapi.clone()).into_response()
             }
@@ -349,17 +348,6 @@ impl Connection<'_> {
             }
         };
         Ok(("ok", response))
-    }
-
-    /// An election does not make a gateway unready: a load balancer would drop all of them at once.
-    async fn readiness(&self, is_authorized: bool) -> (StatusCode, String) {
-        let reason = match self.gateway.client.ready(Duration::ZERO).await {
-            _ if self.gateway.phase() != Phase::Serving => "draining\n".to_owned(),
-            Ok(()) => return (StatusCode::OK, "ready\n".to_owned()),
-            Err(error) if is_authorized => format!("not connected: {error}\n"),
-            Err(_) => "not connected\n".to_owned(),
-        };
-        (StatusCode::SERVICE_UNAVAILABLE, reason)
     }
 }
 

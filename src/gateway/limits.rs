@@ -30,11 +30,14 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(620);
 /// How often a drain, or an accept that finds every connection busy, checks again.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// After this long without any node, new acquires fail at once, so that callers try another gateway.
+/// After this long without a leader, `/readyz` fails. It exceeds the time of an election.
+pub static ELECTION_MAX: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(overridable("election_max_ms", 3_000)));
+/// After this long without a leader, new acquires fail at once, so that callers try another gateway.
 pub static OUTAGE_MAX: LazyLock<Duration> =
     LazyLock::new(|| Duration::from_millis(overridable("outage_ms", 10_000)));
-/// How often the connection to the cluster is checked for that.
-pub const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the connection to the leader is checked.
+pub const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long startup waits for the cluster to accept or refuse the configuration.
 pub const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// How long a drain waits for the requests of the last connections. It is also the least time that

@@ -15,6 +15,7 @@ type Durations = Family<[(&'static str, &'static str); 2], Histogram>;
 pub(super) struct Metrics {
     registry: Registry,
     durations: Durations,
+    pub(super) ready: Gauge,
     pub(super) connections: Gauge,
     pub(super) pending_acquires: Gauge,
     pub(super) server_connections: Gauge,
@@ -41,6 +42,7 @@ impl Metrics {
         );
         Self {
             durations,
+            ready: add(&mut registry, "ready", "1 if /readyz succeeds"),
             connections: add(&mut registry, "connections", "Open HTTP connections"),
             pending_acquires: add(&mut registry, "pending_acquires", "Acquires in progress"),
             server_connections: add(

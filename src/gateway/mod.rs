@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
-use ticketing_client::Client;
 use ticketing_client::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
+use ticketing_client::{Client, LinkError};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -34,8 +34,11 @@ pub use self::access::{AccessFiles, GatewayAuth};
 pub use self::drain::DrainOptions;
 use self::drain::{Holders, Phase};
 use self::idle::IdleSet;
-use self::limits::{EXPIRY_WARNING_INTERVAL, OUTAGE_CHECK_INTERVAL, POLL_INTERVAL};
+use self::limits::{
+    ELECTION_MAX, EXPIRY_WARNING_INTERVAL, OUTAGE_CHECK_INTERVAL, OUTAGE_MAX, POLL_INTERVAL,
+};
 use self::metrics::Metrics;
+use self::problem::{Code, Problem};
 
 /// The state that all connections share.
 pub struct Gateway {
@@ -47,8 +50,9 @@ pub struct Gateway {
     releases: Capacity,
     holders: Holders,
     last_acquire_at: Cell<Instant>,
-    /// When a node was last seen connected.
-    connected_at: Cell<Instant>,
+    started_at: Instant,
+    /// When the leader was last seen connected.
+    leader_seen_at: Cell<Option<Instant>>,
     idle: IdleSet,
     metrics: Metrics,
     openapi: Bytes,
@@ -99,7 +103,8 @@ impl Gateway {
             releases: Capacity::new(connections_max),
             holders: Holders::default(),
             last_acquire_at: Instant::now().into(),
-            connected_at: Instant::now().into(),
+            started_at: Instant::now(),
+            leader_seen_at: Cell::default(),
             idle: IdleSet::new(connections_max, metrics.evictions.clone()),
             metrics,
             openapi: api::openapi().into(),
@@ -171,16 +176,62 @@ impl Gateway {
     }
 
     async fn watch_cluster(self: Rc<Self>) {
+        let mut was_reached = true;
         loop {
-            sleep(OUTAGE_CHECK_INTERVAL).await;
-            if self.client.ready(Duration::ZERO).await.is_ok() {
-                self.connected_at.set(Instant::now());
+            if self.client.leader_problem().is_none() {
+                self.leader_seen_at.set(Some(Instant::now()));
             }
+            let outage = self.outage(*ELECTION_MAX);
+            match (
+                std::mem::replace(&mut was_reached, outage.is_none()),
+                outage,
+            ) {
+                (true, Some(error)) => tracing::warn!("cannot reach a leader: {error}"),
+                (false, None) => tracing::info!("reached the leader"),
+                _ => {}
+            }
+            sleep(OUTAGE_CHECK_INTERVAL).await;
         }
+    }
+
+    /// Why no leader is reachable, if that has lasted longer than `limit`.
+    fn outage(&self, limit: Duration) -> Option<LinkError> {
+        let since = self.leader_seen_at.get().unwrap_or(self.started_at);
+        (since.elapsed() > limit).then(|| self.client.leader_problem())?
+    }
+
+    /// Fails in a long outage, so that the caller does not spend its whole wait on this gateway.
+    fn check_outage(&self) -> Result<(), Problem> {
+        let limit = *OUTAGE_MAX;
+        // The client reports a refusal at once, as `misconfigured`.
+        match self.outage(limit).filter(|it| !it.is_refusal()) {
+            Some(error) => Err(Code::Unavailable.because(format_args!(
+                "this gateway has reached no leader for over {limit:?}: {error}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// The error is a summary, and details for authorized callers.
+    fn readiness(&self) -> Result<(), (&'static str, String)> {
+        if self.phase() != Phase::Serving {
+            return Err(("draining", "this gateway is shutting down".to_owned()));
+        }
+        // An election must not make a load balancer drop all gateways at once.
+        let is_connected = self.client.links().iter().any(|it| it.problem.is_none());
+        let may_be_electing = is_connected && self.leader_seen_at.get().is_some();
+        let problem = match may_be_electing {
+            true => self.outage(*ELECTION_MAX),
+            false => self.client.leader_problem(),
+        };
+        problem.map_or(Ok(()), |error| {
+            Err(("no leader is reachable", error.to_string()))
+        })
     }
 
     fn scrape(&self) -> String {
         let metrics = &self.metrics;
+        metrics.ready.set(self.readiness().is_ok().into());
         metrics.connections.set(self.connections.used() as i64);
         metrics.pending_acquires.set(self.acquires.used() as i64);
         metrics

@@ -3,7 +3,9 @@
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
-use ticketing_client::{AcquireError, ErrorCode, InvalidArgument, NotAcquired, ReleaseError};
+use ticketing_client::{
+    AcquireError, ErrorCode, InvalidArgument, LinkError, NotAcquired, ReleaseError,
+};
 use utoipa::ToSchema;
 
 const MEDIA_TYPE: &str = "application/problem+json";
@@ -116,6 +118,12 @@ impl From<AcquireError> for Problem {
                 Code::LeaseTooShort.because("the lease had ended when the gateway read the grant")
             }
             NotAcquired::LeaseTooShort { .. } => Code::LeaseTooShort.because(cause),
+            // Some nodes are connected, so the client's wording would mislead.
+            NotAcquired::NotConnected {
+                last:
+                    last
+                    @ (LinkError::LeaderUnreachable { .. } | LinkError::LeaderAddressUnknown { .. }),
+            } => Code::Unavailable.because(last),
             NotAcquired::Dismissed { key, reason } => Self {
                 key: Some(key.to_string()),
                 reason: Some(reason.to_string()),

@@ -232,6 +232,12 @@ impl Client {
         }
     }
 
+    /// Why this client cannot reach a leader or its single server now, if it cannot. Followers are
+    /// enough for [`ready`](Client::ready), but they grant no locks. Elections cause brief problems.
+    pub fn leader_problem(&self) -> Option<LinkError> {
+        self.handle.shared.lock().core.leader_problem()
+    }
+
     /// Returns the client's counters and gauges.
     pub fn stats(&self) -> Stats {
         self.handle.shared.lock().core.stats()

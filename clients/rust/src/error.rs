@@ -296,6 +296,9 @@ pub enum LinkError {
         /// The leader's slot.
         slot: u8,
     },
+    /// Nodes are connected, but none of them knows a leader.
+    #[error("no connected node knows a leader: check that a majority is running and reachable")]
+    NoLeader,
     /// The server's mode differs from the configuration.
     #[error(
         "{address}: expected {expected}, found {found}: a cluster needs `identity` (or --identity), and a single server must have none"

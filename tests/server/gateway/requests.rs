@@ -4,8 +4,10 @@ use std::time::Instant;
 
 use serde_json::json;
 use ticketing::gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX};
+use ticketing_harness::cluster::edit_config;
 use ticketing_harness::gateway::post;
-use ticketing_harness::{Gateway, Signal, millis, secs, wait_until};
+use ticketing_harness::process::{OVERRIDES_VARIABLE, ticketing};
+use ticketing_harness::{Cluster, Gateway, Result, Signal, millis, secs, wait_until};
 
 use super::{start, start_overriding, waiting};
 use crate::sandbox::denying;
@@ -205,10 +207,50 @@ fn outage_is_reported_without_a_retried_status() {
     std::thread::sleep(secs(2));
     gateway
         .call("acquire", &waiting("a"))
-        .assert_problem(424, "unavailable", "no node");
+        .assert_problem(424, "unavailable", "no leader for over");
     server.restart();
     wait_until("the gateway is ready", || {
         gateway.get("/readyz").status == 200
     });
     gateway.hold("a");
+}
+
+#[test]
+fn followers_do_not_make_a_gateway_ready() -> Result {
+    let mut cluster = Cluster::create()?;
+    for slot in 0..3 {
+        let line = "advertise = '127.0.0.1:1'\ndata_dir";
+        edit_config(&cluster.node_dir(slot), &[("data_dir", line)])?;
+    }
+    cluster.start_all()?;
+    let mut command = ticketing();
+    command.env("TICKETING_CLIENT_TOKEN", cluster.token("client"));
+    command.env(OVERRIDES_VARIABLE, "election_max_ms = 300\noutage_ms = 300");
+    let seed = cluster.client_address(0).to_string();
+    let flags = ["--connect", &seed, "--identity", cluster.fingerprint_hex()];
+    let gateway = Gateway::spawn(command, &flags)?;
+    let lead = |slot: usize, status, reason: &str| {
+        let to = slot.to_string();
+        cluster.wait_until(reason, || {
+            let _ =
+                cluster.command(&["transfer-leader", "--to", &to, "--admin", &cluster.admins()]);
+            let response = gateway.get("/readyz");
+            response.status == status && response.body.contains(reason)
+        })
+    };
+    lead(0, 200, "ready")?;
+    let cause = "is unreachable at 127.0.0.1:1: Connection refused";
+    lead(1, 503, cause)?;
+    gateway.call("acquire", &waiting("seat")).assert_problem(
+        424,
+        "unavailable",
+        "no leader for over",
+    );
+    wait_until("the cause is logged", || gateway.log().contains(cause));
+    lead(0, 200, "ready")?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    cluster.wait_until("the lone node is not enough", || {
+        gateway.get("/readyz").body.contains("majority")
+    })
 }

@@ -233,6 +233,15 @@ impl Core {
             .all(|link| link.state == State::Unused || link.problem.is_refusal())
     }
 
+    /// Why no request can reach the leader now, if none can.
+    pub(crate) fn leader_problem(&self) -> Option<LinkError> {
+        match (self.route(), self.leader) {
+            (None, _) => Some(self.problem()),
+            (_, None) if self.config.mode == Mode::Cluster => Some(LinkError::NoLeader),
+            _ => self.unreachable_leader(),
+        }
+    }
+
     /// Why a request could not be sent.
     pub(crate) fn problem(&self) -> LinkError {
         match self.route() {
