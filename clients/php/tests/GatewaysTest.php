@@ -38,6 +38,38 @@ final class GatewaysTest extends TestCase
         }
     }
 
+    public function testAcquireIsNotRepeatedIfAReusedConnectionFails(): void
+    {
+        // The gateway either would grant a second attempt, or is gone.
+        foreach ([[self::GRANT], []] as $later) {
+            $url = $this->scripted('+' . self::GRANT, '+' . self::NOT_CURRENT, 'close', ...$later);
+            $locks = new Client([$url, $this->gateway()]);
+            $this->assertFalse($locks->acquire($this->key, lease: 250)->release());
+            $this->assertThrows(E\IndeterminateException::class, fn () => $locks->acquire($this->key, 5, 60), $url);
+        }
+    }
+
+    public function testConnectionIsReusedUntilAChildInheritsIt(): void
+    {
+        $locks = new Client($url = $this->gateway());
+        $port = sprintf('%04X', parse_url($url, PHP_URL_PORT));
+        $connectionsAfterLocking = function () use ($locks, $port): array {
+            $locks->withLock($this->key, fn () => null, lease: 250);
+            preg_match_all("/:(\w+) \w+:$port 01 /", file_get_contents('/proc/net/tcp'), $established);
+            return array_unique($established[1]);
+        };
+        $this->assertCount(1, $before = $connectionsAfterLocking());
+        // A pause of the machine can age the connection, but not every time.
+        for ($tries = 0; ($after = $connectionsAfterLocking()) !== $before; $before = $after) {
+            $this->assertLessThan(5, $tries++);
+        }
+        foreach ([fn () => $this->start('sleep', '60'), fn () => exec('true')] as $spawn) {
+            $spawn();
+            $this->assertCount(1, array_diff($after = $connectionsAfterLocking(), $before));
+            $before = $after;
+        }
+    }
+
     public function testAcquireRetriesUntilItsWaitEnds(): void
     {
         $locks = new Client($this->scripted(self::problem('unavailable'), self::GRANT, self::problem('forbidden')));

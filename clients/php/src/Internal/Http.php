@@ -8,18 +8,15 @@ use SensitiveParameterValue;
 use Ticketing\Event\{Connected, Disconnected};
 use Ticketing\Exception\InvalidArgumentException;
 
-/**
- * @internal Sends one request to a gateway.
- *
- * Every request has its own connection. If a reused one fails, libcurl silently sends the POST again, so an acquire
- * could wait for its own grant, and a successful release could look like a lost lock.
- */
+/** @internal Sends each request at most once, and keeps one idle connection per gateway. */
 final class Http
 {
     private const CONNECT_TIMEOUT_MS = 2_000;
 
     /** @var array<string, bool> Whether each gateway replied to its last request. */
     private array $isUp = [];
+    /** @var array<string, Connection> A connection in use is absent, so a call from a signal handler opens its own. */
+    private array $idle = [];
 
     public function __construct(
         private readonly SensitiveParameterValue $token,
@@ -39,6 +36,9 @@ final class Http
     {
         $body = $transfer->wait();
         $isUp = $body !== null;
+        if ($isUp) {
+            $this->idle[$url] = $transfer->connection->markIdle();
+        }
         if (($this->isUp[$url] ?? null) !== $isUp) {
             $this->isUp[$url] = $isUp;
             $this->hook->queue($isUp ? new Connected($url) : new Disconnected($url, $transfer->error()));
@@ -51,12 +51,11 @@ final class Http
     public function prepare(string $url, string $operation, array $request, float $timeout): Transfer
     {
         $curl = curl_init(rtrim($url, '/') . "/v1/$operation");
-        $headers = ['Content-Type: application/json', 'Connection: close', 'Expect:'];
+        $headers = ['Content-Type: application/json', 'Expect:'];
         if ($this->token->getValue() !== null) {
             $headers[] = 'Authorization: Bearer ' . $this->token->getValue();
         }
-        curl_setopt_array($curl, [
-            CURLOPT_POSTFIELDS => json_encode($request, JSON_THROW_ON_ERROR),
+        curl_setopt_array($curl, self::postOnce(json_encode($request, JSON_THROW_ON_ERROR)) + [
             CURLOPT_HTTPHEADER => $headers,
             CURLOPT_HTTP_VERSION => CURL_HTTP_VERSION_1_1,
             CURLOPT_CONNECTTIMEOUT_MS => self::CONNECT_TIMEOUT_MS,
@@ -69,7 +68,26 @@ final class Http
             // A file is no directory of certificates, so this stops libcurl from also trusting the system's.
             curl_setopt_array($curl, [CURLOPT_CAINFO => $this->tlsCa, CURLOPT_CAPATH => $this->tlsCa]);
         }
-        return new Transfer($curl);
+        $idle = $this->idle[$url] ?? null;
+        unset($this->idle[$url]);
+        return new Transfer($curl, $idle?->isReusableFor($operation) ? $idle : new Connection());
+    }
+
+    /**
+     * If a reused connection fails, libcurl silently sends the request again, so an acquire could wait for its own
+     * grant, and a successful release could look like a lost lock. It cannot do that with a body that it cannot rewind.
+     */
+    private static function postOnce(string $body): array
+    {
+        return [
+            CURLOPT_CUSTOMREQUEST => 'POST',
+            CURLOPT_UPLOAD => true,
+            CURLOPT_INFILESIZE => strlen($body),
+            CURLOPT_READFUNCTION => static function ($curl, $file, int $maxBytes) use (&$body): string {
+                [$chunk, $body] = [substr($body, 0, $maxBytes), substr($body, $maxBytes)];
+                return $chunk;
+            },
+        ];
     }
 
     private static function parse(int $status, string $body): array
@@ -93,9 +111,11 @@ final class Http
         [$number, $error] = [curl_errno($transfer->curl), $transfer->error()];
         $isPlain = $number === CURLE_SSL_CONNECT_ERROR && str_contains($error, 'wrong version number');
         $remedy = match (true) {
+            $number === CURLE_UNSUPPORTED_PROTOCOL => 'check the port in `connect`, and use https:// for TLS',
+            // libcurl reconnects before it finds that it cannot repeat the request, so that error may be the last.
+            $transfer->wasSent() => null,
             $number === CURLE_SSL_CACERT, $number === CURLE_SSL_CACERT_BADFILE => 'TLS: check `tlsCa` and the host',
             $isPlain => 'the gateway does not use TLS; use http:// in `connect`',
-            $number === CURLE_UNSUPPORTED_PROTOCOL => 'check the port in `connect`, and use https:// for TLS',
             default => null,
         };
         if ($remedy !== null) {

@@ -12,14 +12,17 @@ final class Transfer
     private const POLL_S = 0.1;
     /** Prevents a busy loop while libcurl has no socket to poll. */
     private const IDLE_PAUSE_US = 1_000;
+    /** PHP does not define it. */
+    private const CURLE_SEND_FAIL_REWIND = 65;
 
+    /** Null once the transfer has ended. */
     private ?\CurlMultiHandle $multi;
 
-    public function __construct(public readonly \CurlHandle $curl)
+    public function __construct(public readonly \CurlHandle $curl, public readonly Connection $connection)
     {
         // A write callback would be a place where a signal handler runs inside libcurl.
         curl_setopt($curl, CURLOPT_RETURNTRANSFER, true);
-        $this->multi = curl_multi_init();
+        $this->multi = $connection->multi;
         curl_multi_add_handle($this->multi, $curl);
     }
 
@@ -36,7 +39,7 @@ final class Transfer
         return $result === CURLE_OK && !$this->isOversized() ? $this->body() : null;
     }
 
-    /** Closes the connection, and returns as much of the reply's body as has arrived. */
+    /** Closes the connection of an unfinished request, and returns as much of the reply's body as has arrived. */
     public function abort(): string
     {
         if ($this->multi !== null && $this->wasSent()) {
@@ -53,7 +56,11 @@ final class Transfer
 
     public function error(): string
     {
-        return $this->isOversized() ? 'the reply is over ' . self::REPLY_MAX_BYTES . ' bytes' : curl_error($this->curl);
+        return match (true) {
+            $this->isOversized() => 'the reply is over ' . self::REPLY_MAX_BYTES . ' bytes',
+            curl_errno($this->curl) === self::CURLE_SEND_FAIL_REWIND => 'the connection was closed before the reply',
+            default => curl_error($this->curl),
+        };
     }
 
     /** Returns whether to go on. */
