@@ -234,6 +234,7 @@ impl Client {
 
     /// Why this client cannot reach a leader or its single server now, if it cannot. Followers are
     /// enough for [`ready`](Client::ready), but they grant no locks. Elections cause brief problems.
+    /// A node does not announce that it has lost its majority, so only the next call reveals that.
     pub fn leader_problem(&self) -> Option<LinkError> {
         self.handle.shared.lock().core.leader_problem()
     }

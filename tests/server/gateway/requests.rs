@@ -251,6 +251,7 @@ fn followers_do_not_make_a_gateway_ready() -> Result {
     cluster.kill(1)?;
     cluster.kill(2)?;
     cluster.wait_until("the lone node is not enough", || {
+        gateway.call("acquire", &json!({"key": "seat", "lease_s": 1}));
         gateway.get("/readyz").body.contains("majority")
     })
 }

@@ -237,6 +237,7 @@ impl Core {
     pub(crate) fn leader_problem(&self) -> Option<LinkError> {
         match (self.route(), self.leader) {
             (None, _) => Some(self.problem()),
+            _ if self.is_leaderless => Some(LinkError::NoLeader),
             (_, None) if self.config.mode == Mode::Cluster => Some(LinkError::NoLeader),
             _ => self.unreachable_leader(),
         }
@@ -354,6 +355,7 @@ impl Core {
             self.leave_old_leaders(now, from, slot);
         }
         self.notices += 1;
+        self.is_leaderless = false;
         for id in self.select(|call| matches!(call.stage, Stage::Paused { .. })) {
             self.call(id).pauses = 0;
             self.set_stage(id, Stage::Ready);

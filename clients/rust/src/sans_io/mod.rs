@@ -141,6 +141,8 @@ pub struct Core {
     advertised: [Option<Arc<str>>; VOTERS_MAX as usize],
     /// The slot of the presumed leader.
     leader: Option<u8>,
+    /// Whether the last reply since the last leader notice said that no leader is known.
+    is_leaderless: bool,
     /// The highest term whose leader was announced.
     term: u64,
     /// Counts leader notices, to recognize a redirect that is older than the last one.
@@ -171,6 +173,7 @@ impl Core {
             links: config.addresses.iter().map(Link::new).collect(),
             advertised: Default::default(),
             leader: None,
+            is_leaderless: false,
             term: 0,
             notices: 0,
             fallback: 0,

@@ -125,6 +125,7 @@ impl Core {
         }
         link.backoff.reset();
         self.stats.count(reply);
+        self.is_leaderless = false;
         let (token, queued_ms) = match reply {
             ExtReply::Acquired {
                 token, queued_ms, ..
@@ -251,6 +252,7 @@ impl Core {
             }
         ) && request.notices == self.notices
         {
+            self.is_leaderless = true;
             // The presumed leader is not just out of this client's reach.
             self.leader = self.leader.filter(|&slot| self.link_of(slot).is_some());
         }
