@@ -1,5 +1,6 @@
 """Checks the gateway against its OpenAPI document, and runs the examples of its guide."""
 
+import math
 import os
 import subprocess
 import sys
@@ -22,6 +23,27 @@ def url():
         assert gateway.wait() == 0
 
 
+def breaks_a_listed_rule(body):
+    """The rules that the document lists under status 422."""
+    keys = [entry if isinstance(entry, str) else entry["key"] for entry in body.get("keys") or [body["key"]]]
+    dismissal = body.get("dismiss") or {}
+    return (
+        any(len(key.encode()) > 128 for key in keys)
+        or len(set(keys)) < len(keys)
+        or (body.get("min_work_ms") or 0) > 1000 * math.ceil(body.get("lease_s", 0))
+        or len(dismissal.get("reason", "").encode()) > 64
+        or not set(dismissal.get("keys") or []) <= set(keys)
+        or isinstance(body.get("token"), float)
+        or int(body.get("token", 1)) >= 2**64
+    )
+
+
+@schemathesis.check
+def refusal_is_listed(context, response, case):
+    if response.status_code == 422 and case.meta.generation.mode.is_positive:
+        assert breaks_a_listed_rule(case.body), response.text
+
+
 @schemathesis.hook
 def after_call(context, case, response):
     """Releases each grant, because a later case could otherwise wait minutes for it."""
@@ -30,11 +52,13 @@ def after_call(context, case, response):
         requests.post(response.request.url.replace("acquire", "release"), json=body, timeout=60).raise_for_status()
 
 
-def test_responses_match_the_document(url):
-    command = [Path(sys.executable).with_name("schemathesis"), "run", f"{url}/openapi.json"]
+def test_requests_and_responses_match_the_document(url, tmp_path):
+    config = tmp_path / "schemathesis.toml"
+    # 423 is an outcome of a valid acquire, and `refusal_is_listed` checks each 422.
+    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 422, 423]")
+    command = [Path(sys.executable).with_name("schemathesis"), "--config-file", config, "run", f"{url}/openapi.json"]
     command += ["--generation-deterministic", "--suppress-health-check=all", "--request-timeout=60"]
-    # A schema cannot say that keys are distinct and measured in bytes, so some valid cases get a 400.
-    command += ["--exclude-checks=positive_data_acceptance", "--phases=examples,coverage,fuzzing"]
+    command += ["--checks=all", "--phases=examples,coverage,fuzzing"]
     subprocess.run(command, env={**os.environ, "SCHEMATHESIS_HOOKS": __file__}, check=True)
 
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use ticketing_client::limits::{LEASE_MAX, WAIT_MAX};
 use ticketing_client::{
     AcquireOptions, Client, InvalidArgument, MaxHolders, QueuePosition, Released, Ticket, TicketSet,
@@ -35,11 +36,14 @@ pub(super) struct AcquireRequest {
     shared: Option<bool>,
     /// Be one of at most this many holders of each key that is given as a string.
     #[schema(minimum = 1, maximum = 65535)]
+    #[serde(default, deserialize_with = "integer")]
     permits: Option<u32>,
     /// Let a holder end the wait with `dismissed`.
     dismissible: Option<bool>,
     /// Fail with `lease_too_short` if less of the lease is left when the grant reaches the gateway.
+    /// It must not exceed the lease.
     #[schema(maximum = 250000)]
+    #[serde(default, deserialize_with = "integer")]
     min_work_ms: Option<u32>,
 }
 
@@ -77,6 +81,7 @@ struct KeyWithMode {
     key: Key,
     shared: Option<bool>,
     #[schema(minimum = 1, maximum = 65535)]
+    #[serde(default, deserialize_with = "integer")]
     permits: Option<u32>,
 }
 
@@ -86,7 +91,8 @@ struct KeyWithMode {
 #[serde(expecting = "expected the grant's token, as a string of digits or an integer")]
 enum Token {
     Text(String),
-    Number(u64),
+    #[schema(value_type = u64)]
+    Number(serde_json::Number),
 }
 
 /// Ends the wait of dismissible acquires, for keys that the token holds exclusively.
@@ -94,9 +100,9 @@ enum Token {
 #[serde(deny_unknown_fields)]
 struct Dismissal {
     /// 1 to 64 bytes without control characters, such as "sold out".
-    #[schema(min_length = 1, max_length = 64)]
+    #[schema(pattern = r"^[^\x00-\x1f\x7f-\x9f]{1,64}$")]
     reason: String,
-    /// The keys whose waiters are dismissed. Required if several keys are released.
+    /// The released keys whose waiters are dismissed. Required if several keys are released.
     #[schema(min_items = 1)]
     keys: Option<Vec<Key>>,
 }
@@ -132,6 +138,9 @@ pub(super) enum Held {
 /// Blocks until the outcome is known. Closing the connection cancels the acquire.
 #[utoipa::path(post, path = "/v1/acquire", tag = "locks", request_body = AcquireRequest, responses(
     (status = 200, description = "The lock is held", body = Grant),
+    (status = 422, body = Problem, content_type = "application/problem+json",
+        description = "`invalid` by a rule that JSON Schema cannot state: a key exceeds 128 bytes of UTF-8, \
+            two entries name the same key, or `min_work_ms` exceeds the lease"),
     (status = "4XX", body = Problem, content_type = "application/problem+json",
         description = "423: `busy`, `timed_out`, `lease_too_short`. 410: `dismissed`. \
             424: `unavailable`, `indeterminate`, `misconfigured`. 401: `unauthorized`. \
@@ -181,18 +190,17 @@ pub(super) async fn acquire(
 /// Works at any gateway of the cluster, and is safe to repeat. Takes at most 5 s.
 #[utoipa::path(post, path = "/v1/release", tag = "locks", request_body = ReleaseRequest, responses(
     (status = 200, description = "The token no longer holds the lock", body = Release),
+    (status = 422, body = Problem, content_type = "application/problem+json",
+        description = "`invalid` by a rule that JSON Schema cannot state: a key or the reason exceeds its \
+            bytes of UTF-8, two entries name the same key, the token is no exact 64-bit integer, or the \
+            keys or the dismissed keys do not match the grant"),
     (status = "4XX", body = Problem, content_type = "application/problem+json",
         description = "424: `indeterminate`, `misconfigured`. 401: `unauthorized`. 403: `forbidden`. Others: `invalid`"),
 ))]
 pub(super) async fn release(client: &Client, request: ReleaseRequest) -> Result<Release, Problem> {
     let keys = keys(request.key, request.keys, MaxHolders::EXCLUSIVE)?;
     let keys = Vec::from_iter(keys.into_iter().map(|(key, _)| key));
-    let token = match request.token {
-        Token::Number(token) => token,
-        Token::Text(text) => text.parse().map_err(|_| {
-            Code::Invalid.because("token: expected the digits of the grant's token")
-        })?,
-    };
+    let token = request.token.parse()?;
     let outcome = match (&keys[..], request.dismiss) {
         ([key], None) => client.release(key, token).await,
         (_, None) => client.release_set(&keys, token).await,
@@ -228,9 +236,37 @@ pub(super) fn openapi() -> String {
         .components
         .get_or_insert_default()
         .add_security_scheme("bearer", bearer);
-    document
-        .to_pretty_json()
-        .expect("the document has only string keys")
+    let mut document = json!(document);
+    add_rules(&mut document["components"]["schemas"]);
+    format!("{document:#}")
+}
+
+/// Adds the rules that utoipa's attributes cannot state. A null field counts as absent.
+fn add_rules(schemas: &mut serde_json::Value) {
+    for request in ["AcquireRequest", "ReleaseRequest"] {
+        schemas[request]["properties"]["keys"]["uniqueItems"] = json!(true);
+        schemas[request]["oneOf"] = json!([
+            {"required": ["key"], "properties": {"key": {"type": "string"}, "keys": {"type": "null"}}},
+            {"required": ["keys"], "properties": {"keys": {"type": "array"}, "key": {"type": "null"}}},
+        ]);
+    }
+    for with_mode in ["AcquireRequest", "KeyWithMode"] {
+        schemas[with_mode]["not"] = json!({
+            "required": ["shared", "permits"],
+            "properties": {"shared": {"const": true}, "permits": {"type": "integer"}},
+        });
+    }
+    schemas["ReleaseRequest"]["not"] = json!({
+        "required": ["keys", "dismiss"],
+        "properties": {
+            "keys": {"type": "array", "minItems": 2},
+            "dismiss": {"type": "object", "properties": {"keys": {"type": "null"}}},
+        },
+    });
+    schemas["Token"]["oneOf"] = json!([
+        {"type": "string", "pattern": "^[1-9][0-9]{0,19}$"},
+        {"type": "integer", "minimum": 1, "maximum": u64::MAX},
+    ]);
 }
 
 /// Parses a request body. The error names the field.
@@ -249,6 +285,31 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
 fn object<'de, D: serde::Deserializer<'de>, T: DeserializeOwned>(json: D) -> Result<T, D::Error> {
     let object = Option::<serde_json::Map<_, _>>::deserialize(json)?;
     serde_json::from_value(object.into()).map_err(serde::de::Error::custom)
+}
+
+/// Accepts `5.0` too, which is an integer in JSON Schema.
+fn integer<'de, D: serde::Deserializer<'de>>(json: D) -> Result<Option<u32>, D::Error> {
+    match Option::<f64>::deserialize(json)? {
+        Some(number) if f64::from(number as u32) != number => Err(serde::de::Error::custom(
+            "expected an unsigned 32-bit integer",
+        )),
+        number => Ok(number.map(|it| it as u32)),
+    }
+}
+
+impl Token {
+    fn parse(self) -> Result<u64, Problem> {
+        let text = match self {
+            Self::Text(text) => text,
+            Self::Number(number) => number.to_string(),
+        };
+        let problem = || Code::Invalid.because("token: expected the digits of the grant's token");
+        match text.starts_with(|first| ('1'..='9').contains(&first)) {
+            // This also refuses a floating-point number, which may have been rounded.
+            true => text.parse().map_err(|_| problem().unprocessable()),
+            false => Err(problem()),
+        }
+    }
 }
 
 impl AcquireRequest {
@@ -316,12 +377,12 @@ fn keys(
             KeyEntry::WithMode(it) => (it.key.0, mode(it.shared, it.permits)?),
         };
         // The client checks these too, but only after sorting, which loses the position.
+        let at = format_args!("keys[{index}]");
         validate_key(key.as_bytes())
-            .map_err(|error| Code::Invalid.because(format_args!("keys[{index}]: {error}")))?;
+            .map_err(|error| Problem::from(InvalidArgument::Key(error)).at(at))?;
         if keys.iter().any(|earlier| earlier.0 == key) {
-            return Err(
-                Code::Invalid.because(format_args!("keys[{index}]: {key:?} is listed twice"))
-            );
+            let problem = Code::Invalid.because(format_args!("{key:?} is listed twice"));
+            return Err(problem.unprocessable().at(at));
         }
         keys.push((key, mode));
     }

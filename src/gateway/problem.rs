@@ -6,6 +6,7 @@ use serde::Serialize;
 use ticketing_client::{
     AcquireError, ErrorCode, InvalidArgument, LinkError, NotAcquired, ReleaseError,
 };
+use ticketing_protocol::KeyError;
 use utoipa::ToSchema;
 
 const MEDIA_TYPE: &str = "application/problem+json";
@@ -81,6 +82,17 @@ impl Problem {
         self.status = status.as_u16();
         self
     }
+
+    /// For a rule that the OpenAPI document cannot state. A request that matches it never gets 400.
+    pub(super) fn unprocessable(self) -> Self {
+        self.with_status(StatusCode::UNPROCESSABLE_ENTITY)
+    }
+
+    /// Names the field in the detail.
+    pub(super) fn at(mut self, field: impl std::fmt::Display) -> Self {
+        self.detail = format!("{field}: {}", self.detail).into();
+        self
+    }
 }
 
 impl IntoResponse for Problem {
@@ -99,6 +111,10 @@ impl From<InvalidArgument> for Problem {
                 Code::Forbidden.because("a key is outside the prefixes of the gateway's credential")
             }
             InvalidArgument::Refused(cause) => Code::Misconfigured.because(cause),
+            InvalidArgument::Key(KeyError::TooLong { .. })
+            | InvalidArgument::Reason
+            | InvalidArgument::NotExclusive(_)
+            | InvalidArgument::MinWork { .. } => Code::Invalid.because(error).unprocessable(),
             _ => Code::Invalid.because(error),
         }
     }
@@ -142,9 +158,11 @@ impl From<ReleaseError> for Problem {
             ReleaseError::Rejected(ErrorCode::PermissionDenied) => {
                 InvalidArgument::PermissionDenied.into()
             }
-            ReleaseError::Rejected(_) => Code::Invalid.because(format_args!(
-                "{error}; send exactly the keys that were acquired with this token"
-            )),
+            ReleaseError::Rejected(_) => Code::Invalid
+                .because(format_args!(
+                    "{error}; send exactly the keys that were acquired with this token"
+                ))
+                .unprocessable(),
         }
     }
 }

@@ -68,7 +68,7 @@ fn dismissal_names_the_key_and_the_reason() {
             &json!({"keys": keys, "token": token, "dismiss": dismiss}),
         )
     };
-    release(json!(["quota"]), json!(null)).assert_problem(400, "invalid", "exactly the keys");
+    release(json!(["quota"]), json!(null)).assert_problem(422, "invalid", "exactly the keys");
     release(keys.clone(), json!({"reason": "sold out"})).assert_problem(
         400,
         "invalid",
@@ -116,7 +116,7 @@ fn invalid_fields_are_named() {
             r#"{"key":"a","lease_s":5,"wait_s":256}"#,
             "wait_s: must be 0 to 255",
         ),
-        (r#"{"key":"a","lease_s":5,"min_work_ms":5001}"#, "min_work"),
+        (r#"{"key":"a","lease_s":5,"permits":1.5}"#, "permits"),
         (r#"{"key":"a","lease_s":5,"permits":0}"#, "permits"),
         (
             r#"{"key":"a","lease_s":5,"permits":2,"shared":true}"#,
@@ -126,7 +126,6 @@ fn invalid_fields_are_named() {
         (r#"{"lease_s":5}"#, "exactly one"),
         (r#"{"key":"a","keys":["b"],"lease_s":5}"#, "exactly one"),
         (r#"{"keys":[],"lease_s":5}"#, "1 to 16"),
-        (r#"{"keys":["a","a"],"lease_s":5}"#, "twice"),
         (r#"{"keys":["a",""],"lease_s":5}"#, "keys[1]"),
         (r#"{"keys":[["a",true,null]],"lease_s":5}"#, "keys[0]"),
         (
@@ -138,18 +137,33 @@ fn invalid_fields_are_named() {
             .call(&post("acquire", "", body))
             .assert_problem(400, "invalid", detail);
     }
-    for token in [
-        "0",
-        "-1",
-        "1.5e15",
-        "null",
-        r#""x""#,
-        r#""18446744073709551616""#,
+    for (body, detail) in [
+        (
+            json!({"key": "a", "lease_s": 5, "min_work_ms": 5001.0}),
+            "min_work of",
+        ),
+        (json!({"keys": ["a", {"key": "a"}], "lease_s": 5}), "twice"),
+        (
+            json!({"keys": ["a", "é".repeat(65)], "lease_s": 5}),
+            "keys[1]",
+        ),
+    ] {
+        caller
+            .call(&post("acquire", "", body.to_string()))
+            .assert_problem(422, "invalid", detail);
+    }
+    for (token, status) in [
+        ("0", 400),
+        ("-1", 400),
+        ("null", 400),
+        (r#""x""#, 400),
+        ("1.5e15", 422),
+        (r#""18446744073709551616""#, 422),
     ] {
         let request = post("release", "", format!(r#"{{"key":"a","token":{token}}}"#));
         caller
             .call(&request)
-            .assert_problem(400, "invalid", "token");
+            .assert_problem(status, "invalid", "token");
     }
     assert_eq!(server.metric("locks_held"), 0);
 }
