@@ -206,6 +206,8 @@ fn client_and_disk_faults(
     watch: &mut Watch,
 ) -> Result<(), String> {
     let slot = follower(cluster)?;
+    // The node may have just been restarted.
+    cluster.wait_listening(slot)?;
     let (address, fingerprint) = (cluster.client_address(slot), cluster.fingerprint());
     let mut faults = Vec::new();
 
