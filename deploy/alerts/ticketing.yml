@@ -136,7 +136,7 @@ groups:
           runbook: "docs/reference/metrics.md#ticketingconfigreloadfailed"
 
       - alert: TicketingOverloaded
-        expr: rate(ticketing_refusals_total{reason=~"locks_per_shard|waiters_per_.*|key_set_bytes|requests_in_flight|shed|shard_backlog|proposal_backlog"}[1m]) > 0
+        expr: rate(ticketing_refusals_total{reason=~"locks_per_shard|waiters_per_.*|key_set_bytes|requests_in_flight|shed|proposal_backlog"}[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:

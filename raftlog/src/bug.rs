@@ -29,6 +29,8 @@ pub enum Bug {
     PassesBlockedHead,
     /// The waiters after a blocked head stay queued when it times out or disconnects.
     StallsAfterHeadLeaves,
+    /// A shard refuses acquires where it should only pause reading.
+    RefusesWhileCongested,
     /// A release dismisses waiters although its token is not current.
     DismissesWithStaleToken,
     /// A dismissal includes waiters that are not dismissible.

@@ -56,6 +56,7 @@ fn node_problems(path: &Path) -> Vec<String> {
     for warning in expiries
         .filter_map(|it| it.warning())
         .chain(config.cleartext_warnings())
+        .chain(config.memory.warning())
     {
         ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
     }

@@ -1,5 +1,6 @@
 //! `ticketing locks` and `ticketing force-release`
 
+use clap::builder::NonEmptyStringValueParser;
 use ticketing_args::values::number;
 use ticketing_core::channels::inspect::{ClientStatus, LockStatus};
 use ticketing_diagnostics::escape;
@@ -25,20 +26,27 @@ pub(super) struct Args {
     format: Format,
 }
 
-/// Release a lock on behalf of its holder.
+/// Release a lock on behalf of its holder, or all locks of a credential or prefix.
 ///
 /// The next waiter is granted the lock. The old holder is not notified, so only the fencing token
 /// stops its writes.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("wanted").args(["key", "credential", "prefix"]).required(true).multiple(true))]
 pub(super) struct ForceRelease {
     /// The key, or the first key of a key set.
-    #[arg(value_name = "KEY")]
-    key: String,
+    #[arg(value_name = "KEY", requires = "token", conflicts_with_all = ["credential", "prefix"])]
+    key: Option<String>,
     #[command(flatten)]
     nodes: Nodes,
     /// The fencing token shown by `ticketing locks`; no other grant is released.
-    #[arg(long, value_name = "T", value_parser = number(1..=u64::MAX))]
-    token: u64,
+    #[arg(long, value_name = "T", value_parser = number(1..=u64::MAX), conflicts_with_all = ["credential", "prefix"])]
+    token: Option<u64>,
+    /// Release the locks of this credential. Revoke it first, or its clients can take new ones.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    credential: Option<String>,
+    /// Release the keys that start with this text, and the whole of each key set that has one.
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
     /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: String,
@@ -70,13 +78,28 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub(super) fn force_release(args: &ForceRelease) -> Result<(), Failure> {
-    let command = CommandBody::ForceRelease {
-        key: args.key.clone(),
-        token: args.token,
-        reason: args.reason.clone(),
+    let reason = args.reason.clone();
+    if let (Some(key), Some(token)) = (&args.key, args.token) {
+        let command = CommandBody::ForceRelease {
+            key: key.clone(),
+            token,
+            reason,
+        };
+        execute(&args.nodes, &command, |_| true)?;
+        outln!("released {key} (token {token})");
+        return Ok(());
+    }
+    let (credential, prefix) = (args.credential.clone(), args.prefix.clone());
+    let command = CommandBody::ForceReleaseAll {
+        credential,
+        prefix,
+        reason,
     };
-    execute(&args.nodes, &command, |_| true)?;
-    outln!("released {} (token {})", args.key, args.token);
+    match execute(&args.nodes, &command, |_| true)? {
+        0 => outln!("no held lock matches; `ticketing locks` shows the keys and their credentials"),
+        1 => outln!("released 1 lock"),
+        count => outln!("released {count} locks"),
+    }
     Ok(())
 }
 

@@ -200,7 +200,7 @@ fn show_snapshot(printer: &Printer<'_>, reader: &LogReader) -> Result<(), Failur
         for lock in held_locks(&body) {
             let lock = lock.map_err(|error| Failure::at(snapshot.path(), error))?;
             let (command, keys) = match lock.shape {
-                Shape::Set(keys) => ("held-set", names(keys.iter())),
+                Shape::Set(keys, _) => ("held-set", names(keys.iter())),
                 Shape::Lock | Shape::SetMember => ("held", names([lock.key])),
             };
             printer.print(&Line {

@@ -168,4 +168,5 @@ fn change(
         let has_config = status.members.iter().any(|member| member.slot.is_some());
         committed && has_config && is_done(status)
     })
+    .map(drop)
 }

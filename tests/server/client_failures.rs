@@ -91,7 +91,7 @@ fn mass_disconnect_is_read_before_the_next_grant() {
         raise_open_files() >= DYING + 256,
         "the open file limit is too low; raise `ulimit -n`"
     );
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("key", LONG_LEASE_S);
     let wait = |position| {

@@ -102,7 +102,7 @@ async fn single_nodes_domain_belongs_to_its_data_and_not_its_address() {
         assert_eq!(client.domain(), Some(ticket.domain()));
         ticket.domain()
     };
-    let [mut server, other] = [(); 2].map(|()| Server::start(Options::shards(1)));
+    let [mut server, other] = [(); 2].map(|()| Server::start(Options::shards(2)));
     let first = domain("127.0.0.1", &server).await;
     server.kill();
     server.restart();

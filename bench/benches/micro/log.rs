@@ -53,6 +53,7 @@ fn commands() -> Vec<Vec<u8>> {
                 lease_ms: 30_000,
                 attempt: None,
                 max_holders: Default::default(),
+                credential: 0,
             }
             .encode(&mut bytes),
         }

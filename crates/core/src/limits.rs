@@ -82,9 +82,9 @@ pub const DISK_TIMEOUT_MS_DEFAULT: u64 = 700;
 /// How long a request is held back while a new leader becomes ready or leadership is transferred.
 pub const PARKED_MS: u64 = 300;
 
-/// Maximum requests that a shard holds back during a leader change (see [`PARKED_MS`]). Further
-/// requests are rejected immediately.
-pub const PARKED_MAX: usize = 16_384;
+/// How long a forced release by credential or prefix searches the table. The operator's command then
+/// reports its progress, and is repeated.
+pub const FORCE_RELEASE_SEARCH_MS: u64 = 1_000;
 
 /// Maximum locks per shard that are queued for release because their grant never reached the
 /// client. Further such locks stay held until their leases expire.
@@ -112,8 +112,9 @@ pub const CLIENT_SILENCE_MS_DEFAULT: u32 = 3_000;
 /// give up after 10 s, so in a longer backlog every handshake would be wasted.
 pub const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(7);
 
-/// Requests in flight per connection. Further acquires get Busy.
-pub const IN_FLIGHT_MAX: u32 = 32_768;
+/// Requests in flight per connection: enough for one connection to fill a key's wait queue. Further
+/// acquires get Busy.
+pub const IN_FLIGHT_MAX: u32 = 1 << 17;
 
 /// A shard sheds acquires while grants and releases take this much longer than usual.
 pub const QUEUE_DELAY_MS: RangeInclusive<u32> = 1..=60_000;
@@ -131,13 +132,9 @@ pub const STALLED_WRITE: Duration = Duration::from_secs(10);
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
 
-/// How many acquires a shard may queue for another shard whose channel is full. Any further acquire
-/// gets a Busy reply.
-pub const FORWARD_WAITING_ACQUIRES: usize = 8_192;
-
-/// Bytes of proposals buffered by a shard. Above this acquires get Busy, but releases and expiries
-/// are still proposed.
-pub const PROPOSAL_BYTES_WAITING: usize = 1024 * 1024;
+/// Acquires get Busy once the replica has taken none of a shard's proposals for this long. Releases and
+/// expiries are still proposed. The lock limit bounds the proposals that wait meanwhile.
+pub const PROPOSALS_BLOCKED_MS: u32 = 1_000;
 
 /// The most proposal bytes that the replica buffers. Above this it stops reading from the shards,
 /// which slows them down.
@@ -166,7 +163,7 @@ pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 
 /// Memory for committed entries that do not fit in that channel, per shard. At this limit, dispatch
 /// pauses for all shards. A stalled shard stops proposing, so on a leader its backlog stays small.
-pub const SHARD_BACKLOG_BYTES: usize = 32 << 20;
+pub const SHARD_BACKLOG_BYTES: usize = 8 << 20;
 
 /// A follower that is up to date wakes its shards at most this often (ADR 0010).
 pub const FOLLOWER_APPLY_INTERVAL_US: u64 = 10_000;
@@ -231,7 +228,6 @@ const _: () = assert!(
         + crate::locks::HELD_SET_BYTES_MAX
         <= ticketing_raftlog::limits::MAX_SNAPSHOT_CHUNK_BYTES
 );
-const _: () = assert!(PROPOSAL_BYTES_WAITING <= CONSENSUS_BYTES_WAITING);
 const _: () = assert!(PEER_ALIVE_MS * 4 <= ticketing_raftlog::limits::PEER_SILENT_MS);
 // During shutdown, idle connections must time out before the deadline closes all of them.
 const _: () = assert!(SHUTDOWN_IDLE_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());

@@ -136,9 +136,13 @@ pub const CREDENTIAL_CONNECTIONS_DEFAULT: u32 = 4_096;
 /// Outstanding acquires per credential. Further ones get Busy.
 pub const CREDENTIAL_ACQUIRES: RangeInclusive<u32> = 1..=1 << 28;
 pub const CREDENTIAL_ACQUIRES_DEFAULT: u32 = 65_536;
-// By default, one credential can fill neither the node nor the wait queue of a shared key.
-const _: () = assert!(CREDENTIAL_CONNECTIONS_DEFAULT < CONNECTIONS_DEFAULT);
+/// Held locks per credential. Further acquires get Busy. Each of a credential's defaults is lowered to
+/// half of the node's limit, so that one credential cannot fill the node.
+pub const CREDENTIAL_LOCKS: RangeInclusive<u32> = 1..=1 << 28;
+pub const CREDENTIAL_LOCKS_DEFAULT: u32 = 1 << 20;
+// Nor can it fill the wait queue of a shared key.
 const _: () = assert!(CREDENTIAL_ACQUIRES_DEFAULT < WAITERS_PER_KEY_DEFAULT);
+const _: () = assert!(WAITERS_PER_KEY_DEFAULT <= IN_FLIGHT_MAX);
 
 /// The time that a shard spends on new connections before it serves the established ones again.
 /// Thousands of TLS handshakes in a row would delay their replies by seconds.

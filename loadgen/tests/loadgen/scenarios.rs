@@ -146,7 +146,7 @@ fn help_describes_a_scenario() {
 
 #[test]
 fn takes_a_nodes_config_and_units_and_prints_json() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let mut command =
         loadgen("uncontended --tasks 2 --seconds 300ms --warm-up 0s --hold 500us --json --config");
     command.arg(server.data_dir().with_file_name("ticketing.toml"));

@@ -77,7 +77,7 @@ impl fmt::Debug for MaxHolders {
 }
 
 /// The limit for each key of an acquire, in ascending key order. Unused positions are exclusive.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Modes(pub [MaxHolders; SET_KEYS_MAX]);
 
 impl Modes {

@@ -36,12 +36,13 @@ const MEMBERSHIP_TIMEOUTS: Timeouts = Timeouts {
     blocked: Duration::from_secs(10),
 };
 
-/// Sends `command` until it is accepted and a node's status satisfies `is_done`.
+/// Sends `command` until it is accepted and a node's status satisfies `is_done`. Returns the
+/// confirmed number of grants that a `ForceReleaseAll` released.
 pub(in crate::cli) fn execute(
     nodes: &Nodes,
     command: &CommandBody,
     is_done: impl Fn(&NodeStatus) -> bool,
-) -> Result<(), Failure> {
+) -> Result<u64, Failure> {
     let endpoints = nodes.endpoints()?;
     endpoints.iter().try_for_each(|it| it.bearer().map(drop))?;
     let mut execution = Execution::new(command);
@@ -53,7 +54,7 @@ pub(in crate::cli) fn execute(
                     execution.step(&endpoint, &status)?;
                 }
                 if execution.was_accepted && is_done(&status) {
-                    return Ok(());
+                    return Ok(execution.released);
                 }
             }
             Err(Failure { message, .. }) => execution.blocked(message)?,
@@ -83,6 +84,7 @@ struct Execution<'a> {
     next_attempt: Instant,
     blocked_since: Option<Instant>,
     was_accepted: bool,
+    released: u64,
     /// Whether an attempt may have run the command without confirming it.
     is_uncertain: bool,
     /// The reason for waiting that was printed last.
@@ -94,7 +96,8 @@ impl<'a> Execution<'a> {
         let timeouts = match command {
             CommandBody::Transfer { .. }
             | CommandBody::Drain
-            | CommandBody::ForceRelease { .. } => TIMEOUTS,
+            | CommandBody::ForceRelease { .. }
+            | CommandBody::ForceReleaseAll { .. } => TIMEOUTS,
             _ => MEMBERSHIP_TIMEOUTS,
         };
         let began = Instant::now();
@@ -105,6 +108,7 @@ impl<'a> Execution<'a> {
             next_attempt: began,
             blocked_since: None,
             was_accepted: false,
+            released: 0,
             is_uncertain: false,
             reason: String::new(),
         }
@@ -135,6 +139,14 @@ impl<'a> Execution<'a> {
                 self.was_accepted = true;
                 self.reason = "the command has not taken effect yet".to_owned();
                 return Ok(RESEND_DELAY_MIN);
+            }
+            Ok(AdminResult::Released { count, more }) => {
+                (self.released, self.was_accepted) = (self.released + count, !more);
+                self.reason = format!("released {} so far; repeat the command", self.released);
+                if count > 0 {
+                    self.began = Instant::now();
+                }
+                return Ok(Duration::ZERO);
             }
             Ok(AdminResult::Refused { message }) => return Err(self.failure(&message)),
             Ok(AdminResult::NotLeader { .. }) => self.report("the leader has changed".to_owned()),

@@ -8,9 +8,7 @@ use ticketing_args::values::number;
 use ticketing_client::ConfigFile;
 use ticketing_core::address::Address;
 use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
-use ticketing_node::limits::{
-    CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
-};
+use ticketing_node::limits::{CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS};
 use ticketing_node::security::files;
 
 use super::file::ClusterFile;
@@ -37,12 +35,15 @@ pub(in crate::cli) struct Add {
     /// Allow the keys that start with this text, such as `shop/`. May be repeated.
     #[arg(long, value_name = "TEXT", required = true)]
     prefix: Vec<String>,
-    /// The most connections to each node.
-    #[arg(long, value_name = "N", default_value_t = CREDENTIAL_CONNECTIONS_DEFAULT, value_parser = number(CONNECTIONS))]
-    connections: u32,
-    /// The most acquires that may be outstanding at once.
-    #[arg(long, value_name = "N", default_value_t = CREDENTIAL_ACQUIRES_DEFAULT, value_parser = number(CREDENTIAL_ACQUIRES))]
-    acquires: u32,
+    /// The most connections to each node [default: 4096, or half of the node's limit if lower].
+    #[arg(long, value_name = "N", value_parser = number(CONNECTIONS))]
+    connections: Option<u32>,
+    /// The most acquires that may be outstanding at once [default: 65536, or likewise].
+    #[arg(long, value_name = "N", value_parser = number(CREDENTIAL_ACQUIRES))]
+    acquires: Option<u32>,
+    /// The most locks that may be held at once [default: 1048576, or likewise].
+    #[arg(long, value_name = "N", value_parser = number(CREDENTIAL_LOCKS))]
+    locks: Option<u32>,
     /// The directory created by `cluster init` or `make deploy`.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     dir: Option<PathBuf>,
@@ -185,8 +186,9 @@ impl Add {
             token_file: format!("credential-{name}.token").into(),
             previous_token_file: None,
             prefixes: self.prefix.clone(),
-            connections: Some(self.connections.into()),
-            acquires: Some(self.acquires.into()),
+            connections: self.connections.map(i64::from),
+            acquires: self.acquires.map(i64::from),
+            locks: self.locks.map(i64::from),
         };
         let token_path = parent(&path).join(&entry.token_file);
         if file.0.insert(name.clone(), entry.clone()).is_some() {

@@ -135,7 +135,8 @@ pub struct Server {
     pub address: SocketAddr,
     /// The admin address, which changes on every start.
     pub admin: SocketAddr,
-    options: Options,
+    /// Each start writes the config file from these.
+    pub options: Options,
     process: Option<Process>,
     dir: TempDir,
     ports: Ports,

@@ -210,7 +210,7 @@ fn force_release_checks_the_token_and_is_audited() {
 
 #[test]
 fn force_release_requires_the_admin_token() {
-    let server = Server::start(Options::shards(1).admin_token(TOKEN));
+    let server = Server::start(Options::shards(2).admin_token(TOKEN));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 100).to_string();
     for wrong in ["test-admin-token-onE", ""] {
@@ -229,7 +229,7 @@ fn force_release_requires_the_admin_token() {
 
 #[test]
 fn config_reload_can_add_an_admin_token() {
-    let server = Server::start(Options::shards(1).settings("cores = \"any\""));
+    let server = Server::start(Options::shards(2).settings("cores = \"any\""));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 100).to_string();
     let args = ["force-release", "seat", "--reason", "x", "--token", &token];

@@ -53,7 +53,7 @@ fn signal(child: &Child, signal: Signal) {
 
 #[test]
 fn passes_on_exit_code_output_and_token() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let mut last = 0;
     for expected in [0, 7, 122] {
         let script = format!("echo $TICKETING_TOKEN; exit {expected}");
@@ -75,7 +75,7 @@ fn passes_on_exit_code_output_and_token() {
 
 #[test]
 fn serializes_commands_with_the_same_key() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let dir = tempfile::tempdir().expect("create directory");
     let count = dir.path().join("count");
     fs::write(&count, "0\n").expect("write file");
@@ -95,7 +95,7 @@ fn serializes_commands_with_the_same_key() {
 
 #[test]
 fn busy_and_timeout_have_distinct_exit_codes() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
     for (wait, expected) in [("0", 120), ("200ms", 121)] {
@@ -110,7 +110,7 @@ fn busy_and_timeout_have_distinct_exit_codes() {
 
 #[test]
 fn lost_connection_runs_the_command_only_if_resuming() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let runtime = tokio::runtime::Runtime::new().expect("start runtime");
     let proxy = runtime.block_on(FaultProxy::to(server.address));
     let mut holder = RawClient::connect(server.address);
@@ -135,7 +135,7 @@ fn lost_connection_runs_the_command_only_if_resuming() {
 
 #[test]
 fn sends_sigterm_and_then_sigkill_before_the_lease_expires() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let dir = tempfile::tempdir().expect("create directory");
     let pids = dir.path().join("pids");
     // Both the command and its child survive SIGTERM.
@@ -171,7 +171,7 @@ fn forwards_signals_to_the_command() {
     // Children inherit an ignored SIGHUP, but not a handler. This one acts like the default.
     signal_hook::flag::register_conditional_default(libc::SIGHUP, std::sync::Arc::new(true.into()))
         .expect("handle SIGHUP");
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let dir = tempfile::tempdir().expect("create directory");
     let ready = dir.path().join("ready");
     for (sent, name) in [
@@ -195,7 +195,7 @@ fn forwards_signals_to_the_command() {
 
 #[test]
 fn signal_cancels_the_wait() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let mut holder = RawClient::connect(server.address);
     holder.hold("k", 60);
     let child = start(lock(server.address, "k", &["--", "echo", "ran"]));
@@ -209,7 +209,7 @@ fn signal_cancels_the_wait() {
 
 #[test]
 fn releases_the_lock_if_the_command_cannot_start() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let dir = tempfile::tempdir().expect("create directory");
     let file = dir.path().join("not-a-program");
     fs::write(&file, "text\n").expect("write file");
@@ -228,7 +228,7 @@ fn releases_the_lock_if_the_command_cannot_start() {
 fn names_the_cause_if_it_cannot_use_the_address() {
     let token = "a-client-token-of-enough-bytes";
     let (server, ca) = (
-        Server::start(Options::shards(1).token(token)),
+        Server::start(Options::shards(2).token(token)),
         Certificate::loopback(),
     );
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -259,7 +259,7 @@ fn names_the_cause_if_it_cannot_use_the_address() {
 
 #[test]
 fn reports_an_outage_and_rides_it_out() {
-    let mut server = Server::start(Options::shards(1));
+    let mut server = Server::start(Options::shards(2));
     server.kill();
     let mut child = start(lock(server.address, "k", &["--", "true"]));
     let mut notice = String::new();
@@ -275,7 +275,7 @@ fn reports_an_outage_and_rides_it_out() {
 
 #[test]
 fn shares_a_key_up_to_its_permits_and_lists_the_holders() {
-    let server = Server::start(Options::shards(1));
+    let server = Server::start(Options::shards(2));
     let holders = [(1, "--permits=2"), (2, "--shared")].map(|(count, mode)| {
         let holder = start(lock(
             server.address,

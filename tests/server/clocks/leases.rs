@@ -217,14 +217,14 @@ fn ignore_a_time_namespace() {
     if !probe.is_ok_and(|output| output.status.success()) {
         return println!("skipped: this system does not allow time namespaces");
     }
-    let mut server = Server::start(Options::shards(1));
+    let mut server = Server::start(Options::shards(2));
     let grant = hold(&server);
     server.kill();
     grant.let_age();
     let mut launcher: Vec<OsString> = unshare.map(OsString::from).into();
     launcher.push(binary().into());
     let shifted = Server::start(
-        Options::shards(1)
+        Options::shards(2)
             .data_dir(server.data_dir())
             .launcher(launcher),
     );

@@ -339,6 +339,7 @@ fn grant(key: usize, payload: &mut Vec<u8>) {
         lease_ms: 250_000,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     }
     .encode(payload);
 }

@@ -100,7 +100,7 @@ fn accepts_fragmented_or_pipelined_proof() {
 
 #[test]
 fn connection_that_waited_too_long_in_the_backlog_is_closed() {
-    let server = Server::start(Options::shards(1).limits("backlog_wait_ms = 1500"));
+    let server = Server::start(Options::shards(2).limits("backlog_wait_ms = 1500"));
     // The signal must take effect before the connect.
     server.signal(Signal::STOP);
     std::thread::sleep(Duration::from_millis(500));

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ticketing_harness::raw::acquire;
-use ticketing_harness::{Options, RawClient, Server, time_limit, wait_until};
+use ticketing_harness::{Options, RawClient, Server, Signal, time_limit, wait_until};
 use ticketing_protocol::Reply;
 
 fn assert_counted_and_logged(server: &Server, setting: &str, refusals: u64) {
@@ -66,6 +66,59 @@ fn lock_table_limits_are_counted_and_logged() {
     server.wait_metric("waiting", 2);
     assert_busy("c", 60);
     assert_counted_and_logged(&server, "waiters_per_shard", 1);
+}
+
+#[test]
+fn a_burst_for_one_key_is_queued_in_order_whatever_the_shards() {
+    const ACQUIRES: usize = 100_000;
+    /// Every handoff takes a commit, so only the head of the queue is served.
+    const SERVED: usize = 2_000;
+    let server = Server::start(Options::shards(8).durability("memory").default_log());
+    let mut holder = RawClient::connect(server.address);
+    for connections in [1, 20, 1_000] {
+        let key = format!("hot-{connections}");
+        let token = holder.hold(&key, 250);
+        let keys = vec![key.clone(); ACQUIRES / connections];
+        let mut clients =
+            Vec::from_iter((0..connections).map(|_| RawClient::connect(server.address)));
+        // The sockets buffer the burst, which then reaches the shards all at once.
+        if connections > 1 {
+            server.signal(Signal::STOP);
+        }
+        std::thread::scope(|scope| {
+            for some in clients.chunks_mut(connections.div_ceil(20)) {
+                scope.spawn(|| {
+                    some.iter_mut()
+                        .for_each(|it| _ = it.send_acquires(&keys, 255, 250))
+                });
+            }
+            std::thread::sleep(Duration::from_millis(100));
+            server.signal(Signal::CONT);
+        });
+        wait_until("every acquire is queued or refused", || {
+            server.metric("waiting") + server.metric(r#"replies{kind="busy"}"#) >= ACQUIRES as u64
+        });
+        assert_eq!(
+            server.metric("waiting"),
+            ACQUIRES as u64,
+            "{}",
+            server.stderr()
+        );
+
+        let mut first = clients.swap_remove(0);
+        drop(clients);
+        server.wait_metric("waiting", keys.len() as u64);
+        holder.release_held(&key, token);
+        for expected in 1..=keys.len().min(SERVED) as u64 {
+            let Reply::Acquired { request_id, token } = first.reply() else {
+                panic!("acquire {expected} was not granted");
+            };
+            assert_eq!(request_id, expected);
+            holder.release_held(&key, token);
+        }
+        drop(first);
+        server.wait_metric("waiting", 0);
+    }
 }
 
 /// The server sends a timeout this long before the wait ends, so that it reaches the client in

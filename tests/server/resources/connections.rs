@@ -10,8 +10,6 @@ use ticketing_protocol::Reply;
 
 /// The server closes a connection whose writes make no progress for this long.
 const STALLED_WRITE: Duration = Duration::from_secs(2);
-/// The number of releases accepted beyond the in-flight limit.
-const RELEASE_RESERVE: u64 = 4_096;
 
 #[test]
 fn stalled_reader_is_closed_and_its_unsent_grants_released() {
@@ -61,37 +59,23 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
 }
 
 #[test]
-fn releases_beyond_the_reserve_are_delayed_not_rejected() {
+fn releases_beyond_the_in_flight_limit_are_served() {
     const IN_FLIGHT: u64 = 64;
-    let server = Server::start(
-        Options::shards(1)
-            .durability("memory")
-            .limits("requests_in_flight = 64"),
-    );
+    let server = Server::start(Options::in_memory().limits("requests_in_flight = 64"));
     let mut holder = RawClient::connect(server.address);
     holder.hold("held", 250);
     let mut client = RawClient::connect(server.address);
-    // Fill the connection's request limit with waiting acquires. Releases must still get through,
-    // because they have a separate allowance.
+    // Fill the connection's request limit with waiting acquires. Releases must still get through.
     for id in 1..=IN_FLIGHT {
         client.send_bytes(&acquire(id, "held", 255, 250));
     }
     server.wait_metric("waiting", IN_FLIGHT);
-    let mut next_id = IN_FLIGHT + 1;
-    for releases in [RELEASE_RESERVE, RELEASE_RESERVE + 1, 5 * RELEASE_RESERVE] {
-        let mut bytes = Vec::new();
-        for id in next_id..next_id + releases {
-            bytes.extend(release(id, "h", 1));
-        }
-        client.send_bytes(&bytes);
-        for id in next_id..next_id + releases {
-            let reply = client.reply();
-            assert!(
-                matches!(reply, Reply::NotFound { request_id } if request_id == id),
-                "{id}: {reply:?}"
-            );
-        }
-        next_id += releases;
+    let ids = IN_FLIGHT + 1..20_000;
+    client.send_bytes(&Vec::from_iter(
+        ids.clone().flat_map(|id| release(id, "h", 1)),
+    ));
+    for request_id in ids {
+        assert_eq!(client.reply(), Reply::NotFound { request_id });
     }
     assert_eq!(server.refusals("stalled_connection"), 0);
 }

@@ -109,7 +109,6 @@ fn held_keys_1m() {
 fn waiters_100k() {
     const WAITERS: usize = 100_000;
     const PER_CONNECTION: usize = 25_000;
-    const WAITER_BATCH: usize = 5_000;
     let server = server();
     let before = anonymous_kib(server.pid());
     let mut holder = RawClient::connect(server.address);
@@ -117,18 +116,10 @@ fn waiters_100k() {
     let mut clients: Vec<RawClient> = (0..WAITERS / PER_CONNECTION)
         .map(|_| RawClient::connect(server.address))
         .collect();
-    // Send in batches to stay within the capacity of the channels between shards.
-    let mut waiting = 0;
-    while waiting < WAITERS {
-        let batch = WAITER_BATCH.min(WAITERS - waiting);
-        clients[waiting / PER_CONNECTION].send_acquires(
-            &vec!["wanted".to_owned(); batch],
-            255,
-            250,
-        );
-        waiting += batch;
-        server.wait_metric("waiting", waiting as u64);
+    for client in &mut clients {
+        client.send_acquires(&vec!["wanted".to_owned(); PER_CONNECTION], 255, 250);
     }
+    server.wait_metric("waiting", WAITERS as u64);
     assert_growth_within(&server, "100000 waiters", before, 64 * 1024);
     drop(clients);
     server.wait_metric("waiting", 0);

@@ -5,4 +5,5 @@
 mod connections;
 mod contention;
 mod memory;
+mod memory_limit;
 mod process;

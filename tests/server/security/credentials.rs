@@ -227,6 +227,106 @@ fn limits_span_connections_and_reloads_but_spare_real_resumes() {
 }
 
 #[test]
+fn held_locks_are_limited_per_credential_across_shards_and_restarts() {
+    const GAUGE: &str = r#"credential_locks_held{credential="shop"}"#;
+    let mut server = Server::start(Options::shards(4));
+    let [shop, bank] = [("shop", "--prefix=x/ --locks=10"), ("bank", "--prefix=x/")]
+        .map(|(name, flags)| server.add_credential(name, flags));
+    let is_busy = |reply: Reply| matches!(reply, Reply::Busy { .. });
+    let (mut client, mut other) = (connect(&server, &shop), connect(&server, &bank));
+    let Reply::SetAcquired { token, .. } = client.acquire_set(&["x/a", "x/b", "x/c"], 9, 250)
+    else {
+        panic!("the key set was not granted");
+    };
+    client.send_acquires(&Vec::from_iter((0..100).map(|n| format!("x/{n}"))), 9, 250);
+    assert_eq!((0..100).filter(|_| is_busy(client.reply())).count(), 93);
+    assert_eq!(
+        server.metric(r#"credential_limited{credential="shop"}"#),
+        93
+    );
+    // A waiter is refused when its turn comes.
+    let theirs = other.hold("x/bank", 250);
+    client.send_acquire("x/bank", 250, 250);
+    server.wait_metric("waiting", 1);
+    other.release_held("x/bank", theirs);
+    assert!(is_busy(client.reply()));
+
+    server.reload();
+    server.kill();
+    server.options = Options::shards(4).settings("credentials_file = 'credentials.toml'");
+    server.restart();
+    assert_eq!(server.metric(GAUGE), 10);
+    let mut client = connect(&server, &shop);
+    assert!(is_busy(client.acquire_set(&["x/d", "x/e"], 9, 250)));
+    client.release_set(&["x/a", "x/b", "x/c"], token);
+    assert_eq!(server.metric(GAUGE), 7);
+    client.hold("x/a", 250);
+}
+
+#[test]
+fn force_release_frees_a_credential_or_a_prefix_after_a_failover() {
+    let mut cluster = Cluster::create().unwrap();
+    let dir = format!("--dir={}", cluster.root().display());
+    for name in ["shop", "bank"] {
+        cluster
+            .command(&["credential", "add", name, "--prefix=x/", &dir])
+            .unwrap();
+    }
+    cluster.start_all().unwrap();
+    let connect = |cluster: &Cluster, name| {
+        let token =
+            fs::read_to_string(cluster.node_dir(0).join(format!("credential-{name}.token")));
+        let address = cluster.client_address(cluster.leader().unwrap());
+        RawClient::try_connect_to(
+            address,
+            token.unwrap().trim().as_bytes(),
+            &cluster.fingerprint(),
+        )
+        .unwrap()
+    };
+    let (mut shop, mut bank) = (connect(&cluster, "shop"), connect(&cluster, "bank"));
+    shop.hold_all(&Vec::from_iter((0..20_000).map(|n| format!("x/{n}"))), 250);
+    shop.acquire_set(&["x/a", "x/b"], 9, 250);
+    bank.acquire_set(&["x/c", "x/sale/1"], 9, 250);
+    bank.hold("x/sale/2", 250);
+    let kept = bank.hold("x/kept", 250);
+    cluster.kill(cluster.leader().unwrap()).unwrap();
+
+    let mut bank = connect(&cluster, "bank");
+    bank.send_acquire("x/b", 250, 250);
+    let release = |flags: &[&str]| {
+        stdout_of(
+            cluster
+                .admin_command(&[
+                    "force-release",
+                    "--reason=leaked",
+                    "--admin",
+                    &cluster.admins(),
+                ])
+                .args(flags),
+        )
+    };
+    for flags in [
+        &[][..],
+        &["--prefix="],
+        &["--credential="],
+        &["x/1", "--token=1", "--prefix=x"],
+    ] {
+        assert!(release(flags).is_err(), "{flags:?}");
+    }
+    let released = |flags: &[&str]| release(flags).unwrap();
+    assert!(released(&["--credential=shop", "--prefix=x/sale/"]).starts_with("no held lock"));
+    assert_eq!(
+        released(&["--credential=shop"]).trim(),
+        "released 20001 locks"
+    );
+    assert!(matches!(bank.reply(), Reply::Acquired { .. }));
+    assert_eq!(released(&["--prefix=x/sale/"]).trim(), "released 2 locks");
+    bank.hold("x/c", 250);
+    bank.release_held("x/kept", kept);
+}
+
+#[test]
 fn reload_closes_exactly_the_connections_that_lost_rights() {
     let server = Server::start(Options::in_memory());
     let mut anonymous = RawClient::connect(server.address);

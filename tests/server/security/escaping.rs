@@ -12,7 +12,7 @@ const HARMLESS: &str = "ที่นั่ง/é";
 
 #[test]
 fn every_output_escapes_keys() {
-    let server = Server::start(Options::shards(1).admin_token(TOKEN));
+    let server = Server::start(Options::shards(2).admin_token(TOKEN));
     let key = format!("{HARMLESS}{}[2J", String::from_iter(HOSTILE));
     let mut client = RawClient::connect(server.address);
     let token = client.hold(&key, 100);

@@ -52,7 +52,7 @@ fn client_hello(newest: u16) -> Vec<u8> {
 #[test]
 fn rejects_versions_below_1_2() -> Result {
     let certificate = Certificate::loopback();
-    let server = Server::start(Options::shards(1).sections(&certificate.client_section()));
+    let server = Server::start(Options::shards(2).sections(&certificate.client_section()));
     let mut cluster = Cluster::create()?;
     extend_config(&cluster.node_dir(0), &certificate.peer_section(false))?;
     cluster.start_node(0)?;
@@ -77,7 +77,7 @@ fn rejects_versions_below_1_2() -> Result {
 #[test]
 fn plaintext_client_gets_no_hello() {
     let certificate = Certificate::loopback();
-    let server = Server::start(Options::shards(1).sections(&certificate.client_section()));
+    let server = Server::start(Options::shards(2).sections(&certificate.client_section()));
     let received = replay(server.address, &[b'A'; 64]);
     assert!(!received.windows(7).any(|bytes| bytes == b"TCKCLI3"));
 }

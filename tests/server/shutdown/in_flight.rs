@@ -28,6 +28,7 @@ fn append_grants(data: &Path, count: u32) {
             lease_ms: 250_000,
             attempt: None,
             max_holders: Default::default(),
+            credential: 0,
         }
         .encode(&mut payload);
         let mut batch = opened.log.begin(std::mem::take(&mut buffer));
@@ -191,7 +192,6 @@ fn leader_transfers_under_continuous_releases() -> Result {
     const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::create()?;
-    cluster.set_shards(2)?;
     cluster.start_all()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
     let names: Vec<String> = (0..keys).map(key).collect();

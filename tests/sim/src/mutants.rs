@@ -40,6 +40,7 @@ mutants! {
         IgnoresHoldersLimit => Sharing,
         PassesBlockedHead => Sharing,
         StallsAfterHeadLeaves => Sharing,
+        RefusesWhileCongested => Any,
         DismissesWithStaleToken => Sharing,
         DismissesAllWaiters => Sharing,
         GrantsAfterTimedOut => Any,

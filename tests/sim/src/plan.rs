@@ -475,15 +475,17 @@ fn sometimes(rng: &mut Rng, per_mille: u32, low: u64, high: u64) -> u64 {
 fn tight_limits(rng: &mut Rng) -> ShardLimits {
     ShardLimits {
         in_flight: rng.range(4, 12) as u32,
-        release_reserve: rng.range(1, 4) as u32,
+        releases_in_flight: rng.range(2, 40) as usize,
+        read_bytes_per_turn: rng.range(30, 300) as usize,
         output_bytes: rng.range(20, 200) as u32,
         parked: rng.range(1, 4) as usize,
-        forwarded_acquires: rng.range(1, 4) as usize,
-        proposal_bytes: rng.range(30, 300) as usize,
+        forwarded_bytes: rng.range(100, 1_000) as usize,
+        proposals_blocked_ms: rng.range(1, 20) as u32,
         messages_per_turn: rng.range(1, 3) as usize,
         locks_per_chunk: rng.range(1, 4) as u32,
         locks_per_scan: 2,
-        queue_delay_ms: 1,
+        // Shedding can justify almost any Busy, so half of the runs do without it.
+        queue_delay_ms: if rng.chance(500) { 1 } else { u32::MAX },
         light_load_acquires: 2,
         ..ShardLimits::default()
     }

@@ -24,7 +24,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 fn server_options() -> Options {
-    Options::shards(1).durability("memory")
+    Options::in_memory()
 }
 
 fn start_server() -> Server {

@@ -1,11 +1,12 @@
 //! Client credentials: which tokens are accepted, and what each of them may use.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::token::{AuthToken, AuthTokens};
-use crate::locks::ClientId;
+use crate::locks::{ClientId, Quota};
 use crate::metrics::counters::Counter;
 
 /// The [`Credential::id`] of the plain client token, which has no name and no restrictions.
@@ -23,6 +24,10 @@ pub struct Credential {
     pub connections_max: u32,
     /// Limits the acquires that await their final reply.
     pub acquires_max: u32,
+    /// Limits the held locks. Each key of a key set counts.
+    pub locks_max: u32,
+    /// Those three limits as members compare them, before a default is lowered to fit the memory.
+    pub nominal_limits: [u32; 3],
     pub usage: Arc<Usage>,
 }
 
@@ -31,6 +36,8 @@ pub struct Credential {
 pub struct Usage {
     pub connections: Counter,
     pub outstanding_acquires: Counter,
+    /// See [`Quota::holders`].
+    pub locks_held: Arc<AtomicU64>,
     /// Acquires admitted since the credential was added.
     pub acquires: Counter,
     /// Requests for a key outside the prefixes.
@@ -44,16 +51,32 @@ impl Credential {
     #[must_use]
     pub fn new(name: &str, tokens: AuthTokens) -> Self {
         Self {
-            id: match name {
-                "" => UNNAMED,
-                _ => (xxh3_64(name.as_bytes()) as u32).max(UNNAMED + 1),
-            },
+            id: Self::id_of(name),
             name: name.to_owned(),
             tokens,
             prefixes: vec![String::new()],
             connections_max: u32::MAX,
             acquires_max: u32::MAX,
+            locks_max: u32::MAX,
+            nominal_limits: [u32::MAX; 3],
             usage: Arc::default(),
+        }
+    }
+
+    /// The ID that a credential of this name has, or had before it was removed.
+    #[must_use]
+    pub fn id_of(name: &str) -> u32 {
+        match name {
+            "" => UNNAMED,
+            _ => (xxh3_64(name.as_bytes()) as u32).max(UNNAMED + 1),
+        }
+    }
+
+    #[must_use]
+    pub fn quota(&self) -> Quota {
+        Quota {
+            holders: Arc::clone(&self.usage.locks_held),
+            holders_max: self.locks_max.into(),
         }
     }
 

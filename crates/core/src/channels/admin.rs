@@ -43,6 +43,13 @@ pub enum AdminCommand {
 pub enum AdminResult {
     /// The command has started or finished. Poll the status to see it complete.
     Accepted,
+    /// A forced release by credential or prefix has committed.
+    Released {
+        /// The number of grants. A key set is one.
+        count: u64,
+        /// Whether further grants may match, so that the command must be repeated.
+        more: bool,
+    },
     /// A temporary failure; retry shortly.
     Later {
         /// The reason, for the operator.
@@ -64,6 +71,7 @@ impl fmt::Display for AdminResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Accepted => "accepted",
+            Self::Released { count, .. } => return write!(f, "released {count}"),
             Self::NotLeader { .. } => "not the leader",
             Self::Later { message } | Self::Refused { message } => message,
         })

@@ -11,6 +11,8 @@ pub struct NodeFlags {
     stop: AtomicBool,
     // 0, or one more than the index of a `Refusal`.
     log_refusal: AtomicUsize,
+    // 0 for no limit.
+    locks_max: AtomicUsize,
     listening: AtomicU16,
     port_wanted: AtomicBool,
     port_open: AtomicBool,
@@ -41,6 +43,20 @@ impl NodeFlags {
     pub fn log_refusal(&self) -> Option<Refusal> {
         let index = self.log_refusal.load(Ordering::Acquire).checked_sub(1)?;
         Some(Refusal::ALL[index])
+    }
+
+    /// Sets the value read by [`Self::locks_max`].
+    pub fn set_locks_max(&self, locks: Option<usize>) {
+        self.locks_max.store(locks.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// The most locks that every voter has the memory for.
+    #[must_use]
+    pub fn locks_max(&self) -> usize {
+        match self.locks_max.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            locks => locks,
+        }
     }
 
     /// Requests the main thread to claim the client port, because this node can now serve or

@@ -26,14 +26,30 @@ pub enum ShardQuery {
         /// Receives the expiries, oldest first.
         reply: SyncSender<Vec<Expiry>>,
     },
-    /// Release a lock on behalf of its holder.
+    /// Release locks on behalf of their holders.
     Release {
-        /// The lock's key.
-        key: Box<[u8]>,
-        /// The fencing token of the grant to release. No other grant is affected.
-        token: u64,
+        /// Which grants to release.
+        wanted: GrantFilter,
         /// Receives the result.
         reply: SyncSender<ForceReleaseResult>,
+    },
+}
+
+/// Selects grants to release.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GrantFilter {
+    /// The grant with this fencing token.
+    One {
+        /// Its key, or the first key of its key set.
+        key: Box<[u8]>,
+        token: u64,
+    },
+    /// All present grants that meet both conditions.
+    All {
+        /// The ID of the holder's credential; `None` for any.
+        credential: Option<u32>,
+        /// The start of the key, or of any key of a key set.
+        prefix: Box<[u8]>,
     },
 }
 
@@ -115,10 +131,12 @@ pub struct Expiry {
 /// The result of a forced release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForceReleaseResult {
-    /// The lock was released.
-    Released,
-    /// The key is not held with that token.
-    NotCurrent,
+    /// Every grant that was found has been released.
+    Released {
+        count: u64,
+        /// Whether the search ran out of time, so that the command must be repeated.
+        more: bool,
+    },
     /// The key belongs to a key set, which must be released by its first key.
     PartOfSet,
     /// This node is not the leader.

@@ -13,6 +13,7 @@ use crate::locks::{
     CommitTimes, ConnectionId, GrantRef, LockReply, Origin, ProposalOutcome, Proposals, Request,
     SetMessage,
 };
+use crate::metrics::counters::Counter;
 
 /// From one shard to another.
 #[derive(Debug)]
@@ -38,6 +39,8 @@ pub struct Forwarded {
     /// Each item with the length of its key. The keys are moved to `keys`, to share one allocation.
     items: Vec<(Routed<'static>, usize)>,
     keys: Vec<u8>,
+    /// Counts the batch's bytes once it is dropped, which lets the sender read further requests.
+    pub processed_bytes: Option<Arc<Counter>>,
 }
 
 /// From a connection's shard to the shard that owns a key.
@@ -77,10 +80,10 @@ impl Forwarded {
         self.items.push((routed.with_key(&[]), key.len()));
     }
 
-    /// The total length of the keys.
+    /// The memory that the batch takes.
     #[must_use]
-    pub fn key_bytes(&self) -> usize {
-        self.keys.len()
+    pub fn byte_len(&self) -> usize {
+        size_of_val(&self.items[..]) + self.keys.len()
     }
 
     /// Whether the batch has no requests.
@@ -96,6 +99,14 @@ impl Forwarded {
             end += key_len;
             routed.with_key(&self.keys[end - key_len..end])
         })
+    }
+}
+
+impl Drop for Forwarded {
+    fn drop(&mut self) {
+        if let Some(processed_bytes) = &self.processed_bytes {
+            processed_bytes.add(self.byte_len() as u64);
+        }
     }
 }
 

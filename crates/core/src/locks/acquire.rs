@@ -9,7 +9,7 @@ use super::owner::{Attempt, Owner, Sequence, Waiter};
 use super::pending::{Pending, Phase};
 use super::queues::FRONT;
 use super::refusal::Refusal;
-use super::request::Request;
+use super::request::{Operation, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
@@ -29,7 +29,7 @@ pub enum GrantToRelease {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PriorAttempt {
     None,
-    /// The same or a higher attempt, or one for different keys.
+    /// The same or a higher attempt, or one with different keys, modes or lease.
     Conflict,
     /// A lower attempt was waiting at this position.
     Waiter(Sequence),
@@ -73,22 +73,23 @@ impl LockTable {
             Err(reply) => return self.reply(origin, reply, out),
         };
         let (found, try_once) = (self.locks.find(key_hash, key), waiter.tries_once());
-        let prior = match (found, waiter.attempt()) {
-            (Some(lock), Some(attempt)) => self.supersede(lock, attempt, out),
-            _ => PriorAttempt::None,
-        };
         let mut pending = Pending::new(origin, NIL, Phase::Queued);
         (pending.try_once, pending.lease_s) = (try_once, lease_s);
         (pending.attempt, pending.arrived_ms) = (waiter.attempt(), arrived_ms);
         pending.max_holders = request.sharing.modes.0[0];
         pending.dismissible = request.sharing.dismissible;
+        let prior = match (found, waiter.attempt()) {
+            (_, Some(attempt)) if !self.sets_of(attempt.owner).is_empty() => PriorAttempt::Conflict,
+            (Some(lock), Some(attempt)) => self.supersede(lock, attempt, &pending, out),
+            _ => PriorAttempt::None,
+        };
         let immediate = found.is_none_or(|lock| self.is_immediate(lock, &pending));
         let refusal = match prior {
             PriorAttempt::Conflict => return self.reply(origin, LockReply::Stale, out),
-            PriorAttempt::Granting | PriorAttempt::Holder(_) => None,
             // `locks_total` also applies to a key that is being released, because a new grant would
             // keep the key in the table.
-            _ if immediate => self.is_full().then_some(Refusal::LocksPerShard),
+            _ if immediate => self.admit_holder(pending.credential, true).err(),
+            PriorAttempt::Granting | PriorAttempt::Holder(_) => None,
             _ if try_once => Some(Refusal::KeyHeld),
             PriorAttempt::Waiter(_) => None,
             PriorAttempt::None => found.and_then(|lock| self.queue_limit(lock)),
@@ -160,17 +161,20 @@ impl LockTable {
 
     /// Whether the acquire's owner is waiting for its keys, or has a grant of them, applied or not.
     pub fn knows_owner(&self, request: &Request<'_>) -> bool {
-        let Some(attempt) = request.waiter().and_then(Waiter::attempt) else {
+        let Operation::Acquire {
+            waiter: Waiter::Owned { attempt, .. },
+            lease_s,
+        } = request.operation
+        else {
             return false;
         };
         if let Some(keys) = request.key_set() {
-            return self.earlier_set(attempt, keys) != PriorAttempt::None;
+            return self.earlier_set(attempt, keys, lease_s, request.sharing.modes)
+                != PriorAttempt::None;
         }
         let found = self.locks.find(request.key_hash, &request.key);
         found.is_some_and(|lock| {
-            self.queues.find(lock, attempt.owner).is_some()
-                || self.granting_to(lock, attempt.owner).is_some()
-                || self.held_by(lock, attempt.owner).is_some()
+            self.awaits_key(lock, attempt.owner) || self.held_by(lock, attempt.owner).is_some()
         })
     }
 
@@ -228,19 +232,34 @@ impl LockTable {
     }
 
     /// Looks up the attempt's owner, and ends the request of a lower attempt.
-    fn supersede(&mut self, lock: u32, attempt: Attempt, out: &mut Outputs) -> PriorAttempt {
+    ///
+    /// A resume must repeat the lease and the mode. Otherwise it could use its owner's turn to make a
+    /// shared grant exclusive.
+    fn supersede(
+        &mut self,
+        lock: u32,
+        attempt: Attempt,
+        new: &Pending,
+        out: &mut Outputs,
+    ) -> PriorAttempt {
         let owner = attempt.owner;
         let waiter = self
             .queues
             .find(lock, owner)
             .map(|id| self.requests.get(id));
         let (granting, holder) = (self.granting_to(lock, owner), self.held_by(lock, owner));
+        let lease_ms = |request: &Pending| u32::from(request.lease_s) * 1_000;
+        let of_holder = |it: &Holder| (it.attempt, it.max_holders, it.lease_ms);
         let known = [
-            waiter.and_then(|it| it.attempt),
-            granting.and_then(|it| it.attempt),
-            holder.and_then(|it| it.attempt),
+            waiter.map(|it| (it.attempt, it.max_holders, lease_ms(it))),
+            granting.map(of_holder),
+            holder.map(of_holder),
         ];
-        if !known.into_iter().flatten().all(|it| attempt.supersedes(it))
+        let may_replace = |(known, mode, lease): (Option<Attempt>, _, _)| {
+            known.is_none_or(|it| attempt.supersedes(it))
+                && (mode, lease) == (new.max_holders, lease_ms(new))
+        };
+        if !known.into_iter().flatten().all(may_replace)
             || holder.is_some_and(|it| it.is_set_member)
         {
             return PriorAttempt::Conflict;
@@ -265,6 +284,11 @@ impl LockTable {
             self.detach(request);
             self.reply_and_remove(request, LockReply::Stale, out);
         }
+    }
+
+    /// Whether the owner's acquire of this single key is queued, or has its Grant in flight.
+    pub(super) fn awaits_key(&self, lock: u32, owner: Owner) -> bool {
+        self.queues.find(lock, owner).is_some() || self.granting_to(lock, owner).is_some()
     }
 
     fn granting_to(&self, lock: u32, owner: Owner) -> Option<&Holder> {

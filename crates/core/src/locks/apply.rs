@@ -21,6 +21,7 @@ pub(super) struct Hold {
     pub(super) token: u64,
     pub(super) lease_ms: u32,
     pub(super) attempt: Option<Attempt>,
+    pub(super) credential: u32,
     pub(super) max_holders: MaxHolders,
     pub(super) is_set_member: bool,
 }
@@ -57,6 +58,7 @@ impl LockTable {
                 key,
                 lease_ms,
                 attempt,
+                credential,
                 max_holders,
             } => {
                 let hold = Hold {
@@ -64,6 +66,7 @@ impl LockTable {
                     // An overlong lease would panic the timer wheel. Decoding rejects those too.
                     lease_ms: lease_ms.min(LEASE_MS_MAX),
                     attempt,
+                    credential,
                     max_holders,
                     is_set_member: false,
                 };
@@ -140,8 +143,13 @@ impl LockTable {
         }
         let id = incoming.unwrap_or_else(|| {
             self.locks
-                .add_holder(lock, Stage::Granting, hold.attempt, hold.max_holders)
+                .add_holder(lock, Stage::Granting, hold.attempt, 0, hold.max_holders)
         });
+        let counted = std::mem::replace(&mut self.locks.holder_mut(id).credential, hold.credential);
+        if counted != hold.credential {
+            self.locks.quotas.add(counted, -1);
+            self.locks.quotas.add(hold.credential, 1);
+        }
         self.locks.set_token(id, hold.token);
         let holder = self.locks.holder_mut(id);
         (holder.lease_ms, holder.granted_ms) = (hold.lease_ms, self.now_ms.cast_signed());

@@ -4,6 +4,7 @@
 //! first (copy-on-write), so even a large table never pauses the shard
 //! (`docs/adr/0003-incremental-snapshots.md`).
 
+use super::Modes;
 use super::apply::Hold;
 use super::commit_times::backdated_end_ms;
 use super::entry::{Locks, lease_end_ms};
@@ -121,14 +122,15 @@ impl LockTable {
     /// Returns `false` if the snapshot is invalid: the lock is a duplicate or breaks the holder rule.
     pub fn restore_lock(&mut self, now_ms: u64, key_hash: u64, held: &HeldLock<'_>) -> bool {
         let now_ms = self.observe(now_ms);
-        if let Shape::Set(keys) = held.shape {
-            return self.restore_set(held, keys);
+        if let Shape::Set(keys, modes) = held.shape {
+            return self.restore_set(held, keys, modes);
         }
         let lock = self.locks.find_or_insert(key_hash, held.key);
         let hold = Hold {
             token: held.token,
             lease_ms: held.lease_ms,
             attempt: held.attempt,
+            credential: held.credential,
             max_holders: held.max_holders,
             is_set_member: held.shape == Shape::SetMember,
         };
@@ -156,12 +158,13 @@ impl LockTable {
         self.set_requests.applied_everywhere(token);
     }
 
-    fn restore_set(&mut self, held: &HeldLock<'_>, keys: KeySet<'_>) -> bool {
+    fn restore_set(&mut self, held: &HeldLock<'_>, keys: KeySet<'_>, modes: Modes) -> bool {
         // Pad the remaining lease for clock drift, because this node's clock may run faster than
         // that of the node that wrote the snapshot.
         let whole_ms = lease_end_ms(self.now_ms, held.lease_ms);
         let end_ms = lease_end_ms(self.now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
-        self.sets.insert(held.token, held.lease_ms, keys, end_ms)
+        self.sets
+            .insert(held.token, held.lease_ms, keys, modes, end_ms)
     }
 
     /// Saves a key set for the snapshot in progress, if any. Call this before removing the set.
@@ -205,7 +208,7 @@ impl Capture {
                 self.taken += size;
                 Some(match held.shape {
                     Shape::Lock | Shape::SetMember => 1,
-                    Shape::Set(_) => SET_WEIGHT,
+                    Shape::Set(..) => SET_WEIGHT,
                 })
             }
             Err(error) => unreachable!("a captured lock failed to decode: {error}"),
@@ -231,6 +234,7 @@ fn held(locks: &Locks, holder: u32, at_ms: u64) -> HeldLock<'_> {
         shape,
         token: lock.token,
         attempt: lock.attempt,
+        credential: lock.credential,
         lease_ms: lock.lease_ms,
         // The remaining time cannot exceed the full lease, so it fits in 32 bits.
         left_ms: left_ms.min(lease_end_ms(0, lock.lease_ms)) as u32,

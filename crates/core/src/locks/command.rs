@@ -12,7 +12,8 @@
 //! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]), then zeros up to a multiple of 8 |
 //!
 //! A Grant or GrantSet with an owner adds 128 to its kind. Its [`Attempt`] takes 28 bytes at offset
-//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4). In a
+//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4). One to a
+//! named credential adds 32, and the credential's non-zero ID (4) precedes the keys. In a
 //! GrantSet with 1 at offset 2, the keys are followed by [`MaxHolders::others`] (2) for each key.
 //!
 //! The encoding is canonical: each command has exactly one encoding. Key bytes are not checked
@@ -23,7 +24,10 @@ use ticketing_protocol::limits::MODES_MAX_BYTES;
 
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
-use super::owner::{ATTEMPT_BYTES, Attempt, HAS_ATTEMPT};
+use super::owner::{
+    ATTEMPT_BYTES, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
+    split_credential,
+};
 use super::{MaxHolders, Modes};
 
 pub use super::proposals::{Proposals, Unit, Units};
@@ -40,7 +44,8 @@ const TOKEN_BYTES: usize = 8;
 
 /// Longest payload of a command, in bytes.
 pub const COMMAND_BYTES_MAX: usize =
-    (HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES).next_multiple_of(8);
+    (HEADER_BYTES + ATTEMPT_BYTES + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES)
+        .next_multiple_of(8);
 const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
 
 /// A replicated change of lock state.
@@ -54,6 +59,8 @@ pub enum Command<'a> {
         lease_ms: u32,
         /// The extended acquire that the grant is for.
         attempt: Option<Attempt>,
+        /// The ID of the holder's named credential, or 0.
+        credential: u32,
         /// The new holder's limit.
         max_holders: MaxHolders,
     },
@@ -79,6 +86,8 @@ pub enum Command<'a> {
         lease_ms: u32,
         /// The extended acquire that the grant is for.
         attempt: Option<Attempt>,
+        /// The ID of the holder's named credential, or 0.
+        credential: u32,
         /// The new holder's limit on each key.
         modes: Modes,
     },
@@ -124,7 +133,7 @@ pub enum CommandError {
     /// The key set is malformed.
     #[error("command has an invalid key set: expected 2 to 16 ascending keys of 1 to 128 bytes")]
     KeySet,
-    /// The owner is truncated or has attempt number 0.
+    /// The owner or the credential is truncated, or its attempt number or ID is 0.
     #[error("command has an invalid owner")]
     Owner,
     /// A padding or reserved byte is not zero.
@@ -160,6 +169,14 @@ impl<'a> Command<'a> {
         match *self {
             Command::Grant { attempt, .. } | Command::GrantSet { attempt, .. } => attempt,
             _ => None,
+        }
+    }
+
+    /// The ID of the named credential that a grant is for, or 0.
+    pub fn credential(&self) -> u32 {
+        match *self {
+            Command::Grant { credential, .. } | Command::GrantSet { credential, .. } => credential,
+            _ => 0,
         }
     }
 
@@ -205,9 +222,10 @@ impl<'a> Command<'a> {
     pub fn encoded_len(&self) -> usize {
         let (_, _, token) = self.fields();
         let token_bytes = token.map_or(0, |_| TOKEN_BYTES);
-        let attempt_bytes = self.attempt().map_or(0, |_| ATTEMPT_BYTES);
+        let grantee_bytes = self.attempt().map_or(0, |_| ATTEMPT_BYTES)
+            + usize::from(self.credential() != 0) * CREDENTIAL_BYTES;
         let tail_bytes = self.tail().len() + 2 * self.mode_fields().1.len();
-        (HEADER_BYTES + token_bytes + attempt_bytes + tail_bytes).next_multiple_of(8)
+        (HEADER_BYTES + token_bytes + grantee_bytes + tail_bytes).next_multiple_of(8)
     }
 
     /// Appends the payload to `out`.
@@ -233,18 +251,15 @@ impl<'a> Command<'a> {
             "lease out of bounds in a command"
         );
 
-        let end = out.len() + self.encoded_len();
-        let tag = kind | self.attempt().map_or(0, |_| HAS_ATTEMPT);
+        let (start, end) = (out.len(), out.len() + self.encoded_len());
         let (mode, modes) = self.mode_fields();
         let [mode_0, mode_1] = mode.to_le_bytes();
-        out.extend_from_slice(&[tag, key_len, mode_0, mode_1]);
+        out.extend_from_slice(&[kind, key_len, mode_0, mode_1]);
         out.extend_from_slice(&lease_ms.to_le_bytes());
         if let Some(token) = token {
             out.extend_from_slice(&token.to_le_bytes());
         }
-        if let Some(attempt) = self.attempt() {
-            out.extend_from_slice(&attempt.to_bytes());
-        }
+        out[start] |= encode_grantee(self.attempt(), self.credential(), out);
         out.extend_from_slice(tail);
         for mode in modes {
             out.extend_from_slice(&mode.others().to_le_bytes());
@@ -265,7 +280,7 @@ impl<'a> Command<'a> {
         };
         let [tag, key_len, mode_0, mode_1, lease @ ..] = *header;
         let mode = u16::from_le_bytes([mode_0, mode_1]);
-        let kind = tag & !HAS_ATTEMPT;
+        let kind = tag & !(HAS_ATTEMPT | HAS_CREDENTIAL);
         let lease_ms = u32::from_le_bytes(lease);
         let grants = matches!(kind, KIND_GRANT | KIND_GRANT_SET);
         let is_set = matches!(kind, KIND_GRANT_SET..=KIND_EXPIRE_SET);
@@ -281,6 +296,7 @@ impl<'a> Command<'a> {
             });
         };
         let (attempt, tail) = Attempt::split(tag, tail).ok_or(CommandError::Owner)?;
+        let (credential, tail) = split_credential(tag, tail).ok_or(CommandError::Owner)?;
         let (set, tail_len) = if is_set {
             let (keys, _) = KeySet::split(tail).ok_or(CommandError::KeySet)?;
             (Some(keys), keys.as_bytes().len())
@@ -317,17 +333,14 @@ impl<'a> Command<'a> {
                     keys,
                     lease_ms,
                     attempt,
-                    modes: modes
-                        .as_chunks()
-                        .0
-                        .iter()
-                        .map(|others| MaxHolders::from_others(u16::from_le_bytes(*others)))
-                        .collect(),
+                    credential,
+                    modes: decode_modes(modes),
                 },
                 None => Command::Grant {
                     key,
                     lease_ms,
                     attempt,
+                    credential,
                     max_holders: MaxHolders::from_others(mode),
                 },
             });
@@ -348,4 +361,12 @@ impl<'a> Command<'a> {
             (None, _) => Command::Expire { key, token },
         })
     }
+}
+
+/// Decodes [`MaxHolders::others`] for each key of a set.
+pub(super) fn decode_modes(bytes: &[u8]) -> Modes {
+    let others = bytes.as_chunks().0.iter();
+    others
+        .map(|it| MaxHolders::from_others(u16::from_le_bytes(*it)))
+        .collect()
 }

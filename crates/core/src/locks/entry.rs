@@ -7,6 +7,7 @@ use super::holders::HolderSet;
 use super::index::HashIndex;
 use super::limits::{LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
 use super::pending::RequestQueue;
+use super::quotas::Quotas;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
 /// Bits to rotate a key's hash by before using it in the hash table. Keys on the same shard may
@@ -40,6 +41,7 @@ pub(super) struct Locks {
     pub(super) holder_bound: u32,
     /// The active holders beyond the first of each key.
     pub(super) co_holders: usize,
+    pub(super) quotas: Quotas,
     /// One more than the highest slab index ever used.
     index_bound: u32,
     index: HashIndex,
@@ -52,6 +54,7 @@ impl Locks {
             holders: Slab::with_capacity(capacity),
             holder_bound: 0,
             co_holders: 0,
+            quotas: Quotas::default(),
             index_bound: 0,
             index: HashIndex::with_capacity(capacity),
         }

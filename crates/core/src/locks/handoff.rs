@@ -11,7 +11,6 @@ use super::holder::{Holder, Removal, Stage};
 use super::holders::Counted;
 use super::pending::{Pending, Phase};
 use super::queues::{FRONT, Span};
-use super::refusal::Refusal;
 use super::request::Origin;
 use super::reservations::SetMessage;
 use super::table::LockTable;
@@ -150,10 +149,6 @@ impl LockTable {
             .is_some()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.locks.len() >= self.limits.locks_total
-    }
-
     /// Makes an unlinked acquire a holder, and returns that. The caller must propose the Grant.
     pub(super) fn mark_granting(&mut self, request: u32, timeout_ms: u64) -> u32 {
         let entry = self.requests.get(request);
@@ -167,6 +162,7 @@ impl LockTable {
             entry.parent,
             Stage::Granting,
             entry.attempt,
+            entry.credential,
             entry.max_holders,
         );
         (entry.phase, entry.parent, entry.queued_ms) = (Phase::Granting, id, queued_ms);
@@ -182,6 +178,7 @@ impl LockTable {
             key: self.locks.key_of(holder),
             lease_ms: entry.lease_ms,
             attempt: entry.attempt,
+            credential: entry.credential,
             max_holders: entry.max_holders,
         }
     }
@@ -214,9 +211,9 @@ impl LockTable {
                 break;
             }
             *budget -= 1;
-            let entry = self.requests.get(waiter);
+            let entry = *self.requests.get(waiter);
             let timeout_ms = entry.timer.deadline_ms();
-            let adds_holder = self.locks.get(lock).active_holders > 0 && entry.sequence != FRONT;
+            let takes_space = self.locks.get(lock).active_holders > 0 && entry.sequence != FRONT;
             if !entry.is_reservation() && self.now_ms >= timeout_ms {
                 if bug::GrantsAfterTimedOut.injected() {
                     self.dequeue(lock, waiter);
@@ -225,11 +222,16 @@ impl LockTable {
                     return Some(holder);
                 }
                 self.refuse_waiter(waiter, entry.timeout_reply(), out);
-            } else if adds_holder && self.is_full() {
-                self.refuse_waiter(waiter, LockReply::Busy(Refusal::LocksPerShard), out);
+            } else if let Err(refusal) = self.admit_holder(entry.credential, takes_space) {
+                self.refuse_waiter(waiter, LockReply::Busy(refusal), out);
             } else if let Origin::Reservation(reservation) = entry.origin {
-                self.locks
-                    .add_holder(lock, reservation.into(), entry.attempt, entry.max_holders);
+                self.locks.add_holder(
+                    lock,
+                    reservation.into(),
+                    entry.attempt,
+                    entry.credential,
+                    entry.max_holders,
+                );
                 self.dequeue(lock, waiter);
                 self.remove_request(waiter);
                 self.send_set_message(reservation.home, SetMessage::Reserved { reservation });

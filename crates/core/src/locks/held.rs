@@ -9,11 +9,11 @@
 //! | 11 | 1 | shape: 0 single lock, 1 member of a key set, 2 key set |
 //! | 12 | 4 | milliseconds from the capture until the lease may be expired |
 //! | 16 | 1 | key length, 1 to 128; for a key set, the number of keys |
-//! | 17 | key length | the key; for a key set, length-prefixed keys (see [`KeySet`]) |
+//! | 17 | key length | the key; for a key set, length-prefixed keys (see [`KeySet`]) and their modes |
 //!
 //! A lock with an owner adds 128 to its shape. Its [`Attempt`] takes 28 bytes at offset 16, encoded
-//! as in a command. A holder that is not exclusive adds 64, and [`MaxHolders::others`] takes 2 bytes
-//! before the key length. A key has one record per holder.
+//! as in a command. So does a named credential, which adds 32. A holder that is not exclusive adds 64,
+//! and [`MaxHolders::others`] takes 2 bytes before the key length. A key has one record per holder.
 //!
 //! Each member of a key set is written by the shard that owns it. The owner of the first key also
 //! writes a record for the set, which carries the lease.
@@ -22,12 +22,17 @@
 //! lease.
 
 use thiserror::Error;
+use ticketing_protocol::limits::MODES_MAX_BYTES;
 
-use super::MaxHolders;
+use super::command::decode_modes;
 use super::entry::lease_end_ms;
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
-use super::owner::{ATTEMPT_BYTES, Attempt, HAS_ATTEMPT};
+use super::owner::{
+    ATTEMPT_BYTES, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
+    split_credential,
+};
+use super::{MaxHolders, Modes};
 
 const HEADER_BYTES: usize = 16;
 const SHAPE_LOCK: u8 = 0;
@@ -38,9 +43,10 @@ const MODE_BYTES: usize = 2;
 
 /// Longest encoding of one held lock, in bytes.
 pub const HELD_LOCK_BYTES_MAX: usize =
-    HEADER_BYTES + ATTEMPT_BYTES + MODE_BYTES + 1 + KEY_BYTES_MAX;
+    HEADER_BYTES + ATTEMPT_BYTES + CREDENTIAL_BYTES + MODE_BYTES + 1 + KEY_BYTES_MAX;
 /// Longest encoding of one held set, in bytes.
-pub const HELD_SET_BYTES_MAX: usize = HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX;
+pub const HELD_SET_BYTES_MAX: usize =
+    HEADER_BYTES + ATTEMPT_BYTES + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES;
 
 /// The kind of a snapshot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +56,7 @@ pub enum Shape<'a> {
     /// A lock that was granted as part of a set.
     SetMember,
     /// A key set. Its members have separate records.
-    Set(KeySet<'a>),
+    Set(KeySet<'a>, Modes),
 }
 
 /// A held lock or key set in a snapshot.
@@ -68,7 +74,9 @@ pub struct HeldLock<'a> {
     pub left_ms: u32,
     /// The holder, if it used an extended acquire.
     pub attempt: Option<Attempt>,
-    /// The holder's limit. Exclusive in the record of a key set, whose members carry the modes.
+    /// The ID of the holder's named credential, or 0.
+    pub credential: u32,
+    /// The holder's limit. Exclusive in the record of a key set.
     pub max_holders: MaxHolders,
 }
 
@@ -90,7 +98,7 @@ pub enum HeldLockError {
     /// The key set is malformed.
     #[error("held lock has an invalid key set: expected 2 to 16 ascending keys of 1 to 128 bytes")]
     KeySet,
-    /// The owner is truncated or has attempt number 0.
+    /// The owner or the credential is truncated, or its attempt number or ID is 0.
     #[error("held lock has an invalid owner")]
     Owner,
     /// The mode is truncated, or is present where it must be omitted.
@@ -122,22 +130,28 @@ impl<'a> HeldLock<'a> {
         let shape = match self.shape {
             Shape::Lock => SHAPE_LOCK,
             Shape::SetMember => SHAPE_SET_MEMBER,
-            Shape::Set(_) => SHAPE_SET,
+            Shape::Set(..) => SHAPE_SET,
         };
         let has_mode = !self.max_holders.is_exclusive();
         let shape = if has_mode { shape | HAS_MODE } else { shape };
         // Store the lease in three bytes; even the maximum lease leaves the fourth byte zero.
         let [e0, e1, e2, _] = self.lease_ms.to_le_bytes();
-        out.extend_from_slice(&[e0, e1, e2, shape | self.attempt.map_or(0, |_| HAS_ATTEMPT)]);
+        out.extend_from_slice(&[e0, e1, e2, shape]);
+        let tag_at = out.len() - 1;
         out.extend_from_slice(&self.left_ms.to_le_bytes());
-        if let Some(attempt) = self.attempt {
-            out.extend_from_slice(&attempt.to_bytes());
-        }
+        out[tag_at] |= encode_grantee(self.attempt, self.credential, out);
         if has_mode {
             out.extend_from_slice(&self.max_holders.others().to_le_bytes());
         }
         match self.shape {
-            Shape::Set(keys) => out.extend_from_slice(keys.as_bytes()),
+            Shape::Set(keys, modes) => {
+                out.extend_from_slice(keys.as_bytes());
+                out.extend(
+                    modes.0[..keys.len()]
+                        .iter()
+                        .flat_map(|it| it.others().to_le_bytes()),
+                );
+            }
             Shape::Lock | Shape::SetMember => {
                 out.push(self.key.len() as u8);
                 out.extend_from_slice(self.key);
@@ -155,8 +169,9 @@ impl<'a> HeldLock<'a> {
         };
         let [t0, t1, t2, t3, t4, t5, t6, t7, lease @ .., l0, l1, l2, l3] = *header;
         let [e0, e1, e2, tag] = lease;
-        let shape = tag & !(HAS_ATTEMPT | HAS_MODE);
+        let shape = tag & !(HAS_ATTEMPT | HAS_CREDENTIAL | HAS_MODE);
         let (attempt, rest) = Attempt::split(tag, rest).ok_or(HeldLockError::Owner)?;
+        let (credential, rest) = split_credential(tag, rest).ok_or(HeldLockError::Owner)?;
         let (others, rest) = match rest.split_first_chunk() {
             _ if tag & HAS_MODE == 0 => (0, rest),
             None | Some(([0, 0], _)) => return Err(HeldLockError::Mode),
@@ -165,7 +180,10 @@ impl<'a> HeldLock<'a> {
         let (shape, key, rest) = match shape {
             SHAPE_SET => {
                 let (keys, rest) = KeySet::split(rest).ok_or(HeldLockError::KeySet)?;
-                (Shape::Set(keys), keys.first(), rest)
+                let (modes, rest) = rest
+                    .split_at_checked(MODE_BYTES * keys.len())
+                    .ok_or(HeldLockError::Truncated)?;
+                (Shape::Set(keys, decode_modes(modes)), keys.first(), rest)
             }
             SHAPE_LOCK | SHAPE_SET_MEMBER => {
                 let Some((key_len, rest)) = rest.split_first() else {
@@ -189,6 +207,7 @@ impl<'a> HeldLock<'a> {
             lease_ms: u32::from_le_bytes([e0, e1, e2, 0]),
             left_ms: u32::from_le_bytes([l0, l1, l2, l3]),
             attempt,
+            credential,
             max_holders: MaxHolders::from_others(others),
         };
         lock.check()?;
@@ -202,7 +221,7 @@ impl<'a> HeldLock<'a> {
         if !(1..=KEY_BYTES_MAX).contains(&self.key.len()) {
             return Err(HeldLockError::KeyLength(self.key.len()));
         }
-        if matches!(self.shape, Shape::Set(_)) && !self.max_holders.is_exclusive() {
+        if matches!(self.shape, Shape::Set(..)) && !self.max_holders.is_exclusive() {
             return Err(HeldLockError::Mode);
         }
         if self.token == 0 {

@@ -4,7 +4,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::MaxHolders;
 use super::limits::KEY_BYTES_MAX;
-use super::owner::{ATTEMPT_BYTES, Attempt, Owner};
+use super::owner::{ATTEMPT_BYTES, Attempt, CREDENTIAL_BYTES, Owner};
 use super::reservations::Reservation;
 use super::wheel::TimerNode;
 
@@ -55,6 +55,8 @@ pub(super) struct Holder {
     pub(super) token: u64,
     /// `None` for a version 3 acquire.
     pub(super) attempt: Option<Attempt>,
+    /// The ID of the named credential, or 0. The holder counts toward its quota while it is active.
+    pub(super) credential: u32,
     /// The request that waits for the command in flight, or `NIL`.
     pub(super) request: u32,
     /// When the lease began. Negative if that was before the process started.
@@ -100,7 +102,10 @@ impl Holder {
 
     /// The holder's contribution to the state hash.
     pub(super) fn hash(&self, key: &[u8]) -> u128 {
-        let (mut bytes, mut end) = ([0; KEY_BYTES_MAX + 8 + 4 + ATTEMPT_BYTES + 2], 0);
+        let (mut bytes, mut end) = (
+            [0; KEY_BYTES_MAX + 8 + 4 + ATTEMPT_BYTES + CREDENTIAL_BYTES + 2],
+            0,
+        );
         let mut put = |field: &[u8]| {
             bytes[end..end + field.len()].copy_from_slice(field);
             end += field.len();
@@ -110,6 +115,9 @@ impl Holder {
         put(&self.lease_ms.to_le_bytes());
         if let Some(attempt) = self.attempt {
             put(&attempt.to_bytes());
+        }
+        if self.credential != 0 {
+            put(&self.credential.to_le_bytes());
         }
         if !self.max_holders.is_exclusive() {
             put(&self.max_holders.others().to_le_bytes());

@@ -183,12 +183,13 @@ impl Locks {
         all.filter(|&id| self.lookup_holder(id).is_some_and(Holder::is_held))
     }
 
-    /// Adds a holder that is reserved or being granted.
+    /// Adds a holder that is reserved or being granted. The caller counts it toward the quota.
     pub(super) fn add_holder(
         &mut self,
         lock: u32,
         stage: Stage,
         attempt: Option<Attempt>,
+        credential: u32,
         max_holders: MaxHolders,
     ) -> u32 {
         let id = self.holders.insert(Holder {
@@ -197,6 +198,7 @@ impl Locks {
             max_holders,
             token: 0,
             attempt,
+            credential,
             request: NIL,
             granted_ms: 0,
             lease_timer: TimerNode::idle(),
@@ -234,7 +236,12 @@ impl Locks {
                 index.tally(holder, 1);
             }
         }
-        self.count_active(lock, was_active, self.holder(id).is_active());
+        let is_active = holder.is_active();
+        self.quotas.add(
+            holder.credential,
+            i64::from(is_active) - i64::from(was_active),
+        );
+        self.count_active(lock, was_active, is_active);
     }
 
     /// Makes an incoming holder [`Stage::Held`].
@@ -265,6 +272,8 @@ impl Locks {
                 }
             }
         }
+        self.quotas
+            .add(holder.credential, -i64::from(holder.is_active()));
         self.count_active(holder.lock, holder.is_active(), false);
     }
 

@@ -11,6 +11,33 @@ use crate::bug;
 pub(super) const ATTEMPT_BYTES: usize = 16 + 8 + 4;
 /// Set in a command's kind or a snapshot record's shape if an [`Attempt`] follows the header.
 pub(super) const HAS_ATTEMPT: u8 = 0x80;
+/// Set in the same bytes if the ID of a named credential follows the header and the attempt.
+pub(super) const HAS_CREDENTIAL: u8 = 0x20;
+pub(super) const CREDENTIAL_BYTES: usize = 4;
+
+/// Decodes the credential ID at the start of `bytes`, and returns it with the remaining bytes. It is 0
+/// unless `tag` announces one. Returns `None` if it is truncated, or announced but 0.
+pub(super) fn split_credential(tag: u8, bytes: &[u8]) -> Option<(u32, &[u8])> {
+    if tag & HAS_CREDENTIAL == 0 {
+        return Some((0, bytes));
+    }
+    let (id, rest) = bytes.split_first_chunk()?;
+    Some((NonZeroU32::new(u32::from_le_bytes(*id))?.get(), rest))
+}
+
+/// Appends a grant's attempt and credential ID, and returns the bits that announce them.
+pub(super) fn encode_grantee(attempt: Option<Attempt>, credential: u32, out: &mut Vec<u8>) -> u8 {
+    let mut tag = 0;
+    if let Some(attempt) = attempt {
+        out.extend_from_slice(&attempt.to_bytes());
+        tag |= HAS_ATTEMPT;
+    }
+    if credential != 0 {
+        out.extend_from_slice(&credential.to_le_bytes());
+        tag |= HAS_CREDENTIAL;
+    }
+    tag
+}
 
 /// Identifies one acquire call of one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -24,7 +24,7 @@ pub(super) enum Phase {
 }
 
 /// A request that has not been replied to.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Pending {
     pub(super) origin: Origin,
     pub(super) timer: TimerNode,
@@ -40,6 +40,7 @@ pub(super) struct Pending {
     pub(super) max_holders: MaxHolders,
     pub(super) dismissible: bool,
     pub(super) attempt: Option<Attempt>,
+    pub(super) credential: u32,
     /// The position in the wait queue.
     pub(super) sequence: Sequence,
     pub(super) arrived_ms: u64,
@@ -61,6 +62,7 @@ impl Pending {
             max_holders: MaxHolders::EXCLUSIVE,
             dismissible: false,
             attempt: None,
+            credential: origin.credential(),
             sequence: FRONT,
             arrived_ms: 0,
             queued_ms: 0,
@@ -241,7 +243,7 @@ fn origin_hash(seed: u64, origin: &Origin) -> u64 {
             arrived_ms,
         } => [number.into(), token, arrived_ms],
         Origin::Orphan { token, arrived_ms } => [0, token, arrived_ms],
-        Origin::Operator { number } => [number.into(), 0, 0],
+        Origin::Operator { number, token } => [number.into(), token, 0],
         Origin::Reservation(it) => [it.home.into(), it.set.into(), it.key_index.into()],
     };
     xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), seed)
@@ -252,8 +254,8 @@ mod tests {
     use super::Pending;
 
     #[test]
-    fn a_request_is_at_most_128_bytes() {
+    fn a_request_is_at_most_136_bytes() {
         // 100,000 waiters must fit well within 64 MiB.
-        assert!(size_of::<Pending>() <= 128, "{}", size_of::<Pending>());
+        assert!(size_of::<Pending>() <= 136, "{}", size_of::<Pending>());
     }
 }

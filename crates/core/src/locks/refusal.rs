@@ -37,8 +37,9 @@ refusals! {
     Deadline = "deadline", None;
     /// The lock table is full.
     LocksPerShard = "locks_per_shard", Some(
-        "limits.locks_per_shard is reached, so acquires of free keys get Busy; raise it, or find \
-         the client that holds the locks with `ticketing locks`"
+        "limits.locks_per_shard is reached, so acquires of free keys get Busy; find the client that \
+         holds the locks with `ticketing locks`, or raise the limit, whose default follows the \
+         members' memory"
     );
     /// The key's wait queue is full.
     WaitersPerKey = "waiters_per_key", Some(
@@ -52,8 +53,8 @@ refusals! {
     );
     /// The keys of the shard's pending key sets take too much memory.
     KeySetBytes = "key_set_bytes", Some(
-        "pending key sets fill the fixed space for their keys, so further sets get Busy; use \
-         shorter keys or more shards"
+        "pending key sets fill the space for their keys, so further sets get Busy; use \
+         shorter keys, or add memory"
     );
     /// The connection has too many requests in flight.
     RequestsInFlight = "requests_in_flight", Some(
@@ -65,14 +66,9 @@ refusals! {
         "requests queue for longer than limits.queue_delay_ms, so the heaviest connections get \
          Busy; reduce the load or add capacity"
     );
-    /// The shard that owns the key does not keep up with the requests forwarded to it.
-    ShardBacklog = "shard_backlog", Some(
-        "the fixed buffer for requests to another shard is full, so acquires get Busy; check that \
-         every shard has a core"
-    );
-    /// The log does not keep up with the shard's proposals.
+    /// The log has stopped taking the shard's proposals.
     ProposalBacklog = "proposal_backlog", Some(
-        "the fixed buffer for proposals is full, so acquires get Busy; check the disks and the \
+        "the log has taken no proposals for a second, so acquires get Busy; check the disks and the \
          network between the nodes"
     );
     /// This node or a majority cannot allocate a log segment.
@@ -86,8 +82,8 @@ refusals! {
     );
     /// Too many requests wait for a new leader or for the end of its grace period.
     LeaderChangeBacklog = "leader_change_backlog", Some(
-        "the fixed buffer for requests that wait out a leader change is full, so further requests \
-         must be retried"
+        "the buffer for requests that wait out a leader change is full, so further requests must be \
+         retried; it grows with limits.waiters_per_shard"
     );
     /// Too many duplicate releases wait for the first one to commit.
     DuplicateReleases = "duplicate_releases", Some(
@@ -96,8 +92,8 @@ refusals! {
     );
     /// The node has too many client connections.
     Connections = "connections", Some(
-        "limits.connections is reached, so new connections are closed; raise it and LimitNOFILE, \
-         or find the client that leaks connections"
+        "limits.connections is reached, so new connections are closed; find the client that leaks \
+         connections, or raise the limit, whose default follows LimitNOFILE and the memory"
     );
     /// Too many connections are in their handshake.
     UnauthenticatedConnections = "unauthenticated_connections", Some(
@@ -114,6 +110,11 @@ refusals! {
         "a credential reached its `acquires`, so further ones get Busy; \
          ticketing_credential_limited_total names it"
     );
+    /// The credential holds too many locks.
+    CredentialLocks = "credential_locks", Some(
+        "a credential reached its `locks`, so its acquires get Busy; \
+         ticketing_credential_limited_total names it"
+    );
     /// A key is outside the credential's prefixes.
     CredentialPrefixes = "credential_prefixes", Some(
         "a client used a key outside its credential's `prefixes`; \
@@ -124,10 +125,9 @@ refusals! {
         "connections wait too long to be accepted, and are closed; spread out the clients' \
          reconnects or add shards"
     );
-    /// The connection was closed after backpressure had blocked it for too long.
+    /// The connection's unread replies were too old, or took too much memory.
     StalledConnection = "stalled_connection", Some(
-        "closed connections that did not read their replies or kept too many requests in flight; \
-         fix the client"
+        "closed connections that did not read their replies; fix the client"
     );
     /// The node is shutting down, or may have been replaced.
     NotServing = "not_serving", None;

@@ -125,10 +125,20 @@ pub enum Origin {
     },
     /// This shard, releasing its own orphaned grant.
     Orphan { token: u64, arrived_ms: u64 },
-    /// An operator's forced release, numbered by the shard.
-    Operator { number: u32 },
+    /// The release of one grant for an operator's command, which the shard numbers.
+    Operator { number: u32, token: u64 },
     /// A key set that waits for one of its keys. It gets set messages instead of replies.
     Reservation(Reservation),
+}
+
+impl Origin {
+    /// The ID of the client's named credential, or 0.
+    pub fn credential(self) -> u32 {
+        match self {
+            Self::Client { connection, .. } => connection.credential,
+            _ => 0,
+        }
+    }
 }
 
 // Every waiter stores an origin.
@@ -141,7 +151,7 @@ pub struct ConnectionId {
     pub index: u32,
     /// Distinguishes connections that have used the same index.
     pub generation: u32,
-    /// The ID of the connection's named credential, or 0. Only lock listings use it.
+    /// The ID of the connection's named credential, or 0.
     pub credential: u32,
 }
 

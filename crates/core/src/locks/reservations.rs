@@ -32,6 +32,8 @@ pub struct ReservationTerms {
     pub try_once: bool,
     /// The set's attempt, if it has an owner.
     pub attempt: Option<Attempt>,
+    /// The ID of the client's named credential, or 0.
+    pub credential: u32,
     /// The set's limit on this key.
     pub max_holders: MaxHolders,
     /// Whether a dismissal ends the wait.
@@ -228,15 +230,22 @@ impl LockTable {
         let mut request = Pending::new(Origin::Reservation(reservation), NIL, Phase::Queued);
         (request.attempt, request.try_once) = (attempt, try_once);
         (request.max_holders, request.dismissible) = (terms.max_holders, terms.dismissible);
+        request.credential = terms.credential;
         let hash = key_hash(self.sharding.key_seed, key);
         let found = self.locks.find(hash, key);
         let Some(lock) = found.filter(|&lock| !self.is_immediate(lock, &request)) else {
-            if self.is_full() && found.is_none_or(|lock| self.locks.get(lock).active_holders > 0) {
-                return ReserveResult::Refused(Refusal::LocksPerShard);
+            let takes_space = found.is_none_or(|lock| self.locks.get(lock).active_holders > 0);
+            if let Err(refusal) = self.admit_holder(terms.credential, takes_space) {
+                return ReserveResult::Refused(refusal);
             }
             let lock = found.unwrap_or_else(|| self.locks.insert(hash, key));
-            self.locks
-                .add_holder(lock, reservation.into(), attempt, terms.max_holders);
+            self.locks.add_holder(
+                lock,
+                reservation.into(),
+                attempt,
+                terms.credential,
+                terms.max_holders,
+            );
             return ReserveResult::Reserved;
         };
         // A resumed set may always wait for the release of its own earlier grant.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use slab::Slab;
 
-use super::MaxHolders;
 use super::apply::Hold;
 use super::command::Command;
 use super::commit_times::backdated_end_ms;
@@ -19,11 +18,13 @@ use super::reservations::SetMessage;
 use super::table::{LockTable, Role};
 use super::types::{Applied, Orphan, Outputs};
 use super::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
+use super::{MaxHolders, Modes};
 
 #[derive(Debug)]
 pub(super) struct HeldSet {
     pub(super) token: u64,
     lease_ms: u32,
+    pub(super) modes: Modes,
     /// The ReleaseSet or ExpireSet that this table has proposed but not yet applied.
     removal: Option<Removal>,
     /// The release request to reply to once `removal` is applied. Duplicate releases wait in
@@ -38,7 +39,7 @@ pub(super) struct HeldSet {
 }
 
 impl HeldSet {
-    fn keys(&self) -> KeySet<'_> {
+    pub(super) fn keys(&self) -> KeySet<'_> {
         KeySet::known(&self.keys)
     }
 
@@ -48,10 +49,11 @@ impl HeldSet {
         let keys = self.keys();
         HeldLock {
             key: keys.first(),
-            shape: Shape::Set(keys),
+            shape: Shape::Set(keys, self.modes),
             token: self.token,
-            // The members' records carry the owner and the modes.
+            // The members' records carry the owner and the credential.
             attempt: None,
+            credential: 0,
             max_holders: MaxHolders::EXCLUSIVE,
             lease_ms: self.lease_ms,
             // The remaining time cannot exceed the full lease, so it fits in 32 bits.
@@ -136,6 +138,7 @@ impl HeldSets {
         token: u64,
         lease_ms: u32,
         keys: KeySet<'_>,
+        modes: Modes,
         end_ms: u64,
     ) -> bool {
         if self.by_token.contains_key(&token) {
@@ -144,6 +147,7 @@ impl HeldSets {
         let id = self.sets.0.insert(HeldSet {
             token,
             lease_ms,
+            modes,
             removal: None,
             releaser: None,
             duplicates: Vec::new(),
@@ -207,6 +211,7 @@ impl LockTable {
             Command::GrantSet {
                 lease_ms,
                 attempt,
+                credential,
                 modes,
                 ..
             } => {
@@ -224,6 +229,7 @@ impl LockTable {
                             token: entry_token,
                             lease_ms,
                             attempt,
+                            credential,
                             max_holders,
                             is_set_member: true,
                         };
@@ -232,7 +238,7 @@ impl LockTable {
                 }
                 if is_home {
                     let end_ms = lease_end_ms(self.now_ms, lease_ms);
-                    let is_new = self.sets.insert(entry_token, lease_ms, keys, end_ms);
+                    let is_new = self.sets.insert(entry_token, lease_ms, keys, modes, end_ms);
                     debug_assert!(is_new, "a GrantSet was applied twice");
                 }
                 match own {

@@ -1,6 +1,7 @@
 //! Statistics and read-only views of the lock table.
 
 use super::MaxHolders;
+use super::keyset::KeySet;
 use super::owner::Attempt;
 
 /// Gauges and counters of one table.
@@ -98,6 +99,8 @@ pub struct LockView<'a> {
     pub token: Option<u64>,
     /// The holder, if it used an extended acquire.
     pub attempt: Option<Attempt>,
+    /// The ID of the holder's named credential, or 0.
+    pub credential: u32,
     /// The current grant's lease, in milliseconds; 0 without a holder.
     pub lease_ms: u32,
     /// The remaining lease in milliseconds, excluding the grace period.
@@ -108,4 +111,17 @@ pub struct LockView<'a> {
     pub waiters: usize,
     /// Whether the lock is held or in transition.
     pub state: LockState,
+}
+
+/// A held key or key set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GrantView<'a> {
+    /// The key, or the first key of the set.
+    pub key: &'a [u8],
+    /// `None` for a single key.
+    pub set: Option<KeySet<'a>>,
+    /// The fencing token.
+    pub token: u64,
+    /// The ID of the holder's named credential, or 0.
+    pub credential: u32,
 }

@@ -17,7 +17,7 @@ use super::request::{Operation, Origin, Request, Scope};
 use super::reservations::SetMessage;
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
-use super::stats::{LockState, LockView, TableStats};
+use super::stats::{GrantView, LockState, LockView, TableStats};
 use super::types::{LockReply, Outputs, Sharding};
 use super::wheel::{NIL, TimerWheel};
 
@@ -121,7 +121,7 @@ impl LockTable {
     }
 
     /// Clears the table before a snapshot is restored. Call it only after stepping down and
-    /// resolving all proposals. GrantToRelease requests get Indeterminate.
+    /// resolving all proposals. Pending requests get Indeterminate.
     pub fn reset(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
         self.abandon_sets(out);
@@ -132,7 +132,8 @@ impl LockTable {
                 false => self.reply_and_remove(request, LockReply::Indeterminate, out),
             }
         }
-        let fresh = Self::new(self.limits.clone(), self.now_ms).of(self.sharding);
+        let mut fresh = Self::new(self.limits.clone(), self.now_ms).of(self.sharding);
+        fresh.set_quotas(self.locks.quotas.replace(BTreeMap::new()));
         // Keep the request counter across the reset, so that a late message about an old request
         // cannot be mistaken for one about a new request.
         let set_requests = self.set_requests.renewed();
@@ -226,17 +227,19 @@ impl LockTable {
     }
 
     /// Cancels a pending request whose client has disconnected. It gets no reply, and its in-flight
-    /// Grant is released once applied.
-    pub fn disconnect(&mut self, now_ms: u64, origin: Origin) {
+    /// Grant is released once applied. Returns whether it was waiting for its turn.
+    pub fn disconnect(&mut self, now_ms: u64, origin: Origin) -> bool {
         self.observe(now_ms);
+        let mut was_waiting = self.disconnect_set(&origin);
         while let Some(request) = self.requests.find(&origin) {
             if let Some(lock) = self.detach(request) {
                 self.settle_later(lock);
+                was_waiting = true;
             }
             self.remove_request(request);
             self.stats.disconnected += 1;
         }
-        self.disconnect_set(&origin);
+        was_waiting
     }
 
     /// Whether no proposals, key set requests or key set messages are pending.
@@ -244,18 +247,13 @@ impl LockTable {
         self.stats.in_flight == 0 && self.set_requests.is_empty() && self.set_messages.is_empty()
     }
 
-    /// Whether `token` holds a key set whose first key this table owns.
-    pub fn holds_set(&self, token: u64) -> bool {
-        self.sets.keys_of(token).is_some()
-    }
-
     /// The token of the last entry applied here; 0 before the first.
     pub fn applied_token(&self) -> u64 {
         self.applied_token
     }
 
-    /// The wrapping sum of the hashes of all held locks (key, token, lease, attempt and mode). The
-    /// total over a node's shards does not depend on how keys are distributed.
+    /// The wrapping sum of the hashes of all held locks (key, token, lease, attempt, credential and mode).
+    /// The total over a node's shards does not depend on how keys are distributed.
     pub fn state_sum(&self) -> u128 {
         self.state_sum
     }
@@ -294,6 +292,27 @@ impl LockTable {
     /// An exclusive upper bound of the indexes for [`LockTable::locks_at`].
     pub fn index_bound(&self) -> u32 {
         self.locks.index_bound()
+    }
+
+    /// The grants in a range of holder indexes that are not being removed, for incremental scans. A key
+    /// set is listed once, by the table of its first key. Also returns whether higher indexes remain.
+    pub fn grants_at(&self, range: Range<u32>) -> (impl Iterator<Item = GrantView<'_>>, bool) {
+        let end = range.end.min(self.locks.holder_bound);
+        let grants = (range.start..end).filter_map(|id| {
+            let holder = self
+                .locks
+                .lookup_holder(id)
+                .filter(|it| it.stage == Stage::Held)?;
+            let (key, set) = (self.locks.key_of(id), self.sets.keys_of(holder.token));
+            let is_first = set.is_some_and(|keys| keys.first() == key);
+            (is_first || !holder.is_set_member).then_some(GrantView {
+                key,
+                set,
+                token: holder.token,
+                credential: holder.credential,
+            })
+        });
+        (grants, end < self.locks.holder_bound)
     }
 
     /// Looks up one lock. Returns `None` if the key is unused.
@@ -340,6 +359,7 @@ impl LockTable {
                 .unwrap_or_default(),
             token: holder.map(|it| it.token),
             attempt: holder.and_then(|it| it.attempt),
+            credential: holder.map_or(0, |it| it.credential),
             lease_ms,
             lease_left_ms: u64::from(lease_ms).saturating_sub(held_for_ms),
             held_for_ms,

@@ -167,6 +167,8 @@ pub struct ShardCounters {
     pub locks_held: Counter,
     /// Those of `locks_held` that are shared locks or permits.
     pub locks_shared: Counter,
+    /// The most locks that the shard admits as leader.
+    pub locks_limit: Counter,
     /// Requests in wait queues.
     pub waiting: Counter,
     pub replies_acquired: Counter,
@@ -254,6 +256,8 @@ pub struct ReplicaCounters {
     pub storage_damaged: Counter,
     /// 1 if synced writes to the data directory would not survive a power loss.
     pub storage_volatile: Counter,
+    /// The memory that the process may use.
+    pub memory_limit_bytes: Counter,
     pub snapshots: Counter,
     /// Last log index in the newest snapshot.
     pub snapshot_index: Counter,

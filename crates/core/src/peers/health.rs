@@ -18,6 +18,8 @@ use crate::peers::wire::{Body, Keepalive};
 pub struct Profile {
     /// The settings that must be equal on all members, by name.
     pub settings: BTreeMap<String, Setting>,
+    /// The number of locks that fit in the node's memory.
+    pub locks_capacity: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -87,6 +87,8 @@ impl Replica {
         cluster
             .settings
             .check(self.now.ms(), &self.core, &cluster.peers);
+        let locks = cluster.settings.locks_capacity(&self.core);
+        self.flags.set_locks_max(locks.map(|it| it.max(1) as usize));
         let penalties = monitor.penalties(&self.core, &cluster.peers, &cluster.settings);
         penalties.into_iter().try_for_each(|input| self.step(input))
     }

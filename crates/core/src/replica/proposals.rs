@@ -137,6 +137,7 @@ mod tests {
                     lease_ms,
                     attempt: None,
                     max_holders: Default::default(),
+                    credential: 0,
                 },
             );
         }

@@ -27,6 +27,8 @@ pub(super) struct Comparison {
     // Each member's differences, and since when that setting has differed.
     current: BTreeMap<NodeId, Vec<(Difference, u64)>>,
     lasting: BTreeMap<NodeId, Arc<[Difference]>>,
+    /// Each voter's last known capacity. One that is down will have to load the locks too.
+    locks_capacities: BTreeMap<NodeId, u64>,
 }
 
 impl Comparison {
@@ -73,6 +75,31 @@ impl Comparison {
                 }
             }
         }
+    }
+
+    /// The number of locks that every voter has the memory for. Logs a voter that has much less than
+    /// another.
+    pub(super) fn locks_capacity(&mut self, core: &Core) -> Option<u64> {
+        let most = self
+            .members
+            .iter()
+            .filter_map(|it| it.profile.locks_capacity)
+            .max()?;
+        let config = core.config().config;
+        for member in self.members.iter().filter(|it| it.slot.is_some()) {
+            if let Some(locks) = member.profile.locks_capacity
+                && self.locks_capacities.insert(member.node, locks) != Some(locks)
+                && locks < most / 10 * 9
+            {
+                let name = name_of(member.node, &config);
+                tracing::warn!(
+                    "{name} has the memory for only {locks} locks, so no leader admits more; give all members the same memory"
+                );
+            }
+        }
+        self.locks_capacities
+            .retain(|&node, _| config.slot_of(node).is_some());
+        self.locks_capacities.values().copied().min()
     }
 
     fn update(&mut self, now_ms: u64, members: Vec<Member>) {
@@ -156,6 +183,7 @@ mod tests {
             is_leader: at == 0,
             profile: Arc::new(Profile {
                 settings: [("version".into(), Setting::Value(version.into()))].into(),
+                locks_capacity: None,
             }),
         };
         (0..).zip(versions.chars()).map(member).collect()

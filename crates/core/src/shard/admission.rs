@@ -1,8 +1,25 @@
 //! Decides which acquires get Busy. The lock table adds only its own limits.
 
+use std::collections::BTreeSet;
+
+use ticketing_raftlog::bug;
+
 use super::{ConnectionId, Shard};
 use crate::auth::credentials::Credential;
-use crate::locks::{Refusal, Request};
+use crate::locks::limits::LEASE_MS_MAX;
+use crate::locks::{Owner, Refusal, Request, Waiter};
+
+/// Bounds the resumes that are admitted in spite of overload or a full disk. A client can make up a
+/// sequence number or an attempt, so a claim counts only as far as real events could have caused it.
+#[derive(Default)]
+pub(super) struct Exemptions {
+    /// Waiters that a leader change or a closed connection has displaced, and that may still resume.
+    displaced: usize,
+    displaced_until_ms: u64,
+    /// Known owners that have had an exemption. Each resume of a holder writes to the log again.
+    owners: BTreeSet<Owner>,
+    owners_until_ms: u64,
+}
 
 /// A request is checked twice, because its connection and its key can belong to different shards.
 #[derive(Clone, Copy)]
@@ -17,8 +34,7 @@ impl Shard {
     /// Releases and Cancels are always admitted, because they free capacity.
     ///
     /// Load and a full disk refuse only *new* acquires. The attempt number does not identify those,
-    /// because a redirect raises it too. A resume is new unless it has a sequence number, or the lock
-    /// table knows its owner. Exempt resumes add at most one grant in flight per waiter.
+    /// because a redirect raises it too. See [`Exemptions`].
     pub(super) fn admit(
         &mut self,
         request: &mut Request<'_>,
@@ -27,21 +43,17 @@ impl Shard {
         let Some(waiter) = request.waiter() else {
             return Ok(());
         };
-        let (setup, limits) = (&self.setup, &self.setup.limits);
-        let was_queued = waiter.is_resume() && waiter.sequence().is_some();
+        let limits = &self.setup.limits;
         let refusal = match at {
             Checkpoint::Arrival { id, shard } => {
-                // These two limits bound memory, so no acquire is exempt.
                 let in_flight = self.connections.get(id).map_or(0, |it| it.in_flight());
-                if in_flight >= limits.in_flight as usize {
+                if in_flight >= limits.in_flight as usize
+                    || (bug::RefusesWhileCongested.injected() && self.is_congested())
+                {
                     return Err(Refusal::RequestsInFlight);
                 }
-                if !self.to_shards[usize::from(shard)].has_capacity(request, setup) {
-                    return Err(Refusal::ShardBacklog);
-                }
                 // A follower must redirect, whatever its load was while it led.
-                request.is_excess = !was_queued
-                    && self.leadership.term().is_some()
+                request.is_excess = self.leadership.term().is_some()
                     && !self.shedders[usize::from(shard)].admit(self.now_us, id);
                 // Only the key's shard can tell whether a resume is new.
                 if request.is_excess && !waiter.is_resume() {
@@ -55,15 +67,49 @@ impl Shard {
                 Some(Refusal::CredentialAcquires)
             }
             Checkpoint::Execution => {
-                let backlogged = self.outputs.proposals.byte_len() >= limits.proposal_bytes;
-                let log_refusal = setup.flags.log_refusal();
-                log_refusal
-                    .or(backlogged.then_some(Refusal::ProposalBacklog))
-                    .or(request.is_excess.then_some(Refusal::Shed))
-                    .filter(|_| !was_queued && !self.table.knows_owner(request))
+                let blocked_us = self.to_replica.blocked_us(self.now_us as u32);
+                let is_stuck = blocked_us >= Some(u64::from(limits.proposals_blocked_ms) * 1_000);
+                let refusal = (self.setup.flags.log_refusal())
+                    .or(is_stuck.then_some(Refusal::ProposalBacklog))
+                    .or(request.is_excess.then_some(Refusal::Shed));
+                refusal.filter(|_| !self.take_exemption(request, waiter))
             }
         };
         refusal.map_or(Ok(()), Err)
+    }
+
+    /// Allows for the resumes of up to `waiters` more waiters.
+    pub(super) fn expect_resumes(&mut self, waiters: usize) {
+        let (now_ms, exemptions) = (self.now_ms(), &mut self.exemptions);
+        if now_ms >= exemptions.displaced_until_ms {
+            exemptions.displaced = 0;
+        }
+        exemptions.displaced = (exemptions.displaced + waiters).min(self.setup.table.waiters_total);
+        // A client notices a dead connection within its silence timeout, and then has to reconnect.
+        exemptions.displaced_until_ms = now_ms + 2 * u64::from(self.setup.limits.silence_ms);
+    }
+
+    fn take_exemption(&mut self, request: &Request<'_>, waiter: Waiter) -> bool {
+        let Some(attempt) = waiter.attempt().filter(|it| it.is_resume()) else {
+            return false;
+        };
+        let (now_ms, exemptions) = (self.now_ms(), &mut self.exemptions);
+        if now_ms >= exemptions.owners_until_ms {
+            exemptions.owners.clear();
+            exemptions.owners_until_ms = now_ms + u64::from(LEASE_MS_MAX);
+        }
+        let is_known = self.table.knows_owner(request);
+        if is_known
+            && exemptions.owners.len() < self.setup.table.waiters_total
+            && exemptions.owners.insert(attempt.owner)
+        {
+            return true;
+        }
+        let may_be_displaced = (is_known || waiter.sequence().is_some())
+            && exemptions.displaced > 0
+            && now_ms < exemptions.displaced_until_ms;
+        exemptions.displaced -= usize::from(may_be_displaced);
+        may_be_displaced
     }
 }
 

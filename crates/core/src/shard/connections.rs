@@ -1,76 +1,17 @@
 //! Client connections as bytes: admission, in-flight requests, output buffers and backpressure.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
-use hashbrown::HashTable;
 use slab::Slab;
-use ticketing_protocol::extension::{ClientId, ExtReply, Topology};
+use ticketing_protocol::extension::{ExtReply, Topology};
 use ticketing_protocol::reply::Reply;
 
-use super::output::Output;
-use super::{Action, Setup, ShardLimits, earliest, millis};
-use crate::auth::credentials::{Credentials, Login, UNNAMED};
-use crate::limits::SHUTDOWN_IDLE_TIMEOUT;
-use crate::locks::{ConnectionId, GrantRef, Operation, Refusal, Request, Scope, key_hash};
+use super::connection::{Connection, Dialect, InFlight, State};
+use super::{Action, Setup, ShardLimits, earliest};
+use crate::auth::credentials::{Credentials, Login};
+use crate::locks::{ConnectionId, Refusal};
 use crate::metrics::counters::ShardCounters;
-
-/// A connection is closed if it stays at its limit of in-flight requests for this long.
-const STALLED_READ: Duration = Duration::from_secs(1);
-
-/// Selects the frame for a successful reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReplyFormat {
-    Acquire,
-    AcquireSet,
-    ExtendedAcquire,
-    Release,
-    ReleaseSet,
-    Cancel,
-}
-
-impl ReplyFormat {
-    pub fn of(request: &Request<'_>) -> Self {
-        match (request.operation, request.scope) {
-            (Operation::Acquire { waiter, .. }, _) if waiter.attempt().is_some() => {
-                Self::ExtendedAcquire
-            }
-            (Operation::Acquire { .. }, Scope::Set) => Self::AcquireSet,
-            (Operation::Acquire { .. }, _) => Self::Acquire,
-            (Operation::Release { .. }, Scope::Set) => Self::ReleaseSet,
-            (Operation::Release { .. }, _) => Self::Release,
-            (Operation::Cancel { .. }, _) => Self::Cancel,
-        }
-    }
-
-    pub fn is_acquire(self) -> bool {
-        matches!(
-            self,
-            Self::Acquire | Self::AcquireSet | Self::ExtendedAcquire
-        )
-    }
-}
-
-/// The protocol of a connection, chosen by its first frame.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Dialect {
-    #[default]
-    Undecided,
-    V3,
-    Extended(ClientId),
-}
-
-/// A request awaiting its reply.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct InFlight {
-    pub request_id: u64,
-    /// The shard that owns the request's key.
-    pub shard: u16,
-    pub format: ReplyFormat,
-    /// Wraps after 71 minutes, far longer than any request lasts.
-    pub arrived_us: u32,
-}
 
 /// A shard's connections and the actions pending on them.
 pub(super) struct Connections {
@@ -85,6 +26,14 @@ pub(super) struct Connections {
     dirty: Vec<ConnectionId>,
     /// When to check whether a connection is stalled or silent.
     deadlines: BTreeSet<(u64, ConnectionId)>,
+    /// The connections that wait for the shard's congestion to end, in the order in which they began to.
+    paused: BTreeMap<u64, ConnectionId>,
+    pauses: u64,
+    releases_in_flight: usize,
+    /// The total of [`Connection::unwritten_bytes`].
+    unwritten_bytes: usize,
+    /// How much the tables of requests have grown since they were last shrunk.
+    grown_bytes: usize,
     actions: VecDeque<Action>,
 }
 
@@ -103,6 +52,11 @@ impl Connections {
             handshakes: 0,
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
+            paused: BTreeMap::new(),
+            pauses: 0,
+            releases_in_flight: 0,
+            unwritten_bytes: 0,
+            grown_bytes: 0,
             actions: VecDeque::new(),
         }
     }
@@ -149,7 +103,17 @@ impl Connections {
         if let Some(at_ms) = self.get(id)?.deadline_ms {
             self.deadlines.remove(&(at_ms, id));
         }
-        Some(self.slab.remove(id.index as usize))
+        let connection = self.slab.remove(id.index as usize);
+        if let Some(number) = connection.pause_number {
+            self.paused.remove(&number);
+        }
+        self.unwritten_bytes -= connection.unwritten_bytes;
+        self.releases_in_flight -= connection
+            .in_flight
+            .iter()
+            .map(|it| it.format.releases())
+            .sum::<usize>();
+        Some(connection)
     }
 
     pub fn get(&self, id: ConnectionId) -> Option<&Connection> {
@@ -166,8 +130,57 @@ impl Connections {
         self.slab.is_empty()
     }
 
-    pub fn wants_read(&self, id: ConnectionId) -> bool {
-        self.get(id).is_some_and(|c| c.state == State::Reading)
+    pub fn is_paused(&self, id: ConnectionId) -> bool {
+        !self.get(id).is_some_and(Connection::is_reading)
+    }
+
+    /// A connection keeps its place among the paused ones until it may read, so that none starves.
+    pub fn may_read(&mut self, now_ms: u64, id: ConnectionId, is_congested: bool) -> bool {
+        let next_number = self.pauses;
+        let Some(connection) = self.get_mut(id).filter(|it| it.state == State::Reading) else {
+            return false;
+        };
+        if is_congested && connection.pause_number.is_none() {
+            connection.pause_number = Some(next_number);
+            self.paused.insert(next_number, id);
+            self.pauses += 1;
+        } else if let Some(number) = connection.pause_number.take_if(|_| !is_congested) {
+            connection.heard_ms = now_ms;
+            self.paused.remove(&number);
+            self.apply_backpressure(now_ms, id);
+        }
+        !is_congested
+    }
+
+    /// Lets the paused connections try again. Returns whether some must wait instead.
+    pub fn wake_paused(&mut self, is_congested: bool) -> bool {
+        if !is_congested {
+            self.actions
+                .extend(self.paused.values().copied().map(Action::ResumeReading));
+        }
+        is_congested && !self.paused.is_empty()
+    }
+
+    pub fn releases_in_flight(&self) -> usize {
+        self.releases_in_flight
+    }
+
+    /// Adds a request of an open connection.
+    pub fn begin_request(&mut self, id: ConnectionId, request: InFlight) {
+        self.releases_in_flight += request.format.releases();
+        self.grown_bytes += self.slab[id.index as usize].begin_request(request);
+        // Shrinking after every burst would make a pipelining client's table regrow all the time.
+        if self.grown_bytes > self.limits.output_bytes_total {
+            self.grown_bytes = 0;
+            self.slab.iter_mut().for_each(|(_, it)| it.shrink());
+        }
+    }
+
+    /// `None` if the connection has closed.
+    pub fn end_request(&mut self, id: ConnectionId, request_id: u64) -> Option<InFlight> {
+        let request = self.get_mut(id)?.end_request(request_id);
+        self.releases_in_flight -= request.format.releases();
+        Some(request)
     }
 
     pub fn output(&self, id: ConnectionId) -> &[u8] {
@@ -251,8 +264,16 @@ impl Connections {
             connection.active_ms = now_ms;
             connection.write_due_ms = None;
         }
-        if !connection.output.pending().is_empty() {
+        let unwritten_bytes = connection.output.pending().len();
+        if unwritten_bytes > 0 {
             connection.write_due_ms.get_or_insert(due_ms);
+        }
+        let before = std::mem::replace(&mut connection.unwritten_bytes, unwritten_bytes);
+        self.unwritten_bytes = self.unwritten_bytes + unwritten_bytes - before;
+        // A connection within its fair share stays open, so the total stays below twice the limit.
+        let limit = self.limits.output_bytes_total;
+        if self.unwritten_bytes > limit && unwritten_bytes > limit / self.slab.len() {
+            self.close_as_stalled(id);
         }
         self.apply_backpressure(now_ms, id);
     }
@@ -287,11 +308,8 @@ impl Connections {
             let connection = &mut self.slab[id.index as usize];
             (connection.deadline_ms, connection.silence_check_ms) = (None, None);
             let is_due = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-            if is_due(connection.read_due_ms) || is_due(connection.write_due_ms) {
-                let closed = self.close(id);
-                self.counters
-                    .refusals(Refusal::StalledConnection)
-                    .add(closed.into());
+            if is_due(connection.write_due_ms) {
+                self.close_as_stalled(id);
             } else if is_due(connection.silent_at_ms(&self.limits)) {
                 let closed = self.close(id);
                 self.counters.silent.add(closed.into());
@@ -314,6 +332,13 @@ impl Connections {
         self.counters.unauthenticated.set(self.handshakes.into());
     }
 
+    fn close_as_stalled(&mut self, id: ConnectionId) {
+        let closed = self.close(id);
+        self.counters
+            .refusals(Refusal::StalledConnection)
+            .add(closed.into());
+    }
+
     fn select(&self, wanted: impl Fn(&Connection) -> bool) -> Vec<ConnectionId> {
         let selected = self.slab.iter().filter(|(_, c)| wanted(c));
         selected.map(|(index, it)| it.id(index)).collect()
@@ -322,30 +347,20 @@ impl Connections {
     /// Pauses or resumes reading, and updates the connection's stall deadline.
     fn apply_backpressure(&mut self, now_ms: u64, id: ConnectionId) {
         let (connection, limits) = (&mut self.slab[id.index as usize], &self.limits);
-        let at_limit =
-            connection.in_flight() >= limits.in_flight as usize + limits.release_reserve as usize;
-        let pause = at_limit || connection.output.pending().len() >= limits.output_bytes as usize;
+        let pause = connection.output.pending().len() >= limits.output_bytes as usize;
         match connection.state {
-            State::Reading if pause => connection.state = State::Paused,
-            State::Paused if !pause => {
+            State::Reading if pause => connection.state = State::Blocked,
+            State::Blocked if !pause => {
                 connection.state = State::Reading;
                 connection.heard_ms = now_ms;
                 self.actions.push_back(Action::ResumeReading(id));
             }
             _ => {}
         }
-        let read_due_ms = connection
-            .read_due_ms
-            .or(Some(now_ms + millis(STALLED_READ)));
-        connection.read_due_ms = read_due_ms.filter(|_| at_limit);
         connection.silence_check_ms = connection
             .silence_check_ms
             .or(connection.silent_at_ms(limits));
-        let deadline_ms = earliest([
-            connection.read_due_ms,
-            connection.write_due_ms,
-            connection.silence_check_ms,
-        ]);
+        let deadline_ms = earliest([connection.write_due_ms, connection.silence_check_ms]);
         if deadline_ms == connection.deadline_ms {
             return;
         }
@@ -354,148 +369,4 @@ impl Connections {
         }
         self.deadlines.extend(deadline_ms.map(|at_ms| (at_ms, id)));
     }
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    #[default]
-    Reading,
-    /// Too many requests are in flight, or too much output is unwritten.
-    Paused,
-    /// Waiting for the driver to report that the socket is closed.
-    Closing,
-}
-
-/// One authenticated client connection.
-#[derive(Default)]
-pub(super) struct Connection {
-    generation: u32,
-    state: State,
-    dialect: Dialect,
-    /// The negotiated extension version; 0 without Hello.
-    pub version: u8,
-    pub login: Login,
-    /// The remote address, until Hello moves it to the client table.
-    address: Option<String>,
-    /// The hash seed of `in_flight`. It is secret, because clients choose request IDs.
-    seed: u64,
-    in_flight: HashTable<InFlight>,
-    /// The start of a frame that has not arrived in full.
-    partial: Vec<u8>,
-    output: Output,
-    dirty: bool,
-    /// The time of the last read or write.
-    active_ms: u64,
-    /// The time of the last read, or of the end of the last pause in reading.
-    heard_ms: u64,
-    /// When to check for silence. Reads do not move it, which keeps them cheap.
-    silence_check_ms: Option<u64>,
-    /// The deadline for getting below the limit of in-flight requests.
-    read_due_ms: Option<u64>,
-    /// The deadline for the socket to accept more output.
-    write_due_ms: Option<u64>,
-    /// The connection's entry in `Connections::deadlines`.
-    deadline_ms: Option<u64>,
-}
-
-impl Connection {
-    fn id(&self, index: usize) -> ConnectionId {
-        ConnectionId {
-            index: index as u32,
-            generation: self.generation,
-            credential: self.login.named().map_or(UNNAMED, |it| it.id),
-        }
-    }
-
-    pub fn dialect(&self) -> Dialect {
-        self.dialect
-    }
-
-    /// Records the first frame's choice, and returns the remote address.
-    pub fn choose(&mut self, dialect: Dialect) -> Option<String> {
-        self.dialect = dialect;
-        self.address.take()
-    }
-
-    pub fn in_flight(&self) -> usize {
-        self.in_flight.len()
-    }
-
-    pub fn is_in_flight(&self, request_id: u64) -> bool {
-        let hash = id_hash(self.seed, request_id);
-        let found = self.in_flight.find(hash, |r| r.request_id == request_id);
-        found.is_some()
-    }
-
-    pub fn begin_request(&mut self, request: InFlight) {
-        let hash = |request: &InFlight| id_hash(self.seed, request.request_id);
-        self.in_flight.insert_unique(hash(&request), request, hash);
-    }
-
-    pub fn end_request(&mut self, request_id: u64) -> InFlight {
-        let hash = id_hash(self.seed, request_id);
-        match self
-            .in_flight
-            .find_entry(hash, |r| r.request_id == request_id)
-        {
-            Ok(entry) => {
-                let request = entry.remove().0;
-                self.count_finished(request);
-                request
-            }
-            Err(_) => panic!("got a reply for a request that is not in flight"),
-        }
-    }
-
-    /// Stops counting the request toward its credential's limit.
-    pub fn count_finished(&self, request: InFlight) {
-        if let Some(credential) = self.login.named()
-            && request.format.is_acquire()
-        {
-            credential.usage.outstanding_acquires.sub(1);
-        }
-    }
-
-    /// The acquires in flight, sorted because the hash table's order depends on the CPU.
-    pub fn acquires(&self) -> Vec<InFlight> {
-        let mut acquires = Vec::from_iter(
-            self.in_flight
-                .iter()
-                .copied()
-                .filter(|r| r.format.is_acquire()),
-        );
-        acquires.sort_unstable_by_key(|request| request.request_id);
-        acquires
-    }
-
-    /// Marks the last buffered reply as a grant from `shard`.
-    pub fn track_grant(&mut self, shard: u16, grant: GrantRef) {
-        let end = self.output.written + self.output.pending().len() as u64;
-        self.output.grants.push_back((end, shard, grant));
-    }
-
-    /// The grants whose replies were not written in full, with their owning shards.
-    pub fn unwritten_grants(&self) -> impl Iterator<Item = (u16, GrantRef)> {
-        let grants = self.output.grants.iter();
-        grants.map(|&(_, shard, grant)| (shard, grant))
-    }
-
-    /// The deadline for the client's next heartbeat. `None` if it need not send heartbeats, or
-    /// while the server has paused reading.
-    fn silent_at_ms(&self, limits: &ShardLimits) -> Option<u64> {
-        let owes_heartbeats =
-            matches!(self.dialect, Dialect::Extended(_)) && !self.in_flight.is_empty();
-        (owes_heartbeats && self.state == State::Reading)
-            .then(|| self.heard_ms + u64::from(limits.silence_ms))
-    }
-
-    fn is_idle(&self, now_ms: u64) -> bool {
-        self.in_flight.is_empty()
-            && self.output.pending().is_empty()
-            && now_ms >= self.active_ms + millis(SHUTDOWN_IDLE_TIMEOUT)
-    }
-}
-
-fn id_hash(seed: u64, request_id: u64) -> u64 {
-    key_hash(seed, &request_id.to_le_bytes())
 }

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::connections::{Connection, InFlight};
+use super::connection::{Connection, InFlight};
 use super::{ConnectionId, Shard};
 use crate::channels::messages::Routed;
 use crate::locks::Origin;
@@ -77,7 +77,9 @@ impl Shard {
             self.disconnects.removed_in_turn += 1;
             self.resumption.disconnect(origin);
             self.leadership.disconnect(origin);
-            self.table.disconnect(self.now_ms(), origin);
+            if self.table.disconnect(self.now_ms(), origin) {
+                self.expect_resumes(1);
+            }
         }
     }
 

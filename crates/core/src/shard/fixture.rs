@@ -137,6 +137,7 @@ pub(super) fn grant(key: &[u8]) -> Command<'_> {
         lease_ms,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     }
 }
 

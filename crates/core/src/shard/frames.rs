@@ -11,7 +11,7 @@ use ticketing_protocol::request::{Refused, Request as Frame, parse_request};
 use crate::channels::messages::Routed;
 use crate::locks::{Attempt, Operation, Origin, Owner, Request, Scope, Waiter};
 
-use super::connections::Dialect;
+use super::connection::Dialect;
 use super::{ConnectionId, Shard};
 
 /// The client violated the protocol.
@@ -22,6 +22,7 @@ impl Shard {
         let Some(mut partial) = self.connections.begin_read(id) else {
             return;
         };
+        self.intake.read_bytes_in_turn += bytes.len();
         match self.parse(id, &mut partial, bytes) {
             Ok(()) => self.connections.end_read(self.now_ms(), id, partial),
             Err(Malformed) => {
@@ -36,7 +37,7 @@ impl Shard {
         let Some(connection) = self.connections.remove(id) else {
             return;
         };
-        if let Dialect::Extended(client) = connection.dialect() {
+        if let Dialect::Extended(client) = connection.dialect {
             self.setup.flags.extended_closed();
             self.clients
                 .disconnected(client, self.setup.limits.departed_clients);
@@ -58,7 +59,7 @@ impl Shard {
         loop {
             let in_place = partial.is_empty();
             let input = if in_place { bytes } else { &partial[..] };
-            let dialect = self.connections.get(id).ok_or(Malformed)?.dialect();
+            let dialect = self.connections.get(id).ok_or(Malformed)?.dialect;
             let parsed = match (dialect, input.first()) {
                 (Dialect::Extended(_), _)
                 | (Dialect::Undecided, Some(&ExtRequest::HELLO_OPCODE)) => parse_ext_request(input),
@@ -89,7 +90,7 @@ impl Shard {
         frame: Result<ExtRequest<'_>, Refused>,
     ) -> Result<(), Malformed> {
         let connection = self.connections.get_mut(id).ok_or(Malformed)?;
-        let dialect = connection.dialect();
+        let dialect = connection.dialect;
         if dialect == Dialect::Undecided {
             if let Ok(ExtRequest::Hello {
                 version,

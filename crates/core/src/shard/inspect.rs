@@ -1,25 +1,22 @@
 //! Handles admin queries. Lock listings scan the table incrementally to avoid delaying clients.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
-use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
+use crate::auth::credentials::{Credential, Credentials};
+use crate::channels::inspect::{Expiry, LockFilter, LockStatus, ShardQuery};
 use crate::limits::{EVENTS_KEPT, HOLDERS_LISTED_MAX, PENDING_QUERIES_MAX, WAITERS_LISTED_MAX};
-use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Origin};
+use crate::locks::{Command, LockState, LockTable, LockView};
 
 use super::Shard;
-use super::clients::Attribution;
-use super::leadership::ReadIndex;
+use super::clients::describe;
 
 /// Pending admin queries and recent expiries.
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
-    pub attribution: Attribution,
+    pub credentials: Arc<Credentials>,
     scans: VecDeque<Scan>,
-    // Where to send the result of each pending force-release. The key is a request number, which
-    // travels with the release in `Origin::connection`.
-    force_releases: BTreeMap<u32, SyncSender<ForceReleaseResult>>,
-    numbers: u32,
     // Recent lease expiries, oldest first.
     expiries: VecDeque<Expiry>,
 }
@@ -44,21 +41,21 @@ impl Shard {
                 reply,
             } => {
                 let hash = self.hash(&key);
-                let describe = |lock| status(&self.table, &self.inspection.attribution, lock);
+                let status_of = |lock| status(&self.table, &self.inspection.credentials, lock);
                 let holders = self
                     .table
                     .holders(self.now_ms(), hash, &key)
                     .take(HOLDERS_LISTED_MAX);
                 let co_holders = holders
                     .skip(1)
-                    .map(|it| describe(LockView { waiters: 0, ..it }))
+                    .map(|it| status_of(LockView { waiters: 0, ..it }))
                     .collect();
                 let found = self
                     .table
                     .lock(self.now_ms(), hash, &key)
                     .map(|lock| LockStatus {
                         co_holders,
-                        ..describe(lock)
+                        ..status_of(lock)
                     });
                 // Ignore a failed send: the admin server may have timed out and dropped the
                 // receiver.
@@ -75,12 +72,7 @@ impl Shard {
             ShardQuery::Expiries { reply } => {
                 let _ = reply.try_send(self.inspection.expiries.iter().cloned().collect());
             }
-            ShardQuery::Release { key, token, reply } => {
-                if let Some(number) = self.inspection.begin_force_release(reply) {
-                    let release = self.internal_release(Origin::Operator { number }, &key, token);
-                    self.execute(release, ReadIndex::NotDone);
-                }
-            }
+            ShardQuery::Release { wanted, reply } => self.force_release(wanted, reply),
         }
     }
 }
@@ -95,14 +87,6 @@ impl Inspection {
                 reply,
             });
         }
-    }
-
-    fn begin_force_release(&mut self, reply: SyncSender<ForceReleaseResult>) -> Option<u32> {
-        (self.force_releases.len() < PENDING_QUERIES_MAX).then(|| {
-            self.numbers = self.numbers.wrapping_add(1);
-            self.force_releases.insert(self.numbers, reply);
-            self.numbers
-        })
     }
 
     /// Records an expiry for the dashboard.
@@ -138,7 +122,7 @@ impl Inspection {
                 scan.hottest.pop_first();
             }
             scan.hottest
-                .insert(heat, status(table, &self.attribution, lock));
+                .insert(heat, status(table, &self.credentials, lock));
         }
         scan.next = end;
         if end < table.index_bound() {
@@ -151,27 +135,13 @@ impl Inspection {
         }
         !self.scans.is_empty()
     }
-
-    /// Sends the result of a forced release to the admin server.
-    pub(super) fn finish_force_release(&mut self, number: u32, reply: LockReply) {
-        let result = match reply {
-            LockReply::Released => ForceReleaseResult::Released,
-            LockReply::NotFound => ForceReleaseResult::NotCurrent,
-            LockReply::GroupMismatch => ForceReleaseResult::PartOfSet,
-            LockReply::NotActive => ForceReleaseResult::NotLeading,
-            _ => ForceReleaseResult::Unknown,
-        };
-        if let Some(sender) = self.force_releases.remove(&number) {
-            let _ = sender.try_send(result);
-        }
-    }
 }
 
 fn count(waiters: usize) -> u32 {
     u32::try_from(waiters).unwrap_or(u32::MAX)
 }
 
-fn status(table: &LockTable, clients: &Attribution, lock: LockView<'_>) -> LockStatus {
+fn status(table: &LockTable, credentials: &Credentials, lock: LockView<'_>) -> LockStatus {
     let waiters = table
         .waiters(lock.key_hash, lock.key)
         .take(lock.waiters.min(WAITERS_LISTED_MAX));
@@ -192,11 +162,17 @@ fn status(table: &LockTable, clients: &Attribution, lock: LockView<'_>) -> LockS
         lease_ms: lock.lease_ms,
         lease_left_ms: lock.lease_left_ms,
         waiting: count(lock.waiters),
-        holder: lock
-            .token
-            .and_then(|token| clients.holder(token, lock.attempt.map(|it| it.owner))),
+        holder: describe(
+            credentials,
+            lock.credential,
+            lock.attempt.map(|it| it.owner),
+        ),
         waiters: waiters
-            .map(|(origin, owner)| clients.waiter(origin, owner))
+            .map(|(origin, owner)| {
+                // A key set's reservation has no connection, but its owner includes the credential.
+                let id = owner.map_or(origin.credential(), |it| Credential::id_in(it.client));
+                describe(credentials, id, owner)
+            })
             .collect(),
     }
 }

@@ -159,6 +159,9 @@ impl Shard {
             if !self.setup.is_cluster {
                 self.leadership.announced.0 = term.0;
             }
+            if term > Term(1) {
+                self.expect_resumes(self.setup.table.waiters_total);
+            }
             self.begin_grace();
         } else {
             self.leadership.announced.1 = SLOT_UNKNOWN;

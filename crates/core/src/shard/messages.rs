@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 
 use crate::channels::messages::{Committed, FromReplica, Restored, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
-use crate::locks::{Applied, Command, LockReply, Origin, held_locks};
+use crate::locks::{Applied, Command, Origin, held_locks};
 use crate::metrics::counters::between_us;
 
 use super::leadership::ReadIndex;
@@ -56,7 +56,6 @@ impl Shard {
             }
             FromReplica::Reset => {
                 self.capture.abort();
-                self.inspection.attribution.reset();
                 self.table.reset(now_ms, &mut self.outputs);
             }
             FromReplica::Barrier { index } => {
@@ -149,17 +148,7 @@ impl Shard {
             let (hash, out) = (record.key_hash, &mut self.outputs);
             let token = index + committed.token_offset;
             self.applied_index = index;
-            let earlier_replies = out.replies.len();
             let applied = self.table.apply(now_ms, token, hash, command, own, out);
-            self.inspection.attribution.applied(command);
-            for &(origin, ref reply) in &out.replies[earlier_replies..] {
-                if let LockReply::Acquired { token, .. } = *reply
-                    && command.attempt().is_none()
-                    && command.keys().is_none()
-                {
-                    self.inspection.attribution.granted(token, origin);
-                }
-            }
             if let Some(attempt) = command.attempt() {
                 self.continue_cancels(attempt.owner, hash);
             }

@@ -8,11 +8,14 @@
 //! 3. Execute each action from [`Shard::poll_action`]. Socket events may be reported in between.
 
 mod admission;
+mod backpressure;
 mod clients;
+mod connection;
 mod connections;
 mod disconnects;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fixture;
+mod force_release;
 mod frames;
 mod inspect;
 mod leadership;
@@ -57,7 +60,7 @@ pub enum Message {
 pub enum Event<'a> {
     /// A message from [`Shard::next_message`].
     Message(Message),
-    /// Bytes read from a connection while [`Shard::wants_read`] was true.
+    /// Bytes read from a connection after [`Shard::may_read`] allowed it.
     Bytes(ConnectionId, &'a [u8]),
     /// The socket accepted this many bytes of [`Shard::output`]; 0 if it is full.
     Written(ConnectionId, usize),
@@ -74,7 +77,7 @@ pub enum Action {
     /// Write [`Shard::output`] and report [`Event::Written`]. If output remains, do so again when
     /// the socket has capacity.
     Write(ConnectionId),
-    /// [`Shard::wants_read`] has become true again.
+    /// Call [`Shard::may_read`] again.
     ResumeReading(ConnectionId),
     /// Close the socket and report [`Event::Closed`].
     Close(ConnectionId),
@@ -102,6 +105,8 @@ pub struct Shard {
     connections: connections::Connections,
     /// Indexed by the shard that owns the key.
     shedders: Vec<shedding::Shedder>,
+    intake: backpressure::Intake,
+    exemptions: admission::Exemptions,
     leadership: leadership::Leadership,
     resumption: resume::Resumption,
     clients: clients::Clients,
@@ -110,10 +115,11 @@ pub struct Shard {
     shutdown: shutdown::Shutdown,
     capture: snapshot::Capture,
     inspection: inspect::Inspection,
+    force_releases: force_release::ForceReleases,
     inbox: messages::Inbox,
     to_replica: outbox::ReplicaOutbox,
     to_shards: Vec<outbox::Outbox>,
-    /// Set while an outgoing channel is full.
+    /// Set while an outgoing channel is full, or reading is paused.
     retry_at_ms: Option<u64>,
 }
 
@@ -137,6 +143,9 @@ impl Shard {
                 .map(|_| shedding::Shedder::new(&setup.limits, sharding.shards))
                 .collect(),
             leadership: leadership::Leadership::new(),
+            intake: Default::default(),
+            exemptions: Default::default(),
+            force_releases: Default::default(),
             resumption: Default::default(),
             clients: Default::default(),
             disconnects: Default::default(),
@@ -167,7 +176,9 @@ impl Shard {
     /// Applies the node's current credentials. The next turn closes connections that lost rights.
     pub fn set_credentials(&mut self, credentials: Arc<Credentials>) {
         self.connections.renew_logins(&credentials);
-        self.inspection.attribution.credentials = credentials;
+        self.table
+            .set_quotas(credentials.named().map(|it| (it.id, it.quota())).collect());
+        self.inspection.credentials = credentials;
     }
 
     /// Stops counting an admitted connection that did not authenticate.
@@ -209,6 +220,9 @@ impl Shard {
     pub fn tick(&mut self, now_us: u64) {
         self.now_us = now_us;
         let (now_ms, limits) = (self.now_ms(), self.setup.limits);
+        let cluster_locks = self.setup.flags.locks_max().div_ceil(self.to_shards.len());
+        self.table
+            .set_locks_total(self.setup.table.locks_total.min(cluster_locks));
         self.advance_disconnects();
         if self.table.next_deadline_ms().is_some_and(|at| at <= now_ms) {
             self.table.advance(now_ms, &mut self.outputs);
@@ -222,18 +236,20 @@ impl Shard {
         self.release_orphans();
         self.connections.close_stalled(now_ms);
         self.advance_shutdown();
+        self.advance_force_releases();
         self.request_read_index();
         self.flush();
         let channel = &self.setup.to_snapshot;
         let capturing = self
             .capture
             .send_chunk(&mut self.table, limits.locks_per_chunk, channel);
-        if self.capture.is_blocked() {
+        if self.resume_reading() || self.capture.is_blocked() {
             self.retry_at_ms = Some(now_ms + CHANNEL_RETRY_MS);
         }
         let scanning = self
             .inspection
-            .scan(now_ms, &self.table, limits.locks_per_scan);
+            .scan(now_ms, &self.table, limits.locks_per_scan)
+            || self.force_releases.has_work();
         self.setup.counters.turns.add(1);
         let disconnecting = self.disconnects.end_turn();
         if self.inbox.end_turn(&self.setup) || disconnecting || capturing || scanning {
@@ -269,10 +285,10 @@ impl Shard {
         ])
     }
 
-    /// Whether the driver may read from the connection. False under backpressure.
+    /// Whether the connection is not being read, so that its close would go unnoticed.
     #[must_use]
-    pub fn wants_read(&self, id: ConnectionId) -> bool {
-        self.connections.wants_read(id)
+    pub fn is_paused(&self, id: ConnectionId) -> bool {
+        self.connections.is_paused(id)
     }
 
     /// The connection's unwritten replies.
@@ -338,7 +354,7 @@ impl Shard {
             .to_replica
             .flush(self.now_us as u32, &self.setup, term, proposals);
         for (outbox, channel) in self.to_shards.iter_mut().zip(&self.setup.to_shards) {
-            sent &= outbox.flush(self.setup.id, channel);
+            sent &= outbox.flush(self.setup.id, channel, &self.intake.processed_bytes);
         }
         self.retry_at_ms = (!sent).then_some(self.now_ms() + CHANNEL_RETRY_MS);
         self.connections.flush();
@@ -349,6 +365,9 @@ impl Shard {
         self.connections.publish();
         counters.locks_held.set(stats.held);
         counters.locks_shared.set(stats.shared);
+        counters
+            .locks_limit
+            .set(self.table.limits().locks_total as u64);
         counters.waiting.set(stats.waiting);
         counters.expired.set(stats.expires);
         counters.grants_abandoned.set(stats.grants_abandoned);

@@ -1,12 +1,14 @@
 //! Batches messages for the replica and the other shards, and buffers them while a channel is full.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use ticketing_raftlog::Term;
 
 use crate::channels::Sender;
 use crate::channels::messages::{Forwarded, Routed, ToReplica, ToShard};
-use crate::locks::{ConnectionId, LockReply, Proposals, Request, SetMessage};
+use crate::locks::{ConnectionId, LockReply, Proposals, SetMessage};
+use crate::metrics::counters::{Counter, between_us};
 
 use super::Setup;
 
@@ -21,6 +23,11 @@ pub struct ReplicaOutbox {
 impl ReplicaOutbox {
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
+    }
+
+    /// How long the replica has taken none of the pending proposals.
+    pub fn blocked_us(&self, now_us: u32) -> Option<u64> {
+        Some(between_us(self.blocked_since_us?, now_us))
     }
 
     /// Queues a message. It is never dropped, and follows all earlier proposals.
@@ -68,28 +75,21 @@ impl ReplicaOutbox {
 #[derive(Debug, Default)]
 pub struct Outbox {
     forwarded: Forwarded,
-    acquires: usize,
     replies: Vec<(ConnectionId, u64, LockReply)>,
     set_messages: Vec<SetMessage>,
 }
 
 impl Outbox {
-    pub fn has_capacity(&self, acquire: &Request<'_>, setup: &Setup) -> bool {
-        let limit = setup.limits.forwarded_acquires;
-        setup.fits(acquire, self.acquires, self.forwarded.key_bytes(), limit)
-    }
-
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.replies.is_empty() && self.forwarded.is_empty() && self.set_messages.is_empty()
     }
 
-    /// Adds a request for a key that the other shard owns.
-    pub fn forward(&mut self, routed: Routed<'_>) {
-        if matches!(&routed, Routed::Request(request) if request.waiter().is_some()) {
-            self.acquires += 1;
-        }
+    /// Adds a request for a key that the other shard owns. Returns the bytes that it takes.
+    pub fn forward(&mut self, routed: Routed<'_>) -> usize {
+        let before = self.forwarded.byte_len();
         self.forwarded.push(&routed);
+        self.forwarded.byte_len() - before
     }
 
     /// Queues a reply for the shard that holds the client's connection.
@@ -103,7 +103,12 @@ impl Outbox {
     }
 
     /// Sends as much as the channel accepts. Returns whether the outbox is now empty.
-    pub fn flush(&mut self, own_shard: u16, channel: &Sender<ToShard>) -> bool {
+    pub fn flush(
+        &mut self,
+        own_shard: u16,
+        channel: &Sender<ToShard>,
+        processed_bytes: &Arc<Counter>,
+    ) -> bool {
         if !self.replies.is_empty() {
             let message = ToShard::Replies {
                 shard: own_shard,
@@ -122,16 +127,11 @@ impl Outbox {
             }
         }
         if !self.forwarded.is_empty() {
+            self.forwarded.processed_bytes = Some(Arc::clone(processed_bytes));
             let message = ToShard::Forwarded(std::mem::take(&mut self.forwarded));
-            match channel.try_send(message) {
-                Ok(()) => self.acquires = 0,
-                Err(ToShard::Forwarded(forwarded)) => {
-                    self.forwarded = forwarded;
-                    return false;
-                }
-                Err(_) => {
-                    unreachable!("try_send returned a different message than it was given")
-                }
+            if let Err(ToShard::Forwarded(forwarded)) = channel.try_send(message) {
+                self.forwarded = forwarded;
+                return false;
             }
         }
         true
@@ -146,24 +146,24 @@ mod tests {
     #[test]
     fn preserves_order_while_the_channel_is_full() {
         let (sender, receiver) = channel(1, &Doorbell::new());
+        let processed = Arc::default();
         let (mut outbox, id) = (Outbox::default(), ConnectionId::default());
         outbox.reply(id, 1, LockReply::Released);
-        assert!(outbox.flush(0, &sender));
+        assert!(outbox.flush(0, &sender, &processed));
         outbox.reply(id, 2, LockReply::TimedOut);
         let (waiter, lease_s) = (0.into(), 1);
         let acquire = crate::locks::Operation::Acquire { waiter, lease_s };
-        let request = Request::new(id.origin(0, 3), 0, 5, b"k", acquire);
-        outbox.forward(Routed::Request(request));
+        let request = crate::locks::Request::new(id.origin(0, 3), 0, 5, b"k", acquire);
+        let bytes = outbox.forward(Routed::Request(request));
         assert!(
-            !outbox.flush(0, &sender),
+            !outbox.flush(0, &sender, &processed),
             "the flush should fail while the channel is full"
         );
         outbox.reply(id, 4, LockReply::NotFound);
-        assert_eq!(outbox.acquires, 1);
 
         assert!(matches!(receiver.try_recv(), Some(ToShard::Replies { .. })));
         assert!(
-            !outbox.flush(0, &sender),
+            !outbox.flush(0, &sender, &processed),
             "only the replies should fit in the channel"
         );
         match receiver.try_recv() {
@@ -173,7 +173,9 @@ mod tests {
             ),
             other => panic!("expected replies, got {other:?}"),
         }
-        assert!(outbox.flush(0, &sender));
-        assert_eq!(outbox.acquires, 0);
+        assert!(outbox.flush(0, &sender, &processed));
+        assert_eq!(processed.get(), 0);
+        drop(receiver.try_recv());
+        assert_eq!(processed.get(), bytes as u64);
     }
 }

@@ -33,9 +33,13 @@ impl Output {
         if self.pending().is_empty() {
             self.bytes.clear();
             self.bytes.shrink_to(OUTPUT_KEPT_BYTES);
+            self.grants
+                .shrink_to(OUTPUT_KEPT_BYTES / size_of::<(u64, u16, GrantRef)>());
             self.start = 0;
         } else if self.start > OUTPUT_KEPT_BYTES {
             self.bytes.drain(..self.start);
+            self.bytes
+                .shrink_to(OUTPUT_KEPT_BYTES.max(2 * self.bytes.len()));
             self.start = 0;
         }
     }

@@ -3,11 +3,10 @@
 use ticketing_protocol::extension::ExtReply;
 use ticketing_protocol::reply::{ErrorCode, Reply};
 
-use super::connections::ReplyFormat;
+use super::connection::ReplyFormat;
 use super::{ConnectionId, Shard};
-use crate::auth::credentials::UNNAMED;
 use crate::channels::messages::{Routed, ToReplica};
-use crate::locks::{LockReply, Origin};
+use crate::locks::{LockReply, Origin, Refusal};
 use crate::metrics::counters::between_us;
 
 /// The order of a turn's replies. The sooner a client has a lock, the sooner it can release it, and
@@ -48,13 +47,6 @@ impl Shard {
 
     fn route_reply(&mut self, origin: Origin, reply: LockReply) {
         use LockReply::{GroupMismatch, NotFound, Released};
-        // A single key is recorded when its grant is applied. A key set's reply comes later.
-        if let LockReply::Acquired { token, .. } = reply
-            && matches!(origin, Origin::Client { connection, .. } if connection.credential != UNNAMED)
-            && self.table.holds_set(token)
-        {
-            self.inspection.attribution.granted(token, origin);
-        }
         let has_ended = matches!(reply, Released | NotFound | GroupMismatch);
         match origin {
             Origin::Client {
@@ -74,11 +66,7 @@ impl Shard {
             Origin::Orphan { token, .. } if has_ended => self.orphans.done(token),
             // The release will be retried.
             Origin::Peer { .. } | Origin::Orphan { .. } => {}
-            Origin::Operator { number } => {
-                let released = u64::from(reply == Released);
-                self.setup.counters.force_releases.add(released);
-                self.inspection.finish_force_release(number, reply);
-            }
+            Origin::Operator { number, .. } => self.on_forced_release(number, reply),
             Origin::Reservation(_) => unreachable!("a reservation gets no reply"),
         }
     }
@@ -94,8 +82,7 @@ impl Shard {
         if let LockReply::Queued { .. } = reply {
             return self.reply_as(ReplyFormat::ExtendedAcquire, id, request_id, reply);
         }
-        if let Some(connection) = self.connections.get_mut(id) {
-            let request = connection.end_request(request_id);
+        if let Some(request) = self.connections.end_request(id, request_id) {
             let elapsed_us = between_us(request.arrived_us, self.now_us as u32);
             let shedder = &mut self.shedders[usize::from(shard)];
             match reply {
@@ -107,6 +94,10 @@ impl Shard {
                 LockReply::Released if request.format != ReplyFormat::Cancel => {
                     self.setup.counters.release_us.record(elapsed_us);
                     shedder.replied(self.now_us, elapsed_us);
+                }
+                LockReply::Busy(Refusal::CredentialLocks) => {
+                    let credential = self.connections.get(id).and_then(|it| it.login.named());
+                    credential.inspect(|it| it.usage.limited.add(1));
                 }
                 _ => {}
             }

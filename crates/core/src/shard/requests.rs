@@ -6,7 +6,7 @@ use crate::channels::messages::Routed;
 use crate::locks::{LockReply, Operation, Origin, Refusal, Request, Scope, shard_of};
 
 use super::admission::Checkpoint;
-use super::connections::{InFlight, ReplyFormat};
+use super::connection::{InFlight, ReplyFormat};
 use super::leadership::{ReadIndex, Readiness};
 use super::{ConnectionId, Shard};
 
@@ -40,15 +40,14 @@ impl Shard {
         if shard != self.setup.id {
             self.setup.counters.forwarded.add(1);
         }
-        if let Some(connection) = self.connections.get_mut(id) {
-            connection.begin_request(InFlight {
-                request_id,
-                shard,
-                format,
-                arrived_us: self.now_us as u32,
-            });
-            self.route(shard, Routed::Request(request));
-        }
+        let in_flight = InFlight {
+            request_id,
+            shard,
+            format,
+            arrived_us: self.now_us as u32,
+        };
+        self.connections.begin_request(id, in_flight);
+        self.route(shard, Routed::Request(request));
     }
 
     /// The error for a request that has a key outside its credential's prefixes.
@@ -77,7 +76,9 @@ impl Shard {
     /// Handles `routed` if `shard` is this shard, and forwards it otherwise.
     pub(super) fn route(&mut self, shard: u16, routed: Routed<'_>) {
         if shard != self.setup.id {
-            return self.to_shards[usize::from(shard)].forward(routed);
+            self.intake.forwarded_bytes +=
+                self.to_shards[usize::from(shard)].forward(routed) as u64;
+            return;
         }
         let now_ms = self.now_ms();
         match routed {

@@ -8,7 +8,7 @@ use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use crate::channels::{Doorbell, Receiver, Sender};
 use crate::limits;
-use crate::locks::{Request, TableLimits};
+use crate::locks::TableLimits;
 use crate::metrics::counters::ShardCounters;
 
 /// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
@@ -16,9 +16,10 @@ use crate::metrics::counters::ShardCounters;
 const LOCKS_SCANNED_PER_TURN: u32 = 1_000;
 /// Closed connections per shard whose client name and address are kept for lock listings.
 const DEPARTED_CLIENTS_KEPT: usize = 8_192;
-/// How many releases a connection may have in flight beyond `IN_FLIGHT_MAX`. Releases are never
-/// rejected as Busy, so at this limit the server stops reading from the connection.
-const IN_FLIGHT_RELEASE_RESERVE: u32 = 4_096;
+/// Bytes that a shard reads between two turns, which bounds the replies that one turn buffers.
+const READ_BYTES_PER_TURN: usize = 512 << 10;
+/// The memory of a shard's forwarded requests that other shards have yet to process.
+const FORWARDED_BYTES_MAX: usize = 1 << 20;
 /// Messages that a shard takes from each channel per turn, so that a busy channel cannot starve
 /// other work.
 const SHARD_MESSAGES_PER_TURN: usize = 256;
@@ -60,23 +61,6 @@ pub struct Setup {
     pub flags: Arc<NodeFlags>,
 }
 
-impl Setup {
-    /// Whether a buffer of `count` requests can take `request`. A whole wait queue resumes at once,
-    /// so resumes may exceed the buffer's usual `limit`, up to the limits on waiters.
-    pub(super) fn fits(
-        &self,
-        request: &Request<'_>,
-        count: usize,
-        key_bytes: usize,
-        limit: usize,
-    ) -> bool {
-        count < limit
-            || (request.is_resume()
-                && count < self.table.waiters_total
-                && key_bytes < self.table.set_bytes_total)
-    }
-}
-
 /// The state that a node found when it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
@@ -100,20 +84,26 @@ impl Start {
     }
 }
 
-/// A shard's bounds. Each count is at least 1. [`crate::limits`] explains the defaults.
+/// A shard's bounds. Each count is at least 1. [`crate::limits`] explains the defaults, and a node
+/// scales some of them to its memory.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLimits {
     /// Requests in flight per connection. Further acquires get Busy.
     pub in_flight: u32,
-    /// Releases in flight beyond `in_flight`, at which reading pauses.
-    pub release_reserve: u32,
+    /// Releases and Cancels in flight on all connections, at which reading pauses. That of a key set
+    /// counts as 16.
+    pub releases_in_flight: usize,
+    /// Bytes read since the last turn, at which reading pauses.
+    pub read_bytes_per_turn: usize,
     /// The queueing delay above which new acquires are shed.
     pub queue_delay_ms: u32,
     /// Acquires per commit round trip that are never shed.
     pub light_load_acquires: u32,
     /// Bytes of unsent replies per connection, at which reading pauses.
     pub output_bytes: u32,
-    /// Requests held during a leader change. Further requests are refused.
+    /// Bytes of unsent replies on all connections, above which the heaviest ones are closed.
+    pub output_bytes_total: usize,
+    /// Requests other than resumes held during a leader change. Further requests are refused.
     pub parked: usize,
     /// How long a new leader parks acquires for resumes to arrive.
     pub resume_grace_ms: u32,
@@ -129,10 +119,10 @@ pub struct ShardLimits {
     pub departed_clients: usize,
     /// Orphaned grants awaiting release. Further ones are left to expire.
     pub orphans: usize,
-    /// Acquires buffered for one other shard. Further acquires get Busy.
-    pub forwarded_acquires: usize,
-    /// Bytes of unsent proposals, at which acquires get Busy.
-    pub proposal_bytes: usize,
+    /// Bytes of requests in transit to other shards, at which reading pauses.
+    pub forwarded_bytes: usize,
+    /// How long the replica may take no proposals before acquires get Busy.
+    pub proposals_blocked_ms: u32,
     /// Messages taken from each channel per turn.
     pub messages_per_turn: usize,
     /// Locks per snapshot chunk.
@@ -145,11 +135,13 @@ impl Default for ShardLimits {
     fn default() -> Self {
         Self {
             in_flight: limits::IN_FLIGHT_MAX,
-            release_reserve: IN_FLIGHT_RELEASE_RESERVE,
+            releases_in_flight: 1 << 16,
+            read_bytes_per_turn: READ_BYTES_PER_TURN,
             queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
             light_load_acquires: limits::LIGHT_LOAD_ACQUIRES,
             output_bytes: limits::OUTPUT_BYTES,
-            parked: limits::PARKED_MAX,
+            output_bytes_total: 64 << 20,
+            parked: 1 << 17,
             resume_grace_ms: limits::RESUME_GRACE_MS_DEFAULT,
             silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
             backlog_wait_ms: super::millis(limits::BACKLOG_WAIT_MAX),
@@ -157,8 +149,8 @@ impl Default for ShardLimits {
             shutdown_timeout_ms: super::millis(limits::SHUTDOWN_TIMEOUT),
             departed_clients: DEPARTED_CLIENTS_KEPT,
             orphans: limits::ORPHANS_MAX,
-            forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,
-            proposal_bytes: limits::PROPOSAL_BYTES_WAITING,
+            forwarded_bytes: FORWARDED_BYTES_MAX,
+            proposals_blocked_ms: limits::PROPOSALS_BLOCKED_MS,
             messages_per_turn: SHARD_MESSAGES_PER_TURN,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
             locks_per_scan: LOCKS_SCANNED_PER_TURN,

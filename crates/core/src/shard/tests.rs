@@ -115,7 +115,7 @@ fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
     f.tick();
     assert_eq!(f.actions(), [Action::Write(f.client); 2]);
     f.handle(Event::Written(f.client, f.shard.output(f.client).len() - 1));
-    assert!(!f.shard.wants_read(f.client));
+    assert!(!f.shard.may_read(f.client));
     f.now_ms = millis(STALLED_WRITE);
     assert_eq!(f.shard.next_deadline_ms(), Some(f.now_ms));
     f.tick();
@@ -123,6 +123,44 @@ fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
     f.handle(Event::Closed(f.client));
     let (key, token) = (b"d", 4);
     assert_eq!(f.proposal(), encode(Command::Release { key, token }));
+}
+
+#[test]
+fn congestion_pauses_all_reading_and_resumes_it_in_order() {
+    let mut f =
+        Fixture::with(|limits| (limits.read_bytes_per_turn, limits.releases_in_flight) = (1, 1));
+    let [first, second] = [(); 2].map(|()| {
+        assert!(f.shard.admit_connection());
+        f.shard.connect(0, None, Login::default())
+    });
+    f.request(acquire(7, b"a"));
+    assert!(!f.shard.may_read(second) && !f.shard.may_read(first));
+    f.tick();
+    assert_eq!(f.actions(), [second, first].map(Action::ResumeReading));
+    // `second` uses up the turn, so `first` must come before it in the next one.
+    assert!(f.shard.may_read(second));
+    f.client = second;
+    f.request(release(8, b"b", 2));
+    assert!(!f.shard.may_read(second) && !f.shard.may_read(first));
+    let proposal = f.proposal();
+    assert_eq!(f.actions(), [], "the release is still in flight");
+    f.commit(&proposal, true);
+    f.tick();
+    assert_eq!(f.actions()[1..], [first, second].map(Action::ResumeReading));
+}
+
+#[test]
+fn unread_replies_are_bounded_across_connections() {
+    let mut f = Fixture::with(|limits| limits.output_bytes_total = 100);
+    let mut is_closed_after = |releases: u64| {
+        assert!(f.shard.admit_connection());
+        f.client = f.shard.connect(0, None, Login::default());
+        (1..=releases).for_each(|id| f.request(release(id, b"free", 1)));
+        f.tick();
+        f.handle(Event::Written(f.client, 0));
+        f.actions().contains(&Action::Close(f.client))
+    };
+    assert_eq!([8, 8, 1].map(&mut is_closed_after), [false, true, false]);
 }
 
 #[test]
@@ -212,6 +250,7 @@ fn set_release_is_redirected_after_a_transfer() {
             lease_ms,
             attempt: None,
             modes: Default::default(),
+            credential: 0,
         }),
         false,
     );

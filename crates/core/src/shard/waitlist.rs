@@ -26,13 +26,16 @@ enum Owned {
 }
 
 impl Waitlist {
-    /// Resumes were waiters before, so they are bounded by the waiter limits.
+    /// A whole wait queue resumes at once, so resumes have their own count, up to the limit on waiters.
     pub fn has_capacity(&self, request: &Request<'_>, setup: &Setup) -> bool {
-        let count = match request.is_resume() {
-            true => self.resumes,
-            false => self.requests.len() - self.resumes,
+        let (count, limit) = match request.is_resume() {
+            true => (
+                self.resumes,
+                setup.limits.parked.max(setup.table.waiters_total),
+            ),
+            false => (self.requests.len() - self.resumes, setup.limits.parked),
         };
-        setup.fits(request, count, self.key_bytes, setup.limits.parked)
+        count < limit && self.key_bytes < setup.table.set_bytes_total
     }
 
     /// Adds a request under an ID that is higher than every earlier one.

@@ -20,6 +20,7 @@ fn command<'a>(kind: u8, key: &'a [u8], lease_ms: u32, token: u64) -> Command<'a
             lease_ms,
             attempt: None,
             max_holders: Default::default(),
+            credential: 0,
         },
         1 => Command::Release { key, token },
         _ => Command::Expire { key, token },
@@ -35,6 +36,7 @@ fn the_layout_of_sets_is_fixed() {
         lease_ms: 0x0001_0203,
         attempt: None,
         modes: Default::default(),
+        credential: 0,
     });
     assert_eq!(grant, b"\x04\0\0\0\x03\x02\x01\0\x02\x01a\x02bc\0\0");
     let token = 0x0102_0304_0506_0708;
@@ -57,6 +59,7 @@ fn the_layout_of_owners_is_fixed() {
         lease_ms: 5,
         attempt: Some(crate::attempt(7, 2)),
         max_holders: Default::default(),
+        credential: 0,
     };
     let mut bytes = encoded(grant);
     assert_eq!(
@@ -89,6 +92,7 @@ fn the_largest_set_is_the_longest_command() {
         lease_ms: 1,
         attempt: Some(crate::attempt(1, 1)),
         modes: crate::sharing(&[0], false).modes,
+        credential: 1,
     });
     assert_eq!(largest.len(), COMMAND_BYTES_MAX);
     assert!(Command::decode(&largest).is_ok());
@@ -103,6 +107,7 @@ fn reports_malformed_key_set_commands() {
         lease_ms: 1,
         attempt: None,
         modes: Default::default(),
+        credential: 0,
     });
     let changed = |at: usize, byte: u8| {
         let mut payload = grant.clone();
@@ -141,6 +146,7 @@ fn the_layout_is_fixed() {
         lease_ms: 0x0001_0203,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     };
     assert_eq!(encoded(grant), b"\x01\x06\0\0\x03\x02\x01\0seat-1\0\0");
     let release = Command::Release {
@@ -176,6 +182,7 @@ fn validates_field_ranges() {
         lease_ms: LEASE_MS_MAX,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     });
     assert!(Command::decode(&grant).is_ok());
     let changed = |at: usize, bytes: &[u8]| {
@@ -239,6 +246,7 @@ fn encode_rejects_long_key() {
         lease_ms: 1,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     });
 }
 
@@ -250,6 +258,7 @@ fn encode_rejects_long_lease() {
         lease_ms: LEASE_MS_MAX + 1,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     });
 }
 
@@ -294,7 +303,7 @@ proptest! {
         let mut expected: Vec<Vec<Vec<u8>>> = Vec::new();
         for &(kind, pair, key_len) in &units {
             let first = command(kind, &key[..key_len], 5, 6);
-            let second = Command::Grant { key: &key[..key_len], lease_ms: 7, attempt: None, max_holders: Default::default() };
+            let second = Command::Grant { key: &key[..key_len], lease_ms: 7, attempt: None, max_holders: Default::default(), credential: 0 };
             if pair {
                 buffer.push_pair(first, second);
                 expected.push(vec![encoded(first), encoded(second)]);

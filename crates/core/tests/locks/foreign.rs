@@ -114,6 +114,7 @@ fn ignores_replayed_and_invalid_entries() {
         lease_ms: 5,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     };
     assert_eq!(apply(0, grant), Applied::Noop);
     assert_eq!(apply(7, grant), Applied::Granted { token: 7 });
@@ -134,7 +135,8 @@ fn ignores_replayed_and_invalid_entries() {
                 key: &[b'x'; 129],
                 lease_ms: 5,
                 attempt: None,
-                max_holders: Default::default()
+                max_holders: Default::default(),
+                credential: 0
             }
         ),
         Applied::Noop
@@ -146,7 +148,8 @@ fn ignores_replayed_and_invalid_entries() {
                 key: b"",
                 lease_ms: 5,
                 attempt: None,
-                max_holders: Default::default()
+                max_holders: Default::default(),
+                credential: 0
             }
         ),
         Applied::Noop
@@ -179,7 +182,8 @@ fn counts_unexpected_own_commands() {
                 key: b"k",
                 lease_ms: 5,
                 attempt: None,
-                max_holders: Default::default()
+                max_holders: Default::default(),
+                credential: 0
             }
         ),
         Applied::Granted { token: 1 }
@@ -224,6 +228,7 @@ fn matches_own_removals_by_token() {
             lease_ms: 5,
             attempt: None,
             max_holders: Default::default(),
+            credential: 0,
         },
         false,
         &mut out,
@@ -350,6 +355,7 @@ impl Mixed {
                         lease_ms: 1_000,
                         attempt: None,
                         max_holders: Default::default(),
+                        credential: 0,
                     },
                     1 => Command::Release { key: &key, token },
                     _ => Command::Expire { key: &key, token },

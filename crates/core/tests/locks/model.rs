@@ -143,14 +143,20 @@ impl Model {
         let (mut inherited, mut old_token) = (None, None);
         if let Some(new) = attempt {
             let pending = self.pending.iter().filter(|pending| pending.key == key);
-            let held = self.holders[key].iter().map(|holder| holder.attempt);
-            let granted = self.granting(key).map(|it| it.0).chain(held);
-            if pending
-                .map(|pending| pending.attempt)
-                .chain(granted)
-                .flatten()
-                .any(|known| known.owner == new.owner && known.number >= new.number)
-            {
+            let held = self.holders[key]
+                .iter()
+                .map(|it| (it.attempt, it.max_holders));
+            let mut known = pending
+                .map(|it| (it.attempt, it.sharing.modes.0[0]))
+                .chain(self.granting(key))
+                .chain(held);
+            let is_stale = known.any(|(known, mode)| {
+                known.is_some_and(|it| {
+                    it.owner == new.owner && (it.number >= new.number || mode != sharing.modes.0[0])
+                })
+            });
+            drop(known);
+            if is_stale {
                 return self.reply(origin, Reply::Stale);
             }
             inherited = self

@@ -75,13 +75,21 @@ fn step() -> impl Strategy<Value = Step> {
     let key = || prop_oneof![3 => Just(0), 1 => 0..KEYS];
     let wait_s = prop_oneof![1 => Just(0_u8), 3 => 1..4_u8, 2 => Just(30)];
     let ago_ms = || prop_oneof![3 => Just(0_u64), 1 => 0..300_u64, 1 => 0..1_400_u64];
-    let sharing = (0..4_u32, any::<bool>()).prop_map(|(limit, it)| crate::sharing(&[limit], it));
+    // A resume with another mode is refused, so an owner mostly keeps its own.
+    let owner = (
+        0..7_u64,
+        prop_oneof![7 => Just(0), 1 => 1..4_u32],
+        any::<bool>(),
+    )
+        .prop_map(|(owner, change, it)| {
+            (owner, crate::sharing(&[(owner as u32 + change) % 4], it))
+        });
     prop_oneof![
         12 => (key(), wait_s, 1..4_u8, ago_ms()).prop_map(|(key, wait_s, lease_s, ago_ms)| {
             Step::Acquire { key, wait_s, lease_s, ago_ms }
         }),
-        30 => (key(), 0..7_u64, 1..9_u32, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms(), sharing)
-            .prop_map(|(key, owner, number, wait_ms, ago_ms, sharing)| {
+        30 => (key(), owner, 1..9_u32, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms())
+            .prop_map(|(key, (owner, sharing), number, wait_ms, ago_ms)| {
                 Step::Attempt { key, owner, number, wait_ms, ago_ms, sharing }
             }),
         3 => (key(), 0..4_u64).prop_map(|(key, owner)| Step::Cancel { key, owner }),

@@ -128,6 +128,7 @@ fn overdue_request_is_not_proposed() {
                 lease_ms: 1,
                 attempt: None,
                 max_holders: Default::default(),
+                credential: 0,
             },
             true,
             &mut out,

@@ -114,6 +114,7 @@ impl Runner {
                     lease_ms: 100_000,
                     attempt: None,
                     max_holders: Default::default(),
+                    credential: 0,
                 });
             }
             ["foreign", "release", token] => {

@@ -117,6 +117,7 @@ fn grant_set(keys: KeySet<'_>) -> Command<'_> {
         lease_ms: LEASE_MS,
         attempt: None,
         modes: Default::default(),
+        credential: 0,
     }
 }
 
@@ -169,6 +170,7 @@ fn held_key_keeps_its_holder() {
             lease_ms: LEASE_MS,
             attempt: None,
             max_holders: Default::default(),
+            credential: 0,
         };
         let (holder, _) = node.apply(1, single, false);
         let grant = grant_set(keys);
@@ -265,7 +267,7 @@ fn snapshot_keeps_a_set_released_during_capture() {
         assert!(held.iter().all(|held| held.token == token));
         let sets: Vec<_> = held
             .iter()
-            .filter(|held| held.shape == Shape::Set(keys))
+            .filter(|held| matches!(held.shape, Shape::Set(of, _) if of == keys))
             .collect();
         let [set] = sets[..] else {
             panic!("expected one set, got {sets:?}");

@@ -142,6 +142,7 @@ fn the_modes_of_a_set_have_one_encoding() {
         lease_ms: 1,
         attempt: None,
         modes: crate::sharing(&[1, 0], false).modes,
+        credential: 0,
     };
     command.encode(&mut bytes);
     assert_eq!(Command::decode(&bytes), Ok(command));

@@ -34,7 +34,7 @@ proptest! {
                 token: *token,
                 lease_ms: *lease_ms,
                 left_ms: (u64::from(*lease_ms) * u64::from(*share) / 1_000) as u32,
-                attempt: (share % 2 == 1).then(|| crate::attempt(*token, *share)), max_holders: Default::default() })
+                attempt: (share % 2 == 1).then(|| crate::attempt(*token, *share)), max_holders: Default::default(), credential: 0 })
             .collect();
         let bytes: Vec<u8> = locks.iter().flat_map(encode).collect();
         let read: Result<Vec<_>, _> = held_locks(&bytes).collect();
@@ -71,12 +71,14 @@ fn validates_field_ranges() {
         left_ms: LONGEST_LEFT_MS,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     };
     let bytes = encode(&lock);
     let attempt = Some(crate::attempt(1, 1));
     assert_eq!(
         encode(&HeldLock {
             attempt,
+            credential: 1,
             max_holders: ticketing_core::locks::MaxHolders::SHARED,
             ..lock
         })
@@ -150,6 +152,7 @@ fn table_of(count: u32) -> LockTable {
             lease_ms: 30_000,
             attempt: None,
             max_holders: Default::default(),
+            credential: 0,
         };
         table.apply(7, u64::from(key) + 1, hash, grant, false, &mut out);
     }
@@ -206,6 +209,7 @@ fn capture_ignores_concurrent_changes() {
                 lease_ms: 1_000,
                 attempt: None,
                 max_holders: Default::default(),
+                credential: 0,
             },
         ] {
             index += 1;
@@ -245,6 +249,7 @@ fn restored_lease_resumes_its_remaining_time() {
             left_ms,
             attempt: None,
             max_holders: Default::default(),
+            credential: 0,
         };
         assert!(table.restore_lock(1_000, hash, &lock));
         table.restored_up_to(12);
@@ -306,6 +311,7 @@ fn snapshot_and_state_hash_include_the_attempt() {
                 lease_ms,
                 attempt,
                 max_holders: Default::default(),
+                credential: 0,
             },
             false,
             &mut Outputs::default(),

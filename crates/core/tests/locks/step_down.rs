@@ -216,6 +216,7 @@ fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
             lease_ms: 1_000,
             attempt: None,
             modes: Default::default(),
+            credential: 0,
         },
         Command::ReleaseSet {
             keys,

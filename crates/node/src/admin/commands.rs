@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
-use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -11,11 +10,13 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use ticketing_core::address::Address;
+use ticketing_core::auth::credentials::Credential;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::Sender;
 use ticketing_core::channels::admin::{AdminCommand, AdminRequest, AdminResult};
-use ticketing_core::channels::inspect::ForceReleaseResult;
+use ticketing_core::channels::inspect::{ForceReleaseResult, GrantFilter};
 use ticketing_core::channels::messages::ToReplica;
+use ticketing_core::locks::limits::RELEASE_REPLY_MS;
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::metrics::health::Problem;
 use ticketing_protocol::validate_key;
@@ -25,10 +26,11 @@ use super::access::Caller;
 use super::audit::{AuditLog, Origin};
 use super::shards::Shards;
 use crate::config::AdminTokens;
-use crate::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
+use crate::limits::{ADMIN_COMMAND_TIMEOUT, FORCE_RELEASE_SEARCH_MS, REASON_BYTES};
 
-/// How long to wait for a forced release. Exceeds the lock table's own 1.5 s reply deadline.
-const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+// A forced release must be able to finish its search, and then reach the lock table's own deadline.
+const _: () =
+    assert!(FORCE_RELEASE_SEARCH_MS + RELEASE_REPLY_MS < ADMIN_COMMAND_TIMEOUT.as_millis() as u64);
 
 pub(super) const DISABLED: &str = "admin commands are disabled because the node has no admin token; set \
                         admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
@@ -81,6 +83,15 @@ pub enum CommandBody {
         /// Free text for the audit log.
         reason: String,
     },
+    /// Release every lock that meets the given conditions. At least one is required.
+    ForceReleaseAll {
+        /// The name of the holder's credential, which may have been removed.
+        credential: Option<String>,
+        /// The start of the key, or of any key of a key set.
+        prefix: Option<String>,
+        /// Free text for the audit log.
+        reason: String,
+    },
 }
 
 /// The body of a POST to `/commands`.
@@ -96,7 +107,7 @@ pub struct Submission {
 /// A validated command and the component that executes it.
 enum Target {
     Replica(AdminCommand),
-    Shards { key: Box<[u8]>, token: u64 },
+    Shards(GrantFilter),
 }
 
 impl CommandBody {
@@ -106,13 +117,34 @@ impl CommandBody {
             Self::ForceRelease { key, token, reason } => {
                 validate_key(key.as_bytes())
                     .map_err(|error| format!("invalid key \"{key}\": {error}"))?;
-                if reason.trim().is_empty() || reason.len() > REASON_BYTES {
-                    return Err(format!(
-                        "a reason of 1 to {REASON_BYTES} bytes is required for the audit log"
-                    ));
+                check_reason(reason)?;
+                let (key, token) = (key.as_bytes().into(), *token);
+                return Ok(Target::Shards(GrantFilter::One { key, token }));
+            }
+            Self::ForceReleaseAll {
+                credential,
+                prefix,
+                reason,
+            } => {
+                // An empty value is probably an unset shell variable, and would release other clients' locks.
+                if credential
+                    .as_deref()
+                    .or(prefix.as_deref())
+                    .is_none_or(str::is_empty)
+                {
+                    return Err(
+                        "give the name of a credential, or a prefix that is not empty".to_owned(),
+                    );
                 }
-                let key = key.as_bytes().into();
-                return Ok(Target::Shards { key, token: *token });
+                if let Some(prefix) = prefix {
+                    validate_key(prefix.as_bytes())
+                        .map_err(|error| format!("invalid prefix \"{prefix}\": {error}"))?;
+                }
+                check_reason(reason)?;
+                return Ok(Target::Shards(GrantFilter::All {
+                    credential: credential.as_deref().map(Credential::id_of),
+                    prefix: prefix.as_deref().unwrap_or_default().as_bytes().into(),
+                }));
             }
             Self::AddLearner { node_id, peer_addr } => AdminCommand::AddLearner {
                 node: node(node_id)?,
@@ -126,6 +158,15 @@ impl CommandBody {
             Self::Transfer { slot } => AdminCommand::Transfer(Some(*slot)),
             Self::Drain => AdminCommand::Drain,
         }))
+    }
+}
+
+fn check_reason(reason: &str) -> Result<(), String> {
+    match reason.trim().is_empty() || reason.len() > REASON_BYTES {
+        true => Err(format!(
+            "a reason of 1 to {REASON_BYTES} bytes is required for the audit log"
+        )),
+        false => Ok(()),
     }
 }
 
@@ -222,24 +263,26 @@ impl CommandHandler {
                     Err(_) => None,
                 }
             }
-            Target::Shards { key, token } => self.force_release(key, token),
+            Target::Shards(wanted) => self.force_release(&wanted),
         };
         done.unwrap_or_else(|| AdminResult::Later {
             message: "the node did not process the command in time".to_owned(),
         })
     }
 
-    fn force_release(&self, key: Box<[u8]>, token: u64) -> Option<AdminResult> {
+    fn force_release(&self, wanted: &GrantFilter) -> Option<AdminResult> {
         let refused = |message: &str| AdminResult::Refused {
             message: message.to_owned(),
         };
         Some(
-            match self
-                .shards
-                .force_release(key, token, FORCE_RELEASE_TIMEOUT)?
-            {
-                ForceReleaseResult::Released => AdminResult::Accepted,
-                ForceReleaseResult::NotCurrent => {
+            match self.shards.force_release(wanted, ADMIN_COMMAND_TIMEOUT)? {
+                ForceReleaseResult::Released { count, more }
+                    if matches!(wanted, GrantFilter::All { .. }) =>
+                {
+                    AdminResult::Released { count, more }
+                }
+                ForceReleaseResult::Released { count: 1.., .. } => AdminResult::Accepted,
+                ForceReleaseResult::Released { .. } => {
                     refused("the key is not held with that token; see `ticketing locks --key KEY`")
                 }
                 ForceReleaseResult::PartOfSet => refused(

@@ -1,6 +1,7 @@
 //! The metrics of the named client credentials.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
@@ -11,7 +12,7 @@ use ticketing_core::auth::credentials::{Credentials, Usage};
 
 type OfUsage = fn(&Usage) -> u64;
 
-const METRICS: [(&str, &str, MetricType, OfUsage); 5] = [
+const METRICS: [(&str, &str, MetricType, OfUsage); 6] = [
     ("credential_connections", "Open connections", Gauge, |it| {
         it.connections.get()
     }),
@@ -20,6 +21,12 @@ const METRICS: [(&str, &str, MetricType, OfUsage); 5] = [
         "Acquires that await their final reply",
         Gauge,
         |it| it.outstanding_acquires.get(),
+    ),
+    (
+        "credential_locks_held",
+        "Locks held or being granted",
+        Gauge,
+        |it| it.locks_held.load(Ordering::Relaxed),
     ),
     ("credential_acquires", "Acquires admitted", Counter, |it| {
         it.acquires.get()

@@ -26,6 +26,12 @@ pub(super) fn encode(view: &NodeView) -> Result<String, std::fmt::Error> {
     Ok(text)
 }
 
+/// Excludes the mapped log, whose pages the kernel can reclaim.
+fn anonymous_bytes() -> Option<u64> {
+    let pages = procfs::process::Process::myself().ok()?.statm().ok()?;
+    Some(pages.resident.saturating_sub(pages.shared) * procfs::page_size())
+}
+
 /// Durations are recorded in microseconds and exposed in seconds.
 const PER_SECOND: f64 = 1e6;
 
@@ -117,6 +123,11 @@ const GAUGES: &[(&str, &str, OfShard)] = &[
     ("locks_shared", "Shared locks and permits held", |s| {
         &s.locks_shared
     }),
+    (
+        "locks_limit",
+        "The most locks that this node admits as leader",
+        |s| &s.locks_limit,
+    ),
     ("waiting", "Requests in wait queues", |s| &s.waiting),
 ];
 
@@ -239,6 +250,16 @@ impl Snapshot {
             .collect();
         gauges.extend([
             ("shards", "Number of shards", view.shards.len() as u64),
+            (
+                "memory_used_bytes",
+                "Anonymous resident memory",
+                anonymous_bytes().unwrap_or(0),
+            ),
+            (
+                "memory_limit_bytes",
+                "The memory that the process could use at startup",
+                consensus.memory_limit_bytes.get(),
+            ),
             ("term", "Raft term", consensus.term.get()),
             ("last_index", "Last log index", consensus.last_index.get()),
             (

@@ -7,7 +7,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use ticketing_core::channels::inspect::{
-    ClientStatus, Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery,
+    ClientStatus, Expiry, ForceReleaseResult, GrantFilter, LockFilter, LockStatus, ShardQuery,
 };
 use ticketing_core::channels::messages::ToShard;
 use ticketing_core::channels::{Sender, shard_of};
@@ -91,41 +91,73 @@ impl Shards {
     /// Sends a query to every shard and concatenates the replies.
     fn query_all<T>(
         &self,
-        query: impl Fn(SyncSender<Vec<T>>) -> ShardQuery,
+        make_query: impl Fn(SyncSender<Vec<T>>) -> ShardQuery,
         within: Duration,
     ) -> Option<Vec<T>> {
-        let until = Instant::now() + within;
-        let mut receivers = Vec::new();
-        for to_shard in &self.to_shards {
-            let (reply, receiver) = sync_channel(1);
-            to_shard.try_send(ToShard::ShardQuery(query(reply))).ok()?;
-            receivers.push(receiver);
-        }
-        let mut all = Vec::new();
-        for receiver in receivers {
-            let left = until.saturating_duration_since(Instant::now());
-            all.extend(receiver.recv_timeout(left).ok()?);
-        }
-        Some(all)
+        let replies = query(&self.to_shards, make_query, within)?;
+        Some(replies.into_iter().flatten().collect())
     }
 
-    /// Releases a lock on behalf of its holder. Returns `None` if the outcome is unknown.
+    /// Releases locks on behalf of their holders. Returns `None` if the outcome is unknown.
     #[must_use]
     pub fn force_release(
         &self,
-        key: Box<[u8]>,
-        token: u64,
+        wanted: &GrantFilter,
         within: Duration,
     ) -> Option<ForceReleaseResult> {
-        let shard = shard_of(key_hash(self.key_seed, &key), self.to_shards.len());
-        let (reply, receiver) = sync_channel(1);
-        let query = ToShard::ShardQuery(ShardQuery::Release { key, token, reply });
-        self.to_shards[usize::from(shard)].try_send(query).ok()?;
-        receiver.recv_timeout(within).ok()
+        use ForceReleaseResult::Released;
+        let shards = match wanted {
+            GrantFilter::One { key, .. } => {
+                let shard =
+                    usize::from(shard_of(key_hash(self.key_seed, key), self.to_shards.len()));
+                &self.to_shards[shard..=shard]
+            }
+            GrantFilter::All { .. } => &self.to_shards,
+        };
+        let make_query = |reply| ShardQuery::Release {
+            wanted: wanted.clone(),
+            reply,
+        };
+        let results = query(shards, make_query, within)?;
+        results.into_iter().reduce(|a, b| match (a, b) {
+            (
+                Released { count, more },
+                Released {
+                    count: other,
+                    more: also,
+                },
+            ) => Released {
+                count: count + other,
+                more: more || also,
+            },
+            (Released { .. }, failure) | (failure, _) => failure,
+        })
     }
 
     #[must_use]
     pub fn leader_slot(&self) -> Option<u8> {
         self.cluster.as_ref()?.get().leader_slot
     }
+}
+
+/// Returns each shard's reply, or `None` if one does not reply in time.
+fn query<T>(
+    shards: &[Sender<ToShard>],
+    make_query: impl Fn(SyncSender<T>) -> ShardQuery,
+    within: Duration,
+) -> Option<Vec<T>> {
+    let until = Instant::now() + within;
+    let mut receivers = Vec::new();
+    for to_shard in shards {
+        let (reply, receiver) = sync_channel(1);
+        to_shard
+            .try_send(ToShard::ShardQuery(make_query(reply)))
+            .ok()?;
+        receivers.push(receiver);
+    }
+    let left = || until.saturating_duration_since(Instant::now());
+    receivers
+        .iter()
+        .map(|it| it.recv_timeout(left()).ok())
+        .collect()
 }

@@ -9,10 +9,12 @@ use ticketing_core::auth::credentials::{Credential, Credentials};
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
 use ticketing_protocol::validate_key;
 
-use super::{Problems, Source, in_range};
+use super::memory::lowered;
+use super::{MemoryBudget, Problems, Source, in_range};
 use crate::limits::{
     CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
-    CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX, CREDENTIALS_MAX,
+    CREDENTIAL_LOCKS, CREDENTIAL_LOCKS_DEFAULT, CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX,
+    CREDENTIALS_MAX,
 };
 use crate::security::files;
 
@@ -29,6 +31,7 @@ pub struct CredentialEntry {
     pub prefixes: Vec<String>,
     pub connections: Option<i64>,
     pub acquires: Option<i64>,
+    pub locks: Option<i64>,
 }
 
 impl CredentialsFile {
@@ -58,10 +61,7 @@ impl CredentialsFile {
                     "a name must be 1 to {CREDENTIAL_NAME_BYTES} of a-z, 0-9, - and _"
                 ));
             }
-            if let Some(other) = ids.insert(
-                Credential::new(name, AuthTokens::one(AuthToken::none())).id,
-                name,
-            ) {
+            if let Some(other) = ids.insert(Credential::id_of(name), name) {
                 report(format!(
                     "the name has the same hash as {other:?}; choose another"
                 ));
@@ -89,6 +89,7 @@ impl CredentialEntry {
         for (name, value, range) in [
             ("connections", self.connections, CONNECTIONS),
             ("acquires", self.acquires, CREDENTIAL_ACQUIRES),
+            ("locks", self.locks, CREDENTIAL_LOCKS),
         ] {
             if let Some(Err(problem)) = value.map(|value| in_range(name, value, &range)) {
                 report(problem);
@@ -96,20 +97,26 @@ impl CredentialEntry {
         }
     }
 
-    fn read(self, name: &str, base: &Path) -> Result<Credential, String> {
+    fn read(self, name: &str, base: &Path, memory: &MemoryBudget) -> Result<Credential, String> {
         let read = |file: PathBuf| files::read_token(&base.join(file));
         let tokens = AuthTokens {
             current: read(self.token_file)?,
             previous: self.previous_token_file.map(read).transpose()?,
         };
+        let limits = [
+            (self.connections, CREDENTIAL_CONNECTIONS_DEFAULT),
+            (self.acquires, CREDENTIAL_ACQUIRES_DEFAULT),
+            (self.locks, CREDENTIAL_LOCKS_DEFAULT),
+        ]
+        .map(|(written, default)| (written.map(|it| it as u32), default));
+        let [connections_max, acquires_max, locks_max] =
+            std::array::from_fn(|at| lowered(limits[at].0, limits[at].1, memory.halves()[at]));
         Ok(Credential {
             prefixes: self.prefixes,
-            connections_max: self
-                .connections
-                .map_or(CREDENTIAL_CONNECTIONS_DEFAULT, |it| it as u32),
-            acquires_max: self
-                .acquires
-                .map_or(CREDENTIAL_ACQUIRES_DEFAULT, |it| it as u32),
+            connections_max,
+            acquires_max,
+            locks_max,
+            nominal_limits: limits.map(|(written, default)| written.unwrap_or(default)),
             ..Credential::new(name, tokens)
         })
     }
@@ -119,6 +126,7 @@ impl CredentialEntry {
 pub(super) fn read(
     plain: AuthTokens,
     path: Option<PathBuf>,
+    memory: &MemoryBudget,
     problems: &mut Vec<String>,
 ) -> Credentials {
     let mut all = Vec::new();
@@ -136,7 +144,7 @@ pub(super) fn read(
                 .map(|it| format!("{}: {it}", path.display())),
         );
         for (name, entry) in file.0 {
-            match entry.read(&name, path.parent().unwrap_or(Path::new("."))) {
+            match entry.read(&name, path.parent().unwrap_or(Path::new(".")), memory) {
                 Ok(credential) => all.push(Arc::new(credential)),
                 Err(problem) => problems.push(format!("credential {name:?}: {problem}")),
             }
@@ -182,7 +190,7 @@ mod tests {
     #[test]
     fn enforces_each_bound() {
         type Case = (usize, fn(usize) -> String);
-        let cases: [Case; 6] = [
+        let cases: [Case; 7] = [
             (CREDENTIALS_MAX, |n| {
                 (0..n)
                     .map(|n| table(&n.to_string(), "prefixes = ['']"))
@@ -202,6 +210,9 @@ mod tests {
             }),
             (*CREDENTIAL_ACQUIRES.end() as usize, |n| {
                 table("a", &format!("prefixes = ['']\nacquires = {n}"))
+            }),
+            (*CREDENTIAL_LOCKS.end() as usize, |n| {
+                table("a", &format!("prefixes = ['']\nlocks = {n}"))
             }),
         ];
         for (max, text) in cases {

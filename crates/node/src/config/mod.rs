@@ -23,6 +23,7 @@ mod cleartext;
 mod cluster;
 mod cores;
 mod credentials;
+mod memory;
 mod profile;
 mod reference;
 mod sections;
@@ -32,6 +33,7 @@ pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
 pub use credentials::{CredentialEntry, CredentialsFile};
+pub use memory::MemoryBudget;
 pub use reference::reference;
 use sections::Written;
 pub use sections::{Limits, LogConfig, RaftConfig, overridable};
@@ -60,7 +62,9 @@ pub struct Config {
     pub tls: Option<Acceptor>,
     /// CPU pinning of the executors.
     pub cores: CoreChoice,
+    /// As written. `memory` has the defaults that depend on the machine.
     pub limits: Limits,
+    pub memory: MemoryBudget,
     pub log: LogConfig,
     /// Raft's timeouts. A single node uses only the disk timeout, to report a hung disk.
     pub raft: RaftConfig,
@@ -177,20 +181,28 @@ impl Config {
         let mut problems = Vec::new();
         let client_token = token(None, CLIENT_TOKEN_VARIABLE, &mut problems);
         let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
+        let shards = shards(flags.shards.map(i64::from), &mut problems);
+        let memory = MemoryBudget::new(Limits::default(), shards, false);
         let config = Self {
             listen: flags.listen,
             advertise: None,
             data_dir: flags.data_dir,
-            shards: shards(flags.shards.map(i64::from), &mut problems),
+            shards,
             durability: flags.durability,
             admin: flags.admin,
-            credentials: credentials::read(AuthTokens::one(client_token), None, &mut problems),
+            credentials: credentials::read(
+                AuthTokens::one(client_token),
+                None,
+                &memory,
+                &mut problems,
+            ),
             admin_tokens,
             admin_tls: false,
             allow_cleartext: flags.allow_cleartext,
             tls: None,
             cores: CoreChoice::default(),
             limits: Limits::default(),
+            memory,
             log: LogConfig::default(),
             raft: RaftConfig::default(),
             source: None,
@@ -241,23 +253,27 @@ impl Config {
             }
             (FileMode::Cluster, Some(peers)) => peers.checked(parsed.slot, base, &mut problems),
         };
+        let shards = shards(parsed.shards, &mut problems);
+        let limits = Limits::checked(parsed.limits, &source, &mut problems);
+        let memory = MemoryBudget::new(limits, shards, parsed.tls.is_some());
         let config = Self {
             listen: parsed.listen,
             advertise: parsed.advertise,
             data_dir: base.join(parsed.data_dir),
-            shards: shards(parsed.shards, &mut problems),
+            shards,
             durability: match parsed.durability {
                 FileDurability::Sync => Durability::Sync,
                 FileDurability::Memory => Durability::Memory,
             },
             admin: parsed.admin,
-            credentials: credentials::read(client_tokens, credentials_file, &mut problems),
+            credentials: credentials::read(client_tokens, credentials_file, &memory, &mut problems),
             admin_tokens,
             admin_tls: parsed.admin_tls,
             allow_cleartext: parsed.allow_cleartext,
             tls: tls(parsed.tls, base, &mut problems),
             cores: parsed.cores,
-            limits: Limits::checked(parsed.limits, &source, &mut problems),
+            limits,
+            memory,
             log: LogConfig::checked(parsed.log, &source, &mut problems),
             raft: RaftConfig::checked(parsed.raft, &source, &mut problems),
             source: Some(path.to_path_buf()),

@@ -25,6 +25,7 @@ impl Config {
             tls,
             limits,
             raft,
+            memory,
             // Taken from `reloaded`.
             credentials: _,
             admin_tokens: _,
@@ -42,7 +43,10 @@ impl Config {
             source: _,
         } = self;
         let mut profile = Builder {
-            profile: Profile::default(),
+            profile: Profile {
+                locks_capacity: Some(memory.locks_capacity()),
+                ..Profile::default()
+            },
             cluster_id,
         };
         profile.value(Profile::VERSION, env!("CARGO_PKG_VERSION"));
@@ -89,8 +93,10 @@ impl Builder {
             name,
             tokens,
             prefixes,
-            connections_max,
-            acquires_max,
+            nominal_limits,
+            connections_max: _,
+            acquires_max: _,
+            locks_max: _,
             usage: _,
         } = credential;
         if *id == UNNAMED {
@@ -101,8 +107,12 @@ impl Builder {
         self.tokens(&format!("{name}.token"), tokens);
         let digest = |prefix: &String| AuthToken::none().derive(prefix.as_bytes());
         self.set(&format!("{name}.prefixes"), prefixes.iter().map(digest));
-        self.value(&format!("{name}.connections"), connections_max);
-        self.value(&format!("{name}.acquires"), acquires_max);
+        for (limit, value) in ["connections", "acquires", "locks"]
+            .iter()
+            .zip(nominal_limits)
+        {
+            self.value(&format!("{name}.{limit}"), value);
+        }
     }
 
     /// Each token keys an HMAC of the cluster ID. The digest is useless as a token, and differs

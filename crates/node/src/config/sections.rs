@@ -104,12 +104,12 @@ section! {
     /// machine or the mode.
     Limits = "limits";
     settings {
-        /// Client connections. The default is lowered to fit the open-files limit.
+        /// Client connections. The default is lowered to fit the memory and the open-files limit.
         connections: Option<u32> = limits::CONNECTIONS_DEFAULT, limits::CONNECTIONS;
-        /// Held locks per shard; further acquires get Busy.
-        locks_per_shard: u32 = limits::LOCKS_PER_SHARD_DEFAULT, limits::LOCKS_PER_SHARD;
-        /// Waiters per shard; further acquires get Busy.
-        waiters_per_shard: u32 = limits::WAITERS_PER_SHARD_DEFAULT, limits::WAITERS_PER_SHARD;
+        /// Held locks per shard; further acquires get Busy. The default is lowered to fit the memory.
+        locks_per_shard: Option<u32> = limits::LOCKS_PER_SHARD_DEFAULT, limits::LOCKS_PER_SHARD;
+        /// Waiters per shard; further acquires get Busy. The default is lowered to fit the memory.
+        waiters_per_shard: Option<u32> = limits::WAITERS_PER_SHARD_DEFAULT, limits::WAITERS_PER_SHARD;
         /// Waiters per key; further acquires get Busy.
         waiters_per_key: u32 = limits::WAITERS_PER_KEY_DEFAULT, limits::WAITERS_PER_KEY;
         /// How long a new leader holds back acquires, so that resuming waiters keep their order. A
@@ -124,6 +124,7 @@ section! {
     }
     constants {
         unauthenticated_connections: u32 = limits::UNAUTHENTICATED_MAX;
+        memory_limit_bytes: Option<u32> = 0;
         handshake_ms: u32 = HANDSHAKE_MS;
         requests_in_flight: u32 = limits::IN_FLIGHT_MAX;
         output_bytes: u32 = limits::OUTPUT_BYTES;

@@ -39,9 +39,21 @@ impl Listener {
     /// # Errors
     /// The address cannot be bound.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
+        Self::with_buffers(address, None)
+    }
+
+    /// Like [`Self::bind`], but fixes the size of each connection's kernel buffers.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub fn with_buffers(address: SocketAddr, buffer_bytes: Option<usize>) -> io::Result<Self> {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_port(true)?;
+        if let Some(bytes) = buffer_bytes {
+            socket.set_recv_buffer_size(bytes)?;
+            socket.set_send_buffer_size(bytes)?;
+        }
         prepare(socket.as_fd())?;
         socket.bind(&address.into())?;
         // Use a large backlog. On overflow the kernel drops connections that the client considers

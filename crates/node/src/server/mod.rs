@@ -63,8 +63,12 @@ pub fn serve(config: &Config) {
     let stop = SignalWatcher::watch().unwrap_or_else(|error| {
         exit(Fatal::Environment, format_args!("cannot start the signal thread: {error}; check TasksMax (ulimit -u) and LimitNOFILE (ulimit -n)"))
     });
-    let capacity = preflight::machine(config.executors(), config.limits.connections)
-        .unwrap_or_else(|missing| exit(Fatal::Environment, missing));
+    let capacity = preflight::machine(
+        config.executors(),
+        config.limits.connections,
+        config.memory.connections(),
+    )
+    .unwrap_or_else(|missing| exit(Fatal::Environment, missing));
     // A cluster node claims its client port only once it is a voter, because the node it replaces
     // may still be using the port.
     let single = config.cluster.is_none();
@@ -78,9 +82,20 @@ pub fn serve(config: &Config) {
 
     let secrets = Secrets::of(config, recovered.opened.identity.cluster_id);
     secrets.warn_of_expiry();
-    for warning in config.cleartext_warnings() {
+    for warning in config
+        .cleartext_warnings()
+        .into_iter()
+        .chain(config.memory.warning())
+    {
         tracing::warn!("{warning}");
     }
+    tracing::info!(
+        memory_mib = config.memory.limit_bytes >> 20,
+        connections = capacity.connections,
+        locks_per_shard = config.memory.locks_per_shard(),
+        waiters_per_shard = config.memory.waiters_per_shard(),
+        "limits in effect"
+    );
     let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened));
     let (to_peers, to_admin) = RelayChannel::pair();

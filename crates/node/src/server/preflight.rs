@@ -33,13 +33,19 @@ struct Machine {
 }
 
 /// Checks that the machine can run `executors` executors, and raises the soft limits on open files
-/// and locked memory to the hard limits.
+/// and locked memory to the hard limits. Without a configured number of `connections`, the `default` is
+/// lowered to fit the open files.
 ///
 /// # Errors
 /// A one-line message with the missing requirement and its remedy.
-pub fn machine(executors: usize, connections: Option<u32>) -> Result<Capacity, String> {
+pub fn machine(
+    executors: usize,
+    connections: Option<u32>,
+    default: u32,
+) -> Result<Capacity, String> {
     let machine = Machine::detect();
     let capacity = check(&machine, executors, connections)?;
+    let connections = capacity.connections.min(connections.unwrap_or(default));
     for (resource, name) in [
         (Resource::Nofile, "open-files"),
         (Resource::Memlock, "memlock"),
@@ -58,7 +64,7 @@ pub fn machine(executors: usize, connections: Option<u32>) -> Result<Capacity, S
         let remedy = io_uring_remedy(error.kind(), sysctl.trim());
         format!("io_uring is unavailable: {error}; {remedy}")
     })?;
-    Ok(capacity)
+    Ok(Capacity { connections })
 }
 
 /// Builds the error message for an executor that failed to start, with the limits to check.

@@ -20,6 +20,7 @@ use ticketing_core::metrics::counters::ShardCounters;
 use ticketing_core::shard::{Action, ConnectionId, Event, Setup, Shard};
 
 use super::exit::{exit, exit_with};
+use crate::config::MemoryBudget;
 use crate::limits::{CLIENT_PROBE_INTERVAL, HANDSHAKE_SLICE, READ_BUFFER_BYTES};
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
 use crate::security::auth_log::{self, Port};
@@ -50,6 +51,8 @@ struct Driver {
     tcp_timeout: Duration,
     /// The time of the first read since the last turn.
     read_since_us: Option<u64>,
+    /// The number of held locks at which the memory may run out. `None` once that is logged.
+    locks_alarm: Option<u64>,
 }
 
 struct Client {
@@ -75,21 +78,35 @@ impl Client {
 }
 
 /// Runs a shard until shutdown is complete.
-pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: HandshakeConfig) {
+pub(super) async fn run(
+    setup: Setup,
+    clock: Clock,
+    address: SocketAddr,
+    gate: HandshakeConfig,
+    memory: MemoryBudget,
+) {
     let (doorbell, flags) = (Arc::clone(&setup.doorbell), Arc::clone(&setup.flags));
     let counters = Arc::clone(&setup.counters);
     let tcp_timeout = Duration::from_millis(setup.limits.silence_ms.into()) + CLIENT_PROBE_INTERVAL;
     let backlog_wait = Duration::from_millis(setup.limits.backlog_wait_ms);
+    // The margin allows for an uneven distribution of keys, and the capacity is a worst case.
+    let locks_alarm = Some(memory.locks_capacity() * 3 / 2 / setup.to_shards.len() as u64);
     let shard = Shard::new(setup, clock.now_us());
-    let driver = Driver::new(shard, clock, counters, tcp_timeout);
+    let driver = Driver {
+        locks_alarm,
+        ..Driver::new(shard, clock, counters, tcp_timeout)
+    };
     let driver = Rc::new(RefCell::new(driver));
     let listen = || {
-        let listener = Listener::bind(address).unwrap_or_else(|error| {
-            exit(
-                Fatal::Listen,
-                format_args!("cannot listen on {address}: {error}; is another process using it?"),
-            )
-        });
+        let listener = Listener::with_buffers(address, memory.socket_buffer_bytes())
+            .unwrap_or_else(|error| {
+                exit(
+                    Fatal::Listen,
+                    format_args!(
+                        "cannot listen on {address}: {error}; is another process using it?"
+                    ),
+                )
+            });
         flags.shard_listens();
         runtime::spawn_local(accept(
             Rc::clone(&driver),
@@ -241,6 +258,7 @@ impl Driver {
             read_buffer: vec![0; READ_BUFFER_BYTES],
             tcp_timeout,
             read_since_us: None,
+            locks_alarm: None,
         }
     }
 
@@ -253,6 +271,17 @@ impl Driver {
         }
         while let Some(message) = self.shard.next_message() {
             self.handle(Event::Message(message));
+            // A leader keeps to its members' memory, but the state may predate this process.
+            if self
+                .locks_alarm
+                .take_if(|it| self.shard.table().stats().held > *it)
+                .is_some()
+            {
+                tracing::error!(
+                    "the log holds more locks than this node has the memory for, so it could be \
+                     killed; give it as much memory as the node that granted them"
+                );
+            }
         }
         let tick_us = self.clock.now_us();
         self.shard.tick(tick_us);
@@ -359,7 +388,7 @@ impl Driver {
             let Some(client) = self.sockets.get_mut(&id) else {
                 return Poll::Ready(ControlFlow::Break(()));
             };
-            if !self.shard.wants_read(id) {
+            if !self.shard.may_read(id) {
                 if client.is_blocked && client.stream.has_hung_up() {
                     // The output will never drain, so reading would never resume.
                     self.close(id);
@@ -394,7 +423,7 @@ impl Driver {
         // A grant written after a close would block its key for the whole lease. Normally the close
         // has been read by now. But a paused connection is not read, a blocked write continues
         // before the read, and glommio finds a close that follows data only at its next poll.
-        let is_paused = !self.shard.wants_read(id);
+        let is_paused = self.shard.is_paused(id);
         let may_hide_close =
             is_paused || client.is_blocked || client.read_in_turn == Some(self.turn);
         if may_hide_close && self.shard.has_unwritten_grant(id) && client.stream.has_hung_up() {

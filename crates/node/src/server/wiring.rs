@@ -36,8 +36,7 @@ use crate::server::watchdog::ExecutorProbe;
 
 /// The nodes compare hashes of their lock state once per this many log entries.
 const STATE_HASH_EVERY: u64 = 65_536;
-/// Capacity of the channel from the shards to the replica. Each message holds at most about
-/// `PROPOSAL_BYTES_WAITING`, so this bounds the backlog when the disk hangs.
+/// Capacity of the channel from the shards to the replica. Each message holds a turn's proposals.
 const PROPOSAL_MESSAGES: usize = 64;
 /// Capacity of the channel from the replica to a shard.
 const COMMITTED_MESSAGES_WAITING: usize = 64;
@@ -183,6 +182,9 @@ impl Wiring {
 
         let cluster_id = recovered.opened.identity.cluster_id.0;
         let start = Start::of(&recovered.opened.recovery);
+        self.replica_counters
+            .memory_limit_bytes
+            .set(config.memory.limit_bytes);
         let is_volatile = super::storage::warn_if_volatile(&config.data_dir);
         self.replica_counters
             .storage_volatile
@@ -223,6 +225,8 @@ impl Wiring {
         let mut running = vec![consensus];
         for (id, part) in self.shards.into_iter().enumerate() {
             let name = format!("shard-{id}");
+            let (mut table, mut limits) = (table_limits(config), shard_limits(config));
+            config.memory.scale(&mut table, &mut limits);
             let setup = shard::Setup {
                 id: u16::try_from(id).unwrap_or(u16::MAX),
                 unix_ms: runtime::unix_ms,
@@ -230,8 +234,8 @@ impl Wiring {
                 is_cluster: config.cluster.is_some(),
                 cluster_id,
                 start,
-                table: table_limits(config),
-                limits: shard_limits(config),
+                table,
+                limits,
                 doorbell: Arc::clone(&part.doorbell),
                 from_shards: part.from_shards,
                 from_replica: part.from_replica,
@@ -241,10 +245,10 @@ impl Wiring {
                 counters: Arc::clone(&part.counters),
                 flags: Arc::clone(&self.flags),
             };
-            let (listen, gate) = (self.listen, gate.clone());
+            let (listen, gate, memory) = (self.listen, gate.clone(), config.memory);
             let core = cores.get(running.len()).copied();
             let shard = executor(&name, core, move || {
-                super::shard_driver::run(setup, clock, listen, gate)
+                super::shard_driver::run(setup, clock, listen, gate, memory)
             });
             probes.push(ExecutorProbe::new(
                 &name,
@@ -352,8 +356,6 @@ fn shard_limits(config: &Config) -> ShardLimits {
 fn table_limits(config: &Config) -> TableLimits {
     TableLimits {
         waiters_per_key: config.limits.waiters_per_key as usize,
-        waiters_total: config.limits.waiters_per_shard as usize,
-        locks_total: config.limits.locks_per_shard as usize,
         origin_seed: secret_seed(),
         ..TableLimits::default()
     }

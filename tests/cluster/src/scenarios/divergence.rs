@@ -97,6 +97,7 @@ pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
         left_ms: lease_ms,
         attempt: None,
         max_holders: Default::default(),
+        credential: 0,
     };
     lock.encode(&mut body);
     let failed = |error: std::io::Error| error.to_string();

@@ -57,7 +57,7 @@ struct Node {
 }
 
 impl Cluster {
-    /// Creates three one-shard nodes on reserved ports of 127.0.0.1, without starting them. Waits
+    /// Creates three two-shard nodes on reserved ports of 127.0.0.1, without starting them. Waits
     /// for their [`Memlock`].
     pub fn create() -> Result<Self> {
         Self::create_with(&[])
@@ -70,11 +70,11 @@ impl Cluster {
 
     /// Like [`Cluster::create_with`], with another binary.
     pub fn create_by(binary: &Path, flags: &[&str]) -> Result<Self> {
-        let memlock = Memlock::reserve(3 * 2);
+        let memlock = Memlock::reserve(3 * 3);
         let mut cluster = Self::on_reserved_ports(temp_dir(), binary, flags, SMALL_LOG[0])?;
         cluster.memlock = Some(memlock);
         // The default shard count grows with the number of cores.
-        cluster.set_shards(1)?;
+        cluster.set_shards(2)?;
         let log = SMALL_LOG.map(|line| ("log", line));
         let lines = log
             .iter()

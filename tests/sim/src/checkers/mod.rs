@@ -12,6 +12,7 @@ mod handoff;
 mod history;
 pub mod identity;
 mod joining_node;
+mod justified_busy;
 mod late_expiry;
 mod leader_append_only;
 mod leader_completeness;
@@ -131,6 +132,7 @@ pub struct Checkers {
     blocked_head: blocked_head::BlockedHead,
     dismissals: dismissal::Dismissals,
     handoff: handoff::Handoff,
+    busy: justified_busy::JustifiedBusy,
     late_expiry: late_expiry::LateExpiry,
     liveness: liveness::Liveness,
     log_matching: log_matching::LogMatching,
@@ -155,6 +157,7 @@ impl Checkers {
             tiny_slices: plan.tiny_slices,
             heal_at_us: plan.heal_at_us,
             history: History::new(genesis(plan.nodes)),
+            busy: justified_busy::JustifiedBusy::new(plan.shard_limits),
             late_expiry: late_expiry::LateExpiry::new(plan),
             logs: (0..plan.nodes + plan.spares)
                 .map(|_| Default::default())

@@ -2,9 +2,7 @@
 
 use ticketing_client::sans_io::Grant;
 use ticketing_core::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
-use ticketing_core::locks::{
-    KeySet, LockReply, LockTable, Origin, SetMessage, Waiter, key_hash, shard_of,
-};
+use ticketing_core::locks::{KeySet, LockReply, Origin, SetMessage, Waiter, key_hash, shard_of};
 use ticketing_core::shard::{Event, Message};
 use ticketing_raftlog::raft::Role;
 
@@ -50,6 +48,7 @@ impl Checkers {
         request: &Request,
     ) {
         self.request(request.id).arrived_us = self.now_us;
+        self.busy.arrived(socket, request);
         self.dismissals.arrived(node, process, request);
         if !self.clocks_jump {
             self.deadlines
@@ -91,6 +90,8 @@ impl Checkers {
         shard: usize,
         event: &Event<'_>,
     ) -> u64 {
+        self.busy
+            .observe(node, process, &process.shards[shard], self.now_us);
         // During a new leader's grace period, acquires that have arrived are not queued yet.
         let ready = self.ready.get(&process.replica.core().term().0);
         let is_settled = ready.is_some_and(|(_, ready_us)| self.now_us > ready_us + SECOND)
@@ -184,6 +185,7 @@ impl Checkers {
         arrivals: u64,
     ) {
         let shard = &process.shards[shard];
+        self.busy.observe(node, process, shard, self.now_us);
         let outputs = shard.table_outputs();
         if let LeaderState::Ready(term) = shard.leader_state() {
             outputs
@@ -206,8 +208,16 @@ impl Checkers {
         }
     }
 
-    pub fn after_tick(&mut self, table: &LockTable, now_ms: u64) {
-        self.check("blocked head", self.blocked_head.check(table, now_ms));
+    pub fn after_tick(&mut self, node: usize, process: &Process, shard: usize, now_ms: u64) {
+        let shard = &process.shards[shard];
+        self.busy.observe(node, process, shard, self.now_us);
+        if !shard.table_outputs().proposals.is_empty() {
+            self.busy.proposals_blocked(node, self.now_us);
+        }
+        self.check(
+            "blocked head",
+            self.blocked_head.check(shard.table(), now_ms),
+        );
     }
 
     /// Called when a reply is ready to be written to its socket.
@@ -244,6 +254,12 @@ impl Checkers {
             arrived_us,
             ..
         } = self.requests[&id].clone();
+        let check = self
+            .busy
+            .replied(node, &request, verdict, arrived_us, self.now_us);
+        if !self.clocks_jump {
+            self.check("justified Busy", check);
+        }
         if let Verdict::Dismissed { key_index, token } = verdict {
             if key_index > 0 {
                 self.reached("key sets dismissed at a later key");

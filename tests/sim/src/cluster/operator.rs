@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::mpsc::sync_channel;
 
 use ticketing_core::channels::admin::{AdminCommand, AdminRequest};
-use ticketing_core::channels::inspect::{LockFilter, ShardQuery};
+use ticketing_core::channels::inspect::{GrantFilter, LockFilter, ShardQuery};
 use ticketing_core::channels::messages::{ToReplica, ToShard};
 use ticketing_core::locks::{key_hash, shard_of};
 use ticketing_raftlog::raft::Config;
@@ -168,8 +168,7 @@ impl Sim {
             _ => {
                 self.checkers.release_requested(token);
                 ShardQuery::Release {
-                    key,
-                    token,
+                    wanted: GrantFilter::One { key, token },
                     reply: sync_channel(1).0,
                 }
             }

@@ -33,7 +33,7 @@ impl Sim {
         self.shard(at).tick(now_us);
         if let Some(process) = &self.hosts[host].process {
             self.checkers
-                .after_tick(process.shards[shard].table(), now_us / 1_000);
+                .after_tick(host, process, shard, now_us / 1_000);
         }
         while let Some(action) = self.shard(at).poll_action() {
             match action {
@@ -146,7 +146,7 @@ impl Sim {
         if state.sent_bytes < state.observed_bytes {
             self.write_replies(at, id, socket)?;
         }
-        while self.shard(at).wants_read(id)
+        while self.shard(at).may_read(id)
             && let Some(packet) = self.sockets[socket].inbox.pop_front()
         {
             let Packet::Data(bytes) = packet else {

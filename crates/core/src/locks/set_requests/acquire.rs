@@ -47,7 +47,7 @@ impl LockTable {
             )
         };
         let prior = waiter.attempt().map_or(PriorAttempt::None, |attempt| {
-            self.earlier_set(attempt, keys)
+            self.earlier_set(attempt, keys, lease_s, request.sharing.modes)
         });
         let key_bytes = self.set_requests.key_bytes() + keys.as_bytes().len();
         let refusal = match self.set_requests.len() >= self.limits.waiters_total {
@@ -86,7 +86,7 @@ impl LockTable {
             return;
         };
         let (try_once, attempt, sequence) = (request.try_once, request.attempt, request.sequence);
-        let sharing = request.sharing;
+        let (sharing, credential) = (request.sharing, request.credential);
         // Move the keys out temporarily, so that `self` can be borrowed mutably.
         let encoded = std::mem::take(&mut request.keys);
         let keys = KeySet::known(&encoded);
@@ -104,6 +104,7 @@ impl LockTable {
             let terms = ReservationTerms {
                 try_once,
                 attempt,
+                credential,
                 max_holders: sharing.modes.0[key_index],
                 dismissible: sharing.dismissible,
             };
@@ -151,6 +152,7 @@ impl LockTable {
             keys,
             lease_ms,
             attempt,
+            credential: request.credential,
             modes: request.sharing.modes,
         });
         self.stats.in_flight += 1;

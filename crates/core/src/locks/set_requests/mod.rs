@@ -51,6 +51,7 @@ struct SetRequest {
     /// Set when the GrantSet is proposed.
     queued_ms: u32,
     attempt: Option<Attempt>,
+    credential: u32,
     /// An acquire's position in the queue of its first key.
     sequence: Option<Sequence>,
     /// The number of waiters ahead, once it has been reported in a Queued reply.
@@ -76,6 +77,7 @@ impl SetRequest {
             arrived_ms,
             queued_ms: 0,
             attempt: None,
+            credential: origin.credential(),
             sequence: None,
             ahead: None,
             try_once: false,
@@ -416,15 +418,18 @@ impl LockTable {
 
     /// Cancels a key set request because its client disconnected. Keys that it has reserved are
     /// freed later, by the next method call that has [`Outputs`] to send messages through.
-    pub(in crate::locks) fn disconnect_set(&mut self, origin: &Origin) {
+    /// Returns whether it was waiting.
+    pub(in crate::locks) fn disconnect_set(&mut self, origin: &Origin) -> bool {
         let Some(&number) = self.set_requests.by_origin.get(origin) else {
-            return;
+            return false;
         };
         self.stats.disconnected += 1;
         self.set_requests.detach(number);
-        if !self.set_requests.is_in_flight(number) {
+        let was_waiting = !self.set_requests.is_in_flight(number);
+        if was_waiting {
             self.remove_set_request(number, None);
         }
+        was_waiting
     }
 
     /// For a graceful shutdown, fails the multi-key acquires that are still waiting for some keys.

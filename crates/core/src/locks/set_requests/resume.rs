@@ -1,5 +1,6 @@
 //! Resuming and cancelling acquires of key sets.
 
+use crate::locks::Modes;
 use crate::locks::acquire::PriorAttempt;
 use crate::locks::keyset::KeySet;
 use crate::locks::owner::{Attempt, Owner};
@@ -44,12 +45,18 @@ impl LockTable {
         in_flight
     }
 
-    /// Looks up the attempt's owner.
-    pub(in crate::locks) fn earlier_set(&self, attempt: Attempt, keys: KeySet<'_>) -> PriorAttempt {
+    /// Looks up the attempt's owner. A resume must repeat the keys, the lease and the modes.
+    pub(in crate::locks) fn earlier_set(
+        &self,
+        attempt: Attempt,
+        keys: KeySet<'_>,
+        lease_s: u8,
+        modes: Modes,
+    ) -> PriorAttempt {
         let mut prior = PriorAttempt::None;
         for number in self.sets_of(attempt.owner) {
             let request = &self.set_requests.requests[&number];
-            if request.keys() != keys
+            if (request.keys(), request.lease_s, request.sharing.modes) != (keys, lease_s, modes)
                 || !request
                     .attempt
                     .is_some_and(|known| attempt.supersedes(known))
@@ -64,13 +71,19 @@ impl LockTable {
             };
         }
         let hash = key_hash(self.sharding.key_seed, keys.first());
-        if let Some(lock) = self.locks.find(hash, keys.first())
-            && let Some(holder) = self.held_by(lock, attempt.owner)
-        {
+        let Some(lock) = self.locks.find(hash, keys.first()) else {
+            return prior;
+        };
+        if self.awaits_key(lock, attempt.owner) {
+            return PriorAttempt::Conflict;
+        }
+        if let Some(holder) = self.held_by(lock, attempt.owner) {
             if !holder
                 .attempt
                 .is_some_and(|known| attempt.supersedes(known))
-                || self.sets.keys_of(holder.token) != Some(keys)
+                || holder.lease_ms != u32::from(lease_s) * 1_000
+                || self.sets.get(holder.token).map(|it| (it.keys(), it.modes))
+                    != Some((keys, modes))
             {
                 return PriorAttempt::Conflict;
             }
@@ -122,7 +135,7 @@ impl LockTable {
         }
     }
 
-    fn sets_of(&self, owner: Owner) -> Vec<u32> {
+    pub(in crate::locks) fn sets_of(&self, owner: Owner) -> Vec<u32> {
         let found = self
             .set_requests
             .by_owner

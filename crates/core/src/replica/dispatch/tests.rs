@@ -111,9 +111,11 @@ fn stalled_shard_delays_only_itself() {
 #[test]
 fn entries_stay_in_the_log_while_a_backlog_is_full() {
     let mut node = Node::new();
-    let mut bytes = node.commit(1_000);
+    let batch_bytes = node.commit(1_000);
+    let mut bytes = batch_bytes;
     while !node.drain(1).is_empty() {
-        assert!(bytes <= SHARD_BACKLOG_BYTES);
+        // One batch is in the channel, and one may cross the limit.
+        assert!(bytes <= SHARD_BACKLOG_BYTES + 2 * batch_bytes);
         bytes += node.commit(1_000);
     }
     assert!(bytes > SHARD_BACKLOG_BYTES / 2);

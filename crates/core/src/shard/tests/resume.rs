@@ -2,11 +2,12 @@
 
 use ticketing_protocol::extension::ExtReply::{Acquired, Cancelled, Queued, Stale, V3};
 use ticketing_protocol::extension::{
-    ClientId, ExtAcquire, ExtReply, ExtRequest, ParsedExtReply, Sequence, Target, parse_ext_reply,
+    ClientId, ExtAcquire, ExtReply, ExtRequest, MaxHolders, ParsedExtReply, Sequence, Target,
+    parse_ext_reply,
 };
 
 use super::*;
-use crate::limits::LOST_STATE_MS;
+use crate::limits::{LOST_STATE_MS, PROPOSALS_BLOCKED_MS};
 
 impl Fixture {
     /// Sends Hello after the first grace period.
@@ -35,16 +36,9 @@ impl Fixture {
         attempt: u32,
         arrival: Option<u64>,
     ) {
-        self.frame(ExtRequest::Acquire(ExtAcquire {
-            request_id: 10 * acquire_id + u64::from(attempt),
-            acquire_id,
-            attempt,
-            sequence: arrival.map(|arrival| Sequence { term: 1, arrival }),
-            wait_ms: 1_500,
-            lease_s: 60,
-            target,
-            sharing: Default::default(),
-        }));
+        self.frame(ExtRequest::Acquire(acquire_of(
+            target, acquire_id, attempt, arrival,
+        )));
     }
 
     fn cancel(&mut self, key: &[u8], acquire_id: u64) {
@@ -86,9 +80,41 @@ impl Fixture {
         replies
     }
 
+    /// Lets a proposal find the replica's channel full, for longer than the limit.
+    fn block_proposals(&mut self) {
+        while self
+            .shard
+            .setup
+            .to_replica
+            .try_send(ToReplica::Drained)
+            .is_ok()
+        {}
+        self.attempt(b"blocked", 99, 1, None);
+        self.replies();
+        self.now_ms += u64::from(PROPOSALS_BLOCKED_MS);
+    }
+
     fn is_closed(&mut self) -> bool {
         self.replies();
         self.actions().contains(&Action::Close(self.client))
+    }
+}
+
+fn acquire_of(
+    target: Target<'_>,
+    acquire_id: u64,
+    attempt: u32,
+    arrival: Option<u64>,
+) -> ExtAcquire<'_> {
+    ExtAcquire {
+        request_id: 10 * acquire_id + u64::from(attempt),
+        acquire_id,
+        attempt,
+        sequence: arrival.map(|arrival| Sequence { term: 1, arrival }),
+        wait_ms: 1_500,
+        lease_s: 60,
+        target,
+        sharing: Default::default(),
     }
 }
 
@@ -290,6 +316,111 @@ fn full_disk_refuses_new_acquires_but_not_resumed_waiters() {
 }
 
 #[test]
+fn a_made_up_sequence_number_buys_no_admission() {
+    for mut f in [overloaded(), Fixture::new().extended()] {
+        let is_shedding = f.shard.table().stats().grants > 2;
+        f.shard
+            .setup
+            .flags
+            .set_log_refusal((!is_shedding).then_some(Refusal::DiskFull));
+        (100..120).for_each(|acquire_id| f.attempt(b"a", acquire_id, 2, Some(1)));
+        assert!(f.replies().contains(&V3(Reply::Busy { request_id: 1_192 })));
+    }
+}
+
+#[test]
+fn exemptions_cover_only_the_waiters_that_were_displaced() {
+    let mut f = Fixture::new().extended();
+    f.shard.setup.table.waiters_total = 3;
+    f.attempt(b"a", 1, 1, None);
+    f.handle(Event::Closed(f.client));
+    assert!(f.shard.admit_connection());
+    f.client = f.shard.connect(0, None, Login::default());
+    f.frame(hello(1));
+    f.shard.setup.flags.set_log_refusal(Some(Refusal::DiskFull));
+    let admitted = |f: &mut Fixture, first: u64| {
+        (first..first + 5).for_each(|id| f.attempt(b"a", id, 2, Some(1)));
+        f.now_ms += 100;
+        f.replies()
+            .iter()
+            .filter(|it| matches!(it, Queued { .. }))
+            .count()
+    };
+    assert_eq!(admitted(&mut f, 1), 1);
+    for (term, delay_ms, expected) in [(2, 0, 3), (3, 6_000, 0)] {
+        f.lead(Follower(None));
+        f.lead(Ready(Term(term)));
+        f.now_ms += delay_ms;
+        assert_eq!(admitted(&mut f, 10 * term), expected);
+    }
+}
+
+#[test]
+fn a_holder_cannot_keep_writing_to_a_full_disk_by_resuming() {
+    let mut f = Fixture::new().extended();
+    for attempt in 1..=2 {
+        f.attempt(b"c", 1, attempt, None);
+        f.commit_proposals();
+        assert!(matches!(f.replies()[..], [Acquired { .. }]));
+        f.shard.setup.flags.set_log_refusal(Some(Refusal::DiskFull));
+    }
+    f.attempt(b"c", 1, 3, None);
+    f.expect(&[Reply::Busy { request_id: 13 }]);
+}
+
+#[test]
+fn a_resume_must_repeat_its_keys_modes_and_lease() {
+    let set = |bytes| Target::Set(ticketing_protocol::KeySetRef::parse(bytes).unwrap());
+    let cases = [
+        // Free keys, then held ones.
+        (Target::Key(b"x"), set(SET)),
+        (set(SET), Target::Key(b"x")),
+        (set(SET), set(b"\x02\x01x\x01z")),
+        (Target::Key(b"a"), set(b"\x02\x01a\x01x")),
+        (set(b"\x02\x01a\x01x"), Target::Key(b"a")),
+    ];
+    for ((target, other_keys), is_committed) in
+        cases.into_iter().flat_map(|it| [(it, false), (it, true)])
+    {
+        let last_key = usize::from(matches!(target, Target::Set(_)));
+        let mut first = acquire_of(target, 1, 1, None);
+        first.sharing.modes.0[last_key] = MaxHolders::SHARED;
+        let resume = ExtAcquire {
+            request_id: 12,
+            attempt: 2,
+            ..first
+        };
+        let mut f = Fixture::new().extended();
+        f.frame(ExtRequest::Acquire(first));
+        if is_committed {
+            f.commit_proposals();
+        }
+        f.replies();
+        let sharing = Default::default();
+        for changed in [
+            ExtAcquire { sharing, ..resume },
+            ExtAcquire {
+                lease_s: 61,
+                ..resume
+            },
+            ExtAcquire {
+                target: other_keys,
+                sharing,
+                ..resume
+            },
+        ] {
+            f.frame(ExtRequest::Acquire(changed));
+            assert_eq!(f.replies(), [Stale { request_id: 12 }], "{changed:?}");
+        }
+        f.frame(ExtRequest::Acquire(resume));
+        assert!(
+            !f.replies().contains(&Stale { request_id: 12 }),
+            "{resume:?}"
+        );
+    }
+}
+
+#[test]
 fn one_read_index_confirms_all_earlier_cancels() {
     let mut f = Fixture::new().extended();
     for request_id in 100..5_100 {
@@ -391,9 +522,9 @@ fn overload_sheds_only_new_acquires() {
     assert!(f.replies().contains(&busy));
     let shed = f.shard.setup.counters.refusals(Refusal::Shed).get();
 
-    f.attempt(b"a", 200, 2, Some(1));
-    assert!(matches!(f.replies()[..], [Queued { .. }]));
-    f.cancel(b"a", 200);
+    f.attempt(b"a", 100, 2, Some(1));
+    assert!(matches!(f.replies()[..], [Stale { .. }, Queued { .. }]));
+    f.cancel(b"a", 100);
     f.read_index(true);
     assert!(f.replies().contains(&Cancelled { request_id: 9 }));
     let (request_id, token, key) = (8, 2, b"b");
@@ -443,7 +574,7 @@ fn owners_that_wait_or_hold_are_admitted_without_a_sequence_number() {
             match refusal {
                 Refusal::Shed => (100..108).for_each(|id| f.attempt(b"b", id, 1, None)),
                 Refusal::DiskFull => f.shard.setup.flags.set_log_refusal(Some(refusal)),
-                _ => f.shard.setup.limits.proposal_bytes = 0,
+                _ => f.block_proposals(),
             }
             f.attempt_on(target, 1, 2, None);
             f.attempt_on(target, 2, 2, None);
@@ -477,7 +608,7 @@ fn waiting_for_a_held_key_is_not_overload() {
         f.tick();
         for _ in 0..8 {
             // No client sends this release, so the waiters' grants are the only samples.
-            let origin = Origin::Operator { number: 0 };
+            let origin = Origin::Operator { number: 0, token };
             let release = f.shard.internal_release(origin, b"a", token);
             f.shard.route(0, Routed::Request(release));
             f.commit_proposals();

@@ -1,0 +1,95 @@
+//! Limits on the locks that one named credential may hold across all shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use super::limits::TableLimits;
+use super::refusal::Refusal;
+use super::table::LockTable;
+
+/// A credential's share of the node's lock tables.
+#[derive(Clone, Debug)]
+pub struct Quota {
+    /// Its holders on all shards, including those being granted but not those being released.
+    pub holders: Arc<AtomicU64>,
+    /// At this many holders, its acquires get Busy when their turn comes.
+    pub holders_max: u64,
+}
+
+/// One table's holders by credential ID. Credential 0 is unlimited, and not counted.
+#[derive(Default)]
+pub(super) struct Quotas {
+    /// Also covers the credentials that this node does not know, because a reload may add them.
+    local: BTreeMap<u32, u64>,
+    shared: BTreeMap<u32, Quota>,
+}
+
+impl Quotas {
+    /// Counts a holder, unless the credential is at its limit.
+    fn try_add(&mut self, credential: u32) -> bool {
+        let fits = self.shared.get(&credential).is_none_or(|quota| {
+            let next = |holders| (holders < quota.holders_max).then_some(holders + 1);
+            quota.holders.fetch_update(Relaxed, Relaxed, next).is_ok()
+        });
+        if fits && credential != 0 {
+            *self.local.entry(credential).or_default() += 1;
+        }
+        fits
+    }
+
+    /// Changes the credential's count, whatever its limit.
+    pub(super) fn add(&mut self, credential: u32, change: i64) {
+        if credential != 0 && change != 0 {
+            let local = self.local.entry(credential).or_default();
+            *local = local.strict_add_signed(change);
+            if let Some(quota) = self.shared.get(&credential) {
+                quota.holders.fetch_add(change.cast_unsigned(), Relaxed);
+            }
+        }
+    }
+
+    /// Moves this table's holders from the present quotas, which it returns, to `new`.
+    pub(super) fn replace(&mut self, new: BTreeMap<u32, Quota>) -> BTreeMap<u32, Quota> {
+        for (credential, &holders) in &self.local {
+            let [from, to] = [&self.shared, &new].map(|it| Some(&it.get(credential)?.holders));
+            // Other shards must not see a count change that a reload merely keeps.
+            if from.map(Arc::as_ptr) != to.map(Arc::as_ptr) {
+                from.inspect(|it| _ = it.fetch_sub(holders, Relaxed));
+                to.inspect(|it| _ = it.fetch_add(holders, Relaxed));
+            }
+        }
+        std::mem::replace(&mut self.shared, new)
+    }
+}
+
+impl LockTable {
+    /// Sets the quota of each named credential, by its ID.
+    pub fn set_quotas(&mut self, quotas: BTreeMap<u32, Quota>) {
+        self.locks.quotas.replace(quotas);
+    }
+
+    /// The limits in effect.
+    pub fn limits(&self) -> &TableLimits {
+        &self.limits
+    }
+
+    /// Replaces [`TableLimits::locks_total`]. Locks beyond a lower limit stay held.
+    pub fn set_locks_total(&mut self, locks_total: usize) {
+        self.limits.locks_total = locks_total;
+    }
+
+    /// Checks the limits on a new holder and counts it, so the caller must add it. `takes_space` is
+    /// false if the holder replaces another.
+    pub(super) fn admit_holder(
+        &mut self,
+        credential: u32,
+        takes_space: bool,
+    ) -> Result<(), Refusal> {
+        if takes_space && self.locks.len() >= self.limits.locks_total {
+            return Err(Refusal::LocksPerShard);
+        }
+        let fits = self.locks.quotas.try_add(credential);
+        fits.then_some(()).ok_or(Refusal::CredentialLocks)
+    }
+}
