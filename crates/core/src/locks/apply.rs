@@ -175,6 +175,11 @@ impl LockTable {
         self.stats.held -= 1;
         self.stats.owned -= u64::from(holder.attempt.is_some());
         self.stats.shared -= u64::from(!holder.max_holders.is_exclusive());
+        // A follower may apply a grant and its release together, as it does after a restart.
+        if self.role != Role::Following {
+            out.held_ms
+                .push(self.now_ms.saturating_add_signed(-holder.granted_ms));
+        }
         let lock = holder.lock;
         match holder.stage {
             // A key set tracks its removal in its own record.

@@ -163,6 +163,8 @@ pub struct Outputs {
     pub orphans: Vec<Orphan>,
     /// Key set messages with their destination shards, in order.
     pub set_messages: Vec<(u16, SetMessage)>,
+    /// How long each lock that was freed on the leader had been held.
+    pub held_ms: Vec<u64>,
 }
 
 /// A lock granted to a client that is no longer waiting for it. This node has lost leadership, so
@@ -176,7 +178,7 @@ pub struct Orphan {
 }
 
 impl Outputs {
-    /// Whether all buffers are empty.
+    /// Whether nothing remains to be sent.
     pub fn is_empty(&self) -> bool {
         self.replies.is_empty()
             && self.proposals.is_empty()
@@ -190,5 +192,6 @@ impl Outputs {
         self.proposals.clear();
         self.orphans.clear();
         self.set_messages.clear();
+        self.held_ms.clear();
     }
 }

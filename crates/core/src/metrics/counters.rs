@@ -192,6 +192,8 @@ pub struct ShardCounters {
     pub acquire_us: DurationHistogram,
     /// Latency of successful releases.
     pub release_us: DurationHistogram,
+    /// Time from a grant to its release or expiry, in whole milliseconds. Only on the leader.
+    pub hold_us: DurationHistogram,
     /// Time from reading requests until the shard's main loop routes them.
     pub parse_us: DurationHistogram,
     /// Time from the commit of this node's proposals until the shard starts applying them.

@@ -340,6 +340,9 @@ impl Shard {
     /// Moves the lock table's outputs to the channels and connections.
     fn flush(&mut self) {
         self.route_replies();
+        for held_ms in self.outputs.held_ms.drain(..) {
+            self.setup.counters.hold_us.record(held_ms * 1_000);
+        }
         // This must follow the replies, because an undeliverable reply can orphan a grant.
         for orphan in self.outputs.orphans.drain(..) {
             self.orphans.push(orphan, self.setup.limits.orphans);

@@ -367,6 +367,11 @@ impl Snapshot {
                     from_shards(|shard| &shard.release_us),
                 ),
                 (
+                    "hold",
+                    "Time from a grant to its release or expiry; reported by the leader",
+                    from_shards(|shard| &shard.hold_us),
+                ),
+                (
                     "parse",
                     "Time from reading requests to routing them",
                     from_shards(|shard| &shard.parse_us),
