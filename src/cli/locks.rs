@@ -19,6 +19,9 @@ pub(super) struct Args {
     /// Show only this key, and name its first holders and waiters.
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
+    /// Show only the keys that start with this text.
+    #[arg(long, value_name = "P", conflicts_with = "key")]
+    prefix: Option<String>,
     /// Maximum number of locks to show.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = number(1..=LOCKS_LISTED_MAX))]
     top: usize,
@@ -56,8 +59,11 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     let (node, status) = leader_or_any(&args.nodes.endpoints()?)?;
     let top = args.top.to_string();
     let query = match &args.key {
-        Some(key) => [("key", key.as_str())],
-        None => [("top", top.as_str())],
+        Some(key) => vec![("key", key.as_str())],
+        None => vec![
+            ("top", top.as_str()),
+            ("prefix", args.prefix.as_deref().unwrap_or("")),
+        ],
     };
     let locks: Vec<LockStatus> = node.get("/locks", &query)?;
     if !status.is_leader() {

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
+use ticketing_harness::process::run;
 use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_for, wait_until};
 use ticketing_protocol::Reply;
 
@@ -32,15 +33,49 @@ fn grant_until_sampled(client: &mut RawClient, admin: SocketAddr, slot: Option<u
 fn single_node_records_its_activity() {
     let server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
-    client.hold("hot", 200);
-    client.send_acquire("hot", 200, 10);
+    let token = client.hold("hot/1", 200);
+    client.hold_all(&["hot/2", "warm"].map(String::from), 200);
+    let mut waiters = RawClient::connect(server.address);
+    for key in ["hot/1", "warm", "hot/1"] {
+        waiters.send_acquire(key, 200, 100);
+    }
+    server.wait_metric("waiting", 3);
     let first = grant_until_sampled(&mut client, server.admin, None);
     let query = format!("?after_ms={}", first["at_ms"]);
     let newer = wait_for("a newer sample", || {
         samples(server.admin, &query).into_iter().next()
     });
     assert!(newer["at_ms"].as_u64() > first["at_ms"].as_u64());
-    assert_eq!(newer["waiting"], 1);
+    assert_eq!(newer["waiting"], 3);
+
+    let wait_sampled = |condition, is_met: &dyn Fn(&Value) -> bool| {
+        wait_until(condition, || samples(server.admin, "").iter().any(is_met));
+    };
+    let hot_keys = json!([{ "key": "hot/1", "waiting": 2 }, { "key": "warm", "waiting": 1 }]);
+    wait_sampled("the hot keys are named", &|it| it["hot_keys"] == hot_keys);
+    let listed = run(&[
+        "locks",
+        "--prefix=hot/",
+        "--json",
+        "--admin",
+        &server.admin.to_string(),
+    ]);
+    let listed: Vec<Value> = serde_json::from_slice(&listed.stdout).expect("valid JSON");
+    assert_eq!(
+        Vec::from_iter(listed.iter().map(|it| &it["key"])),
+        ["hot/1", "hot/2"]
+    );
+    let is_logged = || server.stderr().contains(r#"wait queue key="hot/1""#);
+    assert!(!is_logged(), "a queue alone is no reason to log");
+    wait_until("a timeout logs the hottest key", || {
+        matches!(client.acquire("hot/2", 1, 1), Reply::TimedOut { .. }) && is_logged()
+    });
+    RawClient::connect(server.address).sell_out("hot/1", token);
+    wait_sampled("the dismissal is counted", &|it| it["dismissed_per_s"] != 0);
+    // The key was held for more than one interval between samples.
+    wait_sampled("its hold time is sampled", &|it| {
+        it["hold"]["p99_us"].as_u64() > Some(500_000)
+    });
 }
 
 #[test]

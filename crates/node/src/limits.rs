@@ -27,8 +27,8 @@ pub const ADMIN_REQUESTS: usize = 16;
 const _: () = assert!(2 * ADMIN_REQUESTS < ADMIN_CONNECTIONS_PER_TOKEN);
 /// Queries to the shards that run at once for each role. Further ones wait.
 pub const ADMIN_QUERIES: usize = 2;
-// Queries must leave a helper thread for commands.
-const _: () = assert!(3 * ADMIN_QUERIES < ADMIN_HELPERS);
+// Queries, and the history's one, must leave a helper thread for commands.
+const _: () = assert!(3 * ADMIN_QUERIES + 1 < ADMIN_HELPERS);
 /// Maximum size of an admin request's body.
 pub const ADMIN_BODY_BYTES: usize = 64 << 10;
 /// A reply relayed between admin servers is split into parts of this size.

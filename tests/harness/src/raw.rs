@@ -5,7 +5,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use ticketing_protocol::extension::{
-    ClientId, ExtReply, ExtRequest, ParsedExtReply, VERSION, parse_ext_reply,
+    ClientId, Dismissal, ExtAcquire, ExtReply, ExtRequest, ParsedExtReply, Reason, Target, VERSION,
+    parse_ext_reply,
 };
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, Mode, ServerHello, client_auth, single_fingerprint,
@@ -262,6 +263,34 @@ impl RawClient {
             let reply = self.reply();
             assert!(matches!(reply, Reply::Released { .. }), "{reply:?}");
         }
+    }
+
+    /// Queues a dismissible waiter for `key`, and dismisses it with the holder's `token`. The
+    /// connection must be new.
+    pub fn sell_out(mut self, key: &str, token: u64) {
+        self.hello(ClientId([1; 16]), "buyer");
+        let target = Target::Key(key.as_bytes());
+        let mut acquire = ExtAcquire {
+            request_id: 8,
+            acquire_id: 8,
+            attempt: 1,
+            sequence: None,
+            wait_ms: 100_000,
+            lease_s: 1,
+            target,
+            sharing: Default::default(),
+        };
+        acquire.sharing.dismissible = true;
+        self.send_ext([ExtRequest::Acquire(acquire)]);
+        assert!(matches!(self.ext_reply(), ExtReply::Queued { .. }));
+        let reason = Reason::new("sold-out").expect("a valid reason");
+        self.send_ext([ExtRequest::Dismiss {
+            request_id: 9,
+            token,
+            target,
+            dismissal: Dismissal { keys: 1, reason },
+        }]);
+        while !matches!(self.ext_reply(), ExtReply::Dismissed { .. }) {}
     }
 
     fn reply_to(&mut self, request_id: u64) -> Reply {

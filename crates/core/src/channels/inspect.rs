@@ -58,8 +58,10 @@ pub enum GrantFilter {
 pub enum LockFilter {
     /// The lock with this key.
     Key(Box<[u8]>),
-    /// Up to this many locks, longest wait queue first.
-    Hottest(usize),
+    /// Up to `limit` locks whose keys start with `prefix`, longest wait queue first.
+    Hottest { limit: usize, prefix: Box<[u8]> },
+    /// Up to this many locks that have waiters. The other locks add no cost.
+    Contended(usize),
 }
 
 /// One lock and its oldest holder, as seen by the reporting node.

@@ -85,6 +85,12 @@ impl LockTable {
             .map(|waiter| (waiter.origin, waiter.attempt.map(|it| it.owner)))
     }
 
+    /// The lowest index at or after `from` of a lock that has waiters.
+    pub fn next_contended(&self, from: u32) -> Option<u32> {
+        let mut later = self.queues.by_sequence.range((from, FRONT, 0)..);
+        later.next().map(|&(lock, ..)| lock)
+    }
+
     /// The limit that keeps another waiter out of the lock's queue, if any.
     pub(super) fn queue_limit(&self, lock: u32) -> Option<Refusal> {
         if self.locks.get(lock).waiters.len() >= self.limits.waiters_per_key {

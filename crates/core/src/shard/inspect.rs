@@ -26,6 +26,8 @@ pub(super) struct Inspection {
 struct Scan {
     next: u32,
     limit: usize,
+    prefix: Box<[u8]>,
+    needs_waiters: bool,
     // The most contended locks so far, sorted by (waiters, time held, slab index). When over
     // `limit`, the first (least contended) entry is dropped.
     hottest: BTreeMap<(u32, u64, u32), LockStatus>,
@@ -62,9 +64,15 @@ impl Shard {
                 let _ = reply.try_send(found.into_iter().collect());
             }
             ShardQuery::Locks {
-                wanted: LockFilter::Hottest(limit),
+                wanted: LockFilter::Hottest { limit, prefix },
                 reply,
-            } => self.inspection.begin_scan(limit, reply),
+            } => self.inspection.begin_scan(limit, prefix, false, reply),
+            ShardQuery::Locks {
+                wanted: LockFilter::Contended(limit),
+                reply,
+            } => self
+                .inspection
+                .begin_scan(limit, Box::default(), true, reply),
             ShardQuery::Clients { ids, reply } => {
                 let known = ids.into_iter().filter_map(|id| self.clients.status(id));
                 let _ = reply.try_send(known.collect());
@@ -78,11 +86,19 @@ impl Shard {
 }
 
 impl Inspection {
-    fn begin_scan(&mut self, limit: usize, reply: SyncSender<Vec<LockStatus>>) {
+    fn begin_scan(
+        &mut self,
+        limit: usize,
+        prefix: Box<[u8]>,
+        needs_waiters: bool,
+        reply: SyncSender<Vec<LockStatus>>,
+    ) {
         if self.scans.len() < PENDING_QUERIES_MAX {
             self.scans.push_back(Scan {
                 next: 0,
                 limit,
+                prefix,
+                needs_waiters,
                 hottest: BTreeMap::new(),
                 reply,
             });
@@ -110,8 +126,20 @@ impl Inspection {
         let Some(scan) = self.scans.front_mut() else {
             return false;
         };
-        let end = scan.next.saturating_add(locks);
-        for (index, lock) in table.locks_at(now_ms, scan.next..end) {
+        let next = |from| match scan.needs_waiters {
+            true => table.next_contended(from).unwrap_or(u32::MAX),
+            false => from,
+        };
+        for _ in 0..locks {
+            let index = next(scan.next);
+            scan.next = index.saturating_add(1);
+            if index >= table.index_bound() {
+                break;
+            }
+            let found = table.locks_at(now_ms, index..scan.next).next();
+            let Some((_, lock)) = found.filter(|(_, it)| it.key.starts_with(&scan.prefix)) else {
+                continue;
+            };
             let heat = (count(lock.waiters), lock.held_for_ms, index);
             let is_full = scan.hottest.len() >= scan.limit;
             let coolest = scan.hottest.first_key_value();
@@ -124,8 +152,7 @@ impl Inspection {
             scan.hottest
                 .insert(heat, status(table, &self.credentials, lock));
         }
-        scan.next = end;
-        if end < table.index_bound() {
+        if scan.next < table.index_bound() {
             return true;
         }
         if let Some(scan) = self.scans.pop_front() {

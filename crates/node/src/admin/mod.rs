@@ -95,10 +95,16 @@ pub fn start(
     let command_handler = Arc::new(command_handler);
     let history = Arc::<History>::default();
     let relay = Relay::new(to_peers, &view, &command_handler, &history, &access);
-    runtime.spawn(history::run(Arc::clone(&view), Arc::clone(&history), {
-        let relay = Arc::clone(&relay);
-        move |peer, sample| relay.send_sample(peer, sample)
-    }));
+    let shards = command_handler.shards.clone();
+    runtime.spawn(history::run(
+        Arc::clone(&view),
+        shards,
+        Arc::clone(&history),
+        {
+            let relay = Arc::clone(&relay);
+            move |peer, sample| relay.send_sample(peer, sample)
+        },
+    ));
     let router = router(view, command_handler, history, relay.routes(), &access);
     runtime.spawn(relay.run());
     std::thread::Builder::new()
@@ -168,6 +174,8 @@ async fn escape_body(response: Response) -> Response {
 #[derive(Debug, Serialize, Deserialize)]
 struct LocksQuery {
     key: Option<String>,
+    #[serde(default)]
+    prefix: String,
     top: Option<usize>,
 }
 
@@ -176,7 +184,10 @@ impl LocksQuery {
     async fn run(self, shards: Shards, access: &AdminAuth, role: Role) -> Option<Vec<LockStatus>> {
         let wanted = match self.key {
             Some(key) => LockFilter::Key(key.into_bytes().into()),
-            None => LockFilter::Hottest(self.top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX)),
+            None => LockFilter::Hottest {
+                limit: self.top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX),
+                prefix: self.prefix.into_bytes().into(),
+            },
         };
         access
             .query(role, move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT))

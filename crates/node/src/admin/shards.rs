@@ -37,7 +37,7 @@ impl Shards {
         };
         let mut all = self.query_all(make_query, within)?;
         all.sort_by(|a, b| b.heat().cmp(&a.heat()).then_with(|| a.key.cmp(&b.key)));
-        if let LockFilter::Hottest(limit) = wanted {
+        if let LockFilter::Hottest { limit, .. } | LockFilter::Contended(limit) = wanted {
             all.truncate(*limit);
         }
         let clients = all.iter_mut().flat_map(|lock| {

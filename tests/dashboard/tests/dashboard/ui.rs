@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{binary, clean_command};
@@ -21,6 +21,14 @@ const XSS_KEY: &str = "<img/src=x/onerror=document.title='taken'>";
 
 fn wait_for_text(browser: &Browser, expected: &str) {
     wait_until(expected, || browser.text().contains(expected));
+}
+
+/// The first column of a table.
+fn keys(browser: &Browser, table: &str) -> Value {
+    let cells = format!("document.querySelectorAll('#{table} .key')");
+    browser.run(&format!(
+        "return [...{cells}].map((cell) => cell.textContent)"
+    ))
 }
 
 #[test]
@@ -57,14 +65,22 @@ fn shows_locks_and_leader_failure() -> Result {
         "the key with the most waiters must be first"
     );
 
-    // `/` filters by key, and Escape clears the filter.
-    leader_page.press("/seat/A-12");
+    // `/` filters by prefix, and Escape clears the filter.
+    leader_page.press("/seat/A");
     wait_for_text(&leader_page, "Search result");
     wait_until("the filter hides the key that does not match", || {
-        !leader_page.text().contains(XSS_KEY)
+        keys(&leader_page, "locks") == json!(["seat/A-12"])
     });
     leader_page.press("\u{e00c}");
-    wait_for_text(&leader_page, XSS_KEY);
+    wait_until("the filter is cleared", || {
+        keys(&leader_page, "locks")[0] == XSS_KEY
+    });
+    wait_for_text(&leader_page, &cluster.client_address(follower).to_string());
+    let versions =
+        "return [...document.querySelectorAll('[data-label=Version]')].map((it) => it.textContent)";
+    wait_until("each member has a version", || {
+        leader_page.run(versions) == json!(vec![env!("CARGO_PKG_VERSION"); 3])
+    });
 
     let load = start_load(&cluster);
     for (id, expected) in [
@@ -72,6 +88,7 @@ fn shows_locks_and_leader_failure() -> Result {
         ("released", "/^[1-9]/"),
         ("acquire", "/[µm]s · .*s$/"),
         ("release", "/[µm]s · .*s$/"),
+        ("hold", "/ms · .*s$/"),
         ("log_append", "/[µm]s · .*s$/"),
     ] {
         let script = format!("return {expected}.test(document.getElementById('{id}').textContent)");
@@ -134,7 +151,7 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
         });
     };
     let mut client = cluster.connect(old)?;
-    client.hold("hot", 200);
+    let token = client.hold("hot", 200);
     client.send_acquire("hot", 200, 10);
     for _ in 0..10 {
         client.send_acquire("hot", 1, 10);
@@ -142,6 +159,8 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
     let load = start_load(&cluster);
     wait_for_sample(old, &["timed_out_per_s"]);
     wait_for_sample(old, &["acquired_per_s", "waiting"]);
+    cluster.connect(old)?.sell_out("hot", token);
+    wait_for_sample(old, &["dismissed_per_s"]);
     drop(load);
     cluster.kill(old)?;
     // Slot 2 may win the election, and its status requires the admin token.
@@ -166,7 +185,8 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
          return [lines((at) => at < change), lines((at) => at > change)];"
     );
     let lines = page.run(&script);
-    let before = ["Grants", "p50", "p99", "Waiters", "Timed out"];
+    let before = ["Grants", "p50", "p99", "Waiters", "Timed out", "Dismissed"];
+    assert_eq!(keys(&page, "hot-keys")[0], "hot");
     for (side, expected) in [(0, &before[..]), (1, &before[..3])] {
         let found = lines[side].as_array().expect("a list");
         let has_all = expected.iter().all(|&line| found.contains(&line.into()));
@@ -189,7 +209,7 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
         let script = format!(
             "return drawn.filter((texts) => texts.some((text) => /{pattern}/.test(text))).length"
         );
-        wait_until(pattern, || page.run(&script) == 4);
+        wait_until(pattern, || page.run(&script) == 5);
     }
     assert_eq!(page.console_messages(), [""; 0]);
     Ok(())

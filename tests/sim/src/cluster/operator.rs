@@ -161,7 +161,10 @@ impl Sim {
         };
         let query = match self.rng.below(if is_over { 20 } else { 4 }) {
             0 => locks(LockFilter::Key(key)),
-            1 => locks(LockFilter::Hottest(2)),
+            1 => locks(LockFilter::Hottest {
+                limit: 2,
+                prefix: Box::default(),
+            }),
             2 => ShardQuery::Expiries {
                 reply: sync_channel(1).0,
             },

@@ -10,15 +10,24 @@ use std::time::{Duration, Instant};
 use axum::Json;
 use axum::extract::{Query, State};
 use serde::{Deserialize, Serialize};
+use ticketing_core::channels::inspect::LockFilter;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::metrics::Distribution;
-use super::{NodeStatus, NodeView};
+use super::{NodeStatus, NodeView, Shards};
 use crate::limits::HISTORY_SAMPLES;
 use crate::runtime;
 
 /// Time between the samples of the dashboard's charts.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
+/// How many of the longest wait queues a sample names.
+const HOT_KEYS_MAX: usize = 5;
+/// A sample names none if a shard takes longer to list them.
+const HOT_KEYS_TIMEOUT: Duration = Duration::from_millis(250);
+/// A p99 acquire latency that makes the log name the hottest key, as a timeout does.
+const SLOW_ACQUIRE_US: u64 = 5_000_000;
+/// The least time between two such log lines.
+const HOT_KEY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests;
@@ -28,6 +37,7 @@ const CURRENT_FOR_MS: u64 = 2 * HISTORY_INTERVAL.as_millis() as u64;
 
 /// One node's activity during one `HISTORY_INTERVAL`. The gauges are from the interval's end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Sample {
     /// The slot of the measured node; `None` in single mode.
     slot: Option<u8>,
@@ -39,12 +49,22 @@ pub(super) struct Sample {
     timed_out_per_s: u64,
     indeterminate_per_s: u64,
     error_per_s: u64,
+    dismissed_per_s: u64,
     locks_held: u64,
     waiting: u64,
     connections: u64,
     acquire: Option<Latency>,
     release: Option<Latency>,
+    hold: Option<Latency>,
     log_append: Option<Latency>,
+    /// Longest wait queue first.
+    hot_keys: Vec<HotKey>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct HotKey {
+    key: String,
+    waiting: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +80,7 @@ impl Sample {
         add(&mut self.timed_out_per_s, other.timed_out_per_s);
         add(&mut self.indeterminate_per_s, other.indeterminate_per_s);
         add(&mut self.error_per_s, other.error_per_s);
+        add(&mut self.dismissed_per_s, other.dismissed_per_s);
     }
 }
 
@@ -145,16 +166,59 @@ pub(super) async fn handle(
 }
 
 /// Samples this node's counters forever. `send` passes a sample to the peer with the given node ID.
-pub(super) async fn run(view: Arc<NodeView>, history: Arc<History>, send: impl Fn(&str, &Sample)) {
+pub(super) async fn run(
+    view: Arc<NodeView>,
+    shards: Shards,
+    history: Arc<History>,
+    send: impl Fn(&str, &Sample),
+) {
     let mut ticks = interval(HISTORY_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     let mut sampler = Sampler::new(&view, Instant::now());
+    let mut log = HotKeyLog::default();
     loop {
         ticks.tick().await;
-        if let Some((sample, peers)) = sampler.sample(&view, Instant::now()) {
+        if let Some((mut sample, peers)) = sampler.sample(&view, Instant::now()) {
+            if sample.waiting > 0 {
+                sample.hot_keys = hot_keys(shards.clone()).await.unwrap_or_default();
+            }
+            log.observe(&sample);
             peers.iter().for_each(|peer| send(peer, &sample));
             history.record(runtime::unix_ms(), sample);
+        }
+    }
+}
+
+async fn hot_keys(shards: Shards) -> Option<Vec<HotKey>> {
+    let list = move || shards.locks(&LockFilter::Contended(HOT_KEYS_MAX), HOT_KEYS_TIMEOUT);
+    let locks = tokio::task::spawn_blocking(list).await.ok()??.into_iter();
+    let hot_keys = locks.map(|lock| HotKey {
+        key: lock.key,
+        waiting: lock.waiting,
+    });
+    Some(hot_keys.collect())
+}
+
+/// Names the hottest key of a slow sale in the log, which outlasts the history.
+#[derive(Default)]
+struct HotKeyLog {
+    /// From the previous sample, because a queue whose waiters have timed out is gone.
+    previous: Option<HotKey>,
+    logged: Option<Instant>,
+}
+
+impl HotKeyLog {
+    fn observe(&mut self, sample: &Sample) {
+        let previous = std::mem::replace(&mut self.previous, sample.hot_keys.first().cloned());
+        let hottest = previous.iter().chain(&self.previous);
+        let is_slow = sample.acquire.is_some_and(|it| it.p99_us > SLOW_ACQUIRE_US);
+        if (is_slow || sample.timed_out_per_s > 0)
+            && (self.logged).is_none_or(|at| at.elapsed() >= HOT_KEY_LOG_INTERVAL)
+            && let Some(HotKey { key, waiting }) = hottest.max_by_key(|it| it.waiting)
+        {
+            self.logged = Some(Instant::now());
+            tracing::warn!(?key, waiting, "acquires are slow; longest wait queue");
         }
     }
 }
@@ -206,8 +270,10 @@ struct Totals {
     timed_out: u64,
     indeterminate: u64,
     error: u64,
+    dismissed: u64,
     acquire: Distribution,
     release: Distribution,
+    hold: Distribution,
     log_append: Distribution,
 }
 
@@ -222,8 +288,10 @@ impl Totals {
             timed_out: view.sum(|shard| &shard.replies_timed_out),
             indeterminate: view.sum(|shard| &shard.replies_indeterminate),
             error: view.sum(|shard| &shard.replies_error),
+            dismissed: view.sum(|shard| &shard.replies_dismissed),
             acquire: Distribution::of(shards().map(|shard| &shard.acquire_us), 1.0),
             release: Distribution::of(shards().map(|shard| &shard.release_us), 1.0),
+            hold: Distribution::of(shards().map(|shard| &shard.hold_us), 1.0),
             log_append: Distribution::of(std::iter::once(&view.consensus.append_us), 1.0),
         }
     }
@@ -240,12 +308,15 @@ impl Totals {
             timed_out_per_s: rate(|totals| totals.timed_out),
             indeterminate_per_s: rate(|totals| totals.indeterminate),
             error_per_s: rate(|totals| totals.error),
+            dismissed_per_s: rate(|totals| totals.dismissed),
             locks_held: status.locks_held,
             waiting: status.waiting,
             connections: status.connections,
             acquire: Latency::between(&before.acquire, &self.acquire),
             release: Latency::between(&before.release, &self.release),
             log_append: Latency::between(&before.log_append, &self.log_append),
+            hold: Latency::between(&before.hold, &self.hold),
+            hot_keys: Vec::new(),
         }
     }
 }
