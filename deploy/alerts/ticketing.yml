@@ -19,6 +19,34 @@ groups:
           summary: "{{ $labels.instance }} is not responding"
           runbook: "docs/reference/metrics.md#ticketingnodedown"
 
+      - alert: TicketingNoMetrics
+        # A target that leaves service discovery has no `up` series. The second half covers a cluster
+        # that was never seen.
+        expr: (group by (job) (last_over_time(ticketing_leading[24h])) unless group by (job) (ticketing_leading)) or (absent(ticketing_leading) unless on () last_over_time(ticketing_leading[24h]))
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "No node of {{ or $labels.job \"any cluster\" }} reports metrics"
+          runbook: "docs/reference/metrics.md#ticketingnometrics"
+
+      - alert: TicketingAcquiresTimingOut
+        # A caller whose own deadline comes first cancels instead.
+        expr: (sum by (job) (increase(ticketing_replies_total{kind="timed_out"}[2m]) or increase(ticketing_cancels_total[2m])) > 10) > sum by (job) (increase(ticketing_replies_total{kind="acquired"}[2m])) / 3
+        for: 15s
+        labels: { severity: page }
+        annotations:
+          summary: "More than a quarter of the acquires in {{ $labels.job }} time out"
+          runbook: "docs/reference/metrics.md#ticketingacquirestimingout"
+
+      - alert: TicketingNoGateway
+        # The nodes see no request, and so no failure, while the gateways are down or cannot reach them.
+        expr: group by (job) (last_over_time(ticketing_gateway_ready[30m])) unless on (job) ticketing_gateway_ready == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "No gateway of {{ $labels.job }} is ready"
+          runbook: "docs/reference/metrics.md#ticketingnogateway"
+
       - alert: TicketingNodeUnhealthy
         expr: ticketing_unhealthy == 1
         for: 30s
@@ -104,6 +132,31 @@ groups:
           summary: "{{ $labels.instance }} restarted more than twice in 15 minutes"
           runbook: "docs/reference/metrics.md#ticketingfrequentrestarts"
 
+      - alert: TicketingNodeNotScraped
+        expr: count by (job) (ticketing_leading) < 1 + max by (job) (sum by (job, instance) (ticketing_member_connected))
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Prometheus does not scrape every running node of {{ $labels.job }}"
+          runbook: "docs/reference/metrics.md#ticketingnodenotscraped"
+
+      - alert: TicketingRequestsFailing
+        # The errors of one failover leave the window before the delay ends.
+        expr: sum by (job, kind) (rate(ticketing_replies_total{kind=~"error|indeterminate"}[1m])) > on (job) group_left sum by (job) (rate(ticketing_replies_total[1m])) / 20
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: "More than 5% of the replies in {{ $labels.job }} are {{ $labels.kind }}"
+          runbook: "docs/reference/metrics.md#ticketingrequestsfailing"
+
+      - alert: TicketingSlowAcquires
+        expr: histogram_quantile(0.9, sum by (job, le) (rate(ticketing_acquire_seconds_bucket[2m]))) > 5 and sum by (job) (increase(ticketing_acquire_seconds_count[2m])) > 10
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "p90 acquire latency of {{ $labels.job }} is above 5 s"
+          runbook: "docs/reference/metrics.md#ticketingslowacquires"
+
       - alert: TicketingSlowReleases
         expr: histogram_quantile(0.99, sum by (job, le) (rate(ticketing_release_seconds_bucket[2m]))) > 0.1
         for: 2m
@@ -136,7 +189,8 @@ groups:
           runbook: "docs/reference/metrics.md#ticketingconfigreloadfailed"
 
       - alert: TicketingOverloaded
-        expr: rate(ticketing_refusals_total{reason=~"locks_per_shard|waiters_per_.*|key_set_bytes|requests_in_flight|shed|proposal_backlog"}[1m]) > 0
+        # Lists the reasons that are normal or have their own alert, so that no limit is left out.
+        expr: rate(ticketing_refusals_total{reason!~"key_held|not_serving|disk_full|diverged|duplicate_releases|credential_prefixes|.*connections?|listen_backlog"}[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:

@@ -152,3 +152,114 @@ tests:
             exp_annotations:
               summary: "Slot 1 of ticketing differs from other members in client_token"
               runbook: "docs/reference/metrics.md#ticketingmembersdiffer"
+
+  - name: a short sale in which 504 acquires time out and 34 are granted, and one whose callers give up
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_replies_total{job="sale", kind="timed_out"}', values: "0x11 504x60" }
+      - { series: 'ticketing_replies_total{job="sale", kind="acquired"}', values: "0x11 34x60" }
+      - { series: 'ticketing_cancels_total{job="impatient"}', values: "0x11 504x60" }
+      - { series: 'ticketing_replies_total{job="impatient", kind="acquired"}', values: "0x72" }
+      - { series: 'ticketing_replies_total{job="busy", kind="timed_out"}', values: "0+10x72" }
+      - { series: 'ticketing_replies_total{job="busy", kind="acquired"}', values: "0+100x72" }
+      - { series: 'ticketing_replies_total{job="idle", kind="timed_out"}', values: "0x11 3x60" }
+      - { series: 'ticketing_replies_total{job="idle", kind="acquired"}', values: "0x72" }
+    alert_rule_test:
+      - eval_time: 1m30s
+        alertname: TicketingAcquiresTimingOut
+        exp_alerts:
+          - exp_labels: { severity: page, job: sale }
+            exp_annotations:
+              summary: "More than a quarter of the acquires in sale time out"
+              runbook: "docs/reference/metrics.md#ticketingacquirestimingout"
+          - exp_labels: { severity: page, job: impatient }
+            exp_annotations:
+              summary: "More than a quarter of the acquires in impatient time out"
+              runbook: "docs/reference/metrics.md#ticketingacquirestimingout"
+      - { eval_time: 4m, alertname: TicketingAcquiresTimingOut }
+
+  - name: one pool of gateways is cut off or gone, and another has a rolling restart
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_gateway_ready{job="lost", instance="a"}', values: "1x11 0x60" }
+      - { series: 'ticketing_gateway_ready{job="lost", instance="b"}', values: "1x11 stale" }
+      - { series: 'ticketing_gateway_ready{job="rolling", instance="c"}', values: "1x11 0x60" }
+      - { series: 'ticketing_gateway_ready{job="rolling", instance="d"}', values: "1x72" }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TicketingNoGateway
+        exp_alerts:
+          - exp_labels: { severity: page, job: lost }
+            exp_annotations:
+              summary: "No gateway of lost is ready"
+              runbook: "docs/reference/metrics.md#ticketingnogateway"
+
+  - name: slow grants, lasting errors and a credential at its limit
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_acquire_seconds_bucket{job="sale", le="6.291456"}', values: "0x60" }
+      - { series: 'ticketing_acquire_seconds_bucket{job="sale", le="+Inf"}', values: "0+5x60" }
+      - { series: 'ticketing_acquire_seconds_count{job="sale"}', values: "0+5x60" }
+      - { series: 'ticketing_replies_total{job="sale", kind="acquired"}', values: "0+5x60" }
+      - { series: 'ticketing_replies_total{job="sale", kind="error"}', values: "0+1x60" }
+      - { series: 'ticketing_replies_total{job="failover", kind="error"}', values: "0x30 5000x30" }
+      - { series: 'ticketing_refusals_total{instance="a", reason="credential_acquires"}', values: "0+1x60" }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: TicketingSlowAcquires
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: sale }
+            exp_annotations:
+              summary: "p90 acquire latency of sale is above 5 s"
+              runbook: "docs/reference/metrics.md#ticketingslowacquires"
+      - eval_time: 3m
+        alertname: TicketingRequestsFailing
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: sale, kind: error }
+            exp_annotations:
+              summary: "More than 5% of the replies in sale are error"
+              runbook: "docs/reference/metrics.md#ticketingrequestsfailing"
+      - eval_time: 3m
+        alertname: TicketingOverloaded
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: a, reason: credential_acquires }
+            exp_annotations:
+              summary: "a is rejecting acquires: credential_acquires"
+              runbook: "docs/reference/metrics.md#ticketingoverloaded"
+
+  - name: one cluster leaves service discovery, and one node of another
+    interval: 1m
+    input_series:
+      - { series: 'ticketing_leading{job="gone", instance="a"}', values: "1 1 stale" }
+      - { series: 'ticketing_leading{job="partly", instance="b"}', values: "1x60" }
+      - { series: 'ticketing_member_connected{job="partly", instance="b", slot="1"}', values: "1x60" }
+      - { series: 'ticketing_leading{job="degraded", instance="c"}', values: "1x60" }
+      - { series: 'ticketing_member_connected{job="degraded", instance="c", slot="1"}', values: "0x60" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: TicketingNoMetrics }
+      - eval_time: 1h
+        alertname: TicketingNoMetrics
+        exp_alerts:
+          - exp_labels: { severity: page, job: gone }
+            exp_annotations:
+              summary: "No node of gone reports metrics"
+              runbook: "docs/reference/metrics.md#ticketingnometrics"
+      - eval_time: 6m
+        alertname: TicketingNodeNotScraped
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: partly }
+            exp_annotations:
+              summary: "Prometheus does not scrape every running node of partly"
+              runbook: "docs/reference/metrics.md#ticketingnodenotscraped"
+
+  - name: no cluster was ever scraped
+    interval: 5s
+    input_series: []
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TicketingNoMetrics
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: "No node of any cluster reports metrics"
+              runbook: "docs/reference/metrics.md#ticketingnometrics"

@@ -61,6 +61,17 @@ const RESTARTS: usize = 3;
 const BETWEEN_RESTARTS: Duration = Duration::from_millis(2_200);
 /// Long enough for a hung disk to be noticed and scraped, and for its alerts to fire.
 const HANG_DURATION: Duration = Duration::from_secs(8);
+/// `deploy/alerts/ticketing_test.yml` triggers these. This scenario checks only that they are quiet
+/// on a healthy cluster.
+const NOT_INJECTED: [&str; 7] = [
+    "TicketingNoGateway",
+    "TicketingNoMetrics",
+    "TicketingAcquiresTimingOut",
+    "TicketingMembersDiffer",
+    "TicketingNodeNotScraped",
+    "TicketingRequestsFailing",
+    "TicketingSlowAcquires",
+];
 
 pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> {
     let text = std::fs::read_to_string(rules);
@@ -130,7 +141,7 @@ fn trigger_all(
     watch.wait_quiet(&watch.names())?;
     println!(
         "alerts: all {} fired and resolved within {:.0} s of the last fault; total {:.0} s",
-        watch.names().len(),
+        watch.fired.len(),
         healed.elapsed().as_secs_f64(),
         began.elapsed().as_secs_f64()
     );
@@ -484,7 +495,8 @@ impl Watch {
 
     /// Fails if the scenario did not cover every alert.
     fn all_fired(&self) -> Result<(), String> {
-        let names = self.names();
+        let mut names = self.names();
+        names.retain(|name| !NOT_INJECTED.contains(&name.as_str()));
         match names.iter().find(|name| !self.fired.contains(*name)) {
             Some(name) => Err(format!("no fault in this scenario triggers {name}")),
             None => Ok(()),

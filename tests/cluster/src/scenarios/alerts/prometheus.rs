@@ -34,7 +34,7 @@ pub enum State {
 }
 
 impl Prometheus {
-    /// Starts Prometheus and waits until its API responds.
+    /// Starts Prometheus and waits until it has scraped a node.
     pub fn start(targets: &[String], rules: &str) -> Result<Self, String> {
         let dir = tempfile::tempdir().map_err(text)?;
         // Find a free port by binding and closing a socket. The test has its own network namespace,
@@ -81,7 +81,12 @@ impl Prometheus {
 
     fn wait_ready(&self) -> Result<(), String> {
         let deadline = Instant::now() + START_TIMEOUT;
-        while let Err(error) = self.states() {
+        // Until the first scrape, `TicketingNoMetrics` would be right to fire.
+        let scraped = || match self.samples("ticketing_leading", Instant::now())? {
+            0 => Err("no node was scraped".to_owned()),
+            _ => Ok(()),
+        };
+        while let Err(error) = scraped() {
             if Instant::now() > deadline {
                 let log = fs::read_to_string(self.dir.path().join(LOG)).unwrap_or_default();
                 return Err(format!("Prometheus did not start: {error}\n{log}"));
