@@ -99,6 +99,10 @@ fn rejects_readable_key_and_empty_certificate() {
     };
     check(0o600, 0, "");
     check(0o644, EXIT_USAGE, "chmod 600");
+    match rustix::process::geteuid().is_root() {
+        true => check(0o440, 0, ""),
+        false => check(0o440, EXIT_USAGE, "440 if root owns it"),
+    }
     fs::write(&certificate.file, "nothing\n").expect("write certificate");
     check(0o600, EXIT_USAGE, "no certificate");
 }

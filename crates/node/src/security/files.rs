@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use ticketing_core::auth::token::AuthToken;
@@ -15,24 +15,31 @@ pub fn read(what: &str, path: &Path) -> Result<Vec<u8>, String> {
     fs::read(path).map_err(|error| unreadable(what, path, &error))
 }
 
-/// Reads a file that only its owner may read.
+/// Reads a file that only its owner may read, and also its group if the owner is root.
 ///
 /// # Errors
 /// As [`read`], and when others may read it.
 pub fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
     let metadata = fs::metadata(path).map_err(|error| unreadable(what, path, &error))?;
-    let mode = metadata.permissions().mode();
-    if metadata.is_file() && mode & 0o077 != 0 {
+    let mode = metadata.mode();
+    if metadata.is_file() && !is_private(mode, metadata.uid()) {
         let shown = path.display();
         return Err(format!(
-            "{what} {shown} can be read by others (mode {:04o}): chmod 600 {shown}",
+            "{what} {shown} is accessible to others (mode {:04o}): chmod 600 {shown}, or 440 if root \
+             owns it and this process is in its group",
             mode & 0o7777
         ));
     }
     read(what, path)
 }
 
-/// Reads a token from a file that only its owner may read.
+/// Platforms mount a secret as root, and grant it to a service through the group. PostgreSQL has the
+/// same rule for its key.
+fn is_private(mode: u32, owner: u32) -> bool {
+    mode & if owner == 0 { 0o037 } else { 0o077 } == 0
+}
+
+/// Reads a token from a file that [`read_secret`] accepts.
 ///
 /// # Errors
 /// As [`read_secret`], and when the token is too short.
@@ -58,14 +65,22 @@ fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
+
+    #[test]
+    fn only_root_may_let_the_group_read() {
+        assert!(is_private(0o440, 0) && is_private(0o640, 0));
+        assert!(!is_private(0o440, 1_000));
+    }
 
     #[test]
     fn rejects_tokens_readable_by_others() {
         let file = tempfile::NamedTempFile::new().expect("temp file");
         fs::write(&file, b"0123456789abcdef").expect("written");
         assert!(read_token(file.path()).is_ok());
-        for mode in [0o640, 0o604, 0o660, 0o644] {
+        for mode in [0o444, 0o604, 0o660, 0o644] {
             fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("mode set");
             let refused = read_token(file.path()).expect_err("others can read the file");
             assert!(refused.contains("chmod 600"), "{refused}");
