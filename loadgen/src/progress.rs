@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use ticketing_diagnostics::{report, stderr};
+use ticketing_diagnostics::{Priority, report, stderr};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::stats::Stats;
@@ -110,5 +110,5 @@ impl Progress {
 }
 
 fn draw(text: &str) {
-    let _ = stderr().write_all(text.as_bytes());
+    let _ = stderr(Priority::Info).write_all(text.as_bytes());
 }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -272,4 +273,38 @@ fn closed_stdout_exits_without_a_panic() {
         .expect("run command");
     assert_eq!(output.status.code(), Some(128 + 13), "{output:?}");
     assert!(output.stderr.is_empty(), "{output:?}");
+}
+
+#[test]
+fn lines_carry_their_priority_only_to_the_journal() {
+    let dir = ticketing_harness::process::temp_dir();
+    let path = dir.path().join("log");
+    // The node logs that it has opened its log, and then fails, because the admin address is in use.
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let admin = format!("--admin={}", taken.local_addr().unwrap());
+    for (format, is_journal) in [("text", true), ("json", true), ("text", false)] {
+        let log = File::create(&path).unwrap();
+        let stream = log.metadata().unwrap();
+        let inode = stream.ino() + u64::from(!is_journal);
+        let mut node = ticketing();
+        node.args(["serve", "--listen=127.0.0.1:0", "--data-dir=data", &admin])
+            .args(["--log-format", format])
+            .env("JOURNAL_STREAM", format!("{}:{inode}", stream.dev()));
+        Process::spawn(node.current_dir(&dir).stderr(log))
+            .wait()
+            .unwrap();
+        let log = std::fs::read_to_string(&path).unwrap();
+        assert!(
+            log.lines().all(|it| it.starts_with('<') == is_journal),
+            "{log}"
+        );
+        for (prefix, text) in [
+            ("<6>", "log opened"),
+            ("<3>", "stopping: "),
+            ("<3>", "ticketing: cannot"),
+        ] {
+            let line = log.lines().find(|it| it.contains(text)).expect(text);
+            assert_eq!(line.starts_with(prefix), is_journal, "{line}");
+        }
+    }
 }

@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{OnceLock, mpsc};
+use std::sync::{LazyLock, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -31,14 +31,41 @@ static SUBMITTED: AtomicU64 = AtomicU64::new(0);
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 static FAILED: AtomicU64 = AtomicU64::new(0);
 
+/// Whether stderr is connected to journald. The variable alone may have been inherited
+/// (systemd.exec(5)).
+static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
+    let stream = rustix::fs::fstat(io::stderr()).map(|it| format!("{}:{}", it.st_dev, it.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM") == Ok(stream))
+});
+
+/// The syslog priority of a line. Only journald is told of it.
+#[derive(Clone, Copy, Debug)]
+pub enum Priority {
+    Error = 3,
+    Warning = 4,
+    Info = 6,
+    Debug = 7,
+}
+
+impl Priority {
+    /// Prefixes each line as sd-daemon(3) describes, if stderr is the journal.
+    fn mark(self, text: &str) -> String {
+        let mark = |line| format!("<{}>{line}", self as u8);
+        match *IS_JOURNAL {
+            true => text.split_inclusive('\n').map(mark).collect(),
+            false => text.to_owned(),
+        }
+    }
+}
+
 /// A handle to the queue of output for stderr. A `write` never fails: it is either queued whole or
 /// dropped whole.
 #[derive(Clone, Debug)]
-pub struct Stderr(Option<NonBlocking>);
+pub struct Stderr(Option<NonBlocking>, Priority);
 
 /// Returns a handle to the queue. The first call starts the writer thread.
 #[must_use]
-pub fn stderr() -> Stderr {
+pub fn stderr(priority: Priority) -> Stderr {
     let start = || {
         let (queue, guard) = NonBlockingBuilder::default()
             .buffered_lines_limit(QUEUE_LINES_MAX)
@@ -52,6 +79,7 @@ pub fn stderr() -> Stderr {
         QUEUE
             .get_or_init(|| std::panic::catch_unwind(start).ok())
             .clone(),
+        priority,
     )
 }
 
@@ -79,14 +107,14 @@ pub fn escape(text: impl Display) -> String {
 
 /// Queues one line for stderr, after applying [`escape`].
 pub fn report(line: impl Display) {
-    let _ = stderr().write_all((escape(line) + "\n").as_bytes());
+    let _ = stderr(Priority::Warning).write_all((escape(line) + "\n").as_bytes());
 }
 
 /// Writes a final line to stderr before the process exits. Tries to flush queued lines first, but
 /// writes this line even if that times out. Takes at most twice [`WRITE_TIMEOUT`].
 pub fn report_fatal(line: impl Display) {
     flush();
-    write_with_timeout(io::stderr, line);
+    write_with_timeout(io::stderr, Priority::Error.mark(&line.to_string()));
 }
 
 /// Waits up to [`WRITE_TIMEOUT`] until the lines queued so far have been written to stderr.
@@ -126,9 +154,10 @@ impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         SUBMITTED.fetch_add(1, Ordering::Relaxed);
         if let Some(queue) = &mut self.0 {
-            return queue.write(bytes);
+            queue.write_all(self.1.mark(&String::from_utf8_lossy(bytes)).as_bytes())?;
+        } else {
+            FAILED.fetch_add(1, Ordering::Relaxed);
         }
-        FAILED.fetch_add(1, Ordering::Relaxed);
         Ok(bytes.len())
     }
 

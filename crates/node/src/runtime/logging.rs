@@ -5,8 +5,9 @@ use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use ticketing_diagnostics::{Priority, Stderr, stderr};
 use tracing::callsite::Identifier;
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -33,9 +34,10 @@ pub fn init(format: Format) {
         other => (default, other.and_then(Result::err)),
     };
     let quota = Quota::per_second(LOG_LINES_PER_SECOND).allow_burst(LOG_BURST_LINES);
-    let stderr = ticketing_diagnostics::stderr();
+    // Start the writer thread now: one that an executor started would inherit its pinning.
+    let _ = stderr(Priority::Info);
     let output = fmt::layer()
-        .with_writer(move || stderr.clone())
+        .with_writer(Output)
         .with_ansi(io::stderr().is_terminal())
         // The layer reports its own errors with `eprintln!`, which can block.
         .log_internal_errors(false);
@@ -74,6 +76,26 @@ impl LossReporter {
                 dropped,
             };
         }
+    }
+}
+
+/// Writes each event to stderr with the priority of its level.
+struct Output;
+
+impl fmt::MakeWriter<'_> for Output {
+    type Writer = Stderr;
+
+    fn make_writer(&self) -> Stderr {
+        stderr(Priority::Info)
+    }
+
+    fn make_writer_for(&self, metadata: &Metadata<'_>) -> Stderr {
+        stderr(match *metadata.level() {
+            Level::ERROR => Priority::Error,
+            Level::WARN => Priority::Warning,
+            Level::INFO => Priority::Info,
+            _ => Priority::Debug,
+        })
     }
 }
 
