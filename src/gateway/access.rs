@@ -95,7 +95,7 @@ impl GatewayAuth {
         if let Some(warning) = self.tls.as_ref().and_then(|tls| tls.expiry().warning()) {
             // The rest is the remedy for a node.
             let finding = warning.split("; ").next().unwrap_or_default();
-            tracing::warn!("{finding}; replace it and send SIGHUP");
+            tracing::warn!("{finding}; replace its files");
         }
     }
 

@@ -24,10 +24,12 @@ use bytes::Bytes;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use ticketing_client::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 use ticketing_client::{Client, LinkError};
+use ticketing_node::config::FILE_CHECK_INTERVAL;
+use ticketing_node::security::renewal::Renewal;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::{LocalSet, spawn_local, yield_now};
+use tokio::task::{LocalSet, spawn_blocking, spawn_local, yield_now};
 use tokio::time::{interval, sleep, timeout};
 
 pub use self::access::{AccessFiles, GatewayAuth};
@@ -165,14 +167,31 @@ impl Gateway {
     }
 
     async fn maintain_access(self: Rc<Self>, mut hangup: Signal) {
-        let mut ticks = interval(EXPIRY_WARNING_INTERVAL);
+        let (mut ticks, mut renewal) = (interval(EXPIRY_WARNING_INTERVAL), Renewal::default());
         loop {
             tokio::select! {
                 _ = hangup.recv() => self.access.send_modify(GatewayAuth::reload),
                 _ = ticks.tick() => {}
+                () = sleep(*FILE_CHECK_INTERVAL) => {
+                    renewal = self.renew_certificate(renewal).await;
+                    continue;
+                }
             }
             self.access.borrow().warn_of_expiry();
         }
+    }
+
+    async fn renew_certificate(&self, mut renewal: Renewal) -> Renewal {
+        let Some(tls) = self.access.borrow().tls.clone() else {
+            return renewal;
+        };
+        // A slow file system must not stop the calls.
+        let poll = spawn_blocking(move || (renewal.poll("gateway", &tls), renewal));
+        let (new, renewal) = poll.await.unwrap_or_default();
+        if new.is_some() {
+            self.access.send_modify(|it| it.tls = new);
+        }
+        renewal
     }
 
     async fn watch_cluster(self: Rc<Self>) {

@@ -69,8 +69,10 @@ fn warns_of_expiry_and_never_loads_an_invalid_certificate() -> Result {
             ["client", "peer"].map(|it| days_left(&cluster, 0, it)),
             [1, 1]
         );
-        files.replace_with(&Certificate::loopback());
+        files.replace_with(&during(-60..86_400));
     }
+    client.replace_with(&Certificate::loopback());
+    peer.replace_with(&Certificate::loopback());
     assert!(reload(&cluster, 0)?);
     assert_eq!(
         ["client", "peer"].map(|it| days_left(&cluster, 0, it)),
@@ -78,6 +80,43 @@ fn warns_of_expiry_and_never_loads_an_invalid_certificate() -> Result {
     );
     assert_eq!(run(&["check-config", &config]).stderr, b"");
     Ok(())
+}
+
+#[test]
+fn loads_renewed_certificates_without_a_signal() -> Result {
+    let lasting = |names, days: i64| Certificate::valid_during(names, -60..days * 86_400);
+    let mut cluster = Cluster::create()?;
+    let (dir, first) = (cluster.node_dir(0), lasting("127.0.0.1", 40));
+    // Kubernetes swaps a link to the directory that holds the files.
+    let mount = |certificate: &Certificate| {
+        let target = certificate.file.parent().expect("a directory");
+        std::os::unix::fs::symlink(target, dir.join("next")).expect("link");
+        fs::rename(dir.join("next"), dir.join("live")).expect("swap");
+    };
+    mount(&first);
+    cluster.check_files_often();
+    let files = "certificate_file = 'live/node.pem'\nkey_file = 'live/node.key'";
+    extend_config(
+        &dir,
+        &format!("[tls]\n{files}\n[peers.tls]\n{files}\nauthority_file = 'live/node.pem'\n"),
+    )?;
+    cluster.start_node(0)?;
+    let left = || ["client", "peer", "peer_ca"].map(|it| days_left(&cluster, 0, it));
+    let wait_logged = |text| cluster.wait_until(text, || cluster.log(0).contains(text));
+    // A setting for the next version must not hold up a renewal.
+    extend_config(&dir, "[next_version]\n")?;
+
+    let second = lasting("127.0.0.1", 50);
+    fs::copy(&second.file, &first.file).expect("copy certificate");
+    wait_logged("keeping the loaded client certificate")?;
+    assert_eq!(left(), [40; 3], "the key has not been written yet");
+    fs::copy(&second.key_file, &first.key_file).expect("copy key");
+    cluster.wait_until("the files are loaded", || left() == [50; 3])?;
+
+    let third = lasting("other.test", 60);
+    mount(&third);
+    wait_logged("peers dial this node as")?;
+    cluster.wait_until("only the client port takes it", || left() == [60, 50, 50])
 }
 
 #[test]

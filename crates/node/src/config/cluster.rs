@@ -91,13 +91,14 @@ impl FilePeers {
                 "cluster mode requires a peer token; set {PEER_TOKEN_VARIABLE} or peers.token_file"
             ));
         }
+        let advertised = advertised(&self.listen, self.addresses.get(slot)).clone();
         Some(ClusterConfig {
             slot: slot as u8,
-            advertised: advertised(&self.listen, self.addresses.get(slot)).clone(),
+            peer_tls: peer_tls.map(|tls| tls.dialed_as(&advertised.host)),
+            advertised,
             peer_listen: self.listen,
             addresses: self.addresses,
             peer_tokens,
-            peer_tls,
         })
     }
 }

@@ -36,7 +36,7 @@ pub use credentials::{CredentialEntry, CredentialsFile};
 pub use memory::MemoryBudget;
 pub use reference::reference;
 use sections::Written;
-pub use sections::{Limits, LogConfig, RaftConfig, overridable};
+pub use sections::{FILE_CHECK_INTERVAL, Limits, LogConfig, RaftConfig, overridable};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug)]

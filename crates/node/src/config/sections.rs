@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use ticketing_raftlog::raft::Timing;
 use toml::Spanned;
@@ -19,6 +21,10 @@ const HANDSHAKE_MS: u32 = 10_000;
 const SETTINGS_GRACE_MS: u64 = 30_000;
 /// Log entries between snapshots. This bounds the replay at startup.
 const SNAPSHOT_LOG_ENTRIES: u64 = 1 << 20;
+
+/// How often the config, token and certificate files are read again.
+pub static FILE_CHECK_INTERVAL: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(overridable("file_check_interval_ms", 2_000)));
 
 /// If this environment variable is set, a config file may override constants, with unchecked values.
 const OVERRIDES_VARIABLE: &str = "TICKETING_TEST_OVERRIDES";

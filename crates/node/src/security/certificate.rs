@@ -43,12 +43,14 @@ impl Expiry {
 }
 
 /// A PEM file with at least one certificate.
+#[derive(Debug)]
 pub struct CertificateFile {
     pub(super) der: Vec<CertificateDer<'static>>,
     fields: Vec<Fields>,
-    path: PathBuf,
+    pub(super) path: PathBuf,
 }
 
+#[derive(Debug)]
 struct Fields {
     subject: Vec<u8>,
     issuer: Vec<u8>,

@@ -33,6 +33,11 @@ pub fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
     read(what, path)
 }
 
+/// Whether a second read of the file would block or find nothing.
+pub(super) fn is_pipe(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|it| !it.is_file() && !it.is_dir())
+}
+
 /// Platforms mount a secret as root, and grant it to a service through the group. PostgreSQL has the
 /// same rule for its key.
 fn is_private(mode: u32, owner: u32) -> bool {

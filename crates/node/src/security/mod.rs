@@ -7,5 +7,6 @@ pub mod files;
 pub mod handshake;
 pub mod port;
 pub mod rebinding;
+pub mod renewal;
 pub mod tls;
 pub mod token_tls;

@@ -5,7 +5,7 @@
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -21,6 +21,7 @@ use ticketing_core::address::Host;
 
 use super::certificate::{CertificateFile, Expiry};
 use super::files;
+use super::renewal::Renewable;
 use crate::limits::TLS_RECORD_BYTES;
 use crate::runtime::Socket;
 
@@ -32,6 +33,19 @@ pub const TLS_HANDSHAKE: u8 = 22;
 pub struct Acceptor {
     config: Arc<ServerConfig>,
     expiry: Expiry,
+    chain: Vec<CertificateDer<'static>>,
+    files: IdentityFiles,
+}
+
+impl Renewable for Acceptor {
+    fn reread(&self) -> Option<Result<Self, String>> {
+        let files = self.files.unless_piped()?;
+        Some(Self::named(files.role, &files.certificate, &files.key))
+    }
+
+    fn certificates(&self) -> Vec<CertificateDer<'static>> {
+        self.chain.clone()
+    }
 }
 
 impl Acceptor {
@@ -80,8 +94,32 @@ impl Acceptor {
 pub struct PeerTls {
     accept: Acceptor,
     connect: Arc<ClientConfig>,
-    leaf: CertificateDer<'static>,
+    authority: Arc<CertificateFile>,
     authority_expiry: Expiry,
+    mutual: bool,
+    /// The host for which a renewed certificate must be valid.
+    host: Option<Host>,
+}
+
+impl Renewable for PeerTls {
+    fn reread(&self) -> Option<Result<Self, String>> {
+        let (files, authority) = (self.accept.files.unless_piped()?, &self.authority.path);
+        if files::is_pipe(authority) {
+            return None;
+        }
+        let read = Self::from_files(&files.certificate, &files.key, authority, self.mutual);
+        Some(read.and_then(|new| {
+            self.host.iter().try_for_each(|host| new.check_host(host))?;
+            Ok(Self {
+                host: self.host.clone(),
+                ..new
+            })
+        }))
+    }
+
+    fn certificates(&self) -> Vec<CertificateDer<'static>> {
+        [&self.accept.chain[..], &self.authority.der].concat()
+    }
 }
 
 impl PeerTls {
@@ -113,7 +151,7 @@ impl PeerTls {
         mutual: bool,
     ) -> Result<Self, Box<dyn std::error::Error>> {
         let mut roots = RootCertStore::empty();
-        bundle.der.into_iter().try_for_each(|ca| roots.add(ca))?;
+        bundle.der.iter().try_for_each(|ca| roots.add(ca.clone()))?;
         let (roots, now) = (Arc::new(roots), UnixTime::now());
         let (leaf, intermediates) = (own.chain.der[0].clone(), &own.chain.der[1..]);
         let algorithms = provider().signature_verification_algorithms.all;
@@ -144,9 +182,20 @@ impl PeerTls {
         Ok(Self {
             accept: own.into_server(server)?,
             connect: Arc::new(connect),
-            leaf,
+            authority: Arc::new(bundle),
             authority_expiry,
+            mutual,
+            host: None,
         })
+    }
+
+    /// Makes renewals pass [`Self::check_host`].
+    #[must_use]
+    pub fn dialed_as(self, host: &Host) -> Self {
+        Self {
+            host: Some(host.clone()),
+            ..self
+        }
     }
 
     /// Checks that this node's certificate is valid for `host`.
@@ -155,7 +204,7 @@ impl PeerTls {
     /// A message with the file, the cause and a remedy.
     pub fn check_host(&self, host: &Host) -> Result<(), String> {
         let name = host.server_name().map_err(|error| error.to_string())?;
-        ParsedCertificate::try_from(&self.leaf)
+        ParsedCertificate::try_from(&self.accept.chain[0])
             .and_then(|leaf| verify_server_name(&leaf, &name))
             .map_err(|error| {
                 let file = &self.accept.expiry.file;
@@ -194,18 +243,37 @@ struct Identity {
     chain: CertificateFile,
     expiry: Expiry,
     key: PrivateKeyDer<'static>,
-    shown: String,
+    files: IdentityFiles,
+}
+
+#[derive(Clone, Debug)]
+struct IdentityFiles {
+    role: &'static str,
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+impl IdentityFiles {
+    fn unless_piped(&self) -> Option<&Self> {
+        Some(self).filter(|it| !files::is_pipe(&it.certificate) && !files::is_pipe(&it.key))
+    }
 }
 
 impl std::fmt::Display for Identity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.shown)
+        let (certificate, key) = (self.files.certificate.display(), self.files.key.display());
+        write!(f, "certificate {certificate} with key {key}")
     }
 }
 
 impl Identity {
-    fn from_files(role: &str, certificate: &Path, key: &Path) -> Result<Self, String> {
+    fn from_files(role: &'static str, certificate: &Path, key: &Path) -> Result<Self, String> {
         let chain = CertificateFile::read("certificate file", certificate)?;
+        let files = IdentityFiles {
+            role,
+            certificate: certificate.to_owned(),
+            key: key.to_owned(),
+        };
         let key_shown = key.display();
         let pem = files::read_secret("key file", key)?;
         let key = PrivateKeyDer::from_pem_slice(&pem)
@@ -214,7 +282,7 @@ impl Identity {
             expiry: chain.check_chain(role)?,
             chain,
             key,
-            shown: format!("certificate {} with key {key_shown}", certificate.display()),
+            files,
         })
     }
 
@@ -223,8 +291,8 @@ impl Identity {
         config: rustls::ConfigBuilder<ServerConfig, rustls::server::WantsServerCert>,
     ) -> Result<Acceptor, String> {
         let mut config = config
-            .with_single_cert(self.chain.der, self.key)
-            .map_err(|error| format!("{}: {error}", self.shown))?;
+            .with_single_cert(self.chain.der.clone(), self.key.clone_key())
+            .map_err(|error| format!("{self}: {error}"))?;
         // Connections last, so sessions are rarely resumed, and all shards would share the cache's
         // lock.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -232,6 +300,8 @@ impl Identity {
         Ok(Acceptor {
             config: Arc::new(config),
             expiry: self.expiry,
+            chain: self.chain.der,
+            files: self.files,
         })
     }
 }

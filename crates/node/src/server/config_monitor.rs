@@ -1,28 +1,27 @@
-//! A thread that checks whether the config, token and certificate files would allow a restart.
+//! A thread that loads renewed certificates, and checks whether the config, token and certificate
+//! files would allow a restart.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ticketing_core::fatal::Fatal;
 use ticketing_core::metrics::health::Problem;
 
 use super::exit::exit;
+use super::secrets::Secrets;
 use crate::admin::NodeView;
-use crate::config::Config;
+use crate::config::{Config, FILE_CHECK_INTERVAL};
 
-/// How often a node checks that its config, token and certificate files are still valid.
-const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Does nothing if the config came from flags or from a pipe, which cannot be read again.
-pub(super) fn start(config: &Config, view: Arc<NodeView>) {
-    let Some(path) = config.source.clone().filter(|path| path.is_file()) else {
-        return;
-    };
+pub(super) fn start(config: &Config, secrets: Secrets, view: Arc<NodeView>) {
+    // A config from flags or from a pipe cannot be read again.
+    let path = config.source.clone().filter(|path| path.is_file());
     let run = move || {
         let (mut previous, mut logged) = (None, None);
+        let mut renewals = Default::default();
         loop {
-            std::thread::sleep(CONFIG_CHECK_INTERVAL);
-            let error = Config::from_file(&path).err().map(|it| it.to_string());
+            std::thread::sleep(*FILE_CHECK_INTERVAL);
+            secrets.renew(&mut renewals);
+            let error = path.as_ref().and_then(|path| Config::from_file(path).err());
+            let error = error.map(|it| it.to_string());
             // Wait for a second failure, because a certificate and its key are replaced in two steps.
             let lasting = previous.and(error.clone());
             if let Some(error) = lasting.as_ref().filter(|_| lasting != logged) {

@@ -128,7 +128,7 @@ pub fn serve(config: &Config) {
     });
     let (running, probes) = wiring.start(config, recovered, transport, &cores);
     watchdog::start(probes, Arc::clone(&view));
-    config_monitor::start(config, Arc::clone(&view));
+    config_monitor::start(config, secrets.clone(), Arc::clone(&view));
 
     let reload = || {
         secrets.reload(config);

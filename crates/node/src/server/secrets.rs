@@ -1,6 +1,7 @@
 //! Reloads tokens and certificates while the node runs.
 
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
 use ticketing_core::auth::credentials::Credentials;
 use ticketing_core::auth::shared::Shared;
@@ -10,11 +11,14 @@ use ticketing_raftlog::ClusterId;
 
 use crate::admin::SecretsStatus;
 use crate::config::{AdminTokens, Config};
+use crate::security::renewal::Renewal;
 use crate::security::tls::{Acceptor, PeerTls};
 
 /// The settings that SIGHUP reloads.
 #[derive(Clone, Debug)]
 pub(super) struct Secrets {
+    /// Keeps a renewal from undoing a concurrent reload. No executor takes it.
+    updating: Arc<Mutex<()>>,
     pub(super) credentials: Shared<Credentials>,
     pub(super) client_tls: Option<Shared<Acceptor>>,
     pub(super) peer_tokens: Shared<AuthTokens>,
@@ -30,6 +34,7 @@ impl Secrets {
         let cluster = config.cluster.as_ref();
         let none = || AuthTokens::one(AuthToken::none());
         Self {
+            updating: Arc::default(),
             credentials: Shared::new(config.credentials.clone()),
             client_tls: config.tls.clone().map(Shared::new),
             peer_tokens: Shared::new(cluster.map_or_else(none, |c| c.peer_tokens.clone())),
@@ -47,6 +52,7 @@ impl Secrets {
             tracing::warn!("ignoring SIGHUP: the node was not started with a config file");
             return;
         };
+        let _updating = self.updating.lock();
         let result = self.try_reload(source, config);
         self.status.set(SecretsStatus {
             reload_error: result.clone().err(),
@@ -60,6 +66,28 @@ impl Secrets {
                 tracing::error!("config reload failed; keeping the current config: {error}")
             }
         }
+    }
+
+    /// Loads renewed certificates. It ignores the config and the tokens, whose changes may be staged.
+    pub(super) fn renew(&self, [client, peer]: &mut [Renewal; 2]) {
+        let _updating = self.updating.lock();
+        let mut certificates = Vec::new();
+        if let Some(tls) = &self.client_tls {
+            if let Some(new) = client.poll("client", &*tls.get()) {
+                tls.set(new);
+            }
+            certificates.push(tls.get().expiry());
+        }
+        if let Some(tls) = &self.peer_tls {
+            if let Some(new) = peer.poll("peer", &*tls.get()) {
+                tls.set(new);
+            }
+            certificates.extend(tls.get().expiries());
+        }
+        self.status.set(SecretsStatus {
+            certificates,
+            ..(*self.status.get()).clone()
+        });
     }
 
     /// Logs a warning for each certificate in use that has expired or soon will.

@@ -359,6 +359,12 @@ impl Cluster {
         stdout_of(&mut self.admin_command(args))
     }
 
+    /// Makes the nodes that start from now on notice changed files sooner.
+    pub fn check_files_often(&mut self) {
+        let overrides = "file_check_interval_ms = 200";
+        self.env.push((OVERRIDES_VARIABLE.into(), overrides.into()));
+    }
+
     /// Like [`Cluster::command`], but leaves running it to the caller.
     pub fn admin_command(&self, args: &[&str]) -> Command {
         let mut command = clean_command(&self.binary);
