@@ -236,6 +236,13 @@ impl Gateway {
         if self.phase() != Phase::Serving {
             return Err(("draining", "this gateway is shutting down".to_owned()));
         }
+        let expiry = self.access.borrow().tls.as_ref().map(|tls| tls.expiry());
+        if let Some(expiry) = expiry.filter(|it| it.has_passed()) {
+            return Err((
+                "the certificate has expired",
+                format!("replace {}", expiry.file),
+            ));
+        }
         // An election must not make a load balancer drop all gateways at once.
         let is_connected = self.client.links().iter().any(|it| it.problem.is_none());
         let may_be_electing = is_connected && self.leader_seen_at.get().is_some();

@@ -4,8 +4,10 @@
 use std::fs;
 
 use rustix::process::Signal;
+use ticketing_harness::admin::{metric, readyz};
+use ticketing_harness::cluster::extend_config;
 use ticketing_harness::process::run;
-use ticketing_harness::{Cluster, Result};
+use ticketing_harness::{Certificate, Cluster, Result, TIMEOUT};
 
 fn others(slot: usize) -> [usize; 2] {
     [(slot + 1) % 3, (slot + 2) % 3]
@@ -36,9 +38,28 @@ fn reports_a_frozen_or_dead_voter_in_an_idle_cluster() -> Result {
         cluster.is_leader(next)
     })?;
     let lag = format!("member_lag{{slot=\"{sick}\"}}");
-    assert!(ticketing_harness::admin::metric(cluster.admin(next), &lag) > 0);
+    assert!(metric(cluster.admin(next), &lag) > 0);
     cluster.start_node(sick)?;
     cluster.wait_healthy()
+}
+
+#[test]
+fn a_follower_is_not_ready_until_it_has_caught_up() -> Result {
+    let mut cluster = Cluster::start()?;
+    let leader = cluster.leader()?;
+    let late = others(leader)[0];
+    cluster.kill(late)?;
+    let keys = Vec::from_iter((0..20_000).map(|it| format!("seat/{it}")));
+    let mut client = cluster.connect(leader)?;
+    keys.chunks(1_000)
+        .for_each(|keys| _ = client.hold_all(keys, 250));
+    cluster.spawn(late)?;
+    let began = std::time::Instant::now();
+    while readyz(cluster.admin(late)).is_none_or(|it| it.0 != 200) {
+        assert!(began.elapsed() < TIMEOUT, "the follower never became ready");
+    }
+    assert_eq!(metric(cluster.admin(late), "locks_held"), 20_000);
+    Ok(())
 }
 
 #[test]
@@ -70,6 +91,18 @@ fn reports_a_token_file_that_the_next_start_would_miss() -> Result {
     cluster.wait_reported(1, "config_invalid", &[0, 1, 2])?;
     assert!(cluster.log(1).contains("peer.token"));
     fs::rename(&aside, &token).unwrap();
+    cluster.wait_healthy()
+}
+
+#[test]
+fn an_expired_certificate_fails_readiness_until_it_is_replaced() -> Result {
+    let (mut cluster, certificate) = (Cluster::create()?, Certificate::loopback());
+    extend_config(&cluster.node_dir(1), &certificate.client_section())?;
+    cluster.check_files_often();
+    cluster.start_all()?;
+    certificate.expire_in_use(|| cluster.log(1).contains("loaded a renewed"));
+    cluster.wait_reported(1, "certificate_expired", &[0, 1, 2])?;
+    certificate.replace_with(&Certificate::loopback());
     cluster.wait_healthy()
 }
 

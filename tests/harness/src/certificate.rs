@@ -59,6 +59,17 @@ impl Certificate {
         fs::copy(&other.key_file, &self.key_file).expect("copy key");
     }
 
+    /// Installs certificates that expire within seconds, each lasting longer, until one `is_loaded`.
+    pub fn expire_in_use(&self, is_loaded: impl Fn() -> bool) {
+        let mut lifetimes_s = 2..;
+        crate::wait_until("a short-lived certificate is loaded", || {
+            let lifetime_s = lifetimes_s.next().expect("endless");
+            self.replace_with(&Self::valid_during("127.0.0.1", -60..lifetime_s));
+            std::thread::sleep(secs(lifetime_s.unsigned_abs()));
+            is_loaded()
+        });
+    }
+
     /// The config section that enables TLS on the client port.
     pub fn client_section(&self) -> String {
         self.section("tls")

@@ -85,6 +85,33 @@ fn web_pages_are_refused() {
 }
 
 #[test]
+fn certificate_is_renewed_without_a_signal_and_decides_readiness() {
+    let certificate = Certificate::loopback();
+    let (_server, gateway) = super::start_overriding(
+        "file_check_interval_ms = 100",
+        &[
+            &format!("--tls-cert={}", certificate.file.display()),
+            &format!("--tls-key={}", certificate.key_file.display()),
+        ],
+    );
+    let readiness = |caller: &mut Caller<_>| caller.call("GET /readyz HTTP/1.1\r\n\r\n");
+    let mut open = connect_tls(&gateway, &certificate);
+    assert_eq!(readiness(&mut open).status, 200);
+    certificate.expire_in_use(|| gateway.log().contains("loaded a renewed"));
+    wait_until("the expiry shows", || {
+        readiness(&mut open).body.contains("has expired")
+    });
+    certificate.replace_with(&Certificate::loopback());
+    wait_until("the gateway is ready", || {
+        readiness(&mut open).status == 200
+    });
+    assert_eq!(
+        readiness(&mut connect_tls(&gateway, &certificate)).status,
+        200
+    );
+}
+
+#[test]
 fn token_and_certificate_are_required_and_reloaded() {
     let certificate = Certificate::loopback();
     let (file, flag) = token_file(&format!("{TOKEN}\n"));

@@ -85,6 +85,8 @@ pub struct ClusterState {
     pub is_ready: bool,
     /// This node's last log index, sampled together with `members`.
     pub last_index: u64,
+    /// This node is catching up until it has applied this index.
+    pub catch_up_index: u64,
     /// On the leader, the number of entries that it has appended in this term.
     pub term_entries: Option<u64>,
     /// Log index of the current membership configuration.

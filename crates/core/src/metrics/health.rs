@@ -59,6 +59,8 @@ problems! {
     Diverged = "diverged",
         "no majority agrees on the lock state; keep the data directories and report this bug";
     Refused = "refused", "a peer refuses its identity, so it neither votes nor serves; see its log";
+    CertificateExpired = "certificate_expired",
+        "its client certificate has expired, so new clients fail; replace the certificate's files";
 }
 
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);
@@ -67,14 +69,20 @@ impl Problem {
     /// Whether the problem concerns only the member's next start, or ends once it leads.
     #[must_use]
     pub const fn allows_leading(self) -> bool {
-        matches!(
-            self,
-            Self::StorageDamaged | Self::DataDirMoved | Self::ConfigInvalid | Self::NoLeader
-        )
+        self.allows_serving() || matches!(self, Self::NoLeader)
     }
 
     const fn bit(self) -> u32 {
         1 << self as u32
+    }
+
+    /// Whether the problem concerns only the member's next start, so that it stays ready.
+    #[must_use]
+    pub const fn allows_serving(self) -> bool {
+        matches!(
+            self,
+            Self::StorageDamaged | Self::DataDirMoved | Self::ConfigInvalid
+        )
     }
 }
 

@@ -29,6 +29,8 @@ pub(super) struct StatusPublisher {
     due_ms: u64,
     // This node's readiness and the leader's slot, as last published.
     published: (bool, Option<u8>),
+    // The leader's commit index when this node first reached it since it last knew no leader.
+    caught_up_at: Option<u64>,
     blocked: Option<String>,
     // The inputs of the last topology.
     topology_of: Option<(ConfigEntry, Option<NodeId>, u64)>,
@@ -49,6 +51,7 @@ impl StatusPublisher {
             template,
             due_ms: 0,
             published: (false, None),
+            caught_up_at: None,
             blocked: None,
             topology_of: None,
         }
@@ -81,6 +84,7 @@ impl StatusPublisher {
         self.published = (is_ready, leader_slot);
         self.due_ms = now.ms() + PUBLISH_CLUSTER_MS;
         self.update_blocked(core, members.0);
+        self.update_caught_up(core, is_ready, members.0);
         let entry = core.config();
         let non_member = (!entry.config.is_member(self.node_id)).then_some(self.node_id);
         let nodes = entry.config.members().chain(non_member);
@@ -92,6 +96,7 @@ impl StatusPublisher {
                 .and_then(|it| Some(entry.config.slot_of(it)?.0)),
             is_ready,
             last_index: core.last_index().0,
+            catch_up_index: self.caught_up_at.unwrap_or(u64::MAX),
             term_entries: core
                 .term_start()
                 .map(|start| core.last_index().next().0.saturating_sub(start.0)),
@@ -105,6 +110,20 @@ impl StatusPublisher {
         };
         self.view.set(now.unix_ms, state);
         changed
+    }
+
+    /// A follower has caught up once it has committed what the leader's last keepalive reported.
+    fn update_caught_up(&mut self, core: &Core, is_ready: bool, peers: &Peers) {
+        let reached = |leader| {
+            let (_, keepalive) = peers.report_of(leader)?;
+            let is_received = keepalive.sent_ms > 0;
+            Some(keepalive.durable_commit).filter(|&it| is_received && it <= core.commit().0)
+        };
+        self.caught_up_at = match core.leader() {
+            None => None,
+            Some(_) if is_ready => Some(0),
+            Some(leader) => self.caught_up_at.or_else(|| reached(leader)),
+        };
     }
 
     /// Finds out why this node cannot take part in an election, and logs a change.

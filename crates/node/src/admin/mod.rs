@@ -253,38 +253,19 @@ async fn health(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     }
 }
 
-/// Fails only for this node's own problems: taking the healthy nodes out of service as well would
-/// turn a loss of redundancy into an outage. The body lists the problems of all members.
+/// Fails only if this node cannot serve now: taking working nodes out of service would turn a loss of
+/// redundancy into an outage. The body lists the problems of all members.
 async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
-    let (is_healthy, problems) = (view.health().get().is_empty(), view.status().problems);
+    let can_serve = view.health().get().iter().all(Problem::allows_serving);
+    let problems = view.status().problems;
     let (code, summary) = match view.is_serving() {
         _ if view.stalls.current.get() > 0 => STALLED,
-        false => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "not serving
-",
-        ),
-        true if !is_healthy => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "unhealthy
-",
-        ),
-        true if !problems.is_empty() => (
-            StatusCode::OK,
-            "degraded
-",
-        ),
-        true => (
-            StatusCode::OK,
-            "serving
-",
-        ),
+        false => (StatusCode::SERVICE_UNAVAILABLE, "not serving\n"),
+        true if !can_serve => (StatusCode::SERVICE_UNAVAILABLE, "unhealthy\n"),
+        true if !problems.is_empty() => (StatusCode::OK, "degraded\n"),
+        true => (StatusCode::OK, "serving\n"),
     };
-    let lines = problems.into_iter().map(|problem| {
-        problem.message
-            + "
-"
-    });
+    let lines = problems.into_iter().map(|problem| problem.message + "\n");
     (code, summary.to_owned() + &lines.collect::<String>())
 }
 

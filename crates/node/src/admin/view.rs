@@ -72,7 +72,7 @@ pub struct NodeStatus {
     pub mode: String,
     /// `sync` or `memory`.
     pub durability: String,
-    /// `starting`, `serving`, `leaderless` or `stopping`.
+    /// `starting`, `serving`, `leaderless`, `catching_up` or `stopping`.
     pub phase: String,
     pub shards: usize,
     /// Client connections that have passed the handshake.
@@ -291,7 +291,15 @@ impl NodeView {
 
     fn phase(&self, cluster: Option<&ClusterState>) -> &'static str {
         match self.phase.load(Ordering::Acquire) {
-            SERVING => cluster.map_or("serving", ClusterState::phase),
+            SERVING => match cluster {
+                Some(state)
+                    if state.leader_slot.is_some()
+                        && self.consensus.applied_index(&self.shards) < state.catch_up_index =>
+                {
+                    "catching_up"
+                }
+                _ => cluster.map_or("serving", ClusterState::phase),
+            },
             STOPPING => "stopping",
             _ => "starting",
         }

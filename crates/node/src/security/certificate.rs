@@ -26,6 +26,13 @@ pub struct Expiry {
 }
 
 impl Expiry {
+    #[must_use]
+    pub fn has_passed(&self) -> bool {
+        UNIX_EPOCH
+            .elapsed()
+            .is_ok_and(|now| now.as_secs().cast_signed() > self.expires_at_s)
+    }
+
     /// A message for the operator if the certificate has expired or soon will.
     #[must_use]
     pub fn warning(&self) -> Option<String> {

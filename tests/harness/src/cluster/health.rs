@@ -29,9 +29,11 @@ impl Cluster {
                 let condition = format!("{output} of slot {observer} shows {reason} on {name}");
                 try_wait_for(&condition, || shows().then_some(()))
             };
-            let (logged_as, code, series) = match is_self {
-                true => ("this node", 503, "unhealthy{".to_owned()),
-                false => (&*name, 200, format!("member_unhealthy{{slot=\"{slot}\",")),
+            let serves = ["config_invalid", "data_dir_moved", "storage_damaged"].contains(&reason);
+            let code = if is_self && !serves { 503 } else { 200 };
+            let (logged_as, series) = match is_self {
+                true => ("this node", "unhealthy{".to_owned()),
+                false => (&*name, format!("member_unhealthy{{slot=\"{slot}\",")),
             };
             let series = format!("ticketing_{series}reason=\"{reason}\"}} 1");
             wait("/readyz", &|| {
