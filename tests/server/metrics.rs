@@ -7,7 +7,7 @@ use std::path::Path;
 
 use ticketing_core::locks::Refusal;
 use ticketing_core::metrics::health::Problem;
-use ticketing_harness::{Options, RawClient, Server, strict_timing, wait_until};
+use ticketing_harness::{Gateway, Options, RawClient, Server, strict_timing, wait_until};
 
 const ALERTS: &str = "deploy/alerts/ticketing.yml";
 const GUIDE: &str = "docs/reference/metrics.md";
@@ -47,7 +47,9 @@ fn exported(text: &str) -> Vec<(String, Vec<String>)> {
 #[test]
 fn referenced_metrics_are_exported_and_documented() {
     let server = Server::start(Options::shards(2));
-    let exported = exported(&server.metrics());
+    let gateway = Gateway::start(server.address, &[]);
+    gateway.hold("seat");
+    let exported = exported(&(server.metrics() + &gateway.get("/metrics").body));
     let all: BTreeSet<&String> = exported
         .iter()
         .flat_map(|(name, series)| series.iter().chain([name]))

@@ -127,6 +127,7 @@ fn trigger_all(
         ..cluster.workload()
     })?;
     watch.stays_quiet()?;
+    grafana::use_gateway(cluster)?;
     certificates::expire(cluster, certificate, &mut watch)?;
     restart_often(cluster, disks, &mut watch)?;
     client_and_disk_faults(cluster, disks, &mut watch)?;
