@@ -43,7 +43,7 @@ mutual = true
 
 /// Issue new node certificates from the CA that `cluster init` created.
 ///
-/// Afterwards, run `make deploy`, or copy each node's node.pem to its host and send SIGHUP. A node
+/// Afterwards, run `make deploy`, or copy each node's node.pem to its host. A node
 /// keeps its private key; delete node.key first to get a new one.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Renew {
