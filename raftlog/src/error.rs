@@ -6,6 +6,10 @@ use std::path::{Path, PathBuf};
 use crate::format::BlockFault;
 use crate::types::Mode;
 
+/// The remedy in every error that an attempt to add or remove voters causes.
+pub const FIXED_SIZE: &str = "the number of nodes cannot change, so move to a new cluster for that \
+                              (see docs/guide/maintenance.md)";
+
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process holds the directory's lock.
@@ -60,7 +64,7 @@ pub enum OpenError {
     },
     /// The directory was created for the other mode (single or cluster).
     #[error(
-        "{}: {}", dir.display(), match found {
+        "{}: {}; {FIXED_SIZE}", dir.display(), match found {
             Mode::Cluster => "this data directory belongs to a cluster node, not a single node; start with \
                  that node's config file, or use another directory",
             Mode::Single => "this data directory belongs to a single node, not a cluster node; start in \

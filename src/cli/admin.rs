@@ -40,9 +40,7 @@ pub(super) struct Nodes {
 impl Nodes {
     pub(super) fn endpoints(&self) -> Result<Vec<Endpoint>, Failure> {
         if let Some(dir) = &self.dir {
-            let (cluster_id, nodes) = cluster::admin_access(dir)?;
-            let endpoint = |access| Endpoint::new(access, Some(cluster_id.clone()));
-            return Ok(nodes.into_iter().map(endpoint).collect());
+            return endpoints_in(dir);
         }
         let nodes = self.access(Path::new(DEPLOYED_CONFIG))?;
         Ok(nodes
@@ -61,6 +59,13 @@ impl Nodes {
         };
         Result::from_iter(nodes).map_err(Failure::bad_usage)
     }
+}
+
+/// The nodes that have a config in the directory from `cluster init`.
+pub(super) fn endpoints_in(dir: &Path) -> Result<Vec<Endpoint>, Failure> {
+    let (cluster_id, nodes) = cluster::admin_access(dir)?;
+    let endpoint = |access| Endpoint::new(access, Some(cluster_id.clone()));
+    Ok(nodes.into_iter().map(endpoint).collect())
 }
 
 /// Finds the leader, or else any node that replies.

@@ -57,6 +57,7 @@ fn node_problems(path: &Path) -> Vec<String> {
         .filter_map(|it| it.warning())
         .chain(config.cleartext_warnings())
         .chain(config.memory.warning())
+        .chain(config.deleted_token_warnings())
     {
         ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
     }

@@ -23,6 +23,7 @@ mod client_dir;
 pub(super) mod credential;
 mod file;
 mod node_dir;
+mod template;
 
 pub(super) const ADMIN_PORT: u16 = 7225;
 
@@ -44,7 +45,7 @@ pub(super) struct Init {
     /// Output directory; must be empty or not exist.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Number of nodes: 3 or 5.
+    /// Number of nodes: 3 or 5. It cannot be changed later.
     #[arg(long, value_name = "N", value_parser = voters)]
     nodes: usize,
     /// Each node's host name or IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
@@ -112,7 +113,7 @@ pub(super) fn admin_access(dir: &Path) -> Result<(String, Vec<AdminAccess>), Fai
                 // Nodes on different hosts can have the same loopback address.
                 access.slot = None;
                 if access.address.host.is_wildcard() {
-                    access.address.host = node.host;
+                    access.address.host = node.peer.host;
                 }
                 // Prefer the newest node at an address, because a replaced one may have an old token.
                 if nodes.iter().all(|it| it.address != access.address) {
@@ -151,7 +152,6 @@ fn init(args: &Init) -> Result<(), Failure> {
         peer_addrs: addresses.peer.clone(),
         admin_addrs: addresses.admin.clone(),
         node_ids: node_ids.iter().map(ToString::to_string).collect(),
-        allow_cleartext: args.allow_cleartext,
         added: Vec::new(),
     };
     let dir = &args.dir;
@@ -169,7 +169,7 @@ fn init(args: &Init) -> Result<(), Failure> {
             peers: &addresses.peer,
             tokens: &tokens,
             authority: authority.as_ref(),
-            allow_cleartext: file.allow_cleartext,
+            allow_cleartext: args.allow_cleartext,
         };
         node.make(&new_member(cluster_id, node_id, Some(genesis)))?;
     }
@@ -191,7 +191,7 @@ fn init(args: &Init) -> Result<(), Failure> {
     for node in file.nodes() {
         outln!(
             "ticketing serve {}",
-            config_flag(&dir.join(node.dir_name), &node.host)
+            config_flag(&dir.join(node.dir_name), &node.peer.host)
         );
     }
     Ok(())

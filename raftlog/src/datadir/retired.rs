@@ -9,7 +9,8 @@ use crate::fs::Fs;
 /// Maximum bytes read from the `retired` file, which says why a node must never start again.
 const MAX_RETIRED_BYTES: u64 = 4 << 10;
 
-pub(crate) const RETIRED_FILE: &str = "retired";
+/// The file that [`retire`] leaves in the data directory.
+pub const RETIRED_FILE: &str = "retired";
 
 /// Durably marks a data directory as unusable, because its node was replaced, was refused by a
 /// majority, or diverged. Later starts fail with exit code `code`. Blocks.

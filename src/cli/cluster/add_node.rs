@@ -4,17 +4,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ticketing_args::values::number;
-use ticketing_core::address::Host;
-use ticketing_raftlog::{ClusterId, NodeId};
+use ticketing_core::address::{Address, Host};
+use ticketing_node::config::Config;
+use ticketing_raftlog::fs::Fs;
+use ticketing_raftlog::{ClusterId, DataDir, FIXED_SIZE, NodeId, RETIRED_FILE};
+use toml_edit::{Array, value};
 
 use super::certificates::Authority;
-use super::credential::{CREDENTIALS_FILE, inherit};
-use super::file::{AddedNode, CLUSTER_FILE, ClusterFile};
-use super::node_dir::{NodeDir, TOKENS, config_flag, lock};
+use super::file::{AddedNode, CLUSTER_FILE, ClusterFile, Node};
+use super::node_dir::{CONFIG_FILE, config_flag, lock, make_secret_dir, parent, write_file};
+use super::template::Template;
 use super::{new_member, random_id};
-use crate::cli::{Failure, slot};
+use crate::cli::admin::{endpoints_in, leader_or_any};
+use crate::cli::{Failure, node_config, slot};
+
+const PASS_FROM: &str = "pass --from with the ticketing.toml in a current member's directory, or in \
+                         a copy of that directory without its data";
 
 /// Create the directory for a replacement node, with a new node ID and an empty log.
+///
+/// The node gets the settings, tokens and credentials of a current member.
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct AddNode {
     /// The directory created by `cluster init`.
@@ -23,6 +32,10 @@ pub(in crate::cli) struct AddNode {
     /// The slot that the new node will take over.
     #[arg(long, value_name = "K", value_parser = slot)]
     slot: u8,
+    /// The ticketing.toml of the member to copy [default: that of the current members in DIR, which
+    /// must agree].
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
     /// The new node's host name or IP address [default: that of the first node that had this slot].
     #[arg(long, value_name = "HOST", value_parser = Host::dialable)]
     host: Option<Host>,
@@ -45,7 +58,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         cluster.admin_addrs.get(slot),
     ) else {
         return Err(Failure::bad_usage(format!(
-            "--slot {slot}: this cluster has slots 0 to {}",
+            "--slot {slot}: this cluster has slots 0 to {}; {FIXED_SIZE}",
             cluster.client_addrs.len().saturating_sub(1)
         )));
     };
@@ -59,35 +72,26 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
             )
         })?,
     };
-    let peer_listen = host.with_port(args.peer_port.unwrap_or(free_peer.port));
-    let admin_listen = free_admin
-        .host
-        .with_port(args.admin_port.unwrap_or(free_admin.port));
-    let mut peers = cluster.peer_addrs.clone();
-    peers[slot] = peer_listen.clone();
-    let node_id = NodeId(random_id()?);
-    let name = format!("slot-{slot}-{}", &node_id.to_string()[..8]);
-    let tokens = read_tokens(&args.dir, cluster.client_addrs.len())?;
-    let authority = Authority::load(&args.dir)?;
-    if authority.is_none() && args.dir.join("ca.pem").exists() {
-        ticketing_diagnostics::report(
-            "ticketing: warning: there is no ca.key, so set up TLS for the new node yourself",
-        );
-    } else if authority.is_none() && !cluster.allow_cleartext && !host.is_loopback() {
-        ticketing_diagnostics::report(
-            "ticketing: warning: the cluster has no CA and the new node is not on loopback, so it \
-             will not start until you set up TLS or set allow_cleartext",
-        );
+    let members = current_members(&args.dir, &cluster);
+    let template = match &args.from {
+        Some(path) => Template::read(node_config(path)?)?,
+        None => common_template(args, &members)?,
+    };
+    if is_retired(&template.path) {
+        let problem = format!("this node is retired, so its tokens may be stale; {PASS_FROM}");
+        return Err(Failure::at(&template.path, problem));
     }
-    let node = NodeDir {
-        dir: args.dir.join(name),
-        slot,
-        listen: host.with_port(client.port),
-        admin: admin_listen.clone(),
-        peers: &peers,
-        tokens: &tokens,
-        authority: authority.as_ref(),
-        allow_cleartext: cluster.allow_cleartext,
+    let admin_host = match template.address("admin") {
+        Some(admin) if !admin.host.is_loopback() && !admin.host.is_wildcard() => host,
+        _ => &free_admin.host,
+    };
+    let node_id = NodeId(random_id()?);
+    let node = AddedNode {
+        slot: args.slot,
+        node_id: node_id.to_string(),
+        client_addr: host.with_port(client.port),
+        peer_addr: host.with_port(args.peer_port.unwrap_or(free_peer.port)),
+        admin_addr: admin_host.with_port(args.admin_port.unwrap_or(free_admin.port)),
     };
     let cluster_id = ClusterId::parse(&cluster.cluster_id).ok_or_else(|| {
         Failure::failed(format!(
@@ -95,76 +99,145 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
             cluster.cluster_id
         ))
     })?;
-    node.make(&new_member(cluster_id, node_id, None))?;
-    let dirs = cluster
-        .nodes()
-        .into_iter()
-        .map(|it| args.dir.join(it.dir_name));
-    let dirs = Vec::from_iter(dirs.filter(|it| it.join(super::CONFIG_FILE).exists()));
-    if let Some(newest) = dirs.last() {
-        inherit(newest, &node.dir)?;
-        let credentials = |dir: &Path| fs::read(dir.join(CREDENTIALS_FILE)).ok();
-        if let Some(other) = dirs
-            .iter()
-            .find(|it| credentials(it) != credentials(newest))
-        {
-            ticketing_diagnostics::report(format_args!(
-                "ticketing: warning: copied {CREDENTIALS_FILE} from {}, but that of {} differs; \
-                 check the copy for revoked credentials before you start the node",
-                newest.display(),
-                other.display()
-            ));
+    let config = config_for(&node, &template, &members, cluster.peer_addrs.len())?;
+    let has_tls = ["tls.key_file", "peers.tls.key_file"].map(|it| template.get(it).is_some());
+    let authority = Authority::load(&args.dir)?.filter(|_| has_tls.contains(&true));
+
+    let dir = args.dir.join(format!("slot-{slot}-{:.8}", node.node_id));
+    make_secret_dir(&dir)?;
+    let fill = || {
+        if let Some(authority) = authority {
+            authority.issue_first(&dir, host)?;
         }
-    }
-    let made = node.dir.clone();
-    cluster.added.push(AddedNode {
-        slot: args.slot,
-        node_id: node_id.to_string(),
-        client_addr: node.listen,
-        peer_addr: peer_listen.clone(),
-        admin_addr: admin_listen,
-    });
+        // This replaces the CA bundle with the one that the members trust.
+        template.copy_files(&dir)?;
+        write_file(&dir, CONFIG_FILE, config, 0o644)?;
+        let member = new_member(cluster_id, node_id, None);
+        DataDir::create_member(&Fs::os(), &dir.join("data"), &member).map_err(Failure::failed)
+    };
+    fill().inspect_err(|_| drop(fs::remove_dir_all(&dir)))?;
+    let peer = node.peer_addr.clone();
+    cluster.added.push(node);
     cluster.store(&args.dir)?;
+
+    for warning in warnings(&template, &dir) {
+        ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
+    }
     outln!(
-        "created node {node_id} for slot {slot} in {}",
-        made.display()
+        "created node {node_id} for slot {slot} from {} in {}",
+        template.path.display(),
+        dir.display()
     );
-    outln!("ticketing serve {}", config_flag(&made, &peer_listen.host));
-    // The node being replaced may be down, so go through the newest node of another slot. Prefer a slot
-    // that was never replaced, because a replacement may have been abandoned.
-    let was_replaced = |slot| cluster.added.iter().any(|it| it.slot == slot);
-    let others = cluster
-        .nodes()
-        .into_iter()
-        .filter(|it| it.slot != args.slot);
-    if let Some(other) = others.max_by_key(|it| !was_replaced(it.slot)) {
-        let config = config_flag(&args.dir.join(other.dir_name), &other.host);
-        outln!(
-            "ticketing member add-learner --node-id {node_id} --peer-addr {peer_listen} {config}"
-        );
+    outln!("ticketing serve {}", config_flag(&dir, &peer.host));
+    // The node being replaced may be down, so go through another slot. Prefer a founding node,
+    // because a replacement may have been abandoned.
+    let others = members.iter().filter(|it| it.slot != args.slot);
+    if let Some(other) = others.max_by_key(|it| !it.is_replacement()) {
+        let config = config_flag(&args.dir.join(&other.dir_name), &other.peer.host);
+        outln!("ticketing member add-learner --node-id {node_id} --peer-addr {peer} {config}");
         outln!("ticketing member replace --slot {slot} --node-id {node_id} {config}");
     }
     Ok(())
 }
 
-/// Reads the cluster's secret tokens from any existing node's `slot-N` directory.
-fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 4], Failure> {
-    let found = (0..slots).find_map(|slot| {
-        let dir = dir.join(format!("slot-{slot}"));
-        let read = |name: &str| fs::read(dir.join(name)).ok();
-        Some([
-            read(TOKENS[0])?,
-            read(TOKENS[1])?,
-            read(TOKENS[2])?,
-            read(TOKENS[3])?,
-        ])
-    });
-    found.ok_or_else(|| {
-        Failure::failed(format!(
-            "no {}/slot-K directory contains {}; restore one, because the new node needs the \
-             same tokens",
-            dir.display(),
-            TOKENS.join(", ")
-        ))
+/// The voters that are connected to the leader. If this machine cannot reach the leader, assumes
+/// that each slot has its newest node.
+fn current_members(dir: &Path, cluster: &ClusterFile) -> Vec<Node> {
+    let mut nodes = cluster.nodes();
+    match endpoints_in(dir).and_then(|it| leader_or_any(&it)) {
+        Ok((_, status)) if status.is_leader() => nodes.retain(|node| {
+            let mut voters = status.members.iter().filter(|it| it.slot.is_some());
+            voters.any(|it| it.node_id == node.id && (it.is_connected || it.is_self))
+        }),
+        _ => {
+            nodes.retain(|it| !is_retired(&dir.join(&it.dir_name).join(CONFIG_FILE)));
+            nodes.reverse();
+            nodes.sort_by_key(|it| it.slot);
+            nodes.dedup_by_key(|it| it.slot);
+        }
+    }
+    nodes
+}
+
+fn common_template(args: &AddNode, members: &[Node]) -> Result<Template, Failure> {
+    let configs = |is_replaced: bool| {
+        let nodes = members.iter();
+        let nodes = nodes.filter(|it| (it.slot == args.slot) == is_replaced);
+        let configs = nodes.map(|it| args.dir.join(&it.dir_name).join(CONFIG_FILE));
+        Some(Vec::from_iter(configs.filter(|it| it.exists()))).filter(|it| !it.is_empty())
+    };
+    // The node being replaced may have been down during a rotation, so it is the last resort.
+    let configs = configs(false).or_else(|| configs(true)).ok_or_else(|| {
+        let problem = format!("found no {CONFIG_FILE} of a current member; {PASS_FROM}");
+        Failure::at(&args.dir, problem)
+    })?;
+    let first = Template::read(&configs[0])?;
+    for other in &configs[1..] {
+        if let Some(name) = first.difference(&Template::read(other)?) {
+            return Err(Failure::failed(format!(
+                "{name} differs between {} and {}; make them equal, or {PASS_FROM}",
+                parent(&first.path).display(),
+                parent(other).display()
+            )));
+        }
+    }
+    Ok(first)
+}
+
+/// Whether the config's node has run on this machine, and has exited for good.
+fn is_retired(config: &Path) -> bool {
+    Template::read(config).is_ok_and(|template| {
+        let data_dir = template.get("data_dir").and_then(|it| it.as_str());
+        data_dir.is_some_and(|it| parent(config).join(it).join(RETIRED_FILE).exists())
     })
+}
+
+/// The template's config, with the slot, addresses and data directory of `node`.
+fn config_for(
+    node: &AddedNode,
+    template: &Template,
+    members: &[Node],
+    slots: usize,
+) -> Result<String, Failure> {
+    let peers = template.get("peers.addresses").cloned();
+    let peers = peers.and_then(|it| it.try_into::<Vec<Address>>().ok());
+    let mut peers = peers.filter(|it| it.len() == slots).ok_or_else(|| {
+        let problem =
+            format!("peers.addresses must list this cluster's {slots} nodes; {PASS_FROM}");
+        Failure::at(&template.path, problem)
+    })?;
+    // Nodes gossip their addresses, so the template may still list nodes that were replaced.
+    for member in members.iter().filter(|it| it.is_replacement()) {
+        peers[usize::from(member.slot)] = member.peer.clone();
+    }
+    peers[usize::from(node.slot)] = node.peer_addr.clone();
+    let listener = |name, address: &Address| match template.address(name) {
+        Some(old) if old.host.is_wildcard() => value(old.host.with_port(address.port).to_string()),
+        _ => value(address.to_string()),
+    };
+    let mut config = template.config.clone();
+    config["slot"] = value(i64::from(node.slot));
+    config["data_dir"] = value("data");
+    config["listen"] = listener("listen", &node.client_addr);
+    if config.contains_key("admin") {
+        config["admin"] = listener("admin", &node.admin_addr);
+    }
+    config.remove("advertise");
+    config["peers"]["listen"] = listener("peers.listen", &node.peer_addr);
+    config["peers"]["addresses"] = value(Array::from_iter(peers.iter().map(Address::to_string)));
+    Ok(config.to_string())
+}
+
+/// Lists the work that is left to the operator before the new node in `dir` can start.
+fn warnings(template: &Template, dir: &Path) -> Vec<String> {
+    let mut warnings = match Config::from_file(&dir.join(CONFIG_FILE)) {
+        Ok(config) => config.deleted_token_warnings(),
+        Err(problems) => vec![format!("the new node would not start yet: {problems}")],
+    };
+    let external = template.external.iter().map(|it| it.display());
+    warnings.extend(external.map(|it| format!("{it} was not copied; the new host must have it")));
+    if template.get("advertise").is_some() {
+        warnings.push("advertise was not copied; set it to the new node's own address".to_owned());
+    }
+    warnings
 }

@@ -59,7 +59,8 @@ pub(in crate::cli) struct Renew {
     /// The host names and IP addresses to certify [default: those of the current certificate].
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable, requires = "node")]
     hosts: Vec<Host>,
-    /// Only create a new CA for later renewals, and add it to every ca.pem.
+    /// Create a new CA for later renewals, and add it to every ca.pem. If the old CA has expired,
+    /// also renew the node certificates.
     #[arg(long, conflicts_with_all = ["days", "node"])]
     new_ca: bool,
 }
@@ -82,15 +83,23 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
         ));
     }
     if args.new_ca {
+        // A damaged key must not prevent its replacement.
+        let old = Authority::load(&args.dir).ok().flatten();
         let authority = Authority::create(&args.dir)?;
         let dirs = nodes.iter().map(|node| args.dir.join(&node.dir_name));
         for dir in dirs.chain(client_dir::all(&args.dir)?) {
             authority.write_bundle(&dir)?;
         }
+        if old.is_none_or(|it| it.expires >= SystemTime::now()) {
+            outln!(
+                "created a CA; give {CA_FILE} to all nodes and clients, then renew without --new-ca"
+            );
+            return Ok(());
+        }
+        // A node would not load the new bundle beside a certificate from the expired CA.
         outln!(
-            "created a CA; give {CA_FILE} to all nodes and clients, then renew without --new-ca"
+            "replaced the expired CA; give {CA_FILE} to all nodes and clients, and each {NODE_FILE} to its node"
         );
-        return Ok(());
     }
     let authority = Authority::load(&args.dir)?.ok_or_else(|| {
         Failure::at(
@@ -100,14 +109,14 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     })?;
     for node in nodes {
         let dir = args.dir.join(node.dir_name);
-        if !args.hosts.is_empty() && !args.hosts.contains(&node.host) {
+        if !args.hosts.is_empty() && !args.hosts.contains(&node.peer.host) {
             ticketing_diagnostics::report(format_args!(
                 "ticketing: --hosts omits {}; peers that dial that host will reject the certificate",
-                node.host
+                node.peer.host
             ));
         }
         let hosts = match args.hosts[..] {
-            [] => certified_hosts(&dir).unwrap_or(vec![node.host]),
+            [] => certified_hosts(&dir).unwrap_or(vec![node.peer.host]),
             _ => args.hosts.clone(),
         };
         authority.issue(&dir, &hosts, args.days)?;

@@ -10,13 +10,14 @@ use ticketing_core::address::Address;
 use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
 use ticketing_node::limits::{CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS};
 use ticketing_node::security::files;
+use toml_edit::DocumentMut;
 
 use super::file::ClusterFile;
-use super::node_dir::{CONFIG_FILE, lock, write_file};
+use super::node_dir::{CONFIG_FILE, lock, parent, read, write_file};
 use super::{client_dir, new_token};
 use crate::cli::{Failure, node_config};
 
-pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
+const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
 const CLIENT_TEMPLATE: &str = "client/client.toml";
 
@@ -24,6 +25,8 @@ const CLIENT_TEMPLATE: &str = "client/client.toml";
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum Command {
     Add(Add),
+    Remove(Remove),
+    Import(Import),
 }
 
 /// Create a credential that may use only some keys, and a `client-NAME` directory for its clients.
@@ -33,7 +36,7 @@ pub(in crate::cli) struct Add {
     #[arg(value_name = "NAME")]
     name: String,
     /// Allow the keys that start with this text, such as `shop/`. May be repeated.
-    #[arg(long, value_name = "TEXT", required = true)]
+    #[arg(long, value_name = "TEXT", required = true, value_parser = prefix)]
     prefix: Vec<String>,
     /// The most connections to each node [default: 4096, or half of the node's limit if lower].
     #[arg(long, value_name = "N", value_parser = number(CONNECTIONS))]
@@ -44,12 +47,46 @@ pub(in crate::cli) struct Add {
     /// The most locks that may be held at once [default: 1048576, or likewise].
     #[arg(long, value_name = "N", value_parser = number(CREDENTIAL_LOCKS))]
     locks: Option<u32>,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Revoke a credential, and delete its tokens and its `client-NAME` directory.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Remove {
+    /// The credential's name.
+    #[arg(value_name = "NAME")]
+    name: String,
+    #[command(flatten)]
+    nodes: Nodes,
+}
+
+/// Create the credentials of another cluster, with the same names and rights but new tokens.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Import {
+    /// The credentials.toml in the directory of one of the other cluster's nodes.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// The nodes whose files a command changes.
+#[derive(Debug, clap::Args)]
+struct Nodes {
     /// The directory created by `cluster init` or `make deploy`.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     dir: Option<PathBuf>,
     /// A config file: a single node's ticketing.toml.
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     config: Option<PathBuf>,
+}
+
+/// The nodes that get a new credential, and how its clients reach them.
+#[derive(Debug, clap::Args)]
+struct Target {
+    #[command(flatten)]
+    nodes: Nodes,
     /// The address at which clients reach the single node [default: its listen address].
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "dir", value_parser = Address::dialable)]
     connect: Option<Address>,
@@ -65,89 +102,137 @@ struct Change {
     mode: u32,
 }
 
-pub(in crate::cli) fn run(Command::Add(args): &Command) -> Result<(), Failure> {
-    let root = args
-        .dir
-        .as_deref()
-        .or(args.config.as_deref().map(parent))
-        .expect("a required flag");
-    let _locked = lock(root)?;
-    let (configs, client) = match &args.config {
-        Some(path) => (vec![path.clone()], args.single_client(path)?),
-        None => (
-            node_configs(root)?,
-            ConfigFile::load(root.join(CLIENT_TEMPLATE)).map_err(Failure::failed)?,
-        ),
+pub(in crate::cli) fn run(command: &Command) -> Result<(), Failure> {
+    let nodes = match command {
+        Command::Add(Add { target, .. }) | Command::Import(Import { target, .. }) => &target.nodes,
+        Command::Remove(Remove { nodes, .. }) => nodes,
     };
-    let (token, mut changes) = (new_token()?, Vec::new());
-    // Check every node before changing any.
-    for config in &configs {
-        changes.extend(args.changes(config, &token)?);
-    }
-    let dir = root.join(format!("client-{}", args.name));
-    if dir.join("client.toml").exists() {
-        return Err(Failure::bad_usage(format!(
-            "{} is left from an earlier credential; delete it or choose another name",
-            dir.display()
-        )));
-    }
-    client_dir::make(&dir, &client, &token)?;
-    changes.iter().try_for_each(Change::write)?;
-    outln!(
-        "created credential {}; give its clients a copy of {}",
-        args.name,
-        dir.display()
-    );
-    for change in &changes {
-        outln!("wrote {}", change.path.display());
-    }
-    outln!("run `make deploy`, or put these files on their nodes and send each node SIGHUP");
+    let _locked = lock(nodes.root())?;
+    match command {
+        Command::Add(args) => args.target.add(&args.name, args.entry()),
+        Command::Import(args) => import(args),
+        Command::Remove(args) => remove(args),
+    }?;
+    outln!("run `make deploy`, or make the same changes on each node and send it SIGHUP");
     Ok(())
 }
 
-/// Gives the new node in `to` the named credentials and access restrictions of the node in `from`.
-pub(super) fn inherit(from: &Path, to: &Path) -> Result<(), Failure> {
-    inherit_restrictions(&settings(&from.join(CONFIG_FILE))?, to)?;
-    let Some(path) = configured_file(&from.join(CONFIG_FILE))? else {
-        return Ok(());
-    };
-    let mut file = CredentialsFile::load(&path).map_err(Failure::failed)?;
-    for (name, entry) in &mut file.0 {
-        let paths = [&mut entry.token_file]
-            .into_iter()
-            .chain(&mut entry.previous_token_file);
-        for (token_file, suffix) in paths.zip(["token", "previous.token"]) {
-            let copy = format!("credential-{name}.{suffix}");
-            write_file(to, &copy, read(&parent(&path).join(&token_file))?, 0o600)?;
-            *token_file = copy.into();
+fn import(args: &Import) -> Result<(), Failure> {
+    let file = CredentialsFile::load(&args.file).map_err(Failure::failed)?;
+    if let Some(problem) = file.problems().first() {
+        return Err(Failure::at(&args.file, problem));
+    }
+    for (name, entry) in file.0 {
+        let is_deleted = |it| files::is_deleted(&parent(&args.file).join(it));
+        if entry.token_files().all(is_deleted) {
+            ticketing_diagnostics::report(format_args!(
+                "ticketing: warning: skipping {name}, which counts as revoked because {} is missing",
+                entry.token_file.display()
+            ));
+        } else {
+            args.target.add(&name, entry)?;
         }
     }
-    write_file(
-        to,
-        CREDENTIALS_FILE,
-        toml::to_string(&file).map_err(Failure::failed)?,
-        0o644,
-    )?;
-    enable(&to.join(CONFIG_FILE))?.write()
+    Ok(())
 }
 
-/// Keeps the generated config in `to` from admitting callers that the `old` config refuses.
-fn inherit_restrictions(old: &toml::Table, to: &Path) -> Result<(), Failure> {
-    const REQUIRE_READ_TOKEN: &str = "require_read_token = true\n";
-    let mut config = String::from_utf8(read(&to.join(CONFIG_FILE))?).map_err(Failure::failed)?;
-    if old.contains_key("credentials_file") && !old.contains_key("client_token_file") {
-        config = config.replace("client_token_file = \"client.token\"\n", "");
+fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
+    let (mut changes, mut tokens) = (Vec::new(), Vec::new());
+    // Check every node before changing any.
+    for config in nodes.configs()? {
+        let Some(path) = configured_file(&config)?.filter(|it| !files::is_deleted(it)) else {
+            continue;
+        };
+        let mut file = CredentialsFile::load(&path).map_err(Failure::failed)?;
+        let Some(entry) = file.0.remove(name) else {
+            continue;
+        };
+        let others = Vec::from_iter(file.0.values().flat_map(|it| it.token_files()));
+        let own = entry.token_files().filter(|it| !others.contains(it));
+        tokens.extend(own.map(|it| parent(&path).join(it)));
+        let text = String::from_utf8_lossy(&read(&path)?).into_owned();
+        let mut document: DocumentMut = text.parse().map_err(Failure::failed)?;
+        document.remove(name);
+        changes.push(Change {
+            path,
+            bytes: document.to_string().into(),
+            mode: 0o644,
+        });
     }
-    let is_required = old.get("require_read_token").and_then(|it| it.as_bool());
-    if is_required == Some(true) && !config.contains(REQUIRE_READ_TOKEN) {
-        config.insert_str(0, REQUIRE_READ_TOKEN);
+    if changes.is_empty() {
+        return Err(Failure::bad_usage(format!(
+            "no node in {} has a credential {name:?}; see {CREDENTIALS_FILE} for the names",
+            nodes.root().display()
+        )));
     }
-    write_file(to, CONFIG_FILE, config, 0o644)
+    changes.iter().try_for_each(Change::write)?;
+    for path in tokens.iter().filter(|it| !files::is_deleted(it)) {
+        fs::remove_file(path).map_err(|error| Failure::at(path, error))?;
+        outln!("deleted {}", path.display());
+    }
+    let dir = nodes.client_dir(name);
+    if dir.join("client.toml").exists() {
+        fs::remove_dir_all(&dir).map_err(|error| Failure::at(&dir, error))?;
+    }
+    outln!("removed credential {name}; its token works until the nodes reload");
+    Ok(())
+}
+
+/// An unset shell variable must not grant every key.
+fn prefix(text: &str) -> Result<String, &'static str> {
+    match text {
+        "" => Err("an empty prefix would allow every key; give one such as shop/"),
+        _ => Ok(text.to_owned()),
+    }
 }
 
 impl Add {
+    fn entry(&self) -> CredentialEntry {
+        CredentialEntry {
+            token_file: PathBuf::new(),
+            previous_token_file: None,
+            prefixes: self.prefix.clone(),
+            connections: self.connections.map(i64::from),
+            acquires: self.acquires.map(i64::from),
+            locks: self.locks.map(i64::from),
+        }
+    }
+}
+
+impl Target {
+    /// Creates a credential with the rights of `entry` and a new token.
+    fn add(&self, name: &str, mut entry: CredentialEntry) -> Result<(), Failure> {
+        entry.token_file = format!("credential-{name}.token").into();
+        entry.previous_token_file = None;
+        let configs = self.nodes.configs()?;
+        let client = match &self.nodes.config {
+            Some(path) => self.single_client(path)?,
+            None => ConfigFile::load(self.nodes.root().join(CLIENT_TEMPLATE))
+                .map_err(Failure::failed)?,
+        };
+        let (token, mut changes) = (new_token()?, Vec::new());
+        // Check every node before changing any.
+        for config in &configs {
+            changes.extend(self.changes(config, name, &entry, &token)?);
+        }
+        let dir = self.nodes.client_dir(name);
+        if dir.join("client.toml").exists() {
+            return Err(Failure::bad_usage(format!(
+                "{} is left from an earlier credential; delete it or choose another name",
+                dir.display()
+            )));
+        }
+        client_dir::make(&dir, &client, &token)?;
+        changes.iter().try_for_each(Change::write)?;
+        outln!(
+            "created credential {name}; give its clients a copy of {}",
+            dir.display()
+        );
+        Ok(())
+    }
+
     fn single_client(&self, path: &Path) -> Result<ConfigFile, Failure> {
-        let config = Config::from_file(node_config(path)?).map_err(Failure::bad_usage)?;
+        let config = Config::from_file(path).map_err(Failure::bad_usage)?;
         if config.cluster.is_some() {
             return Err(Failure::bad_usage(
                 "every node of a cluster needs the credential; pass --dir instead of --config",
@@ -167,8 +252,14 @@ impl Add {
     }
 
     /// The changes for one node, in an order that keeps its config valid.
-    fn changes(&self, config: &Path, token: &[u8]) -> Result<Vec<Change>, Failure> {
-        let (name, configured) = (&self.name, configured_file(config)?);
+    fn changes(
+        &self,
+        config: &Path,
+        name: &str,
+        entry: &CredentialEntry,
+        token: &[u8],
+    ) -> Result<Vec<Change>, Failure> {
+        let configured = configured_file(config)?;
         let path = configured
             .clone()
             .unwrap_or_else(|| parent(config).join(CREDENTIALS_FILE));
@@ -182,18 +273,10 @@ impl Add {
                 b"# Named client credentials. SIGHUP reloads them.\n".into(),
             ),
         };
-        let entry = CredentialEntry {
-            token_file: format!("credential-{name}.token").into(),
-            previous_token_file: None,
-            prefixes: self.prefix.clone(),
-            connections: self.connections.map(i64::from),
-            acquires: self.acquires.map(i64::from),
-            locks: self.locks.map(i64::from),
-        };
         let token_path = parent(&path).join(&entry.token_file);
-        if file.0.insert(name.clone(), entry.clone()).is_some() {
+        if file.0.insert(name.to_owned(), entry.clone()).is_some() {
             return Err(Failure::bad_usage(format!(
-                "{} already has a credential {name:?}; edit it there",
+                "{} already has a credential {name:?}; edit it there, or remove it first",
                 path.display()
             )));
         }
@@ -201,11 +284,11 @@ impl Add {
             return Err(Failure::bad_usage(problem));
         }
         // Append, which keeps the operator's comments.
-        let table = toml::to_string(&entry).map_err(Failure::failed)?;
+        let table = toml::to_string(entry).map_err(Failure::failed)?;
         bytes.extend(format!("\n[{name}]\n{table}").bytes());
         let mut changes = Vec::new();
         // Git already ignores a cluster's directories.
-        if self.config.is_some() {
+        if self.nodes.config.is_some() {
             changes.extend(ignore_tokens(parent(&path))?);
         }
         changes.extend([
@@ -230,24 +313,41 @@ impl Add {
 impl Change {
     fn write(&self) -> Result<(), Failure> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        write_file(parent(&self.path), &name, &self.bytes, self.mode)
+        write_file(parent(&self.path), &name, &self.bytes, self.mode)?;
+        outln!("wrote {}", self.path.display());
+        Ok(())
     }
 }
 
-fn node_configs(root: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let nodes = ClusterFile::load(root)?.nodes();
-    let configs = nodes
-        .iter()
-        .map(|it| root.join(&it.dir_name).join(CONFIG_FILE));
-    // The directory of a replaced node may have been deleted.
-    Some(Vec::from_iter(configs.filter(|it| it.exists())))
-        .filter(|it| !it.is_empty())
-        .ok_or_else(|| {
-            Failure::failed(format!(
-                "{} has no slot-K/{CONFIG_FILE}; restore the nodes' directories",
-                root.display()
-            ))
-        })
+impl Nodes {
+    fn root(&self) -> &Path {
+        let of_config = self.config.as_deref().map(parent);
+        self.dir.as_deref().or(of_config).expect("a required flag")
+    }
+
+    fn client_dir(&self, name: &str) -> PathBuf {
+        self.root().join(format!("client-{name}"))
+    }
+
+    fn configs(&self) -> Result<Vec<PathBuf>, Failure> {
+        if let Some(path) = &self.config {
+            return Ok(vec![node_config(path)?.to_owned()]);
+        }
+        let root = self.root();
+        let nodes = ClusterFile::load(root)?.nodes();
+        let configs = nodes
+            .iter()
+            .map(|it| root.join(&it.dir_name).join(CONFIG_FILE));
+        // The directory of a replaced node may have been deleted.
+        Some(Vec::from_iter(configs.filter(|it| it.exists())))
+            .filter(|it| !it.is_empty())
+            .ok_or_else(|| {
+                Failure::failed(format!(
+                    "{} has no slot-K/{CONFIG_FILE}; restore the nodes' directories",
+                    root.display()
+                ))
+            })
+    }
 }
 
 /// The path in a node config's `credentials_file`.
@@ -296,14 +396,4 @@ fn ignore_tokens(dir: &Path) -> Result<Option<Change>, Failure> {
         bytes,
         mode: 0o644,
     }))
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, Failure> {
-    files::read("file", path).map_err(Failure::failed)
-}
-
-fn parent(path: &Path) -> &Path {
-    path.parent()
-        .filter(|it| !it.as_os_str().is_empty())
-        .unwrap_or(Path::new("."))
 }

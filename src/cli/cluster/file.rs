@@ -22,9 +22,6 @@ pub(super) struct ClusterFile {
     pub(super) admin_addrs: Vec<Address>,
     /// The IDs of the nodes that the cluster was created with, indexed by slot.
     pub(super) node_ids: Vec<String>,
-    /// Whether new nodes get the setting of this name.
-    #[serde(default)]
-    pub(super) allow_cleartext: bool,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) added: Vec<AddedNode>,
 }
@@ -42,8 +39,15 @@ pub(super) struct AddedNode {
 /// A current or former node, and its subdirectory of the cluster's directory.
 pub(super) struct Node {
     pub(super) slot: u8,
+    pub(super) id: String,
     pub(super) dir_name: String,
-    pub(super) host: Host,
+    pub(super) peer: Address,
+}
+
+impl Node {
+    pub(super) fn is_replacement(&self) -> bool {
+        self.dir_name != format!("slot-{}", self.slot)
+    }
 }
 
 impl ClusterFile {
@@ -66,15 +70,18 @@ impl ClusterFile {
 
     /// Every node ever created, oldest first.
     pub(super) fn nodes(&self) -> Vec<Node> {
-        let first = (0..).zip(&self.peer_addrs).map(|(slot, peer)| Node {
+        let first = (0..).zip(&self.peer_addrs).zip(&self.node_ids);
+        let first = first.map(|((slot, peer), id)| Node {
             slot,
+            id: id.clone(),
             dir_name: format!("slot-{slot}"),
-            host: peer.host.clone(),
+            peer: peer.clone(),
         });
         let added = self.added.iter().map(|node| Node {
             slot: node.slot,
+            id: node.node_id.clone(),
             dir_name: format!("slot-{}-{:.8}", node.slot, node.node_id),
-            host: node.peer_addr.host.clone(),
+            peer: node.peer_addr.clone(),
         });
         first.chain(added).collect()
     }
@@ -136,7 +143,6 @@ mod tests {
             peer_addrs: all(6225),
             admin_addrs: all(7225),
             node_ids: Vec::new(),
-            allow_cleartext: false,
             added: Vec::new(),
         }
     }

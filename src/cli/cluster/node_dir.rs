@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use ticketing_core::address::{Address, Host};
+use ticketing_node::security::files;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::{DataDir, NewMember};
 
@@ -13,9 +14,9 @@ use super::certificates::{Authority, TLS_SETTINGS};
 use crate::cli::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";
-pub(super) const TOKENS: [&str; 4] = ["client.token", "peer.token", "admin.token", "read.token"];
+const TOKENS: [&str; 4] = ["client.token", "peer.token", "admin.token", "read.token"];
 
-/// The contents of one node's directory.
+/// The contents of a founding node's directory.
 pub(super) struct NodeDir<'a> {
     pub(super) dir: PathBuf,
     pub(super) slot: usize,
@@ -132,6 +133,16 @@ pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
     File::open(dir)
         .and_then(|dir| dir.lock().map(|()| dir))
         .map_err(|error| Failure::at(dir, error))
+}
+
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    files::read("file", path).map_err(Failure::failed)
+}
+
+pub(super) fn parent(path: &Path) -> &Path {
+    path.parent()
+        .filter(|it| !it.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 /// Creates or replaces a file atomically and durably.

@@ -164,7 +164,6 @@ fn commands_printed_by_add_node_replace_the_leader() -> Result {
     let dir = cluster
         .root()
         .join(created.rsplit(' ').next().expect("a path"));
-    edit_config(&dir, &[("mode =", "shards = 1\nmode =")])?;
     let _new_node = cluster.spawn_in(&dir)?;
     for line in [add, replace] {
         let mut shell = clean_command("/bin/sh");

@@ -24,7 +24,7 @@ fn days_left(cluster: &Cluster, slot: usize, certificate: &str) -> i64 {
 }
 
 /// Reloads a node's config, and returns whether that succeeded.
-fn reload(cluster: &Cluster, slot: usize) -> Result<bool> {
+pub(super) fn reload(cluster: &Cluster, slot: usize) -> Result<bool> {
     let results =
         || ["reloaded tokens", "reload failed"].map(|it| cluster.log(slot).matches(it).count());
     let before = results();

@@ -368,21 +368,6 @@ async fn one_command_equips_every_node_and_a_movable_client_directory() {
     let add = ["credential", "add", "shop", "--prefix=a/", &dir];
     cluster.command(&add).unwrap();
     assert!(cluster.command(&add).unwrap_err().contains("already has"));
-    let added = cluster
-        .command(&["cluster", "add-node", "--slot=1", &dir])
-        .unwrap();
-    let config = added
-        .split_whitespace()
-        .find(|it| it.ends_with("ticketing.toml"))
-        .unwrap();
-    assert_eq!(
-        ticketing_node::config::Config::from_file(config.as_ref())
-            .unwrap()
-            .credentials
-            .named()
-            .count(),
-        1
-    );
     let moved = cluster.root().with_file_name("moved");
     fs::rename(cluster.root().join("client-shop"), &moved).unwrap();
     cluster.start_all().unwrap();

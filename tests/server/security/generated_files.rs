@@ -52,30 +52,6 @@ fn a_copy_of_the_client_directory_works_and_has_no_other_secret() -> Result {
 }
 
 #[test]
-fn a_replacement_node_admits_no_more_callers_than_the_others() -> Result {
-    let cluster = Cluster::create()?;
-    let dir = format!("--dir={}", cluster.root().display());
-    cluster.command(&["credential", "add", "shop", "--prefix=a/", &dir])?;
-    for slot in 0..3 {
-        let path = cluster.root().join(format!("slot-{slot}/ticketing.toml"));
-        let config = fs::read_to_string(&path).expect("read config");
-        let config = config.replace(
-            "client_token_file = \"client.token\"",
-            "require_read_token = true",
-        );
-        fs::write(path, config).expect("write config");
-    }
-    let output = cluster.command(&["cluster", "add-node", "--slot=1", &dir])?;
-    let path = output
-        .lines()
-        .find_map(|it| it.strip_prefix("ticketing serve --config "));
-    let config = fs::read_to_string(path.expect("a serve command")).expect("read config");
-    assert!(!config.contains("client_token_file"), "{config}");
-    assert!(config.contains("require_read_token = true"), "{config}");
-    Ok(())
-}
-
-#[test]
 fn git_ignores_the_credential_tokens_of_a_single_node() -> Result {
     let dir = temp_dir();
     let [config, ignore] = ["node.toml", ".gitignore"].map(|it| dir.path().join(it));
@@ -105,22 +81,4 @@ fn adding_a_revoked_credential_again_names_the_leftover_directory() -> Result {
     assert!(error.contains("client-shop is left from"), "{error}");
     fs::remove_dir_all(cluster.root().join("client-shop")).expect("delete");
     add().map(drop)
-}
-
-#[test]
-fn add_node_warns_of_stale_credentials_and_of_cleartext() -> Result {
-    let cluster = Cluster::create()?;
-    let dir = format!("--dir={}", cluster.root().display());
-    cluster.command(&["credential", "add", "shop", "--prefix=a/", &dir])?;
-    let warnings = |host| {
-        let output = ticketing()
-            .args(["cluster", "add-node", "--slot=1", &dir, "--host", host])
-            .output();
-        String::from_utf8(output.expect("run").stderr).expect("UTF-8")
-    };
-    assert_eq!(warnings("127.0.0.1"), "");
-    assert!(warnings("10.0.0.4").contains("allow_cleartext"));
-    fs::write(cluster.root().join("slot-0/credentials.toml"), "").expect("write file");
-    assert!(warnings("127.0.0.1").contains("slot-0 differs"));
-    Ok(())
 }

@@ -13,6 +13,7 @@ mod listening;
 mod mitm;
 mod peer_port;
 mod redaction;
+mod replacement;
 mod squatter;
 mod tls;
 mod wire;

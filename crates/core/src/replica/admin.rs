@@ -1,9 +1,9 @@
 //! Executes membership and leadership commands.
 
-use ticketing_raftlog::NodeId;
 use ticketing_raftlog::raft::{
     Change, ChangeRefusal, Config, Core, Input, Role, Slot, TransferResult,
 };
+use ticketing_raftlog::{FIXED_SIZE, NodeId};
 
 use super::leadership::leader_slot;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
@@ -103,7 +103,7 @@ impl Admin {
             let voter = config.voters().get(usize::from(slot)).copied();
             voter.ok_or_else(|| {
                 refused(format!(
-                    "no such slot: this cluster has {slots} slots, numbered from 0"
+                    "no such slot: this cluster has {slots} slots, numbered from 0; {FIXED_SIZE}"
                 ))
             })
         };
@@ -205,7 +205,7 @@ fn precheck(
             if let Some(Slot(slot)) = config.slot_of(node) {
                 return refused(format!(
                     "node {node} is the voter of slot {slot}; voters can only be replaced \
-                     (ticketing member replace --slot {slot})"
+                     (ticketing member replace --slot {slot}); {FIXED_SIZE}"
                 ));
             }
             if config.is_member(node) {

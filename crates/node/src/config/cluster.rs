@@ -6,7 +6,7 @@ use serde::Deserialize;
 use ticketing_core::address::Address;
 use ticketing_core::auth::token::{AuthTokens, PEER_TOKEN_VARIABLE};
 
-use super::{Config, TokenFiles, in_range};
+use super::{Config, Deleted, TokenFiles, in_range};
 use crate::security::tls::PeerTls;
 
 /// The supported numbers of voters.
@@ -54,6 +54,7 @@ impl FilePeers {
         self,
         slot: Option<i64>,
         base: &Path,
+        deleted: &mut Deleted,
         problems: &mut Vec<String>,
     ) -> Option<ClusterConfig> {
         let voters = self.addresses.len();
@@ -75,8 +76,9 @@ impl FilePeers {
         let files = TokenFiles {
             current: self.token_file.map(|file| base.join(file)),
             previous: self.previous_token_file.map(|file| base.join(file)),
+            is_revocable: false,
         };
-        let peer_tokens = files.read(PEER_TOKEN_VARIABLE, problems);
+        let peer_tokens = files.read(PEER_TOKEN_VARIABLE, deleted, problems);
         let peer_tls = self.tls.and_then(|tls| {
             let read = PeerTls::from_files(
                 &base.join(tls.certificate_file),

@@ -10,7 +10,7 @@ use ticketing_core::auth::token::{AuthToken, AuthTokens};
 use ticketing_protocol::validate_key;
 
 use super::memory::lowered;
-use super::{MemoryBudget, Problems, Source, in_range};
+use super::{Deleted, MemoryBudget, Problems, Source, in_range};
 use crate::limits::{
     CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
     CREDENTIAL_LOCKS, CREDENTIAL_LOCKS_DEFAULT, CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX,
@@ -73,6 +73,11 @@ impl CredentialsFile {
 }
 
 impl CredentialEntry {
+    /// The current token's file, then the previous one's.
+    pub fn token_files(&self) -> impl Iterator<Item = &PathBuf> {
+        std::iter::once(&self.token_file).chain(&self.previous_token_file)
+    }
+
     fn check(&self, mut report: impl FnMut(String)) {
         if !(1..=CREDENTIAL_PREFIXES_MAX).contains(&self.prefixes.len()) {
             report(format!(
@@ -97,12 +102,24 @@ impl CredentialEntry {
         }
     }
 
-    fn read(self, name: &str, base: &Path, memory: &MemoryBudget) -> Result<Credential, String> {
-        let read = |file: PathBuf| files::read_token(&base.join(file));
-        let tokens = AuthTokens {
-            current: read(self.token_file)?,
-            previous: self.previous_token_file.map(read).transpose()?,
+    /// Returns `None` if all of its token files are deleted.
+    fn read(
+        self,
+        name: &str,
+        base: &Path,
+        memory: &MemoryBudget,
+        deleted: &mut Deleted,
+    ) -> Result<Option<Credential>, String> {
+        let paths = self
+            .token_files()
+            .filter_map(|it| deleted.existing(base.join(it)));
+        let mut tokens = paths.map(|it| files::read_token(&it));
+        let Some(current) = tokens.next().transpose()? else {
+            return Ok(None);
         };
+        let previous = tokens.next().transpose()?;
+        drop(tokens);
+        let tokens = AuthTokens { current, previous };
         let limits = [
             (self.connections, CREDENTIAL_CONNECTIONS_DEFAULT),
             (self.acquires, CREDENTIAL_ACQUIRES_DEFAULT),
@@ -111,29 +128,26 @@ impl CredentialEntry {
         .map(|(written, default)| (written.map(|it| it as u32), default));
         let [connections_max, acquires_max, locks_max] =
             std::array::from_fn(|at| lowered(limits[at].0, limits[at].1, memory.halves()[at]));
-        Ok(Credential {
+        Ok(Some(Credential {
             prefixes: self.prefixes,
             connections_max,
             acquires_max,
             locks_max,
             nominal_limits: limits.map(|(written, default)| written.unwrap_or(default)),
             ..Credential::new(name, tokens)
-        })
+        }))
     }
 }
 
 /// Combines the `plain` client token with the credentials in the file at `path`.
 pub(super) fn read(
-    plain: AuthTokens,
+    plain: Option<AuthTokens>,
     path: Option<PathBuf>,
     memory: &MemoryBudget,
+    deleted: &mut Deleted,
     problems: &mut Vec<String>,
 ) -> Credentials {
-    let mut all = Vec::new();
-    // Even an empty file keeps out clients without a token: removing a credential must admit no one.
-    if !plain.current.is_none() || path.is_none() {
-        all.push(Arc::new(Credential::new("", plain)));
-    }
+    let mut all = Vec::from_iter(plain.map(|it| Arc::new(Credential::new("", it))));
     if let Some(path) = path {
         let file = CredentialsFile::load(&path)
             .map_err(|it| problems.extend(it.0))
@@ -144,8 +158,13 @@ pub(super) fn read(
                 .map(|it| format!("{}: {it}", path.display())),
         );
         for (name, entry) in file.0 {
-            match entry.read(&name, path.parent().unwrap_or(Path::new(".")), memory) {
-                Ok(credential) => all.push(Arc::new(credential)),
+            match entry.read(
+                &name,
+                path.parent().unwrap_or(Path::new(".")),
+                memory,
+                deleted,
+            ) {
+                Ok(credential) => all.extend(credential.map(Arc::new)),
                 Err(problem) => problems.push(format!("credential {name:?}: {problem}")),
             }
         }

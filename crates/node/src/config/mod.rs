@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -27,6 +26,7 @@ mod memory;
 mod profile;
 mod reference;
 mod sections;
+mod tokens;
 
 pub use admin::{AdminAccess, AdminTokens};
 pub use cluster::ClusterConfig;
@@ -37,6 +37,8 @@ pub use memory::MemoryBudget;
 pub use reference::reference;
 use sections::Written;
 pub use sections::{FILE_CHECK_INTERVAL, Limits, LogConfig, RaftConfig, overridable};
+pub use tokens::read_token;
+use tokens::{Deleted, TokenFiles, token};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug)]
@@ -70,6 +72,8 @@ pub struct Config {
     pub raft: RaftConfig,
     /// The config file's path; `None` if configured by flags.
     pub source: Option<PathBuf>,
+    /// The configured token files that do not exist.
+    deleted: Deleted,
     /// `None` in single mode.
     pub cluster: Option<ClusterConfig>,
 }
@@ -178,7 +182,7 @@ impl Config {
     /// # Errors
     /// All validation problems.
     pub fn from_flags(flags: SingleFlags) -> Result<Self, Problems> {
-        let mut problems = Vec::new();
+        let (mut problems, mut deleted) = (Vec::new(), Deleted::default());
         let client_token = token(None, CLIENT_TOKEN_VARIABLE, &mut problems);
         let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
         let shards = shards(flags.shards.map(i64::from), &mut problems);
@@ -191,9 +195,10 @@ impl Config {
             durability: flags.durability,
             admin: flags.admin,
             credentials: credentials::read(
-                AuthTokens::one(client_token),
+                Some(AuthTokens::one(client_token)),
                 None,
                 &memory,
+                &mut deleted,
                 &mut problems,
             ),
             admin_tokens,
@@ -206,6 +211,7 @@ impl Config {
             log: LogConfig::default(),
             raft: RaftConfig::default(),
             source: None,
+            deleted,
             cluster: None,
         };
         config.check(problems)
@@ -216,20 +222,37 @@ impl Config {
     /// # Errors
     /// The first syntax error, or all validation problems.
     pub fn from_file(path: &Path) -> Result<Self, Problems> {
+        Self::load(path, Deleted::default())
+    }
+
+    /// Like [`Self::from_file`], but deleting any file of client, admin or read-only tokens revokes
+    /// them. An error would keep them valid, along with every token that is revoked later.
+    ///
+    /// # Errors
+    /// As [`Self::from_file`].
+    pub fn for_reload(path: &Path) -> Result<Self, Problems> {
+        Self::load(path, Deleted::for_reload())
+    }
+
+    fn load(path: &Path, mut deleted: Deleted) -> Result<Self, Problems> {
         let source = Source::read(path)?;
         let parsed: FileConfig = source.parse()?;
         let base = path.parent().unwrap_or(Path::new("."));
         let mut problems = Vec::new();
+        // Even a deleted or empty file keeps out clients without a token: revoking must admit no one.
+        let is_open = parsed.client_token_file.is_none() && parsed.credentials_file.is_none();
         let token_files = TokenFiles {
             current: parsed.client_token_file.map(|file| base.join(file)),
             previous: parsed
                 .previous_client_token_file
                 .map(|file| base.join(file)),
+            is_revocable: true,
         };
-        let client_tokens = token_files.read(CLIENT_TOKEN_VARIABLE, &mut problems);
-        let credentials_file = parsed.credentials_file.map(|file| base.join(file));
-        let admin_files =
-            [parsed.admin_token_file, parsed.read_token_file].map(|file| Some(base.join(file?)));
+        let plain = token_files.read(CLIENT_TOKEN_VARIABLE, &mut deleted, &mut problems);
+        let plain = (is_open || !plain.current.is_none()).then_some(plain);
+        let mut required = |file: Option<PathBuf>| deleted.required(base.join(file?));
+        let credentials_file = required(parsed.credentials_file);
+        let admin_files = [parsed.admin_token_file, parsed.read_token_file].map(required);
         let admin_tokens = AdminTokens::load(admin_files, parsed.require_read_token, &mut problems);
         if parsed.admin_tls && parsed.tls.is_none() {
             problems.push("admin_tls uses the certificate in [tls]; add that section".to_owned());
@@ -251,7 +274,9 @@ impl Config {
                 );
                 None
             }
-            (FileMode::Cluster, Some(peers)) => peers.checked(parsed.slot, base, &mut problems),
+            (FileMode::Cluster, Some(peers)) => {
+                peers.checked(parsed.slot, base, &mut deleted, &mut problems)
+            }
         };
         let shards = shards(parsed.shards, &mut problems);
         let limits = Limits::checked(parsed.limits, &source, &mut problems);
@@ -266,7 +291,13 @@ impl Config {
                 FileDurability::Memory => Durability::Memory,
             },
             admin: parsed.admin,
-            credentials: credentials::read(client_tokens, credentials_file, &memory, &mut problems),
+            credentials: credentials::read(
+                plain,
+                credentials_file,
+                &memory,
+                &mut deleted,
+                &mut problems,
+            ),
             admin_tokens,
             admin_tls: parsed.admin_tls,
             allow_cleartext: parsed.allow_cleartext,
@@ -277,6 +308,7 @@ impl Config {
             log: LogConfig::checked(parsed.log, &source, &mut problems),
             raft: RaftConfig::checked(parsed.raft, &source, &mut problems),
             source: Some(path.to_path_buf()),
+            deleted,
             cluster,
         };
         config.check(problems)
@@ -437,48 +469,6 @@ fn tls(files: Option<FileTls>, base: &Path, problems: &mut Vec<String>) -> Optio
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
-}
-
-/// Paths of the current token and, during rotation, the previous one.
-struct TokenFiles {
-    current: Option<PathBuf>,
-    previous: Option<PathBuf>,
-}
-
-impl TokenFiles {
-    fn read(&self, variable: &str, problems: &mut Vec<String>) -> AuthTokens {
-        let current = token(self.current.as_deref(), variable, problems);
-        let previous = self.previous.as_deref().map(files::read_token);
-        let previous =
-            previous.and_then(|read| read.map_err(|problem| problems.push(problem)).ok());
-        if current.is_none() && previous.is_some() {
-            problems.push(
-                "a previous token without a current one would disable authentication; set the \
-                 current token file"
-                    .to_owned(),
-            );
-        }
-        AuthTokens { current, previous }
-    }
-}
-
-/// Takes a token from the environment `variable`, or else from `file`. With neither, it is empty.
-///
-/// # Errors
-/// The token is too short, or the file is unreadable or readable by others.
-pub fn read_token(file: Option<&Path>, variable: &str) -> Result<AuthToken, String> {
-    // Read as bytes, so that a non-UTF-8 token is not treated as unset.
-    match std::env::var_os(variable) {
-        Some(value) if !value.is_empty() => AuthToken::new(value.as_bytes(), variable),
-        _ => file.map_or(Ok(AuthToken::none()), files::read_token),
-    }
-}
-
-fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
-    read_token(file, variable).unwrap_or_else(|problem| {
-        problems.push(problem);
-        AuthToken::none()
-    })
 }
 
 #[cfg(test)]

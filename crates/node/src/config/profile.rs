@@ -41,6 +41,7 @@ impl Config {
             admin_tls: _,
             allow_cleartext: _,
             source: _,
+            deleted: _,
         } = self;
         let mut profile = Builder {
             profile: Profile {

@@ -53,6 +53,12 @@ pub fn read_token(path: &Path) -> Result<AuthToken, String> {
     AuthToken::new(&bytes, &format!("file {}", path.display()))
 }
 
+/// Whether the file is known not to exist. An unreadable file is not deleted.
+#[must_use]
+pub fn is_deleted(path: &Path) -> bool {
+    matches!(path.try_exists(), Ok(false))
+}
+
 fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {
     let remedy = match error.kind() {
         io::ErrorKind::NotFound => {

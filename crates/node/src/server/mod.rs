@@ -86,6 +86,7 @@ pub fn serve(config: &Config) {
         .cleartext_warnings()
         .into_iter()
         .chain(config.memory.warning())
+        .chain(config.deleted_token_warnings())
     {
         tracing::warn!("{warning}");
     }

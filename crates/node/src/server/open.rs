@@ -9,7 +9,7 @@ use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{
-    BootId, ClusterId, DataDir, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,
+    BootId, ClusterId, DataDir, FIXED_SIZE, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,
 };
 
 use super::exit::{exit, exit_with};
@@ -80,7 +80,7 @@ fn check_slot(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
             Fatal::DataDir,
             format_args!(
                 "peers.addresses has {addresses} addresses, but this data directory's cluster has \
-             {voters} voters; give one address per voter"
+             {voters} voters; give one address per voter; {FIXED_SIZE}"
             ),
         );
     }

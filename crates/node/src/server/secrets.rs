@@ -104,7 +104,7 @@ impl Secrets {
     }
 
     fn try_reload(&self, source: &Path, running: &Config) -> Result<(), String> {
-        let new = Config::from_file(source).map_err(|problems| problems.to_string())?;
+        let new = Config::for_reload(source).map_err(|problems| problems.to_string())?;
         if new.cluster.is_some() != running.cluster.is_some() {
             return Err("changing the mode requires a restart".to_owned());
         }
@@ -119,6 +119,9 @@ impl Secrets {
         }
         if new.credentials.is_open() && !self.credentials.get().is_open() {
             return Err("disabling client authentication requires a restart".to_owned());
+        }
+        for warning in new.deleted_token_warnings() {
+            tracing::warn!("{warning}");
         }
         let status = status_of(&new);
         self.profile.set(running.profile(&new, self.cluster_id));

@@ -38,7 +38,6 @@ pub struct Cluster {
     nodes: Vec<Node>,
     /// Directories of every node ever started, including replaced ones.
     started_dirs: Vec<PathBuf>,
-    settings: String,
     /// The value of [`OVERRIDES_VARIABLE`] for commands.
     overrides: &'static str,
     replacements: u16,
@@ -155,7 +154,6 @@ impl Cluster {
             nodes: nodes.collect(),
             identity,
             started_dirs: Vec::new(),
-            settings: String::new(),
             overrides,
             replacements: 0,
             logs_printed: Once::new(),
@@ -173,10 +171,9 @@ impl Cluster {
         self.add_settings(&format!("shards = {shards}"))
     }
 
-    /// Adds top-level lines, such as `log.catch_up_bytes = 0`, to the config of every node,
-    /// including future replacements. They replace earlier ones with the same key.
+    /// Adds top-level lines, such as `log.catch_up_bytes = 0`, to the config of every node.
+    /// They replace earlier ones with the same key.
     pub fn add_settings(&mut self, lines: &str) -> Result {
-        self.settings = prepend_settings(lines, &self.settings);
         self.nodes
             .iter()
             .try_for_each(|node| prepend_config(&node.dir, lines))

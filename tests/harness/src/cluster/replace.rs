@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::{Cluster, Node, find_member, join_admins, prepend_config};
+use super::{Cluster, Node, find_member, join_admins};
 use crate::process::EXIT_REPLACED;
 use crate::{Result, Signal};
 
@@ -70,7 +70,6 @@ impl Cluster {
             .ok_or("add-node printed no node ID")?
             .to_owned();
         let dir = self.root().join(format!("slot-{slot}-{}", &id[..8]));
-        prepend_config(&dir, &self.settings)?;
         let node = Node {
             dir,
             peer,

@@ -1,0 +1,137 @@
+//! A member's config and the files that it names, from which a replacement node is built.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use ticketing_core::address::Address;
+use ticketing_node::config::CredentialsFile;
+use ticketing_node::security::files;
+use toml_edit::DocumentMut;
+
+use super::node_dir::{parent, read, write_file};
+use crate::cli::Failure;
+
+/// The settings that may differ between the members of a healthy cluster.
+const PER_NODE: [&str; 13] = [
+    "slot",
+    "listen",
+    "advertise",
+    "admin",
+    "data_dir",
+    "shards",
+    "cores",
+    "peers.listen",
+    "peers.addresses",
+    "tls.certificate_file",
+    "tls.key_file",
+    "peers.tls.certificate_file",
+    "peers.tls.key_file",
+];
+
+pub(super) struct Template {
+    pub(super) path: PathBuf,
+    /// Keeps the operator's comments.
+    pub(super) config: DocumentMut,
+    /// The files that lie outside the config's directory, such as mounted secrets. A copy would miss
+    /// their next rotation.
+    pub(super) external: Vec<PathBuf>,
+    /// The settings by their dotted names.
+    settings: BTreeMap<String, toml::Value>,
+    /// The files that all members share, by their paths in the config's directory.
+    files: BTreeMap<PathBuf, Vec<u8>>,
+}
+
+impl Template {
+    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        let text = String::from_utf8_lossy(&read(path)?).into_owned();
+        // Use only the message of an error: the rest quotes a line, which might contain a secret.
+        let table = toml::from_str(&text).map_err(|it| Failure::at(path, it.message()))?;
+        let mut template = Self {
+            path: path.to_owned(),
+            config: text.parse().map_err(Failure::failed)?,
+            external: Vec::new(),
+            settings: flatten(table),
+            files: BTreeMap::new(),
+        };
+        let named = template
+            .shared()
+            .filter(|(name, _)| name.ends_with("_file"));
+        let named =
+            named.filter_map(|(name, it)| Some((name.clone(), PathBuf::from(it.as_str()?))));
+        for (name, file) in Vec::from_iter(named) {
+            let is_copied = template.add_file(&file, name.contains("previous_"))?;
+            if is_copied && name == "credentials_file" {
+                let all = CredentialsFile::load(&parent(path).join(&file));
+                let all = all.map_err(Failure::failed)?;
+                for token in all.0.values().flat_map(|it| it.token_files()) {
+                    template.add_file(&file.with_file_name("").join(token), true)?;
+                }
+            }
+        }
+        Ok(template)
+    }
+
+    /// The value of a setting, by its dotted name.
+    pub(super) fn get(&self, name: &str) -> Option<&toml::Value> {
+        self.settings.get(name)
+    }
+
+    pub(super) fn address(&self, name: &str) -> Option<Address> {
+        self.get(name)?.as_str()?.parse().ok()
+    }
+
+    /// The name of a shared setting or file in which the two members differ.
+    pub(super) fn difference(&self, other: &Self) -> Option<String> {
+        let mut settings = self.shared().chain(other.shared()).map(|(name, _)| name);
+        let setting = settings.find(|name| self.get(name) != other.get(name));
+        let mut files = self.files.keys().chain(other.files.keys());
+        let file = files.find(|it| self.contents(it) != other.contents(it));
+        setting.cloned().or(file.map(|it| it.display().to_string()))
+    }
+
+    pub(super) fn copy_files(&self, dir: &Path) -> Result<(), Failure> {
+        for (file, bytes) in &self.files {
+            let path = dir.join(file);
+            fs::create_dir_all(parent(&path)).map_err(|error| Failure::at(&path, error))?;
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            write_file(parent(&path), &name, bytes, 0o600)?;
+        }
+        Ok(())
+    }
+
+    fn shared(&self) -> impl Iterator<Item = (&String, &toml::Value)> {
+        let all = self.settings.iter();
+        all.filter(|(name, _)| !PER_NODE.contains(&name.as_str()))
+    }
+
+    fn contents(&self, file: &Path) -> Option<&[u8]> {
+        self.files.get(file).map(|it| it.trim_ascii_end())
+    }
+
+    /// Returns whether the file will be copied. A revocable token may have been deleted.
+    fn add_file(&mut self, file: &Path, is_revocable: bool) -> Result<bool, Failure> {
+        let path = parent(&self.path).join(file);
+        let is_inside = |it| matches!(it, Component::Normal(_) | Component::CurDir);
+        if !file.components().all(is_inside) {
+            self.external.push(file.to_owned());
+        } else if !(is_revocable && files::is_deleted(&path)) {
+            self.files.insert(file.to_owned(), read(&path)?);
+        }
+        Ok(self.files.contains_key(file))
+    }
+}
+
+fn flatten(table: toml::Table) -> BTreeMap<String, toml::Value> {
+    let mut flat = BTreeMap::new();
+    for (name, value) in table {
+        match value {
+            toml::Value::Table(inner) => {
+                let inner = flatten(inner).into_iter();
+                flat.extend(inner.map(|(key, value)| (format!("{name}.{key}"), value)));
+            }
+            value => drop(flat.insert(name, value)),
+        }
+    }
+    flat
+}
