@@ -11,7 +11,8 @@ use crate::error::OpenError;
 use crate::format::{INCARNATION, IncarnationLayout, open_block, seal_block};
 use crate::types::Term;
 
-pub(crate) const INCARNATION_FILE: &str = "incarnation";
+/// The file that a cluster node creates in its data directory at its first start.
+pub const INCARNATION_FILE: &str = "incarnation";
 
 /// Reads the data directory's random id, or generates and persists one on the first start.
 pub(crate) fn load_or_create(

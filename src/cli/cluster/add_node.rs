@@ -7,7 +7,7 @@ use ticketing_args::values::number;
 use ticketing_core::address::{Address, Host};
 use ticketing_node::config::Config;
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::{ClusterId, DataDir, FIXED_SIZE, NodeId, RETIRED_FILE};
+use ticketing_raftlog::{ClusterId, DataDir, FIXED_SIZE, INCARNATION_FILE, NodeId, RETIRED_FILE};
 use toml_edit::{Array, value};
 
 use super::certificates::Authority;
@@ -120,7 +120,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
     cluster.added.push(node);
     cluster.store(&args.dir)?;
 
-    for warning in warnings(&template, &dir) {
+    for warning in warnings(args, &template, &dir) {
         ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
     }
     outln!(
@@ -186,10 +186,7 @@ fn common_template(args: &AddNode, members: &[Node]) -> Result<Template, Failure
 
 /// Whether the config's node has run on this machine, and has exited for good.
 fn is_retired(config: &Path) -> bool {
-    Template::read(config).is_ok_and(|template| {
-        let data_dir = template.get("data_dir").and_then(|it| it.as_str());
-        data_dir.is_some_and(|it| parent(config).join(it).join(RETIRED_FILE).exists())
-    })
+    Template::read(config).is_ok_and(|it| it.has_data_file(RETIRED_FILE))
 }
 
 /// The template's config, with the slot, addresses and data directory of `node`.
@@ -229,11 +226,18 @@ fn config_for(
 }
 
 /// Lists the work that is left to the operator before the new node in `dir` can start.
-fn warnings(template: &Template, dir: &Path) -> Vec<String> {
+fn warnings(args: &AddNode, template: &Template, dir: &Path) -> Vec<String> {
     let mut warnings = match Config::from_file(&dir.join(CONFIG_FILE)) {
         Ok(config) => config.deleted_token_warnings(),
         Err(problems) => vec![format!("the new node would not start yet: {problems}")],
     };
+    if args.from.is_none() && !template.has_data_file(INCARNATION_FILE) {
+        warnings.push(format!(
+            "no node has run from {}, so it lacks any change made on the hosts; if there was one, \
+             delete the new node and {PASS_FROM}",
+            parent(&template.path).display()
+        ));
+    }
     let external = template.external.iter().map(|it| it.display());
     warnings.extend(external.map(|it| format!("{it} was not copied; the new host must have it")));
     if template.get("advertise").is_some() {

@@ -81,6 +81,12 @@ impl Template {
         self.get(name)?.as_str()?.parse().ok()
     }
 
+    /// Whether the member's data directory is on this machine, and has this file.
+    pub(super) fn has_data_file(&self, name: &str) -> bool {
+        let data_dir = self.get("data_dir").and_then(|it| it.as_str());
+        data_dir.is_some_and(|it| parent(&self.path).join(it).join(name).exists())
+    }
+
     /// The name of a shared setting or file in which the two members differ.
     pub(super) fn difference(&self, other: &Self) -> Option<String> {
         let mut settings = self.shared().chain(other.shared()).map(|(name, _)| name);

@@ -53,12 +53,15 @@ fn add_node(cluster: &Cluster, flags: &str) -> Result<PathBuf> {
 #[test]
 fn after_rotations_and_replacements_each_leader_accepts_exactly_the_current_tokens() -> Result {
     const NEW: &str = "the-new-client-token";
+    const NEW_NAMED: &str = "the-new-credential-token";
+    const NEW_READ: &str = "the-new-read-only-token";
     let (mut cluster, ports) = (Cluster::create()?, Ports::reserve());
     let replace = |cluster: &mut Cluster, slot: usize| {
         cluster.replace_on(slot, [127, 0, 0, 2].into(), ports.first + slot as u16)
     };
     cluster.add_settings("limits.waiters_per_key = 0")?;
-    let old = cluster.token("client");
+    let [old, old_admin, old_read] = ["client", "admin", "read"].map(|it| cluster.token(it));
+    let rotated = add_credential(&cluster, "rotated")?;
     let removed = add_credential(&cluster, "removed")?;
     let deleted = add_credential(&cluster, "deleted")?;
     cluster.start_all()?;
@@ -74,6 +77,8 @@ fn after_rotations_and_replacements_each_leader_accepts_exactly_the_current_toke
         edit_config(dir, &[("mode =", setting)]).expect("edit config");
         write_secret(dir.join("client.token"), NEW);
         write_secret(dir.join("admin.token"), "the-new-admin-token");
+        write_secret(dir.join("read.token"), NEW_READ);
+        write_secret(dir.join("credential-rotated.token"), NEW_NAMED);
         write_secret(dir.join("peer.token"), "the-new-peer-token");
         fs::remove_file(dir.join("credential-deleted.token")).expect("delete");
     })?;
@@ -98,11 +103,23 @@ fn after_rotations_and_replacements_each_leader_accepts_exactly_the_current_toke
             let mut client = connect(&cluster, slot, NEW).expect("connect");
             matches!(client.acquire(&key, 0, 250), Reply::Acquired { .. })
         })?;
-        let mut named = connect(&cluster, slot, &added).expect("connect");
-        assert!(matches!(named.acquire(&key, 9, 9), Reply::Busy { .. }));
-        assert!(matches!(named.acquire("b", 0, 9), Reply::Error { .. }));
-        for token in ["", &old, &removed, &deleted] {
+        for token in [&added, NEW_NAMED] {
+            let mut named = connect(&cluster, slot, token).expect("connect");
+            assert!(matches!(named.acquire(&key, 9, 9), Reply::Busy { .. }));
+            assert!(matches!(named.acquire("b", 0, 9), Reply::Error { .. }));
+        }
+        for token in ["", &old, &removed, &deleted, &rotated] {
             assert!(connect(&cluster, slot, token).is_err(), "{slot} {token}");
+        }
+        for (variable, token, is_accepted) in [
+            ("TICKETING_ADMIN_TOKEN", "the-new-admin-token", true),
+            ("TICKETING_ADMIN_TOKEN", &old_admin, false),
+            ("TICKETING_READ_TOKEN", NEW_READ, true),
+            ("TICKETING_READ_TOKEN", &old_read, false),
+        ] {
+            let admin = format!("--admin={}", cluster.admin(slot));
+            let result = stdout_of(ticketing().env(variable, token).args(["status", &admin]));
+            assert_eq!(result.is_ok(), is_accepted, "{slot} {token}: {result:?}");
         }
     }
     Ok(())
@@ -174,7 +191,9 @@ fn add_node_does_not_guess_between_members_that_differ() -> Result {
     let dir = cluster.root().display().to_string();
     let remote = ["--slot=1", "--host=10.0.0.4", "--dir", &dir];
     let output = run(&[&["cluster", "add-node"], &remote[..]].concat());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("allow_cleartext"));
+    for warning in ["allow_cleartext", "no node has run from"] {
+        assert!(format!("{output:?}").contains(warning), "{output:?}");
+    }
     Ok(())
 }
 
@@ -229,24 +248,29 @@ fn deleting_any_client_token_file_revokes_it_and_admits_no_one() {
 }
 
 #[test]
-fn a_new_cluster_imports_the_credentials_that_are_not_revoked() -> Result {
-    let old = Cluster::create()?;
-    for name in ["shop", "revoked"] {
-        add_credential(&old, name)?;
-    }
-    let dir = old.node_dir(0);
-    let new = Cluster::init(&old.binary, 5, &[])?;
+fn a_single_node_moves_to_a_cluster_with_its_credentials_and_rising_tokens() -> Result {
+    let mut old = Server::start(Options::in_memory());
+    let [shop, _] = ["shop", "revoked"].map(|name| old.add_credential(name, "--prefix=a/"));
+    let dir = old.data_dir().with_file_name("");
     fs::remove_file(dir.join("credential-revoked.token")).expect("delete");
+    let last = RawClient::connect_with(old.address, shop.as_bytes()).hold("a/seat", 1);
+    old.kill();
+    let credentials = dir.join("credentials.toml");
+
+    let mut new = Cluster::create()?;
     in_dir(
         &new,
-        &format!("credential import {}/credentials.toml", dir.display()),
+        &format!("credential import {}", credentials.display()),
     )?;
-    let config = Config::from_file(&new.node_dir(4).join("ticketing.toml")).expect("valid");
-    let [shop] = Vec::from_iter(config.credentials.named())[..] else {
-        panic!("{:?}", config.credentials);
-    };
-    assert_eq!(shop.prefixes, ["a/"]);
+    assert!(!new.root().join("client-revoked").exists());
+    new.start_all()?;
+    let address = new.client_address(new.leader()?);
+    let connect =
+        |token: &str| RawClient::try_connect_to(address, token.as_bytes(), &new.fingerprint());
+    assert!(connect(&shop).is_err());
     let token = read(new.root().join("client-shop/client.token"));
-    assert!(shop.tokens.current.is(token.trim_end().as_bytes()));
+    let mut client = connect(token.trim_end()).expect("connect");
+    assert!(client.hold("a/seat", 1) > last);
+    assert!(matches!(client.acquire("b", 0, 1), Reply::Error { .. }));
     Ok(())
 }
