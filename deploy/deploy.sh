@@ -9,9 +9,10 @@ BINARY=$2
 DRY_RUN=${DRY_RUN:-}
 
 main() {
-	local slot
+	local slot healthy=1
 	read_inventory "$1"
 	VERSION=$(version_of "$BINARY") || { echo "cannot run $BINARY on this machine; set BINARY to a release build" >&2; exit 1; }
+	[[ -z $(cluster_id) ]] || require_cluster
 	check_hosts
 	if [[ -z $(cluster_id) ]]; then
 		CHANGED=1
@@ -34,21 +35,24 @@ main() {
 	done
 	[[ -n $DRY_RUN ]] || write_client_config
 	check_configs
-	for ((slot = 0; slot < NODES; slot++)); do
+	for slot in $(active_slots); do
 		sync_host "$slot" "$(slot_dir "$slot")"
 	done
 	reload_nodes
 	[[ -z $DRY_RUN ]] || { echo 'dry run: nothing was changed'; return; }
-	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s; see journalctl -u ticketing on the host" >&2; exit 1; }
+	# Print the next steps even if the cluster is unhealthy, because a restart or an upgrade may be the remedy.
+	wait_for_no "$HEALTHY_S" health_problems || healthy=0
 	[[ $CHANGED -eq 1 ]] || echo 'nothing to change'
 	show_cluster
 	[[ $CHANGED -eq 0 ]] || echo "clients: $STATE/client/client.toml"
 	! lacks_tls_ca || echo "TLS is enabled; add tls_ca = \"FILE\" to $STATE/client/client.toml, naming the CA certificate"
 	[[ $RESTART_NEEDED -eq 0 ]] || echo "the new settings need a restart; run make rolling-restart INVENTORY=$1"
-	for ((slot = 0; slot < NODES; slot++)); do
+	for slot in $(active_slots); do
 		[[ -z $(current_version "$slot") || $(current_version "$slot") == "$VERSION" ]] || {
 			echo "not all nodes use $BINARY ($VERSION); run make upgrade INVENTORY=$1"; break; }
 	done
+	[[ $healthy -eq 1 ]] || { echo "not healthy within $HEALTHY_S s; see journalctl -u ticketing on the host" >&2; exit 1; }
+	require_complete
 }
 
 main "$@"

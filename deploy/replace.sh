@@ -40,32 +40,35 @@ abandon_pending() {
 	echo "abandoning node $id on $host, left by an earlier run"
 }
 
-# Removes the learners left by abandoned replacements of this slot.
+# remove_learners SLOT NEW_ID: removes the learners of the slot's abandoned replacements, whose number is limited.
 remove_learners() {
 	local dir id
 	poll_cluster
 	for dir in "$STATE/slot-$1"-*/; do
 		[[ -d $dir ]] || continue
 		id=$(node_id "$1" "$(basename "$dir")")
-		! is_learner "$id" || member_command remove --node-id "$id"
+		[[ $id == "$2" ]] || ! is_learner "$id" || member_command remove --node-id "$id"
 	done
 }
 
 # Prints the new node's directory, creating it unless an earlier run did.
 prepare_node_dir() {
-	local slot=$1 output dir file
+	local slot=$1 output dir file member
 	dir=$(pending_dir "$slot")
+	member=$STATE/$(slot_dir $(((slot + 1) % NODES)))
 	if [[ -z $dir ]]; then
-		output=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --host "$(host_of "${PEER[slot]}")" \
-			--peer-port "${PEER[slot]##*:}" --admin-port "${ADMIN[slot]##*:}")
+		# `make deploy` takes a deleted credentials file to mean that there are no credentials.
+		[[ -f $member/credentials.toml ]] || sed -i '/^credentials_file/d' "$member/ticketing.toml"
+		output=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --from "$member/ticketing.toml" \
+			--host "$(host_of "${PEER[slot]}")" --peer-port "${PEER[slot]##*:}" --admin-port "${ADMIN[slot]##*:}")
 		[[ $output =~ (slot-$slot-[0-9a-f]{8}) ]]
 		dir=${BASH_REMATCH[1]}
 		echo "$dir ${HOST[slot]} ${HOST[NODES]} ${SSH_PORT[NODES]} ${SSH_USER[NODES]}" > "$STATE/slot-$slot.next"
 	fi
 	if [[ $dir != "$(slot_dir "$slot")" ]]; then
-		# Copy the slot's current tokens, which may have been rotated since `cluster init` or the earlier run.
+		# The member's own config does not name every token file, and an earlier run may have missed a rotation.
 		rm -f "$STATE/$dir"/{*.token,credentials.toml}
-		for file in "$STATE/$(slot_dir "$slot")"/{*.token,credentials.toml}; do
+		for file in "$member"/{*.token,credentials.toml}; do
 			[[ ! -f $file ]] || cp -p "$file" "$STATE/$dir/"
 		done
 	fi
@@ -93,18 +96,33 @@ swap_hosts() {
 	done
 }
 
-# check_peers SLOT: exits unless the other nodes are healthy. The leader may be the slot's old node or, after an
-# interrupted run, its new node.
+# check_peers SLOT: exits unless the other nodes are a working majority. The leader may be the slot's old node or,
+# after an interrupted run, its new node.
 check_peers() {
 	swap_hosts "$1"
 	poll_cluster
 	if [[ $LEADER == "$1" ]]; then
-		require_healthy_peers "$1"
+		require_majority "$1"
 		swap_hosts "$1"
 	else
 		swap_hosts "$1"
-		require_healthy_peers "$1"
+		reach_leader
+		require_majority "$1"
 	fi
+}
+
+# update_others SLOT PEER_ADDRESS: brings the files on the other hosts up to date, with this address for SLOT.
+update_others() {
+	local other PEER=("${PEER[@]}")
+	PEER[$1]=$2
+	for other in $(active_slots); do
+		[[ $other -ne $1 ]] || continue
+		probe_or_skip "$other" || continue
+		certify "$other" "$(slot_dir "$other")"
+		check_config "$other" "$(slot_dir "$other")"
+		sync_host "$other" "$(slot_dir "$other")" 'file|remove|reload'
+	done
+	reload_nodes
 }
 
 # Transfers leadership away from the old node. A drained node stays drained, so call this only after the checks
@@ -120,11 +138,11 @@ drain_old() {
 	swap_hosts "$1"
 }
 
-# Downloads the cluster's current binary from one of the other hosts.
+# Downloads the binary of one of the other nodes that serve. An upgrade may have left a broken one on the rest.
 fetch_binary() {
 	local slot
-	for ((slot = 0; slot < NODES; slot++)); do
-		[[ $slot != "$1" ]] || continue
+	for slot in $(active_slots); do
+		[[ $slot != "$1" && ${STATUS[slot]} == *'"phase": "serving"'* ]] || continue
 		as_root "$slot" "$COPY_TIMEOUT_S" cat /opt/ticketing/current/ticketing > "$WORK/ticketing" || continue
 		chmod +x "$WORK/ticketing"
 		return
@@ -132,8 +150,14 @@ fetch_binary() {
 	return 1
 }
 
-require_healthy_peers() {
-	wait_healthy "$HEALTHY_S" "$1" || { echo 'refused: the other nodes must be healthy first' >&2; exit 1; }
+require_majority() {
+	wait_for_no "$MAJORITY_S" majority_problems "$1" && return
+	if [[ -n $LEADER ]]; then
+		echo "refused: no majority would be left without slot $1; repair or replace the nodes above first" >&2
+	else
+		echo "refused: a replacement needs a leader. $MAJORITY_DOWN" >&2
+	fi
+	exit 1
 }
 
 # A replaced node exits by itself. Disable its service so that it does not start again at boot.
@@ -147,14 +171,15 @@ retire() {
 }
 
 main() {
-	local inventory=$1 slot=$2 line="node ${*:3}" other dir id old fallback
+	local inventory=$1 slot=$2 line="node ${*:3}" other dir id old old_peer fallback
 	read_inventory "$inventory"
-	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE; run make deploy first" >&2; exit 1; }
+	require_cluster
 	[[ $slot =~ ^[0-4]$ && $slot -lt $NODES ]] || { echo "SLOT=$slot: this cluster has slots 0 to $((NODES - 1))" >&2; exit 1; }
 	lock_cluster
+	old_peer=${PEER[slot]}
 	assign_new_host "$slot" "${@:3}"
 	old=${HOST[NODES]}
-	require_same_tokens
+	require_same_tokens "$slot"
 
 	# Check the host before creating the new node.
 	dir=$(pending_dir "$slot")
@@ -166,11 +191,15 @@ main() {
 	[[ -z $dir ]] || echo "$(name_of "$slot"): resuming with node $(node_id "$slot" "$dir") from an earlier run;" \
 		"to create a new node instead, remove $STATE/slot-$slot.next first"
 	check_host "$slot" "$dir" || { echo 'refused: nothing was changed' >&2; exit 1; }
+	for ((other = 0; other < NODES; other++)); do [[ $other -eq $slot ]] || probe_or_skip "$other" || true; done
 	check_peers "$slot"
 	CURRENT_STEP='fetch the binary that the cluster uses'
 	fetch_binary "$slot"
 	BINARY=$WORK/ticketing
 	VERSION=$(version_of "$BINARY")
+	# The new node gets the state directory's tokens and CA, so the others need any change that was not deployed yet.
+	CURRENT_STEP='update the other nodes'
+	update_others "$slot" "$old_peer"
 	CURRENT_STEP='create the new node in the state directory'
 	[[ -n $dir || ! -f $STATE/slot-$slot.next ]] || abandon_pending "$slot"
 	dir=$(prepare_node_dir "$slot")
@@ -184,7 +213,7 @@ main() {
 
 	# In a same-host replacement, an earlier run may already have started the new node.
 	[[ $old == "${HOST[slot]}" && $(fact "$slot" node) == "$id" ]] || drain_old "$slot"
-	require_healthy_peers "$slot"
+	require_majority "$slot"
 	check_host "$slot" "$dir"
 	if [[ $(fact "$slot" node) != "$id" && $(fact "$slot" active) == active ]]; then
 		CURRENT_STEP="$(name_of "$slot"): stop the old node"
@@ -195,6 +224,8 @@ main() {
 	reload_nodes
 
 	if [[ $dir != "$(slot_dir "$slot")" ]]; then
+		CURRENT_STEP='remove abandoned learners'
+		remove_learners "$slot" "$id"
 		# An interrupted run may already have added or even promoted the node.
 		CURRENT_STEP="node $id: become a learner"
 		is_member "$id" || member_command add-learner --node-id "$id" --peer-addr "${PEER[slot]}"
@@ -206,19 +237,12 @@ main() {
 	cp -p "$inventory" "$inventory.new"
 	sed "${LINE[slot]}s|.*|$line|" "$inventory" > "$inventory.new"
 	mv "$inventory.new" "$inventory"
-	write_client_config
+	write_client_config "$slot"
 	echo "updated slot $slot in $inventory: $line"
-	CURRENT_STEP='remove abandoned learners'
-	remove_learners "$slot"
 	CURRENT_STEP=''
 
 	# The running nodes already know the new address. Their configs need it for a restart of the whole cluster.
-	for ((other = 0; other < NODES; other++)); do
-		[[ $other -ne $slot ]] || continue
-		check_host "$other" "$(slot_dir "$other")"
-		sync_host "$other" "$(slot_dir "$other")" file
-	done
-	reload_nodes
+	update_others "$slot" "${PEER[slot]}"
 	CURRENT_STEP="$(name_of "$slot"): record the rollback version"
 	# Ignore any `previous` link from before the host joined this cluster.
 	FACT[$slot.previous]=''
@@ -226,11 +250,14 @@ main() {
 	[[ -z $fallback ]] || copy_from_peer "$slot" "$fallback"
 	run_remote "$slot" "$SSH_TIMEOUT_S" host set_previous "$fallback"
 	CURRENT_STEP=''
-	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s; see make cluster-status INVENTORY=$inventory" >&2; exit 1; }
+	wait_for_no "$HEALTHY_S" node_problems "$slot" || {
+		echo "not healthy within $HEALTHY_S s; see make cluster-status INVENTORY=$inventory" >&2; exit 1; }
 	show_cluster
 	[[ $old == "${HOST[slot]}" ]] || retire
 	rm "$STATE/slot-$slot.next"
 	echo "clients: each $STATE/client*/client.toml has the new list of addresses"
+	[[ $old == "${HOST[slot]}" ]] || echo "Prometheus: replace the target of $old with that of ${HOST[slot]}"
+	[[ ${#SKIPPED[@]} -eq 0 ]] || echo "next, replace slot ${!SKIPPED[*]}, or run make deploy once its host is back"
 }
 
 main "$@"

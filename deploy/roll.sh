@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # make rolling-restart, upgrade and rollback. Restarts one node at a time, leader last, and only while the others
-# are healthy. Unavailable nodes are restarted first, together, because the quorum may depend on them. Stops at
-# the first failure. Upgrades and rollbacks skip nodes that already run the target version.
+# are healthy. Unavailable nodes are restarted first, together, because the quorum may depend on them, and then
+# unhealthy ones. Skips a dead minority, and stops at the first failure.
+# Upgrades and rollbacks skip nodes that already run the target version.
 # Usage: roll.sh restart|upgrade|rollback INVENTORY [BINARY]
 set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
 
 RESTART_TIMEOUT_S=60
+EXIT_CONFIG=2
 # An election takes under a second, so a cluster without a leader for this long is considered down.
 LEADERLESS_S=10
 
@@ -20,7 +22,7 @@ prepare_upgrade() {
 	local binary=$1 version slot fallback
 	version=$(version_of "$binary") || { echo "cannot run $binary on this machine; set BINARY to a release build" >&2; return 1; }
 	check_hosts
-	for ((slot = 0; slot < NODES; slot++)); do
+	for slot in $(active_slots); do
 		TARGET[slot]=$version
 		CURRENT_STEP="$(name_of "$slot"): copy the binary $version"
 		if ! has_binary "$slot" "$version" "$binary"; then
@@ -29,7 +31,7 @@ prepare_upgrade() {
 		fi
 	done
 	fallback=$(rollback_target "$version")
-	for ((slot = 0; slot < NODES; slot++)); do
+	for slot in $(active_slots); do
 		[[ -n $fallback && $(previous_version "$slot") != "$fallback" ]] || continue
 		CURRENT_STEP="$(name_of "$slot"): record the rollback version"
 		run_remote "$slot" "$SSH_TIMEOUT_S" host set_previous "$fallback"
@@ -37,58 +39,36 @@ prepare_upgrade() {
 	CURRENT_STEP=''
 }
 
-# probe_node SLOT: prints the reason and returns 1 if the host is unreachable or its node is lost. Skips the
-# preflight checks, so that a degraded host cannot block a restart or rollback.
-probe_node() {
-	local dir
-	dir=$(slot_dir "$1")
-	probe "$1" "$dir" || return 1
-	! loss_reason "$1" "$(placed "$dir")" | grep .
-}
-
-probe_nodes() {
-	local slot
-	for ((slot = 0; slot < NODES; slot++)); do
-		probe_node "$slot" > "$WORK/problems" || {
-			echo "$(name_of "$slot"): $(cat "$WORK/problems")" >&2; return 1; }
-	done
-}
-
-# Marks unreachable and lost nodes as SKIPPED, and fails unless a majority remains.
+# Omits the preflight checks, so that a degraded host cannot block a restart or rollback.
 probe_majority() {
 	local slot
-	for ((slot = 0; slot < NODES; slot++)); do
-		probe_node "$slot" > "$WORK/problems" || {
-			echo "$(name_of "$slot") is skipped: $(cat "$WORK/problems"); rerun the command once it is back" >&2
-			SKIPPED[slot]=1
-		}
-	done
-	((2 * ${#SKIPPED[@]} < NODES)) || {
-		echo 'a majority of the nodes must be reachable and intact; nothing was changed' >&2; return 1; }
+	for ((slot = 0; slot < NODES; slot++)); do probe_or_skip "$slot" || true; done
+	require_majority_of_hosts
 }
 
 prepare_rollback() {
 	local slot version
 	probe_majority
 	version=$(cluster_previous_version)
-	[[ -n $version ]] || { echo 'there is no previous version to roll back to; nothing was changed' >&2; return 1; }
-	for ((slot = 0; slot < NODES; slot++)); do
+	[[ -n $version ]] || {
+		echo 'there is no previous version to roll back to; install one with make upgrade BINARY=PATH' >&2; return 1; }
+	for slot in $(active_slots); do
 		TARGET[slot]=$version
-		[[ -n ${SKIPPED[slot]-} ]] || copy_from_peer "$slot" "$version"
+		copy_from_peer "$slot" "$version"
 	done
 }
 
 prepare_restart() {
 	local slot
-	probe_nodes
+	probe_majority
 	for ((slot = 0; slot < NODES; slot++)); do TARGET[slot]=$(current_version "$slot"); done
 }
 
-# Picks from PENDING: unresponsive nodes first, then followers, then the leader.
+# Picks from PENDING: unhealthy nodes first, then followers, then the leader.
 next_slot() {
 	local slot
 	for slot in "${PENDING[@]}"; do
-		[[ -n ${STATUS[slot]} ]] || { echo "$slot"; return; }
+		[[ -z $(node_problems "$slot") ]] || { echo "$slot"; return; }
 	done
 	for slot in "${PENDING[@]}"; do
 		[[ $slot == "$LEADER" ]] || { echo "$slot"; return; }
@@ -122,9 +102,14 @@ unavailable() {
 
 # A node with damaged files still serves, and may repair them. Once stopped, it is lost.
 require_restartable() {
-	local slot blockers
+	local slot blockers code
 	for slot in "$@"; do
-		blockers=$(restart_blockers "$slot")
+		blockers=$(restart_blockers "$slot" | grep -vF ': config_invalid: ' || true)
+		# Only the target binary can judge the config: it may know more settings than the running one, or fewer.
+		code=0
+		as_root "$slot" "$SSH_TIMEOUT_S" setpriv --reuid ticketing --regid ticketing --init-groups \
+			"$VERSIONS/${TARGET[slot]}/ticketing" check-config /etc/ticketing/ticketing.toml > "$WORK/problems" 2>&1 || code=$?
+		[[ $code -ne $EXIT_CONFIG ]] || blockers+=$(cat "$WORK/problems"; echo 'correct the files with make deploy')
 		[[ -z $blockers ]] || { echo "$blockers" >&2; abort "$(name_of "$slot") was not restarted because it would not start again"; }
 	done
 }
@@ -135,8 +120,10 @@ restart_node() {
 	as_root "$slot" "$RESTART_TIMEOUT_S" systemctl restart ticketing.service || abort "$(name_of "$slot") failed to start"
 }
 
-mark_done() {
+# Waits only for this node, because another one may need its own restart to recover.
+finish_restart() {
 	local other rest=()
+	wait_for_no "$HEALTHY_S" node_problems "$1" || abort "$(name_of "$1") was restarted, but was not healthy within $HEALTHY_S s"
 	echo "$(name_of "$1"): restarted with ${TARGET[$1]} and caught up"
 	for other in "${PENDING[@]}"; do [[ $other == "$1" ]] || rest+=("$other"); done
 	PENDING=("${rest[@]}")
@@ -150,50 +137,55 @@ roll_unavailable() {
 		echo "$(name_of "$slot"): not serving; restarting it without waiting for the other nodes"
 		restart_node "$slot"
 	done
-	wait_healthy "$HEALTHY_S" || abort "the unavailable nodes were restarted, but the cluster was not healthy within $HEALTHY_S s"
-	for slot in "$@"; do mark_done "$slot"; done
+	for slot in "$@"; do finish_restart "$slot"; done
 }
 
 roll_one() {
-	local slot=$1
-	wait_healthy "$HEALTHY_S" "$slot" || abort "$(name_of "$slot") was not restarted because another node is unhealthy"
+	local mode=$1 slot=$2
+	# A restart may be the repair of an unhealthy node, so that needs only a majority.
+	[[ -n $(node_problems "$slot") ]] || wait_for_no "$HEALTHY_S" health_problems "$slot" \
+		|| abort "$(name_of "$slot") was not restarted because another node is unhealthy"
+	# A bad binary is worse than the short pause in which a rollback may leave no majority.
+	[[ $mode == rollback ]] || wait_for_no "$MAJORITY_S" majority_problems "$slot" \
+		|| abort "$(name_of "$slot") was not restarted because the majority needs it; repair or replace the nodes above first"
 	require_restartable "$slot"
 	if [[ $slot == "$LEADER" ]]; then
 		transfer_leadership "$slot" || abort "$(name_of "$slot") was not restarted because the leadership transfer failed"
 	fi
 	restart_node "$slot"
-	wait_healthy "$HEALTHY_S" || abort "$(name_of "$slot") was restarted, but the cluster was not healthy within $HEALTHY_S s"
-	mark_done "$slot"
+	finish_restart "$slot"
 }
 
 main() {
 	local mode=$1 slot unavailable
 	read_inventory "$2"
-	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE; run make deploy first" >&2; exit 1; }
+	require_cluster
 	lock_cluster
 	case $mode in
 		restart) prepare_restart ;;
 		upgrade) prepare_upgrade "$3" ;;
 		rollback) prepare_rollback ;;
 	esac
-	for ((slot = 0; slot < NODES; slot++)); do
-		[[ -n ${SKIPPED[slot]-} || ($mode != restart && $(running_version "$slot") == "${TARGET[slot]}") ]] || PENDING+=("$slot")
+	for slot in $(active_slots); do
+		[[ $mode != restart && $(running_version "$slot") == "${TARGET[slot]}" ]] || PENDING+=("$slot")
 	done
-	[[ ${#PENDING[@]} -gt 0 ]] || echo "nothing to change: all nodes run ${TARGET[0]}"
+	[[ ${#PENDING[@]} -gt 0 ]] || echo "nothing to change: the nodes run ${TARGET[*]: -1}"
 	while [[ ${#PENDING[@]} -gt 0 ]]; do
+		[[ ${#SKIPPED[@]} -eq 0 ]] || reach_leader
 		unavailable > "$WORK/unavailable"
 		mapfile -t unavailable < "$WORK/unavailable"
 		if [[ ${#unavailable[@]} -gt 0 ]]; then
 			roll_unavailable "${unavailable[@]}"
 		else
-			roll_one "$(next_slot)"
+			roll_one "$mode" "$(next_slot)"
 		fi
 	done
 	if [[ $mode == upgrade ]]; then
-		for ((slot = 0; slot < NODES; slot++)); do run_remote "$slot" "$SSH_TIMEOUT_S" host prune; done
+		for slot in $(active_slots); do run_remote "$slot" "$SSH_TIMEOUT_S" host prune; done
 	fi
-	poll_cluster
+	wait_for_no "$HEALTHY_S" health_problems || abort "the cluster was not healthy within $HEALTHY_S s"
 	show_cluster
+	[[ $mode == rollback ]] || require_complete
 }
 
 main "$@"

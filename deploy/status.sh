@@ -5,6 +5,7 @@ set -euo pipefail
 source "$(dirname "$0")/lib/all.sh"
 
 read_inventory "$1"
+[[ -z $(cluster_id) ]] || require_cluster
 poll_cluster
 show_cluster
 if [[ -n $LEADER ]]; then

@@ -39,6 +39,17 @@ data_name() { local id; id=$(node_id "$1" "$2"); echo "node-${id:0:8}"; }
 # Prints 1 once the node's data directory has been moved to its host, otherwise 0.
 placed() { if [[ -e $STATE/$1/placed ]]; then echo 1; else echo 0; fi; }
 
+# Exits unless the cluster exists, and has as many nodes as the inventory.
+require_cluster() {
+	local commas
+	[[ $(cluster_json) =~ \"node_ids\":\ \[([^]]*)\] ]] || {
+		echo "no cluster in $STATE; restore that directory, or run make deploy to create a cluster" >&2; exit 1; }
+	commas=${BASH_REMATCH[1]//[^,]/}
+	((${#commas} + 1 == NODES)) || {
+		echo "refused: the inventory lists $NODES nodes, but the cluster has $((${#commas} + 1)) and cannot change its size;" \
+			'see docs/guide/maintenance.md#move-to-a-new-cluster' >&2; exit 1; }
+}
+
 # Prevents concurrent runs, which could each take a node down and lose the quorum.
 lock_cluster() {
 	exec 9> "$STATE/lock"
@@ -143,14 +154,14 @@ client_config() {
 	! manages_tls || grep -qsE '^tls_ca *=' "$1" || echo 'tls_ca = "ca.pem"'
 }
 
-# Updates the addresses and tokens in the directories `client` and `client-NAME`.
+# write_client_config [SLOT]: updates the addresses, and the tokens from SLOT, in `client` and each `client-NAME`.
 write_client_config() {
 	local dir name token
 	mkdir -p "$STATE/client"
 	for dir in "$STATE/client" "$STATE"/client-*; do
 		[[ -d $dir ]] || continue
 		name=${dir##*/}
-		token=$STATE/$(slot_dir 0)/${name/#client-/credential-}.token
+		token=$STATE/$(slot_dir "${1:-0}")/${name/#client-/credential-}.token
 		[[ ! -f $token ]] || install -C -m 600 "$token" "$dir/client.token"
 		client_config "$dir/client.toml" > "$dir/client.toml.new"
 		mv "$dir/client.toml.new" "$dir/client.toml"
@@ -162,12 +173,14 @@ lacks_tls_ca() {
 	[[ -n $SETTINGS ]] && grep -qE '^ *\[tls\]' "$SETTINGS" && ! grep -qE '^tls_ca *=' "$STATE/client/client.toml"
 }
 
-# Prints each token or credentials file that differs between the current nodes, and returns 1 if any does.
+# same_tokens [EXCEPT]: prints each token or credentials file that differs between the current nodes, ignoring the
+# one in slot EXCEPT. Returns 1 if any does.
 same_tokens() {
-	local slot name first other same=0
-	first=$STATE/$(slot_dir 0)
-	for ((slot = 1; slot < NODES; slot++)); do
+	local slot name first='' other same=0
+	for ((slot = 0; slot < NODES; slot++)); do
+		[[ $slot != "${1-}" ]] || continue
 		other=$STATE/$(slot_dir "$slot")
+		first=${first:-$other}
 		while read -r name; do
 			[[ $(contents_of "$first/$name") == "$(contents_of "$other/$name")" ]] || {
 				echo "$name differs between $first and $other"; same=1; }
@@ -179,12 +192,13 @@ same_tokens() {
 contents_of() { if [[ -f $1 ]]; then cat "$1"; else echo '(none)'; fi; }
 
 require_same_tokens() {
-	same_tokens >&2 || { echo 'refused: every node needs the same tokens; no node was changed' >&2; exit 1; }
+	same_tokens "${1-}" >&2 || {
+		echo 'refused: no node was changed; copy the right version of each file to all these directories' >&2; exit 1; }
 }
 
 check_configs() {
 	local slot
-	for ((slot = 0; slot < NODES; slot++)); do
+	for slot in $(active_slots); do
 		check_config "$slot" "$(slot_dir "$slot")" || return 1
 	done
 }

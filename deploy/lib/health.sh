@@ -5,13 +5,17 @@
 STATUS=()
 # The slot of the ready leader; empty if there is none.
 LEADER=''
-# SKIPPED[SLOT] is set for lost or unreachable nodes, which are neither polled nor waited for.
+# SKIPPED[SLOT] is `lost` or `unreachable` for a node that is neither changed nor waited for.
 SKIPPED=()
 
 # A follower within this many entries of the leader counts as caught up; under load the lag is rarely zero.
 LAG_MAX=20000
 # How long a restarted node may take to catch up and become healthy.
 HEALTHY_S=${HEALTHY_S:-120}
+# How long to wait for a working majority, which allows for an election and a reconnect.
+MAJORITY_S=${MAJORITY_S:-30}
+# Problems that affect only a node's next start.
+START_PROBLEMS=': (storage_damaged|data_dir_moved|config_invalid): '
 # Must exceed the 4 s after startup during which a follower cannot accept a leadership transfer.
 TRANSFER_TIMEOUT_S=15
 TRANSFER_ATTEMPTS=8
@@ -22,7 +26,8 @@ poll_cluster() {
 	LEADER=''
 	for ((slot = 0; slot < NODES; slot++)); do
 		STATUS[slot]=''
-		[[ -z ${SKIPPED[slot]-} ]] || continue
+		# A node can keep running, and even lead, after its data directory is lost.
+		[[ ${SKIPPED[slot]-} != unreachable ]] || continue
 		# Without a leader, the command prints the status and then fails.
 		STATUS[slot]=$(as_root "$slot" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --json \
 			--config /etc/ticketing/ticketing.toml 2> /dev/null) \
@@ -31,24 +36,59 @@ poll_cluster() {
 	done
 }
 
+# Polls the cluster. If the leader's host is unreachable over ssh, moves leadership to a node that can be monitored.
+reach_leader() {
+	local slot
+	poll_cluster
+	[[ -z $LEADER && -z ${DRY_RUN-} ]] && ! is_leaderless || return 0
+	for ((slot = 0; slot < NODES; slot++)); do
+		[[ -n ${STATUS[slot]} && -z ${SKIPPED[slot]-} ]] || continue
+		! as_root "$slot" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing transfer-leader --to "$slot" \
+			--config /etc/ticketing/ticketing.toml || return 0
+	done
+}
+
 # health_problems [EXCEPT]: prints one line per problem, ignoring the node in slot EXCEPT.
 health_problems() {
 	local slot except=${1-}
 	for ((slot = 0; slot < NODES; slot++)); do
-		[[ $slot != "$except" && -z ${SKIPPED[slot]-} ]] || continue
-		if [[ -z ${STATUS[slot]-} ]]; then
-			echo "$(name_of "$slot") is not responding"
-		elif [[ ! ${STATUS[slot]} =~ \"phase\":\ \"([^\"]*)\" || ${BASH_REMATCH[1]} != serving ]]; then
-			echo "$(name_of "$slot") is ${BASH_REMATCH[1]-in an unknown state}"
-		elif [[ -n $LEADER && $slot != "$LEADER" ]]; then
-			replication_problem "$slot"
-		fi
+		[[ $slot == "$except" || -n ${SKIPPED[slot]-} ]] || serving_problems "$slot"
 	done
 	reported_problems "$except"
-	for ((slot = 0; slot < NODES; slot++)); do
-		[[ $slot == "$except" ]] || sed -n "s|^ *\"blocked\": \"\(.*\)\",*$|$(name_of "$slot"): \1|p" <<< "${STATUS[slot]-}"
-	done
 	[[ -n $LEADER ]] || echo 'the cluster has no leader'
+}
+
+# node_problems SLOT: prints the problems of one node. Only the node and the leader count as observers, because a
+# partitioned node reports all others as unreachable.
+node_problems() {
+	serving_problems "$1"
+	{ problems_of "$1" "$1"; problems_of "$1" "${LEADER:-$1}"; } | sort -u
+	[[ -n $LEADER ]] || echo 'the cluster has no leader'
+}
+
+# majority_problems SLOT: prints nothing if the leader can commit without the node in SLOT.
+majority_problems() {
+	local slot working=0 problems all=''
+	[[ -n $LEADER ]] || { health_problems "$1"; return; }
+	for ((slot = 0; slot < NODES; slot++)); do
+		[[ $slot != "$1" ]] || continue
+		problems=$([[ $slot == "$LEADER" ]] || replication_problem "$slot"
+			problems_of "$slot" "$LEADER" | grep -vE "$START_PROBLEMS" || true)
+		if [[ -z $problems ]]; then working=$((working + 1)); else all+=$problems$'\n'; fi
+	done
+	((2 * working > NODES)) || printf %s "$all"
+}
+
+# serving_problems SLOT: prints why the node does not serve or replicate.
+serving_problems() {
+	if [[ -z ${STATUS[$1]-} ]]; then
+		echo "$(name_of "$1") is not responding"
+	elif [[ ! ${STATUS[$1]} =~ \"phase\":\ \"([^\"]*)\" || ${BASH_REMATCH[1]} != serving ]]; then
+		echo "$(name_of "$1") is ${BASH_REMATCH[1]-in an unknown state}"
+	elif [[ -n $LEADER && $1 != "$LEADER" ]]; then
+		replication_problem "$1"
+	fi
+	sed -n "s|^ *\"blocked\": \"\(.*\)\",*$|$(name_of "$1"): \1|p" <<< "${STATUS[$1]-}"
 }
 
 # reported_problems EXCEPT: prints the problems that the nodes report of each other, ignoring those of and by EXCEPT.
@@ -57,7 +97,7 @@ reported_problems() {
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ $slot != "$1" && -z ${SKIPPED[slot]-} ]] || continue
 		for ((observer = 0; observer < NODES; observer++)); do
-			[[ $observer == "$1" ]] || problems_of "$slot" "$observer"
+			[[ $observer == "$1" || -n ${SKIPPED[observer]-} ]] || problems_of "$slot" "$observer"
 		done | sort -u
 	done
 }
@@ -69,7 +109,7 @@ problems_of() {
 
 # restart_blockers SLOT: prints the problems that would keep the running node from starting again.
 restart_blockers() {
-	problems_of "$1" "$1" | grep -E ': (storage_damaged|data_dir_moved|config_invalid): ' || true
+	problems_of "$1" "$1" | grep -E "$START_PROBLEMS" || true
 }
 
 # Prints why each node cannot reach its disconnected peers.
@@ -112,12 +152,14 @@ is_learner() {
 	[[ -n $LEADER && ${STATUS[LEADER]//[[:space:]]/} == *"\"node_id\":\"$1\",\"role\":\"learner\""* ]]
 }
 
-# wait_healthy SECONDS [EXCEPT]: on timeout, prints the remaining problems and returns 1.
-wait_healthy() {
+# wait_for_no SECONDS CHECK [SLOT]: polls until the function CHECK prints no problem. On timeout, prints the
+# remaining ones and returns 1.
+wait_for_no() {
 	local deadline=$((SECONDS + $1)) problems
 	while :; do
-		poll_cluster
-		problems=$(health_problems "${2-}")
+		# Any election may make a skipped node the leader.
+		if [[ ${SKIPPED[*]} == *unreachable* ]]; then reach_leader; else poll_cluster; fi
+		problems=$("${@:2}")
 		[[ -n $problems ]] || return 0
 		((SECONDS < deadline)) || { echo "$problems" >&2; dial_errors >&2; return 1; }
 		sleep "$POLL_INTERVAL_S"
@@ -136,6 +178,14 @@ transfer_leadership() {
 		fi
 	done
 	return 1
+}
+
+# Exits with code 1 if a node was skipped, because the command has not reached it.
+require_complete() {
+	[[ ${#SKIPPED[@]} -gt 0 ]] || return 0
+	echo "incomplete: skipped slot ${!SKIPPED[*]}; the other nodes are done. Rerun the command once a skipped host" \
+		'is back, or run make replace-node' >&2
+	exit 1
 }
 
 # Prints each node's role and binary version.

@@ -26,10 +26,8 @@ cluster_previous_version() {
 # other version that the whole cluster ran, so a partial upgrade never becomes a rollback target.
 rollback_target() {
 	local slot now
-	now=$(current_version 0)
-	for ((slot = 1; slot < NODES; slot++)); do
-		[[ $(current_version "$slot") == "$now" ]] || { cluster_previous_version; return; }
-	done
+	now=$(for slot in $(active_slots); do current_version "$slot"; done | sort -u)
+	[[ $now != *$'\n'* ]] || { cluster_previous_version; return; }
 	if [[ $now == "$1" ]]; then cluster_previous_version; else echo "$now"; fi
 }
 
@@ -46,7 +44,7 @@ has_binary() { has_file "$1" "$3" "$VERSIONS/$2/ticketing" 755 root; }
 # Prints the host's files that are removed once they are no longer wanted, after a rotation or a revocation.
 revocable_files() {
 	printf '%s\n' "${!FACT[@]}" | sed -n "s/^$1\.file //p" \
-		| sed -nE '\#^/etc/ticketing/((client|peer)-previous\.token|credential-.*\.token|credentials\.toml)$#p' | sort
+		| sed -nE '\#^/etc/ticketing/(.*\.token|credentials\.toml)$#p' | sort
 }
 
 # Exists on a host until its node has reloaded new tokens and certificates, so that an interrupted run can resume.

@@ -20,6 +20,7 @@ CLOCK_SKEW_MAX_MS=1000
 # record_facts SLOT: reads the output of remote/probe.sh from stdin.
 record_facts() {
 	local line
+	for line in "${!FACT[@]}"; do [[ $line != "$1.file "* ]] || unset 'FACT[$line]'; done
 	while IFS= read -r line; do FACT[$1.${line%%=*}]=${line#*=}; done
 }
 
@@ -53,7 +54,8 @@ preflight() {
 	cores=$(fact "$slot" cores)
 	memlock_kib=$(fact "$slot" memlock_kib)
 	((memlock_kib >= cores * MEMLOCK_KIB_PER_CORE)) \
-		|| echo "the locked memory limit is $memlock_kib KiB; $cores cores need $((cores * MEMLOCK_KIB_PER_CORE)) KiB"
+		|| echo "the locked memory limit is $memlock_kib KiB; $cores cores need $((cores * MEMLOCK_KIB_PER_CORE)) KiB;" \
+			'raise the hard limit of the host or container'
 	(($(fact "$slot" open_files) >= OPEN_FILES_MIN)) \
 		|| echo "the open file limit is $(fact "$slot" open_files), below $OPEN_FILES_MIN; run sysctl -w fs.nr_open=1048576"
 	((cores >= CORES_MIN)) || echo "the host has $cores core; a node needs $CORES_MIN"
@@ -62,17 +64,18 @@ preflight() {
 		*) echo "${DATA[slot]} is on $(fact "$slot" file_system); use ext4 or XFS, which guarantee preallocated space" ;;
 	esac
 	if [[ $(fact "$slot" data) == none ]] && (($(fact "$slot" free_mib) < DATA_MIN_MIB)); then
-		echo "${DATA[slot]} has only $(fact "$slot" free_mib) MiB free; a node needs $DATA_MIN_MIB"
+		echo "${DATA[slot]} has only $(fact "$slot" free_mib) MiB free; a node needs $DATA_MIN_MIB; free some, or set data="
 	fi
 	(($(fact "$slot" binary_free_mib) >= BINARY_MIN_MIB)) \
-		|| echo "/opt has only $(fact "$slot" binary_free_mib) MiB free; binaries need $BINARY_MIN_MIB"
+		|| echo "/opt has only $(fact "$slot" binary_free_mib) MiB free; binaries need $BINARY_MIN_MIB; free some"
 	local skew
 	skew=$(fact "$slot" clock_skew_ms)
 	((${skew#-} <= CLOCK_SKEW_MAX_MS)) || echo "the clock differs from this machine's by $skew ms; synchronize both with NTP"
 	for kind in client peer admin; do
 		address=("${CLIENT[slot]}" "${PEER[slot]}" "${ADMIN[slot]}")
-		[[ $(fact "$slot" "address_$kind") != no ]] || echo "${address[index]} is not an address of this host"
-		[[ $(fact "$slot" "port_$kind") != taken ]] || echo "the $kind address ${address[index]} is in use by another process"
+		[[ $(fact "$slot" "address_$kind") != no ]] || echo "${address[index]} is not an address of this host; set $kind="
+		[[ $(fact "$slot" "port_$kind") != taken ]] \
+			|| echo "the $kind address ${address[index]} is in use by another process; stop it, or set $kind="
 		index=$((index + 1))
 	done
 	preflight_data "$slot" "$2" "$3"
@@ -86,14 +89,18 @@ preflight_data() {
 	local slot=$1 cluster_id=$2 placed=$3 reported
 	reported=$(fact "$slot" cluster)
 	if [[ -n $reported && $reported != "$cluster_id" ]]; then
-		echo "the host has a node of another cluster ($reported); restore that cluster's state directory, or remove /etc/ticketing"
+		echo "the host has a node of another cluster ($reported); restore that cluster's state directory, or" \
+			'run systemctl disable --now ticketing and move /etc/ticketing aside'
 		return
 	fi
+	# It would keep the ports, and the new node would never be started.
+	[[ -n $reported || $(fact "$slot" active):$(fact "$slot" data) != active:none ]] \
+		|| echo 'the host still runs an earlier node; run systemctl disable --now ticketing'
 	local other node
 	node=$(fact "$slot" node)
 	for ((other = 0; other < NODES; other++)); do
 		[[ $other -eq $slot || -z $node || $node != "$(node_id "$other" "$(slot_dir "$other")")" ]] \
-			|| echo "the host already has the node of slot $other; only one node per host is allowed"
+			|| echo "the host already has the node of slot $other; list the hosts in slot order, one node per host"
 	done
 	loss_reason "$slot" "$placed"
 }
@@ -105,7 +112,7 @@ loss_reason() {
 		retired:*) echo "the node is retired (see its log); run make replace-node SLOT=$slot HOST=..." ;;
 		damaged:*) echo "the data is damaged and must not be reused; run make replace-node SLOT=$slot HOST=..." ;;
 		memory_lost:*) echo "the host crashed while the log was in memory only; run make replace-node SLOT=$slot HOST=..." ;;
-		no_identity:*) echo "the node's directory in ${DATA[slot]} has no identity file; keep it and run make replace-node" ;;
-		none:1) echo "the data directory is missing and must not be recreated; run make replace-node SLOT=$slot HOST=..." ;;
+		no_identity:*) echo "the node's directory in ${DATA[slot]} has no identity file; keep it and run make replace-node SLOT=$slot HOST=..." ;;
+		none:1) echo "the data directory is missing and must not be recreated; mount its disk, or run make replace-node SLOT=$slot HOST=..." ;;
 	esac
 }

@@ -1,6 +1,8 @@
 # shellcheck shell=bash
 # Collects facts from the hosts and runs the preflight checks on them.
 
+MAJORITY_DOWN='See docs/guide/runbook.md#the-majority-is-down'
+
 now_ms() { date +%s%3N; }
 
 # probe SLOT DIR: records the host's facts, or prints the error and returns 1. DIR is empty if the node has not
@@ -21,19 +23,55 @@ probe() {
 
 # check_host SLOT DIR: prints every preflight failure to stderr, and returns 1 if there was any.
 check_host() {
-	local problems
-	if probe "$1" "$2" > "$WORK/problems"; then
-		preflight "$1" "$(cluster_id)" "$(placed "$2")" > "$WORK/problems"
-	fi
-	while IFS= read -r problems; do echo "$(name_of "$1"): $problems" >&2; done < "$WORK/problems"
+	probe "$1" "$2" > "$WORK/problems" || { echo "$(name_of "$1"): $(cat "$WORK/problems")" >&2; return 1; }
+	check_facts "$1" "$2"
+}
+
+# check_facts SLOT DIR: like `check_host`, for a host that has been probed.
+check_facts() {
+	local problem
+	preflight "$1" "$(cluster_id)" "$(placed "$2")" > "$WORK/problems"
+	while IFS= read -r problem; do echo "$(name_of "$1"): $problem" >&2; done < "$WORK/problems"
 	[[ ! -s $WORK/problems ]]
 }
 
-# Checks all hosts before failing, so that one run reports every problem.
+# probe_or_skip SLOT: marks the slot as SKIPPED, and returns 1, if its host is unreachable or its node is lost.
+probe_or_skip() {
+	local dir state=unreachable
+	dir=$(slot_dir "$1")
+	if probe "$1" "$dir" > "$WORK/problems"; then
+		state=lost
+		loss_reason "$1" "$(placed "$dir")" > "$WORK/problems"
+	fi
+	[[ -s $WORK/problems ]] || return 0
+	echo "$(name_of "$1") is skipped: $(cat "$WORK/problems")" >&2
+	SKIPPED[$1]=$state
+	return 1
+}
+
+# Prints the slots that are not SKIPPED.
+active_slots() {
+	local slot
+	for ((slot = 0; slot < NODES; slot++)); do [[ -n ${SKIPPED[slot]-} ]] || echo "$slot"; done
+}
+
+require_majority_of_hosts() {
+	((2 * ${#SKIPPED[@]} < NODES)) || {
+		echo "refused: a majority of the nodes must be reachable and intact; nothing was changed. $MAJORITY_DOWN" >&2; exit 1; }
+}
+
+# Checks all hosts before failing, so that one run reports every problem. Skips a dead minority, which must not keep
+# new tokens, certificates or binaries from the other nodes.
 check_hosts() {
-	local slot refused=0
+	local slot dir refused=0
 	for ((slot = 0; slot < NODES; slot++)); do
-		check_host "$slot" "$(slot_dir "$slot")" || refused=1
+		dir=$(slot_dir "$slot")
+		if [[ $(placed "$dir") -eq 0 ]]; then
+			check_host "$slot" "$dir" || refused=1
+		elif probe_or_skip "$slot"; then
+			check_facts "$slot" "$dir" || refused=1
+		fi
 	done
 	[[ $refused -eq 0 ]] || { echo 'refused: nothing was changed on any host' >&2; return 1; }
+	require_majority_of_hosts
 }

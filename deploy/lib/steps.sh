@@ -6,8 +6,8 @@ CHANGED=0 RESTART_NEEDED=0
 # The slots whose nodes must reload their tokens and certificates.
 RELOAD_SLOTS=()
 
-# sync_host SLOT DIR [STEP]: runs and prints the host's plan, or only prints it if DRY_RUN is set. STEP limits it
-# to one kind of step. DIR is the node's subdirectory of STATE. Call `reload_nodes` after the last host.
+# sync_host SLOT DIR [STEPS]: runs and prints the host's plan, or only prints it if DRY_RUN is set. STEPS, such as
+# `file|remove`, limits it. DIR is the node's subdirectory of STATE. Call `reload_nodes` after the last host.
 sync_host() {
 	local slot=$1 dir=$2 only=${3-} words line
 	wanted_files "$slot" "$dir" "$WORK/$slot" > "$WORK/wanted"
@@ -17,7 +17,7 @@ sync_host() {
 		as_root "$slot" "$SSH_TIMEOUT_S" touch "$RELOAD_MARKER"
 	fi
 	while read -ra words <&3; do
-		[[ -z $only || ${words[0]} == "$only" || ${words[0]} == reread ]] || continue
+		[[ -z $only || ${words[0]} =~ ^($only|reread)$ ]] || continue
 		CHANGED=1
 		line=$(describe "${words[@]}")
 		[[ -z ${DRY_RUN-} ]] || { echo "$(name_of "$slot"): would $line"; continue; }
@@ -56,7 +56,10 @@ step() {
 	case $1 in
 		user) run_remote "$slot" "$SSH_TIMEOUT_S" host user ;;
 		binary) copy_binary "$slot" "$2" "$binary" ;;
-		use) run_remote "$slot" "$SSH_TIMEOUT_S" host use "$2" ;;
+		use)
+			run_remote "$slot" "$SSH_TIMEOUT_S" host use "$2"
+			FACT[$slot.current]=versions/$2
+			;;
 		file)
 			as_root "$slot" "$SSH_TIMEOUT_S" mkdir -p "$(dirname "$3")"
 			put "$slot" "$2" "$3" "$4" "$5"
@@ -101,7 +104,7 @@ upload_data() {
 	local slot=$1 dir=$2 name file
 	name=$(data_name "$slot" "$dir")
 	[[ -d $STATE/$dir/data ]] || {
-		echo "$STATE/$dir/data exists neither locally nor on $(name_of "$slot"); run make replace-node SLOT=$slot" >&2; return 1; }
+		echo "$STATE/$dir/data exists neither locally nor on $(name_of "$slot"); run make replace-node SLOT=$slot HOST=..." >&2; return 1; }
 	run_remote "$slot" "$SSH_TIMEOUT_S" host stage_data "${DATA[slot]}" "$name"
 	while IFS= read -r file; do
 		put "$slot" "$STATE/$dir/data/$file" "${DATA[slot]}/incoming-$name/$file" 600 ticketing

@@ -54,10 +54,30 @@ state_of_hosts() {
 	done
 }
 
+leader() { { "$DEPLOY/status.sh" "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
+
 # lock_as CREDENTIAL KEY: takes a lock with a copy of the credential's client directory.
 lock_as() {
 	cp -aT "$INVENTORY.cluster/client-$1" "$TEST_DIR/copy"
 	"$BINARY" lock "$2" --wait 10 --config "$TEST_DIR/copy/client.toml" -- true
+}
+
+# Runs Prometheus with the documented config until it has scraped hosts 0 to 2.
+expect_scrapes() {
+	local pid deadline=$((SECONDS + 60))
+	mkdir -p "$TEST_DIR/prometheus/ticketing"
+	cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"
+	cp "$DEPLOY/alerts/ticketing.yml" "$TEST_DIR/prometheus/"
+	sed '1,/^```yaml/d; /^```/,$d; s/10.0.0.1/10.99.0.10/; s/10.0.0.2/10.99.0.11/; s/10.0.0.3/10.99.0.12/' \
+		"$DEPLOY/../docs/reference/metrics.md" > "$TEST_DIR/prometheus/config.yml"
+	prometheus --config.file "$TEST_DIR/prometheus/config.yml" --storage.tsdb.path "$TEST_DIR/prometheus/data" \
+		--web.listen-address 127.0.0.1:9090 --log.level warn &
+	pid=$!
+	until [[ $(promtool query instant http://127.0.0.1:9090 'count(ticketing_locks_held)' 2>&1) == '{} => 3 '* ]]; do
+		((SECONDS < deadline)) || fail 'Prometheus did not scrape all three nodes'
+		sleep 2
+	done
+	kill "$pid"
 }
 
 LOAD_ADDRESSES='host-0.test:5225,host-1.test:5225,locks-2.test:5225'

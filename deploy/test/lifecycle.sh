@@ -72,19 +72,7 @@ expect_output '"token":'
 expect_output '"code":"forbidden"'
 
 begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
-mkdir -p "$TEST_DIR/prometheus/ticketing"
-cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"
-cp "$DEPLOY/alerts/ticketing.yml" "$TEST_DIR/prometheus/"
-sed '1,/^```yaml/d; /^```/,$d; s/10.0.0.1/10.99.0.10/; s/10.0.0.2/10.99.0.11/; s/10.0.0.3/10.99.0.12/' \
-	"$DEPLOY/../docs/reference/metrics.md" > "$TEST_DIR/prometheus/config.yml"
-prometheus --config.file "$TEST_DIR/prometheus/config.yml" --storage.tsdb.path "$TEST_DIR/prometheus/data" \
-	--web.listen-address 127.0.0.1:9090 --log.level warn &
-PROMETHEUS=$! DEADLINE=$((SECONDS + 60))
-until [[ $(promtool query instant http://127.0.0.1:9090 'count(ticketing_locks_held)' 2>&1) == '{} => 3 '* ]]; do
-	((SECONDS < DEADLINE)) || fail 'Prometheus did not scrape all three nodes'
-	sleep 2
-done
-kill "$PROMETHEUS"
+expect_scrapes
 expect_exit 1 "$BINARY" status --admin 10.99.0.10:7225
 expect_output 'this address requires TLS'
 TICKETING_READ_TOKEN=$(< "$TEST_DIR/prometheus/ticketing/read.token") expect_exit 1 "$BINARY" drain --admin 10.99.0.10:7225
@@ -119,7 +107,7 @@ begin_case 'a broken binary stops the upgrade at the first node, and a rollback 
 printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\nexit 3\n' > "$TEST_DIR/broken"
 chmod +x "$TEST_DIR/broken"
 HEALTHY_S=15 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
-expect_output 'was restarted, but the cluster was not healthy within 15 s'
+expect_output 'was restarted, but was not healthy within 15 s'
 [[ $(grep -c 'not responding, binary 9.9.9' "$TEST_DIR/output") -eq 1 ]] || fail 'more than one node has the broken binary'
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 expect_version "$(short_checksum "$BINARY")"
@@ -143,9 +131,9 @@ expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"
 begin_case 'a replacement node knows the credentials, and one of them is revoked'
 on_host "$TEST_DIR" 3 '/opt/ticketing/current/ticketing transfer-leader --to 1 --config /etc/ticketing/ticketing.toml'
 lock_as billing billing/invoice
-sed -i '/^\[billing\]/,$d' "$INVENTORY.cluster"/slot-*/credentials.toml
-rm "$INVENTORY.cluster"/slot-*/credential-billing.token
+cp -a "$INVENTORY.cluster/client-billing" "$TEST_DIR/billing"
+"$BINARY" credential remove billing --dir "$INVENTORY.cluster"
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'remove /etc/ticketing/credential-billing.token'
 lock_as shop shop/seat
-! lock_as billing billing/invoice || fail 'a revoked credential still works'
+! "$BINARY" lock billing/invoice --config "$TEST_DIR/billing/client.toml" -- true || fail 'a revoked credential still works'

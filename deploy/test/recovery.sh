@@ -16,7 +16,6 @@ expect_version_on() {
 		| grep -qF -- "$2" || fail "host $1 does not run $2"
 }
 pid_on() { on_host "$TEST_DIR" "$1" 'systemctl show --property MainPID --value ticketing.service'; }
-leader() { "$DEPLOY/status.sh" "$INVENTORY" | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
 begin_case 'a new cluster waits for a node that starts a minute late'
 # While this condition is unmet, `systemctl start` succeeds without starting the node.
@@ -74,8 +73,9 @@ expect_output ExecMainStatus=13
 expect_output 'ticketing: '
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'must not be reused'
-expect_exit 1 "$DEPLOY/roll.sh" restart "$INVENTORY"
+MAJORITY_S=1 expect_exit 1 "$DEPLOY/roll.sh" restart "$INVENTORY"
 expect_output 'must not be reused'
+expect_output 'because the majority needs it'
 # Simulate a learner left by an abandoned replacement.
 ABANDONED_ID=$("$BINARY" cluster add-node --dir "$INVENTORY.cluster" --slot "$LEADER_SLOT" --host 10.99.0.14 \
 	| sed -n 's/^ticketing member add-learner --node-id \([0-9a-f]*\) .*/\1/p')
@@ -108,3 +108,12 @@ for host in "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl stop ticke
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 for host in 3 "${OTHERS[@]}"; do expect_version_on "$host" "$(short_checksum "$BINARY")"; done
 expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"
+
+begin_case 'TLS is turned on later, as in docs/guide/deploying.md'
+sed -i '/^tls off/d' "$INVENTORY"
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_output 'this cluster has no CA'
+"$BINARY" cluster renew-certs --dir "$INVENTORY.cluster" --new-ca
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+for host in 3 "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl restart ticketing.service'; done
+"$BINARY" lock probe --wait 30 --config "$INVENTORY.cluster/client/client.toml" -- true

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # make system-test SUITE=deploy: deploys to simulated hosts. Needs root, systemd, sshd and ip.
-# Usage: run.sh BINARY LOADGEN [DIR]. CASES selects lifecycle (default), tls or recovery.
+# Usage: run.sh BINARY LOADGEN [DIR]. CASES selects lifecycle (default), tls, recovery or runbook.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID

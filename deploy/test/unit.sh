@@ -107,6 +107,7 @@ refused port_client=taken 'client address 10.0.0.1:5225 is in use'
 refused port_admin=taken 'admin address 127.0.0.1:7225 is in use'
 refused address_peer=no '10.0.0.1:6225 is not an address of this host'
 refused cluster=ffffffffffffffffffffffffffffffff 'a node of another cluster'
+refused active=active 'still runs an earlier node'
 refused data=none 'the data directory is missing' 1
 refused data=retired 'is retired' 1
 refused data=no_identity 'has no identity file'
@@ -164,7 +165,7 @@ expect_plan 'current=versions/0' '' < /dev/null
 # An obsolete token is removed; unrelated files are kept.
 expect_plan $'file /etc/ticketing/client-previous.token=1 600 ticketing\nfile /etc/ticketing/mine.pem=1 600 ticketing' \
 	'remove /etc/ticketing/client-previous.token, reread' < /dev/null
-expect_plan 'file /etc/ticketing/credential-a.token=1 600 ticketing' 'remove /etc/ticketing/credential-a.token, reread' < /dev/null
+expect_plan 'file /etc/ticketing/shop-old.token=1 600 ticketing' 'remove /etc/ticketing/shop-old.token, reread' < /dev/null
 # A running node reloads new tokens and certificates, even after an interrupted run. A stopped node is just started.
 for name in admin.token node.pem node.key credentials.toml; do
 	expect_plan '' "file /etc/ticketing/$name, reread" <<< "$0 /etc/ticketing/$name 600 ticketing"
@@ -350,6 +351,18 @@ for reason in storage_damaged data_dir_moved config_invalid disk_full; do
 	[[ $reason == disk_full && -z $output || $reason != disk_full && $output == 'slot 0 '*"$reason: remedy" ]] \
 		|| fail "$reason: the restart blockers are \"$output\""
 done
+# expect_majority yes|no CHANGE...: whether the cluster can do without slot 2.
+expect_majority() {
+	CASE_COUNT=$((CASE_COUNT + 1))
+	problems_with "${@:2}" > /dev/null
+	[[ $1:$(majority_problems 2) =~ ^(yes:$|no:.) ]] || fail "${*:2}: the majority is misjudged"
+}
+expect_majority yes '2=s/.*//' "$(reports 1 2 unreachable)"
+expect_majority yes "$(reports 1 0 storage_damaged)"
+expect_majority yes "$(reports 2 0 unreachable)"
+expect_majority no "$(reports 1 0 disk_hung)"
+expect_majority no "$(reports 1 1 disk_full)"
+expect_majority no '1=s/"slot": 0, "is_connected": true/"slot": 0, "is_connected": false/'
 # A node without a leader still counts as responding, although `status` fails.
 output=$(
 	# shellcheck disable=SC2317 # Called by poll_cluster.
