@@ -4,13 +4,12 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 use ticketing_harness::process::{run_to_exit, ticketing};
 use ticketing_harness::usage::is_alive;
 use ticketing_harness::{
-    Certificate, FaultProxy, NetworkFault, Options, RawClient, Server, time_limit, wait_until,
+    Certificate, FaultProxy, NetworkFault, Options, RawClient, Server, wait_until,
 };
 use ticketing_protocol::Reply;
 
