@@ -73,7 +73,8 @@ majority_problems() {
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ $slot != "$1" ]] || continue
 		problems=$([[ $slot == "$LEADER" ]] || replication_problem "$slot"
-			problems_of "$slot" "$LEADER" | grep -vE "$START_PROBLEMS" || true)
+			# A node whose client certificate has expired still replicates.
+			problems_of "$slot" "$LEADER" | grep -vE "$START_PROBLEMS|: certificate_expired: " || true)
 		if [[ -z $problems ]]; then working=$((working + 1)); else all+=$problems$'\n'; fi
 	done
 	((2 * working > NODES)) || printf %s "$all"

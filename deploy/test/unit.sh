@@ -359,6 +359,7 @@ expect_majority() {
 }
 expect_majority yes '2=s/.*//' "$(reports 1 2 unreachable)"
 expect_majority yes "$(reports 1 0 storage_damaged)"
+expect_majority yes "$(reports 1 1 certificate_expired)"
 expect_majority yes "$(reports 2 0 unreachable)"
 expect_majority no "$(reports 1 0 disk_hung)"
 expect_majority no "$(reports 1 1 disk_full)"
