@@ -1,6 +1,6 @@
 //! Decides which acquires get Busy. The lock table adds only its own limits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ticketing_raftlog::bug;
 
@@ -13,9 +13,9 @@ use crate::locks::{Owner, Refusal, Request, Waiter};
 /// sequence number or an attempt, so a claim counts only as far as real events could have caused it.
 #[derive(Default)]
 pub(super) struct Exemptions {
-    /// Waiters that a leader change or a closed connection has displaced, and that may still resume.
-    displaced: usize,
-    displaced_until_ms: u64,
+    /// Waiters that a leader change or a closed connection has displaced, and that may still resume, by the
+    /// second in which that ends.
+    displaced: BTreeMap<u64, usize>,
     /// Known owners that have had an exemption. Each resume of a holder writes to the log again.
     owners: BTreeSet<Owner>,
     owners_until_ms: u64,
@@ -80,13 +80,11 @@ impl Shard {
 
     /// Allows for the resumes of up to `waiters` more waiters.
     pub(super) fn expect_resumes(&mut self, waiters: usize) {
-        let (now_ms, exemptions) = (self.now_ms(), &mut self.exemptions);
-        if now_ms >= exemptions.displaced_until_ms {
-            exemptions.displaced = 0;
-        }
-        exemptions.displaced = (exemptions.displaced + waiters).min(self.setup.table.waiters_total);
         // A client notices a dead connection within its silence timeout, and then has to reconnect.
-        exemptions.displaced_until_ms = now_ms + 2 * u64::from(self.setup.limits.silence_ms);
+        let until_s = (self.now_ms() + 2 * u64::from(self.setup.limits.silence_ms)) / 1_000;
+        self.exemptions.expire(self.now_ms());
+        let count = self.exemptions.displaced.entry(until_s).or_default();
+        *count = (*count + waiters).min(self.setup.table.waiters_total);
     }
 
     fn take_exemption(&mut self, request: &Request<'_>, waiter: Waiter) -> bool {
@@ -105,11 +103,25 @@ impl Shard {
         {
             return true;
         }
-        let may_be_displaced = (is_known || waiter.sequence().is_some())
-            && exemptions.displaced > 0
-            && now_ms < exemptions.displaced_until_ms;
-        exemptions.displaced -= usize::from(may_be_displaced);
-        may_be_displaced
+        (is_known || waiter.sequence().is_some()) && exemptions.take_displaced(now_ms)
+    }
+}
+
+impl Exemptions {
+    fn expire(&mut self, now_ms: u64) {
+        while let Some(first) = self.displaced.first_entry()
+            && (*first.key() <= now_ms / 1_000 || *first.get() == 0)
+        {
+            first.remove();
+        }
+    }
+
+    fn take_displaced(&mut self, now_ms: u64) -> bool {
+        self.expire(now_ms);
+        self.displaced
+            .first_entry()
+            .map(|mut it| *it.get_mut() -= 1)
+            .is_some()
     }
 }
 

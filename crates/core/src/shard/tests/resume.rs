@@ -353,6 +353,15 @@ fn exemptions_cover_only_the_waiters_that_were_displaced() {
         f.now_ms += delay_ms;
         assert_eq!(admitted(&mut f, 10 * term), expected);
     }
+    // Later disconnects do not prolong the allowance for a leader change.
+    f.lead(Follower(None));
+    f.lead(Ready(Term(4)));
+    for _ in 0..2 {
+        f.now_ms += 4_000;
+        f.replies();
+        f.shard.expect_resumes(1);
+    }
+    assert_eq!(admitted(&mut f, 50), 2);
 }
 
 #[test]
