@@ -38,7 +38,7 @@ pub(in crate::cli) struct Add {
     /// Allow the keys that start with this text, such as `shop/`. May be repeated.
     #[arg(long, value_name = "TEXT", required = true, value_parser = prefix)]
     prefix: Vec<String>,
-    /// The most connections to each node [default: 4096, or half of the node's limit if lower].
+    /// The most connections to each node [default: 4096, or less on a small node].
     #[arg(long, value_name = "N", value_parser = number(CONNECTIONS))]
     connections: Option<u32>,
     /// The most acquires that may be outstanding at once [default: 65536, or likewise].

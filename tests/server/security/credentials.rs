@@ -264,6 +264,43 @@ fn held_locks_are_limited_per_credential_across_shards_and_restarts() {
 }
 
 #[test]
+fn default_limits_keep_a_credential_from_filling_a_shard() {
+    let server = Server::start(
+        Options::shards(4)
+            .durability("memory")
+            .limits("locks_per_shard = 40\nwaiters_per_shard = 40"),
+    );
+    let [evil, shop] = ["evil", "shop"].map(|name| server.add_credential(name, "--prefix=x"));
+    let (mut evil, mut shop) = (
+        extended(&server, &evil, ClientId([1; 16])),
+        connect(&server, &shop),
+    );
+    let long = Vec::from_iter((0..16).map(|it| format!("x{it:0127}")));
+    for id in 1..100 {
+        let mut shared = ExtAcquire {
+            target: Target::Key(long[0].as_bytes()),
+            lease_s: 250,
+            ..attempt(id, 1)
+        };
+        shared.sharing.modes.0[0] = ticketing_protocol::extension::MaxHolders::SHARED;
+        evil.send_ext([ExtRequest::Acquire(shared)]);
+        evil.ext_reply();
+    }
+    let long = Vec::from_iter(long.iter().map(String::as_str));
+    let sets = (100..200).flat_map(|id| ticketing_harness::raw::acquire_set(id, &long, 255, 250));
+    evil.send_bytes(&Vec::from_iter(sets));
+    evil.ext_reply();
+    for n in 0..50 {
+        let keys = [format!("x{n}/a"), format!("x{n}/b")];
+        let keys = [&*keys[0], &*keys[1]];
+        let Reply::SetAcquired { token, .. } = shop.acquire_set(&keys, 9, 250) else {
+            panic!("{keys:?} was refused");
+        };
+        shop.release_set(&keys, token);
+    }
+}
+
+#[test]
 fn force_release_frees_a_credential_or_a_prefix_after_a_failover() {
     let mut cluster = Cluster::create().unwrap();
     let dir = format!("--dir={}", cluster.root().display());

@@ -41,9 +41,8 @@ pub const FRESH_LEADER_SHORTEN_MS: u64 = 1_000;
 /// A newly elected leader shortens only wait timeouts of at least this many seconds.
 pub const FRESH_LEADER_WAIT_S_MIN: u8 = 2;
 
-/// Default of [`TableLimits::set_bytes_total`]: enough for 32,000 maximum-size key sets, or 500,000
-/// sets of four short keys.
-pub const SET_BYTES_TOTAL_DEFAULT: usize = 64 << 20;
+/// The keys of pending key sets count as one more waiter for every this many bytes.
+pub const KEY_BYTES_PER_WAITER: usize = 1_024;
 
 /// Default of [`TableLimits::wait_margin_ms`].
 pub const WAIT_MARGIN_MS_DEFAULT: u64 = 50;
@@ -82,8 +81,6 @@ pub struct TableLimits {
     pub waiters_per_key: usize,
     /// Maximum number of waiters across all keys. Further acquires get Busy.
     pub waiters_total: usize,
-    /// Maximum total bytes of keys in all pending key set requests. Further acquires get Busy.
-    pub set_bytes_total: usize,
     /// The maximum number of holders, including incoming ones. A key that is being released counts as
     /// one. Further acquires get Busy.
     pub locks_total: usize,
@@ -103,7 +100,6 @@ impl Default for TableLimits {
         Self {
             waiters_per_key: 1 << 17,
             waiters_total: 1 << 19,
-            set_bytes_total: SET_BYTES_TOTAL_DEFAULT,
             locks_total: 1 << 21,
             waiters_per_slice: WAITERS_PER_SLICE,
             duplicate_releases: 1 << 15,
@@ -124,7 +120,6 @@ impl TableLimits {
         let counts = [
             self.waiters_per_key,
             self.waiters_total,
-            self.set_bytes_total,
             self.locks_total,
             self.duplicate_releases,
         ];

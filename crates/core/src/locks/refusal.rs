@@ -51,11 +51,6 @@ refusals! {
         "limits.waiters_per_shard is reached, so acquires that must wait get Busy; raise it, or \
          shorten the clients' waits"
     );
-    /// The keys of the shard's pending key sets take too much memory.
-    KeySetBytes = "key_set_bytes", Some(
-        "pending key sets fill the space for their keys, so further sets get Busy; use \
-         shorter keys, or add memory"
-    );
     /// The connection has too many requests in flight.
     RequestsInFlight = "requests_in_flight", Some(
         "a connection has too many requests in flight, so its acquires get Busy; use more \

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::locks::limits::KEY_BYTES_PER_WAITER;
 use crate::locks::{Operation, Origin, Owner, Request};
 
 use super::Setup;
@@ -35,7 +36,7 @@ impl Waitlist {
             ),
             false => (self.requests.len() - self.resumes, setup.limits.parked),
         };
-        count < limit && self.key_bytes < setup.table.set_bytes_total
+        count + self.key_bytes / KEY_BYTES_PER_WAITER < limit
     }
 
     /// Adds a request under an ID that is higher than every earlier one.

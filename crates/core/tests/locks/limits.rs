@@ -90,7 +90,6 @@ fn accepts_maximum_limits() {
         waiters_total: COUNT_MAX,
         locks_total: COUNT_MAX,
         duplicate_releases: COUNT_MAX,
-        set_bytes_total: COUNT_MAX,
         wait_margin_ms: WAIT_MARGIN_MS_MAX,
         origin_seed: u64::MAX,
     };

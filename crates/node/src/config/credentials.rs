@@ -126,8 +126,9 @@ impl CredentialEntry {
             (self.locks, CREDENTIAL_LOCKS_DEFAULT),
         ]
         .map(|(written, default)| (written.map(|it| it as u32), default));
-        let [connections_max, acquires_max, locks_max] =
-            std::array::from_fn(|at| lowered(limits[at].0, limits[at].1, memory.halves()[at]));
+        let [connections_max, acquires_max, locks_max] = std::array::from_fn(|at| {
+            lowered(limits[at].0, limits[at].1, memory.credential_shares()[at])
+        });
         Ok(Some(Credential {
             prefixes: self.prefixes,
             connections_max,

@@ -8,7 +8,6 @@ use std::fs;
 use std::path::Path;
 
 use ticketing_core::locks::TableLimits;
-use ticketing_core::locks::limits::SET_BYTES_TOTAL_DEFAULT;
 use ticketing_core::shard::ShardLimits;
 
 use super::Limits;
@@ -41,7 +40,7 @@ const WAITERS_SHARE: u64 = 4;
 const CONNECTIONS_SHARE: u64 = 5;
 const OUTPUT_SHARE: u64 = 1;
 
-/// The least number of parked requests, releases in flight and largest key sets per shard, however low
+/// The least number of parked requests and releases in flight per shard, however low
 /// the limit on waiters is set.
 const REQUESTS_MIN: usize = 1_024;
 
@@ -107,16 +106,15 @@ impl MemoryBudget {
             .max(u64::from(self.locks_per_shard()) * self.shards)
     }
 
-    /// Half of the node's connections, waiters of one shard, and locks. A credential's defaults stay
-    /// below these.
-    pub(super) fn halves(&self) -> [u64; 3] {
-        let locks = u64::from(self.locks_per_shard()) * self.shards;
+    /// The connections, acquires and locks with which a credential cannot crowd out the others, even if
+    /// all its keys are on one shard. The longest key set counts as three waiters.
+    pub(super) fn credential_shares(&self) -> [u64; 3] {
         [
-            self.connections().into(),
-            self.waiters_per_shard().into(),
-            locks,
+            self.connections() / 2,
+            self.waiters_per_shard() / 4,
+            self.locks_per_shard() / 2,
         ]
-        .map(|it| it.div_ceil(2).max(1))
+        .map(|it| it.max(1).into())
     }
 
     /// The size of a client socket's buffers. `None` leaves it to the kernel, whose own limit on all
@@ -135,9 +133,6 @@ impl MemoryBudget {
         table.waiters_total = self.waiters_per_shard() as usize;
         let fit = self.waiters_fit().min(WAITERS_PER_SHARD_DEFAULT.into()) as usize;
         let requests = table.waiters_total.max(fit);
-        let bytes_per_waiter = SET_BYTES_TOTAL_DEFAULT / WAITERS_PER_SHARD_DEFAULT as usize;
-        table.set_bytes_total =
-            (requests.max(REQUESTS_MIN) * bytes_per_waiter).min(4 * SET_BYTES_TOTAL_DEFAULT);
         shard.parked = (requests / 4).max(REQUESTS_MIN);
         shard.releases_in_flight = (requests / 8).max(REQUESTS_MIN);
         // Unwritten replies may take twice this limit, and idle tables of requests take it once.

@@ -4,7 +4,7 @@ use crate::bug;
 use crate::locks::acquire::PriorAttempt;
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
-use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
+use crate::locks::limits::{KEY_BYTES_PER_WAITER, LEASE_S_MAX, LEASE_S_MIN};
 use crate::locks::owner::{Attempt, Waiter};
 use crate::locks::refusal::Refusal;
 use crate::locks::request::Request;
@@ -49,11 +49,9 @@ impl LockTable {
         let prior = waiter.attempt().map_or(PriorAttempt::None, |attempt| {
             self.earlier_set(attempt, keys, lease_s, request.sharing.modes)
         });
-        let key_bytes = self.set_requests.key_bytes() + keys.as_bytes().len();
-        let refusal = match self.set_requests.len() >= self.limits.waiters_total {
-            true => Some(Refusal::WaitersPerShard),
-            false => (key_bytes > self.limits.set_bytes_total).then_some(Refusal::KeySetBytes),
-        };
+        let waiters =
+            self.set_requests.len() + self.set_requests.key_bytes() / KEY_BYTES_PER_WAITER;
+        let refusal = (waiters >= self.limits.waiters_total).then_some(Refusal::WaitersPerShard);
         match (prior, refusal) {
             (PriorAttempt::Conflict, _) => return self.reply(origin, LockReply::Stale, out),
             (PriorAttempt::None, Some(refusal)) => {

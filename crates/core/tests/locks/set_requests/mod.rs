@@ -476,24 +476,20 @@ fn waits_for_a_shard_that_becomes_ready_late() {
 }
 
 #[test]
-fn limits_pending_key_bytes() {
+fn long_keys_count_as_further_waiters() {
     let limits = TableLimits {
-        // Leave capacity for exactly two key sets, each of two one-byte keys.
-        set_bytes_total: 2 * (1 + 2 * 2),
+        waiters_total: 4,
         ..TableLimits::default()
     };
     let mut node = Node::serving(1, &limits);
-    let holder = node.acquire_and_settle(&["a"], 5, 50);
-    let sets = [(); 3].map(|()| node.acquire(&["a", "b"], 30, 50));
+    let keys = Vec::from_iter((0..8).map(|it| format!("{it:0128}")));
+    let holder = node.acquire_and_settle(&keys[..1], 5, 50);
+    let sets = [(); 3].map(|()| node.acquire(&keys, 30, 50));
     node.settle();
     assert_eq!(sets.map(|id| node.reply(id)), ["-", "-", "B"]);
     node.gone(sets[0]);
-    let longer = node.acquire(&["a", "bc"], 30, 50);
-    let as_long = node.acquire_and_settle(&["a", "c"], 30, 50);
-    assert_eq!((node.reply(longer), node.reply(as_long)), ("B", "-"));
     node.gone(sets[1]);
-    node.gone(as_long);
-    node.release_and_settle(&["a"], node.token(holder));
+    node.release_and_settle(&keys[..1], node.token(holder));
     node.assert_empty("all requests finished");
 }
 
