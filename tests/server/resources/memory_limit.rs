@@ -122,12 +122,19 @@ fn a_leader_admits_no_more_than_its_smallest_member_can_hold() -> ticketing_harn
     cluster.kill(small)?;
     let path = cluster.node_dir(small).join("ticketing.toml");
     let config = fs::read_to_string(&path).unwrap();
-    fs::write(&path, format!("limits.{SETTING}\n{config}")).unwrap();
+    fs::write(
+        &path,
+        format!("limits.{SETTING}\nraft.settings_grace_ms = 0\n{config}"),
+    )
+    .unwrap();
     cluster.start_node(small)?;
     wait_until("both nodes report the lack of memory", || {
         cluster
             .log(small)
             .contains("more locks than this node has the memory for")
+            && cluster
+                .log(small)
+                .contains("the default of limits.waiters_per_shard for its memory")
             && cluster
                 .log(leader)
                 .contains(&format!("slot {small} has the memory for only"))

@@ -28,6 +28,19 @@ pub enum Setting {
     Value(String),
     /// Stands for a value that is secret or long. It is never displayed.
     Digest(String),
+    /// A number that follows from the machine, so that similar ones count as equal.
+    Derived(u64),
+}
+
+impl Setting {
+    /// Whether two members' values of a setting agree.
+    #[must_use]
+    pub fn agree(a: Option<&Self>, b: Option<&Self>) -> bool {
+        match (a, b) {
+            (Some(&Self::Derived(a)), Some(&Self::Derived(b))) => a.abs_diff(b) <= a.max(b) / 4,
+            _ => a == b,
+        }
+    }
 }
 
 impl Profile {
@@ -38,7 +51,7 @@ impl Profile {
     pub fn version(&self) -> Option<&str> {
         match self.settings.get(Self::VERSION)? {
             Setting::Value(version) => Some(version),
-            Setting::Digest(_) => None,
+            _ => None,
         }
     }
 }

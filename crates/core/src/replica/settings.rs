@@ -127,7 +127,7 @@ fn differences(members: &[Member]) -> Vec<(NodeId, Difference)> {
     for name in BTreeSet::from_iter(names) {
         let sharing = |with: &Member| {
             let value = with.get(name).cloned();
-            voters().filter(move |it| it.get(name) == value.as_ref())
+            voters().filter(move |it| Setting::agree(it.get(name), value.as_ref()))
         };
         let support = |it: &&Member| (sharing(it).count(), it.is_leader);
         let Some(common) = voters().max_by_key(support) else {
@@ -135,9 +135,20 @@ fn differences(members: &[Member]) -> Vec<(NodeId, Difference)> {
         };
         // If a whole credential is missing, do not also list each of its settings.
         let parent = name.rsplit_once('.').map_or("", |(parent, _)| parent);
-        let differs =
-            |it: &&Member| it.get(name) != common.get(name) && it.get(parent) == common.get(parent);
-        for member in members.iter().filter(differs) {
+        let differs = |it: &&Member| {
+            !Setting::agree(it.get(name), common.get(name)) && it.get(parent) == common.get(parent)
+        };
+        // A default that one member has overridden is reported under the setting's own name.
+        let is_overridden = |it: &&Member| {
+            matches!(
+                (it.get(name), common.get(name)),
+                (Some(Setting::Derived(_)), None) | (None, Some(Setting::Derived(_)))
+            )
+        };
+        for member in members
+            .iter()
+            .filter(|it| differs(it) && !is_overridden(it))
+        {
             let slots = sharing(common).filter_map(|it| Some(format!("slot {}", it.slot?)));
             let slots = Vec::from_iter(slots).join(", ");
             let description = match (member.get(name), common.get(name)) {
@@ -163,11 +174,12 @@ impl Member {
     }
 }
 
-fn show(setting: Option<&Setting>) -> &str {
+fn show(setting: Option<&Setting>) -> String {
     match setting {
-        None => "absent",
-        Some(Setting::Digest(_)) => "set",
-        Some(Setting::Value(value)) => value,
+        None => "absent".to_owned(),
+        Some(Setting::Digest(_)) => "set".to_owned(),
+        Some(Setting::Value(value)) => value.clone(),
+        Some(Setting::Derived(value)) => value.to_string(),
     }
 }
 

@@ -56,6 +56,27 @@ impl Config {
         for (name, value) in limits.values().into_iter().chain(raft.values()) {
             profile.value(name, value);
         }
+        for (name, written, value) in [
+            ("connections", limits.connections, memory.connections()),
+            (
+                "locks_per_shard",
+                limits.locks_per_shard,
+                memory.locks_per_shard(),
+            ),
+            (
+                "waiters_per_shard",
+                limits.waiters_per_shard,
+                memory.waiters_per_shard(),
+            ),
+        ] {
+            let name = format!("the default of limits.{name} for its memory and shards");
+            if written.is_none() {
+                profile
+                    .profile
+                    .settings
+                    .insert(name, Setting::Derived(value.into()));
+            }
+        }
         for credential in &reloaded.credentials.0 {
             profile.credential(credential);
         }
