@@ -97,6 +97,10 @@ fn certificate_is_renewed_without_a_signal_and_decides_readiness() {
     let readiness = |caller: &mut Caller<_>| caller.call("GET /readyz HTTP/1.1\r\n\r\n");
     let mut open = connect_tls(&gateway, &certificate);
     assert_eq!(readiness(&mut open).status, 200);
+    certificate.replace_with(&Certificate::valid_during("other.test", -60..86_400));
+    wait_until("another host's certificate is refused", || {
+        gateway.log().contains("no longer has the name")
+    });
     certificate.expire_in_use(|| gateway.log().contains("loaded a renewed"));
     wait_until("the expiry shows", || {
         readiness(&mut open).body.contains("has expired")

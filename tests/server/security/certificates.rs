@@ -108,7 +108,7 @@ fn loads_renewed_certificates_without_a_signal() -> Result {
 
     let second = lasting("127.0.0.1", 50);
     fs::copy(&second.file, &first.file).expect("copy certificate");
-    wait_logged("keeping the loaded client certificate")?;
+    wait_logged("keeping the loaded peer certificate")?;
     assert_eq!(left(), [40; 3], "the key has not been written yet");
     fs::copy(&second.key_file, &first.key_file).expect("copy key");
     cluster.wait_until("the files are loaded", || left() == [50; 3])?;
@@ -116,7 +116,12 @@ fn loads_renewed_certificates_without_a_signal() -> Result {
     let third = lasting("other.test", 60);
     mount(&third);
     wait_logged("peers dial this node as")?;
-    cluster.wait_until("only the client port takes it", || left() == [60, 50, 50])
+    assert_eq!(left(), [50; 3], "clients would reject it too");
+    let fourth = lasting("127.0.0.1", 70);
+    mount(&fourth);
+    cluster.wait_until("the files are loaded", || left() == [70; 3])?;
+    assert_eq!(cluster.log(0).matches("loaded a renewed client").count(), 2);
+    Ok(())
 }
 
 #[test]

@@ -60,7 +60,7 @@ problems! {
         "no majority agrees on the lock state; keep the data directories and report this bug";
     Refused = "refused", "a peer refuses its identity, so it neither votes nor serves; see its log";
     CertificateExpired = "certificate_expired",
-        "its client certificate has expired, so new clients fail; replace the certificate's files";
+        "its client certificate or CA has expired, so new clients fail; replace the certificate's files";
 }
 
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);

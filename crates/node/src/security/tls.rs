@@ -12,10 +12,11 @@ use std::task::{Context, Poll, ready};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
+    CertificateError, ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig,
+    ServerConnection,
 };
 use ticketing_core::address::Host;
 
@@ -40,7 +41,16 @@ pub struct Acceptor {
 impl Renewable for Acceptor {
     fn reread(&self) -> Option<Result<Self, String>> {
         let files = self.files.unless_piped()?;
-        Some(Self::named(files.role, &files.certificate, &files.key))
+        let read = Self::named(files.role, &files.certificate, &files.key);
+        Some(read.and_then(
+            |new| match self.hosts().iter().find(|it| !new.hosts().contains(it)) {
+                None => Ok(new),
+                Some(host) => Err(format!(
+                    "{} no longer has the name {host}; if no client dials that, send SIGHUP",
+                    files.certificate.display()
+                )),
+            },
+        ))
     }
 
     fn certificates(&self) -> Vec<CertificateDer<'static>> {
@@ -77,6 +87,20 @@ impl Acceptor {
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config)
+    }
+
+    /// The certificate's names, which rustls reveals only in the error for another one.
+    fn hosts(&self) -> Vec<String> {
+        let other = ServerName::try_from("unrelated.invalid").expect("a valid name");
+        match ParsedCertificate::try_from(&self.chain[0])
+            .and_then(|it| verify_server_name(&it, &other))
+        {
+            Err(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+                presented,
+                ..
+            })) => presented,
+            _ => Vec::new(),
+        }
     }
 
     /// Wraps an accepted socket. The TLS handshake runs during the first read.
@@ -187,6 +211,19 @@ impl PeerTls {
             mutual,
             host: None,
         })
+    }
+
+    /// Whether the client port has the same certificate file, so that the CA vouches for it too.
+    #[must_use]
+    pub fn shares_file_with(&self, client: &Acceptor) -> bool {
+        self.accept.files.certificate == client.files.certificate
+    }
+
+    /// Whether the client port has the same file, and its certificate is the last that passed the peer
+    /// port's checks.
+    #[must_use]
+    pub fn holds_back(&self, client: &Acceptor) -> bool {
+        self.shares_file_with(client) && self.accept.chain == client.chain
     }
 
     /// Makes renewals pass [`Self::check_host`].

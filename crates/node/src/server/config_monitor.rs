@@ -20,8 +20,7 @@ pub(super) fn start(config: &Config, secrets: Secrets, view: Arc<NodeView>) {
         loop {
             std::thread::sleep(*FILE_CHECK_INTERVAL);
             secrets.renew(&mut renewals);
-            let tls = secrets.client_tls.as_ref();
-            let has_expired = tls.is_some_and(|tls| tls.get().expiry().has_passed());
+            let has_expired = secrets.has_client_certificate_expired();
             view.health().set(Problem::CertificateExpired, has_expired);
             let error = path.as_ref().and_then(|path| Config::from_file(path).err());
             let error = error.map(|it| it.to_string());

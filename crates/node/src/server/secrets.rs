@@ -71,23 +71,42 @@ impl Secrets {
     /// Loads renewed certificates. It ignores the config and the tokens, whose changes may be staged.
     pub(super) fn renew(&self, [client, peer]: &mut [Renewal; 2]) {
         let _updating = self.updating.lock();
-        let mut certificates = Vec::new();
-        if let Some(tls) = &self.client_tls {
-            if let Some(new) = client.poll("client", &*tls.get()) {
-                tls.set(new);
-            }
-            certificates.push(tls.get().expiry());
+        if let Some(tls) = &self.peer_tls
+            && let Some(new) = peer.poll("peer", &*tls.get())
+        {
+            tls.set(new);
         }
-        if let Some(tls) = &self.peer_tls {
-            if let Some(new) = peer.poll("peer", &*tls.get()) {
-                tls.set(new);
-            }
-            certificates.extend(tls.get().expiries());
+        let peer_tls = self.peer_tls.as_ref().map(Shared::get);
+        if let Some(tls) = &self.client_tls
+            && !peer_tls
+                .as_ref()
+                .is_some_and(|it| it.holds_back(&tls.get()))
+            && let Some(new) = client.poll("client", &*tls.get())
+        {
+            tls.set(new);
         }
+        let client = self.client_tls.iter().map(|it| it.get().expiry());
+        let certificates = client
+            .chain(peer_tls.iter().flat_map(|it| it.expiries()))
+            .collect();
         self.status.set(SecretsStatus {
             certificates,
             ..(*self.status.get()).clone()
         });
+    }
+
+    /// Whether the client port's certificate has expired, or its CA if that is known.
+    pub(super) fn has_client_certificate_expired(&self) -> bool {
+        let Some(client) = self.client_tls.as_ref().map(Shared::get) else {
+            return false;
+        };
+        let peer = self
+            .peer_tls
+            .as_ref()
+            .map(Shared::get)
+            .filter(|it| it.shares_file_with(&client));
+        client.expiry().has_passed()
+            || peer.is_some_and(|it| it.expiries().iter().any(|it| it.has_passed()))
     }
 
     /// Logs a warning for each certificate in use that has expired or soon will.
