@@ -62,7 +62,8 @@ impl Config {
             (tokens.is_required, "require_read_token"),
             (self.admin_tls, "admin_tls"),
         ] {
-            if applies && tokens.admin.is_none() && tokens.read.is_none() {
+            let has_token = !tokens.admin.is_none() || !tokens.read.is_none();
+            if applies && !has_token && !self.deleted.is_revocation() {
                 problems.push(format!(
                     "admin = {admin}: {setting} requires a token; set admin_token_file, \
                      read_token_file, {ADMIN_TOKEN_VARIABLE} or {READ_TOKEN_VARIABLE}"

@@ -23,6 +23,11 @@ impl Deleted {
         }
     }
 
+    /// Whether a reload has revoked a token. That must succeed even if it leaves no token.
+    pub(super) fn is_revocation(&self) -> bool {
+        self.is_reload && !self.paths.is_empty()
+    }
+
     /// Filters the path of a token that the node can do without.
     pub(super) fn existing(&mut self, path: PathBuf) -> Option<PathBuf> {
         if files::is_deleted(&path) {

@@ -206,6 +206,19 @@ mod tests {
     }
 
     #[test]
+    fn deleting_the_last_admin_token_revokes_it() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        write_tokens(dir.path(), "old");
+        let lines = "client_token_file = 'client.token'\nadmin = '10.0.0.1:7225'\nadmin_token_file = 'admin.token'";
+        let path = write_config(dir.path(), lines, "10.0.0.1:6225");
+        let config = Config::from_file(&path).expect("valid config");
+        let secrets = Secrets::of(&config, ClusterId([1; 16]));
+        fs::remove_file(dir.path().join("admin.token")).expect("deleted");
+        assert_eq!(secrets.try_reload(&path, &config), Ok(()));
+        assert!(secrets.admin_tokens.get().admin.is_none());
+    }
+
+    #[test]
     fn reload_cannot_open_a_loopback_address_to_everyone() {
         const LISTEN: &str = "listen = '127.0.0.1:5225'";
         let dir = tempfile::tempdir().expect("temp dir");
