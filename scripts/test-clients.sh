@@ -48,7 +48,7 @@ scenarios_of() {
 run_targets() (
 	dir=$(mktemp -d -p "$target")
 	coproc server {
-		exec "$TEST_SERVER_BINARY" serve --data-dir "$dir/data" --durability memory --shards 2 \
+		exec "$TEST_SERVER_BINARY" serve --data-dir "$dir/data" --durability memory --shards 1 \
 			--listen 127.0.0.1:0 --admin 127.0.0.1:0 2>"$dir/log"
 	}
 	pid=$!

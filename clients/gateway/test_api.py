@@ -4,6 +4,7 @@ import math
 import os
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ def url():
 def breaks_a_listed_rule(body):
     """The rules that the document lists under status 422."""
     keys = [entry if isinstance(entry, str) else entry["key"] for entry in body.get("keys") or [body["key"]]]
-    dismissal = body.get("dismiss") or {}
+    dismissal = body.get("dismiss") or body.get("reopen") or {}
     return (
         any(len(key.encode()) > 128 for key in keys)
         or len(set(keys)) < len(keys)
@@ -45,6 +46,13 @@ def refusal_is_listed(context, response, case):
 
 
 @schemathesis.hook
+def before_call(context, case, kwargs):
+    """Only a gateway can make a valid place, and each id serves one acquire."""
+    if case.meta.generation.mode.is_positive and isinstance(case.body, dict) and case.body.get("id"):
+        case.body.update(id=uuid.uuid4().hex, place=None, attempt=case.body.get("attempt") or 1)
+
+
+@schemathesis.hook
 def after_call(context, case, response):
     """Releases each grant, because a later case could otherwise wait minutes for it."""
     if case.path == "/v1/acquire" and response.status_code == 200:
@@ -55,7 +63,7 @@ def after_call(context, case, response):
 def test_requests_and_responses_match_the_document(url, tmp_path):
     config = tmp_path / "schemathesis.toml"
     # 423 is an outcome of a valid acquire, and `refusal_is_listed` checks each 422.
-    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 422, 423]")
+    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 202, 422, 423]")
     command = [Path(sys.executable).with_name("schemathesis"), "--config-file", config, "run", f"{url}/openapi.json"]
     command += ["--generation-deterministic", "--suppress-health-check=all", "--request-timeout=60"]
     command += ["--checks=all", "--phases=examples,coverage,fuzzing"]

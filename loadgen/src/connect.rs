@@ -266,7 +266,7 @@ fn was_held(result: Result<Released, ReleaseError>) -> Result<bool, Failure> {
 fn classify(error: &AcquireError) -> Outcome {
     match error {
         AcquireError::NotAcquired(NotAcquired::TimedOut) => Outcome::TimedOut,
-        AcquireError::NotAcquired(NotAcquired::Busy) => Outcome::Busy,
+        AcquireError::NotAcquired(NotAcquired::Held | NotAcquired::Overloaded) => Outcome::Busy,
         AcquireError::NotAcquired(NotAcquired::Dismissed { .. }) => Outcome::Dismissed,
         AcquireError::NotAcquired(_) => Outcome::Failed,
         AcquireError::Indeterminate(Unknown::NoReply) => Outcome::NoReply,
@@ -286,7 +286,9 @@ pub fn count_connections(clients: &[Client]) -> usize {
 pub async fn is_serving(clients: &[Client], key: &str, within: Duration) -> bool {
     let replies = || -> u64 {
         let stats = clients.iter().map(Client::stats);
-        stats.map(|it| it.granted + it.busy + it.released).sum()
+        stats
+            .map(|it| it.granted + it.held + it.overloaded + it.released)
+            .sum()
     };
     let before = replies();
     let options = AcquireOptions::lease(PROBE_LEASE).wait(Duration::ZERO);

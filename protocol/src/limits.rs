@@ -20,7 +20,7 @@ pub const SET_KEYS_MAX: usize = 16;
 pub const CLIENT_TOKEN_MIN_BYTES: usize = 16;
 
 /// Default limit on in-flight requests per connection. Further acquires get Busy.
-pub const IN_FLIGHT_PER_CONNECTION_DEFAULT: usize = 32_768;
+pub const IN_FLIGHT_PER_CONNECTION_DEFAULT: usize = 1 << 18;
 
 pub const VOTERS_MAX: u8 = 5;
 /// The highest slot. A slot is a zero-based position in the clients' address list.
@@ -82,8 +82,16 @@ pub const EXT_ACQUIRE_FIXED_BYTES: usize = U64_BYTES + U64_BYTES + 4 + 16 + 4 + 
 pub const EXT_ACQUIRE_SET_FIXED_BYTES: usize = EXT_ACQUIRE_FIXED_BYTES + COUNT_BYTES;
 /// Fixed part of a Cancel body: request id, acquire id.
 pub const CANCEL_FIXED_BYTES: usize = U64_BYTES + U64_BYTES;
-/// Size of a Queued body: request id, sequence number, waiters ahead.
-pub const QUEUED_BODY: usize = U64_BYTES + 16 + 4;
+/// Fixed part of the Cancel of a named acquire, which adds the attempt and the name.
+pub const NAMED_CANCEL_FIXED_BYTES: usize = CANCEL_FIXED_BYTES + 4 + NAME_BYTES;
+/// Size of an acquire's name.
+pub const NAME_BYTES: usize = 16;
+/// The low bits of a named acquire's attempt number, which count one sender's resends.
+pub const RESEND_BITS: u32 = 12;
+/// Size of a Queued body: request id, sequence number, waiters ahead, estimated wait.
+pub const QUEUED_BODY: usize = U64_BYTES + 16 + 4 + 4;
+/// The longest time for which a dismissal lasts, in milliseconds.
+pub const DISMISSAL_MS_MAX: u16 = 60_000;
 /// The most permits of one key. A shared lock has no such limit.
 pub const PERMITS_MAX: u32 = u16::MAX as u32;
 /// Longest reason for a dismissal, in bytes.
@@ -92,13 +100,13 @@ pub const REASON_MAX_BYTES: usize = 64;
 pub const MODES_ACQUIRE_FIXED_BYTES: usize = EXT_ACQUIRE_FIXED_BYTES + 1 + COUNT_BYTES;
 /// Maximum size of an acquire's modes.
 pub const MODES_MAX_BYTES: usize = 2 * SET_KEYS_MAX;
-/// Fixed part of a dismissing release: request id, token, key mask, reason length, count.
-pub const DISMISS_FIXED_BYTES: usize = RELEASE_FIXED_BYTES + 2 + 1 + COUNT_BYTES;
+/// Fixed part of a dismissing release: request id, token, key mask, duration, reason length, count.
+pub const DISMISS_FIXED_BYTES: usize = RELEASE_FIXED_BYTES + 2 + 2 + 1 + COUNT_BYTES;
 /// Fixed part of a Dismissed body: request id, key index.
 pub const DISMISSED_FIXED_BYTES: usize = U64_BYTES + 1;
 /// Longest request frame on an extended connection, header included.
 pub const EXT_REQUEST_FRAME_MAX: usize =
-    HEADER_BYTES + DISMISS_FIXED_BYTES + REASON_MAX_BYTES + SET_RECORDS_MAX_BYTES;
+    HEADER_BYTES + MODES_ACQUIRE_FIXED_BYTES + NAME_BYTES + SET_RECORDS_MAX_BYTES + MODES_MAX_BYTES;
 /// Longest Topology body: cluster id, config index, and the addresses of the sender and each slot.
 pub const TOPOLOGY_BODY_MAX: usize =
     16 + U64_BYTES + (1 + VOTERS_MAX as usize) * (2 + ADDRESS_MAX_BYTES);
@@ -125,9 +133,11 @@ const _: () = assert!(REPLY_LEADER_BODY <= REPLY_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_SET_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= RELEASE_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_BODY_MAX);
-// A dismissing release is the largest extension request.
-const _: () =
-    assert!(DISMISS_FIXED_BYTES + REASON_MAX_BYTES >= MODES_ACQUIRE_FIXED_BYTES + MODES_MAX_BYTES);
+// A named acquire is the largest extension request.
+const _: () = assert!(
+    DISMISS_FIXED_BYTES + REASON_MAX_BYTES
+        <= MODES_ACQUIRE_FIXED_BYTES + NAME_BYTES + MODES_MAX_BYTES
+);
 // Extended connections also carry version 3 frames.
 const _: () = assert!(EXT_REQUEST_FRAME_MAX >= REQUEST_FRAME_MAX);
 const _: () = assert!(EXT_REPLY_FRAME_MAX >= REPLY_FRAME_MAX);

@@ -26,8 +26,10 @@ use super::{BAD_USAGE, FAILED, Failure, servers};
 /// of the lease). SIGKILL follows halfway between SIGTERM and expiry.
 const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);
 
-/// The key is held and --wait was 0, or the server is at capacity.
-const BUSY: u8 = 120;
+/// The server is overloaded or at a limit.
+const OVERLOADED: u8 = 119;
+/// The key is held and --wait was 0.
+const HELD: u8 = 120;
 const TIMED_OUT: u8 = 121;
 /// Exit code: it is unknown whether the lock was granted.
 const INDETERMINATE: u8 = 122;
@@ -59,7 +61,8 @@ const OUTAGE_POLLS: u32 = 6;
 /// Signals cancel the wait, or are forwarded to the command once it runs.
 ///
 /// The exit code is the command's (128 + N if signal N killed it), or:
-/// - 120: busy
+/// - 119: the server is overloaded
+/// - 120: the key is held
 /// - 121: timed out
 /// - 122: indeterminate; the command was not run, but the key may be held until the lease expires
 /// - 123: the command was stopped because the lease was about to expire
@@ -225,7 +228,8 @@ async fn release(key: &str, ticket: Ticket) {
 
 fn not_acquired(key: &str, error: &AcquireError) -> Failure {
     let code = match error {
-        AcquireError::NotAcquired(NotAcquired::Busy) => BUSY,
+        AcquireError::NotAcquired(NotAcquired::Held) => HELD,
+        AcquireError::NotAcquired(NotAcquired::Overloaded) => OVERLOADED,
         AcquireError::NotAcquired(NotAcquired::TimedOut | NotAcquired::LeaseTooShort { .. }) => {
             TIMED_OUT
         }

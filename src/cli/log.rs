@@ -366,7 +366,7 @@ fn details(
 ) -> Vec<(&'static str, Value)> {
     let mut details = vec![(name, json!(value))];
     details.extend(mode_names(modes).map(|names| ("mode", json!(names))));
-    if let Some(Attempt { owner, number }) = attempt {
+    if let Some(Attempt { owner, number, .. }) = attempt {
         details.extend([
             ("owner", json!(owner.to_string())),
             ("attempt", json!(number)),

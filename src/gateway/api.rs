@@ -6,15 +6,19 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use ticketing_client::limits::{LEASE_MAX, WAIT_MAX};
+use ticketing_client::limits::{DISMISSAL_MAX, LEASE_MAX, WAIT_MAX};
+use ticketing_client::sans_io::Keys;
 use ticketing_client::{
-    AcquireOptions, Client, InvalidArgument, MaxHolders, QueuePosition, Released, Ticket, TicketSet,
+    AcquireOptions, Client, Dismiss, InvalidArgument, MaxHolders, QueuePosition, Released,
+    TicketSet,
 };
 use ticketing_protocol::limits::SET_KEYS_MAX;
 use ticketing_protocol::validate_key;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::{OpenApi, ToSchema};
 
+use super::Gateway;
+use super::limits::{BLOCK_MAX, ID_BYTES_MAX, PLACE_WAIT_MAX};
 use super::problem::{Code, Problem};
 
 /// Give either `key` or `keys`.
@@ -29,8 +33,9 @@ pub(super) struct AcquireRequest {
     /// Seconds from the grant until the lock expires, rounded up. A lease cannot be renewed.
     #[schema(minimum = 1, maximum = 250)]
     lease_s: f64,
-    /// Seconds to wait in the queue. With the default of 0, a held key gives `busy`.
-    #[schema(minimum = 0, maximum = 255)]
+    /// Seconds to wait in the queue. With the default of 0, a held key gives `held`. Beyond 255, it needs
+    /// `block_s`. A place keeps the wait of its first request.
+    #[schema(minimum = 0, maximum = 7200)]
     wait_s: Option<f64>,
     /// Share each key that is given as a string. Locks are exclusive by default.
     shared: Option<bool>,
@@ -45,7 +50,40 @@ pub(super) struct AcquireRequest {
     #[schema(maximum = 250000)]
     #[serde(default, deserialize_with = "integer")]
     min_work_ms: Option<u32>,
+    id: Option<Id>,
+    /// Rises with every request for this id, from 1. The default is 1, or one more than that of `place`.
+    #[schema(minimum = 1, maximum = 1000000)]
+    #[serde(default, deserialize_with = "integer")]
+    attempt: Option<u32>,
+    /// From the latest response for this id.
+    place: Option<String>,
+    /// Seconds after which a wait continues without this call, and the response is 202.
+    #[schema(minimum = 0, maximum = 120)]
+    block_s: Option<f64>,
 }
+
+/// Give the same `key` or `keys` as in the acquire, and either `place` or `attempt`.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"key": "room/7", "id": "3f9c2a7e51d04b86", "attempt": 2})))]
+pub(super) struct CancelRequest {
+    key: Option<Key>,
+    #[schema(min_items = 1, max_items = 16)]
+    keys: Option<Vec<KeyEntry>>,
+    id: Id,
+    /// Rises with every request for this id, from 1. The default is 1, or one more than that of `place`.
+    #[schema(minimum = 1, maximum = 1000000)]
+    #[serde(default, deserialize_with = "integer")]
+    attempt: Option<u32>,
+    /// From the latest response for this id.
+    place: Option<String>,
+}
+
+/// Identifies one acquire among all callers of this credential, such as a UUID. A later request with it
+/// continues that acquire at any gateway, and gives up its earlier grant.
+#[derive(Deserialize, ToSchema)]
+#[schema(pattern = r"^[!-~]{1,128}$")]
+struct Id(String);
 
 /// Give the same `key` or `keys` as in the acquire.
 #[derive(Deserialize, ToSchema)]
@@ -58,6 +96,8 @@ pub(super) struct ReleaseRequest {
     token: Token,
     #[serde(default, deserialize_with = "object")]
     dismiss: Option<Dismissal>,
+    #[serde(default, deserialize_with = "object")]
+    reopen: Option<Reopening>,
 }
 
 /// 1 to 128 bytes without a space, line feed or carriage return.
@@ -95,16 +135,47 @@ enum Token {
     Number(serde_json::Number),
 }
 
-/// Ends the wait of dismissible acquires, for keys that the token holds exclusively.
+/// Ends the wait of dismissible acquires.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Dismissal {
     /// 1 to 64 bytes without control characters, such as "sold out".
     #[schema(pattern = r"^[^\x00-\x1f\x7f-\x9f]{1,64}$")]
     reason: String,
-    /// The released keys whose waiters are dismissed. Required if several keys are released.
+    /// The released keys whose waiters are dismissed. The default is a single key, or a set's exclusive keys.
     #[schema(min_items = 1)]
     keys: Option<Vec<Key>>,
+    /// Seconds for which new acquires are dismissed too, unless a holder reopens the key.
+    #[schema(minimum = 0, maximum = 60)]
+    duration_s: Option<f64>,
+}
+
+/// Ends a lasting dismissal.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Reopening {
+    /// As in a dismissal.
+    #[schema(min_items = 1)]
+    keys: Option<Vec<Key>>,
+}
+
+/// The gateway goes on waiting. Repeat the request with `place`, at any gateway.
+#[derive(Serialize, ToSchema)]
+pub(super) struct Waiting {
+    /// Opaque, and a claim to this position until the wait ends.
+    pub(super) place: String,
+    /// The number of waiters ahead. Null if no leader has replied yet.
+    pub(super) ahead: Option<u32>,
+    /// From the key's recent grant rate. Null until the leader has granted the key to a waiter.
+    pub(super) estimated_wait_ms: Option<u64>,
+    /// When to repeat the request.
+    pub(super) retry_after_ms: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct Cancellation {
+    /// Always true, also if the id was unknown.
+    canceled: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -127,62 +198,87 @@ pub(super) struct Release {
     pub(super) retried: bool,
 }
 
-/// A lock that is released on drop, until its caller may have seen the token.
-pub(super) enum Held {
-    Key(Ticket),
-    Set(TicketSet),
+/// A validated acquire.
+pub(super) struct Acquire {
+    /// In ascending order.
+    pub(super) entries: Vec<(String, MaxHolders)>,
+    pub(super) keys: Keys,
+    pub(super) lease_s: u64,
+    pub(super) wait: Duration,
+    pub(super) options: AcquireOptions,
+}
+
+/// The validated fields of a request with an id.
+pub(super) struct Identity {
+    pub(super) id: String,
+    pub(super) attempt: Option<u32>,
+    pub(super) place: Option<String>,
+    pub(super) block: Option<Duration>,
+}
+
+pub(super) enum Reply {
+    /// It is released on drop, until its caller may have seen the token.
+    Granted(TicketSet),
+    Waiting(Waiting),
 }
 
 /// Acquire a key or a key set
 ///
-/// Blocks until the outcome is known. Closing the connection cancels the acquire.
+/// Blocks until the outcome is known, or for `block_s`. Closing the connection cancels the acquire.
 #[utoipa::path(post, path = "/v1/acquire", tag = "locks", request_body = AcquireRequest, responses(
     (status = 200, description = "The lock is held", body = Grant),
+    (status = 202, description = "Only with `block_s`: the lock is not held yet", body = Waiting),
     (status = 422, body = Problem, content_type = "application/problem+json",
         description = "`invalid` by a rule that JSON Schema cannot state: a key exceeds 128 bytes of UTF-8, \
             two entries name the same key, or `min_work_ms` exceeds the lease"),
     (status = "4XX", body = Problem, content_type = "application/problem+json",
-        description = "423: `busy`, `timed_out`, `lease_too_short`. 410: `dismissed`. \
+        description = "423: `held`, `overloaded`, `timed_out`, `lease_too_short`. 410: `dismissed`. 412: `superseded`. \
             424: `unavailable`, `indeterminate`, `misconfigured`. 401: `unauthorized`. \
             403: `forbidden`. Others: `invalid`"),
 ))]
 pub(super) async fn acquire(
-    client: &Client,
+    gateway: &Gateway,
     request: AcquireRequest,
     from: SocketAddr,
-) -> Result<(Grant, Held), Problem> {
-    // The caller sent the request before now, so it underestimates the end of the lease.
-    let received_at = Instant::now();
-    let mut options = request.options()?;
-    let keys = keys(
-        request.key,
-        request.keys,
-        mode(request.shared, request.permits)?,
-    )?;
+) -> Result<Reply, Problem> {
+    let (acquire, identity) = request.validate()?;
+    if let Some(identity) = identity {
+        // Boxed, so that other waiting calls do not reserve the space.
+        return Box::pin(gateway.places.acquire(acquire, identity)).await;
+    }
     let on_queued = |it: QueuePosition| tracing::debug!(%from, ahead = it.ahead, "queued");
-    let (token, domain, held) = if let [(key, mode)] = &keys[..] {
-        options = mode
-            .limit()
-            .map_or(options.shared(), |count| options.permits(count.into()));
-        let ticket = client
-            .acquire_with_position(key, options, on_queued)
-            .await?;
-        (ticket.token(), ticket.domain(), Held::Key(ticket))
-    } else {
-        let ticket = client
-            .acquire_mixed_with_position(&keys, options, on_queued)
-            .await?;
-        (ticket.token(), ticket.domain(), Held::Set(ticket))
-    };
-    let grant = Grant {
-        token: token.to_string(),
-        domain: domain.to_string(),
-        valid_for_ms: held
-            .valid_until()
-            .saturating_duration_since(received_at)
-            .as_millis() as u64,
-    };
-    Ok((grant, held))
+    let options = acquire.options.wait(acquire.wait).position_updates(false);
+    Ok(Reply::Granted(
+        gateway
+            .client
+            .acquire_keys(acquire.keys, options, on_queued)
+            .await?,
+    ))
+}
+
+/// Cancel an acquire by its id
+///
+/// Leaves the queue, or releases the id's grant. Works at any gateway, and takes at most 5 s.
+#[utoipa::path(post, path = "/v1/cancel", tag = "locks", request_body = CancelRequest, responses(
+    (status = 200, description = "The id neither waits nor holds the lock", body = Cancellation),
+    (status = "4XX", body = Problem, content_type = "application/problem+json",
+        description = "412: `superseded`. 424: `unavailable`, `indeterminate`, `misconfigured`. 401: `unauthorized`. \
+            403: `forbidden`. Others: `invalid`"),
+))]
+pub(super) async fn cancel(
+    gateway: &Gateway,
+    request: CancelRequest,
+) -> Result<Cancellation, Problem> {
+    let keys = key_names(request.key, request.keys)?;
+    if request.attempt.is_none() && request.place.is_none() {
+        return Err(Code::Invalid.because(
+            "give the latest `place`, or an `attempt` above the last one, so that a delayed cancel cannot \
+             release a later grant",
+        ));
+    }
+    let identity = Identity::new(request.id, request.attempt, request.place, None)?;
+    gateway.places.cancel(&keys, identity).await?;
+    Ok(Cancellation { canceled: true })
 }
 
 /// Release a lock
@@ -198,26 +294,40 @@ pub(super) async fn acquire(
         description = "424: `indeterminate`, `misconfigured`. 401: `unauthorized`. 403: `forbidden`. Others: `invalid`"),
 ))]
 pub(super) async fn release(client: &Client, request: ReleaseRequest) -> Result<Release, Problem> {
-    let keys = keys(request.key, request.keys, MaxHolders::EXCLUSIVE)?;
-    let keys = Vec::from_iter(keys.into_iter().map(|(key, _)| key));
+    let keys = key_names(request.key, request.keys)?;
     let token = request.token.parse()?;
-    let outcome = match (&keys[..], request.dismiss) {
-        ([key], None) => client.release(key, token).await,
-        (_, None) => client.release_set(&keys, token).await,
-        (_, Some(dismissal)) => {
-            let dismissed = match dismissal.keys {
-                Some(named) => named.into_iter().map(|key| key.0).collect(),
-                None if keys.len() == 1 => keys.clone(),
-                None => {
-                    return Err(Code::Invalid.because(
-                        "dismiss.keys is missing; name the keys whose waiters to dismiss",
-                    ));
-                }
-            };
+    let names = |keys: Option<Vec<Key>>| match keys {
+        Some(keys) if keys.is_empty() => Err(Code::Invalid
+            .because("name at least one key to dismiss or reopen, or omit their `keys`")),
+        keys => Ok(Vec::from_iter(keys.into_iter().flatten().map(|it| it.0))),
+    };
+    let outcome = match (&keys[..], request.dismiss, request.reopen) {
+        (_, Some(_), Some(_)) => {
+            return Err(Code::Invalid.because("give either `dismiss` or `reopen`, not both"));
+        }
+        (_, Some(it), None) => {
+            let duration = seconds(
+                "dismiss.duration_s",
+                it.duration_s.unwrap_or(0.0),
+                0.0,
+                DISMISSAL_MAX,
+            )?;
             client
-                .release_and_dismiss(&keys, token, &dismissed, &dismissal.reason)
+                .release_and_dismiss(
+                    &keys,
+                    token,
+                    &names(it.keys)?,
+                    Dismiss::new(&it.reason).lasting(duration),
+                )
                 .await
         }
+        (_, None, Some(it)) => {
+            client
+                .release_and_reopen(&keys, token, &names(it.keys)?)
+                .await
+        }
+        ([key], ..) => client.release(key, token).await,
+        _ => client.release_set(&keys, token).await,
     }?;
     Ok(Release {
         released: outcome == Released::Released,
@@ -227,7 +337,7 @@ pub(super) async fn release(client: &Client, request: ReleaseRequest) -> Result<
 
 pub(super) fn openapi() -> String {
     #[derive(OpenApi)]
-    #[openapi(info(title = "Ticketing gateway"), paths(acquire, release), security((), ("bearer" = [])))]
+    #[openapi(info(title = "Ticketing gateway"), paths(acquire, release, cancel), security((), ("bearer" = [])))]
     struct Document;
 
     let mut document = Document::openapi();
@@ -243,7 +353,7 @@ pub(super) fn openapi() -> String {
 
 /// Adds the rules that utoipa's attributes cannot state. A null field counts as absent.
 fn add_rules(schemas: &mut serde_json::Value) {
-    for request in ["AcquireRequest", "ReleaseRequest"] {
+    for request in ["AcquireRequest", "ReleaseRequest", "CancelRequest"] {
         schemas[request]["properties"]["keys"]["uniqueItems"] = json!(true);
         schemas[request]["oneOf"] = json!([
             {"required": ["key"], "properties": {"key": {"type": "string"}, "keys": {"type": "null"}}},
@@ -256,13 +366,14 @@ fn add_rules(schemas: &mut serde_json::Value) {
             "properties": {"shared": {"const": true}, "permits": {"type": "integer"}},
         });
     }
-    schemas["ReleaseRequest"]["not"] = json!({
-        "required": ["keys", "dismiss"],
-        "properties": {
-            "keys": {"type": "array", "minItems": 2},
-            "dismiss": {"type": "object", "properties": {"keys": {"type": "null"}}},
-        },
-    });
+    let has = |field: &str| json!({"required": [field], "properties": {field: {"not": {"type": "null"}}}});
+    let is_long = json!({"required": ["wait_s"], "properties": {"wait_s": {"type": "number", "exclusiveMinimum": 255}}});
+    schemas["AcquireRequest"]["allOf"] = json!([
+        {"anyOf": [has("id"), {"not": {"anyOf": [has("attempt"), has("place"), has("block_s")]}}]},
+        {"anyOf": [has("block_s"), {"not": is_long}]},
+    ]);
+    schemas["CancelRequest"]["anyOf"] = json!([has("attempt"), has("place")]);
+    schemas["ReleaseRequest"]["not"] = json!({"allOf": [has("dismiss"), has("reopen")]});
     schemas["Token"]["oneOf"] = json!([
         {"type": "string", "pattern": "^[1-9][0-9]{0,19}$"},
         {"type": "integer", "minimum": 1, "maximum": u64::MAX},
@@ -313,46 +424,102 @@ impl Token {
 }
 
 impl AcquireRequest {
-    fn options(&self) -> Result<AcquireOptions, Problem> {
-        let seconds =
-            |field, value: f64, min, max: Duration| {
-                let max = max.as_secs_f64();
-                match (min..=max).contains(&value) {
-                    true => Ok(Duration::from_secs_f64(value)),
-                    false => Err(Code::Invalid
-                        .because(format_args!("{field}: must be {min} to {max} seconds"))),
-                }
-            };
-        let options = AcquireOptions::lease(seconds("lease_s", self.lease_s, 1.0, LEASE_MAX)?)
-            .wait(seconds(
-                "wait_s",
-                self.wait_s.unwrap_or(0.0),
-                0.0,
-                WAIT_MAX,
-            )?)
+    fn validate(self) -> Result<(Acquire, Option<Identity>), Problem> {
+        let lease = seconds("lease_s", self.lease_s, 1.0, LEASE_MAX)?;
+        let wait = seconds("wait_s", self.wait_s.unwrap_or(0.0), 0.0, PLACE_WAIT_MAX)?;
+        let block = self
+            .block_s
+            .map(|it| seconds("block_s", it, 0.0, BLOCK_MAX))
+            .transpose()?;
+        if wait > WAIT_MAX && block.is_none() {
+            return Err(Code::Invalid.because(
+                "wait_s: must be 0 to 255 seconds; a longer wait needs `id` and `block_s`",
+            ));
+        }
+        let identity = match self.id {
+            Some(id) => Some(Identity::new(id, self.attempt, self.place, block)?),
+            None if self.attempt.is_none() && self.place.is_none() && block.is_none() => None,
+            None => {
+                return Err(Code::Invalid.because("`attempt`, `place` and `block_s` need an `id`"));
+            }
+        };
+        let mut options = AcquireOptions::lease(lease)
             .min_work(Duration::from_millis(self.min_work_ms.unwrap_or(0).into()));
-        Ok(match self.dismissible {
-            Some(true) => options.dismissible(),
-            _ => options,
+        if self.dismissible == Some(true) {
+            options = options.dismissible();
+        }
+        let mut entries = keys(self.key, self.keys, mode(self.shared, self.permits)?)?;
+        entries.sort_unstable();
+        let keys = match &entries[..] {
+            [(key, mode)] => {
+                options = mode
+                    .limit()
+                    .map_or(options.shared(), |count| options.permits(count.into()));
+                Keys::one(key.into())
+            }
+            _ => Keys::mixed(&entries),
+        }?;
+        let lease_s = self.lease_s.ceil() as u64;
+        Ok((
+            Acquire {
+                entries,
+                keys,
+                lease_s,
+                wait,
+                options,
+            },
+            identity,
+        ))
+    }
+}
+
+impl Identity {
+    fn new(
+        Id(id): Id,
+        attempt: Option<u32>,
+        place: Option<String>,
+        block: Option<Duration>,
+    ) -> Result<Self, Problem> {
+        if !(1..=ID_BYTES_MAX).contains(&id.len()) || !id.bytes().all(|it| it.is_ascii_graphic()) {
+            return Err(Code::Invalid.because(format_args!("id: must be 1 to {ID_BYTES_MAX} characters of printable ASCII without spaces, such as a UUID")));
+        }
+        Ok(Self {
+            id,
+            attempt,
+            place,
+            block,
         })
     }
 }
 
-impl Held {
-    pub(super) fn valid_until(&self) -> Instant {
-        match self {
-            Self::Key(ticket) => ticket.valid_until(),
-            Self::Set(ticket) => ticket.valid_until(),
+impl Grant {
+    /// The caller sent its request before `received_at`, so it underestimates the end of the lease.
+    pub(super) fn new(ticket: &TicketSet, received_at: Instant) -> Self {
+        let valid_for = ticket.valid_until().saturating_duration_since(received_at);
+        Self {
+            token: ticket.token().to_string(),
+            domain: ticket.domain().to_string(),
+            valid_for_ms: valid_for.as_millis() as u64,
         }
     }
+}
 
-    /// Leaves the lock to the caller.
-    pub(super) fn detach(self) {
-        match self {
-            Self::Key(ticket) => _ = ticket.into_token(),
-            Self::Set(ticket) => _ = ticket.into_token(),
+fn seconds(field: &str, value: f64, min: f64, max: Duration) -> Result<Duration, Problem> {
+    let max = max.as_secs_f64();
+    match (min..=max).contains(&value) {
+        true => Ok(Duration::from_secs_f64(value)),
+        false => {
+            Err(Code::Invalid.because(format_args!("{field}: must be {min} to {max} seconds")))
         }
     }
+}
+
+fn key_names(key: Option<Key>, entries: Option<Vec<KeyEntry>>) -> Result<Vec<String>, Problem> {
+    Ok(Vec::from_iter(
+        keys(key, entries, MaxHolders::EXCLUSIVE)?
+            .into_iter()
+            .map(|it| it.0),
+    ))
 }
 
 fn keys(

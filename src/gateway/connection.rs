@@ -146,7 +146,8 @@ impl Connection<'_> {
             self.activity.set_idle(true);
             // A holder may be unable to open another connection for its release. A proxy would use
             // this one for other callers, and so might the caller of a late acquire.
-            let awaits_release = outcome.is_ok() && !acquire.is_proxied && !is_late;
+            let awaits_release =
+                matches!(outcome, Ok(("granted", _))) && !acquire.is_proxied && !is_late;
             let keeps_alive =
                 acquire.keeps_alive && (self.gateway.phase() == Phase::Serving || awaits_release);
             let bytes = encode(self.finish("acquire", outcome, began), keeps_alive).await?;
@@ -221,6 +222,7 @@ impl Connection<'_> {
             ),
             "/v1/acquire" if is_post => ("acquire", self.read_acquire(request, access).await),
             "/v1/release" if is_post => ("release", self.release(request, access).await),
+            "/v1/cancel" if is_post => ("cancel", self.cancel(request, access).await),
             _ => ("other", self.get(&request, access)),
         };
         self.activity.set_idle(self.is_authorized.get());
@@ -280,14 +282,25 @@ impl Connection<'_> {
             let _ = phase.wait_for(|it| *it == Phase::Canceling).await;
             sleep_until(earliest.into()).await;
         };
-        let (grant, held) = tokio::select! {
+        let received_at = Instant::now();
+        let reply = tokio::select! {
             biased;
             // The grant may still commit, and nothing has confirmed the Cancel yet.
             () = canceled => Err(Code::Indeterminate.because(DRAINING)),
             // This caller could not release a grant.
             _ = access.wait_for(|it| !it.accepts(bearer_token)) => Err(Code::Unauthorized.because(REVOKED)),
-            result = api::acquire(&gateway.client, request, self.from) => result,
+            result = api::acquire(gateway, request, self.from) => result,
         }?;
+        let held = match reply {
+            api::Reply::Granted(held) => held,
+            api::Reply::Waiting(waiting) => {
+                return Ok((
+                    "waiting",
+                    (StatusCode::ACCEPTED, json(JSON, &waiting)).into_response(),
+                ));
+            }
+        };
+        let grant = api::Grant::new(&held, received_at);
         gateway.holders.add(held.valid_until());
         self.socket.hold_until_written(held);
         Ok(("granted", json(JSON, &grant)))
@@ -310,13 +323,24 @@ impl Connection<'_> {
         Ok((outcome, json(JSON, &release)))
     }
 
+    async fn cancel(&self, request: Request, access: Authorization) -> Outcome {
+        access?;
+        let request = read_json(request).await?;
+        self.activity.set_busy();
+        let _permit = self.gateway.releases.take().await;
+        Ok((
+            "canceled",
+            json(JSON, &api::cancel(self.gateway, request).await?),
+        ))
+    }
+
     fn get(&self, request: &Request, access: Authorization) -> Outcome {
         let (gateway, is_read) = (
             self.gateway,
             matches!(*request.method(), Method::GET | Method::HEAD),
         );
         let response = match request.uri().path() {
-            "/v1/acquire" | "/v1/release" => return wrong_method("POST"),
+            "/v1/acquire" | "/v1/release" | "/v1/cancel" => return wrong_method("POST"),
             "/healthz" | "/readyz" | "/openapi.json" | "/metrics" if !is_read => {
                 return wrong_method("GET, HEAD");
             }

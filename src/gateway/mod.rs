@@ -1,4 +1,4 @@
-//! A stateless HTTP/JSON front end on the Rust client (`docs/guide/gateway.md`).
+//! An HTTP/JSON front end on the Rust client (`docs/guide/gateway.md`).
 //!
 //! It runs on one tokio thread and shares one client among all callers, so that their requests
 //! reach the leader in batches. Once a grant's response is written, only the cluster knows the lock.
@@ -10,8 +10,10 @@ mod drain;
 mod idle;
 pub mod limits;
 mod metrics;
+mod place;
 mod problem;
 mod socket;
+mod waiting;
 
 use std::cell::Cell;
 use std::io;
@@ -41,6 +43,7 @@ use self::limits::{
 };
 use self::metrics::Metrics;
 use self::problem::{Code, Problem};
+use self::waiting::Places;
 
 /// The state that all connections share.
 pub struct Gateway {
@@ -50,6 +53,7 @@ pub struct Gateway {
     connections: Capacity,
     acquires: Capacity,
     releases: Capacity,
+    places: Places,
     holders: Holders,
     last_acquire_at: Cell<Instant>,
     started_at: Instant,
@@ -97,6 +101,7 @@ impl Gateway {
     pub fn new(client: Client, access: GatewayAuth, connections_max: usize) -> Self {
         let metrics = Metrics::new();
         Self {
+            places: Places::new(client.clone()),
             client,
             access: watch::Sender::new(access),
             phase: watch::Sender::new(Phase::Serving),
@@ -259,6 +264,7 @@ impl Gateway {
         let metrics = &self.metrics;
         metrics.ready.set(self.readiness().is_ok().into());
         metrics.connections.set(self.connections.used() as i64);
+        metrics.places.set(self.places.capacity.used() as i64);
         metrics.pending_acquires.set(self.acquires.used() as i64);
         metrics
             .server_connections

@@ -15,10 +15,12 @@ const MEDIA_TYPE: &str = "application/problem+json";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Code {
-    Busy,
+    Held,
+    Overloaded,
     TimedOut,
     LeaseTooShort,
     Dismissed,
+    Superseded,
     Unavailable,
     Indeterminate,
     Misconfigured,
@@ -39,10 +41,13 @@ pub(super) struct Problem {
     detail: Box<str>,
     /// With `dismissed`: the key whose holder ended the wait.
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
+    key: Option<Box<str>>,
     /// With `dismissed`: that holder's text.
     #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
+    reason: Option<Box<str>>,
+    /// With `superseded`: a place for the next attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    place: Option<Box<str>>,
 }
 
 impl Code {
@@ -50,7 +55,9 @@ impl Code {
     /// which would queue a caller again and multiply the load of a spike.
     pub(super) fn describe(self) -> (&'static str, u16, &'static str) {
         match self {
-            Self::Busy => ("busy", 423, "The key or the server is busy"),
+            Self::Held => ("held", 423, "The key is held"),
+            Self::Overloaded => ("overloaded", 423, "The service is overloaded"),
+            Self::Superseded => ("superseded", 412, "The attempt is not the latest"),
             Self::TimedOut => ("timed_out", 423, "The wait timed out"),
             Self::LeaseTooShort => ("lease_too_short", 423, "The grant arrived too late"),
             Self::Dismissed => ("dismissed", 410, "The holder ended the wait"),
@@ -73,11 +80,19 @@ impl Code {
             detail: detail.to_string().into(),
             key: None,
             reason: None,
+            place: None,
         }
     }
 }
 
 impl Problem {
+    pub(super) fn with_place(self, place: String) -> Self {
+        Self {
+            place: Some(place.into()),
+            ..self
+        }
+    }
+
     pub(super) fn with_status(mut self, status: StatusCode) -> Self {
         self.status = status.as_u16();
         self
@@ -113,7 +128,7 @@ impl From<InvalidArgument> for Problem {
             InvalidArgument::Refused(cause) => Code::Misconfigured.because(cause),
             InvalidArgument::Key(KeyError::TooLong { .. })
             | InvalidArgument::Reason
-            | InvalidArgument::NotExclusive(_)
+            | InvalidArgument::NotHeld(_)
             | InvalidArgument::MinWork { .. } => Code::Invalid.because(error).unprocessable(),
             _ => Code::Invalid.because(error),
         }
@@ -128,7 +143,8 @@ impl From<AcquireError> for Problem {
             AcquireError::InvalidArgument(cause) => return cause.into(),
         };
         match &cause {
-            NotAcquired::Busy => Code::Busy.because(cause),
+            NotAcquired::Held => Code::Held.because(cause),
+            NotAcquired::Overloaded => Code::Overloaded.because(cause),
             NotAcquired::TimedOut => Code::TimedOut.because(cause),
             NotAcquired::LeaseTooShort { left, .. } if left.is_zero() => {
                 Code::LeaseTooShort.because("the lease had ended when the gateway read the grant")
@@ -141,8 +157,8 @@ impl From<AcquireError> for Problem {
                     @ (LinkError::LeaderUnreachable { .. } | LinkError::LeaderAddressUnknown { .. }),
             } => Code::Unavailable.because(last),
             NotAcquired::Dismissed { key, reason } => Self {
-                key: Some(key.to_string()),
-                reason: Some(reason.to_string()),
+                key: Some(key.as_str().into()),
+                reason: Some(reason.clone()),
                 ..Code::Dismissed.because(&cause)
             },
             _ => Code::Unavailable.because(cause),
@@ -154,6 +170,7 @@ impl From<ReleaseError> for Problem {
     fn from(error: ReleaseError) -> Self {
         match error {
             ReleaseError::Unconfirmed(_) => Code::Indeterminate.because(error),
+            ReleaseError::Superseded => Code::Superseded.because(error),
             ReleaseError::InvalidArgument(cause) => cause.into(),
             ReleaseError::Rejected(ErrorCode::PermissionDenied) => {
                 InvalidArgument::PermissionDenied.into()

@@ -7,16 +7,15 @@ use std::task::{Context, Poll, ready};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{Shutdown, shutdown};
+use ticketing_client::TicketSet;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
-
-use super::api::Held;
 
 /// Dropping it releases a grant of which the caller cannot have seen a byte. It sits below TLS, whose
 /// buffer hides whether a response has been sent.
 pub(super) struct Socket {
     stream: TcpStream,
-    unwritten: RefCell<Option<Held>>,
+    unwritten: RefCell<Option<TicketSet>>,
     is_write_blocked: Cell<bool>,
 }
 
@@ -30,7 +29,7 @@ impl Socket {
     }
 
     /// Call this before writing the grant's response.
-    pub(super) fn hold_until_written(&self, held: Held) {
+    pub(super) fn hold_until_written(&self, held: TicketSet) {
         self.unwritten.replace(Some(held));
     }
 
@@ -97,7 +96,7 @@ impl AsyncWrite for &Socket {
                 Ok(written) => {
                     // Even a partial write may include the token, and then a release is unsafe.
                     if let Some(held) = self.unwritten.take() {
-                        held.detach();
+                        _ = held.into_token();
                     }
                     self.is_write_blocked.set(false);
                     return Poll::Ready(Ok(written));

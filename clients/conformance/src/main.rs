@@ -175,7 +175,7 @@ impl Driver {
             }
             "fail_next" => {
                 self.fake.fail_next(match &*args[0] {
-                    "busy" => FakeFailure::Busy,
+                    "busy" => FakeFailure::Held,
                     _ => FakeFailure::Indeterminate,
                 });
                 "done".into()

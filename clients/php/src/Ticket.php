@@ -4,6 +4,7 @@ declare(strict_types=1);
 
 namespace Ticketing;
 
+use DateInterval;
 use Ticketing\Event\LockEnded;
 use Ticketing\Exception\{InvalidArgumentException, TicketingException};
 use Ticketing\Internal\{Backend, Grant, Hook, Released, RequestEnd};
@@ -62,17 +63,22 @@ final class Ticket
      * Like release(), but the dismissible waiters get a DismissedException in place of the lock.
      *
      * @param string $reason 1 to 64 bytes of UTF-8 without control characters, such as "sold out".
-     * @param string|list<string>|null $keys Whose waiters to dismiss; by default, all exclusively held keys.
+     * @param string|list<string>|null $keys Whose waiters to dismiss; by default, one key or a set's exclusive keys.
+     * @param float|DateInterval $duration For how long new acquires are dismissed too, at most 60 s.
      * @throws InvalidArgumentException An argument is invalid. The lock is released without a dismissal.
      */
-    public function releaseAndDismiss(string $reason, string|array|null $keys = null): bool
+    public function releaseAndDismiss(
+        string $reason,
+        string|array|null $keys = null,
+        float|DateInterval $duration = 0,
+    ): bool {
+        return $this->releaseWith($reason, $keys, $duration);
+    }
+
+    /** Like releaseAndDismiss(), but ends a lasting dismissal of the keys. */
+    public function releaseAndReopen(string|array|null $keys = null): bool
     {
-        try {
-            $dismissal = $this->grant->keys->dismissal($reason, $keys);
-        } finally {
-            $this->send($dismissal ?? null);
-        }
-        return $this->release();
+        return $this->releaseWith(null, $keys, 0);
     }
 
     /** Returns the token and leaves the lock held, for a later request to pass to Client::release(). */
@@ -109,6 +115,16 @@ final class Ticket
     /** A copy would not know that the original was released or detached. */
     private function __clone()
     {
+    }
+
+    private function releaseWith(?string $reason, string|array|null $keys, float|DateInterval $duration): bool
+    {
+        try {
+            $dismissal = $this->grant->keys->dismissal($reason, $keys, $duration);
+        } finally {
+            $this->send($dismissal ?? null);
+        }
+        return $this->release();
     }
 
     private function isActive(): bool

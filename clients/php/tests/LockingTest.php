@@ -6,7 +6,7 @@ namespace Ticketing\Tests;
 
 use Ticketing\Exception as E;
 use Ticketing\Testing\Fake;
-use Ticketing\{Client, Key, Ticket};
+use Ticketing\{Client, Key, Place, Ticket};
 
 final class LockingTest extends TestCase
 {
@@ -24,7 +24,7 @@ final class LockingTest extends TestCase
         $this->assertSame([$this->key, $event->name, $till->name], $set->keys);
         $this->assertEqualsWithDelta(210, $set->timeLeft(), 30);
         $locks->acquire($event, lease: 250);
-        $this->assertThrows(E\BusyException::class, fn () => $locks->acquire($event->name, lease: 5));
+        $this->assertThrows(E\HeldException::class, fn () => $locks->acquire($event->name, lease: 5));
         $this->assertThrows(E\TimedOutException::class, fn () => $locks->acquire($this->key, lease: 5, wait: 0.05));
 
         $second = $locks->acquire($till, lease: 2);
@@ -39,6 +39,37 @@ final class LockingTest extends TestCase
     }
 
     /** @dataProvider backends */
+    public function testPlacesAndLastingDismissal(bool $isFake): void
+    {
+        $locks = $this->client($isFake);
+        $poll = fn (string $id, ?Place $place = null, int $lease = 250, int $block = 0)
+            => $locks->poll($this->key, "$this->key-$id", $place?->value, $lease, 7200, $block, dismissible: true);
+        // On a busy machine, a reply can come before the leader has queued the place.
+        $queue = function (string $id, ?Place $place = null) use ($poll): Place {
+            do {
+                $place = $poll($id, $place);
+            } while ($place->ahead === null);
+            return $place;
+        };
+        $holder = $poll('holder', block: 60);
+        [$first, $second, $third] = [$queue('first'), $queue('second'), $queue('third')];
+        $this->assertSame([0, 1, 2], [$first->ahead, $second->ahead, $third->ahead]);
+        $this->assertThrows(E\InvalidArgumentException::class, fn () => $poll('first', $third), 'another id');
+        $this->assertThrows(E\InvalidArgumentException::class, fn () => $poll('first', $first, lease: 9), 'lease');
+        $locks->cancel($this->key, "$this->key-second", $second->value);
+        $this->assertSame(1, ($third = $queue('third', $third))->ahead);
+
+        $holder->release();
+        $ticket = $poll('first', $first, block: 60);
+        $this->assertInstanceOf(Place::class, $poll('first', $first, block: 60), 'a double click took the grant');
+        $this->assertTrue($ticket->releaseAndDismiss('sold out', duration: 60));
+        $this->assertThrows(E\DismissedException::class, fn () => $poll('third', $third, block: 60), 'sold out');
+        $this->assertThrows(E\DismissedException::class, fn () => $poll('late', block: 60));
+        $this->assertTrue($locks->acquire(Key::shared($this->key), lease: 250)->releaseAndReopen());
+        $this->assertInstanceOf(Ticket::class, $poll('refunded', block: 60));
+    }
+
+    /** @dataProvider backends */
     public function testScopeAndAHookThatThrows(bool $isFake): void
     {
         $this->iniSet('error_log', "$this->dir/errors");
@@ -49,13 +80,13 @@ final class LockingTest extends TestCase
         $scope = fn (callable $work) => fn () => $locks->withLock($this->key, $work, lease: 250);
         $lose = fn (Ticket $ticket) => $locks->release($ticket->keys, $ticket->token);
         $this->assertSame(7, $scope(fn () => 7)());
-        $this->assertThrows(E\BusyException::class, $scope($scope(fn () => 7)));
+        $this->assertThrows(E\HeldException::class, $scope($scope(fn () => 7)));
         $this->assertThrows(E\LockLostException::class, $scope($lose));
         $this->assertThrows(\Error::class, $scope(fn (Ticket $it) => $lose($it) && throw new \Error()));
         $this->assertFalse($scope(fn (Ticket $it) => $lose($it) && $it->release())());
         $scope(fn (Ticket $it) => $it->detach())();
         $this->assertSame(
-            'acquired released acquired busy released acquired lost acquired lost acquired lost acquired detached',
+            'acquired released acquired held released acquired lost acquired lost acquired lost acquired detached',
             implode(' ', array_filter($outcomes)),
         );
         $this->assertStringContainsString('broken hook', file_get_contents("$this->dir/errors"));
@@ -83,7 +114,7 @@ final class LockingTest extends TestCase
         $locks->withLock('k', function () use ($locks) {
             Client::releaseAll();
             $this->assertTrue($locks->acquire('forgotten', lease: 5)->release());
-            $this->assertThrows(E\BusyException::class, fn () => $locks->acquire('k', lease: 5));
+            $this->assertThrows(E\HeldException::class, fn () => $locks->acquire('k', lease: 5));
         }, lease: 5);
         $this->assertFalse($forgotten->release());
     }
@@ -114,7 +145,7 @@ final class LockingTest extends TestCase
         $fake->lose('2');
         $this->assertFalse($lost->releaseAndDismiss('late'));
         $fake->client()->acquire(['1', Key::shared('2')], lease: 5)->releaseAndDismiss('sold out');
-        $this->assertSame([['reason' => 'sold out', 'keys' => ['1']]], $fake->dismissals());
+        $this->assertSame([['reason' => 'sold out', 'keys' => ['1'], 'duration' => 0.0]], $fake->dismissals());
     }
 
     public function testInvalidArguments(): void
@@ -128,7 +159,7 @@ final class LockingTest extends TestCase
         foreach ([[0], [251], [NAN], [1, -1], [1, 256], [1, 0, 2], [new \DateInterval('P1D')]] as $durations) {
             $rejects(fn () => $locks->acquire('k', ...$durations));
         }
-        foreach ([[''], ["a\n"], [str_repeat('r', 65)], ['r', 'e'], ['r', 'other'], ['r', []]] as $dismissal) {
+        foreach ([[''], ["a\n"], [str_repeat('r', 65)], ['r', null, 61], ['r', 'other'], ['r', []]] as $dismissal) {
             $ticket = $locks->acquire(['k', Key::shared('e')], lease: 1);
             $rejects(fn () => $ticket->releaseAndDismiss(...$dismissal));
         }

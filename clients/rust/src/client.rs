@@ -15,7 +15,7 @@ use crate::driver::{OnQueued, Shared};
 use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, ReleaseError};
 use crate::events::{Event, LOGGER};
 use crate::key::{Key, Keys};
-use crate::options::AcquireOptions;
+use crate::options::{AcquireOptions, Dismiss, NamedAttempt};
 use crate::sans_io::{Core, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Released, Ticket, TicketSet};
@@ -99,7 +99,8 @@ impl Client {
     }
 
     /// Like [`acquire`](Client::acquire), and calls `on_queued` when the acquire joins the wait
-    /// queue or rejoins it after a resume. The call is skipped if the result has arrived already.
+    /// queue or rejoins it after a resume, and then at most once a second as its position changes. A
+    /// call is skipped if a newer position or the result has arrived already.
     ///
     /// # Errors
     /// As for [`acquire`](Client::acquire).
@@ -190,25 +191,63 @@ impl Client {
         self.release_keys(Keys::set(keys)?, token, None).await
     }
 
-    /// Releases one key or a key set by its token, like [`TicketSet::release_and_dismiss`]. The
-    /// server skips the `dismissed` keys that the token does not hold exclusively.
+    /// Releases one key or a key set by its token, like [`TicketSet::release_and_dismiss`].
     ///
     /// # Errors
-    /// As for [`release_set`](Client::release_set). Also if the reason is invalid, or `dismissed`
-    /// is empty or not part of `keys`.
+    /// As for [`release_set`](Client::release_set). Also if the reason or the duration is invalid, or
+    /// `dismissed` is not part of `keys`.
     pub async fn release_and_dismiss<K: AsRef<str>>(
         &self,
         keys: &[K],
         token: u64,
         dismissed: &[K],
-        reason: &str,
+        dismiss: impl Into<Dismiss<'_>>,
     ) -> Result<Released, ReleaseError> {
-        let keys = match keys {
-            [key] => Keys::one(key.as_ref().into())?,
-            _ => Keys::set(keys)?,
-        };
-        let dismissal = keys.dismissal(MaxHolders::EXCLUSIVE, dismissed, reason)?;
+        let keys = Keys::one_or_set(keys)?;
+        let dismissal = keys.dismissal(MaxHolders::EXCLUSIVE, dismissed, dismiss.into())?;
         self.release_keys(keys, token, Some(&dismissal)).await
+    }
+
+    /// Releases one key or a key set by its token, like [`TicketSet::release_and_reopen`].
+    ///
+    /// # Errors
+    /// As for [`release_and_dismiss`](Client::release_and_dismiss).
+    pub async fn release_and_reopen<K: AsRef<str>>(
+        &self,
+        keys: &[K],
+        token: u64,
+        reopened: &[K],
+    ) -> Result<Released, ReleaseError> {
+        self.release_and_dismiss(keys, token, reopened, Dismiss::REOPEN)
+            .await
+    }
+
+    /// Ends the earlier attempts of a named acquire, whether they wait or hold `keys`.
+    #[doc(hidden)]
+    pub async fn cancel_named<K: AsRef<str>>(
+        &self,
+        keys: &[K],
+        attempt: NamedAttempt,
+    ) -> Result<(), ReleaseError> {
+        self.handle
+            .shared
+            .cancel_named(&Keys::one_or_set(keys)?, attempt)
+            .await
+    }
+
+    /// Like [`acquire_mixed_with_position`](Client::acquire_mixed_with_position), for validated keys,
+    /// of which there may be just one.
+    #[doc(hidden)]
+    pub async fn acquire_keys(
+        &self,
+        keys: Keys,
+        options: AcquireOptions,
+        mut on_queued: impl FnMut(QueuePosition) + Send,
+    ) -> Result<TicketSet, AcquireError> {
+        Ok(TicketSet::new(
+            self.acquire_timed(keys, options, Some(&mut on_queued))
+                .await?,
+        ))
     }
 
     /// Waits up to `timeout` for a connection. Optional, but useful for checking the configuration
@@ -264,6 +303,12 @@ impl Client {
         }
     }
 
+    /// The client token, with which gateways that share a credential sign places.
+    #[doc(hidden)]
+    pub fn secret(&self) -> &[u8] {
+        &self.handle.shared.settings.token.0
+    }
+
     /// Closes the client and all its clones. Pending acquires fail and are canceled. Waits up to
     /// 5 s for pending releases and cancellations, and up to 1 s for the hook. Release your tickets
     /// before calling this.
@@ -309,11 +354,12 @@ impl Client {
     async fn acquire_timed(
         &self,
         keys: Keys,
-        options: AcquireOptions,
+        mut options: AcquireOptions,
         on_queued: OnQueued<'_>,
     ) -> Result<Held, AcquireError> {
         let shared = &self.handle.shared;
         let called_at = shared.now();
+        options.watches_position.get_or_insert(on_queued.is_some());
         options.checked_lease_s()?;
         let mut report = shared.settings.on_event.as_ref().map(|_| Report {
             shared,
@@ -323,7 +369,7 @@ impl Client {
         });
         let span = tracing::debug_span!("acquire", %keys, ?options);
         let result = self
-            .acquire_keys(called_at, keys, options, on_queued)
+            .acquire_held(called_at, keys, options, on_queued)
             .instrument(span)
             .await;
         if let Some(report) = &mut report {
@@ -334,7 +380,7 @@ impl Client {
         result
     }
 
-    async fn acquire_keys(
+    async fn acquire_held(
         &self,
         called_at: Time,
         keys: Keys,
@@ -342,7 +388,10 @@ impl Client {
         on_queued: OnQueued<'_>,
     ) -> Result<Held, AcquireError> {
         let shared = &self.handle.shared;
-        let _permit = match shared.pending.try_acquire() {
+        let _permit = match shared
+            .pending
+            .try_acquire_many(options.named.is_none().into())
+        {
             Ok(permit) => permit,
             Err(_) => {
                 let deadline = called_at + options.send_window();

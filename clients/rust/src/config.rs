@@ -35,7 +35,7 @@ const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 
 /// The client token, redacted in `Debug` output.
 #[derive(Clone, Default)]
-pub(crate) struct Token(Box<[u8]>);
+pub(crate) struct Token(pub(crate) Box<[u8]>);
 
 impl Token {
     pub(crate) fn bytes(&self) -> &[u8] {

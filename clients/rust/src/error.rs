@@ -31,7 +31,9 @@ impl AcquireError {
     /// The name that all client libraries give this result, such as `timed_out`.
     pub fn outcome(&self) -> &'static str {
         match self {
-            Self::NotAcquired(NotAcquired::Busy) => "busy",
+            Self::NotAcquired(NotAcquired::Held) => "held",
+            Self::NotAcquired(NotAcquired::Overloaded) => "overloaded",
+            Self::NotAcquired(NotAcquired::Superseded) => "superseded",
             Self::NotAcquired(NotAcquired::TimedOut) => "timed_out",
             Self::NotAcquired(NotAcquired::Dismissed { .. }) => "dismissed",
             Self::NotAcquired(NotAcquired::LeaseTooShort { .. }) => "lease_too_short",
@@ -65,9 +67,15 @@ pub enum NotAcquired {
     /// The wait timed out.
     #[error("the wait timed out")]
     TimedOut,
-    /// The key is held and the wait was 0, or the server is at capacity.
-    #[error("busy: the key is held, or the server is at capacity")]
-    Busy,
+    /// The wait was 0, and a key is held or has waiters. Wait, or choose another key.
+    #[error("the key is held")]
+    Held,
+    /// The server is overloaded or at a limit; the key may be free. Try again after a pause.
+    #[error("the server is overloaded or at a limit; try again later")]
+    Overloaded,
+    #[doc(hidden)]
+    #[error("the same or a later attempt was made already")]
+    Superseded,
     /// The holder of a key ended the wait of this dismissible acquire. The client never retries it.
     #[error("dismissed by the holder of {key:?}: {reason:?}")]
     Dismissed {
@@ -149,12 +157,15 @@ pub enum InvalidArgument {
     /// An invalid reason for a dismissal.
     #[error("the reason must be 1 to 64 bytes without control characters")]
     Reason,
-    /// A dismissal names no key.
-    #[error("a dismissal must name at least one key")]
+    /// A dismissal that lasts longer than 60 s.
+    #[error("a dismissal of {0:?}: must last at most 60 s")]
+    DismissalDuration(Duration),
+    /// A dismissal names no key, and its set has no exclusive one.
+    #[error("the set has no exclusive key; name the keys to dismiss or reopen")]
     NoDismissedKey,
-    /// A dismissal names a key that the ticket does not hold exclusively.
-    #[error("cannot dismiss the waiters of {0:?}: the ticket must hold that key exclusively")]
-    NotExclusive(crate::Key),
+    /// A dismissal names a key that is not being released.
+    #[error("cannot dismiss or reopen {0:?}: it is not one of the released keys")]
+    NotHeld(crate::Key),
     /// A release of token 0.
     #[error("token 0 is never issued")]
     ZeroToken,
@@ -189,6 +200,9 @@ pub enum ReleaseError {
     /// The call was not sent. A ticket that it consumed is released as if it had been dropped.
     #[error("invalid argument: {0}")]
     InvalidArgument(#[from] InvalidArgument),
+    #[doc(hidden)]
+    #[error("the same or a later attempt was made already")]
+    Superseded,
     /// The server rejected the release as invalid, or with [`ErrorCode::PermissionDenied`].
     #[error("the server refused the release: error {code} ({0:?})", code = .0.to_byte())]
     Rejected(ErrorCode),

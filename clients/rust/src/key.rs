@@ -6,7 +6,9 @@ use std::sync::Arc;
 use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Reason, Target};
 use ticketing_protocol::{KeySetBuf, KeySetError, validate_key};
 
+use crate::Dismiss;
 use crate::error::InvalidArgument;
+use crate::limits::DISMISSAL_MAX;
 
 /// The name of a lock: 1 to 128 bytes of UTF-8 without space, LF or CR.
 ///
@@ -103,6 +105,14 @@ impl Keys {
         Self::with_modes(&keys, Some(modes))
     }
 
+    /// One key or a key set.
+    pub(crate) fn one_or_set<K: AsRef<str>>(keys: &[K]) -> Result<Self, InvalidArgument> {
+        match keys {
+            [key] => Self::one(key.as_ref().into()),
+            _ => Self::set(keys),
+        }
+    }
+
     fn with_modes<K: AsRef<str>>(
         keys: &[K],
         modes: Option<Vec<MaxHolders>>,
@@ -149,17 +159,29 @@ impl Keys {
         &self,
         default: MaxHolders,
         named: &[K],
-        reason: &str,
+        dismiss: Dismiss<'_>,
     ) -> Result<Dismissal, InvalidArgument> {
-        let reason = Reason::new(reason).ok_or(InvalidArgument::Reason)?;
-        let mut keys = 0;
-        for name in named.iter().map(AsRef::as_ref) {
-            let mut held = self.target().keys().zip(self.modes(default).0);
-            let index = held.position(|(key, mode)| key == name.as_bytes() && mode.is_exclusive());
-            keys |= 1 << index.ok_or_else(|| InvalidArgument::NotExclusive(name.into()))?;
+        let reason = dismiss
+            .reason
+            .map(|it| Reason::new(it).ok_or(InvalidArgument::Reason))
+            .transpose()?;
+        if dismiss.duration > DISMISSAL_MAX {
+            return Err(InvalidArgument::DismissalDuration(dismiss.duration));
         }
-        (keys != 0)
-            .then_some(Dismissal { keys, reason })
+        let duration_ms = dismiss.duration.as_micros().div_ceil(1_000) as u16;
+        let mut dismissal = Dismissal {
+            keys: 0,
+            duration_ms,
+            reason,
+        };
+        for name in named.iter().map(AsRef::as_ref) {
+            let index = self.target().keys().position(|key| key == name.as_bytes());
+            dismissal.keys |= 1 << index.ok_or_else(|| InvalidArgument::NotHeld(name.into()))?;
+        }
+        let modes = &self.modes(default).0[..self.target().keys().count()];
+        (0..modes.len())
+            .any(|it| dismissal.selects(it, modes))
+            .then_some(dismissal)
             .ok_or(InvalidArgument::NoDismissedKey)
     }
 

@@ -104,7 +104,7 @@ pub use error::{
 pub use events::Event;
 pub use fake::{Fake, FakeFailure};
 pub use key::Key;
-pub use options::AcquireOptions;
+pub use options::{AcquireOptions, Dismiss, NamedAttempt};
 pub use rustls;
 pub use sans_io::QueuePosition;
 pub use stats::{LinkStatus, Stats};

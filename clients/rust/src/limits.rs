@@ -3,13 +3,22 @@
 use std::time::Duration;
 
 use ticketing_protocol::limits::{
-    IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, VOTERS_MAX, WAIT_S_MAX,
+    DISMISSAL_MS_MAX, IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, RESEND_BITS, VOTERS_MAX,
+    WAIT_S_MAX,
 };
 
 /// The longest wait timeout that an acquire may request.
 pub const WAIT_MAX: Duration = Duration::from_secs(WAIT_S_MAX as u64);
 /// Longest lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(LEASE_S_MAX as u64);
+
+/// The longest time for which a dismissal lasts.
+pub const DISMISSAL_MAX: Duration = Duration::from_millis(DISMISSAL_MS_MAX as u64);
+/// The highest attempt number that the caller of a named acquire may choose.
+pub const NAMED_ATTEMPTS_MAX: u32 = 1_000_000;
+/// How often one such attempt is sent at most. One more number remains for its Cancel.
+pub const NAMED_SENDS_MAX: u32 = (1 << RESEND_BITS) - 2;
+const _: () = assert!(NAMED_ATTEMPTS_MAX <= u32::MAX >> RESEND_BITS);
 
 /// Default limit on a client's concurrent acquires.
 pub const MAX_PENDING_DEFAULT: usize = 4_096;
@@ -18,7 +27,7 @@ pub const MAX_PENDING_MAX: usize = 16_384;
 /// Unanswered requests per connection, including abandoned ones, at which acquires wait in the
 /// client. This is the server's default limit.
 pub const IN_FLIGHT_MAX: usize = IN_FLIGHT_PER_CONNECTION_DEFAULT;
-/// How far releases and Cancels may exceed [`IN_FLIGHT_MAX`], as on the server.
+/// How far releases and Cancels may exceed [`IN_FLIGHT_MAX`].
 pub const IN_FLIGHT_RELEASE_RESERVE: usize = 4_096;
 /// The most releases and Cancels that a client may have pending.
 pub const RELEASES_MAX: usize = 16_384;

@@ -1,6 +1,9 @@
-//! The parameters of an acquire.
+//! The parameters of an acquire and of a dismissal.
 
 use std::time::Duration;
+
+use ticketing_protocol::extension::{ClientId, Sequence};
+use ticketing_protocol::limits::RESEND_BITS;
 
 use crate::MaxHolders;
 use crate::error::InvalidArgument;
@@ -25,6 +28,69 @@ pub struct AcquireOptions {
     /// `None` for a shared lock.
     permits: Option<u32>,
     pub(crate) dismissible: bool,
+    /// `None` leaves it to the call: on if there is a callback.
+    pub(crate) watches_position: Option<bool>,
+    pub(crate) named: Option<NamedAttempt>,
+}
+
+/// A caller's request in an acquire that any client with the same credential can continue. This is how
+/// the gateway implements ids; see "Named acquires" in `docs/reference/client-protocol.md`.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NamedAttempt {
+    pub name: ClientId,
+    /// From 1 to [`NAMED_ATTEMPTS_MAX`](crate::limits::NAMED_ATTEMPTS_MAX), in the caller's order.
+    pub number: u32,
+    /// From an earlier attempt's position.
+    pub sequence: Option<Sequence>,
+}
+
+impl NamedAttempt {
+    /// The attempt number on the wire of the `send`th send, from 1.
+    pub(crate) fn wire_number(self, send: u32) -> u32 {
+        (self.number - 1) << RESEND_BITS | send
+    }
+}
+
+/// Why waiters are dismissed, and for how long. A `&str` converts to one that does not last.
+///
+/// ```
+/// # use ticketing_client::Dismiss;
+/// let sold_out = Dismiss::new("sold out").lasting(std::time::Duration::from_secs(30));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct Dismiss<'a> {
+    /// `None` reopens.
+    pub(crate) reason: Option<&'a str>,
+    pub(crate) duration: Duration,
+}
+
+impl<'a> Dismiss<'a> {
+    pub(crate) const REOPEN: Self = Self {
+        reason: None,
+        duration: Duration::ZERO,
+    };
+
+    /// `reason` is 1 to 64 bytes without control characters.
+    pub const fn new(reason: &'a str) -> Self {
+        Self {
+            reason: Some(reason),
+            ..Self::REOPEN
+        }
+    }
+
+    /// Also dismisses the acquires that arrive within `duration`, at most 60 s, unless a holder
+    /// [reopens](crate::Ticket::release_and_reopen) the key. A leader change ends it early.
+    pub const fn lasting(self, duration: Duration) -> Self {
+        Self { duration, ..self }
+    }
+}
+
+impl<'a, T: AsRef<str> + ?Sized> From<&'a T> for Dismiss<'a> {
+    fn from(reason: &'a T) -> Self {
+        Self::new(reason.as_ref())
+    }
 }
 
 impl AcquireOptions {
@@ -37,6 +103,8 @@ impl AcquireOptions {
             min_work: Duration::ZERO,
             permits: Some(1),
             dismissible: false,
+            watches_position: None,
+            named: None,
         }
     }
 
@@ -73,6 +141,24 @@ impl AcquireOptions {
     pub const fn dismissible(self) -> Self {
         Self {
             dismissible: true,
+            ..self
+        }
+    }
+
+    /// Sets whether the server reports changes of the position. By default it does if the call has a
+    /// callback for them.
+    pub const fn position_updates(self, enabled: bool) -> Self {
+        Self {
+            watches_position: Some(enabled),
+            ..self
+        }
+    }
+
+    /// The caller bounds the number of such acquires: they do not count against `max_pending`.
+    #[doc(hidden)]
+    pub const fn named(self, attempt: NamedAttempt) -> Self {
+        Self {
+            named: Some(attempt),
             ..self
         }
     }

@@ -31,8 +31,10 @@ pub struct Stats {
     pub granted: u64,
     /// TimedOut replies.
     pub timed_out: u64,
-    /// Busy replies.
-    pub busy: u64,
+    /// Held replies.
+    pub held: u64,
+    /// Busy replies, which mean that the server is overloaded.
+    pub overloaded: u64,
     /// Dismissed replies.
     pub dismissed: u64,
     /// Redirects to the leader.
@@ -73,13 +75,14 @@ impl Stats {
     pub(crate) fn count(&mut self, reply: ExtReply) {
         let counter = match reply {
             ExtReply::Acquired { .. } => &mut self.granted,
+            ExtReply::Held { .. } => &mut self.held,
             ExtReply::Dismissed { .. } => &mut self.dismissed,
             ExtReply::V3(reply) => match reply {
                 Reply::Acquired { .. } | Reply::SetAcquired { .. } => &mut self.granted,
                 Reply::Released { .. } | Reply::SetReleased { .. } => &mut self.released,
                 Reply::NotFound { .. } => &mut self.not_current,
                 Reply::TimedOut { .. } => &mut self.timed_out,
-                Reply::Busy { .. } => &mut self.busy,
+                Reply::Busy { .. } => &mut self.overloaded,
                 Reply::Moved { .. } => &mut self.moved,
                 Reply::Indeterminate { .. } => &mut self.indeterminate,
                 Reply::Error { .. } => &mut self.errors,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ticketing_protocol::extension::{Dismissal, MaxHolders};
 
+use crate::Dismiss;
 use crate::client::Handle;
 use crate::config::Domain;
 use crate::error::{LockLost, ReleaseError};
@@ -135,13 +136,26 @@ impl Ticket {
         self.key.as_str()
     }
 
-    /// Like [`release`](Self::release), but first ends the wait of the key's dismissible acquires with
-    /// `reason`: 1 to 64 bytes without control characters. An expired ticket dismisses no waiter.
+    /// Like [`release`](Self::release), but first ends the wait of the key's dismissible acquires.
+    /// `dismiss` is a reason, or a [`Dismiss`] that lasts. An expired ticket dismisses no waiter.
     ///
     /// # Errors
-    /// As for `release`. Also if the reason is invalid or the lock is not exclusive.
-    pub async fn release_and_dismiss(self, reason: &str) -> Result<Released, ReleaseError> {
-        self.held.dismiss(&[self.key.as_str()], reason).await
+    /// As for `release`. Also if the reason or the duration is invalid.
+    pub async fn release_and_dismiss(
+        self,
+        dismiss: impl Into<Dismiss<'_>>,
+    ) -> Result<Released, ReleaseError> {
+        self.held
+            .dismiss(&[self.key.as_str()], dismiss.into())
+            .await
+    }
+
+    /// Like [`release`](Self::release), but first ends a [lasting](Dismiss::lasting) dismissal of the key.
+    ///
+    /// # Errors
+    /// As for `release`.
+    pub async fn release_and_reopen(self) -> Result<Released, ReleaseError> {
+        self.release_and_dismiss(Dismiss::REOPEN).await
     }
 
     /// Makes the end of [`scope`](Self::scope), or [`release`](Self::release), act like
@@ -149,9 +163,20 @@ impl Ticket {
     /// successful call applies. A ticket that is dropped dismisses no waiter.
     ///
     /// # Errors
-    /// The reason is invalid or the lock is not exclusive. The lock stays held.
-    pub fn dismiss_on_release(&self, reason: &str) -> Result<(), ReleaseError> {
-        self.held.dismiss_on_release(&[self.key.as_str()], reason)
+    /// The reason or the duration is invalid. The lock stays held.
+    pub fn dismiss_on_release<'a>(
+        &self,
+        dismiss: impl Into<Dismiss<'a>>,
+    ) -> Result<(), ReleaseError> {
+        self.held
+            .dismiss_on_release(&[self.key.as_str()], dismiss.into())
+    }
+
+    /// Like [`dismiss_on_release`](Self::dismiss_on_release), for
+    /// [`release_and_reopen`](Self::release_and_reopen).
+    pub fn reopen_on_release(&self) {
+        // Nothing about it can be invalid.
+        let _ = self.dismiss_on_release(Dismiss::REOPEN);
     }
 }
 
@@ -167,28 +192,48 @@ impl TicketSet {
         keys.filter_map(|key| std::str::from_utf8(key).ok())
     }
 
-    /// Like [`Ticket::release_and_dismiss`]: releases the whole set, and dismisses the waiters of `keys`.
+    /// Like [`Ticket::release_and_dismiss`]: releases the whole set, and dismisses the waiters of `keys`,
+    /// in any mode. If `keys` is empty, it stands for the set's exclusive keys.
     ///
     /// # Errors
-    /// Also if `keys` is empty, or has a key that this set does not hold exclusively.
+    /// Also if `keys` has a key outside this set, or stands for no key.
     pub async fn release_and_dismiss<K: AsRef<str>>(
         self,
         keys: &[K],
-        reason: &str,
+        dismiss: impl Into<Dismiss<'_>>,
     ) -> Result<Released, ReleaseError> {
-        self.held.dismiss(keys, reason).await
+        self.held.dismiss(keys, dismiss.into()).await
+    }
+
+    /// Like [`Ticket::release_and_reopen`], for `keys`.
+    ///
+    /// # Errors
+    /// As for [`release_and_dismiss`](Self::release_and_dismiss).
+    pub async fn release_and_reopen<K: AsRef<str>>(
+        self,
+        keys: &[K],
+    ) -> Result<Released, ReleaseError> {
+        self.release_and_dismiss(keys, Dismiss::REOPEN).await
     }
 
     /// Like [`Ticket::dismiss_on_release`], for the waiters of `keys`.
     ///
     /// # Errors
-    /// Also if `keys` is empty, or has a key that this set does not hold exclusively.
-    pub fn dismiss_on_release<K: AsRef<str>>(
+    /// As for [`release_and_dismiss`](Self::release_and_dismiss).
+    pub fn dismiss_on_release<'a, K: AsRef<str>>(
         &self,
         keys: &[K],
-        reason: &str,
+        dismiss: impl Into<Dismiss<'a>>,
     ) -> Result<(), ReleaseError> {
-        self.held.dismiss_on_release(keys, reason)
+        self.held.dismiss_on_release(keys, dismiss.into())
+    }
+
+    /// Like [`Ticket::reopen_on_release`], for `keys`.
+    ///
+    /// # Errors
+    /// As for [`release_and_dismiss`](Self::release_and_dismiss).
+    pub fn reopen_on_release<K: AsRef<str>>(&self, keys: &[K]) -> Result<(), ReleaseError> {
+        self.dismiss_on_release(keys, Dismiss::REOPEN)
     }
 }
 
@@ -276,18 +321,18 @@ impl Held {
     async fn dismiss<K: AsRef<str>>(
         self,
         keys: &[K],
-        reason: &str,
+        dismiss: Dismiss<'_>,
     ) -> Result<Released, ReleaseError> {
-        let dismissal = self.keys.dismissal(self.max_holders, keys, reason)?;
+        let dismissal = self.keys.dismissal(self.max_holders, keys, dismiss)?;
         self.release(Some(&dismissal)).await
     }
 
     fn dismiss_on_release<K: AsRef<str>>(
         &self,
         keys: &[K],
-        reason: &str,
+        dismiss: Dismiss<'_>,
     ) -> Result<(), ReleaseError> {
-        let dismissal = self.keys.dismissal(self.max_holders, keys, reason)?;
+        let dismissal = self.keys.dismissal(self.max_holders, keys, dismiss)?;
         self.dismissal.get_or_init(|| Box::new(dismissal));
         Ok(())
     }

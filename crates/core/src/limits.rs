@@ -114,7 +114,7 @@ pub const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(7);
 
 /// Requests in flight per connection: enough for one connection to fill a key's wait queue. Further
 /// acquires get Busy.
-pub const IN_FLIGHT_MAX: u32 = 1 << 17;
+pub const IN_FLIGHT_MAX: u32 = ticketing_protocol::limits::IN_FLIGHT_PER_CONNECTION_DEFAULT as u32;
 
 /// A shard sheds acquires while grants and releases take this much longer than usual.
 pub const QUEUE_DELAY_MS: RangeInclusive<u32> = 1..=60_000;

@@ -36,7 +36,7 @@ fn queue_server(lifo: bool) -> impl Fn(&Received) -> Action + Send + Sync {
                 ExtReply::Queued {
                     request_id,
                     sequence,
-                    ahead: 0,
+                    position: Default::default(),
                 }
                 .encode(&mut bytes);
                 return Action::Bytes(bytes);

@@ -1,4 +1,5 @@
-//! The extension of version 3: owners, cancellation, resumption, heartbeats, modes and dismissal.
+//! The extension of version 3: owners, cancellation, resumption, heartbeats, modes, dismissal and
+//! positions.
 //!
 //! A client opts in by sending [`ExtRequest::Hello`] as its first frame. Extension opcodes are
 //! lower-case letters. [`parse_ext_request`] and [`parse_ext_reply`] also accept every version 3
@@ -64,6 +65,15 @@ impl Sequence {
     }
 }
 
+/// Where a waiter stands in a key's wait queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The number of waiters ahead of it.
+    pub ahead: u32,
+    /// The estimated wait, below `u32::MAX`. `None` until the leader has granted the key to a waiter.
+    pub wait_ms: Option<u32>,
+}
+
 /// Whether `name` is at most [`CLIENT_NAME_MAX_BYTES`] bytes of printable ASCII.
 pub fn is_valid_client_name(name: &str) -> bool {
     name.len() <= CLIENT_NAME_MAX_BYTES && name.bytes().all(|byte| matches!(byte, b' '..=b'~'))
@@ -106,6 +116,11 @@ impl Fields<'_> {
     #[inline]
     fn acquire_id(&mut self) -> Result<u64, Malformed> {
         nonzero(self.u64()?, Malformed::InvalidField("acquire id"))
+    }
+
+    #[inline]
+    fn attempt(&mut self) -> Result<u32, Malformed> {
+        nonzero(self.u32()?, Malformed::InvalidField("attempt"))
     }
 
     fn version(&mut self) -> Result<u8, Malformed> {

@@ -1,6 +1,6 @@
 //! Frames that a server sends on an extended connection.
 
-use super::{Fields, Reason, Sequence, Topology, nonzero, put};
+use super::{Fields, Position, Reason, Sequence, Topology, nonzero, put};
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::limits::{DISMISSED_FIXED_BYTES, HEADER_BYTES, QUEUED_BODY, REASON_MAX_BYTES};
 use crate::reply::{ParsedReply, Reply, parse_reply};
@@ -14,12 +14,14 @@ pub enum ExtReply {
     /// `h`: the connection now uses extension `version`. `term` and `slot` are as in Leader, except
     /// that a single node sends [`crate::SLOT_UNKNOWN`].
     Hello { version: u8, term: u64, slot: u8 },
-    /// `q`, interim: the attempt is waiting behind about `ahead` other waiters.
+    /// `q`, interim: the attempt is waiting. Repeated if it watches its position.
     Queued {
         request_id: u64,
         sequence: Sequence,
-        ahead: u32,
+        position: Position,
     },
+    /// `b`: not granted, because the wait is 0 and a key is held or has waiters.
+    Held { request_id: u64 },
     /// `a`: the key or key set is held under `token`. At least `queued_ms` passed between the
     /// arrival of this attempt and the proposal of its grant.
     Acquired {
@@ -117,6 +119,7 @@ impl ExtReply {
             ExtReply::Queued { request_id, .. }
             | ExtReply::Acquired { request_id, .. }
             | ExtReply::Dismissed { request_id, .. }
+            | ExtReply::Held { request_id }
             | ExtReply::Stale { request_id }
             | ExtReply::Cancelled { request_id } => Some(request_id),
             ExtReply::Hello { .. } | ExtReply::Pong | ExtReply::Leader { .. } => None,
@@ -140,12 +143,23 @@ impl ExtReply {
             ExtReply::Queued {
                 request_id,
                 sequence,
-                ahead,
+                position,
             } => {
                 assert_ne!(sequence, Sequence::ABSENT, "sequence number 0 in a reply");
                 let id = request_id.to_be_bytes();
-                put(out, b'q', [&id, &sequence.to_bytes(), &ahead.to_be_bytes()]);
+                let (ahead, wait_ms) = (position.ahead, position.wait_ms.unwrap_or(u32::MAX));
+                put(
+                    out,
+                    b'q',
+                    [
+                        &id,
+                        &sequence.to_bytes(),
+                        &ahead.to_be_bytes(),
+                        &wait_ms.to_be_bytes(),
+                    ],
+                );
             }
+            ExtReply::Held { request_id } => put(out, b'b', [&request_id.to_be_bytes()]),
             ExtReply::Acquired {
                 request_id,
                 token,
@@ -180,7 +194,7 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
         b'h' => 1 + 8 + 1,
         b'q' => QUEUED_BODY,
         b'a' => 8 + 8 + 4,
-        b'x' | b'c' => 8,
+        b'b' | b'x' | b'c' => 8,
         b'p' => 0,
         b'd' => {
             return Some(BodyBounds {
@@ -210,7 +224,13 @@ fn parse_body(opcode: u8, mut fields: Fields<'_>) -> Result<ExtReply, Malformed>
             sequence: fields
                 .sequence()?
                 .ok_or(Malformed::InvalidField("sequence number"))?,
-            ahead: fields.u32()?,
+            position: Position {
+                ahead: fields.u32()?,
+                wait_ms: Some(fields.u32()?).filter(|&it| it != u32::MAX),
+            },
+        },
+        b'b' => ExtReply::Held {
+            request_id: fields.request_id()?,
         },
         b'a' => ExtReply::Acquired {
             request_id: fields.request_id()?,

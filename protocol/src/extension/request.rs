@@ -10,15 +10,20 @@ use super::{
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::keyset::KeySetRef;
 use crate::limits::{
-    CANCEL_FIXED_BYTES, CLIENT_NAME_MAX_BYTES, DISMISS_FIXED_BYTES, EXT_ACQUIRE_FIXED_BYTES,
-    EXT_ACQUIRE_SET_FIXED_BYTES, HEADER_BYTES, HELLO_FIXED_BYTES, KEY_MAX_BYTES,
-    MODES_ACQUIRE_FIXED_BYTES, MODES_MAX_BYTES, REASON_MAX_BYTES, SET_RECORDS_MAX_BYTES,
-    WAIT_MS_MAX,
+    CANCEL_FIXED_BYTES, CLIENT_NAME_MAX_BYTES, DISMISS_FIXED_BYTES, DISMISSAL_MS_MAX,
+    EXT_ACQUIRE_FIXED_BYTES, EXT_ACQUIRE_SET_FIXED_BYTES, HEADER_BYTES, HELLO_FIXED_BYTES,
+    KEY_MAX_BYTES, MODES_ACQUIRE_FIXED_BYTES, MODES_MAX_BYTES, NAME_BYTES,
+    NAMED_CANCEL_FIXED_BYTES, REASON_MAX_BYTES, SET_RECORDS_MAX_BYTES, WAIT_MS_MAX,
 };
 use crate::reply::ErrorCode;
 use crate::request::{
     Parsed, Refused, Request, RequestKind, check_key, check_lease, parse_request, parse_set,
 };
+
+/// The flags of an `m` frame.
+const DISMISSIBLE: u8 = 1;
+const WATCHES_POSITION: u8 = 2;
+const HAS_NAME: u8 = 4;
 
 /// A request on an extended connection. Keys and names borrow from the input buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +41,7 @@ pub enum ExtRequest<'a> {
     },
     /// `a`, `s` or `m`: one attempt to acquire a key or a key set.
     Acquire(ExtAcquire<'a>),
-    /// `d`: a release that first dismisses waiters. It gets the replies of a version 3 release.
+    /// `d`: a release that first dismisses waiters, or reopens keys. It gets the replies of a version 3 release.
     Dismiss {
         /// Identifies the request on its connection; never 0.
         request_id: u64,
@@ -45,7 +50,7 @@ pub enum ExtRequest<'a> {
         target: Target<'a>,
         dismissal: Dismissal,
     },
-    /// `c`: removes an owner's waiter or releases its grant.
+    /// `c` or `n`: removes an owner's waiter or releases its grant.
     Cancel {
         /// Identifies the request on its connection; never 0.
         request_id: u64,
@@ -53,6 +58,8 @@ pub enum ExtRequest<'a> {
         acquire_id: u64,
         /// The acquire's key, or the first key of its set.
         key: &'a [u8],
+        /// The name of a named acquire, and a nonzero attempt number. Only earlier attempts end.
+        named: Option<(ClientId, u32)>,
     },
     /// `p`: requests a Pong.
     Ping,
@@ -75,6 +82,9 @@ pub struct ExtAcquire<'a> {
     pub target: Target<'a>,
     /// Anything but the default needs an `m` frame.
     pub sharing: Sharing,
+    /// Identifies the owner in place of the client id and the acquire id, so that any client with the
+    /// same credential can resume the acquire.
+    pub name: Option<ClientId>,
 }
 
 /// The key or keys of a request.
@@ -215,8 +225,13 @@ impl ExtRequest<'_> {
             ExtRequest::Acquire(acquire) => {
                 let mut tail = Vec::new();
                 let (opcode, keys) = match acquire.target {
-                    target if acquire.sharing != Sharing::default() => {
-                        tail.push(acquire.sharing.dismissible.into());
+                    target if acquire.sharing != Sharing::default() || acquire.name.is_some() => {
+                        tail.push(
+                            (u8::from(acquire.sharing.dismissible) * DISMISSIBLE)
+                                | (u8::from(acquire.sharing.watches_position) * WATCHES_POSITION)
+                                | (u8::from(acquire.name.is_some()) * HAS_NAME),
+                        );
+                        tail.extend(acquire.name.iter().flat_map(|it| it.0));
                         target.put_list(&mut tail);
                         let modes = target.keys().zip(acquire.sharing.modes.0);
                         tail.extend(modes.flat_map(|(_, mode)| mode.to_wire()));
@@ -243,12 +258,17 @@ impl ExtRequest<'_> {
                 request_id,
                 acquire_id,
                 key,
+                named,
             } => {
-                put(
-                    out,
-                    b'c',
-                    [&request_id.to_be_bytes(), &acquire_id.to_be_bytes(), key],
-                );
+                let ids = [request_id, acquire_id].map(u64::to_be_bytes);
+                match named {
+                    None => put(out, b'c', [ids.as_flattened(), key]),
+                    Some((name, attempt)) => put(
+                        out,
+                        b'n',
+                        [ids.as_flattened(), &attempt.to_be_bytes(), &name.0, key],
+                    ),
+                }
             }
             ExtRequest::Dismiss {
                 request_id,
@@ -256,7 +276,12 @@ impl ExtRequest<'_> {
                 target,
                 dismissal,
             } => {
-                let (reason, mut keys) = (dismissal.reason.as_str().as_bytes(), Vec::new());
+                let reason = dismissal
+                    .reason
+                    .as_ref()
+                    .map_or("", Reason::as_str)
+                    .as_bytes();
+                let mut keys = Vec::new();
                 target.put_list(&mut keys);
                 put(
                     out,
@@ -265,6 +290,7 @@ impl ExtRequest<'_> {
                         &request_id.to_be_bytes(),
                         &token.to_be_bytes(),
                         &dismissal.keys.to_be_bytes(),
+                        &dismissal.duration_ms.to_be_bytes(),
                         &[reason.len() as u8],
                         reason,
                         &keys,
@@ -284,13 +310,14 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
         b's' => (EXT_ACQUIRE_SET_FIXED_BYTES, SET_RECORDS_MAX_BYTES),
         b'm' => (
             MODES_ACQUIRE_FIXED_BYTES,
-            SET_RECORDS_MAX_BYTES + MODES_MAX_BYTES,
+            NAME_BYTES + SET_RECORDS_MAX_BYTES + MODES_MAX_BYTES,
         ),
         b'd' => (
             DISMISS_FIXED_BYTES,
             REASON_MAX_BYTES + SET_RECORDS_MAX_BYTES,
         ),
         b'c' => (CANCEL_FIXED_BYTES, KEY_MAX_BYTES),
+        b'n' => (NAMED_CANCEL_FIXED_BYTES, KEY_MAX_BYTES),
         b'p' => (0, 0),
         _ => return None,
     };
@@ -316,13 +343,19 @@ fn parse_body(
                 .filter(|name| is_valid_client_name(name))
                 .ok_or(Malformed::InvalidField("client name"))?,
         })),
-        b'c' => {
+        b'c' | b'n' => {
             let (request_id, acquire_id) = (fields.request_id()?, fields.acquire_id()?);
+            let mut named = None;
+            if opcode == b'n' {
+                let attempt = fields.attempt()?;
+                named = Some((ClientId(fields.bytes()?), attempt));
+            }
             check_key(fields.0).map_err(|_| Malformed::InvalidField("key"))?;
             Ok(Ok(ExtRequest::Cancel {
                 request_id,
                 acquire_id,
                 key: fields.0,
+                named,
             }))
         }
         b'p' => Ok(Ok(ExtRequest::Ping)),
@@ -337,7 +370,7 @@ fn parse_acquire(
 ) -> Result<Result<ExtRequest<'_>, Refused>, Malformed> {
     let request_id = fields.request_id()?;
     let acquire_id = fields.acquire_id()?;
-    let attempt = nonzero(fields.u32()?, Malformed::InvalidField("attempt"))?;
+    let attempt = fields.attempt()?;
     let sequence = fields.sequence()?;
     if attempt == 1 && sequence.is_some() {
         return Err(Malformed::InvalidField("sequence number"));
@@ -347,15 +380,20 @@ fn parse_acquire(
         return Err(Malformed::InvalidField("wait"));
     }
     let lease_s = fields.u8()?;
-    let mut sharing = Sharing::default();
+    let (mut sharing, mut name) = (Sharing::default(), None);
     let (is_set, target) = match opcode {
         b'a' => (false, check_key(fields.0).map(|()| Target::Key(fields.0))),
         b's' => (true, parse_set(fields.0).map(Target::Set)),
         _ => {
-            sharing.dismissible = match fields.u8()? {
-                flags @ 0..=1 => flags == 1,
-                _ => return Err(Malformed::InvalidField("flags")),
-            };
+            let flags = fields.u8()?;
+            if flags & !(DISMISSIBLE | WATCHES_POSITION | HAS_NAME) != 0 {
+                return Err(Malformed::InvalidField("flags"));
+            }
+            sharing.dismissible = flags & DISMISSIBLE != 0;
+            sharing.watches_position = flags & WATCHES_POSITION != 0;
+            if flags & HAS_NAME != 0 {
+                name = Some(ClientId(fields.bytes()?));
+            }
             let count = usize::from(Fields(fields.0).u8()?);
             let (list, modes) = fields.0.split_at(fields.0.len().saturating_sub(2 * count));
             for (mode, bytes) in sharing.modes.0.iter_mut().zip(modes.as_chunks().0) {
@@ -378,6 +416,7 @@ fn parse_acquire(
             lease_s,
             target,
             sharing,
+            name,
         })),
         Err(code) => Err(Refused {
             request_id,
@@ -391,18 +430,29 @@ fn parse_dismiss(mut fields: Fields<'_>) -> Result<Result<ExtRequest<'_>, Refuse
     let request_id = fields.request_id()?;
     let token = nonzero(fields.u64()?, Malformed::InvalidField("token"))?;
     let keys = u16::from_be_bytes(fields.bytes()?);
-    let reason_len = fields.u8()?.into();
-    let (reason, list) = fields.0.split_at_checked(reason_len).unwrap_or_default();
-    let reason = Reason::new(reason).ok_or(Malformed::InvalidField("reason"))?;
+    let duration_ms = u16::from_be_bytes(fields.bytes()?);
+    let (reason_len, invalid) = (fields.u8()?.into(), Malformed::InvalidField("reason"));
+    let (reason, list) = fields.0.split_at_checked(reason_len).ok_or(invalid)?;
+    let reason = match reason {
+        [] => None,
+        text => Some(Reason::new(text).ok_or(invalid)?),
+    };
+    if duration_ms > reason.map_or(0, |_| DISMISSAL_MS_MAX) {
+        return Err(Malformed::InvalidField("duration"));
+    }
     match Target::parse_list(list) {
-        Ok(target) if keys == 0 || u32::from(keys) >> target.keys().count() != 0 => {
+        Ok(target) if u32::from(keys) >> target.keys().count() != 0 => {
             Err(Malformed::InvalidField("key mask"))
         }
         Ok(target) => Ok(Ok(ExtRequest::Dismiss {
             request_id,
             token,
             target,
-            dismissal: Dismissal { keys, reason },
+            dismissal: Dismissal {
+                keys,
+                duration_ms,
+                reason,
+            },
         })),
         Err(code) => {
             let kind = match list {

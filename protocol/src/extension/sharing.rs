@@ -109,20 +109,29 @@ pub struct Sharing {
     pub modes: Modes,
     /// Whether a [`Dismissal`] ends the wait.
     pub dismissible: bool,
+    /// Whether Queued is repeated as the position changes.
+    pub watches_position: bool,
 }
 
-/// The part of a release that removes dismissible waiters.
+/// The part of a release that removes dismissible waiters, or reopens their keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dismissal {
-    /// Bit `i` selects the queue of the release's key `i`, in ascending key order. Never 0.
+    /// Bit `i` selects the queue of the release's key `i`, in ascending key order. 0 selects a single
+    /// key in any mode, or the exclusive keys of a set.
     pub keys: u16,
-    pub reason: Reason,
+    /// For how long new acquires are dismissed too, up to [`crate::limits::DISMISSAL_MS_MAX`].
+    pub duration_ms: u16,
+    /// `None` reopens the keys: it ends a lasting dismissal. The duration is then 0.
+    pub reason: Option<Reason>,
 }
 
 impl Dismissal {
-    /// Whether the key at `index`, which is below [`SET_KEYS_MAX`], is selected.
-    pub const fn selects(&self, index: usize) -> bool {
-        self.keys >> index & 1 == 1
+    /// Whether the key at `index` is selected, given the modes of the grant's keys.
+    pub fn selects(&self, index: usize, modes: &[MaxHolders]) -> bool {
+        match self.keys {
+            0 => modes.len() == 1 || modes[index].is_exclusive(),
+            mask => mask >> index & 1 == 1,
+        }
     }
 }
 

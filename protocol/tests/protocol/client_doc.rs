@@ -71,6 +71,7 @@ fn resume_example_means_what_the_text_says() {
         arrival: 17,
     };
     let resume = ExtAcquire {
+        name: None,
         request_id: 6,
         acquire_id: 9,
         attempt: 2,
@@ -84,7 +85,10 @@ fn resume_example_means_what_the_text_says() {
     ExtReply::Queued {
         request_id: 5,
         sequence,
-        ahead: 3,
+        position: ticketing_protocol::extension::Position {
+            ahead: 3,
+            wait_ms: None,
+        },
     }
     .encode(&mut bytes);
     ExtRequest::Acquire(resume).encode(&mut bytes);
@@ -123,17 +127,17 @@ fn invalid_extension_fields_are_rejected() {
         ("c", 11, &[0; 8], None),
         ("c", 19, b" ", None),
         ("p", 2, &[1], None),
-        ("m", 1, &2_140_u16.to_be_bytes(), None),
-        ("m", 44, &[2], None),
+        ("m", 1, &2_156_u16.to_be_bytes(), None),
+        ("m", 44, &[8], None),
         ("m", 45, &[255], Some(ErrorCode::BadKeySet)),
-        ("d", 1, &2_149_u16.to_be_bytes(), None),
+        ("d", 1, &2_151_u16.to_be_bytes(), None),
         ("d", 11, &[0; 8], None),
-        ("d", 20, &[0], None),
         ("d", 20, &[2], None),
-        ("d", 21, &[0], None),
-        ("d", 21, &[255], None),
-        ("d", 22, b"\x1b", None),
-        ("d", 32, b" ", Some(ErrorCode::BadKey)),
+        ("d", 21, &60_001_u16.to_be_bytes(), None),
+        ("d", 23, &[0], None),
+        ("d", 23, &[255], None),
+        ("d", 24, b"\x1b", None),
+        ("d", 34, b" ", Some(ErrorCode::BadKey)),
     ];
     for (opcode, at, patch, expected) in cases {
         let mut bytes = DOCUMENT.example(&format!("request {opcode}"));

@@ -279,16 +279,21 @@ impl RawClient {
             lease_s: 1,
             target,
             sharing: Default::default(),
+            name: None,
         };
         acquire.sharing.dismissible = true;
         self.send_ext([ExtRequest::Acquire(acquire)]);
         assert!(matches!(self.ext_reply(), ExtReply::Queued { .. }));
-        let reason = Reason::new("sold-out").expect("a valid reason");
+        let reason = Reason::new("sold-out");
         self.send_ext([ExtRequest::Dismiss {
             request_id: 9,
             token,
             target,
-            dismissal: Dismissal { keys: 1, reason },
+            dismissal: Dismissal {
+                keys: 1,
+                duration_ms: 0,
+                reason,
+            },
         }]);
         while !matches!(self.ext_reply(), ExtReply::Dismissed { .. }) {}
     }

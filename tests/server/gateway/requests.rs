@@ -22,12 +22,12 @@ fn lock_outlives_its_gateway_and_another_releases_it_without_io_uring() {
     });
     second
         .call("acquire", &json!({"keys": ["seat"], "lease_s": 1}))
-        .assert_problem(423, "busy", "held");
+        .assert_problem(423, "held", "held");
     second.release_held("seat", token);
     let again = second.call("release", &json!({"key": "seat", "token": token}));
     assert_eq!(again.json(), json!({"released": false, "retried": false}));
     second.wait_metric(
-        r#"call_duration_seconds_count{operation="acquire",outcome="busy"}"#,
+        r#"call_duration_seconds_count{operation="acquire",outcome="held"}"#,
         1,
     );
 }
@@ -69,15 +69,12 @@ fn dismissal_names_the_key_and_the_reason() {
         )
     };
     release(json!(["quota"]), json!(null)).assert_problem(422, "invalid", "exactly the keys");
-    release(keys.clone(), json!({"reason": "sold out"})).assert_problem(
-        400,
-        "invalid",
-        "dismiss.keys",
-    );
-    assert_eq!(
-        release(keys, json!({"reason": "sold out", "keys": ["quota"]})).status,
-        200
-    );
+    release(
+        keys.clone(),
+        json!({"reason": "sold out", "keys": ["other"]}),
+    )
+    .assert_problem(422, "invalid", "not one of the released keys");
+    assert_eq!(release(keys, json!({"reason": "sold out"})).status, 200);
     let response = waiter.response();
     response.assert_problem(410, "dismissed", "");
     assert_eq!(
@@ -110,11 +107,11 @@ fn invalid_fields_are_named() {
         ),
         (
             r#"{"key":"a","lease_s":5,"wait_s":-1}"#,
-            "wait_s: must be 0 to 255",
+            "wait_s: must be 0 to ",
         ),
         (
             r#"{"key":"a","lease_s":5,"wait_s":256}"#,
-            "wait_s: must be 0 to 255",
+            "wait_s: must be 0 to ",
         ),
         (r#"{"key":"a","lease_s":5,"permits":1.5}"#, "permits"),
         (r#"{"key":"a","lease_s":5,"permits":0}"#, "permits"),

@@ -18,6 +18,7 @@ fn attempt(id: u64, attempt: u32, sequence: Option<Sequence>) -> ExtRequest<'sta
     ExtRequest::Acquire(ExtAcquire {
         request_id: id,
         acquire_id: id,
+        name: None,
         attempt,
         sequence,
         wait_ms: 255_000,
@@ -70,6 +71,7 @@ fn holder_and_ten_thousand_waiters_resume_after_a_crash() {
         request_id: 2,
         acquire_id: 1,
         key: b"seat",
+        named: None,
     }]);
     assert_eq!(holder.ext_reply(), ExtReply::Cancelled { request_id: 2 });
     assert!(matches!(

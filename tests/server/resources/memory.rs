@@ -78,6 +78,7 @@ fn held_keys(count: usize, bound_kib: u64) {
             ExtRequest::Acquire(ExtAcquire {
                 request_id: id,
                 acquire_id: id,
+                name: None,
                 attempt: 1,
                 sequence: None,
                 wait_ms: 0,

@@ -37,6 +37,7 @@ fn attempt(id: u64, attempt: u32) -> ExtAcquire<'static> {
     ExtAcquire {
         request_id: id,
         acquire_id: id,
+        name: None,
         attempt,
         sequence: None,
         wait_ms: 255_000,
@@ -86,6 +87,7 @@ fn keys_outside_the_prefixes_get_an_error_that_the_client_knows() {
                 request_id,
                 acquire_id: 1,
                 key,
+                named: None,
             }]);
             assert_eq!(client.reply(), Reply::Error { request_id, code });
         }
@@ -121,6 +123,7 @@ fn owners_cannot_be_forged_across_credentials() {
             request_id: 9,
             acquire_id: 1,
             key: b"x/1",
+            named: None,
         }]);
         thief.ext_reply();
         assert!(matches!(
@@ -158,7 +161,8 @@ fn modes_and_dismissals_obey_prefixes_and_limits() {
         target: Target::Key(key),
         dismissal: Dismissal {
             keys: 1,
-            reason: Reason::new("gone").unwrap(),
+            reason: Reason::new("gone"),
+            duration_ms: 0,
         },
     };
     let [mut shop, mut bank] =

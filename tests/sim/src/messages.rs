@@ -89,7 +89,7 @@ impl Request {
             ExtRequest::Acquire(frame) => {
                 let (owner, number) = (owner(frame.acquire_id), frame.attempt.try_into().ok()?);
                 let waiter = Waiter::Owned {
-                    attempt: Attempt { owner, number },
+                    attempt: Attempt::new(owner, number, None),
                     sequence: frame.sequence,
                     wait_ms: frame.wait_ms,
                 };
@@ -213,6 +213,7 @@ impl Verdict {
     pub fn of(reply: ExtReply) -> Option<(u64, Self)> {
         let verdict = match reply {
             ExtReply::Hello { .. } | ExtReply::Pong | ExtReply::Leader { .. } => return None,
+            ExtReply::Held { request_id } => return Self::of(Reply::Busy { request_id }.into()),
             ExtReply::Queued { sequence, .. } => Self::Queued(sequence),
             ExtReply::Acquired {
                 token, queued_ms, ..

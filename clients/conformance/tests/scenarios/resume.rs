@@ -153,7 +153,7 @@ fn every_attempt_repeats_its_modes_or_its_dismissal() {
         let request = script.next();
         let dismissal = request.dismissal.expect("a dismissal");
         assert_eq!(
-            (dismissal.keys, dismissal.reason.as_str()),
+            (dismissal.keys, dismissal.reason.unwrap().as_str()),
             (0b10, "sold out")
         );
         request.reply(opcode, &[]);

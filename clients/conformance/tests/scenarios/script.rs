@@ -201,7 +201,10 @@ impl Request<'_> {
         self.send_reply(ExtReply::Queued {
             request_id: self.id,
             sequence,
-            ahead,
+            position: ticketing_protocol::extension::Position {
+                ahead,
+                wait_ms: None,
+            },
         });
     }
 

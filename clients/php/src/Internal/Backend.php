@@ -4,6 +4,8 @@ declare(strict_types=1);
 
 namespace Ticketing\Internal;
 
+use Ticketing\Place;
+
 /** @internal The gateways or the fake. Failures are a TicketingException. */
 interface Backend
 {
@@ -11,8 +13,10 @@ interface Backend
     public function now(): float;
 
     /** Sets the action of `$cleanup` while an interruption could leave a key held. */
-    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant;
+    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant|Place;
 
-    /** @param ?array{reason: string, keys: list<string>} $dismissal */
+    public function cancel(Keys $keys, string $id, string $place): void;
+
+    /** @param ?array $dismissal From Keys::dismissal(). */
     public function release(Keys $keys, string $token, ?array $dismissal = null): Released;
 }

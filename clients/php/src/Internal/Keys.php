@@ -4,6 +4,7 @@ declare(strict_types=1);
 
 namespace Ticketing\Internal;
 
+use DateInterval;
 use Ticketing\Exception\InvalidArgumentException;
 use Ticketing\Key;
 
@@ -12,6 +13,7 @@ final readonly class Keys
 {
     private const KEYS_MAX = 16;
     private const REASON_MAX_BYTES = 64;
+    private const DISMISSAL_MAX_S = 60;
 
     /** @var list<Key> */
     public array $keys;
@@ -36,19 +38,18 @@ final readonly class Keys
         }
     }
 
-    /** @return array{reason: string, keys: list<string>} */
-    public function dismissal(string $reason, string|array|null $keys): array
+    /** @return array{reason: ?string, keys: list<string>, duration: float} A null `$reason` reopens the keys. */
+    public function dismissal(?string $reason, string|array|null $keys, float|DateInterval $duration): array
     {
-        if (strlen($reason) > self::REASON_MAX_BYTES || !preg_match('/\A\P{Cc}+\z/u', $reason)) {
+        if ($reason !== null && (strlen($reason) > self::REASON_MAX_BYTES || !preg_match('/\A\P{Cc}+\z/u', $reason))) {
             throw new InvalidArgumentException('the reason must be 1 to 64 bytes without control characters');
         }
-        $exclusive = array_column(array_filter($this->keys, fn (Key $key) => $key->maxHolders === 1), 'name');
-        $names = $keys === null ? ($exclusive ?: $this->names) : (new self($keys))->names;
-        if ($others = array_diff($names, $exclusive)) {
-            throw new InvalidArgumentException(
-                'cannot dismiss the waiters of ' . implode(' ', $others) . ': the ticket must hold them exclusively'
-            );
+        $isDefault = fn (Key $key) => $key->maxHolders === 1 || count($this->keys) === 1;
+        $names = array_column($keys === null ? array_filter($this->keys, $isDefault) : (new self($keys))->keys, 'name');
+        if (!$names || array_diff($names, $this->names)) {
+            throw new InvalidArgumentException("name the keys to dismiss or reopen, from among the ticket's keys");
         }
-        return ['reason' => $reason, 'keys' => $names];
+        $duration = Options::seconds('duration', $duration, 0, self::DISMISSAL_MAX_S);
+        return ['reason' => $reason, 'keys' => $names, 'duration' => $duration];
     }
 }

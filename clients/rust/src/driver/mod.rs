@@ -18,7 +18,7 @@ use crate::events::Hook;
 use crate::limits::{RELEASE_RETRY_MAX, RELEASE_TIMEOUT};
 use crate::sans_io::{CallId, Core, Dismissal, Event, Grant, IdMap, Keys, QueuePosition, Time};
 use crate::ticket::Hold;
-use crate::{AcquireOptions, Released};
+use crate::{AcquireOptions, NamedAttempt, Released};
 
 /// The caller's callback for queue positions.
 pub(crate) type OnQueued<'a> = Option<&'a mut (dyn FnMut(QueuePosition) + Send)>;
@@ -152,6 +152,22 @@ impl Shared {
                 return Err(error);
             }
             self.runtime.sleep_until(retry_at).await;
+        }
+    }
+
+    pub(crate) async fn cancel_named(
+        &self,
+        keys: &Keys,
+        attempt: NamedAttempt,
+    ) -> Result<(), ReleaseError> {
+        let start = |state: &mut State| state.core.cancel_named(self.now(), keys.clone(), attempt);
+        match self
+            .call(keys, None, start)
+            .await
+            .map_err(ReleaseError::Unconfirmed)?
+        {
+            Event::Released(_, result) => result.map(drop),
+            other => unreachable!("a Cancel ended with {other:?}"),
         }
     }
 

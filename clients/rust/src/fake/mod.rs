@@ -24,8 +24,10 @@ pub struct Fake(Arc<Mutex<Table>>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FakeFailure {
-    /// [`NotAcquired::Busy`](crate::NotAcquired::Busy).
-    Busy,
+    /// [`NotAcquired::Held`](crate::NotAcquired::Held).
+    Held,
+    /// [`NotAcquired::Overloaded`](crate::NotAcquired::Overloaded).
+    Overloaded,
     /// [`NotAcquired::TimedOut`](crate::NotAcquired::TimedOut).
     TimedOut,
     /// [`AcquireError::Indeterminate`](crate::AcquireError::Indeterminate).

@@ -4,7 +4,8 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use ticketing_protocol::extension::{
-    Dismissal, ExtAcquire, ExtReply, ExtRequest, MaxHolders, Sequence, Target, VERSION,
+    Dismissal, ExtAcquire, ExtReply, ExtRequest, MaxHolders, Position, Reason, Sequence, Target,
+    VERSION,
 };
 use ticketing_protocol::{ErrorCode, Reply, Request, SLOT_UNKNOWN};
 use tokio::sync::mpsc::UnboundedSender;
@@ -15,6 +16,7 @@ use super::FakeFailure;
 pub(super) type Connection = UnboundedSender<ExtReply>;
 
 const TERM: u64 = 1;
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Table {
@@ -22,6 +24,10 @@ pub(super) struct Table {
     owners: HashMap<u64, Owner>,
     locks: HashMap<Vec<u8>, Lock>,
     deadlines: BTreeSet<(Instant, u64)>,
+    /// The end and the reason of each key's last dismissal.
+    dismissals: HashMap<Vec<u8>, (Instant, Reason)>,
+    /// When to check the position of each owner that watches it, and the last one reported.
+    watchers: VecDeque<(Instant, u64, u32)>,
     last_owner: u64,
     last_token: u64,
 }
@@ -46,6 +52,8 @@ struct Owner {
 struct Lock {
     holders: Vec<(u64, MaxHolders)>,
     waiters: VecDeque<(u64, MaxHolders)>,
+    /// When an acquire first had to wait, and the number of grants since.
+    progress: Option<(Instant, u32)>,
 }
 
 impl Lock {
@@ -55,6 +63,7 @@ impl Lock {
         all.all(|(_, mode)| mode.allows(self.holders.len() + 1))
             .then(|| {
                 self.holders.extend(self.waiters.pop_front());
+                self.progress.iter_mut().for_each(|it| it.1 += 1);
                 head.0
             })
     }
@@ -71,7 +80,8 @@ impl Table {
             ExtRequest::Ping => ExtReply::Pong,
             ExtRequest::Acquire(it) => match (self.failure_of(&it), it.request_id) {
                 (None, _) => return self.acquire(connection, &it),
-                (Some(FakeFailure::Busy), request_id) => Reply::Busy { request_id }.into(),
+                (Some(FakeFailure::Held), request_id) => ExtReply::Held { request_id },
+                (Some(FakeFailure::Overloaded), request_id) => Reply::Busy { request_id }.into(),
                 (Some(FakeFailure::TimedOut), request_id) => Reply::TimedOut { request_id }.into(),
                 (Some(FakeFailure::Indeterminate), request_id) => {
                     Reply::Indeterminate { request_id }.into()
@@ -126,7 +136,13 @@ impl Table {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.deadlines.first().map(|it| it.0)
+        let watcher = self.watchers.front().map(|it| it.0);
+        self.deadlines
+            .first()
+            .map(|it| it.0)
+            .into_iter()
+            .chain(watcher)
+            .min()
     }
 
     pub(super) fn expire(&mut self) {
@@ -135,6 +151,34 @@ impl Table {
         {
             self.end(&[id], timed_out);
         }
+        while let Some(&(due, id, ahead)) = self.watchers.front()
+            && due <= Instant::now()
+        {
+            self.watchers.pop_front();
+            self.report_position(id, Some(ahead), true);
+        }
+    }
+
+    /// Sends Queued if the owner is waiting and is not at `last_ahead`.
+    fn report_position(&mut self, id: u64, last_ahead: Option<u32>, watches: bool) -> Option<()> {
+        let (owner, now) = (self.owners.get(&id)?, Instant::now());
+        let lock = self.locks.get_mut(&owner.keys.get(owner.reserved)?.0)?;
+        let ahead = lock.waiters.iter().position(|it| it.0 == id)? as u32;
+        let (since, grants) = *lock.progress.get_or_insert((now, 0));
+        let wait_ms = ((now - since) * (ahead + 1))
+            .checked_div(grants)
+            .map(|it| it.as_millis() as u32);
+        self.watchers
+            .extend(watches.then_some((now + POSITION_INTERVAL, id, ahead)));
+        let queued = ExtReply::Queued {
+            request_id: owner.request_id,
+            sequence: Sequence {
+                term: TERM,
+                arrival: id,
+            },
+            position: Position { ahead, wait_ms },
+        };
+        (last_ahead != Some(ahead)).then(|| _ = owner.connection.send(queued))
     }
 
     fn failure_of(&mut self, acquire: &ExtAcquire<'_>) -> Option<FakeFailure> {
@@ -164,22 +208,10 @@ impl Table {
         self.deadlines.insert((owner.deadline, id));
         self.owners.insert(id, owner);
         self.advance(id);
-        let owner = &self.owners[&id];
-        match owner.keys.get(owner.reserved) {
+        match self.owners.get(&id).filter(|it| it.token.is_none()) {
             None => {}
-            Some(_) if acquire.wait_ms == 0 => {
-                self.end(&[id], |_| Reply::Busy { request_id }.into())
-            }
-            Some((key, _)) => {
-                let _ = connection.send(ExtReply::Queued {
-                    request_id,
-                    sequence: Sequence {
-                        term: TERM,
-                        arrival: id,
-                    },
-                    ahead: self.locks[key].waiters.len() as u32 - 1,
-                });
-            }
+            Some(_) if acquire.wait_ms == 0 => self.end(&[id], |_| ExtReply::Held { request_id }),
+            Some(_) => _ = self.report_position(id, None, acquire.sharing.watches_position),
         }
     }
 
@@ -187,6 +219,12 @@ impl Table {
     fn advance(&mut self, id: u64) {
         let owner = self.owners.get_mut(&id).expect("the owner exists");
         if let Some((key, mode)) = owner.keys.get(owner.reserved).cloned() {
+            if let Some(&(until, reason)) = self.dismissals.get(&key)
+                && owner.dismissible
+                && Instant::now() < until
+            {
+                return self.end(&[id], |it| dismissed(it, reason));
+            }
             self.locks
                 .entry(key.clone())
                 .or_default()
@@ -235,18 +273,27 @@ impl Table {
             };
         }
         if let Some(dismissal) = dismissal {
-            let selected = (0..)
-                .zip(keys)
-                .filter(|(index, (_, mode))| dismissal.selects(*index) && mode.is_exclusive());
-            let waiters = selected
-                .flat_map(|(_, (key, _))| &self.locks[key].waiters)
-                .map(|it| it.0);
-            let dismissed = Vec::from_iter(waiters.filter(|id| self.owners[id].dismissible));
-            self.end(&dismissed, |it| ExtReply::Dismissed {
-                request_id: it.request_id,
-                key_index: it.reserved as u8,
-                reason: dismissal.reason,
-            });
+            let modes = Vec::from_iter(keys.iter().map(|it| it.1));
+            let mut waiters = Vec::new();
+            for (_, (key, _)) in (0..).zip(keys).filter(|it| dismissal.selects(it.0, &modes)) {
+                let earlier = self.dismissals.remove(key).map(|it| it.0);
+                let until = Instant::now() + Duration::from_millis(dismissal.duration_ms.into());
+                self.dismissals.extend(
+                    dismissal
+                        .reason
+                        .map(|it| (key.clone(), (earlier.unwrap_or(until).max(until), it))),
+                );
+                waiters.extend(
+                    self.locks[key]
+                        .waiters
+                        .iter()
+                        .map(|it| it.0)
+                        .filter(|id| self.owners[id].dismissible),
+                );
+            }
+            if let Some(reason) = dismissal.reason {
+                self.end(&waiters, |it| dismissed(it, reason));
+            }
         }
         self.end(&[id], timed_out);
         match target {
@@ -286,4 +333,12 @@ impl Table {
 fn timed_out(owner: &Owner) -> ExtReply {
     let request_id = owner.request_id;
     Reply::TimedOut { request_id }.into()
+}
+
+fn dismissed(owner: &Owner, reason: Reason) -> ExtReply {
+    ExtReply::Dismissed {
+        request_id: owner.request_id,
+        key_index: owner.reserved as u8,
+        reason,
+    }
 }

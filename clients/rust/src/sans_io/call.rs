@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ticketing_protocol::extension::{Dismissal, MaxHolders};
+use ticketing_protocol::extension::{Dismissal, MaxHolders, Sequence};
 
 use super::backoff::retry_pause;
 use super::{CallId, Core, Event, Keys, NEVER, QueuePosition, Recovery, Time};
+use crate::NamedAttempt;
 use crate::error::{
     AcquireError, InvalidArgument, NotAcquired, ReleaseError, Unconfirmed, Unknown,
 };
@@ -15,11 +16,23 @@ use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_RETRY_MAX, RELEASES_MAX};
 /// Minimum interval from one check of all calls' deadlines to the next scheduled one.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Calls in the order of sending. Resumes go by sequence number, so that the head of a wait queue reaches
+/// a new leader within its grace period.
+pub(super) type ReadyQueue = BTreeSet<(Sequence, CallId)>;
+
+const UNQUEUED: Sequence = Sequence {
+    term: u64::MAX,
+    arrival: u64::MAX,
+};
+
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) keys: Keys,
     pub(super) kind: Kind,
     pub(super) stage: Stage,
+    pub(super) named: Option<Box<NamedAttempt>>,
+    /// Its key in a [`ReadyQueue`].
+    rank: Sequence,
     /// The number of the latest attempt; 0 before the first.
     pub(super) attempt: u32,
     /// Why an earlier attempt may have taken effect. Never cleared, because later replies speak
@@ -43,6 +56,8 @@ pub(super) enum Kind {
     Cancel {
         acquire_id: CallId,
     },
+    /// A Cancel that a caller awaits.
+    CancelNamed,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +65,7 @@ pub(super) struct Acquire {
     pub(super) lease_s: u8,
     pub(super) max_holders: MaxHolders,
     pub(super) dismissible: bool,
+    pub(super) watches_position: bool,
     /// `None` for wait 0.
     pub(super) wait_until: Option<Time>,
     pub(super) position: Option<QueuePosition>,
@@ -79,12 +95,32 @@ impl Call {
             keys,
             kind,
             stage: Stage::Ready,
+            named: None,
+            rank: UNQUEUED,
             attempt: 0,
             doubt: None,
             pauses: 0,
             send_by,
             reply_by,
         }
+    }
+
+    pub(super) fn named(self, named: Option<NamedAttempt>) -> Self {
+        Self {
+            named: named.map(Box::new),
+            ..self
+        }
+    }
+
+    /// The sequence number that the next attempt of an acquire presents.
+    pub(super) fn sequence(&self) -> Option<Sequence> {
+        let Kind::Acquire(acquire) = &self.kind else {
+            return None;
+        };
+        acquire
+            .position
+            .map(|it| it.sequence)
+            .or(self.named.as_ref().and_then(|it| it.sequence))
     }
 
     pub(super) fn is_acquire(&self) -> bool {
@@ -197,7 +233,7 @@ impl Core {
             return self.fail_acquire(id, error);
         }
         self.stats.releases_dropped += 1;
-        if let Kind::Release { .. } = self.finish(id).kind {
+        if let Kind::Release { .. } | Kind::CancelNamed = self.finish(id).kind {
             let why = match doubt {
                 Some(_) => Unconfirmed::NoReply,
                 None if self.is_stopped() => Unconfirmed::Closed,
@@ -228,14 +264,20 @@ impl Core {
             _ if call.doubt.is_some() => Stage::Ready,
             _ => return,
         };
-        self.start_cancel(id, call.keys, stage);
+        self.start_cancel(id, call.keys, stage, call.named.map(|it| *it));
     }
 
-    pub(super) fn start_cancel(&mut self, acquire_id: CallId, keys: Keys, stage: Stage) {
+    pub(super) fn start_cancel(
+        &mut self,
+        acquire_id: CallId,
+        keys: Keys,
+        stage: Stage,
+        named: Option<NamedAttempt>,
+    ) {
         if self.releases_pending() >= RELEASES_MAX {
             self.stats.releases_dropped += 1;
         } else if self.is_extended() {
-            let call = Call::new(keys, Kind::Cancel { acquire_id }, NEVER, NEVER);
+            let call = Call::new(keys, Kind::Cancel { acquire_id }, NEVER, NEVER).named(named);
             self.start(Call { stage, ..call });
         }
     }
@@ -257,9 +299,10 @@ impl Core {
         self.sweep_at = next.unwrap_or(NEVER).max(now + SWEEP_INTERVAL);
     }
 
-    fn insert(&mut self, id: CallId, call: Call) {
+    fn insert(&mut self, id: CallId, mut call: Call) {
+        call.rank = call.sequence().unwrap_or(UNQUEUED);
         if let Some(queue) = self.queue_of(&call) {
-            queue.insert(id);
+            queue.insert((call.rank, id));
         }
         self.sweep_at = self.sweep_at.min(call.timeout());
         self.calls.insert(id, call);
@@ -268,12 +311,12 @@ impl Core {
     fn remove(&mut self, id: CallId) -> Call {
         let call = self.calls.remove(&id).expect("the call is pending");
         if let Some(queue) = self.queue_of(&call) {
-            queue.remove(&id);
+            queue.remove(&(call.rank, id));
         }
         call
     }
 
-    fn queue_of(&mut self, call: &Call) -> Option<&mut BTreeSet<CallId>> {
+    fn queue_of(&mut self, call: &Call) -> Option<&mut ReadyQueue> {
         match call.stage {
             Stage::Ready if call.is_acquire() => Some(&mut self.ready_acquires),
             Stage::Ready => Some(&mut self.ready_releases),

@@ -9,7 +9,7 @@ use ticketing_protocol::extension::Topology;
 use ticketing_protocol::limits::VOTERS_MAX;
 
 use super::backoff::{Reconnect, jittered};
-use super::call::Stage;
+use super::call::{ReadyQueue, Stage};
 use super::{CallId, Core, Event, IdMap, Keys, Mode, NEVER, Time};
 use crate::LinkStatus;
 use crate::error::{LinkError, Unknown};
@@ -35,7 +35,7 @@ pub(super) struct Link {
     pub(super) is_probed: bool,
     /// Every unanswered request by request id, even if its call has ended or moved on.
     pub(super) requests: IdMap<Request>,
-    pub(super) ready_cancels: BTreeSet<CallId>,
+    pub(super) ready_cancels: ReadyQueue,
     /// Whether to send Hello (while negotiating) or Ping (while up).
     pub(super) is_control_due: bool,
     /// The start of an incomplete frame.
@@ -421,7 +421,7 @@ impl Core {
                 link.topology.addresses.clear();
             }
         }
-        while let Some(&id) = self.links[index].ready_cancels.first() {
+        while let Some(&(_, id)) = self.links[index].ready_cancels.first() {
             self.set_stage(id, Stage::Ready);
         }
         for id in self.select(|call| call.sent_on() == Some(index)) {

@@ -31,7 +31,7 @@ use ticketing_protocol::extension::{Modes, Sequence};
 pub use ticketing_protocol::handshake::Mode;
 use ticketing_protocol::limits::VOTERS_MAX;
 
-use self::call::{Acquire, Call, Kind};
+use self::call::{Acquire, Call, Kind, ReadyQueue};
 pub(crate) use self::id_map::IdMap;
 use self::link::Link;
 use crate::error::{
@@ -39,7 +39,7 @@ use crate::error::{
 };
 pub use crate::key::Keys;
 use crate::limits::{RELEASE_TIMEOUT, RELEASES_MAX};
-use crate::{AcquireOptions, Released, Stats};
+use crate::{AcquireOptions, NamedAttempt, Released, Stats};
 
 /// A reading of the client's monotonic clock, from any origin.
 pub type Time = Duration;
@@ -88,7 +88,8 @@ pub enum Event {
     Up(usize),
     /// The link is down. Close its socket if that is still open.
     Down(usize, LinkError),
-    /// An acquire is in the wait queue. Repeated after each resume.
+    /// An acquire is in the wait queue. Repeated after each resume, and as it moves if it has
+    /// [position updates](AcquireOptions::position_updates).
     Queued(CallId, QueuePosition),
     /// An acquire has ended. A grant must be passed to [`Core::release`] eventually.
     Acquired(CallId, Result<Grant, AcquireError>),
@@ -98,11 +99,13 @@ pub enum Event {
     Stopped,
 }
 
-/// A waiter's position when it joined the wait queue.
+/// A waiter's position in the wait queue. A key set's is in that of the key that it waits for now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueuePosition {
-    /// The approximate number of waiters ahead.
+    /// The number of waiters ahead.
     pub ahead: u32,
+    /// From the key's recent grant rate. `None` until the leader has granted the key to a waiter.
+    pub estimated_wait: Option<Duration>,
     /// Orders the waiters of one key, also across leader changes.
     pub sequence: Sequence,
     /// The number of the attempt that joined the queue, from 1.
@@ -152,9 +155,9 @@ pub struct Core {
     calls: IdMap<Call>,
     /// How many of the calls are acquires.
     acquires: usize,
-    ready_acquires: BTreeSet<CallId>,
+    ready_acquires: ReadyQueue,
     /// Releases and Cancels.
-    ready_releases: BTreeSet<CallId>,
+    ready_releases: ReadyQueue,
     /// The last call id or request id.
     last_id: u64,
     /// When to check the calls' timers next.
@@ -206,7 +209,11 @@ impl Core {
     ) -> Result<CallId, AcquireError> {
         let lease_s = options.checked_lease_s()?;
         let (max_holders, dismissible) = (options.max_holders()?, options.dismissible);
-        if !self.is_extended() && (dismissible || keys.modes(max_holders) != Modes::EXCLUSIVE) {
+        if !self.is_extended()
+            && (dismissible
+                || options.named.is_some()
+                || keys.modes(max_holders) != Modes::EXCLUSIVE)
+        {
             return Err(InvalidArgument::NeedsExtension.into());
         }
         if self.is_closed() {
@@ -219,6 +226,7 @@ impl Core {
             lease_s,
             max_holders,
             dismissible,
+            watches_position: self.is_extended() && options.watches_position == Some(true),
             wait_until: (!options.wait.is_zero()).then(|| called_at + options.wait),
             position: None,
         });
@@ -227,7 +235,7 @@ impl Core {
             called_at + options.send_window(),
             called_at + options.timeout(),
         );
-        Ok(self.start(Call::new(keys, kind, send_by, reply_by)))
+        Ok(self.start(Call::new(keys, kind, send_by, reply_by).named(options.named)))
     }
 
     /// Ends an acquire without an event. Returns `false` if it has ended already, in which case its
@@ -246,7 +254,15 @@ impl Core {
     /// # Errors
     /// Too many releases are pending, or the core has stopped.
     pub fn release(&mut self, now: Time, keys: Keys, token: u64) -> Result<CallId, Unconfirmed> {
-        self.start_release(now, keys, token, None)
+        self.start_release(
+            now,
+            keys,
+            Kind::Release {
+                token,
+                dismissal: None,
+            },
+            None,
+        )
     }
 
     /// Like [`release`](Self::release), with a dismissal, which must select some of `keys`.
@@ -263,16 +279,28 @@ impl Core {
         if !self.is_extended() {
             return Err(InvalidArgument::NeedsExtension.into());
         }
-        self.start_release(now, keys, token, Some(Box::new(dismissal)))
+        let dismissal = Some(Box::new(dismissal));
+        self.start_release(now, keys, Kind::Release { token, dismissal }, None)
             .map_err(ReleaseError::Unconfirmed)
+    }
+
+    /// Starts a caller's Cancel of a named acquire. It ends with [`Event::Released`].
+    #[doc(hidden)]
+    pub fn cancel_named(
+        &mut self,
+        now: Time,
+        keys: Keys,
+        attempt: NamedAttempt,
+    ) -> Result<CallId, Unconfirmed> {
+        self.start_release(now, keys, Kind::CancelNamed, Some(attempt))
     }
 
     fn start_release(
         &mut self,
         now: Time,
         keys: Keys,
-        token: u64,
-        dismissal: Option<Box<Dismissal>>,
+        kind: Kind,
+        named: Option<NamedAttempt>,
     ) -> Result<CallId, Unconfirmed> {
         if self.is_stopped() {
             return Err(Unconfirmed::Closed);
@@ -281,8 +309,7 @@ impl Core {
             return Err(Unconfirmed::QueueFull);
         }
         let deadline = now + RELEASE_TIMEOUT;
-        let kind = Kind::Release { token, dismissal };
-        Ok(self.start(Call::new(keys, kind, deadline, deadline)))
+        Ok(self.start(Call::new(keys, kind, deadline, deadline).named(named)))
     }
 
     /// Like [`release`](Self::release), but only counts a failure to start.

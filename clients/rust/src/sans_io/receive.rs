@@ -134,12 +134,13 @@ impl Core {
                 (token, 0)
             }
             ExtReply::Queued {
-                sequence, ahead, ..
+                sequence, position, ..
             } => {
                 self.on_queued(
                     &request,
                     QueuePosition {
-                        ahead,
+                        ahead: position.ahead,
+                        estimated_wait: position.wait_ms.map(|it| Duration::from_millis(it.into())),
                         sequence,
                         attempt: request.attempt,
                     },
@@ -170,8 +171,24 @@ impl Core {
                     key: key.ok_or(Fault::WrongKind(request_id))?,
                     reason: reason.as_str().into(),
                 };
-                if self.end_attempt(now, &request).is_some() {
-                    self.fail_acquire(request.call, AcquireError::NotAcquired(why));
+                self.refuse(now, &request, why);
+                return Ok(());
+            }
+            ExtReply::Held { .. } => {
+                self.refuse(now, &request, NotAcquired::Held);
+                return Ok(());
+            }
+            // Another sender has taken over, and resending cannot change that.
+            _ if self
+                .calls
+                .get(&request.call)
+                .is_some_and(|it| it.named.is_some()) =>
+            {
+                match request.sent {
+                    Sent::Cancel => {
+                        self.finish_release(request.call, Err(ReleaseError::Superseded))
+                    }
+                    _ => self.refuse(now, &request, NotAcquired::Superseded),
                 }
                 return Ok(());
             }
@@ -193,6 +210,12 @@ impl Core {
             self.on_grant(now, request.call, keys, grant);
         }
         Ok(())
+    }
+
+    fn refuse(&mut self, now: Time, request: &Request, why: NotAcquired) {
+        if self.end_attempt(now, request).is_some() {
+            self.fail_acquire(request.call, AcquireError::NotAcquired(why));
+        }
     }
 
     fn on_queued(&mut self, request: &Request, position: QueuePosition) {
@@ -222,7 +245,9 @@ impl Core {
             None if bug::AcceptsAfterCancel.injected() => {
                 self.events.push_back(Event::Acquired(id, Ok(grant)))
             }
-            _ if bug::ReturnsGrantByCancel.injected() => self.start_cancel(id, keys, Stage::Ready),
+            _ if bug::ReturnsGrantByCancel.injected() => {
+                self.start_cancel(id, keys, Stage::Ready, None)
+            }
             _ => {
                 // Release by token, because Cancel would also release a later attempt's grant.
                 self.stats.unwanted_grants += 1;
@@ -272,7 +297,14 @@ impl Core {
                 self.fail_acquire(id, AcquireError::NotAcquired(NotAcquired::TimedOut))
             }
             Reply::Busy { .. } if is_acquire => {
-                self.fail_acquire(id, AcquireError::NotAcquired(NotAcquired::Busy))
+                // Version 3 has one reply for both causes.
+                let tries_once = matches!(call.kind, Kind::Acquire(it) if it.wait_until.is_none());
+                let why = if tries_once && !self.is_extended() {
+                    NotAcquired::Held
+                } else {
+                    NotAcquired::Overloaded
+                };
+                self.fail_acquire(id, AcquireError::NotAcquired(why))
             }
             Reply::Error {
                 code: ErrorCode::PermissionDenied,
@@ -321,7 +353,7 @@ impl Core {
     }
 
     fn finish_release(&mut self, id: CallId, result: Result<Released, ReleaseError>) {
-        if let Kind::Release { .. } = self.finish(id).kind {
+        if let Kind::Release { .. } | Kind::CancelNamed = self.finish(id).kind {
             self.events.push_back(Event::Released(id, result));
         }
     }
@@ -331,10 +363,23 @@ fn is_allowed(reply: ExtReply, sent: &Sent) -> bool {
     let ExtReply::V3(reply) = reply else {
         return match reply {
             ExtReply::Cancelled { .. } => matches!(sent, Sent::Cancel),
+            ExtReply::Stale { .. } => !matches!(sent, Sent::Release { .. }),
             _ => matches!(sent, Sent::Acquire { .. }),
         };
     };
     match sent {
+        // A named acquire whose terms differ from those of an earlier attempt.
+        Sent::Acquire { .. }
+            if matches!(
+                reply,
+                Reply::Error {
+                    code: ErrorCode::GroupMismatch,
+                    ..
+                }
+            ) =>
+        {
+            true
+        }
         Sent::Acquire { keys, .. } if keys.is_set() => reply.allowed_for(RequestKind::AcquireSet),
         Sent::Acquire { .. } => reply.allowed_for(RequestKind::Acquire),
         Sent::Release { is_set: true } => reply.allowed_for(RequestKind::ReleaseSet),

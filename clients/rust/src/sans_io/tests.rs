@@ -100,6 +100,7 @@ impl Script {
         match self.sent(link)[..] {
             [
                 ExtRequest::Cancel {
+                    named: None,
                     request_id,
                     acquire_id,
                     key: b"k",

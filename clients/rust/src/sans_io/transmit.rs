@@ -10,7 +10,9 @@ use super::call::{Kind, Stage};
 use super::link::{Request, Sent};
 use super::{CallId, Core, NEVER, Time};
 use crate::error::Unknown;
-use crate::limits::{IN_FLIGHT_MAX, IN_FLIGHT_RELEASE_RESERVE, RELEASE_TIMEOUT, WRITE_CHUNK};
+use crate::limits::{
+    IN_FLIGHT_MAX, IN_FLIGHT_RELEASE_RESERVE, NAMED_SENDS_MAX, RELEASE_TIMEOUT, WRITE_CHUNK,
+};
 
 impl Core {
     /// Whether [`transmit`](Self::transmit) has work to do for this link.
@@ -77,13 +79,14 @@ impl Core {
         let (_, queue) = queues
             .into_iter()
             .find(|(is_open, queue)| *is_open && !queue.is_empty())?;
-        queue.pop_first()
+        queue.pop_first().map(|(_, id)| id)
     }
 
     fn send(&mut self, now: Time, index: usize, id: CallId, out: &mut Vec<u8>) {
         let is_extended = self.is_extended();
         let call = self.calls.get_mut(&id).expect("a ready call is pending");
-        if now >= call.send_by {
+        let named = call.named.as_deref().copied();
+        if now >= call.send_by || (named.is_some() && call.attempt == NAMED_SENDS_MAX) {
             return self.give_up(id, Unknown::NoReply);
         }
         let link = &mut self.links[index];
@@ -103,14 +106,16 @@ impl Core {
                 let frame = ExtAcquire {
                     request_id,
                     acquire_id: id,
-                    attempt: call.attempt,
-                    sequence: acquire.position.map(|position| position.sequence),
+                    attempt: named.map_or(call.attempt, |it| it.wire_number(call.attempt)),
+                    sequence: call.sequence(),
+                    name: named.map(|it| it.name),
                     wait_ms: acquire.wait_until.map_or(0, |until| wait_ms(now, until)),
                     lease_s: acquire.lease_s,
                     target,
                     sharing: Sharing {
                         modes: call.keys.modes(acquire.max_holders),
                         dismissible: acquire.dismissible,
+                        watches_position: acquire.watches_position,
                     },
                 };
                 if is_extended {
@@ -142,7 +147,11 @@ impl Core {
                     is_set: call.keys.is_set(),
                 }
             }
-            Kind::Cancel { acquire_id } => {
+            Kind::Cancel { .. } | Kind::CancelNamed => {
+                let acquire_id = match call.kind {
+                    Kind::Cancel { acquire_id } => acquire_id,
+                    _ => id,
+                };
                 self.stats.cancels_sent += 1;
                 call.send_by = call.send_by.min(now + RELEASE_TIMEOUT);
                 call.reply_by = call.send_by;
@@ -152,6 +161,8 @@ impl Core {
                     request_id,
                     acquire_id,
                     key,
+                    // It supersedes every send of the same call.
+                    named: named.map(|it| (it.name, it.wire_number(NAMED_SENDS_MAX + 1))),
                 }
                 .encode(out);
                 Sent::Cancel

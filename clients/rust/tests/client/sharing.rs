@@ -29,7 +29,7 @@ async fn permits_survive_a_restart_and_are_released_by_token() {
     let third = other.acquire("pay", TRY.shared()).await;
     assert_eq!(
         third.unwrap_err(),
-        AcquireError::NotAcquired(NotAcquired::Busy)
+        AcquireError::NotAcquired(NotAcquired::Held)
     );
     assert_eq!(server.metric("locks_shared"), 3);
     let log = server.dump_log(&[]);

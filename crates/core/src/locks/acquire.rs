@@ -29,8 +29,10 @@ pub enum GrantToRelease {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PriorAttempt {
     None,
-    /// The same or a higher attempt, or one with different keys, modes or lease.
+    /// The same or a higher attempt.
     Conflict,
+    /// An attempt with different keys, modes or lease.
+    Mismatch,
     /// A lower attempt was waiting at this position.
     Waiter(Sequence),
     /// A lower attempt's grant is in flight.
@@ -40,10 +42,20 @@ pub(super) enum PriorAttempt {
 }
 
 impl PriorAttempt {
+    /// The reply to a new attempt that may not replace this one.
+    pub(super) fn rejection(self, new: Option<Attempt>) -> Option<LockReply> {
+        match self {
+            // Its caller chose the name, and needs to know of the mistake.
+            Self::Mismatch if new.is_some_and(Attempt::is_named) => Some(LockReply::GroupMismatch),
+            Self::Mismatch | Self::Conflict => Some(LockReply::Stale),
+            _ => None,
+        }
+    }
+
     /// The queue position that the new attempt takes over.
     pub(super) fn position(self) -> Option<Sequence> {
         match self {
-            Self::None | Self::Conflict => None,
+            Self::None | Self::Conflict | Self::Mismatch => None,
             Self::Waiter(sequence) => Some(sequence),
             Self::Granting | Self::Holder(_) => Some(FRONT),
         }
@@ -79,23 +91,27 @@ impl LockTable {
         pending.max_holders = request.sharing.modes.0[0];
         pending.dismissible = request.sharing.dismissible;
         let prior = match (found, waiter.attempt()) {
-            (_, Some(attempt)) if !self.sets_of(attempt.owner).is_empty() => PriorAttempt::Conflict,
+            (_, Some(attempt)) if !self.sets_of(attempt.owner).is_empty() => PriorAttempt::Mismatch,
             (Some(lock), Some(attempt)) => self.supersede(lock, attempt, &pending, out),
             _ => PriorAttempt::None,
         };
+        if let Some(reply) = prior.rejection(waiter.attempt()) {
+            return self.reply(origin, reply, out);
+        }
         let immediate = found.is_none_or(|lock| self.is_immediate(lock, &pending));
         let refusal = match prior {
-            PriorAttempt::Conflict => return self.reply(origin, LockReply::Stale, out),
             // `locks_total` also applies to a key that is being released, because a new grant would
             // keep the key in the table.
             _ if immediate => self.admit_holder(pending.credential, true).err(),
             PriorAttempt::Granting | PriorAttempt::Holder(_) => None,
             _ if try_once => Some(Refusal::KeyHeld),
             PriorAttempt::Waiter(_) => None,
-            PriorAttempt::None => found.and_then(|lock| self.queue_limit(lock)),
+            _ => found.and_then(|lock| self.queue_limit(lock)),
         };
-        if let Some(refusal) = refusal {
-            self.reply(origin, LockReply::Busy(refusal), out);
+        let presented = prior.position().or(waiter.sequence());
+        let dismissed = self.dismissed(key, 0, &pending, presented);
+        if let Some(reply) = dismissed.or(refusal.map(LockReply::Busy)) {
+            self.reply(origin, reply, out);
             if let (Some(lock), PriorAttempt::Waiter(_)) = (found, prior) {
                 self.settle(lock, out);
             }
@@ -104,13 +120,16 @@ impl LockTable {
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key));
         pending.parent = lock;
-        let request = self.requests.insert(pending);
+        let (watches_position, request) = (
+            request.sharing.watches_position,
+            self.requests.insert(pending),
+        );
         if immediate {
             let holder = self.mark_granting(request, timeout_ms);
             return out.proposals.push(self.grant_command(holder));
         }
-        let sequence = self.queues.sequence(prior.position().or(waiter.sequence()));
-        let ahead = self.enqueue(request, sequence);
+        let sequence = self.queues.sequence(presented);
+        self.enqueue(request, sequence);
         self.waits.arm(&mut self.requests, request, timeout_ms);
         if let PriorAttempt::Holder(token) = prior
             && let Some(holder) = self.locks.by_token(lock, token)
@@ -118,7 +137,12 @@ impl LockTable {
             return self.propose_removal(holder, Removal::Release, NIL, out);
         }
         if waiter.attempt().is_some() && sequence != FRONT {
-            self.reply(origin, LockReply::Queued { sequence, ahead }, out);
+            let position = self.position(request);
+            self.reply(origin, LockReply::Queued { sequence, position }, out);
+            if watches_position {
+                self.positions
+                    .watch(self.now_ms, origin, waiter.attempt(), Some(position.ahead));
+            }
         }
         // A resume can become the head of the queue.
         if prior != PriorAttempt::None || waiter.sequence().is_some() {
@@ -157,6 +181,64 @@ impl LockTable {
         self.settle(lock, out);
         self.flush_set_messages(out);
         remaining
+    }
+
+    /// Whether the request is the Cancel of a named acquire that has the same or a later attempt.
+    pub fn is_superseded(&self, request: &Request<'_>) -> bool {
+        let Operation::Cancel {
+            owner,
+            attempt: Some(attempt),
+        } = request.operation
+        else {
+            return false;
+        };
+        let lock = self.locks.find(request.key_hash, &request.key);
+        let known = lock.into_iter().flat_map(|lock| {
+            let waiter = self
+                .queues
+                .find(lock, owner)
+                .map(|id| self.requests.get(id));
+            let holders = [self.granting_to(lock, owner), self.held_by(lock, owner)];
+            holders
+                .into_iter()
+                .flatten()
+                .map(|it| it.attempt)
+                .chain(waiter.map(|it| it.attempt))
+        });
+        known
+            .chain(self.set_attempts(owner))
+            .flatten()
+            .any(|it| !attempt.supersedes(it))
+    }
+
+    /// Whether the acquire's owner is waiting for its keys, so that a resume adds nothing.
+    pub fn is_waiting(&self, request: &Request<'_>, owner: Owner) -> bool {
+        match request.key_set() {
+            Some(_) => self
+                .sets_of(owner)
+                .iter()
+                .any(|&it| !self.set_requests.is_in_flight(it)),
+            None => (self.locks.find(request.key_hash, &request.key)).is_some_and(|lock| {
+                self.queues
+                    .find(lock, owner)
+                    .is_some_and(|id| self.requests.get(id).sequence != FRONT)
+            }),
+        }
+    }
+
+    /// The reply to a new request for a key whose waiters were dismissed. An owner that has had its turn
+    /// keeps it.
+    pub(super) fn dismissed(
+        &self,
+        key: &[u8],
+        key_index: u8,
+        request: &Pending,
+        sequence: Option<Sequence>,
+    ) -> Option<LockReply> {
+        let reason = self
+            .dismissals
+            .reason(self.now_ms, key, request, sequence)?;
+        (sequence != Some(FRONT)).then_some(LockReply::Dismissed { key_index, reason })
     }
 
     /// Whether the acquire's owner is waiting for its keys, or has a grant of them, applied or not.
@@ -255,12 +337,15 @@ impl LockTable {
             granting.map(of_holder),
             holder.map(of_holder),
         ];
-        let may_replace = |(known, mode, lease): (Option<Attempt>, _, _)| {
-            known.is_none_or(|it| attempt.supersedes(it))
-                && (mode, lease) == (new.max_holders, lease_ms(new))
-        };
-        if !known.into_iter().flatten().all(may_replace)
+        let known = || known.into_iter().flatten();
+        if known().any(|(_, mode, lease)| (mode, lease) != (new.max_holders, lease_ms(new)))
             || holder.is_some_and(|it| it.is_set_member)
+        {
+            return PriorAttempt::Mismatch;
+        }
+        if !known()
+            .filter_map(|it| it.0)
+            .all(|it| attempt.supersedes(it))
         {
             return PriorAttempt::Conflict;
         }

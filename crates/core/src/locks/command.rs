@@ -12,7 +12,8 @@
 //! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]), then zeros up to a multiple of 8 |
 //!
 //! A Grant or GrantSet with an owner adds 128 to its kind. Its [`Attempt`] takes 28 bytes at offset
-//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4). One to a
+//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4). If the
+//! acquire ID is 0, the sender (4) follows. A grant to a
 //! named credential adds 32, and the credential's non-zero ID (4) precedes the keys. In a
 //! GrantSet with 1 at offset 2, the keys are followed by [`MaxHolders::others`] (2) for each key.
 //!
@@ -25,7 +26,7 @@ use ticketing_protocol::limits::MODES_MAX_BYTES;
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::owner::{
-    ATTEMPT_BYTES, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
+    ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
     split_credential,
 };
 use super::{MaxHolders, Modes};
@@ -44,7 +45,7 @@ const TOKEN_BYTES: usize = 8;
 
 /// Longest payload of a command, in bytes.
 pub const COMMAND_BYTES_MAX: usize =
-    (HEADER_BYTES + ATTEMPT_BYTES + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES)
+    (HEADER_BYTES + ATTEMPT_BYTES_MAX + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES)
         .next_multiple_of(8);
 const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
 
@@ -222,7 +223,7 @@ impl<'a> Command<'a> {
     pub fn encoded_len(&self) -> usize {
         let (_, _, token) = self.fields();
         let token_bytes = token.map_or(0, |_| TOKEN_BYTES);
-        let grantee_bytes = self.attempt().map_or(0, |_| ATTEMPT_BYTES)
+        let grantee_bytes = self.attempt().map_or(0, Attempt::encoded_len)
             + usize::from(self.credential() != 0) * CREDENTIAL_BYTES;
         let tail_bytes = self.tail().len() + 2 * self.mode_fields().1.len();
         (HEADER_BYTES + token_bytes + grantee_bytes + tail_bytes).next_multiple_of(8)

@@ -28,6 +28,7 @@ impl LockTable {
             };
             self.time_out_set(number, out);
         }
+        self.report_positions(out);
         self.flush_set_messages(out);
         self.continue_backdating();
         // Only the leader expires leases. Other nodes keep overdue leases until they become leader.
@@ -66,6 +67,7 @@ impl LockTable {
             .into_iter()
             .chain(leases_ms)
             .chain(sets_ms)
+            .chain(self.positions.next_deadline_ms())
             .chain(at_once_ms)
             .min()
     }

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Reason;
 use super::command::Command;
 use super::holder::{Holder, Removal, Stage};
 use super::holders::Counted;
@@ -15,6 +14,7 @@ use super::request::Origin;
 use super::reservations::SetMessage;
 use super::table::LockTable;
 use super::types::{LockReply, Outputs};
+use super::{Dismissal, Reason};
 use crate::bug;
 
 /// The locks with work left. They stay in the table meanwhile, so their indexes remain valid.
@@ -109,17 +109,25 @@ impl LockTable {
         self.settle_within(lock, &mut budget, out);
     }
 
-    /// Dismisses the present waiters of the holder's key, if it is exclusive and not being removed.
-    pub(super) fn dismiss(&mut self, holder: u32, reason: Reason, out: &mut Outputs) {
-        let Holder {
-            lock,
-            stage,
-            max_holders,
-            ..
-        } = *self.locks.holder(holder);
-        if stage == Stage::Held && max_holders.is_exclusive() {
-            let mut budget = self.limits.waiters_per_slice;
-            self.dismiss_within(lock, self.queues.span(lock), reason, &mut budget, out);
+    /// Dismisses the waiters of the holder's key or reopens it, unless the holder is being removed.
+    pub(super) fn dismiss(&mut self, holder: u32, dismissal: &Dismissal, out: &mut Outputs) {
+        let Holder { lock, stage, .. } = *self.locks.holder(holder);
+        let entry = self.locks.get(lock);
+        match dismissal.reason {
+            _ if stage != Stage::Held => {}
+            None => _ = self.dismissals.remove(&entry.key),
+            Some(_) if dismissal.duration_ms == 0 && entry.waiters.is_empty() => {}
+            Some(reason) => {
+                self.dismissals.add(
+                    self.now_ms,
+                    &entry.key,
+                    dismissal.duration_ms,
+                    self.queues.last,
+                    reason,
+                );
+                let mut budget = self.limits.waiters_per_slice;
+                self.dismiss_within(lock, self.queues.span(lock), reason, &mut budget, out);
+            }
         }
     }
 
@@ -200,6 +208,7 @@ impl LockTable {
         if entry.holders.is_empty() && !self.backlog.contains(lock) {
             assert!(entry.waiters.is_empty(), "a free key has waiters");
             self.locks.remove(lock);
+            self.positions.rates.remove(&lock);
         }
     }
 
@@ -232,15 +241,25 @@ impl LockTable {
                     entry.credential,
                     entry.max_holders,
                 );
-                self.dequeue(lock, waiter);
+                self.dequeue_for_grant(lock, waiter);
                 self.remove_request(waiter);
                 self.send_set_message(reservation.home, SetMessage::Reserved { reservation });
             } else {
-                self.dequeue(lock, waiter);
+                self.dequeue_for_grant(lock, waiter);
                 return Some(self.mark_granting(waiter, timeout_ms));
             }
         }
         None
+    }
+
+    fn dequeue_for_grant(&mut self, lock: u32, waiter: u32) {
+        // Replacing an owner's grant does not move the queue.
+        if self.requests.get(waiter).sequence != FRONT
+            && let Some(rate) = self.positions.rates.get_mut(&lock)
+        {
+            rate.record_grant(self.now_ms);
+        }
+        self.dequeue(lock, waiter);
     }
 
     /// The head of the queue, unless it is blocked.

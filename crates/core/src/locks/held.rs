@@ -29,7 +29,7 @@ use super::entry::lease_end_ms;
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::owner::{
-    ATTEMPT_BYTES, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
+    ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
     split_credential,
 };
 use super::{MaxHolders, Modes};
@@ -43,10 +43,10 @@ const MODE_BYTES: usize = 2;
 
 /// Longest encoding of one held lock, in bytes.
 pub const HELD_LOCK_BYTES_MAX: usize =
-    HEADER_BYTES + ATTEMPT_BYTES + CREDENTIAL_BYTES + MODE_BYTES + 1 + KEY_BYTES_MAX;
+    HEADER_BYTES + ATTEMPT_BYTES_MAX + CREDENTIAL_BYTES + MODE_BYTES + 1 + KEY_BYTES_MAX;
 /// Longest encoding of one held set, in bytes.
 pub const HELD_SET_BYTES_MAX: usize =
-    HEADER_BYTES + ATTEMPT_BYTES + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES;
+    HEADER_BYTES + ATTEMPT_BYTES_MAX + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES;
 
 /// The kind of a snapshot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

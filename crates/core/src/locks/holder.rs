@@ -4,7 +4,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::MaxHolders;
 use super::limits::KEY_BYTES_MAX;
-use super::owner::{ATTEMPT_BYTES, Attempt, CREDENTIAL_BYTES, Owner};
+use super::owner::{ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, Owner};
 use super::reservations::Reservation;
 use super::wheel::TimerNode;
 
@@ -103,7 +103,7 @@ impl Holder {
     /// The holder's contribution to the state hash.
     pub(super) fn hash(&self, key: &[u8]) -> u128 {
         let (mut bytes, mut end) = (
-            [0; KEY_BYTES_MAX + 8 + 4 + ATTEMPT_BYTES + CREDENTIAL_BYTES + 2],
+            [0; KEY_BYTES_MAX + 8 + 4 + ATTEMPT_BYTES_MAX + CREDENTIAL_BYTES + 2],
             0,
         );
         let mut put = |field: &[u8]| {
@@ -114,7 +114,7 @@ impl Holder {
         put(&self.token.to_le_bytes());
         put(&self.lease_ms.to_le_bytes());
         if let Some(attempt) = self.attempt {
-            put(&attempt.to_bytes());
+            put(&attempt.to_bytes()[..attempt.encoded_len()]);
         }
         if self.credential != 0 {
             put(&self.credential.to_le_bytes());

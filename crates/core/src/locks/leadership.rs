@@ -60,6 +60,8 @@ impl LockTable {
             }
         }
         self.backlog.forget_dismissals();
+        self.dismissals = Default::default();
+        self.positions = Default::default();
         for holder in 0..self.locks.holder_bound {
             match self.locks.lookup_holder(holder).map(|it| it.stage) {
                 Some(Stage::Removing(_)) if planned => {

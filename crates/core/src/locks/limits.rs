@@ -56,6 +56,17 @@ pub const ADVANCE_BUDGET: usize = 8_192;
 /// Waiters handled per turn when many are affected at once. This takes under a millisecond.
 pub const WAITERS_PER_SLICE: usize = 1_024;
 
+/// How often a waiter that watches its position is notified of a change.
+pub const POSITION_INTERVAL_MS: u64 = 1_000;
+/// An estimated wait is based on the grants of the last one to two such periods.
+pub const GRANT_RATE_PERIOD_MS: u64 = 10_000;
+
+/// The keys whose dismissal one shard remembers. Beyond that it forgets the oldest, which is harmless.
+pub const DISMISSALS_MAX: usize = 4_096;
+/// How long a dismissal is remembered, so that it reaches named waiters between two of their attempts.
+pub const DISMISSAL_MEMORY_MS: u64 = 120_000;
+const _: () = assert!(DISMISSAL_MEMORY_MS >= ticketing_protocol::limits::DISMISSAL_MS_MAX as u64);
+
 /// The maximum for any count in [`TableLimits`]. It keeps the sum of the counts within the 32-bit
 /// indexes that the records share.
 pub const COUNT_MAX: usize = 1 << 28;

@@ -5,10 +5,14 @@ use std::num::NonZeroU32;
 
 pub use ticketing_protocol::extension::{ClientId, Sequence};
 
+use ticketing_protocol::limits::RESEND_BITS;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::bug;
 
-/// Length of an encoded [`Attempt`]: client ID, acquire ID and attempt number.
-pub(super) const ATTEMPT_BYTES: usize = 16 + 8 + 4;
+/// The longest encoded [`Attempt`]: client ID, acquire ID, attempt number and, if named, sender.
+pub(super) const ATTEMPT_BYTES_MAX: usize = 16 + 8 + 4 + SENDER_BYTES;
+const SENDER_BYTES: usize = 4;
 /// Set in a command's kind or a snapshot record's shape if an [`Attempt`] follows the header.
 pub(super) const HAS_ATTEMPT: u8 = 0x80;
 /// Set in the same bytes if the ID of a named credential follows the header and the attempt.
@@ -29,7 +33,7 @@ pub(super) fn split_credential(tag: u8, bytes: &[u8]) -> Option<(u32, &[u8])> {
 pub(super) fn encode_grantee(attempt: Option<Attempt>, credential: u32, out: &mut Vec<u8>) -> u8 {
     let mut tag = 0;
     if let Some(attempt) = attempt {
-        out.extend_from_slice(&attempt.to_bytes());
+        out.extend_from_slice(&attempt.to_bytes()[..attempt.encoded_len()]);
         tag |= HAS_ATTEMPT;
     }
     if credential != 0 {
@@ -42,9 +46,9 @@ pub(super) fn encode_grantee(attempt: Option<Attempt>, credential: u32, out: &mu
 /// Identifies one acquire call of one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner {
-    /// The ID from the client's Hello.
+    /// The ID from the client's Hello, or the name of a named acquire.
     pub client: ClientId,
-    /// Never reused by the client.
+    /// Never reused by the client. 0 for a named acquire.
     pub acquire_id: u64,
 }
 
@@ -61,24 +65,65 @@ pub struct Attempt {
     pub owner: Owner,
     /// Starts at 1 and rises with every send.
     pub number: NonZeroU32,
+    /// Identifies the call that sent a named acquire. Otherwise 0.
+    pub sender: u32,
 }
 
 impl Attempt {
+    /// An attempt of the acquire that `sender` knows as `name`, or else of `sender`'s own acquire.
+    pub fn new(sender: Owner, number: NonZeroU32, name: Option<ClientId>) -> Self {
+        let (owner, sender) = match name {
+            None => (sender, 0),
+            Some(client) => (
+                Owner {
+                    client,
+                    acquire_id: 0,
+                },
+                xxh3_64_with_seed(&sender.client.0, sender.acquire_id) as u32,
+            ),
+        };
+        Self {
+            owner,
+            number,
+            sender,
+        }
+    }
+
+    /// Whether any client with the same credential can resume the acquire.
+    pub fn is_named(self) -> bool {
+        self.owner.acquire_id == 0
+    }
+
     /// Whether the acquire was sent before.
     pub fn is_resume(self) -> bool {
         self.number.get() > 1
     }
 
     /// Whether this attempt may replace `known`, an attempt of the same owner.
+    ///
+    /// Two senders may have copies of one request of their caller. Neither may displace the other by
+    /// resending it, so between senders only the caller's part of the number counts.
     pub(super) fn supersedes(self, known: Self) -> bool {
-        self.number > known.number || bug::IgnoresAttempts.injected()
+        let ignored_bits = if self.sender == known.sender {
+            0
+        } else {
+            RESEND_BITS
+        };
+        self.number.get() >> ignored_bits > known.number.get() >> ignored_bits
+            || bug::IgnoresAttempts.injected()
     }
 
-    pub(super) fn to_bytes(self) -> [u8; ATTEMPT_BYTES] {
-        let mut bytes = [0; ATTEMPT_BYTES];
+    pub(super) fn encoded_len(self) -> usize {
+        ATTEMPT_BYTES_MAX - usize::from(!self.is_named()) * SENDER_BYTES
+    }
+
+    /// The encoding, padded with zeros.
+    pub(super) fn to_bytes(self) -> [u8; ATTEMPT_BYTES_MAX] {
+        let mut bytes = [0; ATTEMPT_BYTES_MAX];
         bytes[..16].copy_from_slice(&self.owner.client.0);
         bytes[16..24].copy_from_slice(&self.owner.acquire_id.to_le_bytes());
-        bytes[24..].copy_from_slice(&self.number.get().to_le_bytes());
+        bytes[24..28].copy_from_slice(&self.number.get().to_le_bytes());
+        bytes[28..].copy_from_slice(&self.sender.to_le_bytes());
         bytes
     }
 
@@ -96,7 +141,19 @@ impl Attempt {
             acquire_id: u64::from_le_bytes(*acquire_id),
         };
         let number = NonZeroU32::new(u32::from_le_bytes(*number))?;
-        Some((Some(Self { owner, number }), rest))
+        let (sender, rest) = match owner.acquire_id {
+            0 => rest.split_first_chunk()?,
+            _ => (&[0; SENDER_BYTES], rest),
+        };
+        let sender = u32::from_le_bytes(*sender);
+        Some((
+            Some(Self {
+                owner,
+                number,
+                sender,
+            }),
+            rest,
+        ))
     }
 }
 

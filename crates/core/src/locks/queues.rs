@@ -1,9 +1,10 @@
 //! The order of the wait queues. Each queue is a linked list sorted by sequence number, and an
-//! index finds a resumed waiter's position in O(log n).
+//! index finds a waiter's position in O(log n).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::owner::{Owner, Sequence};
+use super::ranked_set::RankedSet;
 use super::refusal::Refusal;
 use super::request::Origin;
 use super::table::LockTable;
@@ -21,18 +22,18 @@ pub(super) type Span = std::ops::Range<(u32, Sequence, u32)>;
 /// Indexes the waiters of all locks.
 pub(super) struct QueueIndex {
     /// The last sequence number issued.
-    last: Sequence,
+    pub(super) last: Sequence,
     /// `(lock, sequence number, request)`.
-    by_sequence: BTreeSet<(u32, Sequence, u32)>,
+    by_sequence: RankedSet<(u32, Sequence, u32)>,
     /// Single-key waiters by lock and owner.
     by_owner: BTreeMap<(u32, Owner), u32>,
 }
 
 impl QueueIndex {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         Self {
             last: FRONT,
-            by_sequence: BTreeSet::new(),
+            by_sequence: RankedSet::new(seed),
             by_owner: BTreeMap::new(),
         }
     }
@@ -51,6 +52,12 @@ impl QueueIndex {
         self.by_owner.get(&(lock, owner)).copied()
     }
 
+    /// The number of the lock's waiters ahead of `waiter`.
+    pub(super) fn ahead(&self, lock: u32, sequence: Sequence, waiter: u32) -> u32 {
+        self.by_sequence.seek((lock, sequence, waiter)).0
+            - self.by_sequence.seek((lock, FRONT, 0)).0
+    }
+
     /// The positions that the lock's present waiters can have.
     pub(super) fn span(&self, lock: u32) -> Span {
         (lock, FRONT, 0)..(lock, self.last, NIL)
@@ -58,7 +65,11 @@ impl QueueIndex {
 
     /// Returns the first waiter in `span`, and moves the start of `span` past it.
     pub(super) fn next_in(&self, span: &mut Span) -> Option<u32> {
-        let &(lock, sequence, waiter) = self.by_sequence.range(span.clone()).next()?;
+        let (lock, sequence, waiter) = self
+            .by_sequence
+            .seek(span.start)
+            .1
+            .filter(|it| *it < span.end)?;
         span.start = (lock, sequence, waiter + 1);
         Some(waiter)
     }
@@ -87,8 +98,8 @@ impl LockTable {
 
     /// The lowest index at or after `from` of a lock that has waiters.
     pub fn next_contended(&self, from: u32) -> Option<u32> {
-        let mut later = self.queues.by_sequence.range((from, FRONT, 0)..);
-        later.next().map(|&(lock, ..)| lock)
+        let (_, next) = self.queues.by_sequence.seek((from, FRONT, 0));
+        next.map(|(lock, ..)| lock)
     }
 
     /// The limit that keeps another waiter out of the lock's queue, if any.
@@ -99,8 +110,8 @@ impl LockTable {
         (self.stats.waiting >= self.limits.waiters_total as u64).then_some(Refusal::WaitersPerShard)
     }
 
-    /// Inserts a waiter by sequence number. Returns about how many waiters are ahead of it.
-    pub(super) fn enqueue(&mut self, waiter: u32, sequence: Sequence) -> u32 {
+    /// Inserts a waiter by sequence number.
+    pub(super) fn enqueue(&mut self, waiter: u32, sequence: Sequence) {
         let request = self.requests.get_mut(waiter);
         request.sequence = sequence;
         let (lock, index) = (request.parent, &mut self.queues);
@@ -113,25 +124,14 @@ impl LockTable {
         } else if sequence == index.last {
             None
         } else {
-            let mut later = index
-                .by_sequence
-                .range((lock, sequence, NIL)..(lock + 1, FRONT, 0));
-            later.next().map(|&(_, _, next)| next)
+            index.next_in(&mut ((lock, sequence, NIL)..(lock + 1, FRONT, 0)))
         };
-        let ahead = match queue.head().map(|head| self.requests.get(head).sequence) {
-            _ if next == queue.head() => 0,
-            // Counting would take linear time, so use the distance as an upper bound.
-            Some(head) if next.is_some() && head.term == sequence.term => sequence
-                .arrival
-                .saturating_sub(head.arrival)
-                .min(queue.len() as u64 - 1)
-                as u32,
-            _ => queue.len() as u32,
-        };
+        if queue.is_empty() {
+            self.positions.rates.entry(lock).or_default().updated_ms = self.now_ms;
+        }
         index.by_sequence.insert((lock, sequence, waiter));
         queue.insert_before(&mut self.requests, waiter, next.unwrap_or(NIL));
         self.stats.waiting += 1;
-        ahead
     }
 
     /// Removes a waiter from its queue and cancels its timer.
@@ -139,7 +139,7 @@ impl LockTable {
         let request = self.requests.get(waiter);
         self.queues
             .by_sequence
-            .remove(&(lock, request.sequence, waiter));
+            .remove((lock, request.sequence, waiter));
         if let Some(owner) = request.single_key_owner() {
             self.queues.by_owner.remove(&(lock, owner));
         }

@@ -49,7 +49,7 @@ impl LockTable {
             && let (None, Some(other), Some(dismissal)) =
                 (current, oldest(self), &request.dismissal)
         {
-            self.dismiss(other, dismissal.reason, out);
+            self.dismiss(other, dismissal, out);
         }
         // NotFound is safe even for a token above `applied_token`, since no acknowledged grant can
         // still be unapplied: a single node applies before replying, and a cluster leader has done
@@ -83,7 +83,7 @@ impl LockTable {
             return duplicates.push_back(&mut self.requests, id);
         }
         if let Some(dismissal) = &request.dismissal {
-            self.dismiss(holder, dismissal.reason, out);
+            self.dismiss(holder, dismissal, out);
         }
         self.propose_removal(holder, Removal::Release, id, out);
         self.flush_set_messages(out);

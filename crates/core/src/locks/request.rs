@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::keyset::KeySet;
-use super::owner::{Owner, Waiter};
+use super::owner::{Attempt, Owner, Waiter};
 use super::reservations::Reservation;
 use super::{Dismissal, Sharing};
 
@@ -102,8 +102,12 @@ pub enum Operation {
     Acquire { waiter: Waiter, lease_s: u8 },
     /// Ends the grant with this fencing token.
     Release { token: u64 },
-    /// Ends the owner's acquire, whether it is waiting or granted.
-    Cancel { owner: Owner },
+    /// Ends the owner's acquire, whether it is waiting or granted. The Cancel of a named acquire is itself
+    /// an `attempt`, and gets Stale unless it supersedes all others.
+    Cancel {
+        owner: Owner,
+        attempt: Option<Attempt>,
+    },
 }
 
 /// Identifies a request and the receiver of its reply. Must be unique among pending requests, so

@@ -11,7 +11,7 @@ use super::request::Origin;
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs, key_hash};
 use super::wheel::NIL;
-use super::{MaxHolders, Reason};
+use super::{Dismissal, MaxHolders, Position};
 
 /// Identifies a multi-key acquire's terms on one of its keys, whether still queued or granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,8 +45,8 @@ pub struct ReservationTerms {
 pub(super) enum ReserveResult {
     Reserved,
     Queued,
-    /// The key is busy and the request does not wait, or a limit was reached.
-    Refused(Refusal),
+    /// The key is busy and the request does not wait, or a limit was reached, or it is dismissed.
+    Refused(LockReply),
 }
 
 /// A message about a key set between two lock tables of one node.
@@ -79,15 +79,20 @@ pub enum SetMessage {
         key: Box<[u8]>,
         /// The fencing token to check.
         token: u64,
-        /// If the token is current, dismiss the key's waiters with this reason.
-        dismiss: Option<Reason>,
+        /// If the token is current, dismiss the key's waiters or reopen it.
+        dismiss: Option<Dismissal>,
+    },
+    /// To the shard that owns a key: send `Queued` again, if the set still waits for it.
+    Locate {
+        /// The reservation that is waiting.
+        reservation: Reservation,
     },
     /// To the coordinating shard of a set that has an owner: the set has to wait for the key.
     Queued {
         /// The reservation that is waiting.
         reservation: Reservation,
-        /// About how many waiters are ahead.
-        ahead: u32,
+        /// Where it stands in that key's queue.
+        position: Position,
     },
     /// To the set's coordinating shard: the key is reserved.
     Reserved {
@@ -166,10 +171,13 @@ impl LockTable {
                     self.send_set_message(reservation.home, SetMessage::Reserved { reservation })
                 }
                 ReserveResult::Queued => {}
-                ReserveResult::Refused(refusal) => {
-                    self.refuse_reservation(reservation, LockReply::Busy(refusal))
-                }
+                ReserveResult::Refused(reply) => self.refuse_reservation(reservation, reply),
             },
+            SetMessage::Locate { reservation } => {
+                if let Some(waiter) = self.requests.find(&Origin::Reservation(reservation)) {
+                    self.send_position(reservation, waiter);
+                }
+            }
             SetMessage::Withdraw {
                 reservation,
                 key,
@@ -183,8 +191,8 @@ impl LockTable {
             } => {
                 let hash = key_hash(self.sharding.key_seed, &key);
                 let holder = self.locks.current(hash, &key, token);
-                if let (Some(holder), Some(reason)) = (holder, dismiss) {
-                    self.dismiss(holder, reason, out);
+                if let (Some(holder), Some(dismissal)) = (holder, dismiss) {
+                    self.dismiss(holder, &dismissal, out);
                 }
                 let is_current = holder.is_some();
                 self.send_set_message(
@@ -195,9 +203,10 @@ impl LockTable {
                     },
                 );
             }
-            SetMessage::Queued { reservation, ahead } => {
-                self.on_queued(reservation.set, ahead, out)
-            }
+            SetMessage::Queued {
+                reservation,
+                position,
+            } => self.on_queued(reservation.set, position, out),
             SetMessage::Reserved { reservation } => self.on_reserved(reservation.set, out),
             SetMessage::Refused { reservation, reply } => {
                 self.on_refused(reservation.set, reply, out)
@@ -212,6 +221,17 @@ impl LockTable {
 
     pub(super) fn refuse_reservation(&mut self, reservation: Reservation, reply: LockReply) {
         self.send_set_message(reservation.home, SetMessage::Refused { reservation, reply });
+    }
+
+    fn send_position(&mut self, reservation: Reservation, waiter: u32) {
+        let position = self.position(waiter);
+        self.send_set_message(
+            reservation.home,
+            SetMessage::Queued {
+                reservation,
+                position,
+            },
+        );
     }
 
     /// Reserves a local key for a key set. If the key is busy, queues for it unless `try_once` is set.
@@ -233,10 +253,13 @@ impl LockTable {
         request.credential = terms.credential;
         let hash = key_hash(self.sharding.key_seed, key);
         let found = self.locks.find(hash, key);
+        if let Some(reply) = self.dismissed(key, reservation.key_index, &request, sequence) {
+            return ReserveResult::Refused(reply);
+        }
         let Some(lock) = found.filter(|&lock| !self.is_immediate(lock, &request)) else {
             let takes_space = found.is_none_or(|lock| self.locks.get(lock).active_holders > 0);
             if let Err(refusal) = self.admit_holder(terms.credential, takes_space) {
-                return ReserveResult::Refused(refusal);
+                return ReserveResult::Refused(LockReply::Busy(refusal));
             }
             let lock = found.unwrap_or_else(|| self.locks.insert(hash, key));
             self.locks.add_holder(
@@ -252,22 +275,22 @@ impl LockTable {
         let follows_itself = sequence == Some(FRONT)
             || (self.follows_itself(lock, &request) && self.locks.get(lock).waiters.is_empty());
         if try_once && !follows_itself {
-            return ReserveResult::Refused(Refusal::KeyHeld);
+            return ReserveResult::Refused(LockReply::Busy(Refusal::KeyHeld));
         }
 
         if let Some(refusal) = self.queue_limit(lock)
             && !follows_itself
         {
-            return ReserveResult::Refused(refusal);
+            return ReserveResult::Refused(LockReply::Busy(refusal));
         }
         request.parent = lock;
         let (request, sequence) = (
             self.requests.insert(request),
             self.queues.sequence(sequence),
         );
-        let ahead = self.enqueue(request, sequence);
+        self.enqueue(request, sequence);
         if attempt.is_some() && !try_once {
-            self.send_set_message(reservation.home, SetMessage::Queued { reservation, ahead });
+            self.send_position(reservation, request);
         }
         // A resume can become the head of the queue.
         self.settle(lock, out);

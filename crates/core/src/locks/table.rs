@@ -6,12 +6,14 @@ use std::ops::Range;
 use super::acquire::GrantToRelease;
 use super::capture::Capture;
 use super::commit_times::Backdating;
+use super::dismissals::Dismissals;
 use super::entry::Locks;
 use super::handoff::Backlog;
 use super::holder::{Removal, Stage};
 use super::holders::Counted;
 use super::limits::{COUNT_MAX, TableLimits};
 use super::pending::{Pending, PendingRequests, Phase, RequestQueue};
+use super::positions::Positions;
 use super::queues::QueueIndex;
 use super::request::{Operation, Origin, Request, Scope};
 use super::reservations::SetMessage;
@@ -56,6 +58,8 @@ pub struct LockTable {
     /// By holder, the releases that arrived while its Release or Expire was in flight.
     pub(super) duplicates: BTreeMap<u32, RequestQueue>,
     pub(super) backlog: Backlog,
+    pub(super) dismissals: Dismissals,
+    pub(super) positions: Positions,
     /// See [`LockTable::begin_grace`].
     pub(super) in_grace: bool,
     /// Deadlines of requests.
@@ -95,7 +99,9 @@ impl LockTable {
             state_sum: 0,
             locks: Locks::with_capacity(locks),
             requests: PendingRequests::with_capacity(requests, limits.origin_seed),
-            queues: QueueIndex::new(),
+            queues: QueueIndex::new(limits.origin_seed),
+            dismissals: Dismissals::default(),
+            positions: Positions::default(),
             duplicates: BTreeMap::new(),
             backlog: Backlog::default(),
             in_grace: false,
@@ -214,7 +220,10 @@ impl LockTable {
                 None if request.scope == Scope::FirstKey => self.release_grant(request, token, out),
                 None => self.release(request, token, out),
             },
-            Operation::Cancel { owner } => {
+            Operation::Cancel { .. } if self.is_superseded(request) => {
+                self.reply(request.origin, LockReply::Stale, out)
+            }
+            Operation::Cancel { owner, .. } => {
                 match self.cancel(now_ms, owner, request.key_hash, &request.key, out) {
                     GrantToRelease::None => self.reply(request.origin, LockReply::NotFound, out),
                     GrantToRelease::InFlight => {

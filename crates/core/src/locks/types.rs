@@ -2,12 +2,12 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Reason;
 use super::owner::Sequence;
 use super::proposals::Proposals;
 use super::refusal::Refusal;
 use super::request::Origin;
 use super::reservations::SetMessage;
+use super::{Position, Reason};
 
 /// Hashes a key. Computed once per request and passed along with the key.
 ///
@@ -87,10 +87,10 @@ pub enum LockReply {
     },
     /// Interim reply to an extended acquire that has to wait.
     Queued {
-        /// The waiter's position, which a resume can reclaim.
+        /// Lets a resume reclaim the waiter's position.
         sequence: Sequence,
-        /// About how many waiters are ahead.
-        ahead: u32,
+        /// For a key set, in the queue of the key that it waits for now.
+        position: Position,
     },
     /// Not granted: the attempt was cancelled, or the same or a higher attempt is known.
     Stale,
@@ -114,7 +114,7 @@ pub enum LockReply {
     /// Not executed: this node is not a ready leader, or is shutting down.
     NotActive,
     /// The token is current but was granted for different keys, as when releasing one key of a key
-    /// set.
+    /// set. Also for a named acquire whose earlier attempt had other keys, modes or lease.
     GroupMismatch,
 }
 

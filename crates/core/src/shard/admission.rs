@@ -91,6 +91,10 @@ impl Shard {
         let Some(attempt) = waiter.attempt().filter(|it| it.is_resume()) else {
             return false;
         };
+        // Moving a waiter to its next attempt costs no more than refusing that.
+        if self.table.is_waiting(request, attempt.owner) {
+            return true;
+        }
         let (now_ms, exemptions) = (self.now_ms(), &mut self.exemptions);
         if now_ms >= exemptions.owners_until_ms {
             exemptions.owners.clear();

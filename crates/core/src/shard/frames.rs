@@ -9,7 +9,7 @@ use ticketing_protocol::reply::Reply;
 use ticketing_protocol::request::{Refused, Request as Frame, parse_request};
 
 use crate::channels::messages::Routed;
-use crate::locks::{Attempt, Operation, Origin, Owner, Request, Scope, Waiter};
+use crate::locks::{Attempt, ClientId, Operation, Origin, Owner, Request, Scope, Waiter};
 
 use super::connection::Dialect;
 use super::{ConnectionId, Shard};
@@ -135,7 +135,9 @@ impl Shard {
         match frame {
             Ok(frame) => {
                 let origin = id.origin(self.setup.id, request_id);
-                let request = self.request_of(frame, dialect, origin).ok_or(Malformed)?;
+                let request = self
+                    .request_of(frame, id, dialect, origin)
+                    .ok_or(Malformed)?;
                 self.on_request(id, request_id, request);
             }
             Err(Refused { code, .. }) => self.reply(id, Reply::Error { request_id, code }),
@@ -143,10 +145,17 @@ impl Shard {
         Ok(())
     }
 
+    /// Makes a name private to the connection's credential.
+    fn scoped(&self, id: ConnectionId, name: ClientId) -> ClientId {
+        let credential = self.connections.get(id).and_then(|it| it.login.named());
+        credential.map_or(name, |it| it.scope(name))
+    }
+
     /// `None` if the frame is not a request for a lock.
     fn request_of<'a>(
         &self,
         frame: ExtRequest<'a>,
+        id: ConnectionId,
         dialect: Dialect,
         origin: Origin,
     ) -> Option<Request<'a>> {
@@ -157,6 +166,14 @@ impl Shard {
         let owner = |acquire_id| match dialect {
             Dialect::Extended(client) => Some(Owner { client, acquire_id }),
             Dialect::Undecided | Dialect::V3 => None,
+        };
+        let attempt = |acquire_id, number, name: Option<ClientId>| {
+            let name = name.map(|it| self.scoped(id, it));
+            Some(Attempt::new(
+                owner(acquire_id)?,
+                NonZeroU32::new(number)?,
+                name,
+            ))
         };
         let (target, operation) = match frame {
             V3(Frame::Acquire {
@@ -175,19 +192,23 @@ impl Shard {
             V3(Frame::ReleaseSet { keys, token, .. }) => (Set(keys), Release { token }),
             ExtRequest::Dismiss { target, token, .. } => (target, Release { token }),
             ExtRequest::Acquire(frame) => {
-                let (owner, number) = (owner(frame.acquire_id)?, NonZeroU32::new(frame.attempt)?);
                 let waiter = Waiter::Owned {
-                    attempt: Attempt { owner, number },
+                    attempt: attempt(frame.acquire_id, frame.attempt, frame.name)?,
                     sequence: frame.sequence,
                     wait_ms: frame.wait_ms,
                 };
                 (frame.target, acquire(waiter, frame.lease_s))
             }
             ExtRequest::Cancel {
-                acquire_id, key, ..
+                acquire_id,
+                key,
+                named,
+                ..
             } => {
-                let owner = owner(acquire_id)?;
-                (Key(key), Cancel { owner })
+                let attempt =
+                    named.and_then(|(name, number)| attempt(acquire_id, number, Some(name)));
+                let owner = attempt.map(|it| it.owner).or(owner(acquire_id))?;
+                (Key(key), Cancel { owner, attempt })
             }
             ExtRequest::Hello { .. } | ExtRequest::Ping => return None,
         };

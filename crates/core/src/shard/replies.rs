@@ -137,7 +137,7 @@ impl Shard {
             }
             V3(Reply::NotFound { .. }) => counters.replies_not_found.add(1),
             V3(Reply::TimedOut { .. }) => counters.replies_timed_out.add(1),
-            V3(Reply::Busy { .. }) => counters.replies_busy.add(1),
+            V3(Reply::Busy { .. }) | ExtReply::Held { .. } => counters.replies_busy.add(1),
             V3(Reply::Indeterminate { .. }) => counters.replies_indeterminate.add(1),
             V3(Reply::Moved { .. }) => counters.replies_moved.add(1),
             V3(Reply::Error { .. }) => counters.replies_error.add(1),
@@ -161,10 +161,10 @@ impl Shard {
                 ReplyFormat::AcquireSet => Reply::SetAcquired { request_id, token }.into(),
                 _ => Reply::Acquired { request_id, token }.into(),
             },
-            LockReply::Queued { sequence, ahead } => ExtReply::Queued {
+            LockReply::Queued { sequence, position } => ExtReply::Queued {
                 request_id,
                 sequence,
-                ahead,
+                position,
             },
             LockReply::Dismissed { key_index, reason } => ExtReply::Dismissed {
                 request_id,
@@ -181,6 +181,9 @@ impl Shard {
             LockReply::Released => Reply::Released { request_id }.into(),
             LockReply::NotFound => Reply::NotFound { request_id }.into(),
             LockReply::TimedOut => Reply::TimedOut { request_id }.into(),
+            LockReply::Busy(Refusal::KeyHeld) if format == ReplyFormat::ExtendedAcquire => {
+                ExtReply::Held { request_id }
+            }
             LockReply::Busy(_) => Reply::Busy { request_id }.into(),
             LockReply::Indeterminate => Reply::Indeterminate { request_id }.into(),
             LockReply::NotActive => self.refusal(request_id).into(),

@@ -83,7 +83,7 @@ impl Shard {
         let now_ms = self.now_ms();
         match routed {
             Routed::Request(request) => {
-                if let Operation::Cancel { owner } = request.operation {
+                if let Operation::Cancel { owner, .. } = request.operation {
                     // Do not wait for ReadIndex, during which the waiter could be granted the lock.
                     self.end_attempts(owner, &request);
                 }
@@ -115,7 +115,7 @@ impl Shard {
                 }
                 self.count_if_late(waiter);
             }
-            Operation::Cancel { owner } => return self.execute_cancel(request, owner),
+            Operation::Cancel { owner, .. } => return self.execute_cancel(request, owner),
             Operation::Release { .. } => {}
         }
         match self.admit(&mut request, Checkpoint::Execution) {

@@ -2,7 +2,7 @@
 
 use crate::limits::LOST_STATE_MS;
 use crate::locks::limits::{GRANT_REPLY_MS, RELEASE_REPLY_MS};
-use crate::locks::{GrantToRelease, LockReply, Origin, Owner, Request, Waiter};
+use crate::locks::{GrantToRelease, LockReply, Operation, Origin, Owner, Request, Waiter};
 
 use super::leadership::ReadIndex;
 use super::waitlist::Waitlist;
@@ -147,12 +147,18 @@ impl Shard {
     /// Replies Stale to the owner's parked or pending acquires.
     pub(super) fn end_attempts(&mut self, owner: Owner, cancel: &Request<'_>) -> GrantToRelease {
         let (key_hash, key) = (cancel.key_hash, &*cancel.key);
-        let parked = self.leadership.take_parked(owner);
-        for request in parked
-            .into_iter()
-            .chain(self.resumption.acquires.take_acquires(owner))
-        {
-            self.refuse(&request, LockReply::Stale);
+        if self.table.is_superseded(cancel) {
+            return GrantToRelease::None;
+        }
+        // A parked attempt of a named acquire may be a later one. Its own sender gives it up.
+        if matches!(cancel.operation, Operation::Cancel { attempt: None, .. }) {
+            let parked = self.leadership.take_parked(owner);
+            for request in parked
+                .into_iter()
+                .chain(self.resumption.acquires.take_acquires(owner))
+            {
+                self.refuse(&request, LockReply::Stale);
+            }
         }
         self.table
             .cancel(self.now_ms(), owner, key_hash, key, &mut self.outputs)

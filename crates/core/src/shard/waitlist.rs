@@ -120,7 +120,7 @@ impl Waitlist {
 fn owned(request: &Request<'_>) -> Option<Owned> {
     match request.operation {
         Operation::Acquire { waiter, .. } => Some(Owned::Acquire(waiter.attempt()?.owner)),
-        Operation::Cancel { owner } => Some(Owned::Cancel(owner, request.key_hash)),
+        Operation::Cancel { owner, .. } => Some(Owned::Cancel(owner, request.key_hash)),
         Operation::Release { .. } => None,
     }
 }

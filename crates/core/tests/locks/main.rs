@@ -22,6 +22,7 @@ use ticketing_core::locks::{
 fn attempt(acquire_id: u64, number: u32) -> Attempt {
     let client = ClientId([0xc1; 16]);
     Attempt {
+        sender: 0,
         owner: Owner { client, acquire_id },
         number: number.try_into().expect("a positive number"),
     }
@@ -61,13 +62,20 @@ fn sharing(limits: &[u32], dismissible: bool) -> Sharing {
     Sharing {
         modes: limits.iter().map(mode).collect(),
         dismissible,
+        watches_position: false,
     }
 }
 
 /// Dismisses the waiters of the keys in the bit mask, if there are any.
 fn dismissal(keys: u16) -> Option<Box<Dismissal>> {
-    let reason = Reason::new("sold out")?;
-    (keys != 0).then(|| Box::new(Dismissal { keys, reason }))
+    let reason = Reason::new("sold out");
+    (keys != 0).then(|| {
+        Box::new(Dismissal {
+            keys,
+            duration_ms: 0,
+            reason,
+        })
+    })
 }
 
 /// Encodes a key set without sorting or validating it.

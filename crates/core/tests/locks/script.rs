@@ -218,8 +218,8 @@ impl Runner {
                     self.grants.insert(name.clone(), grant);
                     format!("A{token}")
                 }
-                LockReply::Queued { sequence, ahead } => {
-                    format!("Q{}.{}+{ahead}", sequence.term, sequence.arrival)
+                LockReply::Queued { sequence, position } => {
+                    format!("Q{}.{}+{}", sequence.term, sequence.arrival, position.ahead)
                 }
                 LockReply::Dismissed { .. } => "D".into(),
                 LockReply::Stale => "S".into(),

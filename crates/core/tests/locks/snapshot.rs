@@ -74,7 +74,8 @@ fn validates_field_ranges() {
         credential: 0,
     };
     let bytes = encode(&lock);
-    let attempt = Some(crate::attempt(1, 1));
+    // Acquire ID 0 makes it a named acquire, which has a sender.
+    let attempt = Some(crate::attempt(0, 1));
     assert_eq!(
         encode(&HeldLock {
             attempt,

@@ -30,7 +30,7 @@ impl Dismissals {
                 || table
                     .holders(0, hash, &key)
                     .any(|it| it.token == Some(token));
-            if may_hold && dismissal.selects(index) {
+            if may_hold && dismissal.selects(index, &[]) {
                 self.0.insert((node, token, key));
             }
         }

@@ -288,7 +288,7 @@ impl History {
             let mut bytes = key.to_vec();
             bytes.extend_from_slice(&token.to_le_bytes());
             bytes.extend_from_slice(&(lease_s as u32 * 1_000).to_le_bytes());
-            if let Some(Attempt { owner, number }) = attempt {
+            if let Some(Attempt { owner, number, .. }) = attempt {
                 bytes.extend(owner.client.0);
                 bytes.extend(owner.acquire_id.to_le_bytes());
                 bytes.extend(number.get().to_le_bytes());

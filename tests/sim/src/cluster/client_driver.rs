@@ -203,7 +203,8 @@ impl Sim {
             // The selection includes keys that are not held exclusively, which the server must skip.
             let dismissal = Dismissal {
                 keys: (1 + selection % ((1 << keys.len()) - 1)) as u16,
-                reason: Reason::new(token.to_string()).expect("a valid reason"),
+                reason: Reason::new(token.to_string()),
+                duration_ms: 0,
             };
             state
                 .core

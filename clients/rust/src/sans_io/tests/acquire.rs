@@ -15,7 +15,10 @@ fn resumes_oldest_first_with_sequence_and_remaining_wait() {
             ExtReply::Queued {
                 request_id: first.request_id,
                 sequence,
-                ahead: 0,
+                position: ticketing_protocol::extension::Position {
+                    ahead: 0,
+                    wait_ms: None,
+                },
             },
         );
         expected.push((first.acquire_id, 2, Some(sequence), 9_900));
@@ -42,7 +45,10 @@ fn keeps_the_first_sequence_number_through_redirects() {
             ExtReply::Queued {
                 request_id,
                 sequence,
-                ahead: 0,
+                position: ticketing_protocol::extension::Position {
+                    ahead: 0,
+                    wait_ms: None,
+                },
             },
         );
         s.reply(0, moved(request_id, 0));

@@ -51,13 +51,14 @@ impl LockTable {
         });
         let waiters =
             self.set_requests.len() + self.set_requests.key_bytes() / KEY_BYTES_PER_WAITER;
-        let refusal = (waiters >= self.limits.waiters_total).then_some(Refusal::WaitersPerShard);
-        match (prior, refusal) {
-            (PriorAttempt::Conflict, _) => return self.reply(origin, LockReply::Stale, out),
-            (PriorAttempt::None, Some(refusal)) => {
-                return self.reply(origin, LockReply::Busy(refusal), out);
-            }
-            _ => {}
+        let is_full = waiters >= self.limits.waiters_total && prior == PriorAttempt::None;
+        let busy = is_full.then_some(LockReply::Busy(Refusal::WaitersPerShard));
+        if let Some(reply) = prior.rejection(waiter.attempt()).or(busy) {
+            return self.reply(origin, reply, out);
+        }
+        if request.sharing.watches_position {
+            self.positions
+                .watch(self.now_ms, origin, waiter.attempt(), None);
         }
         request.sequence = Some(self.queues.sequence(prior.position().or(waiter.sequence())));
         if let Some(request) = self.take_over_set(request, out) {
@@ -129,9 +130,7 @@ impl LockTable {
         match last {
             ReserveResult::Reserved => self.propose_set(number, out),
             ReserveResult::Queued => {}
-            ReserveResult::Refused(refusal) => {
-                self.end_set_request(number, LockReply::Busy(refusal), out)
-            }
+            ReserveResult::Refused(reply) => self.end_set_request(number, reply, out),
         }
     }
 

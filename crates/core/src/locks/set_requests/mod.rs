@@ -54,8 +54,10 @@ struct SetRequest {
     credential: u32,
     /// An acquire's position in the queue of its first key.
     sequence: Option<Sequence>,
-    /// The number of waiters ahead, once it has been reported in a Queued reply.
+    /// The number of waiters ahead in the last Queued reply.
     ahead: Option<u32>,
+    /// Whether the next position that a key's shard sends is reported.
+    wants_position: bool,
     try_once: bool,
     lease_s: u8,
     sharing: Sharing,
@@ -80,6 +82,7 @@ impl SetRequest {
             credential: origin.credential(),
             sequence: None,
             ahead: None,
+            wants_position: true,
             try_once: false,
             lease_s: 0,
             sharing: Sharing::default(),

@@ -1,12 +1,12 @@
 //! Releasing key sets.
 
-use crate::locks::Dismissal;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::RELEASE_REPLY_MS;
 use crate::locks::request::{Origin, Request};
 use crate::locks::reservations::SetMessage;
 use crate::locks::table::{LockTable, Role};
 use crate::locks::types::{LockReply, Outputs};
+use crate::locks::{Dismissal, Modes};
 
 use super::{Completion, SetRequest, State};
 
@@ -26,7 +26,11 @@ impl LockTable {
         let release = SetRequest::new(origin, State::Releasing, keys, arrived_ms, deadline_ms);
         match request.dismissal.as_deref() {
             Some(dismissal)
-                if self.sets.is_releasable(token) && self.sets.keys_of(token) == Some(keys) =>
+                if self.sets.is_releasable(token)
+                    && self.sets.get(token).is_some_and(|set| {
+                        set.keys() == keys
+                            && (0..keys.len()).any(|it| dismissal.selects(it, &set.modes.0))
+                    }) =>
             {
                 self.check_token(release, token, Some(dismissal))
             }
@@ -86,11 +90,12 @@ impl LockTable {
     /// selected keys are checked, and their waiters are dismissed.
     fn check_token(&mut self, mut request: SetRequest, token: u64, dismissal: Option<&Dismissal>) {
         let encoded = request.keys.clone();
+        let modes = self.sets.get(token).map_or(Modes::EXCLUSIVE, |it| it.modes);
         let keys = || {
             KeySet::known(&encoded)
                 .iter()
                 .enumerate()
-                .filter(|(index, _)| dismissal.is_none_or(|it| it.selects(*index)))
+                .filter(|(index, _)| dismissal.is_none_or(|it| it.selects(*index, &modes.0)))
         };
         let left = keys().count();
         request.state = match dismissal {
@@ -106,7 +111,7 @@ impl LockTable {
                 reservation: self.reservation(number, key_index),
                 key: key.into(),
                 token,
-                dismiss: dismissal.map(|it| it.reason),
+                dismiss: dismissal.copied(),
             };
             self.send_set_message(self.sharding.shard_of(key), check);
         }

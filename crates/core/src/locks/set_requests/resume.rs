@@ -1,26 +1,58 @@
 //! Resuming and cancelling acquires of key sets.
 
-use crate::locks::Modes;
 use crate::locks::acquire::PriorAttempt;
 use crate::locks::keyset::KeySet;
 use crate::locks::owner::{Attempt, Owner};
 use crate::locks::queues::FRONT;
 use crate::locks::table::LockTable;
 use crate::locks::types::{LockReply, Outputs, key_hash};
+use crate::locks::{Modes, Origin, Position, SetMessage};
 
 use super::{SetRequest, State};
 
 impl LockTable {
-    /// Sends the attempt's only Queued reply, when the set first has to wait for one of its keys.
-    pub(in crate::locks) fn on_queued(&mut self, number: u32, ahead: u32, out: &mut Outputs) {
+    /// Sends Queued when the set first has to wait for one of its keys, and after [`Self::locate_set`].
+    pub(in crate::locks) fn on_queued(
+        &mut self,
+        number: u32,
+        position: Position,
+        out: &mut Outputs,
+    ) {
         if let Some(request) = self.set_requests.requests.get_mut(&number)
-            && let (Some(origin), Some(sequence), None) =
-                (request.origin, request.sequence, request.ahead)
+            && let (Some(origin), Some(sequence)) = (request.origin, request.sequence)
             && sequence != FRONT
+            && std::mem::take(&mut request.wants_position)
+            && request.ahead.replace(position.ahead) != Some(position.ahead)
         {
-            request.ahead = Some(ahead);
-            self.reply(origin, LockReply::Queued { sequence, ahead }, out);
+            self.reply(origin, LockReply::Queued { sequence, position }, out);
         }
+    }
+
+    /// Requests a set's position from the shard of the key that it waits for. Returns `false` if the
+    /// attempt is not that of a waiting set.
+    pub(in crate::locks) fn locate_set(
+        &mut self,
+        origin: Origin,
+        attempt: Option<Attempt>,
+    ) -> bool {
+        if let Some(&number) = self.set_requests.by_origin.get(&origin)
+            && let Some(request) = self.set_requests.requests.get_mut(&number)
+            && request.attempt == attempt
+            && let State::Reserving { requested } = request.state
+        {
+            request.wants_position = true;
+            let awaited = super::reservation_order(number, request.keys())
+                .take(requested)
+                .last();
+            if let Some((key_index, shard)) =
+                awaited.map(|(index, key)| (index, self.sharding.shard_of(key)))
+            {
+                let reservation = self.reservation(number, key_index);
+                self.send_set_message(shard, SetMessage::Locate { reservation });
+            }
+            return true;
+        }
+        false
     }
 
     /// Replies Stale to the owner's request. Returns whether the owner has a GrantSet in flight.
@@ -56,10 +88,12 @@ impl LockTable {
         let mut prior = PriorAttempt::None;
         for number in self.sets_of(attempt.owner) {
             let request = &self.set_requests.requests[&number];
-            if (request.keys(), request.lease_s, request.sharing.modes) != (keys, lease_s, modes)
-                || !request
-                    .attempt
-                    .is_some_and(|known| attempt.supersedes(known))
+            if (request.keys(), request.lease_s, request.sharing.modes) != (keys, lease_s, modes) {
+                return PriorAttempt::Mismatch;
+            }
+            if !request
+                .attempt
+                .is_some_and(|known| attempt.supersedes(known))
             {
                 return PriorAttempt::Conflict;
             }
@@ -75,15 +109,18 @@ impl LockTable {
             return prior;
         };
         if self.awaits_key(lock, attempt.owner) {
-            return PriorAttempt::Conflict;
+            return PriorAttempt::Mismatch;
         }
         if let Some(holder) = self.held_by(lock, attempt.owner) {
+            if holder.lease_ms != u32::from(lease_s) * 1_000
+                || self.sets.get(holder.token).map(|it| (it.keys(), it.modes))
+                    != Some((keys, modes))
+            {
+                return PriorAttempt::Mismatch;
+            }
             if !holder
                 .attempt
                 .is_some_and(|known| attempt.supersedes(known))
-                || holder.lease_ms != u32::from(lease_s) * 1_000
-                || self.sets.get(holder.token).map(|it| (it.keys(), it.modes))
-                    != Some((keys, modes))
             {
                 return PriorAttempt::Conflict;
             }
@@ -112,18 +149,17 @@ impl LockTable {
             let old = &self.set_requests.requests[&number];
             // A request past its deadline may have skipped its GrantSet, so it cannot continue.
             if self.now_ms >= old.deadline_ms
-                || (old.try_once, old.sharing) != (request.try_once, request.sharing)
+                || (old.try_once, old.sharing.dismissible)
+                    != (request.try_once, request.sharing.dismissible)
             {
                 self.remove_set_request(number, Some(out));
                 continue;
             }
-            let ahead = old.ahead;
+            let origin = request.origin;
             request.state = old.state;
             self.set_requests.remove(number);
             self.set_requests.insert_as(number, request);
-            if let Some(ahead) = ahead {
-                self.on_queued(number, ahead, out);
-            }
+            self.locate_set(origin?, Some(attempt));
             return None;
         }
         Some(request)
@@ -133,6 +169,15 @@ impl LockTable {
         if let Some(origin) = self.set_requests.detach(number) {
             self.reply(origin, LockReply::Stale, out);
         }
+    }
+
+    pub(in crate::locks) fn set_attempts(
+        &self,
+        owner: Owner,
+    ) -> impl Iterator<Item = Option<Attempt>> {
+        self.sets_of(owner)
+            .into_iter()
+            .map(|it| self.set_requests.requests[&it].attempt)
     }
 
     pub(in crate::locks) fn sets_of(&self, owner: Owner) -> Vec<u32> {

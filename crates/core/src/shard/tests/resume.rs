@@ -46,6 +46,7 @@ impl Fixture {
             request_id: 9,
             acquire_id,
             key,
+            named: None,
         });
     }
 
@@ -107,6 +108,7 @@ fn acquire_of(
     arrival: Option<u64>,
 ) -> ExtAcquire<'_> {
     ExtAcquire {
+        name: None,
         request_id: 10 * acquire_id + u64::from(attempt),
         acquire_id,
         attempt,
@@ -130,7 +132,10 @@ fn queued(request_id: u64, term: u64, arrival: u64, ahead: u32) -> ExtReply {
     Queued {
         request_id,
         sequence: Sequence { term, arrival },
-        ahead,
+        position: crate::locks::Position {
+            ahead,
+            wait_ms: None,
+        },
     }
 }
 
@@ -395,6 +400,7 @@ fn a_resume_must_repeat_its_keys_modes_and_lease() {
         let mut first = acquire_of(target, 1, 1, None);
         first.sharing.modes.0[last_key] = MaxHolders::SHARED;
         let resume = ExtAcquire {
+            name: None,
             request_id: 12,
             attempt: 2,
             ..first
@@ -437,6 +443,7 @@ fn one_read_index_confirms_all_earlier_cancels() {
             request_id,
             acquire_id: request_id,
             key: b"c",
+            named: None,
         });
     }
     let [ToReplica::ReadIndex { request, .. }] = f.tick()[..] else {

@@ -13,6 +13,7 @@ fn waiting_set_keeps_its_position_and_reservations() {
     let rivals = keys.each_ref().map(|key| node.acquire(&[key], 9, 5));
     let second = node.attempt(&keys, (1, 2), None, 9_000);
     let duplicate = node.attempt(&keys, (1, 2), None, 9_000);
+    node.settle();
     assert!(node.requests[&first].sequence.is_some());
     assert_eq!(
         node.requests[&second].sequence,

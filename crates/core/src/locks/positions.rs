@@ -1,0 +1,126 @@
+//! Waiters' positions and estimated waits (`docs/adr/0026-places.md`).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Position;
+use super::limits::{GRANT_RATE_PERIOD_MS, POSITION_INTERVAL_MS};
+use super::owner::Attempt;
+use super::pending::Phase;
+use super::queues::FRONT;
+use super::request::Origin;
+use super::table::LockTable;
+use super::types::{LockReply, Outputs};
+
+#[derive(Default)]
+pub(super) struct Positions {
+    /// For each lock that has had a waiter.
+    pub(super) rates: BTreeMap<u32, GrantRate>,
+    /// In the order of their next check. An entry can outlast its request until then.
+    watchers: VecDeque<Watcher>,
+}
+
+struct Watcher {
+    due_ms: u64,
+    origin: Origin,
+    /// A client may reuse the request ID in `origin`.
+    attempt: Option<Attempt>,
+    /// The last position reported. `None` for a key set, whose request keeps it.
+    ahead: Option<u32>,
+}
+
+/// How fast a queue has moved while it had waiters.
+#[derive(Clone, Copy, Default)]
+pub(super) struct GrantRate {
+    /// The last grant, or the arrival of a waiter at an empty queue if that was later.
+    pub(super) updated_ms: u64,
+    /// The current and the previous period.
+    elapsed_ms: [u64; 2],
+    grants: [u64; 2],
+}
+
+impl Positions {
+    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+        self.watchers.front().map(|it| it.due_ms)
+    }
+
+    pub(super) fn watch(
+        &mut self,
+        now_ms: u64,
+        origin: Origin,
+        attempt: Option<Attempt>,
+        ahead: Option<u32>,
+    ) {
+        let due_ms = now_ms + POSITION_INTERVAL_MS;
+        self.watchers.push_back(Watcher {
+            due_ms,
+            origin,
+            attempt,
+            ahead,
+        });
+    }
+}
+
+impl GrantRate {
+    pub(super) fn record_grant(&mut self, now_ms: u64) {
+        self.elapsed_ms[0] += now_ms - std::mem::replace(&mut self.updated_ms, now_ms);
+        self.grants[0] += 1;
+        if self.elapsed_ms[0] >= GRANT_RATE_PERIOD_MS {
+            (self.elapsed_ms, self.grants) = ([0, self.elapsed_ms[0]], [0, self.grants[0]]);
+        }
+    }
+
+    /// The time since the last grant counts too, so that a stalled queue's estimate grows.
+    fn wait_ms(&self, now_ms: u64, ahead: u32) -> Option<u32> {
+        let elapsed_ms = self.elapsed_ms.iter().sum::<u64>() + now_ms - self.updated_ms;
+        let wait_ms =
+            (elapsed_ms * (u64::from(ahead) + 1)).checked_div(self.grants.iter().sum())?;
+        Some(wait_ms.min(u64::from(u32::MAX - 1)) as u32)
+    }
+}
+
+impl LockTable {
+    /// The position of a queued acquire or reservation.
+    pub(super) fn position(&self, waiter: u32) -> Position {
+        let request = self.requests.get(waiter);
+        let ahead = self.queues.ahead(request.parent, request.sequence, waiter);
+        let rate = self.positions.rates.get(&request.parent);
+        Position {
+            ahead,
+            wait_ms: rate.and_then(|it| it.wait_ms(self.now_ms, ahead)),
+        }
+    }
+
+    /// Repeats Queued for one slice of the watchers that are due, if they have moved.
+    pub(super) fn report_positions(&mut self, out: &mut Outputs) {
+        let now_ms = self.now_ms;
+        for _ in 0..self.limits.waiters_per_slice {
+            let Some(Watcher {
+                origin,
+                attempt,
+                ahead,
+                ..
+            }) = self
+                .positions
+                .watchers
+                .pop_front_if(|it| it.due_ms <= now_ms)
+            else {
+                return;
+            };
+            if self.locate_set(origin, attempt) {
+                self.positions.watch(now_ms, origin, attempt, None);
+            } else if let Some(waiter) = self.requests.find(&origin)
+                && self.requests.get(waiter).phase == Phase::Queued
+                && self.requests.get(waiter).attempt == attempt
+                && self.requests.get(waiter).sequence != FRONT
+            {
+                let (sequence, position) =
+                    (self.requests.get(waiter).sequence, self.position(waiter));
+                if ahead != Some(position.ahead) {
+                    self.reply(origin, LockReply::Queued { sequence, position }, out);
+                }
+                self.positions
+                    .watch(now_ms, origin, attempt, Some(position.ahead));
+            }
+        }
+    }
+}
