@@ -63,6 +63,10 @@ impl Dismissals {
         })
     }
 
+    pub(super) fn is_lasting(&self, now_ms: u64, key: &[u8]) -> bool {
+        self.by_key.get(key).is_some_and(|it| now_ms < it.until_ms)
+    }
+
     /// The reason for dismissing a new request, which presents `sequence`.
     ///
     /// A named waiter's caller is absent between its attempts. So the reply to a dismissal is lost, and

@@ -116,7 +116,10 @@ impl LockTable {
         match dismissal.reason {
             _ if stage != Stage::Held => {}
             None => _ = self.dismissals.remove(&entry.key),
-            Some(_) if dismissal.duration_ms == 0 && entry.waiters.is_empty() => {}
+            Some(_)
+                if dismissal.duration_ms == 0
+                    && entry.waiters.is_empty()
+                    && !self.dismissals.is_lasting(self.now_ms, &entry.key) => {}
             Some(reason) => {
                 self.dismissals.add(
                     self.now_ms,
