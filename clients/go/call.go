@@ -45,12 +45,13 @@ type call struct {
 	sequence  sequence
 	acquireID uint64 // of the acquire that a Cancel ends
 
-	modes       []Mode // nil for an exclusive acquire that is not dismissible
-	dismissible bool
-	dismissal   dismissal
-	ticket      *Ticket // the one that a release ends, if any
+	modes           []Mode // nil if the acquire needs no modes and no flags
+	dismissible     bool
+	watchesPosition bool
+	dismissal       dismissal
+	ticket          *Ticket // the one that a release ends, if any
 
-	events     chan int // carries queue positions, and is closed when the call ends
+	events     chan Position // carries queue positions, and is closed when the call ends
 	err        error
 	token      uint64
 	clusterID  [16]byte
@@ -72,6 +73,7 @@ type request struct {
 func newAcquire(keys []string, options *Options) *call {
 	call := &call{opcode: opAcquire, keys: keys, lease: options.roundedLease()}
 	call.modes, call.dismissible = options.modes(keys), options.Dismissible
+	call.watchesPosition = options.OnQueued != nil
 	if len(keys) > 1 {
 		call.opcode = opAcquireSet
 	}
@@ -121,7 +123,7 @@ func (c *Client) startRelease(keys []string, token uint64) *call {
 // start queues a call for the given link, or for the leader if that is nil.
 func (c *Client) start(call *call, on *link) {
 	c.lastID++
-	call.id, call.events = c.lastID, make(chan int, 1)
+	call.id, call.events = c.lastID, make(chan Position, 1)
 	c.calls[call] = struct{}{}
 	switch {
 	case c.stopped:

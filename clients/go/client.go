@@ -264,16 +264,16 @@ func (c *Client) await(ctx context.Context, call *call, options *Options) (*Tick
 	// Deferred, so that it also runs if OnQueued panics.
 	defer c.abandon(call)
 	for waiting := true; waiting; {
-		var ahead int
+		var position Position
 		select {
-		case ahead, waiting = <-call.events:
+		case position, waiting = <-call.events:
 		case <-ctx.Done():
 		}
 		if err := ctx.Err(); err != nil {
 			return nil, c.interrupted(err)
 		}
 		if waiting && options.OnQueued != nil {
-			options.OnQueued(ahead)
+			options.OnQueued(position)
 		}
 	}
 	return c.take(call, options.MinWork)

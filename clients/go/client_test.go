@@ -63,7 +63,7 @@ func wantError(t *testing.T, got, want error) {
 
 func whenQueued(action func()) Options {
 	options := long
-	options.OnQueued = func(int) { action() }
+	options.OnQueued = func(Position) { action() }
 	return options
 }
 
@@ -87,10 +87,10 @@ func TestCancellationDoesNotLookLikeContention(t *testing.T) {
 	expiring, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
 	_, errExpired := client.Acquire(expiring, t.Name(), long)
-	_, errBusy := client.Acquire(t.Context(), t.Name(), Options{Lease: time.Second})
+	_, errHeld := client.Acquire(t.Context(), t.Name(), Options{Lease: time.Second})
 
 	kinds := []error{context.Canceled, context.DeadlineExceeded, ErrNotAcquired, ErrIndeterminate}
-	for i, err := range []error{errCanceled, errExpired, errBusy} {
+	for i, err := range []error{errCanceled, errExpired, errHeld} {
 		for j, kind := range kinds {
 			if errors.Is(err, kind) != (i == j) {
 				t.Errorf("errors.Is(%v, %v) = %v", err, kind, i != j)
@@ -270,4 +270,15 @@ func TestDetachFailsAfterARelease(t *testing.T) {
 	ticket.Release()
 	_, err := ticket.Detach()
 	wantError(t, err, ErrInvalidArgument)
+}
+
+func TestDismissalOfNanosecondsIsRejected(t *testing.T) {
+	client := NewFake(Config{}).Client
+	defer client.Close()
+	for _, duration := range []time.Duration{30, -time.Second} {
+		ticket, err := client.Acquire(t.Context(), "k", Options{Lease: time.Minute})
+		wantError(t, err, nil)
+		_, err = ticket.ReleaseAndDismissFor(duration, "sold out")
+		wantError(t, err, ErrInvalidArgument)
+	}
 }

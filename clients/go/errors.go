@@ -21,7 +21,10 @@ var (
 
 // These errors tell why a lock was not acquired. Each also matches [ErrNotAcquired].
 var (
-	ErrBusy          = wrap(ErrNotAcquired, "the key is held, or the server is at capacity")
+	// ErrHeld means that the wait was zero, and a key is held or has waiters.
+	ErrHeld = wrap(ErrNotAcquired, "the key is held")
+	// ErrOverloaded says nothing about the key, which may be free. Try again after a pause.
+	ErrOverloaded    = wrap(ErrNotAcquired, "the server is overloaded or at a limit; try again later")
 	ErrTimedOut      = wrap(ErrNotAcquired, "the wait timed out")
 	ErrLeaseTooShort = wrap(ErrNotAcquired, "too little of the lease was left")
 	ErrUnavailable   = wrap(ErrNotAcquired, "no server took the request")
@@ -84,7 +87,8 @@ var outcomes = []struct {
 	name string
 }{
 	{nil, "acquired"},
-	{ErrBusy, "busy"},
+	{ErrHeld, "held"},
+	{ErrOverloaded, "overloaded"},
 	{ErrTimedOut, "timed_out"},
 	{ErrDismissed, "dismissed"},
 	{ErrLeaseTooShort, "lease_too_short"},

@@ -14,12 +14,27 @@ type Fake struct {
 	Client *Client
 
 	// Client.mu guards the fields below.
-	link      *link
-	failures  []error
-	owners    map[uint64]*fakeOwner // by acquire id
-	holders   map[string][]*fakeOwner
-	waiters   map[string][]*fakeOwner
-	lastToken uint64
+	link       *link
+	failures   []error
+	owners     map[uint64]*fakeOwner // by acquire id
+	holders    map[string][]*fakeOwner
+	waiters    map[string][]*fakeOwner
+	progress   map[string]*fakeProgress // of the held keys that have had a waiter
+	dismissals map[string]fakeDismissal
+	lastToken  uint64
+}
+
+const fakePositionInterval = time.Second
+
+// fakeProgress counts a key's grants since an acquire first had to wait for it.
+type fakeProgress struct {
+	since  time.Time
+	grants int
+}
+
+type fakeDismissal struct {
+	until  time.Time
+	reason string
 }
 
 // fakeOwner is an acquire that is waiting or granted.
@@ -35,11 +50,13 @@ type fakeOwner struct {
 func NewFake(config Config) *Fake {
 	c := newClient(&Config{OnEvent: config.OnEvent, Logger: config.Logger})
 	f := &Fake{
-		Client:  c,
-		link:    newLink("fake", true),
-		owners:  map[uint64]*fakeOwner{},
-		holders: map[string][]*fakeOwner{},
-		waiters: map[string][]*fakeOwner{},
+		Client:     c,
+		link:       newLink("fake", true),
+		owners:     map[uint64]*fakeOwner{},
+		holders:    map[string][]*fakeOwner{},
+		waiters:    map[string][]*fakeOwner{},
+		progress:   map[string]*fakeProgress{},
+		dismissals: map[string]fakeDismissal{},
 	}
 	c.links = []*link{f.link}
 	c.onLinkUp(f.link)
@@ -48,8 +65,8 @@ func NewFake(config Config) *Fake {
 	return f
 }
 
-// FailNext makes the next valid acquire fail with err, such as [ErrBusy] or [ErrIndeterminate].
-// Several calls apply in order, and nil lets one acquire proceed.
+// FailNext makes the next valid acquire fail with err, such as [ErrHeld], [ErrOverloaded] or
+// [ErrIndeterminate]. Several calls apply in order, and nil lets one acquire proceed.
 func (f *Fake) FailNext(err error) {
 	f.locked(func() { f.failures = append(f.failures, err) })
 }
@@ -118,12 +135,32 @@ func (f *Fake) acquire(request *request) {
 	o.deadline = call.waitUntil
 	o.timer = time.AfterFunc(time.Until(o.deadline), func() { f.locked(func() { f.expire(o) }) })
 	switch f.advance(o); {
-	case o.token != 0:
+	case !f.isWaiting(o):
 	case call.waitUntil.IsZero():
-		f.end(reply{opcode: replyBusy}, o)
+		f.end(reply{opcode: replyHeld}, o)
 	default:
-		ahead := len(f.waiters[call.keys[o.reserved]]) - 1
-		f.Client.onReply(request, &reply{opcode: replyQueued, ahead: uint32(ahead)})
+		f.reportPosition(o, -1)
+	}
+}
+
+func (f *Fake) isWaiting(o *fakeOwner) bool { return f.owners[o.call.id] == o && o.token == 0 }
+
+// reportPosition sends Queued if the owner has moved, and repeats that while it waits and watches.
+func (f *Fake) reportPosition(o *fakeOwner, lastAhead int) {
+	if !f.isWaiting(o) {
+		return
+	}
+	key := o.call.keys[o.reserved]
+	position := Position{Ahead: slices.Index(f.waiters[key], o)}
+	if p := f.progress[key]; p.grants > 0 {
+		position.EstimatedWait = time.Since(p.since) * time.Duration(position.Ahead+1) / time.Duration(p.grants)
+		position.HasEstimate = true
+	}
+	if position.Ahead != lastAhead {
+		f.Client.onReply(o.request, &reply{opcode: replyQueued, position: position})
+	}
+	if o.call.watchesPosition {
+		time.AfterFunc(fakePositionInterval, func() { f.locked(func() { f.reportPosition(o, position.Ahead) }) })
 	}
 }
 
@@ -147,6 +184,10 @@ func (f *Fake) expireHolders(keys []string) {
 func (f *Fake) advance(o *fakeOwner) {
 	if o.reserved < len(o.call.keys) {
 		key := o.call.keys[o.reserved]
+		if d := f.dismissals[key]; o.call.dismissible && time.Now().Before(d.until) {
+			f.end(reply{opcode: replyDismissed, reason: d.reason}, o)
+			return
+		}
 		f.waiters[key] = append(f.waiters[key], o)
 		f.admit(key)
 		return
@@ -166,7 +207,13 @@ func (f *Fake) admit(key string) {
 			return !mode.shared && len(f.holders[key]) > mode.others
 		}
 		if objects(head) || slices.ContainsFunc(f.holders[key], objects) {
+			if f.progress[key] == nil && !head.call.waitUntil.IsZero() {
+				f.progress[key] = &fakeProgress{since: time.Now()}
+			}
 			return
+		}
+		if p := f.progress[key]; p != nil {
+			p.grants++
 		}
 		f.holders[key], f.waiters[key] = append(f.holders[key], head), f.waiters[key][1:]
 		head.reserved++
@@ -175,17 +222,15 @@ func (f *Fake) admit(key string) {
 	if len(f.holders[key]) == 0 {
 		delete(f.holders, key)
 		delete(f.waiters, key)
+		delete(f.progress, key)
 	}
 }
 
 func (f *Fake) release(call *call) *reply {
 	f.expireHolders(call.keys)
 	var holders, dismissed []*fakeOwner
-	for index, key := range call.keys {
+	for _, key := range call.keys {
 		holders = append(holders, f.holders[key]...)
-		if call.dismissal.mask>>index&1 == 1 {
-			dismissed = append(dismissed, f.waiters[key]...)
-		}
 	}
 	index := slices.IndexFunc(holders, func(o *fakeOwner) bool { return o.token == call.token })
 	if index < 0 {
@@ -193,6 +238,18 @@ func (f *Fake) release(call *call) *reply {
 	}
 	if !slices.Equal(holders[index].call.keys, call.keys) {
 		return &reply{opcode: replyError, code: codeOtherKeys}
+	}
+	for position, key := range call.keys {
+		switch d := call.dismissal; {
+		case d.mask>>position&1 == 0:
+		case d.reason == "":
+			delete(f.dismissals, key)
+		default:
+			// A later dismissal never shortens an earlier one.
+			duration := max(d.duration, time.Until(f.dismissals[key].until))
+			f.dismissals[key] = fakeDismissal{time.Now().Add(duration), d.reason}
+			dismissed = append(dismissed, f.waiters[key]...)
+		}
 	}
 	dismissed = slices.DeleteFunc(dismissed, func(o *fakeOwner) bool { return !o.call.dismissible })
 	f.end(reply{opcode: replyDismissed, reason: call.dismissal.reason}, append(dismissed, holders[index])...)

@@ -10,6 +10,7 @@ const (
 	MaxSetKeys     = 16
 	MaxPermits     = 65_535
 	MaxReasonBytes = 64
+	MaxDismissal   = 60 * time.Second
 )
 
 // MaxPending limits a client's concurrent acquires and, separately, its releases and cancellations.

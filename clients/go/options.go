@@ -24,9 +24,18 @@ type Options struct {
 	Modes map[string]Mode
 	// Dismissible lets a holder end the wait with a [DismissedError].
 	Dismissible bool
-	// OnQueued receives the approximate number of waiters ahead when the acquire joins the queue,
-	// and again after a resume. It runs on the caller's goroutine.
-	OnQueued func(ahead int)
+	// OnQueued receives the position when the acquire joins the queue or resumes, and then at most
+	// once a second as it changes. It runs on the caller's goroutine, and a slow one skips positions.
+	OnQueued func(Position)
+}
+
+// Position is a waiter's position in the queue of the key that it waits for now.
+type Position struct {
+	Ahead int // the number of waiters ahead
+	// EstimatedWait follows from the key's recent grant rate. It is zero unless HasEstimate.
+	EstimatedWait time.Duration
+	// HasEstimate is false until the leader has granted the key to a waiter.
+	HasEstimate bool
 }
 
 // Mode limits the number of a key's holders. The zero value is [Exclusive].
@@ -46,9 +55,9 @@ func Shared() Mode { return Mode{shared: true} }
 // its lease makes it one more.
 func Permits(count int) Mode { return Mode{others: count - 1} }
 
-// modes returns the mode of each key, or nil if the options use neither modes nor dismissal.
+// modes returns the mode of each key, or nil if the options need neither modes nor flags.
 func (o *Options) modes(keys []string) (modes []Mode) {
-	if o.Mode == Exclusive() && len(o.Modes) == 0 && !o.Dismissible {
+	if o.Mode == Exclusive() && len(o.Modes) == 0 && !o.Dismissible && o.OnQueued == nil {
 		return nil
 	}
 	for _, key := range keys {

@@ -92,7 +92,7 @@ func (call *call) onQueued(r *reply) {
 	case <-call.events:
 	default:
 	}
-	call.events <- int(r.ahead)
+	call.events <- r.position
 }
 
 func (c *Client) onFailure(request *request, r *reply) {
@@ -104,8 +104,10 @@ func (c *Client) onFailure(request *request, r *reply) {
 		c.retry(request)
 	case r.opcode == replyTimedOut:
 		c.fail(call, ErrTimedOut)
+	case r.opcode == replyHeld:
+		c.fail(call, ErrHeld)
 	case r.opcode == replyBusy && call.isAcquire():
-		c.fail(call, ErrBusy)
+		c.fail(call, ErrOverloaded)
 	case r.opcode == replyDismissed:
 		c.fail(call, &DismissedError{call.keys[r.keyIndex], r.reason})
 	case r.code == codeDenied:

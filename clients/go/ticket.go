@@ -99,17 +99,33 @@ func (t *Ticket) Release() (ReleaseOutcome, error) {
 }
 
 // ReleaseAndDismiss is like [Ticket.Release], but first ends the wait of the dismissible acquires of
-// keys, by default all those that the ticket holds exclusively. An expired or released ticket dismisses
-// no waiter.
+// keys, which the ticket may hold in any mode. The default is a single key, or a set's exclusive keys.
+// An expired or released ticket dismisses no waiter.
 //
-// The reason must be 1 to [MaxReasonBytes] of UTF-8 without control characters, and the keys must be
-// held exclusively. Otherwise it only releases the lock, and fails with [ErrInvalidArgument].
+// The reason must be 1 to [MaxReasonBytes] of UTF-8 without control characters. With an invalid
+// argument it only releases the lock, and fails with [ErrInvalidArgument].
 func (t *Ticket) ReleaseAndDismiss(reason string, keys ...string) (ReleaseOutcome, error) {
-	dismissal, err := t.dismissal(reason, keys)
-	if t.end(dismissal); err != nil {
-		return "", err
+	return t.ReleaseAndDismissFor(0, reason, keys...)
+}
+
+// ReleaseAndDismissFor is like [Ticket.ReleaseAndDismiss], and also dismisses the acquires that arrive
+// within duration, at most [MaxDismissal]. [Ticket.ReleaseAndReopen] or a leader change ends that early.
+func (t *Ticket) ReleaseAndDismissFor(duration time.Duration, reason string, keys ...string) (ReleaseOutcome, error) {
+	mask, err := t.mask(keys)
+	switch {
+	case !isValidReason(reason):
+		err = wrap(ErrInvalidArgument, "the reason must be 1 to %d bytes without control characters", MaxReasonBytes)
+	case duration != 0 && duration < time.Millisecond, duration > MaxDismissal: // "30" means 30 ns.
+		err = wrap(ErrInvalidArgument, "dismissal of %v: must be 0, or 1ms to %v", duration, MaxDismissal)
 	}
-	return t.Release()
+	return t.releaseWith(dismissal{mask, (duration + time.Millisecond - 1).Truncate(time.Millisecond), reason}, err)
+}
+
+// ReleaseAndReopen is like [Ticket.Release], but first ends a lasting dismissal of keys, as after a
+// refund. The keys are those of [Ticket.ReleaseAndDismiss].
+func (t *Ticket) ReleaseAndReopen(keys ...string) (ReleaseOutcome, error) {
+	mask, err := t.mask(keys)
+	return t.releaseWith(dismissal{mask: mask}, err)
 }
 
 // Detach returns the token and leaves the lock held, until its lease ends or any process calls
@@ -127,25 +143,33 @@ func (t *Ticket) Detach() (uint64, error) {
 	return t.Token(), nil
 }
 
-func (t *Ticket) dismissal(reason string, keys []string) (none dismissal, _ error) {
-	exclusive := slices.DeleteFunc(t.Keys(), func(key string) bool { return t.grant.modeOf(key) != Exclusive() })
-	if len(keys) == 0 {
-		keys = exclusive
+func (t *Ticket) releaseWith(d dismissal, invalid error) (ReleaseOutcome, error) {
+	if invalid != nil {
+		t.end(dismissal{})
+		return "", invalid
 	}
-	if len(keys) == 0 {
-		return none, wrap(ErrInvalidArgument, "only an exclusive holder can dismiss waiters")
-	}
-	if !isValidReason(reason) {
-		return none, wrap(ErrInvalidArgument, "the reason must be 1 to %d bytes without control characters", MaxReasonBytes)
-	}
-	result := dismissal{reason: reason}
-	for _, key := range keys {
-		if !slices.Contains(exclusive, key) {
-			return none, wrap(ErrInvalidArgument, "cannot dismiss the waiters of %q: it is not held exclusively", key)
+	t.end(d)
+	return t.Release()
+}
+
+// mask selects the named keys, or the default ones.
+func (t *Ticket) mask(named []string) (mask uint16, _ error) {
+	held := t.grant.keys
+	for _, key := range named {
+		if !slices.Contains(held, key) {
+			return 0, wrap(ErrInvalidArgument, "cannot dismiss or reopen %q: it is not one of the ticket's keys", key)
 		}
-		result.mask |= 1 << slices.Index(t.grant.keys, key)
 	}
-	return result, nil
+	for index, key := range held {
+		isDefault := len(held) == 1 || t.grant.modeOf(key) == Exclusive()
+		if slices.Contains(named, key) || (len(named) == 0 && isDefault) {
+			mask |= 1 << index
+		}
+	}
+	if mask == 0 {
+		return 0, wrap(ErrInvalidArgument, "the set has no exclusive key; name the keys to dismiss or reopen")
+	}
+	return mask, nil
 }
 
 // end waits for the ticket's release, and reports whether this call started it.

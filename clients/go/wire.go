@@ -16,6 +16,7 @@ const (
 	codeNoLeader     = 4
 	codeOtherKeys    = 6
 	codeDenied       = 8
+	waitUnknown      = 1<<32 - 1
 )
 
 const (
@@ -44,6 +45,7 @@ const (
 	replySetReleased   = 'G'
 	replyNotFound      = 'N'
 	replyTimedOut      = 'T'
+	replyHeld          = 'b'
 	replyBusy          = 'B'
 	replyMoved         = 'M'
 	replyIndeterminate = 'I'
@@ -54,9 +56,9 @@ const (
 
 var replyBodyBytes = map[byte]int{
 	replyHello: 10, replyPong: 0, replyLeader: 9, replyPlainLeader: 1,
-	replyQueued: 28, replyAcquired: 20, replyStale: 8, replyCanceled: 8,
+	replyQueued: 32, replyAcquired: 20, replyStale: 8, replyCanceled: 8,
 	replyReleased: 8, replySetReleased: 8, replyNotFound: 8, replyTimedOut: 8,
-	replyBusy: 8, replyMoved: 9, replyIndeterminate: 8, replyError: 9,
+	replyHeld: 8, replyBusy: 8, replyMoved: 9, replyIndeterminate: 8, replyError: 9,
 }
 
 var errorTexts = map[byte]string{
@@ -77,7 +79,8 @@ type sequence [16]byte
 type reply struct {
 	opcode, version, slot, code byte
 	requestID, term, token      uint64
-	ahead, queuedMS             uint32
+	queuedMS                    uint32
+	position                    Position
 	sequence                    sequence
 	keyIndex                    byte
 	reason                      string
@@ -94,8 +97,9 @@ type topology struct {
 
 // dismissal selects keys of a release by their positions. The zero value selects none.
 type dismissal struct {
-	mask   uint16
-	reason string
+	mask     uint16
+	duration time.Duration // whole milliseconds
+	reason   string        // empty to reopen the keys
 }
 
 func isValidLength(opcode byte, length int) bool {
@@ -162,7 +166,10 @@ func parseReply(in []byte) (r reply, size int, err error) {
 func (r *reply) parseFields(fields []byte) bool {
 	switch r.opcode {
 	case replyQueued:
-		r.sequence, r.ahead = sequence(fields), bigEndian.Uint32(fields[16:])
+		r.sequence, r.position.Ahead = sequence(fields), int(bigEndian.Uint32(fields[16:]))
+		if waitMS := bigEndian.Uint32(fields[20:]); waitMS != waitUnknown {
+			r.position.EstimatedWait, r.position.HasEstimate = time.Duration(waitMS)*time.Millisecond, true
+		}
 		return r.sequence != sequence{}
 	case replyAcquired:
 		r.token, r.queuedMS = bigEndian.Uint64(fields), bigEndian.Uint32(fields[8:])
@@ -189,7 +196,7 @@ func (r *reply) answers(call *call) bool {
 	switch r.opcode {
 	case replyDismissed:
 		return isAcquire && int(r.keyIndex) < len(call.keys)
-	case replyQueued, replyAcquired, replyStale, replyTimedOut:
+	case replyQueued, replyAcquired, replyStale, replyTimedOut, replyHeld:
 		return isAcquire
 	case replyBusy:
 		return isAcquire || request == opCancel
@@ -228,13 +235,16 @@ func appendRequest(out []byte, requestID uint64, call *call, now time.Time) []by
 	switch {
 	case call.modes != nil:
 		out[start] = opAcquireModes
-		out = appendKeyList(append(out, byte(bit(call.dismissible))), call.keys)
+		flags := bit(call.dismissible) | bit(call.watchesPosition)<<1
+		out = appendKeyList(append(out, byte(flags)), call.keys)
 		for _, mode := range call.modes {
 			out = bigEndian.AppendUint16(out, mode.maxHolders())
 		}
 	case call.dismissal.mask != 0:
 		out[start] = opDismiss
-		out = append(bigEndian.AppendUint16(out, call.dismissal.mask), byte(len(call.dismissal.reason)))
+		out = bigEndian.AppendUint16(out, call.dismissal.mask)
+		out = bigEndian.AppendUint16(out, uint16(call.dismissal.duration.Milliseconds()))
+		out = append(out, byte(len(call.dismissal.reason)))
 		out = appendKeyList(append(out, call.dismissal.reason...), call.keys)
 	case len(call.keys) == 1:
 		out = append(out, call.keys[0]...)
@@ -268,7 +278,7 @@ func appendKeyList(out []byte, keys []string) []byte {
 }
 
 // waitMS rounds the remaining wait up. An elapsed wait gives 1, because 0 would turn TimedOut into
-// Busy.
+// Held.
 func waitMS(until, now time.Time) uint32 {
 	if until.IsZero() {
 		return 0

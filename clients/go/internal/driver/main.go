@@ -18,6 +18,12 @@ import (
 
 var errWork = errors.New("as requested")
 
+var failures = map[string]error{
+	"held":          ticketing.ErrHeld,
+	"overloaded":    ticketing.ErrOverloaded,
+	"indeterminate": ticketing.ErrIndeterminate,
+}
+
 type driver struct {
 	fake    *ticketing.Fake
 	client  *ticketing.Client
@@ -91,7 +97,9 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 	case "release":
 		return released(d.ticket(args[0]).Release())
 	case "dismiss":
-		return released(d.ticket(args[0]).ReleaseAndDismiss(args[1], args[2:]...))
+		return released(d.ticket(args[0]).ReleaseAndDismissFor(millis(args[1]), args[2], args[3:]...))
+	case "reopen":
+		return released(d.ticket(args[0]).ReleaseAndReopen(args[1:]...))
 	case "release_token":
 		token, _ := strconv.ParseUint(args[0], 10, 64)
 		return released(d.client.Release(args[1:], token))
@@ -101,7 +109,7 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 		}
 		return "detached"
 	case "fail_next":
-		d.fake.FailNext(map[string]error{"busy": ticketing.ErrBusy, "indeterminate": ticketing.ErrIndeterminate}[args[0]])
+		d.fake.FailNext(failures[args[0]])
 		return "done"
 	case "lose":
 		d.fake.Lose(args[0])
@@ -134,9 +142,17 @@ func parseAcquire(id string, args []string) (keys []string, options ticketing.Op
 		Wait:        millis(args[0]),
 		Lease:       millis(args[1]),
 		MinWork:     millis(args[2]),
-		Dismissible: args[3] == "true",
+		Dismissible: strings.Contains(args[3], "dismissible"),
 		Modes:       map[string]ticketing.Mode{},
-		OnQueued:    func(ahead int) { fmt.Printf("%s\tqueued\t%d\n", id, ahead) },
+	}
+	if strings.Contains(args[3], "on_queued") {
+		options.OnQueued = func(position ticketing.Position) {
+			waitMS := ""
+			if position.HasEstimate {
+				waitMS = fmt.Sprint(position.EstimatedWait.Milliseconds())
+			}
+			fmt.Printf("%s\tqueued\t%d\t%s\n", id, position.Ahead, waitMS)
+		}
 	}
 	for pair := range slices.Chunk(args[4:], 2) {
 		mode, key := pair[0], pair[1]
