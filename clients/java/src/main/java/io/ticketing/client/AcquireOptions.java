@@ -4,7 +4,7 @@ import static io.ticketing.client.InvalidArgumentException.check;
 
 import java.time.Duration;
 import java.util.Objects;
-import java.util.function.IntConsumer;
+import java.util.function.Consumer;
 
 /**
  * How long to wait for a lock and how long to hold it. Instances are immutable. A value that is out
@@ -14,7 +14,7 @@ public final class AcquireOptions {
   final Duration lease;
   final Duration maxWait;
   final Duration minWork;
-  final IntConsumer onQueued;
+  final Consumer<QueuePosition> onQueued;
   final Mode mode;
   final boolean isDismissible;
 
@@ -22,7 +22,7 @@ public final class AcquireOptions {
       Duration lease,
       Duration maxWait,
       Duration minWork,
-      IntConsumer onQueued,
+      Consumer<QueuePosition> onQueued,
       Mode mode,
       boolean isDismissible) {
     this.lease = lease;
@@ -62,11 +62,12 @@ public final class AcquireOptions {
   }
 
   /**
-   * Calls {@code onQueued} with the approximate number of waiters ahead, when the acquire joins the
-   * wait queue or rejoins it after a resume. It runs on the caller's thread, or on a worker thread
-   * for an asynchronous acquire. If it throws, the acquire fails with that exception.
+   * Calls {@code onQueued} when the acquire joins the wait queue or resumes, and then at most once
+   * a second as its position changes. A slow callback skips positions. It runs on the caller's
+   * thread, or on a worker thread for an asynchronous acquire. If it throws, the acquire fails with
+   * that exception.
    */
-  public AcquireOptions withOnQueued(IntConsumer onQueued) {
+  public AcquireOptions withOnQueued(Consumer<QueuePosition> onQueued) {
     return new AcquireOptions(lease, maxWait, minWork, onQueued, mode, isDismissible);
   }
 
@@ -81,7 +82,7 @@ public final class AcquireOptions {
     return new AcquireOptions(lease, maxWait, minWork, onQueued, mode, isDismissible);
   }
 
-  private static boolean isWithin(Duration value, Duration max) {
+  static boolean isWithin(Duration value, Duration max) {
     return !value.isNegative() && value.compareTo(max) <= 0;
   }
 }

@@ -5,7 +5,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.nio.ByteBuffer;
 import java.util.concurrent.CompletableFuture;
-import java.util.function.IntConsumer;
+import java.util.function.Consumer;
 
 /**
  * An operation that is sent, possibly several times, until it gets a definite reply. Times are
@@ -81,14 +81,14 @@ abstract sealed class Call {
     final AcquireOptions options;
 
     /** Called under the backend's lock. */
-    final IntConsumer onQueued;
+    final Consumer<QueuePosition> onQueued;
 
     final byte[] sequence = new byte[16];
     private final long waitUntil;
     boolean hasSequence;
     Grant grant;
 
-    Acquire(Keys keys, AcquireOptions options, IntConsumer onQueued, long now) {
+    Acquire(Keys keys, AcquireOptions options, Consumer<QueuePosition> onQueued, long now) {
       super(keys);
       this.options = options;
       this.onQueued = onQueued;
@@ -112,20 +112,24 @@ abstract sealed class Call {
 
     @Override
     void encodeFields(ByteBuffer out, long now) {
-      // Never round down to 0, which would turn TimedOut into Busy.
+      // Never round down to 0, which would turn TimedOut into Held.
       long leftMs = Math.max(1, (waitUntil - now + Limits.NS_PER_MS - 1) / Limits.NS_PER_MS);
       out.putLong(id).putInt(attempt).put(sequence);
       out.putInt(options.maxWait.isZero() ? 0 : (int) leftMs).put((byte) options.lease.toSeconds());
       if (hasModes()) {
-        keys.encodeList(out.put((byte) (options.isDismissible ? 1 : 0)));
+        keys.encodeList(out.put((byte) flags()));
         keys.modes().forEach(mode -> out.putShort((short) mode.maxHolders));
       } else {
         keys.encode(out);
       }
     }
 
+    private int flags() {
+      return (options.isDismissible ? 1 : 0) | (options.onQueued != null ? 2 : 0);
+    }
+
     private boolean hasModes() {
-      return options.isDismissible || !keys.modes().stream().allMatch(Mode.EXCLUSIVE::equals);
+      return flags() != 0 || !keys.modes().stream().allMatch(Mode.EXCLUSIVE::equals);
     }
   }
 
@@ -160,7 +164,8 @@ abstract sealed class Call {
         keys.encode(out);
       } else {
         byte[] reason = dismissal.reason().getBytes(UTF_8);
-        out.putShort((short) dismissal.mask()).put((byte) reason.length).put(reason);
+        out.putShort((short) dismissal.mask()).putShort((short) dismissal.durationMs());
+        out.put((byte) reason.length).put(reason);
         keys.encodeList(out);
       }
     }

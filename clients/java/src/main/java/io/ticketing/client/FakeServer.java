@@ -2,6 +2,7 @@ package io.ticketing.client;
 
 import io.ticketing.client.Call.Acquire;
 import io.ticketing.client.Call.Release;
+import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HashMap;
@@ -22,15 +23,17 @@ import java.util.stream.Stream;
  * <pre>{@code
  * var fake = new FakeServer();
  * var shop = new Shop(fake.client());
- * fake.failNext(new NotAcquiredException(Outcome.BUSY));
+ * fake.failNext(new NotAcquiredException(Outcome.HELD));
  * }</pre>
  */
 public final class FakeServer {
   private static final String DOMAIN = "single:" + Topology.UNKNOWN.clusterId();
+  private static final long POSITION_INTERVAL_NS = 1_000 * Limits.NS_PER_MS;
 
   private final ReentrantLock lock = new ReentrantLock();
   private final Map<String, KeyState> table = new HashMap<>();
   private final Queue<TicketingException> failures = new ArrayDeque<>();
+  private final Map<String, Lasting> dismissals = new HashMap<>();
   private long lastToken;
 
   /** Creates a server without locks. Its first token is 1. */
@@ -70,14 +73,22 @@ public final class FakeServer {
         .filter(owner -> owner.call.grant != null);
   }
 
-  /** Reserves keys in ascending order, until the owner has to wait or has them all. */
-  private void advance(Owner owner) {
+  /**
+   * Reserves keys in ascending order, until the owner has to wait or has them all. Returns false if
+   * the owner was dismissed and must be removed.
+   */
+  private boolean advance(Owner owner) {
     Acquire call = owner.call;
     while (owner.reserved < call.keys.names().size()) {
+      Lasting lasting = dismissals.get(owner.nextKey());
+      if (lasting != null && call.options.isDismissible && Driver.now() < lasting.until) {
+        end(call, new DismissedException(owner.nextKey(), lasting.reason));
+        return false;
+      }
       KeyState state = table.computeIfAbsent(owner.nextKey(), key -> new KeyState());
       if (!state.waiters.isEmpty() || !state.tryReserve(owner)) {
         enqueue(owner, state);
-        return;
+        return true;
       }
     }
     long leaseNs = call.options.lease.toNanos();
@@ -85,19 +96,34 @@ public final class FakeServer {
     setTimer(owner, leaseNs, () -> remove(List.of(owner)));
     owner.backend.unclaimed.add(call);
     end(call, null);
+    return true;
   }
 
   private void enqueue(Owner owner, KeyState state) {
     long waitNs = owner.call.options.maxWait.toNanos();
     if (waitNs == 0) {
-      fail(owner, new NotAcquiredException(Outcome.BUSY));
+      fail(owner, new NotAcquiredException(Outcome.HELD));
       return;
     }
+    state.waiters.add(owner);
+    state.firstWaitAt = Math.min(state.firstWaitAt, Driver.now());
     if (owner.timer == null) {
       setTimer(owner, waitNs, () -> fail(owner, new NotAcquiredException(Outcome.TIMED_OUT)));
-      owner.call.onQueued.accept(state.waiters.size());
+      reportPosition(owner, -1);
     }
-    state.waiters.add(owner);
+  }
+
+  /** Calls the callback if the owner has moved, and repeats that for as long as it waits. */
+  private void reportPosition(Owner owner, int lastAhead) {
+    if (owner.call.options.onQueued == null || owner.call.ended.isDone()) {
+      return;
+    }
+    QueuePosition position = table.get(owner.nextKey()).position(owner);
+    if (position.ahead() != lastAhead) {
+      owner.call.onQueued.accept(position);
+    }
+    owner.backend.workers.schedule(
+        POSITION_INTERVAL_NS, () -> locked(() -> reportPosition(owner, position.ahead())));
   }
 
   private void setTimer(Owner owner, long delayNs, Runnable action) {
@@ -112,8 +138,18 @@ public final class FakeServer {
     }
   }
 
-  /** Removes all the owners before it admits any waiter. */
   private void remove(List<Owner> owners) {
+    while (!owners.isEmpty()) {
+      owners = removeAndAdmit(owners);
+    }
+  }
+
+  /**
+   * Removes all the owners before it admits any waiter. Returns the sets that reached a dismissed
+   * key.
+   */
+  private List<Owner> removeAndAdmit(List<Owner> owners) {
+    var dismissed = new ArrayList<Owner>();
     var changed = new TreeMap<String, KeyState>();
     for (Owner owner : owners) {
       owner.cancelTimer();
@@ -128,12 +164,17 @@ public final class FakeServer {
     changed.forEach(
         (key, state) -> {
           while (!state.waiters.isEmpty() && state.tryReserve(state.waiters.peek())) {
-            advance(state.waiters.remove());
+            Owner head = state.waiters.remove();
+            state.grants++;
+            if (!advance(head)) {
+              dismissed.add(head);
+            }
           }
           if (state.holders.isEmpty()) {
             table.remove(key);
           }
         });
+    return dismissed;
   }
 
   private void applyRelease(Release call) {
@@ -155,14 +196,22 @@ public final class FakeServer {
       var leaving = new ArrayList<>(List.of(holder));
       for (int i = 0; call.dismissal != null && i < keys.size(); i++) {
         if ((call.dismissal.mask() & 1 << i) != 0) {
-          leaving.addAll(dismiss(keys.get(i), call.dismissal.reason()));
+          leaving.addAll(dismiss(keys.get(i), call.dismissal));
         }
       }
       remove(leaving);
     }
   }
 
-  private List<Owner> dismiss(String key, String reason) {
+  private List<Owner> dismiss(String key, Dismissal dismissal) {
+    Lasting earlier = dismissals.remove(key);
+    String reason = dismissal.reason();
+    if (reason.isEmpty()) {
+      return List.of();
+    }
+    long until = Driver.now() + dismissal.durationMs() * Limits.NS_PER_MS;
+    dismissals.put(
+        key, new Lasting(earlier == null ? until : Math.max(until, earlier.until), reason));
     var dismissed =
         table.get(key).waiters.stream().filter(owner -> owner.call.options.isDismissible).toList();
     dismissed.forEach(owner -> end(owner.call, new DismissedException(key, reason)));
@@ -173,6 +222,8 @@ public final class FakeServer {
     call.error = error;
     call.ended.complete(null);
   }
+
+  private record Lasting(long until, String reason) {}
 
   /** An acquire, from its arrival until it fails or its lock ends. */
   private static final class Owner {
@@ -200,6 +251,19 @@ public final class FakeServer {
   private static final class KeyState {
     final Map<Owner, Mode> holders = new HashMap<>();
     final Queue<Owner> waiters = new ArrayDeque<>();
+    long firstWaitAt = Limits.NEVER;
+
+    /** The number of grants to waiters. */
+    int grants;
+
+    QueuePosition position(Owner owner) {
+      int ahead = List.copyOf(waiters).indexOf(owner);
+      var wait =
+          grants == 0
+              ? null
+              : Duration.ofNanos((Driver.now() - firstWaitAt) / grants * (ahead + 1));
+      return new QueuePosition(ahead, Optional.ofNullable(wait));
+    }
 
     boolean tryReserve(Owner owner) {
       Mode mode = owner.call.keys.modes().get(owner.reserved);
@@ -229,10 +293,10 @@ public final class FakeServer {
       locked(
           () -> {
             var error = isClosed ? new NotAcquiredException(Outcome.CLOSED) : failures.poll();
-            if (error == null) {
-              advance(owners.computeIfAbsent(call, key -> new Owner(this, call)));
-            } else {
+            if (error != null) {
               end(call, error);
+            } else if (!advance(owners.computeIfAbsent(call, key -> new Owner(this, call)))) {
+              remove(List.of(owners.get(call)));
             }
           });
     }

@@ -47,8 +47,11 @@ record Keys(List<byte[]> sorted, List<String> names, List<Mode> modes) {
     return sorted.size() > 1;
   }
 
-  boolean isExclusive(String key) {
-    return names.contains(key) && modes.get(names.indexOf(key)).equals(Mode.EXCLUSIVE);
+  /** Returns a single key in any mode, or a set's exclusive keys. */
+  List<String> dismissedByDefault() {
+    return names.stream()
+        .filter(key -> !isSet() || modes.get(names.indexOf(key)).equals(Mode.EXCLUSIVE))
+        .toList();
   }
 
   @Override

@@ -18,6 +18,7 @@ final class Limits {
   static final int TOKEN_MIN_BYTES = 16;
   static final Duration WAIT_MAX = Duration.ofSeconds(255);
   static final Duration LEASE_MAX = Duration.ofSeconds(250);
+  static final Duration DISMISSAL_MAX = Duration.ofSeconds(60);
 
   static final int ACQUIRES_MAX = 16_384;
 

@@ -5,8 +5,8 @@ public sealed class NotAcquiredException extends TicketingException permits Dism
   private static final long serialVersionUID = 1;
 
   /**
-   * Takes {@code BUSY}, {@code TIMED_OUT}, {@code LEASE_TOO_SHORT}, {@code UNAVAILABLE} or {@code
-   * CLOSED}.
+   * Takes {@code HELD}, {@code OVERLOADED}, {@code TIMED_OUT}, {@code LEASE_TOO_SHORT}, {@code
+   * UNAVAILABLE} or {@code CLOSED}.
    */
   public NotAcquiredException(Outcome outcome) {
     this(outcome, describe(outcome));
@@ -18,7 +18,8 @@ public sealed class NotAcquiredException extends TicketingException permits Dism
 
   private static String describe(Outcome outcome) {
     return switch (outcome) {
-      case BUSY -> "the key is held, or the server is at capacity";
+      case HELD -> "the key is held";
+      case OVERLOADED -> "the server is overloaded or at a limit; try again later";
       case TIMED_OUT -> "the wait timed out";
       case LEASE_TOO_SHORT -> "too little of the lease was left; use a longer lease";
       case UNAVAILABLE -> "no server was available";

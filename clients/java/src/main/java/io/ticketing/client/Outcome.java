@@ -6,8 +6,10 @@ import java.util.Locale;
 public enum Outcome {
   /** The caller received a ticket. */
   ACQUIRED,
-  /** The key is held and the wait was zero, or the server is at capacity. */
-  BUSY,
+  /** The wait was zero, and a key is held or has waiters. */
+  HELD,
+  /** The server is overloaded or at a limit; the key may be free. Try again after a pause. */
+  OVERLOADED,
   /** The wait ended before the lock became available. */
   TIMED_OUT,
   /** See {@link DismissedException}. */

@@ -10,7 +10,9 @@ import io.ticketing.client.Link.Request;
 import io.ticketing.client.Link.State;
 import java.net.ProtocolException;
 import java.nio.ByteBuffer;
+import java.time.Duration;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.function.Predicate;
 
 /** Validates the replies on one link and applies them to the core. */
@@ -99,17 +101,16 @@ final class Receiver {
       return;
     }
     var call = (Acquire) request.call();
-    int ahead =
-        (int)
-            Math.min(
-                Integer.MAX_VALUE,
-                Integer.toUnsignedLong(in.getInt(in.position() + call.sequence.length)));
+    int start = in.position() + call.sequence.length;
+    int ahead = (int) Math.min(Integer.MAX_VALUE, Integer.toUnsignedLong(in.getInt(start)));
+    long waitMs = Integer.toUnsignedLong(in.getInt(start + Integer.BYTES));
     if (!call.hasSequence) {
       in.get(call.sequence);
       call.hasSequence = true;
     }
     call.pauseNs = Limits.RETRY_MIN_NS;
-    call.onQueued.accept(ahead);
+    var wait = waitMs == Reply.WAIT_UNKNOWN ? null : Duration.ofMillis(waitMs);
+    call.onQueued.accept(new QueuePosition(ahead, Optional.ofNullable(wait)));
   }
 
   private void onDismissed(Request request, ByteBuffer in) throws ProtocolException {
@@ -175,8 +176,10 @@ final class Receiver {
     Call call = request.call();
     if (reply == Reply.TIMED_OUT) {
       core.failAcquire(call, new NotAcquiredException(Outcome.TIMED_OUT));
+    } else if (reply == Reply.HELD) {
+      core.failAcquire(call, new NotAcquiredException(Outcome.HELD));
     } else if (reply == Reply.BUSY && call instanceof Acquire) {
-      core.failAcquire(call, new NotAcquiredException(Outcome.BUSY));
+      core.failAcquire(call, new NotAcquiredException(Outcome.OVERLOADED));
     } else if (reply == Reply.NOT_FOUND) {
       ((Release) call).wasCurrent = false;
       core.end(call, null);

@@ -14,7 +14,7 @@ enum Reply {
   LEADER_V3('L', 1),
   TOPOLOGY('t', 26, 1590),
   PONG('p', 0),
-  QUEUED('q', 28),
+  QUEUED('q', 32),
   ACQUIRED('a', 20),
   DISMISSED('d', 10, 9 + Limits.REASON_MAX_BYTES),
   STALE('x', 8),
@@ -23,6 +23,7 @@ enum Reply {
   SET_RELEASED('G', 8),
   NOT_FOUND('N', 8),
   TIMED_OUT('T', 8),
+  HELD('b', 8),
   BUSY('B', 8),
   MOVED('M', 9),
   INDETERMINATE('I', 8),
@@ -31,6 +32,7 @@ enum Reply {
   static final int HEADER_BYTES = 3;
   static final byte EXTENSION_VERSION = 2;
   static final byte SLOT_UNKNOWN = (byte) 255;
+  static final long WAIT_UNKNOWN = 0xffff_ffffL;
   static final byte ERROR_NOT_SERVING = 3;
   static final byte ERROR_NO_LEADER = 4;
   static final byte ERROR_OTHER_KEYS = 6;
@@ -83,7 +85,7 @@ enum Reply {
 
   boolean answers(Call call) {
     return switch (this) {
-      case QUEUED, ACQUIRED, DISMISSED, STALE, TIMED_OUT -> call instanceof Acquire;
+      case QUEUED, ACQUIRED, DISMISSED, STALE, TIMED_OUT, HELD -> call instanceof Acquire;
       case RELEASED -> call instanceof Release && !call.keys.isSet();
       case SET_RELEASED -> call instanceof Release && call.keys.isSet();
       case NOT_FOUND -> call instanceof Release;

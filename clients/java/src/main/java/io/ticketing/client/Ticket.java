@@ -9,6 +9,7 @@ import java.util.Collection;
 import java.util.List;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 
 /** A held lock. Any thread may release it. If it is never released, it expires with its lease. */
 public final class Ticket implements AutoCloseable {
@@ -92,32 +93,84 @@ public final class Ticket implements AutoCloseable {
     return backend.workers.deliver(ended, this::result);
   }
 
-  /** Like {@link #releaseAndDismiss(Collection, String)}, for all exclusively held keys. */
+  /** Like {@link #releaseAndDismiss(String, Duration)}, for the current waiters only. */
   public boolean releaseAndDismiss(String reason) {
-    return releaseAndDismiss(keys().stream().filter(release.keys::isExclusive).toList(), reason);
+    return releaseAndDismiss(reason, Duration.ZERO);
+  }
+
+  /**
+   * Like {@link #releaseAndDismiss(Collection, String, Duration)}, for a single key in any mode, or
+   * a set's exclusive keys.
+   */
+  public boolean releaseAndDismiss(String reason, Duration duration) {
+    return releaseAndDismiss(release.keys.dismissedByDefault(), reason, duration);
+  }
+
+  /**
+   * Like {@link #releaseAndDismiss(Collection, String, Duration)}, for the current waiters only.
+   */
+  public boolean releaseAndDismiss(Collection<String> keys, String reason) {
+    return releaseAndDismiss(keys, reason, Duration.ZERO);
   }
 
   /**
    * Like {@link #release}, but first ends the wait of the dismissible acquires of {@code keys}. A
    * ticket that has expired or was released dismisses no waiter.
    *
-   * @param keys at least one key that this ticket holds exclusively
+   * @param keys at least one of this ticket's keys, in any mode
    * @param reason 1 to 64 bytes of UTF-8 without control characters
+   * @param duration for how long new acquires are dismissed too, at most 60 s. {@link
+   *     #releaseAndReopen()} or a leader change ends that early.
    * @throws InvalidArgumentException if an argument is invalid; the lock is released regardless
    */
-  public boolean releaseAndDismiss(Collection<String> keys, String reason) {
-    startDismissal(keys, reason);
+  public boolean releaseAndDismiss(Collection<String> keys, String reason, Duration duration) {
+    startDismissal(() -> Dismissal.of(release.keys, keys, reason, duration));
     return release();
+  }
+
+  /** Like {@link #releaseAndDismiss(String, Duration)}, without blocking. */
+  public CompletableFuture<Boolean> releaseAndDismissAsync(String reason, Duration duration) {
+    return releaseAndDismissAsync(release.keys.dismissedByDefault(), reason, duration);
   }
 
   /** Like {@link #releaseAndDismiss(Collection, String)}, without blocking. */
   public CompletableFuture<Boolean> releaseAndDismissAsync(Collection<String> keys, String reason) {
-    try {
-      startDismissal(keys, reason);
-      return releaseAsync();
-    } catch (InvalidArgumentException e) {
-      return CompletableFuture.failedFuture(e);
-    }
+    return releaseAndDismissAsync(keys, reason, Duration.ZERO);
+  }
+
+  /** Like {@link #releaseAndDismiss(Collection, String, Duration)}, without blocking. */
+  public CompletableFuture<Boolean> releaseAndDismissAsync(
+      Collection<String> keys, String reason, Duration duration) {
+    return dismissAsync(() -> Dismissal.of(release.keys, keys, reason, duration));
+  }
+
+  /**
+   * Like {@link #releaseAndReopen(Collection)}, for a single key in any mode, or a set's exclusive
+   * keys.
+   */
+  public boolean releaseAndReopen() {
+    return releaseAndReopen(release.keys.dismissedByDefault());
+  }
+
+  /**
+   * Like {@link #release}, but first ends a lasting dismissal of {@code keys}, as after a refund.
+   *
+   * @param keys at least one of this ticket's keys, in any mode
+   * @throws InvalidArgumentException if {@code keys} is invalid; the lock is released regardless
+   */
+  public boolean releaseAndReopen(Collection<String> keys) {
+    startDismissal(() -> Dismissal.reopening(release.keys, keys));
+    return release();
+  }
+
+  /** Like {@link #releaseAndReopen()}, without blocking. */
+  public CompletableFuture<Boolean> releaseAndReopenAsync() {
+    return releaseAndReopenAsync(release.keys.dismissedByDefault());
+  }
+
+  /** Like {@link #releaseAndReopen(Collection)}, without blocking. */
+  public CompletableFuture<Boolean> releaseAndReopenAsync(Collection<String> keys) {
+    return dismissAsync(() -> Dismissal.reopening(release.keys, keys));
   }
 
   /**
@@ -168,10 +221,19 @@ public final class Ticket implements AutoCloseable {
     return release.result();
   }
 
-  private void startDismissal(Collection<String> keys, String reason) {
+  private CompletableFuture<Boolean> dismissAsync(Supplier<Dismissal> validated) {
+    try {
+      startDismissal(validated);
+      return releaseAsync();
+    } catch (InvalidArgumentException e) {
+      return CompletableFuture.failedFuture(e);
+    }
+  }
+
+  private void startDismissal(Supplier<Dismissal> validated) {
     Dismissal dismissal = null;
     try {
-      dismissal = Dismissal.of(release.keys, keys, reason);
+      dismissal = validated.get();
     } finally {
       startRelease(dismissal);
     }

@@ -28,6 +28,9 @@ final class Waiter {
   /** Done when all calls of {@code onQueued} so far have returned. */
   private volatile CompletableFuture<Void> notified = CompletableFuture.completedFuture(null);
 
+  /** Earlier positions are skipped, so that a slow callback does not fall behind. */
+  private volatile QueuePosition latest;
+
   private Waiter(Backend backend, Keys keys, AcquireOptions options, Executor executor) {
     this.backend = backend;
     this.executor = executor;
@@ -69,16 +72,17 @@ final class Waiter {
     }
   }
 
-  private void onQueued(int ahead) {
+  private void onQueued(QueuePosition position) {
     if (call.options.onQueued == null) {
       return;
     }
+    latest = position;
     notified =
         notified.thenRunAsync(
             () -> {
               try {
-                if (!isSettled.get()) {
-                  call.options.onQueued.accept(ahead);
+                if (!isSettled.get() && position == latest) {
+                  call.options.onQueued.accept(position);
                 }
               } catch (Throwable e) {
                 if (!result.completeExceptionally(e)) {

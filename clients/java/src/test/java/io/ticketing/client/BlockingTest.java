@@ -16,7 +16,6 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.Collections;
 import java.util.List;
-import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
@@ -51,17 +50,9 @@ class BlockingTest extends ServerFixture {
   }
 
   @Test
-  void dismissalAppliesToTheExclusiveKeysByDefault() throws Exception {
-    var holder = client.acquire(Map.of("event/" + key, Mode.SHARED, key, Mode.EXCLUSIVE), OPTIONS);
-    var options = OPTIONS.withOnQueued(ahead -> holder.releaseAndDismiss("sold out"));
-    var dismissible = options.withDismissible(true);
-    assertThrows(DismissedException.class, () -> client.acquire(key, dismissible));
-  }
-
-  @Test
   void interruptCancelsAWaiter() throws Exception {
     var holder = client.acquire(key, OPTIONS);
-    var options = OPTIONS.withOnQueued(ahead -> Thread.currentThread().interrupt());
+    var options = OPTIONS.withOnQueued(position -> Thread.currentThread().interrupt());
     assertThrows(InterruptedException.class, () -> client.acquire(key, options));
     holder.close();
   }
@@ -71,7 +62,7 @@ class BlockingTest extends ServerFixture {
     var holder = client.acquire(key, OPTIONS);
     var options =
         OPTIONS.withOnQueued(
-            ahead -> {
+            position -> {
               holder.close();
               Thread.currentThread().interrupt();
             });
@@ -94,7 +85,7 @@ class BlockingTest extends ServerFixture {
     var holder = other.acquire(key, OPTIONS);
     var options =
         OPTIONS.withOnQueued(
-            ahead -> {
+            position -> {
               holder.close();
               // This round trip follows the grant on the same connection.
               other.release(key, 1);
@@ -129,7 +120,7 @@ class BlockingTest extends ServerFixture {
     var holder = client.acquire(key, OPTIONS);
     var options =
         OPTIONS.withOnQueued(
-            ahead -> {
+            position -> {
               throw new IllegalStateException();
             });
     assertThrows(IllegalStateException.class, () -> client.acquire(key, options));

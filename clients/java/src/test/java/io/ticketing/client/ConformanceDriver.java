@@ -8,6 +8,7 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.IdentityHashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Scanner;
 import java.util.concurrent.Callable;
@@ -70,12 +71,22 @@ final class ConformanceDriver {
         case "finish" -> finishes.get(fields[2]).complete(fields[3]);
         case "cancel" -> cancels.getOrDefault(fields[2], () -> {}).run();
         case "release" -> release(id, ticket::release, ticket::releaseAsync);
-        case "dismiss" -> {
-          var keys = List.of(fields).subList(4, fields.length);
+        case "dismiss" ->
+            dismiss(
+                id,
+                ticket,
+                millis(fields[3]),
+                fields[4],
+                List.of(fields).subList(5, fields.length));
+        case "reopen" -> {
+          var keys = List.of(fields).subList(3, fields.length);
           release(
               id,
-              () -> ticket.releaseAndDismiss(keys, fields[3]),
-              () -> ticket.releaseAndDismissAsync(keys, fields[3]));
+              () -> keys.isEmpty() ? ticket.releaseAndReopen() : ticket.releaseAndReopen(keys),
+              () ->
+                  keys.isEmpty()
+                      ? ticket.releaseAndReopenAsync()
+                      : ticket.releaseAndReopenAsync(keys));
         }
         case "release_token" -> {
           var keys = List.of(fields).subList(3, fields.length);
@@ -88,9 +99,9 @@ final class ConformanceDriver {
         }
         case "fail_next" -> {
           fake.failNext(
-              fields[2].equals("busy")
-                  ? new NotAcquiredException(Outcome.BUSY)
-                  : new IndeterminateException("scripted"));
+              fields[2].equals("indeterminate")
+                  ? new IndeterminateException("scripted")
+                  : new NotAcquiredException(Outcome.valueOf(fields[2].toUpperCase(Locale.ROOT))));
           emit(id, "done");
         }
         case "lose" -> {
@@ -116,8 +127,9 @@ final class ConformanceDriver {
         AcquireOptions.ofLease(millis(fields[3]))
             .withWait(millis(fields[2]))
             .withMinWork(millis(fields[4]))
-            .withDismissible(Boolean.parseBoolean(fields[5]))
-            .withOnQueued(ahead -> emit(id, "queued", ahead));
+            .withDismissible(fields[5].contains("dismissible"))
+            .withOnQueued(
+                fields[5].contains("on_queued") ? position -> emitPosition(id, position) : null);
     // This map keeps duplicate keys, for the library to reject.
     var keys = new IdentityHashMap<String, Mode>();
     for (int i = 6; i < fields.length; i += 2) {
@@ -130,6 +142,21 @@ final class ConformanceDriver {
           id,
           call(id, () -> client.acquire(keys, options), () -> client.acquireAsync(keys, options)),
           ticket -> keep(id, ticket));
+    }
+  }
+
+  private void dismiss(
+      String id, Ticket ticket, Duration duration, String reason, List<String> keys) {
+    if (keys.isEmpty()) {
+      release(
+          id,
+          () -> ticket.releaseAndDismiss(reason, duration),
+          () -> ticket.releaseAndDismissAsync(reason, duration));
+    } else {
+      release(
+          id,
+          () -> ticket.releaseAndDismiss(keys, reason, duration),
+          () -> ticket.releaseAndDismissAsync(keys, reason, duration));
     }
   }
 
@@ -249,6 +276,11 @@ final class ConformanceDriver {
       return Outcome.CANCELED;
     }
     return error == WORK_FAILED ? "work_failed" : error.getClass().getName();
+  }
+
+  private static void emitPosition(String id, QueuePosition position) {
+    var waitMs = position.estimatedWait().map(wait -> Long.toString(wait.toMillis()));
+    emit(id, "queued", position.ahead(), waitMs.orElse(""));
   }
 
   private static void emitError(String id, Throwable error) {

@@ -121,7 +121,7 @@ class LimitsTest {
   }
 
   private Acquire acquire() {
-    var call = new Acquire(KEYS, ServerFixture.OPTIONS, ahead -> {}, 0);
+    var call = new Acquire(KEYS, ServerFixture.OPTIONS, position -> {}, 0);
     core.acquire(call);
     return call;
   }

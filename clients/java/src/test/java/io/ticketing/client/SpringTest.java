@@ -167,7 +167,9 @@ class SpringTest extends ServerFixture {
 
   private int countWaiters() throws Exception {
     var ahead = new CompletableFuture<Integer>();
-    var probe = client.acquireAsync(key, OPTIONS.withOnQueued(ahead::complete));
+    var probe =
+        client.acquireAsync(
+            key, OPTIONS.withOnQueued(position -> ahead.complete(position.ahead())));
     int count = ahead.get();
     probe.cancel(false);
     return count;
@@ -178,7 +180,7 @@ class SpringTest extends ServerFixture {
       client.acquireAsync(key, OPTIONS.withWait(Duration.ZERO)).join().close();
       return false;
     } catch (CompletionException e) {
-      assertEquals(Outcome.BUSY, ((NotAcquiredException) e.getCause()).outcome());
+      assertEquals(Outcome.HELD, ((NotAcquiredException) e.getCause()).outcome());
       return true;
     }
   }

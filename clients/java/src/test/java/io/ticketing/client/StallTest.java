@@ -59,7 +59,7 @@ class StallTest extends ServerFixture {
   @Test
   void blockedOnQueuedStrandsNoGrant() throws Exception {
     var holder = client.acquire(key, OPTIONS);
-    var future = client.acquireAsync(key, OPTIONS.withOnQueued(ahead -> block()));
+    var future = client.acquireAsync(key, OPTIONS.withOnQueued(position -> block()));
     blocked.acquire();
     holder.close();
     future.get().close();
