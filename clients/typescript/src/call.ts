@@ -1,7 +1,7 @@
 import { realClock, type Timer } from "./clock.js";
 import * as limits from "./limits.js";
 import type { Link } from "./link.js";
-import type { Dismissal, Terms } from "./options.js";
+import type { Dismissal, QueuePosition, Terms } from "./options.js";
 import type { ReleaseOutcome } from "./ticket.js";
 
 export type Call = Acquire | Release | Cancel;
@@ -60,7 +60,7 @@ export class Acquire extends BaseCall {
 
   constructor(
     readonly terms: Terms,
-    readonly listener: Listener<Grant> & { queued(ahead: number): void },
+    readonly listener: Listener<Grant> & { queued(position: QueuePosition): void },
   ) {
     super(terms.keys);
     const { waitMs } = terms;

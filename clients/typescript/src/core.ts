@@ -160,7 +160,7 @@ export class Core extends Backend implements LinkOwner {
         if (!isLatest) break;
         call.sequence ??= reply.sequence;
         call.lastPauseMs = 0;
-        call.listener.queued(reply.ahead);
+        call.listener.queued(reply.position);
         break;
       case "acquired":
         if (isLatest) {
@@ -254,8 +254,8 @@ export class Core extends Backend implements LinkOwner {
       this.#retry(request);
     } else if (reply.type === "timedOut") {
       this.fail(call, new NotAcquiredError("timed_out"));
-    } else if (reply.type === "busy" && isAcquire) {
-      this.fail(call, new NotAcquiredError("busy"));
+    } else if (reply.type === "held" || (reply.type === "overloaded" && isAcquire)) {
+      this.fail(call, new NotAcquiredError(reply.type));
     } else if (reply.type === "error") {
       this.fail(call, rejection(reply.code));
     } else if (reply.type === "dismissed") {

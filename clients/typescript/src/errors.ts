@@ -3,7 +3,8 @@ import { printable } from "./printable.js";
 /**
  * Why a lock was not acquired:
  *
- * - `busy`: the key is held and the wait was 0, or the server is at capacity.
+ * - `held`: the wait was 0, and a key is held or has waiters.
+ * - `overloaded`: the server is overloaded or at a limit; the key may be free. Try again later.
  * - `timed_out`: the wait ended.
  * - `dismissed`: see {@link DismissedError}.
  * - `lease_too_short`: less than `minWorkMs` of the lease was left, so the grant was released.
@@ -11,7 +12,7 @@ import { printable } from "./printable.js";
  * - `closed`: the client is closed.
  */
 export type NotAcquiredOutcome =
-  "busy" | "timed_out" | "dismissed" | "lease_too_short" | "unavailable" | "closed";
+  "held" | "overloaded" | "timed_out" | "dismissed" | "lease_too_short" | "unavailable" | "closed";
 
 /** The kinds of errors, under the names that all client libraries use. */
 export type ErrorOutcome =
@@ -23,7 +24,8 @@ export type ErrorOutcome =
   | "lock_lost";
 
 const DETAILS: Record<NotAcquiredOutcome, string> = {
-  busy: "the key is held, or the server is at capacity",
+  held: "the key is held",
+  overloaded: "the server is overloaded or at a limit; try again later",
   timed_out: "the wait timed out",
   dismissed: "dismissed by the holder",
   lease_too_short: "too little of the lease was left",

@@ -11,11 +11,12 @@ import {
   UnconfirmedError,
 } from "./errors.js";
 import type { Hook } from "./events.js";
-import { check, checkFields } from "./options.js";
+import { check, checkFields, type Dismissal, type QueuePosition } from "./options.js";
 import type { ReleaseOutcome } from "./ticket.js";
 import { ERROR_OTHER_KEYS, NO_TOPOLOGY, rejection } from "./wire.js";
 
 const DOMAIN = `single:${NO_TOPOLOGY.clusterId}`;
+const POSITION_INTERVAL_MS = 1_000;
 
 /**
  * An in-memory server for unit tests, with FIFO queues, rising tokens, leases, all modes, key sets
@@ -34,7 +35,7 @@ export class FakeServer {
   failNext(error: TicketingError): void {
     check(
       error instanceof TicketingError,
-      'expected an error such as new NotAcquiredError("busy")',
+      'expected an error such as new NotAcquiredError("held")',
     );
     this.#table.failures.push(error);
   }
@@ -53,17 +54,27 @@ interface Owner {
   reserved: number;
   grant?: Grant;
   cancelTimer?: () => void;
+  cancelPositionTimer?: () => void;
 }
 
 class KeyState {
   /** With the number of holders that each tolerates. */
   readonly holders = new Map<Owner, number>();
   readonly waiters = new Set<Owner>();
+  firstWaitAt = Infinity;
+  /** The number of grants to waiters. */
+  grants = 0;
+
+  position(owner: Owner): QueuePosition {
+    const ahead = [...this.waiters].indexOf(owner);
+    const waitMs = Math.round(((globalClock.now() - this.firstWaitAt) * (ahead + 1)) / this.grants);
+    return { ahead, estimatedWaitMs: this.grants > 0 ? waitMs : undefined };
+  }
 
   tryReserve(owner: Owner): boolean {
     const own = owner.call.terms.maxHolders[owner.reserved] || Infinity;
     if ([own, ...this.holders.values()].some((max) => this.holders.size >= max)) return false;
-    this.waiters.delete(owner);
+    if (this.waiters.delete(owner)) this.grants++;
     this.holders.set(owner, own);
     owner.reserved++;
     return true;
@@ -73,21 +84,30 @@ class KeyState {
 class Table {
   readonly failures: TicketingError[] = [];
   readonly #states = new Map<string, KeyState>();
+  readonly #dismissals = new Map<string, { until: number; reason: string }>();
   #lastToken = 0n;
 
   granted(key: string): Owner[] {
     return [...(this.#states.get(key)?.holders.keys() ?? [])].filter((owner) => owner.grant);
   }
 
-  /** Reserves keys in ascending order, until the owner has to wait or has them all. */
-  advance(owner: Owner): void {
-    const { keys, leaseMs } = owner.call.terms;
+  /**
+   * Reserves keys in ascending order, until the owner has to wait or has them all. Returns false if
+   * the owner was dismissed and must be removed.
+   */
+  advance(owner: Owner): boolean {
+    const { keys, leaseMs, dismissible } = owner.call.terms;
     for (const key of keys.slice(owner.reserved)) {
+      const lasting = this.#dismissals.get(key);
+      if (dismissible && lasting && globalClock.now() < lasting.until) {
+        reject(owner, new DismissedError(key, lasting.reason));
+        return false;
+      }
       const state = this.#states.get(key) ?? new KeyState();
       this.#states.set(key, state);
       if (state.waiters.size > 0 || !state.tryReserve(owner)) {
         this.#enqueue(owner, state);
-        return;
+        return true;
       }
     }
     endWait(owner);
@@ -98,6 +118,7 @@ class Table {
       validUntil: globalClock.now() + leaseMs,
     };
     owner.call.listener.succeed(owner.grant);
+    return true;
   }
 
   fail(owners: Owner[], error: unknown): void {
@@ -115,19 +136,35 @@ class Table {
     const isCurrent = globalClock.now() < holder.grant.validUntil;
     const leaving = [holder];
     for (const [index, key] of keys.entries()) {
-      if (!isCurrent || !dismissal || !(dismissal.mask & (1 << index))) continue;
-      for (const waiter of this.#states.get(key)?.waiters ?? []) {
-        if (!waiter.call.terms.dismissible) continue;
-        reject(waiter, new DismissedError(key, dismissal.reason));
-        leaving.push(waiter);
+      if (isCurrent && dismissal && dismissal.mask & (1 << index)) {
+        leaving.push(...this.#dismiss(key, dismissal));
       }
     }
     this.remove(leaving);
     return isCurrent ? "released" : "not_current";
   }
 
-  /** Removes all the owners before it admits any waiter. */
   remove(owners: Owner[]): void {
+    for (let rest = owners; rest.length > 0; ) rest = this.#removeAndAdmit(rest);
+  }
+
+  /** Returns the waiters that it has rejected. */
+  #dismiss(key: string, { durationMs, reason }: Dismissal): Owner[] {
+    if (!reason) {
+      this.#dismissals.delete(key);
+      return [];
+    }
+    const until = Math.max(globalClock.now() + durationMs, this.#dismissals.get(key)?.until ?? 0);
+    this.#dismissals.set(key, { until, reason });
+    const waiters = [...(this.#states.get(key)?.waiters ?? [])];
+    const dismissed = waiters.filter(({ call }) => call.terms.dismissible);
+    for (const waiter of dismissed) reject(waiter, new DismissedError(key, reason));
+    return dismissed;
+  }
+
+  /** Removes all the owners before it admits any waiter. Returns the sets that were dismissed. */
+  #removeAndAdmit(owners: Owner[]): Owner[] {
+    const dismissed: Owner[] = [];
     const changed = new Map<string, KeyState>();
     for (const owner of owners) {
       owner.cancelTimer?.();
@@ -139,32 +176,45 @@ class Table {
     for (const [key, state] of changed) {
       for (const head of state.waiters) {
         if (!state.tryReserve(head)) break;
-        this.advance(head);
+        if (!this.advance(head)) dismissed.push(head);
       }
       if (state.holders.size === 0) this.#states.delete(key);
     }
+    return dismissed;
   }
 
-  #enqueue(owner: Owner, { waiters }: KeyState): void {
-    const { terms, listener } = owner.call;
+  #enqueue(owner: Owner, state: KeyState): void {
+    const { terms } = owner.call;
     if (terms.waitMs === 0) {
-      this.fail([owner], new NotAcquiredError("busy"));
+      this.fail([owner], new NotAcquiredError("held"));
       return;
     }
-    const ahead = waiters.size;
-    waiters.add(owner);
+    state.waiters.add(owner);
+    state.firstWaitAt = Math.min(state.firstWaitAt, globalClock.now());
     if (owner.cancelTimer) return;
     owner.cancelTimer = globalClock.after(
       terms.waitMs,
       () => this.fail([owner], new NotAcquiredError("timed_out")),
       true,
     );
-    globalClock.defer(() => listener.queued(ahead));
+    if (terms.watchesPosition) this.#reportPosition(owner);
+  }
+
+  /** Calls the callback if the owner has moved, and repeats that for as long as it waits. */
+  #reportPosition(owner: Owner, lastAhead?: number): void {
+    const { keys, listener } = owner.call;
+    const position = this.#states.get(keys[owner.reserved] ?? "")?.position(owner);
+    if (!position) return;
+    if (position.ahead !== lastAhead) globalClock.defer(() => listener.queued(position));
+    owner.cancelPositionTimer = globalClock.after(POSITION_INTERVAL_MS, () =>
+      this.#reportPosition(owner, position.ahead),
+    );
   }
 }
 
 function endWait(owner: Owner): void {
   owner.cancelTimer?.();
+  owner.cancelPositionTimer?.();
   owner.call.stage = "ended";
   owner.backend.waiting.delete(owner.call);
 }
@@ -197,7 +247,7 @@ class FakeBackend extends Backend {
     if (error) throw error;
     const owner = { backend: this, call, reserved: 0 };
     this.waiting.set(call, owner);
-    this.table.advance(owner);
+    if (!this.table.advance(owner)) this.table.remove([owner]);
   }
 
   fail(call: Acquire, error: unknown): void {

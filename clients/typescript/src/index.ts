@@ -10,5 +10,5 @@ export type { Config } from "./config.js";
 export * from "./errors.js";
 export type { ClientEvent, Hook } from "./events.js";
 export { FakeServer } from "./fake.js";
-export type { AcquireOptions, Key, Keys, Mode } from "./options.js";
+export type { AcquireOptions, DismissOptions, Key, Keys, Mode, QueuePosition } from "./options.js";
 export { type ReleaseOutcome, Ticket } from "./ticket.js";

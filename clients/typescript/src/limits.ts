@@ -1,5 +1,6 @@
 export const WAIT_MAX_MS = 255_000;
 export const LEASE_MAX_MS = 250_000;
+export const DISMISSAL_MAX_MS = 60_000;
 export const KEY_MAX_BYTES = 128;
 export const SET_KEYS_MAX = 16;
 export const PERMITS_MAX = 65_535;

@@ -1,5 +1,6 @@
 import { InvalidArgumentError } from "./errors.js";
 import {
+  DISMISSAL_MAX_MS,
   KEY_MAX_BYTES,
   LEASE_MAX_MS,
   PERMITS_MAX,
@@ -57,11 +58,30 @@ export interface AcquireOptions {
    */
   signal?: AbortSignal | undefined;
   /**
-   * Receives the approximate number of waiters ahead when the acquire joins the queue, and again
-   * after a resume. If it throws or rejects while the acquire is pending, the acquire is canceled
-   * and rejects with that error.
+   * Receives the position when the acquire joins the queue or resumes, and then at most once a
+   * second as it changes. If it throws or rejects while the acquire is pending, the acquire is
+   * canceled and rejects with that error.
    */
-  onQueued?: ((ahead: number) => void) | undefined;
+  onQueued?: ((position: QueuePosition) => void) | undefined;
+}
+
+/** A waiter's position in the queue of the key that it waits for now. */
+export interface QueuePosition {
+  /** The number of waiters ahead. */
+  readonly ahead: number;
+  /** From the key's recent grant rate. Undefined until the leader has granted the key to a waiter. */
+  readonly estimatedWaitMs: number | undefined;
+}
+
+/** The parameters of {@link Ticket.releaseAndDismiss}. */
+export interface DismissOptions {
+  /** Keys of the ticket, in any mode. The default is a single key, or a set's exclusive keys. */
+  keys?: string | readonly string[] | undefined;
+  /**
+   * For how long new acquires are dismissed too, up to 60,000; by default 0.
+   * {@link Ticket.releaseAndReopen} or a leader change ends that early.
+   */
+  durationMs?: number | undefined;
 }
 
 /** A validated acquire. The keys are sorted by their UTF-8 bytes, as the server requires. */
@@ -73,11 +93,14 @@ export interface Terms {
   readonly waitMs: number;
   readonly minWorkMs: number;
   readonly dismissible: boolean;
+  readonly watchesPosition: boolean;
 }
 
 export interface Dismissal {
   /** The bit `1 << i` selects the key at position i. */
   readonly mask: number;
+  readonly durationMs: number;
+  /** Empty to reopen the keys. */
   readonly reason: string;
 }
 
@@ -129,6 +152,7 @@ export function checkAcquire(keys: Keys, options: AcquireOptions): Terms {
     waitMs: checkRange("waitMs", options.waitMs ?? 0, 0, WAIT_MAX_MS),
     minWorkMs: checkRange("minWorkMs", options.minWorkMs ?? 0, 0, leaseMs),
     dismissible: options.dismissible ?? false,
+    watchesPosition: options.onQueued !== undefined,
   };
 }
 
@@ -157,23 +181,16 @@ export function checkFencingToken(token: number | bigint | string): bigint {
   return BigInt(token);
 }
 
-export function checkDismissal(
-  held: Terms,
-  reason: string,
-  keys: string | readonly string[] = held.keys.filter((_, index) => held.maxHolders[index] === 1),
-): Dismissal {
+export function checkDismissal(held: Terms, reason: string, options: DismissOptions): Dismissal {
   check(isReason(reason), "the reason must be 1 to 64 bytes without control characters");
-  let mask = 0;
-  for (const key of [keys].flat()) {
-    const index = held.keys.indexOf(key);
-    check(
-      held.maxHolders[index] === 1,
-      `cannot dismiss the waiters of ${printable(key)}: the ticket must hold that key exclusively`,
-    );
-    mask |= 1 << index;
-  }
-  check(mask, "a dismissal needs at least one key that the ticket holds exclusively");
-  return { mask, reason };
+  checkFields("option", options, { keys: "string or array", durationMs: "number" });
+  const durationMs = checkRange("durationMs", options.durationMs ?? 0, 0, DISMISSAL_MAX_MS);
+  return { mask: checkMask(held, options.keys), durationMs: Math.ceil(durationMs), reason };
+}
+
+export function checkReopening(held: Terms, options: Pick<DismissOptions, "keys">): Dismissal {
+  checkFields("option", options, { keys: "string or array" });
+  return { mask: checkMask(held, options.keys), durationMs: 0, reason: "" };
 }
 
 export function isReason(text: unknown): boolean {
@@ -188,6 +205,20 @@ function typeOf(value: unknown): string {
   if (value === null) return "null";
   if (ArrayBuffer.isView(value)) return "bytes";
   return Array.isArray(value) ? "array" : typeof value;
+}
+
+function checkMask({ keys, maxHolders }: Terms, named: DismissOptions["keys"]): number {
+  const byDefault = keys.filter((_, index) => keys.length === 1 || maxHolders[index] === 1);
+  let mask = 0;
+  for (const key of [named ?? byDefault].flat()) {
+    check(
+      keys.includes(key),
+      `cannot dismiss or reopen ${printable(key)}: it is not one of the ticket's keys`,
+    );
+    mask |= 1 << keys.indexOf(key);
+  }
+  check(mask, "name at least one key to dismiss or reopen; a set's default is its exclusive keys");
+  return mask;
 }
 
 function checkMode(mode: Mode): number {

@@ -2,7 +2,15 @@ import type { Backend } from "./backend.js";
 import { type Grant, Release } from "./call.js";
 import { InvalidArgumentError, LockLostError } from "./errors.js";
 import { warn } from "./events.js";
-import { check, checkDismissal, checkRange, type Dismissal, type Terms } from "./options.js";
+import {
+  check,
+  checkDismissal,
+  checkRange,
+  checkReopening,
+  type Dismissal,
+  type DismissOptions,
+  type Terms,
+} from "./options.js";
 import { printable } from "./printable.js";
 
 /**
@@ -90,21 +98,23 @@ export class Ticket {
   }
 
   /**
-   * Like {@link Ticket.release}, but first ends the wait of the dismissible acquires of `keys`. A
-   * ticket that has expired or was released dismisses no waiter.
+   * Like {@link Ticket.release}, but first ends the wait of the dismissible acquires. A ticket
+   * that has expired or was released dismisses no waiter.
    *
    * @param reason 1 to 64 bytes of UTF-8 without control characters.
-   * @param keys Keys that this ticket holds exclusively, by default all such keys.
    * @throws {@link InvalidArgumentError} if an argument is invalid. The lock is released regardless.
    */
-  releaseAndDismiss(reason: string, keys?: string | readonly string[]): Promise<ReleaseOutcome> {
-    try {
-      const dismissal = checkDismissal(this.#terms, reason, keys);
-      return this.#release ?? this.#startRelease(dismissal);
-    } catch (error) {
-      this.release();
-      return Promise.reject(error);
-    }
+  releaseAndDismiss(reason: string, options: DismissOptions = {}): Promise<ReleaseOutcome> {
+    return this.#releaseWith(() => checkDismissal(this.#terms, reason, options));
+  }
+
+  /**
+   * Like {@link Ticket.release}, but first ends a lasting dismissal, as after a refund.
+   *
+   * @throws {@link InvalidArgumentError} if the keys are invalid. The lock is released regardless.
+   */
+  releaseAndReopen(options: Pick<DismissOptions, "keys"> = {}): Promise<ReleaseOutcome> {
+    return this.#releaseWith(() => checkReopening(this.#terms, options));
   }
 
   /**
@@ -134,6 +144,16 @@ export class Ticket {
     await this.release().catch(warn);
     if (this.#outcome === "lost") {
       throw new LockLostError(`the lock on ${printable(this.keys)} was lost before the work ended`);
+    }
+  }
+
+  #releaseWith(validate: () => Dismissal): Promise<ReleaseOutcome> {
+    try {
+      const dismissal = validate();
+      return this.#release ?? this.#startRelease(dismissal);
+    } catch (error) {
+      this.release();
+      return Promise.reject(error);
     }
   }
 

@@ -5,7 +5,7 @@ import { Acquire, type Grant, Release } from "./call.js";
 import { realClock } from "./clock.js";
 import { NotAcquiredError, TicketingError } from "./errors.js";
 import { warn } from "./events.js";
-import { type AcquireOptions, checkAcquire, type Keys } from "./options.js";
+import { type AcquireOptions, checkAcquire, type Keys, type QueuePosition } from "./options.js";
 import { Ticket } from "./ticket.js";
 
 /** Connects an acquire to its caller's promise, signal and callback, and to the hook. */
@@ -44,14 +44,14 @@ export class Waiter {
     }
   }
 
-  queued(ahead: number): void {
+  queued(position: QueuePosition): void {
     const fail = (error: unknown) => {
       if (this.#call.stage === "ended") warn(`onQueued failed: ${inspect(error)}`);
       else this.#cancel(error);
     };
     try {
       // An async callback must not end the process with an unhandled rejection.
-      Promise.resolve(this.#onQueued?.(ahead)).catch(fail);
+      Promise.resolve(this.#onQueued?.(position)).catch(fail);
     } catch (error) {
       fail(error);
     }

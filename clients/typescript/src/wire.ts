@@ -4,7 +4,7 @@ import { isUtf8 } from "node:buffer";
 import { Acquire, type Call, Cancel, Release } from "./call.js";
 import { InvalidArgumentError, PermissionDeniedError } from "./errors.js";
 import { ADDRESS_MAX_BYTES, REASON_MAX_BYTES, WAIT_MAX_MS } from "./limits.js";
-import { isReason } from "./options.js";
+import { isReason, type QueuePosition } from "./options.js";
 
 export const SLOT_UNKNOWN = 255;
 export const PING = Buffer.from("p\0\0");
@@ -12,6 +12,7 @@ export const PING = Buffer.from("p\0\0");
 const HEADER_BYTES = 3;
 const EXTENSION_VERSION = 2;
 const NO_SEQUENCE = "00".repeat(16);
+const WAIT_UNKNOWN = 0xffff_ffff;
 const ERROR_NOT_SERVING = 3;
 const ERROR_NO_LEADER = 4;
 export const ERROR_OTHER_KEYS = 6;
@@ -51,13 +52,14 @@ type BareReply =
   | "canceled"
   | "notFound"
   | "timedOut"
-  | "busy"
+  | "held"
+  | "overloaded"
   | "stale"
   | "indeterminate";
 
 export type Reply =
   | { type: BareReply; id: number }
-  | { type: "queued"; id: number; sequence: string; ahead: number }
+  | { type: "queued"; id: number; sequence: string; position: QueuePosition }
   | { type: "acquired"; id: number; token: bigint; queuedMs: number }
   | { type: "redirect"; id: number; slot?: number; isLeaderless?: boolean }
   | { type: "dismissed"; id: number; keyIndex: number; reason: string }
@@ -81,7 +83,7 @@ const LAYOUTS: Record<string, Layout> = {
   p: [0, () => ({ type: "ignored" })],
   t: [26, decodeTopology, 1590],
   d: [10, decodeDismissed, 9 + REASON_MAX_BYTES],
-  q: [28, decodeQueued],
+  q: [32, decodeQueued],
   a: [20, decodeAcquired],
   M: [9, (body) => ({ type: "redirect", id: readId(body), slot: body.readUInt8(8) })],
   E: [9, decodeError],
@@ -90,7 +92,8 @@ const LAYOUTS: Record<string, Layout> = {
   c: bare("canceled"),
   N: bare("notFound"),
   T: bare("timedOut"),
-  B: bare("busy"),
+  b: bare("held"),
+  B: bare("overloaded"),
   x: bare("stale"),
   I: bare("indeterminate"),
 };
@@ -121,7 +124,9 @@ function decodeHello(body: Buffer): Frame {
 function decodeQueued(body: Buffer): Reply {
   const sequence = body.toString("hex", 8, 24);
   if (sequence === NO_SEQUENCE) throw new ProtocolError("sequence number 0");
-  return { type: "queued", id: readId(body), sequence, ahead: body.readUInt32BE(24) };
+  const [ahead, waitMs] = [body.readUInt32BE(24), body.readUInt32BE(28)];
+  const position = { ahead, estimatedWaitMs: waitMs === WAIT_UNKNOWN ? undefined : waitMs };
+  return { type: "queued", id: readId(body), sequence, position };
 }
 
 function decodeAcquired(body: Buffer): Reply {
@@ -172,10 +177,11 @@ export function answers(reply: Reply, call: Call): boolean {
     case "acquired":
     case "stale":
     case "timedOut":
+    case "held":
       return call instanceof Acquire;
     case "dismissed":
       return call instanceof Acquire && reply.keyIndex < call.keys.length;
-    case "busy":
+    case "overloaded":
       return !(call instanceof Release);
     case "notFound":
       return call instanceof Release;
@@ -205,8 +211,12 @@ function opcodeOf(call: Call): string {
     if (call.dismissal) return "d";
     return isSet ? "G" : "R";
   }
-  if (call.terms.dismissible || call.terms.maxHolders.some((max) => max !== 1)) return "m";
+  if (flagsOf(call) || call.terms.maxHolders.some((max) => max !== 1)) return "m";
   return isSet ? "s" : "a";
+}
+
+function flagsOf({ terms }: Acquire): number {
+  return (terms.dismissible ? 1 : 0) | (terms.watchesPosition ? 2 : 0);
 }
 
 function writeCounted(text: string, offset: number): number {
@@ -224,11 +234,12 @@ export function encodeRequest(requestId: number, call: Call, now: number): Buffe
     end += scratch.write(call.sequence ?? NO_SEQUENCE, end, "hex");
     end = scratch.writeUInt32BE(remainingWaitMs(call, now), end);
     end = scratch.writeUInt8(call.terms.leaseMs / 1000, end);
-    if (opcode === "m") end = scratch.writeUInt8(Number(call.terms.dismissible), end);
+    if (opcode === "m") end = scratch.writeUInt8(flagsOf(call), end);
   } else if (call instanceof Release) {
     end = scratch.writeBigUInt64BE(call.token, end);
     if (call.dismissal) {
       end = scratch.writeUInt16BE(call.dismissal.mask, end);
+      end = scratch.writeUInt16BE(call.dismissal.durationMs, end);
       end = writeCounted(call.dismissal.reason, end);
     }
   } else {
@@ -245,7 +256,7 @@ export function encodeRequest(requestId: number, call: Call, now: number): Buffe
   return Buffer.from(scratch.subarray(0, end));
 }
 
-/** An elapsed wait gives 1, because 0 would turn TimedOut into Busy. */
+/** An elapsed wait gives 1, because 0 would turn TimedOut into Held. */
 function remainingWaitMs({ waitUntil }: Acquire, now: number): number {
   if (waitUntil === undefined) return 0;
   return Math.min(Math.max(Math.ceil(waitUntil - now), 1), WAIT_MAX_MS);

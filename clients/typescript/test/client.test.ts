@@ -238,14 +238,20 @@ test("instanceof tells the error classes and their subclasses apart", () => {
   for (const type of [Own, UnconfirmedError]) assert.ok(!(new LockLostError() instanceof type));
 });
 
-test("a dismissal applies to the exclusive keys by default", async () => {
+test("a mistaken option of a dismissal is rejected", async () => {
   await using client = new FakeServer().client();
-  const ticket = await client.acquire([{ key: "event", mode: "shared" }, "quota"], LONG);
-  const waiter = client.acquire("quota", { ...LONG, dismissible: true });
-  await Promise.all([
-    ticket.releaseAndDismiss("sold out"),
-    assert.rejects(waiter, { outcome: "dismissed" }),
-  ]);
+  for (const options of [
+    "k",
+    { duration: 30 },
+    { durationMs: -1 },
+    { durationMs: NaN },
+    { keys: [] },
+  ]) {
+    const ticket = await client.acquire("k", LONG);
+    await assert.rejects(ticket.releaseAndDismiss("sold out", options as never), {
+      outcome: "invalid_argument",
+    });
+  }
 });
 
 test("an error does not quote the password of a URL", () => {

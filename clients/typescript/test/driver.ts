@@ -47,9 +47,11 @@ function parseAcquire(id: unknown, args: string[]): [ticketing.Keys, ticketing.A
       waitMs: Number(args[0]),
       leaseMs: Number(args[1]),
       minWorkMs: Number(args[2]),
-      dismissible: args[3] === "true",
+      dismissible: args[3]?.includes("dismissible"),
       signal: controller.signal,
-      onQueued: (ahead) => emit(id, "queued", ahead),
+      onQueued: args[3]?.includes("on_queued")
+        ? ({ ahead, estimatedWaitMs }) => emit(id, "queued", ahead, estimatedWaitMs)
+        : undefined,
     },
   ];
 }
@@ -62,6 +64,7 @@ function keep(id: unknown, ticket: ticketing.Ticket): void {
 async function run(client: ticketing.Client, [id, command, ...args]: string[]): Promise<void> {
   const ticket = tickets.get(args[0]) as ticketing.Ticket;
   const released = (outcome: string) => emit(id, outcome === "released" ? outcome : "not_current");
+  const keysFrom = (index: number) => (args.length > index ? args.slice(index) : undefined);
   switch (command) {
     case "acquire":
       return keep(id, await client.acquire(...parseAcquire(id, args)));
@@ -77,8 +80,12 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
       return controllers.get(args[0])?.abort();
     case "release":
       return released(await ticket.release());
-    case "dismiss":
-      return released(await ticket.releaseAndDismiss(args[1] ?? "", args.slice(2)));
+    case "dismiss": {
+      const options = { keys: keysFrom(3), durationMs: Number(args[1]) };
+      return released(await ticket.releaseAndDismiss(args[2] ?? "", options));
+    }
+    case "reopen":
+      return released(await ticket.releaseAndReopen({ keys: keysFrom(1) }));
     case "release_token":
       return released(await client.release(args.slice(1), args[0] ?? ""));
     case "detach":
@@ -86,8 +93,8 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
       return emit(id, "detached");
     case "fail_next":
       fake.failNext(
-        args[0] === "busy"
-          ? new ticketing.NotAcquiredError("busy")
+        args[0] === "held" || args[0] === "overloaded"
+          ? new ticketing.NotAcquiredError(args[0])
           : new ticketing.IndeterminateError(),
       );
       return emit(id, "done");

@@ -59,7 +59,7 @@ test("arguments that the type system cannot rule out are rejected", async () => 
   for (const token of [0, -1, 1.5, 2 ** 53, 2n ** 64n, "0x1", ""]) {
     await assert.rejects(client.release("k", token), InvalidArgumentError);
   }
-  assert.throws(() => new FakeServer().failNext("busy" as never), InvalidArgumentError);
+  assert.throws(() => new FakeServer().failNext("held" as never), InvalidArgumentError);
 });
 
 test("invalid settings are rejected", () => {
