@@ -8,7 +8,7 @@ from unittest.mock import create_autospec
 from app import create_app
 from store import StaleTokenError, Store
 
-from ticketing_client import BusyError, DismissedError, IndeterminateError, Shared
+from ticketing_client import DismissedError, HeldError, IndeterminateError, OverloadedError, Shared
 from ticketing_client.testing import Fake
 
 
@@ -28,13 +28,13 @@ class AppTest(unittest.TestCase):
         def check_locks(*_):
             self.rival.acquire([Shared("event"), "seat/A-02"], lease=5).release()
             for key in ("event", "seat/A-01"):
-                self.assertRaises(BusyError, self.rival.acquire, key, lease=5)
+                self.assertRaises(HeldError, self.rival.acquire, key, lease=5)
 
         self.store.sell_seats.side_effect = check_locks
         self.assertEqual(self.order(seat="A-01"), 201)
 
     def test_sells_nothing_without_the_lock(self):
-        for error in (BusyError(), IndeterminateError()):
+        for error in (OverloadedError(), IndeterminateError()):
             self.fake.fail_next(error)
             self.assertEqual(self.order(seat="A-01"), 503)
         self.store.sell_seats.assert_not_called()

@@ -17,7 +17,7 @@ from launch import SEATS
 from services import TIMEOUT_S, Services, free_ports, http, poll, run
 from test_sale import waiters
 
-from ticketing_client import BusyError, Client, Config
+from ticketing_client import Client, Config, HeldError
 
 BUYERS = 8
 PACKAGE = Path(__file__).resolve().parents[2] / "clients/php"
@@ -140,8 +140,8 @@ class PhpSaleTest(unittest.TestCase):
             )
             self.shop.gateways[0].kill()
             self.shop.gateways[0].wait()
-            self.assertRaises(BusyError, self.locks.acquire, f"seat/{seat}", lease=30)
-        # A lost lock would give 500, and one that was not released would still be busy.
+            self.assertRaises(HeldError, self.locks.acquire, f"seat/{seat}", lease=30)
+        # A lost lock would give 500, and one that was not released would still be held.
         self.assertEqual(order.result(), 201)
         self.locks.acquire(f"seat/{seat}", lease=30).release()
 

@@ -113,7 +113,7 @@ def waiters(locks, key):
     """Count the waiters of a held key by joining its queue briefly."""
     ahead = []
     with suppress(TicketingError):
-        locks.acquire(key, lease=1, wait=0.05, on_queued=ahead.append)
+        locks.acquire(key, lease=1, wait=0.05, on_queued=lambda it: ahead.append(it.ahead))
     return sum(ahead)
 
 

@@ -18,10 +18,10 @@ from django.urls import path
 from readme import run_example
 
 from ticketing_client import (
-    BusyError,
     Client,
     Config,
     DismissedError,
+    HeldError,
     InvalidArgumentError,
     LeaseTooShortError,
     LockLostError,
@@ -77,7 +77,7 @@ class Cases:
         return lock_for_transaction(self.locks, keys or self.key, lease=lease, **options)
 
     def is_held(self):
-        with suppress(BusyError), self.locks.acquire(self.key, lease=250):
+        with suppress(HeldError), self.locks.acquire(self.key, lease=250):
             return False
         return True
 
@@ -185,6 +185,17 @@ class Cases:
                     transaction.set_rollback(rolled_back == "inner")
                 transaction.set_rollback(rolled_back == "outer")
             assert isinstance(waiter.exception(), type(None) if rolled_back else DismissedError)
+
+    def test_reopens_only_after_a_commit(self):
+        with atomic():
+            self.lock(Shared(self.key)).dismiss_on_commit("sold out", duration=60)
+        for is_rolled_back in (True, False):
+            with atomic():
+                self.assertRaises(DismissedError, self.lock, dismissible=True)
+                self.lock().reopen_on_commit()
+                transaction.set_rollback(is_rolled_back)
+        with atomic():
+            self.lock(dismissible=True)
 
     def test_cannot_dismiss_after_the_transaction(self):
         with atomic():

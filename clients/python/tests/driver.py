@@ -15,7 +15,11 @@ import ticketing_client as ticketing
 from ticketing_client import _runtime
 from ticketing_client.testing import Fake
 
-FAILURES = {"busy": ticketing.BusyError, "indeterminate": ticketing.IndeterminateError}
+FAILURES = {
+    "held": ticketing.HeldError,
+    "overloaded": ticketing.OverloadedError,
+    "indeterminate": ticketing.IndeterminateError,
+}
 
 fake = Fake()
 tickets = {}
@@ -70,14 +74,18 @@ def with_mode(mode, key):
     return ticketing.Shared(key) if mode == "shared" else ticketing.Permits(key, int(mode))
 
 
-def acquire(client, id, wait, lease, min_work, dismissible, *keys):
+def acquire(client, id, wait, lease, min_work, options, *keys):
+    def on_queued(position):
+        wait = position.estimated_wait
+        emit(id, "queued", position.ahead, "" if wait is None else round(wait * 1000))
+
     return client.acquire(
         map(with_mode, keys[::2], keys[1::2]),
         wait=millis(wait),
         lease=millis(lease),
         min_work=millis(min_work),
-        dismissible=dismissible == "true",
-        on_queued=lambda ahead: emit(id, "queued", ahead),
+        dismissible="dismissible" in options,
+        on_queued=on_queued if "on_queued" in options else None,
     )
 
 
@@ -91,8 +99,12 @@ def release(client, command):
     match command:
         case ["release", target]:
             return tickets[target].release()
-        case ["dismiss", target, reason, *keys]:
-            return tickets[target].release_and_dismiss(reason, keys)
+        case ["dismiss", target, duration, reason, *keys]:
+            return tickets[target].release_and_dismiss(
+                reason, keys or None, duration=millis(duration)
+            )
+        case ["reopen", target, *keys]:
+            return tickets[target].release_and_reopen(keys or None)
         case ["release_token", token, *keys]:
             return client.release(keys, int(token))
     raise SystemExit(f"unknown command {command}")

@@ -6,7 +6,7 @@ import threading
 import pytest
 from services import poll
 
-from ticketing_client import Config, UnavailableError
+from ticketing_client import Config, QueuePosition, Ticket, UnavailableError
 from ticketing_client import _limits as limits
 from ticketing_client._arguments import Keys
 from ticketing_client._calls import Acquire, Release
@@ -14,7 +14,9 @@ from ticketing_client._core import Core
 from ticketing_client._events import Reporter
 from ticketing_client._link import State
 from ticketing_client._router import Router
+from ticketing_client._runtime import now, run
 from ticketing_client._wire import Topology, frame
+from ticketing_client.testing import Fake
 
 KEYS = Keys("key")
 
@@ -75,3 +77,19 @@ def test_events_for_a_slow_hook_are_bounded_and_drops_are_logged(caplog):
     unblock.set()
     poll(lambda: ("dropped 3 events" in caplog.text and len(seen) > limits.EVENTS_MAX) or None)
     assert seen == list(range(-1, limits.EVENTS_MAX))
+
+
+def test_slow_callback_skips_old_positions():
+    client, seen = Fake().client(), []
+    holder = client.acquire("k", lease=250)
+    call = Acquire(Keys("k"), now(), lease=250, wait=60, min_work=0, dismissible=False)
+
+    def on_queued(position):
+        seen.append(position.ahead)
+        for ahead in (3, 2, 1) if len(seen) == 1 else (9,):
+            call.report(QueuePosition(ahead, None))
+        if len(seen) == 2:
+            holder.release()
+
+    run(client._acquire(Ticket, call, on_queued)).release()
+    assert seen == [0, 1]

@@ -13,16 +13,18 @@ logger. See also `ticketing_client.testing` and `ticketing_client.django`.
 from ._arguments import Permits, Shared
 from ._async import AsyncClient, AsyncTicket, PendingTicket
 from ._blocking import Client, Ticket
+from ._calls import QueuePosition
 from ._config import Config
 from ._errors import (
-    BusyError,
     ClosedError,
     DismissedError,
+    HeldError,
     IndeterminateError,
     InvalidArgumentError,
     LeaseTooShortError,
     LockLostError,
     NotAcquiredError,
+    OverloadedError,
     PermissionDeniedError,
     TicketingError,
     TimedOutError,
@@ -35,7 +37,6 @@ __all__ = [
     "AcquireEnded",
     "AsyncClient",
     "AsyncTicket",
-    "BusyError",
     "Client",
     "ClosedError",
     "Config",
@@ -43,15 +44,18 @@ __all__ = [
     "Disconnected",
     "DismissedError",
     "Event",
+    "HeldError",
     "IndeterminateError",
     "InvalidArgumentError",
     "LeaseTooShortError",
     "LockEnded",
     "LockLostError",
     "NotAcquiredError",
+    "OverloadedError",
     "PendingTicket",
     "PermissionDeniedError",
     "Permits",
+    "QueuePosition",
     "Shared",
     "Ticket",
     "TicketingError",

@@ -1,6 +1,7 @@
 """Validation of keys, modes, durations and callbacks."""
 
 import inspect
+import math
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from numbers import Real
 from typing import NamedTuple
 
 from ._errors import InvalidArgumentError
-from ._limits import KEY_MAX_BYTES, KEYS_MAX, PERMITS_MAX, REASON_MAX_BYTES
+from ._limits import DISMISSAL_MAX_S, KEY_MAX_BYTES, KEYS_MAX, PERMITS_MAX, REASON_MAX_BYTES
 
 # Values of `max_holders`.
 SHARED, EXCLUSIVE = 0, 1
@@ -36,7 +37,9 @@ KeysLike = str | Shared | Permits | Iterable[str | Shared | Permits]
 
 class Dismissal(NamedTuple):
     keys: frozenset[str]
-    reason: str
+    # Empty to reopen the keys.
+    reason: str = ""
+    duration_ms: int = 0
 
 
 class Keys:
@@ -59,19 +62,32 @@ class Keys:
         self.listed = bytes([len(pairs)]) + b"".join(bytes([len(key)]) + key for key, _ in pairs)
         self.encoded = self.listed if self.is_set else self.first
 
-    def dismissal(self, reason: str, keys: str | Iterable[str] | None) -> Dismissal:
+    def dismissal(
+        self, reason: str, keys: str | Iterable[str] | None, duration: Duration
+    ) -> Dismissal:
         if not is_reason(reason):
             raise InvalidArgumentError(
                 f"the reason must be 1 to {REASON_MAX_BYTES} bytes without control characters"
             )
-        exclusive = [key for key, mode in self.modes.items() if mode == EXCLUSIVE]
-        names = (exclusive or self.names) if keys is None else Keys(keys).names
+        duration_ms = math.ceil(seconds("duration", duration, 0, DISMISSAL_MAX_S) * 1000)
+        return Dismissal(self._select(keys), reason, duration_ms)
+
+    def reopening(self, keys: str | Iterable[str] | None) -> Dismissal:
+        return Dismissal(self._select(keys))
+
+    def _select(self, keys: str | Iterable[str] | None) -> frozenset[str]:
+        default = [key for key, mode in self.modes.items() if mode == EXCLUSIVE or not self.is_set]
+        names = default if keys is None else Keys(keys).names
+        if not names:
+            raise InvalidArgumentError(
+                "the set has no exclusive key; name the keys to dismiss or reopen"
+            )
         for key in names:
-            if key not in exclusive:
+            if key not in self.modes:
                 raise InvalidArgumentError(
-                    f"cannot dismiss the waiters of {key!r}: the ticket must hold it exclusively"
+                    f"cannot dismiss or reopen {key!r}: it is not one of the lock's keys"
                 )
-        return Dismissal(frozenset(names), reason)
+        return frozenset(names)
 
 
 def is_reason(text: str) -> bool:

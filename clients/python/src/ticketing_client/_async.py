@@ -7,7 +7,7 @@ from typing import Any
 
 from ._arguments import Duration, Keys, KeysLike
 from ._base import BaseClient, BaseTicket
-from ._calls import Acquire
+from ._calls import Acquire, QueuePosition
 from ._runtime import now, run_async
 
 
@@ -22,7 +22,7 @@ class AsyncClient(BaseClient):
         wait: Duration = 0,
         min_work: Duration = 0,
         dismissible: bool = False,
-        on_queued: Callable[[int], object] | None = None,
+        on_queued: Callable[[QueuePosition], object] | None = None,
     ) -> PendingTicket:
         """Acquire a lock with `async with` or `await`. Canceling the task cancels the acquire.
 
@@ -65,10 +65,14 @@ class AsyncTicket(BaseTicket):
         return await run_async(self._release())
 
     async def release_and_dismiss(
-        self, reason: str, keys: str | Iterable[str] | None = None
+        self, reason: str, keys: str | Iterable[str] | None = None, *, duration: Duration = 0
     ) -> bool:
         """Release the lock and dismiss its waiters, like `Ticket.release_and_dismiss`."""
-        return await run_async(self._dismiss(reason, keys))
+        return await run_async(self._dismiss(lambda held: held.dismissal(reason, keys, duration)))
+
+    async def release_and_reopen(self, keys: str | Iterable[str] | None = None) -> bool:
+        """Release the lock and end a lasting dismissal, like `Ticket.release_and_reopen`."""
+        return await run_async(self._dismiss(lambda held: held.reopening(keys)))
 
     async def ending(self, margin: Duration = 0) -> None:
         """Wait until at most `margin` of the lease is left, or until the release."""

@@ -3,14 +3,14 @@
 import logging
 import os
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from . import _limits as limits
 from ._arguments import Dismissal, Duration, Keys, KeysLike, check_callback, check_integer, seconds
 from ._backend import Backend, receive
-from ._calls import Acquire, Listener, Release
+from ._calls import Acquire, Listener, QueuePosition, Release
 from ._config import Config
 from ._driver import Driver
 from ._errors import (
@@ -47,7 +47,10 @@ class BaseClient:
         self._locks: dict[int, Any] = {}
 
     def _acquire(
-        self, ticket_type: type[_Ticket], call: Acquire, on_queued: Callable[[int], object] | None
+        self,
+        ticket_type: type[_Ticket],
+        call: Acquire,
+        on_queued: Callable[[QueuePosition], object] | None,
     ) -> Steps[_Ticket]:
         check_callback("on_queued", on_queued)
         events = Mailbox()
@@ -57,8 +60,9 @@ class BaseClient:
         try:
             backend = yield from self._start(call.send_by)
             backend.acquire(call)
-            while isinstance(event := (yield from receive(events, call.reply_by)), int):
-                if on_queued is not None:
+            while isinstance(event := (yield from receive(events, call.reply_by)), QueuePosition):
+                # A slow callback must not work through old positions while the lease runs.
+                if on_queued is not None and event is call.position and not call.has_ended():
                     on_queued(event)
             if event is EXPIRED:
                 raise IndeterminateError(_STUCK)
@@ -182,9 +186,9 @@ class BaseTicket:
         self._finalizer.detach()
         return was_current
 
-    def _dismiss(self, reason: str, keys: str | Iterable[str] | None) -> Steps[bool]:
+    def _dismiss(self, validate: Callable[[Keys], Dismissal]) -> Steps[bool]:
         try:
-            dismissal = self._hold.call.keys.dismissal(reason, keys)
+            dismissal = validate(self._hold.call.keys)
         except InvalidArgumentError:
             self._hold.release_in_background()
             raise

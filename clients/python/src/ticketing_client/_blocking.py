@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from ._arguments import Duration, Keys, KeysLike
 from ._base import BaseClient, BaseTicket
-from ._calls import Acquire
+from ._calls import Acquire, QueuePosition
 from ._runtime import now, run
 
 
@@ -21,7 +21,7 @@ class Client(BaseClient):
         wait: Duration = 0,
         min_work: Duration = 0,
         dismissible: bool = False,
-        on_queued: Callable[[int], object] | None = None,
+        on_queued: Callable[[QueuePosition], object] | None = None,
     ) -> Ticket:
         """Acquire a lock. Any exception, including `KeyboardInterrupt`, cancels the acquire.
 
@@ -34,8 +34,8 @@ class Client(BaseClient):
             min_work: The time that your work needs. A grant with less of its lease left is released
                 and reported as not acquired.
             dismissible: Whether a holder may end this wait with `Ticket.release_and_dismiss`.
-            on_queued: Called on this thread with the approximate number of waiters ahead, when the
-                acquire joins the wait queue or rejoins it after a resume.
+            on_queued: Called on this thread when the acquire joins the wait queue or resumes, and
+                then at most once a second as its position changes. A slow one skips positions.
 
         Raises:
             NotAcquiredError: The lock was definitely not acquired.
@@ -94,18 +94,29 @@ class Ticket(BaseTicket):
         """
         return run(self._release())
 
-    def release_and_dismiss(self, reason: str, keys: str | Iterable[str] | None = None) -> bool:
+    def release_and_dismiss(
+        self, reason: str, keys: str | Iterable[str] | None = None, *, duration: Duration = 0
+    ) -> bool:
         """Like `release`, but the dismissible waiters get `DismissedError` in place of the lock.
 
         Args:
             reason: 1 to 64 bytes of UTF-8 without control characters, such as "sold out".
-            keys: The keys whose waiters to dismiss; by default, all that are held exclusively.
+            keys: The keys whose waiters to dismiss, in any mode. The default is a single key, or a
+                set's exclusive keys.
+            duration: For how long new acquires are dismissed too, at most 60 s.
+                `release_and_reopen` or a leader change ends that early.
 
         Raises:
-            InvalidArgumentError: The reason is invalid, or a key is not held exclusively. The lock
-                is released without a dismissal.
+            InvalidArgumentError: An argument is invalid. The lock is released without a dismissal.
         """
-        return run(self._dismiss(reason, keys))
+        return run(self._dismiss(lambda held: held.dismissal(reason, keys, duration)))
+
+    def release_and_reopen(self, keys: str | Iterable[str] | None = None) -> bool:
+        """Like `release`, but first end a lasting dismissal, as after a refund.
+
+        `keys` and the errors are those of `release_and_dismiss`.
+        """
+        return run(self._dismiss(lambda held: held.reopening(keys)))
 
     def ending(self, margin: Duration = 0) -> None:
         """Block until at most `margin` of the lease is left, or until the release."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from struct import pack
 from typing import TYPE_CHECKING
 
@@ -17,8 +18,19 @@ from ._wire import NO_SEQUENCE, Reply, request
 if TYPE_CHECKING:
     from ._link import Link
 
-# Receives the number of waiters ahead, or None once the call has ended. It must not block.
-Listener = Callable[[int | None], None]
+
+@dataclass(frozen=True)
+class QueuePosition:
+    """A waiter's position in the queue of the key that it waits for now."""
+
+    ahead: int
+    """The number of waiters ahead."""
+    estimated_wait: float | None
+    """Seconds, from the key's recent grant rate. None until the key was granted to a waiter."""
+
+
+# Receives a position, or None once the call has ended. It must not block.
+Listener = Callable[[QueuePosition | None], None]
 
 _FAILURES = (Reply.MOVED, Reply.INDETERMINATE, Reply.ERROR)
 
@@ -66,9 +78,9 @@ class Call:
         self.notify(None)
         self.listeners.clear()
 
-    def notify(self, ahead: int | None) -> None:
+    def notify(self, position: QueuePosition | None) -> None:
         for listener in self.listeners:
-            listener(ahead)
+            listener(position)
 
     def encode(self, request_id: int, now: float) -> bytes:
         raise NotImplementedError
@@ -83,6 +95,7 @@ class Acquire(Call):
         Reply.ACQUIRED,
         Reply.STALE,
         Reply.TIMED_OUT,
+        Reply.HELD,
         Reply.BUSY,
         Reply.DISMISSED,
         *_FAILURES,
@@ -115,10 +128,17 @@ class Acquire(Call):
             self.reply_by = now + limits.TRY_TIMEOUT_S
         self.sequence = NO_SEQUENCE
         self.reports_position = False
+        # The latest one reported.
+        self.position: QueuePosition | None = None
         self.valid_until = 0.0
         self.domain = ""
         # The release of the accepted grant. It is shared, so the grant is released only once.
         self.release: Release | None = None
+
+    def report(self, position: QueuePosition) -> None:
+        if self.reports_position:
+            self.position = position
+            self.notify(position)
 
     def grant(self, token: int, domain: str, granted_at: float) -> None:
         self.valid_until = granted_at + self.lease_s
@@ -128,13 +148,14 @@ class Acquire(Call):
     def encode(self, request_id: int, now: float) -> bytes:
         wait_ms = 0
         if self.wait_until is not None:
-            # Never round down to 0, which would turn TimedOut into Busy.
+            # Never round down to 0, which would turn TimedOut into Held.
             wait_ms = max(1, math.ceil(min(self.wait_until - now, limits.WAIT_MAX_S) * 1000))
         fields = request_id, self.id, self.attempt, self.sequence, wait_ms, self.lease_s
         modes = self.keys.modes.values()
-        if self.is_dismissible or set(modes) != {EXCLUSIVE}:
+        flags = self.is_dismissible | self.reports_position << 1
+        if flags or set(modes) != {EXCLUSIVE}:
             keys = self.keys.listed + pack(f">{len(modes)}H", *modes)
-            return request(b"m", ">QQI16sIB?", *fields, self.is_dismissible, keys=keys)
+            return request(b"m", ">QQI16sIBB", *fields, flags, keys=keys)
         opcode = b"s" if self.keys.is_set else b"a"
         return request(opcode, ">QQI16sIB", *fields, keys=self.keys.encoded)
 
@@ -152,8 +173,8 @@ class Release(Call):
         if self.dismissal:
             mask = sum(1 << self.keys.names.index(key) for key in self.dismissal.keys)
             reason = self.dismissal.reason.encode()
-            fields = request_id, self.token, mask, len(reason)
-            return request(b"d", ">QQHB", *fields, keys=reason + self.keys.listed)
+            fields = request_id, self.token, mask, self.dismissal.duration_ms, len(reason)
+            return request(b"d", ">QQHHB", *fields, keys=reason + self.keys.listed)
         opcode = b"G" if self.keys.is_set else b"R"
         return request(opcode, ">QQ", request_id, self.token, keys=self.keys.encoded)
 

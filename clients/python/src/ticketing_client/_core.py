@@ -9,14 +9,15 @@ from typing import Any
 
 from . import _limits as limits
 from . import _wire as wire
-from ._calls import Acquire, Call, Cancel, Listener, Release, Stage
+from ._calls import Acquire, Call, Cancel, Listener, QueuePosition, Release, Stage
 from ._config import Config
 from ._errors import (
-    BusyError,
     ClosedError,
     DismissedError,
+    HeldError,
     IndeterminateError,
     InvalidArgumentError,
+    OverloadedError,
     ProtocolError,
     TicketingError,
     TimedOutError,
@@ -340,15 +341,15 @@ class Core:
         elif request.call.stage is not Stage.ENDED:
             self._end(request.call)
 
-    def _on_queued(self, request: Request, sequence: bytes, ahead: int) -> None:
+    def _on_queued(self, request: Request, sequence: bytes, ahead: int, wait_ms: int) -> None:
         call = request.call
         assert isinstance(call, Acquire)
         if call.attempt == request.attempt and call.stage is not Stage.ENDED:
             if call.sequence == wire.NO_SEQUENCE:
                 call.sequence = sequence
             call.pause_s = limits.RETRY_MIN_S
-            if call.reports_position:
-                call.notify(ahead)
+            wait = None if wait_ms == wire.WAIT_UNKNOWN else wait_ms / 1000
+            call.report(QueuePosition(ahead, wait))
 
     def _on_grant(self, link: Link, request: Request, token: int, queued_ms: int) -> None:
         """The safety rule: accept a grant only for the latest attempt of a pending acquire."""
@@ -392,8 +393,10 @@ class Core:
                 self._retry(request)
             case Acquire() as acquire, Reply.TIMED_OUT:
                 self._fail_acquire(acquire, TimedOutError())
+            case Acquire() as acquire, Reply.HELD:
+                self._fail_acquire(acquire, HeldError())
             case Acquire() as acquire, Reply.BUSY:
-                self._fail_acquire(acquire, BusyError())
+                self._fail_acquire(acquire, OverloadedError())
             case Acquire() as acquire, Reply.DISMISSED:
                 self._fail_acquire(acquire, DismissedError(call.keys.names[detail], reason))
             case Acquire() as acquire, Reply.ERROR:

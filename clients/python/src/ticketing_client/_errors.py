@@ -21,11 +21,18 @@ class NotAcquiredError(TicketingError):
     _summary = "not acquired"
 
 
-class BusyError(NotAcquiredError):
-    """The key is held and the wait was 0, or the server is at capacity."""
+class HeldError(NotAcquiredError):
+    """The wait was 0, and a key is held or has waiters."""
 
-    outcome = "busy"
-    _summary = "not acquired: the key is held, or the server is at capacity"
+    outcome = "held"
+    _summary = "not acquired: the key is held"
+
+
+class OverloadedError(NotAcquiredError):
+    """The server is overloaded or at a limit; the key may be free. Try again after a pause."""
+
+    outcome = "overloaded"
+    _summary = "not acquired: the server is overloaded or at a limit; try again later"
 
 
 class TimedOutError(NotAcquiredError):

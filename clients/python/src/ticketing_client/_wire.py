@@ -11,6 +11,7 @@ from ._limits import ADDRESS_MAX_BYTES, REASON_MAX_BYTES, SLOTS_MAX
 EXTENSION_VERSION = 2
 SLOT_UNKNOWN = 255
 NO_SEQUENCE = bytes(16)
+WAIT_UNKNOWN = 2**32 - 1
 PING = b"p\0\0"
 ERROR_CODES = range(1, 9)
 NOT_SERVING, NO_LEADER, _OTHER_KEYS, _PERMISSION_DENIED = 3, 4, 6, 8
@@ -25,7 +26,7 @@ class Reply(enum.Enum):
     LEADER = b"l", "QB"
     LEADER_V3 = b"L", "B"
     PONG = b"p", ""
-    QUEUED = b"q", "Q16sI"
+    QUEUED = b"q", "Q16sII"
     ACQUIRED = b"a", "QQI"
     STALE = b"x", "Q"
     CANCELLED = b"c", "Q"
@@ -33,6 +34,7 @@ class Reply(enum.Enum):
     SET_RELEASED = b"G", "Q"
     NOT_FOUND = b"N", "Q"
     TIMED_OUT = b"T", "Q"
+    HELD = b"b", "Q"
     BUSY = b"B", "Q"
     MOVED = b"M", "QB"
     INDETERMINATE = b"I", "Q"

@@ -15,7 +15,7 @@ from django.db import transaction
 
 from ._arguments import SHARED, Dismissal, Duration, Keys, KeysLike, Permits, Shared
 from ._blocking import Client, Ticket
-from ._calls import Acquire
+from ._calls import Acquire, QueuePosition
 from ._errors import InvalidArgumentError, LeaseTooShortError, LockLostError, TicketingError
 from ._runtime import now, run
 
@@ -35,7 +35,7 @@ def lock_for_transaction(
     wait: Duration = 0,
     min_work: Duration = 0,
     dismissible: bool = False,
-    on_queued: Callable[[int], object] | None = None,
+    on_queued: Callable[[QueuePosition], object] | None = None,
     using: str | None = None,
 ) -> TransactionLock:
     """Acquire a lock like `Client.acquire`, and hold it until the current transaction has ended.
@@ -116,7 +116,9 @@ class TransactionLock:
         """Return a lower bound on the seconds until a lease ends; 0 after the transaction."""
         return min(grant.ticket.time_left() for grant in self._grants)
 
-    def dismiss_on_commit(self, reason: str, keys: str | Iterable[str] | None = None) -> None:
+    def dismiss_on_commit(
+        self, reason: str, keys: str | Iterable[str] | None = None, *, duration: Duration = 0
+    ) -> None:
         """Release with `Ticket.release_and_dismiss`, unless the current `atomic` block rolls back.
 
         Keys that were acquired together are released with one dismissal, so the last call that
@@ -125,18 +127,24 @@ class TransactionLock:
         Raises:
             TransactionManagementError: The lock's transaction has ended.
         """
+        self._on_commit(self._keys.dismissal(reason, keys, duration))
+
+    def reopen_on_commit(self, keys: str | Iterable[str] | None = None) -> None:
+        """Like `dismiss_on_commit`, for `Ticket.release_and_reopen`."""
+        self._on_commit(self._keys.reopening(keys))
+
+    def _on_commit(self, dismissal: Dismissal) -> None:
         if not all(grant.ticket._hold.is_active() for grant in self._grants):
             raise transaction.TransactionManagementError(
-                "the lock was released with its transaction; call dismiss_on_commit inside it"
+                "the lock was released with its transaction; dismiss or reopen inside it"
             )
 
         def marker() -> None:
             """Django discards this callback if a surrounding savepoint rolls back."""
 
-        dismissal = self._keys.dismissal(reason, keys)
         for grant in self._grants:
             if names := dismissal.keys.intersection(grant.ticket.keys):
-                grant.dismissals.append((marker, Dismissal(names, reason)))
+                grant.dismissals.append((marker, dismissal._replace(keys=names)))
         self._connection.on_commit(marker)
 
 

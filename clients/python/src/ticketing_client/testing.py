@@ -2,7 +2,7 @@
 
 fake = Fake()
 shop = Shop(locks=fake.client())
-fake.fail_next(BusyError())
+fake.fail_next(HeldError())
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from ._arguments import SHARED, Keys
+from ._arguments import SHARED, Dismissal, Keys
 from ._async import AsyncClient
 from ._backend import Backend
 from ._blocking import Client
-from ._calls import Acquire, Listener, Release
+from ._calls import Acquire, Listener, QueuePosition, Release
 from ._config import Config
 from ._errors import (
-    BusyError,
     ClosedError,
     DismissedError,
+    HeldError,
     IndeterminateError,
     InvalidArgumentError,
     TicketingError,
@@ -31,12 +31,13 @@ from ._errors import (
     UnconfirmedReleaseError,
 )
 from ._events import Hook
-from ._limits import POLL_S
+from ._limits import NEVER, POLL_S
 from ._runtime import RLock, now, sleep, start_thread
 
 __all__ = ["Fake"]
 
 _Client = TypeVar("_Client", Client, AsyncClient)
+_POSITION_INTERVAL_S = 1
 
 
 class Fake:
@@ -61,7 +62,7 @@ class Fake:
     def fail_next(self, error: TicketingError) -> None:
         """Make the next valid acquire raise `error` and hold nothing. Calls apply in order."""
         if not isinstance(error, TicketingError):
-            raise InvalidArgumentError("fail_next needs an error instance, such as BusyError()")
+            raise InvalidArgumentError("fail_next needs an error instance, such as HeldError()")
         self._table.failures.append(error)
 
     def lose(self, key: str) -> None:
@@ -79,6 +80,14 @@ class _Key:
     # The `max_holders` of each grant and reservation.
     holders: dict[Acquire, int] = field(default_factory=dict)
     waiters: deque[Acquire] = field(default_factory=deque)
+    # When an acquire first had to wait, and the number of grants since.
+    first_wait_at: float = NEVER
+    grants: int = 0
+
+    def position(self, call: Acquire) -> QueuePosition:
+        ahead = self.waiters.index(call)
+        wait = (now() - self.first_wait_at) * (ahead + 1) / self.grants if self.grants else None
+        return QueuePosition(ahead, wait)
 
     def admits(self, mode: int) -> bool:
         return all(it == SHARED or it > len(self.holders) for it in (mode, *self.holders.values()))
@@ -90,6 +99,10 @@ class _Table:
         self._keys: dict[str, _Key] = {}
         # The key that each waiter is queued for.
         self._waiting: dict[Acquire, str] = {}
+        # When to check each watching waiter's position next, in that order.
+        self._watchers: deque[tuple[float, Acquire]] = deque()
+        # The end and the reason of each key's last dismissal.
+        self._dismissals: dict[str, tuple[float, str]] = {}
         self._grants: dict[int, Acquire] = {}
         self._tokens = itertools.count(1)
         self._lock = RLock()
@@ -110,17 +123,15 @@ class _Table:
                     self._is_running = False
 
     def acquire(self, call: Acquire) -> None:
-        keys = [(self._keys.get(name, _Key()), mode) for name, mode in call.keys.modes.items()]
         if self.failures:
             call.end(self.failures.popleft())
-        elif call.wait_until is None and any(k.waiters or not k.admits(mode) for k, mode in keys):
-            call.end(BusyError())
-        else:
-            self._advance(call)
-            self._admit()
-        if name := self._waiting.get(call):
-            if call.reports_position:
-                call.notify(len(self._keys[name].waiters) - 1)
+            return
+        self._advance(call)
+        self._admit()
+        if call in self._waiting and call.wait_until is None:
+            self.remove(call, HeldError())
+        elif call in self._waiting:
+            self._report_position(call)
             if not self._is_ticking:
                 start_thread(self._tick)
                 self._is_ticking = True
@@ -133,9 +144,8 @@ class _Table:
             call.end(InvalidArgumentError("the token was granted for a different set of keys"))
             return
         else:
-            for waiter, name in list(self._waiting.items()):
-                if call.dismissal and waiter.is_dismissible and name in call.dismissal.keys:
-                    self.remove(waiter, DismissedError(name, call.dismissal.reason))
+            if call.dismissal:
+                self._dismiss(call.dismissal)
             self.remove(grant)
         call.end()
 
@@ -153,6 +163,22 @@ class _Table:
             self._keys[self._waiting.pop(call)].waiters.remove(call)
             call.end(error)
 
+    def _dismiss(self, dismissal: Dismissal) -> None:
+        for name in dismissal.keys:
+            earlier, _ = self._dismissals.pop(name, (0.0, ""))
+            if dismissal.reason:
+                until = max(earlier, now() + dismissal.duration_ms / 1000)
+                self._dismissals[name] = until, dismissal.reason
+                for waiter in [it for it in self._keys[name].waiters if it.is_dismissible]:
+                    self.remove(waiter, DismissedError(name, dismissal.reason))
+
+    def _report_position(self, call: Acquire) -> None:
+        if call.reports_position and call in self._waiting:
+            position = self._keys[self._waiting[call]].position(call)
+            if not call.position or call.position.ahead != position.ahead:
+                call.report(position)
+            self._watchers.append((now() + _POSITION_INTERVAL_S, call))
+
     def _advance(self, call: Acquire) -> None:
         """Queue for the first key that is not reserved yet, or grant them all."""
         for name in call.keys.names:
@@ -160,6 +186,9 @@ class _Table:
             if call not in key.holders:
                 key.waiters.append(call)
                 self._waiting[call] = name
+                until, reason = self._dismissals.get(name, (0.0, ""))
+                if call.is_dismissible and now() < until:
+                    self.remove(call, DismissedError(name, reason))
                 return
         del self._waiting[call]
         token = next(self._tokens)
@@ -175,8 +204,11 @@ class _Table:
                 while key.waiters and key.admits(mode := key.waiters[0].keys.modes[name]):
                     call = key.waiters.popleft()
                     key.holders[call] = mode
+                    key.grants += key.first_wait_at != NEVER
                     self._advance(call)
                     has_progress = True
+                if key.waiters and key.waiters[0].wait_until is not None:
+                    key.first_wait_at = min(key.first_wait_at, now())
                 if not key.holders:
                     del self._keys[name]
 
@@ -189,9 +221,11 @@ class _Table:
             if call.valid_until <= at:
                 self.remove(call, TimedOutError())
                 self._admit()
+        while self._watchers and self._watchers[0][0] <= time:
+            self._report_position(self._watchers.popleft()[1])
 
     def _tick(self) -> None:
-        """Expire leases and waits for as long as a waiter depends on it."""
+        """Expire leases and waits, and report positions, for as long as there is a waiter."""
         while True:
             sleep(POLL_S)
             with self._lock:
