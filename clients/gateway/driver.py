@@ -42,10 +42,10 @@ class Driver:
                 kind = "unconfirmed"
             emit(id, "error", kind, *(problem[it] for it in (["key", "reason"] if kind == "dismissed" else ["detail"])))
 
-    async def acquire(self, id, wait_ms, lease_ms, min_work_ms, dismissible, *pairs):
+    async def acquire(self, id, wait_ms, lease_ms, min_work_ms, options, *pairs):
         keys, sent_at = list(map(entry, pairs[::2], pairs[1::2])), time.monotonic()
         terms = {"wait_s": int(wait_ms) / 1000, "lease_s": int(lease_ms) / 1000, "min_work_ms": int(min_work_ms)}
-        grant = await self.post(id, "acquire", keys=keys, dismissible=dismissible == "true", **terms)
+        grant = await self.post(id, "acquire", keys=keys, dismissible="dismissible" in options, **terms)
         self.grants[id] = (grant["token"], *keys)
         left_ms = grant["valid_for_ms"] - 1000 * (time.monotonic() - sent_at)
         return "acquired", grant["token"], max(0, int(left_ms)), grant["domain"]
@@ -53,14 +53,18 @@ class Driver:
     async def release(self, id, acquire):
         return await self.release_token(id, *self.grants[acquire])
 
-    async def dismiss(self, id, acquire, reason, *keys):
-        return await self.release_token(id, *self.grants[acquire], dismiss={"reason": reason, "keys": keys})
+    async def dismiss(self, id, acquire, duration_ms, reason, *keys):
+        dismiss = {"reason": reason, "duration_s": int(duration_ms) / 1000, "keys": keys or None}
+        return await self.release_token(id, *self.grants[acquire], dismiss=dismiss)
+
+    async def reopen(self, id, acquire, *keys):
+        return await self.release_token(id, *self.grants[acquire], reopen={"keys": keys or None})
 
     async def detach(self, id, acquire):
         return ["detached"]
 
-    async def release_token(self, id, token, *keys, dismiss=None):
-        reply = await self.post(id, "release", keys=keys, token=token, dismiss=dismiss)
+    async def release_token(self, id, token, *keys, **fields):
+        reply = await self.post(id, "release", keys=keys, token=token, **fields)
         return ["released" if reply["released"] else "not_current"]
 
     async def post(self, id, operation, **fields):
@@ -90,7 +94,7 @@ class Driver:
             sys.stderr.buffer.write(line)
             fields = json.loads(line)["fields"]
             if fields["message"] == "queued":
-                emit(self.ids_by_address[fields["from"]], "queued", fields["ahead"])
+                emit(self.ids_by_address[fields["from"]], "queued", fields["ahead"], "")
 
 
 async def main():

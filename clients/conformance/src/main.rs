@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ticketing_client::{
-    AcquireError, AcquireOptions, Client, ConfigError, ConfigFile, ErrorCode, Event, Fake,
+    AcquireError, AcquireOptions, Client, ConfigError, ConfigFile, Dismiss, ErrorCode, Event, Fake,
     FakeFailure, InvalidArgument, Key, LockLost, MaxHolders, NotAcquired, QueuePosition,
     ReleaseError, Released, Ticket, TicketSet,
 };
@@ -150,9 +150,16 @@ impl Driver {
                 "done".into()
             }
             "release" => released(with_ticket!(self.take(&args[0]), it => it.release().await)?),
-            "dismiss" => released(match self.take(&args[0]) {
-                Held::Key(it) => it.release_and_dismiss(&args[1]).await?,
-                Held::Set(it) => it.release_and_dismiss(&args[2..], &args[1]).await?,
+            "dismiss" => {
+                let dismiss = Dismiss::new(&args[2]).lasting(millis(&args[1]));
+                released(match self.take(&args[0]) {
+                    Held::Key(it) => it.release_and_dismiss(dismiss).await?,
+                    Held::Set(it) => it.release_and_dismiss(&args[3..], dismiss).await?,
+                })
+            }
+            "reopen" => released(match self.take(&args[0]) {
+                Held::Key(it) => it.release_and_reopen().await?,
+                Held::Set(it) => it.release_and_reopen(&args[1..]).await?,
             }),
             "release_token" => released(match (args[0].parse().expect("a token"), &args[1..]) {
                 (token, [key]) => self.client.release(key, token).await?,
@@ -175,7 +182,8 @@ impl Driver {
             }
             "fail_next" => {
                 self.fake.fail_next(match &*args[0] {
-                    "busy" => FakeFailure::Held,
+                    "held" => FakeFailure::Held,
+                    "overloaded" => FakeFailure::Overloaded,
                     _ => FakeFailure::Indeterminate,
                 });
                 "done".into()
@@ -192,27 +200,44 @@ impl Driver {
         let mut options = AcquireOptions::lease(millis(&args[1]))
             .wait(millis(&args[0]))
             .min_work(millis(&args[2]));
-        if args[3] == "true" {
+        if args[3].contains("dismissible") {
             options = options.dismissible();
         }
-        let queued = |position: QueuePosition| println!("{id}\tqueued\t{}", position.ahead);
+        let has_callback = args[3].contains("on_queued");
+        let queued = |position: QueuePosition| {
+            let wait_ms = position.estimated_wait.map(|it| it.as_millis().to_string());
+            println!(
+                "{id}\tqueued\t{}\t{}",
+                position.ahead,
+                wait_ms.unwrap_or_default()
+            );
+        };
         if let [mode, key] = &args[4..] {
             let options = permits(mode).map_or(options.shared(), |count| options.permits(count));
-            return self
-                .client
-                .acquire_with_position(key, options, queued)
-                .await
-                .map(Held::Key);
+            let result = match has_callback {
+                true => {
+                    self.client
+                        .acquire_with_position(key, options, queued)
+                        .await
+                }
+                false => self.client.acquire(key, options).await,
+            };
+            return result.map(Held::Key);
         }
         let mut keys = Vec::new();
         for [mode, key] in args[4..].as_chunks().0 {
             let limited = |count| MaxHolders::permits(count).ok_or(InvalidArgument::Permits(count));
             keys.push((key, permits(mode).map_or(Ok(MaxHolders::SHARED), limited)?));
         }
-        self.client
-            .acquire_mixed_with_position(&keys, options, queued)
-            .await
-            .map(Held::Set)
+        let result = match has_callback {
+            true => {
+                self.client
+                    .acquire_mixed_with_position(&keys, options, queued)
+                    .await
+            }
+            false => self.client.acquire_mixed(&keys, options).await,
+        };
+        result.map(Held::Set)
     }
 
     fn keep(&self, id: &str, held: Held) {

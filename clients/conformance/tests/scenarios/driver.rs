@@ -127,17 +127,25 @@ impl Driver {
         min_work_ms: u64,
     ) -> Call {
         self.send_keys(
-            &format!("acquire\t{wait_ms}\t{lease_ms}\t{min_work_ms}\tfalse"),
+            &format!("acquire\t{wait_ms}\t{lease_ms}\t{min_work_ms}\ton_queued"),
             keys,
         )
     }
 
+    /// Unlike the others, this acquire uses the frames `a` and `s` if its keys are exclusive.
+    pub fn without_callback(&self, keys: &[&str]) -> Call {
+        self.send_keys(&format!("acquire\t{WAIT_MS}\t{LEASE_MS}\t0\t"), keys)
+    }
+
     pub fn dismissible(&self, keys: &[&str]) -> Call {
-        self.send_keys(&format!("acquire\t{WAIT_MS}\t{LEASE_MS}\t0\ttrue"), keys)
+        self.send_keys(
+            &format!("acquire\t{WAIT_MS}\t{LEASE_MS}\t0\tdismissible,on_queued"),
+            keys,
+        )
     }
 
     pub fn scope(&self, keys: &[&str], lease_ms: u64) -> Call {
-        self.send_keys(&format!("scope\t{WAIT_MS}\t{lease_ms}\t0\tfalse"), keys)
+        self.send_keys(&format!("scope\t{WAIT_MS}\t{lease_ms}\t0\t"), keys)
     }
 
     pub fn finish(&self, scope: &Call, result: &str) {
@@ -145,8 +153,8 @@ impl Driver {
     }
 
     #[track_caller]
-    pub fn assert_busy(&self, keys: &[&str]) {
-        self.acquire_with(keys, 0, LEASE_MS, 0).fails("busy", &[]);
+    pub fn assert_held(&self, keys: &[&str]) {
+        self.acquire_with(keys, 0, LEASE_MS, 0).fails("held", &[]);
     }
 
     /// Repeats a short acquire until it is unavailable for a reason that has all of `words`.
@@ -163,7 +171,7 @@ impl Driver {
     /// Acquires and releases `key`.
     #[track_caller]
     pub fn assert_usable(&self, key: &str) {
-        self.release(&self.acquire(&[key]).ticket())
+        self.release(&self.without_callback(&[key]).ticket())
             .expect("released");
     }
 
@@ -196,12 +204,14 @@ impl Driver {
         event
     }
 
-    pub fn dismiss(&self, ticket: &Ticket, reason: &str, keys: &[&str]) -> Call {
-        self.send(&format!(
-            "dismiss\t{}\t{reason}\t{}",
-            ticket.id,
-            keys.join("\t")
-        ))
+    pub fn dismiss(&self, ticket: &Ticket, duration_ms: u64, reason: &str, keys: &[&str]) -> Call {
+        let command = format!("dismiss\t{}\t{duration_ms}\t{reason}", ticket.id);
+        self.send(&[&[&*command], keys].concat().join("\t"))
+    }
+
+    pub fn reopen(&self, ticket: &Ticket, keys: &[&str]) -> Call {
+        let command = format!("reopen\t{}", ticket.id);
+        self.send(&[&[&*command], keys].concat().join("\t"))
     }
 
     pub fn detach(&self, ticket: &Ticket) {
@@ -325,15 +335,23 @@ impl Call {
 
     #[track_caller]
     pub fn assert_pending(&self) {
-        assert_eq!(self.events.try_recv().ok(), None, "{}", self.command);
+        let result = self.events.try_iter().find(|it| !it.starts_with("queued"));
+        assert_eq!(result, None, "{}", self.command);
     }
 
     /// Returns the number of waiters ahead.
     #[track_caller]
     pub fn queued(&self) -> usize {
-        self.fields(&self.next_event(), "queued")
-            .parse()
-            .expect("a number")
+        self.position().0
+    }
+
+    /// Returns the number of waiters ahead, and the estimated wait in milliseconds.
+    #[track_caller]
+    pub fn position(&self) -> (usize, Option<u32>) {
+        let fields = self.fields(&self.next_event(), "queued");
+        let (ahead, wait_ms) = fields.split_once('\t').expect("two fields");
+        let wait_ms = (!wait_ms.is_empty()).then(|| wait_ms.parse().expect("whole milliseconds"));
+        (ahead.parse().expect("a number"), wait_ms)
     }
 
     #[track_caller]

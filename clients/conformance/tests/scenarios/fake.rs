@@ -10,7 +10,7 @@ fn start() -> Driver {
 #[test]
 fn scripted_failures_apply_in_order_and_hold_nothing() {
     let client = start();
-    let kinds = ["indeterminate", "busy", "indeterminate"];
+    let kinds = ["indeterminate", "held", "overloaded", "indeterminate"];
     for kind in kinds {
         client.send(&format!("fail_next\t{kind}")).expect("done");
     }

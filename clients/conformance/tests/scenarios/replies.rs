@@ -7,6 +7,7 @@ use ticketing_harness::raw::frame;
 use ticketing_harness::{Signal, millis, secs, wait_until};
 
 use crate::driver::{LEASE_MS, WAIT_MS};
+use crate::resume::SEQUENCE;
 use crate::script::{REDIRECTS, Request, Script};
 
 #[test]
@@ -65,7 +66,8 @@ fn reassembles_a_frame_that_arrives_byte_by_byte() {
 fn definite_failures_are_neither_retried_nor_canceled() {
     let (script, client) = Script::single(true);
     for (opcode, fields, kind) in [
-        (b'B', &[][..], "busy"),
+        (b'b', &[][..], "held"),
+        (b'B', &[], "overloaded"),
         (b'T', &[], "timed_out"),
         (b'E', &[1], "invalid_argument"),
         (b'E', &[2], "invalid_argument"),
@@ -78,6 +80,49 @@ fn definite_failures_are_neither_retried_nor_canceled() {
         script.hold(&client, "next");
     }
     assert_eq!(script.cancels(), 0);
+}
+
+#[test]
+fn overload_is_not_mistaken_for_a_held_key_when_the_wait_is_0() {
+    let (script, client) = Script::single(true);
+    let call = client.acquire_with(&["k"], 0, LEASE_MS, 0);
+    script.next().reply(b'B', &[]);
+    call.fails("overloaded", &[]);
+}
+
+#[test]
+fn only_an_acquire_with_a_callback_requests_position_updates() {
+    let (script, client) = Script::single(true);
+    for keys in [&["k"][..], &["a", "b"], &["k=shared"]] {
+        client.without_callback(keys);
+        let request = script.next();
+        assert!(!request.sharing.watches_position);
+        // The server sends the first position regardless.
+        request.enqueue(SEQUENCE, 1, None);
+        client.acquire(keys);
+        let sharing = script.next().sharing;
+        assert!(sharing.watches_position && !sharing.dismissible);
+    }
+}
+
+#[test]
+fn every_position_reaches_the_callback_also_after_a_resume() {
+    let (script, client) = Script::single(true);
+    let call = client.dismissible(&["k"]);
+    script.next().disconnect();
+    let request = script.next();
+    assert!(request.sharing.watches_position && request.sharing.dismissible);
+    for (ahead, wait_ms) in [
+        (9, None),
+        (5, Some(u32::MAX - 1)),
+        (6, Some(1_500)),
+        (0, Some(0)),
+    ] {
+        request.enqueue(SEQUENCE, ahead, wait_ms);
+        assert_eq!(call.position(), (ahead as usize, wait_ms));
+    }
+    request.grant(7, 0);
+    call.ticket();
 }
 
 #[test]
@@ -239,12 +284,13 @@ fn close_finishes_releases_and_cancels_before_disconnecting() {
 #[test]
 fn garbage_gives_a_protocol_error_and_a_reconnect() {
     type Garbage = fn(&Request<'_>) -> Vec<u8>;
-    let cases: [(&str, Garbage); 16] = [
+    let cases: [(&str, Garbage); 17] = [
         ("text", |_| b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec()),
         ("unknown opcode", |it| it.frame(b'Z', &[])),
         ("oversized length", |_| b"a\xff\xff".to_vec()),
         ("short body", |it| it.frame(b'a', &[1; 11])),
         ("long body", |it| it.frame(b'B', &[0])),
+        ("no estimated wait", |it| it.frame(b'q', &[1; 20])),
         ("token 0", |it| it.frame(b'a', &[0; 12])),
         ("unknown request", |it| {
             frame(b'B', &(it.id + (1 << 32)).to_be_bytes())

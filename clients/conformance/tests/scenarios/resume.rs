@@ -4,7 +4,7 @@ use ticketing_protocol::extension::Sequence;
 
 use crate::script::{REDIRECTS, Script};
 
-const SEQUENCE: Sequence = Sequence {
+pub const SEQUENCE: Sequence = Sequence {
     term: 1,
     arrival: u64::MAX,
 };
@@ -14,7 +14,7 @@ fn every_attempt_carries_the_owner_and_the_first_sequence_number() {
     let (script, client) = Script::cluster(true);
     let call = client.acquire(&["k"]);
     let first = script.next();
-    first.enqueue(SEQUENCE, 70_000);
+    first.enqueue(SEQUENCE, 70_000, None);
     assert_eq!(call.queued(), 70_000);
     first.disconnect();
     let failures = REDIRECTS.into_iter().chain([(b'I', &[][..]), (b'x', &[])]);
@@ -31,6 +31,7 @@ fn every_attempt_carries_the_owner_and_the_first_sequence_number() {
                 arrival: 1,
             },
             3,
+            None,
         );
         assert_eq!(call.queued(), 3);
         request.reply(opcode, fields);
@@ -96,7 +97,12 @@ fn grant_after_cancel_is_released_by_token() {
 fn failure_after_a_lost_attempt_sends_cancel() {
     let (script, client) = Script::single(true);
     // A single node that lost its state replies Indeterminate to every resume.
-    for (opcode, kind) in [(b'T', "timed_out"), (b'B', "busy"), (b'I', "indeterminate")] {
+    for (opcode, kind) in [
+        (b'T', "timed_out"),
+        (b'b', "held"),
+        (b'B', "overloaded"),
+        (b'I', "indeterminate"),
+    ] {
         let call = client.acquire(&["k"]);
         script.next().disconnect();
         let second = script.next();
@@ -148,7 +154,7 @@ fn every_attempt_repeats_its_modes_or_its_dismissal() {
     let second = script.next();
     assert!(second.sharing.dismissible && second.sharing == first.sharing);
     second.grant(7, 0);
-    let release = client.dismiss(&call.ticket(), "sold out", &["seat"]);
+    let release = client.dismiss(&call.ticket(), 60_000, "sold out", &["seat"]);
     for opcode in *b"IG" {
         let request = script.next();
         let dismissal = request.dismissal.expect("a dismissal");
@@ -156,6 +162,7 @@ fn every_attempt_repeats_its_modes_or_its_dismissal() {
             (dismissal.keys, dismissal.reason.unwrap().as_str()),
             (0b10, "sold out")
         );
+        assert_eq!(dismissal.duration_ms, 60_000);
         request.reply(opcode, &[]);
     }
     release.expect("released");

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, Received};
 use ticketing_harness::raw::frame;
 use ticketing_harness::{TIMEOUT, wait_until};
-use ticketing_protocol::extension::{ExtReply, Sequence, Topology};
+use ticketing_protocol::extension::{ExtReply, Position, Sequence, Topology};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::block_on;
@@ -117,7 +117,7 @@ impl Script {
     /// Acquires a key, which also checks that the client sends no other request first.
     #[track_caller]
     pub fn hold(&self, client: &Driver, key: &str) -> Ticket {
-        let call = client.acquire(&[key]);
+        let call = client.without_callback(&[key]);
         let request = self.next();
         assert_eq!((&*request.keys[0], request.attempt), (key, 1));
         request.grant(7, 0);
@@ -197,14 +197,11 @@ impl Request<'_> {
         });
     }
 
-    pub fn enqueue(&self, sequence: Sequence, ahead: u32) {
+    pub fn enqueue(&self, sequence: Sequence, ahead: u32, wait_ms: Option<u32>) {
         self.send_reply(ExtReply::Queued {
             request_id: self.id,
             sequence,
-            position: ticketing_protocol::extension::Position {
-                ahead,
-                wait_ms: None,
-            },
+            position: Position { ahead, wait_ms },
         });
     }
 

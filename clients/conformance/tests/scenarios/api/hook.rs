@@ -16,8 +16,8 @@ fn reports_each_call_once_even_if_it_throws() {
     let held = client.acquire(&["z", "k"]).ticket();
     client.call_event("acquire_ended", "acquired", "k\tz");
     client.acquire(&["in valid"]).fails("invalid_argument", &[]);
-    client.assert_busy(&["k"]);
-    client.call_event("acquire_ended", "busy", "k");
+    client.assert_held(&["k"]);
+    client.call_event("acquire_ended", "held", "k");
     let waiter = client.acquire(&["k"]).waiting();
     sleep(millis(110));
     client.cancel(&waiter);

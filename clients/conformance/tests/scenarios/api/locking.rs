@@ -9,10 +9,10 @@ use super::start;
 use crate::driver::{LEASE_MS, WAIT_MS};
 
 #[test]
-fn held_key_gives_busy_or_a_grant_in_fifo_order() {
+fn held_key_is_refused_or_granted_in_fifo_order() {
     let (_server, client) = start();
     let mut held = client.acquire(&["k"]).ticket();
-    client.assert_busy(&["k"]);
+    client.assert_held(&["k"]);
     let waiters = [0, 1, 2, 3].map(|ahead| {
         let waiter = client.acquire(&["k"]);
         assert_eq!(waiter.queued(), ahead);
@@ -31,9 +31,9 @@ fn key_set_is_sorted_bytewise_and_held_atomically() {
     let (_server, client) = start();
     // The last two keys sort in the opposite order in UTF-16.
     let keys = ["b", "a", "B", "\u{1f3ab}", "\u{ff21}"];
-    let set = client.acquire(&keys).ticket();
+    let set = client.without_callback(&keys).ticket();
     for key in keys {
-        client.assert_busy(&[key]);
+        client.assert_held(&[key]);
     }
     client.release(&set).expect("released");
     keys.iter().for_each(|key| client.assert_usable(key));
@@ -92,7 +92,7 @@ fn detached_lock_stays_held_until_it_is_released_by_token() {
         client
             .release_token(ticket.token, &["k", "other"])
             .fails("invalid_argument", &[]);
-        client.assert_busy(&["k"]);
+        client.assert_held(&["k"]);
         client.release_token(ticket.token, keys).expect("released");
         client
             .release_token(ticket.token, keys)
@@ -117,7 +117,7 @@ fn cancel_removes_the_waiter_and_its_reservations() {
     client.acquire(&["k=shared"]).ticket();
     for keys in [&["k"][..], &["z", "k"], &["a", "k"]] {
         let waiter = client.acquire_with(keys, 255_000, LEASE_MS, 0).waiting();
-        client.assert_busy(&[if keys[0] == "a" { "a" } else { "k=shared" }]);
+        client.assert_held(&[if keys[0] == "a" { "a" } else { "k=shared" }]);
         client.cancel(&waiter);
         waiter.fails("canceled", &[]);
         client.assert_usable("k=shared");

@@ -2,6 +2,7 @@
 
 mod hook;
 mod locking;
+mod position;
 mod scope;
 mod sharing;
 

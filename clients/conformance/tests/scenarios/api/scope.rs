@@ -14,7 +14,7 @@ fn releases_and_reports_a_loss_unless_the_work_failed() {
     ] {
         let scope = client.scope(&["k"], LEASE_MS);
         let token = scope.ticket().token;
-        client.assert_busy(&["k"]);
+        client.assert_held(&["k"]);
         if is_lost {
             client.release_token(token, &["k"]).expect("released");
         }
