@@ -2,6 +2,7 @@
 //! (docs/reference/metrics.md, "Refusals"). A shard's internal buffers are not such a limit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use ticketing_core::shard::{Shard, ShardLimits};
 
@@ -25,6 +26,9 @@ pub struct JustifiedBusy {
     full_us: BTreeMap<usize, Us>,
     /// By node, the last time at which each key was in use.
     used_us: BTreeMap<usize, BTreeMap<Box<[u8]>, Us>>,
+    /// By node and request, the keys of the key sets that await their final reply. A set can reserve a key
+    /// and withdraw within one turn, as at the end of a grace period, so `observe` may never see it.
+    pending_sets: BTreeMap<(usize, u64), Vec<Rc<[u8]>>>,
 }
 
 impl JustifiedBusy {
@@ -35,7 +39,11 @@ impl JustifiedBusy {
         }
     }
 
-    pub fn arrived(&mut self, socket: SocketId, request: &Request) {
+    pub fn arrived(&mut self, node: usize, socket: SocketId, request: &Request) {
+        let keys = keys_of(&request.name);
+        if keys.len() > 1 && request.acquires().is_some() {
+            self.pending_sets.insert((node, request.id), keys);
+        }
         let in_flight = self.in_flight.entry(socket).or_default();
         if in_flight.len() >= self.limits.in_flight as usize {
             self.excess.insert(request.id);
@@ -76,19 +84,38 @@ impl JustifiedBusy {
         now_us: Us,
     ) -> Check {
         self.in_flight.values_mut().any(|it| it.remove(&request.id));
+        let reserved = self.pending_sets.remove(&(node, request.id));
+        let check = self.check(node, request, verdict, arrived_us, now_us);
+        let keys = reserved.into_iter().flatten();
+        let used_us = self.used_us.entry(node).or_default();
+        used_us.extend(keys.map(|key| (Box::from(&*key), now_us)));
         if now_us - arrived_us > u64::from(self.limits.queue_delay_ms) * MS
             && verdict != Verdict::Busy
         {
             self.full_until(node, now_us + SHEDDING_US);
         }
+        check
+    }
+
+    fn check(
+        &self,
+        node: usize,
+        request: &Request,
+        verdict: Verdict,
+        arrived_us: Us,
+        now_us: Us,
+    ) -> Check {
         let Some((_, waiter)) = request.acquires().filter(|_| verdict == Verdict::Busy) else {
             return Ok(());
         };
         let applied = |at_us: Option<&Us>| at_us.is_some_and(|&at_us| at_us >= arrived_us);
-        let was_used = |key: &[u8]| applied(self.used_us.get(&node).and_then(|it| it.get(key)));
+        let was_used = |key: &Rc<[u8]>| {
+            let mut sets = self.pending_sets.range((node, 0)..(node + 1, 0));
+            applied(self.used_us.get(&node).and_then(|it| it.get(&**key)))
+                || sets.any(|(_, keys)| keys.contains(key))
+        };
         let cannot_wait = waiter.tries_once()
-            && (keys_of(&request.name).iter().any(|key| was_used(key))
-                || now_us - arrived_us > 4 * SECOND);
+            && (keys_of(&request.name).iter().any(was_used) || now_us - arrived_us > 4 * SECOND);
         match cannot_wait || self.excess.contains(&request.id) || applied(self.full_us.get(&node)) {
             true => Ok(()),
             false => Err(format!(

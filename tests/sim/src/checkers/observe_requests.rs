@@ -48,7 +48,7 @@ impl Checkers {
         request: &Request,
     ) {
         self.request(request.id).arrived_us = self.now_us;
-        self.busy.arrived(socket, request);
+        self.busy.arrived(node, socket, request);
         self.dismissals.arrived(node, process, request);
         if !self.clocks_jump {
             self.deadlines
