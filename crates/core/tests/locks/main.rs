@@ -5,6 +5,7 @@ mod foreign;
 mod limits;
 mod matrix;
 mod model;
+mod places;
 mod random;
 mod requests;
 mod script;
@@ -26,6 +27,12 @@ fn attempt(acquire_id: u64, number: u32) -> Attempt {
         owner: Owner { client, acquire_id },
         number: number.try_into().expect("a positive number"),
     }
+}
+
+/// An attempt of a named acquire, from the call `sender`.
+fn named(name: ClientId, sender: u64, number: u32) -> Attempt {
+    let Attempt { owner, number, .. } = attempt(sender, number);
+    Attempt::new(owner, number, Some(name))
 }
 
 fn origin(request_id: u64) -> Origin {
@@ -66,16 +73,13 @@ fn sharing(limits: &[u32], dismissible: bool) -> Sharing {
     }
 }
 
-/// Dismisses the waiters of the keys in the bit mask, if there are any.
-fn dismissal(keys: u16) -> Option<Box<Dismissal>> {
-    let reason = Reason::new("sold out");
-    (keys != 0).then(|| {
-        Box::new(Dismissal {
-            keys,
-            duration_ms: 0,
-            reason,
-        })
-    })
+/// Dismisses the waiters of the keys in the bit mask.
+fn dismissal(keys: u16, duration_ms: u16) -> Dismissal {
+    Dismissal {
+        keys,
+        duration_ms,
+        reason: Reason::new("sold out"),
+    }
 }
 
 /// Encodes a key set without sorting or validating it.

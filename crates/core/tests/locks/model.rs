@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use ticketing_core::locks::{
-    Attempt, GrantToRelease, MaxHolders, Origin, Owner, Sharing, TableLimits, Waiter,
+    Attempt, Dismissal, GrantToRelease, MaxHolders, Origin, Owner, Sharing, TableLimits, Waiter,
 };
 
 /// A key, by number.
@@ -13,12 +13,14 @@ pub type Key = usize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reply {
     Acquired(u64),
-    Queued(u64),
+    Queued { sequence: u64, ahead: usize },
     Stale,
+    Mismatch,
     Dismissed,
     Released,
     NotFound,
     TimedOut,
+    Held,
     Busy,
     Indeterminate,
     NotActive,
@@ -82,6 +84,23 @@ struct InLog {
     requester: Option<Origin>,
 }
 
+/// A key's last dismissal.
+#[derive(Clone, Copy, Debug)]
+struct Dismissed {
+    at_ms: u64,
+    until_ms: u64,
+    /// The last sequence number that had been issued.
+    through: u64,
+}
+
+/// A waiter that watches its position.
+#[derive(Clone, Copy, Debug)]
+struct Watcher {
+    origin: Origin,
+    due_ms: u64,
+    ahead: usize,
+}
+
 /// A key's observable state: its holders' tokens, each with whether its removal is in flight, and the
 /// number of waiters.
 pub type View = (Vec<(u64, bool)>, usize);
@@ -92,6 +111,8 @@ pub struct Model {
     /// The requests awaiting a reply.
     pending: Vec<Pending>,
     log: VecDeque<InLog>,
+    dismissals: Vec<Option<Dismissed>>,
+    watchers: VecDeque<Watcher>,
     ready_ms: u64,
     serving: bool,
     timers_set: u64,
@@ -109,6 +130,8 @@ impl Model {
             holders: vec![Vec::new(); keys],
             pending: Vec::new(),
             log: VecDeque::new(),
+            dismissals: vec![None; keys],
+            watchers: VecDeque::new(),
             ready_ms,
             serving: true,
             timers_set: 0,
@@ -140,33 +163,21 @@ impl Model {
         if now >= timeout_ms {
             return self.reply(origin, timeout_reply);
         }
-        let (mut inherited, mut old_token) = (None, None);
+        let (mut inherited, mut old_token, mut has_grant) = (None, None, false);
         if let Some(new) = attempt {
-            let pending = self.pending.iter().filter(|pending| pending.key == key);
-            let held = self.holders[key]
-                .iter()
-                .map(|it| (it.attempt, it.max_holders));
-            let mut known = pending
-                .map(|it| (it.attempt, it.sharing.modes.0[0]))
-                .chain(self.granting(key))
-                .chain(held);
-            let is_stale = known.any(|(known, mode)| {
-                known.is_some_and(|it| {
-                    it.owner == new.owner && (it.number >= new.number || mode != sharing.modes.0[0])
-                })
-            });
-            drop(known);
-            if is_stale {
+            let known = self.attempts_of(key, new.owner);
+            let differs = known.iter().any(|it| it.1 != sharing.modes.0[0]);
+            if differs && new.is_named() {
+                return self.reply(origin, Reply::Mismatch);
+            }
+            if differs || self.is_superseded(key, new) {
                 return self.reply(origin, Reply::Stale);
             }
-            inherited = self
-                .request_of(key, new.owner)
-                .filter(|_| !try_once)
-                .map(|old| old.position);
+            inherited = self.request_of(key, new.owner).map(|old| old.position);
             match self.supersede(key, new.owner) {
-                GrantToRelease::InFlight => inherited = Some(0),
+                GrantToRelease::InFlight => (inherited, has_grant) = (Some(0), true),
                 GrantToRelease::Held(token) if !self.removal_in_log(token) => {
-                    (inherited, old_token) = (Some(0), Some(token))
+                    (inherited, old_token, has_grant) = (Some(0), Some(token), true)
                 }
                 _ => {}
             }
@@ -186,15 +197,19 @@ impl Model {
         };
         // In version 3, wait 0 needs a key that is entirely unused.
         let is_v3_busy = try_once && attempt.is_none() && self.view(key).is_some();
-        if self.queue(key).is_empty() && self.admits(&pending) && !is_v3_busy {
+        let presented = inherited.or(waiter.sequence().map(|it| it.arrival));
+        if self.is_dismissed(now, &pending, presented) {
+            self.reply(origin, Reply::Dismissed);
+        } else if self.queue(key).is_empty() && self.admits(&pending) && !is_v3_busy {
             if self.locks() >= self.limits.locks_total {
                 return self.reply(origin, Reply::Busy);
             }
             pending.deadline = self.timer(indeterminate_ms);
             self.grant(pending, Vec::new());
+        } else if try_once && !has_grant {
+            self.reply(origin, Reply::Held);
         } else if inherited.is_none()
-            && (try_once
-                || self.queue(key).len() >= self.limits.waiters_per_key
+            && (self.queue(key).len() >= self.limits.waiters_per_key
                 || self
                     .pending
                     .iter()
@@ -206,15 +221,14 @@ impl Model {
         } else {
             pending.phase = Phase::Queued;
             pending.deadline = self.timer(timeout_ms);
-            let presented = waiter.sequence().map(|sequence| sequence.arrival);
-            pending.position = inherited.or(presented).unwrap_or_else(|| {
+            pending.position = presented.unwrap_or_else(|| {
                 self.positions += 1;
                 self.positions
             });
-            if attempt.is_some() && pending.position > 0 {
-                self.reply(origin, Reply::Queued(pending.position));
-            }
             self.pending.push(pending);
+            if attempt.is_some() {
+                self.report_position(now, origin, None);
+            }
             if let Some(token) = old_token {
                 self.remove(now, key, Change::Release { token }, None);
             }
@@ -222,10 +236,91 @@ impl Model {
         self.grant_waiters(now, key, Vec::new());
     }
 
-    pub fn cancel(&mut self, now: u64, key: Key, owner: Owner) -> GrantToRelease {
-        let remaining = self.supersede(key, owner);
+    /// Only the Cancel of a named acquire counts as an attempt.
+    pub fn cancel(&mut self, now: u64, origin: Origin, key: Key, attempt: Attempt) {
+        if attempt.is_named() && self.is_superseded(key, attempt) {
+            return self.reply(origin, Reply::Stale);
+        }
+        let remaining = self.supersede(key, attempt.owner);
         self.grant_waiters(now, key, Vec::new());
-        remaining
+        match remaining {
+            GrantToRelease::None => self.reply(origin, Reply::NotFound),
+            GrantToRelease::InFlight => self.reply(origin, Reply::Indeterminate),
+            GrantToRelease::Held(token) => self.release(now, origin, now, key, token, None),
+        }
+    }
+
+    /// The owner's attempts that are pending, in the log or holding, with their modes.
+    fn attempts_of(&self, key: Key, owner: Owner) -> Vec<(Attempt, MaxHolders)> {
+        let pending = self.pending.iter().filter(|pending| pending.key == key);
+        let held = self.holders[key].iter();
+        pending
+            .map(|it| (it.attempt, it.sharing.modes.0[0]))
+            .chain(self.granting(key))
+            .chain(held.map(|it| (it.attempt, it.max_holders)))
+            .filter_map(|(attempt, mode)| Some((attempt.filter(|it| it.owner == owner)?, mode)))
+            .collect()
+    }
+
+    fn is_superseded(&self, key: Key, new: Attempt) -> bool {
+        let of_caller = |it: Attempt| it.number.get() / 4_096;
+        self.attempts_of(key, new.owner).iter().any(|&(known, _)| {
+            known.number >= new.number
+                || (known.sender != new.sender && of_caller(known) == of_caller(new))
+        })
+    }
+
+    /// An owner that has had its turn is exempt.
+    fn is_dismissed(&self, now: u64, new: &Pending, sequence: Option<u64>) -> bool {
+        let applies = |it: Dismissed| {
+            let was_waiting = new.attempt.is_some_and(Attempt::is_named)
+                && sequence.is_some_and(|sequence| sequence <= it.through);
+            now < it.until_ms || (was_waiting && now < it.at_ms + 120_000)
+        };
+        new.sharing.dismissible
+            && sequence != Some(0)
+            && self.dismissals[new.key].is_some_and(applies)
+    }
+
+    fn dismiss(&mut self, now: u64, key: Key, dismissal: Dismissal) {
+        let waiters = self.queue(key);
+        if dismissal.reason.is_none() {
+            self.dismissals[key] = None;
+        } else if dismissal.duration_ms > 0 || !waiters.is_empty() {
+            let earlier_ms = self.dismissals[key].map_or(0, |it| it.until_ms);
+            self.dismissals[key] = Some(Dismissed {
+                at_ms: now,
+                until_ms: earlier_ms.max(now + u64::from(dismissal.duration_ms)),
+                through: self.positions,
+            });
+            for waiter in waiters.iter().filter(|it| it.sharing.dismissible) {
+                self.take(waiter.origin);
+                self.reply(waiter.origin, Reply::Dismissed);
+            }
+        }
+    }
+
+    /// Sends Queued if the request is waiting for its turn, and is not where it was last `reported`.
+    fn report_position(&mut self, now: u64, origin: Origin, reported: Option<usize>) {
+        let is_waiting =
+            |it: &Pending| it.origin == origin && it.phase == Phase::Queued && it.position > 0;
+        let Some(waiter) = self.pending.iter().find(|it| is_waiting(it)).cloned() else {
+            return;
+        };
+        let queue = self.queue(waiter.key);
+        let ahead = queue.iter().take_while(|it| it.origin != origin).count();
+        if reported != Some(ahead) {
+            let sequence = waiter.position;
+            self.reply(origin, Reply::Queued { sequence, ahead });
+        }
+        if waiter.sharing.watches_position {
+            let due_ms = now + 1_000;
+            self.watchers.push_back(Watcher {
+                origin,
+                due_ms,
+                ahead,
+            });
+        }
     }
 
     fn supersede(&mut self, key: Key, owner: Owner) -> GrantToRelease {
@@ -247,11 +342,11 @@ impl Model {
         arrived: u64,
         key: Key,
         token: u64,
-        dismisses: bool,
+        dismissal: Option<Dismissal>,
     ) {
-        let Some(&holder) = self.holders[key].iter().find(|it| it.token == token) else {
+        if !self.tokens(key).contains(&token) {
             return self.reply(origin, Reply::NotFound);
-        };
+        }
         let duplicates = self
             .pending
             .iter()
@@ -279,15 +374,10 @@ impl Model {
             timeout_reply: Reply::Indeterminate,
             sharing: Sharing::default(),
         });
-        if first && dismisses && holder.max_holders.is_exclusive() {
-            for waiter in self.queue(key) {
-                if waiter.sharing.dismissible {
-                    self.take(waiter.origin);
-                    self.reply(waiter.origin, Reply::Dismissed);
-                }
-            }
-        }
         if first {
+            if let Some(dismissal) = dismissal {
+                self.dismiss(now, key, dismissal);
+            }
             self.remove(now, key, Change::Release { token }, Some(origin));
         }
     }
@@ -390,6 +480,9 @@ impl Model {
             );
             self.grant_waiters(now, pending.key, Vec::new());
         }
+        while let Some(watcher) = self.watchers.pop_front_if(|it| it.due_ms <= now) {
+            self.report_position(now, watcher.origin, Some(watcher.ahead));
+        }
         if !self.serving {
             return;
         }
@@ -426,7 +519,8 @@ impl Model {
             .running_leases()
             .map(|lease| lease.0)
             .filter(|_| self.serving);
-        waits.chain(leases).min()
+        let updates = self.watchers.iter().map(|it| it.due_ms);
+        waits.chain(leases).chain(updates).min()
     }
 
     /// The pending requests and their keys.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 use ticketing_core::locks::{
-    Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, Sequence,
-    Sharing, TableLimits, Waiter, held_locks, key_hash,
+    Applied, Attempt, ClientId, Command, Dismissal, GrantRef, LockReply, LockState, LockTable,
+    Operation, Origin, Outputs, Owner, Reason, Refusal, Request, Sequence, Sharing, TableLimits,
+    Waiter, held_locks, key_hash,
 };
 
-use crate::attempt;
 use crate::model::{Change, Key, Model, Reply};
 
 const KEYS: usize = 4;
@@ -25,15 +25,14 @@ enum Step {
     /// An extended acquire. Attempt numbers arrive in any order.
     Attempt {
         key: Key,
-        owner: u64,
-        number: u32,
+        attempt: Attempt,
         wait_ms: u32,
         sharing: Sharing,
         ago_ms: u64,
     },
     Cancel {
         key: Key,
-        owner: u64,
+        attempt: Attempt,
     },
     /// Releases with a holder's fencing token plus `off`, so a non-zero `off` gives a wrong
     /// token.
@@ -41,7 +40,7 @@ enum Step {
         key: Key,
         off: u64,
         pick: usize,
-        dismisses: bool,
+        dismissal: Option<Dismissal>,
         ago_ms: u64,
     },
     Disconnect {
@@ -71,30 +70,61 @@ enum Step {
     },
 }
 
+/// An owner's index, and one of its attempts. The first three are named, and have two senders.
+fn attempt() -> impl Strategy<Value = (u32, Attempt)> {
+    (0..7_u32, 1..3_u64, 0..4_u32, 1..3_u32).prop_map(|(owner, sender, request, send)| {
+        let name = ClientId([owner as u8; 16]);
+        let attempt = match owner {
+            0..3 => crate::named(name, sender, request << 12 | send),
+            _ => crate::attempt(owner.into(), 2 * request + send),
+        };
+        (owner, attempt)
+    })
+}
+
+fn dismissal() -> impl Strategy<Value = Option<Dismissal>> {
+    let of = |reason, duration_ms| {
+        Some(Dismissal {
+            keys: 0,
+            duration_ms,
+            reason: Reason::new(reason),
+        })
+    };
+    prop_oneof![
+        4 => Just(None),
+        2 => Just(of("sold out", 0)),
+        2 => (1..3_000_u16).prop_map(move |ms| of("sold out", ms)),
+        // An empty reason reopens.
+        2 => Just(of("", 0)),
+    ]
+}
+
 fn step() -> impl Strategy<Value = Step> {
     let key = || prop_oneof![3 => Just(0), 1 => 0..KEYS];
     let wait_s = prop_oneof![1 => Just(0_u8), 3 => 1..4_u8, 2 => Just(30)];
     let ago_ms = || prop_oneof![3 => Just(0_u64), 1 => 0..300_u64, 1 => 0..1_400_u64];
     // A resume with another mode is refused, so an owner mostly keeps its own.
     let owner = (
-        0..7_u64,
+        attempt(),
         prop_oneof![7 => Just(0), 1 => 1..4_u32],
-        any::<bool>(),
+        any::<(bool, bool)>(),
     )
-        .prop_map(|(owner, change, it)| {
-            (owner, crate::sharing(&[(owner as u32 + change) % 4], it))
+        .prop_map(|((owner, attempt), change, (dismissible, watches))| {
+            let mut sharing = crate::sharing(&[(owner + change) % 4], dismissible);
+            sharing.watches_position = watches;
+            (attempt, sharing)
         });
     prop_oneof![
         12 => (key(), wait_s, 1..4_u8, ago_ms()).prop_map(|(key, wait_s, lease_s, ago_ms)| {
             Step::Acquire { key, wait_s, lease_s, ago_ms }
         }),
-        30 => (key(), owner, 1..9_u32, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms())
-            .prop_map(|(key, (owner, sharing), number, wait_ms, ago_ms)| {
-                Step::Attempt { key, owner, number, wait_ms, ago_ms, sharing }
+        30 => (key(), owner, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms())
+            .prop_map(|(key, (attempt, sharing), wait_ms, ago_ms)| {
+                Step::Attempt { key, attempt, wait_ms, ago_ms, sharing }
             }),
-        3 => (key(), 0..4_u64).prop_map(|(key, owner)| Step::Cancel { key, owner }),
-        9 => (key(), prop_oneof![4 => Just(0), 1 => 1..3_u64], ago_ms(), 0..3_usize, any::<bool>())
-            .prop_map(|(key, off, ago_ms, pick, dismisses)| Step::Release { key, off, ago_ms, pick, dismisses }),
+        4 => (key(), attempt()).prop_map(|(key, (_, attempt))| Step::Cancel { key, attempt }),
+        9 => (key(), prop_oneof![4 => Just(0), 1 => 1..3_u64], ago_ms(), 0..3_usize, dismissal())
+            .prop_map(|(key, off, ago_ms, pick, dismissal)| Step::Release { key, off, ago_ms, pick, dismissal }),
         2 => any::<usize>().prop_map(|pick| Step::Disconnect { pick }),
         2 => any::<usize>().prop_map(|pick| Step::Undelivered { pick }),
         10 => (1..5_usize, 1..4_u64).prop_map(|(count, gap)| Step::Apply { count, gap }),
@@ -146,7 +176,7 @@ struct World {
     /// Pending version 3 acquires with a non-zero wait.
     waiting: BTreeMap<Origin, Key>,
     /// Each owner's first sequence number.
-    sequences: BTreeMap<(Key, u64), Sequence>,
+    sequences: BTreeMap<(Key, Owner), Sequence>,
     held: BTreeSet<(Key, u64)>,
     /// The earliest allowed expiry of each token.
     lease_over_ms: BTreeMap<u64, u64>,
@@ -212,21 +242,21 @@ impl World {
             }
             Step::Attempt {
                 key,
-                owner,
-                number,
+                attempt,
                 wait_ms,
                 ago_ms,
                 sharing,
             } => {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
+                let owner = attempt.owner;
                 // Some attempts are sent before the Queued reply arrives.
                 let sequence = self
                     .sequences
                     .get(&(key, owner))
                     .copied()
-                    .filter(|_| number % 3 != 0);
+                    .filter(|_| attempt.number.get() % 3 != 0);
                 let waiter = Waiter::Owned {
-                    attempt: attempt(owner, number),
+                    attempt,
                     sequence,
                     wait_ms,
                 };
@@ -240,17 +270,22 @@ impl World {
                     self.sequences.entry((key, owner)).or_insert(*sequence);
                 }
             }
-            Step::Cancel { key, owner } => {
-                let ((name, hash), owner) = (name(key), attempt(owner, 1).owner);
-                let remaining = self.table.cancel(now, owner, hash, &name, &mut self.out);
-                assert_eq!(remaining, self.model.cancel(now, key, owner));
+            Step::Cancel { key, attempt } => {
+                let ((name, hash), origin) = (name(key), self.origin());
+                let cancel = Operation::Cancel {
+                    owner: attempt.owner,
+                    attempt: attempt.is_named().then_some(attempt),
+                };
+                let request = Request::new(origin, now, hash, &name, cancel);
+                self.table.execute(now, &request, &mut self.out);
+                self.model.cancel(now, origin, key, attempt);
             }
             Step::Release {
                 key,
                 off,
                 ago_ms,
                 pick,
-                dismisses,
+                dismissal,
             } => {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
                 let token = self
@@ -263,10 +298,10 @@ impl World {
                     + off;
                 let (name, hash) = name(key);
                 let mut request = crate::release(origin, arrived, hash, &name, token);
-                request.dismissal = crate::dismissal(dismisses.into());
+                request.dismissal = dismissal.map(Box::new);
                 self.table.execute(now, &request, &mut self.out);
                 self.model
-                    .release(now, origin, arrived, key, token, dismisses);
+                    .release(now, origin, arrived, key, token, dismissal);
             }
             Step::Disconnect { pick } => {
                 let pending = self.model.pending();
@@ -510,15 +545,17 @@ impl World {
             LockReply::Released => Reply::Released,
             LockReply::NotFound => Reply::NotFound,
             LockReply::TimedOut => Reply::TimedOut,
+            LockReply::Busy(Refusal::KeyHeld) => Reply::Held,
             LockReply::Busy(_) => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
-            LockReply::Queued { sequence, .. } => Reply::Queued(sequence.arrival),
+            LockReply::Queued { sequence, position } => Reply::Queued {
+                sequence: sequence.arrival,
+                ahead: position.ahead as usize,
+            },
             LockReply::Dismissed { .. } => Reply::Dismissed,
             LockReply::Stale => Reply::Stale,
-            LockReply::GroupMismatch => {
-                panic!("unexpected GroupMismatch reply: this test uses only single keys")
-            }
+            LockReply::GroupMismatch => Reply::Mismatch,
         }
     }
 

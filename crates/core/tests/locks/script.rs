@@ -5,24 +5,25 @@
 //! | `acquire NAME[@KEY] WAIT_S [LEASE_S]` | client NAME acquires; the default lease is 100 s |
 //! | `release NAME[@KEY] TOKEN` | client NAME releases |
 //! | `share NAME[@KEY] LIMIT WAIT_MS` | a dismissible extended acquire; limit 0 is shared |
-//! | `dismiss NAME[@KEY] TOKEN` | a release that dismisses waiters |
+//! | `poll NAME NUMBER [SEQUENCE]` | request NUMBER of the one named acquire; it is dismissible and watches its position |
+//! | `dismiss NAME[@KEY] TOKEN [MS]` | a release that dismisses waiters, and lasts for MS |
 //! | `apply` | commits and applies the table's oldest proposal |
 //! | `foreign grant`, `foreign release T`, `foreign expire T` | applies another leader's command |
 //! | `gone NAME` | NAME disconnects |
 //! | `undelivered NAME` | NAME's grant cannot be delivered |
 //! | `now MS`, `at MS` | sets the clock; `at` also fires timers |
-//! | `ready`, `stop` | starts serving; starts a graceful shutdown |
+//! | `ready`, `stop`, `depose` | starts serving; starts a graceful shutdown; steps down |
 //!
 //! The output lists replies, then proposals. `a=A5` means that client `a` got Acquired with token
 //! 5; the other letters are Released, NotFound, TimedOut, Busy, Indeterminate, and X for NotActive.
 //! `[R5 G]` is a Release of token 5 paired with a Grant, and `[E5]` an Expire. Log indexes start at
-//! 1.
+//! 1. `Q2~900` is Queued with 2 waiters ahead and an estimated wait of 900 ms, and `D` is Dismissed.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing_core::locks::{
-    Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, TableLimits,
-    Waiter, key_hash,
+    Applied, ClientId, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs,
+    Sequence, TableLimits, Waiter, key_hash,
 };
 
 /// The table's clock reading when a script starts. It is long after the table became leader.
@@ -93,11 +94,31 @@ impl Runner {
                     .replies
                     .retain(|it| !matches!(it.1, LockReply::Queued { .. }));
             }
-            [verb @ ("release" | "dismiss"), client, token] => {
+            ["poll", client, request, ref sequence @ ..] => {
+                let (origin, key) = self.client(client);
+                let (sender, request) = (crate::request_id(origin), number(request) as u32);
+                let waiter = Waiter::Owned {
+                    attempt: crate::named(ClientId([1; 16]), sender, (request - 1) << 12 | 1),
+                    sequence: sequence.first().map(|it| Sequence {
+                        term: 0,
+                        arrival: number(it),
+                    }),
+                    wait_ms: 255_000,
+                };
+                let mut request =
+                    crate::acquire(origin, self.now_ms, hash(&key), &key, waiter, 100);
+                (
+                    request.sharing.dismissible,
+                    request.sharing.watches_position,
+                ) = (true, true);
+                self.table.execute(self.now_ms, &request, &mut self.out);
+            }
+            [verb @ ("release" | "dismiss"), client, token, ref ms @ ..] => {
                 let (origin, key) = self.client(client);
                 let (now_ms, token, hash) = (self.now_ms, number(token), hash(&key));
                 let mut request = crate::release(origin, now_ms, hash, &key, token);
-                request.dismissal = crate::dismissal((verb == "dismiss").into());
+                let dismissal = crate::dismissal(0, ms.first().map_or(0, |it| number(it) as u16));
+                request.dismissal = (verb == "dismiss").then(|| dismissal.into());
                 self.table.execute(now_ms, &request, &mut self.out);
             }
             ["apply"] => {
@@ -143,6 +164,7 @@ impl Runner {
                 self.table.advance(self.now_ms, &mut self.out);
             }
             ["ready"] => self.table.set_ready(self.now_ms),
+            ["depose"] => self.table.step_down(self.now_ms, &mut self.out),
             ["stop"] => self.table.stop_acquires(self.now_ms, &mut self.out),
             _ => panic!("unknown step {step}"),
         }
@@ -218,9 +240,10 @@ impl Runner {
                     self.grants.insert(name.clone(), grant);
                     format!("A{token}")
                 }
-                LockReply::Queued { sequence, position } => {
-                    format!("Q{}.{}+{}", sequence.term, sequence.arrival, position.ahead)
-                }
+                LockReply::Queued { position, .. } => match position.wait_ms {
+                    Some(wait_ms) => format!("Q{}~{wait_ms}", position.ahead),
+                    None => format!("Q{}", position.ahead),
+                },
                 LockReply::Dismissed { .. } => "D".into(),
                 LockReply::Stale => "S".into(),
                 LockReply::Released => "R".into(),

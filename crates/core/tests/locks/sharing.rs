@@ -118,7 +118,7 @@ fn dismisses_in_slices_before_the_next_grant() {
 }
 
 #[test]
-fn only_the_first_release_of_an_exclusive_holder_dismisses() {
+fn only_the_first_release_of_a_holder_dismisses() {
     run(&[
         ("acquire x 0", "[G]"),
         ("share a 0 900", ""),
@@ -130,7 +130,7 @@ fn only_the_first_release_of_an_exclusive_holder_dismisses() {
         ("apply", "x=R retry=N"),
         ("apply", "a=A3"),
         ("dismiss retry 1", "retry=N"),
-        ("dismiss a 3", "[R3 G]"),
+        ("dismiss a 3", "b=D [R3]"),
     ]);
 }
 

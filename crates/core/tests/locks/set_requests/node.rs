@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing_core::locks::{
-    Command, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders, Orphan, Outputs,
-    ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter, key_hash,
-    shard_of,
+    Command, Dismissal, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders, Orphan,
+    Outputs, ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter,
+    key_hash, shard_of,
 };
 
 use crate::{attempt, key_set};
@@ -47,8 +47,8 @@ pub struct Node {
     pub held: BTreeMap<(String, u64), MaxHolders>,
     /// Used up by the next acquire.
     pub sharing: Sharing,
-    /// The key mask of a dismissal, used up by the next release.
-    pub dismisses: u16,
+    /// Used up by the next release.
+    pub dismissal: Option<Dismissal>,
     /// How many keys were already held when a grant of them committed.
     pub rejected: usize,
     pub orphans: Vec<Orphan>,
@@ -83,7 +83,7 @@ impl Node {
             held: BTreeMap::new(),
             rejected: 0,
             sharing: Sharing::default(),
-            dismisses: 0,
+            dismissal: None,
             orphans: Vec::new(),
             grants: BTreeMap::new(),
             channels: BTreeMap::new(),
@@ -194,7 +194,7 @@ impl Node {
         let table = &mut self.tables[usize::from(shard)];
         let (hash, key, scope) = target(keys);
         let mut request = crate::release(origin, now_ms, hash, &key, token).with_scope(scope);
-        request.dismissal = crate::dismissal(std::mem::take(&mut self.dismisses));
+        request.dismissal = self.dismissal.take().map(Box::new);
         table.execute(now_ms, &request, &mut self.out);
         self.drain(shard);
         id

@@ -26,6 +26,7 @@ fn run(seed: u64, changes_leader: bool) -> usize {
     };
     let mut node = Node::serving(usize::from(shards), &limits);
     // Odd seeds add extended acquires. Some reuse an owner for other keys, or another's sequence number.
+    // Owner 0 is a named acquire.
     let (extended, owners) = (seed % 2 == 1, [(); 4].map(|()| keys(&mut rng)));
     for step in 0..600 {
         match rng.u64(..if extended { 106 } else { 100 }) {
@@ -40,6 +41,7 @@ fn run(seed: u64, changes_leader: bool) -> usize {
                 if seed % 4 == 3 {
                     let limits = Vec::from_iter(keys.iter().map(|_| rng.u32(..4)));
                     node.sharing = crate::sharing(&limits, rng.bool());
+                    node.sharing.watches_position = rng.bool();
                 }
                 node.attempt(keys, (owner as u64, number), sequence, rng.u32(..4) * 300);
             }
@@ -65,7 +67,9 @@ fn run(seed: u64, changes_leader: bool) -> usize {
                     if rng.u64(..4) > 0 {
                         node.grants.remove(&id);
                     }
-                    node.dismisses = rng.u16(..1 << keys.len());
+                    let dismissal =
+                        crate::dismissal(rng.u16(..1 << keys.len()), rng.u16(..2) * 500);
+                    node.dismissal = rng.bool().then_some(dismissal);
                     node.release(&keys, token);
                 }
             }

@@ -17,7 +17,7 @@ fn dismissal_reaches_other_shards_before_the_release() {
     let after_reservation = share(&mut node, &keys[..1], &[], (2, 1));
     let unselected = share(&mut node, &keys[1..2], &[], (3, 1));
     node.settle();
-    node.dismisses = 0b10;
+    node.dismissal = Some(crate::dismissal(0b10, 0));
     let release = node.release(&keys[1..], node.token(holder));
     assert_eq!(node.waiting_to_commit(), 0);
     node.settle();
@@ -29,6 +29,21 @@ fn dismissal_reaches_other_shards_before_the_release() {
         [release, after_reservation, unselected].map(|id| node.reply(id)),
         ["R", "A", "A"]
     );
+}
+
+#[test]
+fn a_mask_selects_keys_in_any_mode_and_0_the_exclusive_ones() {
+    for (mask, expected) in [(0, ["A", "A", "D"]), (0b011, ["D", "D", "A"])] {
+        let (mut node, keys) = three();
+        let holder = share(&mut node, &keys, &[0, 2, 1], (1, 1));
+        node.settle();
+        node.dismissal = Some(crate::dismissal(mask, 60_000));
+        node.release(&keys, node.token(holder));
+        node.settle();
+        let later = [0, 1, 2].map(|at| share(&mut node, &keys[at..=at], &[], (2 + at as u64, 1)));
+        node.settle();
+        assert_eq!(later.map(|id| node.reply(id)), expected);
+    }
 }
 
 #[test]
