@@ -35,6 +35,28 @@ pub enum Bug {
     DismissesWithStaleToken,
     /// A dismissal includes waiters that are not dismissible.
     DismissesAllWaiters,
+    /// An overloaded shard replies Held to an extended acquire.
+    HeldWhenOverloaded,
+    /// An extended acquire of a held key gets Busy instead of Held.
+    OverloadedWhenHeld,
+    /// A dismissal applies only to the present waiters.
+    DismissalNeverLasts,
+    /// A dismissal lasts twice as long as requested.
+    DismissalOutlasts,
+    /// A node that leads again remembers the dismissals of its earlier term.
+    DismissalSurvivesTerm,
+    /// A reopen leaves the dismissal in place.
+    IgnoresReopen,
+    /// A remembered dismissal also applies to named waiters that were queued after it.
+    DismissesLaterCallers,
+    /// A waiter's position omits the head of the queue.
+    UndercountsPosition,
+    /// Waiters get position updates although they did not request them.
+    UpdatesAllPositions,
+    /// A copy of a named acquire's request displaces the original by being resent.
+    IgnoresSender,
+    /// The Cancel of a named acquire also ends later attempts.
+    CancelIgnoresAttempts,
     /// A Grant is proposed for a waiter that has timed out.
     GrantsAfterTimedOut,
     /// A grant whose requester is gone is left to expire.

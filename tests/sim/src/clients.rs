@@ -29,11 +29,14 @@ pub struct Client {
     pub timer_us: Option<Us>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Task {
     pub behavior: Behavior,
     pub keys: Vec<String>,
-    pub wait_until: Time,
+    pub wait: Duration,
+    pub started_at: Time,
+    /// For a named acquire, the caller and the number of its request.
+    pub caller: Option<(usize, u32)>,
     pub token: Option<u64>,
 }
 

@@ -22,9 +22,15 @@ pub struct Request {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Operation {
-    Acquire { waiter: Waiter, lease_s: u8 },
-    Release { token: u64 },
-    Cancel(Owner),
+    Acquire {
+        waiter: Waiter,
+        lease_s: u8,
+    },
+    Release {
+        token: u64,
+    },
+    /// The Cancel of a named acquire is itself an attempt.
+    Cancel(Owner, Option<Attempt>),
 }
 
 /// The fields that an acquire shares with its Grant: lock name, lease in seconds and attempt. Only
@@ -84,12 +90,25 @@ impl Request {
                 (keys.as_bytes(), Operation::Release { token })
             }
             ExtRequest::Cancel {
-                acquire_id, key, ..
-            } => (key, Operation::Cancel(owner(acquire_id))),
+                acquire_id,
+                key,
+                named,
+                ..
+            } => {
+                let attempt = named.and_then(|(name, number)| {
+                    Some(Attempt::new(
+                        owner(acquire_id),
+                        number.try_into().ok()?,
+                        Some(name),
+                    ))
+                });
+                let owner = attempt.map_or(owner(acquire_id), |it| it.owner);
+                (key, Operation::Cancel(owner, attempt))
+            }
             ExtRequest::Acquire(frame) => {
                 let (owner, number) = (owner(frame.acquire_id), frame.attempt.try_into().ok()?);
                 let waiter = Waiter::Owned {
-                    attempt: Attempt::new(owner, number, None),
+                    attempt: Attempt::new(owner, number, frame.name),
                     sequence: frame.sequence,
                     wait_ms: frame.wait_ms,
                 };
@@ -112,6 +131,15 @@ impl Request {
 
     pub fn wire_id(&self) -> u64 {
         self.id / 100
+    }
+
+    /// The attempt of a named acquire or of its Cancel.
+    pub fn named(&self) -> Option<Attempt> {
+        match self.operation {
+            Operation::Acquire { waiter, .. } => waiter.attempt().filter(|it| it.is_named()),
+            Operation::Cancel(_, attempt) => attempt,
+            Operation::Release { .. } => None,
+        }
     }
 
     pub fn acquires(&self) -> Option<(AcquireId, Waiter)> {
@@ -159,7 +187,10 @@ impl fmt::Display for Request {
 /// The result of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    Queued(Sequence),
+    Queued {
+        sequence: Sequence,
+        ahead: u32,
+    },
     Stale,
     Cancelled,
     /// A simulated client gives its release's token as the reason.
@@ -174,6 +205,7 @@ pub enum Verdict {
     Released,
     NotFound,
     TimedOut,
+    Held,
     Busy,
     Indeterminate,
     /// A redirect, with the leader's slot if it is known.
@@ -186,13 +218,14 @@ impl Verdict {
     pub fn description(self) -> &'static str {
         match self {
             Self::Acquired { .. } => "replies: Acquired",
-            Self::Queued(_) => "replies: Queued",
+            Self::Queued { .. } => "replies: Queued",
             Self::Dismissed { .. } => "replies: Dismissed",
             Self::Stale => "replies: Stale",
             Self::Cancelled => "replies: Cancelled",
             Self::Released => "replies: Released",
             Self::NotFound => "replies: NotFound",
             Self::TimedOut => "replies: TimedOut",
+            Self::Held => "replies: Held",
             Self::Busy => "replies: Busy",
             Self::Indeterminate => "replies: Indeterminate",
             Self::Moved(_) => "replies: Moved",
@@ -205,7 +238,12 @@ impl Verdict {
     pub fn is_refusal(self) -> bool {
         matches!(
             self,
-            Self::TimedOut | Self::Busy | Self::Dismissed { .. } | Self::Moved(_) | Self::NoLeader
+            Self::TimedOut
+                | Self::Held
+                | Self::Busy
+                | Self::Dismissed { .. }
+                | Self::Moved(_)
+                | Self::NoLeader
         )
     }
 
@@ -213,8 +251,13 @@ impl Verdict {
     pub fn of(reply: ExtReply) -> Option<(u64, Self)> {
         let verdict = match reply {
             ExtReply::Hello { .. } | ExtReply::Pong | ExtReply::Leader { .. } => return None,
-            ExtReply::Held { request_id } => return Self::of(Reply::Busy { request_id }.into()),
-            ExtReply::Queued { sequence, .. } => Self::Queued(sequence),
+            ExtReply::Held { .. } => Self::Held,
+            ExtReply::Queued {
+                sequence, position, ..
+            } => Self::Queued {
+                sequence,
+                ahead: position.ahead,
+            },
             ExtReply::Acquired {
                 token, queued_ms, ..
             } => Self::Acquired { token, queued_ms },

@@ -57,6 +57,8 @@ pub enum Focus {
     Membership,
     /// Leaders that are cut off with proposals in flight.
     Partitions,
+    /// Callers that poll named acquires through several gateways, with dismissals and leader changes.
+    Places,
     /// Attempts and replies that arrive after the acquire was resumed or cancelled.
     Resumes,
     /// Every node is restored from a backup at once, or a single node starts on an empty disk.
@@ -227,6 +229,8 @@ pub struct Plan {
     pub sets_per_mille: u32,
     /// How many of every 1,000 extended calls use modes or dismissal.
     pub sharing_per_mille: u32,
+    /// The share of extended acquires that are named, and polled by a caller.
+    pub named_per_mille: u32,
     /// Whether the shards grant, dismiss or disconnect only one waiter at a time.
     pub tiny_slices: bool,
 }
@@ -354,6 +358,7 @@ impl Plan {
             },
             sets_per_mille: sometimes(rng, 600, 50, 800) as u32,
             sharing_per_mille: sometimes(rng, 500, 100, 1_000) as u32,
+            named_per_mille: sometimes(rng, 400, 50, 300) as u32,
             tiny_slices: rng.chance(250),
         }
     }
@@ -432,6 +437,20 @@ impl Plan {
             Focus::Partitions => {
                 self.snapshots.log_entries = 16;
                 &[Isolate, Split, Heal, Heal, ClientDisconnect, SlowClient]
+            }
+            Focus::Places => {
+                (self.named_per_mille, self.sharing_per_mille) = (600, 600);
+                (self.recoveries, self.keys) = (&[Recovery::Resume], *rng.pick(&[3, 12]));
+                (self.think_us, self.snapshots.log_entries) = (self.clients as u64 * 80 * MS, 16);
+                &[
+                    DelayedFlow,
+                    ClientDisconnect,
+                    Transfer,
+                    Transfer,
+                    Kill,
+                    Isolate,
+                    Heal,
+                ]
             }
             Focus::Rollbacks => {
                 (self.nodes, self.spares) = (*rng.pick(&[1, 3]), 0);

@@ -93,6 +93,20 @@ fn rolls_back_single_nodes_and_clusters() {
 }
 
 #[test]
+fn polls_named_acquires_through_gateways() {
+    reaches(
+        Focus::Places,
+        &[
+            "grants to callers",
+            "position updates",
+            "lasting dismissals",
+            "dismissals of absent callers",
+            "replies: Held",
+        ],
+    );
+}
+
+#[test]
 fn shares_keys_and_dismisses_waiters() {
     reaches(
         Focus::Sharing,

@@ -13,6 +13,7 @@ use super::request::{Operation, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
+use crate::bug;
 
 /// The grant that remains to be released after [`LockTable::cancel`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +140,7 @@ impl LockTable {
         if waiter.attempt().is_some() && sequence != FRONT {
             let position = self.position(request);
             self.reply(origin, LockReply::Queued { sequence, position }, out);
-            if watches_position {
+            if watches_position || bug::UpdatesAllPositions.injected() {
                 self.positions
                     .watch(self.now_ms, origin, waiter.attempt(), Some(position.ahead));
             }
@@ -208,7 +209,7 @@ impl LockTable {
         known
             .chain(self.set_attempts(owner))
             .flatten()
-            .any(|it| !attempt.supersedes(it))
+            .any(|it| !attempt.supersedes(it) && !bug::CancelIgnoresAttempts.injected())
     }
 
     /// Whether the acquire's owner is waiting for its keys, so that a resume adds nothing.

@@ -7,6 +7,7 @@ use super::Reason;
 use super::limits::{DISMISSAL_MEMORY_MS, DISMISSALS_MAX};
 use super::owner::Sequence;
 use super::pending::Pending;
+use crate::bug;
 
 #[derive(Default)]
 pub(super) struct Dismissals {
@@ -35,7 +36,12 @@ impl Dismissals {
         through: Sequence,
         reason: Reason,
     ) {
-        let until_ms = self.remove(key).max(now_ms + u64::from(duration_ms));
+        let duration_ms = match u64::from(duration_ms) {
+            _ if bug::DismissalNeverLasts.injected() => 0,
+            ms if bug::DismissalOutlasts.injected() => 2 * ms,
+            ms => ms,
+        };
+        let until_ms = self.remove(key).max(now_ms + duration_ms);
         if self.by_age.len() == DISMISSALS_MAX
             && let Some((_, oldest)) = self.by_age.pop_first()
         {
@@ -80,7 +86,8 @@ impl Dismissals {
     ) -> Option<Reason> {
         let record = request.dismissible.then(|| self.by_key.get(key))??;
         let was_dismissed = request.attempt.is_some_and(|it| it.is_named())
-            && sequence.is_some_and(|it| it <= record.through)
+            && sequence
+                .is_some_and(|it| it <= record.through || bug::DismissesLaterCallers.injected())
             && now_ms < record.at_ms + DISMISSAL_MEMORY_MS;
         (now_ms < record.until_ms || was_dismissed).then_some(record.reason)
     }

@@ -115,6 +115,7 @@ impl LockTable {
         let entry = self.locks.get(lock);
         match dismissal.reason {
             _ if stage != Stage::Held => {}
+            None if bug::IgnoresReopen.injected() => {}
             None => _ = self.dismissals.remove(&entry.key),
             Some(_)
                 if dismissal.duration_ms == 0

@@ -60,7 +60,9 @@ impl LockTable {
             }
         }
         self.backlog.forget_dismissals();
-        self.dismissals = Default::default();
+        if !bug::DismissalSurvivesTerm.injected() {
+            self.dismissals = Default::default();
+        }
         self.positions = Default::default();
         for holder in 0..self.locks.holder_bound {
             match self.locks.lookup_holder(holder).map(|it| it.stage) {

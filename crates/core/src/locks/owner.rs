@@ -104,7 +104,7 @@ impl Attempt {
     /// Two senders may have copies of one request of their caller. Neither may displace the other by
     /// resending it, so between senders only the caller's part of the number counts.
     pub(super) fn supersedes(self, known: Self) -> bool {
-        let ignored_bits = if self.sender == known.sender {
+        let ignored_bits = if self.sender == known.sender || bug::IgnoresSender.injected() {
             0
         } else {
             RESEND_BITS

@@ -10,6 +10,7 @@ use super::queues::FRONT;
 use super::request::Origin;
 use super::table::LockTable;
 use super::types::{LockReply, Outputs};
+use crate::bug;
 
 #[derive(Default)]
 pub(super) struct Positions {
@@ -83,6 +84,7 @@ impl LockTable {
     pub(super) fn position(&self, waiter: u32) -> Position {
         let request = self.requests.get(waiter);
         let ahead = self.queues.ahead(request.parent, request.sequence, waiter);
+        let ahead = ahead.saturating_sub(bug::UndercountsPosition.injected().into());
         let rate = self.positions.rates.get(&request.parent);
         Position {
             ahead,

@@ -2,6 +2,7 @@
 
 use ticketing_protocol::extension::ExtReply;
 use ticketing_protocol::reply::{ErrorCode, Reply};
+use ticketing_raftlog::bug;
 
 use super::connection::ReplyFormat;
 use super::{ConnectionId, Shard};
@@ -181,7 +182,9 @@ impl Shard {
             LockReply::Released => Reply::Released { request_id }.into(),
             LockReply::NotFound => Reply::NotFound { request_id }.into(),
             LockReply::TimedOut => Reply::TimedOut { request_id }.into(),
-            LockReply::Busy(Refusal::KeyHeld) if format == ReplyFormat::ExtendedAcquire => {
+            LockReply::Busy(refusal)
+                if format == ReplyFormat::ExtendedAcquire && is_held(refusal) =>
+            {
                 ExtReply::Held { request_id }
             }
             LockReply::Busy(_) => Reply::Busy { request_id }.into(),
@@ -193,4 +196,10 @@ impl Shard {
             }
         }
     }
+}
+
+/// Whether an extended acquire gets Held. Every other refusal means overload.
+fn is_held(refusal: Refusal) -> bool {
+    (refusal == Refusal::KeyHeld && !bug::OverloadedWhenHeld.injected())
+        || bug::HeldWhenOverloaded.injected()
 }

@@ -288,10 +288,20 @@ impl History {
             let mut bytes = key.to_vec();
             bytes.extend_from_slice(&token.to_le_bytes());
             bytes.extend_from_slice(&(lease_s as u32 * 1_000).to_le_bytes());
-            if let Some(Attempt { owner, number, .. }) = attempt {
+            if let Some(
+                attempt @ Attempt {
+                    owner,
+                    number,
+                    sender,
+                },
+            ) = attempt
+            {
                 bytes.extend(owner.client.0);
                 bytes.extend(owner.acquire_id.to_le_bytes());
                 bytes.extend(number.get().to_le_bytes());
+                if attempt.is_named() {
+                    bytes.extend(sender.to_le_bytes());
+                }
             }
             if !mode.is_exclusive() {
                 bytes.extend(mode.others().to_le_bytes());

@@ -1,5 +1,6 @@
 //! An acquire gets Busy only if a documented limit was really reached while the node had it
 //! (docs/reference/metrics.md, "Refusals"). A shard's internal buffers are not such a limit.
+//! It gets Held only if one of its keys was really in use. Version 3 has Busy for both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -90,7 +91,7 @@ impl JustifiedBusy {
         let used_us = self.used_us.entry(node).or_default();
         used_us.extend(keys.map(|key| (Box::from(&*key), now_us)));
         if now_us - arrived_us > u64::from(self.limits.queue_delay_ms) * MS
-            && verdict != Verdict::Busy
+            && !matches!(verdict, Verdict::Busy | Verdict::Held)
         {
             self.full_until(node, now_us + SHEDDING_US);
         }
@@ -105,7 +106,7 @@ impl JustifiedBusy {
         arrived_us: Us,
         now_us: Us,
     ) -> Check {
-        let Some((_, waiter)) = request.acquires().filter(|_| verdict == Verdict::Busy) else {
+        let Some((_, waiter)) = request.acquires() else {
             return Ok(());
         };
         let applied = |at_us: Option<&Us>| at_us.is_some_and(|&at_us| at_us >= arrived_us);
@@ -114,14 +115,20 @@ impl JustifiedBusy {
             applied(self.used_us.get(&node).and_then(|it| it.get(&**key)))
                 || sets.any(|(_, keys)| keys.contains(key))
         };
-        let cannot_wait = waiter.tries_once()
-            && (keys_of(&request.name).iter().any(was_used) || now_us - arrived_us > 4 * SECOND);
-        match cannot_wait || self.excess.contains(&request.id) || applied(self.full_us.get(&node)) {
-            true => Ok(()),
-            false => Err(format!(
-                "{request} got Busy from node {node}, which had reached no limit"
-            )),
-        }
+        let is_held = || waiter.tries_once() && keys_of(&request.name).iter().any(was_used);
+        let is_overloaded = (waiter.tries_once() && now_us - arrived_us > 4 * SECOND)
+            || self.excess.contains(&request.id)
+            || applied(self.full_us.get(&node));
+        let problem = match verdict {
+            Verdict::Held if !is_held() => "none of its keys was in use",
+            Verdict::Busy if !(is_overloaded || (waiter.attempt().is_none() && is_held())) => {
+                "it had reached no limit"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!(
+            "{request} got {verdict:?} from node {node}, but {problem}"
+        ))
     }
 
     fn full_until(&mut self, node: usize, until_us: Us) {

@@ -23,12 +23,14 @@ mod logs;
 mod lost_grants;
 mod membership;
 mod moved;
+mod named;
 pub mod non_blocking;
 mod observe_replica;
 mod observe_requests;
 mod one_holder;
 mod one_reply;
 mod one_vote;
+mod positions;
 pub mod progress;
 mod quorums;
 mod replaced;
@@ -138,9 +140,11 @@ pub struct Checkers {
     log_matching: log_matching::LogMatching,
     lost_grants: lost_grants::LostGrants,
     moved: moved::Moved,
+    named: named::Named,
     one_holder: one_holder::OneHolder,
     one_reply: one_reply::OneReply,
     one_vote: one_vote::OneVote,
+    positions: positions::Positions,
     pub progress: progress::Progress,
     quorums: quorums::Quorums,
     replaced: replaced::Replaced,
@@ -233,6 +237,8 @@ impl Checkers {
 
     pub fn ended(&mut self, node: usize) {
         self.deadlines.ended(node);
+        self.dismissals.ended(node);
+        self.positions.ended(node);
         self.replaced.ended(node);
         self.late_expiry.ended(node, self.logs[node].durable());
         self.since_us.remove(&node);

@@ -9,7 +9,7 @@ use ticketing_raftlog::raft::Role;
 use super::sequence_order::Served;
 use super::{Checkers, SentRequest, definite_replies, sets, state_machine_safety};
 use crate::host::{Process, SocketId};
-use crate::messages::{Operation, Request, Verdict};
+use crate::messages::{Operation, Request, Verdict, keys_of};
 use crate::plan::{Focus, SECOND};
 use crate::world::events::Us;
 
@@ -49,8 +49,11 @@ impl Checkers {
     ) {
         self.request(request.id).arrived_us = self.now_us;
         self.busy.arrived(node, socket, request);
-        self.dismissals.arrived(node, process, request);
+        self.dismissals
+            .arrived(node, process, request, &self.history, self.now_us);
+        self.named.arrived(request);
         if !self.clocks_jump {
+            self.positions.arrived(node, socket, request, self.now_us);
             self.deadlines
                 .arrived(node, socket, request, self.now_us / 1_000);
         }
@@ -184,6 +187,7 @@ impl Checkers {
         shard: usize,
         arrivals: u64,
     ) {
+        self.dismissals.observe(node, process, shard, self.now_us);
         let shard = &process.shards[shard];
         self.busy.observe(node, process, shard, self.now_us);
         let outputs = shard.table_outputs();
@@ -209,6 +213,7 @@ impl Checkers {
     }
 
     pub fn after_tick(&mut self, node: usize, process: &Process, shard: usize, now_ms: u64) {
+        self.dismissals.observe(node, process, shard, self.now_us);
         let shard = &process.shards[shard];
         self.busy.observe(node, process, shard, self.now_us);
         if !shard.table_outputs().proposals.is_empty() {
@@ -218,6 +223,9 @@ impl Checkers {
             "blocked head",
             self.blocked_head.check(shard.table(), now_ms),
         );
+        let (table, is_late) = (shard.table(), self.is_delayed(node));
+        let check = self.positions.check(node, table, is_late, self.now_us);
+        self.check("positions", check);
     }
 
     /// Called when a reply is ready to be written to its socket.
@@ -229,10 +237,24 @@ impl Checkers {
         ) {
             self.liveness.served(self.now_us);
         }
-        if let Verdict::Queued(sequence) = verdict {
+        let SentRequest {
+            request,
+            arrived_us,
+            ..
+        } = self.requests[&id].clone();
+        let check = self.named.replied(&request, verdict);
+        self.check("named acquires", check);
+        self.check_dismissal(node, &request, verdict, arrived_us);
+        if let Verdict::Queued { sequence, ahead } = verdict {
             self.request(id).sequence = Some(sequence);
+            match self.positions.queued(node, &request, ahead, self.now_us) {
+                Ok(true) => self.reached("position updates"),
+                Err(problem) if !self.clocks_jump => self.check("positions", Err(problem)),
+                _ => {}
+            }
             return;
         }
+        self.positions.finished(node, &request);
         let core = process.replica.core();
         let leader = core
             .leader()
@@ -249,26 +271,11 @@ impl Checkers {
             .replied(id, verdict, self.now_us / 1_000, self.is_delayed(node));
         self.check("deadlines", check);
 
-        let SentRequest {
-            request,
-            arrived_us,
-            ..
-        } = self.requests[&id].clone();
         let check = self
             .busy
             .replied(node, &request, verdict, arrived_us, self.now_us);
         if !self.clocks_jump {
             self.check("justified Busy", check);
-        }
-        if let Verdict::Dismissed { key_index, token } = verdict {
-            if key_index > 0 {
-                self.reached("key sets dismissed at a later key");
-            }
-            self.check(
-                "dismissal",
-                self.dismissals
-                    .dismissed(node, &request, key_index, token, &self.history),
-            );
         }
         let check = match (request.operation, request.acquires(), verdict) {
             (Operation::Release { .. }, _, Verdict::Indeterminate)
@@ -281,7 +288,7 @@ impl Checkers {
             (Operation::Release { token }, ..) => {
                 definite_replies::release(&request.name, token, arrived_us, verdict, &self.history)
             }
-            (Operation::Cancel(owner), _, Verdict::Cancelled) => {
+            (Operation::Cancel(owner, _), _, Verdict::Cancelled) => {
                 definite_replies::cancelled(owner, arrived_us, &self.history)
             }
             (_, Some((acquire, _)), _) if verdict.is_refusal() => {
@@ -295,6 +302,38 @@ impl Checkers {
             _ => Ok(()),
         };
         self.check("definite replies", check);
+    }
+
+    fn check_dismissal(
+        &mut self,
+        node: usize,
+        request: &Request,
+        verdict: Verdict,
+        arrived_us: Us,
+    ) {
+        let (dismissals, now_us) = (&mut self.dismissals, self.now_us);
+        if verdict == Verdict::Released {
+            dismissals.released(node, request, now_us);
+        }
+        let Verdict::Dismissed { key_index, token } = verdict else {
+            let check = dismissals.admitted(node, request, verdict, arrived_us, now_us);
+            if !self.clocks_jump {
+                self.check("dismissal", check);
+            }
+            return;
+        };
+        let key = &keys_of(&request.name)[usize::from(key_index)];
+        let check = dismissals.dismissed(node, request, key, token, &self.history);
+        self.check("dismissal", check);
+        if key_index > 0 {
+            self.reached("key sets dismissed at a later key");
+        }
+        if request.sharing.dismissible && !self.clocks_jump && !self.is_delayed(node) {
+            match self.dismissals.explain(node, request, key, arrived_us) {
+                Ok(kind) => self.reached(kind),
+                Err(problem) => self.check("dismissal", Err(problem)),
+            }
+        }
     }
 
     fn check_order(&mut self, id: u64, waiter: Waiter, token: u64, queued_ms: u32) {
@@ -338,6 +377,7 @@ impl Checkers {
 
     pub fn disconnected(&mut self, socket: SocketId) {
         self.deadlines.disconnected(socket);
+        self.positions.disconnected(socket);
     }
 
     /// Called when a client accepts a grant, which it considers valid until `until_us`.

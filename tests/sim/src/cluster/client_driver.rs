@@ -6,6 +6,7 @@ use ticketing_client::sans_io::{self, CallId, Dismissal, Grant, Keys, Reason, Re
 use ticketing_client::{AcquireError, AcquireOptions, LinkError, MaxHolders};
 use ticketing_raftlog::raft::Role;
 
+use super::callers::Forwarded;
 use super::sim::{Event, LAST_REQUEST_US, Sim};
 use super::transport::{Endpoint, Packet};
 use crate::clients::{Behavior, Task, to_keys};
@@ -21,14 +22,19 @@ pub enum Timer {
     NextTask,
     Cancel(CallId),
     Release(CallId),
+    Poll(usize),
+    Forward(Forwarded),
     Core,
 }
 
 impl Sim {
     pub fn client_timer(&mut self, client: usize, timer: &Timer) {
         let (now_us, state) = (self.now_us(), &mut self.clients[client]);
+        let may_request = now_us < self.plan.heal_at_us + LAST_REQUEST_US;
         match *timer {
-            Timer::NextTask if now_us < self.plan.heal_at_us + LAST_REQUEST_US => {
+            Timer::Poll(caller) if may_request => self.poll(caller),
+            Timer::Forward(request) if may_request => self.forward(client, request),
+            Timer::NextTask if may_request => {
                 if state.tasks.len() < TASKS_MAX {
                     self.begin_task(client);
                 }
@@ -78,7 +84,7 @@ impl Sim {
 
     fn begin_task(&mut self, client: usize) {
         use Behavior::{Cancels, ForgesRelease, NeverReleases, Normal, RepeatsRelease};
-        let (now_us, state, rng) = (self.now_us(), &mut self.clients[client], &mut self.rng);
+        let (state, rng) = (&self.clients[client], &mut self.rng);
         let behavior = match rng.chance(self.plan.misbehave_per_mille) {
             true => *rng.pick(&[
                 Cancels,
@@ -99,10 +105,9 @@ impl Sim {
         } else {
             rng.range(1, 12_000)
         });
-        let (now, mut options) = (
-            state.now(now_us),
-            AcquireOptions::lease(Duration::from_secs(lease_s)).wait(wait),
-        );
+        let mut options = AcquireOptions::lease(Duration::from_secs(lease_s))
+            .wait(wait)
+            .position_updates(rng.chance(500));
         let mut target = to_keys(&keys);
         if state.recovery != Recovery::PlainV3 && rng.chance(self.plan.sharing_per_mille) {
             let mut mode = || MaxHolders::from_others(*rng.pick(&[0, 0, 1, 2, u16::MAX, u16::MAX]));
@@ -118,20 +123,33 @@ impl Sim {
                 options = options.dismissible();
             }
         }
-        let call = state
-            .core
-            .acquire(now, target, options)
-            .expect("a valid acquire");
-        state.tasks.insert(
-            call,
-            Task {
-                behavior,
-                keys,
-                wait_until: now + wait,
-                token: None,
-            },
-        );
-        if behavior == Cancels {
+        let task = Task {
+            behavior,
+            keys,
+            wait,
+            started_at: Duration::ZERO,
+            caller: None,
+            token: None,
+        };
+        match state.recovery != Recovery::PlainV3 && rng.chance(self.plan.named_per_mille) {
+            true => self.add_caller(task, target, options),
+            false => self.start_task(client, task, target, options),
+        }
+    }
+
+    pub(super) fn start_task(
+        &mut self,
+        client: usize,
+        mut task: Task,
+        target: Keys,
+        options: AcquireOptions,
+    ) {
+        let (now_us, state, rng) = (self.now_us(), &mut self.clients[client], &mut self.rng);
+        task.started_at = state.now(now_us);
+        let call = state.core.acquire(task.started_at, target, options);
+        let (call, behavior) = (call.expect("a valid acquire"), task.behavior);
+        state.tasks.insert(call, task);
+        if behavior == Behavior::Cancels {
             let delay_max_us = *rng.pick(&[10 * MS, 3_000 * MS]);
             self.events.after(
                 rng.below(delay_max_us),
@@ -145,9 +163,17 @@ impl Sim {
         let until_us = state
             .clock
             .when_us(now_us, grant.valid_until.as_millis() as u64);
-        self.checkers.holds(grant, until_us);
         if let Some(task) = state.tasks.get_mut(&call) {
             task.token = Some(grant.token);
+            if let Some((caller, number)) = task.caller {
+                if self.callers[caller].accepts(number) {
+                    self.checkers.reached("grants to callers");
+                } else {
+                    // The gateway only reserves the lock, until a later request replaces the grant.
+                    self.checkers.release_requested(grant.token);
+                    task.behavior = Behavior::Normal;
+                }
+            }
             let release_us = match task.behavior {
                 Behavior::NeverReleases => until_us,
                 _ => until_us.min(now_us + self.rng.range(1, 600) * MS),
@@ -155,6 +181,7 @@ impl Sim {
             self.events
                 .at(release_us, Event::Client(client, Timer::Release(call)));
         }
+        self.checkers.holds(grant, until_us);
     }
 
     /// While two nodes believe that they lead, leaves the client connected only to the deposed one.
@@ -194,17 +221,20 @@ impl Sim {
         };
         let dismisses =
             state.recovery != Recovery::PlainV3 && self.rng.chance(self.plan.sharing_per_mille / 2);
-        let selection = self.rng.draw();
+        let (selection, reopens) = (self.rng.draw(), self.rng.chance(300));
+        let duration_ms = match reopens || self.rng.chance(500) {
+            true => 0,
+            false => self.rng.range(1, 4_000) as u16,
+        };
         let mut release = |keys: &[String], token: u64| {
             self.checkers.release_requested(token);
             if !dismisses {
                 return state.core.release_in_background(now, to_keys(keys), token);
             }
-            // The selection includes keys that are not held exclusively, which the server must skip.
             let dismissal = Dismissal {
-                keys: (1 + selection % ((1 << keys.len()) - 1)) as u16,
-                reason: Reason::new(token.to_string()),
-                duration_ms: 0,
+                keys: (selection % (1 << keys.len())) as u16,
+                reason: Reason::new(token.to_string()).filter(|_| !reopens),
+                duration_ms,
             };
             state
                 .core
@@ -234,7 +264,7 @@ impl Sim {
         let has_time = state
             .tasks
             .remove(&call)
-            .is_some_and(|task| now < task.wait_until);
+            .is_some_and(|task| now < task.started_at + task.wait);
         // A single node's Indeterminate reply to a resume is final, and a clock jump makes it early.
         let is_excused =
             self.plan.nodes == 1 && self.plan.faults.contains(&crate::plan::Fault::ClockJump);
@@ -271,6 +301,12 @@ impl Sim {
                 sans_io::Event::Down(link, _) => {
                     if let Some(socket) = self.clients[client].sockets[link].take() {
                         self.close(socket, true);
+                    }
+                }
+                sans_io::Event::Queued(call, position) => {
+                    let task = self.clients[client].tasks.get(&call);
+                    if let Some((caller, _)) = task.and_then(|it| it.caller) {
+                        self.callers[caller].latest.sequence = Some(position.sequence);
                     }
                 }
                 sans_io::Event::Acquired(call, Ok(grant)) => self.granted(client, call, grant),

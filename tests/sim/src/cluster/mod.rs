@@ -1,5 +1,6 @@
 //! The simulated cluster: the event loop, the drivers of the production code, and the faults.
 
+mod callers;
 mod client_driver;
 mod faults;
 mod lost_majority;

@@ -4,6 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use ticketing_raftlog::raft::{Core, Role};
 
+use super::callers::Caller;
 use super::client_driver::Timer;
 use super::lost_majority::LostMajority;
 use super::operator::Operator;
@@ -81,6 +82,7 @@ pub(super) struct Sim {
     pub checkers: Checkers,
     pub hosts: Vec<Host>,
     pub clients: Vec<Client>,
+    pub callers: Vec<Caller>,
     pub workload: Workload,
     pub sockets: Vec<Socket>,
     pub partitions: Partitions,
@@ -148,6 +150,7 @@ impl Sim {
             checkers: Checkers::new(&plan),
             hosts,
             clients,
+            callers: Vec::new(),
             workload: Workload::default(),
             sockets: Vec::new(),
             partitions: Partitions::new(),
