@@ -193,6 +193,8 @@ impl LockTable {
                 let holder = self.locks.current(hash, &key, token);
                 if let (Some(holder), Some(dismissal)) = (holder, dismiss) {
                     self.dismiss(holder, &dismissal, out);
+                    // The new head may be admissible beside a holder that is not exclusive.
+                    self.settle(self.locks.holder(holder).lock, out);
                 }
                 let is_current = holder.is_some();
                 self.send_set_message(

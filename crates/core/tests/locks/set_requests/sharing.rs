@@ -47,6 +47,20 @@ fn a_mask_selects_keys_in_any_mode_and_0_the_exclusive_ones() {
 }
 
 #[test]
+fn dismissing_a_blocked_head_admits_the_next_waiter_at_once() {
+    let (mut node, keys) = three();
+    let holder = share(&mut node, &keys[..2], &[1, 0], (1, 1));
+    node.settle();
+    share(&mut node, &keys[1..2], &[1], (2, 1));
+    node.sharing = crate::sharing(&[0], false);
+    node.attempt(&keys[1..2], (3, 1), None, 9_000);
+    node.dismissal = Some(crate::dismissal(0b10, 0));
+    node.release(&keys[..2], node.token(holder));
+    node.deliver_all();
+    assert_eq!(node.waiters_of(&keys[1]), Some(0));
+}
+
+#[test]
 fn another_shard_cannot_count_on_a_proposed_release() {
     let (mut node, keys) = three();
     let holders = [1, 2].map(|owner| share(&mut node, &keys[1..2], &[2], (owner, 1)));
