@@ -35,7 +35,7 @@ impl Named {
             false => of_caller(it) > of_caller(&own),
         };
         let is_copy = |it: &Attempt| it.sender != own.sender && of_caller(it) == of_caller(&own);
-        // A Cancel is sent again with the same number, but leaves nothing to conflict with.
+        // A copy can keep an attempt out of the queue, but cannot remove it.
         let may_lose_to = |it| is_later(it) || (is_copy(it) && !self.queued.contains(&request.id));
         match verdict {
             Verdict::Queued { .. } => drop(self.queued.insert(request.id)),
