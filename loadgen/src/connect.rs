@@ -180,7 +180,8 @@ impl LockClient for Client {
     ) -> Result<Grant<Self::Lock>, Failure> {
         let mut options = AcquireOptions::lease(params.lease)
             .wait(params.wait)
-            .min_work(params.min_work);
+            .min_work(params.min_work)
+            .position_updates(false);
         options = terms
             .mode(0)
             .limit()
@@ -266,7 +267,8 @@ fn was_held(result: Result<Released, ReleaseError>) -> Result<bool, Failure> {
 fn classify(error: &AcquireError) -> Outcome {
     match error {
         AcquireError::NotAcquired(NotAcquired::TimedOut) => Outcome::TimedOut,
-        AcquireError::NotAcquired(NotAcquired::Held | NotAcquired::Overloaded) => Outcome::Busy,
+        AcquireError::NotAcquired(NotAcquired::Held) => Outcome::Held,
+        AcquireError::NotAcquired(NotAcquired::Overloaded) => Outcome::Overloaded,
         AcquireError::NotAcquired(NotAcquired::Dismissed { .. }) => Outcome::Dismissed,
         AcquireError::NotAcquired(_) => Outcome::Failed,
         AcquireError::Indeterminate(Unknown::NoReply) => Outcome::NoReply,

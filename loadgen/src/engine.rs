@@ -176,8 +176,10 @@ pub enum Outcome {
     Granted,
     /// The wait timed out.
     TimedOut,
-    /// The key was held or the service was at capacity.
-    Busy,
+    /// The key was held, and the acquire did not wait.
+    Held,
+    /// The service was shedding load or at a limit.
+    Overloaded,
     /// A holder ended the wait. This does not count as a failed call.
     Dismissed,
     /// The request may or may not have taken effect.
@@ -198,7 +200,8 @@ impl Outcome {
         match self {
             Self::Granted => "granted",
             Self::TimedOut => "timed out",
-            Self::Busy => "busy",
+            Self::Held => "held",
+            Self::Overloaded => "overloaded",
             Self::Dismissed => "dismissed",
             Self::Unknown | Self::NoReply => "unknown",
             Self::Invalid => "invalid",

@@ -185,7 +185,7 @@ impl SaleResult {
             sold: self.sold + other.sold,
             taken: self.taken + other.taken,
             unserved: self.unserved + other.unserved,
-            busy_retries: self.busy_retries + other.busy_retries,
+            overload_retries: self.overload_retries + other.overload_retries,
             oversold: self.oversold + other.oversold,
             stale_writes: self.stale_writes + other.stale_writes,
             sold_out_ms: self

@@ -16,7 +16,7 @@ use crate::scheduling::Scheduling;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 8;
+pub const VERSION: u32 = 9;
 
 pub(crate) const LATENCY_COLUMNS: [&str; 7] = [
     "call", "count", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms",
@@ -320,8 +320,13 @@ impl Report {
         if let Some(sale) = &self.sale {
             let mut line = format!(
                 "sale: {} buyers, {} of {} seats sold, {} sold twice; {} buyers found their seat \
-                 taken; {} acquires were refused with Busy and retried",
-                sale.buyers, sale.sold, sale.seats, sale.oversold, sale.taken, sale.busy_retries
+                 taken; {} acquires were refused as overloaded and retried",
+                sale.buyers,
+                sale.sold,
+                sale.seats,
+                sale.oversold,
+                sale.taken,
+                sale.overload_retries
             );
             if sale.unserved > 0 {
                 line += &format!("; {} gave up waiting", sale.unserved);

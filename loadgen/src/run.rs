@@ -250,7 +250,7 @@ pub async fn run(
 
     let sale = inventory.map(|inventory| inventory.result());
     let mut summary = queues.summary();
-    summary.failed_calls -= sale.as_ref().map_or(0, |sale| sale.busy_retries);
+    summary.failed_calls -= sale.as_ref().map_or(0, |sale| sale.overload_retries);
     // An interrupt cancels the acquires that would have failed later.
     if !lost_service && (summary.failed_calls > 0 || signals.received()) {
         lost_service = is_lost().await;

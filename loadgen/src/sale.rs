@@ -19,7 +19,7 @@ pub struct Inventory {
     stock: Vec<AtomicI64>,
     arrived: AtomicU64,
     unserved: AtomicU64,
-    busy_retries: AtomicU64,
+    overload_retries: AtomicU64,
     sold: AtomicU64,
     taken: AtomicU64,
     oversold: AtomicU64,
@@ -53,8 +53,8 @@ pub struct SaleResult {
     pub taken: u64,
     /// Buyers that never got the lock.
     pub unserved: u64,
-    /// Busy refusals after which the buyer tried again. They do not count as failed calls.
-    pub busy_retries: u64,
+    /// Refusals for overload after which the buyer tried again. They do not count as failed calls.
+    pub overload_retries: u64,
     /// Seats sold twice. Each is a violation.
     pub oversold: u64,
     /// Writes rejected because of a stale fencing token or an expired lease.
@@ -79,7 +79,7 @@ impl Inventory {
                 .collect(),
             arrived: AtomicU64::new(0),
             unserved: AtomicU64::new(0),
-            busy_retries: AtomicU64::new(0),
+            overload_retries: AtomicU64::new(0),
             sold: AtomicU64::new(0),
             taken: AtomicU64::new(0),
             oversold: AtomicU64::new(0),
@@ -158,9 +158,9 @@ impl Inventory {
         self.unserved.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a retry after a Busy refusal.
-    pub fn record_busy_retry(&self) {
-        self.busy_retries.fetch_add(1, Ordering::Relaxed);
+    /// Counts a retry after a refusal for overload.
+    pub fn record_overload_retry(&self) {
+        self.overload_retries.fetch_add(1, Ordering::Relaxed);
     }
 
     /// A status line for the progress display.
@@ -231,7 +231,7 @@ impl Inventory {
             sold: read(&self.sold),
             taken: read(&self.taken),
             unserved: read(&self.unserved),
-            busy_retries: read(&self.busy_retries),
+            overload_retries: read(&self.overload_retries),
             oversold: read(&self.oversold),
             stale_writes: read(&self.stale),
             sold_out_ms: self

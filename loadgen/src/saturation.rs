@@ -96,8 +96,10 @@ pub struct Load {
     pub offered_per_s: u64,
     /// Grants received per second of the measurement, except those whose release failed.
     pub goodput_per_s: f64,
-    /// Acquires refused with Busy.
-    pub busy: u64,
+    /// Acquires with a wait of 0 whose key was held.
+    pub held: u64,
+    /// Acquires that the service refused because it was overloaded or at a limit.
+    pub overloaded: u64,
     /// Other failed acquires, and failed releases.
     pub failed: u64,
     /// Acquires skipped because too many operations were in flight.
@@ -146,7 +148,8 @@ impl Load {
     pub fn merge(&mut self, other: &Self) {
         self.offered_per_s += other.offered_per_s;
         self.goodput_per_s += other.goodput_per_s;
-        self.busy += other.busy;
+        self.held += other.held;
+        self.overloaded += other.overloaded;
         self.failed += other.failed;
         self.unsent += other.unsent;
         self.overdue += other.overdue;
@@ -165,11 +168,12 @@ impl Load {
         [
             format!(
                 "load: offered {}/s, goodput {:.0}/s; of the acquires due after the warm-up, {} \
-                 refused with Busy, {} failed, {} unsent at the in-flight bound, {} overdue at the \
-                 end",
+                 held, {} overloaded, {} failed, {} unsent at the in-flight bound, {} overdue at \
+                 the end",
                 self.offered_per_s,
                 self.goodput_per_s,
-                self.busy,
+                self.held,
+                self.overloaded,
                 self.failed,
                 self.unsent,
                 self.overdue
@@ -190,7 +194,7 @@ impl Load {
     }
 
     fn missed(&self) -> u64 {
-        self.busy + self.failed + self.unsent + self.overdue
+        self.held + self.overloaded + self.failed + self.unsent + self.overdue
     }
 }
 
@@ -263,7 +267,8 @@ impl Meter {
         if schedule.is_measured(op.scheduled_ns) {
             match op.outcome {
                 Outcome::Granted => load.acquire.add(op.replied_ns - op.scheduled_ns),
-                Outcome::Busy => load.busy += 1,
+                Outcome::Held => load.held += 1,
+                Outcome::Overloaded => load.overloaded += 1,
                 _ => load.failed += 1,
             }
         }
@@ -375,13 +380,18 @@ mod tests {
 
     #[test]
     fn shedding_cannot_fake_a_good_p99() {
-        for outcome in [Some(Outcome::Busy), Some(Outcome::TimedOut), None] {
+        for outcome in [Outcome::Held, Outcome::Overloaded, Outcome::TimedOut]
+            .map(Some)
+            .into_iter()
+            .chain([None])
+        {
             for (missed, is_saturated) in [(10, false), (11, true)] {
                 let script = |ms| match ms < missed {
                     true => outcome.map(|outcome| (ms, ms, outcome)),
                     false => Some((ms, ms + 1, Outcome::Granted)),
                 };
                 let load = offer(1, script).load(Duration::ZERO);
+                assert_eq!(load.held > 0, outcome == Some(Outcome::Held));
                 assert_eq!(load.bottleneck, is_saturated.then_some(Service));
                 assert_eq!(load.percentile_ms(99.0), (!is_saturated).then_some(1.0));
                 assert_eq!(load.percentile_ms(50.0), Some(1.0));

@@ -23,7 +23,7 @@ const IN_FLIGHT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const SPAWN_BATCH: usize = 1_024;
 /// For how long after the end of a run the acquires that were due before the end are still sent.
 const SEND_GRACE_NS: u64 = 250_000_000;
-/// How often a buyer retries after failures other than Busy.
+/// How often a buyer retries after failures other than overload.
 const BUYER_RETRIES: u32 = 5;
 /// The longest pause before a buyer's first retry. It doubles with each further retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -232,8 +232,8 @@ impl Buyer {
             match outcome {
                 Outcome::Granted => return,
                 Outcome::Dismissed => return inventory.record_turned_away(),
-                Outcome::Busy if retry_ns < deadline_ns => {}
-                Outcome::Busy | Outcome::TimedOut | Outcome::Invalid => break,
+                Outcome::Overloaded if retry_ns < deadline_ns => {}
+                Outcome::Held | Outcome::Overloaded | Outcome::TimedOut | Outcome::Invalid => break,
                 _ if failures == BUYER_RETRIES => break,
                 _ => failures += 1,
             }
@@ -241,8 +241,8 @@ impl Buyer {
             if engine.is_stopping() {
                 break;
             }
-            if outcome == Outcome::Busy {
-                inventory.record_busy_retry();
+            if outcome == Outcome::Overloaded {
+                inventory.record_overload_retry();
             }
         }
         inventory.record_unserved();
@@ -315,7 +315,7 @@ mod tests {
 
     #[tokio::test]
     async fn ends_on_time_and_yields_when_behind_schedule() {
-        let (engine, meter) = (engine(Some(Outcome::Busy)), Meter::default());
+        let (engine, meter) = (engine(Some(Outcome::Overloaded)), Meter::default());
         // No machine keeps up with this rate. The runtime has one thread, so tasks run only if the
         // send loop yields.
         let rate = 1_000_000_000_000;

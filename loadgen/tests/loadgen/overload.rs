@@ -1,4 +1,4 @@
-//! Saturation, the capacity search and Busy retries, against scripted servers that shed load.
+//! Saturation, the capacity search and retries, against scripted servers that shed load.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -38,7 +38,17 @@ async fn steady_and_merge_report_a_saturated_service() {
     assert_eq!(load["goodput_per_s"], 0.0, "{load}");
     assert_eq!(load["saturated"], true, "{load}");
     assert_eq!(load["bottleneck"], "service", "{load}");
-    assert!(load["busy"].as_u64() > Some(0), "{load}");
+    assert!(load["overloaded"].as_u64() > Some(0), "{load}");
+}
+
+#[test]
+fn a_held_key_is_not_overload() {
+    let server = ticketing_harness::Server::start(ticketing_harness::Options::in_memory());
+    let args = "steady --rate 200 --keys 1 --wait 0 --hold 500 --seconds 0.5";
+    let report = crate::run(against(server.address, args), 0);
+    assert!(report["load"]["held"].as_u64() > Some(0), "{report}");
+    assert_eq!(report["outcomes"]["held"], report["load"]["held"]);
+    assert_eq!(report["load"]["overloaded"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +123,7 @@ async fn capacity_says_when_the_lowest_rate_misses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn busy_is_a_failed_call_only_if_the_buyer_gives_up() {
+async fn overload_is_a_failed_call_only_if_the_buyer_gives_up() {
     let sale = "sale --buyers 20 --seats 100000 --skew 0 --seconds 1 --failed-at-most 0";
     let mut refused = HashSet::new();
     let server = shedding(move |request| !refused.insert(request.keys[0].clone())).await;
@@ -125,12 +135,12 @@ async fn busy_is_a_failed_call_only_if_the_buyer_gives_up() {
         .unwrap();
     assert_stderr(&output, 1, "20 calls failed");
     let report = parse(&output, 1);
-    let retries = report["sale"]["busy_retries"].as_u64().unwrap();
-    assert_eq!(report["outcomes"]["busy"], retries + 20, "{report}");
+    let retries = report["sale"]["overload_retries"].as_u64().unwrap();
+    assert_eq!(report["outcomes"]["overloaded"], retries + 20, "{report}");
     assert_eq!(report["sale"]["unserved"], 20, "{report}");
 
     let report = parse(&retrying.wait_with_output().unwrap(), 0);
-    assert_eq!(report["sale"]["busy_retries"], 20, "{report}");
+    assert_eq!(report["sale"]["overload_retries"], 20, "{report}");
     assert_eq!(report["sale"]["sold"], 20, "{report}");
 }
 

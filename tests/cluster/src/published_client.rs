@@ -73,7 +73,8 @@ impl LockClient for PublishedClient {
 fn classify(error: TicketError) -> Failure {
     let outcome = match error {
         TicketError::Timeout => Outcome::TimedOut,
-        TicketError::Busy | TicketError::ClientCapacity => Outcome::Busy,
+        // These acquires wait, so Busy never means that the key is held.
+        TicketError::Busy | TicketError::ClientCapacity => Outcome::Overloaded,
         TicketError::Indeterminate => Outcome::Unknown,
         TicketError::Auth
         | TicketError::InsufficientLease

@@ -134,13 +134,16 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
     };
     let checks = [
         (
-            quota_used >= QUOTA_USED_MIN && flood.outcomes.contains_key("busy"),
+            quota_used >= QUOTA_USED_MIN && flood.outcomes.contains_key("overloaded"),
             "the leader was not saturated",
         ),
         (goodput >= GOODPUT_FLOOR, "goodput is below its floor"),
         (cluster.terms() == terms, "there was an election"),
         (growth_kib <= MEMORY_GROWTH_MAX_KIB, "memory grew too much"),
-        (only(&flood, &["granted", "busy"]), "a flooding call failed"),
+        (
+            only(&flood, &["granted", "overloaded"]),
+            "a flooding call failed",
+        ),
         (only(&polite, &["granted"]), "a polite call failed"),
         (during_ms < POLITE_P99_MAX_MS, "the polite p99 is too high"),
         (
