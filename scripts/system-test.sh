@@ -16,7 +16,7 @@ powercut() {
 case ${1:-} in
 bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
-		--include-ignored --skip 100k_cancel --skip gateway::proxies
+		--include-ignored --skip 100k_cancel --skip gateway::proxies --skip waiting_room::full_size
 	;;
 demo-stall) # The demo's spike on the release build, with a bound on the stall; needs an idle machine
 	build_release --bin loadgen
@@ -42,6 +42,13 @@ proxies) # Rolling restarts of two gateways behind the shipped proxy configurati
 	require haproxy "Debian's haproxy"
 	require nginx "Debian's nginx"
 	run_tests --test server gateway::proxies -- --ignored --test-threads 3
+	;;
+waiting-room) # 50,000 polling buyers behind HAProxy, on the release build; needs haproxy and an idle machine
+	PATH+=:/usr/sbin
+	require haproxy "Debian's haproxy"
+	build_release --bin loadgen
+	TEST_SERVER_BINARY=$release/ticketing TEST_LOADGEN_BINARY=$release/loadgen \
+		run_tests --test loadgen waiting_room::full_size -- --ignored --test-threads 8
 	;;
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"

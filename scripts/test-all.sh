@@ -67,6 +67,7 @@ needs_of() {
 	php-shop | test-clients) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
 	test-clients) echo phpunit:phpunit phpcs:php-codesniffer curl:curl jq:jq ruby:ruby ;;&
 	test-clients) echo go:golang node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;
+	waiting-room) echo haproxy:haproxy ;;
 	proxies) echo haproxy:haproxy nginx:nginx ;;
 	fuzz) echo c++:g++ ;;
 	dashboard*) echo chromedriver:chromium-driver ;;

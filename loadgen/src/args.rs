@@ -34,6 +34,8 @@ pub enum Command {
     /// Run a workload.
     #[command(flatten)]
     Run(Box<Scenario>),
+    /// Simulate a waiting room, whose buyers poll HTTP gateways for one of N permits.
+    WaitingRoom(Box<crate::room::Options>),
     /// Combine the results of concurrent loadgen processes and cross-check their histories.
     #[command(mut_arg("json", |arg| arg.value_parser(merged_file)))]
     #[command(mut_arg("html", |arg| arg.value_parser(merged_file)))]
@@ -376,13 +378,7 @@ const SKEWED_KEYS_MAX: u32 = 10_000_000;
 
 impl Common {
     fn check(&self, nodes: usize) -> Result<(), String> {
-        if self.hold >= self.lease {
-            return Err("--hold must be shorter than --lease".to_owned());
-        }
-        // The longest key that a scenario can use.
-        let key = format!("{}-{}", self.prefix, u32::MAX);
-        ticketing_client::sans_io::Keys::one(key.into())
-            .map_err(|error| format!("--prefix gives invalid keys: {error}"))?;
+        check_keys(&self.prefix, self.hold, self.lease)?;
         if self.chaos_at >= Some(self.seconds) {
             return Err("--chaos-at must be less than --seconds".to_owned());
         }
@@ -396,6 +392,17 @@ impl Common {
             _ => Ok(()),
         }
     }
+}
+
+pub(crate) fn check_keys(prefix: &str, hold: Duration, lease: Duration) -> Result<(), String> {
+    if hold >= lease {
+        return Err("--hold must be shorter than --lease".to_owned());
+    }
+    // The longest key that a scenario can use.
+    let key = format!("{prefix}-{}", u32::MAX);
+    ticketing_client::sans_io::Keys::one(key.into())
+        .map(drop)
+        .map_err(|error| format!("--prefix gives invalid keys: {error}"))
 }
 
 /// Parses the `--json` of `merge`.

@@ -22,6 +22,7 @@ pub mod merge;
 mod mixed;
 pub mod progress;
 pub mod report;
+pub mod room;
 pub mod run;
 pub mod sale;
 pub mod saturation;

@@ -21,6 +21,7 @@ use ticketing_loadgen::history::{Header, VERSION, Writer};
 use ticketing_loadgen::merge::merge;
 use ticketing_loadgen::progress::Progress;
 use ticketing_loadgen::report::{Machine, Service};
+use ticketing_loadgen::room;
 use ticketing_loadgen::run::run;
 use ticketing_loadgen::signals::Signals;
 use ticketing_loadgen::verdict::{Outputs, Verdict};
@@ -35,6 +36,7 @@ fn main() -> ExitCode {
     };
     let (outputs, inputs) = match &command {
         Command::Run(scenario) => (outputs(&scenario.common().output), &[][..]),
+        Command::WaitingRoom(room) => (outputs(&room.output), &[][..]),
         Command::Merge { results, output } => (outputs(output), &results[..]),
     };
     let canonical = |path: &Path| path.canonicalize().ok();
@@ -60,6 +62,9 @@ fn main() -> ExitCode {
     Verdict::mark_unfinished(outputs);
     let execute = AssertUnwindSafe(|| match &command {
         Command::Run(scenario) => run_scenario(scenario),
+        Command::WaitingRoom(options) => {
+            block_on(async |progress, signals| room::run(options, signals, progress).await)
+        }
         Command::Merge { results, .. } => merge(results),
     });
     let result = catch_unwind(execute).unwrap_or_else(|panic| {
@@ -109,12 +114,20 @@ fn run_scenario(scenario: &Scenario) -> Result<Verdict, String> {
         Ok(target) => target,
         Err(reason) => return Ok(Verdict::bad_usage(reason)),
     };
+    block_on(async |progress, signals| {
+        run_against_target(scenario, target, progress, signals).await
+    })
+}
+
+fn block_on(
+    workload: impl AsyncFnOnce(&Progress, &Signals) -> Result<Verdict, String>,
+) -> Result<Verdict, String> {
     let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
     let progress = Progress::default();
     let verdict = runtime.block_on(async {
         let signals = Signals::listen().map_err(|error| error.to_string())?;
         tokio::select! {
-            verdict = run_against_target(scenario, target, &progress, &signals) => verdict,
+            verdict = workload(&progress, &signals) => verdict,
             () = signals.wait_for(2) => Err("interrupted twice; exiting without results".to_owned()),
         }
     });

@@ -104,6 +104,9 @@ fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
     if report.capacity.is_some() {
         return Err(with_path("capacity searches cannot be merged; use steady"));
     }
+    if report.room.is_some() {
+        return Err(with_path("waiting rooms cannot be merged"));
+    }
     Ok((report, failures.iter().map(|it| with_path(it)).collect()))
 }
 

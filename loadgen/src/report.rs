@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::capacity::{self, Capacity, Step};
 use crate::chaos::Fault;
-use crate::checker::QueueSummary;
+use crate::checker::{QueueSummary, RoomSummary};
+use crate::clock::{millis, seconds};
 use crate::latency::Latencies;
 use crate::sale::SaleResult;
 use crate::saturation::Load;
 use crate::scheduling::Scheduling;
-use crate::stats::Timeline;
+use crate::stats::{Timeline, Totals};
 
 /// The version of the JSON format.
 pub const VERSION: u32 = 9;
@@ -71,6 +72,9 @@ pub struct Report {
     /// The result of the `sale` scenario.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sale: Option<SaleResult>,
+    /// The result of the `waiting-room` scenario.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub room: Option<RoomSummary>,
     /// The result of the `steady` scenario.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub load: Option<Load>,
@@ -106,7 +110,7 @@ pub struct Machine {
 /// The service under test. Optional fields are known only for a local cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The number of nodes.
+    /// The number of nodes, or 0 behind gateways.
     pub nodes: usize,
     /// The server version.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -165,6 +169,7 @@ impl std::fmt::Display for Machine {
 impl std::fmt::Display for Service {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.nodes {
+            0 => f.write_str("behind gateways")?,
             1 => f.write_str("a single node")?,
             nodes => write!(f, "a cluster of {nodes} nodes")?,
         }
@@ -186,6 +191,27 @@ impl std::fmt::Display for Service {
 }
 
 impl Report {
+    /// The parts that every scenario fills in alike.
+    pub(crate) fn new(scenario: &str, totals: Totals) -> Self {
+        let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+        let measured_s = seconds(totals.measured_ns.1 - totals.measured_ns.0);
+        Self {
+            version: VERSION,
+            scenario: scenario.to_owned(),
+            commands: vec![Vec::from_iter(words).join(" ")],
+            machines: vec![Machine::detect()],
+            measured_s,
+            pairs_per_s: totals.pairs as f64 / measured_s.max(1e-9),
+            acquire: totals.acquire,
+            release: totals.release,
+            outcomes: totals.outcomes,
+            first_errors: totals.first_errors,
+            longest_gap_ms: millis(totals.gaps.longest_ns.1),
+            timeline: totals.timeline,
+            ..Self::default()
+        }
+    }
+
     /// Renders the report as text, without its [`Self::conclusion`].
     pub(crate) fn table(&self) -> String {
         let mut text = match &self.capacity {
@@ -274,7 +300,7 @@ impl Report {
             .collect()
     }
 
-    /// The labels and figures by which a sale or a failover is judged.
+    /// The labels and figures by which a sale, a waiting room or a failover is judged.
     #[must_use]
     pub fn key_figures(&self) -> Vec<(&'static str, String)> {
         let (sale, queues) = (self.sale.iter(), &self.queues);
@@ -298,6 +324,17 @@ impl Report {
         {
             let figure = format!("{ms:.0} ms ({} buyers)", sale.waiting_at_sold_out);
             figures.push(("queue told \"sold out\" in", figure));
+        }
+        if let Some(room) = &self.room {
+            figures.extend([
+                ("failed calls", queues.failed_calls.to_string()),
+                ("overtaken while present", queues.overtaken.to_string()),
+                (
+                    "permits in use",
+                    format!("{:.1}%", room.utilization * 100.0),
+                ),
+                ("polls per second", format!("{:.0}", room.polls_per_s)),
+            ]);
         }
         figures
     }
@@ -344,6 +381,13 @@ impl Report {
                 failover.waiting
             ));
         }
+        notes.extend(self.room.iter().map(|it| {
+            format!(
+                "room: at most {} places and {} holders; {} polls; {} buyers left, and {} were absent \
+                 for a while",
+                it.peak_places, it.peak_holders, it.polls, it.left, it.absent
+            )
+        }));
         notes.push(format!("wait queues: {}", self.queues));
         if self.queues.failed_calls > 0 {
             notes.extend_from_slice(&self.first_errors);

@@ -17,7 +17,7 @@ use crate::connect::{self, Target};
 use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
-use crate::report::{Failover, Machine, Report, Service, VERSION};
+use crate::report::{Failover, Report, Service};
 use crate::sale::Inventory;
 use crate::saturation::{Load, Meter, Schedule};
 use crate::scheduling::Probe;
@@ -262,35 +262,19 @@ pub async fn run(
         stats.totals(),
         checker.violations().with(queues.violations()),
     );
-    let (from_ns, until_ns) = totals.measured_ns;
-    let (measured_s, gap_ms) = (
-        seconds(until_ns - from_ns),
-        millis(totals.gaps.longest_ns.1),
-    );
+    let gap_ms = millis(totals.gaps.longest_ns.1);
     let oversold = sale.as_ref().map_or(0, |sale| sale.oversold) as usize;
     let mut violation_examples = violations.examples().to_vec();
     if oversold > 0 {
         violation_examples.push(format!("oversold: {oversold} seats were sold twice"));
     }
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     let mut verdict = Verdict::judge(Report {
-        version: VERSION,
-        scenario: scenario.name().to_owned(),
-        commands: vec![Vec::from_iter(words).join(" ")],
-        machines: vec![Machine::detect()],
         scheduling,
         service,
         connections,
-        began_unix_ms: unix_ms(from_ns),
-        measured_s,
+        began_unix_ms: unix_ms(totals.measured_ns.0),
         interrupted: signals.received() || (sale.is_some() && engine.is_stopping()),
         lost_service,
-        pairs_per_s: totals.pairs as f64 / measured_s.max(1e-9),
-        acquire: totals.acquire,
-        release: totals.release,
-        outcomes: totals.outcomes,
-        first_errors: totals.first_errors,
-        longest_gap_ms: gap_ms,
         disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
         disturbed_s: seconds(checker.disturbed_ns()),
         queues: summary,
@@ -302,7 +286,7 @@ pub async fn run(
         violation_examples,
         checked: CHECKED.map(str::to_owned).into(),
         history: common.history.clone(),
-        timeline: totals.timeline,
+        ..Report::new(scenario.name(), totals)
     });
     let failures = error
         .into_iter()
@@ -335,7 +319,7 @@ fn missed_bounds(common: &Common, queues: &QueueSummary) -> Vec<String> {
 }
 
 /// Lets a test of an unresponsive service skip most of a timeout at the end of the run.
-fn shortened(timeout: Duration) -> Duration {
+pub(crate) fn shortened(timeout: Duration) -> Duration {
     match std::env::var_os("LOADGEN_TEST_SHORT_TIMEOUTS") {
         Some(_) => timeout / 20,
         None => timeout,
@@ -360,7 +344,11 @@ async fn offer(
 }
 
 /// Waits for all tasks, aborting them shortly after an interrupt.
-async fn drain(mut running: JoinSet<()>, signals: &Signals, stats: &Stats) -> Result<(), String> {
+pub(crate) async fn drain(
+    mut running: JoinSet<()>,
+    signals: &Signals,
+    stats: &Stats,
+) -> Result<(), String> {
     let mut deadline = std::pin::pin!(async {
         signals.wait_for(1).await;
         sleep(shortened(DRAIN_TIMEOUT)).await;

@@ -12,6 +12,7 @@
 pub mod cross_process;
 mod exclusion;
 mod holders;
+mod places;
 mod queues;
 mod violation;
 
@@ -24,6 +25,7 @@ use ticketing_client::MaxHolders;
 use crate::locked;
 
 pub use exclusion::ExclusionChecker;
+pub use places::{RoomChecker, RoomSummary, STALE_POSITION_NS, Sent, Visit};
 pub use queues::{QueueChecker, QueueSummary};
 pub use violation::{Violation, Violations};
 

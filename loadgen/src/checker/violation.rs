@@ -67,6 +67,18 @@ pub enum Violation {
         /// The error message.
         reason: String,
     },
+    /// A place was refused, ended early or moved behind later ones.
+    LostPlace {
+        /// What the buyer saw.
+        reason: String,
+    },
+    /// One id had two grants at once.
+    SecondPermit {
+        /// The token of the grant that should not exist.
+        token: u64,
+    },
+    /// The key was still held after the last buyer had gone.
+    LeakedPermit,
 }
 
 impl Violation {
@@ -82,6 +94,9 @@ impl Violation {
             Self::LateReply { .. } => "late reply",
             Self::EarlyExpiry { .. } => "early expiry",
             Self::Rejected { .. } => "rejected",
+            Self::LostPlace { .. } => "lost place",
+            Self::SecondPermit { .. } => "second permit",
+            Self::LeakedPermit => "leaked permit",
         }
     }
 }
@@ -134,6 +149,9 @@ impl fmt::Display for Violation {
                 write!(f, "an acquire of key {key} timed out while no key was held")
             }
             Self::Rejected { reason } => write!(f, "a valid request failed: {reason}"),
+            Self::LostPlace { reason } => f.write_str(reason),
+            Self::SecondPermit { token } => write!(f, "an id held token {token} and another one"),
+            Self::LeakedPermit => f.write_str("the key is held although every buyer has gone"),
         }
     }
 }

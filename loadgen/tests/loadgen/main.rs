@@ -5,6 +5,7 @@ mod multi_process;
 mod overload;
 mod scenarios;
 mod verdicts;
+mod waiting_room;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
