@@ -74,8 +74,6 @@ pub const INTERVALS_MISSED_MAX: u32 = 3;
 /// How late a poll may be before its place leaves the queue, or its grant is released.
 pub static LATENESS_MAX: LazyLock<Duration> =
     LazyLock::new(|| Duration::from_millis(overridable("lateness_ms", 1_500)));
-/// How long a grant that comes early is kept for a poll that is not due yet.
-pub const COLLECT_EARLY_MAX: Duration = Duration::from_secs(5);
 /// A drain waits for the polls of places with at most this interval, which could miss their turn.
 pub const URGENT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
@@ -83,6 +81,8 @@ pub const URGENT_INTERVAL_MAX: Duration = Duration::from_secs(2);
 const ABSENCE_S: u64 = INTERVAL_MAX.as_secs() * (INTERVALS_MISSED_MAX as u64 + 1);
 const _: () = assert!(BLOCK_MAX.as_secs() + ABSENCE_S <= WAIT_MAX.as_secs());
 const _: () = assert!(ABSENCE_S * 1_000 <= DISMISSAL_MEMORY_MS);
+// A place stores its interval in 16 bits.
+const _: () = assert!(INTERVAL_MAX.as_millis() <= u16::MAX as u128);
 // All requests fit on the connection to the leader.
 const _: () =
     assert!(PLACES_MAX_DEFAULT + PLACES_RESERVE + MAX_PENDING_MAX + RELEASES_MAX <= IN_FLIGHT_MAX);

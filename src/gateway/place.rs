@@ -6,7 +6,7 @@ use subtle::ConstantTimeEq as _;
 use ticketing_client::Sequence;
 use ticketing_core::auth::token::AuthToken;
 
-const FIELDS_BYTES: usize = 4 + 16 + 8 + 4 + 4;
+const FIELDS_BYTES: usize = 4 + 16 + 8 + 4 + 2 + 4;
 const SIGNATURE_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub(super) struct Place {
     pub deadline_ms: u64,
     /// The last known position.
     pub ahead: Option<u32>,
+    /// The last advised time until the next poll.
+    pub interval_ms: u16,
     /// A digest of the modes and the lease.
     pub terms: u32,
 }
@@ -38,6 +40,7 @@ impl Signer<'_> {
         bytes.put_u64(place.sequence.map_or(0, |it| it.arrival));
         bytes.put_u64(place.deadline_ms);
         bytes.put_u32(place.ahead.unwrap_or(u32::MAX));
+        bytes.put_u16(place.interval_ms);
         bytes.put_u32(place.terms);
         bytes.put_slice(&self.sign(&bytes)[..SIGNATURE_BYTES]);
         hex::encode(bytes)
@@ -57,6 +60,7 @@ impl Signer<'_> {
             .filter(|it| it.arrival != 0),
             deadline_ms: fields.get_u64(),
             ahead: Some(fields.get_u32()).filter(|&it| it != u32::MAX),
+            interval_ms: fields.get_u16(),
             terms: fields.get_u32(),
         })
     }

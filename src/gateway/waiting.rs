@@ -15,19 +15,18 @@ use ticketing_client::limits::{NAMED_ATTEMPTS_MAX, WAIT_MAX};
 use ticketing_client::sans_io::ClientId;
 use ticketing_client::{
     AcquireError, Client, ErrorCode, InvalidArgument, NamedAttempt, NotAcquired, QueuePosition,
-    ReleaseError, TicketSet,
+    ReleaseError,
 };
 use ticketing_core::auth::token::AuthToken;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_local;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::Capacity;
 use super::api::{Acquire, Identity, Reply, Waiting};
 use super::limits::{
-    COLLECT_EARLY_MAX, FIRST_REPLY_WAIT, IDS_REMEMBERED, INTERVAL_MAX, INTERVAL_MIN,
-    INTERVAL_PER_WAITER, INTERVALS_MISSED_MAX, LATENESS_MAX, PLACES_MAX, PLACES_RESERVE,
-    URGENT_INTERVAL_MAX,
+    FIRST_REPLY_WAIT, IDS_REMEMBERED, INTERVAL_MAX, INTERVAL_MIN, INTERVAL_PER_WAITER,
+    INTERVALS_MISSED_MAX, LATENESS_MAX, PLACES_MAX, PLACES_RESERVE, URGENT_INTERVAL_MAX,
 };
 use super::place::{Place, Signer};
 use super::problem::{Code, Problem};
@@ -91,6 +90,7 @@ impl Places {
                 unix_ms() + acquire.wait.as_millis().max(1) as u64
             },
             ahead: None,
+            interval_ms: INTERVAL_MAX.as_millis() as u16,
             terms,
         });
         place.attempt = number;
@@ -136,7 +136,7 @@ impl Places {
             None => Some(call.as_mut().await),
         };
         let position: Option<QueuePosition> = position();
-        place.sequence = position.map(|it| it.sequence).or(place.sequence);
+        place.sequence = place.sequence.or(position.map(|it| it.sequence));
         place.ahead = position.map(|it| it.ahead).or(place.ahead);
         match result {
             Some(Ok(ticket)) => return Ok(Reply::Granted(ticket)),
@@ -154,7 +154,9 @@ impl Places {
         }
 
         let estimated_wait = position.and_then(|it| it.estimated_wait);
-        let interval = interval(place.ahead.unwrap_or(0), estimated_wait);
+        let previous = Duration::from_millis(place.interval_ms.into());
+        let interval = interval(place.ahead.unwrap_or(0), estimated_wait, previous);
+        place.interval_ms = interval.as_millis() as u16;
         if interval <= URGENT_INTERVAL_MAX {
             self.urgent_until
                 .update(|it| it.max(Instant::now() + interval));
@@ -291,26 +293,27 @@ async fn await_within<F: Future + Unpin>(
 }
 
 /// Keeps the caller's turn until its next request takes over. If none comes, dropping the call leaves
-/// the queue, and dropping the ticket releases the grant.
-async fn keep_waiting(
-    call: impl Future<Output = Result<TicketSet, AcquireError>>,
+/// the queue, and dropping the ticket releases the grant. A grant that comes early is kept until the
+/// poll is due, because a caller that follows the advice must not lose its turn.
+async fn keep_waiting<Ticket>(
+    call: impl Future<Output = Result<Ticket, AcquireError>>,
     interval: Duration,
     _permit: Option<OwnedSemaphorePermit>,
 ) {
-    let due_at = Instant::now() + interval;
-    let absent_at = Instant::now() + interval * INTERVALS_MISSED_MAX + *LATENESS_MAX;
-    if let Ok(Ok(_ticket)) = tokio::time::timeout_at(absent_at.into(), call).await {
-        let now = Instant::now();
-        sleep_until((due_at.clamp(now, now + COLLECT_EARLY_MAX) + *LATENESS_MAX).into()).await;
+    let due_at = tokio::time::Instant::now() + interval;
+    let absent_after = interval * INTERVALS_MISSED_MAX + *LATENESS_MAX;
+    if let Ok(Ok(_ticket)) = timeout(absent_after, call).await {
+        sleep_until(due_at.max(tokio::time::Instant::now()) + *LATENESS_MAX).await;
     }
 }
 
 /// The advised time until the next poll: a quarter of the estimated wait, so that the caller returns
 /// before its turn even if the queue speeds up. The position bounds it too, because the estimate for a
-/// queue that has stalled is too long.
-fn interval(ahead: u32, estimated_wait: Option<Duration>) -> Duration {
+/// queue that has stalled is too long. So does the previous interval, because a new leader has no estimate.
+fn interval(ahead: u32, estimated_wait: Option<Duration>, previous: Duration) -> Duration {
     let by_position = 2 * INTERVAL_MIN + INTERVAL_PER_WAITER * ahead;
     by_position
+        .min(2 * previous)
         .min(estimated_wait.map_or(INTERVAL_MAX, |it| it / 4))
         .clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
@@ -341,9 +344,17 @@ mod tests {
             (u32::MAX, None, 30_000),
         ] {
             assert_eq!(
-                interval(ahead, wait_s.map(Duration::from_secs)).as_millis(),
+                interval(ahead, wait_s.map(Duration::from_secs), INTERVAL_MAX).as_millis(),
                 expected_ms
             );
         }
+        assert_eq!(interval(6_000, None, INTERVAL_MIN), 2 * INTERVAL_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_early_grant_is_kept_until_its_poll_is_late() {
+        let began = tokio::time::Instant::now();
+        keep_waiting(async { Ok(()) }, INTERVAL_MAX, None).await;
+        assert_eq!(began.elapsed(), INTERVAL_MAX + *LATENESS_MAX);
     }
 }
