@@ -107,12 +107,17 @@ impl RoomChecker {
             waiting: 0,
             demand_ns: 0,
             held_ns: 0,
-            changed_ns: start_ns,
+            changed_ns: u64::MAX,
             stall_ns: 0,
             room: RoomSummary::default(),
             queues: QueueSummary::default(),
             violations: Violations::default(),
         }
+    }
+
+    /// Starts measuring the utilization and stalls.
+    pub fn open(&mut self, now_ns: u64) {
+        self.changed_ns = now_ns;
     }
 
     /// Records a request before it is sent.
@@ -263,6 +268,7 @@ mod tests {
     /// `zz` pauses for 2 s.
     fn check(permits: u16, history: &str) -> RoomChecker {
         let mut checker = RoomChecker::new(permits, 0);
+        checker.open(0);
         let (mut visits, mut now_ns) = (BTreeMap::<u8, (Visit, Option<Sent>)>::new(), 0);
         for step in history.split(' ').map(str::as_bytes) {
             let ((visit, pending), token) = (visits.entry(step[0]).or_default(), step[0].into());

@@ -17,9 +17,9 @@ use crate::stats::RELEASE_UNKNOWN;
 const DISMISSAL_S: u64 = 60;
 /// The gateway measures a wait in whole milliseconds, on a clock that may be adjusted.
 const EARLY_TIMEOUT_NS: u64 = 1_000_000_000;
-/// A gateway gives up a place after three intervals and 1.5 s, and a grant up to 6.5 s after that.
+/// A gateway gives up a place after three intervals and 1.5 s, and a grant 1.5 s after that.
 const LINGER_INTERVALS: u64 = 3;
-const LINGER_NS: u64 = 8_000_000_000;
+const LINGER_NS: u64 = 5_000_000_000;
 
 pub(super) struct Buyer<'a> {
     room: &'a Room,

@@ -63,6 +63,9 @@ pub struct Options {
     /// The period over which buyers arrive; a number means seconds.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration(0.0..=86_400.0, SECONDS))]
     seconds: Duration,
+    /// Admit no buyer until all have arrived, or for one lease.
+    #[arg(long)]
+    open_late: bool,
     /// How many buyers are admitted at a time.
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = number(1..=u16::MAX))]
     permits: u16,
@@ -155,11 +158,11 @@ pub async fn run(
         sold: AtomicU32::new(0),
         leavers_gone_ns: AtomicU64::new(0),
     });
-    match room.is_empty(0).await {
-        Ok(true) => {}
-        Ok(false) => return Err(format!("{} is in use; pass another --prefix", room.key)),
+    let token = match room.close(0).await {
+        Ok(Some(token)) => token,
+        Ok(None) => return Err(format!("{} is in use; pass another --prefix", room.key)),
         Err(reason) => return Err(format!("cannot acquire {}: {reason}", room.key)),
-    }
+    };
     let Options {
         buyers, permits, ..
     } = options;
@@ -169,7 +172,7 @@ pub async fn run(
 
     let (probe, stats) = (Probe::start(), &room.stats);
     let mut result = tokio::select! {
-        result = async { drain(room.arrive().await, signals, stats).await } => result,
+        result = async { drain(room.arrive(token, progress).await, signals, stats).await } => result,
         () = room.outage() => Ok(()),
         () = progress.show(stats, None, || Some(room.checker().status())) => unreachable!("it never ends"),
     };
@@ -224,7 +227,15 @@ pub async fn run(
 impl Room {
     /// Starts the buyers. Arrivals get half of the connections at most, so that they cannot delay the
     /// polls of earlier buyers.
-    async fn arrive(self: &Arc<Self>) -> JoinSet<()> {
+    async fn arrive(self: &Arc<Self>, closed_by: u64, progress: &Progress) -> JoinSet<()> {
+        let open = async || {
+            self.checker().open(now_ns());
+            self.release(closed_by, None).await;
+            progress.print("The room is open.");
+        };
+        if !self.options.open_late {
+            open().await;
+        }
         let (options, start_ns, mut running) = (&self.options, now_ns(), JoinSet::new());
         let arrivals = Arc::new(Semaphore::new(usize::from(options.connections / 2)));
         for number in 0..options.buyers {
@@ -238,6 +249,12 @@ impl Room {
             let (room, arriving) = (Arc::clone(self), arriving.expect("never closed"));
             running
                 .spawn(async move { Buyer::new(&room, number, scheduled_ns).run(arriving).await });
+        }
+        if options.open_late {
+            let _all = arrivals
+                .acquire_many((options.connections / 2).into())
+                .await;
+            open().await;
         }
         running
     }
@@ -259,9 +276,12 @@ impl Room {
         let deadline_ns = deadline_ns.max(self.leavers_gone_ns.load(Relaxed));
         for attempt in 1.. {
             let is_last = now_ns() > deadline_ns;
-            match self.is_empty(attempt).await {
-                Ok(true) => break,
-                Ok(false) if is_last => self.violation(&Violation::LeakedPermit),
+            match self.close(attempt).await {
+                Ok(Some(token)) => {
+                    self.release(token, None).await;
+                    break;
+                }
+                Ok(None) if is_last => self.violation(&Violation::LeakedPermit),
                 Err(reason) if is_last => {
                     return Err(format!("the final acquire failed: {reason}"));
                 }
@@ -274,17 +294,20 @@ impl Room {
         Ok(())
     }
 
-    /// Whether the key can be locked exclusively without a wait.
-    async fn is_empty(&self, probe: u32) -> Result<bool, String> {
-        let id = format!("{}-probe", self.run_id);
-        let body = json!({"key": self.key, "lease_s": 10, "id": id, "attempt": probe + 1});
+    /// Locks the key exclusively, unless it has a holder or a waiter. Returns the token.
+    async fn close(&self, probe: u32) -> Result<Option<u64>, String> {
+        let (id, lease_s) = (
+            format!("{}-probe", self.run_id),
+            self.options.lease.as_secs_f64(),
+        );
+        let body = json!({"key": self.key, "lease_s": lease_s, "id": id, "attempt": probe + 1});
         let response = self.gateways.call("acquire", body.to_string()).await;
         match buyer::token(&response) {
-            Some(token) => _ = self.release(token, None).await,
-            None if response.code == "held" => return Ok(false),
-            None => return Err(format!("{}: {}", response.code, response.detail)),
+            None if response.code != "held" => {
+                Err(format!("{}: {}", response.code, response.detail))
+            }
+            token => Ok(token),
         }
-        Ok(true)
     }
 
     /// Returns `false`, at once, if the run is interrupted.

@@ -12,8 +12,7 @@ use ticketing_harness::{Cluster, Process, Signal, raw, secs, usage, wait_until};
 
 use super::{ANY_ORDER, Site, buyers, finish};
 
-/// More than 50,000, because the first are admitted while the others arrive.
-const CROWD: &str = "--buyers 54000 --seconds 0 --permits 200 --hold 100 --connections 64";
+const CROWD: &str = "--buyers 50000 --seconds 0 --open-late --permits 200 --hold 100";
 
 /// The tests that need the whole machine take turns. The others mostly sleep.
 fn alone() -> MutexGuard<'static, ()> {
@@ -51,15 +50,23 @@ impl Proxied {
 
     fn spawn(&self, args: &str) -> Process {
         let log = std::fs::File::create(self.site.cluster.root().join("loadgen.log")).unwrap();
-        Process::spawn(buyers(&format!("--gateway http://{} {args}", self.front)).stderr(log))
+        Process::spawn(
+            buyers(&format!(
+                "--gateway http://{} --connections 256 {args}",
+                self.front
+            ))
+            .stderr(log),
+        )
     }
 }
 
-fn figures(name: &str, loadgen: Process) -> Value {
+/// Checks that a queue of `places_min` formed.
+fn figures(name: &str, places_min: u64, loadgen: Process) -> Value {
     let report = finish(loadgen);
     let [seconds, outcomes, queues, room] =
         ["measured_s", "outcomes", "queues", "room"].map(|it| &report[it]);
     println!("{name}: {seconds} s, {outcomes}\n  {queues}\n  {room}");
+    assert!(room["peak_places"].as_u64() >= Some(places_min));
     report
 }
 
@@ -94,8 +101,12 @@ fn place(number: usize) -> Value {
 #[ignore = "needs HAProxy: make system-test SUITE=waiting-room"]
 fn a_crowd_is_admitted_in_order() {
     let (_alone, it) = (alone(), Proxied::start());
-    let report = figures("in order", it.spawn(&format!("{CROWD} --failed-at-most 0")));
-    assert_eq!(report["outcomes"]["granted"], 54_000);
+    let report = figures(
+        "in order",
+        50_000,
+        it.spawn(&format!("{CROWD} --failed-at-most 0")),
+    );
+    assert_eq!(report["outcomes"]["granted"], 50_000);
 }
 
 #[test]
@@ -103,29 +114,28 @@ fn a_crowd_is_admitted_in_order() {
 fn a_crowd_survives_the_leader_and_the_gateways() {
     let (_alone, mut it) = (alone(), Proxied::start());
     let (began, loadgen) = (Instant::now(), it.spawn(&format!("{CROWD} {ANY_ORDER}")));
-    let mut waiting = 0;
-    while std::mem::replace(&mut waiting, it.site.metric("waiting")) <= waiting || waiting < 10_000
-    {
-        assert!(
-            began.elapsed() < secs(600),
-            "the queue should grow, and then shrink"
-        );
-        sleep(secs(2));
+    let log = it.site.cluster.root().join("loadgen.log");
+    while !std::fs::read_to_string(&log).unwrap().contains("is open") {
+        assert!(began.elapsed() < secs(300), "the room should open");
+        sleep(secs(1));
     }
-    let faults: [(&str, fn(&mut Site)); 3] = [
-        ("leader killed", Site::kill_leader),
+    let faults = [
+        ("leader killed", Site::kill_leader as fn(&mut Site)),
         ("gateway restarted", |it| {
             it.replace_gateway(0, Signal::TERM)
         }),
         ("gateway killed", |it| it.replace_gateway(1, Signal::KILL)),
     ];
     for (name, inject) in faults {
+        sleep(secs(15));
         let (second, waiting) = (began.elapsed().as_secs(), it.site.metric("waiting"));
         println!("faults: {name} in second {second}, with {waiting} waiters");
         inject(&mut it.site);
-        sleep(secs(15));
     }
-    assert_eq!(figures("faults", loadgen)["outcomes"]["granted"], 54_000);
+    assert_eq!(
+        figures("faults", 50_000, loadgen)["outcomes"]["granted"],
+        50_000
+    );
 }
 
 #[test]
@@ -134,9 +144,11 @@ fn buyers_that_leave_waste_few_permits() {
     let it = Proxied::start();
     let report = figures(
         "leaving",
-        it.spawn("--buyers 8000 --permits 200 --hold 5s --leave 0.2"),
+        6_000,
+        it.spawn("--buyers 8000 --open-late --permits 200 --hold 5s --leave 0.2"),
     );
     assert!(report["room"]["utilization"].as_f64() >= Some(0.7));
+    assert!(report["room"]["left"].as_u64() > Some(1_400));
 }
 
 #[test]
@@ -145,6 +157,7 @@ fn a_place_outlasts_the_longest_attempt() {
     let it = Proxied::start();
     let report = figures(
         "long wait",
+        50,
         it.spawn("--buyers 53 --seconds 1 --permits 1 --hold 5s"),
     );
     let longest_ms = report["acquire"]["max_ms"].as_f64().unwrap();
@@ -156,9 +169,9 @@ fn a_place_outlasts_the_longest_attempt() {
 #[ignore = "needs HAProxy: make system-test SUITE=waiting-room"]
 fn lost_responses_cost_no_permit() {
     let (_alone, it) = (alone(), Proxied::start());
-    let args = "--buyers 5000 --seconds 0 --hold 100 --lose-responses 1 --double-click 0.2 --sleep 0.05 --sleep-for 5";
+    let args = "--buyers 5000 --seconds 0 --open-late --hold 100 --lose-responses 1 --double-click 0.2 --sleep 0.05 --sleep-for 5";
     assert_eq!(
-        figures("lost responses", it.spawn(args))["outcomes"]["granted"],
+        figures("lost responses", 1_000, it.spawn(args))["outcomes"]["granted"],
         5_000
     );
 }
@@ -169,7 +182,8 @@ fn a_sold_out_room_writes_nothing() {
     let (_alone, it) = (alone(), Proxied::start());
     figures(
         "sold out",
-        it.spawn("--buyers 1000 --seconds 0 --hold 100 --stock 400"),
+        100,
+        it.spawn("--buyers 1000 --seconds 0 --open-late --hold 100 --stock 400"),
     );
     let before = it.site.metric("last_index");
     let per_s = rate(it.front, 50_000, |caller, number| {

@@ -105,7 +105,7 @@ fn no_place_is_lost_with_the_leader_or_a_gateway() {
     let [first, second] = [0, 1].map(|it| site.gateways[it].address);
     let mut command = buyers(&format!(
         "--gateway https://{first},https://{second} --connections 8 --buyers 120 --seconds 0 --permits 8 \
-         --hold 200 --stock 100 --sleep 0.1 --sleep-for 0.5 --double-click 0.3 --lose-responses 0.3 {ANY_ORDER}"
+         --open-late --hold 200 --stock 100 --sleep 0.1 --sleep-for 0.5 --double-click 0.3 --lose-responses 0.3 {ANY_ORDER}"
     ));
     command
         .arg("--tls-ca")
@@ -178,7 +178,10 @@ fn faulty_gateways_fail_the_run() {
         (|it, _| refuse(it, "dismissed"), "--stock 1", "lost place"),
         (|it, _| refuse(it, "timed_out"), "--stock 1", "lost place"),
         (
-            |it, token| (token > 1 && it["lease_s"] == 10).then(|| json!({"code": "held"})),
+            |it, token| {
+                (token > 1 && it["id"].to_string().contains("probe"))
+                    .then(|| json!({"code": "held"}))
+            },
             "--stock 1",
             "leaked permit",
         ),
