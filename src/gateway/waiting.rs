@@ -7,15 +7,14 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime};
 
 use ticketing_client::limits::{NAMED_ATTEMPTS_MAX, WAIT_MAX};
 use ticketing_client::sans_io::ClientId;
 use ticketing_client::{
-    AcquireError, Client, ErrorCode, InvalidArgument, NamedAttempt, NotAcquired, QueuePosition,
-    ReleaseError,
+    AcquireError, Client, ErrorCode, InvalidArgument, NamedAcquire, NamedAttempt, NotAcquired,
+    ReleaseError, TicketSet,
 };
 use ticketing_core::auth::token::AuthToken;
 use tokio::sync::OwnedSemaphorePermit;
@@ -113,29 +112,19 @@ impl Places {
             .map(|_| self.admit(earlier.is_some()))
             .transpose()?;
 
-        let position = Arc::new(Mutex::new(None));
-        let mut call = Box::pin({
-            let (client, position, keys) = (
-                self.client.clone(),
-                Arc::clone(&position),
-                acquire.keys.clone(),
-            );
-            let watches = identity.block >= Some(FIRST_REPLY_WAIT);
-            let options = acquire
-                .options
-                .wait(wait)
-                .named(attempt)
-                .position_updates(watches);
-            let on_queued =
-                move |it| *position.lock().unwrap_or_else(PoisonError::into_inner) = Some(it);
-            async move { client.acquire_keys(keys, options, on_queued).await }
-        });
-        let position = || *position.lock().unwrap_or_else(PoisonError::into_inner);
+        let watches = identity.block >= Some(FIRST_REPLY_WAIT);
+        let options = acquire
+            .options
+            .wait(wait)
+            .named(attempt)
+            .position_updates(watches);
+        // Boxed, so that the futures that it passes through do not each reserve space for it.
+        let mut call = Box::new(NamedAcquire::start(&self.client, acquire.keys, options)?);
         let result = match identity.block {
-            Some(block) => await_within(block, &mut call, position).await,
-            None => Some(call.as_mut().await),
+            Some(block) => await_within(block, &mut call).await,
+            None => Some((&mut call).await),
         };
-        let position: Option<QueuePosition> = position();
+        let position = call.position();
         place.sequence = place.sequence.or(position.map(|it| it.sequence));
         place.ahead = position.map(|it| it.ahead).or(place.ahead);
         match result {
@@ -272,19 +261,19 @@ fn superseded(place: String) -> Problem {
 }
 
 /// Awaits the call for `block`, and for a little longer while it has no position.
-async fn await_within<F: Future + Unpin>(
+async fn await_within(
     block: Duration,
-    mut call: F,
-    position: impl Fn() -> Option<QueuePosition>,
-) -> Option<F::Output> {
+    call: &mut NamedAcquire,
+) -> Option<Result<TicketSet, AcquireError>> {
     let (mut blocked, mut first_reply) = (pin!(sleep(block)), pin!(sleep(FIRST_REPLY_WAIT)));
     poll_fn(|cx| {
-        if let Poll::Ready(result) = pin!(&mut call).poll(cx) {
+        if let Poll::Ready(result) = pin!(&mut *call).poll(cx) {
             return Poll::Ready(Some(result));
         }
         // Even a timer of zero waits for the next tick.
         let has_blocked = block.is_zero() || blocked.as_mut().poll(cx).is_ready();
-        match has_blocked && (position().is_some() || first_reply.as_mut().poll(cx).is_ready()) {
+        match has_blocked && (call.position().is_some() || first_reply.as_mut().poll(cx).is_ready())
+        {
             true => Poll::Ready(None),
             false => Poll::Pending,
         }
@@ -302,7 +291,12 @@ async fn keep_waiting<Ticket>(
 ) {
     let due_at = tokio::time::Instant::now() + interval;
     let absent_after = interval * INTERVALS_MISSED_MAX + *LATENESS_MAX;
-    if let Ok(Ok(_ticket)) = timeout(absent_after, call).await {
+    // Few places have a ticket, so the others should not reserve space for one.
+    let granted = timeout(absent_after, call)
+        .await
+        .ok()
+        .and_then(|it| it.ok().map(Box::new));
+    if granted.is_some() {
         sleep_until(due_at.max(tokio::time::Instant::now()) + *LATENESS_MAX).await;
     }
 }

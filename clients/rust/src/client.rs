@@ -16,7 +16,7 @@ use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, Releas
 use crate::events::{Event, LOGGER};
 use crate::key::{Key, Keys};
 use crate::options::{AcquireOptions, Dismiss, NamedAttempt};
-use crate::sans_io::{Core, Mode, QueuePosition, Time};
+use crate::sans_io::{Core, Grant, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Released, Ticket, TicketSet};
 
@@ -32,7 +32,7 @@ const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// and disconnects.
 #[derive(Clone)]
 pub struct Client {
-    handle: Arc<Handle>,
+    pub(crate) handle: Arc<Handle>,
 }
 
 /// Closes the client when dropped.
@@ -388,10 +388,7 @@ impl Client {
         on_queued: OnQueued<'_>,
     ) -> Result<Held, AcquireError> {
         let shared = &self.handle.shared;
-        let _permit = match shared
-            .pending
-            .try_acquire_many(options.named.is_none().into())
-        {
+        let _permit = match shared.pending.try_acquire() {
             Ok(permit) => permit,
             Err(_) => {
                 let deadline = called_at + options.send_window();
@@ -404,8 +401,20 @@ impl Client {
             }
         };
         let grant = shared.acquire(called_at, &keys, options, on_queued).await?;
+        self.accept(keys, grant, options.min_work, options.max_holders()?)
+    }
+
+    /// Releases a grant that has less than `needed` of its lease left.
+    pub(crate) fn accept(
+        &self,
+        keys: Keys,
+        grant: Grant,
+        needed: Duration,
+        mode: MaxHolders,
+    ) -> Result<Held, AcquireError> {
+        let shared = &self.handle.shared;
         let now = shared.now();
-        let (left, needed) = (grant.valid_until.saturating_sub(now), options.min_work);
+        let left = grant.valid_until.saturating_sub(now);
         if left.is_zero() || left < needed {
             shared.update(|state| state.core.release_in_background(now, keys, grant.token));
             return Err(AcquireError::NotAcquired(NotAcquired::LeaseTooShort {
@@ -413,13 +422,7 @@ impl Client {
                 needed,
             }));
         }
-        Ok(Held::new(
-            &self.handle,
-            keys,
-            grant,
-            options.max_holders()?,
-            now,
-        ))
+        Ok(Held::new(&self.handle, keys, grant, mode, now))
     }
 }
 

@@ -89,6 +89,7 @@ mod events;
 mod fake;
 mod key;
 pub mod limits;
+mod named;
 mod options;
 pub mod sans_io;
 mod stats;
@@ -104,6 +105,7 @@ pub use error::{
 pub use events::Event;
 pub use fake::{Fake, FakeFailure};
 pub use key::Key;
+pub use named::NamedAcquire;
 pub use options::{AcquireOptions, Dismiss, NamedAttempt};
 pub use rustls;
 pub use sans_io::QueuePosition;

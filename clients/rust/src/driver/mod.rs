@@ -7,7 +7,7 @@ pub(crate) mod task;
 
 use std::future::poll_fn;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 
 use tokio::sync::{Notify, Semaphore};
 
@@ -196,39 +196,61 @@ impl Shared {
             keys,
             id: None,
         };
-        poll_fn(|cx| {
-            let wants_position = on_queued.is_some();
-            let mailbox = || Mailbox {
-                keys: keys.clone(),
-                event: None,
-                waker: Some(cx.waker().clone()),
-                wants_position,
-            };
-            let Some(id) = guard.id else {
-                return self.update(|state| {
-                    let id = start(state)?;
-                    state.mailboxes.insert(id, mailbox());
-                    guard.id = Some(id);
-                    Poll::Pending
-                });
-            };
-            let mut state = self.lock();
-            let position = match state.take_event(id) {
-                None => None,
-                Some(Event::Queued(_, position)) => Some(position),
-                Some(event) => {
-                    guard.id = None;
-                    return Poll::Ready(Ok(event));
-                }
-            };
-            state.mailboxes.insert(id, mailbox());
-            drop(state);
-            if let (Some(on_queued), Some(position)) = (&mut on_queued, position) {
-                on_queued(position);
+        poll_fn(|cx| self.poll_call(&mut guard.id, keys, &mut on_queued, &mut start, cx)).await
+    }
+
+    /// Starts a call unless it is `pending`, which it is until its final event.
+    pub(crate) fn poll_call<E>(
+        &self,
+        pending: &mut Option<CallId>,
+        keys: &Keys,
+        on_queued: &mut OnQueued<'_>,
+        start: impl FnOnce(&mut State) -> Result<CallId, E>,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Event, E>> {
+        let wants_position = on_queued.is_some();
+        let mailbox = || Mailbox {
+            keys: keys.clone(),
+            event: None,
+            waker: Some(cx.waker().clone()),
+            wants_position,
+        };
+        let Some(id) = *pending else {
+            return self.update(|state| {
+                let id = start(state)?;
+                state.mailboxes.insert(id, mailbox());
+                *pending = Some(id);
+                Poll::Pending
+            });
+        };
+        let mut state = self.lock();
+        let position = match state.take_event(id) {
+            None => None,
+            Some(Event::Queued(_, position)) => Some(position),
+            Some(event) => {
+                *pending = None;
+                return Poll::Ready(Ok(event));
             }
-            Poll::Pending
-        })
-        .await
+        };
+        state.mailboxes.insert(id, mailbox());
+        drop(state);
+        if let (Some(on_queued), Some(position)) = (on_queued, position) {
+            on_queued(position);
+        }
+        Poll::Pending
+    }
+
+    /// Cleans up after a dropped future: an acquire is canceled, and a release continues.
+    pub(crate) fn abandon(&self, pending: Option<CallId>, keys: &Keys) {
+        let Some(id) = pending else { return };
+        self.update(|state| {
+            state.core.cancel(id);
+            if let Some(Event::Acquired(_, Ok(grant))) = state.take_event(id) {
+                state
+                    .core
+                    .release_in_background(self.now(), keys.clone(), grant.token);
+            }
+        });
     }
 }
 
@@ -259,7 +281,7 @@ impl State {
 
     /// Removes a call's mailbox and returns its contents.
     fn take_event(&mut self, id: CallId) -> Option<Event> {
-        self.mailboxes.remove(&id)?.event
+        self.mailboxes.swap_remove(&id)?.event
     }
 
     /// Moves the core's events to their mailboxes, and collects the remaining ones in `others`.
@@ -269,7 +291,7 @@ impl State {
     fn deliver(&mut self, wakers: &mut Vec<Waker>, others: &mut Vec<Event>) {
         while let Some(event) = self.core.poll_event() {
             if let (Some(hook), Event::Released(id, result)) = (&self.hook, &event)
-                && let Some((keys, hold)) = self.holds.remove(id)
+                && let Some((keys, hold)) = self.holds.swap_remove(id)
             {
                 hook.emit(hold.event(&keys, hold.outcome(result.as_ref().ok())));
             }
@@ -291,7 +313,6 @@ impl State {
     }
 }
 
-/// Cleans up after a dropped future: an acquire is canceled, and a release continues.
 struct CallGuard<'a> {
     shared: &'a Shared,
     keys: &'a Keys,
@@ -300,13 +321,6 @@ struct CallGuard<'a> {
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let Some(id) = self.id else { return };
-        self.shared.update(|state| {
-            state.core.cancel(id);
-            if let Some(Event::Acquired(_, Ok(grant))) = state.take_event(id) {
-                let (now, keys) = (self.shared.now(), self.keys.clone());
-                state.core.release_in_background(now, keys, grant.token);
-            }
-        });
+        self.shared.abandon(self.id, self.keys);
     }
 }

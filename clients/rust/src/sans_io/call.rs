@@ -309,7 +309,7 @@ impl Core {
     }
 
     fn remove(&mut self, id: CallId) -> Call {
-        let call = self.calls.remove(&id).expect("the call is pending");
+        let call = self.calls.swap_remove(&id).expect("the call is pending");
         if let Some(queue) = self.queue_of(&call) {
             queue.remove(&(call.rank, id));
         }

@@ -1,9 +1,9 @@
 //! A fast, deterministic hash map for ids that the client itself generates.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-pub(crate) type IdMap<T> = HashMap<u64, T, BuildHasherDefault<IdHasher>>;
+/// It stores the values densely. A plain hash table under churn can have four slots for each.
+pub(crate) type IdMap<T> = indexmap::IndexMap<u64, T, BuildHasherDefault<IdHasher>>;
 
 /// Fibonacci hashing.
 #[derive(Default)]

@@ -118,7 +118,7 @@ impl Core {
         let link = &mut self.links[index];
         let request = link
             .requests
-            .remove(&request_id)
+            .swap_remove(&request_id)
             .ok_or(Fault::UnknownRequest(request_id))?;
         if !is_allowed(reply, &request.sent) {
             return Err(Fault::WrongKind(request_id));
