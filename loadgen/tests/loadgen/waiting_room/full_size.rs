@@ -197,7 +197,10 @@ fn a_sold_out_room_writes_nothing() {
 #[test]
 #[ignore = "needs HAProxy: make system-test SUITE=waiting-room"]
 fn a_gateway_holds_100k_places() {
-    let (_alone, it) = (alone(), Proxied::start());
+    let (_alone, mut it) = (alone(), Proxied::start());
+    // This test polls as fast as it can, not as advised.
+    it.site.constants = "lateness_ms = 600000";
+    it.site.replace_gateway(0, Signal::KILL);
     let (cluster, gateway) = (&it.site.cluster, &it.site.gateways[0]);
     for slot in 0..cluster.slots() {
         let path = cluster.node_dir(slot).join("credentials.toml");
@@ -222,8 +225,7 @@ fn a_gateway_holds_100k_places() {
     });
 
     gateway.hold("room-0");
-    // The first places expire, because they would have to poll every few seconds.
-    let (count, polled) = (107_000, 7_000..107_000);
+    let count = 100_000;
     let places = Vec::from_iter((0..count).map(|_| Mutex::new(Value::Null)));
     let poll = |caller: &mut Caller, number: usize| {
         let (mut request, mut latest) = (place(number), places[number].lock().unwrap());
@@ -233,9 +235,7 @@ fn a_gateway_holds_100k_places() {
         assert!(latest.is_string(), "{response}");
     };
     rate(gateway.address, count, poll);
-    let polls_per_s = rate(gateway.address, polled.len(), |caller, it| {
-        poll(caller, polled.start + it)
-    });
+    let polls_per_s = rate(gateway.address, count, poll);
     let (waiting, status) = (
         it.site.metric("waiting"),
         usage::inspect(gateway.process.pid()).status(),

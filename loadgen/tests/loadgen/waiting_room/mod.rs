@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use serde_json::{Value, json};
 use ticketing_harness::admin::metric;
-use ticketing_harness::process::{clean_command, ticketing};
+use ticketing_harness::process::{OVERRIDES_VARIABLE, clean_command, ticketing};
 use ticketing_harness::{Certificate, Cluster, Gateway, Ports, Process, Signal, wait_until};
 
 use crate::{LOADGEN, SHORT_TIMEOUTS, loadgen, run};
@@ -24,6 +24,8 @@ struct Site {
     gateways: Vec<Gateway>,
     /// With a certificate, the gateways use TLS and a bearer token.
     certificate: Option<Certificate>,
+    /// For the gateways that start from now on.
+    constants: &'static str,
     ports: Ports,
 }
 
@@ -37,6 +39,7 @@ impl Site {
             cluster,
             gateways: Vec::new(),
             certificate,
+            constants: "",
             ports: Ports::reserve(),
         };
         site.gateways = vec![site.start_gateway(0), site.start_gateway(1)];
@@ -53,6 +56,7 @@ impl Site {
             "--drain-delay=0",
         ];
         let mut command = ticketing();
+        command.env(OVERRIDES_VARIABLE, self.constants);
         if let Some(it) = &self.certificate {
             flags.extend(["--tls-cert", it.file.to_str().unwrap()]);
             flags.extend(["--tls-key", it.key_file.to_str().unwrap()]);
