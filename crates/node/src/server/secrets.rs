@@ -209,7 +209,8 @@ mod tests {
     fn deleting_the_last_admin_token_revokes_it() {
         let dir = tempfile::tempdir().expect("temp dir");
         write_tokens(dir.path(), "old");
-        let lines = "client_token_file = 'client.token'\nadmin = '10.0.0.1:7225'\nadmin_token_file = 'admin.token'";
+        let lines = "listen = '127.0.0.1:5225'\nclient_token_file = 'client.token'\n\
+                     admin = '10.0.0.1:7225'\nadmin_token_file = 'admin.token'";
         let path = write_config(dir.path(), lines, "10.0.0.1:6225");
         let config = Config::from_file(&path).expect("valid config");
         let secrets = Secrets::of(&config, ClusterId([1; 16]));
