@@ -109,7 +109,13 @@ impl LockTable {
             PriorAttempt::Waiter(_) => None,
             _ => found.and_then(|lock| self.queue_limit(lock)),
         };
-        let presented = prior.position().or(waiter.sequence());
+        let presented = match (prior.position(), waiter.sequence()) {
+            // A delayed copy of its first request may have queued a named acquire again, at the tail.
+            (Some(known), Some(own)) if pending.attempt.is_some_and(Attempt::is_named) => {
+                Some(known.min(own))
+            }
+            (known, own) => known.or(own),
+        };
         let dismissed = self.dismissed(key, 0, &pending, presented);
         if let Some(reply) = dismissed.or(refusal.map(LockReply::Busy)) {
             self.reply(origin, reply, out);

@@ -197,7 +197,11 @@ impl Model {
         };
         // In version 3, wait 0 needs a key that is entirely unused.
         let is_v3_busy = try_once && attempt.is_none() && self.view(key).is_some();
-        let presented = inherited.or(waiter.sequence().map(|it| it.arrival));
+        let own = waiter.sequence().map(|it| it.arrival);
+        let presented = match attempt.is_some_and(Attempt::is_named) {
+            true => inherited.into_iter().chain(own).min(),
+            false => inherited.or(own),
+        };
         if self.is_dismissed(now, &pending, presented) {
             self.reply(origin, Reply::Dismissed);
         } else if self.queue(key).is_empty() && self.admits(&pending) && !is_v3_busy {
