@@ -57,7 +57,7 @@ pub(super) struct AcquireRequest {
     attempt: Option<u32>,
     /// From the latest response for this id.
     place: Option<String>,
-    /// Seconds after which a wait continues without this call, and the response is 202.
+    /// Seconds after which a wait continues without this call, and the response is 202. Only for one key.
     #[schema(minimum = 0, maximum = 120)]
     block_s: Option<f64>,
 }
@@ -371,6 +371,7 @@ fn add_rules(schemas: &mut serde_json::Value) {
     schemas["AcquireRequest"]["allOf"] = json!([
         {"anyOf": [has("id"), {"not": {"anyOf": [has("attempt"), has("place"), has("block_s")]}}]},
         {"anyOf": [has("block_s"), {"not": is_long}]},
+        {"anyOf": [{"not": has("block_s")}, {"properties": {"keys": {"maxItems": 1}}}]},
     ]);
     schemas["CancelRequest"]["anyOf"] = json!([has("attempt"), has("place")]);
     schemas["ReleaseRequest"]["not"] = json!({"allOf": [has("dismiss"), has("reopen")]});
@@ -456,6 +457,13 @@ impl AcquireRequest {
                     .limit()
                     .map_or(options.shared(), |count| options.permits(count.into()));
                 Keys::one(key.into())
+            }
+            // Collecting a grant replaces it, and a set would then join its later keys at the tail.
+            _ if block.is_some() => {
+                return Err(Code::Invalid.because(
+                    "block_s: a place waits for one key; use a place for the waiting room, and then \
+                     acquire the key set without `block_s`",
+                ));
             }
             _ => Keys::mixed(&entries),
         }?;

@@ -70,6 +70,17 @@ impl Places {
         acquire: Acquire,
         identity: Identity,
     ) -> Result<Reply, Problem> {
+        let name = identity.name();
+        let was_known = self.recent.borrow().get(name).is_some();
+        let reply = self.attempt(acquire, identity).await;
+        if reply.is_err() && !was_known {
+            // A refused request must not tie its id to its keys.
+            self.recent.borrow_mut().forget(name);
+        }
+        reply
+    }
+
+    async fn attempt(&self, acquire: Acquire, identity: Identity) -> Result<Reply, Problem> {
         let signer = self.signer(
             &identity.id,
             &Vec::from_iter(acquire.entries.iter().map(|it| &it.0)),
@@ -95,18 +106,18 @@ impl Places {
         place.attempt = number;
         let attempt = identity.attempt(number, place.sequence);
         let all_terms = u64::from_be_bytes(digest([&signer.subject[..], &terms.to_be_bytes()]));
-        if place.terms != terms || !self.recent.borrow_mut().agrees(attempt.name, all_terms) {
+        let known = self.recent.borrow().get(attempt.name);
+        if place.terms != terms || (earlier.is_none() && known.is_some_and(|it| it != all_terms)) {
             return Err(Code::Invalid.because(OTHER_TERMS));
         }
-        let wait = Duration::from_millis(place.deadline_ms.saturating_sub(unix_ms()));
-        if wait.is_zero() && place.deadline_ms != 0 && earlier.is_some() {
-            return Err(AcquireError::NotAcquired(NotAcquired::TimedOut).into());
-        }
-        let wait = if place.deadline_ms == 0 {
-            wait
-        } else {
-            wait.clamp(Duration::from_millis(1), WAIT_MAX)
+        self.recent.borrow_mut().insert(attempt.name, all_terms);
+        // After the deadline, this attempt does not wait. It is still sent, because the id may have a
+        // grant that was not collected, or whose response was lost.
+        let wait = match earlier {
+            Some(_) => Duration::from_millis(place.deadline_ms.saturating_sub(unix_ms())),
+            None => acquire.wait,
         };
+        let wait = wait.min(WAIT_MAX);
         let permit = identity
             .block
             .map(|_| self.admit(earlier.is_some()))
@@ -132,6 +143,9 @@ impl Places {
             Some(Err(AcquireError::NotAcquired(NotAcquired::Superseded))) => {
                 return Err(superseded(signer.encode(place)));
             }
+            Some(Err(AcquireError::NotAcquired(NotAcquired::Held))) if place.deadline_ms != 0 => {
+                return Err(AcquireError::NotAcquired(NotAcquired::TimedOut).into());
+            }
             Some(Err(AcquireError::InvalidArgument(InvalidArgument::Rejected(
                 ErrorCode::GroupMismatch,
             )))) => {
@@ -144,7 +158,8 @@ impl Places {
 
         let estimated_wait = position.and_then(|it| it.estimated_wait);
         let previous = Duration::from_millis(place.interval_ms.into());
-        let interval = interval(place.ahead.unwrap_or(0), estimated_wait, previous);
+        let interval = interval(place.ahead.unwrap_or(0), estimated_wait, previous)
+            .min(wait.max(INTERVAL_MIN));
         place.interval_ms = interval.as_millis() as u16;
         if interval <= URGENT_INTERVAL_MAX {
             self.urgent_until
@@ -221,15 +236,22 @@ impl Identity {
         let next = place.map_or(0, |it| it.attempt) + 1;
         match self.attempt.unwrap_or(next) {
             number if (next..=NAMED_ATTEMPTS_MAX).contains(&number) => Ok((number, place)),
+            _ if next > NAMED_ATTEMPTS_MAX => Err(Code::Invalid.because(format_args!(
+                "this id has had {NAMED_ATTEMPTS_MAX} attempts, which is the limit; use a new id"
+            ))),
             _ => Err(Code::Invalid.because(format_args!(
                 "attempt: must be {next} to {NAMED_ATTEMPTS_MAX}"
             ))),
         }
     }
 
+    fn name(&self) -> ClientId {
+        ClientId(digest([self.id.as_bytes()]))
+    }
+
     fn attempt(&self, number: u32, sequence: Option<ticketing_client::Sequence>) -> NamedAttempt {
         NamedAttempt {
-            name: ClientId(digest([self.id.as_bytes()])),
+            name: self.name(),
             number,
             sequence,
         }
@@ -241,15 +263,17 @@ impl RecentIds {
         self.terms.iter_mut().for_each(|it| _ = it.remove(&name));
     }
 
-    /// Records the terms of an id. Returns `false` if it is known with others.
-    fn agrees(&mut self, name: ClientId, terms: u64) -> bool {
+    fn get(&self, name: ClientId) -> Option<u64> {
+        self.terms.iter().find_map(|it| it.get(&name)).copied()
+    }
+
+    fn insert(&mut self, name: ClientId, terms: u64) {
         if self.terms[0].len() == IDS_REMEMBERED || self.rotated_at.elapsed() > WAIT_MAX {
             self.terms.swap(0, 1);
             self.terms[0].clear();
             self.rotated_at = Instant::now();
         }
-        let known = self.terms[1].get(&name).copied();
-        *self.terms[0].entry(name).or_insert(known.unwrap_or(terms)) == terms
+        self.terms[0].insert(name, terms);
     }
 }
 

@@ -109,7 +109,7 @@ final class Client
      * @throws TicketingException As for acquire(). The place stays valid, unless it timed out or was dismissed.
      */
     public function poll(
-        string|Key|array $keys,
+        string|Key $key,
         string $id,
         ?string $place,
         float|DateInterval $lease,
@@ -117,7 +117,7 @@ final class Client
         float|DateInterval $block = 0,
         bool $dismissible = false,
     ): Ticket|Place {
-        return $this->send(new Keys($keys), new Options($lease, $wait, 0, $dismissible, $id, $place, $block));
+        return $this->send(new Keys($key), new Options($lease, $wait, 0, $dismissible, $id, $place, $block));
     }
 
     /**
@@ -125,11 +125,11 @@ final class Client
      *
      * @throws Exception\UnconfirmedReleaseException No definite reply arrived. The place will lapse instead.
      */
-    public function cancel(string|Key|array $keys, string $id, string $place): void
+    public function cancel(string|Key $key, string $id, string $place): void
     {
         Options::checkId($id, $place);
         try {
-            $this->backend->cancel(new Keys($keys), $id, $place);
+            $this->backend->cancel(new Keys($key), $id, $place);
         } finally {
             $this->hook->flush();
         }

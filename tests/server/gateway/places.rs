@@ -66,39 +66,38 @@ impl Buyer {
 
 #[test]
 fn places_keep_their_order_across_gateways_and_show_their_position() {
-    for keys in [&["room"][..], &["room", "seat"]] {
-        let (server, [a, b]) = start(PATIENT);
-        let mut token = a.hold("room");
-        let mut buyers = ["0", "1", "2", "3"].map(|id| Buyer::new(id, keys));
-        for (ahead, buyer) in (0..).zip(&mut buyers) {
-            assert_eq!(buyer.ahead(&a), ahead);
-        }
-        for (ahead, buyer) in buyers.iter_mut().enumerate().rev() {
-            assert_eq!(buyer.ahead(&b), ahead as u64);
-        }
-        a.wait_metric("places", 0);
-        assert_eq!(server.metric("waiting"), 4);
-        let [first, second, third, last] = &mut buyers;
-        assert_eq!(
-            a.call(
-                "cancel",
-                &json!({"keys": keys, "id": "1", "place": second.0["place"]})
-            )
-            .status,
-            200
-        );
-        assert_eq!(last.ahead(&a), 2);
-
-        a.release_held("room", token);
-        token = first.collect(&a);
-        assert!(last.poll(&b).json()["estimated_wait_ms"].is_u64());
-        assert_eq!((last.ahead(&b), third.ahead(&a)), (1, 0));
-        let release = json!({"keys": keys, "token": token, "dismiss": {"reason": "sold out"}});
-        assert_eq!(b.call("release", &release).json()["released"], true);
-        last.poll(&a).assert_problem(410, "dismissed", "sold out");
-        third.poll(&b).assert_problem(410, "dismissed", "sold out");
-        Buyer::new("new", keys).collect(&a);
+    let keys = &["room"];
+    let (server, [a, b]) = start(PATIENT);
+    let mut token = a.hold("room");
+    let mut buyers = ["0", "1", "2", "3"].map(|id| Buyer::new(id, keys));
+    for (ahead, buyer) in (0..).zip(&mut buyers) {
+        assert_eq!(buyer.ahead(&a), ahead);
     }
+    for (ahead, buyer) in buyers.iter_mut().enumerate().rev() {
+        assert_eq!(buyer.ahead(&b), ahead as u64);
+    }
+    a.wait_metric("places", 0);
+    assert_eq!(server.metric("waiting"), 4);
+    let [first, second, third, last] = &mut buyers;
+    assert_eq!(
+        a.call(
+            "cancel",
+            &json!({"keys": keys, "id": "1", "place": second.0["place"]})
+        )
+        .status,
+        200
+    );
+    assert_eq!(last.ahead(&a), 2);
+
+    a.release_held("room", token);
+    token = first.collect(&a);
+    assert!(last.poll(&b).json()["estimated_wait_ms"].is_u64());
+    assert_eq!((last.ahead(&b), third.ahead(&a)), (1, 0));
+    let release = json!({"keys": keys, "token": token, "dismiss": {"reason": "sold out"}});
+    assert_eq!(b.call("release", &release).json()["released"], true);
+    last.poll(&a).assert_problem(410, "dismissed", "sold out");
+    third.poll(&b).assert_problem(410, "dismissed", "sold out");
+    Buyer::new("new", keys).collect(&a);
 }
 
 #[test]
@@ -201,6 +200,7 @@ fn bad_input_changes_nothing() {
             json!({"keys": ["room2"], "place": null, "attempt": 99}),
             "other keys, modes or lease",
         ),
+        (&a, json!({"keys": ["room", "room2"]}), "waits for one key"),
         (&a, json!({"attempt": 1}), "attempt: must be"),
         (&a, json!({"attempt": 1_000_001}), "to 1000000"),
         (&a, json!({"id": "i".repeat(129)}), "id: must be"),
@@ -215,6 +215,13 @@ fn bad_input_changes_nothing() {
     }
     a.call("cancel", &json!({"key": "room", "id": "id"}))
         .assert_problem(400, "invalid", "latest `place`");
+    for id in ["id", "new"] {
+        assert_eq!(Buyer::new(id, &["forbidden"]).poll(&b).status, 403);
+    }
+    assert_eq!(
+        Buyer::new("new", &["room3"]).poll(&b).json().get("code"),
+        None
+    );
     // An id is private to its credential, and the mistakes have not spoiled it.
     assert_eq!(Buyer::new("id", &["room"]).ahead(&bank), 1);
     assert_eq!(buyer.ahead(&b), 0);
@@ -249,6 +256,37 @@ fn places_are_bounded_in_number_and_in_time() {
     wait_until("the wait ends", || {
         buyer.poll(&a).json()["code"] == "timed_out"
     });
+}
+
+#[test]
+fn a_lost_grant_is_replaced_even_after_the_wait() {
+    let (server, [a, b]) = start(PATIENT);
+    let token = a.hold("room");
+    let mut buyer = Buyer(with(Buyer::new("id", &["room"]).0, json!({"wait_s": 0.2})));
+    // On a slow machine the wait may already be over, and then there is no place.
+    buyer.0["place"] = a.call("acquire", &buyer.0).json()["place"].take();
+    std::thread::sleep(ticketing_harness::millis(200));
+    a.release_held("room", token);
+    // The first response is lost.
+    let tokens = [(&a, 8), (&b, 9)].map(|(gateway, attempt)| {
+        buyer.0["attempt"] = json!(attempt);
+        buyer.collect(gateway)
+    });
+    assert!(tokens[1] > tokens[0]);
+    assert_eq!(server.metric("locks_held"), 1);
+}
+
+#[test]
+fn a_delayed_first_request_does_not_cost_the_position() {
+    let (_server, [a, b]) = start(PATIENT);
+    a.hold("room");
+    let [mut first, mut second] = ["0", "1"].map(|id| Buyer::new(id, &["room"]));
+    assert_eq!([first.ahead(&a), second.ahead(&a)], [0, 1]);
+    let cancel = json!({"key": "room", "id": "0", "place": first.0["place"]});
+    assert_eq!(a.call("cancel", &cancel).status, 200);
+    assert_eq!(b.call("acquire", &Buyer::new("0", &["room"]).0).status, 202);
+    first.0["attempt"] = json!(99);
+    assert_eq!(first.ahead(&a), 0);
 }
 
 #[test]
