@@ -65,7 +65,7 @@ impl Load {
             Self::Pipelined => (4, own_keys(4 * 1_024), Duration::ZERO),
             Self::Shallow => (16, own_keys(16 * 32), Duration::ZERO),
             Self::Connections => (1_000, own_keys(1_000), Duration::ZERO),
-            Self::Zipf => (1_000, Workload::production(1), Duration::ZERO),
+            Self::Zipf => (1_000, Workload::skewed(1), Duration::ZERO),
             Self::HotKey => (Workload::hot_key().tasks, Workload::hot_key(), HOT_KEY_HOLD),
         };
         let clients = (0..connections).map(connect).collect::<Result<_>>()?;

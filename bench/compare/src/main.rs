@@ -53,7 +53,7 @@ struct Cli {
     )]
     only: Vec<System>,
     /// Workloads to run, comma-separated. Give no value to run none.
-    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "production,contended,lone")]
+    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "skewed,contended,lone")]
     loads: Vec<Load>,
     /// Leader faults to inject, comma-separated. Give no value to inject none.
     #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "kill,freeze")]

@@ -60,22 +60,22 @@ fn summary(report: &Report) -> String {
         table += &format!("| {label} | {cells} |\n");
     };
     let pipelined = median_of(&report.trials(), Pipelined, |it| it.own.pairs_per_s);
-    let production = |system, figure| report.median(system, Load::Production, figure);
+    let skewed = |system, figure| report.median(system, Load::Skewed, figure);
     let stall = |system, fault| Some(report.stalls_ms(system, fault)?[1]);
     row(
         "pairs/s, pipelined: a raw client, no TLS, 4,096 uncontended keys",
         &|system| (system == System::Ticketing).then_some(pipelined),
     );
     row(
-        "pairs/s, production profile: TLS, 1,000 clients, skewed keys",
-        &|system| production(system, |it| it.pairs_per_s),
+        "pairs/s, skewed keys: TLS, 1,000 clients, no hold time",
+        &|system| skewed(system, |it| it.pairs_per_s),
     );
     row("its p50 latency, ms", &|system| {
-        production(system, |it| it.p50_ms)
+        skewed(system, |it| it.p50_ms)
     });
     row(
         "its p99 latency (waiting for the hottest key), ms",
-        &|system| production(system, |it| it.p99_ms),
+        &|system| skewed(system, |it| it.p99_ms),
     );
     row(
         "stall of a key with 256 waiters when the leader is killed, ms",

@@ -184,7 +184,7 @@ pub fn cell(value: Option<f64>) -> String {
 
 #[test]
 fn floor_applies_to_the_median_of_paired_ratios() {
-    let (mut report, load) = (Report::default(), Load::Production);
+    let (mut report, load) = (Report::default(), Load::Skewed);
     // Dividing the medians would give 6.
     for (round, ours, theirs) in [(1, 800.0, 100.0), (2, 600.0, 150.0), (3, 500.0, 50.0)] {
         for (system, pairs_per_s) in [(System::Ticketing, ours), (System::Etcd, theirs)] {

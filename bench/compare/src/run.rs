@@ -20,7 +20,7 @@ use crate::{Cli, clients};
 const WARM_UP: Duration = Duration::from_millis(700);
 const WINDOW: Duration = Duration::from_secs(2);
 /// Longer, because each of a thousand clients gets few turns.
-const PRODUCTION_WINDOW: Duration = Duration::from_secs(6);
+const SKEWED_WINDOW: Duration = Duration::from_secs(6);
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
 /// Bounds the memory of the latency samples.
 const PAIRS_MAX: u64 = 1_000_000;
@@ -112,13 +112,13 @@ impl Runner<'_> {
         if self.report.runs(system, load).any(|it| it.round == round) {
             return Ok(());
         }
-        let is_production = load == Load::Production;
-        let service = Service::start(system, &self.cli.server, is_production)?;
+        let is_skewed = load == Load::Skewed;
+        let service = Service::start(system, &self.cli.server, is_skewed)?;
         let mut workload = load.workload(round.into());
         let mut length = Length {
             warm_up: WARM_UP + system.extra_warm_up(),
-            window: if is_production {
-                PRODUCTION_WINDOW
+            window: if is_skewed {
+                SKEWED_WINDOW
             } else {
                 WINDOW
             },
@@ -129,7 +129,7 @@ impl Runner<'_> {
         } else {
             std::thread::sleep(SETTLE);
         }
-        let hosts = is_production.then_some(workload.tasks);
+        let hosts = is_skewed.then_some(workload.tasks);
         let run = clients::run(system, &service, hosts, workload, length);
         let measured = self.block_on(run).map_err(|it| service.with_logs(it))?;
         eprintln!("round {round}, {system:?}, {load:?}: {measured}");

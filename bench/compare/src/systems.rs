@@ -11,7 +11,7 @@ use ticketing_bench::measure::Workload;
 #[serde(rename_all = "kebab-case")]
 pub enum Load {
     /// 1,000 clients on skewed keys; clusters only.
-    Production,
+    Skewed,
     /// 64 tasks on 32 keys.
     Contended,
     /// 64 tasks, each on its own key.
@@ -25,7 +25,7 @@ pub enum Load {
 impl Load {
     pub fn name(self) -> &'static str {
         match self {
-            Load::Production => "production",
+            Load::Skewed => "skewed",
             Load::Contended => "contended",
             Load::Uncontended => "uncontended",
             Load::HotKey => "hot-key",
@@ -35,7 +35,7 @@ impl Load {
 
     pub fn workload(self, seed: u64) -> Workload {
         let workload = match self {
-            Load::Production => Workload::production(seed),
+            Load::Skewed => Workload::skewed(seed),
             Load::Contended => Workload::contended(seed),
             Load::Uncontended => Workload::uncontended(),
             Load::HotKey => Workload::hot_key(),
@@ -100,7 +100,7 @@ impl System {
 
     pub fn runs(self, load: Load) -> bool {
         match load {
-            Load::Production => Self::CLUSTERS.contains(&self),
+            Load::Skewed => Self::CLUSTERS.contains(&self),
             Load::Lone => matches!(self, Self::Ticketing | Self::TicketingHttp),
             _ => true,
         }
@@ -118,8 +118,8 @@ impl System {
     /// The lowest acceptable ratio of the counterpart's throughput to this system's.
     pub fn floor(self, load: Load) -> Option<f64> {
         match (load, self) {
-            (Load::Production, Self::Zookeeper) => Some(5.0),
-            (Load::Production, Self::Etcd) => Some(8.0),
+            (Load::Skewed, Self::Zookeeper) => Some(5.0),
+            (Load::Skewed, Self::Etcd) => Some(8.0),
             (Load::Contended, Self::Zookeeper | Self::Etcd) => Some(15.0),
             (Load::Contended, Self::EtcdHttp) => Some(3.0),
             (Load::Contended, Self::Redis) => Some(2.0),

@@ -126,7 +126,7 @@ impl Workload {
     }
 
     /// 1,000 tasks on 100,000 keys, of which the most popular gets 8% of the acquires.
-    pub fn production(seed: u64) -> Self {
+    pub fn skewed(seed: u64) -> Self {
         Self {
             tasks: 1_000,
             keys: 100_000,
