@@ -12,10 +12,10 @@ CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
-# Buyers wait as long as the protocol allows, because a slow machine needs minutes to serve the hottest seat's queue.
+# Buyers wait as long as the protocol allows, so that a slow machine fails no call.
 DEMO_SALE := sale --connections 24 --lease 10s --wait 255s --failed-at-most 0
-export DEMO_SPIKE := $(DEMO_SALE) --buyers 100000 --seconds 20 --half-life 2s --events 4 --seats 5000 \
-	--hold 20ms --chaos --chaos-at 3s
+export DEMO_SPIKE := $(DEMO_SALE) --choose-again --buyers 100000 --seconds 15 --half-life 5s --events 1 --seats 60000 \
+	--hold 100ms --chaos --chaos-at 2s
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
 # Check these before building anything.

@@ -72,6 +72,10 @@ pub enum Scenario {
         /// default the rate is constant.
         #[arg(long, value_name = "DURATION", value_parser = duration(0.001..=DAY_S, SECONDS))]
         half_life: Option<Duration>,
+        /// Let buyers choose among the unsold seats, and again if theirs is sold while they wait. One
+        /// in ten does not buy. By default, each buyer locks one seat, sold or not.
+        #[arg(long, conflicts_with = "stock")]
+        choose_again: bool,
         /// Sell N general-admission tickets under one key. The last sale dismisses the waiting buyers.
         #[arg(long, value_name = "N", conflicts_with_all = ["events", "seats", "skew"], value_parser = number(1_u32..=1_000_000))]
         stock: Option<u32>,

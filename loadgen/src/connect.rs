@@ -5,8 +5,8 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ticketing_client::limits::{MAX_PENDING_MAX, SINGLE_CONNECTIONS};
 use ticketing_client::{
-    AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, LinkError, NotAcquired,
-    QueuePosition, ReleaseError, Released, Ticket, TicketSet, Unknown,
+    AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, Dismiss, LinkError,
+    NotAcquired, QueuePosition, ReleaseError, Released, Ticket, TicketSet, Unknown,
 };
 use ticketing_harness::Cluster;
 use tokio::time::{Instant, sleep, timeout};
@@ -249,12 +249,13 @@ impl LockClient for Client {
         was_held(result)
     }
 
-    async fn dismiss(&self, lock: Self::Lock) -> Result<bool, Failure> {
+    async fn dismiss(&self, lock: Self::Lock, params: &Params) -> Result<bool, Failure> {
+        let dismiss = Dismiss::new("sold out").lasting(params.dismissal);
         was_held(match lock {
-            Held::Key(ticket) => ticket.release_and_dismiss("sold out").await,
+            Held::Key(ticket) => ticket.release_and_dismiss(dismiss).await,
             Held::Set(set) => {
                 let last = set.keys().last().map(str::to_owned);
-                set.release_and_dismiss(last.as_slice(), "sold out").await
+                set.release_and_dismiss(last.as_slice(), dismiss).await
             }
         })
     }

@@ -37,7 +37,11 @@ pub trait LockClient: Send + Sync + 'static {
     }
 
     /// Releases a lock and, if the client can, dismisses the waiters of its last key.
-    fn dismiss(&self, lock: Self::Lock) -> impl Future<Output = Result<bool, Failure>> + Send {
+    fn dismiss(
+        &self,
+        lock: Self::Lock,
+        _params: &Params,
+    ) -> impl Future<Output = Result<bool, Failure>> + Send {
         self.release(lock)
     }
 }
@@ -96,6 +100,8 @@ pub struct Params {
     pub yields: bool,
     /// Whether to fill in [`Op::queued`], which costs a wake-up per waiter.
     pub reports_queued: bool,
+    /// How long a dismissal also applies to acquires that arrive after it.
+    pub dismissal: Duration,
     /// The pause after a failed acquire in a closed loop.
     pub retry_delay: Duration,
 }
@@ -387,7 +393,7 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                 let dismisses = work(grant.token, holding.valid_until_ns).await;
                 drop(holding);
                 let released = match dismisses {
-                    true => client.dismiss(grant.lock).await,
+                    true => client.dismiss(grant.lock, &self.params).await,
                     false => client.release(grant.lock).await,
                 };
                 match released {

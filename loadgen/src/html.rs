@@ -42,6 +42,12 @@ pub fn page(verdict: &Verdict) -> String {
 
 fn results(report: &Report) -> String {
     let mut html = String::from_iter(report.warnings().iter().map(|it| banner("warning", it)));
+    html.extend(
+        report
+            .story()
+            .iter()
+            .map(|it| format!("<div>{}</div>\n", escaped(it))),
+    );
     let (charts, table) = match &report.capacity {
         Some(capacity) => {
             html += &format!("<p><b>{}</b></p>\n", escaped(&capacity.answer()));

@@ -7,7 +7,6 @@ use serde::Deserialize;
 use crate::checker::cross_process::{self, ProcessHistory};
 use crate::history;
 use crate::report::{Report, VERSION};
-use crate::sale::SaleResult;
 use crate::verdict::Verdict;
 
 /// Limit on the total grants in all histories, which take about 60 bytes of memory each.
@@ -177,28 +176,6 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
     all.measured_s = (until_ms - from_ms) / 1e3;
     all.history = None;
     Ok(all)
-}
-
-impl SaleResult {
-    /// Sums two sales. Each process has its own inventory.
-    fn with(self, other: &Self) -> Self {
-        Self {
-            buyers: self.buyers + other.buyers,
-            seats: self.seats + other.seats,
-            sold: self.sold + other.sold,
-            taken: self.taken + other.taken,
-            unserved: self.unserved + other.unserved,
-            overload_retries: self.overload_retries + other.overload_retries,
-            oversold: self.oversold + other.oversold,
-            stale_writes: self.stale_writes + other.stale_writes,
-            sold_out_ms: self
-                .sold_out_ms
-                .into_iter()
-                .chain(other.sold_out_ms)
-                .reduce(f64::max),
-            waiting_at_sold_out: self.waiting_at_sold_out + other.waiting_at_sold_out,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::scheduling::Scheduling;
 use crate::stats::{Timeline, Totals};
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 9;
+pub const VERSION: u32 = 10;
 
 pub(crate) const LATENCY_COLUMNS: [&str; 7] = [
     "call", "count", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms",
@@ -319,12 +319,11 @@ impl Report {
                 ),
             ]);
         }
-        if let Some(sale) = &self.sale
-            && let Some(ms) = sale.sold_out_ms
-        {
-            let figure = format!("{ms:.0} ms ({} buyers)", sale.waiting_at_sold_out);
-            figures.push(("queue told \"sold out\" in", figure));
-        }
+        figures.extend(
+            self.sale
+                .iter()
+                .map(|it| ("locks on a sold seat", it.taken.to_string())),
+        );
         if let Some(room) = &self.room {
             figures.extend([
                 ("failed calls", queues.failed_calls.to_string()),
@@ -350,37 +349,28 @@ impl Report {
         }
     }
 
-    /// Lines that describe the load, the sale, the fault and the wait queues.
+    /// What happened in the sale and to the leader, in sentences.
+    pub(crate) fn story(&self) -> Vec<String> {
+        let mut story = Vec::from_iter(self.sale.iter().flat_map(SaleResult::story));
+        story.extend(self.failover.iter().map(|it| {
+            let what = match it.fault {
+                Fault::Kill => "The leader was killed",
+                Fault::Freeze => "The leader was frozen",
+                Fault::Transfer => "Leadership was transferred",
+            };
+            let after_s = it.at_unix_ms.saturating_sub(self.began_unix_ms) as f64 / 1e3;
+            format!(
+                "{what} after {after_s:.1} s, while {} acquires were waiting.",
+                it.waiting
+            )
+        }));
+        story
+    }
+
+    /// Lines that describe the load and the wait queues.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.load.iter().flat_map(|it| it.notes(self.lost_service)));
-        if let Some(sale) = &self.sale {
-            let mut line = format!(
-                "sale: {} buyers, {} of {} seats sold, {} sold twice; {} buyers found their seat \
-                 taken; {} acquires were refused as overloaded and retried",
-                sale.buyers,
-                sale.sold,
-                sale.seats,
-                sale.oversold,
-                sale.taken,
-                sale.overload_retries
-            );
-            if sale.unserved > 0 {
-                line += &format!("; {} gave up waiting", sale.unserved);
-            }
-            if sale.stale_writes > 0 {
-                line += &format!("; {} stale writes rejected", sale.stale_writes);
-            }
-            notes.push(line);
-        }
-        if let Some(failover) = &self.failover {
-            notes.push(format!(
-                "fault: {} (slot {}) while {} acquires were waiting",
-                failover.fault.name(),
-                failover.slot,
-                failover.waiting
-            ));
-        }
         notes.extend(self.room.iter().map(|it| {
             format!(
                 "room: at most {} places and {} holders; {} polls; {} buyers left, and {} were absent \

@@ -18,7 +18,7 @@ use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
 use crate::report::{Failover, Report, Service};
-use crate::sale::Inventory;
+use crate::sale::{Inventory, Seating};
 use crate::saturation::{Load, Meter, Schedule};
 use crate::scheduling::Probe;
 use crate::signals::Signals;
@@ -27,6 +27,9 @@ use crate::verdict::Verdict;
 use crate::workloads::{self, Crowd, Keys};
 
 const SALE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Catches the acquires that were on their way when their seat was sold. It is short because the next
+/// run uses the same keys.
+const SEAT_DISMISSAL: Duration = Duration::from_secs(1);
 /// Stands in for the end of a capacity search, which is not known in advance.
 const FAR_FUTURE: Duration = Duration::from_secs(365 * 86_400);
 /// How long in-flight operations may continue after an interrupt.
@@ -72,15 +75,7 @@ pub async fn run(
         () = signals.wait_for(1) => return Err("interrupted while connecting".to_owned()),
     };
     let connections = connect::count_connections(&clients);
-    let inventory = match scenario {
-        &Scenario::Sale {
-            stock: Some(stock),
-            no_dismiss,
-            ..
-        } => Some(Arc::new(Inventory::general(stock, !no_dismiss))),
-        Scenario::Sale { events, seats, .. } => Some(Arc::new(Inventory::new(*events, *seats))),
-        _ => None,
-    };
+    let inventory = inventory(scenario).map(Arc::new);
     let [warm_up, duration] = [common.warm_up, common.seconds];
     let (from, until, planned) = match scenario {
         // A sale has no warm-up and lasts until the last buyer is done.
@@ -99,6 +94,10 @@ pub async fn run(
         hold: common.hold,
         max_holders: scenario.max_holders(),
         reports_queued: true,
+        dismissal: match inventory.as_ref().map(|it| it.seating) {
+            Some(Seating::Checked) => SEAT_DISMISSAL,
+            _ => Duration::ZERO,
+        },
         ..Params::default()
     };
     let monitor = Monitor {
@@ -169,22 +168,18 @@ pub async fn run(
             }
             (
                 &Scenario::Sale {
-                    buyers,
-                    skew,
-                    half_life,
-                    ..
+                    buyers, half_life, ..
                 },
                 _,
                 Some(inventory),
             ) => {
                 let crowd = Crowd {
                     buyers,
-                    skew,
                     period_ns: start_ns..at(duration),
                     half_life,
                 };
                 let running = workloads::sale(&engine, inventory, &crowd).await?;
-                stats.end_of_demand(now_ns());
+                stats.end_of_demand(inventory.sold_out_ns().unwrap_or_else(now_ns));
                 running
             }
             _ => unreachable!("the scenario's keys or seat inventory should exist"),
@@ -238,7 +233,11 @@ pub async fn run(
             monitor.poll(&clients).await;
         }
     };
-    let status = || inventory.as_ref().map(|inventory| inventory.status());
+    let status = || {
+        inventory
+            .as_ref()
+            .map(|inventory| inventory.result().status())
+    };
     let display = progress.show(stats, planned, status);
     let error = tokio::select! {
         result = async { tokio::try_join!(workload, fault) } => result.err(),
@@ -295,6 +294,27 @@ pub async fn run(
     failures.for_each(|reason| verdict.fail(reason));
     connect::close(clients, shortened(CLOSE_TIMEOUT)).await;
     Ok(verdict)
+}
+
+fn inventory(scenario: &Scenario) -> Option<Inventory> {
+    let &Scenario::Sale {
+        events,
+        seats,
+        skew,
+        choose_again,
+        stock,
+        no_dismiss,
+        ..
+    } = scenario
+    else {
+        return None;
+    };
+    let dismisses = !no_dismiss;
+    Some(match stock {
+        Some(stock) => Inventory::new(Seating::General { dismisses }, 1, stock, skew),
+        None if choose_again => Inventory::new(Seating::Checked, events, seats, skew),
+        None => Inventory::new(Seating::Blind, events, seats, skew),
+    })
 }
 
 fn missed_bounds(common: &Common, queues: &QueueSummary) -> Vec<String> {

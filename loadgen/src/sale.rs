@@ -4,241 +4,263 @@
 //! so two simultaneous lock holders would sell it twice. Reads do not advance the fence, as that would
 //! hide such holders. Instead, a seat rejects a buyer that was delayed past its lease.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, MutexGuard};
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{millis, now_ns};
+use crate::clock::{millis, now_ns, seconds};
+
+/// How buyers choose a seat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Seating {
+    /// Each buyer locks one seat, sold or not, so that every buyer loads the service.
+    Blind,
+    /// Buyers choose among the unsold seats, and again if theirs is sold while they wait.
+    Checked,
+    /// The seats are sold in order, under one key.
+    General { dismisses: bool },
+}
 
 /// The seats of all events.
-pub struct Inventory {
-    seats: Vec<Mutex<Seat>>,
-    per_event: u32,
-    /// Unsold seats per event.
-    stock: Vec<AtomicI64>,
-    arrived: AtomicU64,
-    unserved: AtomicU64,
-    overload_retries: AtomicU64,
-    sold: AtomicU64,
-    taken: AtomicU64,
-    oversold: AtomicU64,
-    stale: AtomicU64,
-    /// Whether the seats are sold in order, under one key.
-    is_general: bool,
-    dismisses: bool,
-    /// When the last general-admission ticket was sold.
-    sold_out_ns: OnceLock<u64>,
-    /// The buyers who were waiting then, and when the last of their waits ended.
-    left_waiting: AtomicU64,
-    all_know_ns: AtomicU64,
+pub(crate) struct Inventory {
+    pub seating: Seating,
+    event_popularity: Zipf,
+    seat_popularity: Zipf,
+    state: Mutex<State>,
+}
+
+struct State {
+    seats: Vec<Seat>,
+    /// The seats on offer for each event, most popular first. A sold seat is removed when it is drawn.
+    offers: Vec<Vec<u32>>,
+    opened_ns: u64,
+    sold_out_ns: Option<u64>,
+    result: SaleResult,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Seat {
-    buyer: Option<u32>,
+    is_sold: bool,
     fence: u64,
 }
 
-/// The result of a sale.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SaleResult {
     /// Buyers that arrived.
     pub buyers: u64,
-    /// Total seats.
     pub seats: u64,
-    /// Seats sold.
     pub sold: u64,
-    /// Buyers that found their seat sold, or the tickets gone.
+    /// Grants whose holder found the seat sold.
     pub taken: u64,
-    /// Buyers that never got the lock.
+    /// Waits that a holder dismissed.
+    pub dismissed: u64,
+    /// Acquires for another seat, after a buyer's choice was sold.
+    pub chose_again: u64,
+    /// Buyers that locked a free seat and did not buy it.
+    pub abandoned: u64,
+    /// Buyers that left because the sale had sold out.
+    pub turned_away: u64,
+    /// Buyers that gave up waiting.
     pub unserved: u64,
     /// Refusals for overload after which the buyer tried again. They do not count as failed calls.
     pub overload_retries: u64,
-    /// Seats sold twice. Each is a violation.
+    /// Sales of a seat that was already sold. Each is a violation.
     pub oversold: u64,
     /// Writes rejected because of a stale fencing token or an expired lease.
     pub stale_writes: u64,
-    /// With `--stock`: the time from the last sale until the wait of every buyer who was then waiting
-    /// had ended. `None` if tickets are left.
+    /// The time from the opening to the last sale. `None` if seats are left, or if buyers do not check.
+    pub sold_out_after_s: Option<f64>,
+    /// The time from the last sale until the wait of every buyer who was then waiting had ended.
     pub sold_out_ms: Option<f64>,
     /// The number of those buyers.
     pub waiting_at_sold_out: u64,
 }
 
 impl Inventory {
-    /// Creates an inventory with all seats free.
-    #[must_use]
-    pub fn new(events: u32, per_event: u32) -> Self {
-        let all = events as usize * per_event as usize;
+    /// Opens a sale with all seats free. `skew` is the Zipf exponent of the events and the seats.
+    pub fn new(seating: Seating, events: u32, per_event: u32, skew: f64) -> Self {
+        let offer = |event| (event * per_event..(event + 1) * per_event).collect();
         Self {
-            seats: (0..all).map(|_| Mutex::default()).collect(),
-            per_event,
-            stock: (0..events)
-                .map(|_| AtomicI64::new(per_event.into()))
-                .collect(),
-            arrived: AtomicU64::new(0),
-            unserved: AtomicU64::new(0),
-            overload_retries: AtomicU64::new(0),
-            sold: AtomicU64::new(0),
-            taken: AtomicU64::new(0),
-            oversold: AtomicU64::new(0),
-            stale: AtomicU64::new(0),
-            is_general: false,
-            dismisses: false,
-            sold_out_ns: OnceLock::new(),
-            left_waiting: AtomicU64::new(0),
-            all_know_ns: AtomicU64::new(0),
+            seating,
+            event_popularity: Zipf::new(events, skew),
+            seat_popularity: Zipf::new(per_event, skew),
+            state: Mutex::new(State {
+                seats: vec![Seat::default(); (events * per_event) as usize],
+                offers: (0..events).map(offer).collect(),
+                opened_ns: now_ns(),
+                sold_out_ns: None,
+                result: SaleResult {
+                    seats: (events * per_event).into(),
+                    ..SaleResult::default()
+                },
+            }),
         }
     }
 
-    /// Creates a general-admission sale. If it `dismisses`, so does every holder once it is sold out.
-    #[must_use]
-    pub fn general(stock: u32, dismisses: bool) -> Self {
-        Self {
-            is_general: true,
-            dismisses,
-            ..Self::new(1, stock)
-        }
-    }
-
-    /// Whether buyers are dismissible.
-    #[must_use]
+    /// Whether the holder of a key that has nothing left to sell dismisses its waiters.
     pub fn dismisses(&self) -> bool {
-        self.dismisses
-    }
-
-    /// Whether the last general-admission ticket is gone.
-    #[must_use]
-    pub fn is_sold_out(&self) -> bool {
-        self.sold_out_ns.get().is_some()
-    }
-
-    /// The seat that the holder of `key` tries to buy.
-    #[must_use]
-    pub fn seat_under(&self, key: u32) -> u32 {
-        match self.is_general {
-            true => (self.sold.load(Ordering::Relaxed) as u32).min(self.per_event - 1),
-            false => key,
-        }
-    }
-
-    /// Counts a buyer that learned without the lock that the tickets are gone.
-    pub fn record_turned_away(&self) {
-        self.taken.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Call when an acquire ends that began while tickets were left.
-    pub fn record_wait_ended(&self) {
-        if self.is_sold_out() {
-            self.left_waiting.fetch_add(1, Ordering::Relaxed);
-            self.all_know_ns.fetch_max(now_ns(), Ordering::Relaxed);
-        }
-    }
-
-    /// The number of events (shows) whose seats are on sale.
-    #[must_use]
-    pub fn events(&self) -> u32 {
-        self.stock.len() as u32
-    }
-
-    /// Seats per event.
-    #[must_use]
-    pub fn per_event(&self) -> u32 {
-        self.per_event
-    }
-
-    /// Counts a new buyer.
-    pub fn record_arrival(&self) {
-        self.arrived.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Counts a buyer that gave up without getting the lock.
-    pub fn record_unserved(&self) {
-        self.unserved.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Counts a retry after a refusal for overload.
-    pub fn record_overload_retry(&self) {
-        self.overload_retries.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// A status line for the progress display.
-    #[must_use]
-    pub fn status(&self) -> String {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        format!(
-            "{} of {} seats sold, {} buyers, {} oversold",
-            read(&self.sold),
-            self.seats.len(),
-            read(&self.arrived),
-            read(&self.oversold)
+        matches!(
+            self.seating,
+            Seating::Checked | Seating::General { dismisses: true }
         )
     }
 
-    /// The key number of a seat.
-    #[must_use]
-    pub fn seat(&self, event: u32, seat: u32) -> u32 {
-        match self.is_general {
-            true => 0,
-            false => event * self.per_event + seat,
+    /// Maps two random numbers in `[0, 1)` to the key of a seat. Returns `None` if the sale has sold out.
+    ///
+    /// This reserves nothing: only the lock keeps two buyers who chose the same seat apart.
+    pub fn choose(&self, [event, seat]: [f64; 2]) -> Option<u32> {
+        let State {
+            seats,
+            offers,
+            sold_out_ns,
+            ..
+        } = &mut *self.state();
+        if let Seating::General { .. } = self.seating {
+            return sold_out_ns.is_none().then_some(0);
         }
-    }
-
-    fn at(&self, seat: u32) -> std::sync::MutexGuard<'_, Seat> {
-        crate::locked(&self.seats[seat as usize])
-    }
-
-    /// Checks whether the seat is unsold. The caller should hold its lock.
-    #[must_use]
-    pub fn is_free(&self, seat: u32) -> bool {
-        let is_free = self.at(seat).buyer.is_none();
-        if !is_free {
-            self.taken.fetch_add(1, Ordering::Relaxed);
+        let (earlier, later) = offers.split_at_mut(self.event_popularity.at(event) as usize);
+        for offer in later.iter_mut().chain(earlier) {
+            while !offer.is_empty() {
+                let rank = self.seat_popularity.among_first(offer.len(), seat);
+                if self.seating == Seating::Blind || !seats[offer[rank] as usize].is_sold {
+                    return Some(offer[rank]);
+                }
+                offer.swap_remove(rank);
+            }
         }
-        is_free
+        None
     }
 
-    /// Sells the seat unless `token` is stale or its lease may have expired.
-    pub fn sell(&self, seat: u32, buyer: u32, token: u64, valid_until_ns: u64) {
-        let mut row = self.at(seat);
+    /// The seat that the holder of `key` can buy, if it is unsold.
+    pub fn free_seat(&self, key: u32) -> Option<u32> {
+        let state = self.state();
+        let seat = match self.seating {
+            Seating::General { .. } => state.result.sold as u32,
+            _ => key,
+        };
+        (!state.seats.get(seat as usize)?.is_sold).then_some(seat)
+    }
+
+    /// Sells the seat and returns true, unless `token` is stale or its lease may have expired.
+    pub fn sell(&self, seat: u32, token: u64, valid_until_ns: u64) -> bool {
+        let state = &mut *self.state();
+        let (row, result) = (&mut state.seats[seat as usize], &mut state.result);
         // The row stays locked from this check to the write, so the next holder cannot read between them.
         if row.fence >= token || now_ns() >= valid_until_ns {
-            self.stale.fetch_add(1, Ordering::Relaxed);
-            return;
+            result.stale_writes += 1;
+            return false;
         }
         row.fence = token;
-        match row.buyer.replace(buyer) {
-            Some(_) => self.oversold.fetch_add(1, Ordering::Relaxed),
-            None => self.sold.fetch_add(1, Ordering::Relaxed),
-        };
-        if self.is_general && seat + 1 == self.per_event {
-            self.sold_out_ns.get_or_init(now_ns);
+        match std::mem::replace(&mut row.is_sold, true) {
+            true => result.oversold += 1,
+            false => result.sold += 1,
         }
-        let event = (seat / self.per_event) as usize;
-        if self.stock[event].fetch_sub(1, Ordering::Relaxed) <= 0 {
-            self.oversold.fetch_add(1, Ordering::Relaxed);
+        if result.sold == result.seats && self.seating != Seating::Blind {
+            let at_ns = *state.sold_out_ns.get_or_insert_with(now_ns);
+            result.sold_out_after_s = Some(seconds(at_ns - state.opened_ns));
+            result.sold_out_ms.get_or_insert(0.0);
         }
+        true
+    }
+
+    /// Call when an acquire ends that began while seats were left.
+    pub fn record_wait_ended(&self) {
+        let mut state = self.state();
+        if let Some(at_ns) = state.sold_out_ns {
+            state.result.waiting_at_sold_out += 1;
+            state.result.sold_out_ms = Some(millis(now_ns() - at_ns));
+        }
+    }
+
+    /// Adds one to a counter of the result.
+    pub fn count(&self, counter: fn(&mut SaleResult) -> &mut u64) {
+        *counter(&mut self.state().result) += 1;
+    }
+
+    pub fn sold_out_ns(&self) -> Option<u64> {
+        self.state().sold_out_ns
     }
 
     /// The totals so far.
-    #[must_use]
     pub fn result(&self) -> SaleResult {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        SaleResult {
-            buyers: read(&self.arrived),
-            seats: self.seats.len() as u64,
-            sold: read(&self.sold),
-            taken: read(&self.taken),
-            unserved: read(&self.unserved),
-            overload_retries: read(&self.overload_retries),
-            oversold: read(&self.oversold),
-            stale_writes: read(&self.stale),
-            sold_out_ms: self
-                .sold_out_ns
-                .get()
-                .map(|&at_ns| millis(read(&self.all_know_ns).saturating_sub(at_ns))),
-            waiting_at_sold_out: read(&self.left_waiting),
+        self.state().result.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        crate::locked(&self.state)
+    }
+}
+
+impl SaleResult {
+    /// One line for the progress display.
+    pub(crate) fn status(&self) -> String {
+        format!(
+            "{} of {} seats sold, {} buyers, {} oversold",
+            self.sold, self.seats, self.buyers, self.oversold
+        )
+    }
+
+    /// What happened to the buyers, in sentences.
+    pub(crate) fn story(&self) -> Vec<String> {
+        let wanted = format!("{} buyers wanted {} seats", self.buyers, self.seats);
+        let mut story = vec![match self.sold_out_after_s {
+            Some(after_s) => format!("{wanted}, which sold out in {after_s:.1} s."),
+            None => format!("{wanted}, and bought {}.", self.sold),
+        }];
+        let dismissed = match self.chose_again {
+            0 => "waiting buyers were dismissed by the last sale.",
+            _ => {
+                "times, a seat was sold while a buyer waited for it; the buyer was dismissed and chose again."
+            }
+        };
+        let told = format!(
+            "buyers were told \"sold out\". The {} who were waiting knew within {:.0} ms.",
+            self.waiting_at_sold_out,
+            self.sold_out_ms.unwrap_or_default()
+        );
+        for (count, what) in [
+            (self.dismissed, dismissed),
+            (
+                self.abandoned,
+                "buyers changed their minds, and left the seat to the next waiter.",
+            ),
+            (self.turned_away, &told),
+            (
+                self.overload_retries,
+                "acquires were refused as overloaded, and retried.",
+            ),
+            (self.unserved, "buyers gave up waiting."),
+            (
+                self.stale_writes,
+                "writes were rejected for a stale token or an expired lease.",
+            ),
+        ] {
+            story.extend((count > 0).then(|| format!("{count} {what}")));
+        }
+        story
+    }
+
+    /// Sums two sales. Each process has its own inventory.
+    pub(crate) fn with(self, other: &Self) -> Self {
+        let later = |one: Option<f64>, other: Option<f64>| Some(one?.max(other?));
+        Self {
+            buyers: self.buyers + other.buyers,
+            seats: self.seats + other.seats,
+            sold: self.sold + other.sold,
+            taken: self.taken + other.taken,
+            dismissed: self.dismissed + other.dismissed,
+            chose_again: self.chose_again + other.chose_again,
+            abandoned: self.abandoned + other.abandoned,
+            turned_away: self.turned_away + other.turned_away,
+            unserved: self.unserved + other.unserved,
+            overload_retries: self.overload_retries + other.overload_retries,
+            oversold: self.oversold + other.oversold,
+            stale_writes: self.stale_writes + other.stale_writes,
+            sold_out_after_s: later(self.sold_out_after_s, other.sold_out_after_s),
+            sold_out_ms: later(self.sold_out_ms, other.sold_out_ms)
+                .or(self.sold_out_ms)
+                .or(other.sold_out_ms),
+            waiting_at_sold_out: self.waiting_at_sold_out + other.waiting_at_sold_out,
         }
     }
 }
@@ -273,6 +295,11 @@ impl Zipf {
             .partition_point(|cumulative| *cumulative <= point);
         n.min(self.cumulative.len() - 1) as u32
     }
+
+    /// Like [`Self::at`], for the distribution truncated to `0..count`.
+    fn among_first(&self, count: usize, point: f64) -> usize {
+        (self.at(point * self.cumulative[count - 1]) as usize).min(count - 1)
+    }
 }
 
 #[cfg(test)]
@@ -280,50 +307,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_double_sale() {
-        let inventory = Inventory::new(2, 3);
-        let seat = inventory.seat(1, 2);
-        assert!(inventory.is_free(seat));
-        inventory.sell(seat, 7, 100, u64::MAX);
-        assert!(!inventory.is_free(seat));
-        let mut expected = SaleResult {
-            seats: 6,
-            sold: 1,
-            taken: 1,
-            ..SaleResult::default()
-        };
-        assert_eq!(inventory.result(), expected);
-        // A write with a stale token is rejected, but one with a newer token sells the seat a
-        // second time.
-        inventory.sell(seat, 8, 99, u64::MAX);
-        expected.stale_writes = 1;
-        assert_eq!(inventory.result(), expected);
-        inventory.sell(seat, 9, 101, u64::MAX);
-        expected.oversold = 1;
-        assert_eq!(inventory.result(), expected);
-    }
-
-    #[test]
-    fn buyer_delayed_past_its_lease_does_not_oversell() {
-        let inventory = Inventory::new(1, 1);
-        assert!(inventory.is_free(0) && inventory.is_free(0));
-        inventory.sell(0, 1, 1, now_ns());
-        inventory.sell(0, 2, 2, u64::MAX);
-        let result = inventory.result();
-        assert_eq!(
-            (result.sold, result.oversold, result.stale_writes),
-            (1, 0, 1)
-        );
-    }
-
-    #[test]
-    fn detects_negative_stock() {
-        let inventory = Inventory::new(1, 1);
-        inventory.sell(0, 1, 1, u64::MAX);
-        inventory.sell(0, 2, 2, u64::MAX);
-        // The second sale counts as two violations: the seat was already sold, and the event's
-        // stock went negative.
-        assert_eq!(inventory.result().oversold, 2);
+    fn rejects_stale_writes_and_detects_a_double_sale() {
+        let inventory = Inventory::new(Seating::Checked, 2, 3, 1.0);
+        assert!(!inventory.sell(5, 98, now_ns()), "the lease has expired");
+        assert_eq!(inventory.free_seat(5), Some(5));
+        assert!(inventory.sell(5, 100, u64::MAX));
+        assert_eq!(inventory.free_seat(5), None);
+        assert!(!inventory.sell(5, 99, u64::MAX), "the token is stale");
+        assert!(inventory.sell(5, 101, u64::MAX));
+        let it = inventory.result();
+        assert_eq!((it.sold, it.oversold, it.stale_writes), (1, 1, 2));
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub struct Verdict {
     passed: bool,
     exit_code: u8,
     failures: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    story: Vec<String>,
     #[serde(flatten)]
     report: Option<Report>,
 }
@@ -68,6 +70,7 @@ impl Verdict {
             passed: true,
             exit_code: 0,
             failures: Vec::new(),
+            story: report.iter().flat_map(Report::story).collect(),
             report,
         }
     }
@@ -165,6 +168,9 @@ impl Verdict {
         if let Some(path) = html {
             let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
             text += &format!("report with charts: {}\n", absolute.display());
+        }
+        if !self.story.is_empty() {
+            text += &format!("\n{}\n\n", self.story.join("\n"));
         }
         escape(format!(
             "{text}{}\n{}",

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::clock::now_ns;
 use crate::engine::{Engine, LockClient, Observer, Outcome, Terms};
-use crate::sale::{Inventory, Zipf};
+use crate::sale::{Inventory, Seating, Zipf};
 use crate::saturation::{Meter, Schedule};
 
 /// Bounds memory use when the service cannot keep up. Further acquires are counted, but not sent.
@@ -28,6 +28,8 @@ const BUYER_RETRIES: u32 = 5;
 /// The longest pause before a buyer's first retry. It doubles with each further retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// With [`Seating::Checked`], one in this many buyers does not buy. Otherwise no waiter would get a seat.
+const ABANDON_ONE_IN: u32 = 10;
 
 /// Draws the keys of a fixed-rate workload.
 pub struct Keys {
@@ -137,8 +139,6 @@ pub async fn wait_for_workers() {
 /// The buyers of a sale.
 pub struct Crowd {
     pub buyers: u32,
-    /// The Zipf exponent of the events and the seats.
-    pub skew: f64,
     /// When buyers arrive, in monotonic time.
     pub period_ns: Range<u64>,
     /// The time in which the arrival rate halves; `None` for a constant rate.
@@ -167,13 +167,11 @@ pub async fn sale(
     inventory: &Arc<Inventory>,
     crowd: &Crowd,
 ) -> Result<JoinSet<()>, String> {
-    let events = Zipf::new(inventory.events(), crowd.skew);
-    let seats = Zipf::new(inventory.per_event(), crowd.skew);
     let mut rng = Rng::with_seed(0x5a1e);
     let mut buyers: Vec<_> = (0..crowd.buyers)
         .map(|number| Buyer {
             number,
-            seat: inventory.seat(events.at(rng.f64()), seats.at(rng.f64())),
+            wish: [rng.f64(), rng.f64()],
             work: engine.params.hold.mul_f64(2.0 * rng.f64()),
             arrival_ns: crowd.arrival_ns(rng.f64()),
         })
@@ -195,57 +193,111 @@ pub async fn sale(
 
 struct Buyer {
     number: u32,
-    seat: u32,
+    /// The argument of [`Inventory::choose`].
+    wish: [f64; 2],
     /// How long the purchase of a free seat takes.
     work: Duration,
     arrival_ns: u64,
 }
 
 impl Buyer {
-    async fn shop(&self, engine: &Engine<impl LockClient, impl Observer>, inventory: &Inventory) {
-        inventory.record_arrival();
-        let buy = |token: Option<u64>, valid_until_ns| async move {
-            inventory.record_wait_ended();
-            let seat = inventory.seat_under(self.seat);
-            if inventory.is_free(seat) {
-                sleep(self.work).await;
-                inventory.sell(seat, self.number, token.unwrap_or(0), valid_until_ns);
-            }
-            inventory.dismisses() && inventory.is_sold_out()
-        };
+    async fn shop(
+        mut self,
+        engine: &Engine<impl LockClient, impl Observer>,
+        inventory: &Inventory,
+    ) {
+        inventory.count(|it| &mut it.buyers);
         let deadline_ns = self.arrival_ns + engine.params.wait.as_nanos() as u64;
-        let (task, mut failures) = (self.number as usize, 0);
-        for retry in 0.. {
-            if inventory.is_sold_out() {
-                return inventory.record_turned_away();
+        let (mut retries, mut failures, mut lost_seat) = (0, 0, false);
+        while let Some(key) = inventory.choose(self.wish) {
+            if lost_seat && inventory.seating == Seating::Checked {
+                inventory.count(|it| &mut it.chose_again);
             }
-            let terms = Terms {
-                dismissible: inventory.dismisses(),
-                ..Terms::default()
+            let Err(outcome) = self.try_seat(key, engine, inventory).await else {
+                return;
             };
-            let pair = engine.pair_with(task, vec![self.seat], terms, Some(self.arrival_ns), buy);
-            let outcome = pair.await;
-            if outcome != Outcome::Granted {
-                inventory.record_wait_ended();
+            lost_seat = matches!(outcome, Outcome::Granted | Outcome::Dismissed);
+            let mut retry_ns = now_ns();
+            if lost_seat {
+                self.wish[1] = fastrand::f64();
+            } else {
+                retry_ns += backoff(retries, fastrand::f64()).as_nanos() as u64;
+                retries += 1;
             }
-            let retry_ns = now_ns() + backoff(retry, fastrand::f64()).as_nanos() as u64;
-            match outcome {
-                Outcome::Granted => return,
-                Outcome::Dismissed => return inventory.record_turned_away(),
-                Outcome::Overloaded if retry_ns < deadline_ns => {}
-                Outcome::Held | Outcome::Overloaded | Outcome::TimedOut | Outcome::Invalid => break,
-                _ if failures == BUYER_RETRIES => break,
-                _ => failures += 1,
+            let gives_up = match outcome {
+                _ if lost_seat && inventory.sold_out_ns().is_some() => break,
+                Outcome::Granted | Outcome::Dismissed | Outcome::Overloaded => {
+                    retry_ns >= deadline_ns
+                }
+                Outcome::Held | Outcome::TimedOut | Outcome::Invalid => true,
+                _ => {
+                    failures += 1;
+                    failures > BUYER_RETRIES
+                }
+            };
+            if !gives_up {
+                engine.sleep_until(retry_ns).await;
             }
-            engine.sleep_until(retry_ns).await;
-            if engine.is_stopping() {
-                break;
+            if gives_up || engine.is_stopping() {
+                return inventory.count(|it| &mut it.unserved);
             }
             if outcome == Outcome::Overloaded {
-                inventory.record_overload_retry();
+                inventory.count(|it| &mut it.overload_retries);
             }
         }
-        inventory.record_unserved();
+        inventory.count(|it| &mut it.turned_away);
+    }
+
+    /// Locks `key` and buys its seat. Fails with the acquire's outcome if the buyer still wants a seat.
+    async fn try_seat(
+        &self,
+        key: u32,
+        engine: &Engine<impl LockClient, impl Observer>,
+        inventory: &Inventory,
+    ) -> Result<(), Outcome> {
+        let mut is_done = false;
+        let done = &mut is_done;
+        let buy = move |token, valid_until_ns| async move {
+            *done = self.buy(key, token, valid_until_ns, inventory).await;
+            inventory.dismisses() && inventory.free_seat(key).is_none()
+        };
+        let terms = Terms {
+            dismissible: inventory.dismisses(),
+            ..Terms::default()
+        };
+        let (task, since_ns) = (self.number as usize, Some(self.arrival_ns));
+        let outcome = engine
+            .pair_with(task, vec![key], terms, since_ns, buy)
+            .await;
+        match outcome {
+            Outcome::Granted if is_done || inventory.seating == Seating::Blind => return Ok(()),
+            Outcome::Granted => return Err(outcome),
+            Outcome::Dismissed => inventory.count(|it| &mut it.dismissed),
+            _ => {}
+        }
+        inventory.record_wait_ended();
+        Err(outcome)
+    }
+
+    /// The work under the lock. Returns whether the buyer bought the seat or no longer wants one.
+    async fn buy(
+        &self,
+        key: u32,
+        token: Option<u64>,
+        valid_until_ns: u64,
+        inventory: &Inventory,
+    ) -> bool {
+        inventory.record_wait_ended();
+        let Some(seat) = inventory.free_seat(key) else {
+            inventory.count(|it| &mut it.taken);
+            return false;
+        };
+        sleep(self.work).await;
+        if inventory.seating == Seating::Checked && self.number.is_multiple_of(ABANDON_ONE_IN) {
+            inventory.count(|it| &mut it.abandoned);
+            return true;
+        }
+        inventory.sell(seat, token.unwrap_or(0), valid_until_ns)
     }
 }
 
@@ -328,17 +380,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn buyer_gives_up_after_its_retries() {
-        let (engine, inventory) = (engine(Some(Outcome::Unknown)), Inventory::new(1, 1));
-        let buyer = Buyer {
-            number: 0,
-            seat: 0,
-            work: Duration::ZERO,
-            arrival_ns: now_ns(),
-        };
-        buyer.shop(&engine, &inventory).await;
-        assert_eq!(engine.observer.load(Relaxed), 1 + BUYER_RETRIES as usize);
-        assert_eq!(inventory.result().unserved, 1);
+    async fn buyer_gives_up_after_its_retries_or_its_wait() {
+        for (outcome, sent) in [
+            (Outcome::Unknown, 1 + BUYER_RETRIES),
+            (Outcome::Dismissed, 1),
+        ] {
+            let inventory = Inventory::new(Seating::Checked, 1, 1, 0.0);
+            let buyer = Buyer {
+                number: 0,
+                wish: [0.0; 2],
+                work: Duration::ZERO,
+                arrival_ns: now_ns(),
+            };
+            let engine = engine(Some(outcome));
+            buyer.shop(&engine, &inventory).await;
+            assert_eq!(engine.observer.load(Relaxed), sent as usize);
+            assert_eq!(inventory.result().unserved, 1);
+        }
     }
 
     #[test]
@@ -352,7 +410,6 @@ mod tests {
     fn arrival_rate_halves_every_half_life() {
         let crowd = Crowd {
             buyers: 7,
-            skew: 0.0,
             period_ns: 500..3_500,
             half_life: Some(Duration::from_nanos(1_000)),
         };

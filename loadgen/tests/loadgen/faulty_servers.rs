@@ -93,6 +93,15 @@ async fn detects_overlap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn detects_a_seat_sold_twice() {
+    let server = FakeServer::single(grant_all()).await;
+    for seats in ["--seats 5", "--seats 5 --choose-again", "--stock 5"] {
+        let args = format!("sale --buyers 100 --seconds 0.1 --hold 200 {seats}");
+        assert_detects("oversold", &server, &args);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn detects_duplicate_token() {
     let server = FakeServer::single(|request| grant_with(request, 7)).await;
     assert_detects("duplicate token", &server, THREE_KEYS);

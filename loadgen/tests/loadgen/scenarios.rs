@@ -96,6 +96,32 @@ fn sale_never_oversells() {
 }
 
 #[test]
+fn buyers_who_choose_again_sell_out() {
+    let (server, dir) = (
+        Server::start(Options::shards(2)),
+        tempfile::tempdir().unwrap(),
+    );
+    let args = "sale --choose-again --buyers 600 --seats 100 --hold 50 --seconds 0.2 --html page";
+    let mut command = against(server.address, args);
+    command.current_dir(&dir);
+    let report = run(command, 0);
+    let (sale, story) = (&report["sale"], report["story"].to_string());
+    let count = |key: &str| sale[key].as_u64().unwrap();
+    assert_eq!((count("sold"), count("oversold")), (300, 0), "{sale}");
+    assert_eq!(count("abandoned") + count("turned_away"), 300, "{sale}");
+    assert!(count("taken") < count("dismissed"), "{sale}");
+    assert_eq!(report["outcomes"]["dismissed"], sale["dismissed"]);
+    for text in [
+        story,
+        std::fs::read_to_string(dir.path().join("page")).unwrap(),
+    ] {
+        for expected in ["300 seats, which sold out", "dismissed and chose again"] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+}
+
+#[test]
 fn history_includes_locks_held_at_interrupt() {
     let server = Server::start(Options::in_memory());
     let dir = tempfile::tempdir().unwrap();
@@ -222,9 +248,10 @@ fn the_last_sale_dismisses_the_queue() {
     for (child, dismisses) in sales {
         let report = parse(&child.wait_with_output().unwrap(), 0);
         let sale = &report["sale"];
-        assert_eq!([&sale["sold"], &sale["taken"]], [20, 1_480], "{sale}");
+        assert_eq!([&sale["sold"], &sale["turned_away"]], [20, 1_480], "{sale}");
         assert!(sale["sold_out_ms"].as_f64() > Some(0.0), "{sale}");
         assert_eq!(report["outcomes"]["dismissed"].is_u64(), dismisses);
+        assert_eq!(report["story"].to_string().contains("dismissed"), dismisses);
         assert_eq!(report["queues"]["failed_calls"], 0);
     }
 }

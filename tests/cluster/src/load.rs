@@ -128,10 +128,10 @@ impl<C: Library> Load<C> {
             lease: workload.lease,
             min_work: hold + MIN_WORK,
             hold,
-            yields: false,
             max_holders: MaxHolders::from_others(workload.permits - 1),
             reports_queued: true,
             retry_delay: millis(5),
+            ..Params::default()
         };
         let mut load = Self {
             engine: Engine::new(clients.map_err(context)?, params, recorder),
