@@ -1,9 +1,14 @@
 //! Counts SIGINT, SIGTERM and SIGHUP. The first stops the run; the second exits without results.
 
 use std::io;
+use std::time::{Duration, Instant};
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+
+/// `timeout` signals both the process and its group, and a closing terminal can also send two signals.
+/// A repeat within this time is the same request.
+const REPEAT_WINDOW: Duration = Duration::from_millis(250);
 
 /// The number of termination signals received.
 #[derive(Clone)]
@@ -22,13 +27,16 @@ impl Signals {
         // Closing the terminal must also stop a local cluster.
         let mut hang_up = signal(SignalKind::hangup())?;
         tokio::spawn(async move {
+            let mut last = None;
             loop {
-                tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
-                    _ = hang_up.recv() => {}
+                let kind = tokio::select! {
+                    _ = interrupt.recv() => SignalKind::interrupt(),
+                    _ = terminate.recv() => SignalKind::terminate(),
+                    _ = hang_up.recv() => SignalKind::hangup(),
+                };
+                if is_new(&mut last, kind, Instant::now()) {
+                    sender.send_modify(|count| *count += 1);
                 }
-                sender.send_modify(|count| *count += 1);
             }
         });
         Ok(Self(receiver))
@@ -52,4 +60,21 @@ impl Signals {
     pub fn received(&self) -> bool {
         *self.0.borrow() > 0
     }
+}
+
+/// Whether a signal counts. `last` is the latest one that did.
+fn is_new(last: &mut Option<(SignalKind, Instant)>, kind: SignalKind, now: Instant) -> bool {
+    let is_new = last.is_none_or(|(last, at)| last != kind || now - at >= REPEAT_WINDOW);
+    if is_new {
+        *last = Some((kind, now));
+    }
+    is_new
+}
+
+#[test]
+fn a_prompt_repeat_counts_once() {
+    let (mut last, start) = (None, Instant::now());
+    let counted = [0, 1, 2].map(|halves| start + REPEAT_WINDOW / 2 * halves);
+    let counted = counted.map(|at| is_new(&mut last, SignalKind::terminate(), at));
+    assert_eq!(counted, [true, false, true]);
 }

@@ -158,7 +158,7 @@ async fn signals() {
     run.assert_fails(1, "stopped replying");
 
     let (run, _server) = waiting(|it| it).await;
-    // Send two different signals, because the kernel may merge two of the same kind.
+    // Send two different signals, because a prompt repeat of the same one counts once.
     send(&run.child, Signal::INT);
     send(&run.child, Signal::TERM);
     run.assert_fails(1, "interrupted twice");
