@@ -252,15 +252,11 @@ impl Scenario {
                 "Searching for the highest rate across {} keys with a p99 of at most {p99} ms.",
                 keys.count
             ),
-            Self::HotKey {
-                tasks,
-                keys: keys @ 2..,
-                ..
-            } => {
-                format!("Running {tasks} tasks that move between {keys} keys for {seconds} s.")
-            }
-            Self::HotKey { tasks, .. } => {
+            Self::HotKey { tasks, keys: 1, .. } => {
                 format!("Running {tasks} tasks on one key for {seconds} s.")
+            }
+            Self::HotKey { tasks, keys, .. } => {
+                format!("Running {tasks} tasks that move between {keys} keys for {seconds} s.")
             }
             Self::Mixed { tasks, .. } => {
                 format!("Running {tasks} tasks with mixed modes for {seconds} s.")

@@ -39,20 +39,9 @@ impl Fault {
     }
 }
 
-/// A record of an injected fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Injected {
-    /// The fault.
-    pub fault: Fault,
-    /// The old leader's slot.
-    pub slot: usize,
-    /// Monotonic time of the fault.
-    pub at_ns: u64,
-}
-
 /// Injects one fault. Dropping it lets a frozen node continue.
 pub struct Chaos {
-    fault: Fault,
+    pub(crate) fault: Fault,
     /// The nodes' processes in slot order, held as pidfds so that a reused PID is never signaled.
     nodes: Vec<OwnedFd>,
     transfer: Option<Command>,
@@ -80,20 +69,20 @@ impl Chaos {
         })
     }
 
-    /// Injects the fault into the leader at `slot`.
+    /// Injects the fault into the leader at `slot`, and returns the monotonic time of the fault.
     ///
     /// # Errors
     ///
     /// Fails if the leader's process has exited or the transfer is rejected.
-    pub async fn inject(&mut self, slot: usize) -> Result<Injected, String> {
-        let (fault, at_ns) = (self.fault, now_ns());
-        let result = match fault {
+    pub async fn inject(&mut self, slot: usize) -> Result<u64, String> {
+        let at_ns = now_ns();
+        let result = match self.fault {
             Fault::Kill => self.signal(slot, Signal::KILL),
             Fault::Freeze => self.signal(slot, Signal::STOP),
             Fault::Transfer => self.transfer((slot + 1) % self.nodes.len()).await,
         };
         result.map_err(|error| format!("cannot inject the fault into slot {slot}: {error}"))?;
-        Ok(Injected { fault, slot, at_ns })
+        Ok(at_ns)
     }
 
     fn signal(&self, slot: usize, signal: Signal) -> io::Result<()> {

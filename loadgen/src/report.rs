@@ -200,13 +200,14 @@ impl Report {
             scenario: scenario.to_owned(),
             commands: vec![Vec::from_iter(words).join(" ")],
             machines: vec![Machine::detect()],
+            began_unix_ms: totals.began_unix_ms,
             measured_s,
             pairs_per_s: totals.pairs as f64 / measured_s.max(1e-9),
             acquire: totals.acquire,
             release: totals.release,
             outcomes: totals.outcomes,
             first_errors: totals.first_errors,
-            longest_gap_ms: millis(totals.gaps.longest_ns.1),
+            longest_gap_ms: millis(totals.gaps.longest_ns),
             timeline: totals.timeline,
             ..Self::default()
         }
@@ -301,8 +302,7 @@ impl Report {
     }
 
     /// The labels and figures by which a sale, a waiting room or a failover is judged.
-    #[must_use]
-    pub fn key_figures(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn key_figures(&self) -> Vec<(&'static str, String)> {
         let (sale, queues) = (self.sale.iter(), &self.queues);
         let mut figures =
             Vec::from_iter(sale.map(|it| ("seats sold twice", it.oversold.to_string())));
@@ -368,8 +368,7 @@ impl Report {
     }
 
     /// Lines that describe the load and the wait queues.
-    #[must_use]
-    pub fn notes(&self) -> Vec<String> {
+    pub(crate) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.load.iter().flat_map(|it| it.notes(self.lost_service)));
         notes.extend(self.room.iter().map(|it| {
             format!(

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::args::{Common, Scenario};
 use crate::capacity::Capacity;
 use crate::chaos::{Chaos, leader};
-use crate::checker::{Disturbance, HistoryChecker, Pending, QueueChecker, QueueSummary};
+use crate::checker::{Disturbance, HistoryChecker, Pending, QueueChecker};
 use crate::clock::{millis, now_ns, seconds, unix_offset_ns};
 use crate::connect::{self, Target};
 use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
@@ -83,7 +83,8 @@ pub async fn run(
         Scenario::Capacity { .. } => (Duration::ZERO, FAR_FUTURE, None),
         _ => (warm_up, warm_up + duration, Some(warm_up + duration)),
     };
-    let mut keys = scenario.key_space().map(|it| Keys::new(it.count, it.skew));
+    let mut keys =
+        (scenario.key_space()).map_or(Keys::new(1, 0.0), |it| Keys::new(it.count, it.skew));
     let probe = Probe::start();
     let (start_ns, unix_offset_ns) = (now_ns(), unix_offset_ns());
     let at = |offset: Duration| start_ns + offset.as_nanos() as u64;
@@ -126,24 +127,20 @@ pub async fn run(
         || async { !connect::is_serving(&clients, &probe_key, shortened(PROBE_TIMEOUT)).await };
     let (mut load, mut capacity, mut lost_service) = (None, None, false);
     let workload = async {
-        let running = match (scenario, &mut keys, &inventory) {
-            (&Scenario::Steady { rate, .. }, Some(keys), _) => {
-                load = Some(offer(&engine, common, rate, start_ns, keys, signals).await?);
+        let running = match *scenario {
+            Scenario::Steady { rate, .. } => {
+                load = Some(offer(&engine, common, rate, start_ns, &mut keys, signals).await?);
                 return Ok(());
             }
-            (
-                &Scenario::Capacity {
-                    p99,
-                    min_rate,
-                    max_rate,
-                    ..
-                },
-                Some(keys),
-                _,
-            ) => {
+            Scenario::Capacity {
+                p99,
+                min_rate,
+                max_rate,
+                ..
+            } => {
                 let search = capacity.insert(Capacity::new(p99, min_rate..=max_rate));
                 while let Some(rate) = search.next_rate() {
-                    let step = offer(&engine, common, rate, now_ns(), keys, signals).await?;
+                    let step = offer(&engine, common, rate, now_ns(), &mut keys, signals).await?;
                     if engine.is_stopping() {
                         break;
                     }
@@ -158,21 +155,18 @@ pub async fn run(
                 }
                 return Ok(());
             }
-            (&Scenario::HotKey { tasks, keys, .. }, ..) => engine
+            Scenario::HotKey { tasks, keys, .. } => engine
                 .closed_loop(tasks as usize, move |task, iteration| {
                     Some(vec![((task + iteration) % keys as usize) as u32])
                 }),
-            (&Scenario::Mixed { tasks, .. }, ..) => crate::mixed::start(&engine, tasks as usize),
-            (&Scenario::Uncontended { tasks, .. }, ..) => {
+            Scenario::Mixed { tasks, .. } => crate::mixed::start(&engine, tasks as usize),
+            Scenario::Uncontended { tasks, .. } => {
                 engine.closed_loop(tasks as usize, |task, _| Some(vec![task as u32]))
             }
-            (
-                &Scenario::Sale {
-                    buyers, half_life, ..
-                },
-                _,
-                Some(inventory),
-            ) => {
+            Scenario::Sale {
+                buyers, half_life, ..
+            } => {
+                let inventory = inventory.as_ref().expect("a sale has an inventory");
                 let crowd = Crowd {
                     buyers,
                     period_ns: start_ns..at(duration),
@@ -182,11 +176,9 @@ pub async fn run(
                 stats.end_of_demand(inventory.sold_out_ns().unwrap_or_else(now_ns));
                 running
             }
-            _ => unreachable!("the scenario's keys or seat inventory should exist"),
         };
         drain(running, signals, stats).await
     };
-    let unix_ms = |ns: u64| (ns + unix_offset_ns) / 1_000_000;
     let mut failover = None;
     let fault = async {
         let Some(chaos) = &mut chaos else {
@@ -199,15 +191,15 @@ pub async fn run(
         }
         let slot = leader(&clients, None).await?;
         let waiting = queues.waiting();
-        let injected = chaos.inject(slot).await?;
+        let (fault, at_ns) = (chaos.fault, chaos.inject(slot).await?);
         failover = Some(Failover {
-            fault: injected.fault,
+            fault,
             slot,
-            at_unix_ms: unix_ms(injected.at_ns),
+            at_unix_ms: (at_ns + unix_offset_ns) / 1_000_000,
             waiting,
             gap_ms: 0.0,
         });
-        let name = injected.fault.name();
+        let name = fault.name();
         progress.print(&format!(
             "Slot {slot}: {name} while {waiting} acquires were waiting."
         ));
@@ -261,7 +253,7 @@ pub async fn run(
         stats.totals(),
         checker.violations().with(queues.violations()),
     );
-    let gap_ms = millis(totals.gaps.longest_ns.1);
+    let gap_ms = millis(totals.gaps.longest_ns);
     let oversold = sale.as_ref().map_or(0, |sale| sale.oversold) as usize;
     let mut violation_examples = violations.examples().to_vec();
     if oversold > 0 {
@@ -271,7 +263,6 @@ pub async fn run(
         scheduling,
         service,
         connections,
-        began_unix_ms: unix_ms(totals.measured_ns.0),
         interrupted: signals.received() || (sale.is_some() && engine.is_stopping()),
         lost_service,
         disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
@@ -287,11 +278,19 @@ pub async fn run(
         history: common.history.clone(),
         ..Report::new(scenario.name(), totals)
     });
-    let failures = error
+    error
         .into_iter()
         .chain(history_error)
-        .chain(missed_bounds(common, &summary));
-    failures.for_each(|reason| verdict.fail(reason));
+        .for_each(|it| verdict.fail(it));
+    let (stall_ms, max) = (summary.longest_stall_ms.ceil() as u64, common.stall_at_most);
+    verdict.limit(stall_ms, "ms was the longest stall", "--stall-at-most", max);
+    let max = common.failed_at_most;
+    verdict.limit(
+        summary.failed_calls,
+        "calls failed",
+        "--failed-at-most",
+        max,
+    );
     connect::close(clients, shortened(CLOSE_TIMEOUT)).await;
     Ok(verdict)
 }
@@ -315,27 +314,6 @@ fn inventory(scenario: &Scenario) -> Option<Inventory> {
         None if choose_again => Inventory::new(Seating::Checked, events, seats, skew),
         None => Inventory::new(Seating::Blind, events, seats, skew),
     })
-}
-
-fn missed_bounds(common: &Common, queues: &QueueSummary) -> Vec<String> {
-    let mut missed = Vec::new();
-    let stall_ms = queues.longest_stall_ms;
-    if let Some(max_ms) = common.stall_at_most
-        && stall_ms > max_ms as f64
-    {
-        missed.push(format!(
-            "a key stalled for {stall_ms:.0} ms, but --stall-at-most is {max_ms}"
-        ));
-    }
-    let failed_calls = queues.failed_calls;
-    if let Some(max) = common.failed_at_most
-        && failed_calls > max
-    {
-        missed.push(format!(
-            "{failed_calls} calls failed, but --failed-at-most is {max}"
-        ));
-    }
-    missed
 }
 
 /// Lets a test of an unresponsive service skip most of a timeout at the end of the run.

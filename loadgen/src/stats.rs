@@ -28,6 +28,8 @@ pub struct Stats {
 pub struct Totals {
     /// Start and end of the measurement window, in monotonic time.
     pub measured_ns: (u64, u64),
+    /// Its start in Unix time.
+    pub began_unix_ms: u64,
     /// Acquire latency, from the scheduled send time.
     pub acquire: Latencies,
     /// Release latency.
@@ -68,6 +70,7 @@ impl Stats {
     pub fn new(measured_ns: (u64, u64), unix_offset_ns: u64) -> Self {
         let totals = Totals {
             measured_ns,
+            began_unix_ms: (measured_ns.0 + unix_offset_ns) / 1_000_000,
             gaps: GapTracker::since(measured_ns.0),
             ..Totals::default()
         };
@@ -180,49 +183,31 @@ impl Stats {
 /// Tracks the longest gap between grants, in monotonic time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GapTracker {
-    /// When tracking began.
-    pub since_ns: u64,
-    /// The time of the latest grant.
-    pub last_ns: u64,
-    /// The start and length of the longest gap.
-    pub longest_ns: (u64, u64),
+    pub longest_ns: u64,
+    last_ns: u64,
     is_closed: bool,
 }
 
 impl GapTracker {
-    /// Starts tracking at `now_ns`.
-    #[must_use]
-    pub fn since(now_ns: u64) -> Self {
+    fn since(now_ns: u64) -> Self {
         Self {
-            since_ns: now_ns,
             last_ns: now_ns,
-            longest_ns: (now_ns, 0),
             ..Self::default()
         }
     }
 
-    /// Records a grant.
-    pub fn record(&mut self, now_ns: u64) {
-        // Ignore grants from before tracking began, which a task may report late.
-        if now_ns >= self.since_ns && !self.is_closed {
-            self.advance(now_ns);
+    /// Records a grant. Tasks may report them out of order.
+    fn record(&mut self, now_ns: u64) {
+        if !self.is_closed {
+            self.longest_ns = self.longest_ns.max(now_ns.saturating_sub(self.last_ns));
+            self.last_ns = self.last_ns.max(now_ns);
         }
     }
 
     /// Stops tracking. The time since the latest grant counts as a gap.
-    pub fn close(&mut self, now_ns: u64) {
-        if !self.is_closed {
-            self.advance(now_ns);
-            self.is_closed = true;
-        }
-    }
-
-    fn advance(&mut self, now_ns: u64) {
-        let gap_ns = now_ns.saturating_sub(self.last_ns);
-        if gap_ns > self.longest_ns.1 {
-            self.longest_ns = (self.last_ns, gap_ns);
-        }
-        self.last_ns = self.last_ns.max(now_ns);
+    fn close(&mut self, now_ns: u64) {
+        self.record(now_ns);
+        self.is_closed = true;
     }
 }
 
@@ -322,10 +307,10 @@ mod tests {
             gaps.close(2_000);
             gaps.longest_ns
         };
-        assert_eq!(gaps(&[]), (10, 90));
-        assert_eq!(gaps(&[30, 40]), (40, 60));
-        assert_eq!(gaps(&[40, 30, 90]), (40, 50));
-        assert_eq!(gaps(&[5, 95]), (10, 85));
+        assert_eq!(gaps(&[]), 90);
+        assert_eq!(gaps(&[30, 40]), 60);
+        assert_eq!(gaps(&[40, 30, 90]), 50);
+        assert_eq!(gaps(&[5, 95]), 85);
     }
 
     #[test]

@@ -80,6 +80,13 @@ impl Verdict {
         self.failures.push(reason);
     }
 
+    /// Fails if `count` of `what` exceeds `max`, the value of `flag`.
+    pub(crate) fn limit(&mut self, count: u64, what: &str, flag: &str, max: Option<u64>) {
+        if let Some(max) = max.filter(|&max| count > max) {
+            self.fail(format!("{count} {what}, but {flag} is {max}"));
+        }
+    }
+
     #[must_use]
     pub fn passed(&self) -> bool {
         self.passed

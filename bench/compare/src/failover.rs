@@ -110,7 +110,7 @@ async fn measure(
     recorder.turnover().await;
 
     let mut chaos = Chaos::new(fault.into(), &service.pids, None)?;
-    let fault_ns = chaos.inject(leader).await?.at_ns;
+    let fault_ns = chaos.inject(leader).await?;
     recorder.fault_ns.store(fault_ns, Relaxed);
     recorder.queues.measure_stalls_from(fault_ns);
     let drain = async {

@@ -146,14 +146,14 @@ pub async fn run(
         Err(reason) => return Ok(Verdict::bad_usage(reason)),
     };
     crate::connect::raise_file_limit(usize::from(options.connections) * options.gateway.len())?;
-    let (start_ns, unix_offset_ns) = (now_ns(), unix_offset_ns());
+    let start_ns = now_ns();
     let room = Arc::new(Room {
         options: options.clone(),
         gateways,
         key: format!("{}-0", options.prefix),
         run_id: fastrand::u64(..),
         checker: Mutex::new(RoomChecker::new(options.permits, start_ns)),
-        stats: Stats::new((start_ns, u64::MAX), unix_offset_ns),
+        stats: Stats::new((start_ns, u64::MAX), unix_offset_ns()),
         signals: signals.clone(),
         sold: AtomicU32::new(0),
         leavers_gone_ns: AtomicU64::new(0),
@@ -163,9 +163,7 @@ pub async fn run(
         Ok(None) => return Err(format!("{} is in use; pass another --prefix", room.key)),
         Err(reason) => return Err(format!("cannot acquire {}: {reason}", room.key)),
     };
-    let Options {
-        buyers, permits, ..
-    } = options;
+    let (buyers, permits) = (options.buyers, options.permits);
     progress.print(&format!(
         "Waiting room: {buyers} buyers poll for {permits} permits."
     ));
@@ -188,7 +186,6 @@ pub async fn run(
     let mut verdict = Verdict::judge(Report {
         scheduling,
         connections: options.connections.into(),
-        began_unix_ms: (start_ns + unix_offset_ns) / 1_000_000,
         interrupted: signals.received(),
         lost_service,
         queues: checker.queues,
@@ -202,25 +199,15 @@ pub async fn run(
         ..Report::new("waiting-room", totals)
     });
     result.unwrap_or_else(|reason| verdict.fail(reason));
-    let queues = checker.queues;
-    for (count, what, flag, max) in [
-        (
-            queues.overtaken,
-            "buyers were overtaken",
-            "overtaken",
-            Some(options.overtaken_at_most),
-        ),
-        (
-            queues.failed_calls,
-            "calls failed",
-            "failed",
-            options.failed_at_most,
-        ),
-    ] {
-        if let Some(max) = max.filter(|&max| count > max) {
-            verdict.fail(format!("{count} {what}, but --{flag}-at-most is {max}"));
-        }
-    }
+    let (queues, max) = (checker.queues, Some(options.overtaken_at_most));
+    verdict.limit(
+        queues.overtaken,
+        "buyers were overtaken",
+        "--overtaken-at-most",
+        max,
+    );
+    let max = options.failed_at_most;
+    verdict.limit(queues.failed_calls, "calls failed", "--failed-at-most", max);
     Ok(verdict)
 }
 
