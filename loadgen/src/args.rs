@@ -23,12 +23,10 @@ use crate::chaos::Fault;
 #[derive(Debug, Parser)]
 #[command(name = "loadgen", version)]
 pub struct Cli {
-    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a workload.
@@ -43,13 +41,11 @@ pub enum Command {
         /// Files written by `--json`. Histories are cross-checked for runs that used `--history`.
         #[arg(value_name = "RESULT.json", required = true, num_args = 2..)]
         results: Vec<PathBuf>,
-        /// Output options.
         #[command(flatten)]
         output: Output,
     },
 }
 
-/// A workload.
 #[derive(Debug, Subcommand)]
 pub enum Scenario {
     /// Simulate a ticket sale in which most buyers want the same seats.
@@ -82,7 +78,6 @@ pub enum Scenario {
         /// With `--stock`: make every waiting buyer take the lock to learn that the tickets are gone.
         #[arg(long, requires = "stock")]
         no_dismiss: bool,
-        /// Common options.
         #[command(flatten)]
         common: Common,
     },
@@ -91,10 +86,8 @@ pub enum Scenario {
         /// Acquires per second.
         #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = number(1..=RATE_MAX))]
         rate: u64,
-        /// The keys.
         #[command(flatten)]
         keys: KeySpace,
-        /// Common options.
         #[command(flatten)]
         common: Common,
     },
@@ -119,10 +112,8 @@ pub enum Scenario {
         /// The highest rate to try.
         #[arg(long, value_name = "N", default_value_t = RATE_MAX, value_parser = number(1..=RATE_MAX))]
         max_rate: u64,
-        /// The keys.
         #[command(flatten)]
         keys: KeySpace,
-        /// Common options.
         #[command(flatten)]
         common: Common,
     },
@@ -140,7 +131,6 @@ pub enum Scenario {
         /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 256, value_parser = number(1_u32..=100_000))]
         tasks: u32,
-        /// Common options.
         #[command(flatten)]
         common: Common,
     },
@@ -149,7 +139,6 @@ pub enum Scenario {
         /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 64, value_parser = number(1_u32..=100_000))]
         tasks: u32,
-        /// Common options.
         #[command(flatten)]
         common: Common,
     },
@@ -158,14 +147,12 @@ pub enum Scenario {
         /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 64, value_parser = number(1_u32..=100_000))]
         tasks: u32,
-        /// Common options.
         #[command(flatten)]
         common: Common,
     },
 }
 
 impl Scenario {
-    /// The options common to all scenarios.
     #[must_use]
     pub fn common(&self) -> &Common {
         match self {
@@ -292,7 +279,6 @@ pub struct KeySpace {
     pub skew: f64,
 }
 
-/// Output options.
 #[derive(Clone, Debug, Args)]
 #[command(mut_arg("json", json_flag))]
 pub struct Output {
@@ -363,7 +349,6 @@ pub struct Common {
     /// Record every grant in this file (38 bytes each) for `loadgen merge` to cross-check.
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
-    /// Output options.
     #[command(flatten)]
     pub output: Output,
 }

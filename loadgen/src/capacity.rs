@@ -74,7 +74,6 @@ pub struct Step {
     pub slower_side: Bottleneck,
     /// The p99 by [`Load::percentile_ms`].
     pub p99_ms: Option<f64>,
-    /// The measurements.
     #[serde(flatten)]
     pub load: Load,
 }

@@ -33,13 +33,11 @@ pub fn unix_offset_ns() -> u64 {
         .saturating_sub(now_ns())
 }
 
-/// Nanoseconds as seconds.
 #[must_use]
 pub fn seconds(ns: u64) -> f64 {
     ns as f64 / 1e9
 }
 
-/// Nanoseconds as milliseconds.
 #[must_use]
 pub fn millis(ns: u64) -> f64 {
     ns as f64 / 1e6

@@ -34,7 +34,6 @@ pub struct Target {
     pub addresses: Vec<String>,
     /// The cluster fingerprint in hex; `None` for a single node.
     pub identity: Option<String>,
-    /// The file with the client token.
     pub token_file: Option<std::path::PathBuf>,
     /// CA certificates; enables TLS.
     pub tls_ca: Option<std::path::PathBuf>,
@@ -159,9 +158,7 @@ async fn report_if_unreachable(client: &Client) {
 
 /// A held key or key set.
 pub enum Held<K, S> {
-    /// A single key.
     Key(K),
-    /// A key set.
     Set(S),
 }
 
@@ -278,7 +275,6 @@ fn classify(error: &AcquireError) -> Outcome {
     }
 }
 
-/// Counts the established connections.
 #[must_use]
 pub fn count_connections(clients: &[Client]) -> usize {
     clients.iter().map(|client| client.stats().links_up).sum()

@@ -83,11 +83,8 @@ pub trait Observer: Send + Sync + 'static {
 /// Settings shared by all operations of a workload.
 #[derive(Clone, Debug, Default)]
 pub struct Params {
-    /// The key prefix.
     pub prefix: String,
-    /// The wait timeout.
     pub wait: Duration,
-    /// The lease duration.
     pub lease: Duration,
     /// The mode of every key in [`Engine::pair`].
     pub max_holders: MaxHolders,
@@ -107,7 +104,6 @@ pub struct Params {
 }
 
 impl Params {
-    /// The name of key number `key`.
     #[must_use]
     pub fn key_name(&self, key: u32) -> String {
         format!("{}-{key}", self.prefix)
@@ -150,7 +146,6 @@ impl<L> Grant<L> {
 /// A failed request. Converting an error with `From` gives [`Outcome::Failed`].
 #[derive(Debug)]
 pub struct Failure {
-    /// The kind of failure.
     pub outcome: Outcome,
     /// The client's error message.
     pub message: String,
@@ -159,7 +154,6 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Classifies `error` as `outcome`.
     pub fn new(outcome: Outcome, error: impl ToString) -> Self {
         Self {
             outcome,
@@ -175,12 +169,9 @@ impl<E: std::error::Error> From<E> for Failure {
     }
 }
 
-/// The outcome of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
-    /// The lock was granted.
     Granted,
-    /// The wait timed out.
     TimedOut,
     /// The key was held, and the acquire did not wait.
     Held,
@@ -216,17 +207,14 @@ impl Outcome {
     }
 }
 
-/// The outcome of a release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Release {
     /// No release has completed.
     #[default]
     None,
-    /// The lock was released.
     Released,
     /// The lock was no longer held.
     NotCurrent,
-    /// The request failed.
     Failed(Outcome),
 }
 
@@ -241,7 +229,6 @@ pub struct Op {
     pub terms: Terms,
     /// When the acquire was due to be sent in a fixed-rate workload; otherwise equal to `sent_ns`.
     pub scheduled_ns: u64,
-    /// When the acquire was sent.
     pub sent_ns: u64,
     /// When the server confirmed that the acquire was waiting, if it did.
     pub queued: Option<Queued>,
@@ -249,15 +236,12 @@ pub struct Op {
     pub replied_ns: u64,
     /// The earliest time at which the lease can expire.
     pub valid_until_ns: u64,
-    /// When the release was sent.
     pub release_sent_ns: u64,
     /// When the release completed.
     pub done_ns: u64,
-    /// The outcome of the acquire.
     pub outcome: Outcome,
     /// The fencing token, if one was granted.
     pub token: Option<u64>,
-    /// The outcome of the release.
     pub release: Release,
     /// The error message of a failed acquire or release; otherwise empty.
     pub error: String,
@@ -277,9 +261,7 @@ impl Op {
 pub struct Engine<C, O> {
     /// The clients, assigned to tasks round-robin.
     pub clients: Vec<C>,
-    /// The request settings.
     pub params: Params,
-    /// The observer of all operations.
     pub observer: O,
     stopping: watch::Sender<bool>,
 }
@@ -301,7 +283,6 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
         self.stopping.send_replace(true);
     }
 
-    /// Whether [`Self::stop`] was called.
     pub fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
     }

@@ -14,11 +14,9 @@ use crate::locked;
 /// The first line of a history file, as JSON. Fixed-size records follow it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// The format version.
     pub version: u32,
     /// The kernel's boot ID. Histories with the same ID share a clock.
     pub boot_id: String,
-    /// The key prefix.
     pub prefix: String,
 }
 
@@ -32,9 +30,7 @@ pub struct Holding {
     pub key: u32,
     /// The holder's limit.
     pub mode: MaxHolders,
-    /// The fencing token.
     pub token: u64,
-    /// When the acquire was sent.
     pub sent_ns: u64,
     /// When the grant arrived.
     pub from_ns: u64,

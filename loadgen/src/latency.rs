@@ -48,18 +48,15 @@ impl Latencies {
         self.0.saturating_record((ns / 1_000).max(1));
     }
 
-    /// Adds the samples of `other`.
     pub fn merge(&mut self, other: &Self) {
         // Cannot fail, because all histograms have the same upper bound.
         let _ = self.0.add(&other.0);
     }
 
-    /// Removes all samples.
     pub fn clear(&mut self) {
         self.0.reset();
     }
 
-    /// The number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.len()
@@ -71,7 +68,6 @@ impl Latencies {
         self.0.value_at_percentile(percentile) as f64 / 1e3
     }
 
-    /// The maximum latency.
     #[must_use]
     pub fn max_ms(&self) -> f64 {
         self.0.max() as f64 / 1e3

@@ -26,23 +26,17 @@ pub(crate) const LATENCY_COLUMNS: [&str; 7] = [
 /// The result of a run, or of several merged runs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// The format version.
     pub version: u32,
-    /// The scenario name.
     pub scenario: String,
     /// The command lines; more than one for a merged result.
     pub commands: Vec<String>,
-    /// The machines that generated the load.
     pub machines: Vec<Machine>,
     /// How promptly the slowest of them ran loadgen.
     pub scheduling: Scheduling,
-    /// The service under test.
     pub service: Service,
     /// Connections at the start of the run.
     pub connections: usize,
-    /// When measurement began.
     pub began_unix_ms: u64,
-    /// The duration of the measurement.
     pub measured_s: f64,
     /// Whether the run was interrupted, making the results partial.
     pub interrupted: bool,
@@ -52,7 +46,6 @@ pub struct Report {
     pub pairs_per_s: f64,
     /// Latency of granted acquires. Open-loop workloads measure from the scheduled send time.
     pub acquire: Latencies,
-    /// Release latency.
     pub release: Latencies,
     /// Counts of acquires and failed releases, by outcome.
     pub outcomes: BTreeMap<String, u64>,
@@ -69,10 +62,8 @@ pub struct Report {
     /// The fault injected by `--chaos`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub failover: Option<Failover>,
-    /// The result of the `sale` scenario.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sale: Option<SaleResult>,
-    /// The result of the `waiting-room` scenario.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub room: Option<RoomSummary>,
     /// The result of the `steady` scenario.
@@ -81,27 +72,21 @@ pub struct Report {
     /// The result of the `capacity` scenario. The other figures then cover all steps together.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub capacity: Option<Capacity>,
-    /// The number of invariant violations.
     pub violations: usize,
     /// The first few violations of each kind.
     pub violation_examples: Vec<String>,
     /// Descriptions of the checks performed or skipped.
     pub checked: Vec<String>,
-    /// The `--history` file.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub history: Option<PathBuf>,
-    /// Grants over time.
     pub timeline: Timeline,
 }
 
-/// A machine that generated load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// CPUs available to the process.
     pub cores: usize,
-    /// The CPU model.
     pub cpu: String,
-    /// The kernel's release.
     pub kernel: String,
     /// The kernel's boot ID. Processes with the same ID share a clock.
     pub boot_id: String,
@@ -112,7 +97,6 @@ pub struct Machine {
 pub struct Service {
     /// The number of nodes, or 0 behind gateways.
     pub nodes: usize,
-    /// The server version.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub version: Option<String>,
     /// `sync` or `memory`.
@@ -126,7 +110,6 @@ pub struct Service {
 /// An injected leader fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Failover {
-    /// The fault.
     pub fault: Fault,
     /// The slot of the old leader.
     pub slot: usize,

@@ -34,7 +34,6 @@ pub(crate) struct Schedule {
     pub start_ns: u64,
     /// The start of the measurement.
     pub from_ns: u64,
-    /// The end of the run.
     pub until_ns: u64,
 }
 

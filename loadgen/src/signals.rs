@@ -42,7 +42,6 @@ impl Signals {
         Ok(Self(receiver))
     }
 
-    /// Waits until `count` signals have arrived.
     pub async fn wait_for(&self, count: u32) {
         let mut receiver = self.0.clone();
         if receiver
@@ -55,7 +54,6 @@ impl Signals {
         }
     }
 
-    /// Whether any signal has arrived.
     #[must_use]
     pub fn received(&self) -> bool {
         *self.0.borrow() > 0

@@ -32,15 +32,12 @@ pub struct Totals {
     pub began_unix_ms: u64,
     /// Acquire latency, from the scheduled send time.
     pub acquire: Latencies,
-    /// Release latency.
     pub release: Latencies,
     /// Counts of acquires and failed releases, by outcome.
     pub outcomes: BTreeMap<String, u64>,
     /// Acquires that were granted and released.
     pub pairs: u64,
-    /// Gaps between grants.
     pub gaps: GapTracker,
-    /// Grants over time.
     pub timeline: Timeline,
     /// An error message for each kind of failure.
     pub first_errors: Vec<String>,
@@ -102,7 +99,6 @@ impl Stats {
         }
     }
 
-    /// Records a completed operation.
     pub fn done(&self, op: &Op) {
         let mut totals = self.locked();
         let (from_ns, until_ns) = totals.measured_ns;
@@ -136,7 +132,6 @@ impl Stats {
         *totals.outcomes.entry("canceled".to_owned()).or_default() += count;
     }
 
-    /// Records a failed acquire or release.
     pub fn failed(&self, outcome: &'static str, reason: &str) {
         let mut totals = self.locked();
         let count = totals.failed.entry(outcome).or_default();
@@ -173,7 +168,6 @@ impl Stats {
         recent
     }
 
-    /// Returns a copy of the statistics so far.
     #[must_use]
     pub fn totals(&self) -> Totals {
         self.locked().clone()
@@ -242,7 +236,6 @@ impl Timeline {
         self.step_ms.is_multiple_of(STEP_MS) && (self.step_ms / STEP_MS).is_power_of_two()
     }
 
-    /// Adds the grants of `other`.
     pub fn merge(&mut self, mut other: Self) {
         while self.step_ms < other.step_ms {
             self.double();

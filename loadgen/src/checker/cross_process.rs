@@ -9,7 +9,6 @@ use crate::checker::holders::Holders;
 use crate::checker::{Violation, Violations};
 use crate::history::Holding;
 
-/// The history of one process.
 pub struct ProcessHistory {
     /// The kernel's boot ID. Histories with the same ID share a clock.
     pub boot_id: String,

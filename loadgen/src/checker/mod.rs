@@ -60,7 +60,6 @@ pub enum Disturbance {
 #[derive(Clone, Copy, Debug)]
 pub struct Pending {
     key: u32,
-    /// When the acquire was sent.
     pub sent_ns: u64,
     wait_ns: u64,
     /// The highest token seen before the acquire was sent.
@@ -327,13 +326,11 @@ impl HistoryChecker {
         locked(&self.findings).disturbed_ns
     }
 
-    /// The confirmed violations.
     #[must_use]
     pub fn violations(&self) -> Violations {
         locked(&self.findings).violations.clone()
     }
 
-    /// Whether any suspected violation is undecided.
     #[must_use]
     pub fn has_suspects(&self) -> bool {
         !locked(&self.findings).suspects.is_empty()

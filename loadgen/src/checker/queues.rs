@@ -100,7 +100,6 @@ struct Turn {
 }
 
 impl QueueChecker {
-    /// Creates a checker for acquires with the wait timeout `wait`.
     #[must_use]
     pub fn new(wait: Duration) -> Self {
         Self {

@@ -11,7 +11,6 @@ pub const EXAMPLES_MAX: usize = 5;
 pub enum Violation {
     /// A key had more holders than one of them allowed.
     Overlap {
-        /// The key.
         key: u32,
         /// The existing holder's token.
         first: u64,
@@ -19,20 +18,15 @@ pub enum Violation {
         second: u64,
     },
     /// Two grants had the same token.
-    DuplicateToken {
-        /// The token.
-        token: u64,
-    },
+    DuplicateToken { token: u64 },
     /// A token did not exceed that of an earlier grant.
     TokenRegression {
-        /// The token.
         token: u64,
         /// The earlier grant's token.
         previous: u64,
     },
     /// An acquire was granted ahead of an earlier waiter.
     OutOfOrder {
-        /// The key.
         key: u32,
         /// The token granted to the later acquire.
         token: u64,
@@ -46,27 +40,15 @@ pub enum Violation {
     },
     /// A reply was late or missing.
     LateReply {
-        /// The key.
         key: u32,
         /// Time since the acquire was sent.
         elapsed_ms: u64,
-        /// The requested wait timeout.
         wait_ms: u64,
     },
     /// The server expired a lock while its lease was still valid.
-    EarlyExpiry {
-        /// The key.
-        key: u32,
-        /// The holder's token.
-        token: u64,
-        /// The remaining lease.
-        left_ms: u64,
-    },
+    EarlyExpiry { key: u32, token: u64, left_ms: u64 },
     /// A valid request was rejected as invalid.
-    Rejected {
-        /// The error message.
-        reason: String,
-    },
+    Rejected { reason: String },
     /// A place was refused, ended early or moved behind later ones.
     LostPlace {
         /// What the buyer saw.
@@ -164,7 +146,6 @@ pub struct Violations {
 }
 
 impl Violations {
-    /// Records a violation.
     pub fn add(&mut self, violation: &Violation) {
         let count = self.counts.entry(violation.kind()).or_default();
         *count += 1;
@@ -181,13 +162,11 @@ impl Violations {
         self
     }
 
-    /// The total number of violations.
     #[must_use]
     pub fn count(&self) -> usize {
         self.counts.values().sum()
     }
 
-    /// The first few messages of each kind.
     #[must_use]
     pub fn examples(&self) -> &[String] {
         &self.examples
