@@ -10,6 +10,7 @@ use ticketing_args::{Servers, json_flag, output_file};
 use ticketing_client::MaxHolders;
 
 use crate::chaos::Fault;
+use crate::sale::{Inventory, Seating};
 
 /// Generate load for Ticketing and check the replies for correctness.
 ///
@@ -182,6 +183,28 @@ impl Scenario {
             Self::Steady { keys, .. } | Self::Capacity { keys, .. } => Some(keys),
             _ => None,
         }
+    }
+
+    /// Opens the sale, if this is one.
+    pub(crate) fn inventory(&self) -> Option<Inventory> {
+        let &Self::Sale {
+            events,
+            seats,
+            skew,
+            choose_again,
+            stock,
+            no_dismiss,
+            ..
+        } = self
+        else {
+            return None;
+        };
+        let dismisses = !no_dismiss;
+        Some(match stock {
+            Some(stock) => Inventory::new(Seating::General { dismisses }, 1, stock, skew),
+            None if choose_again => Inventory::new(Seating::Checked, events, seats, skew),
+            None => Inventory::new(Seating::Blind, events, seats, skew),
+        })
     }
 
     /// Validates combinations of options, for a target with `nodes` addresses.

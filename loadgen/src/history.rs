@@ -66,15 +66,13 @@ impl Holding {
     }
 
     fn decode(bytes: &[u8; HOLDING_BYTES]) -> Self {
-        let mut key = [0; 4];
-        key.copy_from_slice(&bytes[..4]);
         let value = |index: usize| {
             let mut value = [0; 8];
             value.copy_from_slice(&bytes[4 + index * 8..][..8]);
             u64::from_le_bytes(value)
         };
         Self {
-            key: u32::from_le_bytes(key),
+            key: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),
             mode: MaxHolders::from_others(u16::from_le_bytes([bytes[36], bytes[37]])),
             token: value(0),
             sent_ns: value(1),

@@ -37,10 +37,8 @@ impl Latencies {
     /// Creates a histogram with 1 to 5 significant digits.
     #[must_use]
     pub fn with_digits(digits: u8) -> Self {
-        match Histogram::new_with_bounds(1, LATENCY_MAX_US, digits.clamp(1, 5)) {
-            Ok(histogram) => Self(histogram),
-            Err(_) => unreachable!("the bounds are valid"),
-        }
+        let histogram = Histogram::new_with_bounds(1, LATENCY_MAX_US, digits.clamp(1, 5));
+        Self(histogram.expect("the bounds are valid"))
     }
 
     /// Records a latency in nanoseconds.

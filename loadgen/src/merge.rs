@@ -145,10 +145,8 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
         all.disturbed_s = all.disturbed_s.max(report.disturbed_s);
         all.queues.merge(&report.queues);
         all.failover = all.failover.or_else(|| report.failover.clone());
-        all.sale = match (all.sale.take(), &report.sale) {
-            (Some(one), Some(other)) => Some(one.with(other)),
-            (one, other) => one.or_else(|| other.clone()),
-        };
+        let sales = all.sale.into_iter().chain(report.sale.clone());
+        all.sale = sales.reduce(|one, other| one.with(&other));
         if let Some(load) = &report.load {
             all.load.get_or_insert_default().merge(load);
         }

@@ -71,14 +71,8 @@ impl Progress {
                     recent.p50_ms, recent.p99_ms
                 ),
             };
-            recent
-                .first_errors
-                .iter()
-                .for_each(|error| self.print(error));
-            let failed = recent
-                .failed
-                .iter()
-                .map(|(outcome, count)| format!("{count} {outcome}"));
+            recent.first_errors.iter().for_each(|it| self.print(it));
+            let failed = (recent.failed.iter()).map(|(name, count)| format!("{count} {name}"));
             let failed = match recent.failed.len() {
                 0 => "no failures".to_owned(),
                 _ => failed.collect::<Vec<_>>().join(", "),

@@ -163,11 +163,8 @@ impl std::fmt::Display for Service {
             write!(f, ", durability {durability}")?;
         }
         if let Some(shards) = self.shards {
-            write!(
-                f,
-                ", {shards} {} each",
-                if shards == 1 { "shard" } else { "shards" }
-            )?;
+            let noun = if shards == 1 { "shard" } else { "shards" };
+            write!(f, ", {shards} {noun} each")?;
         }
         Ok(())
     }
@@ -256,21 +253,18 @@ impl Report {
 
     /// Reasons to distrust the figures. They do not fail the run.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let interrupted = "The run was interrupted, so the results are partial.".to_owned();
-        let slow = format!(
-            "Slow machine: {}.\nThe latencies and stalls include these delays. The safety checks \
-             hold at any speed.",
-            self.scheduling
-        );
-        let warnings = [
-            (self.interrupted, interrupted),
-            (self.scheduling.slow_machine, slow),
-        ];
-        Vec::from_iter(
-            warnings
-                .into_iter()
-                .filter_map(|(applies, it)| applies.then_some(it)),
-        )
+        let mut warnings = Vec::new();
+        if self.interrupted {
+            warnings.push("The run was interrupted, so the results are partial.".to_owned());
+        }
+        if self.scheduling.slow_machine {
+            warnings.push(format!(
+                "Slow machine: {}.\nThe latencies and stalls include these delays. The safety \
+                 checks hold at any speed.",
+                self.scheduling
+            ));
+        }
+        warnings
     }
 
     /// The lines of the text report that follow the verdict.

@@ -18,7 +18,7 @@ use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
 use crate::report::{Failover, Report, Service};
-use crate::sale::{Inventory, Seating};
+use crate::sale::Seating;
 use crate::saturation::{Load, Meter, Schedule};
 use crate::scheduling::Probe;
 use crate::signals::Signals;
@@ -75,7 +75,7 @@ pub async fn run(
         () = signals.wait_for(1) => return Err("interrupted while connecting".to_owned()),
     };
     let connections = connect::count_connections(&clients);
-    let inventory = inventory(scenario).map(Arc::new);
+    let inventory = scenario.inventory().map(Arc::new);
     let [warm_up, duration] = [common.warm_up, common.seconds];
     let (from, until, planned) = match scenario {
         // A sale has no warm-up and lasts until the last buyer is done.
@@ -293,27 +293,6 @@ pub async fn run(
     );
     connect::close(clients, shortened(CLOSE_TIMEOUT)).await;
     Ok(verdict)
-}
-
-fn inventory(scenario: &Scenario) -> Option<Inventory> {
-    let &Scenario::Sale {
-        events,
-        seats,
-        skew,
-        choose_again,
-        stock,
-        no_dismiss,
-        ..
-    } = scenario
-    else {
-        return None;
-    };
-    let dismisses = !no_dismiss;
-    Some(match stock {
-        Some(stock) => Inventory::new(Seating::General { dismisses }, 1, stock, skew),
-        None if choose_again => Inventory::new(Seating::Checked, events, seats, skew),
-        None => Inventory::new(Seating::Blind, events, seats, skew),
-    })
 }
 
 /// Lets a test of an unresponsive service skip most of a timeout at the end of the run.

@@ -337,8 +337,8 @@ impl HistoryChecker {
     }
 
     /// The number of keys with a holder or a pending acquire.
-    #[must_use]
-    pub fn active_keys(&self) -> usize {
+    #[cfg(test)]
+    fn active_keys(&self) -> usize {
         self.keys.iter().map(|keys| locked(keys).len()).sum()
     }
 
