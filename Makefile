@@ -88,6 +88,10 @@ test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step 
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
 
+screenshot: ## Regenerate docs/images/dashboard.png (needs chromium-driver)
+	@scripts/system-test.sh dashboard charts_a_sale
+	cp $(TARGET_DIR)/tmp/dashboard/readme.png docs/images/dashboard.png
+
 ## Fault testing (docs/internals/testing.md)
 
 sim: ## Replay one simulation with SEED=n, or run COUNT=200 seeds starting at FROM=n

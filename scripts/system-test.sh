@@ -53,7 +53,7 @@ waiting-room) # 50,000 polling buyers behind HAProxy, on the release build; need
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_debug --bin loadgen
-	cargo test --locked -p ticketing-dashboard-tests --features browser
+	cargo test --locked -p ticketing-dashboard-tests --features browser -- "${@:2}"
 	;;
 dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"

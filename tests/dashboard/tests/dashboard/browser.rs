@@ -84,11 +84,14 @@ impl Browser {
         self.devtools("Emulation.setEmulatedMedia", media);
     }
 
-    /// Saves the whole page as a PNG.
-    pub fn screenshot(&self, file: &Path) {
+    /// Saves the window or the whole page as `target/tmp/dashboard/NAME.png`.
+    pub fn screenshot(&self, name: &str, is_whole_page: bool) {
+        let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("dashboard/{name}.png"));
+        std::fs::create_dir_all(file.with_file_name("")).expect("create directory");
+        println!("saving {}", file.display());
         let image = self.devtools(
             "Page.captureScreenshot",
-            json!({ "captureBeyondViewport": true }),
+            json!({ "captureBeyondViewport": is_whole_page }),
         );
         let png = BASE64_STANDARD.decode(image["data"].as_str().expect("image data"));
         std::fs::write(file, png.expect("valid base64")).expect("write screenshot");

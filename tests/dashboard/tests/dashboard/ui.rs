@@ -1,7 +1,5 @@
 //! The dashboard's content, keyboard controls and login, against a real cluster.
 
-use std::fs;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -18,6 +16,9 @@ const DETECTION_MAX: Duration = Duration::from_secs(2);
 
 /// A key that runs a script if the dashboard fails to escape it.
 const XSS_KEY: &str = "<img/src=x/onerror=document.title='taken'>";
+
+/// A killed run can leave its key held, which blocks the next run for one lease.
+const ONE_TASK: &str = "uncontended --tasks 1 --seconds 600 --lease 2";
 
 fn wait_for_text(browser: &Browser, expected: &str) {
     wait_until(expected, || browser.text().contains(expected));
@@ -82,7 +83,7 @@ fn shows_locks_and_leader_failure() -> Result {
         leader_page.run(versions) == json!(vec![env!("CARGO_PKG_VERSION"); 3])
     });
 
-    let load = start_load(&cluster);
+    let load = start_load(&cluster, ONE_TASK);
     for (id, expected) in [
         ("granted", "/^[1-9]/"),
         ("released", "/^[1-9]/"),
@@ -156,7 +157,7 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
     for _ in 0..10 {
         client.send_acquire("hot", 1, 10);
     }
-    let load = start_load(&cluster);
+    let load = start_load(&cluster, ONE_TASK);
     wait_for_sample(old, &["timed_out_per_s"]);
     wait_for_sample(old, &["acquired_per_s", "waiting"]);
     cluster.connect(old)?.sell_out("hot", token);
@@ -168,7 +169,7 @@ fn charts_show_a_failover_that_preceded_the_page() -> Result {
         let slot = cluster.status(1 - old)?["cluster"]["leader_slot"].as_u64()?;
         Some(slot as usize).filter(|&slot| slot != old)
     });
-    let load = start_load(&cluster);
+    let load = start_load(&cluster, ONE_TASK);
     wait_for_sample(new, &["acquired_per_s"]);
     drop(load);
 
@@ -240,10 +241,33 @@ fn public_dashboard_requires_token_and_does_not_store_it() -> Result {
     Ok(())
 }
 
+/// Also takes the README's picture, for `make screenshot`.
+#[test]
+fn charts_a_sale_across_a_failover() -> Result {
+    let (mut cluster, leader) = start_cluster()?;
+    let sale = "sale --choose-again --buyers 60000 --seconds 60 --half-life 20s --events 1 \
+                --seats 50000 --hold 300ms --lease 10s --connections 24 --prefix seat";
+    let _load = start_load(&cluster, sale);
+    let page = Browser::start();
+    page.emulate(1200, 902, "light");
+    page.open(&format!("http://{}/", cluster.admin(1 - leader)));
+    page.run("document.documentElement.style.overflow = 'hidden'");
+    let chart_until = |samples: u32| {
+        let script = "return charts[0].plot.data[1].filter(Boolean).length";
+        wait_until("the sale is charted", || {
+            page.run(script).as_u64() >= Some(samples.into())
+        });
+    };
+    (1..=12).for_each(chart_until);
+    cluster.kill(leader)?;
+    (13..=24).for_each(chart_until);
+    wait_for_text(&page, "no connection");
+    page.screenshot("readme", false);
+    Ok(())
+}
+
 /// Saves desktop and phone screenshots in both color schemes, and checks for horizontal overflow.
 fn save_screenshots(browser: &Browser) {
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dashboard");
-    fs::create_dir_all(&dir).expect("create directory");
     for (name, width, height) in [("desktop", 1280, 900), ("phone", 360, 740)] {
         for scheme in ["light", "dark"] {
             browser.emulate(width, height, scheme);
@@ -252,7 +276,7 @@ fn save_screenshots(browser: &Browser) {
                               plot.width === plot.root.parentElement.clientWidth)";
                 browser.run(script) == true
             });
-            browser.screenshot(&dir.join(format!("{name}-{scheme}.png")));
+            browser.screenshot(&format!("{name}-{scheme}"), true);
             let page_width = browser.run("return document.documentElement.scrollWidth");
             assert!(
                 page_width.as_u64() <= Some(width.into()),
@@ -260,7 +284,6 @@ fn save_screenshots(browser: &Browser) {
             );
         }
     }
-    println!("screenshots saved in {}", dir.display());
 }
 
 /// Starts a cluster and returns it with its leader, node 0 or 1. Node 2 has a public admin address,
@@ -289,12 +312,10 @@ fn start_cluster() -> Result<(Cluster, usize)> {
 }
 
 /// Runs `loadgen` until the returned process is dropped.
-fn start_load(cluster: &Cluster) -> Process {
+fn start_load(cluster: &Cluster, args: &str) -> Process {
     Process::spawn(
         clean_command(binary().with_file_name("loadgen"))
-            .args(["uncontended", "--tasks", "1", "--seconds", "600"])
-            // A killed run can leave its key held, which blocks the next run for one lease.
-            .args(["--lease", "2"])
+            .args(args.split(' '))
             .args(["--connect", &cluster.client_addresses().join(",")])
             .args(["--identity", cluster.fingerprint_hex()])
             .env("TICKETING_CLIENT_TOKEN", cluster.token("client"))
