@@ -35,6 +35,7 @@ demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINAR
 	@rm -f $(TARGET_DIR)/demo.html $(TARGET_DIR)/demo-sold-out.html
 	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
 	@exec $(DEBUG_DIR)/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo.html
+	@printf '\nA second sale has standing tickets, all under one lock.\n'
 	@exec $(DEBUG_DIR)/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
 		--local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo-sold-out.html
 
