@@ -137,6 +137,7 @@ impl Shard {
                 attempt: Attempt {
                     owner,
                     number: NonZeroU32::MIN,
+                    sender: 0,
                 },
                 sequence: None,
                 wait_ms: 0,
