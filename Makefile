@@ -14,8 +14,8 @@ BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
 # Buyers wait as long as the protocol allows, so that a slow machine fails no call.
 DEMO_SALE := sale --connections 24 --lease 10s --wait 255s --failed-at-most 0
-export DEMO_SPIKE := $(DEMO_SALE) --choose-again --buyers 100000 --seconds 15 --half-life 5s --events 1 --seats 60000 \
-	--hold 100ms --chaos --chaos-at 2s
+export DEMO_SPIKE := $(DEMO_SALE) --choose-again --buyers 100000 --seconds 18 --half-life 12s --events 1 --seats 60000 \
+	--hold 300ms --chaos --chaos-at 3s
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
 # Check these before building anything.
