@@ -25,28 +25,11 @@ fn quick_start() -> Vec<(String, Vec<String>)> {
     steps
 }
 
-/// Masks values that vary between runs: IDs, tokens, timestamps and the shard count.
+/// Masks the values that vary between runs: tokens and the shard count.
 fn normalize(line: &str) -> String {
-    let words = line.split(' ').map(|word| {
-        let varies = word.len() >= 12 && word.chars().all(|c| c.is_ascii_hexdigit() || c == ',');
-        if varies || word.starts_with("owner=") {
-            "#".to_owned()
-        } else {
-            word.replace("shards", "shard")
-        }
-    });
-    let mut line = words.collect::<Vec<_>>().join(" ");
-    if let Some(at) = line.find("token=") {
-        line.truncate(at + "token=".len());
-    }
-    if let Some(at) = line.find(" at=") {
-        line.truncate(at + " at=".len());
-    }
-    if let Some((before, after)) = line.split_once(" shard") {
-        let kept = before.trim_end_matches(|c: char| c.is_ascii_digit());
-        line = format!("{kept}N shard{after}");
-    }
-    line
+    let line = line.split_once(" shard").map_or(line, |it| it.0);
+    line.trim_end_matches(|c: char| c.is_ascii_digit())
+        .to_owned()
 }
 
 #[test]
@@ -62,14 +45,14 @@ fn quick_start_output_matches() {
         bin_dir.display(),
         std::env::var("PATH").unwrap_or_default()
     );
-    // The README's Rust example needs the same server. `--workspace` reuses the test build, whereas
+    // The Rust example needs the same server. `--workspace` reuses the test build, whereas
     // `cargo run` selects other features and would recompile for minutes.
     let example = format!(
         "cargo build --quiet --workspace --locked --manifest-path '{}/Cargo.toml' --example buy_a_seat && '{}'",
         env!("CARGO_MANIFEST_DIR"),
         bin_dir.join("examples/buy_a_seat").display()
     );
-    let output = ["acquired seat/A-12, fencing token #", "released seat/A-12"];
+    let output = ["acquired seat/A-12, fencing token 1", "released seat/A-12"];
     steps.insert(steps.len() - 1, (example, output.map(String::from).into()));
     let mut script = String::from("set -u\n");
     for (command, _) in &steps[1..] {

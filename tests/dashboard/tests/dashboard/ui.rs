@@ -241,7 +241,7 @@ fn public_dashboard_requires_token_and_does_not_store_it() -> Result {
     Ok(())
 }
 
-/// Also takes the README's picture, for `make screenshot`.
+/// Also takes the guide's picture, for `make screenshot`.
 #[test]
 fn charts_a_sale_across_a_failover() -> Result {
     let (mut cluster, leader) = start_cluster()?;
