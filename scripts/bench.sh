@@ -11,6 +11,10 @@ case $suite in
 micro)
 	cargo bench --workspace --locked --bench micro --features ticketing-bench/micro -- "$@"
 	;;
+cost)
+	require valgrind "Debian's valgrind"
+	cargo bench --locked --package ticketing-sim --bench cost -- "$@"
+	;;
 throughput)
 	build_release --bin bench
 	"$release/bench" "$@"
@@ -22,6 +26,6 @@ compare)
 		--server "$release/ticketing" --json "$out/compare.json" "$@"
 	;;
 *)
-	fail "unknown suite $suite; choose micro or throughput"
+	fail "unknown suite $suite; choose micro, cost or throughput"
 	;;
 esac

@@ -165,6 +165,8 @@ pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 /// pauses for all shards. A stalled shard stops proposing, so on a leader its backlog stays small.
 pub const SHARD_BACKLOG_BYTES: usize = 8 << 20;
 
+/// The nodes compare hashes of their lock state once per this many log entries.
+pub const STATE_HASH_EVERY: u64 = 65_536;
 /// A follower that is up to date wakes its shards at most this often (ADR 0010).
 pub const FOLLOWER_APPLY_INTERVAL_US: u64 = 10_000;
 

@@ -13,7 +13,6 @@ use ticketing_core::channels::messages::{ToReplica, ToShard};
 use ticketing_core::channels::{Doorbell, Sender, channel};
 use ticketing_core::fatal::FatalError;
 use ticketing_core::limits::DISK_TIMEOUT_MS_DEFAULT;
-use ticketing_core::locks::TableLimits;
 use ticketing_core::metrics::cluster_view::ClusterView;
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::peers::{self, Peers};
@@ -244,7 +243,8 @@ impl Host {
             new_incarnation: Incarnation(rng.bytes()),
             process: ProcessId(rng.bytes()),
         };
-        let (count, key_seed, now) = (rng.range(1, 4) as usize, rng.draw(), self.now(now_us));
+        let count = rng.range(plan.shards.0, plan.shards.1) as usize;
+        let (key_seed, now) = (rng.draw(), self.now(now_us));
         let executors: Vec<Executor> = (0..=count).map(|_| Executor::default()).collect();
         let doorbell = &executors[count].doorbell;
         let (flags, view) = (Arc::<NodeFlags>::default(), Arc::<ClusterView>::default());
@@ -277,7 +277,7 @@ impl Host {
                 configs: member.configs,
                 seed: rng.draw(),
                 timing: plan.timing,
-                state_hash_every: HASH_EVERY,
+                state_hash_every: plan.state_hash_every,
                 settings_grace_ms: 0,
                 view: Arc::clone(&view),
             };
@@ -302,15 +302,7 @@ impl Host {
                 is_cluster: cluster.is_some(),
                 cluster_id: opened.identity.cluster_id.0,
                 start: shard::Start::of(&opened.recovery),
-                // Small enough for simulated workloads to reach.
-                table: TableLimits {
-                    waiters_per_key: 40,
-                    waiters_total: 120,
-                    locks_total: 64,
-                    duplicate_releases: 16,
-                    waiters_per_slice: if plan.tiny_slices { 1 } else { 1_000 },
-                    ..TableLimits::default()
-                },
+                table: plan.table_limits.clone(),
                 limits: plan.shard_limits,
                 doorbell,
                 from_shards,
@@ -340,8 +332,7 @@ impl Host {
             flags: Arc::clone(&flags),
             cluster,
         };
-        let mut replica = Replica::new(now, setup)?;
-        replica.take_raft_events();
+        let replica = Replica::new(now, setup)?;
         doorbell.ring();
         self.process = Some(Process {
             replica,

@@ -9,6 +9,7 @@ mod checkers;
 mod clients;
 mod cluster;
 mod host;
+mod lockstep;
 mod messages;
 mod mutants;
 mod plan;
@@ -16,6 +17,7 @@ mod world;
 
 pub use checkers::{Coverage, Failure};
 pub use cluster::sim::{Outcome, run};
+pub use lockstep::{Lockstep, Meter, Part};
 pub use mutants::{MUTANTS, Mutant};
 pub use plan::Focus;
 pub use world::event_log::Keep;

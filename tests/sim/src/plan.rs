@@ -5,12 +5,14 @@ use ticketing_client::sans_io::Recovery;
 use ticketing_core::limits::{
     DISK_TIMEOUT_MS_DEFAULT, ELECTION_TIMEOUT_MS_DEFAULT, HEARTBEAT_INTERVAL_MS_DEFAULT,
 };
+use ticketing_core::locks::TableLimits;
 use ticketing_core::replica::{ScrubPolicy, SnapshotPolicy};
 use ticketing_core::shard::ShardLimits;
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 use ticketing_raftlog::raft::Timing;
 
+use crate::host::HASH_EVERY;
 use crate::world::events::Us;
 use crate::world::network::NetworkProfile;
 use crate::world::rng::Rng;
@@ -199,7 +201,11 @@ pub struct Plan {
     pub wake_delay_us: Us,
     /// Minimum and maximum capacity of a cross-core channel.
     pub channel_capacity: (u64, u64),
+    /// The least and the most shards of a process.
+    pub shards: (u64, u64),
     pub shard_limits: ShardLimits,
+    pub table_limits: TableLimits,
+    pub state_hash_every: u64,
     pub durability: Durability,
     pub segment_bytes: u32,
     pub snapshots: SnapshotPolicy,
@@ -231,8 +237,6 @@ pub struct Plan {
     pub sharing_per_mille: u32,
     /// The share of extended acquires that are named, and polled by a caller.
     pub named_per_mille: u32,
-    /// Whether the shards grant, dismiss or disconnect only one waiter at a time.
-    pub tiny_slices: bool,
 }
 
 impl Plan {
@@ -320,7 +324,9 @@ impl Plan {
             sync_us: (rng.range(50, 300), rng.range(400, 8_000)),
             wake_delay_us,
             channel_capacity,
+            shards: (1, 4),
             shard_limits,
+            state_hash_every: HASH_EVERY,
             durability: if rng.chance(100) {
                 Durability::Memory
             } else {
@@ -359,7 +365,15 @@ impl Plan {
             sets_per_mille: sometimes(rng, 600, 50, 800) as u32,
             sharing_per_mille: sometimes(rng, 500, 100, 1_000) as u32,
             named_per_mille: sometimes(rng, 400, 50, 300) as u32,
-            tiny_slices: rng.chance(250),
+            // Small enough for simulated workloads to reach.
+            table_limits: TableLimits {
+                waiters_per_key: 40,
+                waiters_total: 120,
+                locks_total: 64,
+                duplicate_releases: 16,
+                waiters_per_slice: if rng.chance(250) { 1 } else { 1_000 },
+                ..TableLimits::default()
+            },
         }
     }
 

@@ -8,6 +8,7 @@ use ticketing_core::channels::flags::NodeFlags;
 use ticketing_core::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use ticketing_core::channels::{Doorbell, Receiver, Sender, channel};
 use ticketing_core::fatal::Fatal;
+use ticketing_core::limits::STATE_HASH_EVERY;
 use ticketing_core::locks::TableLimits;
 use ticketing_core::metrics::cluster_view::ClusterView;
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
@@ -34,8 +35,6 @@ use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
 use crate::server::watchdog::ExecutorProbe;
 
-/// The nodes compare hashes of their lock state once per this many log entries.
-const STATE_HASH_EVERY: u64 = 65_536;
 /// Capacity of the channel from the shards to the replica. Each message holds a turn's proposals.
 const PROPOSAL_MESSAGES: usize = 64;
 /// Capacity of the channel from the replica to a shard.

@@ -158,7 +158,7 @@ impl Checkers {
         Self {
             clocks_jump: plan.faults.contains(&Fault::ClockJump),
             focus: plan.focus,
-            tiny_slices: plan.tiny_slices,
+            tiny_slices: plan.table_limits.waiters_per_slice == 1,
             heal_at_us: plan.heal_at_us,
             history: History::new(genesis(plan.nodes)),
             busy: justified_busy::JustifiedBusy::new(plan.shard_limits),

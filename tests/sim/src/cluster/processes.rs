@@ -32,6 +32,10 @@ impl Sim {
         machine.disk.fail_after(fails.then(|| self.rng.below(150)));
         let started = machine.start(host, now_us, &self.plan, &mut self.rng);
         machine.has_run |= started.is_ok();
+        if let Some(process) = &mut machine.process {
+            // The first call starts the recording.
+            process.replica.take_raft_events();
+        }
         self.resend_held();
         match (started, &self.hosts[host].process) {
             (Ok(hard_state), Some(process)) if is_genuine => {
