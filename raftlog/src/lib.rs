@@ -113,7 +113,7 @@ pub use types::{
     BootId, BootTime, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position,
     SegmentId, Term,
 };
-pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full};
+pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full, encode_command, stamp};
 pub use wal::blocking;
 pub use wal::index::{BatchIndex, Span};
 pub use wal::log::{Location, Log, NeedSegment, PendingWrite};

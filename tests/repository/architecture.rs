@@ -179,8 +179,8 @@ fn modules_import_only_lower_layers() {
     }
     forbid(
         "crates/core/src/locks",
-        &["ticketing_raftlog"],
-        "the lock table must not depend on the log",
+        &["LogIndex", "ticketing_raftlog::raft"],
+        "the lock table knows only how the log encodes a command",
     );
     forbid(
         "crates/core/src/shard",

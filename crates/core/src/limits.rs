@@ -144,11 +144,9 @@ pub const CONSENSUS_BYTES_WAITING: usize = 4 * 1024 * 1024;
 /// earlier write.
 pub const PROPOSALS_AHEAD: usize = 4;
 
-/// A batch of proposals ends with the command, or the lock handoff, that reaches this size.
-pub const PROPOSAL_BATCH_BYTES: usize = 256 * 1024;
 // Even a batch of empty commands must be within Raft's limit.
 const _: () = assert!(
-    PROPOSAL_BATCH_BYTES / ticketing_raftlog::format::RECORD_HEADER_BYTES + 2
+    crate::locks::limits::PROPOSAL_BATCH_BYTES / ticketing_raftlog::format::RECORD_HEADER_BYTES + 2
         < ticketing_raftlog::limits::MAX_RECORDS_PER_BATCH as usize
 );
 

@@ -2,8 +2,8 @@
 
 use crate::bug;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RecordHeader, RecordKind, TRAILER_BYTES,
-    batch_crc, padded_batch_bytes, padded_record_bytes, trailer,
+    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RECORD_HEADER_BYTES, RecordHeader, RecordKind,
+    TRAILER_BYTES, batch_crc, padded_batch_bytes, padded_record_bytes, read, trailer,
 };
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH};
 use crate::raft::Config;
@@ -77,7 +77,7 @@ impl Control {
             Self::Reset { index, .. } => (RecordKind::Reset, index),
             Self::Gap { next, .. } => (RecordKind::Gap, next),
         };
-        record_header(kind, self.last_term(), index, 0)
+        RecordHeader::new(kind, self.last_term(), index)
     }
 
     /// Returns `None` if the record is an entry.
@@ -178,11 +178,6 @@ impl BatchBuilder {
             "payload of {} bytes exceeds the limit",
             payload.len()
         );
-        assert!(
-            term >= self.last_term,
-            "term {term} is below the previous term {}",
-            self.last_term
-        );
         let kind = match kind {
             EntryKind::Noop => RecordKind::Noop,
             EntryKind::Command => RecordKind::Command,
@@ -192,36 +187,74 @@ impl BatchBuilder {
             kind != RecordKind::Config || Config::decode_members(payload).is_ok(),
             "invalid configuration payload"
         );
-        let end = self.bytes.len() + padded_record_bytes(payload.len());
-        if self.records == MAX_RECORDS_PER_BATCH
-            || padded_batch_bytes(end - BATCH_HEADER_BYTES) > self.limit_bytes
-        {
+        if !self.has_capacity_for(1, payload.len()) {
             return Err(Full);
         }
-        let index = self.next_index;
-        // The cast is safe: the length is at most MAX_PAYLOAD_BYTES.
-        let header = record_header(kind, term, index, payload.len() as u32);
-        self.bytes.extend_from_slice(bytemuck::bytes_of(&header));
-        self.bytes.extend_from_slice(payload);
-        self.bytes.resize(end, 0);
+        let header = RecordHeader::new(kind, term, self.next_index);
+        encode_record(header, &mut self.bytes, |out| {
+            out.extend_from_slice(payload)
+        });
+        self.count_entries(1, kind, term);
+        Ok(self.next_index.previous())
+    }
+
+    /// Copies as many of `count` encoded `records` as fit, and returns their number and size. They must be
+    /// valid, consecutive entries of one term and kind.
+    ///
+    /// # Panics
+    /// If they do not continue the log.
+    pub fn extend(&mut self, records: &[u8], mut count: u32) -> (u32, usize) {
+        let Some((first, _)) = RecordRef::read(records) else {
+            return (0, 0);
+        };
+        assert_eq!(
+            first.index, self.next_index,
+            "entries must be appended at their own indexes, with no gap or overlap"
+        );
+        let mut bytes = records.len();
+        if !self.fits(count, bytes) {
+            (count, bytes) = (0, 0);
+            while let Some((_, size)) = RecordRef::read(&records[bytes..])
+                && self.fits(count + 1, bytes + size)
+            {
+                (count, bytes) = (count + 1, bytes + size);
+            }
+        }
+        if count > 0 {
+            self.bytes.extend_from_slice(&records[..bytes]);
+            self.count_entries(count, first.kind, first.term);
+        }
+        (count, bytes)
+    }
+
+    fn count_entries(&mut self, count: u32, kind: RecordKind, term: Term) {
+        assert!(
+            term >= self.last_term,
+            "term {term} is below the previous term {}",
+            self.last_term
+        );
         if self.entries == 0 {
             self.first_term = term;
         }
-        self.records += 1;
-        self.entries += 1;
-        self.configs += u32::from(kind == RecordKind::Config);
+        self.records += count;
+        self.entries += count;
+        self.configs += u32::from(kind == RecordKind::Config) * count;
         self.last_term = term;
-        self.next_index = index.next();
-        Ok(index)
+        self.next_index = self.next_index.plus(count.into());
     }
 
     /// Whether `entries` more entries of up to `payload_bytes` each would fit.
     #[must_use]
     pub fn has_capacity_for(&self, entries: u32, payload_bytes: usize) -> bool {
-        let more = entries as usize * padded_record_bytes(payload_bytes);
-        let end = self.bytes.len() + more;
-        self.records + entries <= MAX_RECORDS_PER_BATCH
-            && padded_batch_bytes(end - BATCH_HEADER_BYTES) <= self.limit_bytes
+        self.fits(
+            entries,
+            entries as usize * padded_record_bytes(payload_bytes),
+        )
+    }
+
+    fn fits(&self, records: u32, bytes: usize) -> bool {
+        self.records + records <= MAX_RECORDS_PER_BATCH
+            && padded_batch_bytes(self.bytes.len() + bytes - BATCH_HEADER_BYTES) <= self.limit_bytes
     }
 
     /// The current size of the header and records, without the final padding.
@@ -367,12 +400,47 @@ impl BatchSummary {
     }
 }
 
-fn record_header(kind: RecordKind, term: Term, index: LogIndex, payload: u32) -> RecordHeader {
-    RecordHeader {
-        payload_bytes: payload,
-        kind: kind as u8,
-        reserved: [0; 3],
-        term: term.0,
-        index: index.0,
+impl RecordHeader {
+    /// The header of a record without a payload.
+    pub(crate) fn new(kind: RecordKind, term: Term, index: LogIndex) -> Self {
+        Self {
+            payload_bytes: 0,
+            kind: kind as u8,
+            reserved: [0; 3],
+            term: term.0,
+            index: index.0,
+        }
+    }
+}
+
+/// Appends a record whose payload `write` appends.
+#[inline]
+pub(crate) fn encode_record(
+    header: RecordHeader,
+    out: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>),
+) {
+    let start = out.len();
+    out.extend_from_slice(bytemuck::bytes_of(&header));
+    write(out);
+    let payload_bytes = out.len() - start - RECORD_HEADER_BYTES;
+    // The cast is safe: payloads are far smaller than 4 GiB.
+    out[start..start + 4].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
+    out.resize(start + padded_record_bytes(payload_bytes), 0);
+}
+
+/// Appends a command record whose payload `write` appends. [`stamp`] later gives it a term and index.
+pub fn encode_command(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+    let header = RecordHeader::new(RecordKind::Command, Term(0), LogIndex(0));
+    encode_record(header, out, write);
+}
+
+/// Sets the term of encoded `records`, and numbers them from `first`.
+pub fn stamp(mut records: &mut [u8], term: Term, first: LogIndex) {
+    let mut index = first.0;
+    while let Some(mut header) = read::<RecordHeader>(records) {
+        (header.term, header.index, index) = (term.0, index, index + 1);
+        records[..RECORD_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(&header));
+        records = &mut records[padded_record_bytes(header.payload_bytes as usize)..];
     }
 }

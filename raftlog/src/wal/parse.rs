@@ -8,7 +8,7 @@ use crate::format::{
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_INDEX, MAX_RECORDS_PER_BATCH};
 use crate::raft::{Config, ConfigEntry};
 use crate::types::{LogIndex, Position, Term};
-use crate::wal::batch::{BatchSummary, Control};
+use crate::wal::batch::{BatchSummary, Control, encode_record};
 
 /// A borrowed view of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,7 @@ impl<'a> RecordRef<'a> {
     /// Parses the record at the start of `bytes` and returns it with its padded size.
     ///
     /// Returns `None` if the record is truncated or of an unknown kind.
+    #[inline]
     #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let header: RecordHeader = read(bytes)?;
@@ -40,6 +41,15 @@ impl<'a> RecordRef<'a> {
         Some((record, size))
     }
 
+    /// Parses consecutive records, up to the first that [`RecordRef::read`] rejects.
+    pub fn read_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let (record, size) = Self::read(bytes)?;
+            bytes = &bytes[size..];
+            Some(record)
+        })
+    }
+
     /// The record's size on disk, including padding.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
@@ -48,18 +58,8 @@ impl<'a> RecordRef<'a> {
 
     /// Appends the record's on-disk encoding, including padding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let header = RecordHeader {
-            // The cast is safe: payloads are far smaller than 4 GiB.
-            payload_bytes: self.payload.len() as u32,
-            kind: self.kind as u8,
-            reserved: [0; 3],
-            term: self.term.0,
-            index: self.index.0,
-        };
-        let end = out.len() + self.encoded_len();
-        out.extend_from_slice(bytemuck::bytes_of(&header));
-        out.extend_from_slice(self.payload);
-        out.resize(end, 0);
+        let header = RecordHeader::new(self.kind, self.term, self.index);
+        encode_record(header, out, |out| out.extend_from_slice(self.payload));
     }
 
     /// Decodes the record if it is a configuration entry.

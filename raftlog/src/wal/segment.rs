@@ -144,25 +144,6 @@ impl Segment {
         self.written.load(Ordering::Acquire)
     }
 
-    /// Reads the record at a file offset in place.
-    ///
-    /// # Panics
-    /// If no written record starts there.
-    #[must_use]
-    pub fn record(&self, offset: u32) -> RecordRef<'_> {
-        let written = self.readable();
-        assert!(offset as usize >= SEGMENT_HEADER_BYTES && offset.is_multiple_of(8));
-        assert!(
-            (offset as usize) < written.len(),
-            "record offset {offset} is past the {} written bytes",
-            written.len()
-        );
-        match RecordRef::read(&written[offset as usize..]) {
-            Some((record, _)) => record,
-            None => panic!("no record at offset {offset} of {}", self.path.display()),
-        }
-    }
-
     /// Reads the batch at a file offset in place.
     ///
     /// # Panics

@@ -3,15 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use ticketing_protocol::extension::Topology;
-use ticketing_raftlog::{LogIndex, NodeId, RecordRef, Segment, Term};
+use ticketing_raftlog::{LogIndex, NodeId, Term};
 
 use crate::channels::admin::AdminRequest;
 use crate::channels::inspect::ShardQuery;
 use crate::locks::{
-    CommitTimes, ConnectionId, GrantRef, LockReply, Origin, ProposalOutcome, Proposals, Request,
-    SetMessage,
+    CommitTimes, ConnectionId, GrantRef, LockReply, Origin, ProposalBatch, ProposalOutcome,
+    Request, SetMessage,
 };
 use crate::metrics::counters::Counter;
 
@@ -120,7 +119,7 @@ pub enum ToReplica {
         /// The term in which the shard believes this node to be leader.
         term: Term,
         /// The encoded commands.
-        proposals: Proposals,
+        proposals: ProposalBatch,
         /// Proposal time on the process clock, in wrapping microseconds.
         since_us: u32,
     },
@@ -294,11 +293,11 @@ pub struct SnapshotChunk {
     pub more: bool,
 }
 
-/// Committed commands, which the shard reads from a shared buffer without copying.
+/// Committed commands of one term.
 #[derive(Debug)]
 pub struct Committed {
-    /// The buffer that `records` point into.
-    pub buffer: Records,
+    /// Log records, in log order.
+    pub records: Vec<u8>,
     /// Whether this process proposed the commands. If so, clients may be waiting for them.
     pub own: bool,
     /// The difference between the entries' fencing tokens and their log indexes.
@@ -306,43 +305,6 @@ pub struct Committed {
     /// When the commands were sent to the shard, in microseconds since process start (wraps
     /// around).
     pub since_us: u32,
-    /// The commands' locations, in log order.
-    pub records: Vec<CommittedRecord>,
-}
-
-/// A buffer of log records.
-#[derive(Clone, Debug)]
-pub enum Records {
-    /// A memory-mapped log segment.
-    Segment(Arc<Segment>),
-    /// Recent entries kept in memory. They may not be on this node's disk yet.
-    Memory(Bytes),
-}
-
-impl Records {
-    /// Returns the record at byte `offset`.
-    ///
-    /// # Panics
-    /// If no record starts there.
-    #[must_use]
-    pub fn record(&self, offset: u32) -> RecordRef<'_> {
-        match self {
-            Self::Segment(segment) => segment.record(offset),
-            Self::Memory(bytes) => match RecordRef::read(&bytes[offset as usize..]) {
-                Some((record, _)) => record,
-                None => panic!("no record at offset {offset} of {} bytes", bytes.len()),
-            },
-        }
-    }
-}
-
-/// One committed command.
-#[derive(Clone, Copy, Debug)]
-pub struct CommittedRecord {
-    /// The record's byte offset in its buffer.
-    pub offset: u32,
-    /// The hash of the key, or of the first key of a key set.
-    pub key_hash: u64,
 }
 
 #[cfg(test)]

@@ -133,7 +133,7 @@ impl LockTable {
         );
         if immediate {
             let holder = self.mark_granting(request, timeout_ms);
-            return out.proposals.push(self.grant_command(holder));
+            return out.proposals.push(&[self.grant_command(holder)]);
         }
         let sequence = self.queues.sequence(presented);
         self.enqueue(request, sequence);

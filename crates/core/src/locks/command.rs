@@ -31,8 +31,6 @@ use super::owner::{
 };
 use super::{MaxHolders, Modes};
 
-pub use super::proposals::{Proposals, Unit, Units};
-
 const KIND_GRANT: u8 = 1;
 const KIND_RELEASE: u8 = 2;
 const KIND_EXPIRE: u8 = 3;

@@ -103,9 +103,9 @@ impl LockTable {
             Removal::Release => Command::Release { key, token },
         };
         let Some(next) = next else {
-            return out.proposals.push(removal);
+            return out.proposals.push(&[removal]);
         };
-        out.proposals.push_pair(removal, self.grant_command(next));
+        out.proposals.push(&[removal, self.grant_command(next)]);
         self.settle_within(lock, &mut budget, out);
     }
 
@@ -206,7 +206,7 @@ impl LockTable {
 
     fn settle_within(&mut self, lock: u32, budget: &mut usize, out: &mut Outputs) {
         while let Some(holder) = self.choose_next(lock, budget, out) {
-            out.proposals.push(self.grant_command(holder));
+            out.proposals.push(&[self.grant_command(holder)]);
         }
         let entry = self.locks.get(lock);
         if entry.holders.is_empty() && !self.backlog.contains(lock) {

@@ -140,3 +140,6 @@ impl TableLimits {
         );
     }
 }
+
+/// A batch of proposals ends with the command, or the lock handoff, that reaches this size.
+pub const PROPOSAL_BATCH_BYTES: usize = 256 * 1024;

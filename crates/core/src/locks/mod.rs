@@ -69,7 +69,7 @@ pub use keyset::{KEY_SET_BYTES_MAX, KeySet};
 pub use leadership::ProposalOutcome;
 pub use limits::TableLimits;
 pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
-pub use proposals::{Proposals, Unit, Units};
+pub use proposals::{ProposalBatch, Proposals};
 pub use quotas::Quota;
 pub use refusal::Refusal;
 pub use request::{ConnectionId, Operation, Origin, Request, Scope};

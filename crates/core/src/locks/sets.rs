@@ -376,7 +376,7 @@ impl LockTable {
             set.removal = Some(Removal::Release);
             self.stats.in_flight += 1;
             let keys = set.keys();
-            out.proposals.push(Command::ReleaseSet { keys, token });
+            out.proposals.push(&[Command::ReleaseSet { keys, token }]);
             self.hand_off_members(token, Removal::Release, out);
         }
     }
@@ -428,7 +428,7 @@ impl LockTable {
         set.removal = Some(Removal::Expire);
         self.stats.in_flight += 1;
         let keys = set.keys();
-        out.proposals.push(Command::ExpireSet { keys, token });
+        out.proposals.push(&[Command::ExpireSet { keys, token }]);
         self.hand_off_members(token, Removal::Expire, out);
     }
 

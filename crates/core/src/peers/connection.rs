@@ -138,10 +138,9 @@ impl Input {
         Some(bytes)
     }
 
-    pub(super) fn set_capacity(&mut self, capacity: usize) {
+    pub(super) fn grow_to(&mut self, capacity: usize) {
         assert!(capacity > self.filled, "reading must be able to continue");
-        self.bytes.resize(capacity, 0);
-        self.bytes.shrink_to_fit();
+        self.bytes.resize(capacity.max(self.bytes.len()), 0);
     }
 }
 

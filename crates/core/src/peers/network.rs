@@ -19,7 +19,7 @@ use crate::limits::{
 use crate::peers::wire::hello::DIALER_REPLY_LEN;
 use crate::peers::wire::{Body, Frame, Parsed, parse};
 
-/// Size of a peer connection's read buffer. It grows temporarily for larger frames.
+/// The initial size of a peer connection's read buffer, which grows to hold the largest frame.
 const PEER_READ_BYTES: usize = 64 << 10;
 /// Timeout of an outbound peer handshake. See also `PEER_TIMEOUT_DOUBLINGS`.
 const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -173,7 +173,7 @@ impl Peers {
         let connection = self.connections.entry(self.last_id).or_default();
         connection.dialed = dialed;
         // The longest handshake message. Only admitted peers get a larger buffer.
-        connection.input.set_capacity(DIALER_REPLY_LEN);
+        connection.input.grow_to(DIALER_REPLY_LEN);
         self.last_id
     }
 
@@ -368,7 +368,7 @@ impl Peers {
             *progress_ms = now_ms;
             self.push(Event::Receiving(from));
         }
-        input.set_capacity(need.max(PEER_READ_BYTES));
+        input.grow_to(need.max(PEER_READ_BYTES));
         self.connection(id).input = input;
         Ok(())
     }

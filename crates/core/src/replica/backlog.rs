@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::channels::Sender;
-use crate::channels::messages::{FromReplica, Records};
+use crate::channels::messages::FromReplica;
 use crate::limits::SHARD_BACKLOG_BYTES;
 
 #[derive(Debug)]
@@ -53,14 +53,10 @@ impl Backlog {
     }
 }
 
-/// Estimates the memory that a message keeps alive, which includes the other shards' entries.
 fn retained_bytes(message: &FromReplica) -> usize {
-    let FromReplica::Committed(committed) = message else {
-        return size_of::<FromReplica>();
-    };
-    let buffer_bytes = match &committed.buffer {
-        Records::Memory(bytes) => bytes.len(),
-        Records::Segment(_) => 0,
-    };
-    size_of::<FromReplica>() + size_of_val(&committed.records[..]) + buffer_bytes
+    size_of::<FromReplica>()
+        + match message {
+            FromReplica::Committed(committed) => committed.records.capacity(),
+            _ => 0,
+        }
 }

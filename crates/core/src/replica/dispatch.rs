@@ -1,21 +1,22 @@
 //! Dispatches committed entries to the shards, in log order.
 
-use std::sync::Arc;
+use std::collections::VecDeque;
 
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
-use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
+use crate::channels::messages::{Committed, FromReplica, Restored};
 use crate::channels::{Sender, shard_of};
 use crate::fatal::{Fatal, FatalError};
 use crate::fencing::TokenOffsets;
 use crate::limits::{COMMITTED_RECORDS_PER_MESSAGE, FOLLOWER_APPLY_INTERVAL_US};
-use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
+use crate::locks::{Command, HeldLockError, ProposalOutcome, held_locks, key_hash};
 use crate::metrics::counters::ReplicaCounters;
 
 use super::backlog::Backlog;
 use super::log_writer::LogWriter;
 use super::outcomes::{Pending, PendingOutcomes};
+use super::proposals::Proposed;
 use super::scrubber::damage_at;
 use super::tail::Tail;
 
@@ -31,6 +32,8 @@ pub(super) struct Dispatcher {
     dispatched_to: Vec<LogIndex>,
     // The index of this leader's no-op, until it is dispatched.
     barrier: Option<LogIndex>,
+    // Appended batches of this leader that can return to their shards unread, in log order.
+    proposed: VecDeque<Proposed>,
     outcomes: PendingOutcomes,
     // The terms in which this process was leader, used to recognize entries that it proposed.
     led: Vec<Term>,
@@ -61,6 +64,7 @@ impl Dispatcher {
             cursor,
             dispatched: None,
             barrier: None,
+            proposed: VecDeque::new(),
             outcomes: PendingOutcomes::default(),
             led: Vec::new(),
             term: Term(0),
@@ -82,10 +86,21 @@ impl Dispatcher {
         self.led.push(term);
     }
 
+    /// Keeps an appended batch, to hand it back to its shard when it commits. Entries that need more than
+    /// that are read from the log, as on a follower.
+    pub(super) fn expect(&mut self, proposed: Proposed) {
+        let (first, count) = (proposed.first.0, u64::from(proposed.batch.count));
+        let is_hashed = |every| first.next_multiple_of(every) < first + count;
+        if !proposed.batch.has_sets && !self.hash_every.is_some_and(is_hashed) {
+            self.proposed.push_back(proposed);
+        }
+    }
+
     /// Ends this node's leadership of `term`. Remembers the proposals that the shards have not seen
     /// commit, so that their outcome can be reported later.
     pub(super) fn step_down(&mut self, term: Term, writer: &LogWriter) {
         self.barrier = None;
+        self.proposed.clear();
         let count = writer.last_index().next().0.saturating_sub(self.cursor.0);
         writer.read(self.cursor, count, |record| {
             if record.term == term && record.kind == RecordKind::Command {
@@ -208,20 +223,14 @@ impl Dispatcher {
         let in_file = commit.min(tail.stale_from().previous());
         let holds_nothing = tail.is_resetting();
         while !self.is_paused() && self.cursor <= commit {
-            let held = match holds_nothing {
-                true => None,
-                false => tail.held(self.cursor, commit),
-            };
-            if let Some(bytes) = held {
-                let mut rest = 0;
-                let records = std::iter::from_fn(|| {
-                    let (record, length) = RecordRef::read(&bytes[rest..])?;
-                    let offset = rest;
-                    rest += length;
-                    Some((offset as u32, record))
-                });
-                let memory = || Records::Memory(bytes.clone());
-                let taken = self.dispatch(records, commit, memory, now_us);
+            let next_kept = self.proposed.front().map(|it| it.first.previous());
+            let up_to = next_kept.map_or(commit, |it| it.min(commit));
+            let cursor = self.cursor;
+            let held = || (!holds_nothing).then(|| tail.held(cursor, up_to))?;
+            if let Some(proposed) = self.proposed.pop_front_if(|it| it.first == self.cursor) {
+                self.hand_back(proposed, commit, now_us);
+            } else if let Some(bytes) = held() {
+                let taken = self.dispatch(RecordRef::read_all(bytes), up_to, now_us);
                 debug_assert!(
                     taken,
                     "the cached records must start at the next log index to be applied"
@@ -232,8 +241,11 @@ impl Dispatcher {
                 if !location.is_intact() {
                     return Err(Fatal::Corrupt.error(damage_at(&location)));
                 }
-                let segment = || Records::Segment(Arc::clone(&location.segment));
-                let taken = self.dispatch(location.entries(), in_file, segment, now_us);
+                let taken = self.dispatch(
+                    location.entries().map(|it| it.1),
+                    up_to.min(in_file),
+                    now_us,
+                );
                 if !taken {
                     // This batch has no entries left to send to the shards; move to the next batch.
                     self.cursor = location.last_index.next();
@@ -246,6 +258,17 @@ impl Dispatcher {
             }
         }
         Ok(())
+    }
+
+    /// Sends a kept batch to its shard. If only a part of it is due, the batch is left to the log.
+    fn hand_back(&mut self, proposed: Proposed, commit: LogIndex, now_us: u64) {
+        let (term, shard) = (proposed.term, usize::from(proposed.shard));
+        let index = proposed.first.plus(proposed.batch.count.into()).previous();
+        if index <= commit {
+            (self.cursor, self.dispatched_to[shard]) = (index.next(), index);
+            self.dispatched = Some(EntryId { term, index });
+            self.send_records(shard, proposed.batch.records, now_us);
+        }
     }
 
     /// Informs the shards which of their proposals were lost, given that the entry at `index`
@@ -265,20 +288,19 @@ impl Dispatcher {
     }
 
     /// Sends the next committed entries in `all` to the shards, and returns whether the cursor
-    /// advanced. Each record comes with its byte offset in `buffer()`.
+    /// advanced.
     fn dispatch<'a>(
         &mut self,
-        all: impl Iterator<Item = (u32, RecordRef<'a>)>,
+        all: impl Iterator<Item = RecordRef<'a>>,
         commit: LogIndex,
-        buffer: impl Fn() -> Records,
         now_us: u64,
     ) -> bool {
         let shards = self.to_shards.len();
-        let mut records: Vec<Vec<CommittedRecord>> = vec![Vec::new(); shards];
+        let mut records = vec![Vec::new(); shards];
         let mut taken = 0;
         let mut barrier = None;
         let mut hashed = None;
-        for (offset, record) in all {
+        for record in all {
             if record.index < self.cursor {
                 continue;
             }
@@ -312,25 +334,19 @@ impl Dispatcher {
             });
             match record.kind {
                 RecordKind::Command => {
-                    // An undecodable command goes to shard 0, which reports the corruption and
-                    // exits.
+                    // The shard that gets an undecodable command reports the corruption and exits.
                     let command = Command::decode(record.payload);
-                    let hash = command.map_or(0, |command| key_hash(self.key_seed, command.key()));
-                    let shard = usize::from(shard_of(hash, shards));
-                    let mut route_to = |shard: usize| {
-                        // A shard may own several keys of a multi-key entry. Send it the entry only
-                        // once.
+                    let mut route = |key| {
+                        let shard = usize::from(shard_of(key_hash(self.key_seed, key), shards));
+                        // A shard may own several keys of a set, but gets the entry only once.
                         if self.dispatched_to[shard] != record.index {
-                            let key_hash = hash;
-                            records[shard].push(CommittedRecord { offset, key_hash });
+                            record.encode(&mut records[shard]);
                             self.dispatched_to[shard] = record.index;
                         }
                     };
-                    route_to(shard);
-                    let others = command.ok().and_then(|command| command.keys());
-                    for key in others.iter().flat_map(KeySet::iter) {
-                        let hash = key_hash(self.key_seed, key);
-                        route_to(usize::from(shard_of(hash, shards)));
+                    match command.as_ref().ok().and_then(Command::keys) {
+                        Some(keys) => keys.iter().for_each(route),
+                        None => route(command.map_or(&[], |it| it.key())),
                     }
                 }
                 _ if self.barrier == Some(record.index) => {
@@ -347,18 +363,9 @@ impl Dispatcher {
                 break;
             }
         }
-        let buffer = buffer();
         for (shard, records) in records.into_iter().enumerate() {
             if !records.is_empty() {
-                let committed = Committed {
-                    buffer: buffer.clone(),
-                    own: self.led.contains(&self.term),
-                    token_offset: self.token_offsets.get(self.term).unwrap_or(0),
-                    // The cast wraps on purpose, as the shards' timestamps do.
-                    since_us: now_us as u32,
-                    records,
-                };
-                self.send(shard, FromReplica::Committed(committed));
+                self.send_records(shard, records, now_us);
             }
         }
         if let Some(index) = hashed {
@@ -370,6 +377,17 @@ impl Dispatcher {
             self.broadcast(|| FromReplica::Barrier { index });
         }
         taken > 0
+    }
+
+    fn send_records(&mut self, shard: usize, records: Vec<u8>, now_us: u64) {
+        let committed = Committed {
+            records,
+            own: self.led.contains(&self.term),
+            token_offset: self.token_offsets.get(self.term).unwrap_or(0),
+            // The cast wraps on purpose, as the shards' timestamps do.
+            since_us: now_us as u32,
+        };
+        self.send(shard, FromReplica::Committed(committed));
     }
 
     fn send(&mut self, shard: usize, message: FromReplica) {

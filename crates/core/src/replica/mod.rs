@@ -43,7 +43,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
-use ticketing_raftlog::{BootTime, Durability, Log, Opened};
+use ticketing_raftlog::{BootTime, Durability, Log, LogIndex, Opened};
 
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
@@ -65,7 +65,7 @@ use health::HealthMonitor;
 use leadership::Leadership;
 use lease_clock::LeaseClock;
 use log_writer::LogWriter;
-use proposals::ProposalQueue;
+use proposals::{ProposalQueue, Proposed};
 pub use raft::RaftEvent;
 use restore::Restore;
 pub use scrubber::ScrubPolicy;
@@ -417,7 +417,13 @@ impl Replica {
                 term,
                 proposals,
                 since_us,
-            } => self.proposals.add(shard, term, proposals, since_us),
+            } => self.proposals.push(Proposed {
+                shard,
+                term,
+                first: LogIndex(0),
+                batch: proposals,
+                since_us,
+            }),
             ToReplica::BarrierReached { index } => {
                 if self.leadership.barrier_reached(index, &mut self.dispatcher) {
                     self.announce_ready();
@@ -446,8 +452,11 @@ impl Replica {
 
     /// Reports queued proposals from an earlier term to their shards as dropped.
     fn drop_stale_proposals(&mut self) {
-        for (shard, stale) in self.proposals.drop_stale(self.leadership.term()) {
-            let commands = stale.payloads().map(<[u8]>::to_vec).collect();
+        let term = self.leadership.term();
+        while let Some(Proposed { shard, batch, .. }) =
+            self.proposals.pop_if(|it| Some(it.term) != term)
+        {
+            let commands = batch.payloads().map(<[u8]>::to_vec).collect();
             let outcome = ProposalOutcome::Dropped;
             self.dispatcher
                 .send_to(shard, FromReplica::Dropped { commands, outcome });

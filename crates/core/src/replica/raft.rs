@@ -1,5 +1,7 @@
 //! Feeds the Raft core and routes its outputs to the components.
 
+use std::iter::from_fn;
+
 use bytes::Bytes;
 use ticketing_raftlog::raft::{
     AppendKind, Body, Config, EntryId, Input, Message, Output, Role, Source, TransferResult,
@@ -11,6 +13,7 @@ use super::tail::{Entries, one};
 use super::{Replica, cluster, scrubber};
 use crate::channels::messages::FromReplica;
 use crate::fatal::FatalError;
+use crate::metrics::counters::between_us;
 use crate::peers::wire;
 
 /// An executed output of the Raft core, recorded for the simulator's checkers.
@@ -68,22 +71,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes the queued commands in batches. Each batch is encoded once, for the log, the
-    /// followers and the shards.
+    /// Proposes the queued commands in batches. The log and the followers get the same bytes.
     pub(super) fn propose(&mut self) -> Result<(), FatalError> {
         while let Some(term) = self.proposing_term()
             && self.may_start_batch()
         {
             let first = self.writer.last_index().next();
-            let (records, count, filled) = self.proposals.encode(first, term);
-            let bytes = records.len() as u64;
-            // Drop the spare capacity, which the cache's limit would not count.
-            let records = records.into_boxed_slice().into();
-            let entries = Entries {
-                first,
-                count,
-                records,
-            };
+            let (entries, joined) = self.proposals.stamp(first, term);
+            let (count, bytes) = (entries.count, entries.records.len() as u64);
             if count > 0 {
                 self.step_with(Input::Propose { count, bytes }, Payload::Proposed(entries))?;
             }
@@ -93,9 +88,12 @@ impl Replica {
                 break;
             }
             self.commits.proposed(last, self.now.us);
-            // The cast wraps on purpose: the shards' timestamps are also wrapping microseconds.
-            self.proposals
-                .taken(filled, self.now.us as u32, &self.counters.queue_us);
+            for proposed in from_fn(|| self.proposals.pop_if(|_| true)).take(joined) {
+                // The cast wraps on purpose: the shards' timestamps are also wrapping microseconds.
+                let waited_us = between_us(proposed.since_us, self.now.us as u32);
+                self.counters.queue_us.record(waited_us);
+                self.dispatcher.expect(proposed);
+            }
             self.writer.write_queued(self.now, &mut self.actions);
         }
         Ok(())
@@ -144,7 +142,7 @@ impl Replica {
                 source: Source::Received { skip },
                 ..
             } => {
-                let entries = Entries::within(payload.received(), skip, first, count);
+                let entries = Entries::within(payload.take_received(), skip, first, count);
                 // A no-op is always sent alone.
                 if let Some((record, _)) = RecordRef::read(&entries.records) {
                     self.dispatcher.token_offsets.add_record(&record);
@@ -214,7 +212,7 @@ impl Replica {
                 offset,
                 bytes,
             } => {
-                let chunk = &payload.received()[..bytes as usize];
+                let chunk = &payload.take_received()[..bytes as usize];
                 let receiver = &mut cluster::of(&mut self.cluster).snapshot_receiver;
                 receiver.store(
                     snapshot,
@@ -337,8 +335,8 @@ impl Replica {
 }
 
 impl Payload {
-    fn received(&self) -> &[u8] {
-        match self {
+    fn take_received(&mut self) -> Vec<u8> {
+        match std::mem::replace(self, Self::None) {
             Self::Received(bytes) => bytes,
             _ => unreachable!("the output refers to a message, but none is being handled"),
         }

@@ -5,11 +5,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use ticketing_raftlog::raft::Epoch;
-use ticketing_raftlog::{
-    BatchBuilder, Control, EntryKind, Log, LogIndex, RecordKind, RecordRef, Term,
-};
+use ticketing_raftlog::{BatchBuilder, Control, Log, LogIndex, RecordKind, RecordRef, Term};
 
-use crate::limits::{COMMITTED_RECORDS_PER_MESSAGE, RECENT_BYTES, RECENT_OVERHEAD_BYTES};
+use crate::limits::{RECENT_BYTES, RECENT_OVERHEAD_BYTES};
 
 /// A change of the log.
 #[derive(Debug)]
@@ -29,15 +27,11 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Takes `count` of a peer's `records` after the first `skip`. They were validated on receipt.
-    pub(super) fn within(records: &[u8], skip: u32, first: LogIndex, count: u32) -> Self {
-        let next = |offset: usize, _| match RecordRef::read(&records[offset..]) {
-            Some((_, bytes)) => offset + bytes,
-            None => unreachable!("the Raft core appended more entries than were received"),
-        };
-        let start = (0..skip).fold(0, next);
-        // Copy, so that the cache's limit counts all the memory that these entries keep alive.
-        let records = Bytes::copy_from_slice(&records[start..(0..count).fold(start, next)]);
+    /// Takes the `count` entries of a peer's `records` that follow the first `skip`. They were validated on receipt.
+    pub(super) fn within(mut records: Vec<u8>, skip: u32, first: LogIndex, count: u32) -> Self {
+        records.drain(..offset_after(&records, skip.into()));
+        // Drop the spare capacity, which the cache's limit would not count.
+        let records = records.into_boxed_slice().into();
         Self {
             first,
             count,
@@ -49,29 +43,23 @@ impl Entries {
         self.first.plus(u64::from(self.count)).previous()
     }
 
-    fn iter(&self) -> impl Iterator<Item = RecordRef<'_>> {
-        self.with_offsets().map(|(_, record)| record)
-    }
-
-    /// Iterates over `(byte offset, record)`.
-    fn with_offsets(&self) -> impl Iterator<Item = (usize, RecordRef<'_>)> {
-        let mut next = 0;
-        std::iter::from_fn(move || {
-            let (record, bytes) = RecordRef::read(&self.records[next..])?;
-            let offset = next;
-            next += bytes;
-            Some((offset, record))
-        })
-    }
-
-    /// The byte offset of entry `index`, or the total length if it is absent.
+    /// The byte offset of entry `index`, or the total length if it follows the last.
     fn offset_of(&self, index: LogIndex) -> usize {
-        if index > self.last() {
-            return self.records.len();
+        match index > self.last() {
+            true => self.records.len(),
+            false => offset_after(&self.records, index.0 - self.first.0),
         }
-        self.with_offsets()
-            .find(|(_, record)| record.index == index)
-            .map_or(self.records.len(), |(offset, _)| offset)
+    }
+
+    /// Removes and returns the first `count` entries, which take `bytes`.
+    fn split_to(&mut self, count: u32, bytes: usize) -> Self {
+        let first = self.first;
+        (self.first, self.count) = (first.plus(count.into()), self.count - count);
+        Self {
+            first,
+            count,
+            records: self.records.split_to(bytes),
+        }
     }
 
     /// Drops the entries starting at `from`, which must be in range.
@@ -85,6 +73,11 @@ impl Entries {
     fn kept_bytes(&self) -> usize {
         self.records.len() + RECENT_OVERHEAD_BYTES
     }
+}
+
+fn offset_after(records: &[u8], count: u64) -> usize {
+    let records = RecordRef::read_all(records).take(count as usize);
+    records.map(|it| it.encoded_len()).sum()
 }
 
 #[derive(Debug)]
@@ -202,27 +195,16 @@ impl Tail {
             }
             Op::Entries(_) => log.begin(buffer),
         };
-        while let Some((Op::Entries(_), op_epoch)) = self.queue.front() {
-            let op_epoch = *op_epoch;
-            let Some((Op::Entries(entries), _)) = self.queue.pop_front() else {
-                unreachable!(
-                    "the loop condition guarantees that the first queued item is `Op::Entries`"
-                );
-            };
-            assert_eq!(
-                entries.first,
-                batch.next_index(),
-                "entries must be appended at their own indexes, with no gap or overlap"
-            );
-            let (taken, rest) = fill(&mut batch, entries);
-            if taken.count > 0 {
-                epoch = op_epoch;
-                self.writing.push(taken);
+        while let Some((Op::Entries(entries), op_epoch)) = self.queue.front_mut() {
+            let (count, bytes) = batch.extend(&entries.records, entries.count);
+            if count > 0 {
+                epoch = *op_epoch;
+                self.writing.push(entries.split_to(count, bytes));
             }
-            if let Some(rest) = rest {
-                self.queue.push_front((Op::Entries(rest), op_epoch));
+            if entries.count > 0 {
                 break;
             }
+            self.queue.pop_front();
         }
         self.writing_epoch = epoch;
         Some(batch)
@@ -326,14 +308,11 @@ impl Tail {
         self.stale_from() == LogIndex(0)
     }
 
-    /// Returns up to [`COMMITTED_RECORDS_PER_MESSAGE`] contiguous records of `first..=last`, if
-    /// `first` is in memory.
-    pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<Bytes> {
+    /// Returns contiguous records of `first..=last`, if `first` is in memory.
+    pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<&[u8]> {
         let (entries, last_valid) = self.find_run(first)?;
-        let last = last.min(last_valid);
-        let limit = first.plus(COMMITTED_RECORDS_PER_MESSAGE as u64);
-        let end = entries.offset_of(last.next().min(limit));
-        Some(entries.records.slice(entries.offset_of(first)..end))
+        let end = entries.offset_of(last.min(last_valid).next());
+        Some(&entries.records[entries.offset_of(first)..end])
     }
 
     /// Returns these entries without a copy, if they were appended together and are still in memory.
@@ -358,7 +337,7 @@ impl Tail {
         while next < end {
             let before = next;
             if let Some((entries, last)) = self.find_run(next) {
-                for record in entries.iter() {
+                for record in RecordRef::read_all(&entries.records) {
                     if record.index == next && next < end && next <= last {
                         each(record);
                         next = next.next();
@@ -381,44 +360,6 @@ impl Tail {
             }
         }
         true
-    }
-}
-
-/// Copies entries into `batch` until it is full. Returns the copied entries and any left over.
-fn fill(batch: &mut BatchBuilder, entries: Entries) -> (Entries, Option<Entries>) {
-    let mut offset = 0;
-    let mut count = 0;
-    for record in entries.iter() {
-        if batch
-            .push(entry_kind(record.kind), record.term, record.payload)
-            .is_err()
-        {
-            break;
-        }
-        count += 1;
-        offset += record.encoded_len();
-    }
-    if count == entries.count {
-        return (entries, None);
-    }
-    let mut taken = entries;
-    let rest = Entries {
-        first: taken.first.plus(u64::from(count)),
-        count: taken.count - count,
-        records: taken.records.split_off(offset),
-    };
-    taken.count = count;
-    (taken, Some(rest))
-}
-
-fn entry_kind(kind: RecordKind) -> EntryKind {
-    match kind {
-        RecordKind::Noop => EntryKind::Noop,
-        RecordKind::Command => EntryKind::Command,
-        RecordKind::Config => EntryKind::Config,
-        RecordKind::Truncate | RecordKind::Reset | RecordKind::Gap => {
-            unreachable!("expected a log entry, but found a Truncate, Reset or Gap record")
-        }
     }
 }
 

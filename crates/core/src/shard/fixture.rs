@@ -7,7 +7,7 @@ use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
 use super::*;
 use crate::channels::messages::LeaderState::Ready;
-use crate::channels::messages::{Committed, CommittedRecord, Records, ToReplica};
+use crate::channels::messages::{Committed, ToReplica};
 use crate::channels::{Doorbell, Receiver, channel};
 use crate::locks::{Command, TableLimits};
 
@@ -70,7 +70,6 @@ impl Fixture {
     }
 
     pub(super) fn commit(&mut self, payload: &[u8], own: bool) {
-        let key_hash = key_hash(0, Command::decode(payload).unwrap().key());
         let index = LogIndex(self.shard.table().applied_token() + 1);
         let mut record = Vec::new();
         RecordRef {
@@ -81,14 +80,10 @@ impl Fixture {
         }
         .encode(&mut record);
         self.send(FromReplica::Committed(Committed {
-            buffer: Records::Memory(record.into()),
+            records: record,
             own,
             token_offset: 0,
             since_us: 0,
-            records: vec![CommittedRecord {
-                offset: 0,
-                key_hash,
-            }],
         }));
     }
 
@@ -107,7 +102,7 @@ impl Fixture {
     #[track_caller]
     pub(super) fn proposal(&mut self) -> Vec<u8> {
         match &self.tick()[..] {
-            [ToReplica::Proposals { proposals, .. }] if proposals.len() == 1 => {
+            [ToReplica::Proposals { proposals, .. }] if proposals.count == 1 => {
                 proposals.payloads().flatten().copied().collect()
             }
             other => panic!("expected one proposal, got {other:?}"),

@@ -2,6 +2,8 @@
 
 use std::cell::LazyCell;
 
+use ticketing_raftlog::RecordRef;
+
 use crate::channels::messages::{Committed, FromReplica, Restored, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
 use crate::locks::{Applied, Command, Origin, held_locks};
@@ -136,8 +138,7 @@ impl Shard {
         }
         // One timestamp serves the whole batch, which can hold thousands of expiries.
         let unix_ms = LazyCell::new(self.setup.unix_ms);
-        for record in &committed.records {
-            let entry = committed.buffer.record(record.offset);
+        for entry in RecordRef::read_all(&committed.records) {
             let index = entry.index.0;
             let command = Command::decode(entry.payload).map_err(|error| {
                 Fatal::Corrupt.error(format_args!(
@@ -145,7 +146,7 @@ impl Shard {
                      another version; do not restart on this data directory"
                 ))
             })?;
-            let (hash, out) = (record.key_hash, &mut self.outputs);
+            let (hash, out) = (self.hash(command.key()), &mut self.outputs);
             let token = index + committed.token_offset;
             self.applied_index = index;
             let applied = self.table.apply(now_ms, token, hash, command, own, out);

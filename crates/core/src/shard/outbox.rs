@@ -43,24 +43,25 @@ impl ReplicaOutbox {
         term: Option<Term>,
         pending: &mut Proposals,
     ) -> bool {
-        let since_us = self.blocked_since_us.take().unwrap_or(now_us);
-        if !pending.is_empty() {
+        while let Some(proposals) = pending.batches.pop_front() {
             let Some(term) = term else {
                 unreachable!("only a ready leader may propose commands");
             };
+            let since_us = self.blocked_since_us.take().unwrap_or(now_us);
             let message = ToReplica::Proposals {
                 shard: setup.id,
                 term,
-                proposals: std::mem::take(pending),
+                proposals,
                 since_us,
             };
             if let Err(ToReplica::Proposals { proposals, .. }) = setup.to_replica.try_send(message)
             {
-                *pending = proposals;
+                pending.batches.push_front(proposals);
                 self.blocked_since_us = Some(since_us);
                 return false;
             }
         }
+        self.blocked_since_us = None;
         while let Some(message) = self.messages.pop_front() {
             if let Err(message) = setup.to_replica.try_send(message) {
                 self.messages.push_front(message);

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use ticketing_core::locks::command::COMMAND_BYTES_MAX;
 use ticketing_core::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
-use ticketing_core::locks::{Command, CommandError, KeySet, Proposals};
+use ticketing_core::locks::{Command, CommandError, KeySet};
 
 use crate::key_set;
 
@@ -292,39 +292,5 @@ proptest! {
                 prop_assert_eq!(encoded(command), &payload[..len]);
             }
         }
-    }
-
-    #[test]
-    fn proposals_preserve_units(
-        units in prop::collection::vec((0..3_u8, any::<bool>(), 1..40_usize), 0..20),
-    ) {
-        let key = [b'k'; 40];
-        let (mut buffer, mut copy) = (Proposals::new(), Proposals::new());
-        let mut expected: Vec<Vec<Vec<u8>>> = Vec::new();
-        for &(kind, pair, key_len) in &units {
-            let first = command(kind, &key[..key_len], 5, 6);
-            let second = Command::Grant { key: &key[..key_len], lease_ms: 7, attempt: None, max_holders: Default::default(), credential: 0 };
-            if pair {
-                buffer.push_pair(first, second);
-                expected.push(vec![encoded(first), encoded(second)]);
-            } else {
-                buffer.push(first);
-                expected.push(vec![encoded(first)]);
-            }
-        }
-        let read: Vec<Vec<Vec<u8>>> =
-            buffer.units().map(|unit| unit.payloads().map(<[u8]>::to_vec).collect()).collect();
-        prop_assert_eq!(&read, &expected);
-        prop_assert_eq!(buffer.len(), expected.concat().len());
-        prop_assert_eq!(buffer.payloads().map(<[u8]>::to_vec).collect::<Vec<_>>(), expected.concat());
-        prop_assert_eq!(buffer.is_empty(), units.is_empty());
-
-        for unit in buffer.units() {
-            copy.push_unit(unit);
-        }
-        prop_assert_eq!(&copy, &buffer);
-        copy.append(&mut buffer);
-        prop_assert_eq!(copy.units().count(), 2 * units.len());
-        prop_assert_eq!((buffer.len(), buffer.byte_len(), buffer.units().count()), (0, 0, 0));
     }
 }

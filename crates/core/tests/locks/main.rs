@@ -92,3 +92,17 @@ fn key_set(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
     }
     bytes
 }
+
+/// The proposed commands one by one, except that a removal shares a group with the next holder's Grant.
+fn handoffs(proposals: &ticketing_core::locks::Proposals) -> Vec<Vec<&[u8]>> {
+    use ticketing_core::locks::Command::{self, Expire, Grant, Release};
+    let payloads = Vec::from_iter(proposals.payloads());
+    let groups = payloads.chunk_by(|a, b| match [a, b].map(|it| Command::decode(it).unwrap()) {
+        [
+            Release { key, .. } | Expire { key, .. },
+            Grant { key: next, .. },
+        ] => key == next,
+        _ => false,
+    });
+    groups.map(Vec::from).collect()
+}

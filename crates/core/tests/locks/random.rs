@@ -490,11 +490,9 @@ impl World {
         }
         assert_eq!(replies, expected);
 
-        let units: Vec<Vec<(Key, Change)>> = self
-            .out
-            .proposals
-            .units()
-            .map(|unit| unit.payloads().map(change).collect())
+        let units: Vec<Vec<(Key, Change)>> = crate::handoffs(&self.out.proposals)
+            .into_iter()
+            .map(|unit| unit.into_iter().map(change).collect())
             .collect();
         for &(_, change) in units.iter().flatten() {
             if let Change::Expire { token } = change {
@@ -504,7 +502,10 @@ impl World {
                 );
             }
         }
-        assert_eq!(units, std::mem::take(&mut self.model.units));
+        assert_eq!(
+            units.concat(),
+            std::mem::take(&mut self.model.units).concat()
+        );
         self.log
             .extend(self.out.proposals.payloads().map(<[u8]>::to_vec));
         self.out.clear();

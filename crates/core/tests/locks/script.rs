@@ -256,9 +256,9 @@ impl Runner {
             };
             words.push(format!("{name}={reply}"));
         }
-        for unit in self.out.proposals.units() {
+        for unit in crate::handoffs(&self.out.proposals) {
             let commands: Vec<String> = unit
-                .payloads()
+                .into_iter()
                 .map(|payload| {
                     self.log.push_back(payload.to_vec());
                     match Command::decode(payload).expect("the proposal should decode") {

@@ -210,7 +210,7 @@ fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
     table.commit(false);
     let encoded = crate::key_set(["gate", "seat"]);
     let keys = KeySet::parse(&encoded).expect("a valid set");
-    table.out.proposals.push_pair(
+    table.out.proposals.push(&[
         Command::GrantSet {
             keys,
             lease_ms: 1_000,
@@ -222,7 +222,7 @@ fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
             keys,
             token: table.index + 1,
         },
-    );
+    ]);
     table.commit(false);
     let (release, outcome) = (Command::Release { key, token }, ProposalOutcome::Dropped);
     table

@@ -4,6 +4,7 @@ use ticketing_client::sans_io::Grant;
 use ticketing_core::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
 use ticketing_core::locks::{KeySet, LockReply, Origin, SetMessage, Waiter, key_hash, shard_of};
 use ticketing_core::shard::{Event, Message};
+use ticketing_raftlog::RecordRef;
 use ticketing_raftlog::raft::Role;
 
 use super::sequence_order::Served;
@@ -155,8 +156,7 @@ impl Checkers {
     ) {
         match message {
             FromReplica::Committed(committed) => {
-                for record in &committed.records {
-                    let record = committed.buffer.record(record.offset);
+                for record in RecordRef::read_all(&committed.records) {
                     self.check(
                         "state machine safety",
                         state_machine_safety::applied(node, &record, &self.history),

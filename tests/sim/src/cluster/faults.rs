@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ticketing_core::channels::admin::AdminCommand;
 use ticketing_core::channels::messages::ToReplica;
-use ticketing_core::locks::{Command, Proposals};
+use ticketing_core::locks::{Command, Proposals, key_hash, shard_of};
 
 use super::sim::{Event, Sim};
 use super::transport::Packet;
@@ -181,16 +181,16 @@ impl Sim {
         if let Some(key) = self.checkers.history().held().keys().next_back()
             && let Some(process) = &self.hosts[host].process
         {
-            let (mut proposals, term) = (Proposals::new(), process.replica.core().term());
-            proposals.push(Command::Expire {
+            let (mut proposals, term) = (Proposals::default(), process.replica.core().term());
+            proposals.push(&[Command::Expire {
                 key,
                 token: STALE_TOKEN,
-            });
+            }]);
             // A full channel just skips this fault.
             let _ = process.to_replica.try_send(ToReplica::Proposals {
-                shard: 0,
+                shard: shard_of(key_hash(process.key_seed, key), process.shards.len()),
                 term,
-                proposals,
+                proposals: proposals.batches.remove(0).expect("one batch"),
                 since_us: 0,
             });
         }

@@ -5,6 +5,7 @@ use ticketing_core::fatal::FatalError;
 use ticketing_core::locks::Command;
 use ticketing_core::shard::{Action, ConnectionId, Event, Message, Shard};
 use ticketing_protocol::extension::{ParsedExtReply, parse_ext_reply};
+use ticketing_raftlog::RecordRef;
 
 use super::faults::STALE_TOKEN;
 use super::sim::{self, Sim};
@@ -83,18 +84,13 @@ impl Sim {
                 Ok(())
             }
             Message::Replica(FromReplica::Committed(all)) if all.own => {
-                let is_own = |offset| !is_injected(all.buffer.record(offset).payload);
-                let mut runs = all
-                    .records
-                    .chunk_by(|a, b| is_own(a.offset) == is_own(b.offset));
-                runs.try_for_each(|records| {
-                    let (buffer, own, records) = (
-                        all.buffer.clone(),
-                        is_own(records[0].offset),
-                        records.to_vec(),
-                    );
+                let entries = Vec::from_iter(RecordRef::read_all(&all.records));
+                let mut runs =
+                    entries.chunk_by(|a, b| is_injected(a.payload) == is_injected(b.payload));
+                runs.try_for_each(|run| {
+                    let (own, mut records) = (!is_injected(run[0].payload), Vec::new());
+                    run.iter().for_each(|it| it.encode(&mut records));
                     let committed = FromReplica::Committed(Committed {
-                        buffer,
                         own,
                         records,
                         ..all
@@ -110,11 +106,8 @@ impl Sim {
         if let Event::Message(message) = &event {
             self.trace(|| match message {
                 Message::Replica(FromReplica::Committed(c)) => {
-                    let indexes: Vec<_> = c
-                        .records
-                        .iter()
-                        .map(|r| c.buffer.record(r.offset).index.0)
-                        .collect();
+                    let indexes =
+                        Vec::from_iter(RecordRef::read_all(&c.records).map(|it| it.index.0));
                     format!("node {host} shard {shard} applies {indexes:?}")
                 }
                 _ => format!("node {host} shard {shard}: {message:?}"),

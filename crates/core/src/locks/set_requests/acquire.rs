@@ -145,13 +145,13 @@ impl LockTable {
         }
         let (keys, attempt) = (request.keys(), request.attempt);
         let lease_ms = u32::from(request.lease_s) * 1_000;
-        out.proposals.push(Command::GrantSet {
+        out.proposals.push(&[Command::GrantSet {
             keys,
             lease_ms,
             attempt,
             credential: request.credential,
             modes: request.sharing.modes,
-        });
+        }]);
         self.stats.in_flight += 1;
         let delay_ms = self.indeterminate_delay_ms(request.try_once, attempt);
         let queued_ms = self.queued_ms(request.arrived_ms);

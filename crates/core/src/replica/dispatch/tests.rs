@@ -38,7 +38,7 @@ impl Node {
         }
     }
 
-    /// Commits a batch with `per_shard` entries for each shard, and returns its size in bytes.
+    /// Commits a batch with `per_shard` entries for each shard, and returns the bytes for one shard.
     fn commit(&mut self, per_shard: u32) -> usize {
         let payloads = [0, 1].map(|shard| {
             let mut keys = (b'a'..).map(|byte| [byte; 128]);
@@ -60,7 +60,7 @@ impl Node {
             record.encode(&mut records);
             self.next = self.next.next();
         }
-        let (bytes, records) = (records.len(), records.into());
+        let (bytes, records) = (records.len() / 2, records.into());
         self.tail.push(
             Op::Entries(Entries {
                 first,
@@ -84,11 +84,7 @@ impl Node {
             let Some(FromReplica::Committed(it)) = self.shards[shard].try_recv() else {
                 return indexes;
             };
-            indexes.extend(
-                it.records
-                    .iter()
-                    .map(|record| it.buffer.record(record.offset).index.0),
-            );
+            indexes.extend(RecordRef::read_all(&it.records).map(|it| it.index.0));
         }
     }
 }

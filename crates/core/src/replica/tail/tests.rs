@@ -85,7 +85,7 @@ fn truncation_is_visible_before_it_is_written() {
     let held = |tail: &Tail, first: LogIndex, last: LogIndex| {
         let bytes = tail.held(first, last)?;
         let record = |bytes| RecordRef::read(bytes).map(|(record, _)| record.term.0);
-        Some((record(&bytes[..])?, bytes.len()))
+        Some((record(bytes)?, bytes.len()))
     };
     let one_long = one(RecordKind::Command, Term(2), from, b"new")
         .records
@@ -279,7 +279,7 @@ fn caches_recent_entries_until_truncated() {
     let held = |tail: &Tail, at: LogIndex, last: LogIndex| {
         let bytes = tail.held(at, last)?;
         let mut found = Vec::new();
-        let mut rest = &bytes[..];
+        let mut rest = bytes;
         while let Some((record, length)) = RecordRef::read(rest) {
             found.push((record.index.0 - first.0, record.term.0));
             rest = &rest[length..];
