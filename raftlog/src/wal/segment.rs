@@ -17,7 +17,7 @@ use crate::format::{SEGMENT, SegmentHeader, crc_seed, open_block, seal_block};
 use crate::fs::{File, FileId, Fs, Lock, Mapping};
 use crate::limits::{BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::types::{ClusterId, LogIndex, Position, SegmentId};
-use crate::wal::parse::{BatchRef, Block, RecordRef, inspect};
+use crate::wal::parse::{BatchRef, Block, inspect};
 
 /// Polling interval while waiting for a previous process's in-flight writes.
 const AWAIT_WRITES_INTERVAL: Duration = Duration::from_millis(5);

@@ -35,48 +35,51 @@ pub enum ToShard {
 /// An ordered batch of requests for the shard that owns their keys.
 #[derive(Debug, Default)]
 pub struct Forwarded {
-    /// Each item with the length of its key. The keys are moved to `keys`, to share one allocation.
-    items: Vec<(Routed<'static>, usize)>,
+    items: Vec<Item>,
+    /// The requests' keys, which share one allocation.
     keys: Vec<u8>,
     /// Counts the batch's bytes once it is dropped, which lets the sender read further requests.
     pub processed_bytes: Option<Arc<Counter>>,
 }
 
+#[derive(Debug)]
+enum Item {
+    /// Without its key, but with the key's length.
+    Request(Request<'static>, usize),
+    Disconnect(Origin),
+    Undelivered(GrantRef),
+}
+
 /// From a connection's shard to the shard that owns a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Routed<'a> {
+#[derive(Debug)]
+pub enum Routed<'a, 'key> {
     /// Execute the request.
-    Request(Request<'a>),
+    Request(&'a mut Request<'key>),
     /// Forget the acquire, because its connection has closed.
     Disconnect(Origin),
     /// Release the grant, because its reply could not be written to the socket.
     Undelivered(GrantRef),
 }
 
-impl Routed<'_> {
-    fn with_key<'a>(&self, key: &'a [u8]) -> Routed<'a> {
-        let key = Cow::Borrowed(key);
-        match self {
-            Self::Request(request) => Routed::Request(Request {
-                key,
-                dismissal: request.dismissal.clone(),
-                ..*request
-            }),
-            Self::Disconnect(origin) => Routed::Disconnect(*origin),
-            Self::Undelivered(grant) => Routed::Undelivered(*grant),
-        }
-    }
-}
-
 impl Forwarded {
-    /// Appends a copy of `routed`.
-    pub fn push(&mut self, routed: &Routed<'_>) {
-        let key: &[u8] = match routed {
-            Routed::Request(request) => &request.key,
-            Routed::Disconnect(_) | Routed::Undelivered(_) => &[],
-        };
-        self.keys.extend_from_slice(key);
-        self.items.push((routed.with_key(&[]), key.len()));
+    /// Appends `routed`, and takes the dismissal of a request.
+    pub fn push(&mut self, routed: Routed<'_, '_>) {
+        self.items.push(match routed {
+            Routed::Request(request) => {
+                self.keys.extend_from_slice(&request.key);
+                let (key, dismissal) = (Cow::default(), request.dismissal.take());
+                Item::Request(
+                    Request {
+                        key,
+                        dismissal,
+                        ..*request
+                    },
+                    request.key.len(),
+                )
+            }
+            Routed::Disconnect(origin) => Item::Disconnect(origin),
+            Routed::Undelivered(grant) => Item::Undelivered(grant),
+        });
     }
 
     /// The memory that the batch takes.
@@ -91,13 +94,24 @@ impl Forwarded {
         self.items.is_empty()
     }
 
-    /// Iterates in insertion order.
-    pub fn iter(&self) -> impl Iterator<Item = Routed<'_>> {
-        let mut end = 0;
-        self.items.iter().map(move |(routed, key_len)| {
-            end += key_len;
-            routed.with_key(&self.keys[end - key_len..end])
-        })
+    /// Passes on the items in insertion order.
+    pub fn for_each(&self, mut each: impl FnMut(Routed<'_, '_>)) {
+        let mut keys = &self.keys[..];
+        for item in &self.items {
+            match item {
+                Item::Request(request, key_len) => {
+                    let key = keys.split_off(..*key_len).unwrap_or_default().into();
+                    let dismissal = request.dismissal.clone();
+                    each(Routed::Request(&mut Request {
+                        key,
+                        dismissal,
+                        ..*request
+                    }));
+                }
+                Item::Disconnect(origin) => each(Routed::Disconnect(*origin)),
+                Item::Undelivered(grant) => each(Routed::Undelivered(*grant)),
+            }
+        }
     }
 }
 
@@ -315,13 +329,18 @@ mod tests {
     fn forwarded_requests_round_trip() {
         let origin = ConnectionId::default().origin(1, 2);
         let release = crate::locks::Operation::Release { token: 9 };
-        let items = [
-            Routed::Request(Request::new(origin, 7, 11, b"first", release)),
+        let mut first = Request::new(origin, 7, 11, b"first", release);
+        let mut second = Request::new(origin, 8, 22, b"second", release);
+        let (mut forwarded, mut sent, mut received) = (Forwarded::default(), vec![], vec![]);
+        for routed in [
+            Routed::Request(&mut first),
             Routed::Disconnect(origin),
-            Routed::Request(Request::new(origin, 8, 22, b"second", release)),
-        ];
-        let mut forwarded = Forwarded::default();
-        items.iter().for_each(|item| forwarded.push(item));
-        assert_eq!(Vec::from_iter(forwarded.iter()), items);
+            Routed::Request(&mut second),
+        ] {
+            sent.push(format!("{routed:?}"));
+            forwarded.push(routed);
+        }
+        forwarded.for_each(|routed| received.push(format!("{routed:?}")));
+        assert_eq!(received, sent);
     }
 }

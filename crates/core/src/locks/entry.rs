@@ -1,6 +1,7 @@
 //! Per-key state and its storage.
 
 use slab::Slab;
+use smallvec::SmallVec;
 
 use super::holder::Holder;
 use super::holders::HolderSet;
@@ -17,7 +18,8 @@ const INDEX_ROTATION: u32 = 20;
 /// One key's holders and wait queue.
 #[derive(Debug)]
 pub(super) struct Lock {
-    pub(super) key: Box<[u8]>,
+    /// Most keys fit without an allocation.
+    pub(super) key: SmallVec<[u8; 23]>,
     pub(super) key_hash: u64,
     pub(super) holders: HolderSet,
     /// The number of holders for which [`Holder::is_active`] is true.
@@ -86,7 +88,7 @@ impl Locks {
     /// Adds a lock for a new key.
     pub(super) fn insert(&mut self, key_hash: u64, key: &[u8]) -> u32 {
         let id = self.slab.insert(Lock {
-            key: key.into(),
+            key: SmallVec::from_slice(key),
             key_hash,
             holders: HolderSet::EMPTY,
             active_holders: 0,
@@ -159,11 +161,11 @@ mod tests {
     use super::{Holder, Lock, lease_end_ms};
 
     #[test]
-    fn a_lock_is_at_most_160_bytes() {
+    fn a_lock_is_at_most_176_bytes() {
         // Keep both small: a million locks, with their keys and hash table entries, must fit in
         // 300 MiB.
         let bytes = size_of::<Lock>() + size_of::<Holder>();
-        assert!(bytes <= 160, "{bytes}");
+        assert!(bytes <= 176, "{bytes}");
     }
 
     #[test]

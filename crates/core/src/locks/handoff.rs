@@ -198,7 +198,7 @@ impl LockTable {
     /// Fails a queued acquire, or the key set of a queued reservation.
     pub(super) fn refuse_waiter(&mut self, waiter: u32, reply: LockReply, out: &mut Outputs) {
         self.detach(waiter);
-        match self.remove_request(waiter) {
+        match self.requests.remove(waiter) {
             Origin::Reservation(reservation) => self.refuse_reservation(reservation, reply),
             origin => self.reply(origin, reply, out),
         }
@@ -246,7 +246,7 @@ impl LockTable {
                     entry.max_holders,
                 );
                 self.dequeue_for_grant(lock, waiter);
-                self.remove_request(waiter);
+                self.requests.remove(waiter);
                 self.send_set_message(reservation.home, SetMessage::Reserved { reservation });
             } else {
                 self.dequeue_for_grant(lock, waiter);

@@ -54,7 +54,7 @@ impl LockTable {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
                 self.dequeue(lock, waiter);
                 match self.requests.get(waiter).is_reservation() {
-                    true => drop(self.remove_request(waiter)),
+                    true => _ = self.requests.remove(waiter),
                     false => self.reply_and_remove(waiter, LockReply::NotActive, out),
                 }
             }

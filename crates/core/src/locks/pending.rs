@@ -161,7 +161,7 @@ impl RequestQueue {
     }
 }
 
-/// All pending requests, indexed by ID and by origin.
+/// All pending requests by ID. Those in a wait queue are also indexed by origin.
 pub(super) struct PendingRequests {
     slab: Slab<Pending>,
     index: HashIndex,
@@ -187,30 +187,32 @@ impl PendingRequests {
     }
 
     pub(super) fn insert(&mut self, request: Pending) -> u32 {
-        let origin_hash = origin_hash(self.seed, &request.origin);
         let id = self.slab.insert(request);
         assert!(id < NIL as usize, "request index exceeds 32 bits");
-        let id = id as u32;
-        let (slab, seed) = (&self.slab, self.seed);
-        self.index.insert(origin_hash, id, |other| {
-            self::origin_hash(seed, &slab[other as usize].origin)
-        });
-        id
+        id as u32
+    }
+
+    pub(super) fn index_waiter(&mut self, id: u32) {
+        let hash = |id: u32| origin_hash(self.seed, &self.slab[id as usize].origin);
+        self.index.insert(hash(id), id, hash);
+    }
+
+    pub(super) fn unindex_waiter(&mut self, id: u32) {
+        let hash = origin_hash(self.seed, &self.get(id).origin);
+        self.index.remove(hash, id);
     }
 
     /// Removes a request. It must already be unlinked and its timer canceled.
-    pub(super) fn remove(&mut self, id: u32) -> Pending {
+    pub(super) fn remove(&mut self, id: u32) -> Origin {
         let request = self.slab.remove(id as usize);
         assert!(
             !request.timer.is_armed(),
             "a request's timer must be canceled before the request is removed"
         );
-        self.index
-            .remove(origin_hash(self.seed, &request.origin), id);
-        request
+        request.origin
     }
 
-    pub(super) fn find(&self, origin: &Origin) -> Option<u32> {
+    pub(super) fn find_waiter(&self, origin: &Origin) -> Option<u32> {
         let same = |id: u32| self.slab[id as usize].origin == *origin;
         self.index.find(origin_hash(self.seed, origin), same)
     }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 use super::Position;
 use super::limits::{GRANT_RATE_PERIOD_MS, POSITION_INTERVAL_MS};
 use super::owner::Attempt;
-use super::pending::Phase;
 use super::queues::FRONT;
 use super::request::Origin;
 use super::table::LockTable;
@@ -110,8 +109,7 @@ impl LockTable {
             };
             if self.locate_set(origin, attempt) {
                 self.positions.watch(now_ms, origin, attempt, None);
-            } else if let Some(waiter) = self.requests.find(&origin)
-                && self.requests.get(waiter).phase == Phase::Queued
+            } else if let Some(waiter) = self.requests.find_waiter(&origin)
                 && self.requests.get(waiter).attempt == attempt
                 && self.requests.get(waiter).sequence != FRONT
             {

@@ -131,6 +131,7 @@ impl LockTable {
         }
         index.by_sequence.insert((lock, sequence, waiter));
         queue.insert_before(&mut self.requests, waiter, next.unwrap_or(NIL));
+        self.requests.index_waiter(waiter);
         self.stats.waiting += 1;
     }
 
@@ -147,6 +148,7 @@ impl LockTable {
             .get_mut(lock)
             .waiters
             .remove(&mut self.requests, waiter);
+        self.requests.unindex_waiter(waiter);
         self.stats.waiting -= 1;
         self.waits.cancel(&mut self.requests, waiter);
     }

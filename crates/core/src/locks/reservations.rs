@@ -174,7 +174,7 @@ impl LockTable {
                 ReserveResult::Refused(reply) => self.refuse_reservation(reservation, reply),
             },
             SetMessage::Locate { reservation } => {
-                if let Some(waiter) = self.requests.find(&Origin::Reservation(reservation)) {
+                if let Some(waiter) = self.requests.find_waiter(&Origin::Reservation(reservation)) {
                     self.send_position(reservation, waiter);
                 }
             }
@@ -321,9 +321,9 @@ impl LockTable {
             .by_owner(lock, owner, |it| it.reservation() == Some(reservation))
         {
             self.locks.remove_holder(holder);
-        } else if let Some(request) = self.requests.find(&Origin::Reservation(reservation)) {
+        } else if let Some(request) = self.requests.find_waiter(&Origin::Reservation(reservation)) {
             self.detach(request);
-            self.remove_request(request);
+            self.requests.remove(request);
         } else {
             return;
         }

@@ -134,7 +134,7 @@ impl LockTable {
         for request in self.requests.ids() {
             self.detach(request);
             match self.requests.get(request).is_reservation() {
-                true => drop(self.remove_request(request)),
+                true => _ = self.requests.remove(request),
                 false => self.reply_and_remove(request, LockReply::Indeterminate, out),
             }
         }
@@ -235,20 +235,19 @@ impl LockTable {
         }
     }
 
-    /// Cancels a pending request whose client has disconnected. It gets no reply, and its in-flight
-    /// Grant is released once applied. Returns whether it was waiting for its turn.
+    /// Removes a waiter whose client has disconnected, without a reply, and returns whether there was one. A
+    /// request whose command is in flight may still get its reply: see [`LockTable::undelivered`].
     pub fn disconnect(&mut self, now_ms: u64, origin: Origin) -> bool {
         self.observe(now_ms);
-        let mut was_waiting = self.disconnect_set(&origin);
-        while let Some(request) = self.requests.find(&origin) {
-            if let Some(lock) = self.detach(request) {
-                self.settle_later(lock);
-                was_waiting = true;
-            }
-            self.remove_request(request);
-            self.stats.disconnected += 1;
-        }
-        was_waiting
+        let Some(waiter) = self.requests.find_waiter(&origin) else {
+            return self.disconnect_set(&origin);
+        };
+        let lock = self.requests.get(waiter).parent;
+        self.dequeue(lock, waiter);
+        self.requests.remove(waiter);
+        self.settle_later(lock);
+        self.stats.disconnected += 1;
+        true
     }
 
     /// Whether no proposals, key set requests or key set messages are pending.
@@ -415,13 +414,8 @@ impl LockTable {
         (phase == Phase::Queued).then_some(parent)
     }
 
-    /// Deletes a request that is already unlinked from its lock. Returns where to send the reply.
-    pub(super) fn remove_request(&mut self, request: u32) -> Origin {
-        self.requests.remove(request).origin
-    }
-
     pub(super) fn reply_and_remove(&mut self, request: u32, reply: LockReply, out: &mut Outputs) {
-        let origin = self.remove_request(request);
+        let origin = self.requests.remove(request);
         self.reply(origin, reply, out);
     }
 

@@ -12,6 +12,7 @@ use super::{Position, Reason};
 /// Hashes a key. Computed once per request and passed along with the key.
 ///
 /// `seed` should be secret, so that clients cannot choose colliding keys.
+#[inline]
 pub fn key_hash(seed: u64, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, seed)
 }

@@ -25,6 +25,11 @@ impl Counter {
         self.0.store(value, Ordering::Relaxed);
     }
 
+    /// Adds 1 without an atomic read-modify-write. Only the owning executor may call this.
+    pub fn increment(&self) {
+        self.set(self.get() + 1);
+    }
+
     /// Adds to the value, from any thread.
     pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
@@ -84,8 +89,7 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Default for Histogram<FIRST_BIT
 impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
     /// Records a sample. Only the owning executor may call this.
     pub fn record(&self, value: u64) {
-        let count = &self.counts[Self::bucket(value)];
-        count.set(count.get() + 1);
+        self.counts[Self::bucket(value)].increment();
         self.sum.set(self.sum.get().wrapping_add(value));
     }
 

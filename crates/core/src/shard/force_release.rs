@@ -127,8 +127,9 @@ impl Shard {
             commands.remove(&number);
         }
         for (key, token) in grants {
-            let release = self.internal_release(Origin::Operator { number, token }, &key, token);
-            self.execute(release, ReadIndex::NotDone);
+            let mut release =
+                self.internal_release(Origin::Operator { number, token }, &key, token);
+            self.execute(&mut release, ReadIndex::NotDone);
         }
     }
 }

@@ -135,10 +135,10 @@ impl Shard {
         match frame {
             Ok(frame) => {
                 let origin = id.origin(self.setup.id, request_id);
-                let request = self
+                let mut request = self
                     .request_of(frame, id, dialect, origin)
                     .ok_or(Malformed)?;
-                self.on_request(id, request_id, request);
+                self.on_request(id, request_id, &mut request);
             }
             Err(Refused { code, .. }) => self.reply(id, Reply::Error { request_id, code }),
         }

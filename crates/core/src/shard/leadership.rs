@@ -74,7 +74,7 @@ impl Leadership {
         self.parked.cancel(origin);
     }
 
-    pub fn await_read_index(&mut self, request: Request<'_>) {
+    pub fn await_read_index(&mut self, request: &Request<'_>) {
         self.reads
             .push(request.arrived_ms + RELEASE_REPLY_MS, request);
     }
@@ -125,17 +125,17 @@ impl Shard {
     /// Continues the releases and Cancels that arrived before the ReadIndex request began.
     pub(super) fn on_read_index(&mut self, id: u64, is_leader: bool) {
         self.leadership.read_index.take_if(|newest| *newest == id);
-        while let Some(request) = self.leadership.reads.pop_through(id) {
+        while let Some(mut request) = self.leadership.reads.pop_through(id) {
             match is_leader {
-                true => self.execute(request, ReadIndex::Done),
+                true => self.execute(&mut request, ReadIndex::Done),
                 false => self.refuse(&request, LockReply::NotActive),
             }
         }
     }
 
     pub(super) fn retry_parked(&mut self) {
-        for request in self.leadership.parked.take_all() {
-            self.execute(request, ReadIndex::NotDone);
+        for mut request in self.leadership.parked.take_all() {
+            self.execute(&mut request, ReadIndex::NotDone);
         }
     }
 
@@ -176,8 +176,8 @@ impl Shard {
             }
             self.abort_resumption();
             self.leadership.read_index = None;
-            for request in self.leadership.reads.take_all() {
-                self.execute(request, ReadIndex::NotDone);
+            for mut request in self.leadership.reads.take_all() {
+                self.execute(&mut request, ReadIndex::NotDone);
             }
         }
         self.retry_parked();
@@ -252,14 +252,14 @@ impl Shard {
             }
     }
 
-    pub(super) fn park(&mut self, request: Request<'_>) {
+    pub(super) fn park(&mut self, request: &Request<'_>) {
         let parked = &mut self.leadership.parked;
         if self.shutdown.refuses() {
-            self.refuse(&request, LockReply::NotActive);
-        } else if parked.has_capacity(&request, &self.setup) {
+            self.refuse(request, LockReply::NotActive);
+        } else if parked.has_capacity(request, &self.setup) {
             parked.push(request.arrived_ms + PARKED_MS, request);
         } else {
-            self.refuse_to_park(&request);
+            self.refuse_to_park(request);
         }
     }
 

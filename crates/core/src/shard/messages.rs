@@ -89,8 +89,8 @@ impl Shard {
                     token,
                     arrived_ms: now_ms,
                 };
-                let release = self.internal_release(origin, &key, token);
-                self.execute(release, ReadIndex::NotDone);
+                let mut release = self.internal_release(origin, &key, token);
+                self.execute(&mut release, ReadIndex::NotDone);
             }
             FromReplica::OrphanDone { token } => self.orphans.done(token),
             FromReplica::SteppedDown => self.shutdown.stepped_down(),
@@ -109,9 +109,7 @@ impl Shard {
         match message {
             ToShard::ShardQuery(query) => return self.handle_query(query),
             ToShard::Forwarded(forwarded) => {
-                for routed in forwarded.iter() {
-                    self.route(self.setup.id, routed);
-                }
+                forwarded.for_each(|routed| self.route(self.setup.id, routed));
             }
             ToShard::Replies { shard, replies } => {
                 for (id, request_id, reply) in replies {

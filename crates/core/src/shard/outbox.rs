@@ -87,9 +87,9 @@ impl Outbox {
     }
 
     /// Adds a request for a key that the other shard owns. Returns the bytes that it takes.
-    pub fn forward(&mut self, routed: Routed<'_>) -> usize {
+    pub fn forward(&mut self, routed: Routed<'_, '_>) -> usize {
         let before = self.forwarded.byte_len();
-        self.forwarded.push(&routed);
+        self.forwarded.push(routed);
         self.forwarded.byte_len() - before
     }
 
@@ -154,8 +154,8 @@ mod tests {
         outbox.reply(id, 2, LockReply::TimedOut);
         let (waiter, lease_s) = (0.into(), 1);
         let acquire = crate::locks::Operation::Acquire { waiter, lease_s };
-        let request = crate::locks::Request::new(id.origin(0, 3), 0, 5, b"k", acquire);
-        let bytes = outbox.forward(Routed::Request(request));
+        let mut request = crate::locks::Request::new(id.origin(0, 3), 0, 5, b"k", acquire);
+        let bytes = outbox.forward(Routed::Request(&mut request));
         assert!(
             !outbox.flush(0, &sender, &processed),
             "the flush should fail while the channel is full"

@@ -131,19 +131,19 @@ impl Shard {
         let (counters, reply) = (&self.setup.counters, reply.into());
         match reply {
             V3(Reply::Acquired { .. } | Reply::SetAcquired { .. }) | ExtReply::Acquired { .. } => {
-                counters.replies_acquired.add(1)
+                counters.replies_acquired.increment()
             }
             V3(Reply::Released { .. } | Reply::SetReleased { .. }) => {
-                counters.replies_released.add(1)
+                counters.replies_released.increment()
             }
-            V3(Reply::NotFound { .. }) => counters.replies_not_found.add(1),
-            V3(Reply::TimedOut { .. }) => counters.replies_timed_out.add(1),
-            V3(Reply::Busy { .. }) | ExtReply::Held { .. } => counters.replies_busy.add(1),
-            V3(Reply::Indeterminate { .. }) => counters.replies_indeterminate.add(1),
-            V3(Reply::Moved { .. }) => counters.replies_moved.add(1),
-            V3(Reply::Error { .. }) => counters.replies_error.add(1),
-            ExtReply::Dismissed { .. } => counters.replies_dismissed.add(1),
-            ExtReply::Stale { .. } => counters.stale_attempts.add(1),
+            V3(Reply::NotFound { .. }) => counters.replies_not_found.increment(),
+            V3(Reply::TimedOut { .. }) => counters.replies_timed_out.increment(),
+            V3(Reply::Busy { .. }) | ExtReply::Held { .. } => counters.replies_busy.increment(),
+            V3(Reply::Indeterminate { .. }) => counters.replies_indeterminate.increment(),
+            V3(Reply::Moved { .. }) => counters.replies_moved.increment(),
+            V3(Reply::Error { .. }) => counters.replies_error.increment(),
+            ExtReply::Dismissed { .. } => counters.replies_dismissed.increment(),
+            ExtReply::Stale { .. } => counters.stale_attempts.increment(),
             _ => {}
         }
         self.connections.reply(id, reply);

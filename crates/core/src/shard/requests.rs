@@ -16,29 +16,31 @@ impl Shard {
         &mut self,
         id: ConnectionId,
         request_id: u64,
-        mut request: Request<'_>,
+        request: &mut Request<'_>,
     ) {
         let shard = shard_of(request.key_hash, self.to_shards.len());
-        let (counters, format) = (&self.setup.counters, ReplyFormat::of(&request));
+        let (counters, format) = (&self.setup.counters, ReplyFormat::of(request));
         match request.operation {
             Operation::Acquire { waiter, .. } => {
-                counters.acquires.add(1);
-                counters.resumes.add(waiter.is_resume().into());
+                counters.acquires.increment();
+                if waiter.is_resume() {
+                    counters.resumes.increment();
+                }
             }
-            Operation::Release { .. } => counters.releases.add(1),
-            Operation::Cancel { .. } => counters.cancels.add(1),
+            Operation::Release { .. } => counters.releases.increment(),
+            Operation::Cancel { .. } => counters.cancels.increment(),
         }
-        if let Some(code) = self.denial(id, &request) {
+        if let Some(code) = self.denial(id, request) {
             return self.reply(id, Reply::Error { request_id, code });
         }
         if format.is_acquire() && self.shutdown.is_requested() && !self.setup.is_cluster {
             return self.reply_as(format, id, request_id, LockReply::NotActive);
         }
-        if let Err(refusal) = self.admit(&mut request, Checkpoint::Arrival { id, shard }) {
+        if let Err(refusal) = self.admit(request, Checkpoint::Arrival { id, shard }) {
             return self.reply_as(format, id, request_id, LockReply::Busy(refusal));
         }
         if shard != self.setup.id {
-            self.setup.counters.forwarded.add(1);
+            self.setup.counters.forwarded.increment();
         }
         let in_flight = InFlight {
             request_id,
@@ -74,7 +76,7 @@ impl Shard {
     }
 
     /// Handles `routed` if `shard` is this shard, and forwards it otherwise.
-    pub(super) fn route(&mut self, shard: u16, routed: Routed<'_>) {
+    pub(super) fn route(&mut self, shard: u16, routed: Routed<'_, '_>) {
         if shard != self.setup.id {
             self.intake.forwarded_bytes +=
                 self.to_shards[usize::from(shard)].forward(routed) as u64;
@@ -85,7 +87,7 @@ impl Shard {
             Routed::Request(request) => {
                 if let Operation::Cancel { owner, .. } = request.operation {
                     // Do not wait for ReadIndex, during which the waiter could be granted the lock.
-                    self.end_attempts(owner, &request);
+                    self.end_attempts(owner, request);
                 }
                 self.execute(request, ReadIndex::NotDone);
             }
@@ -96,9 +98,9 @@ impl Shard {
 
     /// Executes a request for a key that this shard owns. A request that is parked, or waits for
     /// ReadIndex, starts here again afterward.
-    pub(super) fn execute(&mut self, mut request: Request<'_>, read_index: ReadIndex) {
+    pub(super) fn execute(&mut self, request: &mut Request<'_>, read_index: ReadIndex) {
         match self.readiness(request.operation) {
-            Readiness::Refuse => return self.refuse(&request, LockReply::NotActive),
+            Readiness::Refuse => return self.refuse(request, LockReply::NotActive),
             Readiness::Park => return self.park(request),
             Readiness::Serve => {}
         }
@@ -108,7 +110,7 @@ impl Shard {
         match request.operation {
             Operation::Acquire { waiter, .. } => {
                 if self.predates_lost_state(waiter) {
-                    return self.refuse(&request, LockReply::Indeterminate);
+                    return self.refuse(request, LockReply::Indeterminate);
                 }
                 if self.poll_grace() {
                     return self.park_for_grace(request, waiter);
@@ -118,11 +120,11 @@ impl Shard {
             Operation::Cancel { owner, .. } => return self.execute_cancel(request, owner),
             Operation::Release { .. } => {}
         }
-        match self.admit(&mut request, Checkpoint::Execution) {
+        match self.admit(request, Checkpoint::Execution) {
             Ok(()) => self
                 .table
-                .execute(self.now_ms(), &request, &mut self.outputs),
-            Err(refusal) => self.refuse(&request, LockReply::Busy(refusal)),
+                .execute(self.now_ms(), request, &mut self.outputs),
+            Err(refusal) => self.refuse(request, LockReply::Busy(refusal)),
         }
     }
 

@@ -77,9 +77,9 @@ impl Shard {
         matches!(self.resumption.grace, Grace::Parking { .. })
     }
 
-    pub(super) fn park_for_grace(&mut self, request: Request<'_>, waiter: Waiter) {
+    pub(super) fn park_for_grace(&mut self, request: &Request<'_>, waiter: Waiter) {
         let parked = &mut self.resumption.acquires;
-        if parked.has_capacity(&request, &self.setup) {
+        if parked.has_capacity(request, &self.setup) {
             let mut deadline_ms = self.table.timeout_ms(request.arrived_ms, waiter);
             if waiter.attempt().is_some() && !waiter.tries_once() {
                 // A wait that is shorter than the grace period must still get a free lock.
@@ -87,7 +87,7 @@ impl Shard {
             }
             parked.push(deadline_ms, request);
         } else {
-            self.refuse_to_park(&request);
+            self.refuse_to_park(request);
         }
     }
 
@@ -115,8 +115,8 @@ impl Shard {
     /// Redirects the waiting requests after a loss of leadership.
     pub(super) fn abort_resumption(&mut self) {
         self.end_grace();
-        for request in self.resumption.cancels.take_all() {
-            self.execute(request, ReadIndex::NotDone);
+        for mut request in self.resumption.cancels.take_all() {
+            self.execute(&mut request, ReadIndex::NotDone);
         }
     }
 
@@ -128,8 +128,8 @@ impl Shard {
             let sequence = request.waiter().and_then(Waiter::sequence);
             (sequence.is_none(), sequence)
         });
-        for request in acquires {
-            self.execute(request, ReadIndex::NotDone);
+        for mut request in acquires {
+            self.execute(&mut request, ReadIndex::NotDone);
         }
         self.resumption.grace = Grace::Over;
         self.table.end_grace(&mut self.outputs);
@@ -166,19 +166,19 @@ impl Shard {
 
     /// Serves a Cancel once ReadIndex has confirmed leadership. If the owner holds the lock, the
     /// Cancel is handled as a release. The client sees Released and NotFound as Cancelled.
-    pub(super) fn execute_cancel(&mut self, request: Request<'_>, owner: Owner) {
-        if self.end_attempts(owner, &request) == GrantToRelease::InFlight {
+    pub(super) fn execute_cancel(&mut self, request: &Request<'_>, owner: Owner) {
+        if self.end_attempts(owner, request) == GrantToRelease::InFlight {
             let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
             return self.resumption.cancels.push(deadline_ms, request);
         }
         self.table
-            .execute(self.now_ms(), &request, &mut self.outputs);
+            .execute(self.now_ms(), request, &mut self.outputs);
     }
 
     /// Continues the Cancels that were waiting for a grant that has now been applied.
     pub(super) fn continue_cancels(&mut self, owner: Owner, key_hash: u64) {
         for request in self.resumption.cancels.take_cancels(owner, key_hash) {
-            self.execute_cancel(request, owner);
+            self.execute_cancel(&request, owner);
         }
     }
 }

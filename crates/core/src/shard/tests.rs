@@ -25,7 +25,7 @@ impl Fixture {
         let (origin, release) = (self.client.origin(0, 8), Operation::Release { token });
         let request = locks::Request::new(origin, arrived_ms, 0, key, release);
         let mut batch = Forwarded::default();
-        batch.push(&Routed::Request(request.with_scope(scope)));
+        batch.push(Routed::Request(&mut request.with_scope(scope)));
         self.handle(Event::Message(Message::Shard(ToShard::Forwarded(batch))));
     }
 

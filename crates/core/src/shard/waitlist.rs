@@ -40,18 +40,27 @@ impl Waitlist {
     }
 
     /// Adds a request under an ID that is higher than every earlier one.
-    pub fn push(&mut self, deadline_ms: u64, request: Request<'_>) {
+    pub fn push(&mut self, deadline_ms: u64, request: &Request<'_>) {
         self.last_id += 1;
         let id = self.last_id;
         self.by_deadline.insert((deadline_ms, id));
         self.by_origin.insert(request.origin, id);
         self.by_owner
-            .extend(owned(&request).map(|owned| (owned, id)));
+            .extend(owned(request).map(|owned| (owned, id)));
         self.resumes += usize::from(request.is_resume());
         self.key_bytes += request.key.len();
-        let key = request.key.into_owned().into();
-        self.requests
-            .insert(id, (deadline_ms, Request { key, ..request }));
+        let (key, dismissal) = (request.key.to_vec().into(), request.dismissal.clone());
+        self.requests.insert(
+            id,
+            (
+                deadline_ms,
+                Request {
+                    key,
+                    dismissal,
+                    ..*request
+                },
+            ),
+        );
     }
 
     pub fn newest_id(&self) -> Option<u64> {

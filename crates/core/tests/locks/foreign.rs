@@ -331,8 +331,9 @@ impl Mixed {
             }
             Step::Disconnect { back } => {
                 let origin = origin(self.requests.saturating_sub(back));
-                self.table.disconnect(now, origin);
-                self.pending.remove(&origin);
+                if self.table.disconnect(now, origin) {
+                    self.pending.remove(&origin);
+                }
             }
             Step::ApplyOwn => {
                 if let Some(payload) = self.log.pop_front() {

@@ -305,9 +305,9 @@ impl World {
             }
             Step::Disconnect { pick } => {
                 let pending = self.model.pending();
-                if !pending.is_empty() {
-                    let (origin, key) = pending[pick % pending.len()];
-                    self.table.disconnect(now, origin);
+                if let Some(&(origin, key)) = pending.get(pick % pending.len().max(1))
+                    && self.table.disconnect(now, origin)
+                {
                     self.model.disconnect(origin);
                     if self.model.can_grant(key) {
                         assert!(self.table.next_deadline_ms().is_some_and(|at| at <= now));

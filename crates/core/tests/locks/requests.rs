@@ -161,23 +161,6 @@ fn release_gets_one_reply_by_its_deadline() {
 }
 
 #[test]
-fn release_completes_after_disconnect() {
-    let runner = run(&[
-        ("acquire h 9", "[G]"),
-        ("apply", "h=A1"),
-        ("acquire x 9", ""),
-        ("release a 1", "[R1 G]"),
-        ("release b 1", ""),
-        ("gone a", ""),
-        ("gone b", ""),
-        ("apply", ""),
-        ("apply", "x=A3"),
-        ("at 1500", ""),
-    ]);
-    assert_eq!(runner.state(), "held 3, waiters 0");
-}
-
-#[test]
 fn undelivered_grant_is_released_once() {
     let runner = run(&[
         ("acquire a 9", "[G]"),
@@ -234,8 +217,8 @@ fn abandoned_grant_is_released_during_shutdown() {
     run(&[
         ("acquire h 9", "[G]"),
         ("stop", ""),
-        ("gone h", ""),
-        ("apply", "[R1]"),
+        ("apply", "h=A1"),
+        ("undelivered h", "[R1]"),
         ("apply", ""),
     ]);
 }

@@ -148,19 +148,7 @@ fn reset_replies_to_pending_requests() {
 
 #[test]
 fn unwanted_grants_become_orphans() {
-    // The client disconnects while its Grant is in flight.
-    let mut table = Table::serving();
-    table.acquire(1);
-    table.table.step_down(0, &mut table.out);
-    table.table.disconnect(0, origin(1));
-    table.commit(true);
-    assert_eq!(table.orphans(), [101]);
-    assert!(
-        table.out.is_empty(),
-        "the lock table must not propose commands after stepping down"
-    );
-
-    // Case: the Grant commits after step-down, but its reply cannot be delivered.
+    // The Grant commits after step-down, but its reply cannot be delivered.
     let mut table = Table::serving();
     table.acquire(1);
     table.table.step_down(0, &mut table.out);

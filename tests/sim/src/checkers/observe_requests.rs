@@ -118,13 +118,13 @@ impl Checkers {
     fn shard_message(&mut self, node: usize, message: &ToShard, is_settled: bool) {
         match message {
             ToShard::Forwarded(forwarded) => {
-                for routed in forwarded.iter() {
+                forwarded.for_each(|routed| {
                     if let Routed::Request(request) = routed
                         && let Some(id) = self.forwarded.remove(&(node, request.origin))
                     {
                         self.reached_owner(node, id);
                     }
-                }
+                });
             }
             ToShard::SetMessages(messages) => {
                 for message in messages {

@@ -1,7 +1,7 @@
 //! Tests for reading a log that has unwritten changes.
 
 use super::*;
-use ticketing_raftlog::{DataDir, OpenOptions, PendingWrite, blocking};
+use ticketing_raftlog::{DataDir, EntryKind, OpenOptions, PendingWrite, blocking};
 
 /// Creates a log with five entries of term 1. Also returns the first entry's index.
 fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
@@ -299,7 +299,10 @@ fn caches_recent_entries_until_truncated() {
     assert_eq!(held(&tail, next.plus(4), next.plus(9)), Some(vec![(9, 2)]));
     assert_eq!(held(&tail, next.plus(5), next.plus(9)), None);
 
-    assert_eq!(tail.whole_run(next, 3), tail.held(next, next.plus(2)));
+    assert_eq!(
+        tail.whole_run(next, 3).as_deref(),
+        tail.held(next, next.plus(2))
+    );
     assert_eq!(tail.whole_run(next, 2), None);
 
     // Truncate in the middle of a cached batch, and check before and after the write.

@@ -626,7 +626,7 @@ fn waiting_for_a_held_key_is_not_overload() {
             // No client sends this release, so the waiters' grants are the only samples.
             let origin = Origin::Operator { number: 0, token };
             let release = f.shard.internal_release(origin, b"a", token);
-            f.shard.route(0, Routed::Request(release));
+            f.shard.route(0, Routed::Request(&mut release.clone()));
             f.commit_proposals();
             token = f.shard.table().applied_token();
             assert!(f.replies().iter().any(|it| matches!(it, Acquired { .. })));
