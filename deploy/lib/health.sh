@@ -104,8 +104,9 @@ reported_problems() {
 }
 
 # problems_of SLOT OBSERVER: prints the problems of SLOT that are in the status of OBSERVER.
+# It omits tokens_ahead, which every leader would have, and which no restart makes worse.
 problems_of() {
-	sed -n "s|^ *\"message\": \"slot $1 \(is unhealthy: .*\)\",*$|$(name_of "$1") \1|p" <<< "${STATUS[$2]-}"
+	sed -n "/: tokens_ahead: /d; s|^ *\"message\": \"slot $1 \(is unhealthy: .*\)\",*$|$(name_of "$1") \1|p" <<< "${STATUS[$2]-}"
 }
 
 # restart_blockers SLOT: prints the problems that would keep the running node from starting again.

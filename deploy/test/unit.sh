@@ -344,6 +344,8 @@ expect_problem 'slot 0 (10.0.0.1) is unhealthy: disk_hung: remedy' "$(reports 0 
 EXCEPT=2 expect_problem 'slot 0 (10.0.0.1) is unhealthy: silent' "$(reports 1 0 silent)"
 output=$(EXCEPT=0 problems_with "$(reports 1 0 disk_hung)" "$(reports 0 2 unreachable)")
 [[ -z $output ]] || fail "a problem of the excluded slot was reported: $output"
+output=$(problems_with "$(reports 1 1 tokens_ahead)")
+[[ -z $output ]] || fail "tokens that are ahead of the clock would stop an upgrade: $output"
 for reason in storage_damaged data_dir_moved config_invalid disk_full; do
 	CASE_COUNT=$((CASE_COUNT + 1))
 	problems_with "$(reports 0 0 "$reason")" > /dev/null

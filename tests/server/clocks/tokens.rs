@@ -71,6 +71,9 @@ fn survive_wrong_clocks_on_a_single_node() {
         server.restart();
         if let Some(warning) = warning {
             wait_until(warning, || server.stderr().contains(warning));
+            wait_until("it is unhealthy", || {
+                server.stderr().contains("tokens_ahead")
+            });
         }
         server.terminate();
         let (status, stderr) = server.wait_exit();

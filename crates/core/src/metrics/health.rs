@@ -61,6 +61,9 @@ problems! {
     Refused = "refused", "a peer refuses its identity, so it neither votes nor serves; see its log";
     CertificateExpired = "certificate_expired",
         "its client certificate or CA has expired, so new clients fail; replace the certificate's files";
+    TokensAhead = "tokens_ahead",
+        "its fencing tokens are ahead of its clock, so do not restore a backup now; check the \
+         nodes' clocks, and whether the load exceeds 524,288 pairs/s";
 }
 
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);
@@ -76,12 +79,12 @@ impl Problem {
         1 << self as u32
     }
 
-    /// Whether the problem concerns only the member's next start, so that it stays ready.
+    /// Whether the problem concerns only the member's next start or a restore, so that it stays ready.
     #[must_use]
     pub const fn allows_serving(self) -> bool {
         matches!(
             self,
-            Self::StorageDamaged | Self::DataDirMoved | Self::ConfigInvalid
+            Self::StorageDamaged | Self::DataDirMoved | Self::ConfigInvalid | Self::TokensAhead
         )
     }
 }

@@ -7,6 +7,7 @@ use ticketing_raftlog::{LogIndex, NodeId, Opened};
 use super::Replica;
 use crate::channels::messages::FromReplica;
 use crate::fencing::TokenOffsets;
+use crate::metrics::health::Problem;
 use crate::peers::wire::{Body, CommitAges};
 
 pub(super) fn recover_token_offsets(opened: &Opened) -> TokenOffsets {
@@ -32,6 +33,8 @@ impl Replica {
                 self.token_clock.check(token, now);
             }
         }
+        let is_ahead = self.is_ready() && self.token_clock.is_suspended();
+        self.counters.health.set(Problem::TokensAhead, is_ahead);
         // A snapshot replaces the batch headers that would stand in for the file.
         let snapshot = self.snapshots.in_progress();
         let urgent_token = snapshot.map_or(0, |last| self.dispatcher.token_offsets.token(last));

@@ -38,6 +38,11 @@ impl TokenClock {
         noop
     }
 
+    /// Whether the clock failed the last checks, so that a rollback could make tokens go backwards.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
     /// Compares a ready leader's latest `token` with the clock.
     pub(super) fn check(&mut self, token: u64, now: Now) {
         let clock = token_at(now.unix_ms).filter(|_| PLAUSIBLE_UNIX_MS.contains(&now.unix_ms));
@@ -65,4 +70,22 @@ impl TokenClock {
             ),
         }
     }
+}
+
+#[test]
+fn is_suspended_while_the_log_outruns_the_clock() {
+    const START_MS: u64 = 1_800_000_000_000;
+    let mut clock = TokenClock::new(0);
+    let mut is_suspended = |seconds: u64, pairs: u64| {
+        let now = Now {
+            boot: ticketing_raftlog::BootTime { clock_id: 1, ms: 0 },
+            us: seconds * 1_000_000,
+            unix_ms: START_MS + seconds * 1_000,
+        };
+        clock.check(token_at(START_MS).unwrap_or(0) + 2 * pairs, now);
+        clock.is_suspended()
+    };
+    assert!(!is_suspended(10, 10 * 524_288));
+    assert!(is_suspended(20, 20 * 600_000));
+    assert!(!is_suspended(23, 20 * 600_000));
 }
