@@ -30,7 +30,7 @@ define_steps() {
 	local name
 	for name in lint test test-clients sim sim-mutants powercut demo; do step "$name" "$name"; done
 	step fuzz fuzz FUZZ_SECONDS=10
-	# This step checks safety at full speed. `make bench` enforces the floors.
+	# This step checks safety at full speed. `make bench` checks the rates.
 	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1 --no-bounds'
 	while read -r name; do
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"

@@ -5,6 +5,7 @@
 
 pub mod machine;
 pub mod measure;
+pub mod published;
 pub mod raw_client;
 pub mod responder;
 pub mod sizing;

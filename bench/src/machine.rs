@@ -2,12 +2,17 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use procfs::process::Process;
 use procfs::{CurrentSI as _, KernelStats, ProcResult};
 use ticketing_harness::process::temp_dir;
 use ticketing_loadgen::report::Machine;
+
+use crate::Result;
+
+const STEAL_PERCENT_MAX: f64 = 10.0;
+const STEAL_ATTEMPTS: usize = 3;
 
 /// While this file is open, cores avoid sleep states with a higher wake-up latency than the value
 /// written to it.
@@ -68,6 +73,26 @@ pub fn thread_cpu_time(pid: u32, prefix: &str) -> ProcResult<Duration> {
     Ok(Duration::from_nanos(times_ns.sum()))
 }
 
+/// Runs `measure` and returns its result, with the percentage of the machine's CPU time that the hypervisor
+/// withheld meanwhile.
+pub fn with_steal<T>(measure: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
+    let (before, start) = (steal_time()?, Instant::now());
+    let result = measure()?;
+    let stolen = steal_time()?.saturating_sub(before);
+    Ok((result, 100.0 * stolen.div_duration_f64(start.elapsed())))
+}
+
+/// Repeats a measurement whose steal percentage is too high, whatever its result.
+pub fn undisturbed<T>(mut measure: impl FnMut() -> Result<(T, f64)>) -> Result<T> {
+    for _ in 0..STEAL_ATTEMPTS {
+        match measure()? {
+            (result, ..=STEAL_PERCENT_MAX) => return Ok(result),
+            (_, percent) => eprintln!("discarded a measurement with {percent:.0}% steal time"),
+        }
+    }
+    Err(format!("steal time stays above {STEAL_PERCENT_MAX}%; use a quieter machine").into())
+}
+
 /// The time since boot for which the hypervisor withheld a core, averaged over the cores.
 pub fn steal_time() -> ProcResult<Duration> {
     let stats = KernelStats::current()?;
@@ -83,4 +108,14 @@ fn file_system_name(magic: u64) -> String {
         0x0102_1994 => "tmpfs (syncs are free)".to_owned(),
         other => format!("0x{other:x}"),
     }
+}
+
+#[test]
+fn discards_measurements_by_their_steal_time_alone() {
+    let first_kept = |steal: [f64; 4]| {
+        let mut attempts = (1..).zip(steal);
+        undisturbed(|| Ok(attempts.next().unwrap())).ok()
+    };
+    assert_eq!(first_kept([57.0, 10.1, 10.0, 0.0]), Some(3));
+    assert_eq!(first_kept([57.0, 57.0, 57.0, 0.0]), None);
 }

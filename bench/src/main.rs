@@ -7,21 +7,21 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum, value_parser};
 use ticketing_bench::machine::{Awake, describe};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
-use ticketing_bench::{Result, responder};
+use ticketing_bench::{Result, published};
 use ticketing_harness::usage::raise_open_files;
 
 /// The lowest acceptable ratio of named credentials to the plain token.
-const CREDENTIALS_FLOOR: f64 = 0.9;
+const CREDENTIALS_RATIO_MIN: f64 = 0.9;
 
-/// Compare the throughput of three `sync` nodes with an in-memory responder or another build.
-/// Exits with code 1 on a safety violation, an error, or a ratio below its floor.
+/// Compare the throughput of three `sync` nodes with two minimal responders or another build.
+/// Exits with code 1 on a safety violation, an error, or a regression from the published ratios.
 #[derive(Parser)]
 #[command(name = "bench", version)]
 struct Cli {
     /// The `ticketing` binary. Defaults to the one next to this binary.
     #[arg(long, value_name = "BINARY")]
     server: Option<PathBuf>,
-    /// Compare with this `ticketing` binary instead of the responder.
+    /// Compare with this `ticketing` binary instead of the responders.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
     /// Compare this many named credentials with the plain client token, on the same build.
@@ -39,7 +39,7 @@ struct Cli {
     /// Shards per node, instead of the server's default.
     #[arg(long)]
     shards: Option<u16>,
-    /// Report a ratio below its floor without failing.
+    /// Report a regression without failing.
     #[arg(long)]
     no_bounds: bool,
 }
@@ -63,27 +63,37 @@ fn run(cli: Cli) -> Result<()> {
     let mut trials = Vec::new();
     for number in 1..=cli.rounds {
         let own = Subject::with_credentials(&server, cli.shards, cli.credentials.unwrap_or(0))?;
-        let reference = match &baseline {
-            Some(binary) => Subject::cluster(binary, cli.shards)?,
-            None => Subject::Responder(responder::spawn()?),
+        let references = match &baseline {
+            Some(binary) => vec![Subject::cluster(binary, cli.shards)?],
+            None => Subject::responders()?,
         };
-        trials.extend(round(number, own, reference, &cli.loads, window)?);
+        trials.extend(round(number, own, references, &cli.loads, window)?);
     }
-    let (rates, passed) = rate_table(&trials, baseline.is_some());
-    let costs = cost_table(&trials, |it| it.own);
+    let names: &[&str] = baseline
+        .as_ref()
+        .map_or(&Subject::RESPONDERS, |_| &["baseline"]);
+    let (rates, costs) = (rate_table(&trials, names), cost_table(&trials, |it| it.own));
     println!("\n{rates}\nThe leader's CPU time:\n\n{costs}");
+    let mut regressions = Vec::new();
     if baseline.is_some() {
-        let costs = cost_table(&trials, |it| it.reference);
+        let costs = cost_table(&trials, |it| it.references[0]);
         println!("The same for the baseline:\n\n{costs}");
+    } else if cli.shards.is_none() {
+        regressions = published::regressions("throughput", &rates)?;
     }
-    let ratio = |load| {
-        median_of(&trials, load, |it| {
-            it.own.pairs_per_s / it.reference.pairs_per_s
-        })
-    };
-    let is_slow = |&load| cli.credentials.is_some() && ratio(load) < CREDENTIALS_FLOOR;
-    match cli.no_bounds || (passed && !cli.loads.iter().any(is_slow)) {
+    for &load in cli.loads.iter().filter(|_| cli.credentials.is_some()) {
+        let ratio = median_of(&trials, load, |it| {
+            it.own.pairs_per_s / it.references[0].pairs_per_s
+        });
+        if ratio < CREDENTIALS_RATIO_MIN {
+            regressions.push(format!(
+                "{load:?}: credentials lower the throughput to {ratio:.2}"
+            ));
+        }
+    }
+    regressions.iter().for_each(|it| eprintln!("{it}"));
+    match cli.no_bounds || regressions.is_empty() {
         true => Ok(()),
-        false => Err("a ratio is below its floor".into()),
+        false => Err("the throughput has regressed".into()),
     }
 }

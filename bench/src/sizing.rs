@@ -88,7 +88,7 @@ fn cost_per_batch_is_not_charged_to_every_pair() {
             shards: 2,
             ..Sample::default()
         },
-        reference: Sample::default(),
+        references: Vec::new(),
     };
     let samples = [
         (Load::HotKey, 1.0, 400.0, 200.0),

@@ -1,4 +1,4 @@
-//! Three `sync` nodes against the in-memory responder or another build, with the raw client.
+//! Three `sync` nodes against the in-memory responder and the fair limit, or against another build, with the raw client.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,7 +10,7 @@ use ticketing_harness::admin::metric;
 use ticketing_harness::process::{stdout_of, temp_dir};
 use ticketing_harness::{Cluster, RawClient, try_wait_for};
 
-use crate::machine::thread_cpu_time;
+use crate::machine::{thread_cpu_time, undisturbed, with_steal};
 use crate::measure::Workload;
 use crate::raw_client::Driver;
 use crate::{Result, format_number, median, spread};
@@ -42,16 +42,6 @@ impl Load {
         value
             .and_then(|it| Some(it.get_help()?.to_string()))
             .unwrap_or_default()
-    }
-
-    /// The lowest acceptable ratio to the responder, and the ratio aimed for.
-    fn floor_and_aim(self) -> Option<(f64, f64)> {
-        match self {
-            Self::Pipelined => Some((0.25, 0.45)),
-            Self::Connections => Some((0.5, 0.75)),
-            Self::HotKey => Some((0.65, 0.8)),
-            Self::Shallow | Self::Zipf => None,
-        }
     }
 
     /// Connects and runs the warm-up.
@@ -92,15 +82,15 @@ pub struct Sample {
     pub shards: u64,
 }
 
-/// Two consecutive measurements of one load.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+/// Consecutive measurements of one load.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Trial {
-    /// The load of both.
+    /// The load of all.
     pub load: Load,
     /// The build under test.
     pub own: Sample,
-    /// The responder or the baseline build.
-    pub reference: Sample,
+    /// The responder and the fair limit, or else the baseline build.
+    pub references: Vec<Sample>,
 }
 
 /// A running service to measure.
@@ -112,6 +102,15 @@ pub enum Subject {
 }
 
 impl Subject {
+    /// The labels of [`Self::responders`].
+    pub const RESPONDERS: [&str; 2] = ["responder", "fair limit"];
+
+    /// Starts the in-memory responder and the durable one.
+    pub fn responders() -> Result<Vec<Self>> {
+        let start = |is_durable| Ok(Self::Responder(crate::responder::spawn(is_durable)?));
+        [false, true].into_iter().map(start).collect()
+    }
+
     /// Starts three nodes with default settings, apart from `shards` if given.
     pub fn cluster(binary: &Path, shards: Option<u16>) -> Result<Self> {
         Self::with_credentials(binary, shards, 0)
@@ -155,30 +154,34 @@ impl Subject {
     }
 }
 
-/// Measures each load on both newly started services. Even rounds start with the reference.
+/// Measures each load on newly started services. Even rounds take them in reverse order.
 pub fn round(
     number: u32,
-    mut own: Subject,
-    mut reference: Subject,
+    own: Subject,
+    references: Vec<Subject>,
     loads: &[Load],
     window: Duration,
 ) -> Result<Vec<Trial>> {
     std::thread::sleep(SETTLE);
+    let mut subjects = Vec::from_iter([own].into_iter().chain(references));
     let trial = |&load: &Load| {
-        let early = number
-            .is_multiple_of(2)
-            .then(|| reference.measure(load, window));
-        let own = own.measure(load, window)?;
-        let reference = early.unwrap_or_else(|| reference.measure(load, window))?;
-        let rates = [own, reference].map(|it| format_number(it.pairs_per_s));
+        let mut samples = vec![Sample::default(); subjects.len()];
+        let mut order = Vec::from_iter(subjects.iter_mut().zip(&mut samples));
+        if number.is_multiple_of(2) {
+            order.reverse();
+        }
+        for (subject, sample) in order {
+            *sample = undisturbed(|| with_steal(|| subject.measure(load, window)))?;
+        }
+        let rates = Vec::from_iter(samples.iter().map(|it| format_number(it.pairs_per_s)));
         eprintln!(
             "round {number}, {load:?}: {} pairs/s",
             rates.join(" against ")
         );
         Ok(Trial {
             load,
-            own,
-            reference,
+            own: samples.remove(0),
+            references: samples,
         })
     };
     loads.iter().map(trial).collect()
@@ -195,36 +198,26 @@ pub fn loads_in(trials: &[Trial]) -> impl Iterator<Item = Load> {
     all.filter(|&load| trials.iter().any(|it| it.load == load))
 }
 
-/// A Markdown table of rates and ratios, and whether every floor is met. A baseline has no floors.
-pub fn rate_table(trials: &[Trial], is_baseline: bool) -> (String, bool) {
-    let reference = if is_baseline { "baseline" } else { "responder" };
-    let mut table = format!(
-        "| load | pairs/s | Busy/s | {reference}, pairs/s | ratio | range | floor | aim |\n\
-         |---|--:|--:|--:|--:|--:|--:|--:|\n"
-    );
-    let mut passed = true;
-    for load in loads_in(trials) {
-        let of = |figure: fn(&Trial) -> f64| format_number(median_of(trials, load, figure));
-        let rounds = trials.iter().filter(|it| it.load == load);
-        let [low, ratio, high] =
-            spread(rounds.map(|it| it.own.pairs_per_s / it.reference.pairs_per_s));
-        let bounds = match load.floor_and_aim().filter(|_| !is_baseline) {
-            Some((floor, aim)) if ratio < floor => {
-                passed = false;
-                format!("{floor}, **missed** | {aim}")
-            }
-            Some((floor, aim)) => format!("{floor} | {aim}"),
-            None => "|".to_owned(),
-        };
-        table += &format!(
-            "| {} | {} | {} | {} | {ratio:.2} | {low:.2} to {high:.2} | {bounds} |\n",
-            load.description(),
-            of(|it| it.own.pairs_per_s),
-            of(|it| it.own.busy_per_s),
-            of(|it| it.reference.pairs_per_s),
-        );
+/// A Markdown table of rates, and of ratios to the named `references`.
+pub fn rate_table(trials: &[Trial], references: &[&str]) -> String {
+    let mut table = "| load | pairs/s | Busy/s |".to_owned();
+    for name in references {
+        table += &format!(" {name}, pairs/s | ratio | range |");
     }
-    (table, passed)
+    table += &format!("\n|---|{}\n", "--:|".repeat(2 + 3 * references.len()));
+    for load in loads_in(trials) {
+        let of = |figure: &dyn Fn(&Trial) -> f64| format_number(median_of(trials, load, figure));
+        let (rate, busy) = (of(&|it| it.own.pairs_per_s), of(&|it| it.own.busy_per_s));
+        table += &format!("| {} | {rate} | {busy} |", load.description());
+        for index in 0..references.len() {
+            let theirs = |it: &Trial| it.references[index].pairs_per_s;
+            let rounds = trials.iter().filter(|it| it.load == load);
+            let [low, ratio, high] = spread(rounds.map(|it| it.own.pairs_per_s / theirs(it)));
+            table += &format!(" {} | {ratio:.2} | {low:.2} to {high:.2} |", of(&theirs));
+        }
+        table += "\n";
+    }
+    table
 }
 
 /// A Markdown table of the leader's CPU time on one `side` of the trials.

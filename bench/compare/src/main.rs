@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use clap::{Parser, value_parser};
-use ticketing_bench::Result;
 use ticketing_bench::machine::{Awake, describe};
-use ticketing_bench::throughput::rate_table;
+use ticketing_bench::throughput::{Subject, rate_table};
+use ticketing_bench::{Result, published};
 use ticketing_harness::process::stdout_of;
 use ticketing_harness::usage::raise_open_files;
 
@@ -23,7 +23,7 @@ use report::{Report, Setup};
 use systems::{Load, System};
 
 /// Compare Ticketing with etcd, ZooKeeper or Redis. Exits with code 1 if a measurement fails or a
-/// ratio is below its floor.
+/// ratio regresses from the published one.
 #[derive(Parser)]
 #[command(version, args_override_self = true)]
 struct Cli {
@@ -79,8 +79,10 @@ fn compare(cli: &Cli) -> Result<()> {
         true => (Report::load(&cli.json)?, Vec::new()),
         false => measure(cli)?,
     };
-    let (comparison, compares_well) = report.comparison_table();
-    let (rates, is_fast) = rate_table(&report.trials(), false);
+    let comparison = report.comparison_table();
+    let rates = rate_table(&report.trials(), &Subject::RESPONDERS);
+    problems.extend(published::regressions("comparison", &comparison)?);
+    problems.extend(published::regressions("throughput", &rates)?);
     println!(
         "{}\n{comparison}\n{}",
         report.stamp(),
@@ -91,9 +93,6 @@ fn compare(cli: &Cli) -> Result<()> {
     }
     if cli.publish {
         publish::write(&report)?;
-    }
-    if !(compares_well && is_fast) {
-        problems.push("a ratio is below its floor".to_owned());
     }
     match problems.is_empty() {
         true => Ok(()),

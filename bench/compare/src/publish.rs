@@ -3,17 +3,16 @@
 use std::fs;
 
 use ticketing_bench::Result;
+use ticketing_bench::published::{PAGE, split};
 use ticketing_bench::sizing;
 use ticketing_bench::throughput::Load::Pipelined;
-use ticketing_bench::throughput::{cost_table, median_of, rate_table};
+use ticketing_bench::throughput::{Subject, cost_table, median_of, rate_table};
 
 use crate::failover::Fault;
 use crate::report::{Report, cell};
 use crate::systems::{Load, System};
 
-const PAGE: &str = "docs/reference/benchmarks.md";
 const GUIDE: &str = "docs/guide/sizing.md";
-const END: &str = "<!-- end -->";
 
 pub fn write(report: &Report) -> Result<()> {
     let (trials, stamp) = (report.trials(), report.stamp());
@@ -25,10 +24,10 @@ pub fn write(report: &Report) -> Result<()> {
     replace(
         PAGE,
         "throughput",
-        &(rate_table(&trials, false).0 + &rounds),
+        &(rate_table(&trials, &Subject::RESPONDERS) + &rounds),
     )?;
     replace(PAGE, "cpu", &cost_table(&trials, |it| it.own))?;
-    replace(PAGE, "comparison", &report.comparison_table().0)?;
+    replace(PAGE, "comparison", &report.comparison_table())?;
     replace(PAGE, "failover", &report.failover_table())?;
     replace(
         GUIDE,
@@ -42,14 +41,8 @@ pub fn write(report: &Report) -> Result<()> {
 /// Replaces the text between the marker `name` and the next end marker.
 fn replace(path: &str, name: &str, content: &str) -> Result<()> {
     let text = fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
-    let start = format!("<!-- generated: {name} -->");
-    let missing = || format!("{path} lacks `{start}` or its `{END}`");
-    let (before, rest) = text.split_once(&start).ok_or_else(missing)?;
-    let (_, after) = rest.split_once(END).ok_or_else(missing)?;
-    Ok(fs::write(
-        path,
-        format!("{before}{start}\n{content}{END}{after}"),
-    )?)
+    let [before, _, after] = split(&text, name).map_err(|error| format!("{path}: {error}"))?;
+    Ok(fs::write(path, [before, content, after].concat())?)
 }
 
 fn summary(report: &Report) -> String {

@@ -57,7 +57,7 @@ impl Report {
     }
 
     pub fn trials(&self) -> Vec<Trial> {
-        self.throughput.values().flatten().copied().collect()
+        self.throughput.values().flatten().cloned().collect()
     }
 
     pub fn runs(&self, system: System, load: Load) -> impl Iterator<Item = &Run> {
@@ -97,28 +97,21 @@ impl Report {
         )
     }
 
-    /// The table, and whether every floor is met.
-    pub fn comparison_table(&self) -> (String, bool) {
+    pub fn comparison_table(&self) -> String {
         let mut table =
             "| load | system | rounds | pairs/s | p50 ms | p99 ms | server CPU us/pair \
-                         | errors | Ticketing's ratio | range | floor |\n\
-                         |---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n"
+                         | errors | Ticketing's ratio | range |\n\
+                         |---|---|--:|--:|--:|--:|--:|--:|--:|--:|\n"
                 .to_owned();
-        let mut passed = true;
         for &load in Load::value_variants() {
             for system in System::ALL {
                 let rounds @ 1.. = self.runs(system, load).count() else {
                     continue;
                 };
                 let of = |figure| cell(self.median(system, load, figure));
-                let ratios = self.ratios(system, load).map(|[low, ratio, high]| {
-                    let floor = system.floor(load);
-                    let is_met = floor.is_none_or(|floor| ratio >= floor);
-                    passed &= is_met;
-                    let verdict = if is_met { "" } else { ", **missed**" };
-                    let floor = cell(floor);
-                    format!("{ratio:.1} | {low:.1} to {high:.1} | {floor}{verdict}")
-                });
+                let ratios = self
+                    .ratios(system, load)
+                    .map(|[low, ratio, high]| format!("{ratio:.1} | {low:.1} to {high:.1}"));
                 let errors: u64 = self.runs(system, load).map(|it| it.measured.errors).sum();
                 table += &format!(
                     "| {} | {} | {rounds} | {} | {} | {} | {} | {errors} | {} |\n",
@@ -128,14 +121,14 @@ impl Report {
                     of(|it| it.p50_ms),
                     of(|it| it.p99_ms),
                     of(|it| it.server_cpu_us),
-                    ratios.as_deref().unwrap_or("| |"),
+                    ratios.as_deref().unwrap_or("|"),
                 );
             }
         }
         let steal = spread(self.runs.iter().map(|it| it.measured.steal_percent))[2];
         let versions = self.setup.versions.join(" and ");
         table += &format!("\nCompared with {versions}. Steal time was at most {steal:.0}%.\n");
-        (table, passed)
+        table
     }
 
     pub fn failover_table(&self) -> String {
@@ -183,7 +176,7 @@ pub fn cell(value: Option<f64>) -> String {
 }
 
 #[test]
-fn floor_applies_to_the_median_of_paired_ratios() {
+fn ratios_are_computed_within_each_round() {
     let (mut report, load) = (Report::default(), Load::Skewed);
     // Dividing the medians would give 6.
     for (round, ours, theirs) in [(1, 800.0, 100.0), (2, 600.0, 150.0), (3, 500.0, 50.0)] {
@@ -201,7 +194,4 @@ fn floor_applies_to_the_median_of_paired_ratios() {
         }
     }
     assert_eq!(report.ratios(System::Etcd, load), Some([4.0, 8.0, 10.0]));
-    assert!(report.comparison_table().1);
-    report.runs[0].measured.pairs_per_s -= 1.0;
-    assert!(!report.comparison_table().1);
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use ticketing_bench::measure::Length;
+use ticketing_bench::Result;
+use ticketing_bench::machine::{undisturbed, with_steal};
+use ticketing_bench::measure::{Length, Measured};
 use ticketing_bench::throughput::{self, SETTLE, Subject};
-use ticketing_bench::{Result, responder};
 use tokio::runtime::Builder;
 
 use crate::failover::{self, Fault};
@@ -101,9 +102,9 @@ impl Runner<'_> {
         }
         rustix::fs::sync();
         let own = Subject::cluster(&self.cli.server, None)?;
-        let responder = Subject::Responder(responder::spawn()?);
+        let responders = Subject::responders()?;
         let loads = throughput::Load::value_variants();
-        let trials = throughput::round(round, own, responder, loads, THROUGHPUT_WINDOW)?;
+        let trials = throughput::round(round, own, responders, loads, THROUGHPUT_WINDOW)?;
         self.report.throughput.insert(round, trials);
         Ok(())
     }
@@ -112,16 +113,27 @@ impl Runner<'_> {
         if self.report.runs(system, load).any(|it| it.round == round) {
             return Ok(());
         }
+        let measured = undisturbed(|| {
+            let measured = self.measure(round, system, load)?;
+            let steal_percent = measured.steal_percent;
+            Ok((measured, steal_percent))
+        })?;
+        self.report.runs.push(Run {
+            round,
+            system,
+            load,
+            measured,
+        });
+        Ok(())
+    }
+
+    fn measure(&self, round: u32, system: System, load: Load) -> Result<Measured> {
         let is_skewed = load == Load::Skewed;
         let service = Service::start(system, &self.cli.server, is_skewed)?;
         let mut workload = load.workload(round.into());
         let mut length = Length {
             warm_up: WARM_UP + system.extra_warm_up(),
-            window: if is_skewed {
-                SKEWED_WINDOW
-            } else {
-                WINDOW
-            },
+            window: if is_skewed { SKEWED_WINDOW } else { WINDOW },
             pairs_max: PAIRS_MAX,
         };
         if self.cli.quick {
@@ -139,13 +151,7 @@ impl Runner<'_> {
         if (system, load) == (System::TicketingSingle, Load::HotKey) && measured.overtaken > 0 {
             return Err("the grants were not in FIFO order".into());
         }
-        self.report.runs.push(Run {
-            round,
-            system,
-            load,
-            measured,
-        });
-        Ok(())
+        Ok(measured)
     }
 
     fn failover(&mut self, round: u32, system: System, fault: Fault) -> Result<()> {
@@ -156,9 +162,11 @@ impl Runner<'_> {
         {
             return Ok(());
         }
-        let service = Service::start(system, &self.cli.server, false)?;
-        let run = failover::run(round, system, fault, &service);
-        let result = self.block_on(run).map_err(|it| service.with_logs(it))?;
+        let result = undisturbed(|| {
+            let service = Service::start(system, &self.cli.server, false)?;
+            let run = failover::run(round, system, fault, &service);
+            with_steal(|| Ok(self.block_on(run).map_err(|it| service.with_logs(it))?))
+        })?;
         eprintln!("round {round}, {system:?}, {fault:?}: {}", result.queues);
         self.report.failovers.push(result);
         Ok(())

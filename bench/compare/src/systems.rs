@@ -115,18 +115,6 @@ impl System {
         }
     }
 
-    /// The lowest acceptable ratio of the counterpart's throughput to this system's.
-    pub fn floor(self, load: Load) -> Option<f64> {
-        match (load, self) {
-            (Load::Skewed, Self::Zookeeper) => Some(5.0),
-            (Load::Skewed, Self::Etcd) => Some(8.0),
-            (Load::Contended, Self::Zookeeper | Self::Etcd) => Some(15.0),
-            (Load::Contended, Self::EtcdHttp) => Some(3.0),
-            (Load::Contended, Self::Redis) => Some(2.0),
-            _ => None,
-        }
-    }
-
     /// Extra warm-up, so that the JVM's JIT compiler can finish.
     pub fn extra_warm_up(self) -> Duration {
         match self {

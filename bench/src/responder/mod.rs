@@ -1,15 +1,18 @@
 //! An in-memory lock server that shows the most that a client and the kernel can achieve.
 //!
 //! It has wait queues, but no disk, replication, leases, timeouts or key sets. One epoll loop reads
-//! all input, applies it to the lock table, and then writes once per connection.
+//! all input, applies it to the lock table, and then writes once per connection. The *fair limit* is the
+//! same server, except that it replies only once the requests are synced to two of three files.
 
+mod disks;
 mod table;
 
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 
 use mio::net::{TcpListener, TcpStream};
-use mio::{Events, Interest, Poll, Token};
+use mio::{Events, Interest, Poll, Token, Waker};
 use slab::Slab;
 use ticketing_protocol::handshake::{
     self, ACCEPTED, AUTH_LEN, FINGERPRINT_LEN, NONCE_LEN, REFUSED, ServerHello,
@@ -17,6 +20,7 @@ use ticketing_protocol::handshake::{
 use ticketing_protocol::limits::REQUEST_FRAME_MAX;
 use ticketing_protocol::{Parsed, Refused, Reply, Request, parse_request};
 
+use disks::Disks;
 use table::{ConnId, Table};
 
 const CONNECTIONS_MAX: usize = 4_096;
@@ -32,10 +36,17 @@ const SCRATCH: usize = REQUEST_FRAME_MAX + READ_MAX;
 const _: () = assert!(AUTH_LEN <= REQUEST_FRAME_MAX);
 
 const LISTENER: Token = Token(usize::MAX);
+const SYNCED: Token = Token(usize::MAX - 1);
 
 /// Starts a responder on loopback, in a thread that lasts as long as this process.
-pub fn spawn() -> io::Result<SocketAddr> {
-    let responder = Responder::bind(([127, 0, 0, 1], 0).into())?;
+pub fn spawn(is_durable: bool) -> io::Result<SocketAddr> {
+    let mut responder = Responder::bind(([127, 0, 0, 1], 0).into())?;
+    if is_durable {
+        responder.disks = Some(Disks::start(Waker::new(
+            responder.poll.registry(),
+            SYNCED,
+        )?)?);
+    }
     let address = responder.listener.local_addr()?;
     std::thread::spawn(move || responder.run().expect("poll the responder's sockets"));
     Ok(address)
@@ -51,6 +62,11 @@ struct Responder {
     scratch: Box<[u8]>,
     /// Connections with pending output, without duplicates.
     dirty: Vec<usize>,
+    disks: Option<Disks>,
+    /// With disks, the frames of this turn and their replies.
+    batch: (Vec<u8>, Vec<(ConnId, Reply)>),
+    /// The replies of earlier turns, each with the number of bytes that must be synced first.
+    unsynced: VecDeque<(u64, Vec<(ConnId, Reply)>)>,
 }
 
 struct Conn {
@@ -83,6 +99,9 @@ impl Responder {
             last_generation: 0,
             scratch: vec![0; SCRATCH].into(),
             dirty: Vec::new(),
+            disks: None,
+            batch: Default::default(),
+            unsynced: VecDeque::new(),
         })
     }
 
@@ -93,7 +112,7 @@ impl Responder {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 other => other?,
             }
-            for event in &events {
+            for event in events.iter().filter(|it| it.token() != SYNCED) {
                 if event.token() == LISTENER {
                     self.accept_all()?;
                     continue;
@@ -107,8 +126,28 @@ impl Responder {
                     self.close(index);
                 }
             }
+            self.commit()?;
             self.write_all();
         }
+    }
+
+    fn commit(&mut self) -> io::Result<()> {
+        let Some(disks) = &mut self.disks else {
+            return Ok(());
+        };
+        if !self.batch.0.is_empty() {
+            let end = disks.send(&self.batch.0)?;
+            self.batch.0.clear();
+            self.unsynced
+                .push_back((end, std::mem::take(&mut self.batch.1)));
+        }
+        let committed = disks.committed_bytes();
+        while let Some((_, replies)) = self.unsynced.pop_front_if(|it| it.0 <= committed) {
+            for (to, reply) in replies {
+                send(&mut self.conns, &mut self.dirty, to, reply);
+            }
+        }
+        Ok(())
     }
 
     fn accept_all(&mut self) -> io::Result<()> {
@@ -205,14 +244,19 @@ impl Responder {
                 Parsed::Incomplete { .. } => return Ok(used),
                 Parsed::Malformed(_) => return Err(Closed),
                 Parsed::Frame { request, consumed } => {
+                    let replies = apply(&mut self.table, &self.conns, id, request);
+                    for (to, reply) in replies.into_iter().flatten() {
+                        match self.disks {
+                            Some(_) => self.batch.1.push((to, reply)),
+                            None => send(&mut self.conns, &mut self.dirty, to, reply),
+                        }
+                    }
+                    if self.disks.is_some() {
+                        self.batch
+                            .0
+                            .extend_from_slice(&self.scratch[used..used + consumed]);
+                    }
                     used += consumed;
-                    apply(
-                        &mut self.table,
-                        &mut self.conns,
-                        &mut self.dirty,
-                        id,
-                        request,
-                    );
                 }
             }
         }
@@ -265,61 +309,49 @@ impl Conn {
     }
 }
 
-/// Applies one request and queues its reply, plus the next waiter's grant after a release.
+/// Returns the request's reply, and the next waiter's grant after a release.
 #[inline]
 fn apply(
     table: &mut Table,
-    conns: &mut Slab<Conn>,
-    dirty: &mut Vec<usize>,
+    conns: &Slab<Conn>,
     from: ConnId,
     request: Result<Request<'_>, Refused>,
-) {
-    match request {
+) -> [Option<(ConnId, Reply)>; 2] {
+    let (reply, next) = match request {
         Ok(Request::Acquire {
             request_id,
             wait_s,
             key,
             ..
-        }) => {
-            if let Some(reply) = table.acquire(from, request_id, wait_s, key) {
-                send(conns, dirty, from.index, reply);
-            }
-        }
+        }) => (table.acquire(from, request_id, wait_s, key), None),
         Ok(Request::Release {
             request_id,
             token,
             key,
         }) => {
-            let is_connected = |id: ConnId| {
-                conns
-                    .get(id.index)
-                    .is_some_and(|conn| conn.generation == id.generation)
-            };
-            let (reply, next) = table.release(request_id, token, key, is_connected);
-            send(conns, dirty, from.index, reply);
-            if let Some((to, reply)) = next {
-                send(conns, dirty, to.index, reply);
-            }
+            let (reply, next) = table.release(request_id, token, key, |id| is_open(conns, id));
+            (Some(reply), next)
         }
-        Ok(Request::AcquireSet { request_id, .. }) => {
-            send(conns, dirty, from.index, Reply::Busy { request_id });
-        }
-        Ok(Request::ReleaseSet { request_id, .. }) => {
-            send(conns, dirty, from.index, Reply::NotFound { request_id });
-        }
+        Ok(Request::AcquireSet { request_id, .. }) => (Some(Reply::Busy { request_id }), None),
+        Ok(Request::ReleaseSet { request_id, .. }) => (Some(Reply::NotFound { request_id }), None),
         Err(Refused {
             request_id, code, ..
-        }) => {
-            send(conns, dirty, from.index, Reply::Error { request_id, code });
-        }
-    }
+        }) => (Some(Reply::Error { request_id, code }), None),
+    };
+    [reply.map(|reply| (from, reply)), next]
+}
+
+fn is_open(conns: &Slab<Conn>, id: ConnId) -> bool {
+    conns
+        .get(id.index)
+        .is_some_and(|conn| conn.generation == id.generation)
 }
 
 #[inline]
-fn send(conns: &mut Slab<Conn>, dirty: &mut Vec<usize>, index: usize, reply: Reply) {
-    if let Some(conn) = conns.get_mut(index) {
-        reply.encode(&mut conn.out);
-        mark_dirty(conns, dirty, index);
+fn send(conns: &mut Slab<Conn>, dirty: &mut Vec<usize>, to: ConnId, reply: Reply) {
+    if is_open(conns, to) {
+        reply.encode(&mut conns[to.index].out);
+        mark_dirty(conns, dirty, to.index);
     }
 }
 

@@ -1,19 +1,20 @@
-//! The raw client, the responder and the verdict of the throughput suite.
+//! The raw client and the responders of the throughput suite.
 
 use std::time::Duration;
 
 use ticketing_bench::measure::Workload;
 use ticketing_bench::raw_client::Driver;
 use ticketing_bench::responder;
-use ticketing_bench::throughput::{Load, Sample, Subject, Trial, rate_table};
+use ticketing_bench::throughput::{Load, Subject};
 use ticketing_harness::{Options, RawClient, Server, millis, secs};
 
 #[test]
-fn responder_serves_pipelines_and_wait_queues() {
-    let mut responder = Subject::Responder(responder::spawn().unwrap());
-    for load in [Load::Pipelined, Load::HotKey] {
-        let sample = responder.measure(load, millis(50)).unwrap();
-        assert_eq!(sample.busy_per_s, 0.0);
+fn responders_serve_pipelines_and_wait_queues() {
+    for mut responder in Subject::responders().unwrap() {
+        for load in [Load::Pipelined, Load::HotKey] {
+            let sample = responder.measure(load, millis(50)).unwrap();
+            assert_eq!(sample.busy_per_s, 0.0);
+        }
     }
 }
 
@@ -35,24 +36,8 @@ fn counts_match_the_servers_log_despite_busy() {
 #[test]
 fn detects_two_holders() {
     // Two independent servers both grant the key.
-    let clients = [(); 2].map(|()| RawClient::connect(responder::spawn().unwrap()));
+    let clients = [(); 2].map(|()| RawClient::connect(responder::spawn(false).unwrap()));
     let mut driver = Driver::new(clients.into(), Workload::hot_key(), secs(20)).unwrap();
     let error = driver.run_for(Duration::ZERO, 1).unwrap_err();
     assert!(error.to_string().starts_with("overlap"), "{error}");
-}
-
-#[test]
-fn floor_applies_to_the_median_ratio_to_the_responder() {
-    let sample = |pairs_per_s| Sample {
-        pairs_per_s,
-        ..Sample::default()
-    };
-    let trial = |rate| Trial {
-        load: Load::Pipelined,
-        own: sample(rate),
-        reference: sample(100.0),
-    };
-    assert!(rate_table(&[1.0, 26.0, 27.0].map(trial), false).1);
-    assert!(!rate_table(&[23.0, 24.0, 99.0].map(trial), false).1);
-    assert!(rate_table(&[trial(1.0)], true).1);
 }
