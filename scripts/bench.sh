@@ -19,6 +19,10 @@ throughput)
 	build_release --bin bench
 	"$release/bench" "$@"
 	;;
+shop)
+	[ -n "${BINARY:-}" ] || build_release
+	scripts/shop.sh bench.py "${BINARY:-$release/ticketing}" "$@"
+	;;
 compare)
 	require protoc "Debian's protobuf-compiler and libprotobuf-dev"
 	out=$target/compare
@@ -26,6 +30,6 @@ compare)
 		--server "$release/ticketing" --json "$out/compare.json" "$@"
 	;;
 *)
-	fail "unknown suite $suite; choose micro, cost or throughput"
+	fail "unknown suite $suite; choose micro, cost, throughput or shop"
 	;;
 esac

@@ -26,11 +26,17 @@ demo-stall) # The demo's spike on the release build, with a bound on the stall; 
 client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
 	run_tests --test client cancel:: -- --include-ignored
 	;;
-shop) # The fencing guide's SQL, and the example shop with a paused worker; needs postgresql and python3-venv
+shop) # The fencing guide's SQL, and the example shop under faults (BUYERS=400); needs postgresql and python3-venv
 	[ -n "${BINARY:-}" ] || build_debug
 	export TEST_SERVER_BINARY=${BINARY:-$debug/ticketing}
 	scripts/shop.sh test_fencing.py
+	scripts/shop.sh test_app.py
 	scripts/shop.sh test_sale.py
+	;;
+browser-shop) # The example shop in a real browser; needs as shop, and chromium-driver
+	require chromedriver "Debian's chromium-driver"
+	[ -n "${BINARY:-}" ] || build_debug
+	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_browser.py
 	;;
 php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and nginx, composer and php-{fpm,curl,pgsql}
 	require composer "Debian's composer"

@@ -70,7 +70,7 @@ needs_of() {
 	waiting-room) echo haproxy:haproxy ;;
 	proxies) echo haproxy:haproxy nginx:nginx ;;
 	fuzz) echo c++:g++ ;;
-	dashboard*) echo chromedriver:chromium-driver ;;
+	dashboard* | browser-shop) echo chromedriver:chromium-driver ;;
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
 	deploy-unit) echo shellcheck:shellcheck ;;

@@ -1,33 +1,21 @@
-"""A ticket shop with several worker processes. `docs/guide/tutorial.md` explains it."""
+"""A ticket shop: wait, choose, reserve, pay, confirm. `docs/guide/tutorial.md` explains it."""
 
 import logging
 import os
 import time
+import uuid
 from contextlib import suppress
 
-from flask import Flask, request
-from store import StaleTokenError, Store
+from flask import Flask, request, session
+from psycopg import OperationalError
+from room import Room
+from store import TICKETS_MAX, Store
 
-from ticketing_client import (
-    Client,
-    Config,
-    DismissedError,
-    IndeterminateError,
-    LeaseTooShortError,
-    LockLostError,
-    NotAcquiredError,
-    Shared,
-    Ticket,
-    UnconfirmedReleaseError,
-)
+from ticketing_client import Client, Config, LockLostError, Permits, TicketingError
 
 LEASE_S = 2
-WAIT_S = 60
-PAYMENT_S = 0.05
-ATTEMPTS_MAX = 3
-# A key set has up to 16 keys, and one is the event.
-SEATS_MAX = 15
-PRICE_MAX = 10_000
+WAIT_S = 5
+GATE = Permits("gate/standing", 2)
 
 log = logging.getLogger("shop")
 
@@ -36,96 +24,107 @@ def from_environment() -> Flask:
     logging.basicConfig(format="worker %(process)d: %(message)s")
     log.setLevel(logging.INFO)
     locks = Client(Config.from_file(os.environ["TICKETING_CONFIG"]))
-    return create_app(locks, Store(os.environ["DATABASE_URL"]))
+    room = Room(os.environ["TICKETING_GATEWAY"])
+    return create_app(Store(os.environ["DATABASE_URL"]), locks, room, Payments())
 
 
-def create_app(locks: Client, store: Store) -> Flask:
+def create_app(store: Store, locks: Client, room: Room, payments: "Payments") -> Flask:
     app = Flask(__name__)
-    app.config["MAX_CONTENT_LENGTH"] = 4096
-    app.register_error_handler(NotAcquiredError, unavailable)
-    app.register_error_handler(IndeterminateError, unavailable)
-    app.register_error_handler(DismissedError, lambda _: sold_out())
+    app.config.update(MAX_CONTENT_LENGTH=4096, SESSION_COOKIE_SAMESITE="Lax")
+    app.config.from_prefixed_env()
+
+    def current_order():
+        if "id" not in session:
+            session.update(id=uuid.uuid4().hex, arrived_at=time.time())
+        return store.order(session["id"])
 
     @app.get("/")
     def index():
         return app.send_static_file("index.html")
 
-    @app.get("/seats")
-    def list_seats():
-        return store.seats()
+    @app.get("/about")
+    def about():
+        """A page that has no part in the sale, but needs a worker and the database."""
+        return {"seats": len(store.hall())}
 
-    @app.post("/orders")
-    def order():
-        buyer, seats = request.form.get("buyer", ""), request.form.getlist("seat")
-        if not buyer or not buyer.isprintable():
-            return {"error": "buyer must be a printable name"}, 400
-        if "standing" in request.form and not seats:
-            keys = [Shared("event"), "quota/standing"]
-            return locked(locks, keys, lambda it: sell_standing(store, it, buyer), dismissible=True)
-        is_valid = 1 <= len(seats) <= SEATS_MAX and len(store.seats().keys() & seats) == len(seats)
-        if not is_valid or "standing" in request.form:
-            return {"error": f"choose either standing or 1 to {SEATS_MAX} different seats"}, 400
-        keys = [Shared("event"), *(f"seat/{seat}" for seat in seats)]
-        return locked(locks, keys, lambda ticket: sell_seats(store, ticket, seats, buyer))
+    # Every POST replies with the buyer's state, and is safe to repeat.
+    @app.post("/visit")
+    def visit():
+        order = current_order()
+        # Only a place that has no order yet reaches the queue, whatever the cookie says.
+        has_permit = order.state == "waiting" and room.poll(session)
+        if has_permit and store.admit(order, session["arrived_at"]):
+            order = current_order()
+        if order.state == "waiting" or (order.state == "choosing" and not order.available):
+            return {"state": "waiting", "all_in_carts": not order.available, **room.status(session)}
+        if order.state == "choosing":
+            return order._asdict() | {"hall": store.hall(), "tickets_max": TICKETS_MAX}
+        room.leave(session)
+        return order._asdict()
 
-    # A real shop allows this only to the organizer.
-    @app.post("/price")
-    def set_price():
-        if not 1 <= (price := request.form.get("price", 0, int)) <= PRICE_MAX:
-            return {"error": f"price must be 1 to {PRICE_MAX}"}, 400
-        return locked(locks, "event", lambda ticket: {"price": store.set_price(ticket, price)})
+    @app.post("/cart")
+    def reserve():
+        seats, quantity = request.form.getlist("seat"), request.form.get("standing", 0, int)
+        hall = store.hall() if seats else {}
+        is_valid = len(hall.keys() & seats) == len(seats) and not (seats and quantity)
+        if not is_valid or not 1 <= (len(seats) or quantity) <= TICKETS_MAX:
+            return {"error": f"Choose 1 to {TICKETS_MAX} seats, or as many standing tickets."}, 400
+        order = current_order()
+        # The database accepts or rejects the write by itself, so a lost lock is no error.
+        with suppress(LockLostError):
+            # Check the stock first: a request that cannot succeed needs no lock.
+            if order.state == "choosing" and seats and all(hall[seat] for seat in seats):
+                reserve_seats(store, locks, order.id, seats)
+            elif order.state == "choosing" and 0 < quantity <= order.standing_available:
+                reserve_standing(store, locks, order.id, quantity)
+        reply = visit()
+        if reply["state"] == "choosing":
+            return reply | {"error": "Those tickets are not available. Please choose again."}, 409
+        return reply
+
+    @app.post("/pay")
+    def pay():
+        order = current_order()
+        if store.start_payment(order.id):
+            payments.charge(order.id)
+            if not store.confirm(order.id):
+                payments.refund(order.id)
+        return visit()
+
+    @app.post("/leave")
+    def leave():
+        store.abandon(current_order().id)
+        room.leave(session)
+        session.clear()
+        return {"state": "left"}
+
+    @app.errorhandler(TicketingError)
+    @app.errorhandler(OperationalError)
+    def unavailable(error):
+        log.warning("%s", error)
+        return {"error": "The shop is busy."}, 503, {"Retry-After": "1"}
 
     return app
 
 
-def locked(locks: Client, keys, work, dismissible=False):
-    """Return the response of `work(ticket)`, starting again if the fence rejects it."""
-    for _ in range(ATTEMPTS_MAX):
-        try:
-            with locks.acquire(keys, lease=LEASE_S, wait=WAIT_S, dismissible=dismissible) as ticket:
-                response = work(ticket)
-        except (StaleTokenError, LeaseTooShortError) as error:
-            log.warning("retrying for %s: %s", request.form.get("buyer", "the organizer"), error)
-            continue
-        except LockLostError as error:
-            # The fence accepted every write, so the response stands. A retry would sell again.
-            log.warning("%s", error)
-        return response
-    return unavailable(f"the lease expired {ATTEMPTS_MAX} times")
+def reserve_standing(store: Store, locks: Client, order_id: str, quantity: int):
+    with locks.acquire(GATE, lease=LEASE_S, wait=WAIT_S):
+        store.hold_standing(order_id, quantity)
 
 
-def sell_seats(store: Store, ticket: Ticket, seats: list[str], buyer: str):
-    sold, price = store.read_seats(ticket, seats)
-    if sold:
-        return {"error": f"already sold: {', '.join(sold)}"}, 409
-    authorize_payment(buyer, price * len(seats))
-    store.sell_seats(ticket, seats, buyer)
-    log.info("sold %s to %s with token %d", ", ".join(seats), buyer, ticket.token)
-    return {"buyer": buyer, "seats": seats, "total": price * len(seats)}, 201
+def reserve_seats(store: Store, locks: Client, order_id: str, seats: list[str]):
+    with locks.acquire([f"seat/{seat}" for seat in seats], lease=LEASE_S, wait=WAIT_S) as ticket:
+        # Your own seating rules go between this read and the write.
+        if store.read_free_seats(ticket, seats) == set(seats):
+            store.hold_seats(ticket, order_id, seats)
 
 
-def sell_standing(store: Store, ticket: Ticket, buyer: str):
-    left, price = store.read_standing(ticket)
-    if left == 0:
-        # The other buyers in the queue need not take the lock one by one to learn this.
-        with suppress(UnconfirmedReleaseError):
-            ticket.release_and_dismiss("sold out")
-        return sold_out()
-    authorize_payment(buyer, price)
-    store.sell_standing(ticket, buyer)
-    log.info("sold a standing ticket to %s with token %d", buyer, ticket.token)
-    return {"buyer": buyer, "seats": ["standing"], "total": price}, 201
+class Payments:
+    """Stands in for a payment provider. The order's id is the idempotency key of each call."""
 
+    def charge(self, order_id: str):
+        time.sleep(float(os.environ["PAYMENT_S"]))
+        log.info("charged order %s", order_id)
 
-def authorize_payment(buyer: str, amount: int):
-    """A real shop calls its provider here, and captures the payment only if the write succeeds."""
-    time.sleep(PAYMENT_S)
-
-
-def sold_out():
-    return {"error": "sold out"}, 409
-
-
-def unavailable(error):
-    log.warning("%s", error)
-    return {"error": "nothing was changed; please try again"}, 503, {"Retry-After": "1"}
+    def refund(self, order_id: str):
+        log.info("refunded order %s", order_id)

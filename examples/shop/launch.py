@@ -1,59 +1,85 @@
-"""Runs the shop, PostgreSQL and a three-node cluster in a temporary directory."""
+"""Runs the shop, PostgreSQL, a three-node cluster and a gateway in a temporary directory."""
 
 import argparse
+import asyncio
 import os
+import secrets
 import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psycopg
-from services import Services, http
+from services import Services, free_ports, http, poll
 from store import SCHEMA
 
 from ticketing_client import Config
 
-WORKERS = 4
-THREADS_PER_WORKER = 32
+WORKERS = 8
+# gunicorn's default, which it does not apply to an inherited socket.
+BACKLOG = 2048
 SEATS = [f"{row}-{number:02}" for row in "ABCDEFGH" for number in range(1, 13)]
-STANDING = 20
-PRICE = 40
+STANDING = 404
+APP = "app:from_environment()"
 
 
 class Shop(Services):
-    def __init__(self, cleanup: ExitStack, binary: str, port: int):
-        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", port)))
+    def __init__(self, cleanup: ExitStack, binary: str, port=0, app=APP, payment_s=1):
+        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", port), backlog=BACKLOG))
         super().__init__(cleanup)
-        self.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, signal.default_int_handler)
+        self.port, (self.gateway_port,) = listener.getsockname()[1], free_ports(1)
+        self.url = f"http://127.0.0.1:{self.port}"
         self.start_cluster(binary)
         self.start_database()
-        self._create_event()
+        self.sql = cleanup.enter_context(
+            psycopg.connect(self.database_url, autocommit=True)
+        ).execute
+        self.sql(SCHEMA)
+        self.restock(SEATS, STANDING)
         self.wait_for(self.leader)
-        self._start_workers(listener)
+        self.gateway = self.start_gateway(binary, self.gateway_port)
+        self.threads = cleanup.enter_context(ThreadPoolExecutor(WORKERS))
 
-    def _create_event(self):
+        command = [sys.executable, "-m", "gunicorn", app, f"--bind=fd://{listener.fileno()}"]
+        command += [f"--workers={WORKERS}", "--preload", "--no-control-socket"]
+        env = os.environ | {
+            "DATABASE_URL": self.database_url,
+            "TICKETING_CONFIG": self.config,
+            "TICKETING_GATEWAY": f"127.0.0.1:{self.gateway_port}",
+            "FLASK_SECRET_KEY": f"key-{secrets.token_hex()}",
+            "PAYMENT_S": str(payment_s),
+        }
+        here = Path(__file__).parent
+        self.spawn("shop", command, cwd=here, env=env, pass_fds=[listener.fileno()])
+        self.wait_for(lambda: http.open(f"{self.url}/about", timeout=1)).close()
+
+    def restock(self, seats: list[str], standing: int):
         domain = f"cluster:{Config.from_file(self.config).identity}"
-        with psycopg.connect(self.database_url) as database:
-            database.execute(SCHEMA)
-            database.execute("INSERT INTO event VALUES (%s, %s)", [PRICE, domain])
-            database.execute("INSERT INTO seats SELECT unnest(%s::text[])", [SEATS])
-            database.execute("INSERT INTO standing VALUES (%s)", [STANDING])
+        self.sql("TRUNCATE orders, seats, standing")
+        self.sql("INSERT INTO seats SELECT unnest(%s::text[]), %s", [seats, domain])
+        self.sql("INSERT INTO standing VALUES (%s)", [standing])
 
-    def _start_workers(self, listener):
-        command = [sys.executable, "-m", "gunicorn", "app:from_environment()"]
-        command += [
-            f"--bind=fd://{listener.fileno()}",
-            f"--workers={WORKERS}",
-            f"--threads={THREADS_PER_WORKER}",
-            "--no-control-socket",
-        ]
-        env = os.environ | {"DATABASE_URL": self.database_url, "TICKETING_CONFIG": self.config}
-        self.spawn(
-            "shop", command, cwd=Path(__file__).parent, env=env, pass_fds=[listener.fileno()]
+    def expire(self, order_id: str, after_s=5):
+        """Bring an order's expiry forward, so that no test or benchmark waits for minutes."""
+        update = "UPDATE orders SET expires_at = now() + %s * interval '1 s' WHERE id = %s"
+        self.sql(update, [after_s, order_id])
+
+    def interrupt(self, buyer, number: signal.Signals, **form):
+        """Signal the worker of a reservation after its grant. Return its pid and its response."""
+        blocked = (
+            "SELECT application_name FROM pg_stat_activity WHERE %s = ANY(pg_blocking_pids(pid))"
         )
-        self.wait_for(lambda: http.open(f"{self.url}/seats", timeout=1)).close()
+        with psycopg.connect(self.database_url) as blocker:
+            blocker.execute("SELECT FROM seats FOR UPDATE; SELECT FROM standing FOR UPDATE")
+            response = self.threads.submit(asyncio.run, buyer.send("POST", "/cart", **form))
+            (pid,) = poll(lambda: self.sql(blocked, [blocker.info.backend_pid]).fetchone())
+            os.kill(int(pid), number)
+        return int(pid), response
 
 
 def main():
@@ -61,12 +87,10 @@ def main():
     parser.add_argument("binary", help="the ticketing binary")
     parser.add_argument("--port", type=int, default=8000, help="the shop's HTTP port")
     arguments = parser.parse_args()
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
-
     with suppress(KeyboardInterrupt), ExitStack() as cleanup:
         shop = Shop(cleanup, arguments.binary, arguments.port)
         print(f"shop      {shop.url}\ndatabase  {shop.database_url}")
+        print(f"gateway   pid {shop.gateway.pid}")
         leader = shop.leader()
         for slot, node in enumerate(shop.nodes):
             role = "leader" if slot == leader else "follower"

@@ -52,6 +52,12 @@ class Services:
             for node in sorted(cluster.glob("slot-*"))
         ]
 
+    def start_gateway(self, binary, port):
+        command = [binary, "gateway", "--config", self.config, "--listen", f"127.0.0.1:{port}"]
+        gateway = self.spawn(f"gateway-{port}", command)
+        self.wait_for(lambda: http.open(f"http://127.0.0.1:{port}/readyz", timeout=1)).close()
+        return gateway
+
     def start_database(self):
         data = self.dir / "postgres"
         data.mkdir()
@@ -86,7 +92,9 @@ class Services:
             with suppress(OSError, psycopg.OperationalError):
                 return probe()
 
-        return poll(attempt)
+        result = poll(attempt)
+        self._starting.clear()
+        return result
 
 
 def poll(probe):

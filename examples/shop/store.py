@@ -1,110 +1,167 @@
-"""The shop's database. Every statement follows the rules of `docs/guide/fencing.md`."""
+"""The shop's database. Each statement commits by itself, so a paused worker holds no row locks."""
 
 import os
 
-from psycopg_pool import ConnectionPool
+import psycopg
+from psycopg.rows import namedtuple_row
 
 from ticketing_client import Ticket
 
-# The shop has one event and one quota, so those tables have one row.
+TICKETS_MAX = 4
+CHOOSE_S = 120
+CART_S = 600
+PAY_S = 60
+# A buyer with a permit keeps the turn for this long after each poll.
+NEXT_S = 5
+
 SCHEMA = """
-CREATE TABLE event (price int NOT NULL, domain text NOT NULL, write_fence bigint DEFAULT 0);
-CREATE TABLE seats (seat text PRIMARY KEY, buyer text, fence bigint DEFAULT 0);
-CREATE TABLE standing (capacity int NOT NULL, buyers text[] DEFAULT '{}', fence bigint DEFAULT 0);
+CREATE TABLE orders (
+    id         text PRIMARY KEY,  -- also the id of the buyer's place, which thus buys only once
+    state      text NOT NULL,     -- next, choosing, cart, paying, and finally paid or expired
+    arrived_at float NOT NULL,
+    expires_at timestamptz NOT NULL,
+    standing   int NOT NULL DEFAULT 0,
+    seats      text[] NOT NULL DEFAULT '{}'
+);
+CREATE INDEX ON orders (state, expires_at);
+CREATE TABLE standing (available int NOT NULL);
+CREATE TABLE seats (seat text PRIMARY KEY, domain text, fence bigint DEFAULT 0, order_id text);
+
+CREATE VIEW hall AS
+SELECT seat, order_id IS NULL OR state = 'expired' AS is_free
+  FROM seats LEFT JOIN orders ON id = order_id;
+CREATE VIEW stock AS
+SELECT available AS standing_available,
+       available + (SELECT count(*) FROM hall WHERE is_free) AS available
+  FROM standing;
+CREATE VIEW overdue AS
+SELECT id FROM orders WHERE state IN ('choosing', 'cart', 'paying') AND expires_at <= now();
 """
 
-# Starts every statement of an order. It has no row once a later holder has changed the event.
-ADMITTED = """
-WITH admitted AS (
-    SELECT price FROM event WHERE domain = %(domain)s AND write_fence < %(token)s FOR SHARE
-)"""
+# Tickets in carts may come back, so the event is sold out only when no cart is left.
+ORDER = """
+SELECT %(id)s::text AS id, standing, seats, stock.*, EXISTS (SELECT FROM overdue) AS has_overdue,
+       extract(epoch FROM expires_at - now())::int AS seconds_left,
+       CASE WHEN state NOT IN ('next', 'choosing') THEN state
+            WHEN available = 0 AND NOT EXISTS (SELECT FROM orders WHERE state IN ('cart', 'paying'))
+                THEN 'sold_out'
+            WHEN state = 'choosing' THEN state
+            ELSE 'waiting' END AS state
+  FROM stock LEFT JOIN orders ON id = %(id)s
+"""
+
+EXPIRE = """
+WITH expired AS (
+    UPDATE orders SET state = 'expired'
+     WHERE id IN (SELECT id FROM overdue FOR UPDATE SKIP LOCKED) RETURNING standing
+)
+UPDATE standing SET available = available + (SELECT coalesce(sum(standing), 0) FROM expired)
+"""
+
+NEXT = f"""
+INSERT INTO orders VALUES (%(id)s, 'next', %(arrived_at)s, now() + '{NEXT_S} s')
+    ON CONFLICT (id) DO UPDATE SET expires_at = excluded.expires_at WHERE orders.state = 'next'
+"""
+
+# A buyer may choose only if the buyers ahead cannot take all that is left. This keeps the last
+# tickets, and those that come back from carts, from going to the quickest click.
+ADMIT = f"""
+UPDATE orders me SET state = 'choosing', expires_at = now() + '{CHOOSE_S} s' FROM stock
+ WHERE id = %(id)s AND state = 'next' AND available > {TICKETS_MAX} * (
+       SELECT count(*) FROM orders WHERE expires_at > now()
+          AND (state = 'choosing' OR state = 'next' AND arrived_at < me.arrived_at))
+"""
+
+HOLD_STANDING = f"""
+WITH mine AS (
+    SELECT id FROM orders WHERE id = %(id)s AND state = 'choosing' FOR UPDATE
+), taken AS (
+    UPDATE standing SET available = available - %(quantity)s FROM mine
+     WHERE available >= %(quantity)s RETURNING id
+)
+UPDATE orders SET state = 'cart', standing = %(quantity)s, expires_at = now() + '{CART_S} s'
+ WHERE id = (SELECT id FROM taken)
+"""
 
 # Reads the seats and advances their fence. From then on, earlier lock holders cannot write.
-READ = f"""{ADMITTED}, mine AS (
-    SELECT seat FROM seats, admitted
-     WHERE seat = ANY(%(seats)s) AND fence < %(token)s
-     ORDER BY seat FOR UPDATE OF seats
+READ_SEATS = """
+UPDATE seats SET fence = %(token)s WHERE seat IN (
+    SELECT seat FROM seats WHERE seat = ANY(%(seats)s) AND domain = %(domain)s AND fence < %(token)s
+     ORDER BY seat FOR UPDATE)
+RETURNING seat, order_id IS NULL OR (SELECT state = 'expired' FROM orders WHERE id = order_id)
+"""
+
+# Holds all of the seats, or none if a later lock holder has read any of them.
+HOLD_SEATS = f"""
+WITH mine AS (
+    SELECT FROM seats WHERE seat = ANY(%(seats)s) AND fence = %(token)s ORDER BY seat FOR UPDATE
+), cart AS (
+    UPDATE orders SET state = 'cart', seats = %(seats)s, expires_at = now() + '{CART_S} s'
+     WHERE id = %(id)s AND state = 'choosing' AND (SELECT count(*) FROM mine) = %(count)s
+    RETURNING id
 )
-UPDATE seats SET fence = %(token)s FROM admitted WHERE seat IN (SELECT seat FROM mine)
-RETURNING seat, buyer, price
+UPDATE seats SET order_id = id FROM cart WHERE seat = ANY(%(seats)s)
 """
 
-# Sells all of the seats, or none if a later lock holder has read any of them.
-SELL = f"""{ADMITTED}, mine AS (
-    SELECT seat FROM seats, admitted
-     WHERE seat = ANY(%(seats)s) AND fence = %(token)s
-     ORDER BY seat FOR UPDATE OF seats
-)
-UPDATE seats SET buyer = %(buyer)s
- WHERE seat = ANY(%(seats)s) AND (SELECT count(*) FROM mine) = %(rows)s
+# Extends the hold once, so that a payment in the cart's last second can finish.
+START_PAYMENT = f"""
+UPDATE orders SET state = 'paying', expires_at =
+       CASE state WHEN 'cart' THEN greatest(expires_at, now() + '{PAY_S} s') ELSE expires_at END
+ WHERE id = %(id)s AND state IN ('cart', 'paying')
 """
 
-READ_STANDING = f"""{ADMITTED}
-UPDATE standing SET fence = %(token)s FROM admitted WHERE fence < %(token)s
-RETURNING capacity - cardinality(buyers), price
-"""
+CONFIRM = "UPDATE orders SET state = 'paid' WHERE id = %(id)s AND state IN ('paying', 'paid')"
 
-SELL_STANDING = f"""{ADMITTED}
-UPDATE standing SET buyers = buyers || %(buyer)s::text FROM admitted WHERE fence = %(token)s
-"""
-
-SET_PRICE = """
-UPDATE event SET price = %(price)s, write_fence = %(token)s
- WHERE domain = %(domain)s AND write_fence <= %(token)s
-"""
-
-# A statement of its own, so that it sees the orders that SET_PRICE had to wait for.
-NO_LATER_ORDER = """
-SELECT 1 WHERE %(token)s > ALL (SELECT fence FROM seats UNION SELECT fence FROM standing)
-"""
-
-
-class StaleTokenError(Exception):
-    """The lease expired, and a later lock holder has used the same data since."""
+ABANDON = "UPDATE orders SET expires_at = now() WHERE id = %(id)s AND state IN ('choosing', 'cart')"
 
 
 class Store:
-    """Each method that takes a ticket raises `StaleTokenError` if the fence rejects it."""
+    """Has one connection, as a synchronous worker serves one request at a time."""
 
     def __init__(self, url: str):
-        # With autocommit, a paused order holds no row locks that would block the next buyer.
-        options = {"autocommit": True, "application_name": f"worker {os.getpid()}"}
-        self._pool = ConnectionPool(url, kwargs=options, open=True)
+        self._url = url
+        self._connection = None
 
-    def seats(self) -> dict[str, bool]:
-        """Return whether each seat is sold."""
-        with self._pool.connection() as database:
-            return dict(database.execute("SELECT seat, buyer IS NOT NULL FROM seats").fetchall())
+    def order(self, order_id: str):
+        """Return the buyer's state and the stock. Overdue carts expire here, not in a cron job."""
+        order = self._run(ORDER, id=order_id).fetchone()
+        if order.has_overdue:
+            self._run(EXPIRE)
+            order = self._run(ORDER, id=order_id).fetchone()
+        return order
 
-    def read_seats(self, ticket: Ticket, seats: list[str]) -> tuple[list[str], int]:
-        """Return those of the seats that are sold, and the price of one."""
-        with self._pool.connection() as database:
-            rows = fenced(database, READ, ticket, len(seats), seats=seats).fetchall()
-        return [seat for seat, buyer, _ in rows if buyer], rows[0][2]
+    def hall(self) -> dict[str, bool]:
+        """Return whether each seat is free."""
+        return dict(self._run("SELECT seat, is_free FROM hall").fetchall())
 
-    def sell_seats(self, ticket: Ticket, seats: list[str], buyer: str):
-        with self._pool.connection() as database:
-            fenced(database, SELL, ticket, len(seats), seats=seats, buyer=buyer)
+    def admit(self, order, arrived_at: float) -> bool:
+        """Let a buyer who has a permit choose. Return False if the buyer must wait for stock."""
+        is_next = self._run(NEXT, id=order.id, arrived_at=arrived_at).rowcount == 1
+        return not is_next or self._run(ADMIT, id=order.id).rowcount == 1
 
-    def read_standing(self, ticket: Ticket) -> tuple[int, int]:
-        """Return the number of standing tickets left, and the price of one."""
-        with self._pool.connection() as database:
-            return fenced(database, READ_STANDING, ticket).fetchone()
+    def hold_standing(self, order_id: str, quantity: int):
+        self._run(HOLD_STANDING, id=order_id, quantity=quantity)
 
-    def sell_standing(self, ticket: Ticket, buyer: str):
-        with self._pool.connection() as database:
-            fenced(database, SELL_STANDING, ticket, buyer=buyer)
+    def read_free_seats(self, ticket: Ticket, seats: list[str]) -> set[str]:
+        """Return those of the seats that are free, and whose fence accepts the ticket."""
+        rows = self._run(READ_SEATS, seats=seats, token=ticket.token, domain=ticket.domain)
+        return {seat for seat, is_free in rows if is_free}
 
-    def set_price(self, ticket: Ticket, price: int) -> int:
-        with self._pool.connection() as database, database.transaction():
-            fenced(database, SET_PRICE, ticket, price=price)
-            fenced(database, NO_LATER_ORDER, ticket)
-        return price
+    def hold_seats(self, ticket: Ticket, order_id: str, seats: list[str]):
+        self._run(HOLD_SEATS, id=order_id, seats=seats, count=len(seats), token=ticket.token)
 
+    def start_payment(self, order_id: str) -> bool:
+        return self._run(START_PAYMENT, id=order_id).rowcount == 1
 
-def fenced(database, statement: str, ticket: Ticket, rows=1, **parameters):
-    parameters |= {"domain": ticket.domain, "token": ticket.token, "rows": rows}
-    cursor = database.execute(statement, parameters)
-    if cursor.rowcount != rows:
-        raise StaleTokenError(f"the fence rejected token {ticket.token}")
-    return cursor
+    def confirm(self, order_id: str) -> bool:
+        """Return False if the cart has expired, and its tickets are on sale again."""
+        return self._run(CONFIRM, id=order_id).rowcount == 1
+
+    def abandon(self, order_id: str):
+        self._run(ABANDON, id=order_id)
+
+    def _run(self, statement: str, **parameters):
+        if self._connection is None or self._connection.closed:
+            options = {"row_factory": namedtuple_row, "application_name": str(os.getpid())}
+            self._connection = psycopg.connect(self._url, autocommit=True, **options)
+        return self._connection.execute(statement, parameters)

@@ -7,7 +7,7 @@ import shutil
 import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.parse import urlencode
@@ -15,9 +15,8 @@ from urllib.parse import urlencode
 import psycopg
 from launch import SEATS
 from services import TIMEOUT_S, Services, free_ports, http, poll, run
-from test_sale import waiters
 
-from ticketing_client import Client, Config, HeldError
+from ticketing_client import Client, Config, HeldError, TicketingError
 
 BUYERS = 8
 PACKAGE = Path(__file__).resolve().parents[2] / "clients/php"
@@ -68,11 +67,9 @@ class PhpShop(Services):
         self.wait_for(self.leader)
         port, *ports = free_ports(3)
         self.url, *urls = (f"http://127.0.0.1:{it}" for it in (port, *ports))
-        command = [binary, "gateway", "--config", self.config, "--listen"]
-        self.gateways = [self.spawn(f"gateway-{it}", [*command, f"127.0.0.1:{it}"]) for it in ports]
+        self.gateways = [self.start_gateway(binary, it) for it in ports]
         self._start_php(port=port, gateways=",".join(urls))
-        for url in (self.url, *urls):
-            self.wait_for(lambda url=url: http.open(f"{url}/readyz", timeout=1)).close()
+        self.wait_for(lambda: http.open(f"{self.url}/ready", timeout=1)).close()
 
     def _start_php(self, **values):
         run(["make", "-C", PACKAGE, "vendor/autoload.php"])
@@ -158,6 +155,14 @@ class PhpSaleTest(unittest.TestCase):
             if response.status == 201:
                 self.confirmed.append((seat, buyer))
             return response.status
+
+
+def waiters(locks, key):
+    """Count the waiters of a held key by joining its queue briefly."""
+    ahead = []
+    with suppress(TicketingError):
+        locks.acquire(key, lease=1, wait=0.05, on_queued=lambda it: ahead.append(it.ahead))
+    return sum(ahead)
 
 
 def daemon(name):

@@ -1,0 +1,143 @@
+"""Sends a crowd to the shop. Its buyers make the same requests as the shop's page."""
+
+import argparse
+import asyncio
+import json
+import random
+import re
+import resource
+import socket
+import time
+from collections import Counter
+from urllib.parse import urlencode
+
+CHOOSE_S = (0.5, 1.5)
+RETRY_S = (1, 3)
+TIMEOUT_S = 30
+SALE_TIMEOUT_S = 600
+PROBE_INTERVAL_S = 0.05
+
+
+class Buyer:
+    def __init__(self, port: int, rng=random):
+        self.port, self.cookie = port, b""
+        self.quantity, self.prefers_seats = rng.randint(1, 4), rng.random() < 0.2
+        self.choose_s, self.abandons = rng.uniform(*CHOOSE_S), rng.random() < 0.1
+        self.order, self.tickets, self.errors, self.requests, self.slowest_s = {}, 0, 0, 0, 0
+
+    async def buy(self, abandon=None):
+        """Go through the shop. Some buyers call `abandon` with their cart instead of paying."""
+        order = await self.insist("/visit")
+        while order["state"] not in ("paid", "sold_out", "expired"):
+            if order["state"] == "waiting":
+                await asyncio.sleep(order["retry_after_ms"] / 1000)
+                order = await self.insist("/visit")
+            elif order["state"] == "choosing":
+                await asyncio.sleep(self.choose_s)
+                order = await self.insist("/cart", **self._choose(order))
+            elif self.abandons and abandon:
+                abandon(order["id"])
+                break
+            else:
+                order = await self.insist("/pay")
+        self.order, self.ended_at = order, time.monotonic()
+        if order["state"] == "paid":
+            self.tickets = order["standing"] + len(order["seats"])
+
+    def _choose(self, order):
+        free = [seat for seat, is_free in order["hall"].items() if is_free]
+        if free and (self.prefers_seats or not order["standing_available"]):
+            return {"seat": free[: self.quantity]}
+        return {"standing": min(self.quantity, order["standing_available"])}
+
+    async def insist(self, path, **form):
+        """Repeat the request after each error, as people do."""
+        while True:
+            began = time.monotonic()
+            status, reply = await self.send("POST", path, **form)
+            self.slowest_s = max(self.slowest_s, time.monotonic() - began)
+            if status < 500:
+                return reply
+            self.errors += 1
+            await asyncio.sleep(random.uniform(*RETRY_S))
+
+    async def send(self, method, path, **form):
+        """Return the status and the JSON body. No response counts as 504, as behind a proxy."""
+        self.requests += 1
+        body = urlencode(form, doseq=True)
+        head = f"{method} {path} HTTP/1.0\r\nCookie: session={self.cookie.decode()}\r\n"
+        head += f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(body)}"
+        try:
+            response = await asyncio.wait_for(self._exchange(f"{head}\r\n\r\n{body}"), TIMEOUT_S)
+            head, body = response.split(b"\r\n\r\n", 1)
+            status, reply = int(head.split()[1]), json.loads(body)
+        except (OSError, asyncio.TimeoutError, ValueError):
+            return 504, {}
+        if cookie := re.search(b"Set-Cookie: session=([^;]*)", head):
+            self.cookie = cookie[1]
+        return status, reply
+
+    async def _exchange(self, request: str) -> bytes:
+        # An HTTP library would take several times the CPU, which the shop needs.
+        loop, response = asyncio.get_running_loop(), b""
+        with socket.socket() as connection:
+            connection.setblocking(False)
+            await loop.sock_connect(connection, ("127.0.0.1", self.port))
+            await loop.sock_sendall(connection, request.encode())
+            while data := await loop.sock_recv(connection, 65536):
+                response += data
+        return response
+
+
+class Crowd:
+    """Buyers in arrival order. A seed gives the same buyers each time."""
+
+    def __init__(self, port: int, size: int, seed=None):
+        rng = random.Random(seed)
+        self.port, self.buyers = port, [Buyer(port, rng) for _ in range(size)]
+        self._probes = []
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
+    async def run(self, abandon=None, arrivals_per_s=500):
+        self.began_at, visits = time.monotonic(), []
+        probing = asyncio.create_task(self._probe())
+        for number, buyer in enumerate(self.buyers):
+            await asyncio.sleep(self.began_at + number / arrivals_per_s - time.monotonic())
+            visits.append(asyncio.create_task(buyer.buy(abandon)))
+        await asyncio.wait_for(asyncio.gather(*visits), SALE_TIMEOUT_S)
+        probing.cancel()
+        self.probes = await asyncio.gather(*self._probes)
+
+    async def _probe(self):
+        """Time an unrelated page at a fixed rate, however slowly it responds."""
+
+        async def load(sent_at):
+            status, _ = await Buyer(self.port).send("GET", "/about")
+            return sent_at, time.monotonic() - sent_at if status == 200 else TIMEOUT_S
+
+        while True:
+            self._probes.append(asyncio.create_task(load(time.monotonic())))
+            await asyncio.sleep(PROBE_INTERVAL_S)
+
+    def fair_share(self) -> float:
+        """Return the share of the sold tickets that serving in arrival order would also give."""
+        left = sold = sum(buyer.tickets for buyer in self.buyers)
+        fair = 0
+        for buyer in self.buyers:
+            due = 0 if buyer.abandons else min(buyer.quantity, left)
+            left, fair = left - due, fair + min(due, buyer.tickets)
+        return fair / sold
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("buyers", type=int)
+    parser.add_argument("--port", type=int, default=8000, help="the shop's HTTP port")
+    arguments = parser.parse_args()
+    crowd = Crowd(arguments.port, arguments.buyers)
+    if asyncio.run(Buyer(arguments.port).send("GET", "/about"))[0] != 200:
+        parser.error(f"no shop responds on port {arguments.port}; start one with `make shop`")
+    asyncio.run(crowd.run())
+    outcomes = Counter(buyer.order["state"] for buyer in crowd.buyers)
+    print(", ".join(f"{count} {state.replace('_', ' ')}" for state, count in outcomes.items()))
