@@ -28,7 +28,7 @@ from ticketing_client import (
     Permits,
     Shared,
 )
-from ticketing_client.django import RolledBackError, lock_for_transaction
+from ticketing_client.django import RolledBackError, gated_atomic, lock_for_transaction
 from ticketing_client.testing import Fake
 
 real = Client(Config.from_file(os.environ["TEST_CLIENT_CONFIG"]))
@@ -80,6 +80,23 @@ class Cases:
         with suppress(HeldError), self.locks.acquire(self.key, lease=250):
             return False
         return True
+
+    def test_gate_starts_the_transaction_and_releases_after_a_rollback(self):
+        gate = gated_atomic(self.locks, Permits(self.key, 2), lease=250)
+        with self.assertRaises(ZeroDivisionError), gate:
+            sell()
+            assert self.is_held()
+            raise ZeroDivisionError
+        assert sold() == 0
+        with atomic(), self.assertRaisesRegex(TransactionManagementError, "non_atomic_requests"):
+            gated_atomic(self.locks, self.key, lease=250)(sell)()
+
+    def test_gate_commits_although_its_permit_was_lost(self):
+        fake = Fake()
+        with gated_atomic(fake.client(), self.key, lease=250):
+            sell()
+            fake.lose(self.key)
+        assert sold() == 1
 
     def test_outlasts_nested_blocks(self):
         for savepoint in (True, False, False):
@@ -227,9 +244,28 @@ class InTestCase(Cases, test.TestCase):
         assert sell(self.locks, seat, "ada")
         assert not sell(self.locks, seat, "bob")
 
+    def test_readme_gate(self):
+        class Quota(models.Model):
+            available = models.IntegerField()
+
+            class Meta:
+                app_label = "shop"
+
+        with connection.schema_editor() as editor:
+            editor.create_model(Quota)
+        reserve = run_example("A gate in Django", Quota=Quota)["reserve"]
+        quota = Quota.objects.create(available=3).pk
+        assert [reserve(self.locks, quota, count) for count in (2, 2, 1)] == [True, False, True]
+
 
 class InProduction(Cases, test.TransactionTestCase):
     databases = "__all__"
+
+    def test_gate_is_released_before_commit_callbacks(self):
+        held = []
+        with gated_atomic(self.locks, self.key, lease=250):
+            transaction.on_commit(lambda: held.append(self.is_held()))
+        assert held == [False]
 
     def test_next_holder_reads_the_commit(self):
         def request(_):

@@ -6,8 +6,8 @@ old data. `transaction.on_commit(ticket.release)` is no remedy, because a rollba
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from ._calls import Acquire, QueuePosition
 from ._errors import InvalidArgumentError, LeaseTooShortError, LockLostError, TicketingError
 from ._runtime import now, run
 
-__all__ = ["RolledBackError", "TransactionLock", "lock_for_transaction"]
+__all__ = ["RolledBackError", "TransactionLock", "gated_atomic", "lock_for_transaction"]
 
 # Stands in for the savepoint id of an `atomic(savepoint=False)` block, to learn when it ends.
 _NO_SAVEPOINT = "ticketing_no_savepoint"
@@ -77,6 +77,42 @@ def lock_for_transaction(
         grants |= dict.fromkeys(rest.keys.names, grant)
     first, *others = set(grants.values())
     return TransactionLock(call.keys, grants, connection) if others else first.lock
+
+
+@contextmanager
+def gated_atomic(
+    client: Client, keys: KeysLike, *, lease: Duration, wait: Duration = 0, using: str | None = None
+) -> Iterator[None]:
+    """Like `transaction.atomic`, but wait for `keys` first, such as `Permits("gate/7", 2)`.
+
+    A gate only limits concurrency, and the database's own locks keep the data correct. So a lease
+    that runs out neither rolls back nor raises. The release precedes the `on_commit` callbacks.
+
+    Raises:
+        TransactionManagementError: A transaction is open already.
+        TicketingError: As for `Client.acquire`. The block has not run.
+    """
+    if not isinstance(client, Client):
+        raise InvalidArgumentError("Django's transactions are synchronous, so pass a Client")
+    connection = transaction.get_connection(using)
+    blocks = connection.atomic_blocks
+    if any(not it._from_testcase for it in blocks) or not (blocks or connection.get_autocommit()):
+        raise transaction.TransactionManagementError(
+            "gated_atomic must start the transaction, or its wait would occupy the database; move"
+            " it outside atomic(), and with ATOMIC_REQUESTS mark the view non_atomic_requests"
+        )
+    ticket = client.acquire(keys, lease=lease, wait=wait)
+
+    def release() -> None:
+        with suppress(TicketingError):
+            ticket.release()
+
+    try:
+        with transaction.atomic(using):
+            transaction.on_commit(release, using)
+            yield
+    finally:
+        release()
 
 
 def _with_mode(key: str, max_holders: int) -> Shared | Permits:
