@@ -45,7 +45,7 @@ fn reports_denied_io_uring() {
         for errno in [libc::EPERM, libc::ENOSYS] {
             assert_refused(
                 &denying(syscall, errno, || serve(":")),
-                "allow the system calls",
+                "--security-opt seccomp=seccomp.json",
             );
         }
     }

@@ -13,8 +13,8 @@ use crate::runtime;
 /// The oldest supported kernel.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 
-const MEMLOCK_REMEDY: &str =
-    "raise LimitMEMLOCK (ulimit -l), which all processes of this user share";
+const MEMLOCK_REMEDY: &str = "raise LimitMEMLOCK (ulimit -l), which all processes of this user share; for a container, pass \
+     --ulimit memlock=-1";
 
 /// The capacity that the machine allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,9 @@ fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static st
         }
         _ => {
             "use a kernel with CONFIG_IO_URING, and in a container or sandbox allow the system \
-             calls io_uring_setup, io_uring_enter and io_uring_register"
+             calls io_uring_setup, io_uring_enter and io_uring_register; for Docker or Podman, pass \
+             --security-opt seccomp=seccomp.json with the release's profile, or without that file \
+             --security-opt seccomp=unconfined"
         }
     }
 }
