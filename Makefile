@@ -9,6 +9,8 @@ WORKSPACE := --workspace --locked
 export SHARE_TEST_BUILD := --example buy_a_seat
 # DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
 CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
+# Names the commit in the version of `make build`. Without .git, pass COMMIT=.
+export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
@@ -46,7 +48,7 @@ test: ## Run every test that needs neither root nor extra packages
 	cargo test $(WORKSPACE)
 
 build: ## Build optimized ticketing and loadgen binaries
-	cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen
+	TICKETING_COMMIT=$(COMMIT) cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen
 
 build-debug:
 	$(BUILD_DEBUG) --bin ticketing

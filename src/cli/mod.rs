@@ -40,7 +40,7 @@ use ticketing_protocol::limits::SLOT_MAX;
 pub const FAILED: u8 = 1;
 /// Exit code for invalid arguments or configuration.
 pub const BAD_USAGE: u8 = 2;
-/// Where `make deploy` puts a node's config.
+/// Where `make deploy` and the Debian package put a node's config.
 const DEPLOYED_CONFIG: &str = "/etc/ticketing/ticketing.toml";
 
 /// A distributed lock server for ticket-sale spikes.
@@ -50,7 +50,7 @@ const DEPLOYED_CONFIG: &str = "/etc/ticketing/ticketing.toml";
 ///
 /// A DURATION is written like 30s, 5ms or 1m30s.
 #[derive(Debug, Parser)]
-#[command(name = "ticketing", version)]
+#[command(name = "ticketing", version = ticketing_node::version::get())]
 struct Cli {
     #[command(subcommand)]
     command: Command,

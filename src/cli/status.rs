@@ -188,8 +188,10 @@ fn print_summary(status: &NodeStatus, waiting: u64) {
 }
 
 fn print_members(status: &NodeStatus) {
+    let versions = status.members.iter().filter_map(|it| it.version.as_ref());
+    let version_width = versions.map(String::len).fold("version".len(), usize::max);
     outln!(
-        "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<7}  address",
+        "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<version_width$}  address",
         "slot",
         "node id",
         "role",
@@ -204,7 +206,7 @@ fn print_members(status: &NodeStatus) {
     let shown = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
     for member in &status.members {
         outln!(
-            "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<7}  {}",
+            "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<version_width$}  {}",
             member.slot.map_or("-".to_owned(), |slot| slot.to_string()),
             member.node_id,
             member.role,

@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
 pub(super) const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -32,6 +33,8 @@ impl Metrics {
             metric
         }
         let mut registry = Registry::with_prefix("ticketing_gateway");
+        let build = Info::new([("version", ticketing_node::version::get())]);
+        registry.register("build", "Gateway version", build);
         // From 0.5 ms to beyond the longest wait.
         let durations = Durations::new_with_constructor(|| {
             Histogram::new(exponential_buckets(0.0005, 2.0, 20))

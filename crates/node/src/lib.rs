@@ -13,3 +13,4 @@ pub mod limits;
 pub mod runtime;
 pub mod security;
 pub mod server;
+pub mod version;

@@ -50,7 +50,7 @@ impl Config {
             },
             cluster_id,
         };
-        profile.value(Profile::VERSION, env!("CARGO_PKG_VERSION"));
+        profile.value(Profile::VERSION, crate::version::get());
         profile.value("durability", format!("{durability:?}").to_lowercase());
         profile.value("tls", if tls.is_some() { "on" } else { "off" });
         for (name, value) in limits.values().into_iter().chain(raft.values()) {
