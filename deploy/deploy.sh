@@ -5,13 +5,13 @@ set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
 
-BINARY=$2
 DRY_RUN=${DRY_RUN:-}
 
 main() {
 	local slot healthy=1
 	read_inventory "$1"
-	VERSION=$(version_of "$BINARY") || { echo "cannot run $BINARY on this machine; set BINARY to a release build" >&2; exit 1; }
+	BINARY=$(unpack_binary "$2")
+	VERSION=$(version_of "$BINARY")
 	[[ -z $(cluster_id) ]] || require_cluster
 	check_hosts
 	if [[ -z $(cluster_id) ]]; then
@@ -49,7 +49,7 @@ main() {
 	[[ $RESTART_NEEDED -eq 0 ]] || echo "the new settings need a restart; run make rolling-restart INVENTORY=$1"
 	for slot in $(active_slots); do
 		[[ -z $(current_version "$slot") || $(current_version "$slot") == "$VERSION" ]] || {
-			echo "not all nodes use $BINARY ($VERSION); run make upgrade INVENTORY=$1"; break; }
+			echo "not all nodes use $VERSION; run make upgrade INVENTORY=$1 BINARY=$2"; break; }
 	done
 	[[ $healthy -eq 1 ]] || { echo "not healthy within $HEALTHY_S s; see journalctl -u ticketing on the host" >&2; exit 1; }
 	require_complete

@@ -19,8 +19,9 @@ PENDING=()
 
 # Copies the new binary to all hosts and records the rollback version.
 prepare_upgrade() {
-	local binary=$1 version slot fallback
-	version=$(version_of "$binary") || { echo "cannot run $binary on this machine; set BINARY to a release build" >&2; return 1; }
+	local binary version slot fallback
+	binary=$(unpack_binary "$1")
+	version=$(version_of "$binary")
 	check_hosts
 	for slot in $(active_slots); do
 		TARGET[slot]=$version

@@ -6,6 +6,8 @@ lib=$(dirname "${BASH_SOURCE[0]}")
 source "$lib/inventory.sh"
 # shellcheck source=ssh.sh
 source "$lib/ssh.sh"
+# shellcheck source=artifact.sh
+source "$lib/artifact.sh"
 # shellcheck source=preflight.sh
 source "$lib/preflight.sh"
 # shellcheck source=cluster.sh

@@ -81,6 +81,10 @@ step() {
 copy_binary() {
 	as_root "$1" "$SSH_TIMEOUT_S" mkdir -p "$VERSIONS/$2"
 	put "$1" "$3" "$VERSIONS/$2/ticketing" 755 root
+	as_root "$1" "$SSH_TIMEOUT_S" "$VERSIONS/$2/ticketing" --version > /dev/null && return
+	as_root "$1" "$SSH_TIMEOUT_S" rm -r "$VERSIONS/$2"
+	echo "$(name_of "$1"): the binary does not run on this host; use a build for its architecture and glibc version" >&2
+	return 1
 }
 
 # copy_from_peer SLOT VERSION: copies a missing binary from another host. The hosts must have been probed.

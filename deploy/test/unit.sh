@@ -404,4 +404,29 @@ output=$(problems_with '2=s/.*//')
 [[ -z $output ]] || fail "a skipped node was reported: $output"
 SKIPPED=()
 
+# refused_artifact FILE ERROR
+refused_artifact() {
+	CASE_COUNT=$((CASE_COUNT + 1))
+	! unpack_binary "$1" > "$WORK/output" 2>&1 || fail "$1 was accepted"
+	grep -qF -- "$2" "$WORK/output" || fail "expected the error \"$2\", got: $(cat "$WORK/output")"
+}
+
+cd "$WORK"
+mkdir -p release/bin
+printf '#!/bin/sh\necho ticketing 1.0.0\n' > release/bin/ticketing
+tar -czf good.tar.gz release
+cmp "$(unpack_binary good.tar.gz)" release/bin/ticketing
+head -c -4 good.tar.gz | tee truncated.deb > truncated.tar.gz
+tar -czf other.tar.gz good.tar.gz
+echo 'echo ticketing 1.0.0' > notes
+for file in truncated.tar.gz truncated.deb other.tar.gz notes; do refused_artifact "$file" 'it is damaged, or is not'; done
+refused_artifact release 'is not a file'
+# An ELF header with an unknown machine.
+{ head -c 18 /bin/true; printf '\377\377'; tail -c +21 /bin/true; } > foreign
+refused_artifact foreign 'Exec format error'
+sha256sum good.tar.gz > SHA256SUMS
+unpack_binary good.tar.gz > /dev/null
+gzip < /dev/null >> good.tar.gz
+refused_artifact good.tar.gz 'does not match its checksum'
+
 echo "deploy-unit: $CASE_COUNT cases passed"
