@@ -9,7 +9,7 @@ WORKSPACE := --workspace --locked
 export SHARE_TEST_BUILD := --example buy_a_seat
 # DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
 CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
-# Names the commit in the version of `make build`. Without .git, pass COMMIT=.
+# Names the commit in the version of `make build` and `make dist`. Without .git, pass COMMIT=.
 export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
@@ -49,6 +49,9 @@ test: ## Run every test that needs neither root nor extra packages
 
 build: ## Build optimized ticketing and loadgen binaries
 	TICKETING_COMMIT=$(COMMIT) cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen
+
+dist: ## Build the archive, Debian package, image and libraries in target/dist; ONLY='archive go' BINARY=PATH TAG=
+	@scripts/dist.sh
 
 build-debug:
 	$(BUILD_DEBUG) --bin ticketing
@@ -134,13 +137,13 @@ compare: build ## Run the same load against etcd and ZooKeeper; ARGS=--publish a
 
 ## Deployment over ssh, each with INVENTORY=FILE (docs/guide/deploying.md)
 
-deploy: $(if $(BINARY),,build) ## Install a cluster on 3 or 5 hosts; BINARY=PATH DRY_RUN=1
+deploy: $(if $(BINARY),,build) ## Install a cluster on 3 or 5 hosts; BINARY=ARCHIVE|PACKAGE|PATH DRY_RUN=1
 	@deploy/deploy.sh '$(call required,INVENTORY)' $(DEPLOY_BINARY)
 
 rolling-restart: ## Restart the nodes one at a time
 	@deploy/roll.sh restart '$(call required,INVENTORY)'
 
-upgrade: $(if $(BINARY),,build) ## Roll out a new binary; BINARY=PATH
+upgrade: $(if $(BINARY),,build) ## Roll out a new binary; BINARY=ARCHIVE|PACKAGE|PATH
 	@deploy/roll.sh upgrade '$(call required,INVENTORY)' $(DEPLOY_BINARY)
 
 rollback: ## Return to the previous binary

@@ -5,6 +5,7 @@ set -euo pipefail
 target=${TARGET_DIR:?run this script through make}
 debug=$target/debug
 release=$target/release
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 
 fail() {
 	echo "error: $*" >&2

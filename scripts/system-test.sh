@@ -13,6 +13,13 @@ powercut() {
 	SEED=${SEED:-7} ROUNDS=${ROUNDS:-50} timeout 900 "$debug/ticketing-powercut" "$1"
 }
 
+# need_dist PART...: builds these release files, unless DIST names existing ones.
+need_dist() {
+	[[ ${DIST:-} ]] || DIST=$target/dist-test ONLY=$* scripts/dist.sh
+	DIST=$(realpath -e "${DIST:-$target/dist-test}")
+	export DIST
+}
+
 case ${1:-} in
 bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
@@ -73,12 +80,36 @@ alert-rules) # Unit tests of the alert rules; needs prometheus
 	;;
 deploy-unit) # Lints all shell scripts and tests the deployment logic; needs shellcheck
 	require shellcheck "Debian's shellcheck"
-	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh
+	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p*
 	deploy/test/unit.sh
 	;;
 deploy) # Deploys to simulated hosts; needs root, systemd, openssh-server and prometheus
 	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen
 	deploy/test/run.sh "${BINARY:-$release/ticketing}" "${LOADGEN:-$release/loadgen}"
+	;;
+dist-package) # Installs, upgrades and removes the Debian package in a clean root; needs as deploy, mmdebstrap and lintian
+	require mmdebstrap "Debian's mmdebstrap"
+	require lintian "Debian's lintian"
+	need_dist archive deb
+	ROOT_FS=$(mktemp -d -p /var/tmp)
+	trap 'rm -rf --one-file-system "$ROOT_FS"' EXIT
+	mmdebstrap --quiet --variant apt --include systemd,openssh-server,sudo,curl "${DEBIAN:-bookworm}" "$ROOT_FS"
+	# These cases need neither a binary nor loadgen.
+	ROOT_FS=$ROOT_FS CASES=package deploy/test/run.sh /bin/false /bin/false
+	;;
+dist-upgrade) # Upgrades a cluster from OLDER=FILE (default: the debug build) and rolls back, under load; needs as deploy
+	need_dist archive deb
+	[[ ${OLDER:-} && ${LOADGEN:-} ]] || build_debug --bin loadgen
+	OLDER=$(realpath -e "${OLDER:-$debug/ticketing}") CASES=upgrade deploy/test/run.sh /bin/false "${LOADGEN:-$debug/loadgen}"
+	;;
+dist-libraries) # Installs each library from its package and runs its README's example; needs root and their toolchains
+	need_dist archive go java php python rust typescript
+	scripts/test-dist.sh libraries
+	;;
+dist-container) # Runs the image and the Compose file; needs root, podman, runc, netavark, aardvark-dns and podman-compose
+	require podman-compose "Debian's podman-compose"
+	need_dist archive image
+	scripts/test-dist.sh container
 	;;
 powercut)
 	build_debug --bin ticketing-powercut

@@ -36,7 +36,7 @@ define_steps() {
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
 	done < <(sed -n 's/^\([a-z0-9-]*\)).*/\1/p' scripts/system-test.sh)
 	while read -r name; do
-		[[ $name == run ]] || step "deploy-$name" system-test SUITE=deploy "CASES=$name"
+		[[ $name =~ ^(run|package|upgrade)$ ]] || step "deploy-$name" system-test SUITE=deploy "CASES=$name"
 	done < <(grep -l '^begin_case ' deploy/test/*.sh | xargs basename -s .sh)
 
 	step cluster-failover failover ROUNDS=10
@@ -60,13 +60,18 @@ needs_of() {
 	test | bounds | cluster-*) echo mkfs.ext4:e2fsprogs ;;&
 	cluster-*) echo ip:iproute2 nft:nftables ;;&
 	*shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
-	*shop | test-clients) echo python3:python3-venv ;;&
+	*shop | test-clients | dist-libraries) echo python3:python3-venv ;;&
 	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&
 	powercut-nosync) echo git:git patch:patch ;;
 	php-shop) echo /usr/sbin/nginx:nginx '/usr/sbin/php-fpm*:php-fpm' '/usr/lib/php/*/pdo_pgsql.so:php-pgsql' ;;&
-	php-shop | test-clients) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
+	php-shop | test-clients | dist-libraries) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
 	test-clients) echo phpunit:phpunit phpcs:php-codesniffer curl:curl jq:jq ruby:ruby ;;&
-	test-clients) echo go:golang node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;
+	test-clients | dist-libraries) echo go:golang zip:zip node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;&
+	dist-*) echo root jq:jq objcopy:binutils ;;&
+	dist-package) echo mmdebstrap:mmdebstrap lintian:lintian ;;&
+	dist-package | dist-upgrade) echo dh:debhelper ;;&
+	dist-container) echo podman:podman runc:runc podman-compose:podman-compose go:golang curl:curl ip:iproute2 ;;&
+	dist-container) echo iptables:iptables /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns ;;
 	waiting-room) echo haproxy:haproxy ;;
 	proxies) echo haproxy:haproxy nginx:nginx ;;
 	fuzz) echo c++:g++ ;;
@@ -74,7 +79,7 @@ needs_of() {
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
 	deploy-unit) echo shellcheck:shellcheck ;;
-	deploy-*) echo root ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
+	deploy-* | dist-package | dist-upgrade) echo root ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
 	esac
 }
 

@@ -11,7 +11,7 @@ require_toolchain() {
 	case $1 in
 	rust) require cargo 'Rust' ;;
 	gateway) require_toolchain python && require curl 'curl' && require jq 'jq' && require ruby 'Ruby' ;;
-	go) require go 'Go 1.24 or later' ;;
+	go) require go 'Go 1.24 or later' && require zip zip ;;
 	typescript) require node 'Node.js 20 or later' && require npm 'npm' ;;
 	java) require javac 'JDK 17 or later' && require mvn 'Maven' ;;
 	python) require python3 'Python 3.10 or later' ;;

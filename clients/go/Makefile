@@ -3,7 +3,7 @@
 .PHONY: lint test package driver
 
 lint:
-	! gofmt -l . ../conformance/checker | grep .
+	! gofmt -l *.go internal testdata ../conformance/checker | grep .
 	go mod tidy -diff
 	go vet ./...
 	go vet -C ../conformance/checker .
@@ -11,7 +11,9 @@ lint:
 test:
 	go test -race -count 1 -timeout 2m .
 
-# A Go module is distributed as its source files.
+# A shared cache would keep an earlier build of the same version.
+package: export GOMODCACHE = $(CURDIR)/build/example/_modules
+package: export GOFLAGS += -modcacherw
 package:
 	rm -rf build/example && mkdir -p build/example
 	cd build/example && go mod init example && ../../../conformance/install-readme.sh ../../README.md go main.go

@@ -29,7 +29,7 @@ package:
 	cp src/test/readme/*.java $(PROJECT)/src/test/java
 	sed -n '/<dependency>/,/<.dependency>/p' README.md | sed '/<dependencies>/r /dev/stdin' src/test/readme/pom.xml >$(PROJECT)/pom.xml
 	cd $(PROJECT) && $(MVN) --quiet test -DforkCount=0 -Dtest=ShopTest,LockMetricsTest
-	cd $(PROJECT) && java -cp 'target/test-classes:../*' BuyASeat
+	cd $(PROJECT) && java -cp 'target/test-classes:.dist/*' BuyASeat
 
 driver:
 	$(MVN) --quiet test-compile

@@ -235,6 +235,7 @@ wanted_files() {
 	done
 	node_config "$slot" "$dir" > "$dest/ticketing.toml"
 	echo "$dest/ticketing.toml /etc/ticketing/ticketing.toml 644 root"
-	sed "s|@DATA@|${DATA[slot]}|g" "$DEPLOY_DIR/ticketing.service" > "$dest/ticketing.service"
+	sed "/^StateDirectory/d; s|=/var/lib/ticketing|=${DATA[slot]}|; s|=/usr/bin/ticketing|=/opt/ticketing/current/ticketing|" \
+		"$DEPLOY_DIR/ticketing.service" > "$dest/ticketing.service"
 	echo "$dest/ticketing.service /etc/systemd/system/ticketing.service 644 root"
 }

@@ -88,6 +88,10 @@ is_lost() { [[ -n $(loss_reason "$1" "$2") ]]; }
 preflight_data() {
 	local slot=$1 cluster_id=$2 placed=$3 reported
 	reported=$(fact "$slot" cluster)
+	if [[ ! $(fact "$slot" package) =~ ^(not-installed)?$ ]]; then
+		echo 'the Debian package manages the node on this host; run apt-get purge ticketing'
+		return
+	fi
 	if [[ -n $reported && $reported != "$cluster_id" ]]; then
 		echo "the host has a node of another cluster ($reported); restore that cluster's state directory, or" \
 			'run systemctl disable --now ticketing and move /etc/ticketing aside'

@@ -85,6 +85,7 @@ echo "running=$running"
 echo "current=$(readlink /opt/ticketing/current || true)"
 echo "previous=$(readlink /opt/ticketing/previous || true)"
 
+echo "package=$(dpkg-query --show --showformat '${db:Status-Status}' ticketing 2> /dev/null || true)"
 if id ticketing > /dev/null 2>&1; then echo user=yes; else echo user=no; fi
 for file in /etc/ticketing/* /etc/systemd/system/ticketing.service /opt/ticketing/versions/*/ticketing; do
 	[[ -f $file ]] || continue

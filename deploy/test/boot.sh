@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Boots a test host with its own systemd and sshd, on an overlay of this machine's root file system. Runs as PID 1
-# in new namespaces.
+# Boots a test host with its own systemd and sshd, on an overlay of ROOT_FS or this machine's root file system. Runs
+# as PID 1 in new namespaces.
 # Usage: boot.sh DIR ADDRESS KEY IPV6_ADDRESS
 set -euo pipefail
 dir=$1 address=$2 key=$3 address6=$4
 root=$dir/root
 
 mkdir -p "$dir/layer" "$dir/work" "$dir/disk" "$root"
-mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/layer,workdir=$dir/work" "$root"
+mount -t overlay overlay -o "lowerdir=${ROOT_FS:-/},upperdir=$dir/layer,workdir=$dir/work" "$root"
 mount -t proc proc "$root/proc"
 # Read-only, so that the test host cannot change this machine's sysctls.
 mount -o bind,ro "$root/proc/sys" "$root/proc/sys"

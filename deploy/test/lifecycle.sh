@@ -62,7 +62,7 @@ lock_as billing billing/invoice
 
 begin_case "the gateway's unit serves a credential's keys, and stops cleanly"
 scp -qpr -F "$TEST_DIR/ssh.conf" -O "$INVENTORY.cluster/client-shop" root@10.99.0.10:/etc/ticketing-gateway
-sed 's|/usr/local/bin|/opt/ticketing/current|' "$DEPLOY/ticketing-gateway.service" |
+sed 's|/usr/bin|/opt/ticketing/current|' "$DEPLOY/ticketing-gateway.service" |
 	ssh -F "$TEST_DIR/ssh.conf" root@10.99.0.10 'cat > /run/systemd/system/ticketing-gateway.service'
 on_host "$TEST_DIR" 0 'useradd --system ticketing-gateway && chown -R ticketing-gateway: /etc/ticketing-gateway &&
 	systemctl start ticketing-gateway && for key in shop/http billing/http; do
@@ -85,22 +85,6 @@ done
 
 begin_case 'a rolling restart under load'
 under_load "$DEPLOY/roll.sh" restart "$INVENTORY"
-
-begin_case 'an upgrade under load'
-# The same binary with a different checksum.
-{ cat "$BINARY"; echo next; } > "$TEST_DIR/next"
-chmod +x "$TEST_DIR/next"
-under_load "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/next"
-expect_version "$(short_checksum "$TEST_DIR/next")"
-expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/next"
-expect_output 'nothing to change'
-
-
-begin_case 'a rollback under load'
-under_load "$DEPLOY/roll.sh" rollback "$INVENTORY"
-expect_version "$(short_checksum "$BINARY")"
-expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
-expect_output 'nothing to change'
 
 begin_case 'a broken binary stops the upgrade at the first node, and a rollback recovers'
 # Supports --version and fails on every other command.

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # make system-test SUITE=deploy: deploys to simulated hosts. Needs root, systemd, sshd and ip.
 # Usage: run.sh BINARY LOADGEN [DIR]. CASES selects lifecycle (default), tls, recovery or runbook.
+# scripts/system-test.sh prepares the cases package and upgrade.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID

@@ -5,7 +5,7 @@ declare(strict_types=1);
 namespace Ticketing\Tests;
 
 /**
- * Installs a copy of the package into an empty project, and runs the README there with other ports.
+ * Installs the package into an empty project, and runs the README there with other ports.
  *
  * @group package
  */
@@ -17,12 +17,13 @@ final class ReadmeTest extends TestCase
         $readme = strtr(file_get_contents(__DIR__ . '/../README.md'), [
             'http://127.0.0.1:8225' => $url = $this->gateway(),
             '127.0.0.1:9125' => stream_socket_get_name($statsd, false),
-            '$TICKETING' => dirname(__DIR__, 3),
         ]);
         preg_match_all('/^```\w+\n(.*?)^```/ms', $readme, $blocks);
         // The recipe for transactions needs PostgreSQL, so the php-shop suite runs it.
         [$install, $example, , $room, $test, $metrics] = $blocks[1];
 
+        $root = escapeshellarg(dirname(__DIR__, 3));
+        $install = "TICKETING_DIST=\$PWD/dist; make -C $root dist ONLY=php DIST=\"\$TICKETING_DIST\"; $install";
         $this->runWith('composer.json', '{"repositories": {"packagist.org": false}}', $install);
         $this->assertStringContainsString('selling A-12', $this->runWith('example.php', $example, 'php example.php'));
         $room .= "\$session = []; while (enter(new Client('$url'), \$session)); echo key(\$session);";
@@ -41,7 +42,7 @@ final class ReadmeTest extends TestCase
     {
         file_put_contents("$this->dir/$file", $content);
         $dir = escapeshellarg($this->dir);
-        exec("set -e; exec 2>&1; cd $dir; export COMPOSER_MIRROR_PATH_REPOS=1; $commands", $lines, $status);
+        exec("set -e; exec 2>&1; cd $dir; $commands", $lines, $status);
         $this->assertSame(0, $status, $output = implode("\n", $lines));
         return $output;
     }

@@ -1,0 +1,11 @@
+# scripts/dist.sh prepares the context: `root` has the binary and its shared libraries, and `data` is empty.
+FROM scratch
+COPY root /
+# A new volume inherits this owner.
+COPY --chown=65532:65532 data /var/lib/ticketing
+USER 65532:65532
+ENV PATH=/usr/bin
+VOLUME /var/lib/ticketing
+EXPOSE 5225 7225 8225
+ENTRYPOINT ["ticketing"]
+CMD ["serve", "--listen=0.0.0.0:5225", "--admin=127.0.0.1:7225", "--data-dir=/var/lib/ticketing/data", "--allow-cleartext"]

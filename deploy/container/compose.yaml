@@ -1,0 +1,36 @@
+# One Ticketing node and its HTTP gateway, for development and CI. Load the release's image first, and keep
+# seccomp.json beside this file. The default tokens are public, so the ports are published only on loopback.
+x-ticketing: &ticketing
+  image: localhost/ticketing:@VERSION@
+  read_only: true
+  cap_drop: [ALL]
+  environment:
+    TICKETING_CLIENT_TOKEN: ${TICKETING_CLIENT_TOKEN:-development-client-token}
+    TICKETING_ADMIN_TOKEN: ${TICKETING_ADMIN_TOKEN:-development-admin-token}
+    TICKETING_GATEWAY_TOKEN: ${TICKETING_GATEWAY_TOKEN:-development-gateway-token}
+
+services:
+  node:
+    <<: *ticketing
+    command: serve --listen 0.0.0.0:5225 --admin 0.0.0.0:7225 --data-dir /var/lib/ticketing/data --allow-cleartext
+    # The default profile blocks io_uring.
+    security_opt: [seccomp=seccomp.json]
+    ulimits:
+      # Enough for small io_uring queues, and as much as a rootless engine usually allows.
+      memlock: 8388608
+    ports: ["127.0.0.1:5225:5225", "127.0.0.1:7225:7225"]
+    volumes: ["data:/var/lib/ticketing"]
+    healthcheck:
+      test: [CMD, ticketing, status]
+      interval: 2s
+      start_period: 30s
+
+  gateway:
+    <<: *ticketing
+    # The drain must end within the 10 s that the engine waits before SIGKILL.
+    command: gateway --listen 0.0.0.0:8225 --connect node:5225 --allow-cleartext --drain-timeout 3s
+    depends_on: [node]
+    ports: ["127.0.0.1:8225:8225"]
+
+volumes:
+  data:

@@ -1,0 +1,66 @@
+# shellcheck shell=bash
+# The Debian package and the archive in DIST, on hosts whose ROOT_FS is a minimal Debian without Rust.
+
+host() { on_host "$TEST_DIR" 0 "set -e; export DEBIAN_FRONTEND=noninteractive; $1"; }
+main_pid() { host "systemctl show --property MainPID --value $1"; }
+# The node listens once it can serve, and `lock` retries until then.
+TAKE_LOCK='ticketing lock probe --connect 127.0.0.1:5225 --wait 60 -- printenv TICKETING_TOKEN'
+HTTP_ACQUIRE='curl -sS --retry 6 --retry-connrefused 127.0.0.1:8225/v1/acquire --json "{\"key\": \"seat\", \"lease_s\": 250}"'
+expect_seat_held() { host "$TAKE_LOCK; ticketing locks --key seat" | grep -F "$token" || fail 'the lock was lost'; }
+
+begin_case 'lintian reports no error'
+lintian --fail-on error --allow-root "$DIST"/ticketing_*.deb
+# The next version has another default config.
+dpkg-deb --raw-extract "$DIST"/ticketing_*.deb "$TEST_DIR/next"
+sed -i 's/^Version: .*/&+next/' "$TEST_DIR/next/DEBIAN/control"
+echo '# next' >> "$TEST_DIR/next/etc/ticketing/ticketing.toml"
+dpkg-deb -Znone --build "$TEST_DIR/next" "$TEST_DIR/next.deb"
+scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb "$TEST_DIR/next.deb" root@10.99.0.10:/tmp
+
+begin_case 'the package installs, and grants a lock within a minute'
+began=$SECONDS
+host "! command -v cargo rustc cc || exit; apt-get install -qq /tmp/ticketing_*.deb; $TAKE_LOCK"
+echo "granted after $((SECONDS - began)) s"
+((SECONDS - began < 60)) || fail 'that took too long'
+host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway || exit; systemd-analyze verify ticketing{,-gateway}.service
+	ls /usr/share/{man/man1/ticketing-serve.1.gz,bash-completion/completions/ticketing,ticketing/{alerts.yml,grafana.json}}'
+[[ $(host "stat -c %U /proc/$(main_pid ticketing)") == ticketing ]] || fail 'the node runs as another user'
+
+begin_case 'the gateway works once it is enabled, and everything names the commit'
+token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | cut -d '"' -f 4)
+expect_seat_held
+version=$(host 'ticketing --version')
+[[ $version == 'ticketing '*+* ]] || fail "$version names no commit"
+expect_exit 0 host 'ticketing status; curl -sS 127.0.0.1:7225/metrics 127.0.0.1:8225/metrics | grep build_info'
+expect_output "$version ·"
+expect_output "ticketing_build_info{version=\"${version#* }\""
+expect_output "ticketing_gateway_build_info{version=\"${version#* }\""
+
+begin_case 'make deploy refuses a host that has the package'
+printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$DIST"/ticketing_*.deb
+expect_output 'run apt-get purge ticketing'
+
+begin_case 'an upgrade restarts both services, and keeps the locks and an edited config'
+node=$(main_pid ticketing) gateway=$(main_pid ticketing-gateway)
+host 'echo "shards = 2" >> /etc/ticketing/ticketing.toml; apt-get install -qq -o Dpkg::Options::=--force-confold /tmp/next.deb'
+[[ ! $(main_pid ticketing) =~ ^(0|$node)$ && ! $(main_pid ticketing-gateway) =~ ^(0|$gateway)$ ]] || fail 'a service was not restarted'
+expect_seat_held
+host 'ticketing status | grep "2 shards"'
+
+for removal in remove purge; do
+	begin_case "$removal stops the services and keeps the data, which the older package can use"
+	expect_exit 0 host "apt-get $removal -qq ticketing"
+	[[ $(main_pid ticketing) == 0 && $(main_pid ticketing-gateway) == 0 ]] || fail 'a service still runs'
+	if [[ $removal == purge ]]; then
+		expect_output 'keeping the data in /var/lib/ticketing'
+		host 'test ! -e /etc/ticketing'
+	fi
+	host 'apt-get install -qq -o Dpkg::Options::=--force-confold /tmp/ticketing_*.deb'
+	expect_seat_held
+done
+
+begin_case 'the archive installs as the guide says'
+scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing-*-linux.tar.gz root@10.99.0.11:
+on_host "$TEST_DIR" 1 "set -e; $(sed '1,/^## Any Linux/d' "$DEPLOY/../docs/guide/installing.md" | sed '1,/^```sh/d; /^```/,$d')
+	$TAKE_LOCK"

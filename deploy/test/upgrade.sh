@@ -1,0 +1,43 @@
+# shellcheck shell=bash
+# Upgrades and rollbacks between two different builds: from OLDER to the release files in DIST.
+
+printf '%s\n' 'node host-0.test' 'node host-1.test' 'node host-2.test client=locks-2.test:5225' \
+	'ssh_config ssh.conf' > "$INVENTORY"
+archive=$(echo "$DIST"/ticketing-*-linux.tar.gz)
+tar -xf "$archive" -C "$TEST_DIR" --strip-components 2 --wildcards '*/bin/ticketing'
+BINARY=$TEST_DIR/ticketing
+
+# Prints the version that the nodes report.
+reported_versions() {
+	on_host "$TEST_DIR" 0 '/opt/ticketing/current/ticketing status --json' | sed -n 's/.*"version": "\(.*\)".*/\1/p' | sort -u
+}
+
+begin_case 'the older build is deployed'
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$OLDER"
+older=$(on_host "$TEST_DIR" 0 'readlink /opt/ticketing/current')
+older_version=$(reported_versions)
+
+begin_case 'a binary that runs only on this machine is refused before any restart'
+printf '#!/bin/sh\n[ "$(cat /etc/hostname)" != host-2 ] && echo ticketing 9.9.9\n' > "$TEST_DIR/foreign"
+expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/foreign"
+expect_output 'slot 2 (host-2.test): the binary does not run on this host'
+expect_version "$older"
+
+begin_case 'an upgrade to the archive under load'
+under_load "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$archive"
+expect_version "$(short_checksum "$BINARY")"
+[[ $(reported_versions) != "$older_version" ]] || fail "both builds are $older_version; set OLDER to another one"
+[[ "ticketing $(reported_versions)" == "$("$BINARY" --version)" ]] || fail 'the nodes report another version'
+
+begin_case 'the Debian package has the same binary, and cannot be installed over a deployment'
+expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$DIST"/ticketing_*.deb
+expect_output 'nothing to change'
+scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb root@10.99.0.10:/tmp/ticketing.deb
+expect_exit 1 on_host "$TEST_DIR" 0 'dpkg --install /tmp/ticketing.deb'
+expect_output 'make deploy manages this host'
+
+begin_case 'a rollback under load'
+under_load "$DEPLOY/roll.sh" rollback "$INVENTORY"
+expect_version "$older"
+expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
+expect_output 'nothing to change'

@@ -1,0 +1,207 @@
+#!/usr/bin/env bash
+# Builds the release files in $DIST; see docs/guide/installing.md. ONLY='part part' selects some of them.
+. scripts/common.sh
+
+# The newest glibc that a tagged release may need. Building on Debian 12 meets it.
+GLIBC_MAX=2.34
+# Docker's default seccomp profile.
+SECCOMP_MODULE=github.com/moby/profiles/seccomp@v0.3.0
+
+read -ra parts <<<"${ONLY:-archive deb image go java php python rust typescript}"
+source=$PWD
+dist=$(realpath -m "${DIST:-$target/dist}")
+repository=$(sed -n 's/^repository = "\(.*\)"/\1/p' Cargo.toml)
+name=ticketing-$version-$(uname -m)
+engine=$(command -v podman || echo docker)
+umask 022
+
+# Prints the commands that a part needs, each followed by its Debian package.
+needs_of() {
+	case $1 in
+	archive | deb | image) echo cargo:rustup objcopy:binutils jq:jq ;;&
+	archive) ;;
+	deb) echo dh:debhelper ;;
+	image) echo "$engine:podman" go:golang ;;
+	go) echo zip:zip ;;
+	java) echo mvn:maven javac:default-jdk-headless ;;
+	php) echo composer:composer ;;
+	python) echo python3:python3-venv ;;
+	rust) echo cargo:rustup ;;
+	typescript) echo npm:npm ;;
+	*) fail "unknown part $1; choose from archive, deb, image, go, java, php, python, rust and typescript" ;;
+	esac
+}
+
+check_tag() {
+	[[ $TAG == "v$version" ]] || fail "the tag $TAG does not match the version in Cargo.toml; tag v$version, or change the version"
+	grep -qE "^## $version( |$)" CHANGELOG.md || fail "CHANGELOG.md has no section for $version"
+	[[ -f tests/fixtures/$version.tar.gz ]] || fail "there are no fixtures for $version; run make fixtures"
+	[[ $(git rev-parse -q --verify "$TAG^{commit}") == "$(git rev-parse HEAD)" && -z $(git status --porcelain) ]] ||
+		fail "this is not a clean checkout of the tag $TAG"
+	[[ -z ${BINARY:-} ]] || fail 'a tagged release is built from its source; omit BINARY'
+}
+
+# Lays out the server's files in $work/$name, as under /usr or /usr/local.
+stage_server() {
+	local binary=${BINARY:-$release/ticketing} root=$work/$name reported glibc
+	# shellcheck disable=SC2119
+	[[ -n ${BINARY:-} ]] || TICKETING_COMMIT=$COMMIT build_release
+	reported=$("$(realpath "$binary")" --version | sed -n 1p) || fail "cannot run $binary; give a ticketing binary for this machine"
+	[[ ${reported%+*} == "ticketing $version" ]] || fail "$binary is \"$reported\", but this is the source of ticketing $version"
+	[[ $reported == *+* ]] || echo "warning: $binary names no commit; build it with make build, and without .git pass COMMIT=" >&2
+	glibc=$(objdump -p "$binary" | grep -o 'GLIBC_[0-9.]\+' | cut -d _ -f 2 | sort -V | tail -n 1)
+	echo "$reported needs glibc $glibc"
+	[[ -z ${TAG:-} ]] || sort -CV <<<"$glibc"$'\n'"$GLIBC_MAX" || fail "a release must run on glibc $GLIBC_MAX; build it on Debian 12"
+
+	mkdir -p "$root"/{bin,lib/{systemd/system,sysusers.d}} \
+		"$root"/share/{ticketing,doc/ticketing,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
+	objcopy --only-keep-debug "$binary" "$work/ticketing.debug"
+	objcopy --strip-all --remove-section .comment --add-gnu-debuglink "$work/ticketing.debug" "$binary" "$root/bin/ticketing"
+	cp deploy/*.service "$root/lib/systemd/system"
+	sed -i 's|=/usr/bin/ticketing|=/usr/local/bin/ticketing|' "$root"/lib/systemd/system/*
+	cp deploy/debian/ticketing.sysusers "$root/lib/sysusers.d/ticketing.conf"
+	cp -r deploy/{proxies,debian/*.toml} "$root/share/ticketing"
+	cp deploy/alerts/ticketing.yml "$root/share/ticketing/alerts.yml"
+	cp deploy/grafana/ticketing.json "$root/share/ticketing/grafana.json"
+	cp LICENSE-* "$root/share/doc/ticketing"
+	cp CHANGELOG.md "$root/share/doc/ticketing/NEWS.md"
+	third_party_licenses >"$root/share/doc/ticketing/THIRD-PARTY"
+	"$root/bin/ticketing" man --dir "$root/share/man/man1"
+	"$root/bin/ticketing" completions bash >"$root/share/bash-completion/completions/ticketing"
+	"$root/bin/ticketing" completions zsh >"$root/share/zsh/site-functions/_ticketing"
+	"$root/bin/ticketing" completions fish >"$root/share/fish/vendor_completions.d/ticketing.fish"
+	chmod -R u=rwX,go=rX "$root"
+}
+
+# Prints the licenses of the code that is compiled into the binary.
+third_party_licenses() {
+	local crate license manifest
+	cargo tree --locked --package ticketing --edges normal --prefix none --format '{p}' | cut -d ' ' -f 1,2 >"$work/crates"
+	cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
+		jq -r '.packages[] | select(.source) | ["\(.name) v\(.version)", .license, .manifest_path] | @tsv' |
+		while IFS=$'\t' read -r crate license manifest; do
+			grep -qxF "$crate" "$work/crates" || continue
+			printf '\n==== %s: %s\n\n' "$crate" "$license"
+			find "${manifest%/*}" -maxdepth 2 -type f -regextype egrep -iregex '.*/(licen[cs]e|copying|notice)[^/]*' -exec cat {} +
+		done
+	printf '\n==== uPlot: MIT\n\n' | cat - crates/node/src/admin/uplot/LICENSE
+}
+
+pack() {
+	tar --create --gzip --owner 0 --group 0 --sort name --file "$out/$1" "${@:2}"
+}
+
+# Each part runs in an empty directory, and writes to $out.
+build_archive() {
+	pack "$name-linux.tar.gz" -C "$work" "$name"
+	pack "$name-linux-debug.tar.gz" -C "$work" ticketing.debug
+}
+
+build_deb() {
+	mkdir package && cd package
+	cp -r "$source/deploy/debian" "$work/$name/"{bin,share} .
+	cp "$source"/deploy/*.service debian
+	[[ -z $repository ]] || sed -i "1a Homepage: $repository" debian/control
+	printf 'ticketing (%s) stable; urgency=medium\n\n  * See NEWS.md.\n\n -- %s  %s\n' \
+		"${version/-/\~}" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
+	DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent debian/rules binary >/dev/null
+	mv ../*.deb "$out"
+}
+
+build_image() {
+	local profile
+	mkdir -p root/usr/share data
+	cp -r "$work/$name/bin" root/usr
+	cp -r "$work/$name/share/doc" root/usr/share
+	# Use the libraries that the binary was linked against, so that the image needs no base.
+	ldd root/usr/bin/ticketing | grep -o '/[^ ]*' | xargs cp --parents --dereference -t root
+	find /usr/share/doc/{libc6,libgcc-s1}/copyright -exec cp --parents -t root {} + || true
+	"$engine" build --quiet --tag "localhost/ticketing:$version" --file "$source/deploy/container/Dockerfile" \
+		--label "org.opencontainers.image.version=$(root/usr/bin/ticketing --version | cut -d ' ' -f 2)" \
+		${repository:+--label "org.opencontainers.image.source=$repository"} .
+	# Not compressed, because the Podman of Debian 12 fails to load that.
+	"$engine" save "localhost/ticketing:$version" >"$out/$name-image.tar"
+	sed "s/@VERSION@/$version/" "$source/deploy/container/compose.yaml" >"$out/compose.yaml"
+	profile=$(go mod download -json "$SECCOMP_MODULE" | jq -r '.Dir // error(.Error)')/default.json
+	jq '.syscalls += [{names: ["io_uring_setup", "io_uring_enter", "io_uring_register"], action: "SCMP_ACT_ALLOW"}]' \
+		"$profile" >"$out/seccomp.json"
+}
+
+# stage_library LANGUAGE PATH...: copies these files of a library, its README and the licenses.
+stage_library() {
+	(cd "$source/clients/$1" && cp -r --parents -t "$OLDPWD" README.md "${@:2}")
+	cp "$source"/LICENSE-* .
+}
+
+# A directory for GOPROXY=file://, as in https://go.dev/ref/mod#goproxy-protocol.
+build_go() {
+	local module versions
+	module=$(sed -n 's/^module //p' "$source/clients/go/go.mod")
+	versions=goproxy/$module/@v
+	mkdir -p "$versions" "$module@v$version"
+	cp "$source"/clients/go/{*.go,go.mod,go.sum,README.md} "$source"/LICENSE-* "$module@v$version"
+	zip -qrDX "$versions/v$version.zip" "$module@v$version"
+	cp "$source/clients/go/go.mod" "$versions/v$version.mod"
+	echo "{\"Version\": \"v$version\"}" >"$versions/v$version.info"
+	echo "v$version" >"$versions/list"
+	pack "ticketing-client-go-$version.tar.gz" goproxy
+}
+
+build_java() {
+	stage_library java pom.xml src/main
+	install -D -m 644 -t src/main/resources/META-INF LICENSE-*
+	mvn --batch-mode --quiet -Dmaven.test.skip package org.apache.maven.plugins:maven-source-plugin:3.3.1:jar-no-fork
+	mv target/ticketing-client-"$version"{,-sources}.jar "$out"
+}
+
+build_php() {
+	stage_library php composer.json src
+	COMPOSER_ALLOW_SUPERUSER=1 composer archive --quiet --format tar.gz --dir "$out" --file "ticketing-client-php-$version"
+}
+
+build_python() {
+	stage_library python pyproject.toml src
+	python3 -m venv .venv
+	.venv/bin/pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$out" .
+}
+
+build_rust() {
+	cargo package --quiet --manifest-path "$source/Cargo.toml" --target-dir . --allow-dirty --no-verify --exclude-lockfile \
+		--package ticketing-protocol --package ticketing-client
+	mv package/*.crate "$out"
+}
+
+build_typescript() {
+	stage_library typescript package{,-lock}.json tsconfig.json build-cjs.js src test/driver.ts
+	npm ci --silent --prefer-offline --no-audit --no-fund
+	npm pack --silent --pack-destination "$out"
+}
+
+for manifest in clients/{java/pom.xml,php/composer.json,python/pyproject.toml,typescript/package.json}; do
+	grep -qE "^ {0,4}[<\"]?version[>\": =]+${version}[<\"]" "$manifest" || fail "set the version in $manifest to $version"
+done
+[[ -z ${TAG:-} ]] || check_tag
+for part in "${parts[@]}"; do
+	needs=$(needs_of "$part")
+	for need in $needs; do require "${need%:*}" "${need#*:}, or leave $part out with ONLY='part part'"; done
+done
+[[ -f $dist/SHA256SUMS || -z $(ls -A "$dist" 2>/dev/null) ]] || fail "$dist has other files; set DIST to an empty directory"
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+out=$work/out
+mkdir "$out"
+[[ ! ${parts[*]} =~ archive|deb|image ]] || stage_server
+for part in "${parts[@]}"; do
+	echo "-- $part"
+	mkdir "$work/$part" && cd "$work/$part"
+	"build_$part"
+done
+
+cd "$out"
+sha256sum -- * >../SHA256SUMS
+# Remove only the files of the last build, which would not match the new checksums.
+[[ ! -f $dist/SHA256SUMS ]] || (cd "$dist" && cut -c 67- SHA256SUMS | xargs rm -f)
+mkdir -p "$dist"
+mv -- * ../SHA256SUMS "$dist"
+ls -sh1 "$dist"
+echo "the release files are in $dist"

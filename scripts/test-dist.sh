@@ -1,0 +1,102 @@
+#!/usr/bin/env bash
+# Tests the release files in $DIST as a user would. Usage: test-dist.sh libraries|container. Needs root.
+. scripts/common.sh
+
+# In its own namespaces, the test can hide the clone or use the default ports, and its processes end with it.
+if [[ -z ${INNER_DIR:-} ]]; then
+	((EUID == 0)) || fail 'this suite needs root'
+	dir=$(mktemp -d -p /var/tmp)
+	trap 'rm -rf "$dir"' EXIT
+	cp -r "$DIST" "$dir/dist"
+	# The libraries download their dependencies.
+	[[ $1 == libraries ]] || network=--net
+	INNER_DIR=$dir unshare --mount --pid --fork --kill-child --mount-proc ${network:+"$network"} "$0" "$1"
+	exit
+fi
+export TICKETING_DIST=$INNER_DIR/dist
+(cd "$TICKETING_DIST" && sha256sum --quiet --check SHA256SUMS)
+
+# example LANGUAGE FENCE FILE SETUP RUN: follows a library's README in a new project, and runs its first example.
+example() (
+	echo "-- $1"
+	mkdir "$INNER_DIR/$1" && cd "$INNER_DIR/$1"
+	eval "$4"
+	FIRST_ONLY=1 ../clients/conformance/install-readme.sh "../clients/$1/README.md" "$2" "$3"
+	sed -i "s|http://127.0.0.1:8225|$url|" "$3"
+	eval "$5" | grep 'A-12 with fencing token [0-9]'
+)
+
+libraries() {
+	local address url
+	cp --parents -t "$INNER_DIR" clients/*/README.md clients/conformance/install-readme.sh
+	mount -t tmpfs tmpfs "$PWD"
+	cd "$INNER_DIR"
+	tar -xf dist/ticketing-*-linux.tar.gz --strip-components 1
+	read -r _ _ _ _ address _ < <(bin/ticketing serve --data-dir data --listen 127.0.0.1:0 2>node.log)
+	read -r _ _ _ _ _ url < <(bin/ticketing gateway --connect "$address" --listen 127.0.0.1:0 2>gateway.log)
+	export TEST_CLIENT_CONFIG=$INNER_DIR/client.toml GOMODCACHE=$INNER_DIR/modules COMPOSER_ALLOW_SUPERUSER=1
+	echo "connect = [\"$address\"]" >"$TEST_CLIENT_CONFIG"
+	# Maven would otherwise find a copy from an earlier run.
+	mkdir -p ~/.m2/repository/io/ticketing && mount -t tmpfs tmpfs ~/.m2/repository/io/ticketing
+	example go go main.go 'go mod init example' 'go run .'
+	example java java BuyASeat.java : "java -cp ~/.m2/repository/io/ticketing/*/$version/*-$version.jar BuyASeat.java"
+	example php php buy.php 'echo "{\"repositories\": {\"packagist.org\": false}}" >composer.json' 'php buy.php'
+	example python python buy.py 'python3 -m venv .venv && . .venv/bin/activate' 'python buy.py'
+	example rust rust,no_run src/main.rs 'cargo init --quiet --name example --vcs none' 'cargo run --quiet'
+	example typescript js buy.mjs 'echo {} >package.json' 'node buy.mjs'
+}
+
+# refused TEXT OPTION...: the image must fail and print TEXT.
+refused() {
+	! podman run --rm --timeout 60 --env TICKETING_CLIENT_TOKEN=development-client-token --ulimit nofile=4096 --ulimit nproc=4096 \
+		"${@:2}" "localhost/ticketing:$version" 2>output || fail "the node ran with ${*:2}"
+	grep -F -- "$1" output || fail "with ${*:2}: $(cat output)"
+}
+
+acquire() {
+	curl -sS --retry 6 --retry-all-errors -H 'Authorization: Bearer development-gateway-token' 127.0.0.1:8225/v1/acquire \
+		--json '{"key": "seat/A-12", "lease_s": 250}'
+}
+
+# Runs a Podman with its own storage and network.
+container() {
+	cd "$TICKETING_DIST"
+	ip link set lo up
+	mount -t tmpfs tmpfs /run
+	export CONTAINERS_STORAGE_CONF=$INNER_DIR/storage.conf CONTAINERS_CONF=$INNER_DIR/containers.conf
+	printf '[storage]\ndriver = "vfs"\nrunroot = "/run/storage"\ngraphroot = "%s"\n' "$INNER_DIR/storage" >"$CONTAINERS_STORAGE_CONF"
+	# Podman's default limits can exceed what this machine allows.
+	printf 'services:\n' >compose.override.yaml
+	printf '  %s: {ulimits: {nofile: 4096, nproc: 4096}}\n' node gateway >>compose.override.yaml
+	cat >"$CONTAINERS_CONF" <<-END
+		engine = { runtime = "runc", cgroup_manager = "cgroupfs", events_logger = "file" }
+		network = { network_backend = "netavark", network_config_dir = "/run/networks" }
+	END
+	podman load --quiet --input ticketing-*-image.tar
+
+	echo "-- the errors for Docker's default profile, little lockable memory and a directory of root's"
+	jq 'del(.syscalls[-1])' seccomp.json >default.json
+	refused '--security-opt seccomp=seccomp.json' --security-opt seccomp=default.json
+	refused '--ulimit memlock=' --security-opt seccomp=seccomp.json --ulimit memlock=65536
+	mkdir root-owned
+	refused 'Permission denied' --security-opt seccomp=seccomp.json --volume "$PWD/root-owned:/var/lib/ticketing"
+
+	echo '-- the node and the gateway grant a lock, as a user other than root'
+	podman-compose up --detach
+	acquire | grep '"token"'
+	podman exec dist_node_1 ticketing status
+	podman top dist_node_1 user seccomp | grep '^65532 *filter'
+	tar -xf ticketing-*-linux.tar.gz --strip-components 1
+	TICKETING_CLIENT_TOKEN=development-client-token bin/ticketing lock native --connect 127.0.0.1:5225 -- true
+
+	echo '-- SIGTERM stops both, and the volume keeps the lock'
+	podman-compose stop
+	[[ $(podman ps --all --format '{{.ExitCode}}' | xargs) == '0 0' ]] || fail "$(podman ps --all)"
+	podman-compose down
+	podman-compose up --detach
+	acquire | grep '"code":"held"'
+	podman-compose down --volumes
+}
+
+"$1"
+echo "$1: passed in $SECONDS s"
