@@ -91,6 +91,11 @@ test-clients: ## Test the client libraries (needs their toolchains); CLIENT='go 
 test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step step' LIST=1
 	@scripts/test-all.sh
 
+fixtures: ## Record this version's data directories and peer traffic in tests/fixtures
+	@mkdir -p tests/fixtures
+	FIXTURE=$(CURDIR)/tests/fixtures/$$(cargo pkgid | sed 's/.*[#@]//').tar.gz \
+		cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
+
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
 

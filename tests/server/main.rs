@@ -8,6 +8,7 @@ mod clocks;
 mod diagnostics;
 mod discovery;
 mod durability;
+mod fixtures;
 mod gateway;
 mod health;
 mod history;

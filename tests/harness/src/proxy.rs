@@ -1,7 +1,10 @@
 //! A TCP proxy that injects network faults between a client and a server.
 
 use fastrand::Rng;
+use std::fs::File;
+use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -48,6 +51,12 @@ pub struct FaultProxy {
 impl FaultProxy {
     /// Starts a proxy on a free port.
     pub async fn to(server: SocketAddr) -> Self {
+        Self::recording(server, None).await
+    }
+
+    /// Also saves the bytes that the Nth client sent and received, in `PREFIX.N.sent` and
+    /// `PREFIX.N.received`.
+    pub async fn recording(server: SocketAddr, prefix: Option<PathBuf>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("local address");
         let (fault, faults) = watch::channel(NetworkFault::None);
@@ -63,11 +72,15 @@ impl FaultProxy {
                 let (faults, mut reset) = (faults.clone(), reset.clone());
                 reset.mark_unchanged();
                 let rng = seeds.fork();
+                let transcripts = ["sent", "received"].map(|direction| {
+                    let name = format!("{}.{direction}", connections.len());
+                    Some(File::create(prefix.as_ref()?.with_extension(name)).expect("create file"))
+                });
                 connections.spawn(async move {
                     tokio::select! {
                         biased;
                         _ = reset.changed() => {}
-                        () = relay(client, server, faults, rng) => {}
+                        () = relay(client, server, faults, rng, transcripts) => {}
                     }
                 });
             }
@@ -112,6 +125,7 @@ async fn relay(
     server: TcpStream,
     faults: watch::Receiver<NetworkFault>,
     mut rng: Rng,
+    [sent, received]: [Option<File>; 2],
 ) {
     for stream in [&client, &server] {
         // With zero linger, dropping the socket sends a TCP reset.
@@ -122,8 +136,8 @@ async fn relay(
     let (from_server, to_server) = server.into_split();
     let (up, down) = (rng.fork(), rng.fork());
     tokio::select! {
-        () = pump(from_client, to_server, faults.clone(), true, up) => {}
-        () = pump(from_server, to_client, faults.clone(), false, down) => {}
+        () = pump(from_client, to_server, faults.clone(), true, up, sent) => {}
+        () = pump(from_server, to_client, faults.clone(), false, down, received) => {}
     }
 }
 
@@ -133,6 +147,7 @@ async fn pump(
     mut faults: watch::Receiver<NetworkFault>,
     to_server: bool,
     mut rng: Rng,
+    mut transcript: Option<File>,
 ) {
     let mut buffer = vec![0; 16 << 10];
     let mut remaining: Option<usize> = None;
@@ -189,6 +204,9 @@ async fn pump(
             remaining = reset_after;
         }
         let forwarded = remaining.map_or(count, |remaining| remaining.min(count));
+        if let Some(file) = &mut transcript {
+            file.write_all(&buffer[..forwarded]).expect("write file");
+        }
         if to.write_all(&buffer[..forwarded]).await.is_err() {
             return;
         }

@@ -15,10 +15,10 @@ use ticketing_harness::{Cluster, Options, wait_for};
 use ticketing_protocol::Reply;
 
 /// A fake wall clock and boot id for the processes that are started through [`Machine::binary`].
-struct Machine(TempDir);
+pub struct Machine(TempDir);
 
 impl Machine {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let machine = Self(temp_dir());
         let dir = machine.0.path().display();
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/server/clocks/machine.c");
@@ -37,11 +37,11 @@ impl Machine {
         machine
     }
 
-    fn binary(&self) -> PathBuf {
+    pub fn binary(&self) -> PathBuf {
         self.0.path().join("ticketing")
     }
 
-    fn options(&self) -> Options {
+    pub fn options(&self) -> Options {
         Options::shards(2).launcher(vec![self.binary().into()])
     }
 

@@ -11,7 +11,7 @@ mod escaping;
 mod generated_files;
 mod listening;
 mod mitm;
-mod peer_port;
+pub mod peer_port;
 mod redaction;
 mod replacement;
 mod squatter;
