@@ -111,6 +111,10 @@ dist-container) # Runs the image and the Compose file; needs root, podman, runc,
 	need_dist archive image
 	scripts/test-dist.sh container
 	;;
+workflows) # Lints the GitHub Actions workflows; needs actionlint, or Go to build it
+	command -v actionlint >/dev/null || actionlint() { go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12 "$@"; }
+	actionlint .github/workflows/*.yml
+	;;
 powercut)
 	build_debug --bin ticketing-powercut
 	powercut "$debug/ticketing"

@@ -72,6 +72,7 @@ needs_of() {
 	dist-package | dist-upgrade) echo dh:debhelper ;;&
 	dist-container) echo podman:podman runc:runc podman-compose:podman-compose go:golang curl:curl ip:iproute2 ;;&
 	dist-container) echo iptables:iptables /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns ;;
+	workflows) echo go:golang ;;
 	waiting-room) echo haproxy:haproxy ;;
 	proxies) echo haproxy:haproxy nginx:nginx ;;
 	fuzz) echo c++:g++ ;;
