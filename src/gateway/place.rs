@@ -6,7 +6,7 @@ use subtle::ConstantTimeEq as _;
 use ticketing_client::Sequence;
 use ticketing_core::auth::token::AuthToken;
 
-const FIELDS_BYTES: usize = 4 + 16 + 8 + 4 + 2 + 4;
+const FIELDS_BYTES: usize = 4 + 16 + 8 + 4 + 2 + 8 + 4;
 const SIGNATURE_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub(super) struct Place {
     pub ahead: Option<u32>,
     /// The last advised time until the next poll.
     pub interval_ms: u16,
+    /// When that poll is due, in Unix time.
+    pub due_ms: u64,
     /// A digest of the modes and the lease.
     pub terms: u32,
 }
@@ -41,6 +43,7 @@ impl Signer<'_> {
         bytes.put_u64(place.deadline_ms);
         bytes.put_u32(place.ahead.unwrap_or(u32::MAX));
         bytes.put_u16(place.interval_ms);
+        bytes.put_u64(place.due_ms);
         bytes.put_u32(place.terms);
         bytes.put_slice(&self.sign(&bytes)[..SIGNATURE_BYTES]);
         hex::encode(bytes)
@@ -61,6 +64,7 @@ impl Signer<'_> {
             deadline_ms: fields.get_u64(),
             ahead: Some(fields.get_u32()).filter(|&it| it != u32::MAX),
             interval_ms: fields.get_u16(),
+            due_ms: fields.get_u64(),
             terms: fields.get_u32(),
         })
     }

@@ -101,9 +101,11 @@ impl Places {
             },
             ahead: None,
             interval_ms: INTERVAL_MAX.as_millis() as u16,
+            due_ms: unix_ms(),
             terms,
         });
         place.attempt = number;
+        let lateness = Duration::from_millis(unix_ms().saturating_sub(place.due_ms));
         let attempt = identity.attempt(number, place.sequence);
         let all_terms = u64::from_be_bytes(digest([&signer.subject[..], &terms.to_be_bytes()]));
         let known = self.recent.borrow().get(attempt.name);
@@ -161,11 +163,12 @@ impl Places {
         let interval = interval(place.ahead.unwrap_or(0), estimated_wait, previous)
             .min(wait.max(INTERVAL_MIN));
         place.interval_ms = interval.as_millis() as u16;
+        place.due_ms = unix_ms() + u64::from(place.interval_ms);
         if interval <= URGENT_INTERVAL_MAX {
             self.urgent_until
                 .update(|it| it.max(Instant::now() + interval));
         }
-        spawn_local(keep_waiting(call, interval, permit));
+        spawn_local(keep_waiting(call, interval, lateness, permit));
         Ok(Reply::Waiting(Waiting {
             place: signer.encode(place),
             ahead: place.ahead,
@@ -308,20 +311,25 @@ async fn await_within(
 /// Keeps the caller's turn until its next request takes over. If none comes, dropping the call leaves
 /// the queue, and dropping the ticket releases the grant. A grant that comes early is kept until the
 /// poll is due, because a caller that follows the advice must not lose its turn.
+///
+/// The next poll may be twice as late as this one's `lateness`. Polls queue up in an overloaded shop, and
+/// with a fixed allowance, none of them would ever collect its grant.
 async fn keep_waiting<Ticket>(
     call: impl Future<Output = Result<Ticket, AcquireError>>,
     interval: Duration,
+    lateness: Duration,
     _permit: Option<OwnedSemaphorePermit>,
 ) {
     let due_at = tokio::time::Instant::now() + interval;
-    let absent_after = interval * INTERVALS_MISSED_MAX + *LATENESS_MAX;
+    let allowance = *LATENESS_MAX + (2 * lateness).min(INTERVAL_MAX);
+    let absent_after = interval * INTERVALS_MISSED_MAX + allowance;
     // Few places have a ticket, so the others should not reserve space for one.
     let granted = timeout(absent_after, call)
         .await
         .ok()
         .and_then(|it| it.ok().map(Box::new));
     if granted.is_some() {
-        sleep_until(due_at.max(tokio::time::Instant::now()) + *LATENESS_MAX).await;
+        sleep_until(due_at.max(tokio::time::Instant::now()) + allowance).await;
     }
 }
 
@@ -371,8 +379,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_early_grant_is_kept_until_its_poll_is_late() {
-        let began = tokio::time::Instant::now();
-        keep_waiting(async { Ok(()) }, INTERVAL_MAX, None).await;
-        assert_eq!(began.elapsed(), INTERVAL_MAX + *LATENESS_MAX);
+        for (lateness_s, extra_s) in [(0, 0), (4, 8), (600, 30)] {
+            let [lateness, extra] = [lateness_s, extra_s].map(Duration::from_secs);
+            let began = tokio::time::Instant::now();
+            keep_waiting(async { Ok(()) }, INTERVAL_MAX, lateness, None).await;
+            assert_eq!(began.elapsed(), INTERVAL_MAX + *LATENESS_MAX + extra);
+        }
     }
 }
