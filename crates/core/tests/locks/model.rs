@@ -288,10 +288,10 @@ impl Model {
 
     fn dismiss(&mut self, now: u64, key: Key, dismissal: Dismissal) {
         let waiters = self.queue(key);
+        let earlier_ms = self.dismissals[key].map_or(0, |it| it.until_ms);
         if dismissal.reason.is_none() {
             self.dismissals[key] = None;
-        } else if dismissal.duration_ms > 0 || !waiters.is_empty() {
-            let earlier_ms = self.dismissals[key].map_or(0, |it| it.until_ms);
+        } else if dismissal.duration_ms > 0 || !waiters.is_empty() || now < earlier_ms {
             self.dismissals[key] = Some(Dismissed {
                 at_ms: now,
                 until_ms: earlier_ms.max(now + u64::from(dismissal.duration_ms)),
