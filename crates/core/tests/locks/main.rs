@@ -106,3 +106,18 @@ fn handoffs(proposals: &ticketing_core::locks::Proposals) -> Vec<Vec<&[u8]>> {
     });
     groups.map(Vec::from).collect()
 }
+
+/// Does what the shard does with the replies to clients that have disconnected.
+fn return_undelivered(
+    table: &mut ticketing_core::locks::LockTable,
+    out: &mut ticketing_core::locks::Outputs,
+    is_gone: impl Fn(Origin) -> bool,
+) {
+    while let Some(position) = out.replies.iter().position(|it| is_gone(it.0)) {
+        if let (_, ticketing_core::locks::LockReply::Acquired { grant, .. }) =
+            out.replies.remove(position)
+        {
+            table.undelivered(0, grant, out);
+        }
+    }
+}

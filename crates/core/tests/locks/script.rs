@@ -39,6 +39,7 @@ pub struct Runner {
     log: VecDeque<Vec<u8>>,
     names: Vec<String>,
     grants: BTreeMap<String, GrantRef>,
+    gone: Vec<Origin>,
     out: Outputs,
 }
 
@@ -60,6 +61,7 @@ impl Runner {
             log: VecDeque::new(),
             names: Vec::new(),
             grants: BTreeMap::new(),
+            gone: Vec::new(),
             out: Outputs::default(),
         }
     }
@@ -152,7 +154,9 @@ impl Runner {
             }
             ["gone", client] => {
                 let (origin, _) = self.client(client);
-                self.table.disconnect(self.now_ms, origin);
+                if !self.table.disconnect(self.now_ms, origin) {
+                    self.gone.push(origin);
+                }
             }
             ["undelivered", client] => {
                 let grant = self.grants[client];
@@ -232,6 +236,7 @@ impl Runner {
         if !applied.is_empty() {
             words.push(applied);
         }
+        crate::return_undelivered(&mut self.table, &mut self.out, |it| self.gone.contains(&it));
         for (origin, reply) in self.out.replies.drain(..) {
             let name = &self.names[crate::request_id(origin) as usize - 1];
             let reply = match reply {

@@ -480,13 +480,11 @@ impl Node {
 
     fn drain(&mut self, shard: u16) {
         let mut out = std::mem::take(&mut self.out);
+        let is_gone = |origin| self.requests[&crate::request_id(origin)].is_gone;
+        crate::return_undelivered(&mut self.tables[usize::from(shard)], &mut out, is_gone);
         for (origin, reply) in out.replies.drain(..) {
             let id = crate::request_id(origin);
             let request = self.requests.get_mut(&id).expect("a known request");
-            assert!(
-                !request.is_gone,
-                "request {id} got {reply:?} after its disconnect"
-            );
             assert_eq!(
                 request.reply, None,
                 "request {id} got a second reply: {reply:?}"
