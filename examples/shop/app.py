@@ -85,15 +85,19 @@ def create_app(store: Store, locks: Client, room: Room, payments: "Payments") ->
     @app.post("/pay")
     def pay():
         order = current_order()
+        room.leave(session)  # in case that failed after the reservation
         if store.start_payment(order.id):
             payments.charge(order.id)
-            if not store.confirm(order.id):
-                payments.refund(order.id)
+            store.confirm(order.id)
+        if current_order().state == "expired":
+            payments.refund(order.id)
         return visit()
 
     @app.post("/leave")
     def leave():
         store.abandon(current_order().id)
+        if current_order().state in ("paying", "paid"):
+            return visit()
         room.leave(session)
         session.clear()
         return {"state": "left"}
@@ -120,11 +124,11 @@ def reserve_seats(store: Store, locks: Client, order_id: str, seats: list[str]):
 
 
 class Payments:
-    """Stands in for a payment provider. The order's id is the idempotency key of each call."""
+    """Stands in for a payment provider, which charges or refunds each order's id at most once."""
 
     def charge(self, order_id: str):
         time.sleep(float(os.environ["PAYMENT_S"]))
-        log.info("charged order %s", order_id)
+        log.info("requested the charge of order %s", order_id)
 
     def refund(self, order_id: str):
-        log.info("refunded order %s", order_id)
+        log.info("requested the refund of any charge of order %s", order_id)

@@ -96,6 +96,7 @@ def main():
             role = "leader" if slot == leader else "follower"
             print(f"{role:<9} pid {node.pid}, dashboard {shop.dashboards[slot]}")
         print("Press Ctrl-C to stop and delete everything.", flush=True)
+        cleanup.callback(print, "Stopping…", flush=True)
         subprocess.run(["tail", "-f", shop.dir / "shop.log"])
 
 

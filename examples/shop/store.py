@@ -153,9 +153,9 @@ class Store:
     def start_payment(self, order_id: str) -> bool:
         return self._run(START_PAYMENT, id=order_id).rowcount == 1
 
-    def confirm(self, order_id: str) -> bool:
-        """Return False if the cart has expired, and its tickets are on sale again."""
-        return self._run(CONFIRM, id=order_id).rowcount == 1
+    def confirm(self, order_id: str):
+        """Do nothing if the cart has expired, and its tickets are on sale again."""
+        self._run(CONFIRM, id=order_id)
 
     def abandon(self, order_id: str):
         self._run(ABANDON, id=order_id)

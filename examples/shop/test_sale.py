@@ -78,13 +78,15 @@ class ShopTest(unittest.TestCase):
         os.kill(worker := self.paying_worker(), signal.SIGSTOP)
         # These are exclusive and do not wait, so they fail if any lock or permit is held.
         self.locks.acquire([KEY, GATE.key, "seat/A-01"], lease=5).release()
+        self.assertEqual(post(copy.copy(late), "/leave")["state"], "paying")
         self.shop.expire(late.id, 0)
         rival = self.buyer(seat="A-01")
         os.kill(worker, signal.SIGCONT)
         self.assertEqual(payment.result()["state"], "expired")
-        self.assertIn(f"refunded order {late.id}", self.log())
         self.assertEqual(post(late, "/pay")["state"], "expired")
-        self.assertEqual(self.log().count("charged"), 1)
+        # The first request might have died before its refund.
+        self.assertEqual(self.log().count(f"refund of any charge of order {late.id}"), 2)
+        self.assertEqual(self.log().count("requested the charge"), 1)
         self.assertEqual(post(rival, "/pay")["seats"], ["A-01"])
 
     def test_returned_tickets_go_to_the_earliest_buyer(self):
@@ -114,7 +116,7 @@ class ShopTest(unittest.TestCase):
         post(buyer, "/leave")
         self.assertEqual(post(old_cookie, "/cart", standing=1)["state"], "paid")
         self.assertEqual(self.shop.sql("SELECT available FROM stock").fetchone(), (498,))
-        self.assertNotIn("refunded", self.log())
+        self.assertNotIn("refund", self.log())
         self.locks.acquire(KEY, lease=5).release()
 
     def test_fence_rejects_a_paused_worker(self):
