@@ -28,7 +28,7 @@ final class ReadmeTest extends TestCase
         $this->assertStringContainsString('selling A-12', $this->runWith('example.php', $example, 'php example.php'));
         $room .= "\$session = []; while (enter(new Client('$url'), \$session)); echo key(\$session);";
         $output = $this->runWith('room.php', $room, 'php -dauto_prepend_file=vendor/autoload.php room.php');
-        $this->assertSame('permit', $output);
+        $this->assertSame('admitted_until', $output);
         $phpunit = 'phpunit --bootstrap vendor/autoload.php CheckoutTest.php';
         $this->assertStringContainsString('OK (2 tests', $this->runWith('CheckoutTest.php', $test, $phpunit));
         $metrics .= "\$locks->acquire('$this->key', 250);";
