@@ -25,6 +25,8 @@ pub struct JustifiedBusy {
     excess: BTreeSet<u64>,
     /// By node, the last time at which one of its limits applied to every acquire.
     full_us: BTreeMap<usize, Us>,
+    /// The nodes and shards whose last turn ended with proposals that the replica had not taken.
+    blocked: BTreeSet<(usize, usize)>,
     /// By node, the last time at which each key was in use.
     used_us: BTreeMap<usize, BTreeMap<Box<[u8]>, Us>>,
     /// By node and request, the keys of the key sets that await their final reply. A set can reserve a key
@@ -71,9 +73,13 @@ impl JustifiedBusy {
         }
     }
 
-    /// Called when a turn ends with proposals that the replica has not taken.
-    pub fn proposals_blocked(&mut self, node: usize, now_us: Us) {
-        self.full_until(node, now_us + SHEDDING_US);
+    /// Called when a turn ends. If proposals remain, the shard may refuse acquires through its next turn,
+    /// however long a stall delays that.
+    pub fn turn_ended(&mut self, node: usize, shard: usize, has_proposals: bool, now_us: Us) {
+        if self.blocked.remove(&(node, shard)) || has_proposals {
+            self.full_until(node, now_us + SHEDDING_US);
+        }
+        self.blocked.extend(has_proposals.then_some((node, shard)));
     }
 
     pub fn replied(

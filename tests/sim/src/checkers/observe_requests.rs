@@ -214,11 +214,11 @@ impl Checkers {
 
     pub fn after_tick(&mut self, node: usize, process: &Process, shard: usize, now_ms: u64) {
         self.dismissals.observe(node, process, shard, self.now_us);
+        let has_proposals = !process.shards[shard].table_outputs().proposals.is_empty();
+        self.busy
+            .turn_ended(node, shard, has_proposals, self.now_us);
         let shard = &process.shards[shard];
         self.busy.observe(node, process, shard, self.now_us);
-        if !shard.table_outputs().proposals.is_empty() {
-            self.busy.proposals_blocked(node, self.now_us);
-        }
         self.check(
             "blocked head",
             self.blocked_head.check(shard.table(), now_ms),
