@@ -326,7 +326,7 @@ impl Report {
         }
     }
 
-    /// What happened in the sale and to the leader, in sentences.
+    /// Summarizes the sale and any leader fault in sentences.
     pub(crate) fn story(&self) -> Vec<String> {
         let mut story = Vec::from_iter(self.sale.iter().flat_map(SaleResult::story));
         story.extend(self.failover.iter().map(|it| {

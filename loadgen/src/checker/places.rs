@@ -67,7 +67,7 @@ struct Admission {
     turn_ns: (u64, u64),
 }
 
-/// What the checker knows about one buyer.
+/// The checker's state for one buyer.
 #[derive(Default)]
 pub struct Visit {
     /// The buyer's rank by the start of its first request.
@@ -85,7 +85,7 @@ pub struct Visit {
     was_moved_back: bool,
 }
 
-/// What was certain when a request was sent.
+/// The checker's state at the time a request was sent.
 #[derive(Clone, Copy)]
 pub struct Sent {
     pub at_ns: u64,

@@ -51,7 +51,7 @@ pub enum Violation {
     Rejected { reason: String },
     /// A place was refused, ended early or moved behind later ones.
     LostPlace {
-        /// What the buyer saw.
+        /// The response that the buyer got.
         reason: String,
     },
     /// One id had two grants at once.
