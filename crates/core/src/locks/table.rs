@@ -430,7 +430,7 @@ impl LockTable {
             LockReply::TimedOut => &mut self.stats.timed_out,
             LockReply::Busy(_) => &mut self.stats.busy,
             LockReply::Indeterminate => &mut self.stats.indeterminate,
-            LockReply::NotActive => &mut self.stats.not_active,
+            LockReply::NotActive | LockReply::Moved(_) => &mut self.stats.not_active,
             LockReply::GroupMismatch => &mut self.stats.group_mismatch,
         };
         *counter += 1;

@@ -114,6 +114,8 @@ pub enum LockReply {
     Indeterminate,
     /// Not executed: this node is not a ready leader, or is shutting down.
     NotActive,
+    /// Not executed: the node in this slot leads. A shard sends this to another in place of `NotActive`.
+    Moved(u8),
     /// The token is current but was granted for different keys, as when releasing one key of a key
     /// set. Also for a named acquire whose earlier attempt had other keys, modes or lease.
     GroupMismatch,

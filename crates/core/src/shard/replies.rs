@@ -6,7 +6,7 @@ use ticketing_raftlog::bug;
 
 use super::connection::ReplyFormat;
 use super::{ConnectionId, Shard};
-use crate::channels::messages::{Routed, ToReplica};
+use crate::channels::messages::{LeaderState, Routed, ToReplica};
 use crate::locks::{LockReply, Origin, Refusal};
 use crate::metrics::counters::between_us;
 
@@ -47,7 +47,7 @@ impl Shard {
     }
 
     fn route_reply(&mut self, origin: Origin, reply: LockReply) {
-        use LockReply::{GroupMismatch, NotFound, Released};
+        use LockReply::{GroupMismatch, Moved, NotActive, NotFound, Released};
         let has_ended = matches!(reply, Released | NotFound | GroupMismatch);
         match origin {
             Origin::Client {
@@ -56,7 +56,14 @@ impl Shard {
                 request_id,
             } => match shard == self.setup.id {
                 true => self.deliver(shard, connection, request_id, reply),
-                false => self.to_shards[usize::from(shard)].reply(connection, request_id, reply),
+                false => {
+                    // The other shard may not have heard of the new leader yet.
+                    let reply = match (reply, self.leadership.state()) {
+                        (NotActive, LeaderState::Follower(Some(slot))) => Moved(slot),
+                        _ => reply,
+                    };
+                    self.to_shards[usize::from(shard)].reply(connection, request_id, reply);
+                }
             },
             Origin::Peer { number, token, .. } if has_ended => {
                 self.to_replica.push(ToReplica::PeerReleased {
@@ -190,6 +197,7 @@ impl Shard {
             LockReply::Busy(_) => Reply::Busy { request_id }.into(),
             LockReply::Indeterminate => Reply::Indeterminate { request_id }.into(),
             LockReply::NotActive => self.refusal(request_id).into(),
+            LockReply::Moved(slot) => Reply::Moved { request_id, slot }.into(),
             LockReply::GroupMismatch => {
                 let code = ErrorCode::GroupMismatch;
                 Reply::Error { request_id, code }.into()

@@ -303,3 +303,26 @@ fn rejects_parked_requests_before_the_shutdown_deadline() {
     assert!(matches!(f.tick()[..], [ToReplica::Idle { active: false }]));
     assert_eq!(f.actions().last(), Some(&Action::Close(f.client)));
 }
+
+/// The replica informs the shards one by one, so the owner of a key can hear of a new leader first.
+#[test]
+fn redirects_do_not_depend_on_what_the_connections_shard_knows() {
+    let (mut owner, mut f) = (Fixture::new(), Fixture::new());
+    let (to_other, from_owner) = crate::channels::channel(1, &crate::channels::Doorbell::new());
+    owner.shard.setup.to_shards.push(to_other);
+    owner.shard.to_shards.push(Default::default());
+    owner.lead(LeaderState::Follower(Some(2)));
+    f.request(acquire(7, b"a"));
+    f.tick();
+
+    let refusal = (f.client.origin(1, 7), locks::LockReply::NotActive);
+    owner.shard.outputs.replies.push(refusal);
+    owner.tick();
+    f.handle(Event::Message(Message::Shard(
+        from_owner.try_recv().expect("a reply"),
+    )));
+    f.expect(&[Reply::Moved {
+        request_id: 7,
+        slot: 2,
+    }]);
+}

@@ -549,7 +549,7 @@ impl World {
             LockReply::Busy(Refusal::KeyHeld) => Reply::Held,
             LockReply::Busy(_) => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
-            LockReply::NotActive => Reply::NotActive,
+            LockReply::NotActive | LockReply::Moved(_) => Reply::NotActive,
             LockReply::Queued { sequence, position } => Reply::Queued {
                 sequence: sequence.arrival,
                 ahead: position.ahead as usize,

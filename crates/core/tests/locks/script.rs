@@ -256,7 +256,7 @@ impl Runner {
                 LockReply::TimedOut => "T".into(),
                 LockReply::Busy(_) => "B".into(),
                 LockReply::Indeterminate => "I".into(),
-                LockReply::NotActive => "X".into(),
+                LockReply::NotActive | LockReply::Moved(_) => "X".into(),
                 LockReply::GroupMismatch => "M".into(),
             };
             words.push(format!("{name}={reply}"));

@@ -256,7 +256,7 @@ impl Node {
             Some(LockReply::TimedOut) => "T",
             Some(LockReply::Busy(_)) => "B",
             Some(LockReply::Indeterminate) => "I",
-            Some(LockReply::NotActive) => "E4",
+            Some(LockReply::NotActive | LockReply::Moved(_)) => "E4",
             Some(LockReply::Queued { .. }) => "Q",
             Some(LockReply::Dismissed { .. }) => "D",
             Some(LockReply::Stale) => "S",
