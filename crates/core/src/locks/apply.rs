@@ -96,6 +96,14 @@ impl LockTable {
         applied
     }
 
+    /// The lock of a committed single-key command.
+    fn find_committed(&self, key_hash: u64, key: &[u8], own: bool) -> Option<u32> {
+        let has_key = |id: &u32| self.locks.lookup(*id).is_some_and(|it| *it.key == *key);
+        let hint = self.proposed.front().copied().filter(|_| own);
+        hint.filter(has_key)
+            .or_else(|| self.locks.find(key_hash, key))
+    }
+
     fn apply_grant(
         &mut self,
         key_hash: u64,
@@ -104,7 +112,9 @@ impl LockTable {
         own: bool,
         out: &mut Outputs,
     ) -> Applied {
-        let lock = self.locks.find_or_insert(key_hash, key);
+        let lock = self
+            .find_committed(key_hash, key, own)
+            .unwrap_or_else(|| self.locks.insert(key_hash, key));
         let proposed = own
             .then(|| self.take_grant(lock, hold.attempt, hold.max_holders))
             .flatten();
@@ -244,7 +254,7 @@ impl LockTable {
         own: bool,
         out: &mut Outputs,
     ) -> bool {
-        let Some(lock) = self.locks.find(key_hash, key) else {
+        let Some(lock) = self.find_committed(key_hash, key, own) else {
             self.stats.unexpected += u64::from(own);
             return false;
         };
@@ -291,7 +301,10 @@ impl LockTable {
 
     fn count_outcome(&mut self, holder: Option<u32>) -> Option<u32> {
         match holder {
-            Some(_) => self.stats.in_flight -= 1,
+            Some(_) => {
+                self.proposed.pop_front();
+                self.stats.in_flight -= 1;
+            }
             None => self.stats.unexpected += 1,
         }
         holder

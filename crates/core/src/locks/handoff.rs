@@ -90,6 +90,7 @@ impl LockTable {
         entry.request = releaser;
         let (lock, token) = (entry.lock, entry.token);
         self.locks.set_stage(holder, Stage::Removing(kind));
+        self.proposed.push_back(lock);
         self.stats.in_flight += 1;
 
         let mut budget = self.limits.waiters_per_slice;
@@ -180,6 +181,7 @@ impl LockTable {
         (entry.phase, entry.parent, entry.queued_ms) = (Phase::Granting, id, queued_ms);
         let holder = self.locks.holder_mut(id);
         (holder.request, holder.lease_ms) = (request, u32::from(entry.lease_s) * 1_000);
+        self.proposed.push_back(holder.lock);
         self.stats.in_flight += 1;
         id
     }

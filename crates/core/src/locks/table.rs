@@ -54,6 +54,9 @@ pub struct LockTable {
     pub(super) state_sum: u128,
     pub(super) locks: Locks,
     pub(super) requests: PendingRequests,
+    /// The lock of each single-key command in flight, oldest first. It saves the hash lookup when the command
+    /// commits, but is only a hint: a later command can be dropped before an earlier one commits.
+    pub(super) proposed: VecDeque<u32>,
     pub(super) queues: QueueIndex,
     /// By holder, the releases that arrived while its Release or Expire was in flight.
     pub(super) duplicates: BTreeMap<u32, RequestQueue>,
@@ -99,6 +102,7 @@ impl LockTable {
             state_sum: 0,
             locks: Locks::with_capacity(locks),
             requests: PendingRequests::with_capacity(requests, limits.origin_seed),
+            proposed: VecDeque::new(),
             queues: QueueIndex::new(limits.origin_seed),
             dismissals: Dismissals::default(),
             positions: Positions::default(),
