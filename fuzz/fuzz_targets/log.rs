@@ -9,7 +9,7 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use ticketing_raftlog::format::{batch_crc, crc_seed};
+use ticketing_raftlog::format::{batch_crc, crc_seed, salt_of};
 use ticketing_raftlog::limits::BLOCK_BYTES;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{
@@ -60,6 +60,7 @@ fuzz_target!(|input: &[u8]| {
         let segment = SegmentBytes {
             segment_id: SegmentId(1),
             recycled_from: SegmentId(0),
+            salt: salt_of(OpenOptions::default().new_node_id),
             bytes: &bytes,
         };
         let mut scan = Scan::new(CLUSTER);

@@ -4,8 +4,8 @@
 
 use bytemuck::{Pod, Zeroable};
 
-use crate::limits::BLOCK_BYTES;
-use crate::types::{ClusterId, Position, SegmentId};
+use crate::limits::{BLOCK_BYTES, MAX_PAYLOAD_BYTES};
+use crate::types::{ClusterId, NodeId, SegmentId};
 
 // Headers are read in place, so the CPU's byte order must match the file's.
 const _: () = assert!(
@@ -27,7 +27,7 @@ pub struct FileKind {
 
 pub const SEGMENT: FileKind = FileKind {
     magic: *b"TCKSEG\xff\0",
-    version: 3,
+    version: 4,
 };
 
 pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
@@ -46,16 +46,16 @@ impl FileKind {
     }
 }
 
-/// The magic number of a batch. Lock keys cannot contain it, because 0xff is not valid UTF-8.
-pub const BATCH_MAGIC: [u8; 8] = *b"TCKBAT\xff\0";
+/// The magic number of a batch.
+pub const BATCH_MAGIC: [u8; 4] = *b"TCKB";
 
 pub const BATCH_HEADER_BYTES: usize = size_of::<BatchHeader>();
-/// Size of a record header. The payload follows, padded to 8 bytes.
-pub const RECORD_HEADER_BYTES: usize = size_of::<RecordHeader>();
+/// Size of a run's header. Its payloads follow.
+pub const RUN_HEADER_BYTES: usize = size_of::<RunHeader>();
+/// Size of the length that precedes each payload.
+pub const PAYLOAD_PREFIX_BYTES: usize = size_of::<u16>();
 /// Size of the trailer at the end of a batch's last block.
 pub const TRAILER_BYTES: usize = 8;
-/// Alignment of records and payloads, in bytes.
-pub const RECORD_ALIGN: usize = 8;
 
 /// Batch flag: the batch has no entries and only records how far the log has been synced.
 pub const FLAG_MARK: u32 = 1;
@@ -78,15 +78,18 @@ pub struct SegmentHeader {
     pub recycled_from: u32,
     /// Size of the whole file.
     pub segment_bytes: u32,
-    /// Reserved; always zero.
-    pub reserved: u32,
+    /// A value that clients do not know, which is part of each batch's header and trailer. Commands contain
+    /// bytes that clients choose, and could otherwise imitate a damaged batch once the file is recycled.
+    pub salt: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct BatchHeader {
     /// [`BATCH_MAGIC`].
-    pub magic: [u8; 8],
+    pub magic: [u8; 4],
+    /// [`SegmentHeader::salt`].
+    pub salt: u32,
     /// CRC32C of the padded batch excluding this field, seeded by [`crc_seed`].
     pub crc: u32,
     /// The previous batch's `crc`; 0 in the log's first batch.
@@ -97,7 +100,7 @@ pub struct BatchHeader {
     pub synced: u64,
     /// The first entry's index, or the log's next index if there are no entries.
     pub first_index: u64,
-    /// Total size of the records.
+    /// Total size of the runs.
     pub body_bytes: u32,
     pub records: u32,
     /// The number of records that are log entries.
@@ -112,19 +115,20 @@ pub struct BatchHeader {
     pub written_boot_ms: u64,
 }
 
+/// The header that consecutive records of one kind and term share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
-pub struct RecordHeader {
-    /// Payload size without padding.
-    pub payload_bytes: u32,
+pub struct RunHeader {
+    /// Total size of the records: each a length and a payload.
+    pub payloads_bytes: u32,
     /// A [`RecordKind`] as a number.
     pub kind: u8,
     /// Zero.
     pub reserved: [u8; 3],
     /// A Raft term, whose meaning depends on the [`RecordKind`].
     pub term: u64,
-    /// A log index, whose meaning depends on the [`RecordKind`].
-    pub index: u64,
+    /// The first record's log index, whose meaning depends on the [`RecordKind`].
+    pub first_index: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -297,11 +301,17 @@ pub fn batch_crc(seed: u32, batch: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &batch[12..])
 }
 
-/// The 8-byte marker that ends a batch: the bitwise complement of the batch's position. Positions
-/// are block-aligned, so the marker contains 0xff and cannot be forged by a UTF-8 lock key.
+/// The salt for the log of a node. Node ids are random, and the client protocol does not reveal them.
 #[must_use]
-pub const fn trailer(position: Position) -> u64 {
-    !position.as_u64()
+pub fn salt_of(node_id: NodeId) -> u32 {
+    crc32c::crc32c(&node_id.0)
+}
+
+/// Converts a batch's position to the 8-byte marker that ends the batch, or back. The salt spares the
+/// marker's last byte, which must not be zero.
+#[must_use]
+pub const fn trailer(position: u64, salt: u32) -> u64 {
+    !position ^ (salt as u64) << 24
 }
 
 /// A batch's size on disk: header, body and trailer, rounded up to whole blocks.
@@ -310,10 +320,10 @@ pub const fn padded_batch_bytes(body_bytes: usize) -> usize {
     (BATCH_HEADER_BYTES + body_bytes + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
-/// A record's size on disk, including header and padding.
+/// The size of a run with one record.
 #[must_use]
-pub const fn padded_record_bytes(payload_bytes: usize) -> usize {
-    RECORD_HEADER_BYTES + payload_bytes.next_multiple_of(RECORD_ALIGN)
+pub const fn run_bytes(payload_bytes: usize) -> usize {
+    RUN_HEADER_BYTES + PAYLOAD_PREFIX_BYTES + payload_bytes
 }
 
 /// An invalid header block.
@@ -386,10 +396,9 @@ pub fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
 }
 
 const _: () = {
-    assert!(BATCH_HEADER_BYTES == 80 && RECORD_HEADER_BYTES == 24);
+    assert!(BATCH_HEADER_BYTES == 80 && RUN_HEADER_BYTES == 24);
     assert!(size_of::<SegmentHeader>() == 48);
     assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 232);
     assert!(size_of::<PeersLayout>() == 64 && size_of::<PeerRecord>() == 80);
-    assert!(BATCH_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
-    assert!(RECORD_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
+    assert!(MAX_PAYLOAD_BYTES <= u16::MAX as usize);
 };

@@ -57,7 +57,7 @@
 //!             // Apply the committed entries in log order.
 //!             Output::Commit { up_to } => {
 //!                 let location = node.log.locate(up_to).expect("the entry was written");
-//!                 committed.extend(location.entries().map(|(_, entry)| entry.payload.to_vec()));
+//!                 committed.extend(location.entries().map(|entry| entry.payload.to_vec()));
 //!             }
 //!             Output::RoleChanged { role, .. } => {
 //!                 if role == ticketing_raftlog::raft::Role::Leader {
@@ -113,11 +113,12 @@ pub use types::{
     BootId, BootTime, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position,
     SegmentId, Term,
 };
-pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full, encode_command, stamp};
+pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full};
 pub use wal::blocking;
 pub use wal::index::{BatchIndex, Span};
 pub use wal::log::{Location, Log, NeedSegment, PendingWrite};
-pub use wal::parse::{BatchRef, RecordRef, Records};
+pub use wal::parse::BatchRef;
 pub use wal::planner::{Planned, Planner, SegmentInfo, Start as PlannerStart};
+pub use wal::run::{RecordRef, RunRef, encode_payload, payloads};
 pub use wal::scrub::SegmentScrub;
 pub use wal::segment::{Segment, SegmentSpec};

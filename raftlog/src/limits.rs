@@ -60,7 +60,7 @@ pub const CEILING_MARGIN: u64 = 1 << 27;
 /// token offset gets the other half.
 pub const MAX_INDEX: u64 = 1 << 52;
 
-/// Maximum index accepted from a peer. Leaves headcapacity for this node's own appends.
+/// Maximum index accepted from a peer. Leaves headroom for this node's own appends.
 pub const MAX_PEER_INDEX: u64 = MAX_INDEX - (1 << 32);
 
 /// Maximum uncommitted entries on a leader. Further proposals are refused.
@@ -164,7 +164,7 @@ const _: () = {
         MIN_SEGMENT_BYTES <= DEFAULT_SEGMENT_BYTES && DEFAULT_SEGMENT_BYTES <= MAX_SEGMENT_BYTES
     );
     // The largest payload fits in the smallest segment, with one block to spare for the batch
-    // header, a control record, the record header and the trailer.
+    // header, a control record, the run header and the trailer.
     assert!(SEGMENT_HEADER_BYTES + MAX_PAYLOAD_BYTES + BLOCK_BYTES <= MIN_SEGMENT_BYTES as usize);
     assert!(MAX_PAYLOAD_BYTES + BLOCK_BYTES <= MAX_BATCH_BYTES);
     assert!(

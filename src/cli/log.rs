@@ -144,7 +144,7 @@ fn dump(args: &DumpArgs) -> Result<(), Failure> {
     };
     reader
         .for_each(&report, |_, batch| {
-            for (_, record) in batch.records() {
+            for record in batch.records() {
                 if record.index.0 >= from {
                     let token = offsets
                         .get(record.term)
@@ -170,7 +170,7 @@ fn token_offsets(reader: &LogReader, report: &LogReport) -> Result<TokenOffsets,
     let mut last_term = None;
     reader
         .for_each(report, |_, batch| {
-            for (_, record) in batch.records() {
+            for record in batch.records() {
                 if let (Some(term), Some(noop)) = (last_term, Noop::of(&record))
                     && offsets.get(term).is_none()
                 {

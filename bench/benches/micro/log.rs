@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use criterion::{Criterion, Throughput};
 use ticketing_core::locks::Command;
 use ticketing_raftlog::{
-    ClusterId, DataDir, EntryKind, Log, LogIndex, OpenOptions, PendingWrite, Planner, PlannerStart,
-    Position, SegmentId, SegmentInfo, Term, blocking,
+    BatchBuilder, ClusterId, DataDir, Log, LogIndex, OpenOptions, PendingWrite, Planner,
+    PlannerStart, Position, RecordKind, RunRef, SegmentId, SegmentInfo, Term, blocking,
+    encode_payload,
 };
 
 const BATCH: u64 = 64;
@@ -41,25 +42,38 @@ pub fn run(criterion: &mut Criterion) {
 }
 
 /// One batch of lock handoffs.
-fn commands() -> Vec<Vec<u8>> {
-    let command = |number| {
+fn commands() -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for number in 0..BATCH {
         let key = format!("sale/2026-07/seat-{:07}", number / 2);
         let key = key.as_bytes();
-        let mut bytes = Vec::new();
-        match number % 2 {
-            0 => Command::Release { key, token: 77 }.encode(&mut bytes),
+        let command = match number % 2 {
+            0 => Command::Release { key, token: 77 },
             _ => Command::Grant {
                 key,
                 lease_ms: 30_000,
                 attempt: None,
                 max_holders: Default::default(),
                 credential: 0,
-            }
-            .encode(&mut bytes),
-        }
-        bytes
+            },
+        };
+        encode_payload(&mut bytes, |out| command.encode(out));
+    }
+    bytes
+}
+
+fn add(batch: &mut BatchBuilder, payloads: &[u8]) {
+    let run = RunRef {
+        kind: RecordKind::Command,
+        term: TERM,
+        first: batch.next_index(),
+        payloads,
     };
-    (0..BATCH).map(command).collect()
+    assert_eq!(
+        batch.extend(run, BATCH as u32).1,
+        payloads.len(),
+        "the batch must fit in a segment"
+    );
 }
 
 /// Encodes batches without writing them.
@@ -89,12 +103,9 @@ impl Plan {
         }
     }
 
-    fn batch(&mut self, commands: &[Vec<u8>]) {
+    fn batch(&mut self, commands: &[u8]) {
         let mut batch = self.planner.begin(std::mem::take(&mut self.buffer), None);
-        for command in commands {
-            let pushed = batch.push(EntryKind::Command, TERM, command);
-            assert!(pushed.is_ok(), "the batch must fit in a segment");
-        }
+        add(&mut batch, commands);
         let spare = Some(segment(self.next_use));
         let planned = self.planner.plan(batch, spare, false);
         let planned = planned.expect("the batch should fit in a new, empty segment");
@@ -110,6 +121,7 @@ fn segment(segment_id: SegmentId) -> SegmentInfo {
     SegmentInfo {
         segment_id,
         segment_bytes: SEGMENT_BYTES,
+        salt: 0,
     }
 }
 
@@ -139,7 +151,7 @@ impl Files {
     fn time(
         &mut self,
         batches: u64,
-        commands: &[Vec<u8>],
+        commands: &[u8],
         write: impl Fn(&mut Log, PendingWrite) -> std::io::Result<Vec<u8>>,
     ) -> Duration {
         let mut elapsed = Duration::ZERO;
@@ -150,10 +162,7 @@ impl Files {
             }
             blocking::ensure_spare(&mut self.log).expect("allocate a spare segment");
             let mut batch = self.log.begin(buffer);
-            for command in commands {
-                let pushed = batch.push(EntryKind::Command, TERM, command);
-                assert!(pushed.is_ok(), "the batch must fit in a segment");
-            }
+            add(&mut batch, commands);
             let sealed = self
                 .log
                 .finish(batch)

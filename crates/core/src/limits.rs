@@ -144,9 +144,9 @@ pub const CONSENSUS_BYTES_WAITING: usize = 4 * 1024 * 1024;
 /// earlier write.
 pub const PROPOSALS_AHEAD: usize = 4;
 
-// Even a batch of empty commands must be within Raft's limit.
+// Even a batch of the shortest commands must be within Raft's limit.
 const _: () = assert!(
-    crate::locks::limits::PROPOSAL_BATCH_BYTES / ticketing_raftlog::format::RECORD_HEADER_BYTES + 2
+    crate::locks::limits::PROPOSAL_BATCH_BYTES / crate::locks::command::COMMAND_BYTES_MIN + 2
         < ticketing_raftlog::limits::MAX_RECORDS_PER_BATCH as usize
 );
 

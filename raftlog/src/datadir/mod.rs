@@ -316,6 +316,7 @@ impl DataDir {
             cluster_id: identity.cluster_id,
             segment_id: SegmentId(1),
             segment_bytes: options.segment_bytes,
+            salt: crate::format::salt_of(identity.node_id),
             surplus: Vec::new(),
             reuse: None,
         };
@@ -455,6 +456,7 @@ pub(crate) fn first_batch(spec: &SegmentSpec, first_index: LogIndex, term: Term)
         active: SegmentInfo {
             segment_id: spec.segment_id,
             segment_bytes: spec.segment_bytes,
+            salt: spec.salt,
         },
         offset: SEGMENT_HEADER_BYTES as u32,
         previous_crc: 0,

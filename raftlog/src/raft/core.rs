@@ -12,6 +12,7 @@ use super::roles::{Follower, RoleState};
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};
 use crate::bug;
+use crate::format::RecordKind;
 use crate::limits::{MAX_UNCOMMITTED_BYTES, MAX_UNCOMMITTED_ENTRIES};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
@@ -355,6 +356,16 @@ impl Core {
 /// Entries that a leader may append beyond the uncommitted limit: its no-op, a joint configuration
 /// and the final configuration.
 const OWN_ENTRIES: u64 = 3;
+
+impl From<AppendKind> for RecordKind {
+    fn from(kind: AppendKind) -> Self {
+        match kind {
+            AppendKind::Noop => Self::Noop,
+            AppendKind::Commands => Self::Command,
+            AppendKind::Config(_) => Self::Config,
+        }
+    }
+}
 
 impl AppendKind {
     pub(super) fn extent_kind(&self) -> ExtentKind {

@@ -215,6 +215,7 @@ impl LogReader {
             let read = SegmentBytes {
                 segment_id: *segment_id,
                 recycled_from,
+                salt: header.salt,
                 bytes: &bytes,
             };
             visit(&path, &read);

@@ -334,6 +334,7 @@ fn bytes_of(segment: &Segment) -> SegmentBytes<'_> {
     SegmentBytes {
         segment_id: segment.segment_id(),
         recycled_from: segment.recycled_from(),
+        salt: segment.salt,
         bytes: segment.all_bytes(),
     }
 }

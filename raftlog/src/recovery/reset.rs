@@ -38,6 +38,7 @@ pub(super) fn restart_log(
         cluster_id: identity.cluster_id,
         segment_id: next_segment_id(log_dir, &old)?,
         segment_bytes: options.segment_bytes,
+        salt: crate::format::salt_of(identity.node_id),
         surplus: Vec::new(),
         reuse: None,
     };
@@ -89,7 +90,7 @@ pub(super) fn find_restarted_log<'a>(
         let position = Position::new(segment.segment_id(), SEGMENT_HEADER_BYTES as u32);
         let seed = crc_seed(identity.cluster_id, segment.segment_id());
         let bytes = &segment.all_bytes()[SEGMENT_HEADER_BYTES..];
-        let Block::Batch(batch) = inspect(bytes, position, seed) else {
+        let Block::Batch(batch) = inspect(bytes, position, seed, segment.salt) else {
             return false;
         };
         let reset = Control::Reset {

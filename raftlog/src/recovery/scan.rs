@@ -18,6 +18,8 @@ pub struct SegmentBytes<'a> {
     pub segment_id: SegmentId,
     /// If this file was reused from an older segment, that segment's id; 0 for a new file.
     pub recycled_from: SegmentId,
+    /// See [`crate::format::SegmentHeader::salt`].
+    pub salt: u32,
     /// The whole file.
     pub bytes: &'a [u8],
 }
@@ -127,7 +129,9 @@ impl Scan {
         let mut at = SEGMENT_HEADER_BYTES;
         while self.damage.is_none() && self.broken.is_none() && at < segment.bytes.len() {
             let position = Position::new(segment.segment_id, at as u32);
-            let Block::Batch(batch) = self.inspect(&segment.bytes[at..], position, seed) else {
+            let Block::Batch(batch) =
+                self.inspect(&segment.bytes[at..], position, seed, segment.salt)
+            else {
                 break;
             };
             if self
@@ -329,9 +333,9 @@ impl Scan {
             Some(Control::Truncate { .. } | Control::Gap { .. }) | None => {}
         }
         if (summary.first_index..summary.next_index()).contains(&covered) {
-            let mut entries = batch.records().filter(|(_, record)| record.kind.is_entry());
-            let entry = entries.find(|(_, record)| record.index == covered);
-            self.covered_term = entry.map(|(_, record)| record.term);
+            let mut entries = batch.records().filter(|record| record.kind.is_entry());
+            let entry = entries.find(|record| record.index == covered);
+            self.covered_term = entry.map(|record| record.term);
         }
     }
 
@@ -349,7 +353,7 @@ impl Scan {
                 continue;
             }
             let position = Position::new(segment.segment_id, at as u32);
-            match self.inspect(&segment.bytes[at..], position, seed) {
+            match self.inspect(&segment.bytes[at..], position, seed, segment.salt) {
                 Block::Batch(batch) => {
                     if !bug::TrimsBelowMark.injected() {
                         self.mark = self.mark.max(batch.synced());
@@ -388,7 +392,7 @@ impl Scan {
                 // Not damage: a reused segment file still contains bytes from its previous use.
                 Block::Other => {}
             }
-            let batch_start = trailer_of(block);
+            let batch_start = trailer_of(block, segment.salt);
             let start_offset = batch_start.offset() as usize;
             if batch_start.segment_id() == segment.segment_id
                 && start_offset.is_multiple_of(BLOCK_BYTES)
@@ -401,16 +405,17 @@ impl Scan {
         }
     }
 
-    fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32) -> Block<'a> {
+    fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32, salt: u32) -> Block<'a> {
         if bug::AcceptsStaleBytes.injected() {
             let claimed = claimed_position(bytes);
             return inspect(
                 bytes,
                 claimed,
                 crc_seed(self.cluster_id, claimed.segment_id()),
+                salt,
             );
         }
-        inspect(bytes, position, seed)
+        inspect(bytes, position, seed, salt)
     }
 
     fn record_damage(&mut self, at: Position, reason: &'static str) {

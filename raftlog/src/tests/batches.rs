@@ -2,15 +2,23 @@
 
 use proptest::prelude::*;
 
-use super::memlog::{BASE, CLUSTER, MemLog, config};
-use crate::format::{BATCH_HEADER_BYTES, RecordKind, batch_crc, crc_seed, padded_record_bytes};
+use super::memlog::{BASE, CLUSTER, MemLog, SALT, config, scan};
+use crate::format::{
+    BATCH_HEADER_BYTES, BATCH_MAGIC, PAYLOAD_PREFIX_BYTES, RUN_HEADER_BYTES, RecordKind, batch_crc,
+    crc_seed, trailer,
+};
 use crate::limits::{BLOCK_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH, MIN_SEGMENT_BYTES};
 use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{Control, EntryKind, Full};
 use crate::wal::parse::{BatchRef, Block, inspect};
 
 fn valid<'a>(bytes: &'a [u8], position: Position) -> Option<BatchRef<'a>> {
-    match inspect(bytes, position, crc_seed(CLUSTER, position.segment_id())) {
+    match inspect(
+        bytes,
+        position,
+        crc_seed(CLUSTER, position.segment_id()),
+        SALT,
+    ) {
         Block::Batch(batch) => Some(batch),
         Block::Started(_) | Block::Other => None,
     }
@@ -54,23 +62,18 @@ proptest! {
         let configs = entries.iter().filter(|((kind, _), _)| *kind == EntryKind::Config).count();
         let first = BASE.next().plus(gap.unwrap_or(0));
         prop_assert!(expected.iter().zip(0..).all(|(e, n)| e.2 == first.plus(n)));
-        let on_disk = batch.record_bytes().to_vec();
         let summary = log.write(batch, false);
         let bytes = log.bytes_of(&summary);
         let batch = valid(&bytes, summary.position).unwrap();
         prop_assert_eq!(batch.summarize(Term(0)), Ok(summary));
         prop_assert_eq!((summary.configs as usize, batch.configs().count()), (configs, configs));
-        let mut round_tripped = Vec::new();
-        batch.records().for_each(|(_, record)| record.encode(&mut round_tripped));
-        prop_assert_eq!(round_tripped, on_disk, "records must re-encode to their on-disk bytes");
         let mut records = batch.records();
         if let Some(control) = control {
-            let (_, record) = records.next().unwrap();
+            let record = records.next().unwrap();
             prop_assert_eq!((record.kind, record.index), (RecordKind::Gap, control.next_index()));
         }
         for (kind, term, index, payload) in expected {
-            let (offset, record) = records.next().unwrap();
-            prop_assert_eq!(offset % 8, 0);
+            let record = records.next().unwrap();
             prop_assert_eq!((record.kind, record.term, record.index), (kind, term, index));
             prop_assert_eq!(record.payload, &payload[..]);
         }
@@ -97,8 +100,7 @@ proptest! {
         let mut log = MemLog::new();
         let summary = log.append_configs(&[config(1), config(2)]);
         let mut bytes = log.bytes_of(&summary);
-        let body = 3 * 24 + 8 + 2 * 88;
-        let end = BATCH_HEADER_BYTES + body;
+        let end = BATCH_HEADER_BYTES + valid(&bytes, summary.position).unwrap().header().body_bytes as usize;
         for (at, byte) in noise {
             bytes[at.min(end - 1)] = byte;
         }
@@ -140,7 +142,33 @@ fn batch_is_bound_to_position_and_cluster() {
         crc_seed(CLUSTER, SegmentId(2)),
         crc_seed(ClusterId([8; 16]), SegmentId(1)),
     ] {
-        assert!(!matches!(inspect(&bytes, here, seed), Block::Batch(_)));
+        assert!(!matches!(
+            inspect(&bytes, here, seed, SALT),
+            Block::Batch(_)
+        ));
+    }
+}
+
+/// A client can choose enough bytes of a command to spell a header or a trailer, but lacks the salt.
+#[test]
+fn stale_commands_cannot_imitate_a_damaged_batch() {
+    for salt in [0, SALT] {
+        for is_trailer in [false, true] {
+            let mut log = MemLog::new();
+            let end = log.planner.written_end();
+            let disk = &mut log.disks[0];
+            disk.recycled_from = SegmentId(9);
+            let block = &mut disk.bytes[end.offset() as usize..][..BLOCK_BYTES];
+            if is_trailer {
+                block[BLOCK_BYTES - 8..]
+                    .copy_from_slice(&trailer(end.as_u64(), salt).to_le_bytes());
+            } else {
+                block[..8].copy_from_slice(&[BATCH_MAGIC, salt.to_le_bytes()].concat());
+                block[16..24].copy_from_slice(&end.as_u64().to_le_bytes());
+            }
+            let is_clean = scan(&log.disks).verdict(true) == crate::Verdict::Clean;
+            assert_eq!(is_clean, salt != SALT);
+        }
     }
 }
 
@@ -167,13 +195,17 @@ fn enforces_byte_limit() {
     let log = MemLog::new();
     let capacity = MIN_SEGMENT_BYTES as usize - BLOCK_BYTES;
     let mut batch = log.planner.begin(Vec::new(), None);
-    // Subtract the header and trailer, then fill the batch exactly.
-    let mut remaining = capacity - BATCH_HEADER_BYTES - 8;
-    while remaining > padded_record_bytes(8000) + padded_record_bytes(0) {
+    // Subtract the headers and the trailer, then fill the batch exactly.
+    let mut rest = capacity - BATCH_HEADER_BYTES - RUN_HEADER_BYTES - 8 - PAYLOAD_PREFIX_BYTES;
+    while rest > 8000 + PAYLOAD_PREFIX_BYTES {
         batch.push(EntryKind::Command, Term(1), &[1; 8000]).unwrap();
-        remaining -= padded_record_bytes(8000);
+        rest -= 8000 + PAYLOAD_PREFIX_BYTES;
     }
-    let rest = remaining - padded_record_bytes(0);
+    assert_eq!(
+        batch.push(EntryKind::Command, Term(2), &vec![1; rest]),
+        Err(Full),
+        "a new term needs a header"
+    );
     let next = batch.next_index();
     assert_eq!(
         batch.push(EntryKind::Command, Term(1), &vec![1; rest + 1]),
@@ -212,7 +244,7 @@ fn push_panics_on_invalid_config() {
     }
 }
 
-/// Builds a batch with a Gap record and three commands, applies `change`, and fixes the checksum.
+/// Builds a batch with a Gap record and commands of terms 5, 6 and 6, applies `change`, and fixes the checksum.
 fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
     let mut log = MemLog::new();
     let gap = Control::Gap {
@@ -220,9 +252,9 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
         last_term: Term(0),
     };
     let mut batch = log.planner.begin(Vec::new(), Some(gap));
-    for _ in 0..3 {
+    for term in [5, 6, 6] {
         batch
-            .push(EntryKind::Command, Term(5), b"8 bytes.")
+            .push(EntryKind::Command, Term(term), b"8 bytes.")
             .unwrap();
     }
     let summary = log.write(batch, false);
@@ -235,17 +267,26 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
 
 #[test]
 fn rejects_invalid_content() {
-    // The Gap record is at byte 80 of the batch, and the commands are at 104, 136 and 168.
+    // The runs start at bytes 80, 106 and 140 of the batch. The last command's length is at 174.
     type Forgery = (&'static str, fn(&mut [u8]));
-    let forgeries: [Forgery; 13] = [
-        ("decreasing term", |b| b[136 + 8] = 4),
+    let forgeries: [Forgery; 18] = [
+        ("decreasing term", |b| b[140 + 8] = 4),
         ("gap with the wrong term", |b| b[80 + 8] = 1),
-        ("duplicate index", |b| b[136 + 16] -= 1),
+        ("duplicate index", |b| b[140 + 16] -= 1),
         ("gap with the wrong index", |b| b[80 + 16] += 1),
-        ("an unknown kind", |b| b[136 + 4] = 4),
-        ("invalid configuration", |b| b[136 + 4] = 3),
-        ("a control record among entries", |b| b[136 + 4] = 18),
-        ("payload past the end of the body", |b| b[168] = 200),
+        ("control index out of range", |b| b[80 + 23] = 1),
+        ("entry index out of range", |b| {
+            b[140 + 16..][..8].fill(0xff)
+        }),
+        ("an unknown kind", |b| b[140 + 4] = 4),
+        ("invalid configuration", |b| b[140 + 4] = 3),
+        ("a control record among entries", |b| b[140 + 4] = 18),
+        ("run past the end of the body", |b| b[140] += 1),
+        ("payload past the end of its run", |b| b[174] += 1),
+        ("run longer than its payloads", |b| b[174] -= 1),
+        ("empty run", |b| {
+            (b[140], b[40], b[44], b[48]) = (0, b[40] - 20, 2, 1)
+        }),
         ("record count too high", |b| b[44] += 1),
         ("entry count too low", |b| b[48] -= 1),
         ("an unknown flag", |b| b[52] = 4),
@@ -297,27 +338,4 @@ fn rejects_synced_position_past_batch() {
         b[24..32].copy_from_slice(&own);
     });
     assert!(valid(&bytes, position).is_some());
-}
-
-#[test]
-fn capacity_check_matches_push() {
-    let log = MemLog::new();
-    let mut batch = log.planner.begin(Vec::new(), None);
-    let (first, payload) = (batch.first_index(), [7; 12_001]);
-    let record = batch.byte_len();
-    while batch.has_capacity_for(1, payload.len()) {
-        let pushed = batch.push(EntryKind::Command, Term(5), &payload);
-        assert!(
-            pushed.is_ok(),
-            "the push should succeed with {} bytes in the batch",
-            batch.byte_len()
-        );
-    }
-    assert_eq!(batch.push(EntryKind::Command, Term(5), &payload), Err(Full));
-    let (entries, bytes) = (batch.entries() as usize, batch.byte_len() - record);
-    // Each record has a 24-byte header and a payload padded to 8 bytes.
-    assert_eq!(bytes, entries * (24 + 12_008));
-    assert_eq!(batch.first_index().plus(entries as u64), batch.next_index());
-    assert_eq!(batch.first_index(), first);
-    assert!(batch.has_capacity_for(1, 1) && !batch.has_capacity_for(2, 8_000));
 }

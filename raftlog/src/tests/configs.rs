@@ -1,7 +1,7 @@
 //! Recovery of configuration entries from intact and corrupt logs.
 
 use super::memlog::{BASE, Disk, MemLog, config, is_corrupt, is_torn, scan};
-use crate::format::{BATCH_HEADER_BYTES, batch_crc, crc_seed};
+use crate::format::{BATCH_HEADER_BYTES, batch_crc, crc_seed, run_bytes};
 use crate::limits::BLOCK_BYTES;
 use crate::raft::ConfigEntry;
 use crate::recovery::scan::{Scan, Verdict};
@@ -94,6 +94,7 @@ fn recovers_configs_with_snapshot() {
         let segment = crate::SegmentBytes {
             segment_id: disk.segment_id,
             recycled_from: disk.recycled_from,
+            salt: super::memlog::SALT,
             bytes: &disk.bytes,
         };
         scan.segment(&segment, |_| {});
@@ -173,7 +174,7 @@ fn bit_flip_never_alters_config() {
 #[test]
 fn invalid_config_is_corruption() {
     // The offset of the configuration payload in the batch.
-    let record = BATCH_HEADER_BYTES + 24 + 8 + 24;
+    let record = BATCH_HEADER_BYTES + run_bytes(b"before".len()) + run_bytes(0);
     type Forgery = (&'static str, fn(&mut [u8]));
     let forgeries: [Forgery; 7] = [
         ("no voters", |members| members[0] = 0),

@@ -67,7 +67,7 @@ fn snapshot(opened: &mut Opened) {
 fn content(opened: &Opened) -> (Vec<Vec<u8>>, bool) {
     let log = &opened.log;
     let entries = log.batches().flat_map(|location| {
-        let payloads = location.entries().map(|(_, entry)| entry.payload.to_vec());
+        let payloads = location.entries().map(|entry| entry.payload.to_vec());
         payloads.collect::<Vec<_>>()
     });
     (entries.collect(), opened.snapshot.is_some())
@@ -215,7 +215,7 @@ fn reading_live_log() {
             }
         }
         reader.for_each(&report, |_, batch| {
-            let records = batch.records().map(|(_, record)| record.payload.to_vec());
+            let records = batch.records().map(|record| record.payload.to_vec());
             payloads.extend(records.filter(|payload| !payload.is_empty()));
         })?;
         Ok(payloads)

@@ -16,6 +16,7 @@ const CLUSTER: ClusterId = ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 
 /// The position of a log's second batch.
 const POSITION: Position = Position::new(SegmentId(1), 0x2000);
 
+const SALT: u32 = 0x5566_7788;
 const TOKEN_OFFSET: u64 = 1_876_951_040_000_000;
 
 /// Parses one of the document's hex dumps. Omitted lines are zero.
@@ -53,6 +54,7 @@ fn written() -> Vec<u8> {
         active: SegmentInfo {
             segment_id: SegmentId(1),
             segment_bytes: MIN_SEGMENT_BYTES,
+            salt: SALT,
         },
         offset: POSITION.offset(),
         previous_crc: 0x1122_3344,
@@ -68,9 +70,9 @@ fn written() -> Vec<u8> {
     let mut batch = planner.begin(Vec::new(), Some(gap));
     let offsets = [TOKEN_OFFSET, 0].map(u64::to_le_bytes).concat();
     batch.push(EntryKind::Noop, Term(3), &offsets).unwrap();
-    batch
-        .push(EntryKind::Command, Term(3), b"grant seat-14")
-        .unwrap();
+    for payload in [b"grant seat-13", b"grant seat-14"] {
+        batch.push(EntryKind::Command, Term(3), payload).unwrap();
+    }
     planner.plan(batch, None, false).unwrap().bytes
 }
 
@@ -82,16 +84,16 @@ fn batch_example_matches_encoder() {
 #[test]
 fn batch_example_parses() {
     let bytes = documented(1, BLOCK_BYTES);
-    let Block::Batch(batch) = inspect(&bytes, POSITION, crc_seed(CLUSTER, SegmentId(1))) else {
+    let Block::Batch(batch) = inspect(&bytes, POSITION, crc_seed(CLUSTER, SegmentId(1)), SALT)
+    else {
         panic!("the example is not a valid batch");
     };
     let summary = batch.summarize(Term(2)).unwrap();
-    assert_eq!((summary.entries, batch.synced()), (2, POSITION));
+    assert_eq!((summary.entries, batch.synced()), (3, POSITION));
     assert_eq!(batch.header().previous_crc, 0x1122_3344);
     let records: Vec<_> = batch.records().collect();
-    assert_eq!(records.len(), 3);
-    let (offset, command) = records[2];
-    assert_eq!(offset, 0x2000 + 0x90);
+    assert_eq!(records.len(), 4);
+    let command = records[3];
     assert_eq!(
         (command.term, command.payload),
         (Term(3), &b"grant seat-14"[..])

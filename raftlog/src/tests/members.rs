@@ -89,7 +89,7 @@ pub(super) fn append_many(opened: &mut OpenedMember, term: u64, count: u64) {
 pub(super) fn entries(opened: &OpenedMember) -> Vec<(u64, u64)> {
     let mut entries = Vec::new();
     for location in opened.opened.log.batches() {
-        entries.extend(location.entries().map(|(_, e)| (e.index.0, e.term.0)));
+        entries.extend(location.entries().map(|e| (e.index.0, e.term.0)));
     }
     entries
 }

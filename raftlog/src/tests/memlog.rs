@@ -8,6 +8,7 @@ use crate::wal::batch::{BatchSummary, Control, EntryKind};
 use crate::wal::planner::{Planner, SegmentInfo, Start};
 
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
+pub(super) const SALT: u32 = 0x5a17_c0de;
 /// The index before the first entry.
 pub(super) const BASE: LogIndex = LogIndex(1000);
 
@@ -42,6 +43,7 @@ impl MemLog {
         let segment = SegmentInfo {
             segment_id,
             segment_bytes: MIN_SEGMENT_BYTES,
+            salt: SALT,
         };
         let planner = Planner::new(Start {
             cluster_id: CLUSTER,
@@ -123,6 +125,7 @@ impl MemLog {
         let spare = SegmentInfo {
             segment_id: SegmentId(last.0 + 1),
             segment_bytes: MIN_SEGMENT_BYTES,
+            salt: SALT,
         };
         let planned = self.planner.plan(batch, Some(spare), clean_stop).unwrap();
         if planned.rolled {
@@ -158,6 +161,7 @@ pub(super) fn scan(disks: &[Disk]) -> Scan {
             &SegmentBytes {
                 segment_id,
                 recycled_from,
+                salt: SALT,
                 bytes: &disk.bytes,
             },
             |_| {},

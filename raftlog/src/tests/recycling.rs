@@ -45,7 +45,7 @@ fn state_of(opened: &mut Opened) -> State {
         assert_eq!(snapshot.next_chunk(&mut body).unwrap(), None);
     }
     for location in opened.log.batches() {
-        for (_, entry) in location.entries() {
+        for entry in location.entries() {
             assert!(entry.index > state.1, "duplicate entry");
             assert_eq!(
                 entry.payload[..8],

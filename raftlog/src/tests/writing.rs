@@ -80,6 +80,7 @@ fn with_ceiling(next: u64, ceiling: u64) -> Planner {
         active: SegmentInfo {
             segment_id: SegmentId(1),
             segment_bytes: MIN_SEGMENT_BYTES,
+            salt: 0,
         },
         offset: 2 * BLOCK_BYTES as u32,
         previous_crc: 0,
@@ -216,7 +217,7 @@ proptest! {
                 let batch = log.batches[starts[&span.position]];
                 let bytes = log.bytes_of(&batch);
                 let batch = crate::BatchRef::trusted(&bytes).unwrap();
-                let record = batch.records().map(|(_, record)| record).find(|r| r.kind.is_entry() && r.index.0 == at);
+                let record = batch.records().find(|r| r.kind.is_entry() && r.index.0 == at);
                 let record = record.unwrap();
                 let (term, serial) = model[&at];
                 prop_assert_eq!((record.term.0, record.payload), (term, &serial.to_le_bytes()[..]));

@@ -2,13 +2,13 @@
 
 use crate::bug;
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RECORD_HEADER_BYTES, RecordHeader, RecordKind,
-    TRAILER_BYTES, batch_crc, padded_batch_bytes, padded_record_bytes, read, trailer,
+    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, PAYLOAD_PREFIX_BYTES, RUN_HEADER_BYTES,
+    RecordKind, RunHeader, TRAILER_BYTES, batch_crc, padded_batch_bytes, trailer,
 };
-use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH};
+use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_RECORDS_PER_BATCH};
 use crate::raft::Config;
 use crate::types::{BootTime, LogIndex, Position, Term};
-use crate::wal::parse::RecordRef;
+use crate::wal::run::{RecordRef, RunRef, encode_payload, payloads};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
@@ -71,13 +71,18 @@ impl Control {
         }
     }
 
-    fn header(self) -> RecordHeader {
-        let (kind, index) = match self {
+    fn run(self) -> RunRef<'static> {
+        let (kind, first) = match self {
             Self::Truncate { from, .. } => (RecordKind::Truncate, from),
             Self::Reset { index, .. } => (RecordKind::Reset, index),
             Self::Gap { next, .. } => (RecordKind::Gap, next),
         };
-        RecordHeader::new(kind, self.last_term(), index)
+        RunRef {
+            kind,
+            term: self.last_term(),
+            first,
+            payloads: &[0; PAYLOAD_PREFIX_BYTES],
+        }
     }
 
     /// Returns `None` if the record is an entry.
@@ -110,6 +115,8 @@ pub struct Full;
 #[derive(Debug)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
+    /// The offset and header of the last run, which further records may join.
+    last_run: Option<(usize, RunHeader)>,
     control: Option<Control>,
     start_index: LogIndex,
     first_index: LogIndex,
@@ -136,6 +143,7 @@ impl BatchBuilder {
         bytes.resize(BATCH_HEADER_BYTES, 0);
         let mut batch = Self {
             bytes,
+            last_run: None,
             control,
             start_index: next_index,
             first_index: next_index,
@@ -151,9 +159,7 @@ impl BatchBuilder {
             if !(bug::TruncatesWithoutRecord.injected()
                 && matches!(control, Control::Truncate { .. }))
             {
-                batch
-                    .bytes
-                    .extend_from_slice(bytemuck::bytes_of(&control.header()));
+                batch.write(control.run());
                 batch.records = 1;
             }
             batch.first_index = control.next_index();
@@ -170,14 +176,9 @@ impl BatchBuilder {
     /// [`Full`] if the entry does not fit; the batch is unchanged.
     ///
     /// # Panics
-    /// If the payload exceeds [`MAX_PAYLOAD_BYTES`], a configuration is invalid, or the term is
+    /// If the payload exceeds [`crate::limits::MAX_PAYLOAD_BYTES`], a configuration is invalid, or the term is
     /// below the previous entry's.
     pub fn push(&mut self, kind: EntryKind, term: Term, payload: &[u8]) -> Result<LogIndex, Full> {
-        assert!(
-            payload.len() <= MAX_PAYLOAD_BYTES,
-            "payload of {} bytes exceeds the limit",
-            payload.len()
-        );
         let kind = match kind {
             EntryKind::Noop => RecordKind::Noop,
             EntryKind::Command => RecordKind::Command,
@@ -187,44 +188,73 @@ impl BatchBuilder {
             kind != RecordKind::Config || Config::decode_members(payload).is_ok(),
             "invalid configuration payload"
         );
-        if !self.has_capacity_for(1, payload.len()) {
-            return Err(Full);
-        }
-        let header = RecordHeader::new(kind, term, self.next_index);
-        encode_record(header, &mut self.bytes, |out| {
-            out.extend_from_slice(payload)
-        });
-        self.count_entries(1, kind, term);
-        Ok(self.next_index.previous())
+        let (first, mut payloads) = (self.next_index, Vec::new());
+        encode_payload(&mut payloads, |out| out.extend_from_slice(payload));
+        let run = RunRef {
+            kind,
+            term,
+            first,
+            payloads: &payloads,
+        };
+        (self.extend(run, 1).0 == 1).then_some(first).ok_or(Full)
     }
 
-    /// Copies as many of `count` encoded `records` as fit, and returns their number and size. They must be
-    /// valid, consecutive entries of one term and kind.
+    /// Copies as many of the `count` entries of a valid `run` as fit, and returns their number and size.
     ///
     /// # Panics
     /// If they do not continue the log.
-    pub fn extend(&mut self, records: &[u8], mut count: u32) -> (u32, usize) {
-        let Some((first, _)) = RecordRef::read(records) else {
-            return (0, 0);
-        };
+    pub fn extend(&mut self, mut run: RunRef<'_>, mut count: u32) -> (u32, usize) {
         assert_eq!(
-            first.index, self.next_index,
+            run.first, self.next_index,
             "entries must be appended at their own indexes, with no gap or overlap"
         );
-        let mut bytes = records.len();
-        if !self.fits(count, bytes) {
+        let header_bytes = if self.continues(&run) {
+            0
+        } else {
+            RUN_HEADER_BYTES
+        };
+        let mut bytes = run.payloads.len();
+        if !self.fits(count, header_bytes + bytes) {
             (count, bytes) = (0, 0);
-            while let Some((_, size)) = RecordRef::read(&records[bytes..])
-                && self.fits(count + 1, bytes + size)
-            {
+            for size in payloads(run.payloads).map(|it| PAYLOAD_PREFIX_BYTES + it.len()) {
+                if !self.fits(count + 1, header_bytes + bytes + size) {
+                    break;
+                }
                 (count, bytes) = (count + 1, bytes + size);
             }
         }
         if count > 0 {
-            self.bytes.extend_from_slice(&records[..bytes]);
-            self.count_entries(count, first.kind, first.term);
+            run.payloads = &run.payloads[..bytes];
+            self.write(run);
+            self.count_entries(count, run.kind, run.term);
         }
         (count, bytes)
+    }
+
+    /// Whether `run` can share the header of the last run.
+    fn continues(&self, run: &RunRef<'_>) -> bool {
+        (self.last_run).is_some_and(|(_, it)| (it.kind, it.term) == (run.kind as u8, run.term.0))
+    }
+
+    fn write(&mut self, run: RunRef<'_>) {
+        if !self.continues(&run) {
+            self.last_run = None;
+        }
+        let (offset, header) = self.last_run.get_or_insert_with(|| {
+            self.bytes.extend_from_slice(&[0; RUN_HEADER_BYTES]);
+            let header = RunHeader {
+                payloads_bytes: 0,
+                kind: run.kind as u8,
+                reserved: [0; 3],
+                term: run.term.0,
+                first_index: run.first.0,
+            };
+            (self.bytes.len() - RUN_HEADER_BYTES, header)
+        });
+        // The cast is safe: a batch has at most MAX_BATCH_BYTES.
+        header.payloads_bytes += run.payloads.len() as u32;
+        self.bytes[*offset..][..RUN_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(header));
+        self.bytes.extend_from_slice(run.payloads);
     }
 
     fn count_entries(&mut self, count: u32, kind: RecordKind, term: Term) {
@@ -243,30 +273,9 @@ impl BatchBuilder {
         self.next_index = self.next_index.plus(count.into());
     }
 
-    /// Whether `entries` more entries of up to `payload_bytes` each would fit.
-    #[must_use]
-    pub fn has_capacity_for(&self, entries: u32, payload_bytes: usize) -> bool {
-        self.fits(
-            entries,
-            entries as usize * padded_record_bytes(payload_bytes),
-        )
-    }
-
     fn fits(&self, records: u32, bytes: usize) -> bool {
         self.records + records <= MAX_RECORDS_PER_BATCH
             && padded_batch_bytes(self.bytes.len() + bytes - BATCH_HEADER_BYTES) <= self.limit_bytes
-    }
-
-    /// The current size of the header and records, without the final padding.
-    #[must_use]
-    pub fn byte_len(&self) -> usize {
-        self.bytes.len()
-    }
-
-    /// The records added so far, in their on-disk encoding.
-    #[must_use]
-    pub fn record_bytes(&self) -> &[u8] {
-        &self.bytes[BATCH_HEADER_BYTES..]
     }
 
     #[must_use]
@@ -319,9 +328,10 @@ impl BatchBuilder {
         let padding = &ZEROS[..total - self.bytes.len()];
         self.bytes.extend_from_slice(padding);
         self.bytes[total - TRAILER_BYTES..]
-            .copy_from_slice(&trailer(placement.position).to_le_bytes());
+            .copy_from_slice(&trailer(placement.position.as_u64(), placement.salt).to_le_bytes());
         let mut header = BatchHeader {
             magic: BATCH_MAGIC,
+            salt: placement.salt,
             crc: 0,
             previous_crc: placement.previous_crc,
             position: placement.position.as_u64(),
@@ -360,6 +370,7 @@ pub(crate) struct Placement {
     pub previous_crc: u32,
     pub synced: Position,
     pub seed: u32,
+    pub salt: u32,
     pub flags: u32,
 }
 
@@ -397,50 +408,5 @@ impl BatchSummary {
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.first_index.plus(u64::from(self.entries))
-    }
-}
-
-impl RecordHeader {
-    /// The header of a record without a payload.
-    pub(crate) fn new(kind: RecordKind, term: Term, index: LogIndex) -> Self {
-        Self {
-            payload_bytes: 0,
-            kind: kind as u8,
-            reserved: [0; 3],
-            term: term.0,
-            index: index.0,
-        }
-    }
-}
-
-/// Appends a record whose payload `write` appends.
-#[inline]
-pub(crate) fn encode_record(
-    header: RecordHeader,
-    out: &mut Vec<u8>,
-    write: impl FnOnce(&mut Vec<u8>),
-) {
-    let start = out.len();
-    out.extend_from_slice(bytemuck::bytes_of(&header));
-    write(out);
-    let payload_bytes = out.len() - start - RECORD_HEADER_BYTES;
-    // The cast is safe: payloads are far smaller than 4 GiB.
-    out[start..start + 4].copy_from_slice(&(payload_bytes as u32).to_le_bytes());
-    out.resize(start + padded_record_bytes(payload_bytes), 0);
-}
-
-/// Appends a command record whose payload `write` appends. [`stamp`] later gives it a term and index.
-pub fn encode_command(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    let header = RecordHeader::new(RecordKind::Command, Term(0), LogIndex(0));
-    encode_record(header, out, write);
-}
-
-/// Sets the term of encoded `records`, and numbers them from `first`.
-pub fn stamp(mut records: &mut [u8], term: Term, first: LogIndex) {
-    let mut index = first.0;
-    while let Some(mut header) = read::<RecordHeader>(records) {
-        (header.term, header.index, index) = (term.0, index, index + 1);
-        records[..RECORD_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(&header));
-        records = &mut records[padded_record_bytes(header.payload_bytes as usize)..];
     }
 }

@@ -10,8 +10,8 @@ use crate::limits::SEGMENT_HEADER_BYTES;
 use crate::types::{BootTime, ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control};
 use crate::wal::index::{BatchIndex, Span};
-use crate::wal::parse::RecordRef;
 use crate::wal::planner::{Planner, SegmentInfo};
+use crate::wal::run::RecordRef;
 use crate::wal::segment::{Segment, SegmentLayout};
 
 /// No segment has space for the batch. Create another ([`Log::wants_spare`]) and retry.
@@ -73,19 +73,19 @@ impl Location {
         }
     }
 
-    /// The entry at `index` and its offset in the segment's file; `None` outside the batch.
+    /// The entry at `index`; `None` outside the batch.
     #[must_use]
-    pub fn entry(&self, index: LogIndex) -> Option<(u32, RecordRef<'_>)> {
-        self.entries().find(|(_, record)| record.index == index)
+    pub fn entry(&self, index: LogIndex) -> Option<RecordRef<'_>> {
+        self.entries().find(|record| record.index == index)
     }
 
-    /// The batch's entries that are still part of the log, with their file offsets.
-    pub fn entries(&self) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
+    /// The batch's entries that are still part of the log.
+    pub fn entries(&self) -> impl Iterator<Item = RecordRef<'_>> {
         let counted = self.first_index..=self.last_index;
         self.segment
             .batch(self.batch_offset)
             .records()
-            .filter(move |(_, record)| record.kind.is_entry() && counted.contains(&record.index))
+            .filter(move |record| record.kind.is_entry() && counted.contains(&record.index))
     }
 }
 
@@ -104,7 +104,7 @@ impl Location {
 /// blocking::append(log, write)?;
 ///
 /// let location = log.locate(index).expect("just written");
-/// let (_, record) = location.entry(index).expect("in that batch");
+/// let record = location.entry(index).expect("in that batch");
 /// assert_eq!(record.payload, b"payload");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -211,9 +211,9 @@ impl Log {
     /// Whether pending entries are guaranteed to fit in the available segments. See
     /// [`Planner::has_capacity_for`].
     #[must_use]
-    pub fn has_capacity_for(&self, record_bytes: usize, controls: usize) -> bool {
+    pub fn has_capacity_for(&self, body_bytes: usize, controls: usize) -> bool {
         let spare = self.spares.front().map(segment_info);
-        self.planner.has_capacity_for(record_bytes, controls, spare)
+        self.planner.has_capacity_for(body_bytes, controls, spare)
     }
 
     /// Finalizes a batch and assigns its position in the log. An empty batch only records how far
@@ -344,9 +344,7 @@ impl Log {
         if index == self.index.base() {
             return Some(self.index.base_term());
         }
-        self.locate(index)?
-            .entry(index)
-            .map(|(_, record)| record.term)
+        self.locate(index)?.entry(index).map(|record| record.term)
     }
 
     /// The lookup table from log indexes to written batches.
@@ -431,5 +429,6 @@ pub(crate) fn segment_info(segment: &Segment) -> SegmentInfo {
     SegmentInfo {
         segment_id: segment.segment_id(),
         segment_bytes: segment.segment_bytes(),
+        salt: segment.salt,
     }
 }

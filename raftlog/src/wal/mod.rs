@@ -7,5 +7,6 @@ pub(crate) mod log;
 pub(crate) mod parse;
 pub(crate) mod planner;
 mod recycling;
+pub(crate) mod run;
 pub(crate) mod scrub;
 pub(crate) mod segment;

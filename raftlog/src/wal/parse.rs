@@ -1,78 +1,14 @@
-//! Zero-copy parsing and validation of batches and records. No I/O.
+//! Zero-copy parsing and validation of batches. No I/O.
 
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, FLAG_CLEAN_STOP, FLAG_MARK, RECORD_HEADER_BYTES,
-    RecordHeader, RecordKind, TRAILER_BYTES, batch_crc, padded_batch_bytes, padded_record_bytes,
-    read, trailer,
+    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, FLAG_CLEAN_STOP, FLAG_MARK, RecordKind,
+    TRAILER_BYTES, batch_crc, padded_batch_bytes, read, trailer,
 };
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_INDEX, MAX_RECORDS_PER_BATCH};
 use crate::raft::{Config, ConfigEntry};
 use crate::types::{LogIndex, Position, Term};
-use crate::wal::batch::{BatchSummary, Control, encode_record};
-
-/// A borrowed view of a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecordRef<'a> {
-    pub kind: RecordKind,
-    /// A Raft term, whose meaning depends on the [`RecordKind`].
-    pub term: Term,
-    /// A log index, whose meaning depends on the [`RecordKind`].
-    pub index: LogIndex,
-    /// The entry's payload; empty for control records.
-    pub payload: &'a [u8],
-}
-
-impl<'a> RecordRef<'a> {
-    /// Parses the record at the start of `bytes` and returns it with its padded size.
-    ///
-    /// Returns `None` if the record is truncated or of an unknown kind.
-    #[inline]
-    #[must_use]
-    pub fn read(bytes: &'a [u8]) -> Option<(Self, usize)> {
-        let header: RecordHeader = read(bytes)?;
-        let size = padded_record_bytes(header.payload_bytes as usize);
-        let body = bytes.get(RECORD_HEADER_BYTES..size)?;
-        let record = Self {
-            kind: RecordKind::from_u8(header.kind)?,
-            term: Term(header.term),
-            index: LogIndex(header.index),
-            payload: &body[..header.payload_bytes as usize],
-        };
-        Some((record, size))
-    }
-
-    /// Parses consecutive records, up to the first that [`RecordRef::read`] rejects.
-    pub fn read_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
-        std::iter::from_fn(move || {
-            let (record, size) = Self::read(bytes)?;
-            bytes = &bytes[size..];
-            Some(record)
-        })
-    }
-
-    /// The record's size on disk, including padding.
-    #[must_use]
-    pub fn encoded_len(&self) -> usize {
-        padded_record_bytes(self.payload.len())
-    }
-
-    /// Appends the record's on-disk encoding, including padding.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        let header = RecordHeader::new(self.kind, self.term, self.index);
-        encode_record(header, out, |out| out.extend_from_slice(self.payload));
-    }
-
-    /// Decodes the record if it is a configuration entry.
-    #[must_use]
-    pub fn config(&self) -> Option<ConfigEntry> {
-        if self.kind != RecordKind::Config {
-            return None;
-        }
-        let config = Config::decode_members(self.payload).ok()?;
-        let index = self.index;
-        Some(ConfigEntry { index, config })
-    }
-}
+use crate::wal::batch::{BatchSummary, Control};
+use crate::wal::run::{RecordRef, RunRef};
 
 /// A borrowed view of a complete batch.
 #[derive(Debug, Clone, Copy)]
@@ -124,18 +60,19 @@ impl<'a> BatchRef<'a> {
         self.header.flags & FLAG_CLEAN_STOP != 0
     }
 
-    /// The batch's records with their file offsets.
-    #[must_use]
-    pub fn records(&self) -> Records<'a> {
-        let body = BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + self.header.body_bytes as usize;
-        Records {
-            rest: &self.bytes[body],
-            offset: self.position().offset() + BATCH_HEADER_BYTES as u32,
-        }
+    /// The batch's records, in order.
+    pub fn records(&self) -> impl Iterator<Item = RecordRef<'a>> + use<'a> {
+        // Batches are validated before iteration, so parsing fails only at the end of the body.
+        let mut rest = self.body();
+        std::iter::from_fn(move || RunRef::take(&mut rest)).flat_map(RunRef::records)
+    }
+
+    fn body(&self) -> &'a [u8] {
+        &self.bytes[BATCH_HEADER_BYTES..][..self.header.body_bytes as usize]
     }
 
     pub(crate) fn configs(&self) -> impl Iterator<Item = ConfigEntry> + use<'a> {
-        self.records().filter_map(|(_, record)| record.config())
+        self.records().filter_map(|record| record.config())
     }
 
     /// Validates the batch's structure and returns its summary. `last_term` is the preceding
@@ -165,14 +102,16 @@ impl<'a> BatchRef<'a> {
             first_term: last_term,
             last_term,
         };
-        let (mut rest, mut records) = (self.records().rest, 0);
+        let (mut rest, mut records) = (self.body(), 0);
         while !rest.is_empty() {
-            let Some((record, size)) = RecordRef::read(rest) else {
-                return Err("record is truncated or of an unknown kind");
-            };
-            add_record(&mut summary, &record, records)?;
-            records += 1;
-            rest = &rest[size..];
+            let run = RunRef::take(&mut rest).ok_or("run is truncated or of an unknown kind")?;
+            if run.checked_len().is_none_or(|count| count == 0) {
+                return Err("run is empty, or has a truncated or overlong record");
+            }
+            for record in run.records() {
+                add_record(&mut summary, &record, records)?;
+                records += 1;
+            }
         }
         if records != header.records || summary.entries != header.entries {
             return Err("batch header counts do not match the records");
@@ -218,26 +157,6 @@ fn add_record(
     Ok(())
 }
 
-/// Iterator over a batch's records and their offsets in the segment's file.
-#[derive(Debug, Clone)]
-pub struct Records<'a> {
-    rest: &'a [u8],
-    offset: u32,
-}
-
-impl<'a> Iterator for Records<'a> {
-    type Item = (u32, RecordRef<'a>);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        // Batches are validated before iteration, so parsing fails only at the end of the body.
-        let (record, size) = RecordRef::read(self.rest)?;
-        let offset = self.offset;
-        self.rest = &self.rest[size..];
-        self.offset += size as u32;
-        Some((offset, record))
-    }
-}
-
 /// The classification of a block, independent of its neighbors.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Block<'a> {
@@ -250,11 +169,11 @@ pub(crate) enum Block<'a> {
 }
 
 /// Classifies the first block of `bytes`, which extend to the end of the segment.
-pub(crate) fn inspect(bytes: &[u8], position: Position, seed: u32) -> Block<'_> {
+pub(crate) fn inspect(bytes: &[u8], position: Position, seed: u32, salt: u32) -> Block<'_> {
     let Some(header) = read::<BatchHeader>(bytes) else {
         return Block::Other;
     };
-    if header.magic != BATCH_MAGIC || header.position != position.as_u64() {
+    if (header.magic, header.salt, header.position) != (BATCH_MAGIC, salt, position.as_u64()) {
         return Block::Other;
     }
     let size = padded_batch_bytes(header.body_bytes as usize);
@@ -262,7 +181,7 @@ pub(crate) fn inspect(bytes: &[u8], position: Position, seed: u32) -> Block<'_> 
         return Block::Started(None);
     }
     let batch = &bytes[..size];
-    let trailer_matches = read::<u64>(&batch[size - TRAILER_BYTES..]) == Some(trailer(position));
+    let trailer_matches = trailer_of(&batch[size - BLOCK_BYTES..], salt) == position;
     if batch_crc(seed, batch) != header.crc || !trailer_matches || header.synced > header.position {
         return Block::Started(Some(size));
     }
@@ -285,10 +204,10 @@ pub(crate) fn claimed_bytes(bytes: &[u8]) -> usize {
 }
 
 /// Interprets the end of `block` as a trailer and returns the batch position that it encodes.
-pub(crate) fn trailer_of(block: &[u8]) -> Position {
+pub(crate) fn trailer_of(block: &[u8], salt: u32) -> Position {
     debug_assert_eq!(block.len(), BLOCK_BYTES);
     let raw = read::<u64>(&block[BLOCK_BYTES - TRAILER_BYTES..]).unwrap_or(0);
-    Position::from_u64(!raw)
+    Position::from_u64(trailer(raw, salt))
 }
 
 pub(crate) fn is_zero(block: &[u8]) -> bool {

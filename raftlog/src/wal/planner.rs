@@ -1,7 +1,7 @@
 //! Assigns each batch its position and header fields. No I/O.
 
 use crate::format::{
-    FLAG_CLEAN_STOP, FLAG_MARK, crc_seed, padded_batch_bytes, padded_record_bytes,
+    FLAG_CLEAN_STOP, FLAG_MARK, PAYLOAD_PREFIX_BYTES, crc_seed, padded_batch_bytes, run_bytes,
 };
 use crate::limits::{
     BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH,
@@ -11,13 +11,12 @@ use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control, Placement};
 
 /// The size of a batch with a control record and one maximum-size entry.
-const ENTRY_BATCH_BYTES: usize =
-    padded_batch_bytes(padded_record_bytes(0) + padded_record_bytes(MAX_PAYLOAD_BYTES));
+const ENTRY_BATCH_BYTES: usize = padded_batch_bytes(run_bytes(0) + run_bytes(MAX_PAYLOAD_BYTES));
 
 // `Planner::has_capacity_for` assumes that a full batch holds at least 32 KiB of records.
 const _: () = assert!(
     MIN_SEGMENT_BYTES as usize - SEGMENT_HEADER_BYTES - ENTRY_BATCH_BYTES >= 32 << 10
-        && MAX_RECORDS_PER_BATCH as usize * padded_record_bytes(0) >= 32 << 10
+        && MAX_RECORDS_PER_BATCH as usize * PAYLOAD_PREFIX_BYTES >= 32 << 10
 );
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +24,8 @@ pub struct SegmentInfo {
     pub segment_id: SegmentId,
     /// The file's size, header block included.
     pub segment_bytes: u32,
+    /// See [`crate::format::SegmentHeader::salt`].
+    pub salt: u32,
 }
 
 /// An encoded, checksummed batch and the log position at which to write it.
@@ -110,6 +111,11 @@ impl Planner {
         self
     }
 
+    /// The active segment's salt.
+    pub(crate) fn salt(&self) -> u32 {
+        self.active.salt
+    }
+
     /// Starts the next batch, reusing `buffer`.
     #[must_use]
     pub fn begin(&self, buffer: Vec<u8>, control: Option<Control>) -> BatchBuilder {
@@ -141,13 +147,13 @@ impl Planner {
         BatchBuilder::new(buffer, self.next_index, self.last_term, control, capacity)
     }
 
-    /// Whether `record_bytes` of entries plus `controls` control records fit even with worst-case
+    /// Whether `body_bytes` of runs plus `controls` control records fit even with worst-case
     /// batch overhead. Checks the preallocated next segment if there is one, or else the current
     /// one.
     #[must_use]
     pub fn has_capacity_for(
         &self,
-        record_bytes: usize,
+        body_bytes: usize,
         controls: usize,
         spare: Option<SegmentInfo>,
     ) -> bool {
@@ -156,9 +162,9 @@ impl Planner {
         });
         // Estimate the worst-case space for headers and padding: at most one batch per 32 KiB of
         // records, and under two extra blocks per batch.
-        let full_batches = record_bytes / (32 << 10) + 1;
+        let full_batches = body_bytes / (32 << 10) + 1;
         let overhead = (full_batches + controls + 1) * 2 * BLOCK_BYTES + ENTRY_BATCH_BYTES;
-        record_bytes + overhead <= capacity
+        body_bytes + overhead <= capacity
     }
 
     /// The active segment's free space.
@@ -216,6 +222,7 @@ impl Planner {
             previous_crc: self.previous_crc,
             synced: self.synced,
             seed: crc_seed(self.cluster_id, segment.segment_id),
+            salt: segment.salt,
             flags,
         });
         self.active = segment;

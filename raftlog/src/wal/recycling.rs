@@ -69,6 +69,7 @@ impl Log {
             cluster_id: self.cluster_id,
             segment_id: self.next_id,
             segment_bytes: self.segment_bytes,
+            salt: self.planner.salt(),
             surplus: self.surplus.clone(),
             reuse: self.reusing,
         })

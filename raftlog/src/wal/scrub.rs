@@ -70,6 +70,7 @@ impl SegmentScrub {
             segment_bytes,
             written_bytes,
             is_zero_filled,
+            salt,
         } = self.layout;
         let end = (self.offset + bytes.next_multiple_of(BLOCK_BYTES)).min(segment_bytes as usize);
         let failed = |error: io::Error| OpenError::io(&self.path, "read the segment", error);
@@ -91,7 +92,7 @@ impl SegmentScrub {
         }
         while at < end {
             let (rest, is_written) = (&data[at - self.offset..], at < written_bytes as usize);
-            at += match inspect(rest, self.position_at(at), seed) {
+            at += match inspect(rest, self.position_at(at), seed, salt) {
                 Block::Batch(batch) if is_written => batch.padded_bytes() as usize,
                 // Recovery also examines the unused space. In a recycled file it holds old batches.
                 Block::Other

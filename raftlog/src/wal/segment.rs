@@ -32,6 +32,8 @@ pub struct SegmentSpec {
     /// The segment id, which also names the file.
     pub segment_id: SegmentId,
     pub segment_bytes: u32,
+    /// See [`SegmentHeader::salt`].
+    pub salt: u32,
     /// Compacted segments to delete first, oldest first.
     pub surplus: Vec<SegmentId>,
     /// A compacted segment of the same size whose file is reused. `None` creates a new file.
@@ -52,6 +54,7 @@ pub struct Segment {
     written: AtomicU32,
     first_index: OnceLock<LogIndex>,
     crc_seed: u32,
+    pub(crate) salt: u32,
 }
 
 /// Describes a segment file without keeping it open.
@@ -61,6 +64,7 @@ pub(super) struct SegmentLayout {
     pub segment_bytes: u32,
     pub written_bytes: u32,
     pub is_zero_filled: bool,
+    pub salt: u32,
 }
 
 // `Segment` must be `Send + Sync`, because shards on other cores read records from it.
@@ -215,7 +219,10 @@ impl Segment {
             &self.readable()[offset as usize..],
             Position::new(self.segment_id, offset),
         );
-        matches!(inspect(bytes, position, self.crc_seed), Block::Batch(_))
+        matches!(
+            inspect(bytes, position, self.crc_seed, self.salt),
+            Block::Batch(_)
+        )
     }
 
     pub(super) fn file_id(&self) -> FileId {
@@ -228,6 +235,7 @@ impl Segment {
             segment_bytes: self.segment_bytes,
             written_bytes: self.written_bytes(),
             is_zero_filled: self.recycled_from == SegmentId(0),
+            salt: self.salt,
         }
     }
 
@@ -288,6 +296,7 @@ impl Segment {
             written: AtomicU32::new(written),
             first_index: OnceLock::new(),
             crc_seed: crc_seed(ClusterId(header.cluster_id), SegmentId(header.segment_id)),
+            salt: header.salt,
         })
     }
 }
@@ -428,6 +437,6 @@ pub(crate) fn header_of(spec: &SegmentSpec) -> SegmentHeader {
         segment_id: spec.segment_id.0,
         recycled_from: spec.reuse.unwrap_or_default().0,
         segment_bytes: spec.segment_bytes,
-        reserved: 0,
+        salt: spec.salt,
     }
 }

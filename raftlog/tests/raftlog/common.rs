@@ -73,11 +73,7 @@ pub fn append_unsynced(log: &mut Log, payload: &[u8]) -> LogIndex {
 pub fn replay(log: &Log) -> Vec<(LogIndex, Vec<u8>)> {
     let mut entries = Vec::new();
     for location in log.batches() {
-        entries.extend(
-            location
-                .entries()
-                .map(|(_, e)| (e.index, e.payload.to_vec())),
-        );
+        entries.extend(location.entries().map(|e| (e.index, e.payload.to_vec())));
     }
     entries
 }

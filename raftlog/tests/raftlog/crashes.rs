@@ -343,8 +343,8 @@ fn reads_live_log_without_lock() {
     let mut seen = Vec::new();
     let collect = |file: &std::path::Path, batch: &ticketing_raftlog::BatchRef<'_>| {
         assert_eq!(file, reader.path_of(batch.position()));
-        let entries = batch.records().filter(|(_, record)| record.kind.is_entry());
-        seen.extend(entries.map(|(_, e)| (e.index, e.payload.to_vec())));
+        let entries = batch.records().filter(|record| record.kind.is_entry());
+        seen.extend(entries.map(|e| (e.index, e.payload.to_vec())));
     };
     reader.for_each(&report, collect).unwrap();
     assert_eq!(seen, replay(&opened.log)[..30]);

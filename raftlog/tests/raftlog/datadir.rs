@@ -69,7 +69,7 @@ fn entries_survive_over_many_segments() {
         assert_eq!(opened.recovery.last_term, Term(1));
         for (index, payload) in &expected {
             let location = opened.log.locate(*index).unwrap();
-            let (_, record) = location.entry(*index).unwrap();
+            let record = location.entry(*index).unwrap();
             assert_eq!(record.payload, payload);
             assert_eq!(opened.log.term_at(*index), Some(Term(1)));
         }

@@ -415,7 +415,7 @@ fn reader_sees_snapshot_and_remaining_log() {
     let mut seen = Vec::new();
     reader
         .for_each(&report, |_, batch| {
-            seen.extend(batch.records().map(|(_, record)| record.index));
+            seen.extend(batch.records().map(|record| record.index));
         })
         .unwrap();
     assert_eq!(

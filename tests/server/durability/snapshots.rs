@@ -319,11 +319,13 @@ fn append(opened: &mut Opened, count: usize, command: impl Fn(usize, u64, &mut V
     let (mut number, mut payload, mut buffer) = (0, Vec::new(), Vec::new());
     while number < count {
         let mut batch = opened.log.begin(std::mem::take(&mut buffer));
-        while number < count && batch.has_capacity_for(1, 200) {
+        while number < count {
             payload.clear();
             command(number, batch.next_index().0, &mut payload);
             let pushed = batch.push(EntryKind::Command, opened.hard_state.term, &payload);
-            pushed.expect("batch has capacity");
+            if pushed.is_err() {
+                break;
+            }
             number += 1;
         }
         blocking::ensure_spare(&mut opened.log).expect("allocate spare segment");

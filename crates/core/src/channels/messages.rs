@@ -1,10 +1,11 @@
 //! Messages between threads. The shards and the replica communicate only through these.
 
 use std::borrow::Cow;
+use std::ops::Range;
 use std::sync::Arc;
 
 use ticketing_protocol::extension::Topology;
-use ticketing_raftlog::{LogIndex, NodeId, Term};
+use ticketing_raftlog::{LogIndex, NodeId, Term, encode_payload, payloads};
 
 use crate::channels::admin::AdminRequest;
 use crate::channels::inspect::ShardQuery;
@@ -310,8 +311,8 @@ pub struct SnapshotChunk {
 /// Committed commands of one term.
 #[derive(Debug)]
 pub struct Committed {
-    /// Log records, in log order.
-    pub records: Vec<u8>,
+    /// The commands for the receiving shard.
+    pub commands: IndexedCommands,
     /// Whether this process proposed the commands. If so, clients may be waiting for them.
     pub own: bool,
     /// The difference between the entries' fencing tokens and their log indexes.
@@ -319,6 +320,52 @@ pub struct Committed {
     /// When the commands were sent to the shard, in microseconds since process start (wraps
     /// around).
     pub since_us: u32,
+}
+
+/// Encoded commands with their log indexes, in log order.
+#[derive(Clone, Debug, Default)]
+pub struct IndexedCommands {
+    indexes: Vec<Range<u64>>,
+    bytes: Vec<u8>,
+}
+
+impl IndexedCommands {
+    /// The commands of a batch that was appended from index `first` on.
+    #[must_use]
+    pub fn of(first: LogIndex, batch: ProposalBatch) -> Self {
+        let indexes = first.0..first.0 + u64::from(batch.count);
+        Self {
+            indexes: vec![indexes],
+            bytes: batch.bytes,
+        }
+    }
+
+    /// Appends a command.
+    pub fn push(&mut self, LogIndex(index): LogIndex, payload: &[u8]) {
+        match self.indexes.last_mut() {
+            Some(last) if last.end == index => last.end += 1,
+            _ => self.indexes.push(index..index + 1),
+        }
+        encode_payload(&mut self.bytes, |out| out.extend_from_slice(payload));
+    }
+
+    /// Each command's index and payload.
+    pub fn iter(&self) -> impl Iterator<Item = (LogIndex, &[u8])> {
+        let indexes = self.indexes.iter().cloned().flatten();
+        indexes.map(LogIndex).zip(payloads(&self.bytes))
+    }
+
+    /// Whether there are no commands.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// The memory that is allocated for the commands.
+    #[must_use]
+    pub fn allocated_bytes(&self) -> usize {
+        self.bytes.capacity() + self.indexes.capacity() * size_of::<Range<u64>>()
+    }
 }
 
 #[cfg(test)]

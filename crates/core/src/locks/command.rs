@@ -1,6 +1,6 @@
 //! The replicated commands: the payload of one log entry.
 //!
-//! Fixed layout, little-endian, a multiple of 8 bytes long:
+//! Fixed layout, little-endian:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -9,7 +9,7 @@
 //! | 2 | 2 | Grant: [`MaxHolders::others`]; GrantSet: 1 unless all keys are exclusive; else zero |
 //! | 4 | 4 | Grant, GrantSet: lease in milliseconds, 1 to 250,000; else zero |
 //! | 8 | 8 | non-zero token (absent in a Grant or GrantSet) |
-//! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]), then zeros up to a multiple of 8 |
+//! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]) |
 //!
 //! A Grant or GrantSet with an owner adds 128 to its kind. Its [`Attempt`] takes 28 bytes at offset
 //! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4). If the
@@ -41,11 +41,11 @@ const KIND_EXPIRE_SET: u8 = 6;
 const HEADER_BYTES: usize = 8;
 const TOKEN_BYTES: usize = 8;
 
+/// Shortest payload of a command, in bytes.
+pub const COMMAND_BYTES_MIN: usize = HEADER_BYTES + 1;
 /// Longest payload of a command, in bytes.
 pub const COMMAND_BYTES_MAX: usize =
-    (HEADER_BYTES + ATTEMPT_BYTES_MAX + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES)
-        .next_multiple_of(8);
-const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
+    HEADER_BYTES + ATTEMPT_BYTES_MAX + CREDENTIAL_BYTES + KEY_SET_BYTES_MAX + MODES_MAX_BYTES;
 
 /// A replicated change of lock state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,9 +135,9 @@ pub enum CommandError {
     /// The owner or the credential is truncated, or its attempt number or ID is 0.
     #[error("command has an invalid owner")]
     Owner,
-    /// A padding or reserved byte is not zero.
-    #[error("command has non-zero padding")]
-    Padding,
+    /// A field that this kind of command does not use is not zero.
+    #[error("command has a non-zero reserved field")]
+    Reserved,
 }
 
 impl<'a> Command<'a> {
@@ -217,16 +217,6 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Length of the encoded payload, in bytes: a multiple of 8.
-    pub fn encoded_len(&self) -> usize {
-        let (_, _, token) = self.fields();
-        let token_bytes = token.map_or(0, |_| TOKEN_BYTES);
-        let grantee_bytes = self.attempt().map_or(0, Attempt::encoded_len)
-            + usize::from(self.credential() != 0) * CREDENTIAL_BYTES;
-        let tail_bytes = self.tail().len() + 2 * self.mode_fields().1.len();
-        (HEADER_BYTES + token_bytes + grantee_bytes + tail_bytes).next_multiple_of(8)
-    }
-
     /// Appends the payload to `out`.
     ///
     /// # Panics
@@ -250,7 +240,7 @@ impl<'a> Command<'a> {
             "lease out of bounds in a command"
         );
 
-        let (start, end) = (out.len(), out.len() + self.encoded_len());
+        let start = out.len();
         let (mode, modes) = self.mode_fields();
         let [mode_0, mode_1] = mode.to_le_bytes();
         out.extend_from_slice(&[kind, key_len, mode_0, mode_1]);
@@ -263,7 +253,6 @@ impl<'a> Command<'a> {
         for mode in modes {
             out.extend_from_slice(&mode.others().to_le_bytes());
         }
-        out.resize(end, 0);
     }
 
     /// Decodes a payload. Never panics.
@@ -309,19 +298,17 @@ impl<'a> Command<'a> {
         let modes_len = set
             .filter(|_| grants && mode == 1)
             .map_or(0, |keys| 2 * keys.len());
-        let expected = (payload.len() - tail.len() + tail_len + modes_len).next_multiple_of(8);
+        let expected = payload.len() - tail.len() + tail_len + modes_len;
         if payload.len() != expected {
             return Err(CommandError::Length {
                 expected,
                 actual: payload.len(),
             });
         }
-        let (key, rest) = tail.split_at(tail_len);
-        let (modes, padding) = rest.split_at(modes_len);
-        let is_zero = |bytes: &[u8]| bytes.iter().all(|&byte| byte == 0);
-        let is_mode_unused = mode != 0 && kind != KIND_GRANT && is_zero(modes);
-        if is_mode_unused || (is_set && key_len != 0) || !is_zero(padding) {
-            return Err(CommandError::Padding);
+        let (key, modes) = tail.split_at(tail_len);
+        let is_mode_unused = mode != 0 && kind != KIND_GRANT && modes.iter().all(|&byte| byte == 0);
+        if is_mode_unused || (is_set && key_len != 0) {
+            return Err(CommandError::Reserved);
         }
         if grants {
             if !(1..=LEASE_MS_MAX).contains(&lease_ms) {
@@ -345,7 +332,7 @@ impl<'a> Command<'a> {
             });
         }
         if lease_ms != 0 {
-            return Err(CommandError::Padding);
+            return Err(CommandError::Reserved);
         }
         let token = token
             .first_chunk::<TOKEN_BYTES>()

@@ -142,4 +142,4 @@ impl TableLimits {
 }
 
 /// A batch of proposals ends with the command, or the lock handoff, that reaches this size.
-pub const PROPOSAL_BATCH_BYTES: usize = 256 * 1024;
+pub const PROPOSAL_BATCH_BYTES: usize = 128 * 1024;

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::{RecordRef, encode_command};
+use ticketing_raftlog::{encode_payload, payloads};
 
 use super::command::Command;
 use super::limits::PROPOSAL_BATCH_BYTES;
@@ -19,9 +19,9 @@ pub struct Proposals {
 /// Commands that the replica appends together, without reading them.
 #[derive(Debug, Default)]
 pub struct ProposalBatch {
-    /// Log records that still lack their term and index.
-    pub records: Vec<u8>,
-    /// The number of records.
+    /// The commands, each preceded by its length.
+    pub bytes: Vec<u8>,
+    /// The number of commands.
     pub count: u32,
     /// Whether a command is for a key set, and so may concern other shards.
     pub has_sets: bool,
@@ -30,7 +30,7 @@ pub struct ProposalBatch {
 impl ProposalBatch {
     /// The encoded commands.
     pub fn payloads(&self) -> impl Iterator<Item = &[u8]> {
-        RecordRef::read_all(&self.records).map(|it| it.payload)
+        payloads(&self.bytes)
     }
 }
 
@@ -53,18 +53,18 @@ impl Proposals {
     /// Adds commands that must be adjacent in the log, such as a Release and the next Grant.
     pub fn push(&mut self, commands: &[Command<'_>]) {
         let batch = match self.batches.back_mut() {
-            Some(batch) if batch.records.len() < PROPOSAL_BATCH_BYTES => batch,
+            Some(batch) if batch.bytes.len() < PROPOSAL_BATCH_BYTES => batch,
             _ => self.batches.push_back_mut(ProposalBatch {
-                records: Vec::with_capacity(self.latest_bytes),
+                bytes: Vec::with_capacity(self.latest_bytes),
                 ..ProposalBatch::default()
             }),
         };
         for command in commands {
-            encode_command(&mut batch.records, |out| command.encode(out));
+            encode_payload(&mut batch.bytes, |out| command.encode(out));
             batch.count += 1;
             batch.has_sets |= command.keys().is_some();
         }
-        self.latest_bytes = batch.records.len();
+        self.latest_bytes = batch.bytes.len();
     }
 
     /// The encoded commands.

@@ -56,7 +56,7 @@ impl Backlog {
 fn retained_bytes(message: &FromReplica) -> usize {
     size_of::<FromReplica>()
         + match message {
-            FromReplica::Committed(committed) => committed.records.capacity(),
+            FromReplica::Committed(committed) => committed.commands.allocated_bytes(),
             _ => 0,
         }
 }

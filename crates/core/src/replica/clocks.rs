@@ -18,7 +18,7 @@ pub(super) fn recover_token_offsets(opened: &Opened) -> TokenOffsets {
     for batch in opened.log.batches() {
         batch
             .entries()
-            .for_each(|(_, record)| offsets.add_record(&record));
+            .for_each(|record| offsets.add_record(&record));
     }
     offsets
 }

@@ -481,14 +481,14 @@ fn raft_state(core: &Core) -> RaftState {
     }
 }
 
-/// Summarizes the log as runs of entries with the same term and kind.
+/// Summarizes the log as extents: consecutive entries with the same term and kind.
 fn extents(log: &Log) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
 
     for location in log.batches() {
-        // Never merge entries from different batches into one run, so that runs stay small.
+        // Never merge entries from different batches into one extent, so that extents stay small.
         let mut in_batch = false;
-        for (_, record) in location.entries() {
+        for record in location.entries() {
             let kind = match record.kind {
                 RecordKind::Noop => ExtentKind::Noop,
                 RecordKind::Config => ExtentKind::Config,

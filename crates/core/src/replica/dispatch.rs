@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
-use crate::channels::messages::{Committed, FromReplica, Restored};
+use crate::channels::messages::{Committed, FromReplica, IndexedCommands, Restored};
 use crate::channels::{Sender, shard_of};
 use crate::fatal::{Fatal, FatalError};
 use crate::fencing::TokenOffsets;
@@ -229,8 +229,8 @@ impl Dispatcher {
             let held = || (!holds_nothing).then(|| tail.held(cursor, up_to))?;
             if let Some(proposed) = self.proposed.pop_front_if(|it| it.first == self.cursor) {
                 self.hand_back(proposed, commit, now_us);
-            } else if let Some(bytes) = held() {
-                let taken = self.dispatch(RecordRef::read_all(bytes), up_to, now_us);
+            } else if let Some(run) = held() {
+                let taken = self.dispatch(run.records(), up_to, now_us);
                 debug_assert!(
                     taken,
                     "the cached records must start at the next log index to be applied"
@@ -241,11 +241,7 @@ impl Dispatcher {
                 if !location.is_intact() {
                     return Err(Fatal::Corrupt.error(damage_at(&location)));
                 }
-                let taken = self.dispatch(
-                    location.entries().map(|it| it.1),
-                    up_to.min(in_file),
-                    now_us,
-                );
+                let taken = self.dispatch(location.entries(), up_to.min(in_file), now_us);
                 if !taken {
                     // This batch has no entries left to send to the shards; move to the next batch.
                     self.cursor = location.last_index.next();
@@ -267,7 +263,11 @@ impl Dispatcher {
         if index <= commit {
             (self.cursor, self.dispatched_to[shard]) = (index.next(), index);
             self.dispatched = Some(EntryId { term, index });
-            self.send_records(shard, proposed.batch.records, now_us);
+            self.send_commands(
+                shard,
+                IndexedCommands::of(proposed.first, proposed.batch),
+                now_us,
+            );
         }
     }
 
@@ -296,7 +296,7 @@ impl Dispatcher {
         now_us: u64,
     ) -> bool {
         let shards = self.to_shards.len();
-        let mut records = vec![Vec::new(); shards];
+        let mut commands = vec![IndexedCommands::default(); shards];
         let mut taken = 0;
         let mut barrier = None;
         let mut hashed = None;
@@ -340,7 +340,7 @@ impl Dispatcher {
                         let shard = usize::from(shard_of(key_hash(self.key_seed, key), shards));
                         // A shard may own several keys of a set, but gets the entry only once.
                         if self.dispatched_to[shard] != record.index {
-                            record.encode(&mut records[shard]);
+                            commands[shard].push(record.index, record.payload);
                             self.dispatched_to[shard] = record.index;
                         }
                     };
@@ -363,9 +363,9 @@ impl Dispatcher {
                 break;
             }
         }
-        for (shard, records) in records.into_iter().enumerate() {
-            if !records.is_empty() {
-                self.send_records(shard, records, now_us);
+        for (shard, commands) in commands.into_iter().enumerate() {
+            if !commands.is_empty() {
+                self.send_commands(shard, commands, now_us);
             }
         }
         if let Some(index) = hashed {
@@ -379,9 +379,9 @@ impl Dispatcher {
         taken > 0
     }
 
-    fn send_records(&mut self, shard: usize, records: Vec<u8>, now_us: u64) {
+    fn send_commands(&mut self, shard: usize, commands: IndexedCommands, now_us: u64) {
         let committed = Committed {
-            records,
+            commands,
             own: self.led.contains(&self.term),
             token_offset: self.token_offsets.get(self.term).unwrap_or(0),
             // The cast wraps on purpose, as the shards' timestamps do.

@@ -63,7 +63,7 @@ impl LeaseClock {
         let saved = times.marks().next_back();
         let mut uncommitted = CommitTimes::default();
         for batch in opened.log.batches().filter(|b| is_usable(b.written())) {
-            if let Some((_, last)) = batch.entries().last() {
+            if let Some(last) = batch.entries().last() {
                 let (term, index) = (last.term, last.index);
                 let token = offsets.token(EntryId { term, index });
                 let at_ms = (batch.written().ms + COMMIT_ALLOWANCE_MS).cast_signed();

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::{LogIndex, Term, stamp};
+use ticketing_raftlog::{LogIndex, RecordKind, Term};
 
 use super::tail::Entries;
 use crate::locks::ProposalBatch;
@@ -13,7 +13,7 @@ use crate::locks::limits::PROPOSAL_BATCH_BYTES;
 pub(super) struct Proposed {
     pub shard: u16,
     pub term: Term,
-    /// The index of the first command, once it is stamped.
+    /// The index of the first command, set by [`ProposalQueue::join`].
     pub first: LogIndex,
     pub batch: ProposalBatch,
     /// When the shard proposed the commands.
@@ -37,29 +37,29 @@ impl ProposalQueue {
     }
 
     pub(super) fn push(&mut self, proposed: Proposed) {
-        self.bytes += proposed.batch.records.len();
+        self.bytes += proposed.batch.bytes.len();
         self.queue.push_back(proposed);
     }
 
     /// Joins the next proposals of `term`, up to about [`PROPOSAL_BATCH_BYTES`], as entries from index
     /// `first`. They stay queued, because Raft may refuse them. Also returns how many were joined.
-    pub(super) fn stamp(&mut self, first: LogIndex, term: Term) -> (Entries, usize) {
+    pub(super) fn join(&mut self, first: LogIndex, term: Term) -> (Entries, usize) {
         let (mut parts, mut count, mut bytes) = (Vec::new(), 0, 0);
         for proposed in self.queue.iter_mut().take_while(|it| it.term == term) {
-            let records = &mut proposed.batch.records;
-            bytes += records.len();
+            bytes += proposed.batch.bytes.len();
             if count > 0 && bytes > PROPOSAL_BATCH_BYTES {
                 break;
             }
             proposed.first = first.plus(count.into());
-            stamp(records, term, proposed.first);
             count += proposed.batch.count;
-            parts.push(&records[..]);
+            parts.push(&proposed.batch.bytes[..]);
         }
         let entries = Entries {
+            kind: RecordKind::Command,
+            term,
             first,
             count,
-            records: parts.concat().into(),
+            payloads: parts.concat().into(),
         };
         (entries, parts.len())
     }
@@ -67,15 +67,13 @@ impl ProposalQueue {
     /// Removes the oldest proposal, if `is_wanted` accepts it.
     pub(super) fn pop_if(&mut self, is_wanted: impl Fn(&Proposed) -> bool) -> Option<Proposed> {
         let proposed = self.queue.pop_front_if(|it| is_wanted(it))?;
-        self.bytes -= proposed.batch.records.len();
+        self.bytes -= proposed.batch.bytes.len();
         Some(proposed)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ticketing_raftlog::RecordRef;
-
     use super::*;
     use crate::locks::{Command, Proposals};
 
@@ -105,10 +103,10 @@ mod tests {
 
     /// The tokens in the next batch, which is removed.
     fn take(queue: &mut ProposalQueue) -> Vec<u64> {
-        let (entries, joined) = queue.stamp(FIRST, TERM);
+        let (entries, joined) = queue.join(FIRST, TERM);
         (0..joined).for_each(|_| drop(queue.pop_if(|_| true)));
-        assert!(entries.records.len() < PROPOSAL_BATCH_BYTES + 100);
-        let records = RecordRef::read_all(&entries.records).zip(0..);
+        assert!(entries.payloads.len() < PROPOSAL_BATCH_BYTES + 100);
+        let records = entries.run().records().zip(0..);
         let tokens = Vec::from_iter(records.map(|(record, at)| {
             assert_eq!((record.term, record.index), (TERM, FIRST.plus(at)));
             match Command::decode(record.payload) {
@@ -129,7 +127,7 @@ mod tests {
         assert_eq!(take(&mut queue), [0; 0], "a stale proposal comes first");
         assert!(queue.pop_if(|it| it.term != TERM).is_some());
         // Raft refuses this attempt.
-        queue.stamp(FIRST.plus(9), TERM);
+        queue.join(FIRST.plus(9), TERM);
         assert_eq!(take(&mut queue), [1, 2, 3, 4, 1, 2]);
         assert!(queue.is_empty() && queue.byte_len() == 0);
     }

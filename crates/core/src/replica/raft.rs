@@ -6,10 +6,10 @@ use bytes::Bytes;
 use ticketing_raftlog::raft::{
     AppendKind, Body, Config, EntryId, Input, Message, Output, Role, Source, TransferResult,
 };
-use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RecordRef, Term, bug};
+use ticketing_raftlog::{LogIndex, NodeId, RecordKind, Term, bug};
 
 use super::leadership::leader_slot;
-use super::tail::{Entries, one};
+use super::tail::{Entries, offset_after};
 use super::{Replica, cluster, scrubber};
 use crate::channels::messages::FromReplica;
 use crate::fatal::FatalError;
@@ -25,8 +25,8 @@ pub struct RaftEvent {
     pub role: Role,
     /// The node's term at the end of that step.
     pub term: Term,
-    /// The encoded log records of an [`Output::Append`].
-    pub records: Vec<u8>,
+    /// The entries of an [`Output::Append`], as read back from the log.
+    pub entries: Vec<(RecordKind, Term, LogIndex, Vec<u8>)>,
 }
 
 /// The bytes that belong to an input. The core itself sees only counts.
@@ -77,8 +77,8 @@ impl Replica {
             && self.may_start_batch()
         {
             let first = self.writer.last_index().next();
-            let (entries, joined) = self.proposals.stamp(first, term);
-            let (count, bytes) = (entries.count, entries.records.len() as u64);
+            let (entries, joined) = self.proposals.join(first, term);
+            let (count, bytes) = (entries.count, entries.payloads.len() as u64);
             if count > 0 {
                 self.step_with(Input::Propose { count, bytes }, Payload::Proposed(entries))?;
             }
@@ -139,12 +139,23 @@ impl Replica {
             Output::Append {
                 first,
                 count,
+                term,
+                kind,
                 source: Source::Received { skip },
-                ..
             } => {
-                let entries = Entries::within(payload.take_received(), skip, first, count);
+                // The entries were validated on receipt.
+                let mut payloads = payload.take_received();
+                payloads.drain(..offset_after(&payloads, skip.into()));
+                let entries = Entries {
+                    kind: kind.into(),
+                    term,
+                    first,
+                    count,
+                    // Drop the spare capacity, which the cache's limit would not count.
+                    payloads: payloads.into_boxed_slice().into(),
+                };
                 // A no-op is always sent alone.
-                if let Some((record, _)) = RecordRef::read(&entries.records) {
+                if let Some(record) = entries.run().records().next() {
                     self.dispatcher.token_offsets.add_record(&record);
                 }
                 self.writer.append(entries, self.core.epoch());
@@ -245,12 +256,12 @@ impl Replica {
                 if self.cluster.is_none() {
                     self.writer.persist_token_offset(noop.offset);
                 }
-                one(RecordKind::Noop, term, first, &noop.encode())
+                Entries::one(RecordKind::Noop, term, first, &noop.encode())
             }
             AppendKind::Config(config) => {
                 let mut bytes = Vec::new();
                 config.encode(&mut bytes);
-                one(RecordKind::Config, term, first, &bytes)
+                Entries::one(RecordKind::Config, term, first, &bytes)
             }
             AppendKind::Commands => match std::mem::replace(payload, Payload::None) {
                 Payload::Proposed(entries) if entries.first == first => entries,
@@ -319,17 +330,18 @@ impl Replica {
         let Some(trace) = &mut self.trace else {
             return;
         };
-        let mut records = Vec::new();
+        let mut entries = Vec::new();
         if let Output::Append { first, count, .. } = output {
-            self.writer
-                .read(first, count.into(), |record| record.encode(&mut records));
+            self.writer.read(first, count.into(), |it| {
+                entries.push((it.kind, it.term, it.index, it.payload.into()))
+            });
         }
         let (role, term) = (self.core.role(), self.core.term());
         trace.push(RaftEvent {
             output,
             role,
             term,
-            records,
+            entries,
         });
     }
 }

@@ -4,8 +4,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use ticketing_raftlog::format::{PAYLOAD_PREFIX_BYTES, RUN_HEADER_BYTES};
 use ticketing_raftlog::raft::Epoch;
-use ticketing_raftlog::{BatchBuilder, Control, Log, LogIndex, RecordKind, RecordRef, Term};
+use ticketing_raftlog::{
+    BatchBuilder, Control, Log, LogIndex, RecordKind, RecordRef, RunRef, Term, encode_payload,
+};
 
 use crate::limits::{RECENT_BYTES, RECENT_OVERHEAD_BYTES};
 
@@ -20,22 +23,34 @@ pub(super) enum Op {
 /// Consecutive entries of one term and kind.
 #[derive(Debug)]
 pub(super) struct Entries {
+    pub kind: RecordKind,
+    pub term: Term,
     pub first: LogIndex,
     pub count: u32,
     /// Encoded as in the log.
-    pub records: Bytes,
+    pub payloads: Bytes,
 }
 
 impl Entries {
-    /// Takes the `count` entries of a peer's `records` that follow the first `skip`. They were validated on receipt.
-    pub(super) fn within(mut records: Vec<u8>, skip: u32, first: LogIndex, count: u32) -> Self {
-        records.drain(..offset_after(&records, skip.into()));
-        // Drop the spare capacity, which the cache's limit would not count.
-        let records = records.into_boxed_slice().into();
+    /// A single entry, such as a no-op or a configuration.
+    pub(super) fn one(kind: RecordKind, term: Term, first: LogIndex, payload: &[u8]) -> Self {
+        let mut payloads = Vec::new();
+        encode_payload(&mut payloads, |out| out.extend_from_slice(payload));
         Self {
+            kind,
+            term,
             first,
-            count,
-            records,
+            count: 1,
+            payloads: payloads.into(),
+        }
+    }
+
+    pub(super) fn run(&self) -> RunRef<'_> {
+        RunRef {
+            kind: self.kind,
+            term: self.term,
+            first: self.first,
+            payloads: &self.payloads,
         }
     }
 
@@ -46,8 +61,8 @@ impl Entries {
     /// The byte offset of entry `index`, or the total length if it follows the last.
     fn offset_of(&self, index: LogIndex) -> usize {
         match index > self.last() {
-            true => self.records.len(),
-            false => offset_after(&self.records, index.0 - self.first.0),
+            true => self.payloads.len(),
+            false => offset_after(&self.payloads, index.0 - self.first.0),
         }
     }
 
@@ -58,26 +73,28 @@ impl Entries {
         Self {
             first,
             count,
-            records: self.records.split_to(bytes),
+            payloads: self.payloads.split_to(bytes),
+            ..*self
         }
     }
 
     /// Drops the entries starting at `from`, which must be in range.
     fn truncate(&mut self, from: LogIndex) {
         let end = self.offset_of(from);
-        self.records.truncate(end);
+        self.payloads.truncate(end);
         self.count = u32::try_from(from.0 - self.first.0).unwrap_or(self.count);
     }
 
     /// The size charged against the cache limit.
     fn kept_bytes(&self) -> usize {
-        self.records.len() + RECENT_OVERHEAD_BYTES
+        self.payloads.len() + RECENT_OVERHEAD_BYTES
     }
 }
 
-fn offset_after(records: &[u8], count: u64) -> usize {
-    let records = RecordRef::read_all(records).take(count as usize);
-    records.map(|it| it.encoded_len()).sum()
+/// The size of the first `count` encoded `payloads`.
+pub(super) fn offset_after(payloads: &[u8], count: u64) -> usize {
+    let payloads = ticketing_raftlog::payloads(payloads).take(count as usize);
+    payloads.map(|it| PAYLOAD_PREFIX_BYTES + it.len()).sum()
 }
 
 #[derive(Debug)]
@@ -157,7 +174,7 @@ impl Tail {
         for (op, _) in &self.queue {
             match op {
                 Op::Control(_) => changes += 1,
-                Op::Entries(entries) => bytes += entries.records.len(),
+                Op::Entries(entries) => bytes += RUN_HEADER_BYTES + entries.payloads.len(),
             }
         }
         log.has_capacity_for(bytes, changes)
@@ -196,7 +213,7 @@ impl Tail {
             Op::Entries(_) => log.begin(buffer),
         };
         while let Some((Op::Entries(entries), op_epoch)) = self.queue.front_mut() {
-            let (count, bytes) = batch.extend(&entries.records, entries.count);
+            let (count, bytes) = batch.extend(entries.run(), entries.count);
             if count > 0 {
                 epoch = *op_epoch;
                 self.writing.push(entries.split_to(count, bytes));
@@ -309,17 +326,22 @@ impl Tail {
     }
 
     /// Returns contiguous records of `first..=last`, if `first` is in memory.
-    pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<&[u8]> {
+    pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<RunRef<'_>> {
         let (entries, last_valid) = self.find_run(first)?;
         let end = entries.offset_of(last.min(last_valid).next());
-        Some(&entries.records[entries.offset_of(first)..end])
+        let payloads = &entries.payloads[entries.offset_of(first)..end];
+        Some(RunRef {
+            first,
+            payloads,
+            ..entries.run()
+        })
     }
 
     /// Returns these entries without a copy, if they were appended together and are still in memory.
     pub(super) fn whole_run(&self, first: LogIndex, count: u32) -> Option<Bytes> {
         let (entries, last_valid) = self.find_run(first)?;
         let is_whole = (entries.first, entries.count, entries.last()) == (first, count, last_valid);
-        is_whole.then(|| entries.records.clone())
+        is_whole.then(|| entries.payloads.clone())
     }
 
     /// Calls `each` for `count` entries starting at `first`, from memory or the file. Returns
@@ -337,7 +359,7 @@ impl Tail {
         while next < end {
             let before = next;
             if let Some((entries, last)) = self.find_run(next) {
-                for record in RecordRef::read_all(&entries.records) {
+                for record in entries.run().records() {
                     if record.index == next && next < end && next <= last {
                         each(record);
                         next = next.next();
@@ -347,7 +369,7 @@ impl Tail {
                 && let Some(location) = log.locate(next)
                 && location.is_intact()
             {
-                for (_, record) in location.entries() {
+                for record in location.entries() {
                     let is_next = record.index == next && next < end && next < stale_from;
                     if is_next && self.find_run(next).is_none() {
                         each(record);
@@ -360,23 +382,6 @@ impl Tail {
             }
         }
         true
-    }
-}
-
-/// Encodes a single entry, such as a no-op or a configuration.
-pub(super) fn one(kind: RecordKind, term: Term, index: LogIndex, payload: &[u8]) -> Entries {
-    let mut records = Vec::new();
-    RecordRef {
-        kind,
-        term,
-        index,
-        payload,
-    }
-    .encode(&mut records);
-    Entries {
-        first: index,
-        count: 1,
-        records: records.into(),
     }
 }
 

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use ticketing_protocol::request::Request;
-use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
+use ticketing_raftlog::{LogIndex, Term};
 
 use super::*;
 use crate::channels::messages::LeaderState::Ready;
-use crate::channels::messages::{Committed, ToReplica};
+use crate::channels::messages::{Committed, IndexedCommands, ToReplica};
 use crate::channels::{Doorbell, Receiver, channel};
 use crate::locks::{Command, TableLimits};
 
@@ -71,16 +71,10 @@ impl Fixture {
 
     pub(super) fn commit(&mut self, payload: &[u8], own: bool) {
         let index = LogIndex(self.shard.table().applied_token() + 1);
-        let mut record = Vec::new();
-        RecordRef {
-            kind: RecordKind::Command,
-            term: Term(1),
-            index,
-            payload,
-        }
-        .encode(&mut record);
+        let mut commands = IndexedCommands::default();
+        commands.push(index, payload);
         self.send(FromReplica::Committed(Committed {
-            records: record,
+            commands,
             own,
             token_offset: 0,
             since_us: 0,

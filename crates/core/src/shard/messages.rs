@@ -2,7 +2,7 @@
 
 use std::cell::LazyCell;
 
-use ticketing_raftlog::RecordRef;
+use ticketing_raftlog::LogIndex;
 
 use crate::channels::messages::{Committed, FromReplica, Restored, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
@@ -136,9 +136,8 @@ impl Shard {
         }
         // One timestamp serves the whole batch, which can hold thousands of expiries.
         let unix_ms = LazyCell::new(self.setup.unix_ms);
-        for entry in RecordRef::read_all(&committed.records) {
-            let index = entry.index.0;
-            let command = Command::decode(entry.payload).map_err(|error| {
+        for (LogIndex(index), payload) in committed.commands.iter() {
+            let command = Command::decode(payload).map_err(|error| {
                 Fatal::Corrupt.error(format_args!(
                     "cannot decode committed entry {index} ({error}); the log is damaged or from \
                      another version; do not restart on this data directory"

@@ -1,7 +1,7 @@
 //! Tests for the command encoding and the proposal buffer.
 
 use proptest::prelude::*;
-use ticketing_core::locks::command::COMMAND_BYTES_MAX;
+use ticketing_core::locks::command::{COMMAND_BYTES_MAX, COMMAND_BYTES_MIN};
 use ticketing_core::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use ticketing_core::locks::{Command, CommandError, KeySet};
 
@@ -38,11 +38,11 @@ fn the_layout_of_sets_is_fixed() {
         modes: Default::default(),
         credential: 0,
     });
-    assert_eq!(grant, b"\x04\0\0\0\x03\x02\x01\0\x02\x01a\x02bc\0\0");
+    assert_eq!(grant, b"\x04\0\0\0\x03\x02\x01\0\x02\x01a\x02bc");
     let token = 0x0102_0304_0506_0708;
     let release = encoded(Command::ReleaseSet { keys, token });
     let expire = encoded(Command::ExpireSet { keys, token });
-    let rest = b"\0\0\0\0\0\0\0\x08\x07\x06\x05\x04\x03\x02\x01\x02\x01a\x02bc\0\0";
+    let rest = b"\0\0\0\0\0\0\0\x08\x07\x06\x05\x04\x03\x02\x01\x02\x01a\x02bc";
     assert_eq!((release[0], &release[1..]), (5, &rest[..]));
     assert_eq!((expire[0], &expire[1..]), (6, &rest[..]));
     for payload in [&grant, &release, &expire] {
@@ -67,7 +67,7 @@ fn the_layout_of_owners_is_fixed() {
         [
             &b"\x81\x01\0\0\x05\0\0\0"[..],
             &[0xc1; 16],
-            b"\x07\0\0\0\0\0\0\0\x02\0\0\0k\0\0\0"
+            b"\x07\0\0\0\0\0\0\0\x02\0\0\0k"
         ]
         .concat()
     );
@@ -90,7 +90,7 @@ fn the_largest_set_is_the_longest_command() {
     let largest = encoded(Command::GrantSet {
         keys,
         lease_ms: 1,
-        attempt: Some(crate::attempt(1, 1)),
+        attempt: Some(crate::attempt(0, 1)),
         modes: crate::sharing(&[0], false).modes,
         credential: 1,
     });
@@ -115,8 +115,8 @@ fn reports_malformed_key_set_commands() {
         Command::decode(&payload).map(|_| ())
     };
     assert_eq!(changed(0, 7), Err(CommandError::Kind(7)));
-    assert_eq!(changed(1, 1), Err(CommandError::Padding));
-    assert_eq!(changed(2, 2), Err(CommandError::Padding));
+    assert_eq!(changed(1, 1), Err(CommandError::Reserved));
+    assert_eq!(changed(2, 2), Err(CommandError::Reserved));
     assert_eq!(changed(4, 0), Err(CommandError::Lease(0)));
     assert_eq!(changed(8, 1), Err(CommandError::KeySet));
     assert_eq!(changed(8, 17), Err(CommandError::KeySet));
@@ -125,13 +125,12 @@ fn reports_malformed_key_set_commands() {
         Err(CommandError::KeySet),
         "keys out of order should be rejected"
     );
-    assert_eq!(changed(15, 1), Err(CommandError::Padding));
     let longer = [&grant[..], &[0; 8]].concat();
     assert_eq!(
         Command::decode(&longer),
         Err(CommandError::Length {
-            expected: 16,
-            actual: 24
+            expected: 14,
+            actual: 22
         })
     );
     let mut release = encoded(Command::ReleaseSet { keys, token: 1 });
@@ -148,7 +147,7 @@ fn the_layout_is_fixed() {
         max_holders: Default::default(),
         credential: 0,
     };
-    assert_eq!(encoded(grant), b"\x01\x06\0\0\x03\x02\x01\0seat-1\0\0");
+    assert_eq!(encoded(grant), b"\x01\x06\0\0\x03\x02\x01\0seat-1");
     let release = Command::Release {
         key: b"12345678",
         token: 0x0102_0304_0506_0708,
@@ -161,10 +160,7 @@ fn the_layout_is_fixed() {
         key: b"k",
         token: 1,
     };
-    assert_eq!(
-        encoded(expire),
-        b"\x03\x01\0\0\0\0\0\0\x01\0\0\0\0\0\0\0k\0\0\0\0\0\0\0"
-    );
+    assert_eq!(encoded(expire), b"\x03\x01\0\0\0\0\0\0\x01\0\0\0\0\0\0\0k");
 }
 
 #[test]
@@ -195,8 +191,8 @@ fn validates_field_ranges() {
     assert_eq!(
         changed(0, &[2]),
         Err(CommandError::Length {
-            expected: 24,
-            actual: 16
+            expected: 16,
+            actual: 9
         })
     );
     assert_eq!(changed(1, &[0]), Err(CommandError::KeyLength(0)));
@@ -204,8 +200,8 @@ fn validates_field_ranges() {
     assert_eq!(
         changed(1, &[9]),
         Err(CommandError::Length {
-            expected: 24,
-            actual: 16
+            expected: 17,
+            actual: 9
         })
     );
     assert_eq!(
@@ -216,7 +212,6 @@ fn validates_field_ranges() {
         changed(4, &(LEASE_MS_MAX + 1).to_le_bytes()),
         Err(CommandError::Lease(250_001))
     );
-    assert_eq!(changed(15, &[1]), Err(CommandError::Padding));
     assert_eq!(
         Command::decode(&grant[..7]),
         Err(CommandError::Length {
@@ -231,7 +226,7 @@ fn validates_field_ranges() {
     });
     for at in 2..=4 {
         expire[at] = 1;
-        assert_eq!(Command::decode(&expire), Err(CommandError::Padding));
+        assert_eq!(Command::decode(&expire), Err(CommandError::Reserved));
         expire[at] = 0;
     }
     expire[8] = 0;
@@ -272,8 +267,7 @@ proptest! {
     ) {
         let command = command(kind, &key, lease_ms, token);
         let payload = encoded(command);
-        prop_assert!(payload.len().is_multiple_of(8));
-        prop_assert_eq!(payload.len(), command.encoded_len());
+        prop_assert!(payload.len() >= COMMAND_BYTES_MIN);
         prop_assert_eq!(Command::decode(&payload), Ok(command));
     }
 

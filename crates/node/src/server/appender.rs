@@ -107,6 +107,7 @@ mod tests {
             cluster_id: ClusterId([1; 16]),
             segment_id: SegmentId(1),
             segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
+            salt: 0,
             surplus: Vec::new(),
             reuse: None,
         };

@@ -29,7 +29,8 @@ pub struct Entry {
 impl Entry {
     /// `chain` is the hash of the log before `record`.
     pub fn new(record: &RecordRef<'_>, chain: u64) -> Self {
-        let mut bytes = Vec::new();
+        let fields = [record.kind as u64, record.term.0, record.index.0];
+        let mut bytes = fields.map(u64::to_le_bytes).concat();
         record.encode(&mut bytes);
         let is_command = record.kind == RecordKind::Command;
         Self {

@@ -21,7 +21,7 @@ impl Checkers {
         for location in log.batches() {
             location
                 .entries()
-                .for_each(|(_, record)| self.appended(node, &record));
+                .for_each(|record| self.appended(node, &record));
         }
         // Recovery syncs every entry that it keeps.
         self.logs[node].written(log);
@@ -120,10 +120,16 @@ impl Checkers {
                 );
             }
             Output::Append { .. } => {
-                let mut records = &event.records[..];
-                while let Some((record, bytes)) = RecordRef::read(records) {
-                    self.appended(node, &record);
-                    records = &records[bytes..];
+                for &(kind, term, index, ref payload) in &event.entries {
+                    self.appended(
+                        node,
+                        &RecordRef {
+                            kind,
+                            term,
+                            index,
+                            payload,
+                        },
+                    );
                 }
             }
             Output::Commit { up_to } => {

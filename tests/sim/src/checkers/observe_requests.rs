@@ -4,7 +4,6 @@ use ticketing_client::sans_io::Grant;
 use ticketing_core::channels::messages::{FromReplica, LeaderState, Routed, ToShard};
 use ticketing_core::locks::{KeySet, LockReply, Origin, SetMessage, Waiter, key_hash, shard_of};
 use ticketing_core::shard::{Event, Message};
-use ticketing_raftlog::RecordRef;
 use ticketing_raftlog::raft::Role;
 
 use super::sequence_order::Served;
@@ -156,10 +155,10 @@ impl Checkers {
     ) {
         match message {
             FromReplica::Committed(committed) => {
-                for record in RecordRef::read_all(&committed.records) {
+                for (index, payload) in committed.commands.iter() {
                     self.check(
                         "state machine safety",
-                        state_machine_safety::applied(node, &record, &self.history),
+                        state_machine_safety::applied(node, index.0, payload, &self.history),
                     );
                 }
             }

@@ -1,8 +1,6 @@
 //! State machine safety: all nodes commit and apply the same entry at each index (Raft paper,
 //! figure 3 and section 5.4.3). Their lock state also matches the reference model.
 
-use ticketing_raftlog::RecordRef;
-
 use super::Check;
 use super::history::History;
 use super::logs::ShadowLog;
@@ -17,12 +15,11 @@ pub fn committed(node: usize, index: u64, log: &ShadowLog, history: &History) ->
     Ok(())
 }
 
-pub fn applied(node: usize, record: &RecordRef<'_>, history: &History) -> Check {
-    match history.at(record.index.0) {
-        Some(entry) if *entry.payload == *record.payload => Ok(()),
+pub fn applied(node: usize, index: u64, payload: &[u8], history: &History) -> Check {
+    match history.at(index) {
+        Some(entry) if *entry.payload == *payload => Ok(()),
         _ => Err(format!(
-            "node {node} applied an uncommitted entry at index {}",
-            record.index
+            "node {node} applied an uncommitted entry at index {index}"
         )),
     }
 }

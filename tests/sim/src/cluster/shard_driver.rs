@@ -1,11 +1,10 @@
 //! Drives the production shards and their client connections, in place of glommio.
 
-use ticketing_core::channels::messages::{Committed, FromReplica};
+use ticketing_core::channels::messages::{Committed, FromReplica, IndexedCommands};
 use ticketing_core::fatal::FatalError;
 use ticketing_core::locks::Command;
 use ticketing_core::shard::{Action, ConnectionId, Event, Message, Shard};
 use ticketing_protocol::extension::{ParsedExtReply, parse_ext_reply};
-use ticketing_raftlog::RecordRef;
 
 use super::faults::STALE_TOKEN;
 use super::sim::{self, Sim};
@@ -84,15 +83,15 @@ impl Sim {
                 Ok(())
             }
             Message::Replica(FromReplica::Committed(all)) if all.own => {
-                let entries = Vec::from_iter(RecordRef::read_all(&all.records));
-                let mut runs =
-                    entries.chunk_by(|a, b| is_injected(a.payload) == is_injected(b.payload));
+                let entries = Vec::from_iter(all.commands.iter());
+                let mut runs = entries.chunk_by(|a, b| is_injected(a.1) == is_injected(b.1));
                 runs.try_for_each(|run| {
-                    let (own, mut records) = (!is_injected(run[0].payload), Vec::new());
-                    run.iter().for_each(|it| it.encode(&mut records));
+                    let (own, mut commands) = (!is_injected(run[0].1), IndexedCommands::default());
+                    run.iter()
+                        .for_each(|&(index, payload)| commands.push(index, payload));
                     let committed = FromReplica::Committed(Committed {
                         own,
-                        records,
+                        commands,
                         ..all
                     });
                     self.handle_event(at, Event::Message(Message::Replica(committed)))
@@ -106,8 +105,7 @@ impl Sim {
         if let Event::Message(message) = &event {
             self.trace(|| match message {
                 Message::Replica(FromReplica::Committed(c)) => {
-                    let indexes =
-                        Vec::from_iter(RecordRef::read_all(&c.records).map(|it| it.index.0));
+                    let indexes = Vec::from_iter(c.commands.iter().map(|(index, _)| index.0));
                     format!("node {host} shard {shard} applies {indexes:?}")
                 }
                 _ => format!("node {host} shard {shard}: {message:?}"),

@@ -4,7 +4,7 @@ use ticketing_raftlog::limits::{
     CONFIG_BYTES, MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, SNAPSHOT_CHUNK_BYTES,
 };
 use ticketing_raftlog::raft::{AppendKind, Body, Config, ConfigEntry, Report, Run, Snapshot};
-use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
+use ticketing_raftlog::{LogIndex, RunRef, Term};
 
 use super::body::kind;
 use super::fields::{Reader, put_entry_id, put_u32, put_u64};
@@ -170,33 +170,34 @@ pub(super) fn read<'a>(kind: u8, reader: &mut Reader<'a>) -> Option<(Body, &'a [
     Some((body, &[]))
 }
 
-/// The records must be consecutive, and have the term, kind and count that the message declares.
+/// The payloads must match the kind and count that the message declares.
 fn read_append<'a>(reader: &mut Reader<'a>) -> Option<(Body, &'a [u8])> {
     let (previous, commit) = (reader.entry_id()?, reader.index()?);
     let (term, count, entries) = (Term(reader.u64()?), reader.u32()?, reader.u8()?);
     reader.zeros::<3>()?;
-    let records = reader.rest();
-    let (record_kind, kind) = match (entries, count) {
-        (NOOP, 0..=1) => (RecordKind::Noop, AppendKind::Noop),
-        (COMMANDS, 0..=MAX_APPEND_ENTRIES) => (RecordKind::Command, AppendKind::Commands),
+    let payloads = reader.rest();
+    let kind = match (entries, count) {
+        (NOOP, 0..=1) => AppendKind::Noop,
+        (COMMANDS, 0..=MAX_APPEND_ENTRIES) => AppendKind::Commands,
         (CONFIG, 1) => {
-            let config = Config::decode_members(RecordRef::read(records)?.0.payload).ok()?;
-            (RecordKind::Config, AppendKind::Config(config))
+            let members = ticketing_raftlog::payloads(payloads).next()?;
+            AppendKind::Config(Config::decode_members(members).ok()?)
         }
         _ => return None,
     };
-    let mut rest = records;
-    for position in 1..=count {
-        let (record, bytes) = RecordRef::read(rest)?;
-        let index = LogIndex(previous.index.0.checked_add(position.into())?);
-        if (record.kind, record.term, record.index) != (record_kind, term, index)
-            || (entries == NOOP && Noop::of(&record).is_none())
-        {
-            return None;
-        }
-        rest = rest.get(bytes..)?;
+    let first = LogIndex(previous.index.0.saturating_add(1));
+    let records = RunRef {
+        kind: kind.into(),
+        term,
+        first,
+        payloads,
+    };
+    if records.checked_len()? != count as usize
+        || (entries == NOOP && records.records().any(|it| Noop::of(&it).is_none()))
+    {
+        return None;
     }
-    let bytes = records.len() as u64;
+    let bytes = payloads.len() as u64;
     let run = Run {
         term,
         count,
@@ -208,7 +209,7 @@ fn read_append<'a>(reader: &mut Reader<'a>) -> Option<(Body, &'a [u8])> {
         run,
         commit,
     };
-    (rest.is_empty() && bytes <= MAX_APPEND_BYTES).then_some((body, records))
+    (bytes <= MAX_APPEND_BYTES).then_some((body, payloads))
 }
 
 fn read_snapshot_chunk<'a>(reader: &mut Reader<'a>) -> Option<(Body, &'a [u8])> {

@@ -4,12 +4,14 @@ mod document;
 
 use proptest::prelude::*;
 use ticketing_protocol::limits::ADDRESS_MAX_BYTES;
-use ticketing_raftlog::format::RECORD_HEADER_BYTES;
-use ticketing_raftlog::limits::{MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, SNAPSHOT_CHUNK_BYTES};
+use ticketing_raftlog::format::PAYLOAD_PREFIX_BYTES;
+use ticketing_raftlog::limits::{
+    MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, MAX_PAYLOAD_BYTES, SNAPSHOT_CHUNK_BYTES,
+};
 use ticketing_raftlog::raft::{
     AppendKind, Body as Raft, Config, ConfigEntry, EntryId, Report, Run, Snapshot,
 };
-use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RecordRef, Term};
+use ticketing_raftlog::{LogIndex, NodeId, Term, encode_payload};
 
 use super::addresses::LISTED_NODES_MAX;
 use super::body::KINDS;
@@ -57,19 +59,10 @@ fn members() -> Config {
     Config::new(&[1, 2, 3].map(|n| NodeId(node(n))), &[]).unwrap()
 }
 
-/// `count` records that follow [`LAST`].
-fn records(kind: RecordKind, count: u32, payload: &[u8]) -> Vec<u8> {
-    let (mut bytes, term) = (Vec::new(), LAST.term);
-    for index in (LAST.index.0 + 1..).map(LogIndex).take(count as usize) {
-        RecordRef {
-            kind,
-            term,
-            index,
-            payload,
-        }
-        .encode(&mut bytes);
-    }
-    bytes
+fn records(count: u32, payload: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode_payload(&mut bytes, |out| out.extend_from_slice(payload));
+    bytes.repeat(count as usize)
 }
 
 fn append(kind: AppendKind, count: u32, records: &[u8]) -> Body<'_> {
@@ -130,11 +123,7 @@ fn bodies() -> Vec<Body<'static>> {
             transfer: true,
         }),
         raft(Raft::VoteReply { granted: false }),
-        append(
-            AppendKind::Commands,
-            2,
-            records(RecordKind::Command, 2, b"command").leak(),
-        ),
+        append(AppendKind::Commands, 2, records(2, b"command").leak()),
         raft(Raft::Matched { up_to: index }),
         raft(Raft::Conflict {
             refused: index,
@@ -274,14 +263,13 @@ fn rejects_invalid_field_values() {
         (9, 16, 4),     // status bits
         (32, 8, 0),     // fencing token
         (32, 16, b' '), // key
-        (5, 8, 71),     // previous index, which the records no longer follow
-        (5, 24, 2),     // the entries' term
         (5, 32, 0),     // entry count
         (5, 32, 1),
         (5, 32, 3),
         (5, 36, 0), // entry kind
         (5, 36, 2),
         (5, 36, 3),
+        (5, 40, 8),   // payload length
         (5, 37, 1),   // reserved
         (10, 48, 53), // configuration length
         (10, 49, 1),
@@ -339,13 +327,16 @@ fn rejects_invalid_field_values() {
 fn noops_and_configurations_are_valid_and_sent_alone() {
     let (noop, mut config) = (Noop::new(LAST.index.next(), 0, 0).encode(), Vec::new());
     members().encode(&mut config);
-    for (kind, record, payload) in [
-        (AppendKind::Noop, RecordKind::Noop, noop),
-        (AppendKind::Config(members()), RecordKind::Config, config),
+    for (kind, payload) in [
+        (AppendKind::Noop, noop),
+        (AppendKind::Config(members()), config),
     ] {
-        let valid =
-            |count, payload| is_valid(append(kind, count, &records(record, count, payload)));
+        let valid = |count, payload| is_valid(append(kind, count, &records(count, payload)));
         assert!(valid(0, &payload) && valid(1, &payload), "{kind:?}");
+        // Raft rejects an index that is out of range, so parsing must get that far.
+        let mut frame = encoded(append(kind, 1, &records(1, &payload)));
+        frame[HEADER_BYTES + 8..][..8].fill(0xfe);
+        assert!(matches!(parse(&sealed(frame)), Parsed::Frame { .. }));
         assert!(!valid(2, &payload) && !valid(1, b"junk"), "{kind:?}");
     }
 }
@@ -379,22 +370,31 @@ fn address_list_round_trips_and_is_bounded() {
 #[test]
 fn enforces_size_limits() {
     let commands = |count, payload: &[u8]| {
-        let records = records(RecordKind::Command, count, payload);
+        let records = records(count, payload);
         (
             records.len() as u64,
             is_valid(append(AppendKind::Commands, count, &records)),
         )
     };
     let largest =
-        vec![7; (MAX_APPEND_BYTES / u64::from(MAX_APPEND_ENTRIES)) as usize - RECORD_HEADER_BYTES];
+        vec![7; (MAX_APPEND_BYTES / u64::from(MAX_APPEND_ENTRIES)) as usize - PAYLOAD_PREFIX_BYTES];
     assert_eq!(
         commands(MAX_APPEND_ENTRIES, &largest),
         (MAX_APPEND_BYTES, true)
     );
     assert!(!commands(MAX_APPEND_ENTRIES + 1, b"").1);
     assert_eq!(
-        commands(33, &[7; 31_776 - RECORD_HEADER_BYTES]),
-        (MAX_APPEND_BYTES + 32, false)
+        commands(64, &[7; MAX_PAYLOAD_BYTES]),
+        (MAX_APPEND_BYTES + 128, false)
+    );
+    let overlong = [
+        &(MAX_PAYLOAD_BYTES as u16 + 1).to_le_bytes()[..],
+        &[7; MAX_PAYLOAD_BYTES + 1],
+    ]
+    .concat();
+    assert!(
+        commands(1, &[7; MAX_PAYLOAD_BYTES]).1
+            && !is_valid(append(AppendKind::Commands, 1, &overlong))
     );
     let file = vec![7; SNAPSHOT_CHUNK_BYTES as usize + 1];
     assert!(is_valid(chunk(&file[1..])) && !is_valid(chunk(&file)));

@@ -49,23 +49,20 @@ impl Node {
             Command::Release { key, token: 1 }.encode(&mut payload);
             payload
         });
-        let (first, count, mut records) = (self.next, 2 * per_shard, Vec::new());
+        let (first, count, mut encoded) = (self.next, 2 * per_shard, Vec::new());
         for _ in 0..count {
-            let record = RecordRef {
-                kind: RecordKind::Command,
-                term: Term(1),
-                index: self.next,
-                payload: &payloads[self.next.0 as usize % 2],
-            };
-            record.encode(&mut records);
+            let payload = &payloads[self.next.0 as usize % 2];
+            ticketing_raftlog::encode_payload(&mut encoded, |out| out.extend_from_slice(payload));
             self.next = self.next.next();
         }
-        let (bytes, records) = (records.len() / 2, records.into());
+        let bytes = encoded.len() / 2;
         self.tail.push(
             Op::Entries(Entries {
+                kind: RecordKind::Command,
+                term: Term(1),
                 first,
                 count,
-                records,
+                payloads: encoded.into(),
             }),
             Epoch(0),
         );
@@ -84,7 +81,7 @@ impl Node {
             let Some(FromReplica::Committed(it)) = self.shards[shard].try_recv() else {
                 return indexes;
             };
-            indexes.extend(RecordRef::read_all(&it.records).map(|it| it.index.0));
+            indexes.extend(it.commands.iter().map(|(index, _)| index.0));
         }
     }
 }

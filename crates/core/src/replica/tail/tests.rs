@@ -32,15 +32,15 @@ fn sealed(log: &mut Log, batch: BatchBuilder) -> PendingWrite {
 }
 
 fn entries(first: LogIndex, term: u64, count: u64) -> Entries {
-    let mut records = Vec::new();
-    for at in 0..count {
-        let one = one(RecordKind::Command, Term(term), first.plus(at), b"new");
-        records.extend_from_slice(&one.records);
-    }
+    repeated(first, term, count, b"new")
+}
+
+fn repeated(first: LogIndex, term: u64, count: u64, payload: &[u8]) -> Entries {
+    let one = Entries::one(RecordKind::Command, Term(term), first, payload);
     Entries {
-        first,
-        count: u32::try_from(count).expect("the count should fit in u32"),
-        records: records.into(),
+        count: count as u32,
+        payloads: one.payloads.repeat(count as usize).into(),
+        ..one
     }
 }
 
@@ -83,16 +83,12 @@ fn truncation_is_visible_before_it_is_written() {
 
     // Only the new entries are in memory; the older ones are only in the file.
     let held = |tail: &Tail, first: LogIndex, last: LogIndex| {
-        let bytes = tail.held(first, last)?;
-        let record = |bytes| RecordRef::read(bytes).map(|(record, _)| record.term.0);
-        Some((record(bytes)?, bytes.len()))
+        let run = tail.held(first, last)?;
+        Some((run.term.0, run.records().count()))
     };
-    let one_long = one(RecordKind::Command, Term(2), from, b"new")
-        .records
-        .len();
     assert_eq!(held(&tail, first, from), None);
-    assert_eq!(held(&tail, from, from), Some((2, one_long)));
-    assert_eq!(held(&tail, from, from.plus(9)), Some((2, 2 * one_long)));
+    assert_eq!(held(&tail, from, from), Some((2, 1)));
+    assert_eq!(held(&tail, from, from.plus(9)), Some((2, 2)));
     assert_eq!(held(&tail, from.plus(2), from.plus(9)), None);
 
     // Reads give the same results while the batch is being written.
@@ -194,18 +190,7 @@ fn reset_is_written_first_and_alone() {
 #[test]
 fn entries_that_fit_still_fit_after_more_are_queued() {
     const PAYLOAD: [u8; 100] = [7; 100];
-    let run = |first: LogIndex, count: u64| {
-        let mut records = Vec::new();
-        for at in 0..count {
-            let one = one(RecordKind::Command, Term(1), first.plus(at), &PAYLOAD);
-            records.extend_from_slice(&one.records);
-        }
-        Entries {
-            first,
-            count: u32::try_from(count).expect("the count should fit in u32"),
-            records: records.into(),
-        }
-    };
+    let run = |first, count| repeated(first, 1, count, &PAYLOAD);
     let (mut fitted, mut did_not_fit) = (0, 0);
     for has_spare in [false, true] {
         for blocks_used in 0..14 {
@@ -277,14 +262,10 @@ fn caches_recent_entries_until_truncated() {
     append(&mut tail, &mut log, next, 2, 3);
     append(&mut tail, &mut log, next.plus(3), 2, 2);
     let held = |tail: &Tail, at: LogIndex, last: LogIndex| {
-        let bytes = tail.held(at, last)?;
-        let mut found = Vec::new();
-        let mut rest = bytes;
-        while let Some((record, length)) = RecordRef::read(rest) {
-            found.push((record.index.0 - first.0, record.term.0));
-            rest = &rest[length..];
-        }
-        Some(found)
+        let records = tail.held(at, last)?.records();
+        Some(Vec::from_iter(
+            records.map(|it| (it.index.0 - first.0, it.term.0)),
+        ))
     };
     assert_eq!(
         held(&tail, first, next),
@@ -301,7 +282,7 @@ fn caches_recent_entries_until_truncated() {
 
     assert_eq!(
         tail.whole_run(next, 3).as_deref(),
-        tail.held(next, next.plus(2))
+        tail.held(next, next.plus(2)).map(|it| it.payloads)
     );
     assert_eq!(tail.whole_run(next, 2), None);
 
@@ -350,9 +331,8 @@ fn cache_respects_its_limit() {
 
     let mut tail = Tail::new(true);
     let run = |at: u64, bytes: usize| Entries {
-        first: LogIndex(at),
-        count: 1,
-        records: vec![0; bytes].into(),
+        payloads: vec![0; bytes].into(),
+        ..entries(LogIndex(at), 1, 1)
     };
     let mut write = |at, bytes| {
         tail.writing.push(run(at, bytes));
