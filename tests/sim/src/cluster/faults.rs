@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ticketing_core::channels::admin::AdminCommand;
 use ticketing_core::channels::messages::ToReplica;
 use ticketing_core::locks::{Command, Proposals, key_hash, shard_of};
+use ticketing_raftlog::format::BATCH_HEADER_BYTES;
 
 use super::sim::{Event, Sim};
 use super::transport::Packet;
@@ -232,6 +233,14 @@ impl Sim {
             .last()
             .filter(|_| log.needs_mark())
             .map(|batch| batch.segment.path().to_owned());
+        // A peer may yet need a recent entry, but a uniform choice would rarely hit one.
+        let batches = Vec::from_iter(log.batches());
+        let recent = &batches[batches.len().saturating_sub(8)..];
+        let entry = (!recent.is_empty() && rng.chance(300)).then(|| {
+            let batch = rng.pick(recent);
+            let body = u64::from(batch.batch_offset) + BATCH_HEADER_BYTES as u64;
+            (batch.segment.path().to_owned(), body + rng.below(128))
+        });
         // The damage can cost the node, and the first election needs every voter.
         let core = process.replica.core();
         let is_new = !is_single && core.term_at(core.commit()).is_none_or(|term| term.0 == 0);
@@ -239,7 +248,7 @@ impl Sim {
             return;
         }
         let (disk, files) = (&self.hosts[host].disk, self.hosts[host].files());
-        let path = rng.pick(&files);
+        let path = entry.as_ref().map_or(rng.pick(&files), |(path, _)| path);
         if Some(path) == last_batch.as_ref() {
             return;
         }
@@ -251,6 +260,7 @@ impl Sim {
         // Batches are mostly padding, so prefer the start of a block.
         let range = *rng.pick(&[128, 128, 4_096]);
         let byte = (rng.below(size) / 4_096 * 4_096 + rng.below(range)).min(size - 1);
+        let byte = entry.as_ref().map_or(byte, |(_, byte)| *byte);
         disk.flip_bit(path, byte * 8 + rng.below(8));
         self.trace(|| format!("a bit flips at offset {byte} of {}", path.display()));
         let counters = Arc::clone(&self.process(host).counters);
