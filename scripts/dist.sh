@@ -36,7 +36,7 @@ check_tag() {
 	[[ $TAG == "v$version" ]] || fail "the tag $TAG does not match the version in Cargo.toml; tag v$version, or change the version"
 	grep -qE "^## $version( |$)" CHANGELOG.md || fail "CHANGELOG.md has no section for $version"
 	[[ -f tests/fixtures/$version.tar.gz ]] || fail "there are no fixtures for $version; run make fixtures"
-	[[ $(git rev-parse -q --verify "$TAG^{commit}") == "$(git rev-parse HEAD)" && -z $(git status --porcelain) ]] ||
+	[[ -e .git && $(git tag --points-at HEAD --list "$TAG") && -z $(git status --porcelain) ]] ||
 		fail "this is not a clean checkout of the tag $TAG"
 	[[ -z ${BINARY:-} ]] || fail 'a tagged release is built from its source; omit BINARY'
 }
