@@ -185,7 +185,9 @@ for part in "${parts[@]}"; do
 	needs=$(needs_of "$part")
 	for need in $needs; do require "${need%:*}" "${need#*:}, or leave $part out with ONLY='part part'"; done
 done
-[[ -f $dist/SHA256SUMS || -z $(ls -A "$dist" 2>/dev/null) ]] || fail "$dist has other files; set DIST to an empty directory"
+mkdir -p "$dist"
+[[ -z $(ls -A "$dist") || $(grep -cvsE '^\w{64}  (ticketing[-_][^/ ]*|compose.yaml|seccomp.json)$' "$dist/SHA256SUMS") == 0 ]] ||
+	fail "$dist has other files; set DIST to an empty directory"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 out=$work/out
@@ -201,7 +203,6 @@ cd "$out"
 sha256sum -- * >../SHA256SUMS
 # Remove only the files of the last build, which would not match the new checksums.
 [[ ! -f $dist/SHA256SUMS ]] || (cd "$dist" && cut -c 67- SHA256SUMS | xargs rm -f)
-mkdir -p "$dist"
 mv -- * ../SHA256SUMS "$dist"
 ls -sh1 "$dist"
 echo "the release files are in $dist"
