@@ -10,6 +10,7 @@ unpack_binary() {
 	expected=$([[ ! -f $sums ]] || while read -r sum name; do [[ $name != "${file##*/}" ]] || echo "$sum"; done < "$sums")
 	[[ -z $expected || $(sha256sum < "$file") == "$expected "* ]] || {
 		echo "$file does not match its checksum in $sums; copy both files again" >&2; return 1; }
+	[[ $file != *.deb ]] || hash dpkg-deb 2> /dev/null || { echo "$file needs dpkg-deb; install dpkg, or use the archive" >&2; return 1; }
 	mkdir -p "$WORK/artifact"
 	case $file in
 		*.tar.gz) tar -xzOf "$file" --wildcards '*/bin/ticketing' > "$binary" ;;
