@@ -11,6 +11,7 @@ export SHARE_TEST_BUILD := --example buy_a_seat
 CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
 # Names the commit in the version of `make build` and `make dist`. Without .git, pass COMMIT=.
 export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
+VERSION = $(shell cargo pkgid | sed 's/.*[#@]//')
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
@@ -92,9 +93,8 @@ test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step 
 	@scripts/test-all.sh
 
 fixtures: ## Record this version's data directories and peer traffic in tests/fixtures
-	@mkdir -p tests/fixtures
-	FIXTURE=$(CURDIR)/tests/fixtures/$$(cargo pkgid | sed 's/.*[#@]//').tar.gz \
-		cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
+	$(if $(shell git tag --list v$(VERSION)),$(error $(VERSION) is released and keeps its fixtures; raise the version))
+	FIXTURE=$(CURDIR)/tests/fixtures/$(VERSION).tar.gz cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
 
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
