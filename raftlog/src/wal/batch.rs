@@ -3,7 +3,7 @@
 use crate::bug;
 use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, PAYLOAD_PREFIX_BYTES, RUN_HEADER_BYTES,
-    RecordKind, RunHeader, TRAILER_BYTES, batch_crc, padded_batch_bytes, trailer,
+    RecordKind, RunHeader, TRAILER_BYTES, batch_crc, padded_batch_bytes, read, trailer,
 };
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_RECORDS_PER_BATCH};
 use crate::raft::Config;
@@ -115,8 +115,8 @@ pub struct Full;
 #[derive(Debug)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
-    /// The offset and header of the last run, which further records may join.
-    last_run: Option<(usize, RunHeader)>,
+    /// The offset of the last run, which further records may join.
+    last_run_at: u32,
     control: Option<Control>,
     start_index: LogIndex,
     first_index: LogIndex,
@@ -143,7 +143,7 @@ impl BatchBuilder {
         bytes.resize(BATCH_HEADER_BYTES, 0);
         let mut batch = Self {
             bytes,
-            last_run: None,
+            last_run_at: BATCH_HEADER_BYTES as u32,
             control,
             start_index: next_index,
             first_index: next_index,
@@ -208,11 +208,7 @@ impl BatchBuilder {
             run.first, self.next_index,
             "entries must be appended at their own indexes, with no gap or overlap"
         );
-        let header_bytes = if self.continues(&run) {
-            0
-        } else {
-            RUN_HEADER_BYTES
-        };
+        let header_bytes = self.shared_header(&run).map_or(RUN_HEADER_BYTES, |_| 0);
         let mut bytes = run.payloads.len();
         if !self.fits(count, header_bytes + bytes) {
             (count, bytes) = (0, 0);
@@ -231,29 +227,28 @@ impl BatchBuilder {
         (count, bytes)
     }
 
-    /// Whether `run` can share the header of the last run.
-    fn continues(&self, run: &RunRef<'_>) -> bool {
-        (self.last_run).is_some_and(|(_, it)| (it.kind, it.term) == (run.kind as u8, run.term.0))
+    /// The header of the last run, if `run` can share it.
+    fn shared_header(&self, run: &RunRef<'_>) -> Option<RunHeader> {
+        let last: RunHeader = read(&self.bytes[self.last_run_at as usize..])?;
+        ((last.kind, last.term) == (run.kind as u8, run.term.0)).then_some(last)
     }
 
+    // The casts are safe: a batch has at most MAX_BATCH_BYTES.
     fn write(&mut self, run: RunRef<'_>) {
-        if !self.continues(&run) {
-            self.last_run = None;
-        }
-        let (offset, header) = self.last_run.get_or_insert_with(|| {
+        let mut header = self.shared_header(&run).unwrap_or_else(|| {
+            self.last_run_at = self.bytes.len() as u32;
             self.bytes.extend_from_slice(&[0; RUN_HEADER_BYTES]);
-            let header = RunHeader {
+            RunHeader {
                 payloads_bytes: 0,
                 kind: run.kind as u8,
                 reserved: [0; 3],
                 term: run.term.0,
                 first_index: run.first.0,
-            };
-            (self.bytes.len() - RUN_HEADER_BYTES, header)
+            }
         });
-        // The cast is safe: a batch has at most MAX_BATCH_BYTES.
         header.payloads_bytes += run.payloads.len() as u32;
-        self.bytes[*offset..][..RUN_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(header));
+        self.bytes[self.last_run_at as usize..][..RUN_HEADER_BYTES]
+            .copy_from_slice(bytemuck::bytes_of(&header));
         self.bytes.extend_from_slice(run.payloads);
     }
 
