@@ -8,7 +8,7 @@ WORKSPACE := --workspace --locked
 # Selecting an example gives the dependencies the features of `make test`, so both share one build.
 export SHARE_TEST_BUILD := --example buy_a_seat
 # DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
-CLUSTER_TEST = $(TARGET_DIR)/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
+CLUSTER_TEST = '$(TARGET_DIR)'/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
 # Names the commit in the version of `make build` and `make dist`. Without .git, pass COMMIT=.
 export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
 VERSION = $(shell cargo pkgid | sed 's/.*[#@]//')
@@ -27,6 +27,17 @@ $(if $(BINARY),$(if $(filter demo shop cluster-up,$(MAKECMDGOALS)),\
 		$(error BINARY=$(BINARY) does not run as ticketing; give the path of a ticketing binary for this machine))))
 $(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(call required,INVENTORY),))
 
+# An ignored DRY_RUN=1 or SLOT=1 would change more than the operator intends, so these targets refuse other variables.
+takes.deploy := INVENTORY BINARY DRY_RUN HEALTHY_S MAJORITY_S COMMIT
+takes.upgrade := $(filter-out DRY_RUN,$(takes.deploy))
+takes.rollback := INVENTORY HEALTHY_S MAJORITY_S
+takes.rolling-restart := $(takes.rollback)
+takes.replace-node := $(takes.rollback) SLOT HOST
+takes.cluster-down := CARGO_TARGET_DIR
+given := $(if $(DRY_RUN),DRY_RUN) $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $(name))),$(name)))
+$(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(foreach name,$(filter-out $(takes.$(goal)) CARGO_%,$(given)),\
+	$(error make $(goal) does not take $(name), only $(takes.$(goal)); nothing was changed))))
+
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
 help:
@@ -35,12 +46,12 @@ help:
 ## Getting started
 
 demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINARY=PATH
-	@rm -f $(TARGET_DIR)/demo.html $(TARGET_DIR)/demo-sold-out.html
+	@rm -f '$(TARGET_DIR)'/demo.html '$(TARGET_DIR)'/demo-sold-out.html
 	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
-	@exec $(DEBUG_DIR)/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo.html
+	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo.html
 	@printf '\nA second sale has standing tickets, all under one lock.\n'
-	@exec $(DEBUG_DIR)/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
-		--local-cluster $(LOCAL_BINARY) --html $(TARGET_DIR)/demo-sold-out.html
+	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
+		--local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo-sold-out.html
 
 shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
 	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
@@ -94,14 +105,14 @@ test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step 
 
 fixtures: ## Record this version's data directories and peer traffic in tests/fixtures
 	$(if $(shell git tag --list v$(VERSION)),$(error $(VERSION) is released and keeps its fixtures; raise the version))
-	FIXTURE=$(CURDIR)/tests/fixtures/$(VERSION).tar.gz cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
+	FIXTURE='$(CURDIR)'/tests/fixtures/$(VERSION).tar.gz cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
 
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
 
 screenshot: ## Regenerate docs/images/dashboard.png (needs chromium-driver)
 	@scripts/system-test.sh dashboard charts_a_sale
-	cp $(TARGET_DIR)/tmp/dashboard/readme.png docs/images/dashboard.png
+	cp '$(TARGET_DIR)'/tmp/dashboard/readme.png docs/images/dashboard.png
 
 ## Fault testing (docs/internals/testing.md)
 
@@ -126,7 +137,7 @@ soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 
 cluster-test: ## Run SCENARIO=name on real processes (root), or list the scenarios; NODES=3 SHARDS=n ARGS=
 	cargo build $(if $(DEBUG_BUILD),$(SHARE_TEST_BUILD),--release) $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
-	@sync --file-system $(TARGET_DIR) # The writeback of a build would stall the nodes' syncs.
+	@sync --file-system '$(TARGET_DIR)' # The writeback of a build would stall the nodes' syncs.
 	$(CLUSTER_TEST) $(or $(SCENARIO),--help) $(ARGS)
 
 system-test: ## Run a SUITE=name that is slow or needs extra packages, or list the suites

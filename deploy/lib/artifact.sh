@@ -8,6 +8,7 @@ unpack_binary() {
 	[[ -f $file ]] || { echo "$file is not a file; set BINARY to a release archive, a Debian package or a binary" >&2; return 1; }
 	sums=$(dirname "$file")/SHA256SUMS
 	expected=$([[ ! -f $sums ]] || while read -r sum name; do [[ $name != "${file##*/}" ]] || echo "$sum"; done < "$sums")
+	[[ -n $expected || ! -f $sums ]] || echo "warning: $file was not checked, because $sums does not list it" >&2
 	[[ -z $expected || $(sha256sum < "$file") == "$expected "* ]] || {
 		echo "$file does not match its checksum in $sums; copy both files again" >&2; return 1; }
 	[[ $file != *.deb ]] || hash dpkg-deb 2> /dev/null || { echo "$file needs dpkg-deb; install dpkg, or use the archive" >&2; return 1; }

@@ -411,6 +411,22 @@ refused_artifact() {
 	grep -qF -- "$2" "$WORK/output" || fail "expected the error \"$2\", got: $(cat "$WORK/output")"
 }
 
+# refused_variable NAME COMMAND...: make stops before it runs anything.
+refused_variable() {
+	CASE_COUNT=$((CASE_COUNT + 1))
+	! MAKEFLAGS='' "${@:2}" --dry-run -C "$(dirname "$0")/../.." INVENTORY=hosts > "$WORK/output" 2>&1 || fail "accepted: ${*:2}"
+	grep -qF "does not take $1," "$WORK/output" || fail "${*:2}: $(cat "$WORK/output")"
+}
+
+for goal in upgrade rollback rolling-restart replace-node; do
+	refused_variable DRY_RUN make "$goal" DRY_RUN=1
+	refused_variable DRY_RUN env DRY_RUN=1 make "$goal"
+done
+refused_variable DRYRUN make deploy DRYRUN=1
+refused_variable SLOT make rolling-restart SLOT=1
+refused_variable BINARY make rollback BINARY=old.deb
+refused_variable INVENTORY make cluster-down
+
 cd "$WORK"
 mkdir -p release/bin
 printf '#!/bin/sh\necho ticketing 1.0.0\n' > release/bin/ticketing
@@ -426,6 +442,8 @@ refused_artifact release 'is not a file'
 refused_artifact foreign 'Exec format error'
 sha256sum good.tar.gz > SHA256SUMS
 unpack_binary good.tar.gz > /dev/null
+cp good.tar.gz renamed.tar.gz
+unpack_binary renamed.tar.gz 2>&1 > /dev/null | grep -q 'was not checked' || fail 'an unlisted file got no warning'
 gzip < /dev/null >> good.tar.gz
 refused_artifact good.tar.gz 'does not match its checksum'
 
