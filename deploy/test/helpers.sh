@@ -54,6 +54,10 @@ state_of_hosts() {
 	done
 }
 
+# operate TARGET VARIABLE=VALUE...: runs a make target as the guide does. Make hides the scripts' exit codes, so cases
+# that expect a failure call the scripts directly.
+operate() { MAKEFLAGS='' make --no-print-directory -C "$DEPLOY/.." INVENTORY="$INVENTORY" "$@"; }
+
 leader() { { "$DEPLOY/status.sh" "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
 # lock_as CREDENTIAL KEY: takes a lock with a copy of the credential's client directory.

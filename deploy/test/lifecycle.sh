@@ -23,7 +23,7 @@ state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 [[ ! -e $INVENTORY.cluster ]] || fail 'a cluster was created'
 
 begin_case 'a dry run changes nothing'
-DRY_RUN=1 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 0 operate deploy BINARY="$BINARY" DRY_RUN=1
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 
 begin_case 'a killed deployment resumes'
@@ -84,7 +84,7 @@ for host in 0 1 2; do
 done
 
 begin_case 'a rolling restart under load'
-under_load "$DEPLOY/roll.sh" restart "$INVENTORY"
+under_load operate rolling-restart
 
 begin_case 'a broken binary stops the upgrade at the first node, and a rollback recovers'
 # Supports --version and fails on every other command.
@@ -94,6 +94,13 @@ HEALTHY_S=15 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/bro
 expect_output 'was restarted, but was not healthy within 15 s'
 [[ $(grep -c 'not responding, binary 9.9.9' "$TEST_DIR/output") -eq 1 ]] || fail 'more than one node has the broken binary'
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
+expect_version "$(short_checksum "$BINARY")"
+
+begin_case "the runbook's manual rollback recovers too"
+HEALTHY_S=5 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
+broken_slot=$(sed -n 's/^slot \([0-9]\) .*not responding, binary 9.9.9.*/\1/p' "$TEST_DIR/output")
+on_host "$TEST_DIR" "$broken_slot" "$(grep -A 1 '^ln -sfn' "$DEPLOY/../docs/guide/runbook.md")"
+until operate cluster-status; do sleep 1; done
 expect_version "$(short_checksum "$BINARY")"
 
 begin_case 'a killed replacement onto another host resumes under load'
@@ -109,8 +116,8 @@ begin_case 'a node that lost its data is refused by deploy and replaced on the s
 on_host "$TEST_DIR" 2 'systemctl stop ticketing.service && rm -r /var/lib/ticketing/node-*'
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'the data directory is missing and must not be recreated'
-expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" 2 host-2.test user=deployer port=2222
-expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"
+expect_exit 0 operate replace-node SLOT=2 HOST='host-2.test user=deployer port=2222'
+expect_exit 0 operate cluster-status
 
 begin_case 'a replacement node knows the credentials, and one of them is revoked'
 on_host "$TEST_DIR" 3 '/opt/ticketing/current/ticketing transfer-leader --to 1 --config /etc/ticketing/ticketing.toml'

@@ -13,7 +13,7 @@ reported_versions() {
 }
 
 begin_case 'the older build is deployed'
-expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$OLDER"
+expect_exit 0 operate deploy BINARY="$OLDER"
 older=$(on_host "$TEST_DIR" 0 'readlink /opt/ticketing/current')
 older_version=$(reported_versions)
 
@@ -24,20 +24,20 @@ expect_output 'slot 2 (host-2.test): the binary does not run on this host'
 expect_version "$older"
 
 begin_case 'an upgrade to the archive under load'
-under_load "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$archive"
+under_load operate upgrade BINARY="$archive"
 expect_version "$(short_checksum "$BINARY")"
 [[ $(reported_versions) != "$older_version" ]] || fail "both builds are $older_version; set OLDER to another one"
 [[ "ticketing $(reported_versions)" == "$("$BINARY" --version)" ]] || fail 'the nodes report another version'
 
 begin_case 'the Debian package has the same binary, and cannot be installed over a deployment'
-expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$DIST"/ticketing_*.deb
+expect_exit 0 operate upgrade BINARY="$(echo "$DIST"/ticketing_*.deb)"
 expect_output 'nothing to change'
 scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb root@10.99.0.10:/tmp/ticketing.deb
 expect_exit 1 on_host "$TEST_DIR" 0 'dpkg --install /tmp/ticketing.deb'
 expect_output 'make deploy manages this host'
 
 begin_case 'a rollback under load'
-under_load "$DEPLOY/roll.sh" rollback "$INVENTORY"
+under_load operate rollback
 expect_version "$older"
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 expect_output 'nothing to change'
