@@ -41,9 +41,15 @@ printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVE
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$DIST"/ticketing_*.deb
 expect_output 'run apt-get purge ticketing'
 
-begin_case 'an upgrade restarts both services, and keeps the locks and an edited config'
+begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
 node=$(main_pid ticketing) gateway=$(main_pid ticketing-gateway)
-host 'echo "shards = 2" >> /etc/ticketing/ticketing.toml; apt-get install -qq -o Dpkg::Options::=--force-confold /tmp/next.deb'
+expect_exit 100 host 'echo "shardz = 2" >> /etc/ticketing/ticketing.toml
+	apt-get install -qq -o Dpkg::Options::=--force-confold /tmp/next.deb'
+expect_output 'shardz'
+[[ $(main_pid ticketing) == "$node" ]] || fail 'the node was stopped'
+
+begin_case 'an upgrade restarts both services, and keeps the locks and an edited config'
+host 'sed -i s/shardz/shards/ /etc/ticketing/ticketing.toml; dpkg --configure ticketing'
 [[ ! $(main_pid ticketing) =~ ^(0|$node)$ && ! $(main_pid ticketing-gateway) =~ ^(0|$gateway)$ ]] || fail 'a service was not restarted'
 expect_seat_held
 host 'ticketing status | grep "2 shards"'
@@ -60,7 +66,17 @@ for removal in remove purge; do
 	expect_seat_held
 done
 
-begin_case 'the archive installs as the guide says'
-scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing-*-linux.tar.gz root@10.99.0.11:
-on_host "$TEST_DIR" 1 "set -e; $(sed '1,/^## Any Linux/d' "$DEPLOY/../docs/guide/installing.md" | sed '1,/^```sh/d; /^```/,$d')
-	$TAKE_LOCK"
+# archive_steps N: prints the commands of the Nth block in the guide's section on the archive.
+archive_steps() {
+	sed '1,/^## Any Linux/d' "$DEPLOY/../docs/guide/installing.md" | awk -v n="$1" '/^```/ { fences++; next } fences == 2 * n - 1'
+}
+
+begin_case 'the archive installs as the guide says, and a second time keeps an edited config'
+scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing{-*-linux.tar.gz,_*.deb} root@10.99.0.11:
+on_host "$TEST_DIR" 1 "set -e; $(archive_steps 1); $TAKE_LOCK; echo '# edited' >> /etc/ticketing/ticketing.toml
+	$(archive_steps 1); grep edited /etc/ticketing/ticketing.toml"
+
+begin_case 'the package refuses to install until the archive is removed'
+expect_exit 1 on_host "$TEST_DIR" 1 'dpkg --install ticketing_*.deb'
+expect_output 'the archive is installed in /usr/local'
+on_host "$TEST_DIR" 1 "set -e; $(archive_steps 2); dpkg --force-confold --install ticketing_*.deb; hash -r; $TAKE_LOCK"
