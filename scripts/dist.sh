@@ -63,7 +63,8 @@ stage_server() {
 	cp -r deploy/{proxies,debian/*.toml} "$root/share/ticketing"
 	cp deploy/alerts/ticketing.yml "$root/share/ticketing/alerts.yml"
 	cp deploy/grafana/ticketing.json "$root/share/ticketing/grafana.json"
-	cp LICENSE-* "$root/share/doc/ticketing"
+	# The alert rules and the units refer to the docs.
+	cp -r LICENSE-* README.md SECURITY.md docs "$root/share/doc/ticketing"
 	cp CHANGELOG.md "$root/share/doc/ticketing/NEWS.md"
 	third_party_licenses >"$root/share/doc/ticketing/THIRD-PARTY"
 	"$root/bin/ticketing" man --dir "$root/share/man/man1"
@@ -75,14 +76,24 @@ stage_server() {
 
 # Prints the licenses of the code that is compiled into the binary.
 third_party_licenses() {
-	local crate license manifest
+	local crate license manifest authors files
+	echo 'The source of each crate is on crates.io, under its name and version.'
 	cargo tree --locked --package ticketing --edges normal --prefix none --format '{p}' | cut -d ' ' -f 1,2 >"$work/crates"
 	cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
-		jq -r '.packages[] | select(.source) | ["\(.name) v\(.version)", .license, .manifest_path] | @tsv' |
-		while IFS=$'\t' read -r crate license manifest; do
+		jq -r '.packages[] | select(.source) | ["\(.name) v\(.version)", .license, .manifest_path, (.authors | join(", "))] | @tsv' |
+		while IFS=$'\t' read -r crate license manifest authors; do
 			grep -qxF "$crate" "$work/crates" || continue
 			printf '\n==== %s: %s\n\n' "$crate" "$license"
-			find "${manifest%/*}" -maxdepth 2 -type f -regextype egrep -iregex '.*/(licen[cs]e|copying|notice)[^/]*' -exec cat {} +
+			cd "${manifest%/*}"
+			# Of the alternative licenses of liburing, which glommio bundles, this uses MIT.
+			files=$(find . -maxdepth 2 -type f -regextype egrep -iregex '.*/(licen[cs]e|copying|notice)[^/]*' \
+				! -path './liburing/COPYING*' -printf '%P\n' | sort)
+			# Some crates only name their license.
+			if ! grep -q '^[^/]\+$' <<<"$files"; then
+				[[ $license =~ (^|OR )MIT($| OR) ]] || fail "$crate has no license file; add its text to third_party_licenses"
+				sed "s|^Copyright.*|Copyright (c) ${authors:-The authors of $crate}|" "$source/LICENSE-MIT"
+			fi
+			xargs -r tail --verbose --lines +1 <<<"$files"
 		done
 	printf '\n==== uPlot: MIT\n\n' | cat - crates/node/src/admin/uplot/LICENSE
 }
@@ -103,7 +114,7 @@ build_deb() {
 	cp "$source"/deploy/*.service debian
 	[[ -z $repository ]] || sed -i "1a Homepage: $repository" debian/control
 	printf 'ticketing (%s) stable; urgency=medium\n\n  * See NEWS.md.\n\n -- %s  %s\n' \
-		"${version/-/\~}" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
+		"$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
 	DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent debian/rules binary >/dev/null
 	mv ../*.deb "$out"
 }
@@ -168,7 +179,14 @@ build_python() {
 build_rust() {
 	cargo package --quiet --manifest-path "$source/Cargo.toml" --target-dir . --allow-dirty --no-verify --exclude-lockfile \
 		--package ticketing-protocol --package ticketing-client
-	mv package/*.crate "$out"
+	for crate in package/*.crate; do tar -xf "$crate"; done
+	# The protocol crate is not on crates.io, where anyone could register its name.
+	sed -i "/^\[dependencies.ticketing-protocol\]/a path = \"../ticketing-protocol-$version\"" ticketing-client-*/Cargo.toml
+	# In a user's workspace the crates become members, but their tests need this repository.
+	rm -r ticketing-*/tests
+	sed -i -e '/^\[\(\[test\|dev-dependencies\)/,/^$/d' -e '/^\[lib\]/a test = false\ndoctest = false\nbench = false' \
+		ticketing-*/Cargo.toml
+	pack "ticketing-client-rust-$version.tar.gz" ticketing-{client,protocol}-"$version"
 }
 
 build_typescript() {
@@ -177,6 +195,8 @@ build_typescript() {
 	npm pack --silent --pack-destination "$out"
 }
 
+# Debian, Python and GitHub would each rewrite a suffix such as -rc.1 in the file names.
+[[ $version =~ ^[0-9]+(\.[0-9]+){2}$ ]] || fail "the version in Cargo.toml is $version; use MAJOR.MINOR.PATCH"
 for manifest in clients/{java/pom.xml,php/composer.json,python/pyproject.toml,typescript/package.json}; do
 	grep -qE "^ {0,4}[<\"]?version[>\": =]+${version}[<\"]" "$manifest" || fail "set the version in $manifest to $version"
 done

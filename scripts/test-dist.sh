@@ -42,7 +42,9 @@ libraries() {
 	example java java BuyASeat.java : "java -cp ~/.m2/repository/io/ticketing/*/$version/*-$version.jar BuyASeat.java"
 	example php php buy.php 'echo "{\"repositories\": {\"packagist.org\": false}}" >composer.json' 'php buy.php'
 	example python python buy.py 'python3 -m venv .venv && . .venv/bin/activate' 'python buy.py'
-	example rust rust,no_run src/main.rs 'cargo init --quiet --name example --vcs none' 'cargo run --quiet'
+	# Install it in a workspace member, where Cargo ignores settings such as [patch].
+	printf '[workspace]\nresolver = "3"\n' >Cargo.toml
+	example rust rust,no_run src/main.rs 'cargo init --quiet --name example --vcs none' 'cargo test --quiet --workspace && cargo run --quiet'
 	example typescript js buy.mjs 'echo {} >package.json' 'node buy.mjs'
 }
 
