@@ -31,5 +31,6 @@ jobs:
       - if: matrix.crates
         run: cargo install --locked --debug ${{ matrix.crates }}
       - if: matrix.packages
-        run: sudo apt-get update && sudo apt-get install --yes ${{ matrix.packages }}
+        # The runner's own PHPUnit is too old, and would hide the package's.
+        run: sudo apt-get update && sudo apt-get install --yes ${{ matrix.packages }} && sudo rm -f /usr/local/bin/phpunit
       - run: make ${{ matrix.goals }}
