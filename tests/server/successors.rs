@@ -32,6 +32,8 @@ fn check_slot_0_is_the_last_resort(cluster: &mut Cluster) -> Result {
     cluster.signal(1, Signal::TERM)?;
     cluster.wait_exit(1)?;
     assert_eq!(cluster.leader()?, 2);
+    // The leader ranks its peers periodically, and may still rank slot 1 as before its shutdown.
+    wait_successor(cluster, 2, 0)?;
     cluster.start_node(1)?;
     wait_successor(cluster, 2, 1)?;
     drain(cluster, 2)?;
