@@ -57,7 +57,7 @@ shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python and
 	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
 
 test: ## Run every test that needs neither root nor extra packages
-	cargo test $(WORKSPACE)
+	cargo test $(WORKSPACE) --no-fail-fast
 
 build: ## Build optimized ticketing and loadgen binaries
 	TICKETING_COMMIT=$(COMMIT) cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen
