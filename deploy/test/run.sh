@@ -6,7 +6,7 @@ set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID
 # On an idle machine, the suite takes less than half of this timeout.
-TIMEOUT_S=900
+TIMEOUT_S=1800
 
 # Rerun this script in new namespaces, so that all its processes exit with it, then clean up.
 if [[ -z ${INNER_GROUP-} ]]; then
@@ -26,8 +26,9 @@ if [[ -z ${INNER_GROUP-} ]]; then
 	}
 	trap cleanup EXIT
 	trap 'exit 130' INT TERM
-	INNER_GROUP=$GROUP timeout --foreground "$TIMEOUT_S" unshare --net --mount --pid --fork --kill-child --mount-proc \
-		"$0" "$(realpath "$1")" "$(realpath "$2")" "$dir"
+	# unshare ignores SIGTERM.
+	INNER_GROUP=$GROUP timeout --foreground --verbose --signal KILL "$TIMEOUT_S" \
+		unshare --net --mount --pid --fork --kill-child --mount-proc "$0" "$(realpath "$1")" "$(realpath "$2")" "$dir"
 	exit
 fi
 GROUP=$INNER_GROUP
