@@ -234,9 +234,13 @@ fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
     let tokens: Vec<u64> = (0..KEYS)
         .map(|number| client.hold(&key(number), 250))
         .collect();
-    // Let both followers catch up. With equal logs, leadership goes to the lower-numbered node.
-    std::thread::sleep(Duration::from_millis(100));
-    let successor = (0..3).find(|slot| *slot != leader).expect("follower");
+    // The leader's choice follows measured latencies, unless one of the followers is drained.
+    let choice = || Some(cluster.status(leader)?["cluster"]["successor_slot"].as_u64()? as usize);
+    let drained = wait_for("the leader has a successor", choice);
+    cluster.command(&["drain", "--admin", &cluster.admin(drained).to_string()])?;
+    let successor = wait_for("the leader chooses the other follower", || {
+        choice().filter(|&slot| slot != drained)
+    });
     cluster.signal(successor, Signal::STOP)?;
     cluster.signal(leader, Signal::TERM)?;
     let mut last = 0;
