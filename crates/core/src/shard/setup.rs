@@ -13,7 +13,7 @@ use crate::metrics::counters::ShardCounters;
 
 /// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
 /// takes tens of microseconds.
-const LOCKS_SCANNED_PER_TURN: u32 = 1_000;
+const LOCKS_SCANNED_PER_TURN: u32 = 250;
 /// Closed connections per shard whose client name and address are kept for lock listings.
 const DEPARTED_CLIENTS_KEPT: usize = 8_192;
 /// Bytes that a shard reads between two turns, which bounds the replies that one turn buffers.
