@@ -29,7 +29,7 @@ const POLLED_PATHS: [(&str, usize); 4] = [
     ("/status", 2),
     ("/history", 1),
     ("/events", 1),
-    ("/locks?top=20", 1),
+    ("/locks?prefix=&top=20", 1),
 ];
 const SCRAPE: &str = "/metrics";
 
