@@ -47,6 +47,16 @@ fn replies(bytes: &[u8]) {
                 return;
             }
             ParsedExtReply::Malformed(_) => return,
+            ParsedExtReply::Room {
+                request_id,
+                reply,
+                consumed,
+            } => {
+                let mut round_tripped = Vec::new();
+                reply.encode(request_id, &mut round_tripped);
+                assert_eq!(round_tripped, &rest[..consumed]);
+                rest = &rest[consumed..];
+            }
             ParsedExtReply::Topology { topology, consumed } => {
                 let mut round_tripped = Vec::new();
                 topology.encode(&mut round_tripped);

@@ -113,6 +113,11 @@ pub const TOPOLOGY_BODY_MAX: usize =
 /// Longest reply frame on an extended connection, header included.
 pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + TOPOLOGY_BODY_MAX;
 
+/// Longest message of a waiting room, in bytes.
+pub const ROOM_MESSAGE_MAX_BYTES: usize = 500;
+/// The time between a gateway's heartbeats for each room that it serves.
+pub const ROOM_HEARTBEAT_MS: u64 = 500;
+
 /// The longest node address: a DNS name of 253 bytes, a colon and a port.
 pub const ADDRESS_MAX_BYTES: usize = 259;
 

@@ -157,6 +157,10 @@ pub enum InvalidArgument {
     /// An invalid reason for a dismissal.
     #[error("the reason must be 1 to 64 bytes without control characters")]
     Reason,
+    /// An invalid message for a waiting room.
+    #[doc(hidden)]
+    #[error("the message must be at most 500 bytes without control characters")]
+    RoomMessage,
     /// A dismissal that lasts longer than 60 s.
     #[error("a dismissal of {0:?}: must last at most 60 s")]
     DismissalDuration(Duration),

@@ -31,6 +31,8 @@ pub const IN_FLIGHT_MAX: usize = IN_FLIGHT_PER_CONNECTION_DEFAULT;
 pub const IN_FLIGHT_RELEASE_RESERVE: usize = 4_096;
 /// The most releases and Cancels that a client may have pending.
 pub const RELEASES_MAX: usize = 16_384;
+/// The most requests for waiting rooms that a gateway's client may have pending.
+pub const ROOM_CALLS_MAX: usize = 65_536;
 /// Longest address, in bytes.
 pub const ADDRESS_MAX_BYTES: usize = 1_024;
 /// How many connections to open to a single-node server, so that one broken socket does not stop
@@ -90,7 +92,7 @@ pub const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 pub const WRITE_CHUNK: usize = 64 << 10;
 
 // Only abandoned requests can fill a connection.
-const _: () = assert!(MAX_PENDING_MAX + RELEASES_MAX <= IN_FLIGHT_MAX);
+const _: () = assert!(MAX_PENDING_MAX + RELEASES_MAX + ROOM_CALLS_MAX <= IN_FLIGHT_MAX);
 const _: () = assert!(MAX_PENDING_DEFAULT <= MAX_PENDING_MAX);
 // A Ping has time to be answered before the connection is closed.
 const _: () = assert!(2 * PING_INTERVAL.as_millis() <= SILENCE_TIMEOUT_MIN.as_millis());

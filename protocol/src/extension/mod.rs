@@ -1,5 +1,5 @@
-//! The extension of version 3: owners, cancellation, resumption, heartbeats, modes, dismissal and
-//! positions.
+//! The extension of version 3: owners, cancellation, resumption, heartbeats, modes, dismissal,
+//! positions and waiting rooms.
 //!
 //! A client opts in by sending [`ExtRequest::Hello`] as its first frame. Extension opcodes are
 //! lower-case letters. [`parse_ext_request`] and [`parse_ext_reply`] also accept every version 3
@@ -10,6 +10,7 @@
 
 mod reply;
 mod request;
+mod room;
 mod sharing;
 mod topology;
 
@@ -17,6 +18,10 @@ use std::fmt;
 
 pub use reply::{ExtReply, ParsedExtReply, parse_ext_reply};
 pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
+pub use room::{
+    RoomInfo, RoomReply, RoomRequest, RoomState, SigningKey, is_valid_room_message,
+    is_valid_room_name,
+};
 pub use sharing::{Dismissal, MaxHolders, Modes, Reason, Sharing};
 pub use topology::Topology;
 

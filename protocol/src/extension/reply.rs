@@ -1,6 +1,6 @@
 //! Frames that a server sends on an extended connection.
 
-use super::{Fields, Position, Reason, Sequence, Topology, nonzero, put};
+use super::{Fields, Position, Reason, RoomReply, Sequence, Topology, nonzero, put, room};
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::limits::{DISMISSED_FIXED_BYTES, HEADER_BYTES, QUEUED_BODY, REASON_MAX_BYTES};
 use crate::reply::{ParsedReply, Reply, parse_reply};
@@ -72,6 +72,13 @@ pub enum ParsedExtReply {
         /// The frame's length in bytes.
         consumed: usize,
     },
+    /// Kept out of [`ExtReply`] too.
+    Room {
+        request_id: u64,
+        reply: RoomReply,
+        /// The frame's length in bytes.
+        consumed: usize,
+    },
     /// The reply is invalid. The caller must close the connection.
     Malformed(Malformed),
 }
@@ -95,6 +102,17 @@ pub fn parse_ext_reply(buf: &[u8]) -> ParsedExtReply {
         } => match Topology::parse(Fields(body)) {
             Ok(topology) => ParsedExtReply::Topology {
                 topology: topology.into(),
+                consumed: HEADER_BYTES + body.len(),
+            },
+            Err(reason) => ParsedExtReply::Malformed(reason),
+        },
+        Split::Body {
+            opcode: room::OPCODE,
+            body,
+        } => match RoomReply::parse(Fields(body)) {
+            Ok((request_id, reply)) => ParsedExtReply::Room {
+                request_id,
+                reply,
                 consumed: HEADER_BYTES + body.len(),
             },
             Err(reason) => ParsedExtReply::Malformed(reason),
@@ -203,6 +221,7 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
             });
         }
         b'l' => 8 + 1,
+        room::OPCODE => return Some(room::REPLY_BOUNDS),
         Topology::OPCODE => return Some(Topology::BOUNDS),
         _ => return None,
     };

@@ -4,8 +4,8 @@
 //! invalid field is [`Malformed`].
 
 use super::{
-    ClientId, Dismissal, Fields, MaxHolders, Reason, Sequence, Sharing, is_valid_client_name,
-    nonzero, put,
+    ClientId, Dismissal, Fields, MaxHolders, Reason, RoomRequest, Sequence, Sharing,
+    is_valid_client_name, nonzero, put, room,
 };
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::keyset::KeySetRef;
@@ -60,6 +60,14 @@ pub enum ExtRequest<'a> {
         key: &'a [u8],
         /// The name of a named acquire, and a nonzero attempt number. Only earlier attempts end.
         named: Option<(ClientId, u32)>,
+    },
+    /// `w`: an operation on a waiting room.
+    Room {
+        /// Identifies the request on its connection; never 0.
+        request_id: u64,
+        /// A valid key.
+        name: &'a [u8],
+        request: RoomRequest<&'a str>,
     },
     /// `p`: requests a Pong.
     Ping,
@@ -203,6 +211,7 @@ impl ExtRequest<'_> {
             ExtRequest::V3(request) => Some(request.request_id()),
             ExtRequest::Acquire(ExtAcquire { request_id, .. })
             | ExtRequest::Dismiss { request_id, .. }
+            | ExtRequest::Room { request_id, .. }
             | ExtRequest::Cancel { request_id, .. } => Some(request_id),
             ExtRequest::Hello { .. } | ExtRequest::Ping => None,
         }
@@ -297,6 +306,11 @@ impl ExtRequest<'_> {
                     ],
                 );
             }
+            ExtRequest::Room {
+                request_id,
+                name,
+                request,
+            } => request.encode(request_id, name, out),
             ExtRequest::Ping => put(out, b'p', []),
         }
     }
@@ -319,6 +333,7 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
         b'c' => (CANCEL_FIXED_BYTES, KEY_MAX_BYTES),
         b'n' => (NAMED_CANCEL_FIXED_BYTES, KEY_MAX_BYTES),
         b'p' => (0, 0),
+        room::OPCODE => return Some(room::REQUEST_BOUNDS),
         _ => return None,
     };
     Some(BodyBounds {
@@ -356,6 +371,15 @@ fn parse_body(
                 acquire_id,
                 key: fields.0,
                 named,
+            }))
+        }
+        room::OPCODE => {
+            let request_id = fields.request_id()?;
+            let (name, request) = RoomRequest::parse(fields)?;
+            Ok(Ok(ExtRequest::Room {
+                request_id,
+                name,
+                request,
             }))
         }
         b'p' => Ok(Ok(ExtRequest::Ping)),

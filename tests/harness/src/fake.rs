@@ -395,6 +395,7 @@ fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, E
                 slot: SLOT_UNKNOWN,
             });
         }
+        ExtRequest::Room { request_id, .. } => return Err(Reply::Busy { request_id }.into()),
         ExtRequest::Ping => return Err(ExtReply::Pong),
         ExtRequest::Cancel { request_id, .. } => return Err(ExtReply::Cancelled { request_id }),
         ExtRequest::Acquire(it) => (it.kind(), it.wait_ms, it.lease_s, 0, it.target),

@@ -161,7 +161,8 @@ impl RawClient {
                     }
                     return Ok(reply);
                 }
-                ParsedExtReply::Topology { consumed, .. } => {
+                ParsedExtReply::Topology { consumed, .. }
+                | ParsedExtReply::Room { consumed, .. } => {
                     self.received.drain(..consumed);
                     continue;
                 }

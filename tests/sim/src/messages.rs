@@ -72,7 +72,9 @@ impl Request {
                 dismisses = Some(dismissal);
                 (name_of(target), Operation::Release { token })
             }
-            ExtRequest::Hello { .. } | ExtRequest::Ping => return Some((None, consumed)),
+            ExtRequest::Hello { .. } | ExtRequest::Ping | ExtRequest::Room { .. } => {
+                return Some((None, consumed));
+            }
             ExtRequest::V3(V3::Acquire {
                 key,
                 wait_s,

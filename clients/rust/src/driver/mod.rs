@@ -185,7 +185,7 @@ impl Shared {
     }
 
     /// Starts a call and waits for its final event.
-    async fn call<E>(
+    pub(crate) async fn call<E>(
         &self,
         keys: &Keys,
         mut on_queued: OnQueued<'_>,
@@ -300,7 +300,9 @@ impl State {
                     .mailboxes
                     .get_mut(id)
                     .filter(|mailbox| mailbox.wants_position),
-                Event::Acquired(id, _) | Event::Released(id, _) => self.mailboxes.get_mut(id),
+                Event::Acquired(id, _) | Event::Released(id, _) | Event::Room(id, _) => {
+                    self.mailboxes.get_mut(id)
+                }
                 _ => None,
             };
             if let Some(mailbox) = mailbox {

@@ -198,7 +198,7 @@ impl Task {
                 self.shared.changed.notify_waiters();
             }
             Event::Released(_, Err(error)) => log!(WARN, %error, "background release failed"),
-            Event::Queued(..) | Event::Acquired(..) | Event::Released(..) => {}
+            Event::Queued(..) | Event::Acquired(..) | Event::Released(..) | Event::Room(..) => {}
         }
     }
 

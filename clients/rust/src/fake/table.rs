@@ -78,6 +78,8 @@ impl Table {
                 slot: SLOT_UNKNOWN,
             },
             ExtRequest::Ping => ExtReply::Pong,
+            // Only a gateway uses rooms.
+            ExtRequest::Room { request_id, .. } => Reply::Busy { request_id }.into(),
             ExtRequest::Acquire(it) => match (self.failure_of(&it), it.request_id) {
                 (None, _) => return self.acquire(connection, &it),
                 (Some(FakeFailure::Held), request_id) => ExtReply::Held { request_id },

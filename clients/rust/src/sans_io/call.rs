@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ticketing_protocol::extension::{Dismissal, MaxHolders, Sequence};
+use ticketing_protocol::extension::{Dismissal, MaxHolders, RoomRequest, Sequence};
 
 use super::backoff::retry_pause;
 use super::{CallId, Core, Event, Keys, NEVER, QueuePosition, Recovery, Time};
-use crate::NamedAttempt;
 use crate::error::{
     AcquireError, InvalidArgument, NotAcquired, ReleaseError, Unconfirmed, Unknown,
 };
 use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_RETRY_MAX, RELEASES_MAX};
+use crate::{NamedAttempt, RoomError};
 
 /// Minimum interval from one check of all calls' deadlines to the next scheduled one.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
@@ -58,6 +58,7 @@ pub(super) enum Kind {
     },
     /// A Cancel that a caller awaits.
     CancelNamed,
+    Room(RoomRequest),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -127,6 +128,10 @@ impl Call {
         matches!(self.kind, Kind::Acquire(_))
     }
 
+    pub(super) fn is_room(&self) -> bool {
+        matches!(self.kind, Kind::Room(_))
+    }
+
     pub(super) fn sent_on(&self) -> Option<usize> {
         match self.stage {
             Stage::Sent { link, .. } => Some(link),
@@ -165,6 +170,7 @@ impl Core {
     pub(super) fn finish(&mut self, id: CallId) -> Call {
         let call = self.remove(id);
         self.acquires -= usize::from(call.is_acquire());
+        self.room_calls -= usize::from(call.is_room());
         call
     }
 
@@ -211,6 +217,9 @@ impl Core {
     /// Ends a call that has no definite reply. `why` is reported if an attempt is outstanding.
     pub(super) fn give_up(&mut self, id: CallId, why: Unknown) {
         let call = &self.calls[&id];
+        if call.is_room() {
+            return self.finish_room(id, Err(RoomError::Unavailable));
+        }
         let doubt = call
             .sent_on()
             .map(|_| why)
@@ -318,7 +327,7 @@ impl Core {
 
     fn queue_of(&mut self, call: &Call) -> Option<&mut ReadyQueue> {
         match call.stage {
-            Stage::Ready if call.is_acquire() => Some(&mut self.ready_acquires),
+            Stage::Ready if call.is_acquire() || call.is_room() => Some(&mut self.ready_acquires),
             Stage::Ready => Some(&mut self.ready_releases),
             Stage::ReadyOn(link) => Some(&mut self.links[link].ready_cancels),
             Stage::Sent { .. } | Stage::Paused { .. } => None,

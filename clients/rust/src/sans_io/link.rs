@@ -89,6 +89,7 @@ pub(super) enum Sent {
         is_set: bool,
     },
     Cancel,
+    Room,
 }
 
 impl Link {
@@ -287,7 +288,11 @@ impl Core {
         match link.state {
             State::Unused => NEVER,
             _ if self.is_drained(index) => Time::ZERO,
-            State::Down { urgent_at, .. } if self.acquires > 0 && link.is_wanted => urgent_at,
+            State::Down { urgent_at, .. }
+                if self.acquires + self.room_calls > 0 && link.is_wanted =>
+            {
+                urgent_at
+            }
             State::Down { retry_at, .. } => retry_at,
             State::Negotiating => dead_at(),
             State::Up { .. } if self.is_extended() && link.awaits_reply() => {

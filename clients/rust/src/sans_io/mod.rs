@@ -18,6 +18,7 @@ mod discovery;
 mod id_map;
 mod link;
 mod receive;
+mod room;
 #[cfg(test)]
 mod tests;
 mod transmit;
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use ticketing_protocol::extension::{ClientId, Dismissal, Reason};
-use ticketing_protocol::extension::{Modes, Sequence};
+use ticketing_protocol::extension::{Modes, RoomReply, Sequence};
 pub use ticketing_protocol::handshake::Mode;
 use ticketing_protocol::limits::VOTERS_MAX;
 
@@ -39,7 +40,7 @@ use crate::error::{
 };
 pub use crate::key::Keys;
 use crate::limits::{RELEASE_TIMEOUT, RELEASES_MAX};
-use crate::{AcquireOptions, NamedAttempt, Released, Stats};
+use crate::{AcquireOptions, NamedAttempt, Released, RoomError, Stats};
 
 /// A reading of the client's monotonic clock, from any origin.
 pub type Time = Duration;
@@ -95,6 +96,9 @@ pub enum Event {
     Acquired(CallId, Result<Grant, AcquireError>),
     /// A release has ended. Also reported for the releases that the core starts itself.
     Released(CallId, Result<Released, ReleaseError>),
+    /// A gateway's request for a waiting room has ended.
+    #[doc(hidden)]
+    Room(CallId, Result<RoomReply, RoomError>),
     /// The core has stopped. Close all sockets.
     Stopped,
 }
@@ -155,6 +159,9 @@ pub struct Core {
     calls: IdMap<Call>,
     /// How many of the calls are acquires.
     acquires: usize,
+    /// How many of the calls are for waiting rooms.
+    room_calls: usize,
+    /// Acquires, and requests for waiting rooms.
     ready_acquires: ReadyQueue,
     /// Releases and Cancels.
     ready_releases: ReadyQueue,
@@ -182,6 +189,7 @@ impl Core {
             fallback: 0,
             calls: IdMap::default(),
             acquires: 0,
+            room_calls: 0,
             ready_acquires: BTreeSet::new(),
             ready_releases: BTreeSet::new(),
             last_id: 0,
@@ -329,7 +337,7 @@ impl Core {
             self.lifecycle = Lifecycle::Closing {
                 until: now + RELEASE_TIMEOUT,
             };
-            for id in self.select(Call::is_acquire) {
+            for id in self.select(|it| it.is_acquire() || it.is_room()) {
                 self.give_up(id, Unknown::Closed);
             }
         }
@@ -409,7 +417,7 @@ impl Core {
     }
 
     fn releases_pending(&self) -> usize {
-        self.calls.len() - self.acquires
+        self.calls.len() - self.acquires - self.room_calls
     }
 
     fn is_extended(&self) -> bool {

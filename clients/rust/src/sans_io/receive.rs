@@ -9,10 +9,10 @@ use ticketing_protocol::{ErrorCode, Reply, RequestKind, SLOT_UNKNOWN};
 use super::call::{Call, Kind, Stage};
 use super::link::{Request, Sent, State};
 use super::{CallId, Core, Event, Grant, Keys, Mode, QueuePosition, Time, bug};
-use crate::Released;
 use crate::error::{
     AcquireError, Fault, InvalidArgument, LinkError, NotAcquired, ReleaseError, Unknown,
 };
+use crate::{Released, RoomError};
 
 /// The microseconds credited per millisecond of queueing, since the server's clock may run fast.
 const QUEUED_US_PER_MS: u64 = 999;
@@ -58,6 +58,14 @@ impl Core {
                     }
                     self.links[index].topology = *topology;
                     self.discover(now);
+                    at += consumed;
+                }
+                ParsedExtReply::Room {
+                    request_id,
+                    reply,
+                    consumed,
+                } => {
+                    self.on_room_reply(index, request_id, reply)?;
                     at += consumed;
                 }
                 ParsedExtReply::Incomplete { .. } => return Ok(at),
@@ -293,6 +301,13 @@ impl Core {
                 call.suspend_cancel_deadline();
                 self.retry(now, request);
             }
+            Reply::Error {
+                code: ErrorCode::PermissionDenied,
+                ..
+            } if call.is_room() => {
+                self.finish_room(id, Err(InvalidArgument::PermissionDenied.into()))
+            }
+            _ if call.is_room() => self.finish_room(id, Err(RoomError::Unavailable)),
             Reply::TimedOut { .. } => {
                 self.fail_acquire(id, AcquireError::NotAcquired(NotAcquired::TimedOut))
             }
@@ -363,7 +378,7 @@ fn is_allowed(reply: ExtReply, sent: &Sent) -> bool {
     let ExtReply::V3(reply) = reply else {
         return match reply {
             ExtReply::Cancelled { .. } => matches!(sent, Sent::Cancel),
-            ExtReply::Stale { .. } => !matches!(sent, Sent::Release { .. }),
+            ExtReply::Stale { .. } => matches!(sent, Sent::Acquire { .. } | Sent::Cancel),
             _ => matches!(sent, Sent::Acquire { .. }),
         };
     };
@@ -384,7 +399,7 @@ fn is_allowed(reply: ExtReply, sent: &Sent) -> bool {
         Sent::Acquire { .. } => reply.allowed_for(RequestKind::Acquire),
         Sent::Release { is_set: true } => reply.allowed_for(RequestKind::ReleaseSet),
         Sent::Release { is_set: false } => reply.allowed_for(RequestKind::Release),
-        Sent::Cancel => matches!(
+        Sent::Cancel | Sent::Room => matches!(
             reply,
             Reply::Busy { .. }
                 | Reply::Moved { .. }

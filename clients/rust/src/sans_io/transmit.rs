@@ -147,6 +147,16 @@ impl Core {
                     is_set: call.keys.is_set(),
                 }
             }
+            Kind::Room(ref request) => {
+                let (name, request) = (target.first_key(), request.convert());
+                ExtRequest::Room {
+                    request_id,
+                    name,
+                    request,
+                }
+                .encode(out);
+                Sent::Room
+            }
             Kind::Cancel { .. } | Kind::CancelNamed => {
                 let acquire_id = match call.kind {
                     Kind::Cancel { acquire_id } => acquire_id,

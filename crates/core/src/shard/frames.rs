@@ -238,7 +238,7 @@ impl Shard {
                 let owner = attempt.map(|it| it.owner).or(owner(acquire_id))?;
                 (Key(key), Cancel { owner, attempt })
             }
-            ExtRequest::Hello { .. } | ExtRequest::Ping => return None,
+            ExtRequest::Hello { .. } | ExtRequest::Ping | ExtRequest::Room { .. } => return None,
         };
         let (key, scope) = match (target, operation) {
             (Key(key), Cancel { .. }) => (key, Scope::FirstKey),
