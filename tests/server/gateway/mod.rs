@@ -2,7 +2,7 @@
 
 mod access;
 mod connections;
-mod places;
+mod ids;
 mod proxies;
 mod requests;
 

@@ -64,7 +64,7 @@ pub enum Focus {
     /// Leaders that are cut off with proposals in flight.
     Partitions,
     /// Callers that poll named acquires through several gateways, with dismissals and leader changes.
-    Places,
+    NamedAcquires,
     /// Attempts and replies that arrive after the acquire was resumed or cancelled.
     Resumes,
     /// Every node is restored from a backup at once, or a single node starts on an empty disk.
@@ -471,7 +471,7 @@ impl Plan {
                 self.snapshots.log_entries = 16;
                 &[Isolate, Split, Heal, Heal, ClientDisconnect, SlowClient]
             }
-            Focus::Places => {
+            Focus::NamedAcquires => {
                 (self.named_per_mille, self.sharing_per_mille) = (600, 600);
                 (self.recoveries, self.keys) = (&[Recovery::Resume], *rng.pick(&[3, 12]));
                 (self.think_us, self.snapshots.log_entries) = (self.clients as u64 * 80 * MS, 16);

@@ -107,7 +107,7 @@ fn rolls_back_single_nodes_and_clusters() {
 #[test]
 fn polls_named_acquires_through_gateways() {
     reaches(
-        Focus::Places,
+        Focus::NamedAcquires,
         &[
             "grants to callers",
             "position updates",

@@ -1,4 +1,4 @@
-//! The leader's memory of recent dismissals (`docs/adr/0026-places.md`). Forgetting one is harmless: the
+//! The leader's memory of recent dismissals (`docs/adr/0026-acquire-ids.md`). Forgetting one is harmless: the
 //! next acquire gets the lock, finds no stock, and dismisses again.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Waiters' positions and estimated waits (`docs/adr/0026-places.md`).
+//! Waiters' positions and estimated waits (`docs/adr/0026-acquire-ids.md`).
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@ mod foreign;
 mod limits;
 mod matrix;
 mod model;
-mod places;
+mod queueing;
 mod random;
 mod regrants;
 mod requests;

@@ -1,5 +1,5 @@
 //! Callers that poll a named acquire through gateways, which the extended clients play
-//! (docs/adr/0026-places.md). A proxy between them delays and duplicates requests.
+//! (docs/adr/0026-acquire-ids.md). A proxy between them delays and duplicates requests.
 
 use ticketing_client::sans_io::{ClientId, Keys, Recovery};
 use ticketing_client::{AcquireOptions, NamedAttempt};
