@@ -47,9 +47,9 @@ def refusal_is_listed(context, response, case):
 
 @schemathesis.hook
 def before_call(context, case, kwargs):
-    """Only a gateway can make a valid place, and each id serves one acquire."""
+    """Each id serves one acquire."""
     if case.meta.generation.mode.is_positive and isinstance(case.body, dict) and case.body.get("id"):
-        case.body.update(id=uuid.uuid4().hex, place=None, attempt=case.body.get("attempt") or 1)
+        case.body.update(id=uuid.uuid4().hex)
 
 
 @schemathesis.hook
@@ -63,7 +63,7 @@ def after_call(context, case, response):
 def test_requests_and_responses_match_the_document(url, tmp_path):
     config = tmp_path / "schemathesis.toml"
     # 423 is an outcome of a valid acquire, and `refusal_is_listed` checks each 422.
-    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 202, 422, 423]")
+    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 422, 423]")
     command = [Path(sys.executable).with_name("schemathesis"), "--config-file", config, "run", f"{url}/openapi.json"]
     command += ["--generation-deterministic", "--suppress-health-check=all", "--request-timeout=60"]
     command += ["--checks=all", "--phases=examples,coverage,fuzzing"]

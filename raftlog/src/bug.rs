@@ -55,8 +55,6 @@ pub enum Bug {
     DismissalSurvivesTerm,
     /// A reopen leaves the dismissal in place.
     IgnoresReopen,
-    /// A remembered dismissal also applies to named waiters that were queued after it.
-    DismissesLaterCallers,
     /// A waiter's position omits the head of the queue.
     UndercountsPosition,
     /// Waiters get position updates although they did not request them.

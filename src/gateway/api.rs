@@ -9,8 +9,8 @@ use serde_json::json;
 use ticketing_client::limits::{DISMISSAL_MAX, LEASE_MAX, WAIT_MAX};
 use ticketing_client::sans_io::Keys;
 use ticketing_client::{
-    AcquireOptions, Client, Dismiss, InvalidArgument, MaxHolders, QueuePosition, Released,
-    TicketSet,
+    AcquireError, AcquireOptions, Client, Dismiss, InvalidArgument, MaxHolders, NamedAttempt,
+    QueuePosition, Released, TicketSet,
 };
 use ticketing_protocol::limits::SET_KEYS_MAX;
 use ticketing_protocol::validate_key;
@@ -18,7 +18,7 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::{OpenApi, ToSchema};
 
 use super::Gateway;
-use super::limits::{BLOCK_MAX, ID_BYTES_MAX, PLACE_WAIT_MAX};
+use super::ids;
 use super::problem::{Code, Problem};
 
 /// Give either `key` or `keys`.
@@ -33,9 +33,8 @@ pub(super) struct AcquireRequest {
     /// Seconds from the grant until the lock expires, rounded up. A lease cannot be renewed.
     #[schema(minimum = 1, maximum = 250)]
     lease_s: f64,
-    /// Seconds to wait in the queue. With the default of 0, a held key gives `held`. Beyond 255, it needs
-    /// `block_s`. A place keeps the wait of its first request.
-    #[schema(minimum = 0, maximum = 7200)]
+    /// Seconds to wait in the queue. With the default of 0, a held key gives `held`.
+    #[schema(minimum = 0, maximum = 255)]
     wait_s: Option<f64>,
     /// Share each key that is given as a string. Locks are exclusive by default.
     shared: Option<bool>,
@@ -51,32 +50,25 @@ pub(super) struct AcquireRequest {
     #[serde(default, deserialize_with = "integer")]
     min_work_ms: Option<u32>,
     id: Option<Id>,
-    /// Rises with every request for this id, from 1. The default is 1, or one more than that of `place`.
+    /// Rises with every request for this id, from 1. The default is 1.
     #[schema(minimum = 1, maximum = 1000000)]
     #[serde(default, deserialize_with = "integer")]
     attempt: Option<u32>,
-    /// From the latest response for this id.
-    place: Option<String>,
-    /// Seconds after which a wait continues without this call, and the response is 202. Only for one key.
-    #[schema(minimum = 0, maximum = 120)]
-    block_s: Option<f64>,
 }
 
-/// Give the same `key` or `keys` as in the acquire, and either `place` or `attempt`.
+/// Give the same `key` or `keys` as in the acquire.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"key": "room/7", "id": "3f9c2a7e51d04b86", "attempt": 2})))]
+#[schema(examples(json!({"key": "seat/A-12", "id": "3f9c2a7e51d04b86", "attempt": 2})))]
 pub(super) struct CancelRequest {
     key: Option<Key>,
     #[schema(min_items = 1, max_items = 16)]
     keys: Option<Vec<KeyEntry>>,
     id: Id,
-    /// Rises with every request for this id, from 1. The default is 1, or one more than that of `place`.
-    #[schema(minimum = 1, maximum = 1000000)]
+    /// Above that of every earlier request for this id.
+    #[schema(required, value_type = u32, minimum = 1, maximum = 1000000)]
     #[serde(default, deserialize_with = "integer")]
     attempt: Option<u32>,
-    /// From the latest response for this id.
-    place: Option<String>,
 }
 
 /// Identifies one acquire among all callers of this credential, such as a UUID. A later request with it
@@ -159,19 +151,6 @@ struct Reopening {
     keys: Option<Vec<Key>>,
 }
 
-/// The gateway goes on waiting. Repeat the request with `place`, at any gateway.
-#[derive(Serialize, ToSchema)]
-pub(super) struct Waiting {
-    /// Opaque, and a claim to this position until the wait ends.
-    pub(super) place: String,
-    /// The number of waiters ahead. Null if no leader has replied yet.
-    pub(super) ahead: Option<u32>,
-    /// From the key's recent grant rate. Null until the leader has granted the key to a waiter.
-    pub(super) estimated_wait_ms: Option<u64>,
-    /// When to repeat the request.
-    pub(super) retry_after_ms: u64,
-}
-
 #[derive(Serialize, ToSchema)]
 pub(super) struct Cancellation {
     /// Always true, also if the id was unknown.
@@ -199,35 +178,18 @@ pub(super) struct Release {
 }
 
 /// A validated acquire.
-pub(super) struct Acquire {
-    /// In ascending order.
-    pub(super) entries: Vec<(String, MaxHolders)>,
-    pub(super) keys: Keys,
-    pub(super) lease_s: u64,
-    pub(super) wait: Duration,
-    pub(super) options: AcquireOptions,
-}
-
-/// The validated fields of a request with an id.
-pub(super) struct Identity {
-    pub(super) id: String,
-    pub(super) attempt: Option<u32>,
-    pub(super) place: Option<String>,
-    pub(super) block: Option<Duration>,
-}
-
-pub(super) enum Reply {
-    /// It is released on drop, until its caller may have seen the token.
-    Granted(TicketSet),
-    Waiting(Waiting),
+struct Acquire {
+    keys: Keys,
+    options: AcquireOptions,
+    /// With an id: the attempt, and the first key in sort order.
+    named: Option<(NamedAttempt, String)>,
 }
 
 /// Acquire a key or a key set
 ///
-/// Blocks until the outcome is known, or for `block_s`. Closing the connection cancels the acquire.
+/// Blocks until the outcome is known. Closing the connection cancels the acquire.
 #[utoipa::path(post, path = "/v1/acquire", tag = "locks", request_body = AcquireRequest, responses(
     (status = 200, description = "The lock is held", body = Grant),
-    (status = 202, description = "Only with `block_s`: the lock is not held yet", body = Waiting),
     (status = 422, body = Problem, content_type = "application/problem+json",
         description = "`invalid` by a rule that JSON Schema cannot state: a key exceeds 128 bytes of UTF-8, \
             two entries name the same key, or `min_work_ms` exceeds the lease"),
@@ -240,20 +202,25 @@ pub(super) async fn acquire(
     gateway: &Gateway,
     request: AcquireRequest,
     from: SocketAddr,
-) -> Result<Reply, Problem> {
-    let (acquire, identity) = request.validate()?;
-    if let Some(identity) = identity {
-        // Boxed, so that other waiting calls do not reserve the space.
-        return Box::pin(gateway.places.acquire(acquire, identity)).await;
+) -> Result<TicketSet, Problem> {
+    let Acquire {
+        keys,
+        mut options,
+        named,
+    } = request.validate()?;
+    let mut new_id = None;
+    if let Some((attempt, first_key)) = named {
+        options = options.named(attempt);
+        let is_new = gateway.ids.borrow_mut().insert(attempt.name, &first_key)?;
+        new_id = is_new.then_some(attempt.name);
     }
     let on_queued = |it: QueuePosition| tracing::debug!(%from, ahead = it.ahead, "queued");
-    let options = acquire.options.wait(acquire.wait).position_updates(false);
-    Ok(Reply::Granted(
-        gateway
-            .client
-            .acquire_keys(acquire.keys, options, on_queued)
-            .await?,
-    ))
+    let result = gateway.client.acquire_keys(keys, options, on_queued).await;
+    if let (Err(AcquireError::InvalidArgument(_)), Some(name)) = (&result, new_id) {
+        // The corrected request may have other keys.
+        gateway.ids.borrow_mut().remove(name);
+    }
+    Ok(result?)
 }
 
 /// Cancel an acquire by its id
@@ -270,14 +237,13 @@ pub(super) async fn cancel(
     request: CancelRequest,
 ) -> Result<Cancellation, Problem> {
     let keys = key_names(request.key, request.keys)?;
-    if request.attempt.is_none() && request.place.is_none() {
-        return Err(Code::Invalid.because(
-            "give the latest `place`, or an `attempt` above the last one, so that a delayed cancel cannot \
-             release a later grant",
-        ));
-    }
-    let identity = Identity::new(request.id, request.attempt, request.place, None)?;
-    gateway.places.cancel(&keys, identity).await?;
+    let number = request.attempt.ok_or_else(|| {
+        Code::Invalid.because(
+            "give an `attempt` above the last one, so that a delayed cancel cannot release a later grant",
+        )
+    })?;
+    let attempt = ids::attempt(&request.id.0, number)?;
+    gateway.client.cancel_named(&keys, attempt).await?;
     Ok(Cancellation { canceled: true })
 }
 
@@ -367,13 +333,7 @@ fn add_rules(schemas: &mut serde_json::Value) {
         });
     }
     let has = |field: &str| json!({"required": [field], "properties": {field: {"not": {"type": "null"}}}});
-    let is_long = json!({"required": ["wait_s"], "properties": {"wait_s": {"type": "number", "exclusiveMinimum": 255}}});
-    schemas["AcquireRequest"]["allOf"] = json!([
-        {"anyOf": [has("id"), {"not": {"anyOf": [has("attempt"), has("place"), has("block_s")]}}]},
-        {"anyOf": [has("block_s"), {"not": is_long}]},
-        {"anyOf": [{"not": has("block_s")}, {"properties": {"keys": {"maxItems": 1}}}]},
-    ]);
-    schemas["CancelRequest"]["anyOf"] = json!([has("attempt"), has("place")]);
+    schemas["AcquireRequest"]["anyOf"] = json!([has("id"), {"not": has("attempt")}]);
     schemas["ReleaseRequest"]["not"] = json!({"allOf": [has("dismiss"), has("reopen")]});
     schemas["Token"]["oneOf"] = json!([
         {"type": "string", "pattern": "^[1-9][0-9]{0,19}$"},
@@ -425,26 +385,17 @@ impl Token {
 }
 
 impl AcquireRequest {
-    fn validate(self) -> Result<(Acquire, Option<Identity>), Problem> {
+    fn validate(self) -> Result<Acquire, Problem> {
         let lease = seconds("lease_s", self.lease_s, 1.0, LEASE_MAX)?;
-        let wait = seconds("wait_s", self.wait_s.unwrap_or(0.0), 0.0, PLACE_WAIT_MAX)?;
-        let block = self
-            .block_s
-            .map(|it| seconds("block_s", it, 0.0, BLOCK_MAX))
-            .transpose()?;
-        if wait > WAIT_MAX && block.is_none() {
-            return Err(Code::Invalid.because(
-                "wait_s: must be 0 to 255 seconds; a longer wait needs `id` and `block_s`",
-            ));
-        }
-        let identity = match self.id {
-            Some(id) => Some(Identity::new(id, self.attempt, self.place, block)?),
-            None if self.attempt.is_none() && self.place.is_none() && block.is_none() => None,
-            None => {
-                return Err(Code::Invalid.because("`attempt`, `place` and `block_s` need an `id`"));
-            }
+        let wait = seconds("wait_s", self.wait_s.unwrap_or(0.0), 0.0, WAIT_MAX)?;
+        let attempt = match (self.id, self.attempt) {
+            (Some(id), number) => Some(ids::attempt(&id.0, number.unwrap_or(1))?),
+            (None, None) => None,
+            (None, Some(_)) => return Err(Code::Invalid.because("`attempt` needs an `id`")),
         };
         let mut options = AcquireOptions::lease(lease)
+            .wait(wait)
+            .position_updates(false)
             .min_work(Duration::from_millis(self.min_work_ms.unwrap_or(0).into()));
         if self.dismissible == Some(true) {
             options = options.dismissible();
@@ -458,44 +409,12 @@ impl AcquireRequest {
                     .map_or(options.shared(), |count| options.permits(count.into()));
                 Keys::one(key.into())
             }
-            // Collecting a grant replaces it, and a set would then join its later keys at the tail.
-            _ if block.is_some() => {
-                return Err(Code::Invalid.because(
-                    "block_s: a place waits for one key; use a place for the waiting room, and then \
-                     acquire the key set without `block_s`",
-                ));
-            }
             _ => Keys::mixed(&entries),
         }?;
-        let lease_s = self.lease_s.ceil() as u64;
-        Ok((
-            Acquire {
-                entries,
-                keys,
-                lease_s,
-                wait,
-                options,
-            },
-            identity,
-        ))
-    }
-}
-
-impl Identity {
-    fn new(
-        Id(id): Id,
-        attempt: Option<u32>,
-        place: Option<String>,
-        block: Option<Duration>,
-    ) -> Result<Self, Problem> {
-        if !(1..=ID_BYTES_MAX).contains(&id.len()) || !id.bytes().all(|it| it.is_ascii_graphic()) {
-            return Err(Code::Invalid.because(format_args!("id: must be 1 to {ID_BYTES_MAX} characters of printable ASCII without spaces, such as a UUID")));
-        }
-        Ok(Self {
-            id,
-            attempt,
-            place,
-            block,
+        Ok(Acquire {
+            keys,
+            options,
+            named: attempt.map(|it| (it, entries.swap_remove(0).0)),
         })
     }
 }

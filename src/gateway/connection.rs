@@ -283,7 +283,7 @@ impl Connection<'_> {
             sleep_until(earliest.into()).await;
         };
         let received_at = Instant::now();
-        let reply = tokio::select! {
+        let held = tokio::select! {
             biased;
             // The grant may still commit, and nothing has confirmed the Cancel yet.
             () = canceled => Err(Code::Indeterminate.because(DRAINING)),
@@ -291,15 +291,6 @@ impl Connection<'_> {
             _ = access.wait_for(|it| !it.accepts(bearer_token)) => Err(Code::Unauthorized.because(REVOKED)),
             result = api::acquire(gateway, request, self.from) => result,
         }?;
-        let held = match reply {
-            api::Reply::Granted(held) => held,
-            api::Reply::Waiting(waiting) => {
-                return Ok((
-                    "waiting",
-                    (StatusCode::ACCEPTED, json(JSON, &waiting)).into_response(),
-                ));
-            }
-        };
         let grant = api::Grant::new(&held, received_at);
         gateway.holders.add(held.valid_until());
         self.socket.hold_until_written(held);

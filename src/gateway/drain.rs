@@ -82,9 +82,6 @@ impl Gateway {
         .await;
         self.refuse_connections(port);
         sleep(DRAIN_LINGER).await;
-        // Each place moves to another gateway with its next poll. Most have time to spare.
-        let moved_at = self.places.urgent_until.get() + DRAIN_LINGER;
-        wait_until(moved_at, || self.places.capacity.used() == 0).await;
         let deadline = self.last_acquire_at.get().max(began) + options.drain_timeout;
         wait_until(deadline, || {
             self.acquires.used() == 0 && (self.holders.count() == 0 || self.connections.used() == 0)

@@ -3,8 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use ticketing_client::limits::{IN_FLIGHT_MAX, MAX_PENDING_MAX, RELEASES_MAX, WAIT_MAX};
-use ticketing_core::locks::limits::DISMISSAL_MEMORY_MS;
+use ticketing_client::limits::MAX_PENDING_MAX;
 use ticketing_node::config::overridable;
 
 /// The default and highest limit on authorized connections.
@@ -49,43 +48,8 @@ pub const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The longest id of an acquire, in characters of printable ASCII.
 pub const ID_BYTES_MAX: usize = 128;
-/// The longest wait of a place.
-pub const PLACE_WAIT_MAX: Duration = Duration::from_secs(7_200);
-/// The longest `block_s`.
-pub const BLOCK_MAX: Duration = Duration::from_secs(120);
-const PLACES_MAX_DEFAULT: usize = 1 << 17;
-/// The places at which new ones get `overloaded`.
-pub static PLACES_MAX: LazyLock<usize> =
-    LazyLock::new(|| overridable("places_max", PLACES_MAX_DEFAULT as u64) as usize);
-/// Further places for callers that present one.
-pub const PLACES_RESERVE: usize = 1 << 15;
-/// The ids whose keys and terms a gateway remembers, for 255 s. It may remember twice as many for twice as long.
+/// The ids whose first key a gateway remembers, for 255 s. It may remember twice as many for twice as long.
 pub const IDS_REMEMBERED: usize = 100_000;
-/// How long even a request with a `block_s` of 0 waits for the leader to report its position.
-pub const FIRST_REPLY_WAIT: Duration = Duration::from_secs(1);
-/// The shortest advised time between polls.
-pub const INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// The longest advised time between polls.
-pub const INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The most that each waiter ahead adds to that time.
-pub const INTERVAL_PER_WAITER: Duration = Duration::from_millis(5);
-/// A place leaves the queue after this many advised intervals without a poll.
-pub const INTERVALS_MISSED_MAX: u32 = 3;
-/// How late a poll may be before its place leaves the queue, or its grant is released.
-pub static LATENESS_MAX: LazyLock<Duration> =
-    LazyLock::new(|| Duration::from_millis(overridable("lateness_ms", 1_500)));
-/// A drain waits for the polls of places with at most this interval, which could miss their turn.
-pub const URGENT_INTERVAL_MAX: Duration = Duration::from_secs(2);
-
-// One attempt lasts until its place is given up, and the leader remembers a dismissal until then.
-const ABSENCE_S: u64 = INTERVAL_MAX.as_secs() * (INTERVALS_MISSED_MAX as u64 + 1);
-const _: () = assert!(BLOCK_MAX.as_secs() + ABSENCE_S <= WAIT_MAX.as_secs());
-const _: () = assert!(ABSENCE_S * 1_000 <= DISMISSAL_MEMORY_MS);
-// A place stores its interval in 16 bits.
-const _: () = assert!(INTERVAL_MAX.as_millis() <= u16::MAX as u128);
-// All requests fit on the connection to the leader.
-const _: () =
-    assert!(PLACES_MAX_DEFAULT + PLACES_RESERVE + MAX_PENDING_MAX + RELEASES_MAX <= IN_FLIGHT_MAX);
 
 /// The most acquires in progress. Waiters must leave connections for the releases that they wait for.
 #[must_use]

@@ -19,7 +19,6 @@ pub(super) struct Metrics {
     pub(super) ready: Gauge,
     pub(super) connections: Gauge,
     pub(super) pending_acquires: Gauge,
-    pub(super) places: Gauge,
     pub(super) server_connections: Gauge,
     pub(super) evictions: Counter,
     pub(super) unwritten_grants: Counter,
@@ -49,11 +48,6 @@ impl Metrics {
             ready: add(&mut registry, "ready", "1 if /readyz succeeds"),
             connections: add(&mut registry, "connections", "Open HTTP connections"),
             pending_acquires: add(&mut registry, "pending_acquires", "Acquires in progress"),
-            places: add(
-                &mut registry,
-                "places",
-                "Acquires that wait for their caller's next poll",
-            ),
             server_connections: add(
                 &mut registry,
                 "server_connections",

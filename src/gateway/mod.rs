@@ -8,14 +8,13 @@ mod api;
 mod connection;
 mod drain;
 mod idle;
+mod ids;
 pub mod limits;
 mod metrics;
-mod place;
 mod problem;
 mod socket;
-mod waiting;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -38,12 +37,12 @@ pub use self::access::{AccessFiles, GatewayAuth};
 pub use self::drain::DrainOptions;
 use self::drain::{Holders, Phase};
 use self::idle::IdleSet;
+use self::ids::RecentIds;
 use self::limits::{
     ELECTION_MAX, EXPIRY_WARNING_INTERVAL, OUTAGE_CHECK_INTERVAL, OUTAGE_MAX, POLL_INTERVAL,
 };
 use self::metrics::Metrics;
 use self::problem::{Code, Problem};
-use self::waiting::Places;
 
 /// The state that all connections share.
 pub struct Gateway {
@@ -53,7 +52,7 @@ pub struct Gateway {
     connections: Capacity,
     acquires: Capacity,
     releases: Capacity,
-    places: Places,
+    ids: RefCell<RecentIds>,
     holders: Holders,
     last_acquire_at: Cell<Instant>,
     started_at: Instant,
@@ -101,7 +100,7 @@ impl Gateway {
     pub fn new(client: Client, access: GatewayAuth, connections_max: usize) -> Self {
         let metrics = Metrics::new();
         Self {
-            places: Places::new(client.clone()),
+            ids: RecentIds::new().into(),
             client,
             access: watch::Sender::new(access),
             phase: watch::Sender::new(Phase::Serving),
@@ -264,7 +263,6 @@ impl Gateway {
         let metrics = &self.metrics;
         metrics.ready.set(self.readiness().is_ok().into());
         metrics.connections.set(self.connections.used() as i64);
-        metrics.places.set(self.places.capacity.used() as i64);
         metrics.pending_acquires.set(self.acquires.used() as i64);
         metrics
             .server_connections

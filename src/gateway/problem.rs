@@ -10,6 +10,10 @@ use ticketing_protocol::KeyError;
 use utoipa::ToSchema;
 
 const MEDIA_TYPE: &str = "application/problem+json";
+pub(super) const OTHER_TERMS: &str = "this id was used with other keys, modes or lease; repeat the request \
+    unchanged, and use a new id for each acquire";
+const SUPERSEDED: &str = "this id has had a request with the same or a later attempt; if you are not using its \
+    grant, repeat the request with a higher attempt";
 
 /// The kind of error. After any of them, the caller must not enter its critical section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -45,9 +49,6 @@ pub(super) struct Problem {
     /// With `dismissed`: that holder's text.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<Box<str>>,
-    /// With `superseded`: a place for the next attempt.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    place: Option<Box<str>>,
 }
 
 impl Code {
@@ -80,19 +81,11 @@ impl Code {
             detail: detail.to_string().into(),
             key: None,
             reason: None,
-            place: None,
         }
     }
 }
 
 impl Problem {
-    pub(super) fn with_place(self, place: String) -> Self {
-        Self {
-            place: Some(place.into()),
-            ..self
-        }
-    }
-
     pub(super) fn with_status(mut self, status: StatusCode) -> Self {
         self.status = status.as_u16();
         self
@@ -140,11 +133,15 @@ impl From<AcquireError> for Problem {
         let cause = match error {
             AcquireError::NotAcquired(cause) => cause,
             AcquireError::Indeterminate(cause) => return Code::Indeterminate.because(cause),
+            AcquireError::InvalidArgument(InvalidArgument::Rejected(ErrorCode::GroupMismatch)) => {
+                return Code::Invalid.because(OTHER_TERMS);
+            }
             AcquireError::InvalidArgument(cause) => return cause.into(),
         };
         match &cause {
             NotAcquired::Held => Code::Held.because(cause),
             NotAcquired::Overloaded => Code::Overloaded.because(cause),
+            NotAcquired::Superseded => Code::Superseded.because(SUPERSEDED),
             NotAcquired::TimedOut => Code::TimedOut.because(cause),
             NotAcquired::LeaseTooShort { left, .. } if left.is_zero() => {
                 Code::LeaseTooShort.because("the lease had ended when the gateway read the grant")
@@ -170,7 +167,7 @@ impl From<ReleaseError> for Problem {
     fn from(error: ReleaseError) -> Self {
         match error {
             ReleaseError::Unconfirmed(_) => Code::Indeterminate.because(error),
-            ReleaseError::Superseded => Code::Superseded.because(error),
+            ReleaseError::Superseded => Code::Superseded.because(SUPERSEDED),
             ReleaseError::InvalidArgument(cause) => cause.into(),
             ReleaseError::Rejected(ErrorCode::PermissionDenied) => {
                 InvalidArgument::PermissionDenied.into()

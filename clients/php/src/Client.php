@@ -93,46 +93,25 @@ final class Client
         float|DateInterval $minWork = 0,
         bool $dismissible = false,
     ): Ticket {
-        return $this->send(new Keys($keys), new Options($lease, $wait, $minWork, $dismissible));
-    }
-
-    /**
-     * Like acquire(), but the wait goes on in the gateway. Repeat the call, in any process, with each new place.
-     *
-     * A repeat gives up the id's earlier grant, so delete the place when you get the ticket.
-     *
-     * @param string $id New for each acquire, such as `bin2hex(random_bytes(16))`.
-     * @param ?string $place The value of the latest Place, or null at first.
-     * @param float|DateInterval $wait How long the place may wait in total, at most two hours.
-     * @param float|DateInterval $block How long this call may wait, at most 120 s.
-     * @throws InvalidArgumentException Also if the place is damaged, or the other arguments have changed.
-     * @throws TicketingException As for acquire(). The place stays valid, unless it timed out or was dismissed.
-     */
-    public function poll(
-        string|Key $key,
-        string $id,
-        ?string $place,
-        float|DateInterval $lease,
-        float|DateInterval $wait,
-        float|DateInterval $block = 0,
-        bool $dismissible = false,
-    ): Ticket|Place {
-        return $this->send(new Keys($key), new Options($lease, $wait, 0, $dismissible, $id, $place, $block));
-    }
-
-    /**
-     * Gives up the latest place of poll(), and any grant for it.
-     *
-     * @throws Exception\UnconfirmedReleaseException No definite reply arrived. The place will lapse instead.
-     */
-    public function cancel(string|Key $key, string $id, string $place): void
-    {
-        Options::checkId($id, $place);
+        [$keys, $options] = [new Keys($keys), new Options($lease, $wait, $minWork, $dismissible)];
+        RequestEnd::install();
+        [$startedAt, $outcome] = [$this->backend->now(), 'canceled'];
+        $cleanup = RequestEnd::beginAcquire();
         try {
-            $this->backend->cancel(new Keys($key), $id, $place);
+            $grant = $this->backend->acquire($keys, $options, $cleanup);
+            $this->checkLease($grant, $options);
+            $ticket = new Ticket($this->backend, $this->hook, $grant);
+            [$outcome, $cleanup->action] = ['acquired', null];
+        } catch (TicketingException $error) {
+            [$outcome, $cleanup->action] = [$error::OUTCOME, null];
+            throw $error;
         } finally {
-            $this->hook->flush();
+            RequestEnd::endAcquire($cleanup);
+            $this->hook->flush(new AcquireEnded($keys->names, $outcome, $this->backend->now() - $startedAt));
         }
+        // The hook has used some of the lease.
+        $this->checkLease($grant, $options, $ticket);
+        return $ticket;
     }
 
     /**
@@ -157,32 +136,6 @@ final class Client
     public static function releaseAll(): void
     {
         RequestEnd::releaseUnscoped();
-    }
-
-    private function send(Keys $keys, Options $options): Ticket|Place
-    {
-        RequestEnd::install();
-        [$startedAt, $outcome] = [$this->backend->now(), 'canceled'];
-        $cleanup = RequestEnd::beginAcquire();
-        try {
-            $grant = $this->backend->acquire($keys, $options, $cleanup);
-            if ($grant instanceof Place) {
-                [$outcome, $cleanup->action] = ['waiting', null];
-                return $grant;
-            }
-            $this->checkLease($grant, $options);
-            $ticket = new Ticket($this->backend, $this->hook, $grant);
-            [$outcome, $cleanup->action] = ['acquired', null];
-        } catch (TicketingException $error) {
-            [$outcome, $cleanup->action] = [$error::OUTCOME, null];
-            throw $error;
-        } finally {
-            RequestEnd::endAcquire($cleanup);
-            $this->hook->flush(new AcquireEnded($keys->names, $outcome, $this->backend->now() - $startedAt));
-        }
-        // The hook has used some of the lease.
-        $this->checkLease($grant, $options, $ticket);
-        return $ticket;
     }
 
     private function checkLease(Grant $grant, Options $options, ?Ticket $ticket = null): void

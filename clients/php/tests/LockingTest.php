@@ -6,7 +6,7 @@ namespace Ticketing\Tests;
 
 use Ticketing\Exception as E;
 use Ticketing\Testing\Fake;
-use Ticketing\{Client, Key, Place, Ticket};
+use Ticketing\{Client, Key, Ticket};
 
 final class LockingTest extends TestCase
 {
@@ -39,34 +39,14 @@ final class LockingTest extends TestCase
     }
 
     /** @dataProvider backends */
-    public function testPlacesAndLastingDismissal(bool $isFake): void
+    public function testLastingDismissal(bool $isFake): void
     {
         $locks = $this->client($isFake);
-        $poll = fn (string $id, ?Place $place = null, int $lease = 250, int $block = 0)
-            => $locks->poll($this->key, "$this->key-$id", $place?->value, $lease, 7200, $block, dismissible: true);
-        // On a busy machine, a reply can come before the leader has queued the place.
-        $queue = function (string $id, ?Place $place = null) use ($poll): Place {
-            do {
-                $place = $poll($id, $place);
-            } while ($place->ahead === null);
-            return $place;
-        };
-        $holder = $poll('holder', block: 60);
-        [$first, $second, $third] = [$queue('first'), $queue('second'), $queue('third')];
-        $this->assertSame([0, 1, 2], [$first->ahead, $second->ahead, $third->ahead]);
-        $this->assertThrows(E\InvalidArgumentException::class, fn () => $poll('first', $third), 'another id');
-        $this->assertThrows(E\InvalidArgumentException::class, fn () => $poll('first', $first, lease: 9), 'lease');
-        $locks->cancel($this->key, "$this->key-second", $second->value);
-        $this->assertSame(1, ($third = $queue('third', $third))->ahead);
-
-        $holder->release();
-        $ticket = $poll('first', $first, block: 60);
-        $this->assertInstanceOf(Place::class, $poll('first', $first, block: 60), 'a double click took the grant');
-        $this->assertTrue($ticket->releaseAndDismiss('sold out', duration: 60));
-        $this->assertThrows(E\DismissedException::class, fn () => $poll('third', $third, block: 60), 'sold out');
-        $this->assertThrows(E\DismissedException::class, fn () => $poll('late', block: 60));
+        $buy = fn () => $locks->acquire($this->key, lease: 250, wait: 60, dismissible: true);
+        $this->assertTrue($buy()->releaseAndDismiss('sold out', duration: 60));
+        $this->assertThrows(E\DismissedException::class, $buy, 'sold out');
         $this->assertTrue($locks->acquire(Key::shared($this->key), lease: 250)->releaseAndReopen());
-        $this->assertInstanceOf(Ticket::class, $poll('refunded', block: 60));
+        $this->assertTrue($buy()->release());
     }
 
     /** @dataProvider backends */

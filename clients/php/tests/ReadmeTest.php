@@ -15,20 +15,17 @@ final class ReadmeTest extends TestCase
     {
         $statsd = stream_socket_server('udp://127.0.0.1:0', flags: STREAM_SERVER_BIND);
         $readme = strtr(file_get_contents(__DIR__ . '/../README.md'), [
-            'http://127.0.0.1:8225' => $url = $this->gateway(),
+            'http://127.0.0.1:8225' => $this->gateway(),
             '127.0.0.1:9125' => stream_socket_get_name($statsd, false),
         ]);
         preg_match_all('/^```\w+\n(.*?)^```/ms', $readme, $blocks);
         // The recipe for transactions needs PostgreSQL, so the php-shop suite runs it.
-        [$install, $example, , $room, $test, $metrics] = $blocks[1];
+        [$install, $example, , $test, $metrics] = $blocks[1];
 
         $root = escapeshellarg(dirname(__DIR__, 3));
         $install = "TICKETING_DIST=\$PWD/dist; make -C $root dist ONLY=php DIST=\"\$TICKETING_DIST\"; $install";
         $this->runWith('composer.json', '{"repositories": {"packagist.org": false}}', $install);
         $this->assertStringContainsString('selling A-12', $this->runWith('example.php', $example, 'php example.php'));
-        $room .= "\$session = []; while (enter(new Client('$url'), \$session)); echo key(\$session);";
-        $output = $this->runWith('room.php', $room, 'php -dauto_prepend_file=vendor/autoload.php room.php');
-        $this->assertSame('admitted_until', $output);
         $phpunit = 'phpunit --bootstrap vendor/autoload.php CheckoutTest.php';
         $this->assertStringContainsString('OK (2 tests', $this->runWith('CheckoutTest.php', $test, $phpunit));
         $metrics .= "\$locks->acquire('$this->key', 250);";

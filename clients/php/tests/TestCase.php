@@ -16,8 +16,6 @@ abstract class TestCase extends \PHPUnit\Framework\TestCase
         $this->key = bin2hex(random_bytes(8));
         mkdir($this->dir = sys_get_temp_dir() . "/ticketing-php-$this->key");
         umask(0o077);
-        // No place lapses during a test.
-        putenv('TICKETING_TEST_OVERRIDES=lateness_ms = 600000');
     }
 
     protected function tearDown(): void

@@ -16,7 +16,7 @@ use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, Releas
 use crate::events::{Event, LOGGER};
 use crate::key::{Key, Keys};
 use crate::options::{AcquireOptions, Dismiss, NamedAttempt};
-use crate::sans_io::{Core, Grant, Mode, QueuePosition, Time};
+use crate::sans_io::{Core, Mode, QueuePosition, Time};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Released, Ticket, TicketSet};
 
@@ -32,7 +32,7 @@ const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// and disconnects.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) handle: Arc<Handle>,
+    handle: Arc<Handle>,
 }
 
 /// Closes the client when dropped.
@@ -303,12 +303,6 @@ impl Client {
         }
     }
 
-    /// The client token, with which gateways that share a credential sign places.
-    #[doc(hidden)]
-    pub fn secret(&self) -> &[u8] {
-        &self.handle.shared.settings.token.0
-    }
-
     /// Closes the client and all its clones. Pending acquires fail and are canceled. Waits up to
     /// 5 s for pending releases and cancellations, and up to 1 s for the hook. Release your tickets
     /// before calling this.
@@ -401,20 +395,8 @@ impl Client {
             }
         };
         let grant = shared.acquire(called_at, &keys, options, on_queued).await?;
-        self.accept(keys, grant, options.min_work, options.max_holders()?)
-    }
-
-    /// Releases a grant that has less than `needed` of its lease left.
-    pub(crate) fn accept(
-        &self,
-        keys: Keys,
-        grant: Grant,
-        needed: Duration,
-        mode: MaxHolders,
-    ) -> Result<Held, AcquireError> {
-        let shared = &self.handle.shared;
         let now = shared.now();
-        let left = grant.valid_until.saturating_sub(now);
+        let (left, needed) = (grant.valid_until.saturating_sub(now), options.min_work);
         if left.is_zero() || left < needed {
             shared.update(|state| state.core.release_in_background(now, keys, grant.token));
             return Err(AcquireError::NotAcquired(NotAcquired::LeaseTooShort {
@@ -422,7 +404,13 @@ impl Client {
                 needed,
             }));
         }
-        Ok(Held::new(&self.handle, keys, grant, mode, now))
+        Ok(Held::new(
+            &self.handle,
+            keys,
+            grant,
+            options.max_holders()?,
+            now,
+        ))
     }
 }
 

@@ -89,7 +89,6 @@ mod events;
 mod fake;
 mod key;
 pub mod limits;
-mod named;
 mod options;
 mod room;
 pub mod sans_io;
@@ -106,7 +105,6 @@ pub use error::{
 pub use events::Event;
 pub use fake::{Fake, FakeFailure};
 pub use key::Key;
-pub use named::NamedAcquire;
 pub use options::{AcquireOptions, Dismiss, NamedAttempt};
 pub use room::RoomError;
 pub use rustls;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ticketing_protocol::extension::{ClientId, Sequence};
+use ticketing_protocol::extension::ClientId;
 use ticketing_protocol::limits::RESEND_BITS;
 
 use crate::MaxHolders;
@@ -41,8 +41,6 @@ pub struct NamedAttempt {
     pub name: ClientId,
     /// From 1 to [`NAMED_ATTEMPTS_MAX`](crate::limits::NAMED_ATTEMPTS_MAX), in the caller's order.
     pub number: u32,
-    /// From an earlier attempt's position.
-    pub sequence: Option<Sequence>,
 }
 
 impl NamedAttempt {
@@ -154,7 +152,6 @@ impl AcquireOptions {
         }
     }
 
-    /// The caller bounds the number of such acquires: they do not count against `max_pending`.
     #[doc(hidden)]
     pub const fn named(self, attempt: NamedAttempt) -> Self {
         Self {

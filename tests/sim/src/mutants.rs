@@ -53,7 +53,6 @@ mutants! {
         DismissalOutlasts => Sharing,
         DismissalSurvivesTerm => NamedAcquires,
         IgnoresReopen => Sharing,
-        DismissesLaterCallers => NamedAcquires,
         UndercountsPosition => Sharing,
         UpdatesAllPositions => Sharing,
         IgnoresSender => NamedAcquires,

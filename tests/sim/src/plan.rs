@@ -63,7 +63,7 @@ pub enum Focus {
     Membership,
     /// Leaders that are cut off with proposals in flight.
     Partitions,
-    /// Callers that poll named acquires through several gateways, with dismissals and leader changes.
+    /// Callers that retry named acquires through several gateways, with dismissals and leader changes.
     NamedAcquires,
     /// Attempts and replies that arrive after the acquire was resumed or cancelled.
     Resumes,
@@ -242,7 +242,7 @@ pub struct Plan {
     pub sets_per_mille: u32,
     /// How many of every 1,000 extended calls use modes or dismissal.
     pub sharing_per_mille: u32,
-    /// The share of extended acquires that are named, and polled by a caller.
+    /// The share of extended acquires that are named, and retried by a caller.
     pub named_per_mille: u32,
 }
 

@@ -105,14 +105,13 @@ fn rolls_back_single_nodes_and_clusters() {
 }
 
 #[test]
-fn polls_named_acquires_through_gateways() {
+fn retries_named_acquires_through_gateways() {
     reaches(
         Focus::NamedAcquires,
         &[
             "grants to callers",
             "position updates",
             "lasting dismissals",
-            "dismissals of absent callers",
             "replies: Held",
         ],
     );

@@ -4,8 +4,6 @@ declare(strict_types=1);
 
 namespace Ticketing\Internal;
 
-use Ticketing\Place;
-
 /** @internal The gateways or the fake. Failures are a TicketingException. */
 interface Backend
 {
@@ -13,9 +11,7 @@ interface Backend
     public function now(): float;
 
     /** Sets the action of `$cleanup` while an interruption could leave a key held. */
-    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant|Place;
-
-    public function cancel(Keys $keys, string $id, string $place): void;
+    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant;
 
     /** @param ?array $dismissal From Keys::dismissal(). */
     public function release(Keys $keys, string $token, ?array $dismissal = null): Released;

@@ -5,7 +5,7 @@ declare(strict_types=1);
 namespace Ticketing\Internal;
 
 use Ticketing\Exception;
-use Ticketing\{Key, Place};
+use Ticketing\Key;
 
 /** @internal Calls the gateway that last worked, and moves on to the next one where that is safe. */
 final class Gateways implements Backend
@@ -16,8 +16,6 @@ final class Gateways implements Backend
     private const RELEASE_TIMEOUT_S = 5;
     /** Leaves time to try another gateway after a silent one. */
     private const RELEASE_ATTEMPT_S = 3;
-    /** When to poll again after a poll that was not the latest. */
-    private const SUPERSEDED_RETRY_S = 0.5;
     private const CONFIGURATION_CODES = ['misconfigured', 'unauthorized'];
 
     /** @param list<string> $urls */
@@ -30,35 +28,22 @@ final class Gateways implements Backend
         return \hrtime(true) / 1e9;
     }
 
-    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant|Place
+    public function acquire(Keys $keys, Options $options, Cleanup $cleanup): Grant
     {
-        $deadline = $this->now() + ($options->id === null ? $options->wait : $options->block);
+        $deadline = $this->now() + $options->wait;
         $request = self::target($keys->keys) + ['lease_s' => $options->lease, 'dismissible' => $options->dismissible];
-        // A copy of a request with an id can do no harm, so it may follow one whose outcome is unknown.
-        $repeatable = [...self::CONFIGURATION_CODES, 'unavailable', ...(isset($options->id) ? ['indeterminate'] : [])];
         $failures = [];
         foreach ($this->attempts($deadline, $deadline + self::REPLY_GRACE_S / 2) as $url) {
             $sentAt = $this->now();
             // Never round down to 0, which would turn "timed out" into "held".
-            $left = max(0.001, round($deadline - $sentAt, 3));
-            $request = [...$request, ...($options->id === null ? ['wait_s' => $options->wait > 0 ? $left : 0] : [
-                'id' => $options->id,
-                'place' => $options->place,
-                'wait_s' => $options->wait,
-                'block_s' => min($left, $options->block),
-            ])];
+            $request['wait_s'] = $options->wait > 0 ? max(0.001, round($deadline - $sentAt, 3)) : 0;
             $transfer = $this->http->prepare($url, 'acquire', $request, $deadline + self::REPLY_GRACE_S - $sentAt);
             $cleanup->action = fn () => $this->abandon($keys, $transfer);
             $reply = $this->http->send($url, $transfer);
             if (self::isGrant($reply)) {
                 return new Grant($keys, $reply['token'], $reply['domain'], $sentAt + $reply['valid_for_ms'] / 1000);
             }
-            if ($options->id !== null && is_string($reply['place'] ?? null)) {
-                $seconds = fn (string $field) => is_int($reply[$field] ?? null) ? $reply[$field] / 1000 : null;
-                $retryAfter = $seconds('retry_after_ms') ?? self::SUPERSEDED_RETRY_S;
-                return new Place($reply['place'], $retryAfter, $reply['ahead'] ?? null, $seconds('estimated_wait_ms'));
-            }
-            if (!in_array($reply['code'], $repeatable, true)) {
+            if (!in_array($reply['code'], ['unavailable', ...self::CONFIGURATION_CODES], true)) {
                 $error = self::error($reply);
                 if ($error instanceof Exception\IndeterminateException) {
                     $this->rotate();
@@ -74,32 +59,17 @@ final class Gateways implements Backend
     public function release(Keys $keys, string $token, ?array $dismissal = null): Released
     {
         ['reason' => $reason, 'keys' => $names, 'duration' => $duration] = $dismissal;
-        return $this->end('release', $keys, ['token' => $token] + match (true) {
+        $request = ['token' => $token] + match (true) {
             $dismissal === null => [],
             $reason === null => ['reopen' => ['keys' => $names]],
             default => ['dismiss' => ['reason' => $reason, 'keys' => $names, 'duration_s' => $duration]],
-        });
-    }
-
-    public function cancel(Keys $keys, string $id, string $place): void
-    {
-        $this->end('cancel', $keys, ['id' => $id, 'place' => $place]);
-    }
-
-    /** Repeats a release or a cancel until a gateway confirms it. */
-    private function end(string $operation, Keys $keys, array $request): Released
-    {
+        };
         $deadline = $this->now() + self::RELEASE_TIMEOUT_S;
         $request += count($keys->names) === 1 ? ['key' => $keys->names[0]] : ['keys' => $keys->names];
         [$failures, $isInDoubt] = [[], false];
         foreach ($this->attempts($deadline, $deadline) as $url) {
             $timeout = min(self::RELEASE_ATTEMPT_S, $deadline - $this->now());
-            $reply = $this->http->send($url, $this->http->prepare($url, $operation, $request, $timeout));
-            if (isset($reply['canceled'])) {
-                return Released::Yes;
-            }
-            // A superseded cancel is repeated with the place of that reply.
-            $request = array_intersect_key($reply, $request, ['place' => true]) + $request;
+            $reply = $this->http->send($url, $this->http->prepare($url, 'release', $request, $timeout));
             if (is_bool($reply['released'] ?? null)) {
                 return match (true) {
                     $reply['released'] => Released::Yes,
@@ -115,7 +85,7 @@ final class Gateways implements Backend
             $this->checkConfiguration($failures);
         }
         throw new Exception\UnconfirmedReleaseException(
-            "$operation not acknowledged; the lease will expire instead: " . self::describe($failures)
+            'release not acknowledged; the lease will expire instead: ' . self::describe($failures)
         );
     }
 

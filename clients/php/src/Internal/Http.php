@@ -94,7 +94,7 @@ final class Http
     {
         $reply = json_decode($body, true);
         $reply = is_array($reply) ? array_filter($reply, is_scalar(...)) : [];
-        if ($status === 200 || ($status === 202 && isset($reply['place'])) || isset($reply['code'], $reply['detail'])) {
+        if ($status === 200 || isset($reply['code'], $reply['detail'])) {
             return $reply;
         }
         $detail = "HTTP status $status, not from a gateway";

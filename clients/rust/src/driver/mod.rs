@@ -200,7 +200,7 @@ impl Shared {
     }
 
     /// Starts a call unless it is `pending`, which it is until its final event.
-    pub(crate) fn poll_call<E>(
+    fn poll_call<E>(
         &self,
         pending: &mut Option<CallId>,
         keys: &Keys,
@@ -241,7 +241,7 @@ impl Shared {
     }
 
     /// Cleans up after a dropped future: an acquire is canceled, and a release continues.
-    pub(crate) fn abandon(&self, pending: Option<CallId>, keys: &Keys) {
+    fn abandon(&self, pending: Option<CallId>, keys: &Keys) {
         let Some(id) = pending else { return };
         self.update(|state| {
             state.core.cancel(id);

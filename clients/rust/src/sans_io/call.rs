@@ -118,10 +118,7 @@ impl Call {
         let Kind::Acquire(acquire) = &self.kind else {
             return None;
         };
-        acquire
-            .position
-            .map(|it| it.sequence)
-            .or(self.named.as_ref().and_then(|it| it.sequence))
+        acquire.position.map(|it| it.sequence)
     }
 
     pub(super) fn is_acquire(&self) -> bool {

@@ -249,10 +249,11 @@ impl LockTable {
         request: &Pending,
         sequence: Option<Sequence>,
     ) -> Option<LockReply> {
-        let reason = self
-            .dismissals
-            .reason(self.now_ms, key, request, sequence)?;
-        (sequence != Some(FRONT)).then_some(LockReply::Dismissed { key_index, reason })
+        if !request.dismissible || sequence == Some(FRONT) {
+            return None;
+        }
+        let reason = self.dismissals.reason(self.now_ms, key)?;
+        Some(LockReply::Dismissed { key_index, reason })
     }
 
     /// Whether the acquire's owner is waiting for its keys, or has a grant of them, applied or not.

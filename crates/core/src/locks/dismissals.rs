@@ -1,12 +1,9 @@
-//! The leader's memory of recent dismissals (`docs/adr/0026-acquire-ids.md`). Forgetting one is harmless: the
+//! The leader's memory of lasting dismissals. Forgetting one is harmless: the
 //! next acquire gets the lock, finds no stock, and dismisses again.
 
 use std::collections::BTreeMap;
 
 use super::Reason;
-use super::limits::DISMISSAL_MEMORY_MS;
-use super::owner::Sequence;
-use super::pending::Pending;
 use crate::bug;
 
 #[derive(Default)]
@@ -18,23 +15,19 @@ pub(super) struct Dismissals {
 
 struct Record {
     number: u64,
-    at_ms: u64,
     /// Until when new acquires are dismissed.
     until_ms: u64,
-    /// The last sequence number that had been issued.
-    through: Sequence,
     reason: Reason,
 }
 
 impl Dismissals {
-    /// Records a dismissal. It does not shorten an earlier one.
+    /// Records a dismissal that lasts. It replaces an earlier one's reason, but does not shorten it.
     pub(super) fn add(
         &mut self,
         limit: usize,
         now_ms: u64,
         key: &[u8],
         duration_ms: u16,
-        through: Sequence,
         reason: Reason,
     ) {
         let duration_ms = match u64::from(duration_ms) {
@@ -43,6 +36,9 @@ impl Dismissals {
             ms => ms,
         };
         let until_ms = self.remove(key).max(now_ms + duration_ms);
+        if until_ms == now_ms {
+            return;
+        }
         if self.by_age.len() == limit
             && let Some((_, oldest)) = self.by_age.pop_first()
         {
@@ -54,9 +50,7 @@ impl Dismissals {
             key.into(),
             Record {
                 number,
-                at_ms: now_ms,
                 until_ms,
-                through,
                 reason,
             },
         );
@@ -70,26 +64,9 @@ impl Dismissals {
         })
     }
 
-    pub(super) fn is_lasting(&self, now_ms: u64, key: &[u8]) -> bool {
-        self.by_key.get(key).is_some_and(|it| now_ms < it.until_ms)
-    }
-
-    /// The reason for dismissing a new request, which presents `sequence`.
-    ///
-    /// A named waiter's caller is absent between its attempts. So the reply to a dismissal is lost, and
-    /// is repeated for the next attempt.
-    pub(super) fn reason(
-        &self,
-        now_ms: u64,
-        key: &[u8],
-        request: &Pending,
-        sequence: Option<Sequence>,
-    ) -> Option<Reason> {
-        let record = request.dismissible.then(|| self.by_key.get(key))??;
-        let was_dismissed = request.attempt.is_some_and(|it| it.is_named())
-            && sequence
-                .is_some_and(|it| it <= record.through || bug::DismissesLaterCallers.injected())
-            && now_ms < record.at_ms + DISMISSAL_MEMORY_MS;
-        (now_ms < record.until_ms || was_dismissed).then_some(record.reason)
+    /// The reason of the key's dismissal, while that lasts.
+    pub(super) fn reason(&self, now_ms: u64, key: &[u8]) -> Option<Reason> {
+        let record = self.by_key.get(key)?;
+        (now_ms < record.until_ms).then_some(record.reason)
     }
 }

@@ -118,21 +118,18 @@ impl LockTable {
             _ if stage != Stage::Held => {}
             None if bug::IgnoresReopen.injected() => {}
             None => _ = self.dismissals.remove(&entry.key),
-            Some(_)
-                if dismissal.duration_ms == 0
-                    && entry.waiters.is_empty()
-                    && !self.dismissals.is_lasting(self.now_ms, &entry.key) => {}
             Some(reason) => {
                 self.dismissals.add(
                     self.limits.dismissals,
                     self.now_ms,
                     &entry.key,
                     dismissal.duration_ms,
-                    self.queues.last,
                     reason,
                 );
                 let mut budget = self.limits.waiters_per_slice;
-                self.dismiss_within(lock, self.queues.span(lock), reason, &mut budget, out);
+                if !entry.waiters.is_empty() {
+                    self.dismiss_within(lock, self.queues.span(lock), reason, &mut budget, out);
+                }
             }
         }
     }

@@ -63,9 +63,6 @@ pub const GRANT_RATE_PERIOD_MS: u64 = 10_000;
 
 /// The most keys whose dismissal one shard remembers. Beyond that it forgets the oldest, which is harmless.
 pub const DISMISSALS_MAX: usize = 4_096;
-/// How long a dismissal is remembered, so that it reaches named waiters between two of their attempts.
-pub const DISMISSAL_MEMORY_MS: u64 = 120_000;
-const _: () = assert!(DISMISSAL_MEMORY_MS >= ticketing_protocol::limits::DISMISSAL_MS_MAX as u64);
 
 /// A shard remembers at least this many of the latest regrant windows, and one more per holder. Each takes about
 /// 64 bytes, and twice as many may exist. An owner whose window was forgotten gets a new one.

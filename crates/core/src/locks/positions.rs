@@ -1,4 +1,4 @@
-//! Waiters' positions and estimated waits (`docs/adr/0026-acquire-ids.md`).
+//! Waiters' positions and estimated waits.
 
 use std::collections::BTreeMap;
 

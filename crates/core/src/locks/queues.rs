@@ -22,7 +22,7 @@ pub(super) type Span = std::ops::Range<(u32, Sequence, u32)>;
 /// Indexes the waiters of all locks.
 pub(super) struct QueueIndex {
     /// The last sequence number issued.
-    pub(super) last: Sequence,
+    last: Sequence,
     /// `(lock, sequence number, request)`.
     by_sequence: RankedSet<(u32, Sequence, u32)>,
     /// Single-key waiters by lock and owner.

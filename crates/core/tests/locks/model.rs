@@ -85,15 +85,6 @@ struct InLog {
     requester: Option<Origin>,
 }
 
-/// A key's last dismissal.
-#[derive(Clone, Copy, Debug)]
-struct Dismissed {
-    at_ms: u64,
-    until_ms: u64,
-    /// The last sequence number that had been issued.
-    through: u64,
-}
-
 /// An owner's grants since it last joined the tail.
 #[derive(Debug, Default)]
 struct Window {
@@ -121,7 +112,7 @@ pub struct Model {
     pending: Vec<Pending>,
     log: VecDeque<InLog>,
     windows: BTreeMap<(Key, Owner), Window>,
-    dismissals: Vec<Option<Dismissed>>,
+    dismissed_until_ms: Vec<u64>,
     watchers: VecDeque<Watcher>,
     ready_ms: u64,
     serving: bool,
@@ -141,7 +132,7 @@ impl Model {
             pending: Vec::new(),
             log: VecDeque::new(),
             windows: BTreeMap::new(),
-            dismissals: vec![None; keys],
+            dismissed_until_ms: vec![0; keys],
             watchers: VecDeque::new(),
             ready_ms,
             serving: true,
@@ -333,27 +324,16 @@ impl Model {
 
     /// An owner that has had its turn is exempt.
     fn is_dismissed(&self, now: u64, new: &Pending, sequence: Option<u64>) -> bool {
-        let applies = |it: Dismissed| {
-            let was_waiting = new.attempt.is_some_and(Attempt::is_named)
-                && sequence.is_some_and(|sequence| sequence <= it.through);
-            now < it.until_ms || (was_waiting && now < it.at_ms + 120_000)
-        };
-        new.sharing.dismissible
-            && sequence != Some(0)
-            && self.dismissals[new.key].is_some_and(applies)
+        new.sharing.dismissible && sequence != Some(0) && now < self.dismissed_until_ms[new.key]
     }
 
     fn dismiss(&mut self, now: u64, key: Key, dismissal: Dismissal) {
         let waiters = self.queue(key);
-        let earlier_ms = self.dismissals[key].map_or(0, |it| it.until_ms);
+        let until_ms = &mut self.dismissed_until_ms[key];
         if dismissal.reason.is_none() {
-            self.dismissals[key] = None;
-        } else if dismissal.duration_ms > 0 || !waiters.is_empty() || now < earlier_ms {
-            self.dismissals[key] = Some(Dismissed {
-                at_ms: now,
-                until_ms: earlier_ms.max(now + u64::from(dismissal.duration_ms)),
-                through: self.positions,
-            });
+            *until_ms = 0;
+        } else {
+            *until_ms = (now + u64::from(dismissal.duration_ms)).max(*until_ms);
             for waiter in waiters.iter().filter(|it| it.sharing.dismissible) {
                 self.take(waiter.origin);
                 self.reply(waiter.origin, Reply::Dismissed);

@@ -13,28 +13,25 @@ fn the_estimated_wait_follows_the_grant_rate() {
         &[
             ("acquire a 99", ""),
             ("acquire b 99", ""),
-            ("poll p 1", "p=Q2"),
+            ("named p 1", "p=Q2"),
             ("now 400", ""),
             ("release x 1", "[R1 G]"),
-            ("poll q 2", "p=S q=Q1~800"),
+            ("named q 2", "p=S q=Q1~800"),
             // The queue stalls.
             ("now 3000", ""),
-            ("poll r 3", "q=S r=Q1~6000"),
+            ("named r 3", "q=S r=Q1~6000"),
         ],
     );
 }
 
 #[test]
-fn a_dismissal_awaits_an_absent_caller_for_120_s() {
+fn a_dismissal_without_a_duration_spares_later_attempts() {
     run(&HELD).run(
         "script",
         &[
-            ("poll p 1", "p=Q0"),
+            ("named p 1", "p=Q0"),
             ("dismiss x 1", "p=D [R1]"),
-            ("now 119999", ""),
-            ("poll q 2 1", "q=D"),
-            ("now 120000", ""),
-            ("poll r 3 1", "[G]"),
+            ("named q 2 1", "[G]"),
         ],
     );
 }

@@ -7,11 +7,11 @@ use crate::script::{Runner, run};
 /// The named acquire got its first grant at 0 s, and holds token 3 since the end of that lease. `w` waits.
 fn regranted() -> Runner {
     run(&[
-        ("poll a 1", "[G]"),
+        ("named a 1", "[G]"),
         ("apply", "a=A1"),
         ("acquire w 255", ""),
         ("now 99999", ""),
-        ("poll b 2", "[R1 G]"),
+        ("named b 2", "[R1 G]"),
         ("apply", ""),
         ("apply", "b=A3"),
     ])
@@ -22,11 +22,11 @@ fn after_one_lease_a_resume_waits_and_then_gets_a_new_window() {
     regranted().run(
         "script",
         &[
-            ("poll c 3", "[R3 G]"),
+            ("named c 3", "[R3 G]"),
             ("now 100000", ""),
-            ("poll d 4", "c=S d=Q1"),
+            ("named d 4", "c=S d=Q1"),
             // Neither its grant in flight nor an old sequence number brings it back.
-            ("poll e 5 1", "d=S e=Q1"),
+            ("named e 5 1", "d=S e=Q1"),
             ("apply", ""),
             ("apply", "[R5 G]"),
             ("apply", ""),
@@ -35,7 +35,7 @@ fn after_one_lease_a_resume_waits_and_then_gets_a_new_window() {
             ("release w 7", "[R7 G]"),
             ("apply", "w=R"),
             ("apply", "e=A9"),
-            ("poll f 6", "[R9 G]"),
+            ("named f 6", "[R9 G]"),
         ],
     );
 }
@@ -44,7 +44,7 @@ fn after_one_lease_a_resume_waits_and_then_gets_a_new_window() {
 fn without_waiters_a_resume_is_always_granted() {
     regranted().run(
         "script",
-        &[("gone w", ""), ("now 150000", ""), ("poll c 3", "[R3 G]")],
+        &[("gone w", ""), ("now 150000", ""), ("named c 3", "[R3 G]")],
     );
 }
 
@@ -57,13 +57,13 @@ fn windows_are_forgotten_only_after_many_others_have_ended() {
     ] {
         let mut runner = regranted();
         for key in 0..others {
-            runner.step(&format!("poll x@{key} 2"));
+            runner.step(&format!("named x@{key} 2"));
             let token = runner.step("apply").replace("x=A", "");
             if are_released {
                 runner.step(&format!("release x@{key} {token}"));
                 runner.step("apply");
             }
         }
-        runner.run("script", &[("now 100000", ""), ("poll c 3", expected)]);
+        runner.run("script", &[("now 100000", ""), ("named c 3", expected)]);
     }
 }

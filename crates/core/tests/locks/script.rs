@@ -5,7 +5,7 @@
 //! | `acquire NAME[@KEY] WAIT_S [LEASE_S]` | client NAME acquires; the default lease is 100 s |
 //! | `release NAME[@KEY] TOKEN` | client NAME releases |
 //! | `share NAME[@KEY] LIMIT WAIT_MS` | a dismissible extended acquire; limit 0 is shared |
-//! | `poll NAME NUMBER [SEQUENCE]` | request NUMBER of the one named acquire, a dismissible watcher |
+//! | `named NAME NUMBER [SEQUENCE]` | request NUMBER of the one named acquire, a dismissible watcher |
 //! | `dismiss NAME[@KEY] TOKEN [MS]` | a release that dismisses waiters, and lasts for MS |
 //! | `apply` | commits and applies the table's oldest proposal |
 //! | `foreign grant`, `foreign release T`, `foreign expire T` | applies another leader's command |
@@ -96,7 +96,7 @@ impl Runner {
                     .replies
                     .retain(|it| !matches!(it.1, LockReply::Queued { .. }));
             }
-            ["poll", client, request, ref sequence @ ..] => {
+            ["named", client, request, ref sequence @ ..] => {
                 let (origin, key) = self.client(client);
                 let (sender, request) = (crate::request_id(origin), number(request) as u32);
                 let waiter = Waiter::Owned {

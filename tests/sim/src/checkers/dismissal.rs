@@ -1,12 +1,11 @@
 //! Only a key's current holder dismisses its waiters, and only those that opted in. A lasting dismissal
 //! applies until its duration ends, the key is reopened or the leader steps down, and no longer
-//! (docs/reference/client-protocol.md, "Dismissal" and "Named acquires").
+//! (docs/reference/client-protocol.md, "Dismissal").
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ticketing_core::channels::messages::LeaderState;
-use ticketing_core::locks::limits::DISMISSAL_MEMORY_MS;
 use ticketing_core::locks::{Dismissal, Owner, key_hash, shard_of};
 
 use super::history::History;
@@ -23,8 +22,8 @@ const DRIFT_US: Us = 30 * MS;
 pub struct Dismissals {
     /// By node and key, the releases that selected it, unless their token was known to be stale.
     releases: BTreeMap<(usize, Rc<[u8]>), Vec<Release>>,
-    /// When each owner's first attempt reached any node, and its request.
-    first_attempts: BTreeMap<Owner, (Us, u64)>,
+    /// The first request of each owner that reached any node.
+    first_attempts: BTreeMap<Owner, u64>,
 }
 
 #[derive(Debug)]
@@ -52,7 +51,7 @@ impl Dismissals {
     ) {
         if let Some(((_, _, Some(attempt)), _)) = request.acquires() {
             let first = self.first_attempts.entry(attempt.owner);
-            first.or_insert((now_us, request.id));
+            first.or_insert(request.id);
         }
         let (Operation::Release { token }, Some(dismissal)) =
             (request.operation, request.dismissal)
@@ -157,13 +156,9 @@ impl Dismissals {
         let kinds = dismissals.filter(|it| !is_over(it)).filter_map(|it| {
             let done_us = it.done_us.unwrap_or(arrived_us);
             let is_within = |ms: u64| from_us <= done_us + ms * MS + DRIFT_US;
-            let has_waited = self.first_attempts[&attempt.owner].0 <= done_us;
             match () {
                 _ if is_within(0) => Some((0, "dismissals of waiters")),
                 _ if is_within(it.dismissal.duration_ms.into()) => Some((1, "lasting dismissals")),
-                _ if attempt.is_named() && has_waited && is_within(DISMISSAL_MEMORY_MS) => {
-                    Some((2, "dismissals of absent callers"))
-                }
                 _ => None,
             }
         });
@@ -192,7 +187,7 @@ impl Dismissals {
         };
         let owner = request.acquires().and_then(|(_, it)| it.attempt());
         // Another attempt may have had a grant or a reservation, which this one takes over.
-        if owner.is_none_or(|it| it.is_named() || self.first_attempts[&it.owner].1 != request.id) {
+        if owner.is_none_or(|it| it.is_named() || self.first_attempts[&it.owner] != request.id) {
             return Ok(());
         }
         for releases in reached.iter().map(|key| self.of(node, key)) {

@@ -1,4 +1,4 @@
-//! Callers that poll a named acquire through gateways, which the extended clients play
+//! Callers that retry a named acquire through gateways, which the extended clients play
 //! (docs/adr/0026-acquire-ids.md). A proxy between them delays and duplicates requests.
 
 use ticketing_client::sans_io::{ClientId, Keys, Recovery};
@@ -19,8 +19,7 @@ pub struct Caller {
     task: Task,
     target: Keys,
     options: AcquireOptions,
-    /// Its latest request, with the sequence number for the next.
-    pub latest: NamedAttempt,
+    latest: NamedAttempt,
     has_grant: bool,
     /// Whether all its grants are lost on the way back.
     is_deaf: bool,
@@ -49,7 +48,6 @@ impl Sim {
         let latest = NamedAttempt {
             name: ClientId((caller as u128).to_be_bytes()),
             number: 0,
-            sequence: None,
         };
         self.callers.push(Caller {
             task,
@@ -59,11 +57,11 @@ impl Sim {
             has_grant: false,
             is_deaf: self.rng.chance(100),
         });
-        self.poll(caller);
+        self.next_attempt(caller);
     }
 
     /// Sends the caller's next request, whatever became of its last one.
-    pub(super) fn poll(&mut self, caller: usize) {
+    pub(super) fn next_attempt(&mut self, caller: usize) {
         let (state, rng) = (&mut self.callers[caller], &mut self.rng);
         let (attempts_max, interval_ms_max) = match state.is_deaf {
             true => (DEAF_ATTEMPTS_MAX, 400),
@@ -85,7 +83,7 @@ impl Sim {
             let event = Event::Client(*rng.pick(&gateways), Timer::Forward(request));
             self.events.after(rng.below(delay_max_us), event);
         }
-        let event = Event::Client(gateways[0], Timer::Poll(caller));
+        let event = Event::Client(gateways[0], Timer::NextAttempt(caller));
         self.events.after(rng.range(1, interval_ms_max) * MS, event);
     }
 

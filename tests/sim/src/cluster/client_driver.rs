@@ -22,7 +22,7 @@ pub enum Timer {
     NextTask,
     Cancel(CallId),
     Release(CallId),
-    Poll(usize),
+    NextAttempt(usize),
     Forward(Forwarded),
     Core,
 }
@@ -32,7 +32,7 @@ impl Sim {
         let (now_us, state) = (self.now_us(), &mut self.clients[client]);
         let may_request = now_us < self.plan.heal_at_us + LAST_REQUEST_US;
         match *timer {
-            Timer::Poll(caller) if may_request => self.poll(caller),
+            Timer::NextAttempt(caller) if may_request => self.next_attempt(caller),
             Timer::Forward(request) if may_request => self.forward(client, request),
             Timer::NextTask if may_request => {
                 if state.tasks.len() < TASKS_MAX {
@@ -301,12 +301,6 @@ impl Sim {
                 sans_io::Event::Down(link, _) => {
                     if let Some(socket) = self.clients[client].sockets[link].take() {
                         self.close(socket, true);
-                    }
-                }
-                sans_io::Event::Queued(call, position) => {
-                    let task = self.clients[client].tasks.get(&call);
-                    if let Some((caller, _)) = task.and_then(|it| it.caller) {
-                        self.callers[caller].latest.sequence = Some(position.sequence);
                     }
                 }
                 sans_io::Event::Acquired(call, Ok(grant)) => self.granted(client, call, grant),
