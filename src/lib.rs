@@ -1,5 +1,5 @@
-//! The command line and the HTTP gateway of Ticketing, a distributed lock server for ticket-sale
-//! spikes. `ticketing serve` runs [`ticketing_node`].
+//! The command line of Ticketing, a distributed lock server for ticket-sale spikes.
+//! `ticketing serve` runs [`ticketing_node`], and `ticketing gateway` runs [`ticketing_gateway`].
 
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]
@@ -7,4 +7,3 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
 
 pub mod cli;
-pub mod gateway;

@@ -100,7 +100,7 @@ class Driver:
 async def main():
     command = ["setpriv", "--pdeathsig", "KILL", os.environ["TEST_SERVER_BINARY"], "gateway", "--config", sys.argv[1]]
     command += ["--listen", "127.0.0.1:0", "--log-format", "json"]
-    os.environ["RUST_LOG"] = "ticketing::gateway=debug"
+    os.environ["RUST_LOG"] = "ticketing_gateway=debug"
     gateway = await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
     if not (ready := await gateway.stdout.readline()):
         return emit(0, "error", "invalid_argument", (await gateway.stderr.read()).decode().strip())

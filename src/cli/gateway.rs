@@ -5,13 +5,13 @@ use ticketing_args::Servers;
 use ticketing_args::values::number;
 use ticketing_core::address::Address;
 use ticketing_core::fatal::Fatal;
+use ticketing_gateway::limits::{
+    CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max, sockets_max,
+};
+use ticketing_gateway::{AccessFiles, DrainOptions, Gateway, GatewayAuth};
 use ticketing_node::runtime::logging;
 
 use super::{Failure, servers};
-use crate::gateway::limits::{
-    CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max, sockets_max,
-};
-use crate::gateway::{self, AccessFiles, DrainOptions, Gateway, GatewayAuth};
 
 /// Serve locks over HTTP/JSON until SIGTERM or SIGINT; prints one line when ready.
 ///
@@ -68,7 +68,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
     let connections_max = reserve_connections(args.max_connections)?;
     let builder = servers::builder(&args.servers)?.max_pending(acquires_max(connections_max));
     let client = builder.connect().map_err(Failure::bad_usage)?;
-    let listener = gateway::listen(address).map_err(cannot_listen)?;
+    let listener = ticketing_gateway::listen(address).map_err(cannot_listen)?;
     if let Err(error) = client.ready(STARTUP_WAIT).await {
         let links = client.links();
         if links

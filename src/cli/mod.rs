@@ -50,7 +50,7 @@ const DEPLOYED_CONFIG: &str = "/etc/ticketing/ticketing.toml";
 ///
 /// A DURATION is written like 30s, 5ms or 1m30s.
 #[derive(Debug, Parser)]
-#[command(name = "ticketing", version = ticketing_node::version::get())]
+#[command(name = "ticketing", version = ticketing_diagnostics::version::get())]
 struct Cli {
     #[command(subcommand)]
     command: Command,

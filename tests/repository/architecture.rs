@@ -160,11 +160,7 @@ fn modules_import_only_lower_layers() {
     let core =
         "address.rs locks limits.rs fatal.rs disk.rs metrics channels auth peers replica shard";
     let node = "limits.rs runtime security config admin server";
-    for (dir, layers) in [
-        ("crates/core/src", core),
-        ("crates/node/src", node),
-        ("src", "gateway cli"),
-    ] {
+    for (dir, layers) in [("crates/core/src", core), ("crates/node/src", node)] {
         let layers: Vec<&str> = layers.split(' ').collect();
         for (index, layer) in layers.iter().enumerate() {
             for higher in &layers[index + 1..] {
@@ -193,7 +189,7 @@ fn modules_import_only_lower_layers() {
 fn glommio_tokio_and_unsafe_are_confined() {
     for (word, allowed) in [
         ("glommio", &["crates/node/src/runtime"][..]),
-        ("tokio", &["crates/node/src/admin", "src"]),
+        ("tokio", &["crates/node/src/admin", "crates/gateway", "src"]),
         (
             "unsafe",
             &["crates/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],

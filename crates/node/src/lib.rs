@@ -13,4 +13,3 @@ pub mod limits;
 pub mod runtime;
 pub mod security;
 pub mod server;
-pub mod version;

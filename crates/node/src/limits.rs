@@ -184,9 +184,6 @@ pub const LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(20).unwrap();
 /// Lines per second that one logging statement may emit once it has used up [`LOG_BURST_LINES`].
 pub const LOG_LINES_PER_SECOND: NonZeroU32 = NonZeroU32::new(1).unwrap();
 
-/// Failed authentications that are logged in a burst, per source address and port.
-pub const AUTH_LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(3).unwrap();
-
 /// TCP keepalive idle time of a peer connection. For clients, see [`CLIENT_PROBE_INTERVAL`].
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 /// The time between TCP keepalive probes.
@@ -202,6 +199,3 @@ const _: () = assert!(*ELECTION_TIMEOUT_MS.end() < ADMIN_COMMAND_TIMEOUT.as_mill
 // the port. They must fit well within the descriptors set aside for the server itself.
 const _: () = assert!((CLAIMS_PER_PORT as u64) < OPEN_FILES_RESERVE / 4);
 const _: () = assert!(UNAUTHENTICATED_MAX <= CONNECTIONS_DEFAULT);
-
-/// A certificate that expires within this time causes warnings.
-pub const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);

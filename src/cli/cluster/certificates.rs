@@ -9,8 +9,8 @@ use rcgen::{
 };
 use ticketing_args::values::{DAYS, whole};
 use ticketing_core::address::Host;
-use ticketing_node::security::certificate::CertificateFile;
-use ticketing_node::security::files;
+use ticketing_security::certificate::CertificateFile;
+use ticketing_security::files;
 
 use super::node_dir::{lock, write_file};
 use super::{client_dir, origin, random_id};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use ticketing_client::ConfigFile;
-use ticketing_node::security::certificate::CertificateFile;
-use ticketing_node::security::files;
+use ticketing_security::certificate::CertificateFile;
+use ticketing_security::files;
 
 use super::node_dir::{make_secret_dir, write_file};
 use crate::cli::Failure;

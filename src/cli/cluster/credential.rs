@@ -9,7 +9,7 @@ use ticketing_client::ConfigFile;
 use ticketing_core::address::Address;
 use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
 use ticketing_node::limits::{CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS};
-use ticketing_node::security::files;
+use ticketing_security::files;
 use toml_edit::DocumentMut;
 
 use super::node_dir::{CONFIG_FILE, lock, parent, read, write_file};

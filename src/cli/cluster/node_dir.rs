@@ -6,9 +6,9 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use ticketing_core::address::{Address, Host};
-use ticketing_node::security::files;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::{DataDir, NewMember};
+use ticketing_security::files;
 
 use super::certificates::{Authority, TLS_SETTINGS};
 use super::origin::Origin;

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use ticketing_core::address::Address;
 use ticketing_node::config::CredentialsFile;
-use ticketing_node::security::files;
+use ticketing_security::files;
 use toml_edit::DocumentMut;
 
 use super::node_dir::{parent, read, write_file};

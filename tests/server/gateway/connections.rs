@@ -5,7 +5,7 @@ use std::net::Shutdown;
 use std::time::Duration;
 
 use serde_json::json;
-use ticketing::gateway::limits::{DRAIN_LINGER, acquires_max};
+use ticketing_gateway::limits::{DRAIN_LINGER, acquires_max};
 use ticketing_harness::gateway::{Caller, post};
 use ticketing_harness::usage::{inspect, raise_open_files};
 use ticketing_harness::{RawClient, Signal, raw, repeat_until, wait_until};

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use serde_json::json;
-use ticketing::gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX};
+use ticketing_gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX};
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::gateway::post;
 use ticketing_harness::process::{OVERRIDES_VARIABLE, ticketing};

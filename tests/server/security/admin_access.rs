@@ -9,8 +9,8 @@ use ticketing_harness::raw::{open, open_from, read_until_closed};
 use ticketing_harness::{Certificate, Cluster, Result, Signal};
 use ticketing_node::limits::{
     ADMIN_ACCEPT_STREAK, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN, ADMIN_REQUESTS,
-    AUTH_LOG_BURST_LINES,
 };
+use ticketing_security::auth_log::AUTH_LOG_BURST_LINES;
 
 use super::wire::{Wire, client_config, connect};
 

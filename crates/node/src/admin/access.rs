@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq as _;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::auth::token::AuthToken;
+use ticketing_security::auth_log::{self, Port};
+use ticketing_security::rebinding;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
@@ -22,8 +24,7 @@ use super::commands::DISABLED;
 use super::{Listen, TOO_MANY_REQUESTS, node_id};
 use crate::config::AdminTokens;
 use crate::limits::{ADMIN_QUERIES, ADMIN_REQUESTS};
-use crate::security::auth_log::{self, Port};
-use crate::security::{rebinding, token_tls};
+use crate::security::token_tls;
 
 /// The least time between the starts of two requests of the anonymous role, or of the read-only one.
 const ADMIN_REQUEST_INTERVAL: Duration = Duration::from_millis(1);

@@ -24,6 +24,8 @@ use hyper_util::service::TowerToHyperService;
 use rustix::net::{RecvFlags, recv};
 use ticketing_core::auth::sources::{BySource, Source};
 use ticketing_protocol::handshake::{TLS_PROBE, UNRECOGNIZED_NAME};
+use ticketing_security::auth_log::{self, Port};
+use ticketing_security::tls::TLS_HANDSHAKE;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
@@ -35,8 +37,6 @@ use super::access::{AdminAuth, Caller, Role};
 use crate::limits::{
     ADMIN_ACCEPT_STREAK, ADMIN_BODY_BYTES, ADMIN_CONNECTIONS, ADMIN_CONNECTIONS_PER_TOKEN,
 };
-use crate::security::auth_log::{self, Port};
-use crate::security::tls::TLS_HANDSHAKE;
 use crate::security::token_tls;
 
 /// Idle timeout of an admin connection. It is long enough not to cut off a slow response.

@@ -40,13 +40,13 @@ use ticketing_core::channels::admin::RelayChannel;
 use ticketing_core::channels::inspect::{Expiry, LockFilter, LockStatus};
 use ticketing_core::metrics::cluster_view::LeaderChange;
 use ticketing_core::metrics::health::Problem;
+use ticketing_security::tls::Acceptor;
 use tokio::task::LocalSet;
 pub use view::{
     Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, ProblemStatus, SecretsStatus,
 };
 
 use crate::limits::{ADMIN_HELPERS, LISTEN_BACKLOG, LOCKS_LISTED_MAX};
-use crate::security::tls::Acceptor;
 
 /// How long a scrape waits for the free disk space to be measured.
 const STATVFS_TIMEOUT: Duration = Duration::from_millis(500);

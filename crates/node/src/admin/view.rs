@@ -13,9 +13,9 @@ use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView, Differenc
 use ticketing_core::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
 use ticketing_core::metrics::health::{Health, Problem};
 use ticketing_raftlog::{Durability, NodeId};
+use ticketing_security::certificate::Expiry;
 
 use crate::runtime;
-use crate::security::certificate::Expiry;
 
 const STARTING: u8 = 0;
 const SERVING: u8 = 1;
@@ -363,7 +363,7 @@ impl NodeView {
             last_contact_ms: None,
             last_error: None,
             address: None,
-            version: Some(crate::version::get().to_owned()),
+            version: Some(ticketing_diagnostics::version::get().to_owned()),
         };
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
         let members = match &state {
@@ -400,7 +400,7 @@ impl NodeView {
                 .collect(),
         };
         NodeStatus {
-            version: crate::version::get().to_owned(),
+            version: ticketing_diagnostics::version::get().to_owned(),
             mode: if self.cluster.is_some() {
                 "cluster"
             } else {

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use ticketing_core::address::Address;
 use ticketing_core::auth::token::{AuthTokens, PEER_TOKEN_VARIABLE};
+use ticketing_security::tls::PeerTls;
 
 use super::{Config, Deleted, TokenFiles, in_range};
-use crate::security::tls::PeerTls;
 
 /// The supported numbers of voters.
 pub const VOTERS: [usize; 2] = [3, 5];

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use ticketing_core::auth::credentials::{Credential, Credentials};
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
 use ticketing_protocol::validate_key;
+use ticketing_security::files;
 
 use super::memory::lowered;
 use super::{Deleted, MemoryBudget, Problems, Source, in_range};
@@ -16,7 +17,6 @@ use crate::limits::{
     CREDENTIAL_LOCKS, CREDENTIAL_LOCKS_DEFAULT, CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX,
     CREDENTIALS_MAX,
 };
-use crate::security::files;
 
 /// The tables of a credentials file, by name.
 #[derive(Debug, Default, Deserialize, Serialize)]

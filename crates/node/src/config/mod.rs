@@ -10,12 +10,12 @@ use ticketing_core::address::Address;
 use ticketing_core::auth::credentials::{Credentials, UNNAMED};
 use ticketing_core::auth::token::{AuthToken, AuthTokens, CLIENT_TOKEN_VARIABLE};
 use ticketing_raftlog::Durability;
+use ticketing_security::certificate::Expiry;
+use ticketing_security::files;
+use ticketing_security::tls::{Acceptor, PeerTls};
 
 use crate::limits;
 use crate::runtime::{allowed_cores, memlock_bytes};
-use crate::security::certificate::Expiry;
-use crate::security::files;
-use crate::security::tls::{Acceptor, PeerTls};
 
 mod admin;
 mod cleartext;
@@ -36,7 +36,7 @@ pub use credentials::{CredentialEntry, CredentialsFile};
 pub use memory::MemoryBudget;
 pub use reference::reference;
 use sections::Written;
-pub use sections::{FILE_CHECK_INTERVAL, Limits, LogConfig, RaftConfig, overridable};
+pub use sections::{Limits, LogConfig, RaftConfig};
 pub use tokens::read_token;
 use tokens::{Deleted, TokenFiles, token};
 

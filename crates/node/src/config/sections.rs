@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::LazyLock;
-use std::time::Duration;
 
+use ticketing_diagnostics::overrides::OVERRIDES_VARIABLE;
 use ticketing_raftlog::raft::Timing;
 use toml::Spanned;
 
@@ -21,22 +20,6 @@ const HANDSHAKE_MS: u32 = 10_000;
 const SETTINGS_GRACE_MS: u64 = 30_000;
 /// Log entries between snapshots. This bounds the replay at startup.
 const SNAPSHOT_LOG_ENTRIES: u64 = 1 << 20;
-
-/// How often the config, token and certificate files are read again.
-pub static FILE_CHECK_INTERVAL: LazyLock<Duration> =
-    LazyLock::new(|| Duration::from_millis(overridable("file_check_interval_ms", 2_000)));
-
-/// If this environment variable is set, a config file may override constants, with unchecked values.
-const OVERRIDES_VARIABLE: &str = "TICKETING_TEST_OVERRIDES";
-
-/// Returns `constant`, unless a test sets `TICKETING_TEST_OVERRIDES` to lines like `name = value`.
-/// This serves the commands that read no config file.
-#[must_use]
-pub fn overridable<T: std::str::FromStr>(name: &str, constant: T) -> T {
-    let lines = std::env::var(OVERRIDES_VARIABLE).unwrap_or_default();
-    let value = |line: &str| line.strip_prefix(name)?.strip_prefix(" = ")?.parse().ok();
-    lines.lines().find_map(value).unwrap_or(constant)
-}
 
 /// A section as the file has it. The type is wider than every range, so that errors can give the range.
 pub(super) type Written = BTreeMap<Spanned<String>, i64>;

@@ -4,9 +4,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
+use ticketing_security::files;
 
 use super::Config;
-use crate::security::files;
 
 /// Collects the configured token files that do not exist.
 #[derive(Clone, Debug, Default)]

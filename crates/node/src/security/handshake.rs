@@ -11,10 +11,11 @@ use ticketing_protocol::handshake::{
     ACCEPTED, AUTH_LEN, Mode, REFUSED, ServerHello, single_fingerprint, verify_client_auth,
 };
 use ticketing_protocol::limits::SLOT_UNKNOWN;
+use ticketing_security::tls::Acceptor;
 
 use crate::runtime::{self, Throttle};
 use crate::security::capacity::{Admission, Capacity};
-use crate::security::tls::{Acceptor, ClientStream};
+use crate::security::stream::ClientStream;
 
 #[derive(Clone, Debug)]
 pub struct HandshakeConfig {

@@ -9,8 +9,7 @@ use rcgen::{CertificateParams, KeyPair, PKCS_ED25519};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use ticketing_core::auth::token::AuthToken;
-
-use super::tls::provider;
+use ticketing_security::tls::provider;
 
 /// Ends every derived server name.
 pub const NAME_SUFFIX: &str = ".ticketing.invalid";

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use ticketing_core::fatal::Fatal;
 use ticketing_core::metrics::health::Problem;
+use ticketing_security::renewal::FILE_CHECK_INTERVAL;
 
 use super::exit::exit;
 use super::secrets::Secrets;
 use crate::admin::NodeView;
-use crate::config::{Config, FILE_CHECK_INTERVAL};
+use crate::config::Config;
 
 pub(super) fn start(config: &Config, secrets: Secrets, view: Arc<NodeView>) {
     // A config from flags or from a pipe cannot be read again.

@@ -215,8 +215,10 @@ fn resolve(address: &Address) -> SocketAddr {
 }
 
 fn claim(listen: SocketAddr) -> PortClaim {
-    let timeout_ms =
-        crate::config::overridable("claim_timeout_ms", CLAIM_TIMEOUT.as_millis() as u64);
+    let timeout_ms = ticketing_diagnostics::overrides::overridable(
+        "claim_timeout_ms",
+        CLAIM_TIMEOUT.as_millis() as u64,
+    );
     port::claim_within(listen, std::time::Duration::from_millis(timeout_ms))
         .unwrap_or_else(|error| refused(listen, &error))
 }

@@ -15,12 +15,13 @@ use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::admin::RelayChannel;
 use ticketing_core::peers::{Action, ConnectionId, Peers};
 use ticketing_core::replica::Replica;
+use ticketing_security::auth_log::{self, Port};
+use ticketing_security::tls::PeerTls;
 
 use super::resolver::Resolver;
 use crate::limits::{HANDSHAKE_SLICE, PEER_REDIAL_MAX_MS};
 use crate::runtime::{self, Clock, ThreadedListener, Throttle, spawn_local};
-use crate::security::auth_log::{self, Port};
-use crate::security::tls::{ClientStream, PeerTls};
+use crate::security::stream::ClientStream;
 
 /// Bytes read from one peer before its task yields to the others.
 const PEER_YIELD_BYTES: usize = 1 << 20;
@@ -144,7 +145,7 @@ impl Transport {
                     socket.fail_if_stalled(peers.send_timeout()).and_then(|()| {
                         match &self.setup.tls {
                             None => Ok(ClientStream::Plain(socket)),
-                            Some(tls) => tls.get().accept(socket),
+                            Some(tls) => ClientStream::accept(tls.get().inbound(), socket),
                         }
                     });
                 let this = Rc::clone(&self);
@@ -173,7 +174,7 @@ impl Transport {
             .transpose()?;
         let stream = match &self.setup.tls {
             None => ClientStream::Plain(socket),
-            Some(tls) => tls.get().connect(socket, &address.host)?,
+            Some(tls) => ClientStream::connect(&tls.get(), socket, &address.host)?,
         };
         self.with_peers(|peers| peers.connected(self.clock.now_us(), id));
         self.run(id, stream).await

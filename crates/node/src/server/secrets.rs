@@ -8,11 +8,11 @@ use ticketing_core::auth::shared::Shared;
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
 use ticketing_core::peers::Profile;
 use ticketing_raftlog::ClusterId;
+use ticketing_security::renewal::Renewal;
+use ticketing_security::tls::{Acceptor, PeerTls};
 
 use crate::admin::SecretsStatus;
 use crate::config::{AdminTokens, Config};
-use crate::security::renewal::Renewal;
-use crate::security::tls::{Acceptor, PeerTls};
 
 /// The settings that SIGHUP reloads.
 #[derive(Clone, Debug)]

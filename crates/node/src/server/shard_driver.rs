@@ -18,15 +18,15 @@ use ticketing_core::fatal::Fatal;
 use ticketing_core::locks::Refusal;
 use ticketing_core::metrics::counters::ShardCounters;
 use ticketing_core::shard::{Action, ConnectionId, Event, Setup, Shard};
+use ticketing_security::auth_log::{self, Port};
 
 use super::exit::{exit, exit_with};
 use crate::config::MemoryBudget;
 use crate::limits::{CLIENT_PROBE_INTERVAL, HANDSHAKE_SLICE, READ_BUFFER_BYTES};
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
-use crate::security::auth_log::{self, Port};
 use crate::security::capacity::Admission;
 use crate::security::handshake::{self, Failure, HandshakeConfig};
-use crate::security::tls::ClientStream;
+use crate::security::stream::ClientStream;
 
 /// Bytes read from one client before its task yields, so that a flood cannot starve other clients.
 const CLIENT_YIELD_BYTES: usize = 128 * 1024;
@@ -197,7 +197,7 @@ fn open_stream(socket: Socket, gate: &HandshakeConfig, tcp_timeout: Duration) ->
     }
     match &gate.tls {
         None => ClientStream::Plain(socket),
-        Some(tls) => tls.get().accept(socket).unwrap_or_else(|error| {
+        Some(tls) => ClientStream::accept(&tls.get(), socket).unwrap_or_else(|error| {
             exit(
                 Fatal::Panic,
                 format_args!("cannot create a TLS session: {error}"),

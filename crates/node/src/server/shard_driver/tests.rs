@@ -7,10 +7,10 @@ use futures_lite::future;
 use ticketing_core::address::Host;
 use ticketing_core::shard::fixture::about_to_grant;
 use ticketing_harness::Certificate;
+use ticketing_security::tls::PeerTls;
 
 use super::*;
 use crate::runtime::Executor;
-use crate::security::tls::PeerTls;
 
 #[test]
 fn blocked_grant_is_not_written_after_a_close() {
@@ -38,8 +38,8 @@ fn tls_read_does_not_complete_a_blocked_write() {
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         let socket = Socket::connect(address.ip(), address).await.unwrap();
-        let client = tls.connect(socket, &Host::LOOPBACK).unwrap();
-        let server = tls.accept(listener.accept().await.unwrap()).unwrap();
+        let client = ClientStream::connect(&tls, socket, &Host::LOOPBACK).unwrap();
+        let server = ClientStream::accept(tls.inbound(), listener.accept().await.unwrap()).unwrap();
         let handshake = async |stream: &ClientStream| {
             stream.write_all(&[0]).await.unwrap();
             stream.read_exact(&mut [0]).await.unwrap();

@@ -32,7 +32,7 @@ impl Metrics {
             metric
         }
         let mut registry = Registry::with_prefix("ticketing_gateway");
-        let build = Info::new([("version", ticketing_node::version::get())]);
+        let build = Info::new([("version", ticketing_diagnostics::version::get())]);
         registry.register("build", "Gateway version", build);
         // From 0.5 ms to beyond the longest wait.
         let durations = Durations::new_with_constructor(|| {

@@ -3,14 +3,15 @@
 use std::fmt::Display;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use ticketing_core::auth::sources::Source;
 
-use crate::limits::AUTH_LOG_BURST_LINES;
-
+/// Failed authentications that are logged in a burst, per source address and port.
+pub const AUTH_LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(3).unwrap();
 /// After that burst, one is logged per this interval.
 const AUTH_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Sources are hashed into this many rate limiters per port, which bounds their memory.

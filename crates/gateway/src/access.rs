@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use axum::http::{HeaderMap, header};
 use ticketing_core::auth::token::AuthToken;
-use ticketing_node::security::files;
-use ticketing_node::security::rebinding::is_local_name;
-use ticketing_node::security::tls::Acceptor;
+use ticketing_security::files;
+use ticketing_security::rebinding::is_local_name;
+use ticketing_security::tls::Acceptor;
 
 use super::problem::{Code, Problem};
 

@@ -3,6 +3,9 @@
 //! It runs on one tokio thread and shares one client among all callers, so that their requests
 //! reach the leader in batches. Once a grant's response is written, only the cluster knows the lock.
 
+// `eprintln!` and `println!` can block or panic; use `ticketing_diagnostics`.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
 mod access;
 mod api;
 mod connection;
@@ -25,8 +28,7 @@ use bytes::Bytes;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use ticketing_client::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 use ticketing_client::{Client, LinkError};
-use ticketing_node::config::FILE_CHECK_INTERVAL;
-use ticketing_node::security::renewal::Renewal;
+use ticketing_security::renewal::{FILE_CHECK_INTERVAL, Renewal};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};

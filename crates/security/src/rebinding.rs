@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderValue, header};
 
 /// Whether every Host header is an IP address or `localhost`. A request with no Host header is
 /// allowed: it is not from a browser, so it cannot be a DNS rebinding attack.

@@ -3,7 +3,15 @@
 //! It polls the contents of the files. Unlike inotify or modification times, that also works when a
 //! symbolic link on the path is swapped, and on network file systems.
 
+use std::sync::LazyLock;
+use std::time::Duration;
+
 use rustls::pki_types::CertificateDer;
+use ticketing_diagnostics::overrides::overridable;
+
+/// How often the config, token and certificate files are read again.
+pub static FILE_CHECK_INTERVAL: LazyLock<Duration> =
+    LazyLock::new(|| Duration::from_millis(overridable("file_check_interval_ms", 2_000)));
 
 /// TLS settings that were loaded from files.
 pub trait Renewable: Sized {

@@ -10,7 +10,9 @@ use ticketing_diagnostics::time::rfc3339_seconds;
 use yasna::parse_der;
 
 use super::files;
-use crate::limits::CERTIFICATE_WARNING;
+
+/// A certificate that expires within this time causes warnings.
+const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
 
 const RENEW: &str = "renew it (see `ticketing cluster renew-certs --help`)";
 

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ticketing_client::limits::MAX_PENDING_MAX;
-use ticketing_node::config::overridable;
+use ticketing_diagnostics::overrides::overridable;
 
 /// The default and highest limit on authorized connections.
 pub const CONNECTIONS_MAX: usize = 20_480;

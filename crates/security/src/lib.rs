@@ -1,0 +1,11 @@
+//! The certificates, token files and access checks that a node and the gateway share.
+
+// `eprintln!` and `println!` can block or panic; use `ticketing_diagnostics`.
+#![deny(clippy::print_stderr, clippy::print_stdout)]
+
+pub mod auth_log;
+pub mod certificate;
+pub mod files;
+pub mod rebinding;
+pub mod renewal;
+pub mod tls;
