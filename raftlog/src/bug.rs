@@ -155,6 +155,30 @@ pub enum Bug {
     HidesHungDisk,
     /// Entries are read from the disk without checking their checksum, so damage spreads to peers.
     ReadsUnverified,
+    /// A called number stays among the present ones.
+    CallsTwice,
+    /// A number never becomes absent.
+    CallsAbsent,
+    /// An absent number expires at once.
+    DropsAbsent,
+    /// A new number is called although others are waiting.
+    CallsNewcomersFirst,
+    /// A paused or closed room calls numbers.
+    CallsWhilePaused,
+    /// The leader's timer calls numbers, also while no gateway is connected.
+    CallsWithoutGateway,
+    /// Only the numbers that poll are present after a leader change.
+    OutageMakesAbsent,
+    /// A new leader starts with unused rate.
+    FailoverAddsRate,
+    /// Unused rate accumulates for a minute.
+    HoardsRate,
+    /// Loading a snapshot makes the called numbers wait again.
+    SnapshotForgetsCalls,
+    /// The numbers of a deleted room are valid in a new room with its name.
+    IgnoresRoomId,
+    /// A deposed leader replies Expired for a number that its successor has issued.
+    StaleLeaderExpiresNumber,
 }
 
 const ENABLED: bool = cfg!(any(test, feature = "bugs"));

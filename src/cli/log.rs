@@ -1,5 +1,7 @@
 //! `ticketing log`
 
+mod rooms;
+
 use std::borrow::Cow;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +12,7 @@ use ticketing_args::values::number;
 use ticketing_args::{STDOUT, json_flag};
 use ticketing_core::fencing::{Noop, TokenOffsets};
 use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
+use ticketing_core::rooms::{RoomCommand, commands_in_chunk};
 use ticketing_diagnostics::time::rfc3339_millis;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
@@ -184,7 +187,7 @@ fn token_offsets(reader: &LogReader, report: &LogReport) -> Result<TokenOffsets,
     Ok(offsets)
 }
 
-/// Prints every lock in the newest snapshot.
+/// Prints every lock and room in the newest snapshot.
 fn show_snapshot(printer: &Printer<'_>, reader: &LogReader) -> Result<(), Failure> {
     let Some(mut snapshot) = reader.snapshot().map_err(Failure::failed)? else {
         return Ok(());
@@ -197,6 +200,13 @@ fn show_snapshot(printer: &Printer<'_>, reader: &LogReader) -> Result<(), Failur
     });
     let mut body = Vec::new();
     while let Some(_locks) = snapshot.next_chunk(&mut body).map_err(Failure::failed)? {
+        if let Some(commands) = commands_in_chunk(&body) {
+            for command in commands {
+                let command = command.map_err(|error| Failure::at(snapshot.path(), error))?;
+                printer.print(&rooms::line(index, term, command));
+            }
+            continue;
+        }
         for lock in held_locks(&body) {
             let lock = lock.map_err(|error| Failure::at(snapshot.path(), error))?;
             let (command, keys) = match lock.shape {
@@ -282,7 +292,10 @@ impl<'a> Line<'a> {
             other => return line(&format!("{other:?}").to_lowercase()),
         };
         let Ok(command) = command else {
-            return line(UNREADABLE);
+            let command = RoomCommand::decode(record.payload);
+            return command.map_or(line(UNREADABLE), |it| {
+                rooms::line(record.index.0, record.term.0, it)
+            });
         };
         let (name, detail) = match command {
             LockCommand::Grant { lease_ms, .. } => ("grant", ("lease_ms", lease_ms.into())),

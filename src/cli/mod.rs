@@ -17,6 +17,7 @@ mod locks;
 mod log;
 mod member;
 mod output;
+mod room;
 mod serve;
 mod servers;
 mod status;
@@ -71,6 +72,8 @@ enum Command {
     LockGuard(lock::guard::Args),
     Locks(locks::Args),
     ForceRelease(locks::ForceRelease),
+    #[command(subcommand)]
+    Room(room::Command),
     #[command(subcommand)]
     Member(member::Command),
     TransferLeader(member::TransferLeader),
@@ -197,6 +200,7 @@ pub fn run() -> ExitCode {
         Command::Cluster(command) => cluster::run(&command),
         Command::Credential(command) => cluster::credential::run(&command),
         Command::Status(args) => status::run(&args),
+        Command::Room(command) => room::run(command),
         Command::Locks(args) => locks::run(&args),
         Command::ForceRelease(args) => locks::force_release(&args),
         Command::Member(command) => member::run(&command),

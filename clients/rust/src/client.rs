@@ -32,7 +32,7 @@ const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// and disconnects.
 #[derive(Clone)]
 pub struct Client {
-    handle: Arc<Handle>,
+    pub(crate) handle: Arc<Handle>,
 }
 
 /// Closes the client when dropped.

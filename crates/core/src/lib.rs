@@ -1,7 +1,7 @@
 //! Ticketing's state machines. They use no runtime, sockets or clocks, so the server and the
 //! simulator run the same code.
 //!
-//! Each [`shard`] owns some client connections and a [`locks`] table. Shards propose commands to
+//! Each [`shard`] owns some client connections, a [`locks`] table and [`rooms`]. Shards propose commands to
 //! the [`replica`], which commits them through Raft ([`ticketing_raftlog`]) and its [`peers`], and
 //! sends them back to be applied. The two communicate only over [`channels`].
 
@@ -19,6 +19,7 @@ pub mod locks;
 pub mod metrics;
 pub mod peers;
 pub mod replica;
+pub mod rooms;
 pub mod shard;
 
 // Lets the lock table use the switch without importing the log.

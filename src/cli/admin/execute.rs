@@ -94,12 +94,10 @@ struct Execution<'a> {
 impl<'a> Execution<'a> {
     fn new(command: &'a CommandBody) -> Self {
         let timeouts = match command {
-            CommandBody::Transfer { .. }
-            | CommandBody::Drain
-            | CommandBody::AcceptDataLoss { .. }
-            | CommandBody::ForceRelease { .. }
-            | CommandBody::ForceReleaseAll { .. } => TIMEOUTS,
-            _ => MEMBERSHIP_TIMEOUTS,
+            CommandBody::AddLearner { .. }
+            | CommandBody::RemoveLearner { .. }
+            | CommandBody::Replace { .. } => MEMBERSHIP_TIMEOUTS,
+            _ => TIMEOUTS,
         };
         let began = Instant::now();
         Self {

@@ -103,6 +103,18 @@ mutants! {
         IgnoresStateFile => BitRot,
         HidesHungDisk => Any,
         ReadsUnverified => BitRot,
+        CallsTwice => Rooms,
+        CallsAbsent => Rooms,
+        DropsAbsent => Rooms,
+        CallsNewcomersFirst => Rooms,
+        CallsWhilePaused => Rooms,
+        CallsWithoutGateway => Rooms,
+        OutageMakesAbsent => Rooms,
+        FailoverAddsRate => Rooms,
+        HoardsRate => Rooms,
+        SnapshotForgetsCalls => Rooms,
+        IgnoresRoomId => Rooms,
+        StaleLeaderExpiresNumber => Rooms,
     }
     ClientBug {
         AcceptsOlderAttempt => Resumes,

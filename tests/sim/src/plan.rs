@@ -69,6 +69,8 @@ pub enum Focus {
     Resumes,
     /// Every node is restored from a backup at once, or a single node starts on an empty disk.
     Rollbacks,
+    /// Waiting rooms whose settings change, with leader changes and outages of all gateways.
+    Rooms,
     /// Scripted sequences, such as figure 8 of the Raft paper.
     Scenarios,
     /// The disks, links or CPUs of all nodes stay slow, and leaders are killed.
@@ -489,6 +491,18 @@ impl Plan {
                 (self.nodes, self.spares) = (*rng.pick(&[1, 3]), 0);
                 (self.scenario_interval_us, self.wrong_dir_interval_us) = (None, None);
                 &[Rollback, Rollback, Kill, Heal]
+            }
+            Focus::Rooms => {
+                (self.recoveries, self.snapshots.log_entries) = (&[Recovery::Resume], 40);
+                &[
+                    Transfer,
+                    Kill,
+                    Isolate,
+                    Heal,
+                    Heal,
+                    ClientDisconnect,
+                    DelayedFlow,
+                ]
             }
             Focus::Scenarios => {
                 self.nodes = *rng.pick(&[3, 5]);

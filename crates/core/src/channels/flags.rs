@@ -1,12 +1,15 @@
 //! Process-wide atomic flags and connection counts.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicUsize, Ordering};
 
 use crate::locks::Refusal;
+use crate::rooms::Quota;
 
 /// Atomic state shared by all executors.
 #[derive(Debug, Default)]
 pub struct NodeFlags {
+    pub room_quota: Arc<Quota>,
     extended: AtomicU32,
     stop: AtomicBool,
     // 0, or one more than the index of a `Refusal`.

@@ -4,6 +4,8 @@ use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
 
+use crate::rooms::{Change, Header, RoomResult, RoomStatus};
+
 /// An admin request to a shard. Each reply channel has capacity 1, so replying never blocks.
 #[derive(Debug)]
 pub enum ShardQuery {
@@ -26,6 +28,14 @@ pub enum ShardQuery {
         /// Receives the expiries, oldest first.
         reply: SyncSender<Vec<Expiry>>,
     },
+    /// List the shard's waiting rooms.
+    Rooms { reply: SyncSender<Vec<RoomStatus>> },
+    /// Edit a waiting room that the shard owns. The name and the settings must be valid.
+    EditRoom {
+        name: String,
+        edit: Box<RoomEdit>,
+        reply: SyncSender<RoomResult>,
+    },
     /// Release locks on behalf of their holders.
     Release {
         /// Which grants to release.
@@ -33,6 +43,14 @@ pub enum ShardQuery {
         /// Receives the result.
         reply: SyncSender<ForceReleaseResult>,
     },
+}
+
+/// An operator's command for a waiting room.
+#[derive(Clone, Debug)]
+pub enum RoomEdit {
+    Create(Header),
+    Change(Change),
+    Delete,
 }
 
 /// Selects grants to release.

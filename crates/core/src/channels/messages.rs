@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::ops::{Range, SubAssign};
 
-use ticketing_protocol::extension::Topology;
+use ticketing_protocol::extension::{RoomReply, RoomRequest, Topology};
 use ticketing_raftlog::{LogIndex, NodeId, Term, encode_payload, payloads};
 
 use crate::channels::admin::AdminRequest;
@@ -27,10 +27,28 @@ pub enum ToShard {
     },
     /// Messages that coordinate key sets across shards, in order.
     SetMessages(u16, Vec<SetMessage>),
+    /// Requests for the receiving shard's waiting rooms, and replies for its connections, in order.
+    Rooms(u16, Vec<RoomMessage>),
     /// Lets the receiving shard send this much more.
     Credit(u16, Credit),
     /// A query from the admin server.
     ShardQuery(ShardQuery),
+}
+
+/// A gateway's request on its way to the room's shard, or the reply on its way back.
+#[derive(Debug)]
+pub enum RoomMessage {
+    Request {
+        connection: ConnectionId,
+        request_id: u64,
+        name: Box<[u8]>,
+        request: RoomRequest,
+    },
+    Reply {
+        connection: ConnectionId,
+        request_id: u64,
+        reply: RoomReply,
+    },
 }
 
 /// An amount of traffic between two shards, for flow control.
@@ -291,7 +309,7 @@ pub struct Restored {
     pub index: LogIndex,
     /// That entry's token.
     pub token: u64,
-    /// Concatenated [`crate::locks::HeldLock`] encodings.
+    /// Concatenated [`crate::locks::HeldLock`] encodings, or a [room's chunk](crate::rooms::commands_in_chunk).
     pub locks: Vec<u8>,
 }
 
@@ -300,9 +318,9 @@ pub struct Restored {
 pub struct SnapshotChunk {
     /// The last log index that the snapshot covers.
     pub index: LogIndex,
-    /// The number of locks in `bytes`.
+    /// The number of locks or room commands in `bytes`.
     pub locks: u32,
-    /// Concatenated [`crate::locks::HeldLock`] encodings.
+    /// As in [`Restored::locks`].
     pub bytes: Vec<u8>,
     /// Whether more chunks follow from this shard.
     pub more: bool,

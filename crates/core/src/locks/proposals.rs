@@ -52,19 +52,36 @@ impl Proposals {
 
     /// Adds commands that must be adjacent in the log, such as a Release and the next Grant.
     pub fn push(&mut self, commands: &[Command<'_>]) {
-        let batch = match self.batches.back_mut() {
-            Some(batch) if batch.bytes.len() < PROPOSAL_BATCH_BYTES => batch,
-            _ => self.batches.push_back_mut(ProposalBatch {
-                bytes: Vec::with_capacity(self.latest_bytes),
-                ..ProposalBatch::default()
-            }),
-        };
+        let batch = self.open_batch();
         for command in commands {
             encode_payload(&mut batch.bytes, |out| command.encode(out));
             batch.count += 1;
             batch.has_sets |= command.keys().is_some();
         }
         self.latest_bytes = batch.bytes.len();
+    }
+
+    /// Adds a command that is not the lock table's, and concerns only this shard.
+    pub fn push_encoded(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        let batch = self.open_batch();
+        encode_payload(&mut batch.bytes, encode);
+        batch.count += 1;
+    }
+
+    #[inline]
+    fn open_batch(&mut self) -> &mut ProposalBatch {
+        if self
+            .batches
+            .back()
+            .is_none_or(|it| it.bytes.len() >= PROPOSAL_BATCH_BYTES)
+        {
+            let bytes = Vec::with_capacity(self.latest_bytes);
+            self.batches.push_back(ProposalBatch {
+                bytes,
+                ..ProposalBatch::default()
+            });
+        }
+        self.batches.back_mut().expect("a batch is open")
     }
 
     /// The encoded commands.

@@ -124,6 +124,16 @@ refusals! {
     StalledConnection = "stalled_connection", Some(
         "closed connections that did not read their replies; fix the client"
     );
+    /// A newcomer found a waiting room full.
+    RoomNumbers = "room_numbers", Some(
+        "the limit on waiting room numbers is reached, so newcomers get none; delete unused rooms, \
+         or give the members more memory"
+    );
+    /// A waiting room's request cannot wait for a commit.
+    RoomBacklog = "room_backlog", Some(
+        "the log cannot keep up with new visitors, so they must ask again; check the disks and the \
+         network between the nodes"
+    );
     /// The node is shutting down, or may have been replaced.
     NotServing = "not_serving", None;
 }

@@ -20,6 +20,8 @@ pub struct Profile {
     pub settings: BTreeMap<String, Setting>,
     /// The number of locks that fit in the node's memory.
     pub locks_capacity: Option<u64>,
+    /// The count of waiting room numbers that fit in it.
+    pub numbers_capacity: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,8 +13,9 @@ use crate::limits::{
     COMMITTED_BYTES_PER_MESSAGE, COMMITTED_RECORDS_PER_MESSAGE, DISPATCH_BACKLOG_BYTES,
     FOLLOWER_APPLY_INTERVAL_US,
 };
-use crate::locks::{Command, HeldLockError, ProposalOutcome, held_locks, key_hash};
+use crate::locks::{Command, ProposalOutcome, held_locks, key_hash};
 use crate::metrics::counters::ReplicaCounters;
+use crate::rooms::{RoomCommand, commands_in_chunk};
 
 use super::backlog::Backlog;
 use super::log_writer::LogWriter;
@@ -106,7 +107,9 @@ impl Dispatcher {
         self.proposed.clear();
         let count = writer.last_index().next().0.saturating_sub(self.cursor.0);
         writer.read(self.cursor, count, |record| {
-            if record.term == term && record.kind == RecordKind::Command {
+            // Rooms give up their commands when the term ends.
+            let is_for_lock = RoomCommand::name_in(record.payload).is_none();
+            if record.term == term && record.kind == RecordKind::Command && is_for_lock {
                 let (index, payload) = (record.index, record.payload.to_vec());
                 self.outcomes.open(Pending {
                     index,
@@ -159,14 +162,22 @@ impl Dispatcher {
         counters.dispatched_index.set(self.cursor.0 - 1);
     }
 
-    /// Routes a snapshot chunk's locks to their shards. Every shard gets a message, so that each
+    /// Routes a snapshot chunk's locks or room to their shards. Every shard gets a message, so that each
     /// learns the snapshot's index.
-    pub(super) fn restore(&mut self, last: EntryId, chunk: &[u8]) -> Result<(), HeldLockError> {
+    pub(super) fn restore(
+        &mut self,
+        last: EntryId,
+        chunk: &[u8],
+    ) -> Result<(), Box<dyn std::error::Error>> {
         let (index, token) = (last.index, self.token_offsets.token(last));
         let mut locks = vec![Vec::new(); self.shards()];
-        for lock in held_locks(chunk) {
-            let lock = lock?;
-            lock.encode(&mut locks[usize::from(self.shard_of(lock.key))]);
+        if let Some(first) = commands_in_chunk(chunk).and_then(|mut it| it.next()) {
+            locks[usize::from(self.shard_of(first?.name.as_bytes()))] = chunk.to_vec();
+        } else {
+            for lock in held_locks(chunk) {
+                let lock = lock?;
+                lock.encode(&mut locks[usize::from(self.shard_of(lock.key))]);
+            }
         }
         for (shard, locks) in locks.into_iter().enumerate() {
             self.dispatched_to[shard] = index;
@@ -357,7 +368,10 @@ impl Dispatcher {
                     };
                     match command.as_ref().ok().and_then(Command::keys) {
                         Some(keys) => keys.iter().for_each(route),
-                        None => route(command.map_or(&[], |it| it.key())),
+                        None => route(match command {
+                            Ok(command) => command.key(),
+                            Err(_) => RoomCommand::name_in(record.payload).unwrap_or_default(),
+                        }),
                     }
                 }
                 _ if self.barrier == Some(record.index) => {

@@ -91,6 +91,8 @@ impl Replica {
             .check(self.now.ms(), &self.core, &cluster.peers);
         let locks = cluster.settings.locks_capacity(&self.core);
         self.flags.set_locks_max(locks.map(|it| it.max(1) as usize));
+        let numbers = cluster.settings.numbers_capacity(&self.core);
+        self.flags.room_quota.set_cluster_numbers_max(numbers);
         let penalties = monitor.penalties(&self.core, &cluster.peers, &cluster.settings);
         penalties.into_iter().try_for_each(|input| self.step(input))
     }

@@ -29,6 +29,7 @@ pub(super) struct Comparison {
     lasting: BTreeMap<NodeId, Arc<[Difference]>>,
     /// Each voter's last known capacity. One that is down will have to load the locks too.
     locks_capacities: BTreeMap<NodeId, u64>,
+    numbers_capacities: BTreeMap<NodeId, u64>,
 }
 
 impl Comparison {
@@ -75,6 +76,18 @@ impl Comparison {
                 }
             }
         }
+    }
+
+    /// The count of waiting room numbers that every voter has the memory for.
+    pub(super) fn numbers_capacity(&mut self, core: &Core) -> Option<u64> {
+        let reported = self
+            .members
+            .iter()
+            .filter_map(|it| Some((it.node, it.profile.numbers_capacity?)));
+        self.numbers_capacities.extend(reported);
+        self.numbers_capacities
+            .retain(|&node, _| core.config().config.slot_of(node).is_some());
+        self.numbers_capacities.values().copied().min()
     }
 
     /// The number of locks that every voter has the memory for. Logs a voter that has much less than
@@ -196,6 +209,7 @@ mod tests {
             profile: Arc::new(Profile {
                 settings: [("version".into(), Setting::Value(version.into()))].into(),
                 locks_capacity: None,
+                numbers_capacity: None,
             }),
         };
         (0..).zip(versions.chars()).map(member).collect()

@@ -18,6 +18,7 @@ pub(super) enum ReplyFormat {
     Release,
     ReleaseSet,
     Cancel,
+    Room,
 }
 
 impl ReplyFormat {
@@ -86,6 +87,8 @@ pub(super) struct Connection {
     /// The hash seed of `in_flight`. It is secret, because clients choose request IDs.
     pub seed: u64,
     pub in_flight: HashTable<InFlight>,
+    /// How many of those are for rooms.
+    pub room_requests: usize,
     /// The start of a frame that has not arrived in full.
     pub partial: Vec<u8>,
     pub output: Output,
@@ -121,8 +124,9 @@ impl Connection {
         self.address.take()
     }
 
+    /// The requests for locks. Those for rooms have their own limit.
     pub fn in_flight(&self) -> usize {
-        self.in_flight.len()
+        self.in_flight.len() - self.room_requests
     }
 
     pub fn is_in_flight(&self, request_id: u64) -> bool {
@@ -134,6 +138,7 @@ impl Connection {
     /// Returns the bytes by which the table of requests has grown.
     pub fn begin_request(&mut self, request: InFlight) -> usize {
         let hash = |request: &InFlight| id_hash(self.seed, request.request_id);
+        self.room_requests += usize::from(request.format == ReplyFormat::Room);
         let before = self.in_flight.allocation_size();
         self.in_flight.insert_unique(hash(&request), request, hash);
         self.in_flight.allocation_size() - before
@@ -153,6 +158,7 @@ impl Connection {
         {
             Ok(entry) => {
                 let request = entry.remove().0;
+                self.room_requests -= usize::from(request.format == ReplyFormat::Room);
                 self.count_finished(request);
                 request
             }

@@ -187,9 +187,9 @@ impl Connections {
     }
 
     /// Buffers a reply until the end of the turn.
-    pub fn reply(&mut self, id: ConnectionId, reply: ExtReply) {
+    pub fn reply(&mut self, id: ConnectionId, encode: impl FnOnce(&mut Vec<u8>)) {
         if let Some(connection) = self.get_mut(id) {
-            reply.encode(&mut connection.output.bytes);
+            encode(&mut connection.output.bytes);
             if !std::mem::replace(&mut connection.dirty, true) {
                 self.dirty.push(id);
             }
@@ -221,7 +221,7 @@ impl Connections {
                 Dialect::Extended(_) => ExtReply::Leader { term, slot },
                 Dialect::Undecided | Dialect::V3 => Reply::Leader { slot }.into(),
             };
-            self.reply(id, notice);
+            self.reply(id, |out| notice.encode(out));
         }
     }
 

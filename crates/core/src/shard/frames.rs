@@ -161,6 +161,9 @@ impl Shard {
             return Err(Malformed);
         }
         match frame {
+            Ok(ExtRequest::Room { name, request, .. }) => {
+                self.on_room_request(id, request_id, name, request)
+            }
             Ok(frame) => {
                 let origin = id.origin(self.setup.id, request_id);
                 let mut request = self

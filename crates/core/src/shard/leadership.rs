@@ -13,6 +13,7 @@ use crate::locks::{
     Command, LockReply, Operation, Origin, Orphan, Outputs, Owner, ProposalOutcome, Refusal,
     Request,
 };
+use crate::rooms::RoomCommand;
 
 use super::waitlist::Waitlist;
 use super::{Shard, earliest};
@@ -157,6 +158,7 @@ impl Shard {
             self.table.set_term(term.0);
             assert!(out.proposals.is_empty(), "proposed before becoming ready");
             self.table.set_ready(now_ms);
+            self.rooms.lead(now_ms);
             if stopping {
                 self.table.stop_acquires(now_ms, out);
             }
@@ -169,6 +171,7 @@ impl Shard {
             self.begin_grace();
         } else {
             self.leadership.announced.1 = SLOT_UNKNOWN;
+            self.rooms.step_down(&mut self.room_outputs);
             // During shutdown, the target of a timed-out transfer may still take over.
             match transferred || stopping {
                 true => self.table.step_down_planned(now_ms, out),
@@ -189,6 +192,10 @@ impl Shard {
 
     /// Informs the lock table that a command it proposed will never be applied on this node.
     pub(super) fn dropped(&mut self, command: &[u8], outcome: ProposalOutcome) {
+        // The rooms gave up their commands when the term ended.
+        if RoomCommand::name_in(command).is_some() {
+            return;
+        }
         let Ok(command) = Command::decode(command) else {
             unreachable!("a locally encoded command failed to decode");
         };

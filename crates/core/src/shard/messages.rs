@@ -1,6 +1,7 @@
 //! Receives and handles messages from the replica and the other shards.
 
 use std::cell::LazyCell;
+use std::fmt::Display;
 
 use ticketing_raftlog::LogIndex;
 
@@ -8,6 +9,7 @@ use crate::channels::messages::{Committed, FromReplica, Restored, Routed, ToRepl
 use crate::fatal::{Fatal, FatalError};
 use crate::locks::{Applied, Command, Origin, held_locks};
 use crate::metrics::counters::between_us;
+use crate::rooms::{RoomCommand, commands_in_chunk};
 
 use super::leadership::ReadIndex;
 use super::{Lifecycle, Message, Setup, Shard};
@@ -53,18 +55,19 @@ impl Shard {
             FromReplica::Committed(committed) => self.apply(&committed)?,
             FromReplica::Restore(restored) => self.restore(&restored)?,
             FromReplica::Snapshot { index } => {
-                self.capture.begin(index);
+                self.capture.begin(index, self.rooms.capture());
                 self.table.begin_snapshot(now_ms);
             }
             FromReplica::Reset => {
                 self.capture.abort();
+                self.rooms.reset(&mut self.room_outputs);
                 self.table.reset(now_ms, &mut self.outputs);
             }
             FromReplica::Barrier { index } => {
                 self.to_replica.push(ToReplica::BarrierReached { index })
             }
             FromReplica::StateSum { index } => {
-                let sum = self.table.state_sum();
+                let sum = self.table.state_sum().wrapping_add(self.rooms.state_sum());
                 self.to_replica.push(ToReplica::StateSum { index, sum });
             }
             FromReplica::CommitTimes(times) => self.table.backdate_leases(times),
@@ -125,6 +128,11 @@ impl Shard {
                     self.deliver(shard, id, request_id, reply);
                 }
             }
+            ToShard::Rooms(shard, messages) => {
+                for message in messages {
+                    self.on_room_message(shard, message);
+                }
+            }
             ToShard::SetMessages(shard, messages) => {
                 self.to_shards[usize::from(shard)].owed.messages += messages.len();
                 self.poll_grace();
@@ -147,15 +155,16 @@ impl Shard {
         // One timestamp serves the whole batch, which can hold thousands of expiries.
         let unix_ms = LazyCell::new(self.setup.unix_ms);
         for (LogIndex(index), payload) in committed.commands.iter() {
-            let command = Command::decode(payload).map_err(|error| {
-                Fatal::Corrupt.error(format_args!(
-                    "cannot decode committed entry {index} ({error}); the log is damaged or from \
-                     another version; do not restart on this data directory"
-                ))
-            })?;
+            self.applied_index = index;
+            if RoomCommand::name_in(payload).is_some() {
+                self.apply_to_room(
+                    &RoomCommand::decode(payload).map_err(|it| undecodable(index, it))?,
+                );
+                continue;
+            }
+            let command = Command::decode(payload).map_err(|it| undecodable(index, it))?;
             let (hash, out) = (self.hash(command.key()), &mut self.outputs);
             let token = index + committed.token_offset;
-            self.applied_index = index;
             let applied = self.table.apply(now_ms, token, hash, command, own, out);
             if let Some(attempt) = command.attempt() {
                 self.continue_cancels(attempt.owner, hash);
@@ -170,17 +179,28 @@ impl Shard {
 
     fn restore(&mut self, restored: &Restored) -> Result<(), FatalError> {
         let now_ms = self.now_ms();
-        for lock in held_locks(&restored.locks) {
-            if !lock.is_ok_and(|lock| self.table.restore_lock(now_ms, self.hash(lock.key), &lock)) {
-                return Err(Fatal::Corrupt.error(format_args!(
-                    "the snapshot at index {} has a duplicate or invalid lock; it is damaged or \
-                     from another version; do not restart on this data directory",
-                    restored.index
-                )));
-            }
+        let is_valid = match commands_in_chunk(&restored.locks) {
+            Some(mut commands) => commands.all(|it| it.map(|it| self.apply_to_room(&it)).is_ok()),
+            None => held_locks(&restored.locks).all(|lock| {
+                lock.is_ok_and(|it| self.table.restore_lock(now_ms, self.hash(it.key), &it))
+            }),
+        };
+        if !is_valid {
+            return Err(Fatal::Corrupt.error(format_args!(
+                "the snapshot at index {} has a duplicate or invalid lock or room; it is damaged \
+                 or from another version; do not restart on this data directory",
+                restored.index
+            )));
         }
         self.applied_index = restored.index.0;
         self.table.restored_up_to(restored.token);
         Ok(())
     }
+}
+
+fn undecodable(index: u64, error: impl Display) -> FatalError {
+    Fatal::Corrupt.error(format_args!(
+        "cannot decode committed entry {index} ({error}); the log is damaged or from another \
+         version; do not restart on this data directory"
+    ))
 }

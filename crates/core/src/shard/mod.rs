@@ -26,6 +26,7 @@ mod output;
 mod replies;
 mod requests;
 mod resume;
+mod rooms;
 mod setup;
 mod shedding;
 mod shutdown;
@@ -42,6 +43,7 @@ use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
 pub use crate::locks::ConnectionId;
 use crate::locks::{LockTable, Outputs, Refusal, Sharding, key_hash};
+use crate::rooms::{RoomOutputs, RoomTable};
 
 /// How soon to retry a full channel. Nothing wakes the shard when capacity frees up.
 const CHANNEL_RETRY_MS: u64 = 1;
@@ -102,6 +104,8 @@ pub struct Shard {
     /// The last log entry or snapshot that this shard received.
     applied_index: u64,
     outputs: Outputs,
+    rooms: RoomTable<rooms::Sender>,
+    room_outputs: RoomOutputs<rooms::Sender>,
     connections: connections::Connections,
     /// Indexed by the shard that owns the key.
     shedders: Vec<shedding::Shedder>,
@@ -138,6 +142,8 @@ impl Shard {
             applied_index: 0,
             table: LockTable::new(setup.table.clone(), now_us / 1_000).of(sharding),
             outputs: Outputs::default(),
+            rooms: RoomTable::new(setup.limits.rooms, Arc::clone(&setup.flags.room_quota)),
+            room_outputs: RoomOutputs::default(),
             connections: connections::Connections::new(&setup),
             shedders: (0..sharding.shards)
                 .map(|_| shedding::Shedder::new(&setup.limits, sharding.shards))
@@ -237,6 +243,7 @@ impl Shard {
         self.advance_resumption();
         self.release_orphans();
         self.connections.close_stalled(now_ms);
+        self.advance_rooms();
         self.advance_shutdown();
         self.advance_force_releases();
         self.request_read_index();
@@ -279,6 +286,7 @@ impl Shard {
     pub fn next_deadline_ms(&self) -> Option<u64> {
         earliest([
             self.table.next_deadline_ms(),
+            self.rooms.next_deadline_ms(),
             self.connections.next_deadline_ms(),
             self.leadership.next_deadline_ms(),
             self.resumption.next_deadline_ms(),

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ticketing_raftlog::Term;
 
 use crate::channels::Sender;
-use crate::channels::messages::{Credit, Forwarded, Routed, ToReplica, ToShard};
+use crate::channels::messages::{Credit, Forwarded, RoomMessage, Routed, ToReplica, ToShard};
 use crate::locks::{ConnectionId, LockReply, Proposals, SetMessage};
 use crate::metrics::counters::between_us;
 
@@ -77,6 +77,7 @@ pub struct Outbox {
     forwarded: Forwarded,
     replies: Vec<(ConnectionId, u64, LockReply)>,
     set_messages: Vec<SetMessage>,
+    room_messages: Vec<RoomMessage>,
     /// The traffic to the other shard for which it has not returned credit.
     pub used: Credit,
     /// The traffic from the other shard that is processed, and not yet credited.
@@ -86,7 +87,10 @@ pub struct Outbox {
 impl Outbox {
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.replies.is_empty() && self.forwarded.is_empty() && self.set_messages.is_empty()
+        self.replies.is_empty()
+            && self.forwarded.is_empty()
+            && self.set_messages.is_empty()
+            && self.room_messages.is_empty()
     }
 
     /// Adds a request for a key that the other shard owns.
@@ -104,6 +108,11 @@ impl Outbox {
     pub fn set_message(&mut self, set_message: SetMessage) {
         self.used.messages += 1;
         self.set_messages.push(set_message);
+    }
+
+    pub fn room_message(&mut self, message: RoomMessage) {
+        self.used.messages += usize::from(matches!(message, RoomMessage::Reply { .. }));
+        self.room_messages.push(message);
     }
 
     /// Returns credit once it amounts to a quarter of the window, so that a light load causes no extra
@@ -152,6 +161,13 @@ impl Outbox {
             let message = ToShard::Forwarded(own_shard, std::mem::take(&mut self.forwarded));
             if let Err(ToShard::Forwarded(_, forwarded)) = channel.try_send(message) {
                 self.forwarded = forwarded;
+                return false;
+            }
+        }
+        if !self.room_messages.is_empty() {
+            let message = ToShard::Rooms(own_shard, std::mem::take(&mut self.room_messages));
+            if let Err(ToShard::Rooms(_, room_messages)) = channel.try_send(message) {
+                self.room_messages = room_messages;
                 return false;
             }
         }

@@ -129,7 +129,7 @@ impl Shard {
         if let LockReply::Busy(refusal) = reply {
             self.setup.counters.refusals(refusal).add(1);
             // Version 3 sends Busy for a held key too, but that is no failure.
-            if refusal != Refusal::KeyHeld {
+            if refusal != Refusal::KeyHeld && format != ReplyFormat::Room {
                 self.setup.counters.replies_busy.increment();
             }
         }
@@ -156,7 +156,7 @@ impl Shard {
             ExtReply::Stale { .. } => counters.stale_attempts.increment(),
             _ => {}
         }
-        self.connections.reply(id, reply);
+        self.connections.reply(id, |out| reply.encode(out));
     }
 
     fn frame(&self, request_id: u64, format: ReplyFormat, reply: LockReply) -> ExtReply {

@@ -2,6 +2,7 @@
 
 use ticketing_protocol::{ErrorCode, Reply};
 
+use crate::auth::credentials::Credential;
 use crate::channels::messages::Routed;
 use crate::locks::{LockReply, Operation, Origin, Refusal, Request, Scope, shard_of};
 
@@ -30,7 +31,11 @@ impl Shard {
             Operation::Release { .. } => counters.releases.increment(),
             Operation::Cancel { .. } => counters.cancels.increment(),
         }
-        if let Some(code) = self.denial(id, request) {
+        let is_allowed = |credential: &Credential| match request.key_set() {
+            Some(keys) => keys.iter().all(|key| credential.allows(key)),
+            None => credential.allows(&request.key),
+        };
+        if let Some(code) = self.denial(id, is_allowed) {
             return self.reply(id, Reply::Error { request_id, code });
         }
         if format.is_acquire() && self.shutdown.is_requested() && !self.setup.is_cluster {
@@ -53,15 +58,15 @@ impl Shard {
         self.route(shard, Routed::Request(request));
     }
 
-    /// The error for a request that has a key outside its credential's prefixes.
-    fn denial(&self, id: ConnectionId, request: &Request<'_>) -> Option<ErrorCode> {
+    /// The error for a request that has a key or a room outside its credential's prefixes.
+    pub(super) fn denial(
+        &self,
+        id: ConnectionId,
+        is_allowed: impl FnOnce(&Credential) -> bool,
+    ) -> Option<ErrorCode> {
         let connection = self.connections.get(id)?;
         let credential = connection.login.named()?;
-        let is_allowed = match request.key_set() {
-            Some(keys) => keys.iter().all(|key| credential.allows(key)),
-            None => credential.allows(&request.key),
-        };
-        if is_allowed {
+        if is_allowed(credential) {
             return None;
         }
         credential.usage.denied.add(1);

@@ -10,6 +10,7 @@ use crate::channels::{Doorbell, Receiver, Sender};
 use crate::limits;
 use crate::locks::TableLimits;
 use crate::metrics::counters::ShardCounters;
+use crate::rooms::RoomLimits;
 
 /// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
 /// takes tens of microseconds.
@@ -27,7 +28,7 @@ const SHARD_MESSAGES_PER_TURN: usize = 256;
 pub struct Setup {
     /// The shard ID, an index into `to_shards`.
     pub id: u16,
-    /// Supplies the timestamps that the dashboard shows for expiries. No decision depends on it.
+    /// The wall clock, for the rooms' opening times and the dashboard. No lock depends on it.
     pub unix_ms: fn() -> u64,
     /// Seed of the hash that spreads keys over shards.
     pub key_seed: u64,
@@ -128,6 +129,7 @@ pub struct ShardLimits {
     pub locks_per_chunk: u32,
     /// Locks scanned per turn for an admin query.
     pub locks_per_scan: u32,
+    pub rooms: RoomLimits,
 }
 
 impl ShardLimits {
@@ -167,6 +169,7 @@ impl Default for ShardLimits {
             messages_per_turn: SHARD_MESSAGES_PER_TURN,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
             locks_per_scan: LOCKS_SCANNED_PER_TURN,
+            rooms: RoomLimits::DEFAULT,
         }
     }
 }

@@ -5,33 +5,36 @@ use ticketing_raftlog::LogIndex;
 use crate::channels::Sender;
 use crate::channels::messages::SnapshotChunk;
 use crate::locks::LockTable;
+use crate::rooms::RoomCapture;
 
-/// The progress of copying this shard's locks into a snapshot.
+/// The progress of copying this shard's rooms, and then its locks, into a snapshot.
 #[derive(Default)]
 pub(super) enum Capture {
     #[default]
     Idle,
-    Copying(LogIndex),
+    Copying(LogIndex, RoomCapture),
     /// The chunk is waiting for channel capacity.
-    Blocked(SnapshotChunk),
+    Blocked(SnapshotChunk, RoomCapture),
 }
 
 impl Capture {
     pub fn is_blocked(&self) -> bool {
-        matches!(self, Self::Blocked(_))
+        matches!(self, Self::Blocked(..))
     }
 
-    pub fn begin(&mut self, index: LogIndex) {
+    pub fn begin(&mut self, index: LogIndex, rooms: RoomCapture) {
         assert!(matches!(self, Self::Idle), "a capture is in progress");
-        *self = Self::Copying(index);
+        *self = Self::Copying(index, rooms);
     }
 
     /// Ends a capture early. The replica still expects a last chunk.
     pub fn abort(&mut self) {
         match self {
             Self::Idle => {}
-            Self::Copying(index) => *self = Self::Blocked(empty_chunk(*index)),
-            Self::Blocked(chunk) => chunk.more = false,
+            Self::Copying(index, _) => {
+                *self = Self::Blocked(empty_chunk(*index), RoomCapture::default())
+            }
+            Self::Blocked(chunk, _) => chunk.more = false,
         }
     }
 
@@ -42,23 +45,27 @@ impl Capture {
         locks: u32,
         channel: &Sender<SnapshotChunk>,
     ) -> bool {
-        let chunk = match std::mem::take(self) {
+        let (chunk, rooms) = match std::mem::take(self) {
             Self::Idle => return false,
-            Self::Blocked(chunk) => chunk,
-            Self::Copying(index) => {
+            Self::Blocked(chunk, rooms) => (chunk, rooms),
+            Self::Copying(index, mut rooms) => {
                 let mut chunk = empty_chunk(index);
-                let captured = table.snapshot_chunk(locks, &mut chunk.bytes);
-                (chunk.locks, chunk.more) = (captured.locks, captured.more);
-                chunk
+                if let Some((count, bytes)) = rooms.next_chunk() {
+                    (chunk.locks, chunk.bytes, chunk.more) = (count, bytes, true);
+                } else {
+                    let captured = table.snapshot_chunk(locks, &mut chunk.bytes);
+                    (chunk.locks, chunk.more) = (captured.locks, captured.more);
+                }
+                (chunk, rooms)
             }
         };
         let (index, more) = (chunk.index, chunk.more);
         *self = match channel.try_send(chunk) {
-            Ok(()) if more => Self::Copying(index),
+            Ok(()) if more => Self::Copying(index, rooms),
             Ok(()) => Self::Idle,
-            Err(chunk) => Self::Blocked(chunk),
+            Err(chunk) => Self::Blocked(chunk, rooms),
         };
-        matches!(self, Self::Copying(_))
+        matches!(self, Self::Copying(..))
     }
 }
 

@@ -14,17 +14,19 @@ use ticketing_core::auth::credentials::Credential;
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::Sender;
 use ticketing_core::channels::admin::{AdminCommand, AdminRequest, AdminResult};
-use ticketing_core::channels::inspect::{ForceReleaseResult, GrantFilter};
+use ticketing_core::channels::inspect::{ForceReleaseResult, GrantFilter, RoomEdit};
 use ticketing_core::channels::messages::ToReplica;
 use ticketing_core::locks::limits::RELEASE_REPLY_MS;
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::metrics::health::Problem;
+use ticketing_core::rooms::Change;
 use ticketing_protocol::limits::{LEASE_S_MAX, LEASE_S_MIN};
 use ticketing_protocol::validate_key;
 use ticketing_raftlog::NodeId;
 
 use super::access::Caller;
 use super::audit::{AuditLog, Origin};
+use super::rooms::{self, room_name};
 use super::shards::Shards;
 use crate::config::AdminTokens;
 use crate::limits::{ADMIN_COMMAND_TIMEOUT, FORCE_RELEASE_SEARCH_MS, REASON_BYTES};
@@ -98,6 +100,18 @@ pub enum CommandBody {
         /// Free text for the audit log.
         reason: String,
     },
+    /// The settings must include the rate.
+    CreateRoom {
+        name: String,
+        settings: Change,
+    },
+    ChangeRoom {
+        name: String,
+        settings: Change,
+    },
+    DeleteRoom {
+        name: String,
+    },
 }
 
 /// The body of a POST to `/commands`.
@@ -114,6 +128,7 @@ pub struct Submission {
 enum Target {
     Replica(AdminCommand),
     Shards(GrantFilter),
+    Room(String, RoomEdit),
 }
 
 impl CommandBody {
@@ -157,6 +172,19 @@ impl CommandBody {
                     credential: credential.as_deref().map(Credential::id_of),
                     prefix: prefix.as_deref().unwrap_or_default().as_bytes().into(),
                 }));
+            }
+            Self::CreateRoom { name, settings } => {
+                return Ok(Target::Room(room_name(name)?, rooms::creation(settings)?));
+            }
+            Self::ChangeRoom { name, settings } => {
+                settings.check()?;
+                return Ok(Target::Room(
+                    room_name(name)?,
+                    RoomEdit::Change(settings.clone()),
+                ));
+            }
+            Self::DeleteRoom { name } => {
+                return Ok(Target::Room(room_name(name)?, RoomEdit::Delete));
             }
             Self::AddLearner { node_id, peer_addr } => AdminCommand::AddLearner {
                 node: node(node_id)?,
@@ -284,6 +312,10 @@ impl CommandHandler {
                 }
             }
             Target::Shards(wanted) => self.force_release(&wanted),
+            Target::Room(name, edit) => {
+                let result = self.shards.edit_room(&name, &edit, ADMIN_COMMAND_TIMEOUT);
+                result.map(|it| rooms::admin_result(&name, &it, self.shards.leader_slot()))
+            }
         };
         done.unwrap_or_else(|| AdminResult::Later {
             message: "the node did not process the command in time".to_owned(),

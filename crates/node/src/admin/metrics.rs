@@ -14,13 +14,14 @@ use ticketing_core::metrics::counters::{Counter, DurationHistogram, Histogram, S
 use ticketing_core::metrics::health::{Problem, Problems};
 
 use super::credential_metrics::CredentialMetrics;
-use super::{NodeStatus, NodeView};
+use super::{NodeStatus, NodeView, Rooms};
 
 /// Encodes the current values of all metrics.
-pub(super) fn encode(view: &NodeView) -> Result<String, std::fmt::Error> {
+pub(super) fn encode(view: &NodeView, rooms: Rooms) -> Result<String, std::fmt::Error> {
     let mut registry = Registry::with_prefix("ticketing");
     registry.register_collector(Box::new(Snapshot::of(view)));
     registry.register_collector(Box::new(CredentialMetrics(view.credentials.get())));
+    registry.register_collector(Box::new(rooms));
     let mut text = String::new();
     text::encode(&mut text, &registry)?;
     Ok(text)

@@ -12,6 +12,7 @@ mod history;
 mod listener;
 mod metrics;
 mod relay;
+mod rooms;
 mod shards;
 mod view;
 
@@ -32,6 +33,7 @@ use axum::{Extension, Json, Router};
 pub use commands::{CommandBody, CommandHandler, Submission, node_id};
 use history::History;
 use relay::Relay;
+pub use rooms::{Rooms, room_name, unknown_room};
 use rustix::fs::StatVfs;
 use serde::{Deserialize, Serialize};
 pub use shards::Shards;
@@ -48,12 +50,12 @@ pub use view::{
 
 use crate::limits::{ADMIN_HELPERS, LISTEN_BACKLOG, LOCKS_LISTED_MAX};
 
-/// How long a scrape waits for the free disk space to be measured.
-const STATVFS_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a scrape waits for the free disk space, and for the rooms.
+const SCRAPE_PART_TIMEOUT: Duration = Duration::from_millis(500);
 /// Effectively forever, so that the admin server's blocking pool is never empty. tokio panics if
 /// the pool is empty and spawning a thread fails.
 const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
-const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where and how the admin server listens.
 #[derive(Debug)]
@@ -127,12 +129,13 @@ fn router(
         .route("/commands", post(commands::handle))
         .with_state(command_handler);
     let guarded = Router::new()
-        .route("/metrics", get(exposition))
+        .route("/metrics", get(exposition).layer(Extension(shards.clone())))
         .route("/status", get(status))
         .with_state(Arc::clone(&view))
         .merge(
             Router::new()
                 .route("/locks", get(locks))
+                .route("/rooms", get(rooms))
                 .route("/events", get(events))
                 .with_state(shards),
         )
@@ -190,7 +193,7 @@ impl LocksQuery {
             },
         };
         access
-            .query(role, move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT))
+            .query(role, move || shards.locks(&wanted, LISTING_TIMEOUT))
             .await
     }
 }
@@ -208,6 +211,15 @@ async fn locks(
         .ok_or(SHARDS_TIMED_OUT)
 }
 
+async fn rooms(
+    State(shards): State<Shards>,
+    Extension(access): Extension<Arc<AdminAuth>>,
+    Extension(caller): Extension<Caller>,
+) -> impl IntoResponse {
+    let rooms = access.query(caller.role, move || shards.rooms(LISTING_TIMEOUT));
+    rooms.await.map(Json).ok_or(SHARDS_TIMED_OUT)
+}
+
 /// The response of `/events`.
 #[derive(Debug, Serialize)]
 struct Events {
@@ -223,7 +235,7 @@ async fn events(
     let cluster = shards.cluster.clone();
     let leader_changes = cluster.map_or_else(Vec::new, |cluster| cluster.leader_changes());
     let found = access
-        .query(caller.role, move || shards.expiries(LOCK_LISTING_TIMEOUT))
+        .query(caller.role, move || shards.expiries(LISTING_TIMEOUT))
         .await;
     match found {
         Some(expiries) => Json(Events {
@@ -269,19 +281,27 @@ async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     (code, summary.to_owned() + &lines.collect::<String>())
 }
 
-async fn exposition(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
+async fn exposition(
+    State(view): State<Arc<NodeView>>,
+    Extension(shards): Extension<Shards>,
+    Extension(access): Extension<Arc<AdminAuth>>,
+    Extension(caller): Extension<Caller>,
+) -> impl IntoResponse {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     if let Some(dir) = view.data_dir.clone()
         && !view.health().get().contains(Problem::DiskHung)
     {
         // statvfs can hang on a bad disk. The scrape then reports the previous measurement.
         let measure = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&dir));
-        if let Ok(Ok(disk)) = tokio::time::timeout(STATVFS_TIMEOUT, measure).await {
+        if let Ok(Ok(disk)) = tokio::time::timeout(SCRAPE_PART_TIMEOUT, measure).await {
             let bytes = |it: StatVfs| (it.f_bavail * it.f_frsize, it.f_blocks * it.f_frsize);
             view.disk_bytes.set(disk.ok().map(bytes));
         }
     }
-    let reason = match metrics::encode(&view) {
+    // A stalled shard costs only the rooms' metrics.
+    let rooms = access.query(caller.role, move || shards.rooms(SCRAPE_PART_TIMEOUT));
+    let rooms = tokio::time::timeout(SCRAPE_PART_TIMEOUT, rooms).await;
+    let reason = match metrics::encode(&view, rooms.ok().flatten().unwrap_or_default()) {
         Ok(text) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),
         Err(error) => error.to_string(),
     };
@@ -415,7 +435,9 @@ mod tests {
     #[test]
     fn public_address_requires_token_except_for_probes() {
         let loopback = serve([127, 0, 0, 1], true);
-        for path in ["/status", "/metrics", "/locks", "/events", "/history"] {
+        for path in [
+            "/status", "/metrics", "/locks", "/rooms", "/events", "/history",
+        ] {
             assert_eq!(code(loopback, path, None), 200, "{path} on loopback");
         }
         for (has_token, right) in [(true, 200), (false, 401)] {
@@ -427,7 +449,9 @@ mod tests {
                 503,
                 "/readyz should fail while the node is starting"
             );
-            for path in ["/status", "/metrics", "/locks", "/events", "/history"] {
+            for path in [
+                "/status", "/metrics", "/locks", "/rooms", "/events", "/history",
+            ] {
                 assert_eq!(code(everywhere, path, None), 401, "{path}");
                 assert_eq!(code(everywhere, path, Some("0123456789abcdeF")), 401);
                 assert_eq!(code(everywhere, path, Some(TOKEN)), right, "{path}");

@@ -20,7 +20,8 @@ use super::access::{AdminAuth, Caller, Role};
 use super::audit::Origin;
 use super::history::{History, Sample};
 use super::{
-    CommandHandler, LocksQuery, NodeView, SHARDS_TIMED_OUT, Submission, TOO_MANY_REQUESTS, node_id,
+    CommandHandler, LISTING_TIMEOUT, LocksQuery, NodeView, SHARDS_TIMED_OUT, Submission,
+    TOO_MANY_REQUESTS, node_id,
 };
 use crate::limits::{ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN_RELAY_TIMEOUT};
 use crate::runtime;
@@ -54,6 +55,7 @@ enum Message {
 enum Request {
     Status,
     Locks(LocksQuery),
+    Rooms,
     Command {
         submission: Submission,
         from: SocketAddr,
@@ -100,6 +102,7 @@ impl Relay {
         Router::new()
             .route("/peers/{node}/status", get(status))
             .route("/peers/{node}/locks", get(locks))
+            .route("/peers/{node}/rooms", get(rooms))
             .route("/peers/{node}/commands", post(command))
             .with_state(Arc::clone(self))
     }
@@ -113,6 +116,7 @@ impl Relay {
                     let path = match request {
                         Request::Status => "/status",
                         Request::Locks(_) => "/locks",
+                        Request::Rooms => "/rooms",
                         Request::Command { .. } => "/commands",
                     };
                     let (this, permit) = (Arc::clone(&self), self.access.admit(role, path));
@@ -151,6 +155,13 @@ impl Relay {
                     .run(self.handler.shards.clone(), &self.access, role)
                     .await;
                 serde_json::to_string(&locks.ok_or(SHARDS_TIMED_OUT.1)?)
+            }
+            Request::Rooms => {
+                let shards = self.handler.shards.clone();
+                let rooms = self
+                    .access
+                    .query(role, move || shards.rooms(LISTING_TIMEOUT));
+                serde_json::to_string(&rooms.await.ok_or(SHARDS_TIMED_OUT.1)?)
             }
             // The peer has checked the admin token, and is itself authenticated by the peer token.
             Request::Command { submission, from } => {
@@ -255,6 +266,14 @@ async fn locks(
     relay
         .forward(&node, caller.role, Request::Locks(query))
         .await
+}
+
+async fn rooms(
+    State(relay): State<Arc<Relay>>,
+    Extension(caller): Extension<Caller>,
+    Path(node): Path<String>,
+) -> Response {
+    relay.forward(&node, caller.role, Request::Rooms).await
 }
 
 async fn command(

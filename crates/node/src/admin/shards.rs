@@ -7,13 +7,16 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use ticketing_core::channels::inspect::{
-    ClientStatus, Expiry, ForceReleaseResult, GrantFilter, LockFilter, LockStatus, ShardQuery,
+    ClientStatus, Expiry, ForceReleaseResult, GrantFilter, LockFilter, LockStatus, RoomEdit,
+    ShardQuery,
 };
 use ticketing_core::channels::messages::ToShard;
 use ticketing_core::channels::{Sender, shard_of};
 use ticketing_core::locks::key_hash;
 use ticketing_core::metrics::cluster_view::ClusterView;
+use ticketing_core::rooms::RoomResult;
 
+use super::rooms::Rooms;
 use crate::limits::EVENTS_KEPT;
 
 /// The admin server's handle to the shards.
@@ -88,6 +91,34 @@ impl Shards {
         Some(all)
     }
 
+    /// Returns `None` if a shard does not reply in time.
+    #[must_use]
+    pub fn rooms(&self, within: Duration) -> Option<Rooms> {
+        let mut rooms = self.query_all(|reply| ShardQuery::Rooms { reply }, within)?;
+        rooms.sort_by(|a, b| a.name.cmp(&b.name));
+        Some(Rooms { rooms })
+    }
+
+    /// Returns `None` if the outcome is unknown.
+    pub(super) fn edit_room(
+        &self,
+        name: &str,
+        edit: &RoomEdit,
+        within: Duration,
+    ) -> Option<RoomResult> {
+        let make_query = |reply| ShardQuery::EditRoom {
+            name: name.to_owned(),
+            edit: edit.clone().into(),
+            reply,
+        };
+        query(self.owner_of(name.as_bytes()), make_query, within)?.pop()
+    }
+
+    fn owner_of(&self, key: &[u8]) -> &[Sender<ToShard>] {
+        let shard = usize::from(shard_of(key_hash(self.key_seed, key), self.to_shards.len()));
+        &self.to_shards[shard..=shard]
+    }
+
     /// Sends a query to every shard and concatenates the replies.
     fn query_all<T>(
         &self,
@@ -107,11 +138,7 @@ impl Shards {
     ) -> Option<ForceReleaseResult> {
         use ForceReleaseResult::Released;
         let shards = match wanted {
-            GrantFilter::One { key, .. } => {
-                let shard =
-                    usize::from(shard_of(key_hash(self.key_seed, key), self.to_shards.len()));
-                &self.to_shards[shard..=shard]
-            }
+            GrantFilter::One { key, .. } => self.owner_of(key),
             GrantFilter::All { .. } => &self.to_shards,
         };
         let make_query = |reply| ShardQuery::Release {

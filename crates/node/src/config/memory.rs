@@ -12,6 +12,7 @@ use ticketing_core::limits::{
     DISPATCH_BACKLOG_BYTES, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES, RECENT_BYTES,
 };
 use ticketing_core::locks::TableLimits;
+use ticketing_core::rooms::limits::{NUMBER_BYTES, NUMBERS_MAX, NUMBERS_PER_QUEUED_REQUEST};
 use ticketing_core::shard::ShardLimits;
 use ticketing_raftlog::limits::{MAX_UNPERSISTED_BYTES, MAX_VOTERS};
 
@@ -35,8 +36,8 @@ const RESERVE_BYTES: u64 = PROCESS_BYTES
 const RESERVE_BYTES_PER_SHARD: u64 = MIB + WINDOWS_BYTES_PER_SHARD;
 /// The windows get this in addition to their share, so that a small node still forwards in batches.
 const WINDOWS_BYTES_PER_SHARD: u64 = MIB;
-/// The least sixteenth of the usable memory, for each shard. It has space for 384 locks and 170 waiters.
-const SIXTEENTH_BYTES_MIN: u64 = 64 << 10;
+/// The least unit of the usable memory, for each shard. It has space for 384 locks and 170 waiters.
+const UNIT_BYTES_MIN: u64 = 64 << 10;
 /// With less memory for each executor, deep io_uring rings would take over 3% of it.
 const DEEP_RINGS_BYTES_MIN: u64 = 48 * MIB;
 
@@ -47,12 +48,14 @@ const TLS_BYTES: u64 = 72 << 10;
 /// The least `SO_RCVBUF` and `SO_SNDBUF`. The kernel doubles each.
 const SOCKET_BUFFER_BYTES_MIN: u64 = 16 << 10;
 
-/// Sixteenths of the usable memory.
+/// The usable memory is divided into equal units, of which each limit gets this many.
 const LOCKS_SHARE: u64 = 6;
 const WAITERS_SHARE: u64 = 4;
 const CONNECTIONS_SHARE: u64 = 4;
 const WINDOWS_SHARE: u64 = 1;
 const OUTPUT_SHARE: u64 = 1;
+/// Only up to the memory for [`NUMBERS_MAX`].
+const ROOMS_SHARE: u64 = 1;
 
 /// A node's limits, with the defaults lowered to fit its memory.
 #[derive(Clone, Copy, Debug)]
@@ -129,6 +132,12 @@ impl MemoryBudget {
             .max(u64::from(self.locks_per_shard()) * self.shards)
     }
 
+    /// The limit on the numbers of all waiting rooms.
+    #[must_use]
+    pub fn room_numbers(&self) -> u64 {
+        self.room_numbers_fit().min(self.written.room_numbers)
+    }
+
     /// The connections, acquires and locks with which a credential cannot crowd out the others, even if
     /// all its keys are on one shard. The longest key set counts as three waiters.
     pub(super) fn credential_shares(&self) -> [u64; 3] {
@@ -159,6 +168,10 @@ impl MemoryBudget {
         let window_keys = (windows_bytes / self.windows_bytes(1)) as usize;
         let window_keys = window_keys.clamp(*WINDOW_KEYS.start(), *WINDOW_KEYS.end());
         shard.scale(table, table.waiters_total.max(fit), window_keys);
+        shard.rooms.numbers = self.room_numbers();
+        let queued =
+            self.room_numbers_fit().min(NUMBERS_MAX) / NUMBERS_PER_QUEUED_REQUEST / self.shards;
+        shard.rooms.queued_requests = shard.rooms.queued_requests.min(queued as usize);
         // Unwritten replies may take twice this limit, and idle tables of requests take it once.
         shard.output_bytes_total = (self.share_bytes(OUTPUT_SHARE) / 3 / self.shards) as usize;
     }
@@ -213,7 +226,7 @@ impl MemoryBudget {
         Err(format!(
             "this configuration needs {} MiB of memory under the worst client load, but {} {} MiB; \
              give the node more memory{}{}",
-            self.needed_bytes(self.sixteenth_bytes_min()).div_ceil(MIB),
+            self.needed_bytes(self.unit_bytes_min()).div_ceil(MIB),
             if self.is_cgroup {
                 "the cgroup allows"
             } else {
@@ -237,15 +250,15 @@ impl MemoryBudget {
     }
 
     fn fits(&self) -> bool {
-        self.needed_bytes(self.sixteenth_bytes_min()) <= self.limit_bytes
+        self.needed_bytes(self.unit_bytes_min()) <= self.limit_bytes
     }
 
-    fn sixteenth_bytes_min(&self) -> u64 {
-        SIXTEENTH_BYTES_MIN * self.shards
+    fn unit_bytes_min(&self) -> u64 {
+        UNIT_BYTES_MIN * self.shards
     }
 
     /// The worst case with shares of this size. A setting or a minimum can exceed its share.
-    fn needed_bytes(&self, sixteenth_bytes: u64) -> u64 {
+    fn needed_bytes(&self, unit_bytes: u64) -> u64 {
         let on_all_shards = |written: Option<u32>| u64::from(written.unwrap_or(0)) * self.shards;
         let connections = u64::from(self.written.connections.unwrap_or(CONNECTIONS_MIN));
         let parts = [
@@ -264,15 +277,19 @@ impl MemoryBudget {
                     .saturating_sub(WINDOWS_BYTES_PER_SHARD * self.shards),
             ),
             (OUTPUT_SHARE, 0),
+            (
+                0,
+                (ROOMS_SHARE * unit_bytes).min(NUMBERS_MAX * NUMBER_BYTES),
+            ),
         ];
-        let parts = parts.map(|(share, least)| least.max(share * sixteenth_bytes));
+        let parts = parts.map(|(share, least)| least.max(share * unit_bytes));
         // A quarter is left for the log's pages and for fragmentation.
         RESERVE_BYTES + RESERVE_BYTES_PER_SHARD * self.shards + parts.iter().sum::<u64>() * 4 / 3
     }
 
     /// Bisects for the largest shares that fit, so that the defaults make way for a raised setting.
-    fn share_bytes(&self, sixteenths: u64) -> u64 {
-        let (mut low, mut high) = (self.sixteenth_bytes_min(), self.limit_bytes);
+    fn share_bytes(&self, units: u64) -> u64 {
+        let (mut low, mut high) = (self.unit_bytes_min(), self.limit_bytes);
         while low + 1 < high {
             let middle = low.midpoint(high);
             match self.needed_bytes(middle) <= self.limit_bytes {
@@ -280,11 +297,15 @@ impl MemoryBudget {
                 false => high = middle,
             }
         }
-        low * sixteenths
+        low * units
     }
 
     fn windows_bytes(&self, window_keys: usize) -> u64 {
         self.shards * self.shards * window_keys as u64 * WINDOW_KEY_BYTES
+    }
+
+    fn room_numbers_fit(&self) -> u64 {
+        self.share_bytes(ROOMS_SHARE) / NUMBER_BYTES
     }
 
     fn waiters_fit(&self) -> u64 {

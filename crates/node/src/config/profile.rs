@@ -46,6 +46,7 @@ impl Config {
         let mut profile = Builder {
             profile: Profile {
                 locks_capacity: Some(memory.locks_capacity()),
+                numbers_capacity: Some(memory.room_numbers()),
                 ..Profile::default()
             },
             cluster_id,

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use ticketing_core::rooms::RoomLimits;
 use ticketing_diagnostics::overrides::OVERRIDES_VARIABLE;
 use ticketing_raftlog::raft::Timing;
 use toml::Spanned;
@@ -119,6 +120,9 @@ section! {
         output_bytes: u32 = limits::OUTPUT_BYTES;
         backlog_wait_ms: u64 = limits::BACKLOG_WAIT_MAX.as_millis();
         stalled_write_ms: u64 = limits::STALLED_WRITE.as_millis();
+        room_presence_ms: u64 = RoomLimits::DEFAULT.presence_ms;
+        room_first_presence_ms: u64 = RoomLimits::DEFAULT.first_presence_ms;
+        room_numbers: u64 = RoomLimits::DEFAULT.numbers;
         shutdown_timeout_ms: u64 = limits::SHUTDOWN_TIMEOUT.as_millis();
     }
 }

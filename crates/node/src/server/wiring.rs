@@ -14,6 +14,7 @@ use ticketing_core::metrics::cluster_view::ClusterView;
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
 use ticketing_core::peers;
 use ticketing_core::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
+use ticketing_core::rooms::RoomLimits;
 use ticketing_core::shard::{self, ShardLimits, Start};
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
 use ticketing_raftlog::Opened;
@@ -351,6 +352,11 @@ fn shard_limits(config: &Config) -> ShardLimits {
         backlog_wait_ms: config.limits.backlog_wait_ms,
         stalled_write_ms: config.limits.stalled_write_ms,
         shutdown_timeout_ms: config.limits.shutdown_timeout_ms,
+        rooms: RoomLimits {
+            presence_ms: config.limits.room_presence_ms,
+            first_presence_ms: config.limits.room_first_presence_ms,
+            ..RoomLimits::DEFAULT
+        },
         ..ShardLimits::default()
     }
 }

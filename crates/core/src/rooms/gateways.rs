@@ -1,0 +1,53 @@
+//! Detects outages: times at which no gateway could have passed on a visitor's poll.
+//!
+//! Each connection vouches for the time between its first and its last request. A new connection
+//! says nothing about the time before it, so even a quick restart of all gateways is an outage.
+
+use super::limits::GATEWAY_SILENCE_MS;
+
+/// Further connections are served too, but do not vouch until one of these has ended.
+const CONNECTIONS_TRACKED: usize = 64;
+
+#[derive(Debug, Default)]
+pub(super) struct Gateways {
+    connections: Vec<Connection>,
+    /// `None` until the first request.
+    served_until_ms: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    id: u64,
+    first_ms: u64,
+    last_ms: u64,
+}
+
+impl Gateways {
+    /// Visitors could poll from the end of the last outage until this time. Only that counts toward
+    /// their absence.
+    pub fn served_until_ms(&self) -> u64 {
+        self.served_until_ms.unwrap_or(0)
+    }
+
+    /// Records a request, and returns whether it ends an outage.
+    pub fn heard(&mut self, now_ms: u64, id: u64) -> bool {
+        let is_recent = |at_ms| now_ms <= at_ms + GATEWAY_SILENCE_MS;
+        let ends_outage = !self.served_until_ms.is_some_and(is_recent);
+        let mut vouches = ends_outage;
+        self.connections.retain(|it| is_recent(it.last_ms));
+        if let Some(connection) = self.connections.iter_mut().find(|it| it.id == id) {
+            connection.last_ms = now_ms;
+            vouches |= Some(connection.first_ms) <= self.served_until_ms;
+        } else if self.connections.len() < CONNECTIONS_TRACKED {
+            self.connections.push(Connection {
+                id,
+                first_ms: now_ms,
+                last_ms: now_ms,
+            });
+        }
+        if vouches {
+            self.served_until_ms = Some(now_ms);
+        }
+        ends_outage
+    }
+}

@@ -1,0 +1,36 @@
+//! Waiting rooms: a visitor takes a number, and waits until it is called
+//! (`docs/adr/0029-waiting-rooms.md`).
+//!
+//! [`RoomTable`] is a sans-IO state machine beside a shard's lock table. Each room has two parts:
+//!
+//! - The *record* is replicated, and changes only when a [`RoomCommand`] is applied. It has the
+//!   settings, and says which numbers were issued and when the session of each called one ends.
+//! - The *caller* exists only on the leader. It tracks which numbers are present, and decides which
+//!   to issue and to call. It has at most one command in flight, which batches all that arrived
+//!   during the previous one.
+//!
+//! Every reply is read from the record, so a visitor learns only what has committed.
+
+mod activity;
+mod caller;
+mod command;
+mod gateways;
+pub mod limits;
+mod pacing;
+mod page;
+mod presence;
+mod quota;
+mod record;
+mod settings;
+mod snapshot;
+mod table;
+mod types;
+
+pub use activity::Activity;
+pub use command::{Header, InvalidRoomCommand, RoomCommand, RoomOperation, Update};
+pub use limits::RoomLimits;
+pub use quota::Quota;
+pub use settings::{Change, Settings};
+pub use snapshot::{RoomCapture, commands_in_chunk};
+pub use table::RoomTable;
+pub use types::{Now, Rejection, RoomOutputs, RoomResult, RoomStatus};

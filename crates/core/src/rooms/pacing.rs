@@ -1,0 +1,72 @@
+//! Paces calls with a token bucket, and first entries with the generic cell rate algorithm.
+
+use super::limits::{BURST_MS, HOLD_MS_MAX};
+use crate::bug;
+
+/// Each millisecond earns `rate_per_min` credits.
+const CREDITS_PER_CALL: u64 = 60_000;
+/// The time between first entries at a rate of 1 per minute, so they may come at 1.5 times the rate.
+const ENTRY_INTERVAL_US: u64 = 40_000_000;
+
+#[derive(Debug)]
+pub(super) struct Pacing {
+    rate_per_min: u64,
+    credits: u64,
+    counted_at_ms: u64,
+    next_entry_us: u64,
+}
+
+impl Pacing {
+    /// Starts without credit, because the previous leader may have just spent it.
+    pub fn new(now_ms: u64, rate_per_min: u32) -> Self {
+        Self {
+            rate_per_min: rate_per_min.into(),
+            credits: 0,
+            counted_at_ms: now_ms,
+            next_entry_us: 0,
+        }
+    }
+
+    pub fn fill(&mut self) {
+        self.credits = u64::MAX;
+    }
+
+    pub fn set_rate(&mut self, now_ms: u64, rate_per_min: u32) {
+        self.spend(now_ms, 0);
+        // The entries that are scheduled take less time at a higher rate.
+        let backlog_us = self.next_entry_us.saturating_sub(now_ms * 1_000);
+        let scaled_us = backlog_us * self.rate_per_min / u64::from(rate_per_min);
+        self.next_entry_us = now_ms * 1_000 + backlog_us.min(scaled_us);
+        self.rate_per_min = rate_per_min.into();
+    }
+
+    pub fn calls_allowed(&self, now_ms: u64) -> u64 {
+        self.credits_at(now_ms) / CREDITS_PER_CALL
+    }
+
+    pub fn spend(&mut self, now_ms: u64, calls: u64) {
+        self.credits = self.credits_at(now_ms) - calls * CREDITS_PER_CALL;
+        self.counted_at_ms = now_ms;
+    }
+
+    /// Schedules a first entry, and returns how long it must be held. A burst of calls that are
+    /// collected at once is not held.
+    pub fn schedule_entry(&mut self, now_ms: u64) -> u64 {
+        let latest_ms = now_ms + BURST_MS + HOLD_MS_MAX;
+        let due_us = self.next_entry_us.clamp(now_ms * 1_000, latest_ms * 1_000);
+        self.next_entry_us = due_us + ENTRY_INTERVAL_US / self.rate_per_min;
+        (due_us / 1_000).saturating_sub(now_ms + BURST_MS)
+    }
+
+    fn credits_at(&self, now_ms: u64) -> u64 {
+        let burst_ms = if bug::HoardsRate.injected() {
+            60_000
+        } else {
+            BURST_MS
+        };
+        let earned = now_ms.saturating_sub(self.counted_at_ms) * self.rate_per_min;
+        // Rounds the burst up to whole calls, and loses no fraction of a call between two heartbeats.
+        let credits_max = burst_ms * self.rate_per_min + CREDITS_PER_CALL - 1;
+        self.credits.saturating_add(earned).min(credits_max)
+    }
+}

@@ -1,0 +1,61 @@
+//! Rooms in a snapshot. Each chunk has commands that rebuild one room, or continue to do so.
+
+use bytes::Buf as _;
+
+use super::command::{InvalidRoomCommand, RoomCommand};
+use super::record::Record;
+
+/// Starts a room's chunk. A chunk of locks starts with a fencing token, which is never 0.
+const MARKER: [u8; 8] = [0; 8];
+/// Bounds a chunk to 112 KiB, and the time that a shard spends on it.
+const COMMANDS_PER_CHUNK: u32 = 16;
+
+/// A shard's rooms at one log index, which remain to be written.
+#[derive(Debug, Default)]
+pub struct RoomCapture {
+    records: Vec<Record>,
+    /// Whether the header of the last record is written.
+    has_begun: bool,
+}
+
+impl RoomCapture {
+    pub(super) fn new(records: Vec<Record>) -> Self {
+        Self {
+            records,
+            has_begun: false,
+        }
+    }
+
+    /// Returns the number of commands in the next chunk, and its bytes.
+    pub fn next_chunk(&mut self) -> Option<(u32, Vec<u8>)> {
+        let record = self.records.last_mut()?;
+        let header = (!self.has_begun).then(|| record.header_command());
+        let commands = header
+            .into_iter()
+            .chain(std::iter::from_fn(|| record.take_page_command()));
+        let (mut count, mut bytes, mut payload) = (0, MARKER.to_vec(), Vec::new());
+        for command in commands.take(COMMANDS_PER_CHUNK as usize) {
+            command.encode(&mut payload);
+            bytes.extend((payload.len() as u16).to_le_bytes());
+            bytes.append(&mut payload);
+            count += 1;
+        }
+        self.has_begun = self.records.pop_if(|it| it.page_count() == 0).is_none();
+        Some((count, bytes))
+    }
+}
+
+/// The commands of a room's chunk, up to the first error. `None` for a chunk of locks.
+pub fn commands_in_chunk(
+    chunk: &[u8],
+) -> Option<impl Iterator<Item = Result<RoomCommand, InvalidRoomCommand>>> {
+    let mut rest = chunk.strip_prefix(&MARKER)?;
+    Some(std::iter::from_fn(move || {
+        (!rest.is_empty()).then(|| split_command(&mut rest).inspect_err(|_| rest = &[]))
+    }))
+}
+
+fn split_command(input: &mut &[u8]) -> Result<RoomCommand, InvalidRoomCommand> {
+    let len = input.try_get_u16_le()?.into();
+    RoomCommand::decode(input.split_off(..len).ok_or(InvalidRoomCommand("length"))?)
+}

@@ -1,0 +1,364 @@
+//! The rooms of one shard.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ticketing_protocol::extension::{RoomReply, RoomRequest};
+
+use super::caller::{Caller, Queued, Visit};
+use super::command::{Header, RoomCommand, RoomOperation};
+use super::limits::{RoomLimits, SWEEP_INTERVAL_MS};
+use super::quota::{Quota, Share};
+use super::record::Record;
+use super::settings::Change;
+use super::snapshot::RoomCapture;
+use super::types::{Now, Rejection, RoomOutputs, RoomResult, RoomStatus};
+use crate::bug;
+
+/// How far operators' commands may exceed [`RoomLimits::queued_requests`], so that no crowd locks them out.
+const OPERATOR_RESERVE: usize = 64;
+
+/// After any inputs, call [`Self::advance`] if [`Self::next_deadline_ms`] has come. `R` identifies the
+/// sender of a request.
+#[derive(Debug)]
+pub struct RoomTable<R> {
+    limits: RoomLimits,
+    quota: Arc<Quota>,
+    rooms: BTreeMap<Box<[u8]>, Room<R>>,
+    /// The creations in flight, by name.
+    creating: BTreeMap<String, (R, Share)>,
+    is_leader: bool,
+    /// The weight of the callers' requests that have no reply yet.
+    backlog: usize,
+    has_work: bool,
+    sweep_at_ms: u64,
+}
+
+#[derive(Debug)]
+struct Room<R> {
+    record: Record,
+    share: Share,
+    /// Present exactly on the leader.
+    caller: Option<Box<Caller<R>>>,
+}
+
+impl<R> RoomTable<R> {
+    /// Creates a follower's empty table.
+    pub fn new(limits: RoomLimits, quota: Arc<Quota>) -> Self {
+        Self {
+            limits,
+            quota,
+            rooms: BTreeMap::new(),
+            creating: BTreeMap::new(),
+            is_leader: false,
+            backlog: 0,
+            has_work: false,
+            sweep_at_ms: 0,
+        }
+    }
+
+    /// Starts to serve. All commands of earlier terms must be applied.
+    pub fn lead(&mut self, now_ms: u64) {
+        assert!(!self.is_leader, "the previous term has not ended");
+        self.is_leader = true;
+        for room in self.rooms.values_mut() {
+            room.caller = Some(Caller::new(now_ms, &room.record, self.limits, false).into());
+        }
+    }
+
+    /// Rejects all pending requests. Does nothing on a follower.
+    pub fn step_down(&mut self, out: &mut RoomOutputs<R>) {
+        (self.is_leader, self.backlog) = (false, 0);
+        out.commands.clear();
+        for (sender, _) in std::mem::take(&mut self.creating).into_values() {
+            out.replies.push((sender, Err(Rejection::Unknown)));
+        }
+        for room in self.rooms.values_mut() {
+            if let Some(mut caller) = room.caller.take() {
+                caller.abort(out);
+                room.share.set_pages(room.record.page_count());
+            }
+        }
+    }
+
+    /// Handles a gateway's request. `connection` differs between connections.
+    pub fn request(
+        &mut self,
+        now: Now,
+        name: &[u8],
+        connection: u64,
+        request: RoomRequest<&str>,
+        sender: R,
+        out: &mut RoomOutputs<R>,
+    ) {
+        let Some(Room {
+            record,
+            caller: Some(caller),
+            ..
+        }) = self.rooms.get_mut(name)
+        else {
+            return out.replies.push((sender, self.not_served()));
+        };
+        // A gateway that only passes on a shop's commands may have no listener for visitors.
+        if !matches!(request, RoomRequest::Close { .. } | RoomRequest::Reopen) {
+            caller.heard(now.ms, record, connection);
+            self.has_work |= caller.is_ready_to_propose();
+        }
+        let (header, backlog_max) = (record.header(), self.limits.queued_requests);
+        let set_closed = |is_closed, message| {
+            Queued::Change(Box::new(Change {
+                is_closed: Some(is_closed),
+                message,
+                ..Change::default()
+            }))
+        };
+        let queued = match request {
+            RoomRequest::Heartbeat => return out.replies.push((sender, Ok(record.info(now)))),
+            RoomRequest::Join { room_id } | RoomRequest::Poll { room_id, .. }
+                if room_id != header.id && !bug::IgnoresRoomId.injected() =>
+            {
+                return out.replies.push((sender, Ok(RoomReply::NotFound)));
+            }
+            RoomRequest::Join { .. } => Queued::Join,
+            RoomRequest::Poll {
+                number, issued_s, ..
+            } => {
+                let visit = Visit { number, issued_s };
+                let (is_next, reply) = caller.poll(now, record, visit);
+                let is_unknown =
+                    number > header.issued && !bug::StaleLeaderExpiresNumber.injected();
+                if !(is_unknown || is_next && self.backlog < backlog_max) {
+                    return out.replies.push((sender, Ok(reply)));
+                }
+                Queued::Visit(visit)
+            }
+            RoomRequest::Close { message } => set_closed(true, Some(message.to_owned())),
+            RoomRequest::Reopen => set_closed(false, None),
+        };
+        self.enqueue(name, queued, backlog_max, sender, out);
+    }
+
+    /// The name and the settings must be valid.
+    pub fn create(&mut self, name: &str, header: Header, sender: R, out: &mut RoomOutputs<R>) {
+        let rejection = if !self.is_leader {
+            Rejection::NotLeader
+        } else if self.rooms.contains_key(name.as_bytes()) {
+            Rejection::Exists
+        } else if self.creating.contains_key(name) {
+            Rejection::Busy
+        } else if let Some(share) = Share::try_new(&self.quota, self.limits.numbers) {
+            self.creating.insert(name.to_owned(), (sender, share));
+            let (name, operation) = (name.to_owned(), RoomOperation::Create(header));
+            return out.commands.push(RoomCommand {
+                name,
+                clock_ms: 0,
+                operation,
+            });
+        } else {
+            Rejection::NoCapacity
+        };
+        out.replies.push((sender, Err(rejection)));
+    }
+
+    /// The change must be [valid](Change::check).
+    pub fn change(&mut self, name: &str, change: Change, sender: R, out: &mut RoomOutputs<R>) {
+        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
+        self.enqueue(
+            name.as_bytes(),
+            Queued::Change(change.into()),
+            backlog_max,
+            sender,
+            out,
+        );
+    }
+
+    pub fn delete(&mut self, name: &str, sender: R, out: &mut RoomOutputs<R>) {
+        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
+        self.enqueue(name.as_bytes(), Queued::Delete, backlog_max, sender, out);
+    }
+
+    /// May be in the past.
+    #[inline]
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        (self.is_leader && !self.rooms.is_empty()).then_some(if self.has_work {
+            0
+        } else {
+            self.sweep_at_ms
+        })
+    }
+
+    /// Proposes the commands that are due. Unless the log `has_space`, no number is issued or called.
+    pub fn advance(&mut self, now: Now, has_space: bool, out: &mut RoomOutputs<R>) {
+        let is_sweep_due = now.ms >= self.sweep_at_ms;
+        if is_sweep_due {
+            self.sweep_at_ms = now.ms + SWEEP_INTERVAL_MS;
+        }
+        self.has_work = false;
+        for Room {
+            record,
+            share,
+            caller,
+        } in self.rooms.values_mut()
+        {
+            let Some(caller) = caller else { return };
+            if is_sweep_due {
+                caller.request_sweep();
+            }
+            if caller.is_ready_to_propose() {
+                self.backlog -= caller.backlog();
+                caller.propose(now, record, share, has_space, out);
+                self.backlog += caller.backlog();
+            }
+        }
+    }
+
+    /// Applies a committed command, or one from a snapshot.
+    pub fn apply(&mut self, now: Now, command: &RoomCommand, out: &mut RoomOutputs<R>) {
+        let name = command.name.as_bytes();
+        let Some(room) = self.rooms.get_mut(name) else {
+            if let RoomOperation::Create(header) = &command.operation {
+                let record = Record::new(
+                    now.ms,
+                    command.name.clone(),
+                    command.clock_ms,
+                    header.clone(),
+                );
+                self.insert(now, record, out);
+            }
+            return;
+        };
+        if let Some(caller) = &room.caller {
+            assert!(
+                caller.in_flight() == Some(command),
+                "a leader applies only its own commands"
+            );
+            self.backlog -= caller.backlog();
+        }
+        match &command.operation {
+            RoomOperation::Create(_) => {}
+            RoomOperation::Page { index, ends_s } => room.record.restore_page(*index, ends_s),
+            RoomOperation::Update(update) => {
+                room.record.update(command.clock_ms, update);
+                if let Some(caller) = &mut room.caller {
+                    caller.committed(now, &room.record, update, out);
+                    self.backlog += caller.backlog();
+                    self.has_work |= caller.is_ready_to_propose();
+                } else {
+                    room.record.set_clock(now.ms, command.clock_ms);
+                }
+            }
+            RoomOperation::Delete => {
+                if let Some(caller) = room.caller.take() {
+                    caller.deleted(now, &room.record, out);
+                }
+                return drop(self.rooms.remove(name));
+            }
+        }
+        room.share.set_pages(room.record.page_count());
+    }
+
+    /// Removes all rooms, because a snapshot from the leader follows.
+    pub fn reset(&mut self, out: &mut RoomOutputs<R>) {
+        self.step_down(out);
+        self.rooms.clear();
+    }
+
+    /// The current records, for a snapshot.
+    pub fn capture(&self) -> RoomCapture {
+        RoomCapture::new(self.rooms.values().map(|it| it.record.clone()).collect())
+    }
+
+    /// The rooms' part of the state hash, which does not depend on how they are sharded.
+    pub fn state_sum(&self) -> u128 {
+        self.rooms
+            .values()
+            .map(|it| it.record.hash())
+            .fold(0, u128::wrapping_add)
+    }
+
+    /// The updates and deletions that are proposed and not yet applied.
+    pub fn in_flight(&self) -> impl Iterator<Item = &RoomCommand> {
+        self.rooms
+            .values()
+            .filter_map(|it| it.caller.as_ref()?.in_flight())
+    }
+
+    /// Sorted by name.
+    pub fn status(&self, now: Now) -> Vec<RoomStatus> {
+        self.rooms.values().map(|it| it.status(now)).collect()
+    }
+
+    fn insert(&mut self, now: Now, record: Record, out: &mut RoomOutputs<R>) {
+        let mut share = match self.creating.remove(record.name()) {
+            Some((sender, share)) => {
+                out.replies.push((sender, Ok(record.info(now))));
+                share
+            }
+            None => Share::new(&self.quota),
+        };
+        share.set_pages(0);
+        let caller = self
+            .is_leader
+            .then(|| Caller::new(now.ms, &record, self.limits, true).into());
+        self.rooms.insert(
+            record.name().as_bytes().into(),
+            Room {
+                record,
+                share,
+                caller,
+            },
+        );
+    }
+
+    fn enqueue(
+        &mut self,
+        name: &[u8],
+        request: Queued,
+        backlog_max: usize,
+        sender: R,
+        out: &mut RoomOutputs<R>,
+    ) {
+        match self.rooms.get_mut(name).and_then(|it| it.caller.as_mut()) {
+            None => out.replies.push((sender, self.not_served())),
+            Some(_) if self.backlog >= backlog_max => {
+                out.replies.push((sender, Err(Rejection::Busy)))
+            }
+            Some(caller) => {
+                self.backlog += request.weight();
+                caller.enqueue(sender, request);
+                self.has_work |= caller.is_ready_to_propose();
+            }
+        }
+    }
+
+    fn not_served(&self) -> RoomResult {
+        match self.is_leader {
+            true => Ok(RoomReply::NotFound),
+            false => Err(Rejection::NotLeader),
+        }
+    }
+}
+
+impl<R> Room<R> {
+    fn status(&self, now: Now) -> RoomStatus {
+        let header @ Header { settings, .. } = self.record.header();
+        let opens_at = UNIX_EPOCH + Duration::from_millis(settings.opens_at_unix_ms);
+        RoomStatus {
+            name: self.record.name().to_owned(),
+            state: settings.state_name(now.unix_ms).to_owned(),
+            rate_per_min: settings.rate_per_min,
+            session_s: settings.session_s,
+            opens_at: (opens_at > UNIX_EPOCH)
+                .then(|| humantime::format_rfc3339_seconds(opens_at).to_string()),
+            message: settings.message.clone(),
+            issued: header.issued,
+            called: header.called,
+            highest_called: header.highest_called,
+            activity: self
+                .caller
+                .as_ref()
+                .map(|it| it.activity(now.ms, &self.record)),
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Connects the room table to the gateways' connections, the admin server and the log.
+//!
+//! A room's requests share the flow control between shards with those for locks. They bypass load
+//! shedding and the credentials' limits, so that a crowd uses up neither.
+
+use std::sync::mpsc::SyncSender;
+
+use ticketing_protocol::Reply;
+use ticketing_protocol::extension::{RoomReply, RoomRequest};
+
+use super::connection::{InFlight, ReplyFormat};
+use super::{ConnectionId, Shard};
+use crate::channels::inspect::RoomEdit;
+use crate::channels::messages::RoomMessage;
+use crate::locks::{LockReply, Refusal, shard_of};
+use crate::rooms::{Now, Rejection, RoomCommand, RoomResult};
+
+/// The receiver of a room's reply.
+#[derive(Debug)]
+pub(super) enum Sender {
+    Gateway {
+        shard: u16,
+        connection: ConnectionId,
+        request_id: u64,
+    },
+    Operator(SyncSender<RoomResult>),
+}
+
+impl Shard {
+    /// See [`crate::rooms::RoomTable::in_flight`].
+    pub fn room_commands_in_flight(&self) -> impl Iterator<Item = &RoomCommand> {
+        self.rooms.in_flight()
+    }
+
+    /// Starts a gateway's request, on the shard that holds its connection.
+    pub(super) fn on_room_request(
+        &mut self,
+        connection: ConnectionId,
+        request_id: u64,
+        name: &[u8],
+        request: RoomRequest<&str>,
+    ) {
+        if let Some(code) = self.denial(connection, |it| it.allows(name)) {
+            return self.reply(connection, Reply::Error { request_id, code });
+        }
+        let shard = shard_of(self.hash(name), self.to_shards.len());
+        let in_flight = InFlight {
+            request_id,
+            shard,
+            format: ReplyFormat::Room,
+            arrived_us: self.now_us as u32,
+        };
+        self.connections.begin_request(connection, in_flight);
+        self.use_window(shard, 1);
+        if shard == self.setup.id {
+            return self.execute_in_room(shard, connection, request_id, name, request);
+        }
+        let (name, request) = (name.into(), request.convert());
+        self.to_shards[usize::from(shard)].room_message(RoomMessage::Request {
+            connection,
+            request_id,
+            name,
+            request,
+        });
+    }
+
+    pub(super) fn on_room_message(&mut self, from: u16, message: RoomMessage) {
+        let owed = &mut self.to_shards[usize::from(from)].owed;
+        match message {
+            RoomMessage::Request {
+                connection,
+                request_id,
+                name,
+                request,
+            } => {
+                owed.keys += 1;
+                self.execute_in_room(from, connection, request_id, &name, request.convert());
+            }
+            RoomMessage::Reply {
+                connection,
+                request_id,
+                reply,
+            } => {
+                owed.messages += 1;
+                self.deliver_from_room(connection, request_id, &reply);
+            }
+        }
+    }
+
+    pub(super) fn edit_room(&mut self, name: &str, edit: RoomEdit, reply: SyncSender<RoomResult>) {
+        let (sender, out) = (Sender::Operator(reply), &mut self.room_outputs);
+        match edit {
+            RoomEdit::Create(header) => self.rooms.create(name, header, sender, out),
+            RoomEdit::Change(change) => self.rooms.change(name, change, sender, out),
+            RoomEdit::Delete => self.rooms.delete(name, sender, out),
+        }
+    }
+
+    pub(super) fn apply_to_room(&mut self, command: &RoomCommand) {
+        self.rooms
+            .apply(self.room_time(), command, &mut self.room_outputs);
+    }
+
+    /// Ends the rooms' turn.
+    pub(super) fn advance_rooms(&mut self) {
+        if self.setup.flags.shutdown_requested() {
+            // The gateways repeat their requests at the next leader.
+            self.rooms.step_down(&mut self.room_outputs);
+        } else if self
+            .rooms
+            .next_deadline_ms()
+            .is_some_and(|it| it <= self.now_ms())
+        {
+            let has_space = self.setup.flags.log_refusal().is_none();
+            self.rooms
+                .advance(self.room_time(), has_space, &mut self.room_outputs);
+        }
+        if self.room_outputs.commands.is_empty() && self.room_outputs.replies.is_empty() {
+            return;
+        }
+        let outputs = std::mem::take(&mut self.room_outputs);
+        for command in outputs.commands {
+            self.outputs
+                .proposals
+                .push_encoded(|out| command.encode(out));
+        }
+        for (sender, result) in outputs.replies {
+            self.route_from_room(sender, result);
+        }
+    }
+
+    pub(super) fn room_time(&self) -> Now {
+        Now {
+            ms: self.now_ms(),
+            unix_ms: (self.setup.unix_ms)(),
+        }
+    }
+
+    fn execute_in_room(
+        &mut self,
+        shard: u16,
+        connection: ConnectionId,
+        request_id: u64,
+        name: &[u8],
+        request: RoomRequest<&str>,
+    ) {
+        let sender = Sender::Gateway {
+            shard,
+            connection,
+            request_id,
+        };
+        let unique = u64::from(shard) << 32 | u64::from(connection.generation);
+        self.rooms.request(
+            self.room_time(),
+            name,
+            unique,
+            request,
+            sender,
+            &mut self.room_outputs,
+        );
+    }
+
+    fn route_from_room(&mut self, sender: Sender, result: RoomResult) {
+        let (shard, connection, request_id) = match sender {
+            Sender::Gateway {
+                shard,
+                connection,
+                request_id,
+            } => (shard, connection, request_id),
+            // The admin server may have stopped waiting.
+            Sender::Operator(reply) => return drop(reply.try_send(result)),
+        };
+        if result == Ok(RoomReply::Full) {
+            self.setup.counters.refusals(Refusal::RoomNumbers).add(1);
+        }
+        let origin = connection.origin(shard, request_id);
+        match result {
+            Ok(reply) if shard == self.setup.id => {
+                self.deliver_from_room(connection, request_id, &reply)
+            }
+            Ok(reply) => self.to_shards[usize::from(shard)].room_message(RoomMessage::Reply {
+                connection,
+                request_id,
+                reply,
+            }),
+            Err(Rejection::Busy) => self
+                .outputs
+                .replies
+                .push((origin, LockReply::Busy(Refusal::RoomBacklog))),
+            // A gateway's requests are safe to repeat, also if their outcome is unknown.
+            Err(_) => self.outputs.replies.push((origin, LockReply::NotActive)),
+        }
+    }
+
+    fn deliver_from_room(&mut self, connection: ConnectionId, request_id: u64, reply: &RoomReply) {
+        self.connections.end_request(connection, request_id);
+        self.connections
+            .reply(connection, |out| reply.encode(request_id, out));
+    }
+}

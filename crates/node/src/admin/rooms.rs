@@ -1,0 +1,152 @@
+//! The waiting rooms' admin commands, listing and metrics.
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use serde::{Deserialize, Serialize};
+use ticketing_core::channels::admin::AdminResult;
+use ticketing_core::channels::inspect::RoomEdit;
+use ticketing_core::rooms::limits::ROOMS_MAX;
+use ticketing_core::rooms::{Change, Header, Rejection, RoomResult, RoomStatus, Settings};
+use ticketing_protocol::extension::{RoomReply, SigningKey, is_valid_room_name};
+use ticketing_protocol::limits::KEY_MAX_BYTES;
+
+/// The response of `/rooms`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Rooms {
+    /// Sorted by name.
+    pub rooms: Vec<RoomStatus>,
+}
+
+/// Validates a room's name.
+///
+/// # Errors
+/// A message that describes the expected format.
+pub fn room_name(name: &str) -> Result<String, String> {
+    match is_valid_room_name(name) {
+        true => Ok(name.to_owned()),
+        false => Err(format!(
+            "a room's name is part of a URL, so it must be 1 to {KEY_MAX_BYTES} ASCII letters, \
+             digits and -_.: with single slashes between them, such as shop/summer-tour"
+        )),
+    }
+}
+
+/// The error for a name that no room has.
+#[must_use]
+pub fn unknown_room(name: &str) -> String {
+    format!(
+        "there is no room \"{name}\"; `ticketing room status` lists the rooms, and \
+         `ticketing room create` adds one"
+    )
+}
+
+pub(super) fn creation(change: &Change) -> Result<RoomEdit, String> {
+    let rate_per_min = change.rate_per_min.ok_or("a new room needs rate_per_min")?;
+    change.check()?;
+    let mut key = SigningKey([0; 32]);
+    let id = getrandom::fill(&mut key.0)
+        .and_then(|()| getrandom::u64())
+        .map_err(|error| format!("cannot get random bytes from the kernel: {error}"))?;
+    Ok(RoomEdit::Create(Header::new(
+        id,
+        key,
+        Settings::new(rate_per_min).with(change),
+    )))
+}
+
+pub(super) fn admin_result(
+    name: &str,
+    result: &RoomResult,
+    leader_slot: Option<u8>,
+) -> AdminResult {
+    let refused = |message| AdminResult::Refused { message };
+    let later = |message: &str| AdminResult::Later {
+        message: message.to_owned(),
+    };
+    match result {
+        Ok(RoomReply::NotFound) => refused(unknown_room(name)),
+        Ok(_) => AdminResult::Accepted,
+        Err(Rejection::NotLeader) => AdminResult::NotLeader { leader_slot },
+        Err(Rejection::Unknown) => {
+            later("the leader changed before the command was known to have committed")
+        }
+        Err(Rejection::Busy) => later("earlier commands for rooms have not committed yet"),
+        Err(Rejection::Exists) => refused(format!(
+            "the room \"{name}\" exists already; change it with `ticketing room set`"
+        )),
+        Err(Rejection::NoCapacity) => refused(format!(
+            "the cluster has {ROOMS_MAX} rooms, or its memory for rooms is used up; remove a room \
+             with `ticketing room delete`"
+        )),
+    }
+}
+
+type OfRoom = fn(&RoomStatus) -> Option<u64>;
+
+const METRICS: [(&str, &str, MetricType, OfRoom); 9] = [
+    (
+        "room_open",
+        "1 if the room is neither scheduled, paused nor closed",
+        Gauge,
+        |it| Some((it.state == "open").into()),
+    ),
+    ("room_rate_per_minute", "The configured rate", Gauge, |it| {
+        Some(it.rate_per_min.into())
+    }),
+    ("room_issued", "Numbers issued", Counter, |it| {
+        Some(it.issued)
+    }),
+    ("room_called", "Numbers called", Counter, |it| {
+        Some(it.called)
+    }),
+    (
+        "room_waiting",
+        "Uncalled numbers that are present",
+        Gauge,
+        |it| Some(it.activity?.waiting),
+    ),
+    (
+        "room_absent",
+        "Uncalled numbers that have stopped polling",
+        Gauge,
+        |it| Some(it.activity?.absent),
+    ),
+    (
+        "room_called_per_minute",
+        "Numbers called in the last minute",
+        Gauge,
+        |it| Some(it.activity?.called_per_min),
+    ),
+    (
+        "room_entered_per_minute",
+        "Visitors that entered in the last minute",
+        Gauge,
+        |it| Some(it.activity?.entered_per_min),
+    ),
+    (
+        "room_wait_seconds",
+        "The mean wait of the visitors that entered in the last minute",
+        Gauge,
+        |it| it.activity?.wait_s,
+    ),
+];
+
+impl Collector for Rooms {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        for (name, help, kind, of) in METRICS {
+            let mut family = encoder.encode_descriptor(name, help, None, kind)?;
+            for (room, value) in self.rooms.iter().filter_map(|it| Some((it, of(it)?))) {
+                let labels = [("room", room.name.as_str())];
+                let metric = family.encode_family(&labels)?;
+                match kind {
+                    Counter => ConstCounter::new(value).encode(metric)?,
+                    _ => ConstGauge::new(value.cast_signed()).encode(metric)?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
