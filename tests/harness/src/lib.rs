@@ -19,6 +19,7 @@ mod ports;
 pub mod process;
 mod proxy;
 pub mod raw;
+pub mod room_proxy;
 mod server;
 mod time;
 pub mod usage;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use serde_json::{Value, json};
 use ticketing_harness::process::{dying_with_parent, ticketing};
+use ticketing_harness::room_proxy::nginx_config;
 use ticketing_harness::{
     Certificate, Gateway, Options, Ports, Process, Server, Signal, TIMEOUT, millis, wait_until,
 };
@@ -33,13 +34,7 @@ fn haproxy_without_checks() {
 #[test]
 #[ignore = "needs nginx: make system-test SUITE=proxies"]
 fn nginx() {
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    let paths = paths.map(|it| format!("{it}_temp_path .;")).concat();
-    let config = format!(
-        "daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
-         http {{ access_log off; {paths}\n{NGINX} }}"
-    );
-    restart_both_gateways("nginx -e stderr -p . -c", &config);
+    restart_both_gateways("nginx -e stderr -p . -c", &nginx_config(NGINX));
 }
 
 fn restart_both_gateways(proxy: &str, config: &str) {

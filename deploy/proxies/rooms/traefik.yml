@@ -1,0 +1,15 @@
+# The static configuration, for Traefik 3.7 or later (docs/guide/rooms.md).
+entryPoints:
+  web:
+    address: ":80"
+    asDefault: true
+  # ForwardAuth takes a single address, so Traefik balances the gateways behind this one. Keep it on loopback.
+  ticketing:
+    address: "127.0.0.1:8227"
+    forwardedHeaders:
+      trustedIPs: [127.0.0.1]
+      notAppendXForwardedFor: true
+
+providers:
+  file:
+    directory: /etc/ticketing-proxy/traefik

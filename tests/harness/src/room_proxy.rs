@@ -1,0 +1,157 @@
+//! Runs a real reverse proxy with the waiting room configuration from `deploy/proxies/rooms`.
+
+use std::fs;
+use std::io::BufReader;
+use std::net::SocketAddr;
+
+use tempfile::TempDir;
+
+use crate::gateway::Caller;
+use crate::process::{dying_with_parent, temp_dir};
+use crate::{Certificate, Ports, Process, raw, wait_until};
+
+const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/proxies/rooms");
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProxyKind {
+    Nginx,
+    Caddy,
+    Traefik,
+}
+
+/// What a proxy connects. Paths under `/static/` are exempt from the room.
+pub struct Routes<'a> {
+    pub room: &'a str,
+    pub shop: SocketAddr,
+    /// The visitor listeners.
+    pub gateways: [SocketAddr; 2],
+    /// The gateways' certificate, for `gateway.internal`. The proxy presents it too.
+    pub certificate: &'a Certificate,
+    /// An operator's changes to the shipped files, as old and new text.
+    pub edits: &'a [(&'a str, &'a str)],
+}
+
+/// A running proxy, which is killed on drop.
+pub struct RoomProxy {
+    pub address: SocketAddr,
+    pub tls_address: SocketAddr,
+    pub process: Process,
+    dir: TempDir,
+    _ports: Ports,
+}
+
+impl RoomProxy {
+    /// Returns once an exempt request has reached the shop, or failed to.
+    pub fn start(kind: ProxyKind, routes: &Routes<'_>) -> Self {
+        let (dir, ports) = (temp_dir(), Ports::reserve());
+        let addresses = [0, 1, 2].map(|it| SocketAddr::from(([127, 0, 0, 1], ports.first + it)));
+        let path = |name: &str| dir.path().join(name);
+        fs::create_dir(path("traefik")).expect("create directory");
+        fs::copy(&routes.certificate.file, path("ca.pem")).expect("copy the certificate");
+        fs::copy(&routes.certificate.key_file, path("key.pem")).expect("copy the key");
+        let (program, flags, files): (_, _, &[_]) = match kind {
+            ProxyKind::Nginx => (
+                "nginx",
+                "-e stderr -p . -c nginx.conf",
+                &["nginx.conf", "nginx-room.conf"],
+            ),
+            ProxyKind::Caddy => ("caddy", "run", &["Caddyfile", "room.caddy"]),
+            ProxyKind::Traefik => (
+                "traefik",
+                "--configfile=traefik.yml",
+                &["traefik.yml", "traefik/shop.yml", "traefik/room.yml"],
+            ),
+        };
+        let mut unused_edits = routes.edits.to_vec();
+        for name in files {
+            let mut text = fs::read_to_string(format!("{SHIPPED}/{name}")).expect(name);
+            for (old, new) in unused_edits
+                .extract_if(.., |it| text.contains(it.0))
+                .collect::<Vec<_>>()
+            {
+                text = text.replace(old, new);
+            }
+            fs::write(path(name), localize(name, &text, routes, addresses)).expect(name);
+        }
+        assert_eq!(unused_edits, [], "these edits match no shipped file");
+
+        let log = fs::File::create(path("log")).expect("create the log");
+        let mut command = dying_with_parent(program);
+        command.args(flags.split(' ')).current_dir(&dir);
+        command.envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|it| (it, dir.path())));
+        command.stdout(log.try_clone().expect("share the log"));
+        let mut proxy = Self {
+            address: addresses[0],
+            tls_address: addresses[1],
+            process: Process::spawn(command.stderr(log)),
+            dir,
+            _ports: ports,
+        };
+        wait_until("the proxy has loaded its routes", || {
+            assert_eq!(proxy.process.exit_status(), None, "{program} has exited");
+            raw::open(proxy.address).is_ok_and(|stream| {
+                let request = "GET /static/ready HTTP/1.0\r\nhost: 127.0.0.1\r\n\r\n";
+                Caller(BufReader::new(stream)).call(request).status != 404
+            })
+        });
+        proxy
+    }
+}
+
+impl Drop for RoomProxy {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
+            eprintln!("the proxy's log begins:\n{log:.8000}");
+        }
+    }
+}
+
+/// Makes `http` a whole configuration that needs no privileges and writes only to nginx's prefix.
+pub fn nginx_config(http: &str) -> String {
+    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let paths = paths.map(|it| format!("{it}_temp_path .;")).concat();
+    format!(
+        "daemon off; master_process off; pid pid; error_log stderr crit;
+         events {{ worker_connections 8192; }}
+         http {{ access_log off; {paths}\n{http} }}"
+    )
+}
+
+/// Replaces the example's names and addresses, and turns off everything that would leave loopback.
+fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr; 3]) -> String {
+    let [http, https, internal] = addresses;
+    let cookie = routes.room.replace('/', "~").replace(':', "!");
+    let text = text
+        .replace("/sale", &format!("/{}", routes.room))
+        .replace(" sale", &format!(" {}", routes.room))
+        .replace("ticketing-sale", &format!("ticketing-{cookie}"))
+        .replace("10.0.0.1:8226", &routes.gateways[0].to_string())
+        .replace("10.0.0.2:8226", &routes.gateways[1].to_string())
+        .replace("10.0.0.20:8000", &routes.shop.to_string())
+        .replace("127.0.0.1:8227", &internal.to_string())
+        .replace("/etc/ticketing-proxy", ".");
+    match file {
+        "nginx.conf" => {
+            let tls = "ssl_certificate ca.pem; ssl_certificate_key key.pem;";
+            let listen = format!("listen {http} backlog=4096; listen {https} ssl; {tls}");
+            nginx_config(&text.replace("listen 80;", &listen))
+        }
+        "Caddyfile" => {
+            let (head, site) = text.split_once("shop.example.com {").expect("a site");
+            format!(
+                "{{\n admin off\n auto_https off\n default_bind 127.0.0.1\n default_sni gateway.internal\n}}
+                 {head}http://{http} {{{site}https://:{} {{\n tls ca.pem key.pem{site}",
+                https.port()
+            )
+        }
+        "traefik.yml" => {
+            let tls =
+                format!("  tls: {{ address: '{https}', asDefault: true, http: {{ tls: {{}} }} }}");
+            text.replace(":80", &http.to_string())
+                .replace("  web:", &format!("{tls}\n  web:"))
+                + "global: { checkNewVersion: false }\n"
+        }
+        _ => text.replace("shop.example.com", "127.0.0.1"),
+    }
+}
