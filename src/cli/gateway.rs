@@ -1,5 +1,7 @@
 //! `ticketing gateway`
 
+use std::net::{SocketAddr, TcpListener};
+
 use rustix::process::{Resource, getrlimit, setrlimit};
 use ticketing_args::Servers;
 use ticketing_args::values::number;
@@ -8,14 +10,15 @@ use ticketing_core::fatal::Fatal;
 use ticketing_gateway::limits::{
     CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max, sockets_max,
 };
+use ticketing_gateway::rooms::{Page, RoomOptions, Rooms};
 use ticketing_gateway::{AccessFiles, DrainOptions, Gateway, GatewayAuth};
 use ticketing_node::runtime::logging;
 
 use super::{Failure, servers};
 
-/// Serve locks over HTTP/JSON until SIGTERM or SIGINT; prints one line when ready.
+/// Serve locks and waiting rooms over HTTP until SIGTERM or SIGINT; prints one line when ready.
 ///
-/// The API is described at /openapi.json. SIGHUP reloads the bearer tokens and the certificate.
+/// The API is described at /openapi.json. SIGHUP reloads the bearer tokens, the certificate and the template.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// HTTP address; requires a bearer token and TLS unless on loopback.
@@ -26,7 +29,7 @@ pub(super) struct Args {
     /// Allow an address other than loopback without TLS. Use it only on a trusted network.
     #[arg(long)]
     allow_cleartext: bool,
-    /// Authorized HTTP connections, of which 80% may wait for locks [default: 20480, or as many as the
+    /// HTTP connections per listener, of which 80% may wait [default: 20480, or as many as the
     /// open-files limit allows].
     #[arg(long, value_name = "N", value_parser = number(CONNECTIONS_MIN..=CONNECTIONS_MAX))]
     max_connections: Option<usize>,
@@ -35,6 +38,8 @@ pub(super) struct Args {
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
+    #[command(flatten, next_help_heading = "Waiting rooms")]
+    rooms: RoomOptions,
     #[command(flatten, next_help_heading = "Connection to the cluster")]
     servers: Servers,
 }
@@ -49,26 +54,37 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
 }
 
 async fn serve(args: Args) -> Result<(), Failure> {
-    let listen = &args.listen;
-    let cannot_listen = |error| {
-        Failure::with_code(
-            Fatal::Listen as u8,
-            format!("cannot listen on {listen}: {error}; check --listen"),
-        )
-    };
-    let address = listen.resolve().map_err(cannot_listen)?[0];
-    let access = GatewayAuth::load(args.access).map_err(Failure::bad_usage)?;
-    if !address.ip().is_loopback() {
-        access
-            .check_exposure(args.allow_cleartext)
-            .map_err(|lack| {
-                Failure::bad_usage(format!("{listen} is not a loopback address, so {lack}"))
-            })?;
-    }
-    let connections_max = reserve_connections(args.max_connections)?;
+    let (access, options) = (
+        GatewayAuth::load(args.access).map_err(Failure::bad_usage)?,
+        args.rooms,
+    );
+    let page = Page::load(options.rooms_template).map_err(Failure::bad_usage)?;
+    let (listener, address) = listen(
+        "--listen",
+        &args.listen,
+        access.check_exposure(args.allow_cleartext),
+    )?;
+    let listeners = 1 + usize::from(options.rooms_listen.is_some());
+    let connections_max = reserve_connections(args.max_connections, listeners)?;
     let builder = servers::builder(&args.servers)?.max_pending(acquires_max(connections_max));
+    let (mut rooms, mut urls) = (None, format!("{}://{address}", access.scheme()));
+    if let Some(address) = &options.rooms_listen {
+        let (listener, address) = listen(
+            "--rooms-listen",
+            address,
+            access.check_encryption(args.allow_cleartext),
+        )?;
+        urls += &format!(", rooms on {}://{address}", access.scheme());
+        rooms = Some(Rooms {
+            listener,
+            client: builder.clone(),
+            page,
+            join_limit: options.rooms_join_limit,
+            allows_cleartext: args.allow_cleartext || address.ip().is_loopback(),
+            connections_max,
+        });
+    }
     let client = builder.connect().map_err(Failure::bad_usage)?;
-    let listener = ticketing_gateway::listen(address).map_err(cannot_listen)?;
     if let Err(error) = client.ready(STARTUP_WAIT).await {
         let links = client.links();
         if links
@@ -79,33 +95,52 @@ async fn serve(args: Args) -> Result<(), Failure> {
         }
         tracing::warn!("not connected to the cluster yet: {error}");
     }
-    let (scheme, address) = (
-        access.scheme(),
-        listener.local_addr().map_err(cannot_listen)?,
-    );
-    let on_ready = || outln!("ticketing gateway ready: listening on {scheme}://{address}");
+    let on_ready = || outln!("ticketing gateway ready: listening on {urls}");
     Gateway::new(client, access, connections_max)
-        .serve(listener, args.drain, on_ready)
+        .serve(listener, rooms, args.drain, on_ready)
         .await
-        .map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
+        .map_err(|error| Failure::failed(format!("cannot serve: {error}")))
 }
 
-/// Raises the open-files limit, and returns the limit on connections.
-fn reserve_connections(requested: Option<usize>) -> Result<usize, Failure> {
+/// An address other than loopback is refused if `protection` is an error.
+fn listen(
+    flag: &str,
+    address: &Address,
+    protection: Result<(), &str>,
+) -> Result<(TcpListener, SocketAddr), Failure> {
+    let cannot_listen = |error| {
+        Failure::with_code(
+            Fatal::Listen as u8,
+            format!("cannot listen on {address}: {error}; check {flag}"),
+        )
+    };
+    let resolved = address.resolve().map_err(cannot_listen)?[0];
+    if !resolved.ip().is_loopback() {
+        protection.map_err(|lack| {
+            Failure::bad_usage(format!("{address} is not a loopback address, so {lack}"))
+        })?;
+    }
+    let listener = ticketing_gateway::listen(resolved).map_err(cannot_listen)?;
+    let bound = listener.local_addr().map_err(cannot_listen)?;
+    Ok((listener, bound))
+}
+
+/// Raises the open-files limit, and returns each listener's limit on connections.
+fn reserve_connections(requested: Option<usize>, listeners: usize) -> Result<usize, Failure> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)
         .map_err(|error| Failure::failed(format!("cannot raise the open-files limit: {error}")))?;
     let sockets = (files.maximum.unwrap_or(u64::MAX) as usize).saturating_sub(FILES_RESERVE);
     let possible = (1..=CONNECTIONS_MAX)
-        .take_while(|&it| sockets_max(it) <= sockets)
+        .take_while(|&it| listeners * sockets_max(it) <= sockets)
         .count();
     let wanted = requested.unwrap_or(CONNECTIONS_MAX);
     if possible < wanted {
         let message = format!(
             "the open-files limit allows only {possible} connections; raise LimitNOFILE (ulimit -Hn) \
              to {}, or lower --max-connections",
-            sockets_max(wanted) + FILES_RESERVE
+            listeners * sockets_max(wanted) + FILES_RESERVE
         );
         if possible < requested.unwrap_or(CONNECTIONS_MIN) {
             return Err(Failure::bad_usage(message));

@@ -64,7 +64,14 @@ impl GatewayAuth {
             Err(
                 "it needs a bearer token; pass --bearer-token-file FILE or set TICKETING_GATEWAY_TOKEN",
             )
-        } else if self.tls.is_none() && !allow_cleartext {
+        } else {
+            self.check_encryption(allow_cleartext)
+        }
+    }
+
+    /// Like [`Self::check_exposure`], for the rooms listener, which takes no bearer token.
+    pub fn check_encryption(&self, allow_cleartext: bool) -> Result<(), &'static str> {
+        if self.tls.is_none() && !allow_cleartext {
             Err(
                 "it needs TLS; pass --tls-cert and --tls-key, or --allow-cleartext on a trusted network",
             )

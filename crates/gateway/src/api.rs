@@ -20,6 +20,7 @@ use utoipa::{OpenApi, ToSchema};
 use super::Gateway;
 use super::ids;
 use super::problem::{Code, Problem};
+use super::rooms;
 
 /// Give either `key` or `keys`.
 #[derive(Deserialize, ToSchema)]
@@ -303,7 +304,11 @@ pub(super) async fn release(client: &Client, request: ReleaseRequest) -> Result<
 
 pub(super) fn openapi() -> String {
     #[derive(OpenApi)]
-    #[openapi(info(title = "Ticketing gateway"), paths(acquire, release, cancel), security((), ("bearer" = [])))]
+    #[openapi(
+        info(title = "Ticketing gateway"),
+        paths(acquire, release, cancel, rooms::api::close_room, rooms::api::reopen_room),
+        security((), ("bearer" = [])),
+    )]
     struct Document;
 
     let mut document = Document::openapi();

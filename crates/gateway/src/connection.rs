@@ -19,6 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
+use ticketing_client::Client;
 use ticketing_core::auth::token::AuthToken;
 use ticketing_diagnostics::time::printable;
 use ticketing_security::auth_log::{self, Port};
@@ -34,11 +35,13 @@ use super::limits::{
     BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
 };
 use super::problem::{Code, Problem, json};
+use super::rooms::api::{RoomStatus, close_room, reopen_room};
 use super::socket::Socket;
 use super::{Gateway, Phase, api, metrics};
 
 const JSON: &str = "application/json";
 const DRAINING: &str = "this gateway is shutting down; use another one";
+const WRONG_LISTENER: &str = "a room was requested from the lock API; point the proxy at the gateway's --rooms-listen address";
 const REVOKED: &str =
     "the bearer token was revoked during the wait; repeat the acquire with a current one";
 
@@ -223,6 +226,14 @@ impl Connection<'_> {
             "/v1/acquire" if is_post => ("acquire", self.read_acquire(request, access).await),
             "/v1/release" if is_post => ("release", self.release(request, access).await),
             "/v1/cancel" if is_post => ("cancel", self.cancel(request, access).await),
+            "/v1/rooms/close" if is_post => (
+                "close_room",
+                self.change_room(request, access, close_room).await,
+            ),
+            "/v1/rooms/reopen" if is_post => (
+                "reopen_room",
+                self.change_room(request, access, reopen_room).await,
+            ),
             _ => ("other", self.get(&request, access)),
         };
         self.activity.set_idle(self.is_authorized.get());
@@ -325,13 +336,28 @@ impl Connection<'_> {
         ))
     }
 
+    async fn change_room<T: DeserializeOwned>(
+        &self,
+        request: Request,
+        access: Authorization,
+        change: impl AsyncFnOnce(&Client, T) -> Result<RoomStatus, Problem>,
+    ) -> Outcome {
+        access?;
+        let request = read_json(request).await?;
+        self.activity.set_busy();
+        let _permit = self.gateway.releases.take().await;
+        let status = change(&self.gateway.client, request).await?;
+        Ok(("ok", json(JSON, &status)))
+    }
+
     fn get(&self, request: &Request, access: Authorization) -> Outcome {
         let (gateway, is_read) = (
             self.gateway,
             matches!(*request.method(), Method::GET | Method::HEAD),
         );
         let response = match request.uri().path() {
-            "/v1/acquire" | "/v1/release" | "/v1/cancel" => return wrong_method("POST"),
+            "/v1/acquire" | "/v1/release" | "/v1/cancel" | "/v1/rooms/close"
+            | "/v1/rooms/reopen" => return wrong_method("POST"),
             "/healthz" | "/readyz" | "/openapi.json" | "/metrics" if !is_read => {
                 return wrong_method("GET, HEAD");
             }
@@ -354,6 +380,13 @@ impl Connection<'_> {
                     gateway.scrape(),
                 )
                     .into_response()
+            }
+            path if path.starts_with("/rooms/") || path.starts_with("/auth-request/") => {
+                // nginx shows no body, so the log must name the remedy too.
+                tracing::warn!(from = %self.from, "{WRONG_LISTENER}");
+                return Err(Code::Invalid
+                    .because(WRONG_LISTENER)
+                    .with_status(StatusCode::NOT_FOUND));
             }
             _ => {
                 let problem = Code::Invalid.because(

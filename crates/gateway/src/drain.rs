@@ -36,7 +36,7 @@ pub(super) enum Phase {
     Draining,
     /// New connections are refused too.
     Refusing,
-    /// Waiting acquires are canceled too.
+    /// Waiting acquires are canceled too, and held visitors enter at once.
     Canceling,
 }
 
@@ -89,20 +89,12 @@ impl Gateway {
         .await;
     }
 
-    /// Closing the listener would reset the connections in its backlog, on which callers have already
-    /// sent a request. Bound to an absent interface, it matches no new connection but keeps those.
     fn refuse_connections(&self, port: &Socket) {
         if self.phase.send_replace(Phase::Refusing) == Phase::Refusing {
             return;
         }
         tracing::info!("refusing new connections");
-        // On Linux, this option applies to IPv6 too.
-        if let Err(error) = port.bind_device_by_index_v4(NO_SUCH_INTERFACE) {
-            tracing::warn!(
-                "resetting the listen backlog, because SO_BINDTOIFINDEX failed: {error}"
-            );
-            let _ = port.shutdown(Shutdown::Read);
-        }
+        refuse_connections(port);
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -128,7 +120,17 @@ impl Holders {
     }
 }
 
-async fn wait_until(deadline: Instant, condition: impl Fn() -> bool) {
+/// Closing the listener would reset the connections in its backlog, on which callers have already
+/// sent a request. Bound to an absent interface, it matches no new connection but keeps those.
+pub(super) fn refuse_connections(port: &Socket) {
+    // On Linux, this option applies to IPv6 too.
+    if let Err(error) = port.bind_device_by_index_v4(NO_SUCH_INTERFACE) {
+        tracing::warn!("resetting the listen backlog, because SO_BINDTOIFINDEX failed: {error}");
+        let _ = port.shutdown(Shutdown::Read);
+    }
+}
+
+pub(super) async fn wait_until(deadline: Instant, condition: impl Fn() -> bool) {
     let poll = async {
         while !condition() {
             sleep(POLL_INTERVAL).await;

@@ -1,7 +1,8 @@
 //! An HTTP/JSON front end on the Rust client (`docs/guide/gateway.md`).
 //!
-//! It runs on one tokio thread and shares one client among all callers, so that their requests
+//! The lock API runs on one tokio thread and shares one client among all callers, so that their requests
 //! reach the leader in batches. Once a grant's response is written, only the cluster knows the lock.
+//! [`rooms`] serves visitors on a second thread.
 
 // `eprintln!` and `println!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr, clippy::print_stdout)]
@@ -15,11 +16,13 @@ mod ids;
 pub mod limits;
 mod metrics;
 mod problem;
+pub mod rooms;
 mod socket;
 
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +32,7 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use ticketing_client::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 use ticketing_client::{Client, LinkError};
 use ticketing_security::renewal::{FILE_CHECK_INTERVAL, Renewal};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::{LocalSet, spawn_blocking, spawn_local, yield_now};
@@ -45,6 +48,7 @@ use self::limits::{
 };
 use self::metrics::Metrics;
 use self::problem::{Code, Problem};
+use self::rooms::Rooms;
 
 /// The state that all connections share.
 pub struct Gateway {
@@ -71,11 +75,11 @@ struct Capacity {
     limit: usize,
 }
 
-/// Opens the listening socket. Must be called inside a tokio runtime.
+/// Opens a non-blocking listening socket.
 ///
 /// # Errors
 /// The address is in use or not local.
-pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM.nonblocking(),
@@ -93,7 +97,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.bind(&address.into())?;
     // The kernel lowers the backlog to `net.core.somaxconn`.
     socket.listen(i32::MAX)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket.into())
 }
 
 impl Gateway {
@@ -123,10 +127,11 @@ impl Gateway {
     /// drain short.
     ///
     /// # Errors
-    /// The signal handlers cannot be installed.
+    /// The signal handlers cannot be installed, or the thread for `rooms` has failed.
     pub async fn serve(
         self,
-        listener: TcpListener,
+        listener: std::net::TcpListener,
+        rooms: Option<Rooms>,
         drain: DrainOptions,
         on_ready: impl FnOnce(),
     ) -> io::Result<()> {
@@ -139,37 +144,36 @@ impl Gateway {
         let port = SockRef::from(&listener).try_clone()?;
         let (gateway, tasks) = (Rc::new(self), LocalSet::new());
         tasks.spawn_local(Rc::clone(&gateway).maintain_access(signal(SignalKind::hangup())?));
-        tasks.spawn_local(Rc::clone(&gateway).accept(listener));
+        tasks.spawn_local(Rc::clone(&gateway).accept(TcpListener::from_std(listener)?));
         tasks.spawn_local(Rc::clone(&gateway).watch_cluster());
+        let rooms = rooms.map(|it| it.spawn(&gateway)).transpose()?;
+        let has_rooms = rooms.is_some();
+        let mut rooms = pin!(async {
+            match rooms {
+                Some(thread) => thread.await,
+                None => Ok(()),
+            }
+        });
         on_ready();
-        tasks.run_until(stop()).await;
+        tokio::select! {
+            () = tasks.run_until(stop()) => {}
+            failure = &mut rooms, if has_rooms => return failure,
+        }
         tasks.run_until(gateway.drain(drain, &port, stop())).await;
         // Closing the connections starts the release of unwritten grants, which the client completes.
         drop(tasks);
         gateway.client.close().await;
+        rooms.await?;
         tracing::info!("stopped");
         Ok(())
     }
 
-    async fn accept(self: Rc<Self>, mut listener: TcpListener) {
-        loop {
-            // axum's `accept` retries errors, with a delay if file descriptors run out.
-            let (stream, from) = axum::serve::Listener::accept(&mut listener).await;
-            let mut permit = self.connections.try_take();
-            while permit.is_none() {
-                self.idle.evict_anonymous();
-                permit = timeout(POLL_INTERVAL, self.connections.take()).await.ok();
-            }
+    async fn accept(self: Rc<Self>, listener: TcpListener) {
+        let serve = |stream, from| {
             let gateway = Rc::clone(&self);
-            spawn_local(async move {
-                connection::serve(&gateway, stream, from).await;
-                drop(permit);
-            });
-            if self.connections.used() == self.connections.limit {
-                // Read this connection's request before newer connections can evict it.
-                yield_now().await;
-            }
-        }
+            async move { connection::serve(&gateway, stream, from).await }
+        };
+        accept(listener, &self.connections, &self.idle, serve).await;
     }
 
     async fn maintain_access(self: Rc<Self>, mut hangup: Signal) {
@@ -270,6 +274,34 @@ impl Gateway {
             .server_connections
             .set(self.client.stats().links_up as i64);
         metrics.encode()
+    }
+}
+
+/// Runs `serve` in a task for each connection, within the limit of `connections`.
+async fn accept<F: Future<Output = ()> + 'static>(
+    mut listener: TcpListener,
+    connections: &Capacity,
+    idle: &IdleSet,
+    serve: impl Fn(TcpStream, SocketAddr) -> F,
+) {
+    loop {
+        // axum's `accept` retries errors, with a delay if file descriptors run out.
+        let (stream, from) = axum::serve::Listener::accept(&mut listener).await;
+        let mut permit = connections.try_take();
+        while permit.is_none() {
+            idle.evict_anonymous();
+            permit = timeout(POLL_INTERVAL, connections.take()).await.ok();
+        }
+        // Boxed, because the task would reserve its space twice.
+        let connection = Box::pin(serve(stream, from));
+        spawn_local(async move {
+            connection.await;
+            drop(permit);
+        });
+        if connections.used() == connections.limit {
+            // Read this connection's request before newer connections can evict it.
+            yield_now().await;
+        }
     }
 }
 

@@ -9,6 +9,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
+use crate::rooms::State;
+
 pub(super) const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type Durations = Family<[(&'static str, &'static str); 2], Histogram>;
@@ -22,6 +24,20 @@ pub(super) struct Metrics {
     pub(super) server_connections: Gauge,
     pub(super) evictions: Counter,
     pub(super) unwritten_grants: Counter,
+    pub(super) rooms: RoomMetrics,
+}
+
+/// The nodes report each room separately.
+#[derive(Clone)]
+pub(super) struct RoomMetrics {
+    pub(super) passed: Counter,
+    pub(super) entered: Counter,
+    pub(super) errors: Counter,
+    /// Indexed by [`State`].
+    pub(super) states: [Counter; State::ALL.len()],
+    pub(super) connections: Gauge,
+    pub(super) held: Gauge,
+    pub(super) evictions: Counter,
 }
 
 impl Metrics {
@@ -43,6 +59,34 @@ impl Metrics {
             "Time from a request to its outcome, including the wait",
             durations.clone(),
         );
+        let evictions: Counter = add(
+            &mut registry,
+            "evictions",
+            "Idle connections closed at the connection limit",
+        );
+        let requests: Family<_, Counter> = add(
+            &mut registry,
+            "room_requests",
+            "Requests to the rooms listener",
+        );
+        let outcome = |name: &'static str| requests.get_or_create(&[("outcome", name)]).clone();
+        let rooms = RoomMetrics {
+            passed: outcome("passed"),
+            entered: outcome("entered"),
+            errors: outcome("error"),
+            states: State::ALL.map(|it| outcome(it.name())),
+            connections: add(
+                &mut registry,
+                "room_connections",
+                "Open connections of the rooms listener",
+            ),
+            held: add(
+                &mut registry,
+                "room_held_responses",
+                "Responses that are delayed to spread first entries",
+            ),
+            evictions: evictions.clone(),
+        };
         Self {
             durations,
             ready: add(&mut registry, "ready", "1 if /readyz succeeds"),
@@ -53,11 +97,8 @@ impl Metrics {
                 "server_connections",
                 "Established connections to the cluster",
             ),
-            evictions: add(
-                &mut registry,
-                "evictions",
-                "Idle connections closed at the connection limit",
-            ),
+            evictions,
+            rooms,
             unwritten_grants: add(
                 &mut registry,
                 "unwritten_grants",

@@ -121,6 +121,7 @@ impl From<InvalidArgument> for Problem {
             InvalidArgument::Refused(cause) => Code::Misconfigured.because(cause),
             InvalidArgument::Key(KeyError::TooLong { .. })
             | InvalidArgument::Reason
+            | InvalidArgument::RoomMessage
             | InvalidArgument::NotHeld(_)
             | InvalidArgument::MinWork { .. } => Code::Invalid.because(error).unprocessable(),
             _ => Code::Invalid.because(error),

@@ -13,6 +13,8 @@ use crate::{Process, Result, raw, wait_until};
 /// A running gateway, which is killed on drop.
 pub struct Gateway {
     pub address: SocketAddr,
+    /// The address of `--rooms-listen`.
+    pub rooms: Option<SocketAddr>,
     pub process: Process,
     log: NamedTempFile,
 }
@@ -48,9 +50,14 @@ impl Gateway {
         let line = BufReader::new(process.0.stdout.take().expect("piped"))
             .lines()
             .next();
-        match line.and_then(|line| line.ok()?.split_once("://")?.1.parse().ok()) {
+        let line = line.and_then(|it| it.ok()).unwrap_or_default();
+        let mut addresses = line
+            .split(',')
+            .filter_map(|it| it.split_once("://")?.1.parse().ok());
+        match addresses.next() {
             Some(address) => Ok(Self {
                 address,
+                rooms: addresses.next(),
                 process,
                 log,
             }),

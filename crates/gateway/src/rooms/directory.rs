@@ -1,0 +1,166 @@
+//! The rooms that this gateway serves. The first request for a room starts its heartbeats, and their
+//! replies keep its settings, key and clock current until it is deleted.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ticketing_client::{Client, InvalidArgument, RoomError};
+use ticketing_protocol::extension::{RoomInfo, RoomReply, RoomRequest};
+use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_local};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+use super::api::{forbidden_room, unknown_room};
+use super::cookie::Signer;
+use super::limits::{LEADER_SILENCE_MAX, UNKNOWN_NAMES_MAX};
+use crate::Capacity;
+
+const HEARTBEAT: Duration = Duration::from_millis(ROOM_HEARTBEAT_MS);
+
+pub(super) struct Directory {
+    client: Client,
+    entries: RefCell<HashMap<Rc<str>, watch::Receiver<Entry>>>,
+    unknown_names: Capacity,
+}
+
+#[derive(Clone)]
+pub(super) enum Entry {
+    /// The first heartbeat is on its way.
+    Pending,
+    /// Stays through an outage, so that passes can still be checked.
+    Found(Rc<Room>),
+    /// No leader has replied yet.
+    Unreachable,
+    /// The cause and the remedy.
+    Refused(String),
+}
+
+/// The reply to a heartbeat.
+pub(super) struct Room {
+    pub info: Box<RoomInfo>,
+    pub cookies: Signer,
+    received_at: Instant,
+}
+
+impl Directory {
+    pub fn new(client: Client) -> Rc<Self> {
+        Rc::new(Self {
+            client,
+            entries: RefCell::default(),
+            unknown_names: Capacity::new(UNKNOWN_NAMES_MAX),
+        })
+    }
+
+    /// Returns `None` if too many other names are being looked up.
+    pub fn watch(self: &Rc<Self>, name: &str) -> Option<watch::Receiver<Entry>> {
+        if let Some(entry) = self.entries.borrow().get(name) {
+            return Some(entry.clone());
+        }
+        let mut permit = Some(self.unknown_names.try_take()?);
+        let (sender, entry) = watch::channel(Entry::Pending);
+        let (directory, name) = (Rc::clone(self), Rc::<str>::from(name));
+        self.entries
+            .borrow_mut()
+            .insert(name.clone(), entry.clone());
+        spawn_local(async move {
+            let on_reply = |room| {
+                drop(permit.take());
+                sender.send_replace(Entry::Found(Rc::new(room)));
+            };
+            sender.send_replace(directory.send_heartbeats(&name, on_reply).await);
+            // Requests in this time cost the leader nothing.
+            sleep(HEARTBEAT).await;
+            directory.entries.borrow_mut().remove(&name);
+        });
+        Some(entry)
+    }
+
+    /// Returns the reason for stopping.
+    async fn send_heartbeats(&self, name: &Rc<str>, mut on_reply: impl FnMut(Room)) -> Entry {
+        // The client's timeout bounds the calls in flight.
+        let (mut ticks, mut calls, mut newest) = (interval(HEARTBEAT), JoinSet::new(), None);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let cause = loop {
+            let (sent_at, reply) = tokio::select! {
+                Some(Ok(call)) = calls.join_next() => call,
+                now = ticks.tick() => {
+                    let (client, name) = (self.client.clone(), Rc::clone(name));
+                    calls.spawn_local(async move { (now, client.room(&name, RoomRequest::Heartbeat).await) });
+                    continue;
+                }
+            };
+            match reply {
+                _ if Some(sent_at) < newest => {}
+                Ok(RoomReply::Info(info)) => {
+                    if newest.replace(sent_at).is_none() {
+                        tracing::info!(room = %name, "serving a room");
+                    }
+                    on_reply(Room {
+                        cookies: Signer::new(name, &info.key),
+                        info,
+                        received_at: Instant::now(),
+                    });
+                }
+                Ok(_) => break unknown_room(name),
+                Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => {
+                    break forbidden_room(name);
+                }
+                // This includes a refused token, which the gateway logs. To visitors, it is an outage.
+                Err(_) if newest.is_none() => return Entry::Unreachable,
+                Err(_) => {}
+            }
+        };
+        Entry::Refused(cause)
+    }
+}
+
+impl Room {
+    pub fn clock_s(&self) -> u32 {
+        ((self.info.clock_ms + self.age_ms()) / 1_000) as u32
+    }
+
+    pub fn opens_in_ms(&self) -> u64 {
+        self.info.opens_in_ms.saturating_sub(self.age_ms())
+    }
+
+    pub fn is_leader_silent(&self) -> bool {
+        self.received_at.elapsed() > LEADER_SILENCE_MAX
+    }
+
+    fn age_ms(&self) -> u64 {
+        self.received_at.elapsed().as_millis() as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::LocalSet;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unknown_names_are_bounded_and_forgotten() {
+        let client = Client::builder()
+            .addresses(["127.0.0.1:1"])
+            .connect()
+            .unwrap();
+        let (directory, tasks) = (Directory::new(client), LocalSet::new());
+        let look_up = || {
+            (0..2 * UNKNOWN_NAMES_MAX)
+                .filter_map(|it| directory.watch(&it.to_string()))
+                .count()
+        };
+        directory.client.close().await;
+        let test = async {
+            for _ in 0..2 {
+                assert_eq!([look_up(), look_up()], [UNKNOWN_NAMES_MAX; 2]);
+                sleep(2 * HEARTBEAT).await;
+                assert!(directory.entries.borrow().is_empty());
+            }
+        };
+        tasks.run_until(test).await;
+    }
+}

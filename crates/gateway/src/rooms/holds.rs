@@ -1,0 +1,82 @@
+//! Bounds the responses that are held to spread first entries.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::limits::HOLDS_PER_NUMBER_MAX;
+use crate::Capacity;
+
+/// A room's id and a number.
+type Key = (u64, u64);
+
+pub(super) struct Holds {
+    capacity: Capacity,
+    counts: RefCell<HashMap<Key, usize>>,
+}
+
+/// Counts until it is dropped.
+pub(super) struct Hold<'a> {
+    holds: &'a Holds,
+    key: Key,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Limit {
+    Number,
+    Gateway,
+}
+
+impl Holds {
+    pub fn new(limit: usize) -> Self {
+        Self {
+            capacity: Capacity::new(limit),
+            counts: RefCell::default(),
+        }
+    }
+
+    pub fn try_take(&self, key: Key) -> Result<Hold<'_>, Limit> {
+        let mut counts = self.counts.borrow_mut();
+        if counts.get(&key) == Some(&HOLDS_PER_NUMBER_MAX) {
+            return Err(Limit::Number);
+        }
+        let _permit = self.capacity.try_take().ok_or(Limit::Gateway)?;
+        *counts.entry(key).or_default() += 1;
+        Ok(Hold {
+            holds: self,
+            key,
+            _permit,
+        })
+    }
+
+    pub fn count(&self) -> usize {
+        self.capacity.used()
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        let mut counts = self.holds.counts.borrow_mut();
+        if let Some(count @ 2..) = counts.remove(&self.key) {
+            counts.insert(self.key, count - 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replays_leave_capacity_for_other_numbers() {
+        let holds = Holds::new(HOLDS_PER_NUMBER_MAX + 1);
+        let mut taken = Vec::from_iter((0..100).flat_map(|_| holds.try_take((1, 1))));
+        taken.push(holds.try_take((2, 1)).unwrap());
+        assert_eq!(holds.try_take((1, 1)).err(), Some(Limit::Number));
+        assert_eq!(holds.try_take((1, 2)).err(), Some(Limit::Gateway));
+        drop(taken);
+        assert_eq!((holds.count(), holds.counts.borrow().len()), (0, 0));
+    }
+}

@@ -1,0 +1,47 @@
+//! The bounds and times of the rooms listener.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use ticketing_client::limits::ROOM_CALLS_MAX;
+use ticketing_diagnostics::overrides::overridable;
+
+use crate::limits::CONNECTIONS_MAX;
+
+/// The request line and the headers, which include all of the shop's cookies.
+pub const HEAD_BYTES_MAX: usize = 128 << 10;
+/// A rendered page. nginx receives it in a header, so its `proxy_buffer_size` must be larger.
+pub const PAGE_BYTES_MAX: usize = 40 << 10;
+/// The longest URL that a page names in its refresh, after escaping. Others refresh without naming it.
+pub const REFRESH_URL_BYTES_MAX: usize = 4 << 10;
+
+/// The shortest advised time between polls, and the time until a new number's first poll.
+pub static POLL_MIN_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_min_ms", 2_000));
+/// The longest advised time between polls.
+pub static POLL_MAX_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_max_ms", 30_000));
+/// From the last poll. It exceeds a day of absence followed by the longest session.
+pub const COOKIE_LIFETIME_DAYS: i64 = 7;
+
+/// After this long without a reply to a heartbeat, visitors get `unavailable` at once. Waiting for the
+/// leader would use up the proxy's connections, which the visitors in the shop need.
+pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// The longest time for which a request waits for the leader. With a hold of 20 s, a response takes less
+/// than the 30 s that Traefik allows.
+pub const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
+/// Names that are being looked up, or were just found not to exist. Each costs the leader two requests
+/// a second.
+pub const UNKNOWN_NAMES_MAX: usize = 256;
+/// The held responses of one number. A browser opens up to six connections.
+pub const HOLDS_PER_NUMBER_MAX: usize = 8;
+/// An address's joins are remembered until at least this many other addresses have joined.
+pub const ADDRESSES_REMEMBERED: usize = 14_000;
+
+/// The most requests that wait for the leader, and also the most that are held. That leaves a fifth of
+/// the connections for visitors with a pass.
+#[must_use]
+pub const fn waiting_max(connections_max: usize) -> usize {
+    connections_max * 2 / 5
+}
+
+// The client has capacity left for the heartbeats.
+const _: () = assert!(2 * waiting_max(CONNECTIONS_MAX) < ROOM_CALLS_MAX);

@@ -1,0 +1,338 @@
+//! Serves the proxies' connections, and turns decisions into responses.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Instant;
+
+use axum::http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, RETRY_AFTER, SET_COOKIE};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use socket2::SockRef;
+use ticketing_security::auth_log::{self, Port};
+use ticketing_security::tls::TLS_HANDSHAKE;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tokio_rustls::TlsAcceptor;
+
+use super::admission::{Admission, Decision};
+use super::limits::{DECISION_TIMEOUT, HEAD_BYTES_MAX};
+use super::notice::{Notice, State};
+use super::request::Visit;
+use super::{Page, Rooms, cookie};
+use crate::drain::{refuse_connections, wait_until};
+use crate::idle::{Activity, IdleSet};
+use crate::limits::{OUTAGE_CHECK_INTERVAL, STARTUP_WAIT, sockets_max};
+use crate::metrics::RoomMetrics;
+use crate::{Capacity, GatewayAuth, Phase, accept};
+
+const ROOM: HeaderName = HeaderName::from_static("ticketing-room");
+const VISITOR: HeaderName = HeaderName::from_static("ticketing-visitor");
+const BODY: HeaderName = HeaderName::from_static("ticketing-body");
+const TEXT: &str = "text/plain; charset=utf-8";
+const UNKNOWN_PATH: &str = "unknown path; the proxy must ask for /rooms/NAME, or nginx for \
+    /auth-request/NAME. Locks and metrics are at the gateway's --listen address";
+const NEEDS_TLS: &str = "the gateway requires TLS; make the proxy use https://, or start the gateway \
+    with --allow-cleartext on a trusted network";
+
+type Response = hyper::Response<String>;
+
+struct Listener {
+    admission: Admission,
+    page: RefCell<Page>,
+    allows_cleartext: bool,
+    access: watch::Receiver<GatewayAuth>,
+    phase: watch::Receiver<Phase>,
+    has_reached_leader: Cell<bool>,
+    connections: Capacity,
+    idle: IdleSet,
+    metrics: RoomMetrics,
+}
+
+/// Returns after the last phase of the drain.
+pub(super) async fn serve(
+    rooms: Rooms,
+    access: watch::Receiver<GatewayAuth>,
+    mut phase: watch::Receiver<Phase>,
+    metrics: RoomMetrics,
+) -> io::Result<()> {
+    let hangup = signal(SignalKind::hangup())?;
+    let port = SockRef::from(&rooms.listener).try_clone()?;
+    let client = rooms.client.connect().map_err(io::Error::other)?;
+    // The first visitors wait in the backlog, instead of seeing an outage.
+    let has_reached_leader = client.ready(STARTUP_WAIT).await.is_ok().into();
+    let listener = Rc::new(Listener {
+        admission: Admission::new(
+            client,
+            rooms.join_limit,
+            rooms.connections_max,
+            phase.clone(),
+        ),
+        page: rooms.page.into(),
+        allows_cleartext: rooms.allows_cleartext,
+        access,
+        phase: phase.clone(),
+        has_reached_leader,
+        connections: Capacity::new(sockets_max(rooms.connections_max)),
+        idle: IdleSet::new(rooms.connections_max, metrics.evictions.clone()),
+        metrics,
+    });
+    spawn_local(Rc::clone(&listener).maintain(hangup));
+    spawn_local(Rc::clone(&listener).accept(TcpListener::from_std(rooms.listener)?));
+
+    let _ = phase.wait_for(|it| *it >= Phase::Refusing).await;
+    refuse_connections(&port);
+    let _ = phase.wait_for(|it| *it == Phase::Canceling).await;
+    let Admission { pending, holds, .. } = &listener.admission;
+    wait_until(Instant::now() + DECISION_TIMEOUT, || {
+        pending.used() + holds.count() == 0
+    })
+    .await;
+    Ok(())
+}
+
+impl Listener {
+    async fn maintain(self: Rc<Self>, mut hangup: Signal) {
+        loop {
+            tokio::select! {
+                _ = hangup.recv() => self.page.borrow_mut().reload(),
+                () = sleep(OUTAGE_CHECK_INTERVAL) => {}
+            }
+            let Admission { client, holds, .. } = &self.admission;
+            self.has_reached_leader
+                .update(|it| it || client.leader_problem().is_none());
+            self.metrics.connections.set(self.connections.used() as i64);
+            self.metrics.held.set(holds.count() as i64);
+        }
+    }
+
+    async fn accept(self: Rc<Self>, socket: TcpListener) {
+        let serve = |stream, from: SocketAddr| {
+            let listener = Rc::clone(&self);
+            async move {
+                let activity = listener.idle.track(from.ip());
+                tokio::select! {
+                    biased;
+                    () = activity.ended() => {}
+                    _ = listener.serve_connection(stream, from, &activity) => {}
+                }
+            }
+        };
+        accept(socket, &self.connections, &self.idle, serve).await;
+    }
+
+    async fn serve_connection(
+        &self,
+        stream: TcpStream,
+        from: SocketAddr,
+        activity: &Activity<'_>,
+    ) -> io::Result<()> {
+        let tls = self.access.borrow().tls.as_ref().map(|it| it.config());
+        let mut first = [0];
+        match tls {
+            Some(config) if stream.peek(&mut first).await? == 1 && first == [TLS_HANDSHAKE] => {
+                let stream = Box::pin(TlsAcceptor::from(config).accept(stream)).await;
+                let stream = stream.map(Box::new).inspect_err(|error| {
+                    if error.kind() == ErrorKind::InvalidData {
+                        auth_log::failed(Port::Gateway, from, error);
+                    }
+                })?;
+                self.serve_http(stream, activity, false).await
+            }
+            _ => {
+                self.serve_http(stream, activity, !self.allows_cleartext)
+                    .await
+            }
+        }
+    }
+
+    async fn serve_http(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        activity: &Activity<'_>,
+        lacks_tls: bool,
+    ) -> io::Result<()> {
+        let service = service_fn(|request| async move {
+            activity.set_busy();
+            let mut response = self.route(&request, lacks_tls).await;
+            activity.set_idle(true);
+            if *self.phase.borrow() >= Phase::Refusing {
+                response
+                    .headers_mut()
+                    .insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response)
+        });
+        http1::Builder::new()
+            .max_buf_size(HEAD_BYTES_MAX)
+            // nginx passes on a cookie with control characters, which must not cause an error page.
+            .ignore_invalid_headers(true)
+            .serve_connection(TokioIo::new(stream), service)
+            .await
+            .map_err(io::Error::other)
+    }
+
+    /// Ignores the method and the query, because some proxies pass on the visitor's.
+    async fn route(&self, request: &hyper::Request<Incoming>, lacks_tls: bool) -> Response {
+        let path = request.uri().path();
+        let for_nginx = path.strip_prefix("/auth-request/");
+        let room = for_nginx.or(path.strip_prefix("/rooms/"));
+        let response = match room.map(|it| Visit::new(it, request.headers())) {
+            _ if lacks_tls => self.error(StatusCode::INTERNAL_SERVER_ERROR, NEEDS_TLS),
+            Some(Ok(visit)) => match self.admission.decide(&visit).await {
+                Decision::NoKey if for_nginx.is_some() => {
+                    self.metrics.states[State::Unavailable as usize].inc();
+                    // nginx tries the next gateway.
+                    return plain(StatusCode::SERVICE_UNAVAILABLE, "");
+                }
+                decision => self.respond(&visit, decision),
+            },
+            Some(Err(cause)) => self.error(StatusCode::INTERNAL_SERVER_ERROR, &cause),
+            // A 200 would admit the visitor of a proxy that lets this path be chosen.
+            None if path == "/readyz" && !request.headers().contains_key("x-forwarded-uri") => {
+                self.readiness()
+            }
+            None => self.error(StatusCode::NOT_FOUND, UNKNOWN_PATH),
+        };
+        match for_nginx {
+            Some(_) if response.status() != StatusCode::OK => for_auth_request(response),
+            _ => response,
+        }
+    }
+
+    /// Stays ready in an outage, because passes are still checked.
+    fn readiness(&self) -> Response {
+        match *self.phase.borrow() {
+            Phase::Serving if self.has_reached_leader.get() => plain(StatusCode::OK, "ready\n"),
+            Phase::Serving => plain(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "no leader was reached yet\n",
+            ),
+            _ => plain(StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
+        }
+    }
+
+    fn respond(&self, visit: &Visit<'_>, decision: Decision) -> Response {
+        match decision {
+            Decision::Enter { number, set_cookie } => {
+                match set_cookie {
+                    Some(_) => self.metrics.entered.inc(),
+                    None => self.metrics.passed.inc(),
+                };
+                let response = if visit.is_from_script() {
+                    refusal(
+                        StatusCode::TOO_MANY_REQUESTS,
+                        "called",
+                        TEXT,
+                        "Reload to enter.".to_owned(),
+                    )
+                } else {
+                    let mut response = Response::default();
+                    response.headers_mut().insert(VISITOR, number.into());
+                    response
+                };
+                with_cookie(response, set_cookie)
+            }
+            Decision::Wait { notice, set_cookie } => self.notify(visit, notice, set_cookie),
+            Decision::NoKey => self.notify(visit, Notice::new(State::Unavailable, None), None),
+            Decision::Misconfigured(cause) => self.error(StatusCode::INTERNAL_SERVER_ERROR, &cause),
+        }
+    }
+
+    fn notify(
+        &self,
+        visit: &Visit<'_>,
+        mut notice: Notice,
+        mut set_cookie: Option<String>,
+    ) -> Response {
+        let (media_type, body) = if visit.wants_json() {
+            let json = serde_json::to_string(&notice).expect("a notice has only string keys");
+            ("application/json", json + "\n")
+        } else {
+            if !visit.keeps_cookies() {
+                set_cookie.get_or_insert_with(|| cookie::probe(visit.is_https()));
+                // Without JavaScript, each further refresh would take another number.
+                if notice.number.is_some() && visit.is_refresh() {
+                    notice = Notice {
+                        retry_after_ms: notice.retry_after_ms,
+                        ..Notice::new(State::NoCookies, None)
+                    };
+                }
+            }
+            let page = self.page.borrow().render(visit.room, visit.uri(), &notice);
+            ("text/html; charset=utf-8", page)
+        };
+        self.metrics.states[notice.state as usize].inc();
+        let mut response = refusal(StatusCode::TOO_MANY_REQUESTS, "waiting", media_type, body);
+        response
+            .headers_mut()
+            .insert(RETRY_AFTER, notice.retry_after_ms.div_ceil(1_000).into());
+        with_cookie(response, set_cookie)
+    }
+
+    fn error(&self, status: StatusCode, cause: &str) -> Response {
+        self.metrics.errors.inc();
+        tracing::warn!("cannot serve a visitor: {cause}");
+        refusal(
+            status,
+            "error",
+            TEXT,
+            format!("The waiting room is misconfigured: {cause}.\n"),
+        )
+    }
+}
+
+fn plain(status: StatusCode, body: impl Into<String>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response
+}
+
+fn refusal(
+    status: StatusCode,
+    kind: &'static str,
+    media_type: &'static str,
+    body: String,
+) -> Response {
+    let mut response = plain(status, body);
+    for (name, value) in [
+        (ROOM, kind),
+        (CONTENT_TYPE, media_type),
+        (CACHE_CONTROL, "no-store"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+fn with_cookie(mut response: Response, set_cookie: Option<String>) -> Response {
+    if let Some(cookie) = set_cookie {
+        let value = cookie.try_into().expect("a cookie is printable ASCII");
+        response.headers_mut().insert(SET_COOKIE, value);
+    }
+    response
+}
+
+/// nginx's `auth_request` accepts only 401 and 403 as refusals, and discards a body along with its
+/// connection. With the body in a header, a poll needs neither a second request nor a new connection.
+fn for_auth_request(mut response: Response) -> Response {
+    let mut body = std::mem::take(response.body_mut()).into_bytes();
+    for byte in &mut body {
+        *byte = if byte.is_ascii_control() { b' ' } else { *byte };
+    }
+    let value = body.try_into().expect("no control character is left");
+    response.headers_mut().insert(BODY, value);
+    *response.status_mut() = StatusCode::UNAUTHORIZED;
+    response
+}

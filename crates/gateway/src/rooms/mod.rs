@@ -1,0 +1,90 @@
+//! The listener that a shop's reverse proxy asks about each visitor's request (`docs/guide/rooms.md`).
+//!
+//! It has its own thread, connection limit and client, so that a crowd takes nothing from the lock API.
+//! Visitors keep their state in a signed [`cookie`]. Start reading at `Admission::decide`.
+
+mod admission;
+pub(crate) mod api;
+pub mod cookie;
+mod directory;
+mod holds;
+mod join_limit;
+pub mod limits;
+mod listener;
+mod notice;
+mod page;
+mod request;
+
+use std::io;
+use std::net::TcpListener;
+use std::path::PathBuf;
+
+use ticketing_client::Builder;
+use ticketing_core::address::Address;
+use tokio::sync::oneshot;
+use tokio::task::LocalSet;
+
+use self::join_limit::JoinLimit;
+pub(crate) use self::notice::State;
+pub use self::page::Page;
+use crate::Gateway;
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct RoomOptions {
+    /// Serve waiting rooms to a reverse proxy at this address, such as 127.0.0.1:8226; requires TLS
+    /// unless on loopback.
+    #[arg(long, value_name = "ADDR")]
+    pub rooms_listen: Option<Address>,
+    /// New numbers per client address (per /64 for IPv6), or `off` for a rehearsal.
+    #[arg(
+        long,
+        value_name = "N/min",
+        default_value = "300/min",
+        requires = "rooms_listen"
+    )]
+    pub rooms_join_limit: JoinLimit,
+    /// Replace the waiting page with this Jinja template.
+    #[arg(long, value_name = "FILE", requires = "rooms_listen")]
+    pub rooms_template: Option<PathBuf>,
+}
+
+/// The listener before it starts.
+pub struct Rooms {
+    /// Non-blocking.
+    pub listener: TcpListener,
+    pub client: Builder,
+    pub page: Page,
+    pub join_limit: JoinLimit,
+    /// Whether a proxy may connect without TLS.
+    pub allows_cleartext: bool,
+    pub connections_max: usize,
+}
+
+impl Rooms {
+    /// Starts the thread. The future completes when it has failed, or has drained along with `gateway`.
+    pub(crate) fn spawn(
+        self,
+        gateway: &Gateway,
+    ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
+        let (access, phase) = (gateway.access.subscribe(), gateway.phase.subscribe());
+        let metrics = gateway.metrics.rooms.clone();
+        let run = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            let result =
+                LocalSet::new().block_on(&runtime, listener::serve(self, access, phase, metrics));
+            // Do not wait for a DNS lookup.
+            runtime.shutdown_background();
+            result
+        };
+        let (sender, ended) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("rooms".to_owned());
+        thread.spawn(move || sender.send(run()))?;
+        Ok(async {
+            ended
+                .await
+                .map_err(|_| io::Error::other("the rooms thread panicked"))?
+        })
+    }
+}

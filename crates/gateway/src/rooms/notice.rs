@@ -1,0 +1,148 @@
+//! The content of a 429, which becomes JSON or the variables of the page.
+
+use serde::{Serialize, Serializer};
+use ticketing_protocol::extension::RoomState;
+
+use super::cookie::Visitor;
+use super::directory::Room;
+use super::limits::{POLL_MAX_MS, POLL_MIN_MS};
+
+/// The advised time between the requests of a visitor who has no position, unless the room is closed.
+const RETRY_MS: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Waiting,
+    Scheduled,
+    Paused,
+    Closed,
+    Full,
+    Limited,
+    Unavailable,
+    NoCookies,
+}
+
+#[derive(Serialize)]
+pub(super) struct Notice {
+    pub state: State,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub number: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub position: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub estimated_wait_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub opens_in_s: Option<u64>,
+    pub retry_after_ms: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub message: String,
+}
+
+impl State {
+    /// In the order of the declaration.
+    pub const ALL: [Self; 8] = [
+        Self::Waiting,
+        Self::Scheduled,
+        Self::Paused,
+        Self::Closed,
+        Self::Full,
+        Self::Limited,
+        Self::Unavailable,
+        Self::NoCookies,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Scheduled => "scheduled",
+            Self::Paused => "paused",
+            Self::Closed => "closed",
+            Self::Full => "full",
+            Self::Limited => "limited",
+            Self::Unavailable => "unavailable",
+            Self::NoCookies => "no_cookies",
+        }
+    }
+}
+
+impl Serialize for State {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+impl Notice {
+    /// For a visitor without a number.
+    pub fn new(state: State, room: Option<&Room>) -> Self {
+        Self {
+            state,
+            number: None,
+            position: None,
+            estimated_wait_s: None,
+            opens_in_s: None,
+            retry_after_ms: poll_interval_ms(match state {
+                State::Closed => *POLL_MAX_MS,
+                _ => RETRY_MS,
+            }),
+            message: room.map(|it| it.info.message.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// The estimate follows `ahead`, which exceeds the visitor's position after absent visitors return.
+    pub fn queued(room: &Room, visitor: Visitor, ahead: u32) -> Self {
+        let opens_in_ms = room.opens_in_ms();
+        let wait_ms = opens_in_ms + u64::from(ahead) * 60_000 / u64::from(room.info.rate_per_min);
+        let state = match room.info.state {
+            RoomState::Open if opens_in_ms > 0 => State::Scheduled,
+            RoomState::Open => State::Waiting,
+            RoomState::Paused => State::Paused,
+            RoomState::Closed => State::Closed,
+        };
+        Self {
+            state,
+            number: Some(visitor.number),
+            position: Some(visitor.position),
+            estimated_wait_s: (room.info.state == RoomState::Open).then(|| wait_ms.div_ceil(1_000)),
+            opens_in_s: (state == State::Scheduled).then(|| opens_in_ms.div_ceil(1_000)),
+            retry_after_ms: poll_interval_ms(wait_ms / 4),
+            message: room.info.message.clone(),
+        }
+    }
+
+    /// A waiting visitor sees the last position and polls as often as before, so an outage adds no load.
+    pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
+        match visitor.filter(|it| it.ends_s == 0) {
+            Some(visitor) => Self {
+                state: State::Unavailable,
+                estimated_wait_s: None,
+                opens_in_s: None,
+                ..Self::queued(room, visitor, visitor.position)
+            },
+            None => Self::new(State::Unavailable, Some(room)),
+        }
+    }
+}
+
+/// Clamps before adding jitter too, or a crowd at a limit would poll in step.
+fn poll_interval_ms(wanted_ms: u64) -> u64 {
+    let clamp = |ms: u64| ms.max(*POLL_MIN_MS).min(*POLL_MAX_MS);
+    let middle_ms = clamp(wanted_ms);
+    fastrand::u64(clamp(middle_ms * 4 / 5)..=clamp(middle_ms * 6 / 5))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_are_bounded_and_spread() {
+        for (wanted_ms, range) in [
+            (0, 2_000..=2_400),
+            (10_000, 8_000..=12_000),
+            (u64::MAX, 24_000..=30_000),
+        ] {
+            let all = [wanted_ms; 100].map(poll_interval_ms);
+            assert!(all.iter().all(|it| range.contains(it)) && all != [all[0]; 100]);
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! Renders the waiting page, from the built-in template or the operator's.
+
+use std::path::PathBuf;
+use std::sync::LazyLock;
+
+use minijinja::{Environment, HtmlEscape, UndefinedBehavior, Value, context};
+use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+use ticketing_security::files;
+
+use super::limits::{PAGE_BYTES_MAX, REFRESH_URL_BYTES_MAX};
+use super::notice::{Notice, State};
+
+/// The extension turns on HTML escaping.
+const NAME: &str = "page.html";
+const VARIABLES: [&str; 8] = [
+    "polling",
+    "room",
+    "state",
+    "number",
+    "position",
+    "estimated_wait_s",
+    "opens_in_s",
+    "message",
+];
+
+static BUILT_IN: LazyLock<Template> = LazyLock::new(|| {
+    Template::parse(include_str!("page.html").to_owned()).expect("a test checks it")
+});
+static SCRIPT: LazyLock<String> = LazyLock::new(|| {
+    let lines = include_str!("poll.js").lines().map(str::trim);
+    lines.filter(|it| !it.starts_with("//")).collect()
+});
+
+/// The operator's template and its file, if there is one.
+pub struct Page(Option<(PathBuf, Template)>);
+
+struct Template(Environment<'static>);
+
+impl Page {
+    /// # Errors
+    /// A message with the file, the cause and a remedy.
+    pub fn load(path: Option<PathBuf>) -> Result<Self, String> {
+        let Some(path) = path else {
+            return Ok(Self(None));
+        };
+        let template = String::from_utf8(files::read("template", &path)?)
+            .map_err(|error| format!("{error}; save it as UTF-8"))
+            .and_then(Template::parse)
+            .and_then(Template::checked)
+            .map_err(|error| format!("template {}: {error}", path.display()))?;
+        Ok(Self(Some((path, template))))
+    }
+
+    pub(super) fn reload(&mut self) {
+        let Some((path, _)) = &self.0 else { return };
+        match Self::load(Some(path.clone())) {
+            Ok(page) => {
+                *self = page;
+                tracing::info!("reloaded the template");
+            }
+            Err(error) => tracing::error!("reload failed; keeping the current template: {error}"),
+        }
+    }
+
+    pub(super) fn render(&self, room: &str, uri: Option<&str>, notice: &Notice) -> String {
+        if let Some((path, template)) = &self.0 {
+            match template.render(room, uri, notice) {
+                Ok(page) => return page,
+                Err(error) => tracing::error!(
+                    "showing the built-in page; template {}: {error}",
+                    path.display()
+                ),
+            }
+        }
+        BUILT_IN
+            .render(room, uri, notice)
+            .expect("a test checks it")
+    }
+}
+
+impl Template {
+    fn parse(source: String) -> Result<Self, String> {
+        let mut environment = Environment::new();
+        environment.set_undefined_behavior(UndefinedBehavior::Strict);
+        environment.add_filter("duration", duration);
+        environment
+            .add_template_owned(NAME, source)
+            .map_err(describe)?;
+        Ok(Self(environment))
+    }
+
+    /// Finds mistakes before a visitor does, by rendering every state with the longest values.
+    fn checked(self) -> Result<Self, String> {
+        let is_known =
+            |name: &str| VARIABLES.contains(&name) || self.0.globals().any(|it| it.0 == name);
+        let used = self
+            .0
+            .get_template(NAME)
+            .map_err(describe)?
+            .undeclared_variables(false);
+        if let Some(name) = used.iter().find(|it| !is_known(it)) {
+            return Err(format!(
+                "unknown variable `{name}`; use {}",
+                VARIABLES.join(", ")
+            ));
+        }
+        let (room, uri) = ("a".repeat(KEY_MAX_BYTES), "a".repeat(REFRESH_URL_BYTES_MAX));
+        for notice in examples() {
+            self.render(&room, Some(&uri), &notice)
+                .and_then(|page| check_markup(&page))
+                .map_err(|error| format!("in the state `{}`: {error}", notice.state.name()))?;
+        }
+        Ok(self)
+    }
+
+    fn render(&self, room: &str, uri: Option<&str>, notice: &Notice) -> Result<String, String> {
+        let variables = context! {
+            polling => Value::from_safe_string(polling(uri, notice)),
+            room,
+            state => notice.state,
+            number => notice.number,
+            position => notice.position,
+            estimated_wait_s => notice.estimated_wait_s,
+            opens_in_s => notice.opens_in_s,
+            message => notice.message,
+        };
+        let page = self
+            .0
+            .get_template(NAME)
+            .and_then(|it| it.render(variables))
+            .map_err(describe)?;
+        match page.len() {
+            ..=PAGE_BYTES_MAX => Ok(page),
+            bytes => Err(format!(
+                "the page can have {bytes} bytes, and the limit is {PAGE_BYTES_MAX}; serve images and styles \
+                 from a path outside the room"
+            )),
+        }
+    }
+}
+
+/// The elements that make the page poll. The script opens the `noscript` element.
+fn polling(uri: Option<&str>, notice: &Notice) -> String {
+    let (script, delay_ms) = (&*SCRIPT, notice.retry_after_ms);
+    let refresh = match notice.state {
+        State::NoCookies => String::new(),
+        _ => {
+            let (delay_s, target) = (delay_ms.div_ceil(1_000), uri.and_then(refresh_target));
+            format!(
+                "<meta http-equiv=refresh content=\"{delay_s}{}\">",
+                target.unwrap_or_default()
+            )
+        }
+    };
+    // `Visit::is_refresh` needs the referrer.
+    format!(
+        "<meta name=referrer content=same-origin>\
+         <script data-retry-ms={delay_ms}>{script}</script>{refresh}</noscript>"
+    )
+}
+
+/// A refresh without a target only scrolls if the URL has a fragment. This relative target cannot leave
+/// the site, whatever `uri` contains.
+fn refresh_target(uri: &str) -> Option<String> {
+    let path = uri.split('?').next()?;
+    let last_segment_at = path.rfind('/').map_or(0, |at| at + 1);
+    let url = HtmlEscape(&uri[last_segment_at..]).to_string();
+    (url.len() <= REFRESH_URL_BYTES_MAX).then(|| format!(";url=./{url}"))
+}
+
+fn check_markup(page: &str) -> Result<(), String> {
+    if page.matches(&*SCRIPT).count() != 1 {
+        return Err("the page must poll; put {{ polling }} into its <head>, once".to_owned());
+    }
+    let page = page.to_ascii_lowercase();
+    for tag in ["script", "pre", "textarea"] {
+        let spans_lines = |rest: &str| {
+            let content = rest
+                .split_once('>')
+                .and_then(|it| it.1.split_once(&format!("</{tag}")));
+            content.is_some_and(|it| it.0.trim().contains('\n'))
+        };
+        if page.split(&format!("<{tag}")).skip(1).any(spans_lines) {
+            return Err(format!(
+                "a <{tag}> element has several lines, which nginx would receive as one; write it on one \
+                 line, or load it from a path outside the room"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Each state with each combination of values that it can have.
+fn examples() -> impl Iterator<Item = Notice> {
+    use State::{Closed, Full, Limited, NoCookies, Paused, Scheduled, Unavailable, Waiting};
+    let numbered = [Waiting, Scheduled, Paused, Closed, Unavailable]
+        .map(|it| [(it, Some(0)), (it, Some(u32::MAX))]);
+    let unnumbered = [Closed, Full, Limited, Unavailable, NoCookies].map(|it| (it, None));
+    let all = numbered.into_iter().flatten().chain(unnumbered);
+    all.flat_map(|(state, position)| {
+        let value = position.map(u64::from);
+        [0, ROOM_MESSAGE_MAX_BYTES].map(|message_bytes| Notice {
+            number: value.map(|it| it + 1),
+            position,
+            estimated_wait_s: value.filter(|_| matches!(state, Waiting | Scheduled)),
+            opens_in_s: value.filter(|_| state == Scheduled),
+            message: "\"".repeat(message_bytes),
+            ..Notice::new(state, None)
+        })
+    })
+}
+
+fn duration(seconds: u64) -> String {
+    let rounded = |unit_s: u64| seconds.saturating_add(unit_s / 2) / unit_s;
+    match seconds {
+        ..60 => "less than a minute".to_owned(),
+        60..90 => "about a minute".to_owned(),
+        90..7_200 => format!("about {} minutes", rounded(60)),
+        7_200..172_800 => format!("about {} hours", rounded(3_600)),
+        _ => format!("about {} days", rounded(86_400)),
+    }
+}
+
+fn describe(error: minijinja::Error) -> String {
+    error.to_string().replace(&format!("(in {NAME}:"), "(line ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(source: &str) -> Result<Template, String> {
+        Template::parse(source.to_owned())?.checked()
+    }
+
+    #[test]
+    fn mistakes_are_found_at_load() {
+        assert_eq!(load(include_str!("page.html")).err(), None);
+        for (source, expected) in [
+            ("\n{% if %}", "(line 2)"),
+            (
+                "{% if position == 7 %}{{ postion }}{% endif %}",
+                "`postion`",
+            ),
+            ("{{ estimated_wait_s // 60 }}", "state `paused`"),
+            ("{{ polling }}", "once"),
+            ("<SCRIPT>// a\nb()</SCRIPT>", "several lines"),
+            (&"a".repeat(PAGE_BYTES_MAX), "the limit is"),
+        ] {
+            let error = load(&format!("{{{{ polling }}}}{source}")).err();
+            assert!(
+                error.as_ref().is_some_and(|it| it.contains(expected)),
+                "{expected}: {error:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_late_failure_shows_the_built_in_page() {
+        let template =
+            load("{{ polling }}{% if room == 'sale' %}{{ room.missing }}{% endif %}").unwrap();
+        let page = Page(Some((PathBuf::new(), template)));
+        let text = page.render("sale", None, &Notice::new(State::Full, None));
+        assert!(text.contains("The queue is full"));
+    }
+
+    #[test]
+    fn the_refresh_stays_on_the_site() {
+        for (uri, url) in [
+            ("/", ""),
+            ("//example.com", "example.com"),
+            ("/a/javascript:b", "javascript:b"),
+            ("/a/b?c=/\"><", "b?c=&#x2f;&quot;&gt;&lt;"),
+        ] {
+            assert_eq!(refresh_target(uri), Some(format!(";url=./{url}")));
+        }
+        assert_eq!(refresh_target(&"\"".repeat(REFRESH_URL_BYTES_MAX)), None);
+    }
+}

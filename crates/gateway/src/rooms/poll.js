@@ -1,0 +1,44 @@
+// Polls the page's own URL. It is sent as one line, so comments must be on lines of their own.
+(() => {
+  let timer, isBusy, delayMs = +document.currentScript.dataset.retryMs;
+  // Disables the refresh that follows. Unlike a literal element, this leaves it on if a policy blocks scripts.
+  document.write('<noscript>');
+  const content = page => page.querySelector('main') || page.body;
+  // Changes only the nodes that differ, so that a screen reader keeps its position.
+  const update = (old, fresh) => {
+    const children = [...fresh.childNodes];
+    if (old.nodeName != fresh.nodeName || !old.tagName) return old.isEqualNode(fresh) || old.replaceWith(fresh);
+    for (const {name} of [...old.attributes]) fresh.hasAttribute(name) || old.removeAttribute(name);
+    for (const {name, value} of fresh.attributes) old.getAttribute(name) == value || old.setAttribute(name, value);
+    children.forEach((it, at) => old.childNodes[at] ? update(old.childNodes[at], it) : old.append(it));
+    while (old.childNodes[children.length]) old.lastChild.remove();
+  };
+  const poll = async () => {
+    if (isBusy) return;
+    isBusy = true;
+    clearTimeout(timer);
+    const abort = new AbortController();
+    setTimeout(() => abort.abort(), 40000);
+    try {
+      const response = await fetch(location.origin + location.pathname + location.search,
+        {headers: {'Ticketing-Poll': '1'}, cache: 'no-store', redirect: 'manual', signal: abort.signal});
+      if (response.headers.get('Ticketing-Room') == 'called' || response.status != 429 && response.status < 500) {
+        // Makes the reload a GET. Repeating another site's POST from here would defeat the shop's SameSite cookies.
+        history.replaceState(null, '', location.href);
+        return location.reload();
+      }
+      const page = new DOMParser().parseFromString(await response.text(), 'text/html');
+      // Throws for the proxy's own error page, so the last position stays.
+      delayMs = +page.querySelector('[data-retry-ms]').dataset.retryMs;
+      const isFinal = !page.querySelector('[http-equiv=refresh]');
+      document.title = page.title;
+      update(content(document), content(page));
+      if (isFinal) return;
+    } catch {}
+    isBusy = false;
+    timer = setTimeout(poll, delayMs);
+  };
+  timer = setTimeout(poll, delayMs);
+  // A phone stops the timers of a hidden tab.
+  document.addEventListener('visibilitychange', () => document.hidden || poll());
+})();

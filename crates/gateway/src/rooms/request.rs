@@ -1,0 +1,139 @@
+//! Reads the proxy's description of a visitor's request. A visitor controls every header except
+//! `X-Forwarded-For` and `X-Forwarded-Proto`, so the others affect only that visitor's own response.
+
+use std::net::{IpAddr, SocketAddr};
+
+use axum::http::header::{ACCEPT, AsHeaderName, COOKIE, ORIGIN, REFERER};
+use axum::http::{HeaderMap, HeaderValue};
+use ticketing_core::auth::sources::Source;
+use ticketing_protocol::extension::is_valid_room_name;
+
+use super::api::INVALID_NAME;
+use super::cookie::own_cookies;
+
+const NO_ADDRESS: &str = "the proxy sent no client address; make it end X-Forwarded-For with the \
+    visitor's IP address (nginx: proxy_set_header X-Forwarded-For $remote_addr)";
+
+pub(super) struct Visit<'a> {
+    pub room: &'a str,
+    pub source: Source,
+    headers: &'a HeaderMap,
+}
+
+impl<'a> Visit<'a> {
+    /// The error is a mistake in the proxy's configuration, with its remedy.
+    pub fn new(room: &'a str, headers: &'a HeaderMap) -> Result<Self, String> {
+        if !is_valid_room_name(room) {
+            return Err(format!(
+                "{INVALID_NAME}; correct it in the proxy's configuration"
+            ));
+        }
+        let address = last_entry(headers, "x-forwarded-for").and_then(parse_address);
+        Ok(Self {
+            room,
+            source: address.ok_or(NO_ADDRESS)?.into(),
+            headers,
+        })
+    }
+
+    pub fn cookies(&self) -> impl Iterator<Item = &'a [u8]> {
+        self.headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+    }
+
+    /// The cookie that an earlier check of the same request set. nginx checks again after an internal
+    /// redirect, such as that of `try_files`.
+    pub fn unsent_cookie(&self) -> Option<&'a [u8]> {
+        self.headers
+            .get("ticketing-set-cookie")
+            .map(HeaderValue::as_bytes)
+    }
+
+    pub fn is_https(&self) -> bool {
+        let scheme = last_entry(self.headers, "x-forwarded-proto").unwrap_or_default();
+        scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("wss")
+    }
+
+    /// Whether the waiting page's script sent the request. It must not reach the shop, which would then
+    /// serve the URL twice.
+    pub fn is_from_script(&self) -> bool {
+        self.headers.contains_key("ticketing-poll")
+    }
+
+    pub fn wants_json(&self) -> bool {
+        self.quality("application/json") > self.quality("text/html")
+    }
+
+    /// The path and the query.
+    pub fn uri(&self) -> Option<&'a str> {
+        self.text("x-forwarded-uri")
+            .filter(|it| it.starts_with('/'))
+    }
+
+    pub fn keeps_cookies(&self) -> bool {
+        own_cookies(self.cookies()).next().is_some()
+    }
+
+    /// Whether the page at this URL requested itself without a click, as a refresh does.
+    pub fn is_refresh(&self) -> bool {
+        let referer = self.text(REFERER).and_then(|it| it.splitn(4, '/').nth(3));
+        self.uri().is_some_and(|uri| referer == Some(&uri[1..]))
+            && self
+                .text("sec-fetch-site")
+                .is_none_or(|it| it == "same-origin")
+            && !self.headers.contains_key("sec-fetch-user")
+            && !self.headers.contains_key(ORIGIN)
+    }
+
+    /// A browser omits a `SameSite=Lax` cookie from another site's POST, but lets the response replace it.
+    pub fn may_hide_cookie(&self) -> bool {
+        let is_cross_site = |origin: &str| match self.text("sec-fetch-site") {
+            Some(site) => site == "cross-site",
+            // Browsers send that header only over HTTPS.
+            None => self
+                .text("x-forwarded-host")
+                .is_some_and(|own| host(own) != host(origin)),
+        };
+        self.text(ORIGIN).is_some_and(is_cross_site) && !self.keeps_cookies()
+    }
+
+    /// The weight that `Accept` gives to exactly this media type.
+    fn quality(&self, media_type: &str) -> f32 {
+        let weight = |range: &str| {
+            let mut parts = range.split(';').map(str::trim);
+            let matches = parts.next()?.eq_ignore_ascii_case(media_type);
+            matches.then(|| {
+                parts
+                    .find_map(|it| it.strip_prefix("q=")?.parse().ok())
+                    .unwrap_or(1.0)
+            })
+        };
+        let accept = self.text(ACCEPT).unwrap_or_default();
+        accept.split(',').find_map(weight).unwrap_or(0.0)
+    }
+
+    fn text(&self, name: impl AsHeaderName) -> Option<&'a str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+}
+
+/// A proxy appends to the list that the client sent.
+fn last_entry<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let list = headers.get_all(name).iter().next_back()?.as_bytes();
+    str::from_utf8(list.rsplit(|&byte| byte == b',').next()?.trim_ascii()).ok()
+}
+
+/// Some proxies add a port or an IPv6 zone.
+fn parse_address(text: &str) -> Option<IpAddr> {
+    let plain = text.split('%').next()?.parse().ok();
+    plain.or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+}
+
+/// Removes the scheme and the port.
+fn host(origin: &str) -> &str {
+    let authority = origin.split_once("://").map_or(origin, |it| it.1);
+    let with_port = authority.rsplit_once(':').filter(|it| !it.1.ends_with(']'));
+    with_port.map_or(authority, |it| it.0)
+}
