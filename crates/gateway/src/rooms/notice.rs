@@ -7,8 +7,8 @@ use super::cookie::Visitor;
 use super::directory::Room;
 use super::limits::{POLL_MAX_MS, POLL_MIN_MS};
 
-/// The advised time between the requests of a visitor who has no position, unless the room is closed.
-const RETRY_MS: u64 = 10_000;
+/// The advised time after a failed poll or a refused join, unless the room is closed.
+const RETRY_MS: u64 = 6_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
@@ -109,13 +109,15 @@ impl Notice {
         }
     }
 
-    /// A waiting visitor sees the last position and polls as often as before, so an outage adds no load.
+    /// A waiting visitor sees the last position. If only this gateway is cut off, the visitor must reach
+    /// another one before the number is absent.
     pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
         match visitor.filter(|it| it.ends_s == 0) {
             Some(visitor) => Self {
                 state: State::Unavailable,
                 estimated_wait_s: None,
                 opens_in_s: None,
+                retry_after_ms: poll_interval_ms(RETRY_MS),
                 ..Self::queued(room, visitor, visitor.position)
             },
             None => Self::new(State::Unavailable, Some(room)),
