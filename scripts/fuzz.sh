@@ -12,7 +12,7 @@ host=$(rustc --print host-tuple)
 cd fuzz || exit
 cargo build --release --locked --target "$host" --target-dir "$target/fuzz"
 
-for name in frames log peer snapshot; do
+for name in cookie frames log peer snapshot; do
 	log=$target/fuzz-$name.log
 	mkdir -p artifacts "corpus-new/$name"
 	if ! "$target/fuzz/$host/release/$name" -max_total_time="${FUZZ_SECONDS:-60}" -print_final_stats=1 \
