@@ -60,7 +60,7 @@ stage_server() {
 	cp deploy/*.service "$root/lib/systemd/system"
 	sed -i 's|=/usr/bin/ticketing|=/usr/local/bin/ticketing|' "$root"/lib/systemd/system/*
 	cp deploy/debian/ticketing.sysusers "$root/lib/sysusers.d/ticketing.conf"
-	cp -r deploy/{proxies,debian/*.toml} "$root/share/ticketing"
+	cp -r deploy/{proxies,debian/*.toml} crates/gateway/src/rooms/page.html "$root/share/ticketing"
 	cp deploy/alerts/ticketing.yml "$root/share/ticketing/alerts.yml"
 	cp deploy/grafana/ticketing.json "$root/share/ticketing/grafana.json"
 	# The alert rules and the units refer to the docs.
