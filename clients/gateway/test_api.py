@@ -26,6 +26,8 @@ def url():
 
 def breaks_a_listed_rule(body):
     """The rules that the document lists under status 422."""
+    if "room" in body:
+        return {"", ".", ".."} & set(body["room"].split("/")) or len((body.get("message") or "").encode()) > 500
     keys = [entry if isinstance(entry, str) else entry["key"] for entry in body.get("keys") or [body["key"]]]
     dismissal = body.get("dismiss") or body.get("reopen") or {}
     return (
@@ -62,8 +64,8 @@ def after_call(context, case, response):
 
 def test_requests_and_responses_match_the_document(url, tmp_path):
     config = tmp_path / "schemathesis.toml"
-    # 423 is an outcome of a valid acquire, and `refusal_is_listed` checks each 422.
-    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 422, 423]")
+    # 423 is an outcome of a valid acquire, 404 is an unknown room, and `refusal_is_listed` checks each 422.
+    config.write_text("checks.positive_data_acceptance.expected-statuses = [200, 404, 422, 423]")
     command = [Path(sys.executable).with_name("schemathesis"), "--config-file", config, "run", f"{url}/openapi.json"]
     command += ["--generation-deterministic", "--suppress-health-check=all", "--request-timeout=60"]
     command += ["--checks=all", "--phases=examples,coverage,fuzzing"]

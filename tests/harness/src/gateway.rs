@@ -155,6 +155,12 @@ impl<S: Read + Write> Caller<S> {
 }
 
 impl Response {
+    /// The first value of a header.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|it| it.split_once(": "));
+        Some(headers.find(|it| it.0.eq_ignore_ascii_case(name))?.1)
+    }
+
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }

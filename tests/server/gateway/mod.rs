@@ -5,6 +5,7 @@ mod connections;
 mod ids;
 mod proxies;
 mod requests;
+mod rooms;
 
 use serde_json::{Value, json};
 use ticketing_harness::process::{OVERRIDES_VARIABLE, ticketing};

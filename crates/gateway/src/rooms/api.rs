@@ -46,6 +46,9 @@ pub(crate) struct RoomStatus {
 /// to repeat, and takes at most 5 s.
 #[utoipa::path(post, path = "/v1/rooms/close", tag = "rooms", request_body = CloseRequest, responses(
     (status = 200, description = "The room is closed", body = RoomStatus),
+    (status = 422, body = Problem, content_type = "application/problem+json",
+        description = "`invalid`: the message exceeds 500 bytes of UTF-8, or a part of the name between \
+            slashes is empty, `.` or `..`"),
     (status = "4XX", body = Problem, content_type = "application/problem+json",
         description = "424: `indeterminate`, `misconfigured`. 401: `unauthorized`. 403: `forbidden`. \
             Others: `invalid`, with 404 for an unknown room"),

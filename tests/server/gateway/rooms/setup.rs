@@ -1,0 +1,135 @@
+//! Mistakes of the operator, the proxy and the shop.
+
+use std::fs;
+
+use serde_json::json;
+use tempfile::NamedTempFile;
+use ticketing_harness::gateway::post;
+use ticketing_harness::{Certificate, Signal, wait_until};
+
+use super::*;
+
+#[test]
+fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
+    let options = Options::shards(2).token("the-token-of-all-clients");
+    let server = Server::start(options.admin_token(ADMIN_TOKEN));
+    room(&server, "create sale --rate=1/s");
+    let mut command = ticketing();
+    command.env(
+        "TICKETING_CLIENT_TOKEN",
+        server.add_credential("shop", "--prefix=shop/"),
+    );
+    let gateway =
+        Gateway::spawn(command, &[LISTEN, &format!("--connect={}", server.address)]).unwrap();
+    for (name, status, code, remedy) in [
+        ("sale", 403, "forbidden", "prefixes"),
+        ("shop/typo", 404, "invalid", "room create shop/typo"),
+        ("../v1/acquire", 422, "invalid", "single slashes"),
+    ] {
+        let response = ask(&gateway, &format!("/rooms/{name}"), "");
+        assert!(
+            response.status == 500 && response.body.contains(remedy),
+            "{response:?}"
+        );
+        assert!(
+            ask(&gateway, &format!("/auth-request/{name}"), "")
+                .head
+                .contains(remedy)
+        );
+        for operation in ["rooms/close", "rooms/reopen"] {
+            gateway
+                .call(operation, &json!({"room": name}))
+                .assert_problem(status, code, remedy);
+        }
+    }
+    let close = json!({"room": "shop/sale", "message": "a".repeat(501)});
+    gateway
+        .call("rooms/close", &close)
+        .assert_problem(422, "invalid", "500 bytes");
+    let from_page = post("rooms/close", "origin: null\r\n", &close);
+    gateway
+        .connect()
+        .call(&from_page)
+        .assert_problem(403, "forbidden", "web pages");
+    gateway
+        .get("/rooms/sale")
+        .assert_problem(404, "invalid", "--rooms-listen");
+    for header in ["", "x-forwarded-for: 192.0.2.1, unix:\r\n"] {
+        let response = connect(&gateway).call(&format!("GET /rooms/sale HTTP/1.1\r\n{header}\r\n"));
+        assert!(response.status == 500 && response.body.contains("X-Forwarded-For"));
+    }
+    for request in [
+        post("acquire", "", json!({"key": "shop/a", "lease_s": 1})),
+        post("rooms/close", "", &close),
+        request("/metrics", ""),
+        request("/readyz", "x-forwarded-uri: /buy\r\n"),
+    ] {
+        assert_eq!(connect(&gateway).call(&request).status, 404);
+    }
+}
+
+#[test]
+fn cleartext_is_refused_off_loopback() {
+    let (server, certificate) = (Server::start(Options::in_memory()), Certificate::loopback());
+    let cert = format!("--tls-cert={}", certificate.file.display());
+    let key = format!("--tls-key={}", certificate.key_file.display());
+    let gateway = Gateway::start(server.address, &["--rooms-listen=0.0.0.0:0", &cert, &key]);
+    let response = ask(&gateway, "/rooms/sale", "");
+    assert!(response.status == 500 && response.body.contains("https://"));
+}
+
+#[test]
+fn bad_flags_are_refused() {
+    for (flags, expected) in [
+        (&["--rooms-listen=192.0.2.1:0"][..], "needs TLS"),
+        (
+            &["--rooms-listen=192.0.2.1:0", "--allow-cleartext"],
+            "check --rooms-listen",
+        ),
+        (&["--rooms-join-limit=off"], "--rooms-listen"),
+        (&[LISTEN, "--rooms-join-limit=0/min"], "`off`"),
+        (&[LISTEN, "--rooms-template=/dev/null"], "{{ polling }}"),
+    ] {
+        let flags = [flags, &["--connect=127.0.0.1:1"]].concat();
+        let error = Gateway::spawn(ticketing(), &flags).err().unwrap();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn the_template_of_the_guide_is_served_and_reloaded() {
+    let guide = include_str!("../../../../docs/guide/rooms.md");
+    let template = guide
+        .split("```")
+        .find_map(|it| it.strip_prefix("html\n"))
+        .unwrap();
+    let file = NamedTempFile::new().unwrap();
+    fs::write(&file, template).unwrap();
+    let (server, gateway) = start(
+        "--rate=1/s",
+        &["--rooms-template", file.path().to_str().unwrap()],
+    );
+    room(&server, "pause sale");
+    assert!(
+        ask(&gateway, "/rooms/sale", "")
+            .body
+            .contains("Vor Ihnen: 0")
+    );
+    for (source, log, page) in [
+        (
+            "{{ polling }}{{ typo }}",
+            "keeping the current template",
+            "Vor Ihnen",
+        ),
+        (
+            "{{ polling }}{{ room }} is {{ state }}",
+            "reloaded the template",
+            "sale is paused",
+        ),
+    ] {
+        fs::write(&file, source).unwrap();
+        gateway.process.signal(Signal::HUP);
+        wait_until(log, || gateway.log().contains(log));
+        assert!(ask(&gateway, "/rooms/sale", "").body.contains(page));
+    }
+}
