@@ -90,7 +90,7 @@ audit: ## Check the dependencies for security advisories (needs cargo-deny and t
 	cargo deny $(WORKSPACE) check advisories
 
 verify: lint ## Lint and run the quick tests; never edits files
-	cargo test $(WORKSPACE) --lib $(patsubst %,--test %,locks protocol raftlog repository)
+	cargo test $(WORKSPACE) --lib $(patsubst %,--test %,locks protocol raftlog repository rooms)
 	cargo test $(WORKSPACE) --doc
 
 fix: ## Apply clippy's fixes, format, regenerate the config reference, then verify

@@ -1,0 +1,201 @@
+//! Tests the room table in virtual time, with the real timeouts.
+
+mod crowds;
+mod encoding;
+mod limits;
+mod model;
+mod rules;
+
+use std::sync::Arc;
+
+use ticketing_core::rooms::{
+    Activity, Change, Header, Now, RoomCommand, RoomLimits, RoomOutputs, RoomResult, RoomStatus,
+    RoomTable, Settings, commands_in_chunk,
+};
+use ticketing_protocol::extension::{RoomReply, RoomRequest, SigningKey};
+use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
+
+const ROOM: &str = "shop/tour";
+const ROOM_ID: u64 = 7;
+const JOIN: RoomRequest<&str> = RoomRequest::Join { room_id: ROOM_ID };
+
+/// A leader, a follower and a gateway.
+struct Cluster {
+    now: Now,
+    limits: RoomLimits,
+    leader: RoomTable<()>,
+    follower: RoomTable<()>,
+    out: RoomOutputs<()>,
+    connection: u64,
+    log_has_space: bool,
+    entries: usize,
+}
+
+impl Cluster {
+    fn new(settings: Settings) -> Self {
+        Self::with_limits(settings, RoomLimits::DEFAULT)
+    }
+
+    fn with_limits(settings: Settings, limits: RoomLimits) -> Self {
+        let mut cluster = Self {
+            now: Now { ms: 0, unix_ms: 0 },
+            limits,
+            leader: RoomTable::new(limits, Arc::default()),
+            follower: RoomTable::new(limits, Arc::default()),
+            out: RoomOutputs::default(),
+            connection: 1,
+            log_has_space: true,
+            entries: 0,
+        };
+        cluster.leader.lead(0);
+        cluster.create(ROOM, settings).unwrap();
+        cluster
+    }
+
+    /// Commits until the leader has nothing more to propose, and returns its replies.
+    fn commit(&mut self) -> Vec<RoomResult> {
+        loop {
+            if self
+                .leader
+                .next_deadline_ms()
+                .is_some_and(|it| it <= self.now.ms)
+            {
+                self.leader
+                    .advance(self.now, self.log_has_space, &mut self.out);
+            }
+            if self.out.commands.is_empty() {
+                return self.out.replies.drain(..).map(|it| it.1).collect();
+            }
+            for command in std::mem::take(&mut self.out.commands) {
+                let command = RoomCommand::decode(&encode(&command)).unwrap();
+                self.leader.apply(self.now, &command, &mut self.out);
+                self.follower.apply(self.now, &command, &mut self.out);
+                self.entries += 1;
+            }
+        }
+    }
+
+    fn only_reply(&mut self) -> RoomResult {
+        let [reply] = self.commit().try_into().unwrap();
+        reply
+    }
+
+    fn send(&mut self, request: RoomRequest<&str>) {
+        self.leader.request(
+            self.now,
+            ROOM.as_bytes(),
+            self.connection,
+            request,
+            (),
+            &mut self.out,
+        );
+    }
+
+    fn call(&mut self, request: RoomRequest<&str>) -> RoomReply {
+        self.send(request);
+        self.only_reply().unwrap()
+    }
+
+    fn join(&mut self, visitors: usize) -> Vec<RoomResult> {
+        (0..visitors).for_each(|_| self.send(JOIN));
+        self.commit()
+    }
+
+    fn poll(&mut self, number: u64) -> RoomReply {
+        self.call(poll(number))
+    }
+
+    fn create(&mut self, name: &str, settings: Settings) -> RoomResult {
+        self.leader
+            .create(name, header(settings), (), &mut self.out);
+        self.only_reply()
+    }
+
+    fn change(&mut self, change: Change) {
+        self.leader.change(ROOM, change, (), &mut self.out);
+        self.only_reply().unwrap();
+    }
+
+    fn set_paused(&mut self, is_paused: bool) {
+        self.change(Change {
+            is_paused: Some(is_paused),
+            ..Change::default()
+        });
+    }
+
+    /// Lets time pass without a gateway.
+    fn skip(&mut self, ms: u64) {
+        (self.now.ms, self.now.unix_ms) = (self.now.ms + ms, self.now.unix_ms + ms);
+    }
+
+    /// Lets time pass with heartbeats.
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / ROOM_HEARTBEAT_MS {
+            self.skip(ROOM_HEARTBEAT_MS);
+            self.call(RoomRequest::Heartbeat);
+        }
+    }
+
+    fn fail_over(&mut self) {
+        assert_eq!(self.leader.state_sum(), self.follower.state_sum());
+        self.leader.step_down(&mut self.out);
+        std::mem::swap(&mut self.leader, &mut self.follower);
+        self.leader.lead(self.now.ms);
+    }
+
+    fn restart_follower_from_snapshot(&mut self) {
+        let mut capture = self.follower.capture();
+        self.follower = RoomTable::new(self.limits, Arc::default());
+        while let Some((_, chunk)) = capture.next_chunk() {
+            for command in commands_in_chunk(&chunk).unwrap() {
+                self.follower
+                    .apply(self.now, &command.unwrap(), &mut self.out);
+            }
+        }
+    }
+
+    fn status(&self) -> RoomStatus {
+        self.leader
+            .status(self.now)
+            .into_iter()
+            .find(|it| it.name == ROOM)
+            .unwrap()
+    }
+
+    fn activity(&self) -> Activity {
+        self.status().activity.unwrap()
+    }
+}
+
+fn paused(rate_per_min: u32) -> Settings {
+    Settings {
+        is_paused: true,
+        ..Settings::new(rate_per_min)
+    }
+}
+
+fn header(settings: Settings) -> Header {
+    Header::new(ROOM_ID, SigningKey([9; 32]), settings)
+}
+
+fn poll(number: u64) -> RoomRequest<&'static str> {
+    RoomRequest::Poll {
+        room_id: ROOM_ID,
+        number,
+        issued_s: 0,
+    }
+}
+
+fn waiting(number: u64, ahead: u32) -> RoomReply {
+    RoomReply::Waiting { number, ahead }
+}
+
+fn is_called(reply: &RoomReply) -> bool {
+    matches!(reply, RoomReply::Called { .. })
+}
+
+fn encode(command: &RoomCommand) -> Vec<u8> {
+    let mut payload = Vec::new();
+    command.encode(&mut payload);
+    payload
+}

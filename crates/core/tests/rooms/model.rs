@@ -1,0 +1,189 @@
+//! Compares every reply with that of a reference model, which keeps a plain list of visitors.
+
+use super::*;
+
+#[derive(Clone, Copy)]
+enum Visitor {
+    Waiting { present_until_ms: u64 },
+    Called { ends_s: u32 },
+}
+
+struct Model {
+    now_ms: u64,
+    settings: Settings,
+    visitors: Vec<Visitor>,
+    /// In 60,000ths of a call.
+    credit: u64,
+}
+
+impl Model {
+    fn is_present(&self, at: usize) -> bool {
+        matches!(self.visitors[at], Visitor::Waiting { present_until_ms } if present_until_ms > self.now_ms)
+    }
+
+    fn present_before(&self, at: usize) -> usize {
+        (0..at).filter(|&it| self.is_present(it)).count()
+    }
+
+    fn pass(&mut self, ms: u64) {
+        let rate = u64::from(self.settings.rate_per_min);
+        self.now_ms += ms;
+        self.credit = (self.credit + ms * rate).min(2_000 * rate + 59_999);
+    }
+
+    fn call(&mut self) {
+        let Settings {
+            is_paused,
+            is_closed,
+            opens_at_unix_ms,
+            session_s,
+            ..
+        } = self.settings;
+        if is_paused || is_closed || self.now_ms < opens_at_unix_ms {
+            return;
+        }
+        for at in 0..self.visitors.len() {
+            if self.credit >= 60_000 && self.is_present(at) {
+                self.credit -= 60_000;
+                self.visitors[at] = Visitor::Called {
+                    ends_s: self.now_ms.div_ceil(1_000) as u32 + session_s,
+                };
+            }
+        }
+    }
+
+    fn outage(&mut self, ms: u64, is_leader_change: bool) {
+        let highest_called = self
+            .visitors
+            .iter()
+            .rposition(|it| matches!(it, Visitor::Called { .. }));
+        for at in 0..self.visitors.len() {
+            let is_present =
+                Some(at) > highest_called || (self.is_present(at) && !is_leader_change);
+            if let Visitor::Waiting { present_until_ms } = &mut self.visitors[at] {
+                *present_until_ms = if is_present {
+                    self.now_ms + ms + 90_000
+                } else {
+                    0
+                };
+            }
+        }
+        self.credit *= u64::from(!is_leader_change);
+        self.pass(ms);
+        self.call();
+    }
+
+    /// Returns the last visitor's reply.
+    fn join(&mut self, visitors: usize) -> RoomReply {
+        if self.settings.is_closed {
+            return RoomReply::Closed;
+        }
+        let visitor = Visitor::Waiting {
+            present_until_ms: self.now_ms + 10_000,
+        };
+        self.visitors.extend(vec![visitor; visitors]);
+        self.call();
+        self.reply(self.visitors.len() - 1)
+    }
+
+    fn poll(&mut self, at: usize) -> RoomReply {
+        if let Some(Visitor::Waiting { present_until_ms }) = self.visitors.get_mut(at) {
+            *present_until_ms = self.now_ms + 90_000;
+        }
+        self.call();
+        self.reply(at)
+    }
+
+    fn reply(&self, at: usize) -> RoomReply {
+        let number = at as u64 + 1;
+        match self.visitors.get(at) {
+            Some(Visitor::Waiting { .. }) => waiting(number, self.present_before(at) as u32),
+            Some(&Visitor::Called { ends_s }) if u64::from(ends_s) * 1_000 > self.now_ms => {
+                RoomReply::Called {
+                    number,
+                    ends_s,
+                    hold_ms: 0,
+                }
+            }
+            _ => RoomReply::Expired,
+        }
+    }
+}
+
+#[test]
+fn random_sales_match_the_reference_model() {
+    for seed in 0..60 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut cluster = Cluster::new(Settings::new(60));
+        let mut model = Model {
+            now_ms: 0,
+            settings: Settings::new(60),
+            visitors: Vec::new(),
+            credit: u32::MAX.into(),
+        };
+        for step in 0..600 {
+            disturb(&mut rng, &mut cluster, &mut model);
+            for _ in 0..if rng.u8(..100) == 0 { 150 } else { 1 } {
+                cluster.run(500);
+                model.pass(500);
+                model.call();
+            }
+            for _ in 0..rng.u8(..6) {
+                let (mut actual, expected) = if rng.u8(..4) == 0 {
+                    let visitors = if rng.u8(..60) == 0 {
+                        rng.usize(1..1_500)
+                    } else {
+                        1
+                    };
+                    (
+                        cluster.join(visitors).pop().unwrap().unwrap(),
+                        model.join(visitors),
+                    )
+                } else {
+                    let at = rng.usize(..=model.visitors.len());
+                    (cluster.poll(at as u64 + 1), model.poll(at))
+                };
+                if let RoomReply::Called { hold_ms, .. } = &mut actual {
+                    assert!(std::mem::take(hold_ms) <= 20_000);
+                }
+                assert_eq!(actual, expected, "seed {seed}, step {step}");
+            }
+            let present = model.present_before(model.visitors.len());
+            assert_eq!(
+                cluster.activity().waiting,
+                present as u64,
+                "seed {seed}, step {step}"
+            );
+        }
+    }
+}
+
+fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
+    match rng.u8(..200) {
+        kind @ 0..2 => {
+            let (ms, is_leader_change) = (500 * rng.u64(7..300), kind == 0);
+            if is_leader_change {
+                cluster.fail_over();
+            }
+            cluster.skip(ms);
+            cluster.call(RoomRequest::Heartbeat);
+            model.outage(ms, is_leader_change);
+        }
+        2..12 => {
+            // The change that follows sets its clock.
+            cluster.restart_follower_from_snapshot();
+            let change = Change {
+                rate_per_min: rng.choice([1, 25, 60, 700, 60_000]),
+                session_s: Some(rng.u32(1..60)),
+                opens_at_unix_ms: Some((model.now_ms + rng.u64(..20_000)).saturating_sub(15_000)),
+                is_paused: Some(rng.u8(..5) == 0),
+                is_closed: Some(rng.u8(..8) == 0),
+                message: None,
+            };
+            model.pass(0);
+            model.settings = model.settings.with(&change);
+            cluster.change(change);
+        }
+        _ => {}
+    }
+}
