@@ -22,6 +22,9 @@ pub const SECOND: Us = 1_000_000;
 /// Microseconds in a millisecond.
 pub const MS: Us = 1_000;
 
+/// Short enough for visitors to become absent during a run.
+pub const ROOM_PRESENCE_MS: u64 = 2_000;
+
 const SERVER_TIMING: Timing = Timing {
     election_ms: ELECTION_TIMEOUT_MS_DEFAULT,
     heartbeat_ms: HEARTBEAT_INTERVAL_MS_DEFAULT,
@@ -494,15 +497,14 @@ impl Plan {
             }
             Focus::Rooms => {
                 (self.recoveries, self.snapshots.log_entries) = (&[Recovery::Resume], 40);
-                &[
-                    Transfer,
-                    Kill,
-                    Isolate,
-                    Heal,
-                    Heal,
-                    ClientDisconnect,
-                    DelayedFlow,
-                ]
+                self.shard_limits.rooms.presence_ms = ROOM_PRESENCE_MS;
+                self.shard_limits.rooms.first_presence_ms = ROOM_PRESENCE_MS / 4;
+                self.shard_limits.rooms.queued_requests = *rng.pick(&[2, 1_000]);
+                self.scenario_interval_us = rng.chance(300).then_some(SECOND);
+                // The rooms' checkers compare the leader's monotonic clock with real time.
+                self.faults.retain(|it| *it != ClockJump);
+                self.faults.extend([Transfer, Kill, Heal]);
+                return;
             }
             Focus::Scenarios => {
                 self.nodes = *rng.pick(&[3, 5]);

@@ -127,3 +127,15 @@ fn shares_keys_and_dismisses_waiters() {
         ],
     );
 }
+
+#[test]
+fn serves_waiting_rooms() {
+    reaches(
+        Focus::Rooms,
+        &[
+            "rooms: entries held",
+            "rooms: sessions ended",
+            "rooms: newcomers refused",
+        ],
+    );
+}

@@ -35,6 +35,7 @@ pub mod progress;
 mod quorums;
 mod regrants;
 mod replaced;
+mod rooms;
 mod sequence_order;
 mod sets;
 mod state_machine_safety;
@@ -150,6 +151,7 @@ pub struct Checkers {
     quorums: quorums::Quorums,
     regrants: regrants::Regrants,
     replaced: replaced::Replaced,
+    rooms: rooms::Rooms,
     sequence_order: sequence_order::SequenceOrder,
     sets: sets::Sets,
     tokens: tokens::Tokens,

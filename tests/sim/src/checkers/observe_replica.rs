@@ -204,7 +204,7 @@ impl Checkers {
                         Err(format!("token {token} is one holder too many")),
                     );
                 }
-                Change::None => {}
+                Change::None => self.room_command_committed(entry.term, &entry.payload),
             }
         }
     }

@@ -213,6 +213,7 @@ impl Checkers {
 
     pub fn after_tick(&mut self, node: usize, process: &Process, shard: usize, now_ms: u64) {
         self.dismissals.observe(node, process, shard, self.now_us);
+        self.observe_room_proposals(&process.shards[shard]);
         let has_proposals = !process.shards[shard].table_outputs().proposals.is_empty();
         self.busy
             .turn_ended(node, shard, has_proposals, self.now_us);

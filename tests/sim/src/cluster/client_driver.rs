@@ -185,7 +185,7 @@ impl Sim {
     }
 
     /// While two nodes believe that they lead, leaves the client connected only to the deposed one.
-    fn strand_on_deposed_leader(&mut self, client: usize) {
+    pub(super) fn strand_on_deposed_leader(&mut self, client: usize) {
         let is_deposed = |host: &usize| {
             self.core(*host)
                 .is_some_and(|core| core.role() == Role::Leader)
@@ -279,7 +279,7 @@ impl Sim {
         }
     }
 
-    fn flush_client(&mut self, client: usize) {
+    pub(super) fn flush_client(&mut self, client: usize) {
         for link in 0..self.clients[client].sockets.len() {
             self.transmit(client, link);
         }
@@ -303,6 +303,7 @@ impl Sim {
                         self.close(socket, true);
                     }
                 }
+                sans_io::Event::Room(call, result) => self.room_replied(client, call, result.ok()),
                 sans_io::Event::Acquired(call, Ok(grant)) => self.granted(client, call, grant),
                 sans_io::Event::Acquired(call, Err(error)) => self.failed(client, call, &error),
                 _ => {}

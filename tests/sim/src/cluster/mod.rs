@@ -14,4 +14,5 @@ mod shard_driver;
 pub mod sim;
 mod slowness;
 mod transport;
+mod visitors;
 mod wrong_dirs;

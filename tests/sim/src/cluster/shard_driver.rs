@@ -156,6 +156,7 @@ impl Sim {
                     &request,
                 );
             }
+            self.checkers.room_request_arrived(at.0, socket, &bytes);
             for part in bytes.chunks(self.rng.short_count(bytes.len())) {
                 self.handle_event(at, Event::Bytes(id, part))?;
             }
@@ -195,10 +196,20 @@ impl Sim {
             let (reply, consumed) = match parse_ext_reply(unseen) {
                 ParsedExtReply::Frame { reply, consumed } => (Some(reply), consumed),
                 ParsedExtReply::Topology { consumed, .. } => (None, consumed),
+                ParsedExtReply::Room {
+                    request_id,
+                    reply,
+                    consumed,
+                } => {
+                    self.checkers.room_replied(socket, request_id, &reply);
+                    (None, consumed)
+                }
                 _ => panic!("node {host} sent a malformed reply"),
             };
             state.observed_bytes += consumed;
-            if let Some((request, verdict)) = reply.and_then(Verdict::of) {
+            if let Some((request, verdict)) = reply.and_then(Verdict::of)
+                && !self.checkers.room_request_refused(socket, request)
+            {
                 let request = unique_id(state.client, request);
                 self.event_log.trace(now_us, || {
                     format!("node {host} replies to request {request}: {verdict:?}")

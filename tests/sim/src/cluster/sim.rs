@@ -13,6 +13,7 @@ use super::rollbacks::Backup;
 use super::scenarios::Scenario;
 use super::slowness::SlowCluster;
 use super::transport::{Packet, Socket};
+use super::visitors::{RoomEvent, Visitors};
 use super::wrong_dirs::WrongDirs;
 use crate::checkers::{Checkers, Coverage, Failure};
 use crate::clients::{Client, Workload};
@@ -49,6 +50,7 @@ pub enum Event {
     /// A full socket accepts data again.
     Writable(SocketId),
     Client(usize, Timer),
+    Room(RoomEvent),
     Operator,
     /// The operator queries a node or releases a lock.
     Inspect,
@@ -88,6 +90,7 @@ pub(super) struct Sim {
     pub hosts: Vec<Host>,
     pub clients: Vec<Client>,
     pub callers: Vec<Caller>,
+    pub visitors: Visitors,
     pub workload: Workload,
     pub sockets: Vec<Socket>,
     pub partitions: Partitions,
@@ -152,6 +155,15 @@ impl Sim {
             events.at(rng.below(SECOND), Event::Client(client, Timer::NextTask));
         }
         events.at(rng.range(500 * MS, 6 * SECOND), Event::Operator);
+        if plan.focus == Focus::Rooms {
+            for event in [
+                RoomEvent::Heartbeat,
+                RoomEvent::Operator,
+                RoomEvent::Arrival,
+            ] {
+                events.at(0, Event::Room(event));
+            }
+        }
         events.at(SECOND, Event::Inspect);
         events.at(SECOND, Event::Fault);
         events.at(2 * SECOND, Event::WrongDirs);
@@ -166,6 +178,7 @@ impl Sim {
             hosts,
             clients,
             callers: Vec::new(),
+            visitors: Visitors::default(),
             workload: Workload::default(),
             sockets: Vec::new(),
             partitions: Partitions::new(),
@@ -248,6 +261,7 @@ impl Sim {
             Event::SendTimeout(socket) => self.send_timed_out(socket),
             Event::Writable(socket) => self.notify_endpoint(socket),
             Event::Client(client, timer) => self.client_timer(client, &timer),
+            Event::Room(event) => self.room_event(event),
             Event::Operator => self.operate(),
             Event::Inspect => self.inspect(),
             Event::StopFaults => self.stop_faults(),
@@ -284,7 +298,9 @@ impl Sim {
 
     fn unfinished_tasks(&self) -> usize {
         let tasks: usize = self.clients.iter().map(Client::unfinished).sum();
-        tasks + usize::from(self.operator.is_busy())
+        tasks
+            + usize::from(self.operator.is_busy())
+            + usize::from(self.checkers.has_running_sessions())
     }
 
     fn finish(&mut self) {

@@ -1,0 +1,193 @@
+//! Passes the waiting rooms' requests, replies and commands to their checkers.
+
+mod numbers;
+mod presence;
+mod rate;
+
+use std::collections::BTreeMap;
+
+use ticketing_core::channels::messages::LeaderState;
+use ticketing_core::rooms::{RoomCommand, RoomOperation};
+use ticketing_core::shard::Shard;
+use ticketing_protocol::extension::{
+    ExtRequest, ParsedExt, RoomReply, RoomRequest, parse_ext_request,
+};
+
+use super::Checkers;
+use crate::host::SocketId;
+use crate::world::events::Us;
+
+#[derive(Debug, Default)]
+pub struct Rooms {
+    /// By room ID, and including the deleted ones.
+    rooms: BTreeMap<u64, Room>,
+    ids: BTreeMap<String, u64>,
+    requests: BTreeMap<(SocketId, u64), Arrived>,
+    /// When each term's commands were proposed, by their payload.
+    proposed_us: BTreeMap<(u64, Vec<u8>), Us>,
+}
+
+#[derive(Debug)]
+struct Room {
+    numbers: numbers::Numbers,
+    presence: presence::Presence,
+    rate: rate::Rate,
+}
+
+#[derive(Debug)]
+struct Arrived {
+    node: usize,
+    socket: SocketId,
+    at_us: Us,
+    room_id: Option<u64>,
+    request: RoomRequest,
+}
+
+/// The circumstances of a command.
+#[derive(Clone, Copy, Debug)]
+struct Proposal {
+    leader: usize,
+    ready_us: Us,
+    at_us: Us,
+    /// The end of the leader's last stall, before which requests may have waited inside it.
+    stalled_until_us: Us,
+}
+
+impl Checkers {
+    /// Called when a shard reads a frame.
+    pub fn room_request_arrived(&mut self, node: usize, socket: SocketId, frame: &[u8]) {
+        let ParsedExt::Frame {
+            request:
+                Ok(ExtRequest::Room {
+                    request_id,
+                    name,
+                    request,
+                }),
+            ..
+        } = parse_ext_request(frame)
+        else {
+            return;
+        };
+        let current_id = self.rooms.ids.get(&*String::from_utf8_lossy(name)).copied();
+        let room_id = match request {
+            RoomRequest::Join { room_id } | RoomRequest::Poll { room_id, .. } => Some(room_id),
+            _ => current_id,
+        };
+        let arrived = Arrived {
+            node,
+            socket,
+            at_us: self.now_us,
+            room_id,
+            request: request.convert(),
+        };
+        if let Some(room) = current_id.and_then(|it| self.rooms.rooms.get_mut(&it)) {
+            room.presence.arrived(&arrived);
+        }
+        self.rooms.requests.insert((socket, request_id), arrived);
+    }
+
+    /// Returns whether the request was for a room.
+    pub fn room_request_refused(&mut self, socket: SocketId, request_id: u64) -> bool {
+        self.rooms.requests.remove(&(socket, request_id)).is_some()
+    }
+
+    pub fn room_replied(&mut self, socket: SocketId, request_id: u64, reply: &RoomReply) {
+        let Some(arrived) = self.rooms.requests.remove(&(socket, request_id)) else {
+            return self.check(
+                "one reply",
+                Err(format!("room request {request_id} got a second reply")),
+            );
+        };
+        if let Some(room) = arrived.room_id.and_then(|it| self.rooms.rooms.get_mut(&it)) {
+            room.presence.replied(&arrived, reply, self.now_us);
+            let check = room.numbers.replied(&arrived.request, reply, self.now_us);
+            self.check("room numbers", check);
+        }
+        match reply {
+            RoomReply::Called { hold_ms: 1.., .. } => self.reached("rooms: entries held"),
+            RoomReply::Expired => self.reached("rooms: sessions ended"),
+            RoomReply::Closed => self.reached("rooms: newcomers refused"),
+            _ => {}
+        }
+    }
+
+    /// Whether a restart could still make a session last longer, so that another command is due.
+    pub fn has_running_sessions(&self) -> bool {
+        self.rooms
+            .ids
+            .values()
+            .any(|it| self.rooms.rooms[it].numbers.has_running_sessions())
+    }
+
+    pub(super) fn observe_room_proposals(&mut self, shard: &Shard) {
+        let LeaderState::Ready(term) = shard.leader_state() else {
+            return;
+        };
+        for command in shard.room_commands_in_flight() {
+            let mut payload = Vec::new();
+            command.encode(&mut payload);
+            self.rooms
+                .proposed_us
+                .entry((term.0, payload))
+                .or_insert(self.now_us);
+        }
+    }
+
+    pub(super) fn room_command_committed(&mut self, term: u64, payload: &[u8]) {
+        let Ok(RoomCommand {
+            name,
+            clock_ms,
+            operation,
+        }) = RoomCommand::decode(payload)
+        else {
+            return;
+        };
+        let (leader, ready_us) = self.ready[&term];
+        let update = match operation {
+            RoomOperation::Create(header) => {
+                let room = Room {
+                    rate: rate::Rate::new(header.settings.rate_per_min, ready_us),
+                    numbers: numbers::Numbers::new(header.settings),
+                    presence: presence::Presence::new(self.now_us),
+                };
+                self.rooms.rooms.insert(header.id, room);
+                return assert_eq!(
+                    self.rooms.ids.insert(name, header.id),
+                    None,
+                    "a room was created twice"
+                );
+            }
+            RoomOperation::Update(update) => update,
+            RoomOperation::Delete => {
+                self.rooms.ids.remove(&name);
+                return;
+            }
+            RoomOperation::Page { .. } => panic!("a snapshot's record is in the log"),
+        };
+        let proposal = Proposal {
+            leader,
+            ready_us,
+            at_us: self.rooms.proposed_us[&(term, payload.to_vec())],
+            stalled_until_us: self.stalled_until_us.get(&leader).copied().unwrap_or(0),
+        };
+        let room = self
+            .rooms
+            .rooms
+            .get_mut(&self.rooms.ids[&name])
+            .expect("the room exists");
+        let checks = [
+            (
+                "room numbers",
+                room.numbers.committed(proposal, clock_ms, &update),
+            ),
+            ("room rate", room.rate.committed(proposal, &update)),
+            (
+                "room presence",
+                room.presence.committed(proposal, &update, self.now_us),
+            ),
+        ];
+        for (checker, check) in checks {
+            self.check(checker, check.map_err(|it| format!("{name}: {it}")));
+        }
+    }
+}
