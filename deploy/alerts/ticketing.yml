@@ -47,6 +47,15 @@ groups:
           summary: "No gateway of {{ $labels.job }} is ready"
           runbook: "docs/reference/metrics.md#ticketingnogateway"
 
+      - alert: TicketingRoomStalled
+        # Long enough for visitors that have left to become absent, and for the lowest rate.
+        expr: max by (job, room) (ticketing_room_waiting > 0 and ticketing_room_open == 1 and ticketing_room_entered_per_minute == 0)
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "Visitors wait in the open room {{ $labels.room }}, and none enters"
+          runbook: "docs/reference/metrics.md#ticketingroomstalled"
+
       - alert: TicketingNodeUnhealthy
         expr: ticketing_unhealthy == 1
         for: 30s
@@ -194,7 +203,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} is rejecting acquires: {{ $labels.reason }}"
+          summary: "{{ $labels.instance }} is rejecting requests: {{ $labels.reason }}"
           runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
       - alert: TicketingConnectionsRejected

@@ -134,7 +134,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: ticketing, instance: a, reason: locks_per_shard }
             exp_annotations:
-              summary: "a is rejecting acquires: locks_per_shard"
+              summary: "a is rejecting requests: locks_per_shard"
               runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
   - name: a slow upgrade, and a node with a revoked token
@@ -224,7 +224,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, instance: a, reason: credential_acquires }
             exp_annotations:
-              summary: "a is rejecting acquires: credential_acquires"
+              summary: "a is rejecting requests: credential_acquires"
               runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
   - name: one cluster leaves service discovery, and one node of another
@@ -263,3 +263,28 @@ tests:
             exp_annotations:
               summary: "No node of any cluster reports metrics"
               runbook: "docs/reference/metrics.md#ticketingnometrics"
+
+  - name: only an open room with visitors can stall
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_room_waiting{job="a", instance="a", room="stalled"}', values: "500x60" }
+      - { series: 'ticketing_room_open{job="a", instance="a", room="stalled"}', values: "1x60" }
+      - { series: 'ticketing_room_entered_per_minute{job="a", instance="a", room="stalled"}', values: "0x60" }
+      - { series: 'ticketing_room_waiting{job="a", instance="a", room="moving"}', values: "500x60" }
+      - { series: 'ticketing_room_open{job="a", instance="a", room="moving"}', values: "1x60" }
+      - { series: 'ticketing_room_entered_per_minute{job="a", instance="a", room="moving"}', values: "1x11 0x5 1x42" }
+      - { series: 'ticketing_room_waiting{job="a", instance="a", room="paused"}', values: "500x60" }
+      - { series: 'ticketing_room_open{job="a", instance="a", room="paused"}', values: "0x60" }
+      - { series: 'ticketing_room_entered_per_minute{job="a", instance="a", room="paused"}', values: "0x60" }
+      - { series: 'ticketing_room_waiting{job="a", instance="a", room="abandoned"}', values: "500x18 0x41" }
+      - { series: 'ticketing_room_open{job="a", instance="a", room="abandoned"}', values: "1x60" }
+      - { series: 'ticketing_room_entered_per_minute{job="a", instance="a", room="abandoned"}', values: "0x60" }
+    alert_rule_test:
+      - { eval_time: 85s, alertname: TicketingRoomStalled }
+      - eval_time: 3m
+        alertname: TicketingRoomStalled
+        exp_alerts:
+          - exp_labels: { severity: page, job: a, room: stalled }
+            exp_annotations:
+              summary: "Visitors wait in the open room stalled, and none enters"
+              runbook: "docs/reference/metrics.md#ticketingroomstalled"

@@ -5,8 +5,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use ticketing_protocol::extension::{
-    ClientId, Dismissal, ExtAcquire, ExtReply, ExtRequest, ParsedExtReply, Reason, Target, VERSION,
-    parse_ext_reply,
+    ClientId, Dismissal, ExtAcquire, ExtReply, ExtRequest, ParsedExtReply, Reason, RoomReply,
+    RoomRequest, Target, VERSION, parse_ext_reply,
 };
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, Mode, ServerHello, client_auth, single_fingerprint,
@@ -150,7 +150,49 @@ impl RawClient {
         self.try_ext_reply(TIMEOUT).expect("reply")
     }
 
+    /// Sends `count` copies of a gateway's request, after Hello. An error is the frame that refused one.
+    pub fn room_requests(
+        &mut self,
+        name: &str,
+        request: RoomRequest<&str>,
+        count: usize,
+    ) -> Vec<Result<RoomReply, ExtReply>> {
+        let (name, ids) = (
+            name.as_bytes(),
+            Vec::from_iter((0..count).map(|_| self.new_id())),
+        );
+        self.send_ext(ids.into_iter().map(|request_id| ExtRequest::Room {
+            request_id,
+            name,
+            request,
+        }));
+        let frames = std::iter::repeat_with(|| self.try_frame(TIMEOUT).expect("reply"));
+        frames
+            .filter(|it| !matches!(it, Err(ExtReply::Leader { .. })))
+            .take(count)
+            .collect()
+    }
+
+    /// Sends a gateway's request to the leader, after Hello.
+    pub fn room(&mut self, name: &str, request: RoomRequest<&str>) -> RoomReply {
+        self.room_requests(name, request, 1)
+            .remove(0)
+            .expect("a room's reply")
+    }
+
+    /// The ID that joins and polls need.
+    pub fn room_id(&mut self, name: &str) -> u64 {
+        match self.room(name, RoomRequest::Heartbeat) {
+            RoomReply::Info(info) => info.id,
+            other => panic!("expected room {name}, got {other:?}"),
+        }
+    }
+
     fn try_ext_reply(&mut self, timeout: Duration) -> io::Result<ExtReply> {
+        Ok(self.try_frame(timeout)?.expect_err("no room was asked"))
+    }
+
+    fn try_frame(&mut self, timeout: Duration) -> io::Result<Result<RoomReply, ExtReply>> {
         let deadline = Instant::now() + timeout;
         loop {
             match parse_ext_reply(&self.received) {
@@ -159,10 +201,15 @@ impl RawClient {
                     if self.is_cluster && matches!(reply, ExtReply::V3(Reply::Leader { .. })) {
                         continue;
                     }
-                    return Ok(reply);
+                    return Ok(Err(reply));
                 }
-                ParsedExtReply::Topology { consumed, .. }
-                | ParsedExtReply::Room { consumed, .. } => {
+                ParsedExtReply::Room {
+                    reply, consumed, ..
+                } => {
+                    self.received.drain(..consumed);
+                    return Ok(Ok(reply));
+                }
+                ParsedExtReply::Topology { consumed, .. } => {
                     self.received.drain(..consumed);
                     continue;
                 }

@@ -8,6 +8,7 @@ use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{binary, clean_command};
 use ticketing_harness::{Cluster, Process, Result, wait_for, wait_until};
+use ticketing_protocol::extension::{ClientId, RoomRequest};
 
 use crate::browser::Browser;
 
@@ -43,6 +44,11 @@ fn shows_locks_and_leader_failure() -> Result {
     }
     client.hold("seat/A-12", 200);
     client.hold("short\u{202e}", 1);
+    cluster.command(&["room", "create", "shop/tour", "--rate", "600/min"])?;
+    let mut gateway = cluster.connect(leader)?;
+    gateway.hello(ClientId([1; 16]), "gateway");
+    let room_id = gateway.room_id("shop/tour");
+    gateway.room_requests("shop/tour", RoomRequest::Join { room_id }, 1_500);
 
     let leader_page = Browser::start();
     leader_page.open(&format!("http://{}/", cluster.admin(leader)));
@@ -112,6 +118,10 @@ fn shows_locks_and_leader_failure() -> Result {
 
     wait_until("the follower lists the leader's waiters", || {
         follower_page.run("return document.querySelector('#locks .number')?.textContent") == "3"
+    });
+
+    wait_until("the follower shows the leader's visitors", || {
+        follower_page.run("return /^1,4/.test(document.querySelector('#rooms [data-label=Waiting]')?.textContent)") == true
     });
 
     let killed = Instant::now();

@@ -19,6 +19,7 @@ use rustix::process::Signal;
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::{Certificate, RawClient, TIMEOUT, raw};
 use ticketing_protocol::Reply;
+use ticketing_protocol::extension::{ClientId, RoomRequest};
 
 use self::prometheus::{Prometheus, State, shorten};
 use super::divergence;
@@ -128,6 +129,7 @@ fn trigger_all(
     })?;
     watch.stays_quiet()?;
     grafana::use_gateway(cluster)?;
+    stall_a_room(cluster, &mut watch)?;
     certificates::expire(cluster, certificate, &mut watch)?;
     restart_often(cluster, disks, &mut watch)?;
     client_and_disk_faults(cluster, disks, &mut watch)?;
@@ -156,6 +158,28 @@ fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let mut client = cluster.connect_leader()?;
     acquire_and_release(&mut client, 0)?;
     watch.wait_firing(fault)
+}
+
+/// Opens a room whose only gateway is silent, and then lets its visitor in.
+fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
+    let fault = watch.expect_alerts(&["TicketingRoomStalled"], "silenced a room's gateway")?;
+    cluster.command(&["room", "create", "tour", "--rate", "600/min"])?;
+    cluster.command(&["room", "pause", "tour"])?;
+    let mut gateway = cluster.connect_leader()?;
+    gateway.hello(ClientId([1; 16]), "gateway");
+    let room_id = gateway.room_id("tour");
+    gateway.room("tour", RoomRequest::Join { room_id });
+    cluster.command(&["room", "resume", "tour"])?;
+    watch.wait_firing(fault)?;
+    gateway.room(
+        "tour",
+        RoomRequest::Poll {
+            room_id,
+            number: 1,
+            issued_s: 0,
+        },
+    );
+    Ok(())
 }
 
 /// Moves leadership back and forth between two nodes to trigger the frequent leader change alert.
