@@ -80,6 +80,7 @@ fn mentions_matches_whole_identifiers() {
 fn executor_state_uses_no_locks() {
     for path in [
         "crates/core/src/locks",
+        "crates/core/src/rooms",
         "crates/core/src/shard",
         "crates/core/src/replica",
         "crates/core/src/channels",
@@ -111,6 +112,7 @@ fn pure_modules_are_deterministic() {
     ];
     for path in [
         "crates/core/src/locks",
+        "crates/core/src/rooms",
         "crates/core/src/shard",
         "raftlog/src/raft",
         "raftlog/src/wal/batch.rs",
@@ -157,8 +159,7 @@ fn pure_modules_are_deterministic() {
 
 #[test]
 fn modules_import_only_lower_layers() {
-    let core =
-        "address.rs locks limits.rs fatal.rs disk.rs metrics channels auth peers replica shard";
+    let core = "address.rs locks limits.rs fatal.rs disk.rs metrics rooms channels auth peers replica shard";
     let node = "limits.rs runtime security config admin server";
     for (dir, layers) in [("crates/core/src", core), ("crates/node/src", node)] {
         let layers: Vec<&str> = layers.split(' ').collect();

@@ -15,7 +15,10 @@ use ticketing_core::peers::wire::{Body, Frame, Hello, Parsed, Verdict, parse};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{copy_dir, stdout_of, temp_dir, ticketing};
-use ticketing_harness::{Cluster, FaultProxy, Gateway, Options, Server, raw, try_wait_for};
+use ticketing_harness::{
+    Cluster, FaultProxy, Gateway, Options, RawClient, Server, raw, try_wait_for,
+};
+use ticketing_protocol::extension::{ClientId, RoomRequest};
 use ticketing_raftlog::raft::Body::SnapshotChunk;
 
 use crate::clocks::Machine;
@@ -24,6 +27,7 @@ use crate::security::peer_port::handshake;
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 /// The HMAC that follows a dialer's hello.
 const PROOF_LEN: usize = 32;
+const ADMIN_TOKEN: &str = "0123456789abcdef";
 
 #[test]
 fn reads_every_release() {
@@ -50,11 +54,21 @@ fn record() {
 
 fn record_single(machine: &Machine, to: &Path) {
     let log = "[log]\nsegment_bytes = 262144\nsnapshot_log_bytes = 131072\n";
-    let mut server = Server::start(machine.options().sections(log));
+    let mut server = Server::start(machine.options().sections(log).admin_token(ADMIN_TOKEN));
+    let fill = |name| {
+        fill_room(
+            server.admin,
+            ADMIN_TOKEN,
+            RawClient::connect(server.address),
+            name,
+        )
+    };
+    fill("snapshot/room");
     let gateway = Gateway::start(server.address, &[]);
     lock_in_every_mode(&gateway, "snapshot");
     churn_until(&gateway, || server.stderr().contains("snapshot written"));
     lock_in_every_mode(&gateway, "log");
+    fill("log/room");
     let held = locks(server.admin);
     server.kill();
     copy_dir(&server.data_dir(), to).unwrap();
@@ -90,6 +104,15 @@ fn record_cluster(machine: &Machine, to: &Path) {
     let config = cluster.node_dir(leader).join("ticketing.toml");
     let gateway = Gateway::spawn(ticketing(), &["--config", config.to_str().unwrap()]).unwrap();
     lock_in_every_mode(&gateway, "snapshot");
+    let fill = |cluster: &Cluster, name| {
+        fill_room(
+            cluster.admin(leader),
+            &cluster.token("admin"),
+            cluster.connect(leader).unwrap(),
+            name,
+        )
+    };
+    fill(&cluster, "snapshot/room");
     // Four snapshots cover more log than a leader keeps for a follower that merely lags.
     let snapshots = |log: String| log.matches("snapshot written").count();
     churn_until(&gateway, || snapshots(cluster.log(leader)) >= 4);
@@ -100,6 +123,7 @@ fn record_cluster(machine: &Machine, to: &Path) {
         || (),
     );
     lock_in_every_mode(&gateway, "log");
+    fill(&cluster, "log/room");
     let held = locks(cluster.admin(leader));
     expect_locks(cluster.admin(follower), &held, || ());
     fs::write(to.join("cluster.locks"), held).unwrap();
@@ -123,6 +147,29 @@ fn lock_in_every_mode(gateway: &Gateway, prefix: &str) {
         gateway.call("acquire", &acquire).token();
     }
     gateway.release_held("released", gateway.hold("released"));
+}
+
+fn fill_room(admin: SocketAddr, token: &str, mut client: RawClient, name: &str) {
+    let mut command = ticketing();
+    command.args([
+        "room",
+        "create",
+        name,
+        "--rate",
+        "600/min",
+        "--admin",
+        &admin.to_string(),
+    ]);
+    stdout_of(command.env("TICKETING_ADMIN_TOKEN", token)).unwrap();
+    client.hello(ClientId([1; 16]), "gateway");
+    let room_id = client.room_id(name);
+    client.room_requests(name, RoomRequest::Join { room_id }, 1_500);
+    client.room(
+        name,
+        RoomRequest::Close {
+            message: "Sold out",
+        },
+    );
 }
 
 fn churn_until(gateway: &Gateway, is_done: impl Fn() -> bool) {
@@ -227,7 +274,7 @@ fn read_transcripts(dir: &Path) -> (Hello, Vec<u8>) {
     leader.expect("a transcript should contain a snapshot")
 }
 
-/// One line per held key, with the fields that survive a reboot.
+/// One line per held key and room, with the fields that survive a reboot.
 fn locks(admin: SocketAddr) -> String {
     let locks: Vec<Value> =
         serde_json::from_str(&http_get(admin, "/locks?top=100").unwrap()).unwrap();
@@ -236,6 +283,18 @@ fn locks(admin: SocketAddr) -> String {
         format!("{} {}\n", json!(fields), lock["holder"]["id"])
     };
     let mut lines = Vec::from_iter(locks.iter().map(line));
+    let rooms: Value = serde_json::from_str(&http_get(admin, "/rooms").unwrap()).unwrap();
+    lines.extend(rooms["rooms"].as_array().unwrap().iter().map(|room| {
+        let fields = [
+            "name",
+            "state",
+            "rate_per_min",
+            "message",
+            "issued",
+            "called",
+        ];
+        format!("{}\n", json!(fields.map(|it| &room[it])))
+    }));
     lines.sort();
     lines.concat()
 }

@@ -6,5 +6,6 @@ mod document;
 mod frames;
 mod handshake;
 mod malformed;
+mod rooms;
 mod roundtrip;
 mod support;

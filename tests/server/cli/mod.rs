@@ -5,4 +5,5 @@ mod cluster;
 mod lock;
 mod lock_descendants;
 mod log_dump;
+mod room;
 mod usage;

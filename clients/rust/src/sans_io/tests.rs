@@ -4,6 +4,7 @@ mod acquire;
 mod discovery;
 mod links;
 mod release;
+mod room;
 
 use ticketing_harness::{millis, secs};
 use ticketing_protocol::extension::{

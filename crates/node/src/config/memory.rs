@@ -400,6 +400,14 @@ mod tests {
     }
 
     #[test]
+    fn the_sizing_guide_has_the_right_figures() {
+        let [small, medium, large] = [128, 600, 6 << 10].map(|it| budget(it, 4, Limits::default()));
+        assert_eq!(small.waiters_per_shard().next_multiple_of(100), 2_200);
+        assert!((1_000_000..1_200_000).contains(&(medium.room_numbers() * 3 / 4)));
+        assert_eq!(large.room_numbers(), NUMBERS_MAX);
+    }
+
+    #[test]
     fn fewer_shards_are_advised_only_if_they_fit() {
         let error = |limit_mib| {
             budget(limit_mib, 32, Limits::default())

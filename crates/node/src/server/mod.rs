@@ -94,6 +94,7 @@ pub fn serve(config: &Config) {
         connections = config.memory.connections(),
         locks_per_shard = config.memory.locks_per_shard(),
         waiters_per_shard = config.memory.waiters_per_shard(),
+        room_numbers = config.memory.room_numbers(),
         "limits in effect"
     );
     let wiring = Wiring::new(config, listen, &flags, &secrets);

@@ -1,0 +1,137 @@
+//! The `w` frames at their longest. Whatever damage still parses must encode to the same bytes.
+
+use ticketing_protocol::extension::{
+    ExtRequest, ParsedExt, ParsedExtReply, RoomInfo, RoomReply, RoomRequest, RoomState, SigningKey,
+    parse_ext_reply, parse_ext_request,
+};
+use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+
+fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes);
+    bytes
+}
+
+fn bit_flips(bytes: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    (8..8 * bytes.len()).map(|bit| {
+        let mut damaged = bytes.to_vec();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        damaged
+    })
+}
+
+#[test]
+fn requests_round_trip() {
+    let message = &*"é".repeat(ROOM_MESSAGE_MAX_BYTES / 2);
+    let poll = RoomRequest::Poll {
+        room_id: 2,
+        number: 1,
+        issued_s: 3,
+    };
+    for request in [
+        RoomRequest::Heartbeat,
+        RoomRequest::Join { room_id: 2 },
+        poll,
+        RoomRequest::Close { message },
+        RoomRequest::Reopen,
+    ] {
+        let frame = ExtRequest::Room {
+            request_id: 4,
+            name: &[b'a'; KEY_MAX_BYTES],
+            request,
+        };
+        let bytes = encoded(|out| frame.encode(out));
+        assert_eq!(
+            parse_ext_request(&bytes),
+            ParsedExt::Frame {
+                request: Ok(frame),
+                consumed: bytes.len()
+            }
+        );
+        for damaged in bit_flips(&bytes) {
+            if let ParsedExt::Frame { request, consumed } = parse_ext_request(&damaged) {
+                assert_eq!(
+                    encoded(|out| request.unwrap().encode(out)),
+                    damaged[..consumed]
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn values_that_a_room_cannot_take_are_malformed() {
+    let message = &*"x".repeat(ROOM_MESSAGE_MAX_BYTES + 1);
+    for request in [
+        RoomRequest::Poll {
+            room_id: 2,
+            number: 0,
+            issued_s: 0,
+        },
+        RoomRequest::Close { message },
+        RoomRequest::Close { message: "\n" },
+    ] {
+        let bytes = encoded(|out| {
+            ExtRequest::Room {
+                request_id: 1,
+                name: b"a",
+                request,
+            }
+            .encode(out)
+        });
+        assert!(matches!(parse_ext_request(&bytes), ParsedExt::Malformed(_)));
+    }
+}
+
+#[test]
+fn replies_round_trip() {
+    let info = RoomInfo {
+        id: 1,
+        key: SigningKey([2; 32]),
+        state: RoomState::Closed,
+        rate_per_min: 3,
+        session_s: 4,
+        opens_in_ms: 5,
+        clock_ms: 6,
+        message: "x".repeat(ROOM_MESSAGE_MAX_BYTES),
+    };
+    for reply in [
+        RoomReply::Info(info.into()),
+        RoomReply::Waiting {
+            number: 1,
+            ahead: 2,
+        },
+        RoomReply::Called {
+            number: 1,
+            ends_s: 2,
+            hold_ms: 3,
+        },
+        RoomReply::Expired,
+        RoomReply::Closed,
+        RoomReply::Full,
+        RoomReply::NotFound,
+    ] {
+        let bytes = encoded(|out| reply.encode(7, out));
+        assert_eq!(
+            parse_ext_reply(&bytes),
+            ParsedExtReply::Room {
+                request_id: 7,
+                reply,
+                consumed: bytes.len()
+            }
+        );
+        for damaged in bit_flips(&bytes) {
+            if let ParsedExtReply::Room {
+                request_id,
+                reply,
+                consumed,
+            } = parse_ext_reply(&damaged)
+            {
+                assert_eq!(
+                    encoded(|out| reply.encode(request_id, out)),
+                    damaged[..consumed]
+                );
+            }
+        }
+    }
+}

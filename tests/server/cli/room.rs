@@ -1,0 +1,251 @@
+//! `ticketing room`, and what a gateway's connection then sees.
+
+use serde_json::{Value, json};
+use ticketing_harness::admin::http_get;
+use ticketing_harness::cluster::edit_config;
+use ticketing_harness::process::{stdout_of, ticketing};
+use ticketing_harness::{Cluster, Options, RawClient, Result, Server, repeat_until, wait_until};
+use ticketing_protocol::extension::{ClientId, ExtReply, RoomReply, RoomRequest};
+use ticketing_protocol::{ErrorCode, Reply};
+
+const ADMIN_TOKEN: &str = "0123456789abcdef";
+
+fn options() -> Options {
+    Options::shards(8).admin_token(ADMIN_TOKEN)
+}
+
+fn room(server: &Server, args: &str) -> Result<String> {
+    let mut command = ticketing();
+    command
+        .env("TICKETING_ADMIN_TOKEN", ADMIN_TOKEN)
+        .arg("room")
+        .args(args.split(' '));
+    stdout_of(command.args(["--admin", &server.admin.to_string()]))
+}
+
+fn room_json(server: &Server, args: &str) -> Value {
+    serde_json::from_str(&room(server, &format!("{args} --json")).unwrap()).unwrap()
+}
+
+fn gateway(mut client: RawClient) -> RawClient {
+    client.hello(ClientId([1; 16]), "gateway");
+    client
+}
+
+fn poll(room_id: u64, number: u64) -> RoomRequest<&'static str> {
+    RoomRequest::Poll {
+        room_id,
+        number,
+        issued_s: 0,
+    }
+}
+
+#[test]
+fn each_command_changes_only_what_it_names() {
+    let server = Server::start(options());
+    for (args, expected) in [
+        (
+            "create a/b --rate 10/s",
+            json!(["open", 600, 1800, null, ""]),
+        ),
+        (
+            "set a/b --opens-at 2099-03-01T10:00:00+01:00 --message Soon",
+            json!(["scheduled", 600, 1800, "2099-03-01T09:00:00Z", "Soon"]),
+        ),
+        (
+            "set a/b --opens-at now --session 24h",
+            json!(["open", 600, 86400, null, "Soon"]),
+        ),
+        ("pause a/b", json!(["paused", 600, 86400, null, ""])),
+        (
+            "close a/b --message Gone",
+            json!(["closed", 600, 86400, null, "Gone"]),
+        ),
+        (
+            "set a/b --rate 60/h",
+            json!(["closed", 1, 86400, null, "Gone"]),
+        ),
+        ("resume a/b", json!(["open", 1, 86400, null, ""])),
+    ] {
+        let status = room_json(&server, args);
+        assert_eq!(
+            json!(
+                ["state", "rate_per_min", "session_s", "opens_at", "message"].map(|it| &status[it])
+            ),
+            expected,
+            "{args}"
+        );
+    }
+    assert_eq!(
+        room(&server, "status").unwrap(),
+        "room  state   rate  session  waiting  absent  called/min  entered/min  wait\n\
+         a/b   open   1/min     1day        0       0           0            0     -\n"
+    );
+    room(&server, "delete a/b").unwrap();
+    assert_eq!(room_json(&server, "status"), json!({"rooms": []}));
+}
+
+#[test]
+fn a_bad_command_names_the_remedy_and_changes_nothing() {
+    let server = Server::start(options());
+    let before = room_json(&server, "create a --rate 600/min");
+    for (args, remedy) in [
+        ("create a --rate 1/s", "ticketing room set"),
+        ("create b", "--rate"),
+        ("create b?c --rate 1/s", "part of a URL"),
+        ("create b/../c --rate 1/s", "part of a URL"),
+        ("set a", "--rate"),
+        ("set a --rate 600", "600/min"),
+        ("set a --rate 0/min", "ticketing room pause"),
+        ("set a --rate 600001/min", "1/min to 600000/min"),
+        ("set a --rate 90/h", "whole visitors"),
+        ("set a --rate NaN/s", "1/min to 600000/min"),
+        ("set a --rate 1/s --session 25h", "1s to 86400s"),
+        (
+            "set a --rate 1/s --opens-at 2099-03-01T10:00:00",
+            "time zone",
+        ),
+        ("set a --opens-at 2001-03-01T10:00:00Z", "has passed"),
+        ("set a --opens-at 9999-03-01T10:00:00Z", "2100"),
+        ("close a --message a\nb", "one line"),
+        (
+            &format!("close a --message {}", "x".repeat(501)),
+            "500 bytes",
+        ),
+        ("pause b", "ticketing room status"),
+        ("delete b", "ticketing room status"),
+        ("status b", "ticketing room create"),
+    ] {
+        let error = room(&server, args).unwrap_err();
+        assert!(error.contains(remedy), "{args}: {error}");
+    }
+    for (command, name, settings) in [
+        ("change-room", "a", json!({"rate_per_min": 0})),
+        ("change-room", "a", json!({"is_paused": true, "rate": 5})),
+        ("create-room", "", json!({"rate_per_min": 1})),
+        (
+            "create-room",
+            "b",
+            json!({"rate_per_min": 1, "session_s": 0}),
+        ),
+    ] {
+        let result = ureq::post(format!("http://{}/commands", server.admin))
+            .header("Authorization", format!("Bearer {ADMIN_TOKEN}"))
+            .content_type("application/json")
+            .send(json!({"command": command, "name": name, "settings": settings}).to_string());
+        assert!(
+            matches!(result, Err(ureq::Error::StatusCode(400 | 422))),
+            "{result:?}"
+        );
+    }
+    assert_eq!(room_json(&server, "status"), json!({"rooms": [before]}));
+}
+
+#[test]
+fn a_single_node_keeps_its_rooms_and_never_shows_their_keys() {
+    let mut server = Server::start(options().sections("[log]\nsnapshot_log_entries = 20\n"));
+    room(&server, "create a --rate 1/min").unwrap();
+    let mut client = gateway(RawClient::connect(server.address));
+    let RoomReply::Info(info) = client.room("a", RoomRequest::Heartbeat) else {
+        panic!()
+    };
+    let join = RoomRequest::Join { room_id: info.id };
+    let pass = client.room("a", join);
+    assert!(matches!(pass, RoomReply::Called { number: 1, .. }));
+    room(&server, "pause a").unwrap();
+    let mut issued = 1;
+    repeat_until("a snapshot is written", || {
+        issued += client.room_requests("a", join, 100).len() as u64;
+        server.stderr().contains("snapshot written")
+    });
+    let mut shown = server.metrics() + &server.stderr() + &room(&server, "status --json").unwrap();
+    assert!(shown.contains(&format!(
+        "ticketing_room_issued_total{{room=\"a\"}} {issued}"
+    )));
+    shown += &server.kill_and_dump_log();
+    shown += &std::fs::read_to_string(server.data_dir().join("audit.jsonl")).unwrap();
+    assert!(
+        shown.contains("room-create") && shown.contains("room-page"),
+        "{shown}"
+    );
+    let decimal = Vec::from_iter(info.key.0.map(|it| it.to_string())).join(",");
+    assert!(
+        !shown.contains(&hex::encode(info.key.0)) && !shown.replace(' ', "").contains(&decimal)
+    );
+
+    server.set_shards(3);
+    server.restart();
+    let mut client = gateway(RawClient::connect(server.address));
+    assert!(
+        matches!(client.room("a", RoomRequest::Heartbeat), RoomReply::Info(it) if it.key == info.key)
+    );
+    assert_eq!(client.room("a", poll(info.id, 1)), pass);
+    assert_eq!(
+        client.room("a", join),
+        RoomReply::Waiting {
+            number: issued + 1,
+            ahead: issued as u32 - 1
+        }
+    );
+}
+
+#[test]
+fn a_crowd_uses_none_of_the_limits_for_locks() {
+    let server = Server::start(
+        options().limits("room_numbers = 4096\nrequests_in_flight = 1\nwaiters_per_shard = 1"),
+    );
+    let token = server.add_credential("shop", "--prefix=shop/ --acquires=1");
+    for name in ["shop/a", "bank/a"] {
+        room(&server, &format!("create {name} --rate 1/min")).unwrap();
+    }
+    let mut client = gateway(RawClient::connect_with(server.address, token.as_bytes()));
+    for request in [RoomRequest::Heartbeat, RoomRequest::Close { message: "" }] {
+        assert!(matches!(
+            client.room_requests("bank/a", request, 1)[..],
+            [Err(ExtReply::V3(Reply::Error {
+                code: ErrorCode::PermissionDenied,
+                ..
+            }))]
+        ));
+    }
+    let room_id = client.room_id("shop/a");
+    client.room_requests("shop/a", RoomRequest::Join { room_id }, 3_000);
+    assert_eq!(server.refusals("room_numbers"), 3_000 - 2_048);
+    client.hold("shop/a", 5);
+}
+
+#[test]
+fn followers_relay_commands_and_the_smallest_voter_sets_the_limit() -> Result {
+    let mut cluster = Cluster::create()?;
+    cluster.set_shards(4)?;
+    edit_config(
+        &cluster.node_dir(2),
+        &[("\nshards", "\nlimits.room_numbers = 2048\nshards")],
+    )?;
+    cluster.start_all()?;
+    cluster.transfer(0);
+    let config = cluster.node_dir(1).join("ticketing.toml");
+    let room = |args: &str| {
+        stdout_of(
+            ticketing()
+                .arg("room")
+                .args(args.split(' '))
+                .arg("--config")
+                .arg(&config),
+        )
+    };
+    let status: Value = serde_json::from_str(&room("create a --rate 1/min --json")?).unwrap();
+    assert_eq!(status["waiting"], 0, "only the leader knows this");
+    wait_until("the leader knows the limit", || {
+        match room("create b --rate 1/min") {
+            Ok(_) => room("delete b").map(|_| false).unwrap(),
+            Err(error) => error.contains("ticketing room delete"),
+        }
+    });
+    wait_until("a follower has the room", || {
+        http_get(cluster.admin(2), "/rooms")
+            .unwrap()
+            .contains("\"a\"")
+    });
+    Ok(())
+}
