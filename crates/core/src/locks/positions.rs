@@ -32,7 +32,11 @@ pub(super) struct GrantRate {
 
 impl Positions {
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
-        self.watchers.first_key_value().map(|(key, _)| key.0)
+        let first = self
+            .watchers
+            .first_key_value()
+            .filter(|_| !self.is_suspended);
+        first.map(|(key, _)| key.0)
     }
 
     pub(super) fn watch(&mut self, now_ms: u64, origin: Origin, ahead: Option<u32>) {
@@ -54,7 +58,7 @@ impl Positions {
         let first = self
             .watchers
             .first_entry()
-            .filter(|it| it.key().0 <= now_ms)?;
+            .filter(|it| it.key().0 <= now_ms && !self.is_suspended)?;
         let ((_, origin), ahead) = first.remove_entry();
         self.due_ms.remove(&origin);
         Some((origin, ahead))
@@ -80,7 +84,7 @@ impl GrantRate {
 }
 
 impl LockTable {
-    /// Skips position updates, which would otherwise pile up for a stalled shard.
+    /// Defers position updates, which would otherwise pile up for a stalled shard.
     pub fn suspend_positions(&mut self, is_suspended: bool) {
         self.positions.is_suspended = is_suspended;
     }
@@ -104,7 +108,7 @@ impl LockTable {
             let Some((origin, ahead)) = self.positions.pop_due(now_ms) else {
                 return;
             };
-            if self.positions.is_suspended || self.locate_set(origin) {
+            if self.locate_set(origin) {
                 self.positions.watch(now_ms, origin, ahead);
             } else if let Some(waiter) = self.requests.find_waiter(&origin) {
                 let (sequence, position) =

@@ -231,8 +231,8 @@ impl Shard {
             .set_locks_total(self.setup.table.locks_total.min(cluster_locks));
         self.advance_disconnects();
         self.resume_parsing();
+        self.table.suspend_positions(self.has_stalled_receiver());
         if self.table.next_deadline_ms().is_some_and(|at| at <= now_ms) {
-            self.table.suspend_positions(self.has_stalled_receiver());
             self.table.advance(now_ms, &mut self.outputs);
         }
         if self.setup.flags.suspended() {
