@@ -220,7 +220,7 @@ fn followers_relay_commands_and_the_smallest_voter_sets_the_limit() -> Result {
     cluster.set_shards(4)?;
     edit_config(
         &cluster.node_dir(2),
-        &[("\nshards", "\nlimits.room_numbers = 2048\nshards")],
+        &[("shards = 4", "shards = 4\nlimits.room_numbers = 2048")],
     )?;
     cluster.start_all()?;
     cluster.transfer(0);
