@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ticketing_client::limits::ROOM_CALLS_MAX;
+use ticketing_core::rooms::limits::RoomLimits;
 use ticketing_diagnostics::overrides::overridable;
 
 use crate::limits::CONNECTIONS_MAX;
@@ -19,6 +20,8 @@ pub const REFRESH_URL_BYTES_MAX: usize = 4 << 10;
 pub static POLL_MIN_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_min_ms", 2_000));
 /// The longest advised time between polls.
 pub static POLL_MAX_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_max_ms", 30_000));
+/// When a number is this old, the earlier ones that never polled are absent, despite any rounding.
+pub const SETTLED_AGE_S: u32 = (RoomLimits::DEFAULT.first_presence_ms / 1_000) as u32 + 3;
 /// From the last poll. It exceeds a day of absence followed by the longest session.
 pub const COOKIE_LIFETIME_DAYS: i64 = 7;
 

@@ -5,7 +5,7 @@ use ticketing_protocol::extension::RoomState;
 
 use super::cookie::Visitor;
 use super::directory::Room;
-use super::limits::{POLL_MAX_MS, POLL_MIN_MS};
+use super::limits::{POLL_MAX_MS, POLL_MIN_MS, SETTLED_AGE_S};
 
 /// The advised time after a failed poll or a refused join, unless the room is closed.
 const RETRY_MS: u64 = 6_000;
@@ -104,7 +104,7 @@ impl Notice {
             position: Some(visitor.position),
             estimated_wait_s: (room.info.state == RoomState::Open).then(|| wait_ms.div_ceil(1_000)),
             opens_in_s: (state == State::Scheduled).then(|| opens_in_ms.div_ceil(1_000)),
-            retry_after_ms: poll_interval_ms(wait_ms / 4),
+            retry_after_ms: next_poll_ms(wait_ms, room.clock_s().saturating_sub(visitor.issued_s)),
             message: room.info.message.clone(),
         }
     }
@@ -125,6 +125,16 @@ impl Notice {
     }
 }
 
+/// The first estimates include the clients just ahead that ask only once, and may be far too long. So
+/// one poll follows as soon as those are absent.
+fn next_poll_ms(wait_ms: u64, age_s: u32) -> u64 {
+    let interval_ms = poll_interval_ms(wait_ms / 4);
+    match u64::from(SETTLED_AGE_S.saturating_sub(age_s)) * 1_000 {
+        left_ms if left_ms >= *POLL_MIN_MS => interval_ms.min(left_ms),
+        _ => interval_ms,
+    }
+}
+
 /// Clamps before adding jitter too, or a crowd at a limit would poll in step.
 fn poll_interval_ms(wanted_ms: u64) -> u64 {
     let clamp = |ms: u64| ms.max(*POLL_MIN_MS).min(*POLL_MAX_MS);
@@ -135,6 +145,12 @@ fn poll_interval_ms(wanted_ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_number_polls_once_the_one_shot_clients_ahead_are_absent() {
+        assert_eq!(next_poll_ms(500_000, 2), 11_000);
+        assert!(next_poll_ms(500_000, 13) >= 24_000 && next_poll_ms(0, 2) <= 2_400);
+    }
 
     #[test]
     fn intervals_are_bounded_and_spread() {
