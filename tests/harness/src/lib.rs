@@ -1,6 +1,7 @@
 //! The harness shared by all integration and system tests, the benchmarks and `loadgen`.
 //!
 //! - [`Server`] and [`Cluster`] run the `ticketing` binary in a temporary directory.
+//! - [`site::Site`] adds a waiting room and two gateways to a cluster.
 //! - [`RawClient`] sends protocol frames, including malformed ones.
 //! - [`FaultProxy`] drops, delays or resets TCP traffic.
 //! - [`FakeServer`] replies according to a script, for testing clients.
@@ -21,6 +22,7 @@ mod proxy;
 pub mod raw;
 pub mod room_proxy;
 mod server;
+pub mod site;
 mod time;
 pub mod usage;
 

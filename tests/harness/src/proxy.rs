@@ -1,6 +1,7 @@
 //! A TCP proxy that injects network faults between a client and a server.
 
 use fastrand::Rng;
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -12,6 +13,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep_until};
 
 /// The fault that a [`FaultProxy`] applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +32,8 @@ pub enum NetworkFault {
     Throttle(u32),
     /// Delay each direction of the connections from or to this host by at least this long.
     Distant(IpAddr, Duration),
+    /// Deliver the server's bytes this much later, at any throughput. Keep it until the connections end.
+    DelayReplies(Duration),
     /// Add random delays and reset each connection after a random number of bytes.
     Chaos {
         /// Seeds the delays and byte counts.
@@ -151,6 +155,7 @@ async fn pump(
 ) {
     let mut buffer = vec![0; 16 << 10];
     let mut remaining: Option<usize> = None;
+    let mut delayed = VecDeque::<(Instant, Vec<u8>)>::new();
     loop {
         if to_server && *faults.borrow_and_update() == NetworkFault::Stall {
             if faults.changed().await.is_err() {
@@ -169,6 +174,11 @@ async fn pump(
                 }
                 _ => return,
             },
+            () = async { sleep_until(delayed[0].0).await }, if !delayed.is_empty() => {
+                let (_, bytes) = delayed.pop_front().expect("not empty");
+                if to.write_all(&bytes).await.is_err() { return }
+                continue;
+            }
             changed = faults.changed() => {
                 if changed.is_err() { return }
                 remaining = None;
@@ -178,6 +188,10 @@ async fn pump(
         let fault = *faults.borrow();
         let reset_after = match (fault, to_server) {
             (NetworkFault::BlackHole, _) => continue,
+            (NetworkFault::DelayReplies(delay), false) => {
+                delayed.push_back((Instant::now() + delay, buffer[..count].to_vec()));
+                continue;
+            }
             (NetworkFault::TruncateRequests(bytes), true)
             | (NetworkFault::TruncateReplies(bytes), false) => Some(bytes),
             (NetworkFault::Throttle(bytes_per_second), _) => {
