@@ -23,7 +23,7 @@ need_dist() {
 case ${1:-} in
 bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
-		--include-ignored --skip 100k_cancel --skip gateway::proxies --skip waiting_room::full_size
+		--include-ignored --skip 100k_cancel --skip gateway::proxies --skip waiting_room::crowds
 	;;
 demo-stall) # The demo's spike on the release build, with a bound on the stall; needs an idle machine
 	build_release --bin loadgen
@@ -56,12 +56,17 @@ proxies) # Rolling restarts of two gateways behind the shipped proxy configurati
 	require nginx "Debian's nginx"
 	run_tests --test server gateway::proxies -- --ignored --test-threads 3
 	;;
-waiting-room) # 50,000 polling buyers behind HAProxy, on the release build; needs haproxy and an idle machine
+waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 takes 20 minutes; needs nginx and an idle machine
 	PATH+=:/usr/sbin
-	require haproxy "Debian's haproxy"
-	build_release --bin loadgen
-	TEST_SERVER_BINARY=$release/ticketing TEST_LOADGEN_BINARY=$release/loadgen \
-		run_tests --test loadgen waiting_room::full_size -- --ignored --test-threads 8
+	require nginx "Debian's nginx"
+	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen
+	TEST_SERVER_BINARY=$(realpath -e "${BINARY:-$release/ticketing}")
+	TEST_LOADGEN_BINARY=$(realpath -e "${LOADGEN:-$release/loadgen}")
+	export TEST_SERVER_BINARY TEST_LOADGEN_BINARY
+	# The largest crowd needs the whole machine. The others mostly sleep.
+	run_tests --test loadgen waiting_room::crowds -- --ignored --test-threads 8 --skip largest_crowd || status=$?
+	run_tests --test loadgen largest_crowd -- --ignored
+	exit "${status:-0}"
 	;;
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"

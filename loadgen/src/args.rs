@@ -33,7 +33,7 @@ pub enum Command {
     /// Run a workload.
     #[command(flatten)]
     Run(Box<Scenario>),
-    /// Simulate a waiting room, whose buyers poll HTTP gateways for one of N permits.
+    /// Rehearse a sale: send browsers to a URL that is behind a waiting room.
     WaitingRoom(Box<crate::room::Options>),
     /// Combine the results of concurrent loadgen processes and cross-check their histories.
     #[command(mut_arg("json", |arg| arg.value_parser(merged_file)))]
@@ -402,7 +402,7 @@ impl Common {
     }
 }
 
-pub(crate) fn check_keys(prefix: &str, hold: Duration, lease: Duration) -> Result<(), String> {
+fn check_keys(prefix: &str, hold: Duration, lease: Duration) -> Result<(), String> {
     if hold >= lease {
         return Err("--hold must be shorter than --lease".to_owned());
     }

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use crate::capacity::{self, Capacity, Step};
 use crate::latency::Latencies;
 use crate::report::{LATENCY_COLUMNS, Report};
-use crate::verdict::Verdict;
+use crate::room::{self, Rehearsal};
+use crate::verdict::{Measurements, Verdict};
 
 const HEAD: &str = include_str!("report.html");
 /// The dashboard's chart library, with the notice that its license requires in every copy.
@@ -24,30 +25,23 @@ const PERCENTILES: [f64; 14] = [
 ];
 
 pub fn page(verdict: &Verdict) -> String {
-    let mut title = "Ticketing under load".to_owned();
-    if let Some(report) = verdict.report() {
-        title += &format!(": {}", escaped(&report.scenario));
-    }
+    let (scenario, body) = match verdict.report() {
+        Some(Measurements::Locks(it)) => (format!(": {}", escaped(&it.scenario)), results(it)),
+        Some(Measurements::Room(it)) => (format!(": {}", room::SCENARIO), rehearsal(it)),
+        None => Default::default(),
+    };
+    let title = format!("Ticketing under load{scenario}");
     let (prefix, class) = match verdict.passed() {
         true => ("", "passed"),
         false => ("FAILED: ", "failed"),
     };
     let mut page = format!("{HEAD}<title>{prefix}{title}</title>\n<h1>{title}</h1>\n");
     page += &banner(class, &verdict.headline());
-    if let Some(report) = verdict.report() {
-        page += &results(report);
-    }
-    page + &format!("<small>loadgen {}</small>\n", env!("CARGO_PKG_VERSION"))
+    page + &body + &format!("<small>loadgen {}</small>\n", env!("CARGO_PKG_VERSION"))
 }
 
 fn results(report: &Report) -> String {
-    let mut html = String::from_iter(report.warnings().iter().map(|it| banner("warning", it)));
-    html.extend(
-        report
-            .story()
-            .iter()
-            .map(|it| format!("<div>{}</div>\n", escaped(it))),
-    );
+    let mut html = introduction(&report.warnings(), &report.story());
     let (charts, table) = match &report.capacity {
         Some(capacity) => {
             html += &format!("<p><b>{}</b></p>\n", escaped(&capacity.answer()));
@@ -62,8 +56,41 @@ fn results(report: &Report) -> String {
             )
         }
     };
-    html += "<ul>\n";
-    for line in report.violation_examples.iter().chain(&report.notes()) {
+    let notes = [report.violation_examples.clone(), report.notes()].concat();
+    html + &notes_and_charts(&notes, &charts) + &table + &details(report)
+}
+
+fn rehearsal(report: &Rehearsal) -> String {
+    let seconds = &report.timeline;
+    let time = json!({ "label": "seconds", "values": Vec::from_iter(0..seconds.len()) });
+    let line = |value: fn(&room::Second) -> u64| Vec::from_iter(seconds.iter().map(value));
+    let charts = [
+        json!({
+            "title": "Entries", "x": time, "y": { "label": "per second" }, "marks": [],
+            "lines": [["entered", line(|it| it.entered)], ["failed requests", line(|it| it.failed)]],
+        }),
+        json!({
+            "title": "Waiting visitors", "x": time, "y": { "label": "visitors" }, "marks": [],
+            "lines": [["waiting", line(|it| it.waiting)]],
+        }),
+    ];
+    introduction(&report.warnings(), &report.story())
+        + &figure_grid(report.key_figures().into_iter())
+        + &notes_and_charts(&report.notes(), &charts)
+        + &table(LATENCY_COLUMNS, report.latency_rows())
+}
+
+fn introduction(warnings: &[String], story: &[String]) -> String {
+    let warnings = warnings.iter().map(|it| banner("warning", it));
+    let story = story
+        .iter()
+        .map(|it| format!("<div>{}</div>\n", escaped(it)));
+    warnings.chain(story).collect()
+}
+
+fn notes_and_charts(notes: &[String], charts: &[Value]) -> String {
+    let mut html = "<ul>\n".to_owned();
+    for line in notes {
         html += &format!("<li>{}\n", escaped(line));
     }
     html += "</ul>\n<small>Drag across a chart to zoom in, and double-click to zoom out.</small>\n";
@@ -73,7 +100,7 @@ fn results(report: &Report) -> String {
             .iter()
             .map(|it| format!("<script>chart({it})</script>\n")),
     );
-    html + &table + &details(report)
+    html
 }
 
 fn banner(class: &str, text: &str) -> String {
@@ -87,6 +114,10 @@ fn figures(report: &Report) -> String {
         ("p50 acquire latency", latency(50.0)),
         ("p99 acquire latency", latency(99.0)),
     ]);
+    figure_grid(figures)
+}
+
+fn figure_grid(figures: impl Iterator<Item = (&'static str, String)>) -> String {
     let figures =
         figures.map(|(label, it)| format!("<div><b>{it}</b><span>{label}</span></div>\n"));
     format!(

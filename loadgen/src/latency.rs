@@ -3,8 +3,8 @@
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Larger values are clamped. This exceeds the longest wait timeout.
-const LATENCY_MAX_US: u64 = 10_000_000_000;
+/// Larger values are clamped. This exceeds a day in a waiting room.
+const LATENCY_MAX_US: u64 = 100_000_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// A latency histogram with microsecond resolution.

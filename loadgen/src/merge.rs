@@ -76,6 +76,7 @@ pub fn merge(paths: &[PathBuf]) -> Result<Verdict, String> {
 fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
     #[derive(Deserialize)]
     struct Head {
+        scenario: Option<String>,
         /// Absent if the run has no measurements.
         version: Option<u32>,
         #[serde(default)]
@@ -85,7 +86,14 @@ fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
     let with_path = |reason: &str| format!("{}: {reason}", path.display());
     let malformed = |error| with_path(&format!("not a JSON report of loadgen: {error}"));
     let text = std::fs::read_to_string(path).map_err(|error| with_path(&error.to_string()))?;
-    let Head { version, failures } = serde_json::from_str(&text).map_err(malformed)?;
+    let Head {
+        version,
+        scenario,
+        failures,
+    } = serde_json::from_str(&text).map_err(malformed)?;
+    if scenario.as_deref() == Some(crate::room::SCENARIO) {
+        return Err(with_path("waiting rooms cannot be merged"));
+    }
     match (version, failures.first()) {
         (None, Some(reason)) => {
             return Err(with_path(&format!("the run has no results: {reason}")));
@@ -102,9 +110,6 @@ fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
     }
     if report.capacity.is_some() {
         return Err(with_path("capacity searches cannot be merged; use steady"));
-    }
-    if report.room.is_some() {
-        return Err(with_path("waiting rooms cannot be merged"));
     }
     Ok((report, failures.iter().map(|it| with_path(it)).collect()))
 }

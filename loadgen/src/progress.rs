@@ -48,20 +48,7 @@ impl Progress {
         length: Option<Duration>,
         extra: impl Fn() -> Option<String>,
     ) {
-        let began = Instant::now();
-        let mut ticks = tokio::time::interval(match self.is_live {
-            true => REDRAW_INTERVAL,
-            false => PRINT_INTERVAL,
-        });
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The first tick completes immediately.
-        ticks.tick().await;
-        let mut last = began;
-        loop {
-            ticks.tick().await;
-            let now = Instant::now();
-            let (elapsed, since) = (now - began, (now - last).as_secs_f64());
-            last = now;
+        let status = |since: f64| {
             let recent = stats.recent();
             let rate = recent.granted as f64 / since.max(1e-9);
             let throughput = match recent.granted {
@@ -78,6 +65,32 @@ impl Progress {
                 _ => failed.collect::<Vec<_>>().join(", "),
             };
             let counts = extra().map_or(String::new(), |it| it + "; ") + &failed;
+            [throughput, counts]
+        };
+        self.show_lines(length, status).await;
+    }
+
+    /// Like [`Self::show`], with any two lines. `status` gets the seconds since its last call.
+    pub(crate) async fn show_lines(
+        &self,
+        length: Option<Duration>,
+        mut status: impl FnMut(f64) -> [String; 2],
+    ) {
+        let began = Instant::now();
+        let mut ticks = tokio::time::interval(match self.is_live {
+            true => REDRAW_INTERVAL,
+            false => PRINT_INTERVAL,
+        });
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The first tick completes immediately.
+        ticks.tick().await;
+        let mut last = began;
+        loop {
+            ticks.tick().await;
+            let now = Instant::now();
+            let (elapsed, since) = (now - began, (now - last).as_secs_f64());
+            last = now;
+            let [throughput, counts] = status(since);
             let time = match length.map(|length| length.checked_sub(elapsed)) {
                 Some(Some(left)) => format!("{} s left", left.as_secs()),
                 Some(None) => format!("{} s, draining", elapsed.as_secs()),

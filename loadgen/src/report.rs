@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::capacity::{self, Capacity, Step};
 use crate::chaos::Fault;
-use crate::checker::{QueueSummary, RoomSummary};
+use crate::checker::QueueSummary;
 use crate::clock::{millis, seconds};
 use crate::latency::Latencies;
 use crate::sale::SaleResult;
@@ -64,8 +64,6 @@ pub struct Report {
     pub failover: Option<Failover>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sale: Option<SaleResult>,
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub room: Option<RoomSummary>,
     /// The result of the `steady` scenario.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub load: Option<Load>,
@@ -95,7 +93,6 @@ pub struct Machine {
 /// The service under test. Optional fields are known only for a local cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The number of nodes, or 0 behind gateways.
     pub nodes: usize,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub version: Option<String>,
@@ -152,7 +149,6 @@ impl std::fmt::Display for Machine {
 impl std::fmt::Display for Service {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.nodes {
-            0 => f.write_str("behind gateways")?,
             1 => f.write_str("a single node")?,
             nodes => write!(f, "a cluster of {nodes} nodes")?,
         }
@@ -222,22 +218,7 @@ impl Report {
 
     /// The rows under [`LATENCY_COLUMNS`].
     pub(crate) fn latency_rows(&self) -> [[String; 7]; 2] {
-        [("acquire", &self.acquire), ("release", &self.release)].map(|(name, all)| {
-            let [p50, p90, p99, p999, max] =
-                [50.0, 90.0, 99.0, 99.9, 100.0].map(|it| match all.count() {
-                    0 => "-".to_owned(),
-                    _ => format!("{:.2}", all.percentile_ms(it)),
-                });
-            [
-                name.to_owned(),
-                all.count().to_string(),
-                p50,
-                p90,
-                p99,
-                p999,
-                max,
-            ]
-        })
+        [("acquire", &self.acquire), ("release", &self.release)].map(latency_row)
     }
 
     pub(crate) fn details(&self) -> [(&'static str, String); 5] {
@@ -253,24 +234,13 @@ impl Report {
 
     /// Reasons to distrust the figures. They do not fail the run.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if self.interrupted {
-            warnings.push("The run was interrupted, so the results are partial.".to_owned());
-        }
-        if self.scheduling.slow_machine {
-            warnings.push(format!(
-                "Slow machine: {}.\nThe latencies and stalls include these delays. The safety \
-                 checks hold at any speed.",
-                self.scheduling
-            ));
-        }
-        warnings
+        warnings(self.interrupted, &self.scheduling)
     }
 
     /// The lines of the text report that follow the verdict.
     pub(crate) fn conclusion(&self) -> String {
         let figures = self.key_figures().into_iter();
-        let lines = figures.map(|(label, figure)| format!("  {label:<26}{figure}"));
+        let lines = figures.map(figure_line);
         let lines = lines.chain(self.capacity.as_ref().map(Capacity::answer));
         lines
             .chain(self.warnings())
@@ -278,7 +248,7 @@ impl Report {
             .collect()
     }
 
-    /// The labels and figures by which a sale, a waiting room or a failover is judged.
+    /// The labels and figures by which a sale or a failover is judged.
     pub(crate) fn key_figures(&self) -> Vec<(&'static str, String)> {
         let (sale, queues) = (self.sale.iter(), &self.queues);
         let mut figures =
@@ -301,17 +271,6 @@ impl Report {
                 .iter()
                 .map(|it| ("locks on a sold seat", it.taken.to_string())),
         );
-        if let Some(room) = &self.room {
-            figures.extend([
-                ("failed calls", queues.failed_calls.to_string()),
-                ("overtaken while present", queues.overtaken.to_string()),
-                (
-                    "permits in use",
-                    format!("{:.1}%", room.utilization * 100.0),
-                ),
-                ("polls per second", format!("{:.0}", room.polls_per_s)),
-            ]);
-        }
         figures
     }
 
@@ -347,13 +306,6 @@ impl Report {
     /// Lines that describe the load and the wait queues.
     pub(crate) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.load.iter().flat_map(|it| it.notes(self.lost_service)));
-        notes.extend(self.room.iter().map(|it| {
-            format!(
-                "room: at most {} places and {} holders; {} polls; {} buyers left, and {} were absent \
-                 for a while",
-                it.peak_places, it.peak_holders, it.polls, it.left, it.absent
-            )
-        }));
         notes.push(format!("wait queues: {}", self.queues));
         if self.queues.failed_calls > 0 {
             notes.extend_from_slice(&self.first_errors);
@@ -362,8 +314,36 @@ impl Report {
     }
 }
 
+pub(crate) fn warnings(interrupted: bool, scheduling: &Scheduling) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if interrupted {
+        warnings.push("The run was interrupted, so the results are partial.".to_owned());
+    }
+    if scheduling.slow_machine {
+        warnings.push(format!(
+            "Slow machine: {scheduling}.\nThe latencies and stalls include these delays. The safety \
+             checks hold at any speed."
+        ));
+    }
+    warnings
+}
+
+pub(crate) fn figure_line((label, figure): (&str, String)) -> String {
+    format!("  {label:<26}{figure}")
+}
+
+/// A row under [`LATENCY_COLUMNS`].
+pub(crate) fn latency_row((name, all): (&str, &Latencies)) -> [String; 7] {
+    let [p50, p90, p99, p999, max] = [50.0, 90.0, 99.0, 99.9, 100.0].map(|it| match all.count() {
+        0 => "-".to_owned(),
+        _ => format!("{:.2}", all.percentile_ms(it)),
+    });
+    let (name, count) = (name.to_owned(), all.count().to_string());
+    [name, count, p50, p90, p99, p999, max]
+}
+
 /// Aligns each column to the right.
-fn text_table<const N: usize>(
+pub(crate) fn text_table<const N: usize>(
     columns: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {

@@ -9,6 +9,7 @@ use ticketing_diagnostics::{escape, report_fatal};
 
 use crate::html;
 use crate::report::Report;
+use crate::room::Rehearsal;
 
 const FAILED: u8 = 1;
 const BAD_USAGE: u8 = 2;
@@ -31,7 +32,14 @@ pub struct Verdict {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     story: Vec<String>,
     #[serde(flatten)]
-    report: Option<Report>,
+    report: Option<Measurements>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Measurements {
+    Locks(Box<Report>),
+    Room(Box<Rehearsal>),
 }
 
 impl Verdict {
@@ -39,7 +47,7 @@ impl Verdict {
     #[must_use]
     pub fn judge(report: Report) -> Self {
         let (violations, lost_service) = (report.violations, report.lost_service);
-        let mut verdict = Self::new(Some(report));
+        let mut verdict = Self::new(Some(Measurements::Locks(report.into())));
         if violations > 0 {
             verdict.fail(format!("{violations} violations"));
         }
@@ -65,12 +73,16 @@ impl Verdict {
         }
     }
 
-    fn new(report: Option<Report>) -> Self {
+    pub(crate) fn new(report: Option<Measurements>) -> Self {
         Self {
             passed: true,
             exit_code: 0,
             failures: Vec::new(),
-            story: report.iter().flat_map(Report::story).collect(),
+            story: match &report {
+                Some(Measurements::Locks(it)) => it.story(),
+                Some(Measurements::Room(it)) => it.story(),
+                None => Vec::new(),
+            },
             report,
         }
     }
@@ -92,7 +104,7 @@ impl Verdict {
         self.passed
     }
 
-    pub(crate) fn report(&self) -> Option<&Report> {
+    pub(crate) fn report(&self) -> Option<&Measurements> {
         self.report.as_ref()
     }
 
@@ -170,8 +182,11 @@ impl Verdict {
             + "\n"
     }
 
-    fn text(&self, report: &Report, html: Option<&Path>) -> String {
-        let mut text = report.table();
+    fn text(&self, report: &Measurements, html: Option<&Path>) -> String {
+        let (mut text, conclusion) = match report {
+            Measurements::Locks(it) => (it.table(), it.conclusion()),
+            Measurements::Room(it) => (it.table(), it.conclusion()),
+        };
         if let Some(path) = html {
             let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
             text += &format!("report with charts: {}\n", absolute.display());
@@ -179,10 +194,6 @@ impl Verdict {
         if !self.story.is_empty() {
             text += &format!("\n{}\n\n", self.story.join("\n"));
         }
-        escape(format!(
-            "{text}{}\n{}",
-            self.headline(),
-            report.conclusion()
-        ))
+        escape(format!("{text}{}\n{conclusion}", self.headline()))
     }
 }

@@ -12,7 +12,7 @@
 pub mod cross_process;
 mod exclusion;
 mod holders;
-mod places;
+mod numbers;
 mod queues;
 mod violation;
 
@@ -25,7 +25,7 @@ use ticketing_client::MaxHolders;
 use crate::locked;
 
 pub use exclusion::ExclusionChecker;
-pub use places::{RoomChecker, RoomSummary, STALE_POSITION_NS, Sent, Visit};
+pub use numbers::{NumberChecker, Sent, Visit};
 pub use queues::{QueueChecker, QueueSummary};
 pub use violation::{Violation, Violations};
 

@@ -49,18 +49,18 @@ pub enum Violation {
     EarlyExpiry { key: u32, token: u64, left_ms: u64 },
     /// A valid request was rejected as invalid.
     Rejected { reason: String },
-    /// A place was refused, ended early or moved behind later ones.
-    LostPlace {
-        /// The response that the buyer got.
-        reason: String,
-    },
-    /// One id had two grants at once.
-    SecondPermit {
-        /// The token of the grant that should not exist.
-        token: u64,
-    },
-    /// The key was still held after the last buyer had gone.
-    LeakedPermit,
+    /// A waiting visitor's number was replaced.
+    LostNumber { old: u64, new: u64 },
+    /// Two visitors got the same number.
+    DuplicateNumber { number: u64 },
+    /// A new number was below one that had been issued before the visitor arrived.
+    NumberRegression { number: u64, previous: u64 },
+    /// A visitor who kept polling was still waiting after a higher number had entered.
+    Overtaken { number: u64, by: u64 },
+    /// A visitor in the shop was sent back to the waiting room.
+    LostPass { after_s: u64 },
+    /// The shop served a visitor who had no pass.
+    Bypass,
 }
 
 impl Violation {
@@ -76,9 +76,12 @@ impl Violation {
             Self::LateReply { .. } => "late reply",
             Self::EarlyExpiry { .. } => "early expiry",
             Self::Rejected { .. } => "rejected",
-            Self::LostPlace { .. } => "lost place",
-            Self::SecondPermit { .. } => "second permit",
-            Self::LeakedPermit => "leaked permit",
+            Self::LostNumber { .. } => "lost number",
+            Self::DuplicateNumber { .. } => "duplicate number",
+            Self::NumberRegression { .. } => "number regression",
+            Self::Overtaken { .. } => "overtaken",
+            Self::LostPass { .. } => "lost pass",
+            Self::Bypass => "bypass",
         }
     }
 }
@@ -131,9 +134,28 @@ impl fmt::Display for Violation {
                 write!(f, "an acquire of key {key} timed out while no key was held")
             }
             Self::Rejected { reason } => write!(f, "a valid request failed: {reason}"),
-            Self::LostPlace { reason } => f.write_str(reason),
-            Self::SecondPermit { token } => write!(f, "an id held token {token} and another one"),
-            Self::LeakedPermit => f.write_str("the key is held although every buyer has gone"),
+            Self::LostNumber { old, new } => write!(
+                f,
+                "number {old} was replaced by {new}; was the room deleted, or is its session \
+                 shorter than the time between two polls?"
+            ),
+            Self::DuplicateNumber { number } => write!(f, "two visitors got number {number}"),
+            Self::NumberRegression { number, previous } => {
+                write!(f, "number {number} was issued after number {previous}")
+            }
+            Self::Overtaken { number, by } => write!(
+                f,
+                "number {number} kept polling, but still waited after number {by} had entered"
+            ),
+            Self::LostPass { after_s } => write!(
+                f,
+                "a visitor had to wait again {after_s} s after entering; is the room's session \
+                 long enough, and is every --page behind the same room?"
+            ),
+            Self::Bypass => f.write_str(
+                "the shop served a visitor who had no pass; does the proxy drop the gateway's \
+                 Set-Cookie header, or admit everybody when a gateway fails?",
+            ),
         }
     }
 }

@@ -1,206 +1,129 @@
-//! Polling buyers against a cluster with two gateways, and against faulty gateways.
+//! Browsers against real and scripted waiting rooms.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpListener;
-use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock};
+mod crowds;
+mod rate;
+mod scripted;
 
-use serde_json::{Value, json};
-use ticketing_harness::admin::metric;
-use ticketing_harness::process::{OVERRIDES_VARIABLE, clean_command, ticketing};
-use ticketing_harness::{Certificate, Cluster, Gateway, Ports, Process, Signal, wait_until};
+use std::fs::{self, File};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
-use crate::{LOADGEN, SHORT_TIMEOUTS, loadgen, run};
+use serde_json::Value;
+use tempfile::TempDir;
+use ticketing_harness::process::{clean_command, temp_dir};
+use ticketing_harness::site::{GatewayOptions, ROOM, Site};
+use ticketing_harness::{
+    Certificate, Cluster, Process, Result, Signal, TIMEOUT, millis, wait_until,
+};
 
-mod full_size;
+use crate::LOADGEN;
 
-const BEARER_TOKEN: &str = "the-bearer-token-of-the-gateways";
-const ANY_ORDER: &str = "--overtaken-at-most 1000000";
-
-/// Three nodes with TLS, and two gateways with a named credential.
-struct Site {
-    cluster: Cluster,
-    gateways: Vec<Gateway>,
-    /// With a certificate, the gateways use TLS and a bearer token.
-    certificate: Option<Certificate>,
-    /// For the gateways that start from now on.
-    constants: &'static str,
-    ports: Ports,
+/// A running `loadgen waiting-room`.
+struct Crowd {
+    process: Process,
+    dir: TempDir,
 }
 
-impl Site {
-    fn start(mut cluster: Cluster, certificate: Option<Certificate>) -> Self {
-        let root = cluster.root();
-        let add = ["credential", "add", "shop", "--prefix=room", "--dir"];
-        (cluster.command(&[&add[..], &[root.to_str().unwrap()]].concat())).unwrap();
-        cluster.start_all().unwrap();
-        let mut site = Self {
-            cluster,
-            gateways: Vec::new(),
-            certificate,
-            constants: "",
-            ports: Ports::reserve(),
-        };
-        site.gateways = vec![site.start_gateway(0), site.start_gateway(1)];
-        site
+impl Crowd {
+    /// `TEST_LOADGEN_BINARY` selects another build.
+    fn start(site: &Site, url: &str, args: &str) -> Self {
+        let mut command =
+            clean_command(std::env::var_os("TEST_LOADGEN_BINARY").unwrap_or(LOADGEN.into()));
+        let dir = temp_dir();
+        command.args(["waiting-room", url]).args(args.split(' '));
+        command
+            .arg("--tls-ca")
+            .arg(&site.options.certificate.as_ref().unwrap().file);
+        command
+            .arg("--json")
+            .arg(dir.path().join("json"))
+            .stderr(Stdio::null());
+        let process =
+            Process::spawn(command.stdout(File::create(dir.path().join("text")).unwrap()));
+        Self { process, dir }
     }
 
-    fn start_gateway(&self, index: u16) -> Gateway {
-        let config = self.cluster.root().join("client-shop/client.toml");
-        let listen = format!("--listen=127.0.0.1:{}", self.ports.first + index);
-        let mut flags = vec![
-            "--config",
-            config.to_str().unwrap(),
-            &listen,
-            "--drain-delay=0",
-        ];
-        let mut command = ticketing();
-        command.env(OVERRIDES_VARIABLE, self.constants);
-        if let Some(it) = &self.certificate {
-            flags.extend(["--tls-cert", it.file.to_str().unwrap()]);
-            flags.extend(["--tls-key", it.key_file.to_str().unwrap()]);
-            command.env("TICKETING_GATEWAY_TOKEN", BEARER_TOKEN);
+    /// Panics if the run has failed.
+    fn is_running(&mut self) -> bool {
+        let status = self.process.exit_status();
+        assert!(
+            status.is_none_or(|it| it.success()),
+            "{}{}",
+            self.read("text"),
+            self.report()["failures"]
+        );
+        status.is_none()
+    }
+
+    /// Waits for the report of a run that must pass within `limit`.
+    fn finish(mut self, limit: Duration) -> Value {
+        let began = Instant::now();
+        while self.is_running() && began.elapsed() < limit {
+            std::thread::sleep(millis(50));
         }
-        Gateway::spawn(command, &flags).unwrap()
+        let report = self.stop();
+        assert_eq!(report["interrupted"], false, "unfinished after {limit:?}");
+        report
     }
 
-    fn replace_gateway(&mut self, index: u16, signal: Signal) {
-        let process = &mut self.gateways[usize::from(index)].process;
-        process.signal(signal);
-        assert_eq!(process.wait().unwrap().success(), signal == Signal::TERM);
-        self.gateways[usize::from(index)] = self.start_gateway(index);
+    fn stop(mut self) -> Value {
+        if self.is_running() {
+            self.process.signal(Signal::INT);
+            wait_until("loadgen exits", || !self.is_running());
+        }
+        let test = std::thread::current();
+        println!("--- {}\n{}", test.name().unwrap(), self.read("text"));
+        self.report()
     }
 
-    fn kill_leader(&mut self) {
-        self.cluster.kill(self.cluster.leader().unwrap()).unwrap();
+    fn report(&self) -> Value {
+        serde_json::from_str(&self.read("json")).unwrap()
     }
 
-    fn metric(&self, name: &str) -> u64 {
-        metric(self.cluster.admin(self.cluster.leader().unwrap()), name)
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.path().join(name)).unwrap()
     }
 }
 
-/// `TEST_LOADGEN_BINARY` selects another build.
-fn buyers(args: &str) -> Command {
-    static BINARY: LazyLock<String> =
-        LazyLock::new(|| std::env::var("TEST_LOADGEN_BINARY").unwrap_or(LOADGEN.to_owned()));
-    let mut command = clean_command(&*BINARY);
-    command
-        .args(["waiting-room", "--json", "-"])
-        .args(args.split(' '));
-    command.stdout(Stdio::piped());
-    command
+fn count(value: &Value) -> u64 {
+    value.as_u64().expect("a count")
 }
 
-/// Waits for the report of a run that must pass.
-fn finish(mut loadgen: Process) -> Value {
-    let mut report: Value =
-        serde_json::from_reader(BufReader::new(loadgen.0.stdout.take().unwrap())).unwrap();
-    report["timeline"].take();
-    assert!(loadgen.wait().unwrap().success(), "{report:#}");
-    report
+fn kill_all(cluster: &mut Cluster) -> Result {
+    (0..cluster.slots()).try_for_each(|slot| cluster.kill(slot))
 }
 
 #[test]
-fn no_place_is_lost_with_the_leader_or_a_gateway() {
-    let cluster = Cluster::create_with(&["--tls"]).unwrap();
-    let mut site = Site::start(cluster, Some(Certificate::loopback()));
-    let [first, second] = [0, 1].map(|it| site.gateways[it].address);
-    let mut command = buyers(&format!(
-        "--gateway https://{first},https://{second} --connections 8 --buyers 120 --seconds 0 --permits 8 \
-         --open-late --hold 200 --stock 100 --sleep 0.1 --sleep-for 0.5 --double-click 0.3 --lose-responses 0.3 {ANY_ORDER}"
-    ));
-    command
-        .arg("--tls-ca")
-        .arg(&site.certificate.as_ref().unwrap().file);
-    command.env("TICKETING_GATEWAY_TOKEN", BEARER_TOKEN);
-    let loadgen = Process::spawn(command.stderr(Stdio::null()));
-    wait_until("buyers wait", || site.metric("waiting") > 10);
-    site.kill_leader();
-    site.replace_gateway(0, Signal::KILL);
-    site.replace_gateway(1, Signal::TERM);
-
-    let report = finish(loadgen);
-    let count = |outcome: &str| report["outcomes"][outcome].as_u64().unwrap_or(0);
-    assert!(
-        count("granted") >= 100 && count("dismissed") > 0,
-        "{report}"
-    );
-    assert_eq!(count("granted") + count("dismissed"), 120, "{report}");
-}
-
-/// Serves HTTP, and returns its URL. `respond` gets each body and a new token.
-fn fake_gateway(respond: fn(&Value, u64) -> Option<Value>) -> String {
-    let (listener, tokens) = (
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-        Arc::new(AtomicU64::new(1)),
-    );
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let serve =
-        move |mut stream: BufReader<std::net::TcpStream>, tokens: &AtomicU64| -> Option<()> {
-            loop {
-                let head = (&mut stream)
-                    .lines()
-                    .map_while(Result::ok)
-                    .take_while(|it| !it.is_empty());
-                let length = head
-                    .filter_map(|it| it.strip_prefix("content-length: ")?.parse().ok())
-                    .last()?;
-                let request: Value = serde_json::from_reader((&mut stream).take(length)).ok()?;
-                let token = tokens.fetch_add(1, Relaxed);
-                let success =
-                    json!({"token": token.to_string(), "valid_for_ms": 250_000, "released": true});
-                let body = respond(&request, token).unwrap_or(success).to_string();
-                let response = format!(
-                    "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}",
-                    body.len()
-                );
-                stream.get_mut().write_all(response.as_bytes()).ok()?;
-            }
-        };
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let tokens = Arc::clone(&tokens);
-            std::thread::spawn(move || serve(BufReader::new(stream), &tokens));
-        }
+fn no_number_is_lost_with_the_token_the_gateways_or_the_nodes() -> Result {
+    let options = GatewayOptions {
+        certificate: Some(Certificate::loopback()),
+        overrides: "room_poll_min_ms = 200\nroom_poll_max_ms = 400".to_owned(),
+    };
+    let mut site = Site::start(Cluster::create_with(&["--tls"])?, options, "1/min")?;
+    site.room("pause")?;
+    let args = "--header X-Forwarded-For:192.0.2.1 --visitors 30 --seconds 0 --think 0";
+    let mut crowds = site
+        .listeners()
+        .map(|it| Crowd::start(&site, &format!("https://{it}/rooms/{ROOM}"), args));
+    wait_until("every visitor has a number", || {
+        crowds.iter_mut().all(Crowd::is_running) && count(&site.status().unwrap()["issued"]) >= 60
     });
-    url
-}
-
-#[test]
-fn faulty_gateways_fail_the_run() {
-    fn refuse(request: &Value, code: &str) -> Option<Value> {
-        request.get("permits").map(|_| json!({"code": code}))
+    site.rotate_token()?;
+    kill_all(&mut site.cluster)?;
+    site.cluster.start_all()?;
+    site.start_gateways()?;
+    let status = site.status()?;
+    assert!(
+        count(&status["issued"]) >= 60 && status["called"] == 0,
+        "{status}"
+    );
+    site.room("set --rate 20/s")?;
+    site.room("resume")?;
+    site.cluster.kill(site.cluster.leader()?)?;
+    for crowd in crowds {
+        assert_eq!(crowd.finish(3 * TIMEOUT)["visitors"]["entered"], 30);
     }
-    let grants_all: fn(&Value, u64) -> Option<Value> = |_, _| None;
-    for (respond, args, expected) in [
-        (grants_all, "--permits 1 --hold 1000", "overlap"),
-        (grants_all, "--double-click 1", "second permit"),
-        (grants_all, "--lose-responses 1", "second permit"),
-        (|it, _| refuse(it, "invalid"), "--stock 1", "lost place"),
-        (|it, _| refuse(it, "dismissed"), "--stock 1", "lost place"),
-        (|it, _| refuse(it, "timed_out"), "--stock 1", "lost place"),
-        (
-            |it, token| {
-                (token > 1 && it["id"].to_string().contains("probe"))
-                    .then(|| json!({"code": "held"}))
-            },
-            "--stock 1",
-            "leaked permit",
-        ),
-    ] {
-        let url = fake_gateway(respond);
-        let hold = if args.contains("--hold") {
-            ""
-        } else {
-            " --hold 0"
-        };
-        let mut command = loadgen(&format!(
-            "waiting-room --gateway {url} --buyers 40 --seconds 0 --json - {args}{hold}"
-        ));
-        command.env(SHORT_TIMEOUTS, "1");
-        let examples = run(command, 1)["violation_examples"].to_string();
-        assert!(examples.contains(expected), "{args}: {examples}");
-    }
+    // loadgen cannot see a new number that is called at once. On a busy machine, a few joins may be retried.
+    assert!(count(&site.status()?["issued"]) < 90);
+    Ok(())
 }
