@@ -145,7 +145,7 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=micro, cost, throughput or shop; ARGS=
+bench: ## Run SUITE=micro, cost, throughput, rooms or shop; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
 compare: build ## Run the same load against etcd and ZooKeeper; ARGS=--publish also updates the docs

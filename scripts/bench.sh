@@ -15,9 +15,9 @@ cost)
 	require valgrind "Debian's valgrind"
 	cargo bench --locked --package ticketing-sim --bench cost -- "$@"
 	;;
-throughput)
+throughput | rooms)
 	build_release --bin bench
-	"$release/bench" "$@"
+	"$release/bench" "$suite" "$@"
 	;;
 shop)
 	[ -n "${BINARY:-}" ] || build_release
@@ -30,6 +30,6 @@ compare)
 		--server "$release/ticketing" --json "$out/compare.json" "$@"
 	;;
 *)
-	fail "unknown suite $suite; choose micro, cost, throughput or shop"
+	fail "unknown suite $suite; choose micro, cost, throughput, rooms or shop"
 	;;
 esac

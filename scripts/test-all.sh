@@ -32,6 +32,7 @@ define_steps() {
 	step fuzz fuzz FUZZ_SECONDS=10
 	# This step checks safety at full speed. `make bench` checks the rates.
 	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1 --no-bounds'
+	step bench-rooms bench SUITE=rooms 'ARGS=--rounds 1'
 	while read -r name; do
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
 	done < <(sed -n 's/^\([a-z0-9-]*\)).*/\1/p' scripts/system-test.sh)
@@ -73,7 +74,7 @@ needs_of() {
 	dist-container) echo podman:podman runc:runc podman-compose:podman-compose go:golang curl:curl ip:iproute2 ;;&
 	dist-container) echo iptables:iptables /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns ;;
 	workflows) echo go:golang ;;
-	waiting-room) echo haproxy:haproxy ;;
+	waiting-room) echo nginx:nginx ;;
 	proxies) echo haproxy:haproxy nginx:nginx ;;
 	fuzz) echo c++:g++ ;;
 	dashboard* | browser-shop) echo chromedriver:chromium-driver ;;

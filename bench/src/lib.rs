@@ -8,6 +8,7 @@ pub mod measure;
 pub mod published;
 pub mod raw_client;
 pub mod responder;
+pub mod rooms;
 pub mod sizing;
 pub mod throughput;
 

@@ -1,26 +1,55 @@
-//! `make bench SUITE=throughput`.
+//! `make bench SUITE=throughput` and `SUITE=rooms`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Parser, ValueEnum, value_parser};
-use ticketing_bench::machine::{Awake, describe};
+use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
+use ticketing_bench::machine::{Awake, describe, undisturbed, with_steal};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
-use ticketing_bench::{Result, published};
+use ticketing_bench::{Result, published, rooms};
+use ticketing_harness::Cluster;
+use ticketing_harness::process::temp_dir;
 use ticketing_harness::usage::raise_open_files;
 
 /// The lowest acceptable ratio of named credentials to the plain token.
 const CREDENTIALS_RATIO_MIN: f64 = 0.9;
 
-/// Compare the throughput of three `sync` nodes with two minimal responders or another build.
-/// Exits with code 1 on a safety violation, an error, or a regression from the published ratios.
+/// Benchmarks of three `sync` nodes on this machine.
 #[derive(Parser)]
 #[command(name = "bench", version)]
 struct Cli {
+    #[command(subcommand)]
+    suite: Suite,
     /// The `ticketing` binary. Defaults to the one next to this binary.
-    #[arg(long, value_name = "BINARY")]
+    #[arg(long, global = true, value_name = "BINARY")]
     server: Option<PathBuf>,
+    /// Rounds, each with newly started nodes.
+    #[arg(long, global = true, default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Shards per node, instead of the server's default.
+    #[arg(long, global = true)]
+    shards: Option<u16>,
+}
+
+#[derive(Subcommand)]
+enum Suite {
+    /// Compare the throughput of locks with two minimal responders or another build.
+    /// Exits with code 1 on a safety violation, an error, or a regression from the published ratios.
+    Throughput(Throughput),
+    /// Measure the rate and the CPU time of a waiting room's joins, polls and pass checks.
+    Rooms {
+        /// Waiting visitors, and so the requests of each kind.
+        #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1_000..=1_000_000))]
+        visitors: u32,
+        /// Connections to the gateway, each with one request at a time.
+        #[arg(long, default_value_t = 32, value_parser = value_parser!(u32).range(1..=1_000))]
+        connections: u32,
+    },
+}
+
+#[derive(Args)]
+struct Throughput {
     /// Compare with this `ticketing` binary instead of the responders.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
@@ -30,15 +59,9 @@ struct Cli {
     /// Loads to run, comma-separated.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Load::value_variants().to_vec())]
     loads: Vec<Load>,
-    /// Rounds, each with newly started nodes.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
-    rounds: u32,
     /// Seconds to measure each load.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Shards per node, instead of the server's default.
-    #[arg(long)]
-    shards: Option<u16>,
     /// Report a regression without failing.
     #[arg(long)]
     no_bounds: bool,
@@ -58,13 +81,34 @@ fn run(cli: Cli) -> Result<()> {
     println!("machine: {}", describe(&awake)?);
     let sibling = std::env::current_exe()?.with_file_name("ticketing");
     let server = cli.server.unwrap_or(sibling);
-    let baseline = cli.baseline.or(cli.credentials.map(|_| server.clone()));
+    match cli.suite {
+        Suite::Throughput(options) => throughput(options, &server, cli.rounds, cli.shards),
+        Suite::Rooms {
+            visitors,
+            connections,
+        } => {
+            let round = || {
+                let mut cluster = Cluster::with_defaults(temp_dir(), &server, &["--tls"])?;
+                if let Some(shards) = cli.shards {
+                    cluster.set_shards(shards.into())?;
+                }
+                with_steal(|| rooms::round(cluster, visitors, connections))
+            };
+            let rounds: Result<Vec<_>> = (0..cli.rounds).map(|_| undisturbed(round)).collect();
+            println!("\n{}", rooms::table(&rounds?));
+            Ok(())
+        }
+    }
+}
+
+fn throughput(cli: Throughput, server: &Path, rounds: u32, shards: Option<u16>) -> Result<()> {
+    let baseline = cli.baseline.or(cli.credentials.map(|_| server.to_owned()));
     let window = Duration::from_secs(cli.seconds);
     let mut trials = Vec::new();
-    for number in 1..=cli.rounds {
-        let own = Subject::with_credentials(&server, cli.shards, cli.credentials.unwrap_or(0))?;
+    for number in 1..=rounds {
+        let own = Subject::with_credentials(server, shards, cli.credentials.unwrap_or(0))?;
         let references = match &baseline {
-            Some(binary) => vec![Subject::cluster(binary, cli.shards)?],
+            Some(binary) => vec![Subject::cluster(binary, shards)?],
             None => Subject::responders()?,
         };
         trials.extend(round(number, own, references, &cli.loads, window)?);
@@ -78,7 +122,7 @@ fn run(cli: Cli) -> Result<()> {
     if baseline.is_some() {
         let costs = cost_table(&trials, |it| it.references[0]);
         println!("The same for the baseline:\n\n{costs}");
-    } else if cli.shards.is_none() {
+    } else if shards.is_none() {
         regressions = published::regressions("throughput", &rates)?;
     }
     for &load in cli.loads.iter().filter(|_| cli.credentials.is_some()) {
