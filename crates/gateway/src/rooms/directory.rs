@@ -143,8 +143,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unknown_names_are_bounded_and_forgotten() {
-        let client = Client::builder()
-            .addresses(["127.0.0.1:1"])
+        let client = Client::single("127.0.0.1:1")
+            .own_thread(false)
             .connect()
             .unwrap();
         let (directory, tasks) = (Directory::new(client), LocalSet::new());
