@@ -53,7 +53,7 @@ demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINAR
 	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
 		--local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo-sold-out.html
 
-shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
+shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python, nginx and PostgreSQL); PORT=8000 BINARY=PATH
 	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
 
 test: ## Run every test that needs neither root nor extra packages

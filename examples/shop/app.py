@@ -1,18 +1,22 @@
-"""A ticket shop: wait, choose, reserve, pay, confirm. `docs/guide/tutorial.md` explains it."""
+"""A ticket shop: choose, reserve, pay, confirm. `docs/guide/tutorial.md` explains it."""
 
+import json
 import logging
 import os
 import time
 import uuid
-from contextlib import suppress
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException
 
 from flask import Flask, request, session
 from psycopg import OperationalError
-from room import Room
-from store import TICKETS_MAX, Store
+from psycopg.errors import UniqueViolation
+from store import Store
 
 from ticketing_client import Client, Config, LockLostError, Permits, TicketingError
 
+TICKETS_MAX = 4
+ROOM = "sale"
 LEASE_S = 2
 WAIT_S = 5
 GATE = Permits("gate/standing", 2)
@@ -24,19 +28,16 @@ def from_environment() -> Flask:
     logging.basicConfig(format="worker %(process)d: %(message)s")
     log.setLevel(logging.INFO)
     locks = Client(Config.from_file(os.environ["TICKETING_CONFIG"]))
-    room = Room(os.environ["TICKETING_GATEWAY"])
-    return create_app(Store(os.environ["DATABASE_URL"]), locks, room, Payments())
+    return create_app(Store(os.environ["DATABASE_URL"]), locks, Payments(), close_room)
 
 
-def create_app(store: Store, locks: Client, room: Room, payments: "Payments") -> Flask:
+def create_app(store: Store, locks: Client, payments: "Payments", on_sold_out) -> Flask:
     app = Flask(__name__)
     app.config.update(MAX_CONTENT_LENGTH=4096, SESSION_COOKIE_SAMESITE="Lax")
     app.config.from_prefixed_env()
 
     def current_order():
-        if "id" not in session:
-            session.update(id=uuid.uuid4().hex, arrived_at=time.time())
-        return store.order(session["id"])
+        return store.order(session.setdefault("id", uuid.uuid4().hex))
 
     @app.get("/")
     def index():
@@ -51,16 +52,13 @@ def create_app(store: Store, locks: Client, room: Room, payments: "Payments") ->
     @app.post("/visit")
     def visit():
         order = current_order()
-        # Only a place that has no order yet reaches the queue, whatever the cookie says.
-        has_permit = order.state == "waiting" and room.poll(session)
-        if has_permit and store.admit(order, session["arrived_at"]):
-            order = current_order()
-        if order.state == "waiting" or (order.state == "choosing" and not order.available):
-            return {"state": "waiting", "all_in_carts": not order.available, **room.status(session)}
-        if order.state == "choosing":
-            return order._asdict() | {"hall": store.hall(), "tickets_max": TICKETS_MAX}
-        room.leave(session)
-        return order._asdict()
+        if order.is_sold_out:
+            on_sold_out()
+        if order.state != "choosing":
+            return order._asdict()
+        if not order.available:
+            return {"state": "sold_out" if order.is_sold_out else "all_in_carts"}
+        return order._asdict() | {"hall": store.hall(), "tickets_max": TICKETS_MAX}
 
     @app.post("/cart")
     def reserve():
@@ -70,22 +68,26 @@ def create_app(store: Store, locks: Client, room: Room, payments: "Payments") ->
         if not is_valid or not 1 <= (len(seats) or quantity) <= TICKETS_MAX:
             return {"error": f"Choose 1 to {TICKETS_MAX} seats, or as many standing tickets."}, 400
         order = current_order()
-        # The database accepts or rejects the write by itself, so a lost lock is no error.
-        with suppress(LockLostError):
+        buyer = {"id": order.id, "visitor": request.headers.get("Ticketing-Visitor", type=int)}
+        error = "Those tickets are not available. Please choose again."
+        try:
             # Check the stock first: a request that cannot succeed needs no lock.
             if order.state == "choosing" and seats and all(hall[seat] for seat in seats):
-                reserve_seats(store, locks, order.id, seats)
+                reserve_seats(store, locks, buyer, seats)
             elif order.state == "choosing" and 0 < quantity <= order.standing_available:
-                reserve_standing(store, locks, order.id, quantity)
+                reserve_standing(store, locks, buyer, quantity)
+        except LockLostError:
+            pass  # The database has accepted or rejected the write by itself.
+        except UniqueViolation:
+            error = "You already have an order in another browser."
         reply = visit()
         if reply["state"] == "choosing":
-            return reply | {"error": "Those tickets are not available. Please choose again."}, 409
+            return reply | {"error": error}, 409
         return reply
 
     @app.post("/pay")
     def pay():
         order = current_order()
-        room.leave(session)  # in case that failed after the reservation
         if store.start_payment(order.id):
             payments.charge(order.id)
             store.confirm(order.id)
@@ -93,14 +95,12 @@ def create_app(store: Store, locks: Client, room: Room, payments: "Payments") ->
             payments.refund(order.id)
         return visit()
 
-    @app.post("/leave")
-    def leave():
+    @app.post("/cancel")
+    def cancel():
         store.abandon(current_order().id)
-        if current_order().state in ("paying", "paid"):
-            return visit()
-        room.leave(session)
-        session.clear()
-        return {"state": "left"}
+        if current_order().state == "expired":
+            session.clear()
+        return visit()
 
     @app.errorhandler(TicketingError)
     @app.errorhandler(OperationalError)
@@ -111,16 +111,28 @@ def create_app(store: Store, locks: Client, room: Room, payments: "Payments") ->
     return app
 
 
-def reserve_standing(store: Store, locks: Client, order_id: str, quantity: int):
+def reserve_standing(store: Store, locks: Client, buyer: dict, quantity: int):
     with locks.acquire(GATE, lease=LEASE_S, wait=WAIT_S):
-        store.hold_standing(order_id, quantity)
+        store.hold_standing(buyer, quantity)
 
 
-def reserve_seats(store: Store, locks: Client, order_id: str, seats: list[str]):
+def reserve_seats(store: Store, locks: Client, buyer: dict, seats: list[str]):
     with locks.acquire([f"seat/{seat}" for seat in seats], lease=LEASE_S, wait=WAIT_S) as ticket:
         # Your own seating rules go between this read and the write.
         if store.read_free_seats(ticket, seats) == set(seats):
-            store.hold_seats(ticket, order_id, seats)
+            store.hold_seats(ticket, buyer, seats)
+
+
+def close_room():
+    """Notify the waiting visitors. If that fails, the next one to enter causes another attempt."""
+    body = json.dumps({"room": ROOM, "message": "Sorry, every ticket has been sold."})
+    try:
+        with closing(HTTPConnection(os.environ["TICKETING_GATEWAY"], timeout=1)) as gateway:
+            gateway.request("POST", "/v1/rooms/close", body, {"Content-Type": "application/json"})
+            if (response := gateway.getresponse()).status != 200:
+                raise HTTPException(response.read().decode())
+    except (OSError, HTTPException) as error:
+        log.warning("cannot close the waiting room: %s", error)
 
 
 class Payments:

@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import os
 import platform
-import random
 import re
 import signal
 import time
@@ -15,8 +14,8 @@ from types import SimpleNamespace
 
 from app import Payments, create_app
 from crowd import Buyer, Crowd
-from launch import APP, SEATS, Shop
-from store import CHOOSE_S, Store
+from launch import APP, SEATS, Shop, reaches
+from store import Store
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 BUYERS = 5000
@@ -32,28 +31,17 @@ SHOPS = {
 }
 
 
-class OpenStore(Store):
-    def admit(self, order, arrived_at):
-        if order.available:
-            insert = f"INSERT INTO orders VALUES (%(id)s, 'choosing', 0, now() + '{CHOOSE_S} s')"
-            self._run(f"{insert} ON CONFLICT DO NOTHING", id=order.id)
-        return order.available > 0
-
-
 def database_alone():
-    """The same application, which admits every buyer while there is stock."""
+    """The same application, without locks or a waiting room."""
     locks = SimpleNamespace(acquire=lambda *_, **__: nullcontext())
-    room = SimpleNamespace(poll=lambda _: True, leave=lambda _: None)
-    # While all tickets are in carts, buyers return about as often as those in the waiting room.
-    room.status = lambda _: {"retry_after_ms": random.randint(10_000, 30_000)}
-    return create_app(OpenStore(os.environ["DATABASE_URL"]), locks, room, Payments())
+    return create_app(Store(os.environ["DATABASE_URL"]), locks, Payments(), lambda: None)
 
 
 def measure(binary: str, name: str, seed: int):
     """Return the figures of one sale, and the arrival numbers of the buyers who got tickets."""
     app, arrivals_per_s, payment_s = SHOPS[name]
     with ExitStack() as cleanup:
-        shop = Shop(cleanup, binary, app=app, payment_s=payment_s)
+        shop = Shop(cleanup, binary, app=app, payment_s=payment_s, has_room=app == APP)
         standing_ms = stall_ms(shop, standing=1)
         seat_ms = stall_ms(shop, seat=SEATS[0]) if app == APP else None
         shop.restock([], TICKETS)
@@ -71,7 +59,7 @@ def measure(binary: str, name: str, seed: int):
         "unrelated page p99, ms": page_ms[98],
         "last sale, s": sold_at - crowd.began_at,
         "last answer, s": max(buyer.ended_at for buyer in buyers) - crowd.began_at,
-        "requests": sum(buyer.requests for buyer in buyers),
+        "requests that the shop served": sum(buyer.served for buyer in buyers),
         "next reservation after a killed worker, ms": standing_ms,
         "the same for a fenced seat, ms": seat_ms,
     }
@@ -83,13 +71,11 @@ def stall_ms(shop: Shop, **form) -> float:
     """Kill a worker during a reservation, and time another buyer's request for the same stock."""
     victim, rival = Buyer(shop.port), Buyer(shop.port)
     for buyer in (victim, rival):
-        asyncio.run(buyer.insist("/visit"))
+        reaches(buyer, "choosing")
     shop.interrupt(victim, signal.SIGKILL, **form)
     began = time.monotonic()
     assert asyncio.run(rival.insist("/cart", **form))["state"] == "cart"
-    elapsed_s = time.monotonic() - began
-    asyncio.run(victim.insist("/leave"))
-    return 1000 * elapsed_s
+    return 1000 * (time.monotonic() - began)
 
 
 def number(value) -> str:
@@ -153,7 +139,8 @@ def main():
     if arguments.publish:
         guide = DOCS / "guide/patterns.md"
         section = "(?s)(?<=<!-- generated: shop -->\n).*?(?=<!-- end -->)"
-        guide.write_text(re.sub(section, report, guide.read_text()))
+        image = "![Who got the tickets, and an unrelated page's latency](../images/shop.svg)"
+        guide.write_text(re.sub(section, f"{image}\n\n{report}", guide.read_text()))
         (DOCS / "images/shop.svg").write_text(picture(runs))
 
 

@@ -1,4 +1,4 @@
-"""Sends a crowd to the shop. Its buyers make the same requests as the shop's page."""
+"""Sends a crowd to the shop. Its buyers make the same requests as a browser."""
 
 import argparse
 import asyncio
@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 
 CHOOSE_S = (0.5, 1.5)
 RETRY_S = (1, 3)
+REFRESH_S = 5
 TIMEOUT_S = 30
 SALE_TIMEOUT_S = 600
 PROBE_INTERVAL_S = 0.05
@@ -20,17 +21,18 @@ PROBE_INTERVAL_S = 0.05
 
 class Buyer:
     def __init__(self, port: int, rng=random):
-        self.port, self.cookie = port, b""
+        self.port, self.cookies = port, {}
         self.quantity, self.prefers_seats = rng.randint(1, 4), rng.random() < 0.2
         self.choose_s, self.abandons = rng.uniform(*CHOOSE_S), rng.random() < 0.1
-        self.order, self.tickets, self.errors, self.requests, self.slowest_s = {}, 0, 0, 0, 0
+        self.order, self.tickets, self.errors, self.served, self.slowest_s = {}, 0, 0, 0, 0
 
     async def buy(self, abandon=None):
         """Go through the shop. Some buyers call `abandon` with their cart instead of paying."""
         order = await self.insist("/visit")
-        while order["state"] not in ("paid", "sold_out", "expired"):
-            if order["state"] == "waiting":
-                await asyncio.sleep(order["retry_after_ms"] / 1000)
+        while order["state"] not in ("paid", "sold_out", "closed", "expired"):
+            # The waiting room's replies say when to poll.
+            if "retry_after_ms" in order or order["state"] == "all_in_carts":
+                await asyncio.sleep(order.get("retry_after_ms", 1000 * REFRESH_S) / 1000)
                 order = await self.insist("/visit")
             elif order["state"] == "choosing":
                 await asyncio.sleep(self.choose_s)
@@ -63,9 +65,10 @@ class Buyer:
 
     async def send(self, method, path, **form):
         """Return the status and the JSON body. No response counts as 504, as behind a proxy."""
-        self.requests += 1
         body = urlencode(form, doseq=True)
-        head = f"{method} {path} HTTP/1.0\r\nCookie: session={self.cookie.decode()}\r\n"
+        cookies = "; ".join(map("=".join, self.cookies.items()))
+        head = f"{method} {path} HTTP/1.0\r\nHost: 127.0.0.1:{self.port}\r\n"
+        head += f"Accept: application/json\r\nCookie: {cookies}\r\n"
         head += f"Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {len(body)}"
         try:
             response = await asyncio.wait_for(self._exchange(f"{head}\r\n\r\n{body}"), TIMEOUT_S)
@@ -73,8 +76,9 @@ class Buyer:
             status, reply = int(head.split()[1]), json.loads(body)
         except (OSError, asyncio.TimeoutError, ValueError):
             return 504, {}
-        if cookie := re.search(b"Set-Cookie: session=([^;]*)", head):
-            self.cookie = cookie[1]
+        cookies = re.findall("(?i)\nSet-Cookie: ([^=]+)=([^;\r]*)", head.decode())
+        self.cookies = self.cookies | dict(cookies)
+        self.served += status != 429
         return status, reply
 
     async def _exchange(self, request: str) -> bytes:
@@ -139,5 +143,5 @@ if __name__ == "__main__":
     if asyncio.run(Buyer(arguments.port).send("GET", "/about"))[0] != 200:
         parser.error(f"no shop responds on port {arguments.port}; start one with `make shop`")
     asyncio.run(crowd.run())
-    outcomes = Counter(buyer.order["state"] for buyer in crowd.buyers)
+    outcomes = Counter(buyer.order["state"].replace("closed", "sold_out") for buyer in crowd.buyers)
     print(", ".join(f"{count} {state.replace('_', ' ')}" for state, count in outcomes.items()))

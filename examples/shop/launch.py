@@ -1,8 +1,9 @@
-"""Runs the shop, PostgreSQL, a three-node cluster and a gateway in a temporary directory."""
+"""Runs the shop, nginx, PostgreSQL, a three-node cluster and a gateway in a temporary directory."""
 
 import argparse
 import asyncio
 import os
+import re
 import secrets
 import signal
 import socket
@@ -13,7 +14,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psycopg
-from services import Services, free_ports, http, poll
+from app import ROOM
+from services import Services, free_ports, http, poll, run
 from store import SCHEMA
 
 from ticketing_client import Config
@@ -24,15 +26,19 @@ BACKLOG = 2048
 SEATS = [f"{row}-{number:02}" for row in "ABCDEFGH" for number in range(1, 13)]
 STANDING = 404
 APP = "app:from_environment()"
+# A payment occupies a worker for a second, so this leaves two workers for everything else.
+RATE = "6/s"
+PROXY_FILES = Path(__file__).resolve().parents[2] / "deploy/proxies/rooms"
 
 
 class Shop(Services):
-    def __init__(self, cleanup: ExitStack, binary: str, port=0, app=APP, payment_s=1):
-        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", port), backlog=BACKLOG))
+    def __init__(self, cleanup: ExitStack, binary, port=0, app=APP, payment_s=1, has_room=True):
+        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=BACKLOG))
         super().__init__(cleanup)
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, signal.default_int_handler)
-        self.port, (self.gateway_port,) = listener.getsockname()[1], free_ports(1)
+        free_port, self.gateway_port, self.rooms_port = free_ports(3)
+        self.binary, self.port = binary, port or free_port
         self.url = f"http://127.0.0.1:{self.port}"
         self.start_cluster(binary)
         self.start_database()
@@ -42,7 +48,8 @@ class Shop(Services):
         self.sql(SCHEMA)
         self.restock(SEATS, STANDING)
         self.wait_for(self.leader)
-        self.gateway = self.start_gateway(binary, self.gateway_port)
+        self.room("create", "--rate", RATE)
+        self.start_room_gateway()
         self.threads = cleanup.enter_context(ThreadPoolExecutor(WORKERS))
 
         command = [sys.executable, "-m", "gunicorn", app, f"--bind=fd://{listener.fileno()}"]
@@ -56,7 +63,37 @@ class Shop(Services):
         }
         here = Path(__file__).parent
         self.spawn("shop", command, cwd=here, env=env, pass_fds=[listener.fileno()])
-        self.wait_for(lambda: http.open(f"{self.url}/about", timeout=1)).close()
+        self.start_nginx(self._site(listener.getsockname()[1], has_room))
+        # nginx writes this file once it has the port, on which another program might respond.
+        pid_file = self.dir / "nginx.pid"
+        self.wait_for(lambda: pid_file.stat() and http.open(f"{self.url}/about", timeout=1)).close()
+
+    def _site(self, app_port: int, has_room: bool) -> str:
+        """Adapt the shipped nginx configuration to one gateway on loopback, without TLS."""
+        shared = (PROXY_FILES / "nginx-room.conf").read_text().replace("https:", "http:")
+        (self.dir / "nginx-room.conf").write_text(re.sub(" *proxy_ssl_.*\n", "", shared))
+        site = (PROXY_FILES / "nginx.conf").read_text()
+        for old, new in {
+            "10.0.0.1:8226": f"127.0.0.1:{self.rooms_port}",
+            "server 10.0.0.2": "# server 10.0.0.2",
+            "10.0.0.20:8000": f"127.0.0.1:{app_port}",
+            "listen 80": f"listen 127.0.0.1:{self.port} backlog={BACKLOG}",
+            "/etc/ticketing-proxy": str(self.dir),
+            "/.ticketing/sale": f"/.ticketing/{ROOM}" if has_room else "off",
+            # A buyer with a cart can pay even after the session, or while the gateway is down.
+            "location /static/": "location ~ ^/(about|pay)$",
+        }.items():
+            assert old in site, old
+            site = site.replace(old, new)
+        return site
+
+    def start_room_gateway(self):
+        # All simulated buyers have the same address.
+        flags = [f"--rooms-listen=127.0.0.1:{self.rooms_port}", "--rooms-join-limit=off"]
+        self.gateway = self.start_gateway(self.binary, self.gateway_port, *flags)
+
+    def room(self, action: str, *flags: str):
+        run([self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"])
 
     def restock(self, seats: list[str], standing: int):
         domain = f"cluster:{Config.from_file(self.config).identity}"
@@ -82,6 +119,14 @@ class Shop(Services):
         return int(pid), response
 
 
+def post(buyer, path, **form):
+    return asyncio.run(buyer.send("POST", path, **form))[1]
+
+
+def reaches(buyer, state):
+    return poll(lambda: it if (it := post(buyer, "/visit")).get("state") == state else None)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", help="the ticketing binary")
@@ -90,7 +135,7 @@ def main():
     with suppress(KeyboardInterrupt), ExitStack() as cleanup:
         shop = Shop(cleanup, arguments.binary, arguments.port)
         print(f"shop      {shop.url}\ndatabase  {shop.database_url}")
-        print(f"gateway   pid {shop.gateway.pid}")
+        print(f"cluster   {shop.dir}/cluster\ngateway   pid {shop.gateway.pid}")
         leader = shop.leader()
         for slot, node in enumerate(shop.nodes):
             role = "leader" if slot == leader else "follower"

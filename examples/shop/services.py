@@ -4,6 +4,7 @@ import glob
 import json
 import os
 import random
+import resource
 import shutil
 import signal
 import socket
@@ -19,6 +20,19 @@ import psycopg
 
 NODES = 3
 TIMEOUT_S = 60
+
+NGINX_CONFIG = """
+daemon off;
+master_process off;
+pid nginx.pid;
+events {{ worker_connections 16384; }}
+http {{
+    access_log off;
+    client_body_temp_path tmp; fastcgi_temp_path tmp; proxy_temp_path tmp;
+    scgi_temp_path tmp; uwsgi_temp_path tmp;
+    {site}
+}}
+"""
 
 http = build_opener(ProxyHandler({}))
 
@@ -52,11 +66,17 @@ class Services:
             for node in sorted(cluster.glob("slot-*"))
         ]
 
-    def start_gateway(self, binary, port):
+    def start_gateway(self, binary, port, *flags):
         command = [binary, "gateway", "--config", self.config, "--listen", f"127.0.0.1:{port}"]
-        gateway = self.spawn(f"gateway-{port}", command)
+        gateway = self.spawn(f"gateway-{port}", [*command, *flags])
         self.wait_for(lambda: http.open(f"http://127.0.0.1:{port}/readyz", timeout=1)).close()
         return gateway
+
+    def start_nginx(self, site: str):
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+        (self.dir / "nginx.conf").write_text(NGINX_CONFIG.format(site=site))
+        self.spawn("nginx", [daemon("nginx"), "-p", self.dir, "-c", "nginx.conf", "-e", "stderr"])
 
     def start_database(self):
         data = self.dir / "postgres"
@@ -123,6 +143,11 @@ def stop(process):
 def postgres_tool(name):
     found = shutil.which(name) or max(glob.glob(f"/usr/lib/postgresql/*/bin/{name}"), default=None)
     return found or sys.exit(f"error: {name} is missing; install Debian's postgresql")
+
+
+def daemon(name):
+    found = shutil.which(name) or min(glob.glob(f"/usr/sbin/{name}*"), default=None)
+    return found or sys.exit(f"error: {name} is missing; install Debian's {name}")
 
 
 def free_ports(count):

@@ -7,22 +7,19 @@ from psycopg.rows import namedtuple_row
 
 from ticketing_client import Ticket
 
-TICKETS_MAX = 4
-CHOOSE_S = 120
 CART_S = 600
 PAY_S = 60
-# A buyer with a permit keeps the turn for this long after each poll.
-NEXT_S = 5
 
-SCHEMA = """
+SCHEMA = f"""
 CREATE TABLE orders (
-    id         text PRIMARY KEY,  -- also the id of the buyer's place, which thus buys only once
-    state      text NOT NULL,     -- next, choosing, cart, paying, and finally paid or expired
-    arrived_at float NOT NULL,
-    expires_at timestamptz NOT NULL,
+    id         text PRIMARY KEY,
+    visitor    bigint,                        -- the buyer's number in the waiting room
+    state      text NOT NULL DEFAULT 'cart',  -- then paying, and finally paid or expired
+    expires_at timestamptz NOT NULL DEFAULT now() + '{CART_S} s',
     standing   int NOT NULL DEFAULT 0,
-    seats      text[] NOT NULL DEFAULT '{}'
+    seats      text[] NOT NULL DEFAULT '{{}}'
 );
+CREATE UNIQUE INDEX ON orders (visitor) WHERE state <> 'expired';
 CREATE INDEX ON orders (state, expires_at);
 CREATE TABLE standing (available int NOT NULL);
 CREATE TABLE seats (seat text PRIMARY KEY, domain text, fence bigint DEFAULT 0, order_id text);
@@ -35,18 +32,16 @@ SELECT available AS standing_available,
        available + (SELECT count(*) FROM hall WHERE is_free) AS available
   FROM standing;
 CREATE VIEW overdue AS
-SELECT id FROM orders WHERE state IN ('choosing', 'cart', 'paying') AND expires_at <= now();
+SELECT id FROM orders WHERE state IN ('cart', 'paying') AND expires_at <= now();
 """
 
 # Tickets in carts may come back, so the event is sold out only when no cart is left.
 ORDER = """
 SELECT %(id)s::text AS id, standing, seats, stock.*, EXISTS (SELECT FROM overdue) AS has_overdue,
        extract(epoch FROM expires_at - now())::int AS seconds_left,
-       CASE WHEN state NOT IN ('next', 'choosing') THEN state
-            WHEN available = 0 AND NOT EXISTS (SELECT FROM orders WHERE state IN ('cart', 'paying'))
-                THEN 'sold_out'
-            WHEN state = 'choosing' THEN state
-            ELSE 'waiting' END AS state
+       coalesce(state, 'choosing') AS state,
+       available = 0 AND NOT EXISTS (SELECT FROM orders WHERE state IN ('cart', 'paying'))
+           AS is_sold_out
   FROM stock LEFT JOIN orders ON id = %(id)s
 """
 
@@ -58,29 +53,12 @@ WITH expired AS (
 UPDATE standing SET available = available + (SELECT coalesce(sum(standing), 0) FROM expired)
 """
 
-NEXT = f"""
-INSERT INTO orders VALUES (%(id)s, 'next', %(arrived_at)s, now() + '{NEXT_S} s')
-    ON CONFLICT (id) DO UPDATE SET expires_at = excluded.expires_at WHERE orders.state = 'next'
-"""
-
-# A buyer may choose only if the buyers ahead cannot take all that is left. This keeps the last
-# tickets, and those that come back from carts, from going to the quickest click.
-ADMIT = f"""
-UPDATE orders me SET state = 'choosing', expires_at = now() + '{CHOOSE_S} s' FROM stock
- WHERE id = %(id)s AND state = 'next' AND available > {TICKETS_MAX} * (
-       SELECT count(*) FROM orders WHERE expires_at > now()
-          AND (state = 'choosing' OR state = 'next' AND arrived_at < me.arrived_at))
-"""
-
-HOLD_STANDING = f"""
-WITH mine AS (
-    SELECT id FROM orders WHERE id = %(id)s AND state = 'choosing' FOR UPDATE
-), taken AS (
-    UPDATE standing SET available = available - %(quantity)s FROM mine
-     WHERE available >= %(quantity)s RETURNING id
+HOLD_STANDING = """
+WITH taken AS (
+    UPDATE standing SET available = available - %(quantity)s WHERE available >= %(quantity)s
+    RETURNING available
 )
-UPDATE orders SET state = 'cart', standing = %(quantity)s, expires_at = now() + '{CART_S} s'
- WHERE id = (SELECT id FROM taken)
+INSERT INTO orders (id, visitor, standing) SELECT %(id)s, %(visitor)s, %(quantity)s FROM taken
 """
 
 # Reads the seats and advances their fence. From then on, earlier lock holders cannot write.
@@ -92,12 +70,12 @@ RETURNING seat, order_id IS NULL OR (SELECT state = 'expired' FROM orders WHERE 
 """
 
 # Holds all of the seats, or none if a later lock holder has read any of them.
-HOLD_SEATS = f"""
+HOLD_SEATS = """
 WITH mine AS (
     SELECT FROM seats WHERE seat = ANY(%(seats)s) AND fence = %(token)s ORDER BY seat FOR UPDATE
 ), cart AS (
-    UPDATE orders SET state = 'cart', seats = %(seats)s, expires_at = now() + '{CART_S} s'
-     WHERE id = %(id)s AND state = 'choosing' AND (SELECT count(*) FROM mine) = %(count)s
+    INSERT INTO orders (id, visitor, seats) SELECT %(id)s, %(visitor)s, %(seats)s
+     WHERE (SELECT count(*) FROM mine) = %(count)s
     RETURNING id
 )
 UPDATE seats SET order_id = id FROM cart WHERE seat = ANY(%(seats)s)
@@ -112,7 +90,7 @@ UPDATE orders SET state = 'paying', expires_at =
 
 CONFIRM = "UPDATE orders SET state = 'paid' WHERE id = %(id)s AND state IN ('paying', 'paid')"
 
-ABANDON = "UPDATE orders SET expires_at = now() WHERE id = %(id)s AND state IN ('choosing', 'cart')"
+ABANDON = "UPDATE orders SET expires_at = now() WHERE id = %(id)s AND state = 'cart'"
 
 
 class Store:
@@ -134,21 +112,16 @@ class Store:
         """Return whether each seat is free."""
         return dict(self._run("SELECT seat, is_free FROM hall").fetchall())
 
-    def admit(self, order, arrived_at: float) -> bool:
-        """Let a buyer who has a permit choose. Return False if the buyer must wait for stock."""
-        is_next = self._run(NEXT, id=order.id, arrived_at=arrived_at).rowcount == 1
-        return not is_next or self._run(ADMIT, id=order.id).rowcount == 1
-
-    def hold_standing(self, order_id: str, quantity: int):
-        self._run(HOLD_STANDING, id=order_id, quantity=quantity)
+    def hold_standing(self, buyer: dict, quantity: int):
+        self._run(HOLD_STANDING, **buyer, quantity=quantity)
 
     def read_free_seats(self, ticket: Ticket, seats: list[str]) -> set[str]:
         """Return those of the seats that are free, and whose fence accepts the ticket."""
         rows = self._run(READ_SEATS, seats=seats, token=ticket.token, domain=ticket.domain)
         return {seat for seat, is_free in rows if is_free}
 
-    def hold_seats(self, ticket: Ticket, order_id: str, seats: list[str]):
-        self._run(HOLD_SEATS, id=order_id, seats=seats, count=len(seats), token=ticket.token)
+    def hold_seats(self, ticket: Ticket, buyer: dict, seats: list[str]):
+        self._run(HOLD_SEATS, **buyer, seats=seats, count=len(seats), token=ticket.token)
 
     def start_payment(self, order_id: str) -> bool:
         return self._run(START_PAYMENT, id=order_id).rowcount == 1

@@ -23,19 +23,19 @@ class AppTest(unittest.TestCase):
 
         self.store.read_free_seats.return_value = {"A-01", "A-02"}
         self.store.hold_seats.side_effect = check_lock
-        reserve_seats(self.store, self.fake.client(), "ada", ["A-01", "A-02"])
+        reserve_seats(self.store, self.fake.client(), {}, ["A-01", "A-02"])
         self.store.hold_seats.assert_called_once()
 
     def test_database_is_not_reached_without_a_permit(self):
         self.fake.fail_next(OverloadedError())
-        self.assertRaises(OverloadedError, reserve_standing, self.store, self.fake.client(), "a", 1)
+        self.assertRaises(OverloadedError, reserve_standing, self.store, self.fake.client(), {}, 1)
         self.store.hold_standing.assert_not_called()
 
     def test_guides_quote_the_shop(self):
         def unindented(text):
             return re.sub("(?m)^ +", "", text)
 
-        code = "".join((SHOP / name).read_text() for name in ("app.py", "room.py", "store.py"))
+        code = "".join((SHOP / name).read_text() for name in ("app.py", "store.py"))
         for name in ("tutorial", "patterns"):
             guide = (SHOP.parents[1] / f"docs/guide/{name}.md").read_text()
             quotes = re.findall("```(?:python|sql)\n(.*?)```", guide, re.DOTALL)

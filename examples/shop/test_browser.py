@@ -9,12 +9,9 @@ from pathlib import Path
 from urllib.request import Request
 
 from crowd import Buyer
-from launch import SEATS, Shop
-from room import KEY
+from launch import SEATS, Shop, post, reaches
 from services import TIMEOUT_S, free_ports, http, poll
-from test_sale import BINARY, post, reaches
-
-from ticketing_client import Client, Config
+from test_sale import BINARY
 
 WIDTH = 360
 
@@ -24,7 +21,6 @@ class BrowserTest(unittest.TestCase):
         cleanup = ExitStack()
         self.addCleanup(cleanup.close)
         self.shop = Shop(cleanup, BINARY)
-        self.locks = cleanup.enter_context(Client(Config.from_file(self.shop.config)))
         (port,) = free_ports(1)
         self.shop.spawn("chromedriver", ["chromedriver", f"--port={port}"])
         self.url = f"http://127.0.0.1:{port}"
@@ -40,19 +36,10 @@ class BrowserTest(unittest.TestCase):
 
     def test_wait_choose_pay_and_sold_out(self):
         self.shop.restock(SEATS, 2)
-        # A lock handoff gives the leader a grant rate, from which it estimates the wait.
-        self.locks.acquire(KEY, lease=1).detach()
-        with self.locks.acquire(KEY, lease=250, wait=TIMEOUT_S):
-            ahead = Buyer(self.shop.port)
-            post(ahead, "/visit")
-            self.call("POST", "/url", url=self.shop.url)
-            # The other buyers poll too, or they would leave the queue.
-            self.sees("1 ahead of you", ahead)
-            behind = Buyer(self.shop.port)
-            post(behind, "/visit")
-            self.call("POST", "/refresh")
-            self.sees("1 ahead of you", ahead, behind)
-            self.sees("Estimated wait")
+        self.shop.room("pause")
+        self.call("POST", "/url", url=self.shop.url)
+        self.sees("The queue is paused")
+        self.shop.room("resume")
         self.sees("Choose your tickets")
         self.click("#seats button")
         self.sees("Choose 1 to 4")
@@ -63,28 +50,28 @@ class BrowserTest(unittest.TestCase):
         self.click("[value=pay]", "[value=pay]")
         self.sees("You bought C-05, C-06")
 
-        post(behind, "/leave")
-        post(ahead, "/leave")
         self.shop.restock([], 2)
         self.call("DELETE", "/cookie")
         self.call("POST", "/refresh")
         self.sees("Choose your tickets")
         self.click("option:last-child", "#standing button")
         self.sees("holding 2")
-        self.click("[data-states~=cart] [value=leave]")
-        self.sees("You have left")
-        reaches(ahead, "choosing")
-        post(ahead, "/cart", standing=2)
-        self.click("[value=visit]")
+        self.click("[data-states~=cart] [value=cancel]")
+        self.sees("Choose your tickets")
+        rival = Buyer(self.shop.port)
+        reaches(rival, "choosing")
+        post(rival, "/cart", standing=2)
         self.sees("in other buyers' carts")
-        post(ahead, "/pay")
+        post(rival, "/pay")
         self.sees("Sold out")
+        # Without its pass, the page's next request gets the room's response.
+        self.call("DELETE", "/cookie")
+        self.script("document.querySelector('[value=cancel]').click()")
+        self.sees("The queue is closed")
 
-    def sees(self, text, *others):
+    def sees(self, text):
         def page():
-            for buyer in others:
-                post(buyer, "/visit")
-            return " ".join(self.script("document.body.innerText").split())
+            return " ".join(self.script("document.body?.innerText ?? ''").split())
 
         poll(lambda: text in page() or None)
         self.assertEqual(self.script("document.documentElement.scrollWidth"), WIDTH)

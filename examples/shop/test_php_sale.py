@@ -1,10 +1,7 @@
 """Sells out with the PHP README's recipe, behind nginx, while a gateway and the leader die."""
 
-import glob
 import os
 import re
-import shutil
-import sys
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -14,7 +11,7 @@ from urllib.parse import urlencode
 
 import psycopg
 from launch import SEATS
-from services import TIMEOUT_S, Services, free_ports, http, poll, run
+from services import TIMEOUT_S, Services, daemon, free_ports, http, poll, run
 
 from ticketing_client import Client, Config, HeldError, TicketingError
 
@@ -32,28 +29,19 @@ php_value[memory_limit] = 32M
 php_flag[log_errors] = on
 """
 
-NGINX_CONFIG = """
-daemon off;
-master_process off;
-pid nginx.pid;
-events {{}}
-http {{
-    access_log off;
-    client_body_temp_path tmp; fastcgi_temp_path tmp; proxy_temp_path tmp;
-    scgi_temp_path tmp; uwsgi_temp_path tmp;
-    server {{
-        listen 127.0.0.1:{port};
-        location /ready {{ return 204; }}
-        location / {{
-            fastcgi_pass unix:{dir}/php.sock;
-            fastcgi_param REQUEST_METHOD $request_method;
-            fastcgi_param CONTENT_TYPE $content_type;
-            fastcgi_param CONTENT_LENGTH $content_length;
-            fastcgi_param SCRIPT_FILENAME "{package}/tests/scripts/shop.php";
-            fastcgi_param RECIPE {dir}/recipe.php;
-            fastcgi_param GATEWAYS {gateways};
-            fastcgi_param DATABASE "pgsql:host={dir}/postgres;dbname=postgres;user=shop";
-        }}
+NGINX_SITE = """
+server {{
+    listen 127.0.0.1:{port};
+    location /ready {{ return 204; }}
+    location / {{
+        fastcgi_pass unix:{dir}/php.sock;
+        fastcgi_param REQUEST_METHOD $request_method;
+        fastcgi_param CONTENT_TYPE $content_type;
+        fastcgi_param CONTENT_LENGTH $content_length;
+        fastcgi_param SCRIPT_FILENAME "{package}/tests/scripts/shop.php";
+        fastcgi_param RECIPE {dir}/recipe.php;
+        fastcgi_param GATEWAYS {gateways};
+        fastcgi_param DATABASE "pgsql:host={dir}/postgres;dbname=postgres;user=shop";
     }}
 }}
 """
@@ -78,9 +66,8 @@ class PhpShop(Services):
         (self.dir / "recipe.php").write_text(recipe)
         values |= {"dir": self.dir, "package": PACKAGE, "workers": BUYERS + 1}
         (self.dir / "fpm.conf").write_text(FPM_CONFIG.format(**values))
-        (self.dir / "nginx.conf").write_text(NGINX_CONFIG.format(**values))
         self.spawn("php-fpm", [daemon("php-fpm"), "-FR", "-y", self.dir / "fpm.conf"])
-        self.spawn("nginx", [daemon("nginx"), "-p", self.dir, "-c", "nginx.conf", "-e", "stderr"])
+        self.start_nginx(NGINX_SITE.format(**values))
         self.wait_for((self.dir / "php.sock").stat)
 
 
@@ -163,11 +150,6 @@ def waiters(locks, key):
     with suppress(TicketingError):
         locks.acquire(key, lease=1, wait=0.05, on_queued=lambda it: ahead.append(it.ahead))
     return sum(ahead)
-
-
-def daemon(name):
-    found = shutil.which(name) or min(glob.glob(f"/usr/sbin/{name}*"), default=None)
-    return found or sys.exit(f"error: {name} is missing; install Debian's {name}")
 
 
 if __name__ == "__main__":

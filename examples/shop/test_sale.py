@@ -10,22 +10,13 @@ from contextlib import ExitStack
 
 from app import GATE
 from crowd import Buyer, Crowd
-from launch import SEATS, Shop
-from room import KEY, PERMITS
+from launch import SEATS, Shop, post, reaches
 from services import poll
 
 from ticketing_client import Client, Config
 
 BINARY = os.environ["TEST_SERVER_BINARY"]
 BUYERS = int(os.environ.get("BUYERS", 400))
-
-
-def post(buyer, path, **form):
-    return asyncio.run(buyer.send("POST", path, **form))[1]
-
-
-def reaches(buyer, state):
-    return poll(lambda: it if (it := post(buyer, "/visit")).get("state") == state else None)
 
 
 class ShopTest(unittest.TestCase):
@@ -67,7 +58,7 @@ class ShopTest(unittest.TestCase):
         self.assertCountEqual([it for o in orders for it in o["seats"]], SEATS[: tickets // 5])
         self.assertEqual(sum(buyer.tickets for buyer in crowd.buyers), tickets)
         states = {buyer.order["state"] for buyer in crowd.buyers}
-        self.assertEqual(states, {"paid", "cart", "sold_out"})
+        self.assertEqual(states - {"sold_out"}, {"paid", "cart", "closed"})
         errors = sum(buyer.errors for buyer in crowd.buyers)
         print(f"{crowd.fair_share():.1%} to the earliest buyers, {errors} failed requests")
 
@@ -77,8 +68,8 @@ class ShopTest(unittest.TestCase):
         payment = self.shop.threads.submit(post, late, "/pay")
         os.kill(worker := self.paying_worker(), signal.SIGSTOP)
         # These are exclusive and do not wait, so they fail if any lock or permit is held.
-        self.locks.acquire([KEY, GATE.key, "seat/A-01"], lease=5).release()
-        self.assertEqual(post(copy.copy(late), "/leave")["state"], "paying")
+        self.locks.acquire([GATE.key, "seat/A-01"], lease=5).release()
+        self.assertEqual(post(copy.copy(late), "/cancel")["state"], "paying")
         self.shop.expire(late.id, 0)
         rival = self.buyer(seat="A-01")
         os.kill(worker, signal.SIGCONT)
@@ -89,35 +80,34 @@ class ShopTest(unittest.TestCase):
         self.assertEqual(self.log().count("requested the charge"), 1)
         self.assertEqual(post(rival, "/pay")["seats"], ["A-01"])
 
-    def test_returned_tickets_go_to_the_earliest_buyer(self):
+    def test_room_closes_only_when_no_cart_can_come_back(self):
         self.shop.restock([], 3)
         leaver = self.buyer()
         for form in ({}, {"standing": -1}, {"standing": 5}, {"seat": "Z-99"}):
             self.assertIn("Choose 1 to 4", post(leaver, "/cart", **form)["error"])
         self.assertIn("not available", post(leaver, "/cart", standing=4)["error"])
         post(leaver, "/cart", standing=3)
-        first, second = self.buyer("waiting"), self.buyer("waiting")
-        self.assertTrue(post(first, "/visit")["all_in_carts"])
-        post(leaver, "/leave")
-        self.assertEqual(post(second, "/cart", standing=3)["state"], "waiting")
-        reaches(first, "choosing")
-        post(first, "/cart", standing=3)
-        self.assertEqual(post(first, "/pay")["state"], "paid")
-        self.assertEqual(post(second, "/visit")["state"], "sold_out")
+        inside = self.buyer("all_in_carts")
+        self.shop.room("pause")
+        outside = self.buyer("paused")
+        self.assertEqual(post(leaver, "/cancel")["available"], 3)
+        self.assertEqual(post(outside, "/cart", standing=3)["state"], "paused")
+        self.assertEqual(post(leaver, "/cart", standing=3)["state"], "cart")
+        self.assertEqual(post(leaver, "/pay")["state"], "paid")
+        self.assertIn("has been sold", reaches(outside, "closed")["message"])
+        self.assertEqual(post(inside, "/visit")["state"], "sold_out")
 
-    def test_place_buys_only_once(self):
-        with self.locks.acquire(KEY, lease=60):
-            buyer = self.buyer("waiting")
-            old_cookie = copy.copy(buyer)
-        reaches(buyer, "choosing")
+    def test_visitor_buys_only_once(self):
+        buyer, friend = self.buyer(), Buyer(self.shop.port)
+        friend.cookies = {name: it for name, it in buyer.cookies.items() if name != "session"}
         forms = [{"standing": 2}, {"standing": 2}, {"seat": SEATS[:2]}, {"seat": SEATS[2:4]}]
         list(self.shop.threads.map(lambda it: post(copy.copy(buyer), "/cart", **it), forms))
         list(self.shop.threads.map(lambda it: post(it, "/pay"), [buyer, copy.copy(buyer)]))
-        post(buyer, "/leave")
-        self.assertEqual(post(old_cookie, "/cart", standing=1)["state"], "paid")
+        post(buyer, "/cancel")
+        for form in ({"standing": 1}, {"seat": SEATS[9]}):
+            self.assertIn("already have an order", post(friend, "/cart", **form)["error"])
         self.assertEqual(self.shop.sql("SELECT available FROM stock").fetchone(), (498,))
         self.assertNotIn("refund", self.log())
-        self.locks.acquire(KEY, lease=5).release()
 
     def test_fence_rejects_a_paused_worker(self):
         paused, rival = self.buyer(), self.buyer()
@@ -134,24 +124,25 @@ class ShopTest(unittest.TestCase):
             self.assertEqual(self.shop.interrupt(buyer, signal.SIGKILL, **form)[1].result()[0], 504)
             self.assertEqual(asyncio.run(buyer.insist("/cart", **form))["state"], "cart")
         self.assertEqual(self.shop.sql("SELECT available FROM stock").fetchone(), (498,))
-        self.locks.acquire(KEY, lease=5).release()
 
-    def test_outage_pauses_the_queue_but_not_payments(self):
+    def test_last_payment_needs_no_gateway_and_the_room_closes_later(self):
+        self.shop.restock([], 1)
         payer = self.buyer(standing=1)
-        inside = [self.buyer() for _ in range(PERMITS)]
-        first, second = self.buyer("waiting"), self.buyer("waiting")
         self.shop.gateway.kill()
         self.shop.gateway.wait()
-        self.assertTrue(post(second, "/visit")["is_paused"])
-        self.shop.start_gateway(BINARY, self.shop.gateway_port)
-        for buyer in (second, first):
-            poll(lambda buyer=buyer: "is_paused" not in post(buyer, "/visit") or None)
-        self.assertEqual(post(second, "/visit")["ahead"], 1)
+        self.assertEqual(post(payer, "/pay")["state"], "paid")
+        self.assertIn("cannot close the waiting room", self.log())
+        self.shop.start_room_gateway()
+        self.buyer("sold_out")
+        poll(lambda: post(Buyer(self.shop.port), "/visit")["state"] == "closed" or None)
 
+    def test_cluster_outage_stops_the_queue_and_reservations_only(self):
+        payer, inside = self.buyer(standing=1), self.buyer()
         for node in self.shop.nodes:
             node.kill()
-        self.assertEqual(asyncio.run(inside[0].send("POST", "/cart", standing=1))[0], 503)
-        self.assertEqual(post(first, "/visit")["state"], "waiting")
+        self.assertEqual(asyncio.run(inside.send("POST", "/cart", standing=1))[0], 503)
+        self.assertEqual(post(inside, "/visit")["state"], "choosing")
+        self.buyer("unavailable")
         self.assertEqual(post(payer, "/pay")["state"], "paid")
 
 
