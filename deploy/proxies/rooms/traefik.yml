@@ -1,7 +1,8 @@
 # The static configuration, for Traefik 3.7 or later (docs/guide/rooms.md).
 entryPoints:
-  web:
-    address: ":80"
+  websecure:
+    address: ":443"
+    http: { tls: {} }
     asDefault: true
   # ForwardAuth takes a single address, so Traefik balances the gateways behind this one. Keep it on loopback.
   ticketing:

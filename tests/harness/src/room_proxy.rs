@@ -146,10 +146,9 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
             )
         }
         "traefik.yml" => {
-            let tls =
-                format!("  tls: {{ address: '{https}', asDefault: true, http: {{ tls: {{}} }} }}");
-            text.replace(":80", &http.to_string())
-                .replace("  web:", &format!("{tls}\n  web:"))
+            let web = format!("web: {{ address: '{http}', asDefault: true }}\n  websecure:");
+            text.replace(":443", &https.to_string())
+                .replace("websecure:", &web)
                 + "global: { checkNewVersion: false }\n"
         }
         _ => text.replace("shop.example.com", "127.0.0.1"),

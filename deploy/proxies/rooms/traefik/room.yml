@@ -40,7 +40,9 @@ http:
       retry: { attempts: 4, status: ["502-504"] }
     ticketing-refresh:
       headers:
-        customResponseHeaders: { Cache-Control: no-store, Retry-After: "10", Refresh: "10" }
+        # A bare scheme means this URL without its fragment. With a fragment, a browser would only scroll.
+        # For a site without TLS, write `http:`.
+        customResponseHeaders: { Cache-Control: no-store, Retry-After: "10", Refresh: "10; url=https:" }
     # Removes forged headers. Some frameworks read all of these as the same one.
     ticketing-headers:
       headers:
