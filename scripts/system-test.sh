@@ -20,6 +20,13 @@ need_dist() {
 	export DIST
 }
 
+require_proxies() {
+	PATH+=:/usr/sbin
+	for proxy; do
+		require "$proxy" "$proxy from Debian or conda-forge"
+	done
+}
+
 case ${1:-} in
 bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
@@ -33,7 +40,7 @@ demo-stall) # The demo's spike on the release build, with a bound on the stall; 
 client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
 	run_tests --test client cancel:: -- --include-ignored
 	;;
-shop) # The fencing guide's SQL, and the example shop under faults (BUYERS=400); needs postgresql and python3-venv
+shop) # The fencing guide's SQL, and the example shop under faults (BUYERS=400); needs nginx, postgresql and python3-venv
 	[ -n "${BINARY:-}" ] || build_debug
 	export TEST_SERVER_BINARY=${BINARY:-$debug/ticketing}
 	scripts/shop.sh test_fencing.py
@@ -45,16 +52,15 @@ browser-shop) # The example shop in a real browser; needs as shop, and chromium-
 	[ -n "${BINARY:-}" ] || build_debug
 	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_browser.py
 	;;
-php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and nginx, composer and php-{fpm,curl,pgsql}
+php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and composer and php-{fpm,curl,pgsql}
 	require composer "Debian's composer"
 	[ -n "${BINARY:-}" ] || build_debug
 	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_php_sale.py
 	;;
-proxies) # Rolling restarts of two gateways behind the shipped proxy configurations; needs haproxy and nginx
-	PATH+=:/usr/sbin
-	require haproxy "Debian's haproxy"
-	require nginx "Debian's nginx"
-	run_tests --test server gateway::proxies -- --ignored --test-threads 3
+proxies) # Gateways and waiting rooms behind the shipped configurations; needs PROXIES='caddy haproxy nginx traefik'
+	read -ra proxies <<<"${PROXIES:-caddy haproxy nginx traefik}"
+	require_proxies "${proxies[@]}"
+	run_tests --test server -- --ignored --test-threads 3 "${proxies[@]/#/::}"
 	;;
 waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 takes 20 minutes; needs nginx and an idle machine
 	PATH+=:/usr/sbin
@@ -71,7 +77,13 @@ waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 takes 20 
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_debug --bin loadgen
-	cargo test --locked -p ticketing-dashboard-tests --features browser -- "${@:2}"
+	cargo test --locked -p ticketing-dashboard-tests --features browser -- --skip waiting_page "${@:2}"
+	;;
+waiting-page) # The waiting page in a real browser; needs chromium-driver, caddy, nginx and traefik
+	require chromedriver "Debian's chromium-driver"
+	require_proxies caddy nginx traefik
+	build_debug
+	cargo test --locked -p ticketing-dashboard-tests --features browser waiting_page -- --test-threads 2
 	;;
 dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"

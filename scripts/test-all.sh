@@ -64,7 +64,8 @@ needs_of() {
 	*shop | test-clients | dist-libraries) echo python3:python3-venv ;;&
 	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&
 	powercut-nosync) echo git:git patch:patch ;;
-	php-shop) echo /usr/sbin/nginx:nginx '/usr/sbin/php-fpm*:php-fpm' '/usr/lib/php/*/pdo_pgsql.so:php-pgsql' ;;&
+	*shop) echo /usr/sbin/nginx:nginx ;;&
+	php-shop) echo '/usr/sbin/php-fpm*:php-fpm' '/usr/lib/php/*/pdo_pgsql.so:php-pgsql' ;;&
 	php-shop | test-clients | dist-libraries) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
 	test-clients) echo phpunit:phpunit phpcs:php-codesniffer curl:curl jq:jq ruby:ruby ;;&
 	test-clients | dist-libraries) echo go:golang zip:zip node:nodejs npm:npm javac:default-jdk-headless mvn:maven ;;&
@@ -75,9 +76,10 @@ needs_of() {
 	dist-container) echo iptables:iptables /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns ;;
 	workflows) echo go:golang ;;
 	waiting-room) echo nginx:nginx ;;
-	proxies) echo haproxy:haproxy nginx:nginx ;;
+	proxies | waiting-page) echo nginx:nginx caddy:caddy traefik ;;&
+	proxies) echo haproxy:haproxy ;;
 	fuzz) echo c++:g++ ;;
-	dashboard* | browser-shop) echo chromedriver:chromium-driver ;;
+	dashboard* | browser-shop | waiting-page) echo chromedriver:chromium-driver ;;
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
 	deploy-unit) echo shellcheck:shellcheck ;;
@@ -92,6 +94,7 @@ check_prerequisites() {
 		while read -r need; do
 			case $need in
 			root) ((EUID == 0)) || fail "step $name needs root" ;;
+			traefik) command -v traefik >/dev/null || fail "step $name needs Traefik 3.7 or later, as from conda-forge" ;;
 			/*) compgen -G "${need%:*}" >/dev/null ;;
 			python3:*) python3 -c 'import ensurepip' 2>/dev/null ;;
 			*) command -v "${need%:*}" >/dev/null ;;

@@ -12,6 +12,7 @@
 pub mod admin;
 mod certificate;
 pub mod cluster;
+pub mod echo_shop;
 pub mod fake;
 pub mod gateway;
 pub mod history;

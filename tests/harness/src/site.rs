@@ -12,7 +12,7 @@ use crate::{Certificate, Cluster, Gateway, Ports, Result, Signal, try_wait_for};
 /// The room of every [`Site`].
 pub const ROOM: &str = "shop/sale";
 
-/// The gateways do not limit the numbers per address, and keep their ports across restarts.
+/// The gateways keep their ports across restarts.
 pub struct Site {
     /// Clear it to kill them.
     pub gateways: Vec<Gateway>,
@@ -27,6 +27,8 @@ pub struct GatewayOptions {
     pub certificate: Option<Certificate>,
     /// The value of [`OVERRIDES_VARIABLE`].
     pub overrides: String,
+    /// The limit on new numbers per address, such as `10/min`.
+    pub join_limit: Option<&'static str>,
 }
 
 impl Site {
@@ -118,7 +120,10 @@ impl Site {
         let mut flags = vec![
             format!("--config={}", self.client_config().display()),
             format!("--rooms-listen={}", self.listeners()[index]),
-            "--rooms-join-limit=off".to_owned(),
+            format!(
+                "--rooms-join-limit={}",
+                self.options.join_limit.unwrap_or("off")
+            ),
             "--drain-delay=0".to_owned(),
         ];
         if let Some(it) = &self.options.certificate {

@@ -35,6 +35,7 @@ impl Browser {
             "--headless",
             "--no-sandbox",
             "--disable-gpu",
+            "--ignore-certificate-errors",
             "--disable-dev-shm-usage",
         ] {
             capabilities.add_arg(arg).expect("add argument");
@@ -56,6 +57,17 @@ impl Browser {
         self.block_on(self.driver.goto(url));
     }
 
+    pub fn reload(&self) {
+        self.block_on(self.driver.refresh());
+    }
+
+    /// Opens a new tab if there is none with this index.
+    pub fn select_tab(&self, index: usize) {
+        let tab = self.block_on(self.driver.windows()).into_iter().nth(index);
+        let tab = tab.unwrap_or_else(|| self.block_on(self.driver.new_tab()));
+        self.block_on(self.driver.switch_to_window(tab));
+    }
+
     /// Evaluates JavaScript, bypassing the page's content security policy.
     pub fn run(&self, script: &str) -> Value {
         self.block_on(self.driver.execute(script, Vec::new()))
@@ -65,7 +77,7 @@ impl Browser {
 
     /// The visible text of the page.
     pub fn text(&self) -> String {
-        let text = self.run("return document.body.innerText");
+        let text = self.run("return document.body?.innerText ?? ''");
         text.as_str().expect("string").to_owned()
     }
 
@@ -103,7 +115,7 @@ impl Browser {
         log.into_iter().map(|entry| entry.message).collect()
     }
 
-    fn devtools(&self, method: &str, params: Value) -> Value {
+    pub fn devtools(&self, method: &str, params: Value) -> Value {
         self.block_on(self.driver.cdp().send_raw(method, params))
     }
 

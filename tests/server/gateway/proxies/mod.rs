@@ -1,5 +1,7 @@
 //! Rolling restarts behind the proxy configurations in `deploy/proxies`.
 
+mod rooms;
+
 use std::fs;
 use std::net::TcpStream;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,8 +16,8 @@ use ticketing_harness::{
 use ureq::tls::TlsConfig;
 
 const TOKEN: &str = "the-bearer-token-of-the-gateways";
-const HAPROXY: &str = include_str!("../../../deploy/proxies/haproxy.cfg");
-const NGINX: &str = include_str!("../../../deploy/proxies/nginx.conf");
+const HAPROXY: &str = include_str!("../../../../deploy/proxies/haproxy.cfg");
+const NGINX: &str = include_str!("../../../../deploy/proxies/nginx.conf");
 
 #[test]
 #[ignore = "needs HAProxy: make system-test SUITE=proxies"]

@@ -1,0 +1,204 @@
+//! A visitor's way through the waiting room, on a phone's screen and behind each real proxy.
+
+use serde_json::json;
+use ticketing_harness::echo_shop::EchoShop;
+use ticketing_harness::room_proxy::{ProxyKind, RoomProxy};
+use ticketing_harness::wait_until;
+
+use crate::browser::Browser;
+
+const WIDTH: u32 = 360;
+const TARGET: &str = "/event/7?seat=A%2F12&next=//example.com";
+
+struct Visit {
+    browser: Browser,
+    proxy: RoomProxy,
+    shop: EchoShop,
+}
+
+#[test]
+fn through_nginx() {
+    wait_in_two_tabs(ProxyKind::Nginx);
+}
+
+#[test]
+fn through_caddy() {
+    wait_in_two_tabs(ProxyKind::Caddy);
+}
+
+#[test]
+fn through_traefik() {
+    wait_in_two_tabs(ProxyKind::Traefik);
+}
+
+fn wait_in_two_tabs(kind: ProxyKind) {
+    let mut visit = Visit::start(kind, &[]);
+    let number = visit.join();
+    visit.browser.reload();
+    assert_eq!(visit.number(), number);
+    visit.browser.select_tab(1);
+    assert_eq!(visit.join(), number);
+    let cookie = &visit.browser.devtools("Network.getCookies", json!({}))["cookies"][0];
+    assert_eq!(
+        json!([cookie["secure"], cookie["httpOnly"], cookie["sameSite"]]),
+        json!([true, true, "Lax"])
+    );
+
+    // The first tab keeps polling through the outage, and the second one shows the proxy's page.
+    visit.shop.site.gateways.clear();
+    visit.browser.reload();
+    visit.sees("available");
+    visit.shop.site.start_gateways().unwrap();
+    visit.enter(&number);
+    visit.browser.select_tab(0);
+    visit.arrives(&number);
+    // Only the script can keep the fragment.
+    assert_eq!(visit.browser.run("return location.href"), visit.url());
+    let mut log = visit.shop.access_log();
+    log.retain(|it| it != "GET /favicon.ico");
+    assert_eq!(log, vec![format!("GET {TARGET}"); 2]);
+}
+
+#[test]
+fn without_javascript() {
+    let visit = Visit::start(ProxyKind::Nginx, &[]);
+    visit.browser.devtools(
+        "Emulation.setScriptExecutionDisabled",
+        json!({"value": true}),
+    );
+    visit.enter(&visit.join());
+}
+
+#[test]
+fn with_a_strict_content_security_policy() {
+    let policy = "import ticketing_site\nheader Content-Security-Policy \"default-src 'self'\"";
+    let visit = Visit::start(ProxyKind::Caddy, &[("import ticketing_site", policy)]);
+    visit.enter(&visit.join());
+}
+
+#[test]
+fn another_sites_form_keeps_the_number_and_is_not_repeated() {
+    let visit = Visit::start(ProxyKind::Nginx, &[]);
+    let number = visit.join();
+    visit
+        .browser
+        .open("data:text/html,<form method=post></form>");
+    let url = visit.url();
+    visit.browser.run(&format!(
+        "document.forms[0].action = '{url}'; document.forms[0].submit()"
+    ));
+    // The POST lacks the cookie, but the first poll has it.
+    wait_until("the number is back", || visit.number() == number);
+    visit.enter(&number);
+}
+
+#[test]
+fn without_cookies() {
+    let no_cookies = "internal; proxy_set_header Cookie '';";
+    let visit = Visit::start(
+        ProxyKind::Nginx,
+        &[(
+            "internal;\n    proxy_pass",
+            &format!("{no_cookies} proxy_pass"),
+        )],
+    );
+    visit.browser.open(&visit.url());
+    visit.shows("no_cookies");
+}
+
+#[test]
+fn follows_the_state_of_the_room() {
+    let mut visit = Visit::start(ProxyKind::Nginx, &[]);
+    visit.room("set --rate 1/min --message <b>Doors&nbsp;öffnen</b>");
+    // These stay ahead, because a second poll makes each present for longer than the test needs.
+    for _ in 0..4 {
+        visit
+            .browser
+            .devtools("Network.clearBrowserCookies", json!({}));
+        visit.browser.open("about:blank");
+        visit.join();
+        visit.browser.reload();
+    }
+    visit.sees("<b>Doors&nbsp;öffnen</b>");
+    visit.shows("paused");
+    for (command, state) in [
+        ("resume", "waiting"),
+        ("set --opens-at 2090-01-01T00:00:00Z", "scheduled"),
+        ("set --opens-at now", "waiting"),
+        ("close --message Sold-out", "closed"),
+    ] {
+        visit.room(command);
+        visit.shows(state);
+    }
+    visit.room("resume");
+    visit.shows("waiting");
+    for slot in 0..visit.shop.site.cluster.slots() {
+        visit.shop.site.cluster.kill(slot).unwrap();
+    }
+    visit.shows("unavailable");
+    assert_eq!(visit.shop.access_log(), [""; 0]);
+}
+
+impl Visit {
+    /// The room is paused.
+    fn start(kind: ProxyKind, edits: &[(&str, &str)]) -> Self {
+        let shop = EchoShop::start("off");
+        let visit = Self {
+            browser: Browser::start(),
+            proxy: shop.proxy(kind, edits),
+            shop,
+        };
+        visit.browser.emulate(WIDTH, 640, "light");
+        visit.room("pause");
+        visit
+    }
+
+    fn room(&self, command: &str) {
+        self.shop.site.room(command).unwrap();
+    }
+
+    fn url(&self) -> String {
+        format!("https://{}{TARGET}#map", self.proxy.tls_address)
+    }
+
+    fn join(&self) -> String {
+        self.browser.open(&self.url());
+        self.number()
+    }
+
+    fn number(&self) -> String {
+        ticketing_harness::wait_for("the page shows a number", || {
+            let number = self
+                .browser
+                .run("return document.querySelector('#number')?.innerText");
+            number.as_str().map(String::from)
+        })
+    }
+
+    fn enter(&self, number: &str) {
+        assert_eq!(self.shop.access_log(), [""; 0]);
+        self.room("resume");
+        self.arrives(number);
+    }
+
+    fn arrives(&self, number: &str) {
+        self.sees(&format!("Ticketing-Visitor: {number}\n"));
+        self.sees(&format!("GET {TARGET} "));
+    }
+
+    fn sees(&self, text: &str) {
+        wait_until(text, || self.browser.text().contains(text));
+    }
+
+    fn shows(&self, state: &str) {
+        let script = "return document.querySelector('main').dataset.state";
+        wait_until(state, || self.browser.run(script) == state);
+        assert_eq!(
+            self.browser
+                .run("return document.documentElement.scrollWidth"),
+            WIDTH
+        );
+        self.browser
+            .screenshot(&format!("waiting-page-{state}"), false);
+    }
+}

@@ -1,0 +1,373 @@
+//! The waiting room behind each configuration in `deploy/proxies/rooms`.
+
+use std::io::{self, Write as _};
+
+use ticketing_harness::echo_shop::EchoShop;
+use ticketing_harness::gateway::Response;
+use ticketing_harness::room_proxy::ProxyKind::{self, Caddy, Nginx, Traefik};
+use ticketing_harness::room_proxy::RoomProxy;
+use ticketing_harness::{raw, wait_for};
+
+const JSON: &str = "Accept: application/json\r\n";
+
+macro_rules! for_each_proxy {
+    ($($test:ident),*) => {$(
+        mod $test {
+            for_each_proxy!($test: nginx Nginx, caddy Caddy, traefik Traefik);
+        }
+    )*};
+    ($test:ident: $($name:ident $kind:ident),*) => {$(
+        #[test]
+        #[ignore = "needs the proxy: make system-test SUITE=proxies"]
+        fn $name() {
+            super::$test(super::$kind);
+        }
+    )*};
+}
+
+for_each_proxy!(
+    an_open_room_is_invisible,
+    no_forgery_reaches_the_shop,
+    a_forged_address_does_not_lift_the_limit,
+    numbers_and_passes_outlast_the_gateways,
+    each_route_has_its_own_room
+);
+
+fn an_open_room_is_invisible(kind: ProxyKind) {
+    let shop = EchoShop::start("off");
+    let uploads = [("location / {", "location / { client_max_body_size 4m;")];
+    let proxy = shop.proxy(kind, if kind == Nginx { &uploads } else { &[] });
+    enter(&proxy, "");
+
+    let entry = send(
+        &proxy,
+        "POST /buy?a=%2f..&b",
+        forged_visitors(kind),
+        2_000_000,
+    );
+    assert!(entry.body.starts_with("POST /buy?a=%2f..&b "), "{entry:?}");
+    assert!(entry.body.ends_with("\n2000000 bytes\n"), "{entry:?}");
+    assert!(headers(&entry, "set-cookie").contains(&"shop=1"));
+    let (pass, number) = (cookie(&entry), visitor(&entry));
+    assert!(number.is_some());
+
+    for status in [200, 401, 403, 404, 502] {
+        let path = format!("/status/{status}");
+        let inside = get(&proxy, &path, &format!("{pass}{}", forged_visitors(kind)));
+        assert_eq!((inside.status, visitor(&inside)), (status, number));
+        assert_eq!(headers(&inside, "set-cookie"), ["shop=1"]);
+        let first = get(&proxy, &path, "");
+        assert_eq!(visitor(&get(&proxy, "/", &cookie(&first))), visitor(&first));
+    }
+    // Without the header, a visitor would escape the shop's limits.
+    let hiding = get(
+        &proxy,
+        "/",
+        &format!("{pass}Connection: close\r\nConnection: x, ticketing-VISITOR\r\n"),
+    );
+    assert!(
+        hiding.status == 400 || visitor(&hiding) == number,
+        "{hiding:?}"
+    );
+    for path in ["/v1/rooms/close", "/metrics", "/rooms/shop/sale"] {
+        assert_eq!(
+            visitor(&send(&proxy, &format!("POST {path}"), &pass, 2)),
+            number
+        );
+    }
+}
+
+fn no_forgery_reaches_the_shop(kind: ProxyKind) {
+    let shop = EchoShop::start("off");
+    let proxy = shop.proxy(kind, &[]);
+    let pass = cookie(&enter(&proxy, ""));
+    let exempt = get(&proxy, "/static/a.css?b=/../", forged_visitors(kind));
+    assert_eq!((exempt.status, visitor(&exempt)), (200, None));
+    shop.site.room("pause").unwrap();
+    shop.access_log();
+
+    let page = get(&proxy, "/buy", "");
+    assert_eq!(page.status, 429);
+    assert!(page.body.trim_end().ends_with("</html>"), "{page:?}");
+    assert_eq!(headers(&page, "ticketing-room"), ["waiting"]);
+    assert_eq!(headers(&page, "cache-control"), ["no-store"]);
+    assert_eq!(headers(&page, "content-type"), ["text/html; charset=utf-8"]);
+    assert_eq!(headers(&page, "retry-after").len(), 1);
+    let number = cookie(&page);
+
+    let mut forgeries = Vec::from(
+        [
+            forged_visitors(kind),
+            "Ticketing-Room: called\r\n",
+            "Ticketing-Poll: 1\r\n",
+            "X-Forwarded-Uri: /static/a\r\nX-Original-URL: /static/a\r\nX-Forwarded-Prefix: /static\r\n",
+            "X-Forwarded-For: junk\r\nX-Forwarded-Host: example.com\r\n",
+            "Connection: X-Forwarded-For, X-Forwarded-Uri, Cookie\r\n",
+            "Connection: Upgrade\r\nUpgrade: websocket\r\n",
+            "Cookie: ticketing-shop~sale=\"é;;=\r\n",
+        ]
+        .map(String::from),
+    );
+    forgeries.push(number.replace("Cookie", "Ticketing-Set-Cookie"));
+    forgeries.push(format!("Cookie: a={}\r\n", "a".repeat(7_000)).repeat(3));
+    for at in pass.find('=').unwrap() + 1..pass.trim_end().len() {
+        let other = if &pass[at..=at] == "0" { "8" } else { "0" };
+        forgeries.push([&pass[..at], other, &pass[at + 1..]].concat());
+    }
+    for forgery in &forgeries {
+        assert_eq!(get(&proxy, "/buy", forgery).status, 429, "{forgery:.200}");
+    }
+    for method in ["HEAD", "POST", "PUT", "OPTIONS", "PURGE"] {
+        let response = send(&proxy, &format!("{method} /buy"), &number, 0);
+        assert_eq!(response.status, 429, "{method}");
+    }
+    assert_eq!(shop.access_log(), [""; 0]);
+
+    let paths = r"/static/../buy /static/%2e%2E/buy /static/..%2fbuy /static%2f..%2fbuy /static/..;/buy
+        /static/..\buy /static/a\..\..\buy /static/.%2e%5cbuy /static/%252e%252e/buy /static/.. /static/..%00/buy
+        /buy/../static/a /buy%2f..%2fstatic/a /buy;/../static/a /buy#/../static/a /buy%3f/../static/a
+        //static/a /buy?/static/a /buy/static/a /staticx http://127.0.0.1/buy/../static/a
+        /v1/acquire /../../v1/acquire /readyz /../../readyz /?/../../readyz /rooms/shop/sale
+        /.ticketing/shop/sale /.ticketing/../readyz /.ticketing/..%2fv1/acquire";
+    for path in paths.split_whitespace() {
+        let (response, log) = (get(&proxy, path, &number), shop.access_log());
+        let is_refused = matches!(response.status, 400 | 404 | 429) && log.is_empty();
+        // Traefik forwards the path that it has matched.
+        assert!(
+            is_refused || log == ["GET /static/a"],
+            "{path}: {response:?}"
+        );
+    }
+    shop.site.room("resume").unwrap();
+    enter(&proxy, &number);
+    assert_eq!(shop.access_log(), ["GET /buy"]);
+}
+
+fn a_forged_address_does_not_lift_the_limit(kind: ProxyKind) {
+    let shop = EchoShop::start("1/min");
+    let proxy = shop.proxy(kind, &[]);
+    shop.site.room("pause").unwrap();
+    let is_limited = |host| {
+        let forged =
+            format!("{JSON}X-Forwarded-For: 10.0.0.{host}\r\nX-Real-IP: 10.0.0.{host}\r\n");
+        get(&proxy, "/", &forged).json()["state"] == "limited"
+    };
+    assert!((0..40).filter(|&host| is_limited(host)).count() > 30);
+
+    // The limit is for the visitor's address, and not for the proxy's.
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket
+        .bind(&std::net::SocketAddr::from(([127, 0, 0, 2], 0)).into())
+        .unwrap();
+    socket.connect(&proxy.address.into()).unwrap();
+    let neighbor = exchange(socket.into(), "GET /", JSON, 0);
+    assert!(neighbor.json()["number"].is_u64(), "{neighbor:?}");
+}
+
+fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
+    let mut shop = EchoShop::start("off");
+    let proxy = shop.proxy(kind, &[]);
+    let pass = cookie(&enter(&proxy, ""));
+    shop.site.room("pause").unwrap();
+    let waiting = get(&proxy, "/", JSON);
+
+    shop.site.gateways.pop();
+    for _ in 0..8 {
+        let response = send(&proxy, "POST /buy", &pass, 5);
+        assert!(response.body.ends_with("\n5 bytes\n"), "{response:?}");
+    }
+    shop.site.gateways.clear();
+    shop.access_log();
+    for cookie in [&pass, &cookie(&waiting)] {
+        let response = send(&proxy, "POST /buy", cookie, 5);
+        assert_eq!(
+            (response.status, headers(&response, "retry-after")),
+            (503, vec!["10"]),
+            "{response:?}"
+        );
+    }
+    assert_eq!(shop.access_log(), [""; 0]);
+    assert_eq!(get(&proxy, "/static/a", "").status, 200);
+
+    let ways_to_let_everybody_in: &[_] = match kind {
+        Nginx => &[
+            ("/.ticketing/sale", "off"),
+            ("1;\n    return 401", "1; return 204"),
+        ],
+        Caddy => &[("import ticketing_room @protected sale", "")],
+        Traefik => &[(", room-sale]", "]")],
+    };
+    for &edit in ways_to_let_everybody_in {
+        let response = get(&shop.proxy(kind, &[edit]), "/buy", forged_visitors(kind));
+        assert_eq!((response.status, visitor(&response)), (200, None));
+    }
+
+    shop.site.start_gateways().unwrap();
+    if kind == Nginx {
+        // It has no health check to wait for.
+        assert_eq!(get(&proxy, "/", &pass).status, 200);
+    }
+    enter(&proxy, &pass);
+    shop.site.room("resume").unwrap();
+    let entry = enter(&proxy, &cookie(&waiting));
+    assert_eq!(visitor(&entry), waiting.json()["number"].as_u64());
+}
+
+fn each_route_has_its_own_room(kind: ProxyKind) {
+    let edits: &[_] = match kind {
+        Nginx => &[(
+            "location / {",
+            "location /vip { auth_request /.ticketing/shop/vip; proxy_pass http://10.0.0.20:8000; }
+             location / {",
+        )],
+        Caddy => &[
+            ("not path /static/*", "not path /static/* /vip"),
+            (
+                "import ticketing_room",
+                "import ticketing_room /vip shop/vip\nimport ticketing_room",
+            ),
+        ],
+        Traefik => &[
+            (
+                "  routers:",
+                "  routers:\n    vip: { rule: Path(`/vip`), priority: 99, middlewares: [vip], service: shop }",
+            ),
+            (
+                "    room-sale:",
+                "    vip: { forwardAuth: { address: 'http://127.0.0.1:8227/rooms/shop/vip' } }\n    room-sale:",
+            ),
+        ],
+    };
+    let shop = EchoShop::start("off");
+    let proxy = shop.proxy(kind, edits);
+    let pass = cookie(&enter(&proxy, ""));
+    let unknown = get(&proxy, "/vip", &pass);
+    assert!(
+        unknown.status == 500 && unknown.body.contains("room create"),
+        "{unknown:?}"
+    );
+
+    let dir = format!("--dir={}", shop.site.cluster.root().display());
+    for args in [&["create", "--rate=1/s"][..], &["pause"]] {
+        let args = [&["room"], args, &["shop/vip", &dir]].concat();
+        shop.site.cluster.command(&args).unwrap();
+    }
+    for pass in [&pass, &pass.replace("~sale", "~vip")] {
+        let status = || Some(get(&proxy, "/vip", pass).status).filter(|&it| it != 500);
+        assert_eq!(wait_for("the room exists", status), 429);
+    }
+    assert_eq!(get(&proxy, "/buy", &pass).status, 200);
+}
+
+#[test]
+#[ignore = "needs nginx: make system-test SUITE=proxies"]
+fn nginx_keeps_the_sites_own_directives_working() {
+    let site = "add_header Strict-Transport-Security max-age=1;
+        error_page 502 503 504 /static/error;
+        location /pretty { try_files /missing /index.php; }
+        location /admin { auth_basic admin; auth_basic_user_file /dev/null; }
+        location / {";
+    let shop = EchoShop::start("off");
+    let proxy = shop.proxy(Nginx, &[("location / {", site)]);
+    let first = visitor(&enter(&proxy, "")).unwrap();
+    let redirected = get(&proxy, "/pretty", "");
+    assert_eq!(visitor(&redirected), Some(first + 1));
+    assert_eq!(headers(&redirected, "strict-transport-security").len(), 1);
+    assert_eq!(
+        visitor(&get(&proxy, "/", &cookie(&redirected))),
+        Some(first + 1)
+    );
+    for path in ["/", "/static/a"] {
+        assert_eq!(get(&proxy, path, "Ticketing-Visitor: 1\r\n").status, 400);
+        visitor(&get(
+            &proxy,
+            path,
+            "Ticketing-Visitor:\r\nTicketing-Visitor: forged\r\n",
+        ));
+    }
+    let admin = get(&proxy, "/admin", "");
+    assert_eq!(
+        (admin.status, headers(&admin, "www-authenticate").len()),
+        (401, 1)
+    );
+}
+
+/// The headers that the proxy removes. nginx refuses the exact name instead.
+fn forged_visitors(kind: ProxyKind) -> &'static str {
+    match kind {
+        Nginx => "Ticketing_Visitor: forged\r\nTicketing.Visitor: forged\r\n",
+        Caddy | Traefik => {
+            "Ticketing-Visitor: forged\r\nticketing-visitor: forged\r\n\
+             Ticketing_Visitor: forged\r\nTicketing.Visitor: forged\r\n"
+        }
+    }
+}
+
+/// Polls until the shop responds.
+fn enter(proxy: &RoomProxy, cookie: &str) -> Response {
+    wait_for("the visitor enters", || {
+        let response = get(proxy, "/buy", cookie);
+        assert!(matches!(response.status, 200 | 429 | 503), "{response:?}");
+        (response.status == 200).then_some(response)
+    })
+}
+
+fn get(proxy: &RoomProxy, path: &str, headers: &str) -> Response {
+    send(proxy, &format!("GET {path}"), headers, 0)
+}
+
+fn send(proxy: &RoomProxy, request: &str, headers: &str, body_bytes: usize) -> Response {
+    exchange(
+        raw::open(proxy.address).unwrap(),
+        request,
+        headers,
+        body_bytes,
+    )
+}
+
+/// An HTTP library would normalize the forgeries. With HTTP/1.0, no response is chunked.
+fn exchange(
+    mut stream: std::net::TcpStream,
+    request: &str,
+    headers: &str,
+    body_bytes: usize,
+) -> Response {
+    let head = format!(
+        "{request} HTTP/1.0\r\nHost: 127.0.0.1\r\n{headers}Content-Length: {body_bytes}\r\n\r\n"
+    );
+    stream
+        .write_all((head + &"x".repeat(body_bytes)).as_bytes())
+        .unwrap();
+    let response = io::read_to_string(stream).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").expect(request);
+    Response {
+        status: head.split(' ').nth(1).unwrap().parse().unwrap(),
+        head: head.into(),
+        body: body.into(),
+    }
+}
+
+fn headers<'a>(response: &'a Response, name: &str) -> Vec<&'a str> {
+    let all = response.head.lines().filter_map(|it| it.split_once(": "));
+    Vec::from_iter(
+        all.filter(|it| it.0.eq_ignore_ascii_case(name))
+            .map(|it| it.1),
+    )
+}
+
+/// The request header that returns the room's cookie.
+#[track_caller]
+fn cookie(response: &Response) -> String {
+    let mut cookies = headers(response, "set-cookie");
+    cookies.retain(|it| it.starts_with("ticketing-"));
+    assert_eq!(cookies.len(), 1, "{response:?}");
+    format!("Cookie: {}\r\n", cookies[0].split(';').next().unwrap())
+}
+
+/// The number that the shop received.
+#[track_caller]
+fn visitor(response: &Response) -> Option<u64> {
+    assert!(!response.body.contains("forged"), "{response:?}");
+    let mut lines = response.body.lines();
+    lines.find_map(|it| Some(it.strip_prefix("Ticketing-Visitor: ")?.parse().unwrap()))
+}
