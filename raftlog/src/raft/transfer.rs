@@ -14,7 +14,8 @@ pub(super) struct Transfer {
     to: NodeId,
     /// The deadline for aborting the transfer.
     pub(super) until_ms: u64,
-    timeout_now_sent: bool,
+    /// The earliest time for the next TimeoutNow.
+    send_at_ms: u64,
     /// This leader was removed from the cluster and steps down even if the transfer fails.
     pub(super) removed: bool,
 }
@@ -54,7 +55,7 @@ impl Core {
         self.state.leader_mut().transfer = Some(Transfer {
             to,
             until_ms: self.now_ms.saturating_add(timeout_ms),
-            timeout_now_sent: false,
+            send_at_ms: 0,
             removed,
         });
         self.advance_transfer(outputs);
@@ -97,7 +98,8 @@ impl Core {
         }
     }
 
-    /// Sends TimeoutNow once the target has caught up.
+    /// Sends TimeoutNow once the target has caught up. Repeats it while the timeout is raised, because a
+    /// lost one would then block proposals for many seconds.
     pub(super) fn advance_transfer(&mut self, outputs: &mut Vec<Output>) {
         let leader = self.state.leader_mut();
         let Some(transfer) = &mut leader.transfer else {
@@ -105,8 +107,8 @@ impl Core {
         };
         let last = self.log.last().index;
         let peer = leader.peers.iter().find(|peer| peer.id == transfer.to);
-        if !transfer.timeout_now_sent && peer.is_some_and(|peer| peer.matched == last) {
-            transfer.timeout_now_sent = true;
+        if self.now_ms >= transfer.send_at_ms && peer.is_some_and(|peer| peer.matched == last) {
+            transfer.send_at_ms = self.now_ms.saturating_add(self.timing.election_ms);
             let (to, removed) = (transfer.to, transfer.removed);
             self.send(to, Body::TimeoutNow, outputs);
             if removed {

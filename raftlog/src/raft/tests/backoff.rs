@@ -164,3 +164,21 @@ fn hung_leader_yields_despite_lost_probes_and_a_peer_that_it_cannot_reach() {
     net.drop_if = |_| false;
     assert_leads_after(&mut net, 2 * timing.heartbeat_ms, false);
 }
+
+#[test]
+fn a_lost_timeout_now_is_repeated_while_the_timeout_is_raised() {
+    let mut net = started();
+    let configured_ms = net.timing.election_ms;
+    net.drop_if = |it| matches!(it.message.body, Body::Vote { .. } | Body::Heartbeat { .. });
+    net.run(300 * configured_ms);
+    net.drop_if = |it| it.message.body == Body::TimeoutNow;
+    while net.leader().is_none() {
+        net.run(configured_ms);
+    }
+    let old = net.leader().unwrap();
+    net.step(old, Input::TransferForShutdown);
+    net.run(configured_ms / 2);
+    net.drop_if = |_| false;
+    net.run(configured_ms);
+    assert!(net.leader().is_some_and(|new| new != old));
+}
