@@ -36,6 +36,13 @@ expect_output "$version ·"
 expect_output "ticketing_build_info{version=\"${version#* }\""
 expect_output "ticketing_gateway_build_info{version=\"${version#* }\""
 
+begin_case "the guide's admin token creates a room, which the gateway serves"
+host "set -e; $(sed -n '/^head -c 32/,/restart/s/sudo //p' "$DEPLOY/../docs/guide/installing.md")"
+expect_exit 0 host 'set -e; ticketing room create sale --rate 600/min; test -f /usr/share/ticketing/proxies/rooms/nginx-room.conf
+	curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/sale'
+expect_output 'ticketing-visitor: 1'
+host 'rm /etc/ticketing/admin.token; sed -i /^admin_token_file/d /etc/ticketing/ticketing.toml'
+
 begin_case 'make deploy refuses a host that has the package'
 printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$DIST"/ticketing_*.deb
