@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn rejects_malformed_histogram() {
-        for text in ["?", "1:", "1:2 x:3", "99999999999:1"] {
+        for text in ["?", "1:", "1:2 x:3", "999999999999:1"] {
             let json = serde_json::json!({
                 "count": 1, "p50_ms": 1, "p90_ms": 1, "p99_ms": 1, "p999_ms": 1, "max_ms": 1,
                 "digits": 3, "histogram": text
