@@ -153,6 +153,7 @@ impl Shard {
         let (now_ms, stopping) = (self.now_ms(), self.shutdown.is_requested());
         let transferred = std::mem::take(&mut self.leadership.transferred);
         self.leadership.state = state;
+        self.rooms.step_down(&mut self.room_outputs);
         let out = &mut self.outputs;
         if let LeaderState::Ready(term) = state {
             self.table.set_term(term.0);
@@ -171,7 +172,6 @@ impl Shard {
             self.begin_grace();
         } else {
             self.leadership.announced.1 = SLOT_UNKNOWN;
-            self.rooms.step_down(&mut self.room_outputs);
             // During shutdown, the target of a timed-out transfer may still take over.
             match transferred || stopping {
                 true => self.table.step_down_planned(now_ms, out),
