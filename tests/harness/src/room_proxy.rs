@@ -113,7 +113,7 @@ pub fn nginx_config(http: &str) -> String {
     let paths = paths.map(|it| format!("{it}_temp_path .;")).concat();
     format!(
         "daemon off; master_process off; pid pid; error_log stderr crit;
-         events {{ worker_connections 8192; }}
+         events {{ worker_connections 8192; multi_accept on; }}
          http {{ access_log off; {paths}\n{http} }}"
     )
 }
