@@ -57,6 +57,7 @@ impl Sale {
                 scaled(2_000),
                 scaled(30_000)
             ),
+            ..GatewayOptions::default()
         };
         let site = Site::start(cluster, options, &format!("{RATE_PER_S}/s"))?;
         let (shop, entries) = (

@@ -96,6 +96,7 @@ fn no_number_is_lost_with_the_token_the_gateways_or_the_nodes() -> Result {
     let options = GatewayOptions {
         certificate: Some(Certificate::loopback()),
         overrides: "room_poll_min_ms = 200\nroom_poll_max_ms = 400".to_owned(),
+        ..GatewayOptions::default()
     };
     let mut site = Site::start(Cluster::create_with(&["--tls"])?, options, "1/min")?;
     site.room("pause")?;
