@@ -72,8 +72,13 @@ fn arrived(fake: &FakeServer) -> HashSet<usize> {
     numbers
 }
 
-/// Like `arrived`, after waiting for the socket buffers to drain.
-async fn arrived_after_drain(fake: &FakeServer) -> HashSet<usize> {
+/// Like `arrived`, after waiting for the socket buffers to drain. All `unknown` requests must
+/// arrive, except those in the client's last, incomplete write.
+async fn arrived_after_drain(fake: &FakeServer, unknown: usize) -> HashSet<usize> {
+    eventually("the requests with an unknown outcome arrive", || {
+        fake.received_of(ACQUIRE_SET).len() + limits::WRITE_CHUNK / 1_900 + 2 >= unknown
+    })
+    .await;
     let mut before = 0;
     loop {
         tokio::time::sleep(millis(300)).await;
@@ -148,16 +153,9 @@ async fn deadlines_and_limits_hold_while_stalled() {
     })
     .await;
     // Requests in the socket buffer still arrive; those reported as unsent never do.
-    let delivered = arrived_after_drain(&fake).await;
+    let delivered = arrived_after_drain(&fake, unknown.len()).await;
     assert!(delivered.len() > 100 && delivered.is_disjoint(&unsent));
     assert!(delivered.is_subset(&unknown));
-    // Some requests were reported as indeterminate but never arrived. There may be only as many as
-    // fit in the client's last, incomplete socket write.
-    let undelivered = unknown.len() - delivered.len();
-    assert!(
-        undelivered <= limits::WRITE_CHUNK / 1_900 + 2,
-        "{undelivered}"
-    );
     wait_connected(&client, 2).await;
     let next = client
         .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(5)))
@@ -198,17 +196,10 @@ async fn unsent_requests_fail_over_after_three_seconds() {
         };
     }
     assert!(unknown.len() > 100 && granted.len() > 100);
-    proxy.set(NetworkFault::None);
-    let delivered = arrived_after_drain(&fakes[0]).await;
-    // Every indeterminate request must have reached the server, except those in the last,
-    // incomplete write.
+    // A Pong would make the closed socket reset, and discard the rest of its buffer.
+    proxy.set(NetworkFault::DelayReplies(secs(600)));
+    let delivered = arrived_after_drain(&fakes[0], unknown.len()).await;
     assert!(delivered.is_disjoint(&granted) && delivered.is_subset(&unknown));
-    assert!(
-        unknown.len() - delivered.len() <= limits::WRITE_CHUNK / 1_900 + 2,
-        "only {} of {} requests with an unknown outcome reached the server",
-        delivered.len(),
-        unknown.len()
-    );
     let elsewhere: HashSet<_> = &arrived(&fakes[1]) | &arrived(&fakes[2]);
     assert_eq!(
         elsewhere, granted,
