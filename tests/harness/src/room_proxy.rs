@@ -139,9 +139,10 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
         }
         "Caddyfile" => {
             let (head, site) = text.split_once("shop.example.com {").expect("a site");
+            let options = "admin off\n auto_https off\n default_bind 127.0.0.1\n default_sni gateway.internal\n order";
+            let head = head.replace("order", options);
             format!(
-                "{{\n admin off\n auto_https off\n default_bind 127.0.0.1\n default_sni gateway.internal\n}}
-                 {head}http://{http} {{{site}https://:{} {{\n tls ca.pem key.pem{site}",
+                "{head}http://{http} {{{site}https://:{} {{\n tls ca.pem key.pem{site}",
                 https.port()
             )
         }
