@@ -10,7 +10,10 @@ use ticketing_protocol::extension::RoomReply;
 use super::activity::{Activity, LastMinute};
 use super::command::{RoomCommand, RoomOperation, Update};
 use super::gateways::Gateways;
-use super::limits::{CALL_INTERVAL_MS, CALL_RANGES_MAX, CLOCK_ENTRY_INTERVAL_MS, RoomLimits};
+use super::limits::{
+    BURST_MS, CALL_INTERVAL_MS, CALL_RANGES_MAX, CLOCK_ENTRY_INTERVAL_MS, ENTRY_TOLERANCE_MS,
+    RoomLimits,
+};
 use super::pacing::Pacing;
 use super::page::locate;
 use super::presence::Presence;
@@ -108,7 +111,7 @@ impl<R> Caller<R> {
         if record.header().settings.allows_calls(now.unix_ms) {
             calls += self.pacing.calls_allowed(now.ms);
         }
-        let reply = self.reply_to(now.ms, record, visit);
+        let reply = self.reply_to(now.ms, record, visit, ENTRY_TOLERANCE_MS);
         (
             matches!(reply, RoomReply::Waiting { ahead, .. } if u64::from(ahead) < calls),
             reply,
@@ -334,7 +337,7 @@ impl<R> Caller<R> {
     ) {
         for (sender, request) in requests {
             let reply = match request {
-                Queued::Visit(visit) => Ok(self.reply_to(now.ms, record, visit)),
+                Queued::Visit(visit) => Ok(self.reply_to(now.ms, record, visit, BURST_MS)),
                 _ => Ok(record.info(now)),
             };
             out.replies.push((sender, reply));
@@ -346,6 +349,7 @@ impl<R> Caller<R> {
         now_ms: u64,
         record: &Record,
         Visit { number, issued_s }: Visit,
+        tolerance_ms: u64,
     ) -> RoomReply {
         let ends_s = match record.state_of(now_ms, number) {
             NumberState::Uncalled => {
@@ -362,7 +366,7 @@ impl<R> Caller<R> {
             // The pass must outlast its hold.
             let hold_ms = self
                 .pacing
-                .schedule_entry(now_ms)
+                .schedule_entry(now_ms, tolerance_ms)
                 .min((u64::from(ends_s) * 1_000 - clock_ms) / 2);
             let second = self.last_minute.at(now_ms);
             second.entered += 1;

@@ -49,13 +49,12 @@ impl Pacing {
         self.counted_at_ms = now_ms;
     }
 
-    /// Schedules a first entry, and returns how long it must be held. A burst of calls that are
-    /// collected at once is not held.
-    pub fn schedule_entry(&mut self, now_ms: u64) -> u64 {
-        let latest_ms = now_ms + BURST_MS + HOLD_MS_MAX;
+    /// Schedules a first entry, and returns how long it must be held. It may be `tolerance_ms` early.
+    pub fn schedule_entry(&mut self, now_ms: u64, tolerance_ms: u64) -> u64 {
+        let latest_ms = now_ms + tolerance_ms + HOLD_MS_MAX;
         let due_us = self.next_entry_us.clamp(now_ms * 1_000, latest_ms * 1_000);
         self.next_entry_us = due_us + ENTRY_INTERVAL_US / self.rate_per_min;
-        (due_us / 1_000).saturating_sub(now_ms + BURST_MS)
+        (due_us / 1_000).saturating_sub(now_ms + tolerance_ms)
     }
 
     fn credits_at(&self, now_ms: u64) -> u64 {

@@ -120,6 +120,7 @@ fn a_burst_of_first_entries_is_spread_and_a_replay_changes_nothing() {
             .count(),
         150
     );
+    assert_eq!(first.iter().filter(|it| **it < 1_000).count(), 19);
     assert_eq!((first[0], first[479]), (0, 20_000));
     cluster.run(5_000);
     assert_eq!(
@@ -127,7 +128,7 @@ fn a_burst_of_first_entries_is_spread_and_a_replay_changes_nothing() {
         Vec::from_iter(first.iter().map(|it| it.saturating_sub(5_000)))
     );
     let activity = cluster.activity();
-    assert_eq!((activity.entered_per_min, activity.wait_s), (480, Some(72)));
+    assert_eq!((activity.entered_per_min, activity.wait_s), (480, Some(73)));
 }
 
 #[test]
