@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde_json::json;
-use ticketing_args::values::{SECONDS, whole};
+use ticketing_args::values::SECONDS;
 use ticketing_core::rooms::limits::{RATE_PER_MIN, SESSION_S};
-use ticketing_core::rooms::{Activity, Change, RoomStatus};
+use ticketing_core::rooms::{Activity, Change, RoomLimits, RoomStatus};
 use ticketing_diagnostics::report;
 use ticketing_node::admin::{CommandBody, Rooms, room_name, unknown_room};
 use time::OffsetDateTime;
@@ -29,7 +29,7 @@ pub(super) enum Command {
     /// Change some of a room's settings.
     #[command(mut_group("Settings", |it| it.required(true)))]
     Set(WithSettings),
-    /// Stop calling numbers. Newcomers still take one.
+    /// Stop calling numbers. Newcomers take one, also if the room was closed.
     Pause(WithMessage),
     /// Open a paused or closed room again, and clear its message.
     Resume(Room),
@@ -83,8 +83,8 @@ struct Settings {
     #[arg(long, value_parser = rate_per_min)]
     rate: Option<u32>,
     /// How long a called visitor may use the shop, up to 24h. A new room has 30m.
-    #[arg(long, value_name = "DURATION", value_parser = whole(SESSION_S, SECONDS))]
-    session: Option<u64>,
+    #[arg(long, value_name = "DURATION", value_parser = session_s)]
+    session: Option<u32>,
     /// When to start calling numbers: a time like 2030-03-01T10:00:00+01:00, or `now`.
     #[arg(long, value_name = "TIME", value_parser = opening_unix_ms)]
     opens_at: Option<u64>,
@@ -114,6 +114,15 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
         Command::Close(it) => (it.room, state(None, true, it.message)),
     };
     settings.check().map_err(Failure::bad_usage)?;
+    if settings
+        .session_s
+        .is_some_and(|it| u64::from(it) * 1_000 <= RoomLimits::DEFAULT.presence_ms)
+    {
+        report(format_args!(
+            "ticketing: warning: a session this short can end between two polls, and its visitor \
+             then loses the turn; use several minutes for a real sale"
+        ));
+    }
     let (name, output) = (room.name.clone(), room.format.open()?);
     let command = match is_new {
         true => CommandBody::CreateRoom { name, settings },
@@ -239,7 +248,7 @@ impl From<Settings> for Change {
     fn from(settings: Settings) -> Self {
         Self {
             rate_per_min: settings.rate,
-            session_s: settings.session.map(|it| it as u32),
+            session_s: settings.session,
             opens_at_unix_ms: settings.opens_at,
             message: settings.message,
             ..Self::default()
@@ -269,6 +278,15 @@ fn rate_per_min(text: &str) -> Result<u32, String> {
             RATE_PER_MIN.end()
         )),
     }
+}
+
+/// The unit is required, because 30 probably means minutes here.
+fn session_s(text: &str) -> Result<u32, String> {
+    if text.parse::<f64>().is_ok() {
+        return Err("write it with a unit, like 30m".to_owned());
+    }
+    let range = (*SESSION_S.start()).into()..=(*SESSION_S.end()).into();
+    Ok(SECONDS.parse(text, &range)?.as_secs_f64().ceil() as u32)
 }
 
 fn opening_unix_ms(text: &str) -> Result<u64, &'static str> {

@@ -83,7 +83,8 @@ pub fn lease() -> impl TypedValueParser<Value = Duration> {
 }
 
 impl Unit {
-    fn parse(self, text: &str, range: &RangeInclusive<f64>) -> Result<Duration, String> {
+    /// Parses one value, as [`duration`] does.
+    pub fn parse(self, text: &str, range: &RangeInclusive<f64>) -> Result<Duration, String> {
         let Self {
             length,
             symbol,

@@ -100,6 +100,7 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
         ("set a --rate 600001/min", "1/min to 600000/min"),
         ("set a --rate 90/h", "whole visitors"),
         ("set a --rate NaN/s", "1/min to 600000/min"),
+        ("set a --session 30", "like 30m"),
         ("set a --rate 1/s --session 25h", "1s to 86400s"),
         (
             "set a --rate 1/s --opens-at 2099-03-01T10:00:00",
