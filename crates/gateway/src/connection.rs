@@ -390,7 +390,8 @@ impl Connection<'_> {
             }
             _ => {
                 let problem = Code::Invalid.because(
-                    "unknown path; use /v1/acquire or /v1/release, as /openapi.json describes",
+                    "unknown path; use /v1/acquire or /v1/release, as /openapi.json describes. \
+                     A proxy asks about waiting rooms at the --rooms-listen address",
                 );
                 return Err(problem.with_status(StatusCode::NOT_FOUND));
             }

@@ -25,7 +25,7 @@ pub(super) struct Admission {
     /// The requests that wait for the leader.
     pub pending: Capacity,
     pub holds: Holds,
-    directory: Rc<Directory>,
+    pub directory: Rc<Directory>,
     joins: RefCell<JoinLimiter>,
     phase: watch::Receiver<Phase>,
 }

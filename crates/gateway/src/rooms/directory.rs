@@ -78,6 +78,14 @@ impl Directory {
         Some(entry)
     }
 
+    /// Whether the passes of some room can be checked without a leader.
+    pub fn has_a_key(&self) -> bool {
+        self.entries
+            .borrow()
+            .values()
+            .any(|it| matches!(*it.borrow(), Entry::Found(_)))
+    }
+
     /// Returns the reason for stopping.
     async fn send_heartbeats(&self, name: &Rc<str>, mut on_reply: impl FnMut(Room)) -> Entry {
         // The client's timeout bounds the calls in flight.

@@ -31,7 +31,7 @@ use super::request::Visit;
 use super::{Page, Rooms, cookie};
 use crate::drain::{refuse_connections, wait_until};
 use crate::idle::{Activity, IdleSet};
-use crate::limits::{OUTAGE_CHECK_INTERVAL, STARTUP_WAIT, sockets_max};
+use crate::limits::{ELECTION_MAX, OUTAGE_CHECK_INTERVAL, STARTUP_WAIT, sockets_max};
 use crate::metrics::RoomMetrics;
 use crate::{Capacity, GatewayAuth, Phase, accept};
 
@@ -52,7 +52,7 @@ struct Listener {
     allows_cleartext: bool,
     access: watch::Receiver<GatewayAuth>,
     phase: watch::Receiver<Phase>,
-    has_reached_leader: Cell<bool>,
+    leader_seen_at: Cell<Option<Instant>>,
     connections: Capacity,
     idle: IdleSet,
     metrics: RoomMetrics,
@@ -69,7 +69,12 @@ pub(super) async fn serve(
     let port = SockRef::from(&rooms.listener).try_clone()?;
     let client = rooms.client.connect().map_err(io::Error::other)?;
     // The first visitors wait in the backlog, instead of seeing an outage.
-    let has_reached_leader = client.ready(STARTUP_WAIT).await.is_ok().into();
+    let leader_seen_at = client
+        .ready(STARTUP_WAIT)
+        .await
+        .is_ok()
+        .then(Instant::now)
+        .into();
     let listener = Rc::new(Listener {
         admission: Admission::new(
             client,
@@ -81,7 +86,7 @@ pub(super) async fn serve(
         allows_cleartext: rooms.allows_cleartext,
         access,
         phase: phase.clone(),
-        has_reached_leader,
+        leader_seen_at,
         connections: Capacity::new(sockets_max(rooms.connections_max)),
         idle: IdleSet::new(rooms.connections_max, metrics.evictions.clone()),
         metrics,
@@ -108,8 +113,9 @@ impl Listener {
                 () = sleep(OUTAGE_CHECK_INTERVAL) => {}
             }
             let Admission { client, holds, .. } = &self.admission;
-            self.has_reached_leader
-                .update(|it| it || client.leader_problem().is_none());
+            if client.leader_problem().is_none() {
+                self.leader_seen_at.set(Some(Instant::now()));
+            }
             self.metrics.connections.set(self.connections.used() as i64);
             self.metrics.held.set(holds.count() as i64);
         }
@@ -209,14 +215,17 @@ impl Listener {
         }
     }
 
-    /// Stays ready in an outage, because passes are still checked.
+    /// Stays ready in an outage if it can still check passes.
     fn readiness(&self) -> Response {
+        let has_leader = self
+            .leader_seen_at
+            .get()
+            .is_some_and(|it| it.elapsed() <= OUTAGE_CHECK_INTERVAL + *ELECTION_MAX);
         match *self.phase.borrow() {
-            Phase::Serving if self.has_reached_leader.get() => plain(StatusCode::OK, "ready\n"),
-            Phase::Serving => plain(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "no leader was reached yet\n",
-            ),
+            Phase::Serving if has_leader || self.admission.directory.has_a_key() => {
+                plain(StatusCode::OK, "ready\n")
+            }
+            Phase::Serving => plain(StatusCode::SERVICE_UNAVAILABLE, "no leader is reachable\n"),
             _ => plain(StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
         }
     }

@@ -109,3 +109,13 @@ fn a_burst_of_entries_is_held_until_a_drain_lets_it_in() {
     }
     assert!(gateway.process.wait().unwrap().success());
 }
+
+#[test]
+fn a_gateway_with_neither_a_key_nor_a_leader_is_not_ready() {
+    let (mut server, gateway) = start("--rate=100/s", &[]);
+    wait_until("it is ready", || ask(&gateway, "/readyz", "").status == 200);
+    server.kill();
+    wait_until("it is not ready", || {
+        ask(&gateway, "/readyz", "").status == 503
+    });
+}
