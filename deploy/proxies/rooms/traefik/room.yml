@@ -20,7 +20,7 @@ http:
           - url: https://10.0.0.1:8226
           - url: https://10.0.0.2:8226
         serversTransport: ticketing
-        healthCheck: { path: /readyz, interval: 2s }
+        healthCheck: { path: /readyz, interval: 3s, timeout: 2s }
     # While every gateway is down, no request reaches the shop, and visitors keep their numbers and passes.
     # They get a 503 that reloads itself.
     ticketing-down:
