@@ -44,7 +44,15 @@ fn shows_locks_and_leader_failure() -> Result {
     }
     client.hold("seat/A-12", 200);
     client.hold("short\u{202e}", 1);
-    cluster.command(&["room", "create", "shop/tour", "--rate", "600/min"])?;
+    cluster.command(&[
+        "room",
+        "create",
+        "shop/tour",
+        "--rate",
+        "600/min",
+        "--admin",
+        &cluster.admins(),
+    ])?;
     let mut gateway = cluster.connect(leader)?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let room_id = gateway.room_id("shop/tour");

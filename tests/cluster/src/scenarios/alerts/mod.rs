@@ -163,13 +163,16 @@ fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
 /// Opens a room whose only gateway is silent, and then lets its visitor in.
 fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let fault = watch.expect_alerts(&["TicketingRoomStalled"], "silenced a room's gateway")?;
-    cluster.command(&["room", "create", "tour", "--rate", "600/min"])?;
-    cluster.command(&["room", "pause", "tour"])?;
+    let admins = cluster.admins();
+    let room =
+        |args: &[&str]| cluster.command(&[&["room"], args, &["tour", "--admin", &admins]].concat());
+    room(&["create", "--rate", "600/min"])?;
+    room(&["pause"])?;
     let mut gateway = cluster.connect_leader()?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let room_id = gateway.room_id("tour");
     gateway.room("tour", RoomRequest::Join { room_id });
-    cluster.command(&["room", "resume", "tour"])?;
+    room(&["resume"])?;
     watch.wait_firing(fault)?;
     gateway.room(
         "tour",
