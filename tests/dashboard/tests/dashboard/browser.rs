@@ -7,22 +7,24 @@ use std::process::{Command, Stdio};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use thirtyfour::prelude::*;
-use ticketing_harness::Process;
+use ticketing_harness::{Ports, Process};
 use tokio::runtime::Runtime;
 
 pub struct Browser {
     driver: WebDriver,
     runtime: Runtime,
     _chromedriver: Process,
+    _ports: Ports,
 }
 
 impl Browser {
     pub fn start() -> Self {
+        // With port 0, it picks a free IPv6 port, which may be taken on IPv4.
+        let ports = Ports::reserve();
         let mut chromedriver = Process::spawn(
             Command::new("chromedriver")
-                .arg("--port=0")
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null()),
+                .arg(format!("--port={}", ports.first))
+                .stdout(Stdio::piped()),
         );
         let stdout = BufReader::new(chromedriver.0.stdout.as_mut().expect("piped"));
         let url = stdout.lines().map_while(|line| line.ok()).find_map(|line| {
@@ -50,6 +52,7 @@ impl Browser {
             driver,
             runtime,
             _chromedriver: chromedriver,
+            _ports: ports,
         }
     }
 
