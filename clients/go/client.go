@@ -16,6 +16,7 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/hex"
+	"fmt"
 	"log/slog"
 	"math"
 	"slices"
@@ -366,3 +367,7 @@ func (c *Client) notifyChanged() {
 	close(c.changed)
 	c.changed = make(chan struct{})
 }
+
+// Format prints only the client's ID. By default, package fmt would read fields that other
+// goroutines write.
+func (c *Client) Format(f fmt.State, _ rune) { fmt.Fprintf(f, "ticketing.Client(%x)", c.id) }
