@@ -18,7 +18,7 @@ pub struct NumberChecker {
     highest_entered: u64,
 }
 
-/// What the checker knew before a request was sent.
+/// The checker's state before a request was sent.
 #[derive(Clone, Copy)]
 pub struct Sent {
     pub at_ns: u64,

@@ -100,7 +100,7 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
         .ok_or("expected a header such as 'Accept-Language: de'")
 }
 
-/// What the visitors share.
+/// The state that all visitors share.
 struct Crowd {
     options: Options,
     origin: Origin,

@@ -19,7 +19,7 @@ pub enum ProxyKind {
     Traefik,
 }
 
-/// What a proxy connects. Paths under `/static/` are exempt from the room.
+/// A proxy's room and upstreams. Paths under `/static/` are exempt from the room.
 pub struct Routes<'a> {
     pub room: &'a str,
     pub shop: SocketAddr,
