@@ -116,6 +116,26 @@ impl Core {
         is_valid.then_some(()).ok_or(Fault::Slot)
     }
 
+    /// Removes the request that a reply names, and records that the link works.
+    pub(super) fn take_request(
+        &mut self,
+        index: usize,
+        request_id: u64,
+        fits_reply: impl FnOnce(&Sent) -> bool,
+    ) -> Result<Request, Fault> {
+        let link = &mut self.links[index];
+        let request = link
+            .requests
+            .swap_remove(&request_id)
+            .ok_or(Fault::UnknownRequest(request_id))?;
+        if !fits_reply(&request.sent) {
+            return Err(Fault::WrongKind(request_id));
+        }
+        link.backoff.reset();
+        self.is_leaderless = false;
+        Ok(request)
+    }
+
     fn on_reply(
         &mut self,
         now: Time,
@@ -123,17 +143,8 @@ impl Core {
         request_id: u64,
         reply: ExtReply,
     ) -> Result<(), Fault> {
-        let link = &mut self.links[index];
-        let request = link
-            .requests
-            .swap_remove(&request_id)
-            .ok_or(Fault::UnknownRequest(request_id))?;
-        if !is_allowed(reply, &request.sent) {
-            return Err(Fault::WrongKind(request_id));
-        }
-        link.backoff.reset();
+        let request = self.take_request(index, request_id, |it| is_allowed(reply, it))?;
         self.stats.count(reply);
-        self.is_leaderless = false;
         let (token, queued_ms) = match reply {
             ExtReply::Acquired {
                 token, queued_ms, ..

@@ -40,16 +40,7 @@ impl Core {
         request_id: u64,
         reply: RoomReply,
     ) -> Result<(), Fault> {
-        let link = &mut self.links[index];
-        let request = link
-            .requests
-            .swap_remove(&request_id)
-            .ok_or(Fault::UnknownRequest(request_id))?;
-        if !matches!(request.sent, Sent::Room) {
-            return Err(Fault::WrongKind(request_id));
-        }
-        link.backoff.reset();
-        self.is_leaderless = false;
+        let request = self.take_request(index, request_id, |it| matches!(it, Sent::Room))?;
         // An earlier attempt went to a former leader, whose settings may be out of date.
         if self
             .calls
