@@ -142,7 +142,7 @@ fn pure_modules_are_deterministic() {
         );
     }
     forbid(
-        "protocol/src",
+        "crates/protocol/src",
         &[
             "Instant",
             "SystemTime",
@@ -214,14 +214,7 @@ fn glommio_tokio_and_unsafe_are_confined() {
 
 #[test]
 fn no_file_has_a_thousand_lines() {
-    for path in [
-        "src",
-        "crates",
-        "protocol/src",
-        "raftlog/src",
-        "bench/src",
-        "tests",
-    ] {
+    for path in ["src", "crates", "raftlog/src", "bench/src", "tests"] {
         let mut files = Vec::new();
         collect(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join(path),
@@ -245,7 +238,6 @@ fn string_continuations_use_one_backslash() {
         "src",
         "crates",
         "raftlog/src",
-        "protocol/src",
         "loadgen/src",
         "clients/rust/src",
     ] {

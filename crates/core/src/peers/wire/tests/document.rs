@@ -1,6 +1,6 @@
 //! Round-trips the examples in `docs/reference/peer-protocol.md`.
 
-#[path = "../../../../../../protocol/tests/protocol/document.rs"]
+#[path = "../../../../../protocol/tests/protocol/document.rs"]
 mod hex_blocks;
 
 use self::hex_blocks::Document;

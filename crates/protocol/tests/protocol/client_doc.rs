@@ -10,7 +10,9 @@ use ticketing_protocol::handshake::{
 };
 use ticketing_protocol::{ErrorCode, Parsed, parse_request};
 
-const DOCUMENT: Document = Document(include_str!("../../../docs/reference/client-protocol.md"));
+const DOCUMENT: Document = Document(include_str!(
+    "../../../../docs/reference/client-protocol.md"
+));
 
 #[test]
 fn handshake_example_is_valid() {
