@@ -190,7 +190,15 @@ fn modules_import_only_lower_layers() {
 fn glommio_tokio_and_unsafe_are_confined() {
     for (word, allowed) in [
         ("glommio", &["crates/node/src/runtime"][..]),
-        ("tokio", &["crates/node/src/admin", "crates/gateway", "src"]),
+        (
+            "tokio",
+            &[
+                "crates/node/src/admin",
+                "crates/gateway",
+                "crates/harness",
+                "src",
+            ],
+        ),
         (
             "unsafe",
             &["crates/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],
