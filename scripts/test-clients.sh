@@ -29,6 +29,11 @@ announce() {
 	printf '\n-- %s (%s s)\n' "$*" "$SECONDS"
 }
 
+# The gateway has tests but no library.
+directory_of() {
+	echo "clients/${1/#gateway/conformance/gateway}"
+}
+
 drivers_of() {
 	compgen -G "clients/conformance/drivers/$1*" | xargs -r basename -a
 }
@@ -59,7 +64,7 @@ run_targets() (
 	for step in lint test package; do
 		if selected "$step"; then
 			announce "$1: $step"
-			make --no-print-directory -C "clients/$1" "$step"
+			make --no-print-directory -C "$(directory_of "$1")" "$step"
 		fi
 	done
 )
@@ -76,7 +81,7 @@ test_language() {
 	if [ "$1" != rust ]; then
 		run_targets "$1"
 		if [ -n "$runner" ] && [ -n "$(drivers_of "$1")" ]; then
-			make --no-print-directory -C "clients/$1" driver
+			make --no-print-directory -C "$(directory_of "$1")" driver
 		fi
 	fi
 	selected conformance || return 0

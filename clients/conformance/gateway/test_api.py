@@ -11,7 +11,7 @@ import pytest
 import requests
 import schemathesis
 
-GUIDE = Path(__file__).parents[2] / "docs/guide/gateway.md"
+GUIDE = Path(__file__).parents[3] / "docs/guide/gateway.md"
 
 
 @pytest.fixture(scope="module")
