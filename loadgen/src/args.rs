@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser as _;
 use clap::{Args, Parser, Subcommand};
-use ticketing_args::values::{self, MILLISECONDS, SECONDS, duration, number, whole};
-use ticketing_args::{Servers, json_flag, output_file};
 use ticketing_client::MaxHolders;
+use ticketing_console::args::values::{self, MILLISECONDS, SECONDS, duration, number, whole};
+use ticketing_console::args::{Servers, json_flag, output_file};
 
 use crate::chaos::Fault;
 use crate::sale::{Inventory, Seating};

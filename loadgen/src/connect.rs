@@ -150,7 +150,7 @@ impl Target {
 async fn report_if_unreachable(client: &Client) {
     // Other errors mean that the connection is merely slow, or end the run at once.
     if let Err(error @ LinkError::Io { .. }) = client.ready(UNREACHABLE_NOTICE_DELAY).await {
-        ticketing_diagnostics::report(format_args!(
+        ticketing_console::report(format_args!(
             "loadgen: cannot connect to {error}; retrying for {FIRST_CONNECTION_TIMEOUT:?}"
         ));
     }

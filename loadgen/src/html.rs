@@ -218,7 +218,7 @@ fn details(report: &Report) -> String {
 }
 
 fn escaped(text: &str) -> String {
-    ticketing_diagnostics::escape(text)
+    ticketing_console::escape(text)
         .replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")

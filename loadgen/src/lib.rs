@@ -5,7 +5,7 @@
 //! `loadgen` binary uses [`run`], which feeds the [`checker`] and [`stats`] to produce a
 //! [`report`] and a [`verdict`].
 
-// `eprintln!` can block or panic; use `ticketing_diagnostics`.
+// `eprintln!` can block or panic; use `ticketing_console`.
 #![deny(clippy::print_stderr)]
 
 pub mod args;

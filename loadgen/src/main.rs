@@ -1,6 +1,6 @@
 //! The `loadgen` binary.
 
-// `eprintln!` can block or panic; use `ticketing_diagnostics`.
+// `eprintln!` can block or panic; use `ticketing_console`.
 #![deny(clippy::print_stderr)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tempfile::TempDir;
-use ticketing_args::{STDOUT, try_parse};
-use ticketing_diagnostics::flush;
+use ticketing_console::args::{STDOUT, try_parse};
+use ticketing_console::flush;
 use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario, merged_file};
 use ticketing_loadgen::chaos::Chaos;

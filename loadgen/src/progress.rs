@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use ticketing_diagnostics::{Priority, report, stderr};
+use ticketing_console::{Priority, report, stderr};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::stats::Stats;

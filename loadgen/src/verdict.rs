@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use serde::Serialize;
-use ticketing_diagnostics::{escape, report_fatal};
+use ticketing_console::{escape, report_fatal};
 
 use crate::html;
 use crate::report::Report;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use ticketing_args::ConfigKind;
 use ticketing_client::ConfigFile;
+use ticketing_console::args::ConfigKind;
 use ticketing_node::config::{self, Config};
 
 use super::{Failure, servers};
@@ -58,7 +58,7 @@ fn node_problems(path: &Path) -> Vec<String> {
         .chain(config.cleartext_warnings())
         .chain(config.deleted_token_warnings())
     {
-        ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
+        ticketing_console::report(format_args!("ticketing: warning: {warning}"));
     }
     Vec::from_iter(config.memory.check().err())
 }

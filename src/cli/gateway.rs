@@ -3,8 +3,8 @@
 use std::net::{SocketAddr, TcpListener};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use ticketing_args::Servers;
-use ticketing_args::values::number;
+use ticketing_console::args::Servers;
+use ticketing_console::args::values::number;
 use ticketing_core::address::Address;
 use ticketing_core::fatal::Fatal;
 use ticketing_gateway::limits::{

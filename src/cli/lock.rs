@@ -13,9 +13,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use rustix::process::kill_process;
-use ticketing_args::Servers;
-use ticketing_args::values::{self, number};
 use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released, Ticket};
+use ticketing_console::args::Servers;
+use ticketing_console::args::values::{self, number};
 use tokio::time::sleep;
 
 use self::descendants::{Descendants, Lease, exit_code, now_ms};
@@ -164,7 +164,7 @@ async fn report_outages(client: &Client) -> Infallible {
         };
         failed_polls += 1;
         if failed_polls == OUTAGE_POLLS {
-            ticketing_diagnostics::report(format_args!(
+            ticketing_console::report(format_args!(
                 "ticketing: cannot connect to {problem}; retrying"
             ));
         }
@@ -214,15 +214,15 @@ fn lease_ends() -> Failure {
 async fn release(key: &str, ticket: Ticket) {
     match ticket.release().await {
         Ok(Released::Released) => {}
-        Ok(Released::NotCurrent) => ticketing_diagnostics::report(format_args!(
+        Ok(Released::NotCurrent) => ticketing_console::report(format_args!(
             "ticketing: {key}: the lock was lost before the command exited; another holder may \
              have run, so writes are safe only if the database checks TICKETING_TOKEN"
         )),
-        Ok(Released::NotCurrentAfterRetry) => ticketing_diagnostics::report(format_args!(
+        Ok(Released::NotCurrentAfterRetry) => ticketing_console::report(format_args!(
             "ticketing: {key}: the lock is released, but a reply was lost, so it is unknown \
              whether the lock was still held when the command exited"
         )),
-        Err(error) => ticketing_diagnostics::report(format_args!("ticketing: {key}: {error}")),
+        Err(error) => ticketing_console::report(format_args!("ticketing: {key}: {error}")),
     }
 }
 

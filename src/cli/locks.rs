@@ -1,9 +1,9 @@
 //! `ticketing locks` and `ticketing force-release`
 
 use clap::builder::NonEmptyStringValueParser;
-use ticketing_args::values::number;
+use ticketing_console::args::values::number;
+use ticketing_console::escape;
 use ticketing_core::channels::inspect::{ClientStatus, LockStatus};
-use ticketing_diagnostics::escape;
 use ticketing_node::admin::CommandBody;
 use ticketing_node::limits::LOCKS_LISTED_MAX;
 
@@ -67,7 +67,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     };
     let locks: Vec<LockStatus> = node.get("/locks", &query)?;
     if !status.is_leader() {
-        ticketing_diagnostics::report(format_args!(
+        ticketing_console::report(format_args!(
             "ticketing: no leader was found; a follower shows holders, but only the \
              leader has wait queues"
         ));

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use ticketing_args::values::number;
-use ticketing_args::{STDOUT, json_flag};
+use ticketing_console::args::values::number;
+use ticketing_console::args::{STDOUT, json_flag};
+use ticketing_console::time::rfc3339_millis;
 use ticketing_core::fencing::{Noop, TokenOffsets};
 use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, held_locks};
 use ticketing_core::rooms::{RoomCommand, commands_in_chunk};
-use ticketing_diagnostics::time::rfc3339_millis;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};

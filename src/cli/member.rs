@@ -95,7 +95,7 @@ pub(super) struct AcceptDataLoss {
     nodes: Nodes,
     /// The longest lease that any client uses; a number means seconds. The command fails until the
     /// node has run for that long, so that the lost grants have expired.
-    #[arg(long, value_name = "DURATION", default_value = "250s", value_parser = ticketing_args::values::lease())]
+    #[arg(long, value_name = "DURATION", default_value = "250s", value_parser = ticketing_console::args::values::lease())]
     longest_lease: Duration,
 }
 

@@ -33,8 +33,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use signal_hook::consts::SIGPIPE;
 use signal_hook::flag::register_conditional_shutdown;
-use ticketing_args::ConfigKind;
-use ticketing_diagnostics::{escape, flush, report, report_fatal};
+use ticketing_console::args::ConfigKind;
+use ticketing_console::{escape, flush, report, report_fatal};
 use ticketing_protocol::limits::SLOT_MAX;
 
 /// Exit code of a failed command.
@@ -51,7 +51,7 @@ const DEPLOYED_CONFIG: &str = "/etc/ticketing/ticketing.toml";
 ///
 /// A DURATION is written like 30s, 5ms or 1m30s.
 #[derive(Debug, Parser)]
-#[command(name = "ticketing", version = ticketing_diagnostics::version::get())]
+#[command(name = "ticketing", version = ticketing_console::version::get())]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -186,7 +186,7 @@ pub fn run() -> ExitCode {
             "ticketing: warning: cannot disable core dumps: {error}"
         ));
     }
-    let command = ticketing_args::parse::<Cli>().command;
+    let command = ticketing_console::args::parse::<Cli>().command;
     if !matches!(
         command,
         Command::Serve(_) | Command::Gateway(_) | Command::Lock(_) | Command::LockGuard(_)

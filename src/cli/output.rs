@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use ticketing_args::{STDOUT, json_flag};
-use ticketing_diagnostics::escape;
+use ticketing_console::args::{STDOUT, json_flag};
+use ticketing_console::escape;
 
 use super::{Failure, exit_unwritable};
 

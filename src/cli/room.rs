@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde_json::json;
-use ticketing_args::values::SECONDS;
+use ticketing_console::args::values::SECONDS;
+use ticketing_console::report;
 use ticketing_core::rooms::limits::{RATE_PER_MIN, SESSION_S};
 use ticketing_core::rooms::{Activity, Change, RoomLimits, RoomStatus};
-use ticketing_diagnostics::report;
 use ticketing_node::admin::{CommandBody, Rooms, room_name, unknown_room};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

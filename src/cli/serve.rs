@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use ticketing_args::values::number;
+use ticketing_console::args::values::number;
 use ticketing_core::address::Address;
 use ticketing_core::fatal::Fatal;
 use ticketing_node::config::{Config, SingleFlags};

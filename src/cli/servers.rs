@@ -1,7 +1,7 @@
 //! The client of `ticketing lock` and `ticketing gateway`.
 
-use ticketing_args::Servers;
 use ticketing_client::{Builder, ConfigFile};
+use ticketing_console::args::Servers;
 use ticketing_core::auth::token::{AuthToken, CLIENT_TOKEN_VARIABLE};
 use ticketing_node::config::read_token;
 

@@ -67,7 +67,7 @@ fn show_each(output: &Output, endpoints: &[Endpoint]) -> Result<(), Failure> {
                 });
                 shown.push(report.status);
             }
-            Err(failure) => ticketing_diagnostics::report(format_args!("ticketing: {failure}")),
+            Err(failure) => ticketing_console::report(format_args!("ticketing: {failure}")),
         }
     }
     if !shown.is_empty() {

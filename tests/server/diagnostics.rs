@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use rustix::io::ioctl_fionbio;
 use rustix::process::Signal;
+use ticketing_console::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 use ticketing_core::fatal::Fatal;
-use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::process::{binary, run, ticketing};
 use ticketing_harness::raw::open_from;

@@ -10,8 +10,8 @@ use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use socket2::Socket;
-use ticketing_args::values::{SECONDS, duration};
 use ticketing_client::limits::RELEASE_TIMEOUT;
+use ticketing_console::args::values::{SECONDS, duration};
 use tokio::time::{sleep, timeout_at};
 
 use super::Gateway;

@@ -4,7 +4,7 @@
 //! reach the leader in batches. Once a grant's response is written, only the cluster knows the lock.
 //! [`rooms`] serves visitors on a second thread.
 
-// `eprintln!` and `println!` can block or panic; use `ticketing_diagnostics`.
+// `eprintln!` and `println!` can block or panic; use `ticketing_console`.
 #![deny(clippy::print_stderr, clippy::print_stdout)]
 
 mod access;

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ticketing_client::limits::MAX_PENDING_MAX;
-use ticketing_diagnostics::overrides::overridable;
+use ticketing_console::overrides::overridable;
 
 /// The default and highest limit on authorized connections.
 pub const CONNECTIONS_MAX: usize = 20_480;

@@ -48,7 +48,7 @@ impl Metrics {
             metric
         }
         let mut registry = Registry::with_prefix("ticketing_gateway");
-        let build = Info::new([("version", ticketing_diagnostics::version::get())]);
+        let build = Info::new([("version", ticketing_console::version::get())]);
         registry.register("build", "Gateway version", build);
         // From 0.5 ms to beyond the longest wait.
         let durations = Durations::new_with_constructor(|| {

@@ -3,7 +3,7 @@
 //!
 //! Start reading at [`server::serve`].
 
-// `eprintln!` and `println!` can block or panic; use `ticketing_diagnostics`.
+// `eprintln!` and `println!` can block or panic; use `ticketing_console`.
 #![deny(clippy::print_stderr)]
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
 

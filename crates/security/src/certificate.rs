@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
-use ticketing_diagnostics::time::rfc3339_seconds;
+use ticketing_console::time::rfc3339_seconds;
 use yasna::parse_der;
 
 use super::files;

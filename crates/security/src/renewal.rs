@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
-use ticketing_diagnostics::overrides::overridable;
+use ticketing_console::overrides::overridable;
 
 /// How often the config, token and certificate files are read again.
 pub static FILE_CHECK_INTERVAL: LazyLock<Duration> =

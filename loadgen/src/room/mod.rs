@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use hyper::Uri;
 use hyper::header::{HeaderName, HeaderValue};
-use ticketing_args::values::{SECONDS, duration, number};
+use ticketing_console::args::values::{SECONDS, duration, number};
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::task::JoinSet;
 

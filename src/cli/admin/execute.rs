@@ -172,7 +172,7 @@ impl<'a> Execution<'a> {
 
     fn report(&mut self, reason: String) {
         if reason != self.reason {
-            ticketing_diagnostics::report(format_args!("waiting: {reason}"));
+            ticketing_console::report(format_args!("waiting: {reason}"));
             self.reason = reason;
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use ticketing_args::values::number;
+use ticketing_console::args::values::number;
 use ticketing_core::address::{Address, Host};
 use ticketing_node::config::Config;
 use ticketing_raftlog::fs::Fs;
@@ -122,7 +122,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
     cluster.store(&args.dir)?;
 
     for warning in warnings(args, &template, &dir) {
-        ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
+        ticketing_console::report(format_args!("ticketing: warning: {warning}"));
     }
     outln!(
         "created node {node_id} for slot {slot} from {} in {}",

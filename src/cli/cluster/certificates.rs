@@ -7,7 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData as _,
 };
-use ticketing_args::values::{DAYS, whole};
+use ticketing_console::args::values::{DAYS, whole};
 use ticketing_core::address::Host;
 use ticketing_security::certificate::CertificateFile;
 use ticketing_security::files;
@@ -69,7 +69,7 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     let mut nodes = origin::load_checked(&args.dir)?.nodes();
     nodes.retain(|node| args.node.as_ref().is_none_or(|name| *name == node.dir_name));
     for node in nodes.extract_if(.., |node| !args.dir.join(&node.dir_name).is_dir()) {
-        ticketing_diagnostics::report(format_args!(
+        ticketing_console::report(format_args!(
             "ticketing: skipping {}, which does not exist; create it if the node is still a member",
             args.dir.join(node.dir_name).display()
         ));
@@ -112,7 +112,7 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     for node in nodes {
         let dir = args.dir.join(node.dir_name);
         if !args.hosts.is_empty() && !args.hosts.contains(&node.peer.host) {
-            ticketing_diagnostics::report(format_args!(
+            ticketing_console::report(format_args!(
                 "ticketing: --hosts omits {}; peers that dial that host will reject the certificate",
                 node.peer.host
             ));
@@ -219,7 +219,7 @@ impl Authority {
             if self.expires < SystemTime::now() {
                 return Err(Failure::failed(format!("the CA has expired; {REMEDY}")));
             }
-            ticketing_diagnostics::report(format_args!(
+            ticketing_console::report(format_args!(
                 "ticketing: warning: the CA expires within {days} days; {REMEDY}"
             ));
         }

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use ticketing_args::values::number;
 use ticketing_client::ConfigFile;
+use ticketing_console::args::values::number;
 use ticketing_core::address::Address;
 use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
 use ticketing_node::limits::{CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS};
@@ -125,7 +125,7 @@ fn import(args: &Import) -> Result<(), Failure> {
     for (name, entry) in file.0 {
         let is_deleted = |it| files::is_deleted(&parent(&args.file).join(it));
         if entry.token_files().all(is_deleted) {
-            ticketing_diagnostics::report(format_args!(
+            ticketing_console::report(format_args!(
                 "ticketing: warning: skipping {name}, which counts as revoked because {} is missing",
                 entry.token_file.display()
             ));

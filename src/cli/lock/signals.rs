@@ -76,7 +76,7 @@ impl Interrupt {
     /// for exit code 130.
     pub(super) fn propagate(mut self) {
         if self.0.pending().any(|info| is_from_keyboard(&info)) {
-            ticketing_diagnostics::flush();
+            ticketing_console::flush();
             let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
         }
     }

@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use ticketing_client::limits::ROOM_CALLS_MAX;
+use ticketing_console::overrides::overridable;
 use ticketing_core::rooms::limits::RoomLimits;
-use ticketing_diagnostics::overrides::overridable;
 
 use crate::limits::CONNECTIONS_MAX;
 

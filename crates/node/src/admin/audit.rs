@@ -9,9 +9,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use serde::Serialize;
+use ticketing_console::escape;
+use ticketing_console::time::rfc3339_millis;
 use ticketing_core::channels::admin::AdminResult;
-use ticketing_diagnostics::escape;
-use ticketing_diagnostics::time::rfc3339_millis;
 
 use super::commands::Submission;
 use crate::limits::AUDIT_LOG_BYTES;

@@ -214,7 +214,7 @@ impl Snapshot {
             (
                 "stderr_lines_dropped",
                 "Log lines lost because stderr was blocked or failed",
-                ticketing_diagnostics::dropped_lines(),
+                ticketing_console::dropped_lines(),
             ),
             (
                 "stderr_lines_suppressed",

@@ -170,7 +170,7 @@ async fn escape_body(response: Response) -> Response {
     head.headers.remove(header::CONTENT_LENGTH);
     Response::from_parts(
         head,
-        ticketing_diagnostics::escape(String::from_utf8_lossy(&body)).into(),
+        ticketing_console::escape(String::from_utf8_lossy(&body)).into(),
     )
 }
 

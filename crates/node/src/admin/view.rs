@@ -363,7 +363,7 @@ impl NodeView {
             last_contact_ms: None,
             last_error: None,
             address: None,
-            version: Some(ticketing_diagnostics::version::get().to_owned()),
+            version: Some(ticketing_console::version::get().to_owned()),
         };
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
         let members = match &state {
@@ -400,7 +400,7 @@ impl NodeView {
                 .collect(),
         };
         NodeStatus {
-            version: ticketing_diagnostics::version::get().to_owned(),
+            version: ticketing_console::version::get().to_owned(),
             mode: if self.cluster.is_some() {
                 "cluster"
             } else {

@@ -51,7 +51,7 @@ impl Config {
             },
             cluster_id,
         };
-        profile.value(Profile::VERSION, ticketing_diagnostics::version::get());
+        profile.value(Profile::VERSION, ticketing_console::version::get());
         profile.value("durability", format!("{durability:?}").to_lowercase());
         profile.value("tls", if tls.is_some() { "on" } else { "off" });
         for (name, value) in limits.values().into_iter().chain(raft.values()) {

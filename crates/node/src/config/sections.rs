@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use ticketing_console::overrides::OVERRIDES_VARIABLE;
 use ticketing_core::rooms::RoomLimits;
-use ticketing_diagnostics::overrides::OVERRIDES_VARIABLE;
 use ticketing_raftlog::raft::Timing;
 use toml::Spanned;
 

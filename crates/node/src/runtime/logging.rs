@@ -1,11 +1,11 @@
 //! The server's diagnostic log: filtered by `RUST_LOG`, rate-limited, and written to stderr
-//! without blocking ([`ticketing_diagnostics`]).
+//! without blocking ([`ticketing_console`]).
 
 use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
-use ticketing_diagnostics::{Priority, Stderr, stderr};
+use ticketing_console::{Priority, Stderr, stderr};
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
@@ -68,7 +68,7 @@ pub(crate) struct LossReporter {
 impl LossReporter {
     /// Warns with the numbers of rate-limited and dropped log lines, if either has grown.
     pub(crate) fn report(&mut self) {
-        let (suppressed, dropped) = (suppressed_lines(), ticketing_diagnostics::dropped_lines());
+        let (suppressed, dropped) = (suppressed_lines(), ticketing_console::dropped_lines());
         if suppressed > self.suppressed || dropped > self.dropped {
             tracing::warn!(suppressed, dropped, "log lines lost since startup");
             *self = Self {

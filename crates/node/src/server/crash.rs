@@ -18,7 +18,7 @@ pub fn exit_on_panic() {
         }
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
-            ticketing_diagnostics::report(backtrace);
+            ticketing_console::report(backtrace);
         }
         exit(
             Fatal::Panic,

@@ -10,7 +10,7 @@ use ticketing_core::fatal::{Fatal, FatalError};
 /// written after a fatal error.
 pub(super) fn exit(kind: Fatal, reason: impl Display) -> ! {
     tracing::error!(code = kind.code(), "stopping: {reason}");
-    ticketing_diagnostics::report_fatal(format_args!("ticketing: {reason}"));
+    ticketing_console::report_fatal(format_args!("ticketing: {reason}"));
     std::process::exit(kind.code());
 }
 

@@ -216,7 +216,7 @@ fn resolve(address: &Address) -> SocketAddr {
 }
 
 fn claim(listen: SocketAddr) -> PortClaim {
-    let timeout_ms = ticketing_diagnostics::overrides::overridable(
+    let timeout_ms = ticketing_console::overrides::overridable(
         "claim_timeout_ms",
         CLAIM_TIMEOUT.as_millis() as u64,
     );
@@ -259,6 +259,6 @@ fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {
         if shards == 1 { "" } else { "s" }
     );
     // Flush stderr, so that startup warnings appear before the ready line.
-    ticketing_diagnostics::flush();
-    ticketing_diagnostics::write_with_timeout(io::stdout, ready);
+    ticketing_console::flush();
+    ticketing_console::write_with_timeout(io::stdout, ready);
 }

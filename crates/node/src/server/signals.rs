@@ -45,7 +45,7 @@ impl SignalWatcher {
                     };
                     if request == SignalAction::Stop && watched.load(Ordering::Acquire) {
                         tracing::info!("stopped during startup");
-                        ticketing_diagnostics::flush();
+                        ticketing_console::flush();
                         std::process::exit(0);
                     }
                     if sender.send(request).is_err() {

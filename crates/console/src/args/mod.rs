@@ -4,6 +4,7 @@
 //! Give every numeric flag a parser from [`values`]. clap's own would report the range of the
 //! field's type.
 
+#[cfg(feature = "client")]
 mod servers;
 pub mod values;
 
@@ -11,6 +12,7 @@ use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, Parser};
+#[cfg(feature = "client")]
 pub use servers::{ConfigKind, Servers};
 
 /// The value of `--json` that stands for stdout.
@@ -23,7 +25,7 @@ pub fn parse<T: Parser>() -> T {
         if !error.use_stderr() {
             error.exit();
         }
-        ticketing_diagnostics::report_fatal(error.to_string().trim_end());
+        crate::report_fatal(error.to_string().trim_end());
         std::process::exit(error.exit_code())
     })
 }

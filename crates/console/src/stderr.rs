@@ -4,10 +4,6 @@
 //! through `tracing-appender`'s bounded queue to a writer thread. Lines that do not fit or cannot
 //! be written are dropped and counted. Call [`flush`] or [`report_fatal`] before exiting.
 
-pub mod overrides;
-pub mod time;
-pub mod version;
-
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
