@@ -78,18 +78,18 @@ waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 takes 40 
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_debug --bin loadgen
-	cargo test --locked -p ticketing-dashboard-tests --features browser -- --skip waiting_page "${@:2}"
+	cargo test --locked -p ticketing-browser-tests --features browser -- --skip waiting_page "${@:2}"
 	;;
 waiting-page) # The waiting page in a real browser; needs chromium-driver, caddy, nginx and traefik
 	require chromedriver "Debian's chromium-driver"
 	require_proxies caddy nginx traefik
 	build_debug
-	cargo test --locked -p ticketing-dashboard-tests --features browser waiting_page -- --test-threads 2
+	cargo test --locked -p ticketing-browser-tests --features browser waiting_page -- --test-threads 2
 	;;
 dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_release --bin loadgen
-	cargo test --release --locked -p ticketing-dashboard-tests --features browser -- --ignored
+	cargo test --release --locked -p ticketing-browser-tests --features browser -- --ignored
 	;;
 alert-rules) # Unit tests of the alert rules; needs prometheus
 	require promtool "Debian's prometheus"

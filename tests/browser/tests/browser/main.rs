@@ -2,6 +2,6 @@
 //! and `waiting-page`.
 
 mod browser;
+mod dashboard;
 mod overhead;
-mod ui;
 mod waiting_page;
