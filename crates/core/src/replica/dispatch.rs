@@ -18,11 +18,11 @@ use crate::metrics::counters::ReplicaCounters;
 use crate::rooms::{RoomCommand, commands_in_chunk};
 
 use super::backlog::Backlog;
-use super::log_writer::LogWriter;
 use super::outcomes::{Pending, PendingOutcomes};
 use super::proposals::Proposed;
-use super::scrubber::damage_at;
-use super::tail::Tail;
+use super::storage::log_writer::LogWriter;
+use super::storage::scrubber::damage_at;
+use super::storage::tail::Tail;
 
 /// A cursor over the committed log. Each shard has its own backlog, so that a slow shard does not
 /// delay the others.

@@ -5,40 +5,21 @@
 //! [`Replica::turn`] whenever the doorbell rings or [`Replica::next_deadline_ms`] passes, and then
 //! executes the [`Action`]s. The server and the simulator each have such a driver.
 //!
-//! This file, `raft`, `cluster`, `storage` and `clocks` route events between the components in the
-//! other modules. Each component keeps its state private and borrows only the parts that it needs.
+//! A proposal passes through `proposals`, `raft`, `storage` and `dispatch`. This file, `raft` and
+//! each directory's `mod.rs` route events between the components in the other files. A component
+//! keeps its state private and borrows only the parts that it needs.
 
-mod admin;
-mod allocator;
 mod backlog;
 mod clocks;
 mod cluster;
-mod dir_monitor;
-mod disk;
 mod dispatch;
-mod hashes;
-mod health;
 mod leadership;
-mod lease_clock;
-mod log_writer;
-mod membership;
 mod outcomes;
 mod proposals;
 mod raft;
-mod read_index;
-mod restore;
-mod retention;
-mod scrubber;
-mod settings;
 mod shutdown;
-mod snapshot_transfer;
-mod snapshots;
-mod status;
 mod storage;
-mod tail;
 mod timing;
-mod token_clock;
-mod uncertain_tail;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,28 +36,28 @@ use crate::locks::{ProposalOutcome, Refusal};
 use crate::metrics::counters::ReplicaCounters;
 use crate::peers::Peers;
 
-use allocator::SegmentAllocator;
+use clocks::lease_clock::LeaseClock;
+use clocks::token_clock::TokenClock;
 use cluster::Cluster;
 pub use cluster::ClusterSetup;
-use dir_monitor::DirMonitor;
-pub use disk::{Action, Append, DiskDone, DiskOp};
-use disk::{Actions, Done};
+use cluster::health::HealthMonitor;
 use dispatch::Dispatcher;
-use health::HealthMonitor;
 use leadership::Leadership;
-use lease_clock::LeaseClock;
-use log_writer::LogWriter;
 use proposals::{ProposalQueue, Proposed};
 pub use raft::RaftEvent;
-use restore::Restore;
-pub use scrubber::ScrubPolicy;
-use scrubber::Scrubber;
 use shutdown::Shutdown;
-pub use snapshots::SnapshotPolicy;
-use snapshots::Snapshots;
 use storage::DiskSpace;
+use storage::allocator::SegmentAllocator;
+use storage::dir_monitor::DirMonitor;
+pub use storage::disk::{Action, Append, DiskDone, DiskOp};
+use storage::disk::{Actions, Done};
+use storage::log_writer::LogWriter;
+use storage::restore::Restore;
+pub use storage::scrubber::ScrubPolicy;
+use storage::scrubber::Scrubber;
+pub use storage::snapshots::SnapshotPolicy;
+use storage::snapshots::Snapshots;
 use timing::Commits;
-use token_clock::TokenClock;
 
 /// The replica's parameters and recovered state.
 #[derive(Debug)]

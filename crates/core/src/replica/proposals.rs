@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use ticketing_raftlog::{LogIndex, RecordKind, Term};
 
-use super::tail::Entries;
+use super::storage::tail::Entries;
 use crate::locks::ProposalBatch;
 use crate::locks::limits::PROPOSAL_BATCH_BYTES;
 

@@ -9,8 +9,9 @@ use ticketing_raftlog::raft::{
 use ticketing_raftlog::{LogIndex, NodeId, RecordKind, Term, bug};
 
 use super::leadership::leader_slot;
-use super::tail::{Entries, offset_after};
-use super::{Replica, cluster, scrubber};
+use super::storage::scrubber;
+use super::storage::tail::{Entries, offset_after};
+use super::{Replica, cluster};
 use crate::channels::messages::FromReplica;
 use crate::fatal::FatalError;
 use crate::metrics::counters::between_us;

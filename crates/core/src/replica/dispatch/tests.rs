@@ -5,7 +5,7 @@ use ticketing_raftlog::{DataDir, OpenOptions};
 
 use super::*;
 use crate::channels::{Doorbell, Receiver, channel};
-use crate::replica::tail::{Entries, Op};
+use crate::replica::storage::tail::{Entries, Op};
 
 /// Two shards. Shard 0 owns the even log indexes.
 struct Node {

@@ -1,5 +1,8 @@
-//! Routes the events that relate log entries to time: fencing tokens to the wall clock, and leases
-//! to the boot clock.
+//! Routes the events that relate log entries to time: fencing tokens to the wall clock
+//! ([`token_clock`]), and leases to the boot clock ([`lease_clock`]).
+
+pub(super) mod lease_clock;
+pub(super) mod token_clock;
 
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{LogIndex, NodeId, Opened};

@@ -17,7 +17,7 @@ struct Reports {
 
 /// The state hashes of recent indexes.
 #[derive(Debug, Default)]
-pub(super) struct Hashes {
+pub(crate) struct Hashes {
     reports: BTreeMap<LogIndex, Reports>,
     // State hashes still being summed on this node: log index to (shards reported, sum so far).
     own: BTreeMap<LogIndex, (usize, u128)>,
@@ -76,7 +76,7 @@ impl Hashes {
     }
 
     /// Whether there was an index at which no majority of voters agreed.
-    pub(super) fn has_diverged(&self) -> bool {
+    pub(crate) fn has_diverged(&self) -> bool {
         self.has_diverged
     }
 

@@ -12,16 +12,16 @@ use ticketing_raftlog::snapshot::{InstallSpec, SNAPSHOT_TRAILER_BYTES};
 use ticketing_raftlog::{Log, NodeId, Reserve, SnapshotMeta, SnapshotReader};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::disk::{Actions, Op};
 use crate::disk::{disk_error, is_full, restore_reserve, with_reserve};
 use crate::fatal::FatalError;
 use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
 use crate::peers::{Peers, wire};
+use crate::replica::storage::disk::{Actions, Op};
 
 /// The snapshots that can be sent to peers, oldest first. The files stay open, so they remain
 /// readable after a newer snapshot replaces them.
 #[derive(Debug, Default)]
-pub(super) struct SnapshotSender {
+pub(crate) struct SnapshotSender {
     files: Vec<(Snapshot, File)>,
     // The peers for which a chunk is being read.
     reading: Vec<NodeId>,
@@ -30,7 +30,7 @@ pub(super) struct SnapshotSender {
 impl SnapshotSender {
     /// Adds the newest snapshot and returns its identifier. Notify Raft only afterward, because it
     /// may send a chunk immediately.
-    pub(super) fn add(&mut self, meta: &SnapshotMeta, file: File) -> Result<Snapshot, FatalError> {
+    pub(crate) fn add(&mut self, meta: &SnapshotMeta, file: File) -> Result<Snapshot, FatalError> {
         let snapshot = identify(&file, meta.last())
             .map_err(|error| disk_error(&error, "reading a snapshot"))?;
         // A repair can rewrite a snapshot with the same content.
@@ -40,7 +40,7 @@ impl SnapshotSender {
     }
 
     /// Closes the older snapshots that are no longer being sent, which frees their disk space.
-    pub(super) fn close_unused(&mut self, core: &Core) {
+    pub(crate) fn close_unused(&mut self, core: &Core) {
         if let [_, .., (newest, _)] = self.files[..] {
             self.files.retain(|(known, _)| {
                 *known == newest
@@ -52,7 +52,7 @@ impl SnapshotSender {
 
     /// Starts reading the chunk that `message` names. If the peer's previous chunk is still being
     /// read, drops the message, so that Raft's retries cannot pile up on a slow disk.
-    pub(super) fn read(&mut self, to: NodeId, message: Message, actions: &mut Actions) {
+    pub(crate) fn read(&mut self, to: NodeId, message: Message, actions: &mut Actions) {
         let Body::SnapshotChunk {
             snapshot,
             offset,
@@ -79,7 +79,7 @@ impl SnapshotSender {
     }
 
     /// Sends a chunk that has been read. To Raft, the read was just a delay in the network.
-    pub(super) fn send(&mut self, read: &ReadChunk, peers: &mut Peers) {
+    pub(crate) fn send(&mut self, read: &ReadChunk, peers: &mut Peers) {
         self.reading.retain(|peer| *peer != read.to);
         let body = wire::Body::Raft(read.message.body, &read.chunk);
         peers.send(read.to, read.message.term, body);
@@ -88,7 +88,7 @@ impl SnapshotSender {
 
 /// The blocking part of sending a chunk.
 #[derive(Debug)]
-pub(super) struct ReadChunk {
+pub(crate) struct ReadChunk {
     to: NodeId,
     message: Message,
     file: File,
@@ -97,7 +97,7 @@ pub(super) struct ReadChunk {
 }
 
 impl ReadChunk {
-    pub(super) fn run(mut self) -> Self {
+    pub(crate) fn run(mut self) -> Self {
         if let Err(error) = self.file.read_exact_at(&mut self.chunk, self.offset) {
             // Send the chunk anyway. The peer rejects the snapshot and starts over, and meanwhile
             // the scrubber repairs the file.
@@ -120,7 +120,7 @@ fn identify(file: &File, last: EntryId) -> io::Result<Snapshot> {
 
 /// Receives a snapshot from the leader.
 #[derive(Debug, Default)]
-pub(super) struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     state: State,
     // When the last disk-full warning was logged.
     warned_ms: Option<u64>,
@@ -143,7 +143,7 @@ enum State {
 }
 
 impl SnapshotReceiver {
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         match self.state {
             State::DiskFull { retry_ms, .. } => Some(retry_ms),
             _ => None,
@@ -151,7 +151,7 @@ impl SnapshotReceiver {
     }
 
     /// Returns the input that restarts a transfer that failed on a full disk, once that is due.
-    pub(super) fn tick(&mut self, now_ms: u64) -> Option<Input> {
+    pub(crate) fn tick(&mut self, now_ms: u64) -> Option<Input> {
         match self.state {
             State::DiskFull { snapshot, retry_ms } if now_ms >= retry_ms => {
                 self.state = State::Idle;
@@ -165,7 +165,7 @@ impl SnapshotReceiver {
     }
 
     /// Starts writing a chunk. Offset 0 starts a new file.
-    pub(super) fn store(
+    pub(crate) fn store(
         &mut self,
         snapshot: Snapshot,
         offset: u64,
@@ -196,7 +196,7 @@ impl SnapshotReceiver {
     }
 
     /// Completes a write. Returns the report for Raft, unless another transfer has started since.
-    pub(super) fn stored(
+    pub(crate) fn stored(
         &mut self,
         stored: Stored,
         actions: &mut Actions,
@@ -215,7 +215,7 @@ impl SnapshotReceiver {
     }
 
     /// Starts validating the received snapshot and making it the current one.
-    pub(super) fn install(
+    pub(crate) fn install(
         &mut self,
         snapshot: Snapshot,
         config: ConfigEntry,
@@ -239,7 +239,7 @@ impl SnapshotReceiver {
 
     /// Handles a failure to store or install `snapshot`. On a full disk, schedules a retry.
     /// Any other error is fatal.
-    pub(super) fn failed(
+    pub(crate) fn failed(
         &mut self,
         now_ms: u64,
         snapshot: Snapshot,
@@ -268,7 +268,7 @@ impl SnapshotReceiver {
 
 /// The blocking part of receiving a chunk.
 #[derive(Debug)]
-pub(super) struct StoreChunk {
+pub(crate) struct StoreChunk {
     snapshot: Snapshot,
     offset: u64,
     chunk: Vec<u8>,
@@ -280,14 +280,14 @@ pub(super) struct StoreChunk {
 }
 
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(crate) struct Stored {
     pub snapshot: Snapshot,
     next_offset: u64,
     file: io::Result<File>,
 }
 
 impl StoreChunk {
-    pub(super) fn run(self) -> Stored {
+    pub(crate) fn run(self) -> Stored {
         let file = store_or_delete(&self.fs, &self.path, &self.reserve, || {
             let file = self
                 .file
@@ -316,7 +316,7 @@ fn store_or_delete<T>(
 
 /// The blocking part of an installation.
 #[derive(Debug)]
-pub(super) struct Install {
+pub(crate) struct Install {
     snapshot: Snapshot,
     config: ConfigEntry,
     received: File,
@@ -327,18 +327,18 @@ pub(super) struct Install {
 
 /// An installed snapshot, opened twice: to restore the locks, and to send to peers.
 #[derive(Debug)]
-pub(super) struct Installed {
+pub(crate) struct Installed {
     pub reader: SnapshotReader,
     pub file: File,
 }
 
 impl Install {
-    pub(super) fn snapshot(&self) -> Snapshot {
+    pub(crate) fn snapshot(&self) -> Snapshot {
         self.snapshot
     }
 
     /// Returns `None` if the received file is invalid.
-    pub(super) fn run(self) -> io::Result<Option<Box<Installed>>> {
+    pub(crate) fn run(self) -> io::Result<Option<Box<Installed>>> {
         let last = self.snapshot.last;
         if identify(&self.received, last)? != self.snapshot {
             return Ok(None);

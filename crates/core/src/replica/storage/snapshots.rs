@@ -18,10 +18,10 @@ use crate::fatal::FatalError;
 use crate::limits::{SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES};
 use crate::metrics::counters::ReplicaCounters;
 
+use super::DiskSpace;
 use super::disk::{Actions, Op};
-use super::dispatch::Dispatcher;
 use super::retention::Retention;
-use super::storage::DiskSpace;
+use crate::replica::dispatch::Dispatcher;
 
 /// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct SnapshotPolicy {
     pub catch_up_bytes: u64,
 }
 
-pub(super) struct Snapshots {
+pub(crate) struct Snapshots {
     policy: SnapshotPolicy,
     from_shards: Receiver<SnapshotChunk>,
     shards: usize,
@@ -73,7 +73,7 @@ struct InProgress {
 
 /// A blocking step of writing a snapshot.
 #[derive(Debug)]
-pub(super) enum SnapshotOp {
+pub(crate) enum SnapshotOp {
     Create {
         spec: SnapshotSpec,
         uses_reserve: bool,
@@ -83,20 +83,20 @@ pub(super) enum SnapshotOp {
 }
 
 #[derive(Debug)]
-pub(super) enum SnapshotProgress {
+pub(crate) enum SnapshotProgress {
     Open(SnapshotWriter),
     Finished(SnapshotWritten),
 }
 
 /// A completed local snapshot.
-pub(super) struct Written {
-    pub(super) meta: SnapshotMeta,
-    pub(super) file: File,
-    pub(super) retention: Retention,
+pub(crate) struct Written {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) file: File,
+    pub(crate) retention: Retention,
 }
 
 impl Snapshots {
-    pub(super) fn new(
+    pub(crate) fn new(
         policy: SnapshotPolicy,
         from_shards: Receiver<SnapshotChunk>,
         shards: usize,
@@ -117,22 +117,22 @@ impl Snapshots {
     }
 
     /// Counts appended bytes and entries towards the thresholds that trigger the next snapshot.
-    pub(super) fn appended(&mut self, bytes: u64, entries: u64) {
+    pub(crate) fn appended(&mut self, bytes: u64, entries: u64) {
         self.log_bytes += bytes;
         self.log_entries += entries;
     }
 
     /// Requests a snapshot for a lagging peer.
-    pub(super) fn want(&mut self) {
+    pub(crate) fn want(&mut self) {
         self.wanted = true;
     }
 
-    pub(super) fn set_damaged(&mut self, last: Option<EntryId>) {
+    pub(crate) fn set_damaged(&mut self, last: Option<EntryId>) {
         self.damaged = last;
     }
 
     /// Cancels the local snapshot in progress, because a snapshot from the leader was installed.
-    pub(super) fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         if let State::InProgress(current) = &mut self.state {
             current.is_obsolete = true;
         }
@@ -142,7 +142,7 @@ impl Snapshots {
     }
 
     /// The last entry of the snapshot in progress.
-    pub(super) fn in_progress(&self) -> Option<EntryId> {
+    pub(crate) fn in_progress(&self) -> Option<EntryId> {
         match &self.state {
             State::InProgress(current) => Some(current.meta.last()),
             _ => None,
@@ -150,17 +150,17 @@ impl Snapshots {
     }
 
     /// Whether a background thread is writing a snapshot.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         matches!(&self.state, State::InProgress(current) if current.writer.is_none())
     }
 
     /// The time of the next retry, if any.
-    pub(super) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
         (self.retry_ms > now_ms).then_some(self.retry_ms)
     }
 
     /// Whether a snapshot is due but has not started.
-    pub(super) fn is_waiting(&self, now_ms: u64, space: DiskSpace, log: &Log) -> bool {
+    pub(crate) fn is_waiting(&self, now_ms: u64, space: DiskSpace, log: &Log) -> bool {
         // Once the disk is known to be full, a retry can use the reserve, so it need not wait.
         matches!(self.state, State::Idle)
             && (now_ms >= self.retry_ms || space == DiskSpace::Full)
@@ -168,7 +168,7 @@ impl Snapshots {
     }
 
     /// Starts or continues taking a snapshot. It covers only entries that are already on disk.
-    pub(super) fn turn(
+    pub(crate) fn turn(
         &mut self,
         now_ms: u64,
         space: DiskSpace,
@@ -225,7 +225,7 @@ impl Snapshots {
     }
 
     /// Completes a [`SnapshotOp`]. Returns the snapshot once it is durable.
-    pub(super) fn disk_done(
+    pub(crate) fn disk_done(
         &mut self,
         now_ms: u64,
         result: io::Result<SnapshotProgress>,
@@ -302,7 +302,7 @@ impl Snapshots {
 }
 
 impl SnapshotOp {
-    pub(super) fn run(self, reserve: &Reserve) -> io::Result<SnapshotProgress> {
+    pub(crate) fn run(self, reserve: &Reserve) -> io::Result<SnapshotProgress> {
         let result = match self {
             Self::Create { spec, uses_reserve } => {
                 if uses_reserve {

@@ -5,9 +5,9 @@ use std::io;
 use ticketing_raftlog::raft::Input;
 use ticketing_raftlog::{Log, Reserve, Segment, SegmentSpec};
 
+use super::DiskSpace;
 use super::disk::{Actions, Op};
 use super::log_writer::LogWriter;
-use super::storage::DiskSpace;
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted};
 use crate::fatal::FatalError;
 use crate::limits::FULL_REMINDER_MS;
@@ -24,7 +24,7 @@ const SPARES_AHEAD_RETRY_MS: u64 = 60_000;
 
 /// Allocates one segment at a time.
 #[derive(Debug, Default)]
-pub(super) struct SegmentAllocator {
+pub(crate) struct SegmentAllocator {
     in_flight: Option<Purpose>,
     // Whether the last log line about disk space said that there was none.
     is_reported: bool,
@@ -46,7 +46,7 @@ enum Purpose {
 
 impl SegmentAllocator {
     /// Also reserves disk space for snapshots, which blocks.
-    pub(super) fn new(log: &Log) -> Self {
+    pub(crate) fn new(log: &Log) -> Self {
         if let Err(error) = log.reserve().hold() {
             tracing::warn!(
                 "cannot reserve disk space for snapshots ({error}); the node may not recover by \
@@ -56,16 +56,16 @@ impl SegmentAllocator {
         Self::default()
     }
 
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.in_flight.is_some()
     }
 
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         self.deadline_ms
     }
 
     /// Starts allocating the next segment if the log has none.
-    pub(super) fn allocate_next(
+    pub(crate) fn allocate_next(
         &mut self,
         now_ms: u64,
         may_use_reserve: bool,
@@ -86,7 +86,7 @@ impl SegmentAllocator {
     }
 
     /// Starts allocating an extra segment if the log has been idle, and updates the deadline.
-    pub(super) fn preallocate(
+    pub(crate) fn preallocate(
         &mut self,
         now_ms: u64,
         is_allowed: bool,
@@ -109,7 +109,7 @@ impl SegmentAllocator {
     }
 
     /// Completes an allocation. Returns the disk status to report to Raft.
-    pub(super) fn allocated(
+    pub(crate) fn allocated(
         &mut self,
         now_ms: u64,
         result: io::Result<Segment>,
@@ -173,14 +173,14 @@ impl SegmentAllocator {
 
 /// The blocking part of an allocation.
 #[derive(Debug)]
-pub(super) struct Allocate {
+pub(crate) struct Allocate {
     purpose: Purpose,
     spec: SegmentSpec,
     reserve: Reserve,
 }
 
 impl Allocate {
-    pub(super) fn run(self) -> io::Result<Segment> {
+    pub(crate) fn run(self) -> io::Result<Segment> {
         let Self {
             purpose,
             spec,

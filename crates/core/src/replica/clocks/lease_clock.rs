@@ -9,17 +9,17 @@ mod file;
 use std::io;
 
 use file::CommitTimesFile;
-pub(super) use file::Save;
+pub(crate) use file::Save;
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{BootTime, NodeId, Opened, Term, bug};
 
-use super::Now;
-use super::disk::{Actions, Op};
 use crate::fencing::TokenOffsets;
 use crate::limits::COMMIT_ALLOWANCE_MS;
 use crate::locks::limits::{COMMIT_AGE_MS_MAX, COMMIT_MARKS_MAX, LEASE_STRETCH_PER_MILLE};
 use crate::locks::{CommitMark, CommitTimes};
 use crate::peers::wire::CommitAge;
+use crate::replica::Now;
+use crate::replica::storage::disk::{Actions, Op};
 
 /// The pause between writes of the `commit-times` file.
 const COMMIT_TIMES_SAVE_MS: u64 = 250;
@@ -28,7 +28,7 @@ const COMMIT_TIMES_SAVE_MS: u64 = 250;
 const COMMIT_AGES_INTERVAL_MS: u64 = 1_000;
 
 #[derive(Debug)]
-pub(super) struct LeaseClock {
+pub(crate) struct LeaseClock {
     times: CommitTimes,
     // Bounds for the recovered entries that the file does not cover. They hold only for entries that
     // commit, because others can be replaced by later grants with the same tokens.
@@ -48,7 +48,7 @@ pub(super) struct LeaseClock {
 
 impl LeaseClock {
     /// Recovers the times that earlier processes recorded since the machine booted. Blocks.
-    pub(super) fn recover(now: Now, opened: &Opened, offsets: &TokenOffsets) -> Self {
+    pub(crate) fn recover(now: Now, opened: &Opened, offsets: &TokenOffsets) -> Self {
         let file = CommitTimesFile::new(opened);
         let is_usable = |written: BootTime| {
             (written.precedes(now.boot) || bug::TrustsEarlierBoot.injected())
@@ -91,7 +91,7 @@ impl LeaseClock {
     }
 
     /// Records that the log has committed up to the entry with `token`.
-    pub(super) fn committed(&mut self, token: u64, now: Now) {
+    pub(crate) fn committed(&mut self, token: u64, now: Now) {
         if token > self.committed_token {
             self.committed_token = token;
             let at_ms = now.boot.ms.cast_signed();
@@ -101,12 +101,12 @@ impl LeaseClock {
     }
 
     /// Records that the entries after `token` were removed from the log.
-    pub(super) fn truncated_after(&mut self, token: u64) {
+    pub(crate) fn truncated_after(&mut self, token: u64) {
         self.uncommitted = self.uncommitted.up_to(token);
     }
 
     /// The bounds in a form that is valid on another node's clock.
-    pub(super) fn ages(&self, now: Now) -> Vec<u8> {
+    pub(crate) fn ages(&self, now: Now) -> Vec<u8> {
         let mut bytes = Vec::new();
         for CommitMark { token, at_ms } in self.times.marks() {
             let age_ms = (now.boot.ms.cast_signed() - at_ms).clamp(0, COMMIT_AGE_MS_MAX) as u64;
@@ -119,7 +119,7 @@ impl LeaseClock {
     }
 
     /// Adds a peer's bounds. The time that they spent in transit only makes them later.
-    pub(super) fn learn(&mut self, ages: &[CommitAge], now: Now) {
+    pub(crate) fn learn(&mut self, ages: &[CommitAge], now: Now) {
         if bug::IgnoresPeerAges.injected() || bug::RestartRenewsLeases.injected() {
             return;
         }
@@ -133,7 +133,7 @@ impl LeaseClock {
 
     /// Whether it is time for a follower to send its bounds to `leader`, or for that leader to send
     /// its own to the followers.
-    pub(super) fn is_sharing_due(&mut self, leader: NodeId, now: Now) -> bool {
+    pub(crate) fn is_sharing_due(&mut self, leader: NodeId, now: Now) -> bool {
         let is_due = self.shared.is_none_or(|(known, at_ms)| {
             known != leader || now.ms() >= at_ms + COMMIT_AGES_INTERVAL_MS
         });
@@ -145,7 +145,7 @@ impl LeaseClock {
 
     /// The bounds that the shards of the ready leader of `term` lack, on the process clock. They end
     /// at the term's no-op, because the leader applies its own grants on time.
-    pub(super) fn for_shards(
+    pub(crate) fn for_shards(
         &mut self,
         term: Term,
         noop_token: u64,
@@ -156,13 +156,13 @@ impl LeaseClock {
             .then(|| self.times.up_to(noop_token).shifted(ahead_ms))
     }
 
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         self.save_ms.filter(|_| self.is_unsaved)
     }
 
     /// Starts writing the file if it is out of date. Ignores the rate limit until the file covers
     /// `urgent_token`.
-    pub(super) fn save(&mut self, now: Now, urgent_token: u64, actions: &mut Actions) {
+    pub(crate) fn save(&mut self, now: Now, urgent_token: u64, actions: &mut Actions) {
         let is_due = |at_ms| self.saved_token < urgent_token || now.ms() >= at_ms;
         if self.next_deadline_ms().is_some_and(is_due) {
             (self.is_unsaved, self.save_ms) = (false, None);
@@ -171,7 +171,7 @@ impl LeaseClock {
         }
     }
 
-    pub(super) fn saved(&mut self, now: Now, result: io::Result<()>) {
+    pub(crate) fn saved(&mut self, now: Now, result: io::Result<()>) {
         self.save_ms = Some(now.ms() + COMMIT_TIMES_SAVE_MS);
         let has_warned = std::mem::replace(&mut self.has_warned, result.is_err());
         if let Err(error) = result

@@ -21,7 +21,7 @@ struct Member {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(crate) struct Comparison {
     grace_ms: u64,
     members: Vec<Member>,
     // Each member's differences, and since when that setting has differed.

@@ -3,10 +3,10 @@
 use ticketing_raftlog::{LogIndex, OpenError, SnapshotReader};
 
 use super::disk::{Actions, Op};
-use super::dispatch::Dispatcher;
 use crate::fatal::{Fatal, FatalError};
+use crate::replica::dispatch::Dispatcher;
 
-pub(super) struct Restore {
+pub(crate) struct Restore {
     // The index of the snapshot being loaded.
     loading: Option<LogIndex>,
     // `None` while a chunk is being read.
@@ -15,14 +15,14 @@ pub(super) struct Restore {
 
 /// The result of reading the next part of a snapshot.
 #[derive(Debug)]
-pub(super) struct Chunk {
+pub(crate) struct Chunk {
     reader: SnapshotReader,
     body: Vec<u8>,
     result: Result<Option<u32>, OpenError>,
 }
 
 impl Chunk {
-    pub(super) fn read(mut reader: SnapshotReader) -> Self {
+    pub(crate) fn read(mut reader: SnapshotReader) -> Self {
         let mut body = Vec::new();
         let result = reader.next_chunk(&mut body);
         Self {
@@ -34,24 +34,24 @@ impl Chunk {
 }
 
 impl Restore {
-    pub(super) fn new(reader: Option<SnapshotReader>) -> Self {
+    pub(crate) fn new(reader: Option<SnapshotReader>) -> Self {
         let loading = reader.as_ref().map(|reader| reader.meta().index);
         Self { loading, reader }
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.loading.is_none()
     }
 
     /// Starts reading the next chunk, unless a shard's channel is full.
-    pub(super) fn read_next(&mut self, dispatcher: &Dispatcher, actions: &mut Actions) {
+    pub(crate) fn read_next(&mut self, dispatcher: &Dispatcher, actions: &mut Actions) {
         if let Some(reader) = self.reader.take_if(|_| !dispatcher.has_backlog()) {
             actions.start(Op::Restore(reader));
         }
     }
 
     /// Sends a chunk's locks to the shards.
-    pub(super) fn chunk_read(
+    pub(crate) fn chunk_read(
         &mut self,
         chunk: Chunk,
         dispatcher: &mut Dispatcher,

@@ -8,7 +8,7 @@ use crate::limits::{LOG_KEPT_FOR_PEERS, SNAPSHOT_SEGMENT_FILES};
 
 /// The most log bytes to keep for a peer. The bounds keep a stuck peer from filling this node's disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Retention {
+pub(crate) struct Retention {
     /// For a peer that lags. Beyond this, it is cheaper to send a snapshot.
     pub(super) lagging_bytes: u64,
     /// For a peer that already needed a snapshot, and would gain nothing from another.
@@ -49,7 +49,7 @@ impl Retention {
 
     /// The index up to which the log can be compacted after a snapshot at `index`. Damaged segments
     /// are not kept for peers.
-    pub(super) fn compaction_index(
+    pub(crate) fn compaction_index(
         self,
         log: &Log,
         index: LogIndex,

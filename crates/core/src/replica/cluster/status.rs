@@ -8,11 +8,12 @@ use ticketing_raftlog::raft::{ConfigEntry, Core, Role};
 use ticketing_raftlog::{Identity, NodeId};
 
 use super::health::{HealthMonitor, name_of};
-use super::leadership::leader_slot;
 use super::settings::Comparison;
-use super::{Now, uncertain_tail};
+use super::uncertain_tail;
 use crate::metrics::cluster_view::{ClusterState, ClusterView, MemberView};
 use crate::peers::{Peers, Quarantine};
+use crate::replica::Now;
+use crate::replica::leadership::leader_slot;
 
 /// How often the replica publishes the cluster state for the admin server.
 const PUBLISH_CLUSTER_MS: u64 = 50;
@@ -21,7 +22,7 @@ const PUBLISH_CLUSTER_MS: u64 = 50;
 type Members<'a> = (&'a Peers, &'a HealthMonitor, &'a Comparison);
 
 #[derive(Debug)]
-pub(super) struct StatusPublisher {
+pub(crate) struct StatusPublisher {
     view: Arc<ClusterView>,
     node_id: NodeId,
     // The fields of the state that never change.
@@ -58,7 +59,7 @@ impl StatusPublisher {
     }
 
     /// Whether the log already says why this node can have no leader.
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         self.blocked.is_some()
     }
 

@@ -10,20 +10,20 @@ use ticketing_raftlog::{
     PendingWrite, RecordRef, Segment, Term,
 };
 
-use super::Now;
 use super::disk::{Action, Actions, Append, Op};
 use super::tail::{self, Entries, Tail};
 use crate::disk::disk_error;
 use crate::fatal::FatalError;
 use crate::limits::PROPOSALS_AHEAD;
 use crate::metrics::counters::{RecentMin, ReplicaCounters};
+use crate::replica::Now;
 
 /// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
 /// batches were synced.
 const IDLE_MARK_MS: u64 = 50;
 
 /// Runs one write at a time. A new term or vote is written before any later entry.
-pub(super) struct LogWriter {
+pub(crate) struct LogWriter {
     log: Log,
     tail: Tail,
     durability: Durability,
@@ -76,7 +76,7 @@ enum Phase {
 
 /// A write to the Raft state file.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum StateChange {
+pub(crate) enum StateChange {
     /// Term and vote.
     HardState(HardState),
     /// A higher bound on log indexes. With memory durability it keeps tokens monotonic after a
@@ -94,7 +94,7 @@ pub(super) enum StateChange {
 }
 
 impl StateChange {
-    pub(super) fn write(self, store: &mut HardStateStore) -> io::Result<()> {
+    pub(crate) fn write(self, store: &mut HardStateStore) -> io::Result<()> {
         match self {
             Self::HardState(state) => store.write(&state),
             Self::Ceiling(ceiling) => store.raise_ceiling(ceiling),
@@ -123,7 +123,7 @@ impl StateChange {
 }
 
 impl LogWriter {
-    pub(super) fn new(
+    pub(crate) fn new(
         now: Now,
         log: Log,
         store: HardStateStore,
@@ -153,90 +153,90 @@ impl LogWriter {
         }
     }
 
-    pub(super) fn log(&self) -> &Log {
+    pub(crate) fn log(&self) -> &Log {
         &self.log
     }
 
     /// For allocating and recycling segments. Entries are written only through the writer.
-    pub(super) fn log_mut(&mut self) -> &mut Log {
+    pub(crate) fn log_mut(&mut self) -> &mut Log {
         &mut self.log
     }
 
-    pub(super) fn tail(&self) -> &Tail {
+    pub(crate) fn tail(&self) -> &Tail {
         &self.tail
     }
 
-    pub(super) fn last_index(&self) -> LogIndex {
+    pub(crate) fn last_index(&self) -> LogIndex {
         self.last
     }
 
     /// When the last entry was written.
-    pub(super) fn idle_since_ms(&self) -> u64 {
+    pub(crate) fn idle_since_ms(&self) -> u64 {
         self.idle_since_ms
     }
 
     /// When the write that is holding up the log was started.
-    pub(super) fn busy_since_ms(&self) -> Option<u64> {
+    pub(crate) fn busy_since_ms(&self) -> Option<u64> {
         self.in_flight.as_ref().map(|_| self.started_ms)
     }
 
     /// Whether an append is waiting for the disk itself.
-    pub(super) fn is_syncing(&self) -> bool {
+    pub(crate) fn is_syncing(&self) -> bool {
         self.is_appending() && self.durability == Durability::Sync
     }
 
     /// How long the fastest recent write took.
-    pub(super) fn write_ms(&self) -> u64 {
+    pub(crate) fn write_ms(&self) -> u64 {
         self.write_us.get().unwrap_or(0) / 1_000
     }
 
     /// `None` while the state file is being written.
-    pub(super) fn store(&self) -> Option<&HardStateStore> {
+    pub(crate) fn store(&self) -> Option<&HardStateStore> {
         self.store.as_ref()
     }
 
-    pub(super) fn rewrite_state(&mut self, actions: &mut Actions) {
+    pub(crate) fn rewrite_state(&mut self, actions: &mut Actions) {
         if let Some(store) = self.store.take() {
             let change = StateChange::Rewrite;
             actions.start(Op::State { store, change });
         }
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.phase == Phase::Open
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.phase == Phase::Closed
     }
 
     /// Whether log changes are waiting for a new segment.
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         matches!(self.stalled, Some(Stalled::Batch(_)))
     }
 
     /// Whether the last write did not fit in the current segment.
-    pub(super) fn needs_segment(&self) -> bool {
+    pub(crate) fn needs_segment(&self) -> bool {
         self.stalled.is_some()
     }
 
     /// Whether all unwritten changes fit in the segments already allocated.
-    pub(super) fn has_space(&self) -> bool {
+    pub(crate) fn has_space(&self) -> bool {
         !self.is_blocked() && self.tail.has_space(&self.log)
     }
 
     /// Whether a new batch would be written at once.
-    pub(super) fn is_free(&self) -> bool {
+    pub(crate) fn is_free(&self) -> bool {
         self.phase <= Phase::Flushing && self.is_idle() && !self.is_blocked()
     }
 
     /// Whether new proposals may be queued behind the append in progress.
-    pub(super) fn accepts_ahead(&self) -> bool {
+    pub(crate) fn accepts_ahead(&self) -> bool {
         self.is_appending() && self.tail.len() < PROPOSALS_AHEAD
     }
 
     /// When to record how far the log is synced, if no other write comes first.
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         let is_ready = self.is_open() && self.is_idle() && self.stalled.is_none();
         let delay_ms = if self.is_probing { 0 } else { IDLE_MARK_MS };
         (is_ready && (self.is_probing || self.log.needs_mark()))
@@ -244,18 +244,18 @@ impl LogWriter {
     }
 
     /// Times the append in progress or the next one. An idle log appends a sync mark.
-    pub(super) fn probe(&mut self) {
+    pub(crate) fn probe(&mut self) {
         self.is_probing = true;
     }
 
     /// Call when a synced write has completed.
-    pub(super) fn take_probe_result(&mut self, now: Now) -> Option<Input> {
+    pub(crate) fn take_probe_result(&mut self, now: Now) -> Option<Input> {
         let write_ms = now.ms() - self.started_ms;
         std::mem::take(&mut self.is_probing).then_some(Input::DiskProbed { write_ms })
     }
 
     /// See [`Tail::read`].
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         first: LogIndex,
         count: u64,
@@ -265,7 +265,7 @@ impl LogWriter {
     }
 
     /// Returns `count` encoded entries, or the index of the first that is missing or damaged.
-    pub(super) fn records(&self, first: LogIndex, count: u32) -> Result<Bytes, LogIndex> {
+    pub(crate) fn records(&self, first: LogIndex, count: u32) -> Result<Bytes, LogIndex> {
         if let Some(records) = self.tail.whole_run(first, count) {
             return Ok(records);
         }
@@ -277,24 +277,24 @@ impl LogWriter {
         is_complete.then(|| records.into()).ok_or(next)
     }
 
-    pub(super) fn persist_hard_state(&mut self, state: HardState) {
+    pub(crate) fn persist_hard_state(&mut self, state: HardState) {
         self.hard_state_due = Some(state);
     }
 
-    pub(super) fn persist_token_offset(&mut self, offset: u64) {
+    pub(crate) fn persist_token_offset(&mut self, offset: u64) {
         self.token_offset_due = Some(offset);
     }
 
-    pub(super) fn persist_tail_certain(&mut self) {
+    pub(crate) fn persist_tail_certain(&mut self) {
         self.tail_certain_due = true;
     }
 
-    pub(super) fn append(&mut self, entries: Entries, epoch: Epoch) {
+    pub(crate) fn append(&mut self, entries: Entries, epoch: Epoch) {
         self.last = entries.last();
         self.tail.push(tail::Op::Entries(entries), epoch);
     }
 
-    pub(super) fn truncate(&mut self, from: LogIndex, previous_term: Term, epoch: Epoch) {
+    pub(crate) fn truncate(&mut self, from: LogIndex, previous_term: Term, epoch: Epoch) {
         let control = Control::Truncate {
             from,
             previous_term,
@@ -304,26 +304,26 @@ impl LogWriter {
     }
 
     /// Drops the whole log, which then continues after an installed snapshot.
-    pub(super) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch) {
+    pub(crate) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch) {
         // A batch that is waiting for disk space is obsolete, and would block the reset.
         self.stalled = None;
         self.tail.reset(index, term, epoch, self.is_appending());
         self.last = index;
     }
 
-    pub(super) fn add_segment(&mut self, segment: Segment) {
+    pub(crate) fn add_segment(&mut self, segment: Segment) {
         self.log.add_spare(segment);
         self.stalled
             .take_if(|stalled| matches!(stalled, Stalled::Mark));
     }
 
     /// Starts to close the log.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.phase = self.phase.max(Phase::Flushing);
     }
 
     /// Starts writing the next change that Raft has requested, unless a write is in progress.
-    pub(super) fn write_queued(&mut self, now: Now, actions: &mut Actions) {
+    pub(crate) fn write_queued(&mut self, now: Now, actions: &mut Actions) {
         if self.in_flight.is_some() {
             return;
         }
@@ -353,7 +353,7 @@ impl LogWriter {
     }
 
     /// With no entries left to write, records the synced position or continues closing the log.
-    pub(super) fn write_if_idle(&mut self, now: Now, actions: &mut Actions) {
+    pub(crate) fn write_if_idle(&mut self, now: Now, actions: &mut Actions) {
         match self.phase {
             Phase::Open
                 if self
@@ -398,7 +398,7 @@ impl LogWriter {
     }
 
     /// Completes an append. Returns the written batch, and the report for Raft.
-    pub(super) fn appended(
+    pub(crate) fn appended(
         &mut self,
         now: Now,
         append: Append,
@@ -430,7 +430,7 @@ impl LogWriter {
     }
 
     /// Completes a write to the state file. Returns the report for Raft.
-    pub(super) fn state_written(
+    pub(crate) fn state_written(
         &mut self,
         now: Now,
         store: HardStateStore,
@@ -459,7 +459,7 @@ impl LogWriter {
         Ok(None)
     }
 
-    pub(super) fn log_synced(&mut self, result: io::Result<()>) -> Result<(), FatalError> {
+    pub(crate) fn log_synced(&mut self, result: io::Result<()>) -> Result<(), FatalError> {
         result.map_err(|error| disk_error(&error, "syncing the log"))?;
         self.in_flight = None;
         self.log.synced(self.log.written_end());

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use ticketing_raftlog::raft::{Config, Core, Input, Role};
 use ticketing_raftlog::{LogIndex, NodeId, bug};
 
-use super::Replica;
 use super::settings::Comparison;
 use crate::fatal::FatalError;
 use crate::limits::{DISK_RECOVERY_MS, HEALTH_CHECK_MS};
 use crate::metrics::health::{Health, Problem, Problems};
 use crate::peers::{OwnHealth, Peers, Quarantine};
+use crate::replica::Replica;
 
 /// How long a member may be disconnected before it is unhealthy. It allows for a reconnect.
 const MEMBER_ABSENT_MS: u64 = 1_000;
@@ -25,7 +25,7 @@ const SUCCESSOR_LAGGING_MS: u64 = 500;
 const SUCCESSOR_SLOW_MS: u64 = 5;
 
 #[derive(Debug)]
-pub(super) struct HealthMonitor {
+pub(crate) struct HealthMonitor {
     node_id: NodeId,
     disk_timeout_ms: u64,
     started_ms: u64,
@@ -59,7 +59,7 @@ struct Lag {
 
 impl Replica {
     /// Updates the problems of this node and of its peers.
-    pub(super) fn check_health(&mut self) -> Result<(), FatalError> {
+    pub(in crate::replica) fn check_health(&mut self) -> Result<(), FatalError> {
         let (monitor, health) = (&mut self.health, &self.counters.health);
         let since_ms = [self.writer.busy_since_ms(), self.dir.busy_since_ms()];
         monitor.advance(self.now.ms());
@@ -99,7 +99,7 @@ impl Replica {
 }
 
 impl HealthMonitor {
-    pub(super) fn new(now_ms: u64, node_id: NodeId, disk_timeout_ms: u64) -> Self {
+    pub(crate) fn new(now_ms: u64, node_id: NodeId, disk_timeout_ms: u64) -> Self {
         Self {
             node_id,
             disk_timeout_ms,
@@ -114,29 +114,29 @@ impl HealthMonitor {
         }
     }
 
-    pub(super) fn next_deadline_ms(&self) -> u64 {
+    pub(crate) fn next_deadline_ms(&self) -> u64 {
         self.due_ms
     }
 
-    pub(super) fn node_id(&self) -> NodeId {
+    pub(crate) fn node_id(&self) -> NodeId {
         self.node_id
     }
 
-    pub(super) fn is_leader_overdue(&self) -> bool {
+    pub(crate) fn is_leader_overdue(&self) -> bool {
         self.waited_ms(self.leader_known_ms) >= MEMBER_SILENT_MS
     }
 
-    pub(super) fn uptime_ms(&self) -> u64 {
+    pub(crate) fn uptime_ms(&self) -> u64 {
         self.now_ms - self.started_ms
     }
 
     /// Makes the next turn review the members.
-    pub(super) fn hasten(&mut self) {
+    pub(crate) fn hasten(&mut self) {
         self.due_ms = self.now_ms;
     }
 
     /// The problems of another member.
-    pub(super) fn problems_of(&self, node: NodeId) -> Problems {
+    pub(crate) fn problems_of(&self, node: NodeId) -> Problems {
         let member = self.members.get(&node);
         member.map(|member| member.problems).unwrap_or_default()
     }
@@ -272,7 +272,7 @@ impl HealthMonitor {
     }
 }
 
-pub(super) fn name_of(node: NodeId, config: &Config) -> String {
+pub(crate) fn name_of(node: NodeId, config: &Config) -> String {
     match config.slot_of(node) {
         Some(slot) => format!("slot {}", slot.0),
         None => format!("node {node}"),

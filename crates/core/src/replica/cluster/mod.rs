@@ -1,5 +1,19 @@
 //! Routes the events that occur only in a cluster: peer frames, snapshot transfers and admin
 //! commands.
+//!
+//! - Raft's extensions: [`read_index`], [`snapshot_transfer`] and this node's [`membership`].
+//! - Comparing the members: their state [`hashes`], [`settings`] and [`health`].
+//! - For operators: [`admin`] commands, the published [`status`], and [`uncertain_tail`].
+
+mod admin;
+mod hashes;
+pub(super) mod health;
+mod membership;
+mod read_index;
+mod settings;
+pub(super) mod snapshot_transfer;
+mod status;
+mod uncertain_tail;
 
 use std::io;
 use std::sync::Arc;
@@ -11,17 +25,17 @@ use ticketing_raftlog::raft::{
 };
 use ticketing_raftlog::{Log, LogIndex, NodeId, Opened, PeersFile, RecordKind, SnapshotMeta};
 
-use super::admin::{self, Admin};
-use super::disk::Op;
-use super::hashes::Hashes;
-use super::membership::Membership;
+use self::admin::Admin;
+use self::hashes::Hashes;
+use self::membership::Membership;
+use self::read_index::ReadIndex;
+use self::settings::Comparison;
+use self::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
+use self::status::StatusPublisher;
 use super::raft::Payload;
-use super::read_index::ReadIndex;
-use super::restore::Restore;
-use super::settings::Comparison;
-use super::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
-use super::snapshots::Written;
-use super::status::StatusPublisher;
+use super::storage::disk::Op;
+use super::storage::restore::Restore;
+use super::storage::snapshots::Written;
 use super::{Now, Replica};
 use crate::channels::admin::AdminRequest;
 use crate::channels::flags::NodeFlags;

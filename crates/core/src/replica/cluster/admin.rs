@@ -6,10 +6,10 @@ use ticketing_raftlog::raft::{
 use ticketing_raftlog::{FIXED_SIZE, NodeId};
 
 use super::health::HealthMonitor;
-use super::leadership::leader_slot;
 use super::uncertain_tail;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use crate::peers::Peers;
+use crate::replica::leadership::leader_slot;
 
 /// How often a leader that is drained for maintenance retries transferring its leadership.
 const DRAIN_RETRY_MS: u64 = 2_000;
@@ -20,7 +20,7 @@ const TRANSFERRING: &str = "a leadership transfer is in progress";
 
 /// The admin commands in progress.
 #[derive(Debug, Default)]
-pub(super) struct Admin {
+pub(crate) struct Admin {
     transfer: Option<AdminRequest>,
     change: Option<AdminRequest>,
     drained: bool,
@@ -45,7 +45,7 @@ impl Admin {
     }
 
     /// Starts a command, and returns its input for Raft if it needs one.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         request: AdminRequest,
         core: &Core,
@@ -136,7 +136,7 @@ impl Admin {
     }
 
     /// Replies to the command that started a leadership transfer.
-    pub(super) fn transfer_ended(&mut self, result: TransferResult, core: &Core) {
+    pub(crate) fn transfer_ended(&mut self, result: TransferResult, core: &Core) {
         let leader_slot = leader_slot(core);
         let result = match result {
             TransferResult::SteppedDown => AdminResult::Accepted,
@@ -156,7 +156,7 @@ impl Admin {
     }
 
     /// Replies to the pending membership command, if any.
-    pub(super) fn change_ended(&mut self, refusal: Option<ChangeRefusal>, core: &Core) {
+    pub(crate) fn change_ended(&mut self, refusal: Option<ChangeRefusal>, core: &Core) {
         let Some(request) = self.change.take() else {
             return;
         };

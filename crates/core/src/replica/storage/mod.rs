@@ -1,5 +1,21 @@
-//! Decides when segments are allocated and snapshots are taken. On a full disk the two compete for
-//! the *reserve*, a file that sets space aside for one snapshot.
+//! The replica's files. All I/O goes through [`disk`].
+//!
+//! - The log: entries wait in [`tail`] until [`log_writer`] puts them in an [`allocator`] segment.
+//! - Snapshots: [`snapshots`] writes them, [`restore`] loads them, [`retention`] bounds the log.
+//! - Damage: [`scrubber`] rereads the log and the snapshot, [`dir_monitor`] the other files.
+//!
+//! This file decides when segments are allocated and snapshots are taken. On a full disk the two
+//! compete for the *reserve*, a file that sets space aside for one snapshot.
+
+pub(super) mod allocator;
+pub(super) mod dir_monitor;
+pub(super) mod disk;
+pub(super) mod log_writer;
+pub(super) mod restore;
+mod retention;
+pub(super) mod scrubber;
+pub(super) mod snapshots;
+pub(super) mod tail;
 
 use super::Replica;
 use crate::fatal::FatalError;

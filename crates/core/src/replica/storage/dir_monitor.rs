@@ -5,13 +5,13 @@ use std::io;
 
 use ticketing_raftlog::{DataDir, DirReport, OpenError, bug, is_disk_full};
 
-use super::Replica;
 use super::disk::Op;
 use crate::disk::{disk_error, is_full};
 use crate::fatal::FatalError;
 use crate::limits::{DIR_CHECK_MS, REPAIR_POLL_MS};
+use crate::replica::Replica;
 
-pub(super) struct DirMonitor {
+pub(crate) struct DirMonitor {
     data_dir: DataDir,
     interval_ms: u64,
     due_ms: u64,
@@ -28,7 +28,7 @@ pub(super) struct DirMonitor {
 }
 
 impl DirMonitor {
-    pub(super) fn new(now_ms: u64, data_dir: DataDir, scrub_interval_ms: u64) -> Self {
+    pub(crate) fn new(now_ms: u64, data_dir: DataDir, scrub_interval_ms: u64) -> Self {
         let interval_ms = scrub_interval_ms.clamp(REPAIR_POLL_MS, DIR_CHECK_MS);
         Self {
             data_dir,
@@ -44,37 +44,37 @@ impl DirMonitor {
         }
     }
 
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         let is_waiting = self.busy_since_ms.is_none() && !self.is_last;
         is_waiting.then_some(self.due_ms.min(self.probe_due_ms))
     }
 
-    pub(super) fn busy_since_ms(&self) -> Option<u64> {
+    pub(crate) fn busy_since_ms(&self) -> Option<u64> {
         self.busy_since_ms
     }
 
-    pub(super) fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.is_last && self.busy_since_ms.is_none()
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
+    pub(crate) fn is_damaged(&self) -> bool {
         !self.findings.is_empty()
     }
 
     /// Whether only the operator can repair the directory. Rewriting the log would then fail, and
     /// stop a node that could otherwise keep serving.
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(crate) fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
-    pub(super) fn is_moved(&self) -> bool {
+    pub(crate) fn is_moved(&self) -> bool {
         self.is_moved
     }
 }
 
 impl Replica {
     /// Starts a check if one is due. A graceful shutdown ends with one, for the latest damage.
-    pub(super) fn check_dir(&mut self) {
+    pub(in crate::replica) fn check_dir(&mut self) {
         let (dir, now_ms, syncs) = (&mut self.dir, self.now.ms(), self.counters.syncs.get());
         // A write in progress tests the disk too, and on a slow disk a probe would delay the next.
         let is_writing = self.writer.is_syncing();
@@ -106,7 +106,10 @@ impl Replica {
     }
 
     /// Reports a check's findings, and starts the repairs that the check could not make itself.
-    pub(super) fn dir_checked(&mut self, report: io::Result<DirReport>) -> Result<(), FatalError> {
+    pub(in crate::replica) fn dir_checked(
+        &mut self,
+        report: io::Result<DirReport>,
+    ) -> Result<(), FatalError> {
         let now_ms = self.now.ms();
         (self.dir.busy_since_ms, self.dir.due_ms) = (None, now_ms + self.dir.interval_ms);
         let mut report =

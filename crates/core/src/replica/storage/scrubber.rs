@@ -38,7 +38,7 @@ impl Default for ScrubPolicy {
     }
 }
 
-pub(super) struct Scrubber {
+pub(crate) struct Scrubber {
     policy: ScrubPolicy,
     state: State,
     // When the next read may start.
@@ -74,18 +74,18 @@ enum Verification {
 
 /// A partly verified file.
 #[derive(Debug)]
-pub(super) enum Scrub {
+pub(crate) enum Scrub {
     Snapshot(SnapshotScrub),
     Segment(SegmentScrub),
 }
 
 /// The result of [`Scrub::run`].
 #[derive(Debug)]
-pub(super) struct Scrubbed(Scrub, Result<usize, OpenError>);
+pub(crate) struct Scrubbed(Scrub, Result<usize, OpenError>);
 
 impl Scrub {
     /// Verifies the next part of the file. Blocks.
-    pub(super) fn run(mut self) -> Scrubbed {
+    pub(crate) fn run(mut self) -> Scrubbed {
         let result = match &mut self {
             Self::Snapshot(scrub) => scrub.step(SCRUB_STEP_BYTES),
             Self::Segment(scrub) => scrub.step(SCRUB_STEP_BYTES),
@@ -96,7 +96,7 @@ impl Scrub {
 
 impl Scrubber {
     /// Recovery has just verified every file, so the first pass starts after a pause.
-    pub(super) fn new(now_ms: u64, policy: ScrubPolicy, snapshot: Option<SnapshotMeta>) -> Self {
+    pub(crate) fn new(now_ms: u64, policy: ScrubPolicy, snapshot: Option<SnapshotMeta>) -> Self {
         Self {
             policy,
             state: State::BetweenPasses,
@@ -111,7 +111,7 @@ impl Scrubber {
         }
     }
 
-    pub(super) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
         match self.state {
             State::Reading { .. } => None,
             // Poll, because a shard does not signal when it stops using a damaged segment.
@@ -121,7 +121,7 @@ impl Scrubber {
     }
 
     /// Starts the next read, if it is due.
-    pub(super) fn turn(
+    pub(crate) fn turn(
         &mut self,
         now_ms: u64,
         log: &Log,
@@ -167,7 +167,7 @@ impl Scrubber {
         }
     }
 
-    pub(super) fn disk_done(
+    pub(crate) fn disk_done(
         &mut self,
         now_ms: u64,
         done: Scrubbed,
@@ -205,7 +205,7 @@ impl Scrubber {
     }
 
     /// Starts to repair the segments and the snapshot that a check of the directory found damaged.
-    pub(super) fn dir_checked(
+    pub(crate) fn dir_checked(
         &mut self,
         found: &DirReport,
         log: &mut Log,
@@ -229,12 +229,12 @@ impl Scrubber {
     }
 
     /// Whether a repair is complete except for a check of the directory.
-    pub(super) fn wants_dir_check(&self, log: &Log) -> bool {
+    pub(crate) fn wants_dir_check(&self, log: &Log) -> bool {
         self.verification == Verification::Needed && !self.is_snapshot_damaged && !log.is_damaged()
     }
 
     /// Returns the snapshot to check, unless it is known to be damaged.
-    pub(super) fn start_dir_check(&mut self, log: &Log) -> Option<LogIndex> {
+    pub(crate) fn start_dir_check(&mut self, log: &Log) -> Option<LogIndex> {
         if self.wants_dir_check(log) {
             self.verification = Verification::Running;
         }
@@ -244,13 +244,13 @@ impl Scrubber {
     }
 
     /// Ends the pause between two passes.
-    pub(super) fn hasten(&mut self, now_ms: u64) {
+    pub(crate) fn hasten(&mut self, now_ms: u64) {
         if let State::BetweenPasses = self.state {
             self.due_ms = now_ms;
         }
     }
 
-    pub(super) fn is_repairing(&self) -> bool {
+    pub(crate) fn is_repairing(&self) -> bool {
         self.is_repairing
     }
 
@@ -262,7 +262,7 @@ impl Scrubber {
 
     /// Verifies the snapshot next, because a peer needs it. Has an effect at most once per interval,
     /// and not during a read; a peer that gets a damaged snapshot keeps requesting it.
-    pub(super) fn prioritize_snapshot(&mut self, now_ms: u64, log: &Log) {
+    pub(crate) fn prioritize_snapshot(&mut self, now_ms: u64, log: &Log) {
         let Some(last) = self
             .snapshot
             .filter(|_| now_ms >= self.interrupt_ms && !self.is_snapshot_damaged)
@@ -281,7 +281,7 @@ impl Scrubber {
     }
 
     /// Called when a snapshot has been written or installed.
-    pub(super) fn snapshot_replaced(&mut self, last: EntryId) {
+    pub(crate) fn snapshot_replaced(&mut self, last: EntryId) {
         (self.snapshot, self.is_snapshot_damaged) = (Some(last), false);
         self.checked_snapshot = None;
         match &mut self.state {
@@ -295,7 +295,7 @@ impl Scrubber {
     }
 
     /// The newest snapshot's last entry, if the file is damaged.
-    pub(super) fn damaged_snapshot(&self) -> Option<EntryId> {
+    pub(crate) fn damaged_snapshot(&self) -> Option<EntryId> {
         self.snapshot.filter(|_| self.is_snapshot_damaged)
     }
 }
@@ -304,7 +304,7 @@ impl Scrubber {
 ///
 /// # Errors
 /// The entry has not been applied, so no snapshot can replace it.
-pub(super) fn check_entry(
+pub(crate) fn check_entry(
     index: LogIndex,
     next_to_apply: LogIndex,
     log: &mut Log,
@@ -322,7 +322,7 @@ pub(super) fn check_entry(
     Ok(())
 }
 
-pub(super) fn damage_at(location: &Location) -> OpenError {
+pub(crate) fn damage_at(location: &Location) -> OpenError {
     OpenError::Corrupt {
         file: location.segment.path().into(),
         offset: location.batch_offset.into(),
@@ -331,7 +331,7 @@ pub(super) fn damage_at(location: &Location) -> OpenError {
 }
 
 /// The remedy in an [`OpenError`] is meant for a node that cannot start.
-pub(super) fn without_remedy(error: &impl Display) -> String {
+pub(crate) fn without_remedy(error: &impl Display) -> String {
     let message = error.to_string();
     message.split("; ").next().unwrap_or_default().to_owned()
 }

@@ -3,8 +3,8 @@
 
 use ticketing_raftlog::{LogIndex, bug};
 
-use super::Now;
 use crate::fencing::{Noop, PLAUSIBLE_UNIX_MS, TOKENS_PER_SECOND, token_at};
+use crate::replica::Now;
 
 /// How far fencing tokens may be ahead of the leader's clock without a warning. It allows for the
 /// skew between the clocks of successive leaders.
@@ -13,7 +13,7 @@ const TOKENS_AHEAD_MS_MAX: u64 = 1_000;
 const TOKENS_AHEAD_REMINDER_MS: u64 = 600_000;
 
 #[derive(Debug)]
-pub(super) struct TokenClock {
+pub(crate) struct TokenClock {
     // The offset in the state file. It outlasts a log that was lost under memory durability.
     stored_offset: u64,
     warned_ms: Option<u64>,
@@ -21,7 +21,7 @@ pub(super) struct TokenClock {
 }
 
 impl TokenClock {
-    pub(super) fn new(stored_offset: u64) -> Self {
+    pub(crate) fn new(stored_offset: u64) -> Self {
         Self {
             stored_offset,
             warned_ms: None,
@@ -30,7 +30,7 @@ impl TokenClock {
     }
 
     /// The no-op at `index` that starts this node's term as leader.
-    pub(super) fn noop(&self, index: LogIndex, previous_offset: u64, now: Now) -> Noop {
+    pub(crate) fn noop(&self, index: LogIndex, previous_offset: u64, now: Now) -> Noop {
         let ignores_clock = bug::TokensIgnoreClock.injected() && previous_offset > 0;
         let unix_ms = if ignores_clock { 0 } else { now.unix_ms };
         let mut noop = Noop::new(index, previous_offset, unix_ms);
@@ -39,12 +39,12 @@ impl TokenClock {
     }
 
     /// Whether the clock failed the last checks, so that a rollback could make tokens go backwards.
-    pub(super) fn is_suspended(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         self.is_suspended
     }
 
     /// Compares a ready leader's latest `token` with the clock.
-    pub(super) fn check(&mut self, token: u64, now: Now) {
+    pub(crate) fn check(&mut self, token: u64, now: Now) {
         let clock = token_at(now.unix_ms).filter(|_| PLAUSIBLE_UNIX_MS.contains(&now.unix_ms));
         let ahead_ms = clock.map(|clock| token.saturating_sub(clock) * 1_000 / TOKENS_PER_SECOND);
         if ahead_ms == Some(0) && std::mem::take(&mut self.is_suspended) {

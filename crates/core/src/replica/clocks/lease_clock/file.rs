@@ -28,7 +28,7 @@ pub(super) struct CommitTimesFile {
 
 /// A blocking write of the file.
 #[derive(Debug)]
-pub(in crate::replica) struct Save {
+pub(crate) struct Save {
     file: CommitTimesFile,
     copy: Vec<u8>,
 }
@@ -104,7 +104,7 @@ impl CommitTimesFile {
 }
 
 impl Save {
-    pub(in crate::replica) fn run(self) -> io::Result<()> {
+    pub(crate) fn run(self) -> io::Result<()> {
         let CommitTimesFile { fs, path, .. } = &self.file;
         let file = match fs.open_for_writing(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path),

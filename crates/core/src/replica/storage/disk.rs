@@ -10,16 +10,18 @@ use ticketing_raftlog::{
 };
 
 use super::allocator::Allocate;
-use super::lease_clock::Save;
 use super::log_writer::StateChange;
 use super::restore::Chunk;
 use super::scrubber::{Scrub, Scrubbed};
-use super::snapshot_transfer::{Install, Installed, ReadChunk, StoreChunk, Stored};
 use super::snapshots::{SnapshotOp, SnapshotProgress};
 use crate::disk::restore_reserve;
 use crate::peers;
+use crate::replica::clocks::lease_clock::Save;
+use crate::replica::cluster::snapshot_transfer::{
+    Install, Installed, ReadChunk, StoreChunk, Stored,
+};
 
-/// Work for the replica's driver. Pass each result to [`super::Replica::disk_done`]. Operations may
+/// Work for the replica's driver. Pass each result to [`crate::replica::Replica::disk_done`]. Operations may
 /// run concurrently and complete in any order.
 #[derive(Debug)]
 pub enum Action {
@@ -72,7 +74,7 @@ pub struct DiskOp(Box<Op>);
 
 /// The result of an [`Append`] or a [`DiskOp`].
 #[derive(Debug)]
-pub struct DiskDone(pub(super) Done);
+pub struct DiskDone(pub(crate) Done);
 
 impl DiskOp {
     /// Performs the operation. Blocks.
@@ -130,7 +132,7 @@ impl DiskDone {
 }
 
 #[derive(Debug)]
-pub(super) enum Op {
+pub(crate) enum Op {
     State {
         store: HardStateStore,
         change: StateChange,
@@ -153,7 +155,7 @@ pub(super) enum Op {
 }
 
 #[derive(Debug)]
-pub(super) enum Done {
+pub(crate) enum Done {
     Append {
         append: Append,
         result: io::Result<()>,
@@ -182,18 +184,18 @@ pub(super) enum Done {
 
 /// The actions that the driver has not taken yet.
 #[derive(Debug, Default)]
-pub(super) struct Actions(VecDeque<Action>);
+pub(crate) struct Actions(VecDeque<Action>);
 
 impl Actions {
-    pub(super) fn push(&mut self, action: Action) {
+    pub(crate) fn push(&mut self, action: Action) {
         self.0.push_back(action);
     }
 
-    pub(super) fn start(&mut self, op: Op) {
+    pub(crate) fn start(&mut self, op: Op) {
         self.push(Action::Disk(DiskOp(Box::new(op))));
     }
 
-    pub(super) fn pop(&mut self) -> Option<Action> {
+    pub(crate) fn pop(&mut self) -> Option<Action> {
         self.0.pop_front()
     }
 }

@@ -14,7 +14,7 @@ use crate::limits::{RECENT_BYTES, RECENT_OVERHEAD_BYTES};
 
 /// A change of the log.
 #[derive(Debug)]
-pub(super) enum Op {
+pub(crate) enum Op {
     /// A truncation, reset or index gap.
     Control(Control),
     Entries(Entries),
@@ -22,7 +22,7 @@ pub(super) enum Op {
 
 /// Consecutive entries of one term and kind.
 #[derive(Debug)]
-pub(super) struct Entries {
+pub(crate) struct Entries {
     pub kind: RecordKind,
     pub term: Term,
     pub first: LogIndex,
@@ -33,7 +33,7 @@ pub(super) struct Entries {
 
 impl Entries {
     /// A single entry, such as a no-op or a configuration.
-    pub(super) fn one(kind: RecordKind, term: Term, first: LogIndex, payload: &[u8]) -> Self {
+    pub(crate) fn one(kind: RecordKind, term: Term, first: LogIndex, payload: &[u8]) -> Self {
         let mut payloads = Vec::new();
         encode_payload(&mut payloads, |out| out.extend_from_slice(payload));
         Self {
@@ -45,7 +45,7 @@ impl Entries {
         }
     }
 
-    pub(super) fn run(&self) -> RunRef<'_> {
+    pub(crate) fn run(&self) -> RunRef<'_> {
         RunRef {
             kind: self.kind,
             term: self.term,
@@ -54,7 +54,7 @@ impl Entries {
         }
     }
 
-    pub(super) fn last(&self) -> LogIndex {
+    pub(crate) fn last(&self) -> LogIndex {
         self.first.plus(u64::from(self.count)).previous()
     }
 
@@ -92,13 +92,13 @@ impl Entries {
 }
 
 /// The size of the first `count` encoded `payloads`.
-pub(super) fn offset_after(payloads: &[u8], count: u64) -> usize {
+pub(crate) fn offset_after(payloads: &[u8], count: u64) -> usize {
     let payloads = ticketing_raftlog::payloads(payloads).take(count as usize);
     payloads.map(|it| PAYLOAD_PREFIX_BYTES + it.len()).sum()
 }
 
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(crate) struct Tail {
     keeps_recent: bool,
     // A cache of the most recently written log entries, in index order.
     recent: VecDeque<Entries>,
@@ -113,7 +113,7 @@ pub(super) struct Tail {
 
 impl Tail {
     /// Creates an empty buffer of unwritten log changes. `keeps_recent` also caches recent entries.
-    pub(super) fn new(keeps_recent: bool) -> Self {
+    pub(crate) fn new(keeps_recent: bool) -> Self {
         Self {
             keeps_recent,
             recent: VecDeque::new(),
@@ -126,24 +126,24 @@ impl Tail {
     }
 
     /// Whether no changes are queued.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
     /// The number of log changes waiting to be written.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }
 
     /// Queues a change to the log. `epoch` is passed back to the Raft core after the write, so that
     /// the core can ignore writes issued before a truncation.
-    pub(super) fn push(&mut self, op: Op, epoch: Epoch) {
+    pub(crate) fn push(&mut self, op: Op, epoch: Epoch) {
         self.queue.push_back((op, epoch));
     }
 
     /// Queues a reset of the log to an installed snapshot, and discards all queued changes. The
     /// current batch is discarded too, unless `is_written` says that its write has already started.
-    pub(super) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch, is_written: bool) {
+    pub(crate) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch, is_written: bool) {
         self.queue.clear();
         if !is_written {
             self.writing.clear();
@@ -154,7 +154,7 @@ impl Tail {
     }
 
     /// If the log is about to be replaced by a snapshot, returns that snapshot's last index.
-    pub(super) fn pending_reset(&self) -> Option<LogIndex> {
+    pub(crate) fn pending_reset(&self) -> Option<LogIndex> {
         let next = self.queue.front().and_then(|(op, _)| match op {
             Op::Control(control) => Some(*control),
             Op::Entries(_) => None,
@@ -166,7 +166,7 @@ impl Tail {
     }
 
     /// Whether all queued log writes are certain to fit in the segment files already allocated.
-    pub(super) fn has_space(&self, log: &Log) -> bool {
+    pub(crate) fn has_space(&self, log: &Log) -> bool {
         if self.queue.is_empty() {
             return true;
         }
@@ -181,7 +181,7 @@ impl Tail {
     }
 
     /// Discards all unwritten changes.
-    pub(super) fn discard(&mut self) {
+    pub(crate) fn discard(&mut self) {
         self.queue.clear();
         self.writing.clear();
         self.writing_control = None;
@@ -192,7 +192,7 @@ impl Tail {
     /// # Panics
     /// If the entries do not continue the log. They would get different indexes than on other
     /// nodes.
-    pub(super) fn next_batch(&mut self, log: &Log, buffer: &mut Vec<u8>) -> Option<BatchBuilder> {
+    pub(crate) fn next_batch(&mut self, log: &Log, buffer: &mut Vec<u8>) -> Option<BatchBuilder> {
         let (first, epoch) = self.queue.front()?;
         let mut epoch = *epoch;
         let buffer = std::mem::take(buffer);
@@ -229,7 +229,7 @@ impl Tail {
 
     /// Marks the current batch as written. Returns the batch's epoch, which lets the Raft core
     /// ignore writes that were issued before a truncation.
-    pub(super) fn written(&mut self) -> Epoch {
+    pub(crate) fn written(&mut self) -> Epoch {
         match self.writing_control.take() {
             Some(Control::Truncate { from, .. }) => self.drop_recent(from),
             Some(Control::Reset { .. } | Control::Gap { .. }) => self.drop_recent(LogIndex(0)),
@@ -268,7 +268,7 @@ impl Tail {
 
     /// The first log index that a pending truncation or reset will discard. From this index on, the
     /// entries on disk are stale.
-    pub(super) fn stale_from(&self) -> LogIndex {
+    pub(crate) fn stale_from(&self) -> LogIndex {
         let queued = self.queue.iter().filter_map(|(op, _)| match op {
             Op::Control(control) => Some(*control),
             Op::Entries(_) => None,
@@ -321,12 +321,12 @@ impl Tail {
     }
 
     /// Whether the record that discards the log after a snapshot install is still unwritten.
-    pub(super) fn is_resetting(&self) -> bool {
+    pub(crate) fn is_resetting(&self) -> bool {
         self.stale_from() == LogIndex(0)
     }
 
     /// Returns contiguous records of `first..=last`, if `first` is in memory.
-    pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<RunRef<'_>> {
+    pub(crate) fn held(&self, first: LogIndex, last: LogIndex) -> Option<RunRef<'_>> {
         let (entries, last_valid) = self.find_run(first)?;
         let end = entries.offset_of(last.min(last_valid).next());
         let payloads = &entries.payloads[entries.offset_of(first)..end];
@@ -338,7 +338,7 @@ impl Tail {
     }
 
     /// Returns these entries without a copy, if they were appended together and are still in memory.
-    pub(super) fn whole_run(&self, first: LogIndex, count: u32) -> Option<Bytes> {
+    pub(crate) fn whole_run(&self, first: LogIndex, count: u32) -> Option<Bytes> {
         let (entries, last_valid) = self.find_run(first)?;
         let is_whole = (entries.first, entries.count, entries.last()) == (first, count, last_valid);
         is_whole.then(|| entries.payloads.clone())
@@ -346,7 +346,7 @@ impl Tail {
 
     /// Calls `each` for `count` entries starting at `first`, from memory or the file. Returns
     /// `false` if any is missing or damaged.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         log: &Log,
         first: LogIndex,

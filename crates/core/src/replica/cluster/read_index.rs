@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use ticketing_raftlog::LogIndex;
 use ticketing_raftlog::raft::Input;
 
-use super::dispatch::Dispatcher;
 use crate::channels::messages::FromReplica;
+use crate::replica::dispatch::Dispatcher;
 
 #[derive(Debug, Default)]
-pub(super) struct ReadIndex {
+pub(crate) struct ReadIndex {
     last_id: u64,
     // Requests that wait for a majority, by the ID given to the Raft core.
     pending: BTreeMap<u64, Read>,
@@ -25,7 +25,7 @@ struct Read {
 
 impl ReadIndex {
     /// Registers a shard's request and returns the input that starts it.
-    pub(super) fn begin(&mut self, shard: u16, request: u64) -> Input {
+    pub(crate) fn begin(&mut self, shard: u16, request: u64) -> Input {
         self.last_id += 1;
         self.pending.insert(self.last_id, Read { shard, request });
         Input::ReadIndex {
@@ -33,12 +33,12 @@ impl ReadIndex {
         }
     }
 
-    pub(super) fn confirmed(&mut self, id: u64, index: LogIndex) {
+    pub(crate) fn confirmed(&mut self, id: u64, index: LogIndex) {
         self.confirmed
             .extend(self.pending.remove(&id).map(|read| (index, read)));
     }
 
-    pub(super) fn failed(&mut self, id: u64, dispatcher: &mut Dispatcher) {
+    pub(crate) fn failed(&mut self, id: u64, dispatcher: &mut Dispatcher) {
         if let Some(read) = self.pending.remove(&id) {
             read.reply(false, dispatcher);
         }
