@@ -17,6 +17,7 @@ mod world;
 
 pub use checkers::{Coverage, Failure};
 pub use cluster::sim::{Outcome, run};
+pub use lockstep::loads::{Load, Tally};
 pub use lockstep::{Lockstep, Meter, Part};
 pub use mutants::{MUTANTS, Mutant};
 pub use plan::Focus;

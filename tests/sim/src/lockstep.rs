@@ -2,25 +2,31 @@
 //! executes the same instructions. The cost benchmark measures it.
 
 pub mod flood;
+pub mod loads;
+
+use std::sync::mpsc::sync_channel;
+use std::task::{Context, Waker};
 
 use ticketing_core::auth::credentials::Login;
+use ticketing_core::channels::inspect::{RoomEdit, ShardQuery};
+use ticketing_core::channels::messages::ToShard;
 use ticketing_core::limits::{SEGMENT_BYTES, STATE_HASH_EVERY};
-use ticketing_core::locks::TableLimits;
+use ticketing_core::locks::{TableLimits, key_hash, shard_of};
 use ticketing_core::peers;
 use ticketing_core::replica::{self, ScrubPolicy, SnapshotPolicy};
-use ticketing_core::shard::{Action, ConnectionId, Event, Shard, ShardLimits};
-use ticketing_protocol::{ParsedReply, Reply, Request, parse_reply};
+use ticketing_core::rooms::{Header, Settings};
+use ticketing_core::shard::{Action, Event, Shard, ShardLimits};
+use ticketing_protocol::extension::SigningKey;
 use ticketing_raftlog::Durability;
 
+use self::loads::{CONNECTIONS, Client, Load, ROOM, ROOM_ID, Tally};
 use crate::host::{Host, Process, host_at};
-use crate::plan::{Focus, Plan, SECOND};
+use crate::plan::{Focus, MS, Plan, SECOND};
 use crate::world::clock::Clock;
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 const NODES: usize = 3;
-const CONNECTIONS: usize = 8;
-const TASKS: usize = CONNECTIONS * 128;
 /// The virtual time between two turns of an executor.
 const TURN_US: Us = 250;
 
@@ -39,7 +45,7 @@ pub type Meter<'a> = &'a mut dyn FnMut(Part, &mut dyn FnMut());
 /// A node, and one of its peer connections.
 type End = (usize, peers::ConnectionId);
 
-/// A cluster, and clients whose tasks each acquire and release their own key in a loop.
+/// A cluster, and clients that send a [`Load`].
 pub struct Lockstep {
     hosts: Vec<Host>,
     /// The sending and the receiving end, for both directions of each connection.
@@ -47,15 +53,8 @@ pub struct Lockstep {
     leader: Option<usize>,
     clients: Vec<Client>,
     now_us: Us,
-    pairs: u64,
-}
-
-struct Client {
-    shard: usize,
-    id: ConnectionId,
-    unsent: Vec<u8>,
-    /// The task of each request so far. A request's ID is its position, from 1.
-    tasks: Vec<usize>,
+    holders: usize,
+    tally: Tally,
 }
 
 impl Lockstep {
@@ -95,7 +94,8 @@ impl Lockstep {
             leader: None,
             clients: Vec::new(),
             now_us: 0,
-            pairs: 0,
+            holders: 0,
+            tally: Tally::default(),
         };
         let leader = loop {
             this.turn(&mut |_, work| work());
@@ -108,34 +108,61 @@ impl Lockstep {
     }
 
     /// Starts a cluster and connects its clients.
-    pub fn new(shards: usize) -> Self {
+    pub fn new(load: Load, shards: usize) -> Self {
         let mut this = Self::start(shards, &mut Rng::new(0), |_| {});
         let leader = this.leader.expect("a leader");
+        if load == Load::RoomPolls {
+            this.create_room(leader);
+        }
         for number in 0..CONNECTIONS {
             let (now_us, shard) = (this.now_us, number % shards);
             let server = &mut this.process(leader).shards[shard];
             assert!(server.admit_connection());
-            let mut client = Client {
-                shard,
-                id: server.connect(now_us, None, Login::default()),
-                unsent: Vec::new(),
-                tasks: Vec::new(),
-            };
-            for task in (number..TASKS).step_by(CONNECTIONS) {
-                client.send(task, None);
-            }
-            this.clients.push(client);
+            let id = server.connect(now_us, None, Login::default());
+            this.clients.push(Client::new(load, number, shard, id));
         }
+        while this.tally.preloaded < load.preloaded() {
+            this.turn(&mut |_, work| work());
+        }
+        this.clients.iter_mut().for_each(Client::start_tasks);
         this
     }
 
-    /// Completes at least `pairs` acquire/release pairs, and returns how many.
-    pub fn run(&mut self, pairs: u64, meter: Meter<'_>) -> u64 {
-        self.pairs = 0;
-        while self.pairs < pairs {
+    /// Completes at least this many operations.
+    pub fn run(&mut self, operations: u64, meter: Meter<'_>) -> Tally {
+        self.tally = Tally::default();
+        while self.tally.operations < operations {
             self.turn(meter);
         }
-        self.pairs
+        self.tally
+    }
+
+    fn create_room(&mut self, leader: usize) {
+        // The shards learn in their next turn that the leader is ready.
+        self.turn(&mut |_, work| work());
+        let settings = Settings {
+            is_paused: true,
+            ..Settings::new(600)
+        };
+        let header = Header::new(ROOM_ID, SigningKey([1; 32]), settings);
+        let (process, (reply, result)) = (self.process(leader), sync_channel(1));
+        let shard = shard_of(
+            key_hash(process.key_seed, ROOM.as_bytes()),
+            process.shards.len(),
+        );
+        let query = ToShard::ShardQuery(ShardQuery::EditRoom {
+            name: ROOM.to_owned(),
+            edit: Box::new(RoomEdit::Create(header)),
+            reply,
+        });
+        assert!(
+            process.to_shards[usize::from(shard)]
+                .try_send(query)
+                .is_ok()
+        );
+        while result.try_recv().is_err() {
+            self.turn(&mut |_, work| work());
+        }
     }
 
     fn process(&mut self, node: usize) -> &mut Process {
@@ -151,10 +178,23 @@ impl Lockstep {
                 false => [Part::Followers; 2],
             };
             for shard in 0..self.process(node).shards.len() {
-                self.shard_turn(node, shard, &mut |work| meter(shards, work));
+                if self.wakes(node, shard) {
+                    self.shard_turn(node, shard, &mut |work| meter(shards, work));
+                }
             }
             self.replica_turn(node, &mut |work| meter(replica, work));
         }
+    }
+
+    /// As in production, an idle shard takes no turn. Idle turns would hide the cost of a lock handoff.
+    fn wakes(&mut self, node: usize, shard: usize) -> bool {
+        let is_sending = |it: &Client| it.shard == shard && !it.unsent.is_empty();
+        let has_input = self.leader == Some(node) && self.clients.iter().any(is_sending);
+        let (now_ms, process) = (self.now_us / MS, self.process(node));
+        let deadline_ms = process.shards[shard].next_deadline_ms();
+        let doorbell = &process.executors[shard].doorbell;
+        let rung = doorbell.poll_rung(&mut Context::from_waker(Waker::noop()));
+        rung.is_ready() || has_input || deadline_ms.is_some_and(|it| it <= now_ms)
     }
 
     fn shard_turn(&mut self, node: usize, index: usize, meter: &mut dyn FnMut(&mut dyn FnMut())) {
@@ -176,7 +216,7 @@ impl Lockstep {
         while let Some(action) = shard.poll_action() {
             let Action::Write(id) = action else { continue };
             let client = clients.iter_mut().find(|it| it.id == id).expect("a client");
-            self.pairs += client.receive(shard.output(id));
+            client.receive(shard.output(id), &mut self.holders, &mut self.tally);
             meter(&mut || handle(shard, Event::Written(id, shard.output(id).len())));
         }
     }
@@ -219,45 +259,5 @@ impl Lockstep {
                 self.process(node).peers().connected(now.us, id);
             }
         }
-    }
-}
-
-impl Client {
-    /// Releases the task's `token`, or acquires its key.
-    fn send(&mut self, task: usize, token: Option<u64>) {
-        self.tasks.push(task);
-        let (request_id, key) = (self.tasks.len() as u64, format!("worker/{task}"));
-        let key = key.as_bytes();
-        let request = match token {
-            Some(token) => Request::Release {
-                request_id,
-                token,
-                key,
-            },
-            None => Request::Acquire {
-                request_id,
-                wait_s: 30,
-                lease_s: 30,
-                key,
-            },
-        };
-        request.encode(&mut self.unsent);
-    }
-
-    /// Returns the number of pairs that the replies complete.
-    fn receive(&mut self, mut bytes: &[u8]) -> u64 {
-        let mut pairs = 0;
-        while let ParsedReply::Frame { reply, consumed } = parse_reply(bytes) {
-            bytes = &bytes[consumed..];
-            let (request_id, token) = match reply {
-                Reply::Acquired { request_id, token } => (request_id, Some(token)),
-                Reply::Released { request_id } => (request_id, None),
-                Reply::Leader { .. } => continue,
-                other => panic!("unexpected {other:?}"),
-            };
-            pairs += u64::from(token.is_none());
-            self.send(self.tasks[request_id as usize - 1], token);
-        }
-        pairs
     }
 }
