@@ -248,8 +248,18 @@ pub struct StateLayout {
     pub known_commit: u64,
 }
 
-/// The peers file's zero-padded header block. The body follows: peer records, then the ids of
-/// removed nodes.
+/// A peer's standing refusal of this node, in the peers file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
+#[repr(C)]
+pub(crate) struct RefusalRecord {
+    pub node_id: [u8; 16],
+    pub reason: u8,
+    /// 1 if this node refuses that peer too.
+    pub is_mutual: u8,
+}
+
+/// The peers file's zero-padded header block. The body follows: peer records, the ids of removed
+/// nodes, then refusal records.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct PeersLayout {

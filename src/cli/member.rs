@@ -1,10 +1,12 @@
-//! `ticketing member`, `transfer-leader`, `drain` and `accept-data-loss`.
+//! `ticketing member`, `transfer-leader`, `drain`, `accept-data-loss` and `clear-refusals`.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ticketing_core::address::Address;
 use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
-use ticketing_raftlog::NodeId;
+use ticketing_raftlog::{DataDir, NodeId};
 
 use super::admin::{Nodes, execute, leader_or_any};
 use super::output::Format;
@@ -97,6 +99,29 @@ pub(super) struct AcceptDataLoss {
     /// node has run for that long, so that the lost grants have expired.
     #[arg(long, value_name = "DURATION", default_value = "250s", value_parser = ticketing_console::args::values::lease())]
     longest_lease: Duration,
+}
+
+/// Make a stopped node forget that peers refused it for lost state.
+///
+/// Use this only if the refusing peer had the wrong data, and has been stopped for good for 250 s.
+/// If this node did lose data, a key can get two holders.
+#[derive(Debug, clap::Args)]
+pub(super) struct ClearRefusals {
+    /// The data directory.
+    dir: PathBuf,
+}
+
+pub(super) fn clear_refusals(ClearRefusals { dir }: &ClearRefusals) -> Result<(), Failure> {
+    // The node could not read a file that another user has replaced.
+    if let Ok(owner) = dir.join("peers").metadata().map(|it| it.uid())
+        && owner != rustix::process::geteuid().as_raw()
+    {
+        let remedy = format!("run this command as the node's user, with sudo -u '#{owner}'");
+        return Err(Failure::at(dir, remedy));
+    }
+    let count = DataDir::clear_refusals(dir).map_err(Failure::failed)?;
+    outln!("refusals cleared: {count}");
+    Ok(())
 }
 
 pub(super) fn run(command: &Command) -> Result<(), Failure> {

@@ -79,6 +79,7 @@ enum Command {
     TransferLeader(member::TransferLeader),
     Drain(member::Drain),
     AcceptDataLoss(member::AcceptDataLoss),
+    ClearRefusals(member::ClearRefusals),
     #[command(subcommand)]
     Log(log::Command),
     Completions(help::Completions),
@@ -207,6 +208,7 @@ pub fn run() -> ExitCode {
         Command::TransferLeader(args) => member::transfer(&args),
         Command::Drain(args) => member::drain(&args),
         Command::AcceptDataLoss(args) => member::accept_data_loss(&args),
+        Command::ClearRefusals(args) => member::clear_refusals(&args),
         Command::Log(command) => log::run(&command),
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
         Command::Man(args) => help::man(&args, Cli::command()),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use ticketing_harness::process::{EXIT_DATA_DIR, copy_dir};
+use ticketing_harness::process::copy_dir;
 use ticketing_harness::{Cluster, Result, Signal, secs, wait_for};
 use ticketing_protocol::Reply;
 
@@ -121,7 +121,7 @@ fn faulty_peers_do_not_retire_a_healthy_node() -> Result {
     restore(&mut cluster, &[1, 2], "original")?;
     assert_held(&cluster, "seat", token)?;
     cluster.wait_until("the refusals are lifted", || {
-        !refusals(&cluster, 0).exists()
+        !has_saved_refusal(&cluster, 0)
     })
 }
 
@@ -174,7 +174,7 @@ fn wiped_node_does_not_refuse_a_peer_that_got_its_data_back() -> Result {
     wait_refusals_saved(&cluster, &[1, 2])?;
     wait_connected(&cluster, 2, &[1])?;
     // A deleted record of a refusal comes back.
-    fs::remove_file(refusals(&cluster, 2)).expect("remove the file");
+    fs::remove_file(data_dir(&cluster, 2).join("peers")).expect("remove the file");
     wait_refusals_saved(&cluster, &[2])?;
     cluster.kill(1)?;
     restore(&mut cluster, &[1], "current")?;
@@ -184,12 +184,28 @@ fn wiped_node_does_not_refuse_a_peer_that_got_its_data_back() -> Result {
 }
 
 #[test]
-fn damaged_refusals_file_prevents_startup() -> Result {
+fn operator_clears_the_refusals_of_stopped_nodes() -> Result {
     let mut cluster = Cluster::create()?;
-    fs::write(refusals(&cluster, 0), "?").expect("write the file");
-    cluster.spawn(0)?;
-    assert_eq!(cluster.wait_exit(0)?.code(), Some(EXIT_DATA_DIR));
-    assert!(cluster.log(0).contains("refusals: the file is damaged"));
+    cluster.bootstrap()?;
+    back_up(&cluster, &[1, 2], "old")?;
+    cluster.start_all()?;
+    wait_connected(&cluster, 0, &[1, 2])?;
+    kill(&mut cluster, &[1, 2])?;
+    restore(&mut cluster, &[1, 2], "old")?;
+    wait_refusals_saved(&cluster, &[1, 2])?;
+    cluster.kill(0)?;
+    for slot in [1, 2] {
+        let dir = data_dir(&cluster, slot);
+        let clear = ["clear-refusals", dir.to_str().unwrap()];
+        let error = cluster.command(&clear).unwrap_err();
+        assert!(error.contains("in use"), "{error}");
+        cluster.kill(slot)?;
+        assert_eq!(cluster.command(&clear)?.trim(), "refusals cleared: 1");
+        let peers = fs::read(dir.join("peers")).unwrap();
+        assert_eq!(peers.len(), 4096 + 2 * 80, "the peers' histories must stay");
+        cluster.start_node(slot)?;
+    }
+    hold(&cluster, "seat");
     Ok(())
 }
 
@@ -201,8 +217,10 @@ pub fn data_dir(cluster: &Cluster, slot: usize) -> PathBuf {
     cluster.node_dir(slot).join("data")
 }
 
-fn refusals(cluster: &Cluster, slot: usize) -> PathBuf {
-    data_dir(cluster, slot).join("refusals")
+fn has_saved_refusal(cluster: &Cluster, slot: usize) -> bool {
+    // Refusals follow the peer records, which byte 48 counts. These tests remove no member.
+    fs::read(data_dir(cluster, slot).join("peers"))
+        .is_ok_and(|bytes| bytes.len() > 4096 + 80 * usize::from(bytes[48]))
 }
 
 pub fn kill(cluster: &mut Cluster, slots: &[usize]) -> Result {
@@ -259,7 +277,7 @@ pub fn wait_progress_saved(cluster: &Cluster, witness: usize, count: usize) -> R
     cluster.wait_until("the witness has saved its peers' progress", || {
         // Each 80-byte record follows the header block, and ends with the peer's durable commit.
         let bytes = fs::read(&peers).unwrap_or_default();
-        let records = bytes.get(4096..).unwrap_or_default().chunks(80);
+        let records = bytes.get(4096..).unwrap_or_default().chunks_exact(80);
         let saved = records.filter_map(|record| record.last_chunk().copied());
         saved
             .filter(|&index| u64::from_le_bytes(index) >= committed)
@@ -276,7 +294,7 @@ fn wait_connected(cluster: &Cluster, slot: usize, peers: &[usize]) -> Result {
 
 fn wait_refusals_saved(cluster: &Cluster, slots: &[usize]) -> Result {
     cluster.wait_until("the refusals are saved", || {
-        slots.iter().all(|&slot| refusals(cluster, slot).exists())
+        slots.iter().all(|&slot| has_saved_refusal(cluster, slot))
     })
 }
 

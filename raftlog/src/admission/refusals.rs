@@ -1,21 +1,19 @@
 //! Decides whether this node must stay out of Raft, or exit, when its peers refuse to admit it.
 
-use super::{Consequence, Reason};
+use super::{Consequence, PeerRegistry, Reason};
+use crate::format::RefusalRecord;
 use crate::limits::{DUPLICATE_PROCESS_RETRY_MS, MAX_REMEMBERED_NODES};
 use crate::raft::Config;
 use crate::types::NodeId;
 
-/// The reasons with [`Consequence::Exit`], most significant first, and their saved names.
-const STANDING: [(Reason, &str); 5] = [
-    (Reason::Replaced, "replaced"),
-    (Reason::IncarnationMismatch, "wiped"),
-    (Reason::StaleStartCounter, "restored"),
-    (Reason::LogLost, "log-lost"),
-    (Reason::Forked, "forked"),
+/// The reasons with [`Consequence::Exit`], most significant first, and their codes on disk.
+const STANDING: [(Reason, u8); 5] = [
+    (Reason::Replaced, 1),
+    (Reason::IncarnationMismatch, 2),
+    (Reason::StaleStartCounter, 3),
+    (Reason::LogLost, 4),
+    (Reason::Forked, 5),
 ];
-
-/// Marks a saved refusal by a peer that this node refuses too.
-const MUTUAL: &str = " mutual";
 
 /// What this node should do after peers have refused its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +36,7 @@ pub struct RefusalTracker {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct ReceivedRefusal {
+pub(super) struct ReceivedRefusal {
     by: NodeId,
     reason: Reason,
     /// Whether the refusal counts toward an exit.
@@ -48,39 +46,23 @@ struct ReceivedRefusal {
 }
 
 impl RefusalTracker {
+    /// Starts with the refusals that were saved in `registry`.
     #[must_use]
-    pub fn new(node_id: NodeId) -> Self {
-        Self {
-            node_id,
-            refusals: Vec::new(),
-        }
+    pub fn new(node_id: NodeId, registry: &PeerRegistry) -> Self {
+        let refusals = registry.refusals.iter().filter_map(decode).collect();
+        Self { node_id, refusals }
     }
 
-    /// Restores the refusals saved by [`RefusalTracker::encode`]. `None` if `text` is invalid.
-    #[must_use]
-    pub fn decode(node_id: NodeId, text: &str) -> Option<Self> {
-        let mut tracker = Self::new(node_id);
-        for line in text.lines() {
-            let mutual = line.strip_suffix(MUTUAL);
-            let (by, name) = mutual.unwrap_or(line).split_once(' ')?;
-            let (reason, _) = STANDING.iter().find(|(_, known)| *known == name)?;
-            tracker.refused(NodeId::parse(by)?, *reason, mutual.is_none(), 0);
-        }
-        Some(tracker)
-    }
-
-    /// The standing refusals, one per line: the peer's node id, the reason, and `mutual` if this
-    /// node refuses that peer too.
-    #[must_use]
-    pub fn encode(&self) -> String {
-        let lines = self.refusals.iter().filter_map(|refusal| {
-            let (_, name) = STANDING
-                .iter()
-                .find(|(reason, _)| *reason == refusal.reason)?;
-            let suffix = if refusal.is_trusted { "" } else { MUTUAL };
-            Some(format!("{} {name}{suffix}\n", refusal.by))
+    /// Copies the standing refusals to `registry`. Returns whether that changed it.
+    pub fn save_to(&self, registry: &mut PeerRegistry) -> bool {
+        let records = self.refusals.iter().filter_map(|refusal| {
+            Some(RefusalRecord {
+                node_id: refusal.by.0,
+                reason: STANDING.iter().find(|it| it.0 == refusal.reason)?.1,
+                is_mutual: u8::from(!refusal.is_trusted),
+            })
         });
-        lines.collect()
+        std::mem::replace(&mut registry.refusals, records.collect()) != registry.refusals
     }
 
     /// A peer that has refused this node for lost state or removal, and has not admitted it since.
@@ -174,6 +156,17 @@ impl RefusalTracker {
     }
 }
 
+/// `None` if the record is invalid.
+pub(super) fn decode(record: &RefusalRecord) -> Option<ReceivedRefusal> {
+    (record.is_mutual <= 1).then_some(ReceivedRefusal {
+        by: NodeId(record.node_id),
+        reason: STANDING.iter().find(|it| it.1 == record.reason)?.0,
+        is_trusted: record.is_mutual == 0,
+        since_ms: 0,
+        last_ms: 0,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -192,11 +185,20 @@ mod tests {
     }
 
     fn refused_by(voters: &[u8], reason: Reason) -> RefusalTracker {
-        let mut tracker = RefusalTracker::new(SELF);
+        let mut tracker = RefusalTracker::new(SELF, &PeerRegistry::default());
         for voter in voters {
             tracker.refused(node(*voter), reason, true, 0);
         }
         tracker
+    }
+
+    fn restart(tracker: &RefusalTracker) -> RefusalTracker {
+        let mut registry = PeerRegistry::default();
+        assert!(tracker.save_to(&mut registry));
+        RefusalTracker::new(
+            SELF,
+            &PeerRegistry::decode(0, 0, &registry.encode()).unwrap(),
+        )
     }
 
     #[test]
@@ -259,14 +261,24 @@ mod tests {
             tracker.refused(node(50), Reason::DuplicateProcess, true, 0);
             tracker.refused(node(50), Reason::NotAMember, true, 0);
             tracker.record_admission(node(1));
-            let mut restarted = RefusalTracker::decode(SELF, &tracker.encode()).unwrap();
+            let mut restarted = restart(&tracker);
             assert_eq!(restarted.standing(), Some((node(50), reason)));
             restarted.record_admission(node(50));
-            assert_eq!((restarted.standing(), &*restarted.encode()), (None, ""));
+            assert_eq!(restarted.standing(), None);
+            assert!(!restarted.save_to(&mut PeerRegistry::default()));
         }
         assert_eq!(refused_by(&[1], Reason::DuplicateProcess).standing(), None);
-        for damaged in ["x", "x wiped", &format!("{} wipe", node(1))] {
-            assert!(RefusalTracker::decode(SELF, damaged).is_none());
+    }
+
+    #[test]
+    fn rejects_invalid_saved_refusals() {
+        let is_valid = |end: &[u8], count| {
+            PeerRegistry::decode(0, 0, &[&[7; 16], end].concat().repeat(count)).is_some()
+        };
+        assert!(is_valid(&[5, 1], MAX_REMEMBERED_NODES));
+        assert!(!is_valid(&[5, 1], MAX_REMEMBERED_NODES + 1));
+        for end in [&[0, 0][..], &[6, 0], &[1, 2], &[1]] {
+            assert!(!is_valid(end, 1), "{end:?}");
         }
     }
 
@@ -274,7 +286,7 @@ mod tests {
     fn peers_that_this_node_refuses_cannot_make_it_exit() {
         let mut tracker = refused_by(&[1], Reason::IncarnationMismatch);
         tracker.refused(node(2), Reason::IncarnationMismatch, false, 0);
-        let restarted = RefusalTracker::decode(SELF, &tracker.encode()).unwrap();
+        let restarted = restart(&tracker);
         assert!(restarted.is_mutual(node(2)) && !restarted.is_mutual(node(1)));
         for tracker in [tracker, restarted, refused_by(&[1, 2], Reason::Forked)] {
             assert_eq!(tracker.outcome(&cluster(2)), Outcome::Continue);

@@ -1,7 +1,7 @@
-//! The peer registry: each peer's last known identity and progress, plus removed nodes.
+//! The peer registry: each peer's last known identity and progress, removed nodes, and refusals.
 
-use super::{Incarnation, PeerIdentity, ProcessId};
-use crate::format::{PeerRecord, read};
+use super::{Incarnation, PeerIdentity, ProcessId, refusals};
+use crate::format::{PeerRecord, RefusalRecord, read};
 use crate::limits::{MAX_REMEMBERED_NODES, MAX_REMOVED_NODES};
 use crate::raft::{Config, EntryId};
 use crate::types::{LogIndex, NodeId, Term};
@@ -72,6 +72,8 @@ pub struct PeerRegistry {
     nodes: Vec<(NodeId, PeerHistory)>,
     /// Nodes removed from the cluster, oldest first.
     removed: Vec<NodeId>,
+    /// The peers' refusals of this node, kept current by [`super::RefusalTracker::save_to`].
+    pub(crate) refusals: Vec<RefusalRecord>,
 }
 
 impl PeerRegistry {
@@ -126,6 +128,12 @@ impl PeerRegistry {
         changed
     }
 
+    /// Whether this registry has a refusal that `other` lacks.
+    #[must_use]
+    pub fn has_refusal_beyond(&self, other: &Self) -> bool {
+        self.refusals.iter().any(|it| !other.refusals.contains(it))
+    }
+
     /// The highest index that any peer is known to have committed.
     pub(crate) fn highest_commit(&self) -> LogIndex {
         let commits = self.nodes.iter().map(|(_, history)| history.committed);
@@ -138,7 +146,7 @@ impl PeerRegistry {
         (self.nodes.len(), self.removed.len())
     }
 
-    /// Encodes one [`PeerRecord`] per peer, followed by the removed nodes' ids.
+    /// Encodes one [`PeerRecord`] per peer, followed by the removed nodes' ids and the refusals.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(body_bytes(self.nodes.len(), self.removed.len()));
@@ -157,6 +165,7 @@ impl PeerRegistry {
         for node in &self.removed {
             bytes.extend_from_slice(&node.0);
         }
+        bytes.extend_from_slice(bytemuck::cast_slice(&self.refusals));
         bytes
     }
 
@@ -164,10 +173,10 @@ impl PeerRegistry {
     /// invalid.
     #[must_use]
     pub fn decode(nodes: usize, removed: usize, bytes: &[u8]) -> Option<Self> {
-        let counts_fit = nodes <= MAX_REMEMBERED_NODES && removed <= MAX_REMOVED_NODES;
-        if !counts_fit || bytes.len() != body_bytes(nodes, removed) {
+        if nodes > MAX_REMEMBERED_NODES || removed > MAX_REMOVED_NODES {
             return None;
         }
+        let (bytes, rest) = bytes.split_at_checked(body_bytes(nodes, removed))?;
         let mut registry = Self::default();
         let (records, ids) = bytes.split_at_checked(nodes * RECORD_BYTES)?;
         for record in records.chunks(RECORD_BYTES) {
@@ -195,7 +204,11 @@ impl PeerRegistry {
             }
             registry.removed.push(node);
         }
-        Some(registry)
+        for record in bytemuck::try_cast_slice(rest).ok()? {
+            refusals::decode(record)?;
+            registry.refusals.push(*record);
+        }
+        (registry.refusals.len() <= MAX_REMEMBERED_NODES).then_some(registry)
     }
 }
 

@@ -129,7 +129,7 @@ fn decode(
         return Err(OpenError::corrupt(path, BLOCK_BYTES as u64, reason));
     }
     PeerRegistry::decode(layout.records as usize, layout.removed as usize, body).ok_or_else(|| {
-        let reason = "peer registry has wrong counts or duplicate nodes";
+        let reason = "peer registry has wrong counts, duplicate nodes or an invalid refusal";
         OpenError::corrupt(path, BLOCK_BYTES as u64, reason)
     })
 }
@@ -137,7 +137,9 @@ fn decode(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admission::{Incarnation, PeerHistory, PeerIdentity, ProcessId};
+    use crate::admission::{
+        Incarnation, PeerHistory, PeerIdentity, ProcessId, Reason, RefusalTracker,
+    };
     use crate::fs::MemFs;
     use crate::raft::Config;
     use crate::types::{LogIndex, Term};
@@ -177,7 +179,7 @@ mod tests {
         file.registry
     }
 
-    /// A registry with a known peer and a removed node.
+    /// A registry with a known peer, a removed node and a refusal.
     fn registry() -> PeerRegistry {
         let mut known = history(node(2), 3);
         known.record_ack(Term(1), LogIndex(20));
@@ -185,6 +187,9 @@ mod tests {
         let mut registry = PeerRegistry::default();
         registry.remember(&members(), node(2), known);
         registry.committed(&members(), &Config::new(members().voters(), &[]).unwrap());
+        let mut refusals = RefusalTracker::new(SELF, &registry);
+        refusals.refused(node(3), Reason::LogLost, true, 0);
+        refusals.save_to(&mut registry);
         registry
     }
 

@@ -69,6 +69,20 @@ impl DataDir {
         })
     }
 
+    /// Makes a stopped member forget its peers' refusals, and returns their number. Blocks.
+    ///
+    /// # Errors
+    /// As for [`DataDir::open_member`].
+    pub fn clear_refusals(dir: &Path) -> Result<usize, OpenError> {
+        let (locked, identity) = Self::lock_member(dir, &OpenOptions::default())?;
+        let mut file = PeersFile::open(&locked.fs, dir, identity.cluster_id, identity.node_id)?;
+        let mut registry = file.registry().clone();
+        let cleared = std::mem::take(&mut registry.refusals);
+        file.replace(&registry)
+            .map_err(|e| OpenError::io(dir, "save the peers file", e))?;
+        Ok(cleared.len())
+    }
+
     /// Opens a directory made by [`DataDir::create_member`] and recovers its log. Blocks.
     ///
     /// # Errors

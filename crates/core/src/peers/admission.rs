@@ -126,7 +126,7 @@ impl Peers {
             config: &self.raft.config,
             leads: self.raft.is_leader,
             // Even an unused node remembers who refused it, so that a copy cannot lift the refusal.
-            is_unused: self.raft.term == Term(0) && !self.refusals.is_by(claim.node_id),
+            is_unused: self.raft.term == Term(0) && !self.refusals.is_refused_by(claim.node_id),
             registry: self.store.registry(),
         };
         let history = admission.check(live.as_ref(), claim)?;

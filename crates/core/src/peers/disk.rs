@@ -1,13 +1,13 @@
-//! Saves the peer registry, the refusals and the address table.
+//! Saves the peer registry and the address table.
 
 use std::io;
 use std::path::PathBuf;
 
-use ticketing_raftlog::admission::{PeerHistory, PeerRegistry};
+use ticketing_raftlog::admission::{PeerHistory, PeerRegistry, RefusalTracker};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::PEERS_SAVE_MS;
 use ticketing_raftlog::raft::Config;
-use ticketing_raftlog::{NodeId, PeersFile, Reserve};
+use ticketing_raftlog::{NodeId, PeersFile, Reserve, bug};
 
 use super::Peers;
 use super::connection::{CloseReason, State};
@@ -26,8 +26,6 @@ pub enum DiskOp {
     SaveRegistry(PeersFile, PeerRegistry, Option<Reserve>),
     /// Replaces the address file with these bytes.
     SaveAddresses(Fs, PathBuf, Vec<u8>),
-    /// Replaces the refusals file with this text, or removes it if the text is empty.
-    SaveRefusals(Fs, PathBuf, String),
 }
 
 /// The result of a [`DiskOp`], for [`Peers::disk_done`].
@@ -37,8 +35,6 @@ pub enum DiskDone {
     Registry(io::Result<PeersFile>),
     /// Whether the address file was saved.
     Addresses(io::Result<()>),
-    /// Whether the refusals file now exists.
-    Refusals(io::Result<bool>),
 }
 
 impl DiskOp {
@@ -61,16 +57,6 @@ impl DiskOp {
             Self::SaveAddresses(fs, path, bytes) => {
                 DiskDone::Addresses(fs.replace_synced(&path, &bytes))
             }
-            Self::SaveRefusals(fs, path, text) => {
-                let result = match text.is_empty() {
-                    true => fs
-                        .remove_if_present(&path)
-                        .and_then(|()| fs.sync_dir(path.parent().unwrap_or(&path))),
-                    false if fs.read(&path).is_ok_and(|saved| saved == text.as_bytes()) => Ok(()),
-                    false => fs.replace_synced(&path, text.as_bytes()),
-                };
-                DiskDone::Refusals(result.map(|()| !text.is_empty()))
-            }
         }
     }
 }
@@ -78,9 +64,7 @@ impl DiskOp {
 impl Peers {
     /// Returns the next disk operation to start.
     pub fn poll_disk_op(&mut self) -> Option<DiskOp> {
-        let refusals = self.refusals.poll_save(&self.setup);
-        let registry = refusals.or_else(|| self.store.poll_save(self.now_ms));
-        registry.or_else(|| {
+        self.store.poll_save(self.now_ms).or_else(|| {
             self.addresses
                 .poll_save(&self.setup.fs, &self.setup.data_dir)
         })
@@ -105,7 +89,6 @@ impl Peers {
         self.now_ms = now_us / 1_000;
         match done {
             DiskDone::Addresses(result) => self.addresses.saved(result),
-            DiskDone::Refusals(result) => self.refusals.saved(result),
             DiskDone::Registry(Err(error)) if !is_full(&error) => {
                 return Err(disk_error(&error, "saving the peers file"));
             }
@@ -126,8 +109,8 @@ impl Peers {
 
 /// The current peer registry and the schedule for saving it.
 ///
-/// Identities and removals are saved at once. Progress is saved at least [`PEERS_SAVE_MS`] later, to
-/// keep the file off the replication path.
+/// Identities, removals and refusals are saved at once. Progress is saved at least
+/// [`PEERS_SAVE_MS`] later, to keep the file off the replication path.
 pub(super) struct RegistryStore {
     registry: PeerRegistry,
     file: PeersFile,
@@ -196,6 +179,16 @@ impl RegistryStore {
         }
     }
 
+    pub(super) fn record_refusals(&mut self, refusals: &RefusalTracker, now_ms: u64) {
+        if !bug::ForgetsRefusals.injected() && refusals.save_to(&mut self.registry) {
+            self.due_ms = Some(now_ms);
+        }
+    }
+
+    fn has_unsaved_refusal(&self) -> bool {
+        self.registry.has_refusal_beyond(self.file.registry())
+    }
+
     pub(super) fn was_removed(&self, node: NodeId) -> Option<bool> {
         let removed = self.registry.was_removed(node);
         (removed == self.file.registry().was_removed(node)).then_some(removed)
@@ -219,7 +212,7 @@ impl RegistryStore {
             None,
         );
         // A handshake may use the reserved space, because the cluster may need the peer for a quorum.
-        let reserve = for_handshake.then(|| self.reserve.clone());
+        let reserve = (for_handshake || self.has_unsaved_refusal()).then(|| self.reserve.clone());
         Some(DiskOp::SaveRegistry(
             self.file.clone(),
             self.registry.clone(),
@@ -237,6 +230,9 @@ impl RegistryStore {
         let Err(error) = result.map(|file| self.file = file) else {
             return Ok(());
         };
+        if self.has_unsaved_refusal() {
+            tracing::error!("cannot save a peer's refusal: {error}; do not restart this node");
+        }
         tracing::debug!("saving the peers file failed: {error}; retrying");
         self.due_ms.get_or_insert(now_ms + PEERS_SAVE_MS);
         match save {

@@ -32,9 +32,10 @@ pub use disk::{DiskDone, DiskOp};
 pub use health::{OwnHealth, Profile, Setting};
 pub use network::{Action, ConnectionId};
 pub use quarantine::Quarantine;
-use quarantine::Refusals;
 pub use received::Received;
-use ticketing_raftlog::admission::{Incarnation, PeerHistory, ProcessId, StartHistory};
+use ticketing_raftlog::admission::{
+    Incarnation, PeerHistory, ProcessId, RefusalTracker, StartHistory,
+};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
@@ -44,7 +45,6 @@ use crate::address::Address;
 use crate::auth::shared::Shared;
 use crate::auth::token::AuthTokens;
 use crate::channels::Doorbell;
-use crate::fatal::FatalError;
 use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES};
 
 /// How long a dial by name may take to try all of the name's IP addresses.
@@ -75,7 +75,7 @@ pub struct Setup {
     pub client_address: Address,
     /// The configured peer addresses in slot order.
     pub dial: Vec<Address>,
-    /// The data directory, where the address table and refusals are saved.
+    /// The data directory, where the address table is saved.
     pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
     pub tokens: Shared<AuthTokens>,
@@ -128,7 +128,7 @@ pub struct Peers {
     setup: Setup,
     raft: RaftState,
     store: RegistryStore,
-    refusals: Refusals,
+    refusals: RefusalTracker,
     token_offsets: BTreeMap<Term, u64>,
     // Some address has not been tried since the process started.
     is_starting: bool,
@@ -156,19 +156,16 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Reads the saved refusals and address table, which blocks, and starts dialing.
-    ///
-    /// # Errors
-    /// The refusals file exists but cannot be read.
+    /// Reads the saved address table, which blocks, and starts dialing.
     pub fn new(
         now_us: u64,
         setup: Setup,
         raft: RaftState,
         file: PeersFile,
         reserve: Reserve,
-    ) -> Result<Self, FatalError> {
+    ) -> Self {
         let mut peers = Self {
-            refusals: Refusals::load(&setup)?,
+            refusals: RefusalTracker::new(setup.node_id, file.registry()),
             token_offsets: BTreeMap::new(),
             is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
@@ -192,7 +189,7 @@ impl Peers {
             health: OwnHealth::default(),
         };
         peers.dial();
-        Ok(peers)
+        peers
     }
 
     /// Runs the timers that are due.

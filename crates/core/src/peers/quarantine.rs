@@ -4,18 +4,10 @@
 //! nodes could form a majority among themselves. So the node itself stays out while any peer's
 //! refusal stands, also after a restart and after that peer has gone.
 
-use std::io;
-use std::path::PathBuf;
-
-use ticketing_raftlog::admission::{AdmissionError, Outcome, PeerIdentity, Reason, RefusalTracker};
+use ticketing_raftlog::admission::{AdmissionError, Outcome, PeerIdentity, Reason};
 use ticketing_raftlog::{NodeId, Term, bug};
 
-use crate::fatal::{Fatal, FatalError};
-
-use super::{DiskOp, Event, Peers, Setup};
-
-/// File name in the data directory.
-const REFUSALS_FILE: &str = "refusals";
+use super::{Event, Peers};
 
 /// Why this node neither votes nor accepts entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,74 +20,11 @@ pub enum Quarantine {
     Unused,
 }
 
-/// The peers' refusals of this node, and their file.
-pub(super) struct Refusals {
-    tracker: RefusalTracker,
-    path: PathBuf,
-    has_file: bool,
-    is_dirty: bool,
-    is_saving: bool,
-}
-
-impl Refusals {
-    pub(super) fn load(setup: &Setup) -> Result<Self, FatalError> {
-        let path = setup.data_dir.join(REFUSALS_FILE);
-        let unreadable = |cause: &dyn std::fmt::Display| {
-            Fatal::DataDir.error(format_args!(
-                "{}: {cause}; the file records that a peer refused this node for lost state, so \
-                 replace this node",
-                path.display()
-            ))
-        };
-        let saved = match setup.fs.read(&path) {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-            Err(error) => return Err(unreadable(&error)),
-        };
-        let tracker = RefusalTracker::decode(setup.node_id, &saved);
-        Ok(Self {
-            tracker: tracker.ok_or_else(|| unreadable(&"the file is damaged"))?,
-            path,
-            has_file: !saved.is_empty(),
-            is_dirty: false,
-            is_saving: false,
-        })
-    }
-
-    pub(super) fn is_by(&self, peer: NodeId) -> bool {
-        self.tracker.is_refused_by(peer)
-    }
-
-    /// A standing refusal is compared with the file whenever it is repeated, in case the file has
-    /// been deleted.
-    pub(super) fn poll_save(&mut self, setup: &Setup) -> Option<DiskOp> {
-        if self.is_saving || !std::mem::take(&mut self.is_dirty) {
-            return None;
-        }
-        let text = self.tracker.encode();
-        self.is_saving = (self.has_file || !text.is_empty()) && !bug::ForgetsRefusals.injected();
-        self.is_saving
-            .then(|| DiskOp::SaveRefusals(setup.fs.clone(), self.path.clone(), text))
-    }
-
-    /// After a failure, the next handshake retries the save.
-    pub(super) fn saved(&mut self, result: io::Result<bool>) {
-        self.is_saving = false;
-        match result {
-            Ok(has_file) => self.has_file = has_file,
-            Err(error) => tracing::error!(
-                "cannot save {}: {error}; do not restart this node",
-                self.path.display()
-            ),
-        }
-    }
-}
-
 impl Peers {
     /// Why this node must stay out of Raft, if it must.
     #[must_use]
     pub fn quarantine(&self) -> Option<Quarantine> {
-        let refusal = self.refusals.tracker.standing();
+        let refusal = self.refusals.standing();
         if let Some((by, reason)) = refusal.filter(|_| !bug::OutvotesRefusal.injected()) {
             return Some(Quarantine::Refused(by, reason));
         }
@@ -111,7 +40,7 @@ impl Peers {
     /// Whether `peer` and this node refuse each other.
     #[must_use]
     pub fn is_refusal_mutual(&self, peer: NodeId) -> bool {
-        self.refusals.tracker.is_mutual(peer)
+        self.refusals.is_mutual(peer)
     }
 
     /// The other voters to which this node has no connection.
@@ -123,7 +52,7 @@ impl Peers {
     /// Whether enough voters have refused this node that it must exit.
     #[must_use]
     pub fn refusal_outcome(&self) -> Outcome {
-        self.refusals.tracker.outcome(&self.raft.config)
+        self.refusals.outcome(&self.raft.config)
     }
 
     /// Ends [`Quarantine::Starting`] once every address has been tried.
@@ -136,8 +65,8 @@ impl Peers {
 
     /// Records that the peer and this node have admitted each other.
     pub(super) fn admitted_by(&mut self, peer: NodeId) {
-        self.refusals.tracker.record_admission(peer);
-        self.refusals.is_dirty = true;
+        self.refusals.record_admission(peer);
+        self.store.record_refusals(&self.refusals, self.now_ms);
         self.setup.doorbell.ring();
     }
 
@@ -158,9 +87,9 @@ impl Peers {
             Err(_) => false,
         };
         self.store.ensure_saved(claim.node_id);
-        let tracker = &mut self.refusals.tracker;
-        tracker.refused(claim.node_id, reason, is_trusted, self.now_ms);
-        self.refusals.is_dirty = true;
+        self.refusals
+            .refused(claim.node_id, reason, is_trusted, self.now_ms);
+        self.store.record_refusals(&self.refusals, self.now_ms);
         self.push(Event::Rejected);
     }
 }

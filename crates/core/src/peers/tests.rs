@@ -67,7 +67,7 @@ fn node(slot: u8, starts: u8) -> Peers {
         tail_uncertain: false,
         durable_commit: EntryId::default(),
     };
-    Peers::new(0, setup, raft, file, reserve).unwrap()
+    Peers::new(0, setup, raft, file, reserve)
 }
 
 /// Moves as many bytes as `to` will read, `step` at a time.
@@ -253,6 +253,26 @@ fn a_failed_save_admits_no_peer() {
         let result = peers.disk_done(0, DiskDone::Registry(Err(error.into())));
         assert_eq!((result.is_err(), verdict(&peers, id)), (is_fatal, None));
     }
+}
+
+#[test]
+fn a_refusal_is_saved_at_once_and_retried_on_a_full_disk() {
+    let mut peers = node(0, 1);
+    peers.save_again();
+    let running = peers.poll_disk_op().unwrap();
+    peers.refusals.refused(NODES[1], Reason::LogLost, true, 0);
+    peers.store.record_refusals(&peers.refusals, 0);
+    peers.disk_done(0, running.run()).unwrap();
+    let Some(DiskOp::SaveRegistry(.., reserve)) = peers.poll_disk_op() else {
+        panic!("the running save did not include the refusal");
+    };
+    assert!(reserve.is_some());
+    let full = DiskDone::Registry(Err(ErrorKind::StorageFull.into()));
+    peers.disk_done(0, full).unwrap();
+    peers.tick(PEERS_SAVE_MS * 1_000);
+    save(&mut peers);
+    let restarted = RefusalTracker::new(NODES[0], peers.saved_file().unwrap().registry());
+    assert!(restarted.is_refused_by(NODES[1]));
 }
 
 #[test]

@@ -143,7 +143,7 @@ impl Cluster {
                 raft_state(&core),
                 setup.file,
                 log.reserve(),
-            )?,
+            ),
             reads: ReadIndex::default(),
             snapshot_sender,
             snapshot_receiver: SnapshotReceiver::default(),
