@@ -454,9 +454,7 @@ impl OpenOptions {
 pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -> io::Result<()> {
     let segment = Segment::create(spec)?;
     let batch = first_batch(spec, first_index, term);
-    segment
-        .file()
-        .write_at(&batch, SEGMENT_HEADER_BYTES as u64)?;
+    segment.write_at(&batch, SEGMENT_HEADER_BYTES as u64)?;
     segment.file().sync()
 }
 

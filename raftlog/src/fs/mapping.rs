@@ -2,15 +2,13 @@
 #![allow(unsafe_code)]
 
 use std::io;
-use std::ops::Range;
-use std::ptr::NonNull;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use memmap2::Mmap;
 
 /// A shared, read-only mapping of a segment file.
 ///
-/// No byte may change while a slice refers to it. [`crate::Segment`] ensures that:
+/// No byte of an OS file may change while a slice refers to it. [`crate::Segment`] ensures that:
 /// - The file's size is fixed.
 /// - Slices end at the written offset. The holder of the directory lock writes each byte once,
 ///   before that offset passes it. Only recovery sees the entire file, and it does not write while
@@ -35,47 +33,66 @@ impl Mapping {
     pub(crate) fn prefix(&self, bytes: usize) -> &[u8] {
         match self {
             Self::Os(map) => &map[..bytes],
-            Self::Memory(pages) => pages.get(0..bytes),
+            Self::Memory(pages) => pages.lend(bytes),
         }
     }
 }
 
-/// The page cache of an in-memory file: a boxed slice that can be written while it is mapped.
-#[derive(Debug)]
-pub(crate) struct Pages(NonNull<[u8]>);
+/// The page cache of an in-memory file. It can be written while it is mapped, in any order: a write
+/// to bytes that a slice may refer to goes to a copy, which later slices see.
+#[derive(Debug, Default)]
+pub(crate) struct Pages(Mutex<Buffers>);
 
-// SAFETY: `Pages` owns its allocation.
-unsafe impl Send for Pages {}
-// SAFETY: every access either holds the mutex of `MemFs` or follows the rules of `Mapping`.
-unsafe impl Sync for Pages {}
+#[derive(Debug, Default)]
+struct Buffers {
+    /// Never resized or mutably dereferenced, which would invalidate the slices.
+    current: Vec<u8>,
+    /// Slices may refer to this many bytes at the start of `current`.
+    lent_bytes: usize,
+    /// Earlier buffers that slices may refer to. The first write without a mapping frees them.
+    replaced: Vec<Vec<u8>>,
+}
 
 impl Pages {
     pub(super) fn new(bytes: Vec<u8>) -> Arc<Self> {
-        Arc::new(Self(Box::leak(bytes.into_boxed_slice()).into()))
+        let pages = Self::default();
+        pages.lock().current = bytes;
+        Arc::new(pages)
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
+    pub(super) fn read<T>(&self, read: impl FnOnce(&[u8]) -> T) -> T {
+        read(&self.lock().current)
     }
 
-    /// The part of `range` that lies within the allocation.
-    pub(super) fn get(&self, range: Range<usize>) -> &[u8] {
-        let end = range.end.min(self.len());
-        let start = range.start.min(end);
-        // SAFETY: the range is in bounds, and it is not written while the slice lives.
-        unsafe { std::slice::from_raw_parts(self.0.cast().add(start).as_ptr(), end - start) }
+    pub(super) fn write(self: &mut Arc<Self>, at: usize, bytes: &[u8]) {
+        let is_mapped = Arc::get_mut(self).is_none();
+        let buffers = &mut *self.lock();
+        // Also checks the bounds.
+        if buffers.current[at..][..bytes.len()] == *bytes {
+            return;
+        }
+        if !is_mapped {
+            (buffers.lent_bytes, buffers.replaced) = (0, Vec::new());
+        } else if at < buffers.lent_bytes {
+            let copy = buffers.current.clone();
+            let lent = std::mem::replace(&mut buffers.current, copy);
+            buffers.replaced.push(lent);
+            buffers.lent_bytes = 0;
+        }
+        let start = buffers.current.as_mut_ptr();
+        // SAFETY: the range is in bounds and after the lent bytes, and the mutex excludes readers.
+        unsafe { start.add(at).copy_from(bytes.as_ptr(), bytes.len()) }
     }
 
-    pub(super) fn write(&self, at: usize, bytes: &[u8]) {
-        assert!(at <= self.len() && bytes.len() <= self.len() - at);
-        // SAFETY: the range is in bounds, and no slice refers to it.
-        unsafe { std::ptr::copy(bytes.as_ptr(), self.0.cast().add(at).as_ptr(), bytes.len()) }
+    fn lend(&self, bytes: usize) -> &[u8] {
+        let mut buffers = self.lock();
+        assert!(bytes <= buffers.current.len());
+        buffers.lent_bytes = buffers.lent_bytes.max(bytes);
+        // SAFETY: `write` neither changes nor frees lent bytes while `self` is borrowed.
+        unsafe { std::slice::from_raw_parts(buffers.current.as_ptr(), bytes) }
     }
-}
 
-impl Drop for Pages {
-    fn drop(&mut self) {
-        // SAFETY: the pointer came from `Box::leak` in `Pages::new`.
-        drop(unsafe { Box::from_raw(self.0.as_ptr()) });
+    fn lock(&self) -> MutexGuard<'_, Buffers> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -367,12 +367,12 @@ fn trim(fs: &Fs, log_dir: &Path, segments: &[Segment], end: Position) -> io::Res
             let mut at = u64::from(end.offset());
             while at < size {
                 let chunk = zeroes.len().min((size - at) as usize);
-                segment.file().write_at(&zeroes[..chunk], at)?;
+                segment.write_at(&zeroes[..chunk], at)?;
                 at += chunk as u64;
             }
             if end.offset() < segment.segment_bytes() {
                 let marker = end_marker(end, segment.salt);
-                segment.file().write_at(&marker, end.offset().into())?;
+                segment.write_at(&marker, end.offset().into())?;
             }
             segment.file().sync()?;
         }
@@ -403,7 +403,7 @@ fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
             let chunk_end = kept.end.min(at + CHUNK_BYTES as u32);
             // Copy first: the mapping aliases the pages being written.
             let copy = segment.all_bytes()[at as usize..chunk_end as usize].to_vec();
-            segment.file().write_at(&copy, u64::from(at))?;
+            segment.write_at(&copy, u64::from(at))?;
             rewritten += copy.len() as u64;
             at = chunk_end;
         }

@@ -113,9 +113,7 @@ pub(super) fn drop_older(fs: &Fs, log_dir: &Path, restarted: &Segment) -> io::Re
     // may have failed unnoticed before the crash.
     let first = SEGMENT_HEADER_BYTES..SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     let copy = restarted.all_bytes()[first].to_vec();
-    restarted
-        .file()
-        .write_at(&copy, SEGMENT_HEADER_BYTES as u64)?;
+    restarted.write_at(&copy, SEGMENT_HEADER_BYTES as u64)?;
     restarted.file().sync()?;
     let mut older = segment::list(fs, log_dir)?;
     older.retain(|number| *number < restarted.segment_id());

@@ -77,3 +77,37 @@ fn closing_a_file_frees_its_lock_and_space() {
     drop(second);
     fs.write_synced(path, &[1]).unwrap();
 }
+
+#[test]
+fn no_write_or_fault_changes_a_borrowed_slice() {
+    let (disk, path) = (MemFs::new(), Path::new("/a"));
+    disk.fs().replace_synced(path, &[1, 1]).unwrap();
+    let file = disk.fs().open_for_writing(path).unwrap();
+    let map = file.map().unwrap();
+    let first = map.prefix(1);
+    file.write_at(&[2], 1).unwrap();
+    let mut slices = vec![map.prefix(2)];
+    assert_eq!(first.as_ptr(), slices[0].as_ptr(), "an append made a copy");
+    file.write_at(&[3], 1).unwrap();
+    slices.push(map.prefix(2));
+    disk.flip_bit(path, 2);
+    slices.push(map.prefix(2));
+    file.truncate(1).unwrap();
+    slices.push(map.prefix(2));
+    disk.lose_unsynced(|_, _| false);
+    slices.push(map.prefix(2));
+    assert_eq!(slices, [[1, 2], [1, 3], [5, 3], [5, 0], [5, 1]]);
+}
+
+#[test]
+#[should_panic = "may be borrowed"]
+fn a_segment_refuses_to_overwrite_readable_bytes() {
+    let options = crate::OpenOptions {
+        fs: MemFs::new().fs(),
+        segment_bytes: crate::limits::MIN_SEGMENT_BYTES,
+        ..Default::default()
+    };
+    let opened = crate::DataDir::open_single(Path::new("/data"), &options).unwrap();
+    let segment = opened.log.segments().next().unwrap();
+    let _ = segment.write_at(&[0], u64::from(segment.written_bytes()) - 1);
+}

@@ -27,7 +27,7 @@ pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Any I/O error. The log must not be used afterward.
 pub fn write_only(log: &mut Log, write: &PendingWrite) -> io::Result<()> {
-    write.segment.file().write_at(&write.bytes, write.offset)?;
+    write.segment.write_at(&write.bytes, write.offset)?;
     log.written(write);
     Ok(())
 }

@@ -148,7 +148,17 @@ impl Segment {
         &self.path
     }
 
-    /// The file, open for reading and writing.
+    /// Writes through the page cache.
+    ///
+    /// # Panics
+    /// If `offset` is below [`Self::written_bytes`].
+    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let is_unwritten = offset >= self.written_bytes().into();
+        assert!(is_unwritten, "the bytes at offset {offset} may be borrowed");
+        self.file.write_at(bytes, offset)
+    }
+
+    /// The file, for syncs and direct I/O.
     #[must_use]
     pub fn file(&self) -> &File {
         &self.file

@@ -21,7 +21,7 @@ pub(super) struct Inode {
 impl Clone for Inode {
     fn clone(&self) -> Self {
         Self {
-            pages: Pages::new(self.pages.get(0..usize::MAX).to_vec()),
+            pages: Pages::new(self.pages.read(<[u8]>::to_vec)),
             undo: self.undo.clone(),
             ..*self
         }
@@ -48,26 +48,27 @@ impl Inode {
     }
 
     pub fn read(&self, bytes: &mut [u8], at: usize) {
-        let stored = self.pages.get(at..at + bytes.len());
-        bytes[..stored.len()].copy_from_slice(stored);
-        bytes[stored.len()..].fill(0);
+        self.pages.read(|all| {
+            let stored = clip(all, at..at + bytes.len());
+            bytes[..stored.len()].copy_from_slice(stored);
+            bytes[stored.len()..].fill(0);
+        });
     }
 
     pub fn write(&mut self, bytes: &[u8], at: usize) {
         let end = at + bytes.len();
         self.grow_pages(end);
         for block in (at - at % BLOCK_BYTES..end).step_by(BLOCK_BYTES) {
-            let durable = self
-                .pages
-                .get(block..self.synced_size.min(block + BLOCK_BYTES));
-            self.undo.entry(block).or_insert_with(|| durable.to_vec());
+            let synced = block..self.synced_size.min(block + BLOCK_BYTES);
+            let durable = || self.pages.read(|all| clip(all, synced).to_vec());
+            self.undo.entry(block).or_insert_with(durable);
         }
         self.pages.write(at, bytes);
         self.size = self.size.max(end);
     }
 
     pub fn resize(&mut self, size: usize) {
-        let removed = self.pages.get(size..self.size).len();
+        let removed = self.pages.read(|all| clip(all, size..self.size).len());
         if removed > 0 {
             self.write(&vec![0; removed], size);
         }
@@ -106,7 +107,7 @@ impl Inode {
         let (at, mask) = ((bit / 8) as usize, 1 << (bit % 8));
         assert!(at < self.size, "bit {bit} is past the end of the file");
         self.grow_pages(at + 1);
-        let byte = self.pages.get(at..at + 1)[0];
+        let byte = self.pages.read(|all| all[at]);
         self.pages.write(at, &[byte ^ mask]);
         if let Some(durable) = self.undo.get_mut(&(at - at % BLOCK_BYTES)) {
             durable.resize(BLOCK_BYTES, 0);
@@ -115,11 +116,18 @@ impl Inode {
     }
 
     fn grow_pages(&mut self, bytes: usize) {
-        if bytes > self.pages.len() {
+        if bytes > self.pages.read(<[u8]>::len) {
             assert!(Arc::strong_count(&self.pages) == 1, "a mapped file grew");
-            let grown = Pages::new(vec![0; bytes.next_power_of_two().max(BLOCK_BYTES)]);
-            grown.write(0, self.pages.get(0..self.size));
+            let mut grown = Pages::new(vec![0; bytes.next_power_of_two().max(BLOCK_BYTES)]);
+            self.pages
+                .read(|all| grown.write(0, clip(all, 0..self.size)));
             self.pages = grown;
         }
     }
+}
+
+/// The part of `range` that lies within `bytes`.
+fn clip(bytes: &[u8], range: Range<usize>) -> &[u8] {
+    let end = range.end.min(bytes.len());
+    &bytes[range.start.min(end)..end]
 }

@@ -50,10 +50,9 @@ impl Append {
     /// Writes through the page cache. Blocks if `sync` is set.
     #[must_use]
     pub fn run(self) -> DiskDone {
-        let file = self.segment.file();
-        let mut result = file.write_at(&self.bytes, self.offset);
+        let mut result = self.segment.write_at(&self.bytes, self.offset);
         if self.sync {
-            result = result.and_then(|()| file.sync_data());
+            result = result.and_then(|()| self.segment.file().sync_data());
         }
         self.done(result)
     }
