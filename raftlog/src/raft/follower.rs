@@ -123,11 +123,12 @@ impl Core {
         let (Some(leader), RoleState::Follower(follower)) = (self.leader, &mut self.state) else {
             return;
         };
+        if !self.hard_persisted && !bug::RepliesBeforePersisting.injected() {
+            return;
+        }
         let mut up_to = self.verified.min(self.persisted);
         if bug::RepliesBeforePersisting.injected() {
             up_to = self.verified;
-        } else if !self.hard_persisted {
-            return;
         }
         let reply_due = follower.ack_due && up_to == self.verified;
         if up_to > follower.acknowledged || reply_due {

@@ -131,7 +131,6 @@ impl Scan {
                 .is_none_or(|kept| kept.segment_id < segment.segment_id)
         );
         assert!(segment.bytes.len().is_multiple_of(BLOCK_BYTES));
-        let seed = crc_seed(self.cluster_id, segment.segment_id);
         let mut at = SEGMENT_HEADER_BYTES;
         let previous_id = self.last_segment_id.replace(segment.segment_id);
         if previous_id.is_some_and(|id| id.0 + 1 != segment.segment_id.0) {
@@ -140,8 +139,7 @@ impl Scan {
         }
         while self.damage.is_none() && self.broken.is_none() && at < segment.bytes.len() {
             let position = Position::new(segment.segment_id, at as u32);
-            let Block::Batch(batch) =
-                self.inspect(&segment.bytes[at..], position, seed, segment.salt)
+            let Block::Batch(batch) = self.inspect(&segment.bytes[at..], position, segment.salt)
             else {
                 break;
             };
@@ -165,7 +163,7 @@ impl Scan {
             self.erased
                 .get_or_insert((position, "the end marker is missing"));
         }
-        self.scan_tail(segment, at, seed);
+        self.scan_tail(segment, at);
     }
 
     /// The verdict on the segments scanned so far.
@@ -381,7 +379,7 @@ impl Scan {
     }
 
     /// Searches the rest of a segment for batch fragments.
-    fn scan_tail(&mut self, segment: &SegmentBytes<'_>, from: usize, seed: u32) {
+    fn scan_tail(&mut self, segment: &SegmentBytes<'_>, from: usize) {
         let zero_filled = segment.recycled_from == SegmentId(0);
         let earlier_damage = self.damage.is_some();
         // If a batch write starting at `from` was interrupted, its bytes end at or before `reach`.
@@ -394,7 +392,7 @@ impl Scan {
                 continue;
             }
             let position = Position::new(segment.segment_id, at as u32);
-            match self.inspect(&segment.bytes[at..], position, seed, segment.salt) {
+            match self.inspect(&segment.bytes[at..], position, segment.salt) {
                 Block::Batch(batch) => {
                     if !bug::TrimsBelowMark.injected() {
                         self.mark = self.mark.max(batch.synced());
@@ -452,16 +450,11 @@ impl Scan {
         }
     }
 
-    fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32, salt: u32) -> Block<'a> {
+    fn inspect<'a>(&self, bytes: &'a [u8], mut position: Position, salt: u32) -> Block<'a> {
         if bug::AcceptsStaleBytes.injected() {
-            let claimed = claimed_position(bytes);
-            return inspect(
-                bytes,
-                claimed,
-                crc_seed(self.cluster_id, claimed.segment_id()),
-                salt,
-            );
+            position = claimed_position(bytes);
         }
+        let seed = crc_seed(self.cluster_id, position.segment_id());
         inspect(bytes, position, seed, salt)
     }
 
