@@ -127,9 +127,6 @@ pub const MAX_PENDING_READS: usize = 1 << 10;
 /// Maximum number of entries that a learner may lag by when promoted to voter.
 pub const PROMOTION_LAG_ENTRIES: u64 = 4 << 10;
 
-/// Idle time after which a peer connection needs a keepalive.
-pub const PEER_PING_MS: u64 = 200;
-
 /// Idle time after which a peer process is presumed dead and another process may use its node id.
 /// This matters only for a partitioned or frozen machine, since sockets close when a process exits.
 /// A shorter timeout would let a cloned node displace a stalled one; a longer one would delay
@@ -187,9 +184,8 @@ const _: () = {
     assert!(LEARNER_APPEND_ENTRIES <= MAX_APPEND_ENTRIES as u64);
     assert!(MAX_PROPOSAL_BYTES <= MAX_APPEND_BYTES && MAX_RECORDS_PER_BATCH <= MAX_APPEND_ENTRIES);
     assert!(MAX_VOTERS + MAX_LEARNERS < u8::MAX as usize);
-    // Several keepalives fit in the idle timeout, and a restarted node retries for long enough that
-    // its old connection times out.
-    assert!(PEER_PING_MS * 4 <= PEER_SILENT_MS && PEER_SILENT_MS * 4 <= DUPLICATE_PROCESS_RETRY_MS);
+    // A restarted node retries for long enough that its old connection times out.
+    assert!(PEER_SILENT_MS * 4 <= DUPLICATE_PROCESS_RETRY_MS);
     // The peer registry must be larger than any cluster, so it can always evict a non-member.
     assert!(MAX_VOTERS + 1 + MAX_LEARNERS < MAX_REMEMBERED_NODES);
 };

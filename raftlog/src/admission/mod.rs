@@ -15,7 +15,7 @@ pub use refusals::{Outcome, RefusalTracker};
 pub use registry::{PeerHistory, PeerRegistry};
 
 use crate::bug;
-use crate::limits::{MAX_RECORDS_PER_BATCH, PEER_PING_MS, PEER_SILENT_MS, REMEMBERED_STARTS};
+use crate::limits::{MAX_RECORDS_PER_BATCH, PEER_SILENT_MS, REMEMBERED_STARTS};
 use crate::raft::Config;
 use crate::types::{ClusterId, LogIndex, NodeId, Term};
 
@@ -84,12 +84,6 @@ pub struct LiveConnection {
 }
 
 impl LiveConnection {
-    /// Whether a keepalive is due. Connections between followers are otherwise idle.
-    #[must_use]
-    pub fn needs_ping(&self) -> bool {
-        self.silent_ms >= PEER_PING_MS
-    }
-
     /// Whether the peer process is presumed alive.
     #[must_use]
     pub fn is_alive(&self) -> bool {

@@ -251,12 +251,11 @@ fn silent_process_is_displaced() {
 }
 
 #[test]
-fn idle_connection_is_pinged_before_timeout() {
+fn silent_connection_times_out() {
     let live = |silent_ms| LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms,
     };
-    assert!(!live(PEER_PING_MS - 1).needs_ping() && live(PEER_PING_MS).needs_ping());
     assert!(live(PEER_SILENT_MS - 1).is_alive() && !live(PEER_SILENT_MS).is_alive());
 }
 
