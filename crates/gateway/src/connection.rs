@@ -417,10 +417,14 @@ async fn encode(response: Response, keeps_alive: bool) -> io::Result<Vec<u8>> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
     let date = httpdate::fmt_http_date(printable(std::time::SystemTime::now()));
+    let headers = head
+        .headers
+        .iter()
+        .map(|(name, value)| format!("{name}: {}\r\n", String::from_utf8_lossy(value.as_bytes())));
     let head = format!(
-        "HTTP/1.1 {}\r\ncontent-type: {}\r\ncontent-length: {}\r\nconnection: {}\r\ndate: {date}\r\n\r\n",
+        "HTTP/1.1 {}\r\n{}content-length: {}\r\nconnection: {}\r\ndate: {date}\r\n\r\n",
         head.status,
-        head.headers[header::CONTENT_TYPE].as_bytes().escape_ascii(),
+        String::from_iter(headers),
         body.len(),
         if keeps_alive { "keep-alive" } else { "close" },
     );

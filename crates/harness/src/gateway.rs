@@ -178,6 +178,7 @@ impl Response {
             self.head
                 .contains("content-type: application/problem+json\r\n")
                 && self.status == status
+                && (status == 401) == self.head.contains("www-authenticate: Bearer\r\n")
                 && json["status"] == status
                 && json["code"] == code
                 && json["detail"]
