@@ -153,10 +153,12 @@ fn measure(load: &str, shards: u8) -> Result<Vec<f64>, Box<dyn Error>> {
 /// Prints the number of operations, and each part's allocations.
 fn run(load: Load, shards: usize) {
     let (warm_up, operations) = match load {
-        // For the pairs, this is one interval between two hashes of the lock state.
-        Load::Version3 | Load::Resumable | Load::LargeTable | Load::RoomPolls => (4_096, 32_768),
-        // These operations cost several times as much.
-        Load::HotKey | Load::Permits | Load::Sets | Load::HotSets => (2_048, 4_096),
+        // One interval between two hashes of the lock state.
+        Load::Version3 => (4_096, 32_768),
+        // The more an operation costs, the fewer are needed. Every task completes at least one.
+        Load::Resumable | Load::LargeTable | Load::RoomPolls => (4_096, 8_192),
+        Load::Permits | Load::Sets | Load::HotSets => (2_048, 4_096),
+        Load::HotKey => (256, 1_024),
     };
     let (mut cluster, mut allocations) = (Lockstep::new(load, shards), [0; 3]);
     cluster.run(warm_up, &mut |_, work| work());

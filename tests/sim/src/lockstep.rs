@@ -10,7 +10,7 @@ use std::task::{Context, Waker};
 use ticketing_core::auth::credentials::Login;
 use ticketing_core::channels::inspect::{RoomEdit, ShardQuery};
 use ticketing_core::channels::messages::ToShard;
-use ticketing_core::limits::{SEGMENT_BYTES, STATE_HASH_EVERY};
+use ticketing_core::limits::{FOLLOWER_APPLY_INTERVAL_US, SEGMENT_BYTES, STATE_HASH_EVERY};
 use ticketing_core::locks::{TableLimits, key_hash, shard_of};
 use ticketing_core::peers;
 use ticketing_core::replica::{self, ScrubPolicy, SnapshotPolicy};
@@ -133,6 +133,17 @@ impl Lockstep {
         self.tally = Tally::default();
         while self.tally.operations < operations {
             self.turn(meter);
+        }
+        // Followers apply entries at intervals. Count that work in the run that caused it.
+        self.now_us += FOLLOWER_APPLY_INTERVAL_US;
+        let leader = self.leader;
+        for node in (0..NODES).filter(|&it| Some(it) != leader) {
+            self.replica_turn(node, &mut |work| meter(Part::Followers, work));
+            for shard in 0..self.process(node).shards.len() {
+                while self.wakes(node, shard) {
+                    self.shard_turn(node, shard, &mut |work| meter(Part::Followers, work));
+                }
+            }
         }
         self.tally
     }
