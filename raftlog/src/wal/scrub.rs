@@ -161,13 +161,16 @@ impl Log {
     /// Whether a damaged segment file still exists.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
-        *self.segment_ids().start() <= self.damaged
+        self.damaged > SegmentId(0) && *self.segment_ids().start() <= self.damaged
     }
 
     /// The index that a snapshot must cover before the damaged files can be deleted. `None` if no
     /// snapshot is needed, or while appends still go to one of those files.
     #[must_use]
     pub fn repair_index(&self) -> Option<LogIndex> {
+        if !self.is_damaged() {
+            return None;
+        }
         let damaged = self
             .segments
             .partition_point(|segment| segment.segment_id() <= self.damaged);

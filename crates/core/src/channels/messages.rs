@@ -360,6 +360,10 @@ impl IndexedCommands {
 
     /// Appends a command.
     pub fn push(&mut self, LogIndex(index): LogIndex, payload: &[u8]) {
+        if self.is_empty() {
+            // Growing from nothing would reallocate for nearly each of the first commands.
+            self.bytes.reserve(512);
+        }
         match self.indexes.last_mut() {
             Some(last) if last.end == index => last.end += 1,
             _ => self.indexes.push(index..index + 1),

@@ -423,7 +423,8 @@ impl Dispatcher {
 
     /// Retries the messages that were held back because a shard's channel was full.
     pub(super) fn flush(&mut self) {
-        self.to_shards.iter_mut().for_each(Backlog::flush);
+        let busy = self.to_shards.iter_mut().filter(|it| it.byte_len() > 0);
+        busy.for_each(Backlog::flush);
     }
 }
 
