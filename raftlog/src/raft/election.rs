@@ -1,6 +1,6 @@
 //! Elections (paper 5.2, 5.4.1; thesis 9.6).
 
-use super::config::Config;
+use super::config::{Config, ConfigEntry};
 use super::core::Core;
 use super::message::{Ballot, Body, EntryId, Message};
 use super::roles::{Campaign, Follower, RoleState};
@@ -23,16 +23,25 @@ impl Core {
         self.election_at_ms = self.now_ms.saturating_add(wait_ms);
     }
 
-    /// A node may campaign if it is a voter, its disk can persist a vote, and it is neither
+    /// A node may campaign if it may be a voter, its disk can persist a vote, and it is neither
     /// quarantined nor installing a snapshot.
     pub(super) fn may_campaign(&self) -> bool {
         self.role() != Role::Leader
-            && self.current_config().is_voter(self.node_id)
+            && self.may_be_voter()
             && !self.is_quarantined
             && !self.is_persisting_vote()
             && !self.disk_is_hung()
             && !self.is_installing()
             && self.hard.term.0 < MAX_TERM
+    }
+
+    /// Until its removal commits, a voter may be the only node whose log can win an election. Its own
+    /// vote does not count (thesis 4.2.2). All configurations before the latest are committed.
+    fn may_be_voter(&self) -> bool {
+        let latest = self.configs.current();
+        let is_voter = |entry: &ConfigEntry| entry.config.is_voter(self.node_id);
+        let previous = || self.configs.at(latest.index.previous());
+        is_voter(latest) || latest.index > self.commit && previous().is_some_and(is_voter)
     }
 
     /// Whether the current election is waiting for this node's disk. Starting or supporting the next
@@ -266,8 +275,11 @@ impl Core {
         }
     }
 
+    /// A learner cannot campaign, so its log must not block a candidate that has it as a voter. This is
+    /// safe because entries before a joint configuration commit only with a majority of the old voters.
     fn is_up_to_date(&self, last: EntryId) -> bool {
-        last >= self.last_for_votes() && self.ballot_for(last) != Ballot::Refused
+        let is_learner = self.current_config().learners().contains(&self.node_id);
+        (is_learner || last >= self.last_for_votes()) && self.ballot_for(last) != Ballot::Refused
     }
 
     /// The entry that a candidate's log must reach to get this node's vote (paper 5.4.1).

@@ -84,7 +84,10 @@ fn completes_every_scenario() {
 #[test]
 fn exercises_operations_and_key_sets() {
     reaches(Focus::Maintenance, &["graceful shutdowns"]);
-    reaches(Focus::Membership, &["exits after replacement"]);
+    reaches(
+        Focus::Membership,
+        &["exits after replacement", "elections of a replaced voter"],
+    );
     reaches(Focus::WrongDirs, &["exits on a wrong data directory"]);
     reaches(
         Focus::KeySets,

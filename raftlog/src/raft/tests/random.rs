@@ -100,8 +100,7 @@ fn change(net: &mut Net, rng: &mut Rng, node: NodeId) {
     net.change(leader, change);
 }
 
-/// Heals all faults and checks that the cluster converges.
-fn heal_and_converge(net: &mut Net) {
+fn heal(net: &mut Net) {
     net.blocked_links.clear();
     let ids: Vec<NodeId> = net.nodes.iter().map(|node| node.id).collect();
     for id in &ids {
@@ -113,6 +112,23 @@ fn heal_and_converge(net: &mut Net) {
         let has_space = true;
         net.step(*id, Input::DiskSpace { has_space });
     }
+}
+
+/// Checks that the other nodes elect a leader, wherever a membership change was interrupted.
+fn survive_loss_of(net: &mut Net, lost: NodeId) {
+    heal(net);
+    // The first election needs every voter.
+    if (1..=3).all(|n| net.core(node_id(n)).is_bootstrapped()) {
+        net.crash(lost);
+        net.isolate(lost);
+        net.run(1_000);
+        assert!(net.leader().is_some(), "no leader without {lost}");
+    }
+}
+
+/// Heals all faults and checks that the cluster converges.
+fn heal_and_converge(net: &mut Net) {
+    heal(net);
     net.run(2_000);
     // The leader must have committed its whole log without needing a new proposal to do so.
     let leader = net.leader().unwrap();
@@ -184,6 +200,10 @@ fn run(seed: u64, steps: u32) {
     let mut net = cluster(if rng.u64(0..3) == 0 { 5 } else { 3 });
     for _ in 0..steps {
         random_event(&mut net, &mut rng);
+    }
+    if rng.bool() {
+        let lost = net.leader().unwrap_or(node_id(1));
+        survive_loss_of(&mut net, lost);
     }
     heal_and_converge(&mut net);
 }

@@ -77,12 +77,14 @@ pub fn appended(node: usize, log: &ShadowLog, history: &History) -> Check {
     ))
 }
 
-pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigEntry>) -> Check {
-    if role == Role::Follower || config.is_some_and(|entry| entry.config.is_voter(id)) {
+/// Checks that only voters campaign, including one that its latest configuration removes.
+pub fn role_changed(node: usize, role: Role, log: &ShadowLog) -> Check {
+    let mut configs = log.config().into_iter().chain(log.config_before());
+    if role == Role::Follower || configs.any(|entry| entry.config.is_voter(node_id(node))) {
         return Ok(());
     }
     Err(format!(
-        "node {node} became {role:?}, but is not a voter in its own configuration"
+        "node {node} became {role:?}, but is not a voter in its last two configurations"
     ))
 }
 

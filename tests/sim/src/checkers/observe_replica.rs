@@ -8,7 +8,7 @@ use super::history::{Change, Entry, Granted};
 use super::logs::ShadowLog;
 use super::{
     Checkers, early_expiry, leader_append_only, leader_completeness, lost_grants, membership,
-    quorums, replaced, state_machine_safety, status,
+    quorums, state_machine_safety, status,
 };
 use crate::host::{Process, node_id};
 use crate::plan::{Focus, SECOND};
@@ -76,11 +76,13 @@ impl Checkers {
         match event.output {
             Output::RoleChanged { role, term, .. } => {
                 self.moved.changed(node, now_us);
-                let config = self.logs[node].config();
                 self.check(
                     "membership",
-                    membership::role_changed(node, node_id(node), role, config),
+                    membership::role_changed(node, role, &self.logs[node]),
                 );
+                if role != Role::Follower {
+                    self.check("replaced", self.replaced.acts(node, "campaigned"));
+                }
                 if role == Role::Leader {
                     self.elected(node, term.0);
                 }
@@ -151,8 +153,10 @@ impl Checkers {
             "quorums",
             self.quorums.leads(node, term, self.logs[node].config()),
         );
-        self.check("replaced", replaced::leads(node, term, &self.history));
-        self.check("replaced", self.replaced.acts(node, "became leader"));
+        let config = self.logs[node].config();
+        if config.is_some_and(|entry| !entry.config.is_voter(node_id(node))) {
+            self.reached("elections of a replaced voter");
+        }
         let check = self.election_safety.leads(node, term);
         self.check("election safety", check);
         self.check(

@@ -1,5 +1,5 @@
-//! Once a node learns that it was replaced or removed, it must exit promptly, and must not become
-//! leader. A leader first transfers leadership.
+//! Once a node learns that it was replaced or removed, it must exit promptly, and must not
+//! campaign. A leader first transfers leadership.
 
 use std::collections::BTreeMap;
 
@@ -94,25 +94,4 @@ impl Replaced {
         }
         Ok(())
     }
-}
-
-/// Fails if `node` became leader in `term` despite having been removed as a voter in an earlier
-/// term.
-pub fn leads(node: usize, term: u64, history: &History) -> Check {
-    let known = history.last_known_before(term);
-    let mut was_voter = false;
-    for entry in history.configs() {
-        if entry.index.0 > known {
-            break;
-        }
-        let is_voter = entry.config.is_voter(node_id(node));
-        if was_voter && !is_voter {
-            return Err(format!(
-                "node {node} became leader in term {term}, but was replaced at index {}",
-                entry.index
-            ));
-        }
-        was_voter = is_voter;
-    }
-    Ok(())
 }

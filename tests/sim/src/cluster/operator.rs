@@ -8,13 +8,15 @@ use ticketing_core::channels::admin::{AdminCommand, AdminRequest};
 use ticketing_core::channels::inspect::{GrantFilter, LockFilter, ShardQuery};
 use ticketing_core::channels::messages::{ToReplica, ToShard};
 use ticketing_core::locks::{key_hash, shard_of};
+use ticketing_raftlog::LogIndex;
 use ticketing_raftlog::raft::Config;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
 use crate::host::{Status, host_of, node_id, peer_address};
 use crate::messages::keys_of;
-use crate::plan::{MS, SECOND};
+use crate::plan::{Fault, MS, SECOND};
 use crate::world::events::Us;
+use crate::world::network::Block;
 
 const POLL_INTERVAL_US: Us = 700 * MS;
 /// Maximum delay between a request to replace a voter and the fault injected to disrupt it.
@@ -109,6 +111,21 @@ impl Sim {
         if matches!(command, AdminCommand::Replace { .. }) && self.rng.chance(600) {
             self.events
                 .after(self.rng.below(EXTRA_FAULT_DELAY_US), Event::ExtraFault);
+        }
+    }
+
+    /// Lets the final configuration of some replacements reach only the outgoing voter.
+    pub fn interrupt_replacement(&mut self, leader: usize, config: &Config, index: LogIndex) {
+        let previous = self
+            .core(leader)
+            .and_then(|it| it.config_at(index.previous()));
+        if previous.is_some_and(|it| it.config.replacement().is_some())
+            && index.0.is_multiple_of(2)
+            && self.plan.faults.contains(&Fault::Isolate)
+            && !self.faults_stopped()
+        {
+            let others = config.members().map(host_of).filter(|it| *it != leader);
+            self.partition(&[leader], &Vec::from_iter(others), Block::Frames);
         }
     }
 

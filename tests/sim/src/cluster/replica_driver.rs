@@ -7,7 +7,7 @@ use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LE
 use ticketing_core::peers::wire::{Body, Parsed, parse};
 use ticketing_core::peers::{self, ConnectionId};
 use ticketing_core::replica::{Action, DiskDone, RaftEvent};
-use ticketing_raftlog::raft::Output;
+use ticketing_raftlog::raft::{Output, Role};
 
 use super::sim::{Event, Sim};
 use super::transport::{Endpoint, Packet};
@@ -101,6 +101,11 @@ impl Sim {
                 self.checkers
                     .check("identity", identity::role_changed(host, role, wrong_dir));
                 self.observe_for_scenario(host, role, term);
+            }
+            if let (Output::ConfigChanged { config, index, .. }, Role::Leader) =
+                (event.output, event.role)
+            {
+                self.interrupt_replacement(host, &config, index);
             }
         }
         if let (Some(process), None) = (&self.hosts[host].process, wrong_dir) {
