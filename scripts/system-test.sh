@@ -20,6 +20,17 @@ need_dist() {
 	export DIST
 }
 
+# copy_workspace DIR: copies the source to DIR/source, and the built dependencies to the target directory DIR. In a
+# shared target directory, a modified server would replace the real one.
+copy_workspace() {
+	rm -rf "$1"
+	mkdir -p "$1/source" "$1/debug/deps"
+	tar -c --exclude={.git,target,node_modules,"./${target#"$(pwd -P)"/}"} . | tar -x --touch -C "$1/source"
+	[[ -d $debug/deps ]] || return 0
+	cp -a "$debug"/{.fingerprint,build} "$1/debug"
+	find "$debug/deps" -name 'lib*' ! -name 'libticketing*' -exec cp -a -t "$1/debug/deps" {} +
+}
+
 require_proxies() {
 	PATH+=:/usr/sbin
 	for proxy; do
@@ -139,20 +150,31 @@ powercut)
 	;;
 powercut-nosync) # Checks that make powercut fails if the server does not sync; needs root
 	dir=$target/no-sync
-	rm -rf "$dir"
-	mkdir -p "$dir/source" "$dir/debug/deps"
-	git ls-files -z | xargs -0 cp --parents -t "$dir/source"
-	patch --batch --forward --directory "$dir/source" --strip 1 <tests/powercut/no-sync.patch
 	build_debug --bin ticketing-powercut
-	# Start from a copy of the built dependencies. In a shared directory, the patched server would replace the real one.
-	cp -a "$debug"/{.fingerprint,build} "$dir/debug"
-	find "$debug/deps" -name 'lib*' ! -name 'libticketing*' -exec cp -a -t "$dir/debug/deps" {} +
+	copy_workspace "$dir"
+	patch --batch --forward --directory "$dir/source" --strip 1 <tests/powercut/no-sync.patch
 	build_debug --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir"
 	if powercut "$dir/debug/ticketing" 2>&1 | tee "$dir/log"; then
 		fail 'the test passed although the server does not sync'
 	fi
 	grep -qE ': in round ([2-9]|[1-9][0-9]+): ' "$dir/log" || fail 'the test failed before the first power loss'
 	echo 'powercut-nosync: the test failed as expected'
+	;;
+glommio-fork) # The server's tests on glommio-ng, the community fork of glommio; downloads it
+	dir=$target/glommio-fork fork_version=0.12.0
+	copy_workspace "$dir"
+	cd "$dir/source" || exit
+	sed -i -e "s/^glommio = .*/glommio = { package = 'glommio-ng', version = '=$fork_version' }/" \
+		-e 's/^glommio\.opt-level/glommio-ng.opt-level/' Cargo.toml
+	unset RUST_TEST_THREADS RUST_TEST_NOCAPTURE
+	export CARGO_TARGET_DIR=$dir TEST_SERVER_BINARY=$dir/debug/ticketing
+	tests=(--package ticketing --package ticketing-node --lib --test server)
+	cargo test "${tests[@]}" --no-run
+	# A binary names the source files in which it can panic.
+	linked=$(grep -aoE 'glommio[a-z-]*-[0-9.]+/src' "$TEST_SERVER_BINARY" | sort -u) || true
+	[[ $linked == "glommio-ng-$fork_version/src" ]] || fail "the server has code from '$linked', not from the fork alone"
+	echo "the server is linked with ${linked%/src}"
+	cargo test "${tests[@]}" --no-fail-fast
 	;;
 sim)
 	build_debug --bin sim

@@ -63,7 +63,7 @@ needs_of() {
 	*shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
 	*shop | test-clients | dist-libraries) echo python3:python3-venv ;;&
 	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&
-	powercut-nosync) echo git:git patch:patch ;;
+	powercut-nosync) echo patch:patch ;;
 	*shop) echo /usr/sbin/nginx:nginx ;;&
 	php-shop) echo '/usr/sbin/php-fpm*:php-fpm' '/usr/lib/php/*/pdo_pgsql.so:php-pgsql' ;;&
 	php-shop | test-clients | dist-libraries) echo composer:composer '/usr/lib/php/*/curl.so:php-curl' ;;&
