@@ -12,9 +12,9 @@ main() {
 	read_inventory "$1"
 	BINARY=$(unpack_binary "$2")
 	VERSION=$(version_of "$BINARY")
-	[[ -z $(cluster_id) ]] || { require_cluster; require_own_files; }
+	! has_cluster || { require_cluster; require_own_files; }
 	check_hosts
-	if [[ -z $(cluster_id) ]]; then
+	if ! has_cluster; then
 		CHANGED=1
 		if [[ -n $DRY_RUN ]]; then
 			echo "would create a new cluster in $STATE"

@@ -15,8 +15,7 @@ member_command() {
 	local tries
 	for ((tries = 0; tries < MEMBER_ATTEMPTS; tries++)); do
 		poll_cluster
-		[[ -z $LEADER ]] || ! as_root "$LEADER" "$MEMBER_TIMEOUT_S" /opt/ticketing/current/ticketing member "$@" \
-			--config /etc/ticketing/ticketing.toml || return 0
+		[[ -z $LEADER ]] || ! admin_command "$LEADER" "$MEMBER_TIMEOUT_S" member "$@" || return 0
 		sleep "$POLL_INTERVAL_S"
 	done
 	return 1
@@ -47,7 +46,7 @@ remove_learners() {
 	for dir in "$STATE/slot-$1"-*/; do
 		[[ -d $dir ]] || continue
 		id=$(node_id "$1" "$(basename "$dir")")
-		[[ $id == "$2" ]] || ! is_learner "$id" || member_command remove --node-id "$id"
+		[[ $id == "$2" ]] || ! has_verdict "$LEADER" "member - $id" || member_command remove --node-id "$id"
 	done
 }
 
@@ -142,7 +141,7 @@ drain_old() {
 fetch_binary() {
 	local slot
 	for slot in $(active_slots); do
-		[[ $slot != "$1" && ${STATUS[slot]} == *'"phase": "serving"'* ]] || continue
+		if [[ $slot == "$1" ]] || ! has_verdict "$slot" serving; then continue; fi
 		as_root "$slot" "$COPY_TIMEOUT_S" cat /opt/ticketing/current/ticketing > "$WORK/ticketing" || continue
 		chmod +x "$WORK/ticketing"
 		return
@@ -231,7 +230,7 @@ main() {
 		remove_learners "$slot" "$id"
 		# An interrupted run may already have added or even promoted the node.
 		CURRENT_STEP="node $id: become a learner"
-		is_member "$id" || member_command add-learner --node-id "$id" --peer-addr "${PEER[slot]}"
+		has_verdict "$LEADER" "member . $id" || member_command add-learner --node-id "$id" --peer-addr "${PEER[slot]}"
 		CURRENT_STEP="node $id: take slot $slot"
 		member_command replace --slot "$slot" --node-id "$id"
 	fi

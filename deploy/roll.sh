@@ -9,7 +9,6 @@ set -euo pipefail
 source "$(dirname "$0")/lib/all.sh"
 
 RESTART_TIMEOUT_S=60
-EXIT_CONFIG=2
 # An election takes under a second, so a cluster without a leader for this long is considered down.
 LEADERLESS_S=10
 
@@ -105,12 +104,13 @@ unavailable() {
 require_restartable() {
 	local slot blockers code
 	for slot in "$@"; do
-		blockers=$(restart_blockers "$slot" | grep -vF ': config_invalid: ' || true)
+		require_verdicts "$slot" "$VERSIONS/${TARGET[slot]}/ticketing"
+		blockers=$(details unrestartable "$slot" "$slot")
 		# Only the target binary can judge the config: it may know more settings than the running one, or fewer.
 		code=0
 		as_root "$slot" "$SSH_TIMEOUT_S" setpriv --reuid ticketing --regid ticketing --init-groups \
 			"$VERSIONS/${TARGET[slot]}/ticketing" check-config /etc/ticketing/ticketing.toml > "$WORK/problems" 2>&1 || code=$?
-		[[ $code -ne $EXIT_CONFIG ]] || blockers+=$(cat "$WORK/problems"; echo 'correct the files with make deploy')
+		[[ $code -ne $EXIT_USAGE ]] || blockers+=$(cat "$WORK/problems"; echo 'correct the files with make deploy')
 		[[ -z $blockers ]] || { echo "$blockers" >&2; abort "$(name_of "$slot") was not restarted because it would not start again"; }
 	done
 }

@@ -5,12 +5,10 @@ set -euo pipefail
 source "$(dirname "$0")/lib/all.sh"
 
 read_inventory "$1"
-[[ -z $(cluster_id) ]] || require_cluster
+! has_cluster || require_cluster
 poll_cluster
 show_cluster
-if [[ -n $LEADER ]]; then
-	as_root "$LEADER" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --config /etc/ticketing/ticketing.toml || true
-fi
+[[ -z $LEADER ]] || admin_command "$LEADER" "$SSH_TIMEOUT_S" status || true
 # Different settings are not among `health_problems`, which would stop the restart that repairs them.
-problems=$(health_problems; printf '%s\n' "${STATUS[@]}" | sed -n 's|^ *"message": "\(.* differs from .*\)",*$|\1|p' | sort -u)
+problems=$(health_problems; printf '%s\n' "${VERDICTS[@]}" | sed -n 's/^differs . //p' | sort -u)
 [[ -z $problems ]] || { echo "$problems" >&2; dial_errors >&2; exit 1; }

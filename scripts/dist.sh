@@ -18,7 +18,7 @@ umask 022
 # Prints the commands that a part needs, each followed by its Debian package.
 needs_of() {
 	case $1 in
-	archive | deb | image) echo cargo:rustup objcopy:binutils jq:jq ;;&
+	archive | deb | image) echo cargo:rustup objcopy:binutils ;;&
 	archive) ;;
 	deb) echo dh:debhelper ;;
 	image) echo "$engine:podman" go:golang ;;
@@ -197,8 +197,12 @@ build_typescript() {
 
 # Debian, Python and GitHub would each rewrite a suffix such as -rc.1 in the file names.
 [[ $version =~ ^[0-9]+(\.[0-9]+){2}$ ]] || fail "the version in Cargo.toml is $version; use MAJOR.MINOR.PATCH"
+require jq jq
 for manifest in clients/{java/pom.xml,php/composer.json,python/pyproject.toml,typescript/package.json}; do
-	grep -qE "^ {0,4}[<\"]?version[>\": =]+${version}[<\"]" "$manifest" || fail "set the version in $manifest to $version"
+	case $manifest in
+	*.json) [[ $(jq -r .version "$manifest") == "$version" ]] ;;
+	*) grep -qE "^ {0,4}<?version[>\" =]+${version}[<\"]" "$manifest" ;;
+	esac || fail "set the version in $manifest to $version"
 done
 [[ -z ${TAG:-} ]] || check_tag
 for part in "${parts[@]}"; do

@@ -107,7 +107,7 @@ alert-rules) # Unit tests of the alert rules; needs prometheus
 	promtool check rules deploy/alerts/ticketing.yml
 	promtool test rules deploy/alerts/ticketing_test.yml
 	;;
-deploy-unit) # Lints all shell scripts and tests the deployment logic; needs shellcheck
+deploy-unit) # Lints all shell scripts and tests the deployment logic; needs shellcheck and jq
 	require shellcheck "Debian's shellcheck"
 	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p*
 	deploy/test/unit.sh

@@ -82,8 +82,8 @@ needs_of() {
 	dashboard* | browser-shop | waiting-page) echo chromedriver:chromium-driver ;;
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
-	deploy-unit) echo shellcheck:shellcheck ;;
-	deploy-* | dist-package | dist-upgrade) echo root ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
+	deploy-unit) echo shellcheck:shellcheck jq:jq ;;
+	deploy-* | dist-package | dist-upgrade) echo root jq:jq ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
 	esac
 }
 

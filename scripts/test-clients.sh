@@ -113,8 +113,9 @@ export TEST_SERVER_BINARY
 
 runner=
 if selected conformance || selected mixed; then
+	require jq "Debian's jq"
 	runner=${RUNNER:-$(cargo test --workspace --locked --test scenarios --no-run --message-format json-render-diagnostics |
-		sed -n 's/.*"executable":"\([^"]*\/scenarios-[^"]*\)".*/\1/p')}
+		jq -r 'select(.target.name == "scenarios").executable')}
 	runner=$(realpath -e "$runner")
 fi
 

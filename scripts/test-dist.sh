@@ -85,7 +85,7 @@ container() {
 
 	echo '-- the node and the gateway grant a lock, as a user other than root'
 	podman-compose up --detach
-	acquire | grep '"token"'
+	acquire | jq -ne input.token
 	podman exec dist_node_1 ticketing status
 	podman top dist_node_1 user seccomp | grep '^65532 *filter'
 	tar -xf ticketing-*-linux.tar.gz --strip-components 1
@@ -96,7 +96,7 @@ container() {
 	[[ $(podman ps --all --format '{{.ExitCode}}' | xargs) == '0 0' ]] || fail "$(podman ps --all)"
 	podman-compose down
 	podman-compose up --detach
-	acquire | grep '"code":"held"'
+	acquire | jq -ne 'input.code == "held"'
 
 	echo '-- a node whose data volume is missing does not start empty'
 	refused 'is missing or empty' --security-opt seccomp=seccomp.json --volume dist_state:/etc/ticketing-state

@@ -1,6 +1,7 @@
 # shellcheck shell=bash
 # Loads the deployment library. Only ssh.sh, steps.sh, probe.sh and health.sh contact the hosts.
 shopt -s inherit_errexit
+hash jq 2> /dev/null || { echo 'jq is missing on this machine; install the package jq' >&2; exit 1; }
 lib=$(dirname "${BASH_SOURCE[0]}")
 # shellcheck source=inventory.sh
 source "$lib/inventory.sh"

@@ -3,16 +3,12 @@
 
 # STATE and the per-slot addresses come from inventory.sh.
 
-cluster_json() { [[ ! -f $STATE/cluster.json ]] || cat "$STATE/cluster.json"; }
+has_cluster() { [[ -f $STATE/cluster.json ]]; }
 
-# Prints nothing if the cluster has not been created yet.
-cluster_id() {
-	[[ ! $(cluster_json) =~ \"cluster_id\":\ \"([0-9a-f]{32})\" ]] || echo "${BASH_REMATCH[1]}"
-}
+# cluster_field FILTER: prints nothing if the cluster has not been created yet.
+cluster_field() { ! has_cluster || jq --exit-status --raw-output "$1" "$STATE/cluster.json"; }
 
-fingerprint() {
-	[[ ! $(cluster_json) =~ \"identity_fingerprint\":\ \"([0-9a-f]{64})\" ]] || echo "${BASH_REMATCH[1]}"
-}
+cluster_id() { cluster_field .cluster_id; }
 
 # The subdirectory of STATE for the slot's current node. It changes when the node is replaced.
 slot_dir() {
@@ -21,15 +17,10 @@ slot_dir() {
 
 # node_id SLOT DIR: prints the node's id as 32 hex digits.
 node_id() {
-	local json ids
-	json=$(cluster_json)
 	if [[ $2 == slot-$1 ]]; then
-		[[ $json =~ \"node_ids\":\ \[([^]]*)\] ]] || return 1
-		read -ra ids <<< "$(tr -d '",\n' <<< "${BASH_REMATCH[1]}")"
-		echo "${ids[$1]}"
+		cluster_field ".node_ids[$1]"
 	else
-		[[ $json =~ \"(${2##*-}[0-9a-f]{24})\" ]] || return 1
-		echo "${BASH_REMATCH[1]}"
+		cluster_field ".added[].node_id | select(startswith(\"${2##*-}\"))"
 	fi
 }
 
@@ -41,12 +32,12 @@ placed() { if [[ -e $STATE/$1/placed ]]; then echo 1; else echo 0; fi; }
 
 # Exits unless the cluster exists, and has as many nodes as the inventory.
 require_cluster() {
-	local commas
-	[[ $(cluster_json) =~ \"node_ids\":\ \[([^]]*)\] ]] || {
-		echo "no cluster in $STATE; restore that directory, or run make deploy to create a cluster" >&2; exit 1; }
-	commas=${BASH_REMATCH[1]//[^,]/}
-	((${#commas} + 1 == NODES)) || {
-		echo "refused: the inventory lists $NODES nodes, but the cluster has $((${#commas} + 1)) and cannot change its size;" \
+	local size
+	has_cluster || { echo "no cluster in $STATE; restore that directory, or run make deploy to create a cluster" >&2; exit 1; }
+	size=$(cluster_field '.node_ids | length') || true
+	((size > 0)) || { echo "$STATE/cluster.json is damaged; restore it from a backup" >&2; exit 1; }
+	((size == NODES)) || {
+		echo "refused: the inventory lists $NODES nodes, but the cluster has $size and cannot change its size;" \
 			'see docs/guide/maintenance.md#move-to-a-new-cluster' >&2; exit 1; }
 }
 
@@ -148,7 +139,7 @@ previous_token() {
 # client_config FILE: prints an updated client.toml, preserving lines that the operator added, such as `tls_ca`.
 client_config() {
 	echo "connect = [$(as_list "${CLIENT[@]}")]"
-	echo "identity = \"$(fingerprint)\""
+	echo "identity = \"$(cluster_field .identity_fingerprint)\""
 	echo 'token_file = "client.token"'
 	local generated='(connect|identity|token_file) *='
 	has_client_tls || generated+='|tls_ca *='

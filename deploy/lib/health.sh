@@ -1,39 +1,56 @@
 # shellcheck shell=bash
-# Cluster health. The checks use the statuses that `poll_cluster` last fetched.
+# Cluster health. The binary on each host decides it (`status --verdicts` in docs/reference/cli.md). The checks here
+# select among the verdicts that `poll_cluster` last fetched.
 
-# Each node's `status --json` output; empty if the node did not respond.
-STATUS=()
+# Each node's verdicts; empty if the node did not respond.
+VERDICTS=()
 # The slot of the ready leader; empty if there is none.
 LEADER=''
 # SKIPPED[SLOT] is `lost` or `unreachable` for a node that is neither changed nor waited for.
 SKIPPED=()
 
-# A follower within this many entries of the leader counts as caught up; under load the lag is rarely zero.
-LAG_MAX=20000
 # How long a restarted node may take to catch up and become healthy.
 HEALTHY_S=${HEALTHY_S:-120}
 # How long to wait for a working majority, which allows for an election and a reconnect.
 MAJORITY_S=${MAJORITY_S:-30}
-# Problems that affect only a node's next start.
-START_PROBLEMS=': (storage_damaged|data_dir_moved|config_invalid): '
 # Must exceed the 4 s after startup during which a follower cannot accept a leadership transfer.
 TRANSFER_TIMEOUT_S=15
 TRANSFER_ATTEMPTS=8
 POLL_INTERVAL_S=1
+EXIT_USAGE=2
 
 poll_cluster() {
-	local slot
+	local slot own role
 	LEADER=''
 	for ((slot = 0; slot < NODES; slot++)); do
-		STATUS[slot]=''
+		VERDICTS[slot]=''
 		# A node can keep running, and even lead, after its data directory is lost.
 		[[ ${SKIPPED[slot]-} != unreachable ]] || continue
-		# Without a leader, the command prints the status and then fails.
-		STATUS[slot]=$(as_root "$slot" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --json \
-			--config /etc/ticketing/ticketing.toml 2> /dev/null) \
-			|| [[ ${STATUS[slot]} == '{'*'}' ]] || STATUS[slot]=''
-		[[ ${STATUS[slot]} != *'"is_ready": true'* ]] || LEADER=$slot
+		VERDICTS[slot]=$(admin_command "$slot" "$SSH_TIMEOUT_S" status --verdicts 2> /dev/null) || {
+			[[ $? -ne $EXIT_USAGE ]] || require_verdicts "$slot" /opt/ticketing/current/ticketing
+			VERDICTS[slot]=''
+		}
+		read -r _ own role <<< "${VERDICTS[slot]}"
+		[[ $own != [0-9] || $own == "$slot" ]] || {
+			echo "refused: $(name_of "$slot") runs the node of slot $own; list the hosts in slot order" >&2; exit 1; }
+		[[ $role != leader ]] || LEADER=$slot
 	done
+}
+
+# require_verdicts SLOT BINARY: exits if the binary lacks the flag. Its nodes would seem down, and be restarted together.
+require_verdicts() {
+	as_root "$1" "$SSH_TIMEOUT_S" "$2" status --verdicts --help &> /dev/null || [[ $? -ne $EXIT_USAGE ]] || {
+		echo "refused: $2 on $(name_of "$1") has no status --verdicts; run this command from that build's source" >&2; exit 1; }
+}
+
+# has_verdict OBSERVER PATTERN: OBSERVER is a slot, or an empty LEADER.
+has_verdict() { [[ -n $1 ]] && grep -qE "^$2( |$)" <<< "${VERDICTS[$1]-}"; }
+
+# details VERDICT SLOT OBSERVER...: prints the messages of the observers' verdicts on SLOT.
+details() {
+	local observer
+	for observer in "${@:3}"; do echo "${VERDICTS[observer]-}"; done \
+		| sed -n "/^$1 $2 / { s///; s|^slot $2|$(name_of "$2")|; p; }" | sort -u
 }
 
 # Polls the cluster. If the leader's host is unreachable over ssh, moves leadership to a node that can be monitored.
@@ -42,117 +59,51 @@ reach_leader() {
 	poll_cluster
 	[[ -z $LEADER && -z ${DRY_RUN-} ]] && ! is_leaderless || return 0
 	for ((slot = 0; slot < NODES; slot++)); do
-		[[ -n ${STATUS[slot]} && -z ${SKIPPED[slot]-} ]] || continue
-		! as_root "$slot" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing transfer-leader --to "$slot" \
-			--config /etc/ticketing/ticketing.toml || return 0
+		[[ -n ${VERDICTS[slot]} && -z ${SKIPPED[slot]-} ]] || continue
+		! admin_command "$slot" "$SSH_TIMEOUT_S" transfer-leader --to "$slot" || return 0
 	done
 }
 
 # health_problems [EXCEPT]: prints one line per problem, ignoring the node in slot EXCEPT.
 health_problems() {
-	local slot except=${1-}
-	for ((slot = 0; slot < NODES; slot++)); do
-		[[ $slot == "$except" || -n ${SKIPPED[slot]-} ]] || serving_problems "$slot"
-	done
-	reported_problems "$except"
-	[[ -n $LEADER ]] || echo 'the cluster has no leader'
+	local slots
+	mapfile -t slots < <(active_slots | grep -vxF "${1-}")
+	node_problems "${slots[@]}"
 }
 
-# node_problems SLOT: prints the problems of one node. Only the node and the leader count as observers, because a
+# node_problems SLOT...: prints the problems of these nodes. Only they and the leader count as observers, because a
 # partitioned node reports all others as unreachable.
 node_problems() {
-	serving_problems "$1"
-	{ problems_of "$1" "$1"; problems_of "$1" "${LEADER:-$1}"; } | sort -u
+	local slot
+	for slot in "$@"; do
+		has_verdict "$slot" self || echo "$(name_of "$slot") is not responding"
+		details unhealthy "$slot" "$@" ${LEADER:+"$LEADER"}
+	done
 	[[ -n $LEADER ]] || echo 'the cluster has no leader'
 }
 
 # majority_problems SLOT: prints nothing if the leader can commit without the node in SLOT.
 majority_problems() {
-	local slot working=0 problems all=''
+	local slot
 	[[ -n $LEADER ]] || { health_problems "$1"; return; }
-	for ((slot = 0; slot < NODES; slot++)); do
-		[[ $slot != "$1" ]] || continue
-		problems=$([[ $slot == "$LEADER" ]] || replication_problem "$slot"
-			# A node whose client certificate has expired still replicates.
-			problems_of "$slot" "$LEADER" | grep -vE "$START_PROBLEMS|: certificate_expired: " || true)
-		if [[ -z $problems ]]; then working=$((working + 1)); else all+=$problems$'\n'; fi
-	done
-	((2 * working > NODES)) || printf %s "$all"
-}
-
-# serving_problems SLOT: prints why the node does not serve or replicate.
-serving_problems() {
-	if [[ -z ${STATUS[$1]-} ]]; then
-		echo "$(name_of "$1") is not responding"
-	elif [[ ! ${STATUS[$1]} =~ \"phase\":\ \"([^\"]*)\" || ${BASH_REMATCH[1]} != serving ]]; then
-		echo "$(name_of "$1") is ${BASH_REMATCH[1]-in an unknown state}"
-	elif [[ -n $LEADER && $1 != "$LEADER" ]]; then
-		replication_problem "$1"
-	fi
-	sed -n "s|^ *\"blocked\": \"\(.*\)\",*$|$(name_of "$1"): \1|p" <<< "${STATUS[$1]-}"
-}
-
-# reported_problems EXCEPT: prints the problems that the nodes report of each other, ignoring those of and by EXCEPT.
-reported_problems() {
-	local slot observer
-	for ((slot = 0; slot < NODES; slot++)); do
-		[[ $slot != "$1" && -z ${SKIPPED[slot]-} ]] || continue
-		for ((observer = 0; observer < NODES; observer++)); do
-			[[ $observer == "$1" || -n ${SKIPPED[observer]-} ]] || problems_of "$slot" "$observer"
-		done | sort -u
-	done
-}
-
-# problems_of SLOT OBSERVER: prints the problems of SLOT that are in the status of OBSERVER.
-# It omits tokens_ahead, which every leader would have, and which no restart makes worse.
-problems_of() {
-	sed -n "/: tokens_ahead: /d; s|^ *\"message\": \"slot $1 \(is unhealthy: .*\)\",*$|$(name_of "$1") \1|p" <<< "${STATUS[$2]-}"
-}
-
-# restart_blockers SLOT: prints the problems that would keep the running node from starting again.
-restart_blockers() {
-	problems_of "$1" "$1" | grep -E "$START_PROBLEMS" || true
+	! has_verdict "$LEADER" "spare $1" || return 0
+	echo "the leader cannot commit without slot $1:"
+	for ((slot = 0; slot < NODES; slot++)); do [[ $slot == "$1" ]] || details unhealthy "$slot" "$LEADER"; done
 }
 
 # Prints why each node cannot reach its disconnected peers.
 dial_errors() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do
-		sed -n "s|^ *\"last_error\": \"\(.*\)\",*$|$(name_of "$slot") cannot reach \1|p" <<< "${STATUS[slot]-}"
+		sed -n "s|^disconnected . |$(name_of "$slot") cannot reach |p" <<< "${VERDICTS[slot]-}"
 	done
 }
 
-# replication_problem SLOT: prints the follower's problem, if any, according to the leader's status.
-replication_problem() {
-	local member=${STATUS[LEADER]#*\"members\":} lag
-	[[ $member == *"\"slot\": $1,"* ]] || { echo "$(name_of "$1") is not a member"; return; }
-	member=${member#*"\"slot\": $1,"}
-	member=${member%%\}*}
-	if [[ $member != *'"is_connected": true'* ]]; then
-		echo "$(name_of "$1") is not connected to the leader"
-	elif [[ ! $member =~ \"lag\":\ ([0-9]+) ]]; then
-		echo "$(name_of "$1") has not reported its progress to the leader yet"
-	else
-		lag=${BASH_REMATCH[1]}
-		((lag <= LAG_MAX)) || echo "$(name_of "$1") is $lag entries behind"
-	fi
-}
-
 # True if no node knows of a leader. An empty LEADER may only mean that this machine cannot reach the leader.
-is_leaderless() { [[ -z $LEADER && ${STATUS[*]} != *'"leader_slot": '[0-9]* ]]; }
+is_leaderless() { [[ -z $LEADER && ${VERDICTS[*]} != *'self '?' follower'* ]]; }
 
 # True if the node cannot be serving: there is no leader, or neither this machine nor the leader can reach it.
-is_unavailable() {
-	is_leaderless || [[ -z ${STATUS[$1]-} && -n $LEADER && $(replication_problem "$1") == *'is not connected'* ]]
-}
-
-# is_member NODE_ID: true if the leader lists the node as a voter or learner.
-is_member() { [[ -n $LEADER && ${STATUS[LEADER]#*\"members\":} == *"\"node_id\": \"$1\""* ]]; }
-
-# is_learner NODE_ID
-is_learner() {
-	[[ -n $LEADER && ${STATUS[LEADER]//[[:space:]]/} == *"\"node_id\":\"$1\",\"role\":\"learner\""* ]]
-}
+is_unavailable() { is_leaderless || { ! has_verdict "$1" self && has_verdict "$LEADER" "disconnected $1"; }; }
 
 # wait_for_no SECONDS CHECK [SLOT]: polls until the function CHECK prints no problem. On timeout, prints the
 # remaining ones and returns 1.
@@ -195,7 +146,7 @@ show_cluster() {
 	local slot role version
 	for ((slot = 0; slot < NODES; slot++)); do
 		role='not responding'
-		if [[ -n ${STATUS[slot]-} ]]; then
+		if [[ -n ${VERDICTS[slot]-} ]]; then
 			role='follower'
 			[[ $slot != "$LEADER" ]] || role='leader'
 		fi

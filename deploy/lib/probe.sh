@@ -9,7 +9,7 @@ now_ms() { date +%s%3N; }
 # been created yet.
 probe() {
 	local slot=$1 name=- before after
-	[[ -z $2 || -z $(cluster_id) ]] || name=$(data_name "$slot" "$2")
+	[[ -z $2 ]] || ! has_cluster || name=$(data_name "$slot" "$2")
 	# Connect first, so that the ssh handshake does not blur the clock measurement.
 	as_root "$slot" "$SSH_TIMEOUT_S" true 2> "$WORK/stderr" || {
 		echo "cannot run commands as root over ssh: $(tail -n 1 "$WORK/stderr")"; return 1; }

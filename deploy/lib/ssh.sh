@@ -49,6 +49,9 @@ with_input() {
 	ssh_exec "$slot" "$seconds" "$sudo$(printf '%q ' "${@:3}")"
 }
 
+# admin_command SLOT SECONDS ARG...: runs a `ticketing` command against the host's node.
+admin_command() { as_root "$1" "$2" /opt/ticketing/current/ticketing "${@:3}" --config /etc/ticketing/ticketing.toml; }
+
 # run_remote SLOT SECONDS SCRIPT ARG...: runs a script from deploy/remote as root.
 run_remote() { with_input "$1" "$2" bash -s -- "${@:4}" < "$DEPLOY_DIR/remote/$3.sh"; }
 

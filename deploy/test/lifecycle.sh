@@ -67,9 +67,8 @@ sed 's|/usr/bin|/opt/ticketing/current|' "$DEPLOY/ticketing-gateway.service" |
 on_host "$TEST_DIR" 0 'useradd --system ticketing-gateway && chown -R ticketing-gateway: /etc/ticketing-gateway &&
 	systemctl start ticketing-gateway && for key in shop/http billing/http; do
 		curl -sS --retry 4 --retry-connrefused 127.0.0.1:8225/v1/acquire --json "{\"key\": \"$key\", \"lease_s\": 1}"
-	done && systemctl stop ticketing-gateway && ! systemctl is-failed ticketing-gateway' > "$TEST_DIR/output"
-expect_output '"token":'
-expect_output '"code":"forbidden"'
+	done && systemctl stop ticketing-gateway && ! systemctl is-failed --quiet ticketing-gateway' > "$TEST_DIR/output"
+jq -ne 'input.token and input.code == "forbidden"' "$TEST_DIR/output" || fail "$(cat "$TEST_DIR/output")"
 
 begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
 expect_scrapes

@@ -27,7 +27,7 @@ host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway ||
 [[ $(host "stat -c %U /proc/$(main_pid ticketing)") == ticketing ]] || fail 'the node runs as another user'
 
 begin_case 'the gateway works once it is enabled, and everything names the commit'
-token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | cut -d '"' -f 4)
+token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -r .token)
 expect_seat_held
 version=$(host 'ticketing --version')
 [[ $version == 'ticketing '*+* ]] || fail "$version names no commit"

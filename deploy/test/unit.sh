@@ -305,109 +305,80 @@ TLS=off expect_enabled require_read_token allow_cleartext
 SETTINGS=$WORK/settings expect_enabled require_read_token admin_tls
 ! certify 0 slot-0 2> "$WORK/output" || fail 'TLS was enabled for a cluster without a CA'
 
-STATUS=('' '  "last_error": "a:1: timed out"' '  "last_error": null')
-[[ $(dial_errors) == 'slot 1 (10.0.0.2) cannot reach a:1: timed out' ]] || fail "wrong dial errors: $(dial_errors)"
+# The layout of cluster.json does not matter, but damage is reported.
+CASE_COUNT=$((CASE_COUNT + 1))
+echo '{"added":[{"node_id":"ab12"},{"node_id":"cd34"}],"node_ids":["a","b","c"],"cluster_id":"d"}' > "$STATE/cluster.json"
+[[ "$(require_cluster; cluster_id) $(node_id 1 slot-1) $(node_id 1 slot-1-cd)" == 'd b cd34' ]] || fail 'cluster.json is misread'
+for text in '' '{}' '{"node_ids": ["a", "b", "c"]'; do
+	echo "$text" > "$STATE/cluster.json"
+	[[ $(require_cluster 2>&1) == *'is damaged'* ]] || fail "cluster.json was accepted: $text"
+done
 
-# problems_with SLOT=SED...: edits the statuses of a healthy cluster led by slot 1, and prints its problems.
-problems_with() {
-	local slot change
-	for slot in 0 1 2; do
-		STATUS[slot]='{ "phase": "serving", "cluster": { "is_ready": false } }'
+# with SLOT=SED... -- COMMAND...: edits the verdicts of a healthy cluster led by slot 1, polls it, and runs COMMAND.
+# STATUS_CODE and HELP_CODE are the exit codes of the hosts' binaries.
+with() (
+	local replies=('self 0 follower' $'self 1 leader\nspare 0\nspare 1\nspare 2' 'self 2 follower')
+	while [[ $1 != -- ]]; do
+		replies[${1%%=*}]=$(sed "${1#*=}" <<< "${replies[${1%%=*}]}")
+		shift
 	done
-	STATUS[1]='{ "phase": "serving", "cluster": { "is_ready": true }, "members": [
-		{ "slot": 0, "is_connected": true, "lag": 0 }, { "slot": 1, "is_connected": true, "lag": null },
-		{ "slot": 2, "is_connected": true, "lag": 3 } ] }'
-	LEADER=1
-	for change in "$@"; do STATUS[${change%%=*}]=$(sed "${change#*=}" <<< "${STATUS[${change%%=*}]}"); done
-	health_problems "${EXCEPT-}"
-}
+	# shellcheck disable=SC2317 # Called by poll_cluster.
+	as_root() {
+		[[ $* != *--help ]] || return "${HELP_CODE-0}"
+		echo "${replies[$1]}"
+		return "${STATUS_CODE-0}"
+	}
+	poll_cluster
+	"${@:2}"
+)
 
-# expect_problem TEXT CHANGE...
-expect_problem() {
+# expect PATTERN ARGUMENT...: checks the output of `with`.
+expect() {
 	local output
 	CASE_COUNT=$((CASE_COUNT + 1))
-	output=$(problems_with "${@:2}")
-	[[ $output == *"$1"* && -n $output ]] || fail "${*:2}: got \"$output\" instead of \"$1\""
+	output=$(with "${@:2}" 2>&1) || output+=' (failed)'
+	# shellcheck disable=SC2053 # It is a pattern.
+	[[ $output == $1 ]] || fail "${*:2}: got \"$output\" instead of \"$1\""
 }
 
-output=$(problems_with)
-[[ -z $output ]] || fail "a healthy cluster reported: $output"
-expect_problem 'slot 2 (10.0.0.3) is not responding' '2=s/.*//'
-expect_problem 'slot 0 (10.0.0.1) is starting' '0=s/serving/starting/'
-expect_problem 'slot 2 (10.0.0.3) is 30000 entries behind' '1=s/"lag": 3/"lag": 30000/'
-expect_problem 'slot 0 (10.0.0.1) is not connected' '1=s/"slot": 0, "is_connected": true/"slot": 0, "is_connected": false/'
-expect_problem 'slot 2 (10.0.0.3) has not reported' '1=s/"lag": 3/"lag": null/'
-expect_problem 'slot 2 (10.0.0.3) is not a member' '1=s/"slot": 2,/"slot": null,/'
-output=$(EXCEPT=2 problems_with "2=s/.*//")
-[[ -z $output ]] || fail 'the excluded slot was reported'
+# reports OBSERVER SLOT: a change that adds a problem.
+reports() { echo "$1=\$a unhealthy $2 slot $2 is slow"; }
 
-# reports OBSERVER SLOT REASON: a change for problems_with that adds a problem to a status.
-reports() { printf '%s=1s/^{/{ "problems": [ {\\n "message": "slot %s is unhealthy: %s: remedy"\\n } ],/' "$@"; }
-
-# A connected voter without lag may still be unable to write, and then the others must stay up.
-expect_problem 'slot 0 (10.0.0.1) is unhealthy: disk_hung: remedy' "$(reports 0 0 disk_hung)"
-EXCEPT=2 expect_problem 'slot 0 (10.0.0.1) is unhealthy: silent' "$(reports 1 0 silent)"
-output=$(EXCEPT=0 problems_with "$(reports 1 0 disk_hung)" "$(reports 0 2 unreachable)")
-[[ -z $output ]] || fail "a problem of the excluded slot was reported: $output"
-output=$(problems_with "$(reports 1 1 tokens_ahead)")
-[[ -z $output ]] || fail "tokens that are ahead of the clock would stop an upgrade: $output"
-for reason in storage_damaged data_dir_moved config_invalid disk_full; do
-	CASE_COUNT=$((CASE_COUNT + 1))
-	problems_with "$(reports 0 0 "$reason")" > /dev/null
-	output=$(restart_blockers 0)$(restart_blockers 1)
-	[[ $reason == disk_full && -z $output || $reason != disk_full && $output == 'slot 0 '*"$reason: remedy" ]] \
-		|| fail "$reason: the restart blockers are \"$output\""
-done
-# expect_majority yes|no CHANGE...: whether the cluster can do without slot 2.
-expect_majority() {
-	CASE_COUNT=$((CASE_COUNT + 1))
-	problems_with "${@:2}" > /dev/null
-	[[ $1:$(majority_problems 2) =~ ^(yes:$|no:.) ]] || fail "${*:2}: the majority is misjudged"
-}
-expect_majority yes '2=s/.*//' "$(reports 1 2 unreachable)"
-expect_majority yes "$(reports 1 0 storage_damaged)"
-expect_majority yes "$(reports 1 1 certificate_expired)"
-expect_majority yes "$(reports 2 0 unreachable)"
-expect_majority no "$(reports 1 0 disk_hung)"
-expect_majority no "$(reports 1 1 disk_full)"
-expect_majority no '1=s/"slot": 0, "is_connected": true/"slot": 0, "is_connected": false/'
-# A node without a leader still counts as responding, although `status` fails.
-output=$(
-	# shellcheck disable=SC2317 # Called by poll_cluster.
-	as_root() { echo '{ "phase": "leaderless" }'; return 1; }
-	poll_cluster
-	health_problems
-)
-[[ $output == *'slot 0 (10.0.0.1) is leaderless'* ]] || fail "a failed status was discarded: $output"
-
-# expect_unavailable SLOTS SLOT=SED...: LEADER_IS overrides the leader's slot.
-expect_unavailable() {
-	local slot output=''
-	CASE_COUNT=$((CASE_COUNT + 1))
-	problems_with "${@:2}" > /dev/null
-	LEADER=${LEADER_IS-1}
-	for slot in 0 1 2; do ! is_unavailable "$slot" || output+=$slot; done
-	[[ $output == "$1" ]] || fail "${*:2}: slots \"$output\" are unavailable, expected \"$1\""
-}
-
-expect_unavailable ''
-expect_unavailable 2 '2=s/.*//' '1=s/"slot": 2, "is_connected": true/"slot": 2, "is_connected": false/'
-# The node is unreachable from this machine, but still connected to the leader.
-expect_unavailable '' '2=s/.*//'
-LEADER_IS='' expect_unavailable 012 '1=s/.*//' '2=s/.*//'
-# The leader is unreachable from this machine, but a follower knows of it.
-LEADER_IS='' expect_unavailable '' '1=s/.*//' '0=s/}/"leader_slot": 1 }/'
-# Learners are distinguished from voters.
-CASE_COUNT=$((CASE_COUNT + 1))
-problems_with '1=s/"slot": 2,/"slot": null, "node_id": "abc",\n "role": "learner",/' > /dev/null
-is_learner abc || fail 'a learner was not recognized'
-problems_with '1=s/"slot": 2,/"slot": 2, "node_id": "abc", "role": "follower",/' > /dev/null
-! is_learner abc || fail 'a follower was taken for a learner'
-# Health checks ignore skipped nodes.
-SKIPPED[2]=1
-output=$(problems_with '2=s/.*//')
-[[ -z $output ]] || fail "a skipped node was reported: $output"
+expect '' -- health_problems
+expect '' '1=$a verdict-of-a-newer-release 0 text' -- health_problems
+expect 'slot 2 (10.0.0.3) is not responding' 2=d -- health_problems
+expect 'slot 2 (10.0.0.3) is not responding' '2=c ticketing 9.9.9' -- health_problems
+expect 'the cluster has no leader' 1=s/leader/leaderless/ -- health_problems
+expect 'slot 0 (10.0.0.1) is slow' "$(reports 0 0)" "$(reports 2 0)" -- health_problems
+expect 'slot 0 (10.0.0.1) is slow' "$(reports 2 0)" -- health_problems
+expect '' "$(reports 2 0)" -- node_problems 0
+expect 'slot 0 (10.0.0.1) is slow' "$(reports 1 0)" -- node_problems 0
+# The excluded node is no observer either, unless it leads.
+expect '' "$(reports 1 0)" "$(reports 0 2)" -- health_problems 0
+expect 'slot 0 (10.0.0.1) is slow' "$(reports 1 0)" -- health_problems 1
+SKIPPED[2]=lost
+expect '' 2=d "$(reports 1 2)" -- health_problems
 SKIPPED=()
+expect 'slot 1 (10.0.0.2) cannot reach a:1: timed out' '1=$a disconnected 0 a:1: timed out' '2=$a disconnected 0' -- dial_errors
+
+expect '' 2=d "$(reports 1 2)" -- majority_problems 2
+expect '*without slot 2:?slot 0 (10.0.0.1) is slow' '1=/spare 2/d' "$(reports 1 0)" -- majority_problems 2
+expect '*has no leader' 1=d -- majority_problems 2
+
+unavailable_slots() { for slot in 0 1 2; do ! is_unavailable "$slot" || printf %s "$slot"; done; }
+expect '' -- unavailable_slots
+expect 2 2=d '1=$a disconnected 2' -- unavailable_slots
+expect 012 0=s/follower/leaderless/ 1=d 2=d -- unavailable_slots
+# A node or the leader is unreachable only from this machine.
+expect '' 2=d -- unavailable_slots
+expect '' 1=d '0=$a disconnected 1' -- unavailable_slots
+
+# A broken connection may have truncated the verdicts.
+STATUS_CODE=255 expect 'slot 0 (10.0.0.1) is not responding*' -- health_problems
+# An invalid config and an unknown flag have the same exit code.
+STATUS_CODE=2 expect 012 -- unavailable_slots
+STATUS_CODE=2 HELP_CODE=2 expect 'refused: * has no status --verdicts; * (failed)' -- unavailable_slots
+expect 'refused: slot 0 (10.0.0.1) runs the node of slot 2; * (failed)' 0=s/0/2/ -- health_problems
 
 # refused_artifact FILE ERROR
 refused_artifact() {

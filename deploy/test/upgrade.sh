@@ -9,7 +9,7 @@ BINARY=$TEST_DIR/ticketing
 
 # Prints the version that the nodes report.
 reported_versions() {
-	on_host "$TEST_DIR" 0 '/opt/ticketing/current/ticketing status --json' | sed -n 's/.*"version": "\(.*\)".*/\1/p' | sort -u
+	on_host "$TEST_DIR" 0 '/opt/ticketing/current/ticketing status --json' | jq -r '.members[].version // empty' | sort -u
 }
 
 begin_case 'the older build is deployed'

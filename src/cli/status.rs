@@ -1,5 +1,7 @@
 //! `ticketing status`
 
+mod verdicts;
+
 use std::cmp::Reverse;
 
 use ticketing_node::admin::NodeStatus;
@@ -18,13 +20,17 @@ pub(super) struct Args {
     nodes: Nodes,
     #[command(flatten)]
     format: Format,
+    /// Print one node's verdicts on the health of its cluster, for scripts that restart nodes. Exits
+    /// with code 0 if the node replies.
+    #[arg(long, conflicts_with = "json")]
+    verdicts: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
     let endpoints = args.nodes.endpoints()?;
     let output = args.format.open()?;
     // A directory also lists replaced nodes and those on other hosts, so one reply is enough.
-    if endpoints.len() > 1 && args.nodes.dir.is_none() {
+    if endpoints.len() > 1 && args.nodes.dir.is_none() && !args.verdicts {
         return show_each(&output, &endpoints);
     }
     let mut replies = Vec::from_iter(endpoints.iter().zip(statuses(&endpoints)));
@@ -38,6 +44,12 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     });
     let (endpoint, status) = replies.swap_remove(0);
     let report = Report::collect(endpoint, status?);
+    if args.verdicts {
+        let single = || Failure::bad_usage("--verdicts needs a cluster; omit it for a single node");
+        let cluster = report.status.cluster.as_ref().ok_or_else(single)?;
+        outln!("{}", verdicts::judge(&report.status, cluster).join("\n"));
+        return Ok(());
+    }
     output.json(&report.status);
     output.text(|| report.print());
     require_leader(&[report.status])
@@ -203,18 +215,17 @@ fn print_members(status: &NodeStatus) {
         "last seen",
         "version"
     );
-    let shown = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
     for member in &status.members {
         outln!(
             "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<version_width$}  {}",
-            member.slot.map_or("-".to_owned(), |slot| slot.to_string()),
+            or_dash(member.slot),
             member.node_id,
             member.role,
-            shown(member.term),
-            shown(member.commit_index),
-            shown(member.applied_index),
-            shown(member.synced_index),
-            shown(member.lag.or((member.role == "leader").then_some(0))),
+            or_dash(member.term),
+            or_dash(member.commit_index),
+            or_dash(member.applied_index),
+            or_dash(member.synced_index),
+            or_dash(member.lag.or((member.role == "leader").then_some(0))),
             match (member.is_self, member.last_contact_ms) {
                 (true, _) => "self".to_owned(),
                 (false, Some(ms)) => format!("{ms} ms"),
@@ -230,4 +241,8 @@ fn print_members(status: &NodeStatus) {
             outln!("{} is unreachable at {error}", member.name());
         }
     }
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }

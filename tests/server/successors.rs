@@ -88,6 +88,12 @@ fn different_settings_are_reported_and_avoided() -> Result {
         })
     };
     wait_reported(&differences)?;
+    let admin = format!("--admin={}", cluster.admin(1));
+    let verdicts = cluster.command(&["status", "--verdicts", &admin])?;
+    assert!(
+        verdicts.starts_with("self 1 ") && verdicts.contains("\ndiffers 0 slot 0 "),
+        "{verdicts}"
+    );
     let metrics = |slot| http_get(cluster.admin(slot), "/metrics").unwrap();
     assert!(metrics(1).contains(r#"member_differs{slot="0",setting="client_token"} 1"#));
     assert!(

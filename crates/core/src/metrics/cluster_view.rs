@@ -51,7 +51,7 @@ impl Difference {
     /// and restart, and a restart is often the remedy.
     pub const REASON: &str = "settings_differ";
 
-    /// The message for the log and `/status`. `deploy/status.sh` parses its start.
+    /// The message for the log and `/status`.
     #[must_use]
     pub fn message(member: &str, all: &[Self]) -> String {
         let listed = all.iter().take(DIFFERENCES_LISTED_MAX);

@@ -100,7 +100,7 @@ pub struct ProblemStatus {
     pub node_id: String,
     /// A [`Problem::label`], or [`Difference::REASON`].
     pub reason: String,
-    /// Names the member, the problem and the remedy. `deploy/lib/health.sh` parses its start.
+    /// Names the member, the problem and the remedy.
     pub message: String,
 }
 
