@@ -41,15 +41,11 @@ require_proxies() {
 case ${1:-} in
 bounds) # Long load and crash tests, and the bounds at full size; needs an idle machine and 16,000 open files
 	STRICT_TIMING=1 run_tests --test server --test client --test compatibility --test loadgen -- \
-		--include-ignored --skip 100k_cancel --skip gateway::proxies --skip waiting_room::crowds
+		--include-ignored --skip gateway::proxies --skip waiting_room::crowds
 	;;
-demo-stall) # The demo's spike on the release build, with a bound on the stall; needs an idle machine
+demo-stall) # The demo on the release build, with a bound on the stall; needs an idle machine
 	build_release --bin loadgen
-	# shellcheck disable=SC2086
-	"$release/loadgen" $DEMO_SPIKE --local-cluster "$release/ticketing" --stall-at-most 1s
-	;;
-client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
-	run_tests --test client cancel:: -- --include-ignored
+	make --no-print-directory demo BINARY= BUILD_DEBUG=@: "DEBUG_DIR=$release" "DEMO_SPIKE=$DEMO_SPIKE --stall-at-most 1s"
 	;;
 shop) # The fencing guide's SQL, and the example shop under faults (BUYERS=400); needs nginx, postgresql and python3-venv
 	[ -n "${BINARY:-}" ] || build_debug

@@ -28,10 +28,11 @@ scenario() {
 # The suites, deployment cases and scenarios come from their sources, so new ones run by default.
 define_steps() {
 	local name
-	for name in lint test test-clients sim sim-mutants powercut demo; do step "$name" "$name"; done
+	for name in lint test test-clients sim sim-mutants powercut; do step "$name" "$name"; done
 	step fuzz fuzz FUZZ_SECONDS=10
 	# This step checks safety at full speed. `make bench` checks the rates.
 	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1 --no-bounds'
+	step bench-cost bench SUITE=cost
 	step bench-rooms bench SUITE=rooms 'ARGS=--rounds 1'
 	while read -r name; do
 		[[ $name == deploy ]] || step "$name" system-test "SUITE=$name"
@@ -78,6 +79,7 @@ needs_of() {
 	waiting-room) echo nginx:nginx ;;
 	proxies | waiting-page) echo nginx:nginx caddy:caddy traefik ;;&
 	proxies) echo haproxy:haproxy ;;
+	bench-cost) echo valgrind:valgrind ;;
 	fuzz) echo c++:g++ ;;
 	dashboard* | browser-shop | waiting-page) echo chromedriver:chromium-driver ;;
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;

@@ -21,7 +21,7 @@ async fn no_leaks_after_10k_cancellations() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: make system-test SUITE=client-cancel"]
+#[ignore = "slow: make system-test SUITE=bounds"]
 async fn no_leaks_after_100k_cancellations() {
     cancel_many(100_000).await;
 }
