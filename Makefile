@@ -100,7 +100,7 @@ fix: ## Apply clippy's fixes, format, regenerate the config reference, then veri
 test-clients: ## Test the client libraries (needs their toolchains); CLIENT='go java' STEPS= ONLY= BINARY=PATH
 	@scripts/test-clients.sh
 
-test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step step' LIST=1
+test-all: ## Run every test (root, extra packages, an idle machine); ONLY='step step' LIST=1 FRESH=1
 	@scripts/test-all.sh
 
 fixtures: ## Record this version's data directories and peer traffic in tests/fixtures

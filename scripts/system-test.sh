@@ -103,10 +103,11 @@ alert-rules) # Unit tests of the alert rules; needs prometheus
 	promtool check rules deploy/alerts/ticketing.yml
 	promtool test rules deploy/alerts/ticketing_test.yml
 	;;
-deploy-unit) # Lints all shell scripts and tests the deployment logic; needs shellcheck and jq
+deploy-unit) # Lints all shell scripts, and tests the logic of the deployment and of test-all; needs shellcheck, git and jq
 	require shellcheck "Debian's shellcheck"
-	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p*
+	shellcheck .ci/run {scripts,tests}/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p*
 	deploy/test/unit.sh
+	tests/test-all.sh
 	;;
 deploy) # Deploys to simulated hosts; needs root, systemd, openssh-server and prometheus
 	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen

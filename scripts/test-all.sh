@@ -1,13 +1,20 @@
 #!/usr/bin/env bash
-# Runs every test, carrying on after failures. ONLY='step step' selects steps; LIST=1 only lists them.
+# Runs every test, carrying on after failures. Skips the steps that have passed with the same inputs, unless FRESH=1.
+# ONLY='step step' selects steps; LIST=1 only lists them.
 . scripts/common.sh
 
 STEP_TIMEOUT=60m
 OPEN_FILES_MIN=16000
+# Variables that describe the terminal or the login. Any other variable may affect a test.
+SESSION_VARIABLES='_|SHLVL|OLDPWD|MFLAGS|MAKELEVEL|COLUMNS|LINES|LS_COLORS|STY|INVOCATION_ID|JOURNAL_STREAM|GPG_TTY'
+SESSION_VARIABLES+='|XAUTHORITY|.*DISPLAY|(COLOR|MAKE_|GNOME_)?TERM.*|(DBUS_|SSH_|SUDO_|SYSTEMD_|TMUX|WINDOW|XDG_SESSION_).*'
+# Variables that name a file or directory under test.
+PATH_VARIABLES=(BINARY DIST DRIVER LOADGEN OLDER RUNNER TEST_LOADGEN_BINARY TEST_SERVER_BINARY)
 logs=$target/test-all
+fresh=${FRESH:-0}
 read -ra selected <<<"${ONLY:-}"
 # Other targets give ONLY another meaning.
-unset ONLY MAKEFLAGS MAKEOVERRIDES
+unset ONLY FRESH MAKEFLAGS MAKEOVERRIDES
 PATH+=:/usr/sbin:/sbin
 
 steps=()
@@ -84,7 +91,7 @@ needs_of() {
 	dashboard* | browser-shop | waiting-page) echo chromedriver:chromium-driver ;;
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
-	deploy-unit) echo shellcheck:shellcheck jq:jq ;;
+	deploy-unit) echo shellcheck:shellcheck git:git jq:jq ;;
 	deploy-* | dist-package | dist-upgrade) echo root jq:jq ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
 	esac
 }
@@ -107,13 +114,94 @@ check_prerequisites() {
 	((${#missing[@]} == 0)) || fail "missing packages; on Debian, run apt-get install ${!missing[*]}"
 }
 
+# for_input_files COMMAND...: runs COMMAND on the files that Git does not ignore, and on those of PATH_VARIABLES.
+for_input_files() {
+	local name file
+	{
+		git ls-files -z --cached --others --exclude-standard --exclude="/${target#"$(pwd -P)"/}"
+		for name in "${PATH_VARIABLES[@]}"; do printf '%s\0' "${!name-}"; done
+	} | while IFS= read -rd '' file; do
+		[[ ! -d $file ]] || find -L "$file" -type f -print0
+		[[ ! -f $file ]] || printf '%s\0' "$file"
+	done | sort -z | xargs -0 "$@" --
+}
+
+# Prints `NAME HASH` for everything that a result depends on. The variables may hold secrets.
+inputs() {
+	local name
+	echo "commit $(git rev-parse HEAD)"
+	echo "files $({ for_input_files sha256sum; for_input_files stat -Lc %a; } | sha256sum)"
+	echo "steps $(sha256sum <<<"${commands[*]}")"
+	echo "rustc $(rustc --version 2>&1 | sha256sum)"
+	echo "kernel $(uname -r)"
+	for name in $(compgen -e | grep -vxE "$SESSION_VARIABLES"); do echo "$name $(sha256sum <<<"${!name}")"; done
+}
+
+# Unlike `inputs`, this also reveals an edit that was undone.
+change_times() { for_input_files stat -Lc '%z %n'; }
+
+# Sets `key`, which identifies the inputs. It is empty if they are unknown.
+identify_inputs() {
+	local changed
+	key=
+	if [[ ! -e .git ]] || ! git rev-parse --verify HEAD >/dev/null; then
+		echo 'this is not a Git checkout, so every step runs and no pass is recorded'
+		return
+	fi
+	# The other callers would overlook a file that cannot be read.
+	for_input_files sha256sum >/dev/null
+	inputs >"$logs/inputs.new"
+	if [[ -f $logs/inputs ]]; then
+		changed=$(sort "$logs"/inputs{,.new} | uniq -u | cut -d ' ' -f 1 | sort -u | paste -sd ' ')
+		[[ -z $changed ]] || echo "changed since the last run: $changed"
+	fi
+	mv "$logs"/inputs{.new,}
+	key=$(sha256sum <"$logs/inputs")
+}
+
+# forget STEP...
+forget() {
+	local name
+	for name; do rm -f "$logs/$name".{passed,log}; done
+}
+
 # A test that finds the machine unsuitable prints `skipped: REASON` and passes. Here that is a failure.
 run_step() {
 	local log=$logs/$1.log
-	# The writeback of an earlier step's files would stall the nodes' syncs.
+	forget "$1"
+	# This persists the records. Also, the writeback of an earlier step's files would stall the nodes' syncs.
 	sync --file-system "$target"
-	timeout --verbose --kill-after 10 "$STEP_TIMEOUT" bash -c "${commands[$1]}" >"$log" 2>&1 </dev/null &
+	# `timeout` puts the step in its own process group, which Ctrl-C does not reach. However this script ends, the
+	# kernel signals `timeout`, which stops the step and holds the lock until then.
+	setpriv --pdeathsig TERM timeout --verbose --kill-after 10 "$STEP_TIMEOUT" \
+		bash -c "exec ${commands[$1]} 9>&-" >"$log" 2>&1 </dev/null &
 	wait $! && ! grep -aE '(^|\.\.\. )skipped: ' "$log"
+}
+
+run_steps() {
+	local name record result note seconds began times total_s=0 reused=0 failed=()
+	for name in "${selected[@]}"; do
+		printf '%-27s ' "$name"
+		record=$logs/$name.passed result=pass note=
+		# The key comes last, so that a truncated record does not match.
+		if [[ $key && -f $record && $(<"$record") =~ ^([0-9]+)\ "$key"$ ]]; then
+			seconds=${BASH_REMATCH[1]} note=' (in an earlier run)' reused=$((reused + 1))
+		else
+			times=${key:+$(change_times || true)} began=$SECONDS
+			run_step "$name" || result=FAIL
+			seconds=$((SECONDS - began))
+			if [[ $result == pass && $key && ($(inputs | sha256sum) != "$key" || $(change_times) != "$times") ]]; then
+				result=FAIL note=' (it passed, but the files or the commit changed during this run)'
+			fi
+			[[ $result != pass || -z $key ]] || echo "$seconds $key" >"$record"
+		fi
+		[[ $result == pass ]] || failed+=("$name")
+		total_s=$((total_s + seconds))
+		printf '%s %5d s%s\n' "$result" "$seconds" "$note"
+	done
+	echo "$((${#selected[@]} - ${#failed[@]})) passed and ${#failed[@]} failed in $total_s s"
+	((reused == 0)) || echo "this run took $SECONDS s and skipped $reused that had passed; FRESH=1 runs them again"
+	((${#failed[@]} == 0)) || fail "repeat the failed steps with make test-all ONLY='${failed[*]}'"
 }
 
 define_steps
@@ -125,16 +213,10 @@ done
 check_prerequisites
 [[ -z ${LIST:-} ]] || exit 0
 
-# `timeout` puts the step in its own process group, which Ctrl-C does not reach.
-trap 'jobs -p | xargs -r kill; exit 130' INT TERM
 mkdir -p "$logs"
+exec 9>"$logs.lock"
+flock --nonblock 9 || { echo "waiting for another make test-all, which holds $logs.lock"; flock 9; }
 echo "logs: $logs/STEP.log"
-failed=()
-for name in "${selected[@]}"; do
-	printf '%-27s ' "$name"
-	began=$SECONDS result=pass
-	run_step "$name" || result=FAIL failed+=("$name")
-	printf '%s %5d s\n' "$result" $((SECONDS - began))
-done
-echo "$((${#selected[@]} - ${#failed[@]})) passed and ${#failed[@]} failed in $SECONDS s"
-((${#failed[@]} == 0)) || fail "repeat the failed steps with make test-all ONLY='${failed[*]}'"
+[[ $fresh == 0 ]] || forget "${selected[@]}"
+identify_inputs
+run_steps
