@@ -182,17 +182,20 @@ pub fn spawn_local<T: 'static>(
 /// Every loop that can stay busy must call this. glommio polls for I/O only when no task is
 /// runnable or its 100 ms preemption timer fires, so a plain yield would starve the sockets.
 pub async fn yield_to_reactor() {
-    // A zero-length timer would complete without running the reactor. So register a long timer,
-    // then reset it to zero.
-    let mut timer = Timer::new(Duration::from_secs(3_600));
+    // A timer that is due at its first poll completes without running the reactor. So find about
+    // the shortest delay that outlasts that poll. It has passed by the time the reactor runs.
+    let mut delay = Duration::from_nanos(64);
+    let mut timer = Timer::new(delay);
     let mut yielded = false;
     poll_fn(|cx| {
         if std::mem::replace(&mut yielded, true) {
             return Poll::Ready(());
         }
-        let registered = timer.poll(cx).map(drop);
-        timer.reset(Duration::ZERO);
-        registered
+        while timer.poll(cx).is_ready() {
+            delay *= 2;
+            timer.reset(delay);
+        }
+        Poll::Pending
     })
     .await;
 }

@@ -85,36 +85,24 @@ pub fn blocking<R: Send + 'static>(
 /// A pollable timer whose deadline can change.
 #[derive(Debug, Default)]
 pub struct Alarm {
-    armed: Option<(u64, Timer)>,
+    timer: Option<Timer>,
 }
 
 impl Alarm {
-    /// Returns `Ready` once `deadline_ms` has passed, and `Pending` if there is no deadline. The
-    /// timer is not re-armed when the deadline moves later, so it may fire early.
+    /// Returns `Ready` once `deadline_ms` has passed, and `Pending` if there is no deadline.
     pub fn poll_due(
         &mut self,
         cx: &mut Context<'_>,
         clock: &Clock,
         deadline_ms: Option<u64>,
     ) -> Poll<()> {
-        let Some(deadline_ms) = deadline_ms else {
-            return Poll::Pending;
-        };
-        let keep = matches!(&self.armed, Some((at_ms, _)) if *at_ms <= deadline_ms);
-        if !keep {
-            let timer = Timer::new(clock.until(deadline_ms));
-            self.armed = Some((deadline_ms, timer));
-        }
-        let Some((_, timer)) = &mut self.armed else {
-            return Poll::Pending;
-        };
-        match Pin::new(timer).poll(cx) {
-            Poll::Ready(_) => {
-                self.armed = None;
-                Poll::Ready(())
-            }
-            Poll::Pending => Poll::Pending,
-        }
+        deadline_ms.map_or(Poll::Pending, |it| self.poll_after(cx, clock.until(it)))
+    }
+
+    fn poll_after(&mut self, cx: &mut Context<'_>, delay: Duration) -> Poll<()> {
+        // Poll each timer only once: glommio-ng registers it again at every poll.
+        let timer = self.timer.insert(Timer::new(delay));
+        Pin::new(timer).poll(cx).map(drop)
     }
 }
 
@@ -124,7 +112,8 @@ impl Alarm {
 /// `TimedOut` if the limit is reached; `work` is then dropped.
 pub async fn timeout<T>(limit: Duration, work: impl Future<Output = T>) -> io::Result<T> {
     let expired = async {
-        sleep(limit).await;
+        let (began, mut alarm) = (Instant::now(), Alarm::default());
+        future::poll_fn(|cx| alarm.poll_after(cx, limit.saturating_sub(began.elapsed()))).await;
         Err(io::ErrorKind::TimedOut.into())
     };
     future::or(async { Ok(work.await) }, expired).await
