@@ -1,18 +1,18 @@
 //! Acquires of single keys, their resumption and cancellation (`docs/adr/0017-resuming.md`).
 
+use super::collections::wheel::NIL;
 use super::holder::{Holder, Removal, Stage};
 use super::limits::{
     FRESH_LEADER_MS, FRESH_LEADER_SHORTEN_MS, FRESH_LEADER_WAIT_S_MIN, GRANT_REPLY_MS,
     KEY_BYTES_MAX, LEASE_S_MAX, LEASE_S_MIN, TRY_REPLY_MS,
 };
-use super::owner::{Attempt, Owner, Sequence, Waiter};
 use super::pending::{Pending, Phase};
 use super::queues::FRONT;
-use super::refusal::Refusal;
-use super::request::{Operation, Request};
 use super::table::{LockTable, Role};
-use super::types::{LockReply, Outputs};
-use super::wheel::NIL;
+use super::types::outputs::{LockReply, Outputs};
+use super::types::owner::{Attempt, Owner, Sequence, Waiter};
+use super::types::refusal::Refusal;
+use super::types::request::{Operation, Request};
 use crate::bug;
 
 /// The grant that remains to be released after [`LockTable::cancel`].

@@ -1,18 +1,18 @@
 //! Applies committed commands to the table.
 
 use super::MaxHolders;
-use super::command::Command;
+use super::collections::wheel::NIL;
 use super::entry::lease_end_ms;
 use super::holder::{Holder, Removal, Stage};
 use super::holders::Counted;
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
-use super::owner::Attempt;
 use super::pending::Phase;
 use super::queues::FRONT;
-use super::refusal::Refusal;
 use super::table::{LockTable, Role};
-use super::types::{Applied, GrantRef, LockReply, Outputs};
-use super::wheel::NIL;
+use super::types::command::Command;
+use super::types::outputs::{Applied, GrantRef, LockReply, Outputs};
+use super::types::owner::Attempt;
+use super::types::refusal::Refusal;
 use crate::bug;
 
 /// The replicated state of one holder.

@@ -8,10 +8,10 @@ use super::Modes;
 use super::apply::Hold;
 use super::commit_times::backdated_end_ms;
 use super::entry::{Locks, lease_end_ms};
-use super::held::{HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, Shape};
-use super::keyset::KeySet;
 use super::limits::{LEASE_MS_MAX, SET_KEYS_MAX};
 use super::table::LockTable;
+use super::types::held_lock::{HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, Shape};
+use super::types::key_set::KeySet;
 
 /// Snapshot chunks hold a limited number of locks. One key set counts as this many locks.
 const SET_WEIGHT: u32 = SET_KEYS_MAX as u32;

@@ -1,11 +1,11 @@
 //! Request timeouts and lease expiry.
 
+use super::collections::wheel::NIL;
 use super::holder::Removal;
 use super::limits::ADVANCE_BUDGET;
 use super::pending::Phase;
 use super::table::{LockTable, Role};
-use super::types::{LockReply, Outputs};
-use super::wheel::NIL;
+use super::types::outputs::{LockReply, Outputs};
 use crate::bug;
 
 impl LockTable {

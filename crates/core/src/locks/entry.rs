@@ -3,13 +3,13 @@
 use slab::Slab;
 use smallvec::SmallVec;
 
+use super::collections::hash_index::HashIndex;
+use super::collections::wheel::{NIL, TimerArena, TimerNode};
 use super::holder::Holder;
 use super::holders::HolderSet;
-use super::index::HashIndex;
 use super::limits::{LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
 use super::pending::RequestQueue;
 use super::quotas::Quotas;
-use super::wheel::{NIL, TimerArena, TimerNode};
 
 /// Bits to rotate a key's hash by before using it in the hash table. Keys on the same shard may
 /// have equal low or high hash bits, which would otherwise cause collisions.

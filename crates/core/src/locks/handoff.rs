@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::command::Command;
 use super::holder::{Holder, Removal, Stage};
 use super::holders::Counted;
 use super::pending::{Pending, Phase};
 use super::queues::{FRONT, Span};
-use super::request::Origin;
 use super::reservations::SetMessage;
 use super::table::LockTable;
-use super::types::{LockReply, Outputs};
+use super::types::command::Command;
+use super::types::outputs::{LockReply, Outputs};
+use super::types::request::Origin;
 use super::{Dismissal, Reason};
 use crate::bug;
 

@@ -3,10 +3,10 @@
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::MaxHolders;
+use super::collections::wheel::TimerNode;
 use super::limits::KEY_BYTES_MAX;
-use super::owner::{ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, Owner};
 use super::reservations::Reservation;
-use super::wheel::TimerNode;
+use super::types::owner::{ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, Owner};
 
 /// The command that ends a hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

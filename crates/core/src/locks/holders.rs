@@ -9,10 +9,10 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::MaxHolders;
+use super::collections::wheel::{NIL, TimerNode};
 use super::entry::Locks;
 use super::holder::{Holder, Stage};
-use super::owner::{Attempt, Owner};
-use super::wheel::{NIL, TimerNode};
+use super::types::owner::{Attempt, Owner};
 use crate::bug;
 
 /// Selects the holders that the rule counts: whether they are incoming, held or being removed.

@@ -1,9 +1,9 @@
 //! How the lock table handles a loss of leadership, including its uncommitted proposals.
 
-use super::command::Command;
 use super::holder::{Removal, Stage};
 use super::table::{LockTable, Role};
-use super::types::{LockReply, Outputs};
+use super::types::command::Command;
+use super::types::outputs::{LockReply, Outputs};
 use crate::bug;
 
 /// The outcome of a proposal that this table will never apply.

@@ -1,6 +1,6 @@
 //! The lock table's limits and deadlines.
 
-use super::wheel::HORIZON_MS;
+use super::collections::wheel::HORIZON_MS;
 
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;

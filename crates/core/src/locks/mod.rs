@@ -23,59 +23,51 @@
 //! assert!(matches!(out.replies[0], (_, LockReply::Acquired { token: 41, .. })));
 //! ```
 
-pub mod command;
 pub mod limits;
 
 mod acquire;
 mod apply;
 mod capture;
+mod collections;
 mod commit_times;
 mod deadlines;
 mod dismissals;
 mod entry;
 mod handoff;
-mod held;
 mod holder;
 mod holders;
-mod index;
-mod keyset;
 mod leadership;
-mod owner;
 mod pending;
 mod positions;
-mod proposals;
 mod queues;
 mod quotas;
-mod ranked_set;
-mod refusal;
 mod regrants;
 mod release;
-mod request;
 mod reservations;
 mod set_requests;
 mod sets;
-mod stats;
 mod table;
 mod types;
-mod wheel;
 
 pub use acquire::GrantToRelease;
 pub use capture::CaptureChunk;
-pub use command::{Command, CommandError};
 pub use commit_times::{CommitMark, CommitTimes};
-pub use held::{
-    HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, HeldLockError, Shape, held_locks,
-};
-pub use keyset::{KEY_SET_BYTES_MAX, KeySet};
 pub use leadership::ProposalOutcome;
 pub use limits::TableLimits;
-pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
-pub use proposals::{ProposalBatch, Proposals};
 pub use quotas::Quota;
-pub use refusal::Refusal;
-pub use request::{ConnectionId, Operation, Origin, Request, Scope};
 pub use reservations::{Reservation, ReservationTerms, SetMessage};
-pub use stats::{GrantView, LockState, LockView, TableStats};
 pub use table::LockTable;
 pub use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Position, Reason, Sharing};
-pub use types::{Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, shard_of};
+pub use types::command::{self, Command, CommandError};
+pub use types::held_lock::{
+    HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, HeldLockError, Shape, held_locks,
+};
+pub use types::key_set::{KEY_SET_BYTES_MAX, KeySet};
+pub use types::outputs::{
+    Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, shard_of,
+};
+pub use types::owner::{Attempt, ClientId, Owner, Sequence, Waiter};
+pub use types::proposals::{ProposalBatch, Proposals};
+pub use types::refusal::Refusal;
+pub use types::request::{ConnectionId, Operation, Origin, Request, Scope};
+pub use types::stats::{GrantView, LockState, LockView, TableStats};

@@ -4,12 +4,12 @@ use slab::Slab;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::MaxHolders;
-use super::index::HashIndex;
-use super::owner::{Attempt, Owner, Sequence};
+use super::collections::hash_index::HashIndex;
+use super::collections::wheel::{NIL, TimerArena, TimerNode};
 use super::queues::FRONT;
-use super::request::Origin;
-use super::types::LockReply;
-use super::wheel::{NIL, TimerArena, TimerNode};
+use super::types::outputs::LockReply;
+use super::types::owner::{Attempt, Owner, Sequence};
+use super::types::request::Origin;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::Position;
 use super::limits::{GRANT_RATE_PERIOD_MS, POSITION_INTERVAL_MS};
-use super::request::Origin;
 use super::table::LockTable;
-use super::types::{LockReply, Outputs};
+use super::types::outputs::{LockReply, Outputs};
+use super::types::request::Origin;
 use crate::bug;
 
 #[derive(Default)]

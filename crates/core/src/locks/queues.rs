@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::owner::{Owner, Sequence};
-use super::ranked_set::RankedSet;
-use super::refusal::Refusal;
-use super::request::Origin;
+use super::collections::ranked_set::RankedSet;
+use super::collections::wheel::NIL;
 use super::table::LockTable;
-use super::wheel::NIL;
+use super::types::owner::{Owner, Sequence};
+use super::types::refusal::Refusal;
+use super::types::request::Origin;
 
 /// Sorts before every real sequence number. A resume gets it if an earlier attempt was granted.
 pub(super) const FRONT: Sequence = Sequence {

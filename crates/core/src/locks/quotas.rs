@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::limits::TableLimits;
-use super::refusal::Refusal;
 use super::table::LockTable;
+use super::types::refusal::Refusal;
 
 /// A credential's share of the node's lock tables.
 #[derive(Clone, Debug)]

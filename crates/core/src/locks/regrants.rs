@@ -13,10 +13,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::acquire::PriorAttempt;
 use super::limits::{LOCKS_PER_REGRANT_WINDOW, REGRANT_WINDOWS_MIN};
-use super::owner::{Attempt, Owner, Sequence};
 use super::queues::FRONT;
-use super::request::Request;
 use super::table::LockTable;
+use super::types::owner::{Attempt, Owner, Sequence};
+use super::types::request::Request;
 use crate::bug;
 
 /// The windows of owners that have resumed, by [`window_id`].

@@ -1,13 +1,13 @@
 //! Releases of single keys.
 
+use super::collections::wheel::NIL;
 use super::holder::{Removal, Stage};
 use super::limits::RELEASE_REPLY_MS;
-use super::owner::Attempt;
 use super::pending::{Pending, Phase, RequestQueue};
-use super::request::Request;
 use super::table::{LockTable, Role};
-use super::types::{GrantRef, LockReply, Orphan, Outputs};
-use super::wheel::NIL;
+use super::types::outputs::{GrantRef, LockReply, Orphan, Outputs};
+use super::types::owner::Attempt;
+use super::types::request::Request;
 use crate::bug;
 
 impl LockTable {

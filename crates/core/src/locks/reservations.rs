@@ -3,14 +3,14 @@
 //! The *home shard*, which owns a set's first key, reserves the keys in order and then proposes one
 //! GrantSet (`docs/adr/0012-key-sets.md`).
 
-use super::owner::{Attempt, Owner, Sequence};
+use super::collections::wheel::NIL;
 use super::pending::{Pending, Phase};
 use super::queues::FRONT;
-use super::refusal::Refusal;
-use super::request::Origin;
 use super::table::{LockTable, Role};
-use super::types::{LockReply, Outputs, key_hash};
-use super::wheel::NIL;
+use super::types::outputs::{LockReply, Outputs, key_hash};
+use super::types::owner::{Attempt, Owner, Sequence};
+use super::types::refusal::Refusal;
+use super::types::request::Origin;
 use super::{Dismissal, MaxHolders, Position};
 
 /// Identifies a multi-key acquire's terms on one of its keys, whether still queued or granted.

@@ -6,18 +6,18 @@ use std::collections::BTreeMap;
 use slab::Slab;
 
 use super::apply::Hold;
-use super::command::Command;
+use super::collections::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
 use super::commit_times::backdated_end_ms;
 use super::entry::lease_end_ms;
-use super::held::{HeldLock, Shape};
 use super::holder::{Removal, Stage};
-use super::keyset::KeySet;
 use super::leadership::ProposalOutcome;
 use super::limits::LEASE_MS_MAX;
 use super::reservations::SetMessage;
 use super::table::{LockTable, Role};
-use super::types::{Applied, Orphan, Outputs};
-use super::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
+use super::types::command::Command;
+use super::types::held_lock::{HeldLock, Shape};
+use super::types::key_set::KeySet;
+use super::types::outputs::{Applied, Orphan, Outputs};
 use super::{MaxHolders, Modes};
 
 #[derive(Debug)]

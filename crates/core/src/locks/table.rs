@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::acquire::GrantToRelease;
 use super::capture::Capture;
+use super::collections::wheel::{NIL, TimerWheel};
 use super::commit_times::Backdating;
 use super::dismissals::Dismissals;
 use super::entry::Locks;
@@ -16,13 +17,12 @@ use super::pending::{Pending, PendingRequests, Phase, RequestQueue};
 use super::positions::Positions;
 use super::queues::QueueIndex;
 use super::regrants::RegrantWindows;
-use super::request::{Operation, Origin, Request, Scope};
 use super::reservations::SetMessage;
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
-use super::stats::{GrantView, LockState, LockView, TableStats};
-use super::types::{LockReply, Outputs, Sharding};
-use super::wheel::{NIL, TimerWheel};
+use super::types::outputs::{LockReply, Outputs, Sharding};
+use super::types::request::{Operation, Origin, Request, Scope};
+use super::types::stats::{GrantView, LockState, LockView, TableStats};
 
 /// Upper bound of the lock capacity allocated up front.
 const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;

@@ -2,15 +2,15 @@
 
 use crate::bug;
 use crate::locks::acquire::PriorAttempt;
-use crate::locks::command::Command;
-use crate::locks::keyset::KeySet;
 use crate::locks::limits::{KEY_BYTES_PER_WAITER, LEASE_S_MAX, LEASE_S_MIN};
-use crate::locks::owner::{Attempt, Waiter};
-use crate::locks::refusal::Refusal;
-use crate::locks::request::Request;
 use crate::locks::reservations::{ReservationTerms, ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
-use crate::locks::types::{GrantRef, LockReply, Outputs};
+use crate::locks::types::command::Command;
+use crate::locks::types::key_set::KeySet;
+use crate::locks::types::outputs::{GrantRef, LockReply, Outputs};
+use crate::locks::types::owner::{Attempt, Waiter};
+use crate::locks::types::refusal::Refusal;
+use crate::locks::types::request::Request;
 
 use super::{Completion, SetRequest, State};
 

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::bug;
 use crate::locks::Sharing;
-use crate::locks::keyset::KeySet;
-use crate::locks::owner::{Attempt, Owner, Sequence};
-use crate::locks::refusal::Refusal;
-use crate::locks::request::Origin;
 use crate::locks::reservations::{Reservation, SetMessage};
 use crate::locks::table::LockTable;
-use crate::locks::types::{LockReply, Outputs};
+use crate::locks::types::key_set::KeySet;
+use crate::locks::types::outputs::{LockReply, Outputs};
+use crate::locks::types::owner::{Attempt, Owner, Sequence};
+use crate::locks::types::refusal::Refusal;
+use crate::locks::types::request::Origin;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {

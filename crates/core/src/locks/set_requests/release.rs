@@ -1,11 +1,11 @@
 //! Releasing key sets.
 
-use crate::locks::keyset::KeySet;
 use crate::locks::limits::RELEASE_REPLY_MS;
-use crate::locks::request::{Origin, Request};
 use crate::locks::reservations::SetMessage;
 use crate::locks::table::{LockTable, Role};
-use crate::locks::types::{LockReply, Outputs};
+use crate::locks::types::key_set::KeySet;
+use crate::locks::types::outputs::{LockReply, Outputs};
+use crate::locks::types::request::{Origin, Request};
 use crate::locks::{Dismissal, Modes};
 
 use super::{Completion, SetRequest, State};

@@ -1,11 +1,11 @@
 //! Resuming and cancelling acquires of key sets.
 
 use crate::locks::acquire::PriorAttempt;
-use crate::locks::keyset::KeySet;
-use crate::locks::owner::{Attempt, Owner};
 use crate::locks::queues::FRONT;
 use crate::locks::table::LockTable;
-use crate::locks::types::{LockReply, Outputs, key_hash};
+use crate::locks::types::key_set::KeySet;
+use crate::locks::types::outputs::{LockReply, Outputs, key_hash};
+use crate::locks::types::owner::{Attempt, Owner};
 use crate::locks::{Modes, Origin, Position, SetMessage};
 
 use super::{SetRequest, State};

@@ -10,16 +10,16 @@
 mod tests;
 
 /// The null index in linked lists.
-pub(super) const NIL: u32 = u32::MAX;
+pub const NIL: u32 = u32::MAX;
 
 /// Deadlines must be less than this many milliseconds ahead.
-pub(super) const HORIZON_MS: u64 = 1 << 18;
+pub const HORIZON_MS: u64 = 1 << 18;
 
 const BUCKETS: usize = HORIZON_MS as usize;
 
 /// The timer state embedded in a record.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TimerNode {
+pub struct TimerNode {
     deadline_ms: u64,
     prev: u32,
     next: u32,
@@ -28,7 +28,7 @@ pub(super) struct TimerNode {
 
 impl TimerNode {
     /// A disarmed timer.
-    pub(super) const fn idle() -> Self {
+    pub const fn idle() -> Self {
         Self {
             deadline_ms: 0,
             prev: NIL,
@@ -38,23 +38,23 @@ impl TimerNode {
     }
 
     /// Whether the timer is set, due or not.
-    pub(super) fn is_armed(&self) -> bool {
+    pub fn is_armed(&self) -> bool {
         self.armed
     }
 
     /// The most recent deadline. Still valid after the timer fires or is canceled.
-    pub(super) fn deadline_ms(&self) -> u64 {
+    pub fn deadline_ms(&self) -> u64 {
         self.deadline_ms
     }
 }
 
 /// Storage for records with timers, addressed by index.
-pub(super) trait TimerArena {
+pub trait TimerArena {
     /// Returns the timer embedded in record `id`.
     fn timer_mut(&mut self, id: u32) -> &mut TimerNode;
 }
 
-pub(super) struct TimerWheel {
+pub struct TimerWheel {
     /// The wheel's current time. Timers in buckets are due within `HORIZON_MS` after it.
     elapsed_ms: u64,
     occupied: BucketSet,
@@ -99,7 +99,7 @@ impl std::ops::IndexMut<usize> for Buckets {
 
 impl TimerWheel {
     /// An empty wheel whose time is `now_ms`.
-    pub(super) fn new(now_ms: u64) -> Self {
+    pub fn new(now_ms: u64) -> Self {
         Self {
             elapsed_ms: now_ms,
             occupied: BucketSet::new(),
@@ -113,12 +113,12 @@ impl TimerWheel {
     }
 
     /// How many timers are set, due ones included.
-    pub(super) fn armed(&self) -> usize {
+    pub fn armed(&self) -> usize {
         self.armed
     }
 
     /// Moves a timer's deadline to `deadline_ms` if that is earlier. A stopped timer stays stopped.
-    pub(super) fn hasten(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
+    pub fn hasten(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
         let node = arena.timer_mut(id);
         if !node.armed {
             node.deadline_ms = node.deadline_ms.min(deadline_ms);
@@ -130,7 +130,7 @@ impl TimerWheel {
 
     /// Starts a timer, which is due immediately if its deadline has passed. Panics if the timer is
     /// already running or the deadline is beyond the wheel's range.
-    pub(super) fn arm(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
+    pub fn arm(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
         let ahead_ms = deadline_ms.saturating_sub(self.elapsed_ms);
         assert!(
             ahead_ms < HORIZON_MS,
@@ -157,7 +157,7 @@ impl TimerWheel {
     }
 
     /// Disarms a timer, if it is armed.
-    pub(super) fn cancel(&mut self, arena: &mut impl TimerArena, id: u32) {
+    pub fn cancel(&mut self, arena: &mut impl TimerArena, id: u32) {
         let node = arena.timer_mut(id);
         if !node.armed {
             return;
@@ -204,7 +204,7 @@ impl TimerWheel {
     }
 
     /// Advances to `now_ms` and moves elapsed buckets to the due list. Time never goes back.
-    pub(super) fn advance_to(&mut self, arena: &mut impl TimerArena, now_ms: u64) {
+    pub fn advance_to(&mut self, arena: &mut impl TimerArena, now_ms: u64) {
         while let Some((bucket, at_ms)) = self.next_bucket() {
             if at_ms > now_ms {
                 break;
@@ -217,7 +217,7 @@ impl TimerWheel {
     }
 
     /// Disarms and returns the next due timer.
-    pub(super) fn pop_due(&mut self, arena: &mut impl TimerArena) -> Option<u32> {
+    pub fn pop_due(&mut self, arena: &mut impl TimerArena) -> Option<u32> {
         let id = self.due[0];
         if id == NIL {
             return None;
@@ -227,7 +227,7 @@ impl TimerWheel {
     }
 
     /// The earliest deadline, or the current time if a timer is due. `None` if no timer is set.
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub fn next_deadline_ms(&self) -> Option<u64> {
         if self.due[0] != NIL {
             return Some(self.elapsed_ms);
         }

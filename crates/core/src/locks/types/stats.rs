@@ -1,8 +1,8 @@
 //! Statistics and read-only views of the lock table.
 
-use super::MaxHolders;
-use super::keyset::KeySet;
+use super::key_set::KeySet;
 use super::owner::Attempt;
+use crate::locks::MaxHolders;
 
 /// Gauges and counters of one table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

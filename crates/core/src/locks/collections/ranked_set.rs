@@ -17,7 +17,7 @@ struct Node<T> {
     right: u32,
 }
 
-pub(super) struct RankedSet<T> {
+pub struct RankedSet<T> {
     nodes: Slab<Node<T>>,
     root: u32,
     seed: u64,
@@ -25,7 +25,7 @@ pub(super) struct RankedSet<T> {
 
 impl<T: Copy + Ord> RankedSet<T> {
     /// `seed` should be secret, so that clients cannot unbalance the tree.
-    pub(super) fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         Self {
             nodes: Slab::new(),
             root: NIL,
@@ -34,7 +34,7 @@ impl<T: Copy + Ord> RankedSet<T> {
     }
 
     /// Adds a value that is not in the set.
-    pub(super) fn insert(&mut self, value: T) {
+    pub fn insert(&mut self, value: T) {
         self.seed = self.seed.wrapping_add(1);
         let node = Node {
             value,
@@ -50,12 +50,12 @@ impl<T: Copy + Ord> RankedSet<T> {
     }
 
     /// Removes a value that is in the set.
-    pub(super) fn remove(&mut self, value: T) {
+    pub fn remove(&mut self, value: T) {
         self.root = self.remove_from(self.root, value);
     }
 
     /// The number of elements below `value`, and the first one that is not.
-    pub(super) fn seek(&self, value: T) -> (u32, Option<T>) {
+    pub fn seek(&self, value: T) -> (u32, Option<T>) {
         let (mut tree, mut rank, mut next) = (self.root, 0, None);
         while let Some(node) = self.nodes.get(tree as usize) {
             if node.value < value {

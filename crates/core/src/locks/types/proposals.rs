@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ticketing_raftlog::{encode_payload, payloads};
 
 use super::command::Command;
-use super::limits::PROPOSAL_BATCH_BYTES;
+use crate::locks::limits::PROPOSAL_BATCH_BYTES;
 
 /// Commands to append to the log, in order.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! The encoding of a key set in commands and snapshots: a `u8` count, then each key prefixed by its
 //! `u8` length.
 
-use super::limits::{KEY_BYTES_MAX, SET_KEYS_MAX};
+use crate::locks::limits::{KEY_BYTES_MAX, SET_KEYS_MAX};
 
 /// Fewest keys in a set.
 const SET_KEYS_MIN: usize = 2;
@@ -27,7 +27,7 @@ impl<'a> KeySet<'a> {
     }
 
     /// Wraps a copy of a previously validated encoding without checking it again.
-    pub(super) fn known(encoded: &'a [u8]) -> Self {
+    pub(crate) fn known(encoded: &'a [u8]) -> Self {
         debug_assert!(Self::parse(encoded).is_some(), "invalid key set");
         Self { encoded }
     }

@@ -23,13 +23,13 @@
 use thiserror::Error;
 use ticketing_protocol::limits::MODES_MAX_BYTES;
 
-use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
-use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use super::key_set::{KEY_SET_BYTES_MAX, KeySet};
 use super::owner::{
     ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
     split_credential,
 };
-use super::{MaxHolders, Modes};
+use crate::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use crate::locks::{MaxHolders, Modes};
 
 const KIND_GRANT: u8 = 1;
 const KIND_RELEASE: u8 = 2;
@@ -350,7 +350,7 @@ impl<'a> Command<'a> {
 }
 
 /// Decodes [`MaxHolders::others`] for each key of a set.
-pub(super) fn decode_modes(bytes: &[u8]) -> Modes {
+pub(crate) fn decode_modes(bytes: &[u8]) -> Modes {
     let others = bytes.as_chunks().0.iter();
     others
         .map(|it| MaxHolders::from_others(u16::from_le_bytes(*it)))

@@ -11,17 +11,17 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::bug;
 
 /// The longest encoded [`Attempt`]: client ID, acquire ID, attempt number and, if named, sender.
-pub(super) const ATTEMPT_BYTES_MAX: usize = 16 + 8 + 4 + SENDER_BYTES;
+pub(crate) const ATTEMPT_BYTES_MAX: usize = 16 + 8 + 4 + SENDER_BYTES;
 const SENDER_BYTES: usize = 4;
 /// Set in a command's kind or a snapshot record's shape if an [`Attempt`] follows the header.
-pub(super) const HAS_ATTEMPT: u8 = 0x80;
+pub(crate) const HAS_ATTEMPT: u8 = 0x80;
 /// Set in the same bytes if the ID of a named credential follows the header and the attempt.
-pub(super) const HAS_CREDENTIAL: u8 = 0x20;
-pub(super) const CREDENTIAL_BYTES: usize = 4;
+pub(crate) const HAS_CREDENTIAL: u8 = 0x20;
+pub(crate) const CREDENTIAL_BYTES: usize = 4;
 
 /// Decodes the credential ID at the start of `bytes`, and returns it with the remaining bytes. It is 0
 /// unless `tag` announces one. Returns `None` if it is truncated, or announced but 0.
-pub(super) fn split_credential(tag: u8, bytes: &[u8]) -> Option<(u32, &[u8])> {
+pub(crate) fn split_credential(tag: u8, bytes: &[u8]) -> Option<(u32, &[u8])> {
     if tag & HAS_CREDENTIAL == 0 {
         return Some((0, bytes));
     }
@@ -30,7 +30,7 @@ pub(super) fn split_credential(tag: u8, bytes: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 /// Appends a grant's attempt and credential ID, and returns the bits that announce them.
-pub(super) fn encode_grantee(attempt: Option<Attempt>, credential: u32, out: &mut Vec<u8>) -> u8 {
+pub(crate) fn encode_grantee(attempt: Option<Attempt>, credential: u32, out: &mut Vec<u8>) -> u8 {
     let mut tag = 0;
     if let Some(attempt) = attempt {
         out.extend_from_slice(&attempt.to_bytes()[..attempt.encoded_len()]);
@@ -103,7 +103,7 @@ impl Attempt {
     ///
     /// Two senders may have copies of one request of their caller. Neither may displace the other by
     /// resending it, so between senders only the caller's part of the number counts.
-    pub(super) fn supersedes(self, known: Self) -> bool {
+    pub(crate) fn supersedes(self, known: Self) -> bool {
         let ignored_bits = if self.sender == known.sender || bug::IgnoresSender.injected() {
             0
         } else {
@@ -113,12 +113,12 @@ impl Attempt {
             || bug::IgnoresAttempts.injected()
     }
 
-    pub(super) fn encoded_len(self) -> usize {
+    pub(crate) fn encoded_len(self) -> usize {
         ATTEMPT_BYTES_MAX - usize::from(!self.is_named()) * SENDER_BYTES
     }
 
     /// The encoding, padded with zeros.
-    pub(super) fn to_bytes(self) -> [u8; ATTEMPT_BYTES_MAX] {
+    pub(crate) fn to_bytes(self) -> [u8; ATTEMPT_BYTES_MAX] {
         let mut bytes = [0; ATTEMPT_BYTES_MAX];
         bytes[..16].copy_from_slice(&self.owner.client.0);
         bytes[16..24].copy_from_slice(&self.owner.acquire_id.to_le_bytes());
@@ -129,7 +129,7 @@ impl Attempt {
 
     /// Decodes the attempt at the start of `bytes`, if `tag` announces one, and returns it with the
     /// remaining bytes. Returns `None` if it is truncated or its number is 0.
-    pub(super) fn split(tag: u8, bytes: &[u8]) -> Option<(Option<Self>, &[u8])> {
+    pub(crate) fn split(tag: u8, bytes: &[u8]) -> Option<(Option<Self>, &[u8])> {
         if tag & HAS_ATTEMPT == 0 {
             return Some((None, bytes));
         }

@@ -11,13 +11,13 @@ const INDEX_SMALL_IDS: usize = 4_096;
 /// few entries scattered over that much memory cost a cache miss or a page fault on every access.
 /// A slab reuses freed IDs, so a table that stays small has only low IDs. Those get their own tier,
 /// which fits in the CPU's cache.
-pub(super) struct HashIndex {
+pub struct HashIndex {
     small: HashTable<u32>,
     large: HashTable<u32>,
 }
 
 impl HashIndex {
-    pub(super) fn with_capacity(capacity: usize) -> Self {
+    pub fn with_capacity(capacity: usize) -> Self {
         Self {
             // A table that is at most half full drops its tombstones without reallocating.
             small: HashTable::with_capacity(2 * capacity.min(INDEX_SMALL_IDS)),
@@ -26,7 +26,7 @@ impl HashIndex {
     }
 
     /// The ID with this `hash` that `is_match` accepts.
-    pub(super) fn find(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<u32> {
+    pub fn find(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<u32> {
         let tiers = [&self.small, &self.large].into_iter();
         tiers
             .filter(|tier| !tier.is_empty())
@@ -34,13 +34,13 @@ impl HashIndex {
     }
 
     /// Adds an ID that is not in the index. `hash_of` gives the hash of any other ID.
-    pub(super) fn insert(&mut self, hash: u64, id: u32, hash_of: impl Fn(u32) -> u64) {
+    pub fn insert(&mut self, hash: u64, id: u32, hash_of: impl Fn(u32) -> u64) {
         self.tier(id)
             .insert_unique(hash, id, |&other| hash_of(other));
     }
 
     /// Removes an ID, which must have been inserted with this `hash`.
-    pub(super) fn remove(&mut self, hash: u64, id: u32) {
+    pub fn remove(&mut self, hash: u64, id: u32) {
         match self.tier(id).find_entry(hash, |&other| other == id) {
             Ok(entry) => drop(entry.remove()),
             Err(_) => unreachable!("ID {id} is missing from the hash index"),

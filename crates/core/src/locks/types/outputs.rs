@@ -6,8 +6,8 @@ use super::owner::Sequence;
 use super::proposals::Proposals;
 use super::refusal::Refusal;
 use super::request::Origin;
-use super::reservations::SetMessage;
-use super::{Position, Reason};
+use crate::locks::reservations::SetMessage;
+use crate::locks::{Position, Reason};
 
 /// Hashes a key. Computed once per request and passed along with the key.
 ///
@@ -58,12 +58,12 @@ impl Sharding {
     }
 }
 
-/// Identifies a grant without its key, for [`super::LockTable::undelivered`].
+/// Identifies a grant without its key, for [`crate::locks::LockTable::undelivered`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantRef {
     /// The holder's index. `None` for a key set, which is found by its token.
-    pub(super) holder: Option<u32>,
-    pub(super) token: u64,
+    pub(crate) holder: Option<u32>,
+    pub(crate) token: u64,
 }
 
 impl GrantRef {

@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::keyset::KeySet;
+use super::key_set::KeySet;
 use super::owner::{Attempt, Owner, Waiter};
-use super::reservations::Reservation;
-use super::{Dismissal, Sharing};
+use crate::locks::reservations::Reservation;
+use crate::locks::{Dismissal, Sharing};
 
 /// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]

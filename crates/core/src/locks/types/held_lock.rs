@@ -25,14 +25,14 @@ use thiserror::Error;
 use ticketing_protocol::limits::MODES_MAX_BYTES;
 
 use super::command::decode_modes;
-use super::entry::lease_end_ms;
-use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
-use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use super::key_set::{KEY_SET_BYTES_MAX, KeySet};
 use super::owner::{
     ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
     split_credential,
 };
-use super::{MaxHolders, Modes};
+use crate::locks::entry::lease_end_ms;
+use crate::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use crate::locks::{MaxHolders, Modes};
 
 const HEADER_BYTES: usize = 16;
 const SHAPE_LOCK: u8 = 0;
