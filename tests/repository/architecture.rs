@@ -187,6 +187,59 @@ fn modules_import_only_lower_layers() {
 }
 
 #[test]
+fn lock_table_directories_import_only_lower_ones() {
+    let layers = ["collections", "types", "rules", "parts", "table"];
+    for (index, layer) in layers.iter().enumerate().take(4) {
+        let path = format!("crates/core/src/locks/{layer}");
+        forbid(&path, &["LockTable"], "the table coordinates the others");
+        for higher in &layers[index + 1..] {
+            for root in ["locks", "super"] {
+                forbid(
+                    &path,
+                    &[&format!("{root}::{higher}")],
+                    "import only lower layers",
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn lock_table_parts_keep_to_themselves() {
+    let parts = "crates/core/src/locks/parts";
+    forbid(
+        parts,
+        &["parts", "super::super"],
+        "a part knows no other part",
+    );
+    for (file, code) in code_of(parts) {
+        let name = file.display();
+        for function in code.split("pub fn ").skip(1) {
+            let result = function
+                .split('{')
+                .next()
+                .and_then(|it| it.rsplit_once("->"));
+            let lends_mutably = result.is_some_and(|(_, it)| mentions(it, "mut"));
+            assert!(!lends_mutably, "{name} lets others change its records");
+        }
+        let is_top_level = file.parent().is_some_and(|it| it.ends_with("parts"));
+        if is_top_level == file.ends_with("mod.rs") {
+            continue;
+        }
+        // This is the root of a part, and its first struct is the part itself.
+        assert!(!mentions(&code, "super"), "{name} imports another part");
+        let (_, part) = code.split_once("pub struct ").expect("a struct");
+        let (fields, _) = part.split_once("\n}").expect("named fields");
+        assert!(!mentions(fields, "pub"), "{name} has a public field");
+        let text = fs::read_to_string(&file).expect("readable source");
+        assert!(
+            text.contains("//! # Invariants"),
+            "{name} states no invariants"
+        );
+    }
+}
+
+#[test]
 fn glommio_tokio_and_unsafe_are_confined() {
     for (word, allowed) in [
         ("glommio", &["crates/node/src/runtime"][..]),

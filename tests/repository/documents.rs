@@ -176,6 +176,22 @@ fn sources(dir: &Path, found: &mut Vec<(PathBuf, String)>) {
 }
 
 #[test]
+fn architecture_page_names_existing_code() {
+    let page = document("docs/internals/architecture.md");
+    // Prose and code alternate, as in "`function` in `file.rs`".
+    let spans = Vec::from_iter(page.split('`'));
+    let mut functions = 0;
+    for span in spans.windows(3).filter(|it| it[2].ends_with(".rs")) {
+        let source = document(&format!("crates/core/src/{}", span[2]));
+        if span[1] == " in " {
+            assert!(source.contains(&format!("fn {}(", span[0])), "{span:?}");
+            functions += 1;
+        }
+    }
+    assert!(functions > 0, "the page names no function");
+}
+
+#[test]
 fn raft_page_names_existing_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();

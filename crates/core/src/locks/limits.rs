@@ -1,6 +1,6 @@
 //! The lock table's limits and deadlines.
 
-use super::collections::wheel::HORIZON_MS;
+use super::collections::HORIZON_MS;
 
 /// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
@@ -17,6 +17,11 @@ pub const LEASE_MS_MAX: u32 = LEASE_S_MAX as u32 * 1_000;
 pub const LEASE_GRACE_MS: u64 = 20;
 /// Allowance for clock drift: leases are multiplied by this value divided by 1,000.
 pub const LEASE_STRETCH_PER_MILLE: u64 = 1_001;
+
+/// The time from a grant until its lease may be expired, with the drift allowance and the grace period.
+pub const fn padded_lease_ms(lease_ms: u32) -> u64 {
+    (lease_ms as u64 * LEASE_STRETCH_PER_MILLE).div_ceil(1_000) + LEASE_GRACE_MS
+}
 
 /// Reply deadline for an acquire with wait 0.
 pub const TRY_REPLY_MS: u64 = 4_500;
@@ -78,13 +83,12 @@ pub const COUNT_MAX: usize = 1 << 28;
 const _: () = assert!(WAIT_MARGIN_MS_MAX < 1_000);
 const _: () =
     assert!(FRESH_LEADER_WAIT_S_MIN as u64 * 1_000 > FRESH_LEADER_SHORTEN_MS + WAIT_MARGIN_MS_MAX);
-// Up to `COUNT_MAX` requests can be in each of four phases. They all share one slab, so the total
+// Up to `COUNT_MAX` requests can be in each of five phases. They all share one slab, so the total
 // must fit a 32-bit index.
-const _: () = assert!(4 * COUNT_MAX < u32::MAX as usize);
+const _: () = assert!(5 * COUNT_MAX < u32::MAX as usize);
 const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);
 // The timer wheel must cover the longest lease and the longest wait.
-const LEASE_END_MS_MAX: u64 =
-    (LEASE_MS_MAX as u64 * LEASE_STRETCH_PER_MILLE).div_ceil(1_000) + LEASE_GRACE_MS;
+const LEASE_END_MS_MAX: u64 = padded_lease_ms(LEASE_MS_MAX);
 const _: () =
     assert!(LEASE_END_MS_MAX < HORIZON_MS && u8::MAX as u64 * 1_000 + GRANT_REPLY_MS < HORIZON_MS);
 
@@ -149,3 +153,12 @@ impl TableLimits {
 
 /// A batch of proposals ends with the command, or the lock handoff, that reaches this size.
 pub const PROPOSAL_BATCH_BYTES: usize = 128 * 1024;
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn padding_includes_drift_and_grace() {
+        let padded_ms = [1, 1_000, 1_001, 250_000].map(super::padded_lease_ms);
+        assert_eq!(padded_ms, [2, 1_001, 1_003, 250_250].map(|it| it + 20));
+    }
+}

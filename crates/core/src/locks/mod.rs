@@ -22,52 +22,27 @@
 //! table.apply(1, 41, hash, command, true, &mut out);
 //! assert!(matches!(out.replies[0], (_, LockReply::Acquired { token: 41, .. })));
 //! ```
+//!
+//! Each directory imports only those below it (`docs/adr/0030-lock-table-parts.md`):
+//!
+//! | directory | contents |
+//! |---|---|
+//! | `table` | the operations, which coordinate the parts; start here |
+//! | `parts` | the state: holders, wait queues, pending requests, commands in flight |
+//! | `rules` | resuming, cancelling and deadlines, as pure functions |
+//! | `types` | requests, replies, commands and snapshot records |
+//! | `collections` | the timer wheel and the indexes |
 
-pub mod limits;
-
-mod acquire;
-mod apply;
-mod capture;
 mod collections;
-mod commit_times;
-mod deadlines;
-mod dismissals;
-mod entry;
-mod handoff;
-mod holder;
-mod holders;
-mod leadership;
-mod pending;
-mod positions;
-mod queues;
-mod quotas;
-mod regrants;
-mod release;
-mod reservations;
-mod set_requests;
-mod sets;
+pub mod limits;
+mod parts;
+mod rules;
 mod table;
 mod types;
 
-pub use acquire::GrantToRelease;
-pub use capture::CaptureChunk;
-pub use commit_times::{CommitMark, CommitTimes};
-pub use leadership::ProposalOutcome;
 pub use limits::TableLimits;
-pub use quotas::Quota;
-pub use reservations::{Reservation, ReservationTerms, SetMessage};
+pub use parts::holders::{CaptureChunk, Quota};
+pub use rules::cancel::GrantToRelease;
+pub use rules::deadlines::parked_timeout_reply;
 pub use table::LockTable;
-pub use ticketing_protocol::extension::{Dismissal, MaxHolders, Modes, Position, Reason, Sharing};
-pub use types::command::{self, Command, CommandError};
-pub use types::held_lock::{
-    HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, HeldLockError, Shape, held_locks,
-};
-pub use types::key_set::{KEY_SET_BYTES_MAX, KeySet};
-pub use types::outputs::{
-    Applied, GrantRef, LockReply, Orphan, Outputs, Sharding, key_hash, shard_of,
-};
-pub use types::owner::{Attempt, ClientId, Owner, Sequence, Waiter};
-pub use types::proposals::{ProposalBatch, Proposals};
-pub use types::refusal::Refusal;
-pub use types::request::{ConnectionId, Operation, Origin, Request, Scope};
-pub use types::stats::{GrantView, LockState, LockView, TableStats};
+pub use types::*;

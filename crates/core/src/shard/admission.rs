@@ -92,7 +92,7 @@ impl Shard {
             return false;
         };
         // Moving a waiter to its next attempt costs no more than refusing that.
-        if self.table.is_waiting(request, attempt.owner) {
+        if self.table.is_waiting(request) {
             return true;
         }
         let (now_ms, exemptions) = (self.now_ms(), &mut self.exemptions);

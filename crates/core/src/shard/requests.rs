@@ -117,7 +117,7 @@ impl Shard {
                     return self.refuse(request, LockReply::Indeterminate);
                 }
                 if self.poll_grace() {
-                    return self.park_for_grace(request, waiter);
+                    return self.park_for_grace(request);
                 }
                 self.count_if_late(waiter);
             }

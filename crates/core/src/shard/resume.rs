@@ -1,8 +1,9 @@
 //! A new leader's grace period, and Cancel (`docs/adr/0017-resuming.md`).
 
 use crate::limits::LOST_STATE_MS;
-use crate::locks::limits::{GRANT_REPLY_MS, RELEASE_REPLY_MS};
-use crate::locks::{GrantToRelease, LockReply, Operation, Origin, Owner, Request, Waiter};
+use crate::locks::{
+    GrantToRelease, LockReply, Operation, Origin, Owner, Request, Waiter, parked_timeout_reply,
+};
 
 use super::leadership::ReadIndex;
 use super::waitlist::Waitlist;
@@ -81,15 +82,10 @@ impl Shard {
         matches!(self.resumption.grace, Grace::Parking { .. })
     }
 
-    pub(super) fn park_for_grace(&mut self, request: &Request<'_>, waiter: Waiter) {
+    pub(super) fn park_for_grace(&mut self, request: &Request<'_>) {
         let parked = &mut self.resumption.acquires;
         if parked.has_capacity(request, &self.setup) {
-            let mut deadline_ms = self.table.timeout_ms(request.arrived_ms, waiter);
-            if waiter.attempt().is_some() && !waiter.tries_once() {
-                // A wait that is shorter than the grace period must still get a free lock.
-                deadline_ms += GRANT_REPLY_MS;
-            }
-            parked.push(deadline_ms, request);
+            parked.push(self.table.parked_timeout_ms(request), request);
         } else {
             self.refuse_to_park(request);
         }
@@ -108,11 +104,10 @@ impl Shard {
             self.end_grace();
         }
         while let Some(request) = self.resumption.acquires.pop_due(now_ms) {
-            let tries_once = request.waiter().is_some_and(Waiter::tries_once);
-            self.refuse(&request, LockReply::timeout(tries_once));
+            self.refuse(&request, parked_timeout_reply(&request));
         }
         while let Some(request) = self.resumption.cancels.pop_due(now_ms) {
-            self.refuse(&request, LockReply::Indeterminate);
+            self.refuse(&request, parked_timeout_reply(&request));
         }
     }
 
@@ -176,7 +171,7 @@ impl Shard {
     /// Cancel is handled as a release. The client sees Released and NotFound as Cancelled.
     pub(super) fn execute_cancel(&mut self, request: &Request<'_>, owner: Owner) {
         if self.end_attempts(owner, request) == GrantToRelease::InFlight {
-            let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
+            let deadline_ms = self.table.parked_timeout_ms(request);
             return self.resumption.cancels.push(deadline_ms, request);
         }
         self.table

@@ -269,8 +269,5 @@ fn view_shows_token_lease_and_waiters() {
         (stats.held, stats.locks, stats.waiting, stats.requests),
         (1, 2, 1, 2)
     );
-    assert_eq!(
-        (stats.in_flight, stats.timers, stats.acquired, stats.grants),
-        (1, 3, 1, 1)
-    );
+    assert_eq!((stats.in_flight, stats.timers, stats.grants), (1, 3, 1));
 }

@@ -99,7 +99,7 @@ fn id_of((node, reservation): (usize, Reservation)) -> (usize, u16, u32, u8) {
     (
         node,
         reservation.home,
-        reservation.set,
+        reservation.set.0,
         reservation.key_index,
     )
 }

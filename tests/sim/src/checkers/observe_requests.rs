@@ -130,13 +130,13 @@ impl Checkers {
                     if let SetMessage::Reserve {
                         reservation,
                         key,
-                        terms,
+                        claim,
                     } = message
                     {
                         let check = self.sets.reserves(node, *reservation);
                         self.check("sets", check);
                         // A co-holder reserves while earlier grants are in flight, so it has no rank.
-                        if !terms.try_once && terms.max_holders.is_exclusive() && is_settled {
+                        if !claim.try_once && claim.max_holders.is_exclusive() && is_settled {
                             self.fifo.set_arrived((node, *reservation), key);
                         }
                     }
@@ -197,7 +197,7 @@ impl Checkers {
                 .for_each(|payload| self.handoff.proposed(term.0, payload, arrivals));
         }
         for (_, message) in &outputs.set_messages {
-            if let SetMessage::Reserved { reservation } = *message {
+            if let SetMessage::Reserved(reservation) = *message {
                 let check = self
                     .fifo
                     .set_reserved((node, reservation), shard.table().applied_token());

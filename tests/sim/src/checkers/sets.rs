@@ -40,7 +40,7 @@ impl Sets {
                  coordinates the set"
             ));
         }
-        let set = (node, reservation.home, reservation.set);
+        let set = (node, reservation.home, reservation.set.0);
         match self.last_key_index.insert(set, reservation.key_index) {
             Some(before) if before >= reservation.key_index => Err(format!(
                 "a key set must lock its keys in ascending order, but {reservation:?} on node \

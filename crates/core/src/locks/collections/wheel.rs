@@ -117,17 +117,6 @@ impl TimerWheel {
         self.armed
     }
 
-    /// Moves a timer's deadline to `deadline_ms` if that is earlier. A stopped timer stays stopped.
-    pub fn hasten(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
-        let node = arena.timer_mut(id);
-        if !node.armed {
-            node.deadline_ms = node.deadline_ms.min(deadline_ms);
-        } else if deadline_ms < node.deadline_ms {
-            self.cancel(arena, id);
-            self.arm(arena, id, deadline_ms);
-        }
-    }
-
     /// Starts a timer, which is due immediately if its deadline has passed. Panics if the timer is
     /// already running or the deadline is beyond the wheel's range.
     pub fn arm(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {

@@ -29,7 +29,7 @@ use super::owner::{
     split_credential,
 };
 use crate::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
-use crate::locks::{MaxHolders, Modes};
+use ticketing_protocol::extension::{MaxHolders, Modes};
 
 const KIND_GRANT: u8 = 1;
 const KIND_RELEASE: u8 = 2;

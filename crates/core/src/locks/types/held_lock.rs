@@ -30,9 +30,8 @@ use super::owner::{
     ATTEMPT_BYTES_MAX, Attempt, CREDENTIAL_BYTES, HAS_ATTEMPT, HAS_CREDENTIAL, encode_grantee,
     split_credential,
 };
-use crate::locks::entry::lease_end_ms;
-use crate::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
-use crate::locks::{MaxHolders, Modes};
+use crate::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX, padded_lease_ms};
+use ticketing_protocol::extension::{MaxHolders, Modes};
 
 const HEADER_BYTES: usize = 16;
 const SHAPE_LOCK: u8 = 0;
@@ -230,7 +229,7 @@ impl<'a> HeldLock<'a> {
         if lease_ms > LEASE_MS_MAX {
             return Err(HeldLockError::Lease(lease_ms));
         }
-        if u64::from(left_ms) > lease_end_ms(0, lease_ms) {
+        if u64::from(left_ms) > padded_lease_ms(lease_ms) {
             return Err(HeldLockError::Left { lease_ms, left_ms });
         }
         Ok(())

@@ -1,6 +1,8 @@
 //! The encoding of a key set in commands and snapshots: a `u8` count, then each key prefixed by its
 //! `u8` length.
 
+use std::sync::Arc;
+
 use crate::locks::limits::{KEY_BYTES_MAX, SET_KEYS_MAX};
 
 /// Fewest keys in a set.
@@ -79,6 +81,22 @@ impl<'a> KeySet<'a> {
     /// The encoded form.
     pub fn as_bytes(&self) -> &'a [u8] {
         self.encoded
+    }
+}
+
+/// A [`KeySet`] that is cheap to clone.
+#[derive(Clone)]
+pub struct OwnedKeySet(Arc<[u8]>);
+
+impl OwnedKeySet {
+    pub fn as_set(&self) -> KeySet<'_> {
+        KeySet { encoded: &self.0 }
+    }
+}
+
+impl From<KeySet<'_>> for OwnedKeySet {
+    fn from(keys: KeySet<'_>) -> Self {
+        Self(keys.encoded.into())
     }
 }
 

@@ -43,6 +43,12 @@ pub(crate) fn encode_grantee(attempt: Option<Attempt>, credential: u32, out: &mu
     tag
 }
 
+/// Sorts before every real sequence number. A resume gets it if an earlier attempt was granted.
+pub const FRONT: Sequence = Sequence {
+    term: 0,
+    arrival: 0,
+};
+
 /// Identifies one acquire call of one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner {

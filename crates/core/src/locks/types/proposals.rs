@@ -27,6 +27,15 @@ pub struct ProposalBatch {
     pub has_sets: bool,
 }
 
+/// The outcome of a proposal that this table will never apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProposalOutcome {
+    /// The proposal did not commit: it was never appended, or another leader overwrote its entry.
+    Dropped,
+    /// The proposal may or may not have committed: a snapshot from the leader covers its index.
+    Unknown,
+}
+
 impl ProposalBatch {
     /// The encoded commands.
     pub fn payloads(&self) -> impl Iterator<Item = &[u8]> {

@@ -2,10 +2,10 @@
 
 use std::borrow::Cow;
 
+use super::ids::Reservation;
 use super::key_set::KeySet;
 use super::owner::{Attempt, Owner, Waiter};
-use crate::locks::reservations::Reservation;
-use crate::locks::{Dismissal, Sharing};
+use ticketing_protocol::extension::{Dismissal, MaxHolders, Sharing};
 
 /// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,18 +76,38 @@ impl<'a> Request<'a> {
 
     /// The number of keys that the request names.
     pub fn key_count(&self) -> usize {
-        match self.scope {
-            Scope::Set => KeySet::known(&self.key).len(),
-            Scope::Key | Scope::FirstKey => 1,
-        }
+        self.key_set().map_or(1, |it| it.len())
     }
 
     /// `None` unless the scope is [`Scope::Set`].
     pub fn key_set(&self) -> Option<KeySet<'_>> {
-        (self.scope == Scope::Set).then(|| match KeySet::parse(&self.key) {
-            Some(keys) => keys,
-            None => unreachable!("key sets are validated on arrival"),
-        })
+        (self.scope == Scope::Set).then(|| KeySet::known(&self.key))
+    }
+
+    /// The key that `key_hash` belongs to.
+    pub fn first_key(&self) -> &[u8] {
+        self.key_set().map_or(&self.key, |it| it.first())
+    }
+}
+
+/// How an acquire waits for one key, and how it will hold it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    /// `None` for a version 3 acquire.
+    pub attempt: Option<Attempt>,
+    /// The ID of the client's named credential, or 0.
+    pub credential: u32,
+    pub lease_ms: u32,
+    pub max_holders: MaxHolders,
+    /// Set for wait 0: fail instead of queueing.
+    pub try_once: bool,
+    /// Whether a dismissal ends the wait.
+    pub dismissible: bool,
+}
+
+impl Claim {
+    pub(crate) fn owner(&self) -> Option<Owner> {
+        self.attempt.map(|it| it.owner)
     }
 }
 
@@ -150,6 +170,18 @@ impl Origin {
             Self::Client { connection, .. } => connection.credential,
             _ => 0,
         }
+    }
+
+    pub(crate) fn reservation(self) -> Option<Reservation> {
+        match self {
+            Self::Reservation(reservation) => Some(reservation),
+            _ => None,
+        }
+    }
+
+    /// The index, among its acquire's keys, of the key that this origin waits for.
+    pub(crate) fn key_index(self) -> u8 {
+        self.reservation().map_or(0, |it| it.key_index)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::key_set::KeySet;
 use super::owner::Attempt;
-use crate::locks::MaxHolders;
+use ticketing_protocol::extension::MaxHolders;
 
 /// Gauges and counters of one table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,26 +25,8 @@ pub struct TableStats {
     pub in_flight: u64,
     /// Gauge: armed timers.
     pub timers: u64,
-    /// Acquired replies.
-    pub acquired: u64,
-    /// Released replies.
-    pub released: u64,
-    /// NotFound replies.
-    pub not_found: u64,
-    /// TimedOut replies.
-    pub timed_out: u64,
-    /// Busy replies.
-    pub busy: u64,
-    /// Indeterminate replies.
-    pub indeterminate: u64,
-    /// Those of `indeterminate` that were caused by the limit on `duplicate_releases`.
+    /// Releases that got Indeterminate because of the limit on `duplicate_releases`.
     pub duplicate_releases_refused: u64,
-    /// NotActive replies.
-    pub not_active: u64,
-    /// GroupMismatch replies.
-    pub group_mismatch: u64,
-    /// Requests whose client disconnected before the reply.
-    pub disconnected: u64,
     /// Grants applied.
     pub grants: u64,
     /// Grants rejected because they broke the holder rule.

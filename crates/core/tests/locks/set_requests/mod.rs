@@ -1,6 +1,7 @@
 //! Tests for key set requests that span a leader's shards.
 
 mod node;
+mod parity;
 mod random;
 mod resume;
 mod sharing;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing_core::locks::{
-    Command, Dismissal, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders, Orphan,
-    Outputs, ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing, TableLimits, Waiter,
-    key_hash, shard_of,
+    Command, ConnectionId, Dismissal, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders,
+    Origin, Orphan, Outputs, ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing,
+    TableLimits, Waiter, key_hash, shard_of,
 };
 
 use crate::{attempt, key_set};
@@ -45,6 +45,8 @@ pub struct Node {
     pub requests: BTreeMap<u64, Request>,
     /// The holders of each key according to the committed log.
     pub held: BTreeMap<(String, u64), MaxHolders>,
+    /// The ID of the named credential of every acquire, or 0.
+    pub credential: u32,
     /// Used up by the next acquire.
     pub sharing: Sharing,
     /// Used up by the next release.
@@ -82,6 +84,7 @@ impl Node {
             requests: BTreeMap::new(),
             held: BTreeMap::new(),
             rejected: 0,
+            credential: 0,
             sharing: Sharing::default(),
             dismissal: None,
             orphans: Vec::new(),
@@ -134,7 +137,7 @@ impl Node {
     ) -> u64 {
         let id = self.register(keys, true);
         let shard = self.shard_of_key(keys[0].as_ref());
-        let (now_ms, origin) = (self.now_ms, crate::origin(id));
+        let (now_ms, origin) = (self.now_ms, self.origin(id));
         let table = &mut self.tables[usize::from(shard)];
         let (hash, key, scope) = target(keys);
         let mut request =
@@ -162,6 +165,29 @@ impl Node {
             },
             2,
         )
+    }
+
+    /// Whether admission would find the owner of this attempt waiting, and whether it would know it at all.
+    pub fn recognizes(&self, keys: &[String], (owner, number): (u64, u32)) -> (bool, bool) {
+        let waiter = Waiter::Owned {
+            attempt: attempt(owner, number),
+            sequence: None,
+            wait_ms: 0,
+        };
+        let (hash, key, scope) = target(keys);
+        let mut request =
+            crate::acquire(self.origin(0), 0, hash, &key, waiter, 2).with_scope(scope);
+        request.sharing = self.sharing;
+        let table = &self.tables[usize::from(self.shard_of_key(&keys[0]))];
+        (table.is_waiting(&request), table.knows_owner(&request))
+    }
+
+    fn origin(&self, id: u64) -> Origin {
+        let connection = ConnectionId {
+            credential: self.credential,
+            ..ConnectionId::default()
+        };
+        connection.origin(3, id)
     }
 
     pub fn cancel(&mut self, key: &str, owner: u64) -> GrantToRelease {
@@ -221,7 +247,8 @@ impl Node {
             key_hash(SEED, request.keys[0].as_bytes()),
             self.tables.len(),
         );
-        self.tables[usize::from(shard)].disconnect(self.now_ms, crate::origin(id));
+        let origin = self.origin(id);
+        self.tables[usize::from(shard)].disconnect(self.now_ms, origin);
         self.advance(shard);
     }
 

@@ -1,0 +1,11 @@
+//! The lock table's state. Each part keeps its fields private, and states its invariants in its module
+//! comment. A part lends its records only for reading, and knows neither the table nor another part.
+
+pub mod dismissals;
+pub mod holders;
+pub mod in_flight;
+pub mod mailbox;
+pub mod queues;
+pub mod regrants;
+pub mod requests;
+pub mod sets;
