@@ -307,6 +307,12 @@ impl Configs {
         self.list.iter().rfind(|entry| entry.index <= index)
     }
 
+    /// The index from which every configuration has `node` as a learner.
+    pub(super) fn learner_since(&self, node: NodeId) -> Option<LogIndex> {
+        let is_learner = |entry: &&ConfigEntry| entry.config.learners().contains(&node);
+        Some(self.list.iter().rev().take_while(is_learner).last()?.index)
+    }
+
     pub(super) fn push(&mut self, entry: ConfigEntry) {
         self.list.push(entry);
     }

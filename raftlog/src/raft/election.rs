@@ -275,11 +275,22 @@ impl Core {
         }
     }
 
-    /// A learner cannot campaign, so its log must not block a candidate that has it as a voter. This is
-    /// safe because entries before a joint configuration commit only with a majority of the old voters.
     fn is_up_to_date(&self, last: EntryId) -> bool {
-        let is_learner = self.current_config().learners().contains(&self.node_id);
-        (is_learner || last >= self.last_for_votes()) && self.ballot_for(last) != Ballot::Refused
+        (last >= self.last_for_votes() || self.learner_since().is_some_and(|it| last >= it))
+            && self.ballot_for(last) != Ballot::Refused
+    }
+
+    /// The entry since which this node is a learner, or the start of its log.
+    ///
+    /// A learner cannot campaign, so its later entries must not block a candidate that has it as a voter.
+    /// They commit only with a majority of the old voters. It may have acknowledged earlier ones as a voter.
+    fn learner_since(&self) -> Option<EntryId> {
+        let index = self
+            .configs
+            .learner_since(self.node_id)?
+            .max(self.log.base().index);
+        let term = self.log.term_at(index)?;
+        Some(EntryId { term, index })
     }
 
     /// The entry that a candidate's log must reach to get this node's vote (paper 5.4.1).
