@@ -27,10 +27,11 @@ impl HashIndex {
 
     /// The ID with this `hash` that `is_match` accepts.
     pub fn find(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<u32> {
-        let tiers = [&self.small, &self.large].into_iter();
-        tiers
-            .filter(|tier| !tier.is_empty())
-            .find_map(|tier| tier.find(hash, |&id| is_match(id)).copied())
+        let find_in = |tier: &HashTable<u32>| tier.find(hash, |&id| is_match(id)).copied();
+        match find_in(&self.small) {
+            None if !self.large.is_empty() => find_in(&self.large),
+            found => found,
+        }
     }
 
     /// Adds an ID that is not in the index. `hash_of` gives the hash of any other ID.

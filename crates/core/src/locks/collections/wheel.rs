@@ -86,6 +86,13 @@ impl std::ops::Index<usize> for Buckets {
 
 impl std::ops::IndexMut<usize> for Buckets {
     fn index_mut(&mut self, bucket: usize) -> &mut [u32; 2] {
+        &mut self.pages[bucket / PAGE_BUCKETS][bucket % PAGE_BUCKETS]
+    }
+}
+
+impl Buckets {
+    /// Starts the list of an unoccupied bucket.
+    fn open(&mut self, bucket: usize, id: u32) {
         let page = &mut self.pages[bucket / PAGE_BUCKETS];
         if page.is_empty() {
             *page = self
@@ -93,7 +100,7 @@ impl std::ops::IndexMut<usize> for Buckets {
                 .pop()
                 .unwrap_or_else(|| vec![[0; 2]; PAGE_BUCKETS]);
         }
-        &mut page[bucket % PAGE_BUCKETS]
+        self[bucket] = [id, id];
     }
 }
 
@@ -138,7 +145,7 @@ impl TimerWheel {
         if ahead_ms == 0 {
             self.append_due(arena, [id, id]);
         } else if self.occupied.insert(bucket) {
-            self.buckets[bucket] = [id, id];
+            self.buckets.open(bucket, id);
         } else {
             let tail = std::mem::replace(&mut self.buckets[bucket][1], id);
             join(arena, tail, id);
@@ -168,25 +175,22 @@ impl TimerWheel {
         let bucket = bucket_of(deadline_ms);
         let in_bucket =
             |end: usize| self.occupied.contains(bucket) && self.buckets[bucket][end] == id;
-        let (first, last) = (in_bucket(0), in_bucket(1));
         match (prev == NIL, next == NIL) {
-            (true, true) if first => self.clear_bucket(bucket),
+            (true, true) if in_bucket(0) => self.clear_bucket(bucket),
             (true, true) => self.due = [NIL; 2],
             (true, false) => {
                 arena.timer_mut(next).prev = NIL;
-                *(if first {
-                    &mut self.buckets[bucket][0]
-                } else {
-                    &mut self.due[0]
-                }) = next;
+                match in_bucket(0) {
+                    true => self.buckets[bucket][0] = next,
+                    false => self.due[0] = next,
+                }
             }
             (false, true) => {
                 arena.timer_mut(prev).next = NIL;
-                *(if last {
-                    &mut self.buckets[bucket][1]
-                } else {
-                    &mut self.due[1]
-                }) = prev;
+                match in_bucket(1) {
+                    true => self.buckets[bucket][1] = prev,
+                    false => self.due[1] = prev,
+                }
             }
             (false, false) => join(arena, prev, next),
         }

@@ -66,6 +66,7 @@ impl InFlight {
     }
 
     /// Counts a proposed command. `lock` is `None` for a key set.
+    #[inline]
     pub fn begin(&mut self, lock: Option<LockId>) {
         match lock {
             Some(lock) => self.locks.push_back(lock),
@@ -98,6 +99,7 @@ impl InFlight {
         self.duplicate_count
     }
 
+    #[inline]
     pub fn set_requester(&mut self, holder: HolderId, request: PendingId) {
         assert_eq!(self.requester(holder), None, "a second requester");
         self.requesters.insert(holder.0, request);
@@ -109,6 +111,10 @@ impl InFlight {
             .or_default()
             .push_back(request);
         self.duplicate_count += 1;
+    }
+
+    pub fn take_requester(&mut self, holder: HolderId) -> Option<PendingId> {
+        self.requesters.remove(holder.0)
     }
 
     /// Forgets the holder's requester or one of its duplicates. The command can still commit.

@@ -100,11 +100,8 @@ impl LockTable {
         self.count_if_resumed(key_hash, grant);
         let token = grant.token;
         if let Some(id) = holder {
-            self.deliver(
-                self.in_flight.requester(id),
-                GrantRef { holder, token },
-                out,
-            );
+            let request = self.in_flight.take_requester(id);
+            self.deliver(request, GrantRef { holder, token }, out);
         }
         Applied::Granted { token }
     }
@@ -171,7 +168,8 @@ impl LockTable {
         }
     }
 
-    /// Sends a new grant to its requester, or releases it if the requester has stopped waiting.
+    /// Sends a new grant to its requester, or releases it if the requester has stopped waiting. The caller has
+    /// taken the request from its parent.
     fn deliver(&mut self, request: Option<PendingId>, grant: GrantRef, out: &mut Outputs) {
         if let Some(id) = request {
             let request = self.requests.get(id);
@@ -183,9 +181,11 @@ impl LockTable {
                 grant,
                 queued_ms,
             };
-            match request.check_deadline(self.now_ms) {
-                Ok(()) => return self.finish(id, acquired, out),
-                Err(reply) => self.finish(id, reply, out),
+            let timeout = request.check_deadline(self.now_ms).err();
+            out.replies
+                .push((self.requests.remove(id), timeout.unwrap_or(acquired)));
+            if timeout.is_none() {
+                return;
             }
         }
         if !bug::KeepsAbandonedGrants.injected() {
@@ -305,24 +305,13 @@ impl LockTable {
     }
 
     fn complete_removal(&mut self, holder: HolderId, was_held: bool, out: &mut Outputs) {
-        match self.in_flight.requester(holder) {
-            Some(request) if was_held => self.finish(request, LockReply::Released, out),
-            Some(request) => self.finish(request, LockReply::NotFound, out),
-            None => {}
-        }
+        let reply = match was_held {
+            true => LockReply::Released,
+            false => LockReply::NotFound,
+        };
+        self.finish_requester(holder, reply, out);
         self.finish_duplicates(holder, LockReply::NotFound, out);
         self.holders.discard(holder);
-    }
-
-    pub(super) fn finish_duplicates(
-        &mut self,
-        holder: HolderId,
-        reply: LockReply,
-        out: &mut Outputs,
-    ) {
-        while let Some(request) = self.in_flight.first_duplicate(holder) {
-            self.finish(request, reply, out);
-        }
     }
 
     fn count_removal(&mut self, kind: Removal, existed: bool) -> Applied {

@@ -16,6 +16,9 @@ use crate::locks::types::{
 impl LockTable {
     /// Call after a holder or a waiter has left: grants the lock, or deletes it if it is unused.
     pub(super) fn settle(&mut self, lock: LockId, out: &mut Outputs) {
+        if self.queues.len(lock) == 0 {
+            return self.delete_if_unused(lock);
+        }
         let mut budget = self.limits.waiters_per_slice;
         self.settle_within(lock, &mut budget, out);
     }
@@ -188,6 +191,7 @@ impl LockTable {
         out.proposals.push(&holders.map(|it| self.command_for(it)));
     }
 
+    #[inline]
     fn command_for(&self, holder: HolderId) -> Command<'_> {
         let Holder { stage, grant, .. } = self.holders.get(holder);
         let (key, token) = (self.holders.first_key(holder), grant.token);

@@ -194,10 +194,4 @@ impl LockTable {
             self.orphan(holder, out);
         }
     }
-
-    /// Returns whether a request was waiting for the holder's command.
-    fn finish_requester(&mut self, holder: HolderId, reply: LockReply, out: &mut Outputs) -> bool {
-        let request = self.in_flight.requester(holder);
-        request.inspect(|&it| self.finish(it, reply, out)).is_some()
-    }
 }

@@ -45,8 +45,8 @@ use super::parts::requests::{Parent, Pending, PendingRequests};
 use super::parts::sets::SetRequests;
 use super::rules::deadlines::Phase;
 use super::types::{
-    HeldLock, LockId, LockReply, Operation, Origin, Outputs, PendingId, Request, SetMessage,
-    Sharding, TableStats,
+    HeldLock, HolderId, LockId, LockReply, Operation, Origin, Outputs, PendingId, Request,
+    SetMessage, Sharding, TableStats,
 };
 use crate::bug;
 
@@ -238,6 +238,21 @@ impl LockTable {
     fn refuse_waiter(&mut self, waiter: PendingId, reply: LockReply, out: &mut Outputs) {
         let (origin, _) = self.unlink(waiter);
         self.reply(origin, reply, out);
+    }
+
+    /// Replies to the request that caused the holder's command. Returns whether it was still waiting.
+    fn finish_requester(&mut self, holder: HolderId, reply: LockReply, out: &mut Outputs) -> bool {
+        let request = self.in_flight.take_requester(holder);
+        if let Some(request) = request {
+            out.replies.push((self.requests.remove(request), reply));
+        }
+        request.is_some()
+    }
+
+    fn finish_duplicates(&mut self, holder: HolderId, reply: LockReply, out: &mut Outputs) {
+        while let Some(request) = self.in_flight.first_duplicate(holder) {
+            self.finish(request, reply, out);
+        }
     }
 
     /// Removes a request from every part. A command that was already proposed for it can still commit.

@@ -50,6 +50,7 @@ impl LockTable {
         self.holders.backdate(times);
     }
 
+    #[inline]
     pub(super) fn observe(&mut self, now_ms: u64) {
         if now_ms > self.now_ms {
             self.now_ms = now_ms;

@@ -96,6 +96,7 @@ impl HolderSet {
         matches!(self, Self::Inline([NIL, NIL]))
     }
 
+    #[inline]
     pub fn count(&self, all: &Slab<Holder>, Counted(counted): Counted) -> (usize, MaxHolders) {
         let (mut count, mut strictest) = (0, MaxHolders::SHARED);
         let mut add = |class: Option<usize>, holders: usize, limit: MaxHolders| {
@@ -120,6 +121,7 @@ impl HolderSet {
         (count, strictest)
     }
 
+    #[inline]
     pub fn by_token(&self, all: &Slab<Holder>, token: u64) -> Option<u32> {
         let has_token =
             |&id: &u32| id != NIL && token != 0 && all[id as usize].grant.token == token;
@@ -141,6 +143,7 @@ impl HolderSet {
         };
         let age = |&id: &u32| (all[id as usize].grant.token, id);
         match self {
+            Self::Inline([only, NIL] | [NIL, only]) => accepts(only).then_some(*only),
             Self::Inline(ids) => ids.iter().copied().filter(accepts).max_by_key(age),
             Self::Indexed(index) => {
                 let similar = index.by_owner.iter_hash(index.hasher.hash_one(owner));

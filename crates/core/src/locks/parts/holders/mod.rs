@@ -199,6 +199,7 @@ impl Holders {
     }
 
     /// The key's holder with this token, which may be [`Stage::Removed`].
+    #[inline]
     pub fn by_token(&self, lock: LockId, token: u64) -> Option<HolderId> {
         self.lock(lock)
             .holders
@@ -212,6 +213,7 @@ impl Holders {
     }
 
     /// The holder of `key` with this token in the applied state.
+    #[inline]
     pub fn current(&self, key_hash: u64, key: &[u8], token: u64) -> Option<HolderId> {
         self.by_token(self.find_lock(key_hash, key)?, token)
             .filter(|&id| self.get(id).is_held())
@@ -244,6 +246,7 @@ impl Holders {
     }
 
     /// The holder's key, or the first key of a whole set.
+    #[inline]
     pub fn first_key(&self, id: HolderId) -> &[u8] {
         match self.get(id).target {
             Target::Key(lock) | Target::Member(lock) => self.key(lock),
@@ -418,6 +421,7 @@ impl Holders {
         }
     }
 
+    #[inline]
     fn count_active(&mut self, lock: LockId, change: i32) {
         let active = &mut self.locks[lock.0 as usize].active_holders;
         self.totals.co_holders -= active.saturating_sub(1) as usize;
@@ -425,13 +429,16 @@ impl Holders {
         self.totals.co_holders += active.saturating_sub(1) as usize;
     }
 
-    #[inline]
+    #[inline(always)]
     fn count_applied(&mut self, id: HolderId, change: i64) {
         let Holder { target, grant, .. } = &self.holders[id.0 as usize];
         let Some(lock) = target.lock() else { return };
-        let hash = grant.hash(self.key(lock)).wrapping_mul(change as u128);
+        let hash = grant.hash(self.key(lock));
         let totals = &mut self.totals;
-        totals.state_sum = totals.state_sum.wrapping_add(hash);
+        totals.state_sum = match change > 0 {
+            true => totals.state_sum.wrapping_add(hash),
+            false => totals.state_sum.wrapping_sub(hash),
+        };
         totals.held = totals.held.strict_add_signed(change);
         if grant.attempt.is_some() {
             totals.owned = totals.owned.strict_add_signed(change);

@@ -130,6 +130,7 @@ impl PendingRequests {
             .map(PendingId)
     }
 
+    #[inline]
     pub fn insert(&mut self, requester: &Requester, phase: Phase, parent: Parent) -> PendingId {
         let id = self.requests.insert(Pending {
             requester: *requester,
@@ -151,6 +152,7 @@ impl PendingRequests {
         self.enter_phase(id.0);
     }
 
+    #[inline]
     pub fn remove(&mut self, id: PendingId) -> Origin {
         self.leave_phase(id.0);
         self.requests.remove(id.0 as usize).requester.origin
@@ -200,6 +202,7 @@ impl PendingRequests {
             && std::mem::replace(&mut request.ahead, ahead) != ahead
     }
 
+    #[inline]
     fn enter_phase(&mut self, id: u32) {
         let request = &self.requests[id as usize];
         if request.phase == Phase::Waiting {
@@ -221,6 +224,7 @@ impl PendingRequests {
         }
     }
 
+    #[inline]
     fn leave_phase(&mut self, id: u32) {
         let request = &self.requests[id as usize];
         if request.phase == Phase::Waiting {
