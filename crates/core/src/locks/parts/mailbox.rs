@@ -5,7 +5,7 @@
 //! - The messages for one shard leave in the order in which they were sent.
 //! - Deferred messages keep their order, and a withdrawn reservation is not among them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::locks::types::{Reservation, SetMessage};
 
@@ -13,8 +13,9 @@ use crate::locks::types::{Reservation, SetMessage};
 pub struct Mailbox {
     /// With their destination shards.
     queued: VecDeque<(u16, SetMessage)>,
-    /// The messages that arrived before this table became ready, or in its grace period.
-    deferred: Vec<SetMessage>,
+    /// The messages that arrived before this table became ready, or in its grace period, by arrival.
+    deferred: BTreeMap<u64, SetMessage>,
+    arrivals: BTreeMap<Reservation, u64>,
     in_grace: bool,
 }
 
@@ -33,14 +34,17 @@ impl Mailbox {
     }
 
     pub fn defer(&mut self, message: SetMessage) {
-        self.deferred.push(message);
+        let arrival = self.deferred.last_key_value().map_or(0, |it| it.0 + 1);
+        if let SetMessage::Reserve { reservation, .. } = message {
+            self.arrivals.insert(reservation, arrival);
+        }
+        self.deferred.insert(arrival, message);
     }
 
-    pub fn withdraw_deferred(&mut self, withdrawn: Reservation) {
-        self.deferred.retain(|message| match message {
-            SetMessage::Reserve { reservation, .. } => *reservation != withdrawn,
-            _ => true,
-        });
+    pub fn withdraw_deferred(&mut self, reservation: Reservation) {
+        if let Some(arrival) = self.arrivals.remove(&reservation) {
+            self.deferred.remove(&arrival);
+        }
     }
 
     /// Whether the reservations of later keys must be deferred.
@@ -55,7 +59,8 @@ impl Mailbox {
     /// Ends a grace period, and queues the deferred messages for this table again.
     pub fn requeue_deferred(&mut self, own_shard: u16) {
         self.in_grace = false;
-        self.queued
-            .extend(self.deferred.drain(..).map(|it| (own_shard, it)));
+        self.arrivals.clear();
+        let deferred = std::mem::take(&mut self.deferred).into_values();
+        self.queued.extend(deferred.map(|it| (own_shard, it)));
     }
 }
