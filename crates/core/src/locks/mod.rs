@@ -42,7 +42,7 @@ mod types;
 
 pub use limits::TableLimits;
 pub use parts::holders::{CaptureChunk, Quota};
-pub use rules::cancel::GrantToRelease;
+pub use rules::cancel::{GrantToRelease, parked_targets};
 pub use rules::deadlines::parked_timeout_reply;
 pub use table::LockTable;
 pub use types::*;

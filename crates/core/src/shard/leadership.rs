@@ -8,10 +8,9 @@ use ticketing_raftlog::{Term, bug};
 
 use crate::channels::messages::{LeaderState, ToReplica};
 use crate::limits::PARKED_MS;
-use crate::locks::limits::RELEASE_REPLY_MS;
 use crate::locks::{
     Command, LockReply, Operation, Origin, Orphan, Outputs, Owner, ProposalOutcome, Refusal,
-    Request,
+    Request, parked_timeout_reply,
 };
 use crate::rooms::RoomCommand;
 
@@ -62,8 +61,8 @@ impl Leadership {
         self.announced
     }
 
-    pub fn take_parked(&mut self, owner: Owner) -> Vec<Request<'static>> {
-        self.parked.take_acquires(owner)
+    pub fn take_parked(&mut self, target: (Owner, u64)) -> Vec<Request<'static>> {
+        self.parked.take_acquires(target)
     }
 
     pub fn transferred(&mut self) {
@@ -75,9 +74,8 @@ impl Leadership {
         self.parked.cancel(origin);
     }
 
-    pub fn await_read_index(&mut self, request: &Request<'_>) {
-        self.reads
-            .push(request.arrived_ms + RELEASE_REPLY_MS, request);
+    pub fn await_read_index(&mut self, deadline_ms: u64, request: &Request<'_>) {
+        self.reads.push(deadline_ms, request);
     }
 
     pub fn releases_waiting(&self) -> usize {
@@ -96,7 +94,8 @@ impl Leadership {
             out.replies.push((request.origin, LockReply::NotActive));
         }
         while let Some(request) = self.reads.pop_due(now_ms) {
-            out.replies.push((request.origin, LockReply::Indeterminate));
+            out.replies
+                .push((request.origin, parked_timeout_reply(&request)));
         }
     }
 }

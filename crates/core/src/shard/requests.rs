@@ -109,7 +109,8 @@ impl Shard {
             Readiness::Serve => {}
         }
         if read_index == ReadIndex::NotDone && self.needs_read_index(request.operation) {
-            return self.leadership.await_read_index(request);
+            let deadline_ms = self.table.parked_timeout_ms(request);
+            return self.leadership.await_read_index(deadline_ms, request);
         }
         match request.operation {
             Operation::Acquire { waiter, .. } => {

@@ -2,7 +2,7 @@
 
 use crate::limits::LOST_STATE_MS;
 use crate::locks::{
-    GrantToRelease, LockReply, Operation, Origin, Owner, Request, Waiter, parked_timeout_reply,
+    GrantToRelease, LockReply, Origin, Owner, Request, Waiter, parked_targets, parked_timeout_reply,
 };
 
 use super::leadership::ReadIndex;
@@ -153,12 +153,11 @@ impl Shard {
         if self.table.is_superseded(cancel) {
             return GrantToRelease::None;
         }
-        // A parked attempt of a named acquire may be a later one. Its own sender gives it up.
-        if matches!(cancel.operation, Operation::Cancel { attempt: None, .. }) {
-            let parked = self.leadership.take_parked(owner);
+        if let Some(target) = parked_targets(cancel) {
+            let parked = self.leadership.take_parked(target);
             for request in parked
                 .into_iter()
-                .chain(self.resumption.acquires.take_acquires(owner))
+                .chain(self.resumption.acquires.take_acquires(target))
             {
                 self.refuse(&request, LockReply::Stale);
             }

@@ -20,10 +20,10 @@ pub(super) struct Waitlist {
     key_bytes: usize,
 }
 
+/// An owner with the hash of its first key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Owned {
-    Acquire(Owner),
-    /// With the hash of the key, so that a grant wakes only the Cancels that wait for it.
+    Acquire(Owner, u64),
     Cancel(Owner, u64),
 }
 
@@ -98,8 +98,8 @@ impl Waitlist {
         }
     }
 
-    pub fn take_acquires(&mut self, owner: Owner) -> Vec<Request<'static>> {
-        self.take(Owned::Acquire(owner))
+    pub fn take_acquires(&mut self, (owner, key_hash): (Owner, u64)) -> Vec<Request<'static>> {
+        self.take(Owned::Acquire(owner, key_hash))
     }
 
     pub fn take_cancels(&mut self, owner: Owner, key_hash: u64) -> Vec<Request<'static>> {
@@ -135,7 +135,9 @@ impl Waitlist {
 
 fn owned(request: &Request<'_>) -> Option<Owned> {
     match request.operation {
-        Operation::Acquire { waiter, .. } => Some(Owned::Acquire(waiter.attempt()?.owner)),
+        Operation::Acquire { waiter, .. } => {
+            Some(Owned::Acquire(waiter.attempt()?.owner, request.key_hash))
+        }
         Operation::Cancel { owner, .. } => Some(Owned::Cancel(owner, request.key_hash)),
         Operation::Release { .. } => None,
     }

@@ -2,7 +2,7 @@
 
 use super::resume::{KnownAttempt, Progress, is_latest};
 use crate::bug;
-use crate::locks::types::{Attempt, PendingId};
+use crate::locks::types::{Attempt, Operation, Owner, PendingId, Request};
 
 /// The grant that remains to be released after [`crate::locks::LockTable::cancel`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,4 +35,13 @@ pub fn targets(known: &[KnownAttempt<'_>], key: &[u8]) -> (Option<PendingId>, Gr
         }
     }
     (request, grant)
+}
+
+/// The owner and the first key's hash of the acquires parked outside the table that a Cancel ends.
+/// A parked attempt of a named acquire may be a later one, so only its own sender gives it up.
+pub fn parked_targets(cancel: &Request<'_>) -> Option<(Owner, u64)> {
+    match cancel.operation {
+        Operation::Cancel { owner, attempt } if attempt.is_none() => Some((owner, cancel.key_hash)),
+        _ => None,
+    }
 }

@@ -38,7 +38,7 @@ impl LockTable {
             .min()
     }
 
-    /// When an acquire or a Cancel that is parked outside the table times out.
+    /// When a request times out that waits outside the table, as for the grace period or for ReadIndex.
     pub fn parked_timeout_ms(&self, request: &Request<'_>) -> u64 {
         let margin_ms = self.limits.wait_margin_ms;
         Deadlines::new(request, request.arrived_ms, self.ready_ms, margin_ms).parked_timeout_ms()

@@ -309,6 +309,17 @@ fn wait_that_ends_during_the_grace_period_gets_a_free_key() {
 }
 
 #[test]
+fn cancel_ends_a_parked_acquire_only_if_it_names_its_key() {
+    for (key, replies) in [(b"c", 1), (b"a", 0)] {
+        let mut f = Fixture::new().extended();
+        f.lead(Ready(Term(2)));
+        f.attempt(b"c", 1, 1, None);
+        f.cancel(key, 1);
+        assert_eq!(f.replies().len(), replies);
+    }
+}
+
+#[test]
 fn full_disk_refuses_new_acquires_but_not_resumed_waiters() {
     let mut f = Fixture::new().extended();
     f.attempt(b"a", 1, 1, None);
