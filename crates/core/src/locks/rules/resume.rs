@@ -112,14 +112,26 @@ impl Turn {
         self.sequence == Some(FRONT)
     }
 
-    /// Why the acquire may not wait for a key that is taken. `queue_limit` is the refusal for a newcomer.
-    pub fn refusal(self, try_once: bool, queue_limit: Option<Refusal>) -> Option<Refusal> {
+    /// Whether a lasting dismissal ends the acquire. A regrant has had its turn, and keeps it.
+    pub fn is_dismissible(self, claim: &Claim) -> bool {
+        claim.dismissible && !self.is_regrant()
+    }
+
+    /// Why the acquire may not wait for a key that is taken. `limit` is the refusal for a newcomer. A set
+    /// `follows_itself` on a later key if its owner holds that key and no other acquire waits for it.
+    pub fn refusal(
+        self,
+        claim: &Claim,
+        follows_itself: bool,
+        limit: Option<Refusal>,
+    ) -> Option<Refusal> {
         match self.prior {
-            // It waits only for the release of its owner's grant.
+            // These two wait only for the release of their owner's grant.
             Progress::Granting | Progress::Holding(_) if self.is_regrant() => None,
-            _ if try_once => Some(Refusal::KeyHeld),
+            _ if follows_itself => None,
+            _ if claim.try_once => Some(Refusal::KeyHeld),
             Progress::Waiting(_) => None,
-            _ => queue_limit,
+            _ => limit,
         }
     }
 

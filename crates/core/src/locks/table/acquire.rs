@@ -124,17 +124,16 @@ impl LockTable {
         out: &mut Outputs,
     ) -> Result<Claimed, LockReply> {
         let (claim, key_index) = (&requester.claim, requester.origin.key_index());
-        // An owner that has had its turn keeps it.
-        if claim.dismissible
-            && !turn.is_regrant()
+        if turn.is_dismissible(claim)
             && let Some(reason) = self.dismissals.reason(self.now_ms, key.bytes)
         {
             return Err(LockReply::Dismissed { key_index, reason });
         }
         let Some(lock) = key.lock.filter(|&it| !self.is_free_for(it, requester)) else {
             // A full table refuses a new acquire even of a key that is being released, because the grant would
-            // keep that key in the table. A set that has its first key may continue, as in a handoff.
-            if key_index == 0 || key.lock.is_none_or(|it| self.holders.has_active(it)) {
+            // keep that key in the table. An acquire that is under way may take it, as in a handoff.
+            let is_new = key_index == 0 && !matches!(turn.prior, Progress::Waiting(_));
+            if is_new || key.lock.is_none_or(|it| self.holders.has_active(it)) {
                 self.check_capacity()?;
             }
             let lock = key
@@ -145,12 +144,9 @@ impl LockTable {
                 .map(Claimed::Holder)
                 .inspect_err(|_| self.delete_if_unused(lock));
         };
-        // A resumed set has no turn on its later keys, but may wait for the release of its own grant.
         let follows_itself =
             key_index > 0 && self.queues.len(lock) == 0 && self.is_held_by_owner(lock, claim);
-        if !follows_itself
-            && let Some(refusal) = turn.refusal(claim.try_once, self.queue_limit(lock))
-        {
+        if let Some(refusal) = turn.refusal(claim, follows_itself, self.queue_limit(lock)) {
             return Err(LockReply::Busy(refusal));
         }
         let waiter = self

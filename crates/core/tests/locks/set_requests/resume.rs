@@ -114,3 +114,16 @@ fn withdrawal_does_not_overtake_a_deferred_reservation() {
     node.settle();
     node.assert_empty("withdrawn");
 }
+
+#[test]
+fn set_that_resumes_with_other_options_keeps_its_key_in_a_full_table() {
+    let (mut node, keys) = three();
+    node.tables[1].set_locks_total(1);
+    let holder = node.acquire(&keys[2..], 0, 60);
+    node.attempt(&keys, (1, 1), None, 9_000);
+    node.settle();
+    node.sharing.dismissible = true;
+    let resumed = node.attempt(&keys, (1, 2), None, 9_000);
+    node.release_and_settle(&keys[2..], node.token(holder));
+    assert_eq!(node.reply(resumed), "A");
+}
