@@ -133,7 +133,7 @@ impl InFlight {
         }
     }
 
-    /// Makes the key set command in an entry complete after the reports of so many `shards`.
+    /// Sets how many `shards` must report before the command is complete.
     pub fn expect_reports(&mut self, entry_token: u64, completion: Completion, shards: u32) {
         self.reports.entry(entry_token).or_default().expected = Some((completion, shards));
     }

@@ -232,7 +232,7 @@ impl WaitQueues {
 
 /// Work in slices.
 impl WaitQueues {
-    /// Starts a pass over the positions that the lock's present waiters can have.
+    /// Starts a pass over the lock's present waiters. It excludes those that join the tail later.
     pub fn sweep(&self, lock: LockId, reason: Reason) -> Sweep {
         let rest = (lock, FRONT, 0)..(lock, self.last_issued, NIL);
         Sweep { reason, rest }

@@ -3,8 +3,7 @@
 //!
 //! # Invariants
 //! - An acquire requests its keys one at a time in ascending order, so that two sets cannot deadlock.
-//! - It lasts until it fails or its GrantSet is complete. Only in [`SetStage::Reserving`] does it always
-//!   have a request.
+//! - It lasts until it fails or its GrantSet is complete. Once the GrantSet is proposed, it can outlive its request.
 //! - An ID is not reused while messages about it may be on their way, even after a reset.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,7 +146,7 @@ impl SetRequests {
         set
     }
 
-    /// Forgets the request of an acquire whose GrantSet is proposed, or a check with its request.
+    /// Detaches a proposed acquire from its request, or removes a token check.
     pub fn detach(&mut self, id: SetId) {
         match self.acquires.get_mut(&id) {
             Some(set) => set.request = None,

@@ -279,8 +279,8 @@ impl LockTable {
         self.count_removal(kind, any_held)
     }
 
-    /// Takes a holder out of the applied state, and returns whether it was in it. `is_proposed` says that the
-    /// holder's own command does so, and that [`LockTable::complete_removal`] will follow.
+    /// Takes a holder out of the applied state, and returns whether it was in it. `is_proposed` means that
+    /// this table proposed the removal, and will call [`LockTable::complete_removal`].
     fn revoke(&mut self, id: HolderId, is_proposed: bool, out: &mut Outputs) -> bool {
         let holder = self.holders.get(id);
         if !holder.is_held() {
@@ -453,7 +453,8 @@ impl LockTable {
         holder: Option<HolderId>,
         kind: Removal,
     ) -> Option<HolderId> {
-        let awaits = |&id: &HolderId| matches!(self.holders.get(id).stage, Stage::Removing(it) | Stage::Removed(it) if it == kind);
+        let stages = [Stage::Removing(kind), Stage::Removed(kind)];
+        let awaits = |&id: &HolderId| stages.contains(&self.holders.get(id).stage);
         let lock = holder.and_then(|it| self.holders.get(it).target.lock());
         self.end_command(lock, holder.filter(awaits))
     }

@@ -114,7 +114,7 @@ impl LockTable {
             .then_some(head)
     }
 
-    /// Makes a waiter an incoming holder, and returns that if it needs a Grant. A reservation needs none.
+    /// Makes a waiter an incoming holder, and returns the holder. Returns `None` for a reservation.
     pub(super) fn grant_to_waiter(
         &mut self,
         lock: LockId,

@@ -186,7 +186,8 @@ impl LockTable {
         if !self.holders.get(holder).is_held() {
             return self.holders.discard(holder);
         }
-        for id in self.members_of(holder).into_iter().chain([holder]) {
+        let members = self.members_of(holder, Stage::Removing(kind));
+        for id in members.into_iter().chain([holder]) {
             self.holders.abort_removal(id);
         }
         // A redirected client retries at the new leader, and must find its lock still held.

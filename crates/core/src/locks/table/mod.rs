@@ -16,7 +16,7 @@
 //! # Invariants across parts
 //! - A pending request and its [`Parent`] refer to each other. [`LockTable::unlink`] removes both references.
 //! - Between calls, every lock is *settled* or in the backlog: it has a holder, and its first waiter is blocked.
-//! - A holder has a command in flight exactly in the stages `Granting`, `Removing` and `Removed`.
+//! - A single key's holder has a command in flight exactly in the stages `Granting`, `Removing` and `Removed`.
 //! - A method that takes [`Outputs`] leaves the mailbox empty.
 
 mod acquire;

@@ -93,7 +93,7 @@ impl LockTable {
             return self.hand_off(lock, holder, out);
         }
         self.propose([holder], out);
-        for member in self.members_of(holder) {
+        for member in self.members_of(holder, Stage::Held) {
             self.holders.begin_removal(member, kind);
             self.settle_all(self.holders.get(member).target.lock().as_slice(), out);
         }
@@ -123,8 +123,12 @@ impl LockTable {
         });
     }
 
-    /// The members on this shard, if the holder is that of a whole key set.
-    pub(super) fn members_of(&self, holder: HolderId) -> SmallVec<[HolderId; SET_KEYS_MAX]> {
+    /// This shard's members in `stage`, if the holder is that of a whole key set.
+    pub(super) fn members_of(
+        &self,
+        holder: HolderId,
+        stage: Stage,
+    ) -> SmallVec<[HolderId; SET_KEYS_MAX]> {
         let token = self.holders.get(holder).grant.token;
         let keys = self
             .holders
@@ -135,6 +139,7 @@ impl LockTable {
             self.holders
                 .current(self.sharding.hash_if_owned(key)?, key, token)
         })
+        .filter(|&it| self.holders.get(it).stage == stage)
         .collect()
     }
 }

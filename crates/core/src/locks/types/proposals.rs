@@ -10,7 +10,7 @@ use crate::locks::limits::PROPOSAL_BATCH_BYTES;
 /// Commands to append to the log, in order.
 #[derive(Debug, Default)]
 pub struct Proposals {
-    /// None is empty.
+    /// No batch is empty.
     pub batches: VecDeque<ProposalBatch>,
     /// The size of the latest batch, which predicts that of the next.
     latest_bytes: usize,

@@ -1,15 +1,14 @@
 //! The keys in use, their holders and their leases. Only this part has replicated state.
 //!
 //! A held key set is one *member* holder per key, on that key's shard, and one holder for the whole set, on
-//! the shard of its first key. That one has the lease, and is released and expired like any other holder.
+//! the shard of its first key. The set's holder has the lease, and is released and expired like any other.
 //!
 //! # Invariants
 //! - The applied holders of a key obey the *holder rule*: their number is within each one's limit
 //!   (`docs/adr/0024-sharing.md`).
-//! - Only [`Holders::grant`] and [`Holders::revoke`] change the applied state. They keep the [`Totals`] and
-//!   a snapshot in progress true.
-//! - A lease timer runs only for a [`Stage::Held`] holder that is no member, and ends at
-//!   [`Holder::lease_end_ms`].
+//! - Only [`Holders::grant`] and [`Holders::revoke`] change the applied state. They update the [`Totals`], and
+//!   preserve the records that a running snapshot needs.
+//! - Only [`Stage::Held`] single keys and whole sets have a lease timer. It is due at [`Holder::lease_end_ms`].
 //! - A holder counts toward its credential's quota exactly while it is [active](Holder::is_active).
 
 mod capture;

@@ -6,7 +6,7 @@
 //! # Invariants
 //! - A request's timer is set to the deadline of its phase. A reservation has none: its set times out.
 //! - Exactly the [`Phase::Waiting`] requests can be found by their origin, and only they are watched.
-//! - An owner has at most one waiting request for a single key, which can be found by the two.
+//! - An owner has at most one single-key waiter per lock, which is indexed by lock and owner.
 
 mod watchers;
 
