@@ -103,7 +103,7 @@ pub(super) struct AcceptDataLoss {
 
 /// Make a stopped node forget that peers refused it for lost state.
 ///
-/// Use this only if the refusing peer had the wrong data, and has been stopped for good for 250 s.
+/// Use this only if the refusing peer had the wrong data, and was permanently stopped at least 250 s ago.
 /// If this node did lose data, a key can get two holders.
 #[derive(Debug, clap::Args)]
 pub(super) struct ClearRefusals {

@@ -280,10 +280,10 @@ impl Core {
             && self.ballot_for(last) != Ballot::Refused
     }
 
-    /// The entry since which this node is a learner, or the start of its log.
+    /// The entry that made this node a learner, or the start of its log.
     ///
-    /// A learner cannot campaign, so its later entries must not block a candidate that has it as a voter.
-    /// They commit only with a majority of the old voters. It may have acknowledged earlier ones as a voter.
+    /// A learner cannot campaign, so it compares logs only up to here. It may have acknowledged earlier
+    /// entries as a voter. Later ones commit only with a majority of the old voters.
     fn learner_since(&self) -> Option<EntryId> {
         let index = self
             .configs
