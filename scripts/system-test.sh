@@ -69,15 +69,15 @@ proxies) # Gateways and waiting rooms behind the shipped configurations; needs P
 	require_proxies "${proxies[@]}"
 	run_tests --test server -- --ignored --test-threads 3 "${proxies[@]/#/::}"
 	;;
-waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 takes 40 minutes; needs nginx and an idle machine
+waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 can take an hour; needs nginx and an idle machine
 	PATH+=:/usr/sbin
 	require nginx "Debian's nginx"
 	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen
 	TEST_SERVER_BINARY=$(realpath -e "${BINARY:-$release/ticketing}")
 	TEST_LOADGEN_BINARY=$(realpath -e "${LOADGEN:-$release/loadgen}")
 	export TEST_SERVER_BINARY TEST_LOADGEN_BINARY
-	# The two large crowds each need the whole machine.
-	run_tests --test loadgen waiting_room::crowds -- --ignored --test-threads $(($(nproc) + 1)) \
+	# A crowd's TLS handshakes occupy a core in loadgen and one in nginx. The two large crowds need the whole machine.
+	run_tests --test loadgen waiting_room::crowds -- --ignored --test-threads $((($(nproc) + 1) / 2)) \
 		--skip largest_crowd --skip changes_and_faults || status=$?
 	run_tests --test loadgen -- --ignored largest_crowd changes_and_faults
 	exit "${status:-0}"

@@ -15,7 +15,7 @@ use ticketing_harness::room_proxy::{ProxyKind, RoomProxy, Routes};
 use ticketing_harness::site::{GatewayOptions, ROOM, Site};
 use ticketing_harness::usage::{anonymous_kib, raise_open_files};
 use ticketing_harness::{
-    Certificate, Cluster, FaultProxy, NetworkFault, Result, TIMEOUT, secs, try_wait_for,
+    Certificate, Cluster, FaultProxy, NetworkFault, Result, TIMEOUT, millis, secs, try_wait_for,
 };
 
 use super::rate::RateChecker;
@@ -51,7 +51,7 @@ impl Sale {
         cluster.set_shards(4)?;
         cluster.add_settings(&format!("limits.room_presence_ms = {}", scaled(90_000)))?;
         let options = GatewayOptions {
-            certificate: Some(Certificate::new("gateway.internal")),
+            certificate: Some(Certificate::new("gateway.internal,127.0.0.1")),
             overrides: format!(
                 "room_poll_min_ms = {}\nroom_poll_max_ms = {}",
                 scaled(2_000),
@@ -89,8 +89,8 @@ impl Sale {
     }
 
     fn crowd(&self, visitors: u64, args: &str) -> Crowd {
-        let url = format!("http://{}/tickets?day=1", self.proxy.address);
-        Crowd::start(None, &url, &format!("--visitors {visitors} {args}"))
+        let url = format!("https://{}/tickets?day=1", self.proxy.tls_address);
+        Crowd::start(&self.site, &url, &format!("--visitors {visitors} {args}"))
     }
 
     fn now_s(&self) -> f64 {
@@ -117,7 +117,7 @@ impl Sale {
     fn watch(&mut self, crowd: &mut Crowd, seconds: u64) -> Result<u64> {
         let (began, before) = (Instant::now(), self.check_calls()?);
         loop {
-            sleep(secs(1));
+            sleep(millis(500));
             let called = self.check_calls()?;
             if began.elapsed() >= secs(seconds) || !crowd.is_running() {
                 return Ok(called - before);
@@ -183,8 +183,8 @@ fn serve_shop(listener: &TcpListener, entries: &Entries) {
 fn changes_and_faults_keep_the_numbers_the_order_and_the_rate() -> Result {
     let (mut sale, visitors) = (Sale::start()?, scaled(50_000));
     sale.operate("pause", 0.0)?;
-    let mut crowd = sale.crowd(visitors, &format!("--seconds {}", scaled(180)));
-    sale.watch(&mut crowd, scaled(180))?;
+    let mut crowd = sale.crowd(visitors, &format!("--seconds {}", scaled(60)));
+    sale.watch(&mut crowd, scaled(60))?;
     let all_wait = || {
         sale.site
             .status()
@@ -197,7 +197,7 @@ fn changes_and_faults_keep_the_numbers_the_order_and_the_rate() -> Result {
     }
     sale.polling = visitors;
     // These arrive during the faults, which may cost them the reply with their first number.
-    let latecomers = sale.crowd(visitors / 50, &format!("--seconds {}", scaled(300)));
+    let latecomers = sale.crowd(visitors / 50, &format!("--seconds {}", scaled(400)));
 
     type Step = fn(&mut Sale) -> Result;
     let steps: [(&str, Step); 9] = [
@@ -227,7 +227,7 @@ fn changes_and_faults_keep_the_numbers_the_order_and_the_rate() -> Result {
     for (name, step) in steps {
         step(&mut sale)?;
         let began = Instant::now();
-        let per_s = sale.watch(&mut crowd, scaled(30))? as f64 / began.elapsed().as_secs_f64();
+        let per_s = sale.watch(&mut crowd, scaled(40))? as f64 / began.elapsed().as_secs_f64();
         println!(
             "faults: {name}, then {per_s:.1} calls/s of {}",
             sale.rate.limit()
@@ -260,9 +260,7 @@ fn slow_pollers_all_enter() -> Result {
     let visitors = RATE_PER_S * (seconds + 2);
     let mut crowd = sale.crowd(
         visitors,
-        &format!(
-            "--seconds {interval_s} --slow 0.3 --slow-interval {interval_s} --failed-at-most 0"
-        ),
+        &format!("--slow 0.3 --slow-interval {interval_s} --failed-at-most 0"),
     );
     sale.watch(&mut crowd, seconds + interval_s)?;
     crowd.finish(TIMEOUT);
@@ -297,10 +295,7 @@ fn one_shot_visitors_cost_little() -> Result {
     sale.crowd(5_000, "--seconds 0 --one-shot 1 --failed-at-most 0")
         .finish(TIMEOUT);
     let (visitors, began) = (RATE_PER_S * seconds, Instant::now());
-    let mut crowd = sale.crowd(
-        visitors,
-        &format!("--seconds {} --failed-at-most 0", scaled(60)),
-    );
+    let mut crowd = sale.crowd(visitors, "--failed-at-most 0");
     sale.watch(&mut crowd, seconds)?;
     crowd.finish(2 * TIMEOUT);
     sale.assert_entered(5_001..=5_000 + visitors);
@@ -346,7 +341,7 @@ fn delayed_replies_only_delay() -> Result {
         visitors,
         &format!(
             "--seconds {} --connections 2048 --failed-at-most 0",
-            scaled(60)
+            scaled(30)
         ),
     );
     sale.watch(&mut crowd, seconds)?;
@@ -361,10 +356,7 @@ fn delayed_replies_only_delay() -> Result {
 fn estimates_are_accurate_from_the_first_poll() -> Result {
     let (mut sale, seconds) = (Sale::start()?, scaled(600));
     let visitors = RATE_PER_S * seconds;
-    let mut crowd = sale.crowd(
-        visitors,
-        &format!("--seconds {} --failed-at-most 0", scaled(60)),
-    );
+    let mut crowd = sale.crowd(visitors, "--failed-at-most 0");
     sale.watch(&mut crowd, seconds)?;
     let report = crowd.finish(TIMEOUT);
     for name in ["first_estimates", "estimates"] {

@@ -26,12 +26,14 @@ struct Crowd {
 
 impl Crowd {
     /// `TEST_LOADGEN_BINARY` selects another build.
-    fn start(tls_ca: Option<&Certificate>, url: &str, args: &str) -> Self {
+    fn start(site: &Site, url: &str, args: &str) -> Self {
         let mut command =
             clean_command(std::env::var_os("TEST_LOADGEN_BINARY").unwrap_or(LOADGEN.into()));
         let dir = temp_dir();
         command.args(["waiting-room", url]).args(args.split(' '));
-        command.args(tls_ca.map(|it| format!("--tls-ca={}", it.file.display())));
+        command
+            .arg("--tls-ca")
+            .arg(&site.options.certificate.as_ref().unwrap().file);
         command
             .arg("--json")
             .arg(dir.path().join("json"))
@@ -101,13 +103,9 @@ fn no_number_is_lost_with_the_token_the_gateways_or_the_nodes() -> Result {
     let mut site = Site::start(Cluster::create_with(&["--tls"])?, options, "1/min")?;
     site.room("pause")?;
     let args = "--header X-Forwarded-For:192.0.2.1 --visitors 30 --seconds 0 --think 0";
-    let mut crowds = site.listeners().map(|it| {
-        Crowd::start(
-            site.options.certificate.as_ref(),
-            &format!("https://{it}/rooms/{ROOM}"),
-            args,
-        )
-    });
+    let mut crowds = site
+        .listeners()
+        .map(|it| Crowd::start(&site, &format!("https://{it}/rooms/{ROOM}"), args));
     wait_until("every visitor has a number", || {
         crowds.iter_mut().all(Crowd::is_running) && count(&site.status().unwrap()["issued"]) >= 60
     });
