@@ -9,7 +9,7 @@ WORKSPACE := --workspace --locked
 export SHARE_TEST_BUILD := --example buy_a_seat
 # DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
 CLUSTER_TEST = '$(TARGET_DIR)'/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
-# Names the commit in the version of `make build` and `make dist`. Without .git, pass COMMIT=.
+# Names the commit in the version of a release build. Without .git, pass COMMIT=.
 export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
 VERSION = $(shell cargo pkgid | sed 's/.*[#@]//')
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
@@ -60,7 +60,7 @@ test: ## Run every test that needs neither root nor extra packages
 	cargo test $(WORKSPACE) --no-fail-fast
 
 build: ## Build optimized ticketing and loadgen binaries
-	TICKETING_COMMIT=$(COMMIT) cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen
+	scripts/cargo-release.sh build --workspace --bin ticketing --bin loadgen
 
 dist: ## Build the archive, Debian package, image and libraries in target/dist; ONLY='archive go' BINARY=PATH TAG=
 	@scripts/dist.sh
@@ -136,7 +136,7 @@ soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 		SCENARIO="chaos --seconds $$(($(or $(MINUTES),10) * 60)) --seed $(or $(SEED),$$(date +%s)) $(if $(SETS),--sets)"
 
 cluster-test: ## Run SCENARIO=name on real processes (root), or list the scenarios; NODES=3 SHARDS=n ARGS=
-	cargo build $(if $(DEBUG_BUILD),$(SHARE_TEST_BUILD),--release) $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
+	$(if $(DEBUG_BUILD),$(BUILD_DEBUG),scripts/cargo-release.sh build --workspace) --bin ticketing --bin loadgen --bin cluster-tests
 	@sync --file-system '$(TARGET_DIR)' # The writeback of a build would stall the nodes' syncs.
 	$(CLUSTER_TEST) $(or $(SCENARIO),--help) $(ARGS)
 

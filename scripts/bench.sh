@@ -9,11 +9,11 @@ mkdir -p "$target"
 export TMPDIR=$target
 case $suite in
 micro)
-	cargo bench --workspace --locked --bench micro --features ticketing-bench/micro -- "$@"
+	scripts/cargo-release.sh bench --workspace --bench micro --features ticketing-bench/micro -- "$@"
 	;;
 cost)
 	require valgrind "Debian's valgrind"
-	cargo bench --locked --package ticketing-sim --bench cost -- "$@"
+	scripts/cargo-release.sh bench --package ticketing-sim --bench cost -- "$@"
 	;;
 throughput | rooms)
 	build_release --bin bench

@@ -23,5 +23,5 @@ build_debug() {
 }
 
 build_release() {
-	cargo build --release --workspace --locked --bin ticketing "$@"
+	scripts/cargo-release.sh build --workspace --bin ticketing "$@"
 }

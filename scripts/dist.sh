@@ -45,7 +45,7 @@ check_tag() {
 stage_server() {
 	local binary=${BINARY:-$release/ticketing} root=$work/$name reported glibc
 	# shellcheck disable=SC2119
-	[[ -n ${BINARY:-} ]] || TICKETING_COMMIT=$COMMIT build_release
+	[[ -n ${BINARY:-} ]] || build_release
 	reported=$("$(realpath "$binary")" --version | sed -n 1p) || fail "cannot run $binary; give a ticketing binary for this machine"
 	[[ ${reported%+*} == "ticketing $version" ]] || fail "$binary is \"$reported\", but this is the source of ticketing $version"
 	[[ $reported == *+* ]] || echo "warning: $binary names no commit; build it with make build, and without .git pass COMMIT=" >&2

@@ -96,7 +96,7 @@ waiting-page) # The waiting page in a real browser; needs chromium-driver, caddy
 dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_release --bin loadgen
-	cargo test --release --locked -p ticketing-browser-tests --features browser -- --ignored
+	scripts/cargo-release.sh test -p ticketing-browser-tests --features browser -- --ignored
 	;;
 alert-rules) # Unit tests of the alert rules; needs prometheus
 	require promtool "Debian's prometheus"
