@@ -26,8 +26,8 @@ pub(super) struct Args {
     /// The data directory; created if missing.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data_dir: Option<PathBuf>,
-    /// Executors that serve connections and keys [default: cores minus one, from 1 to 8; at most 4
-    /// with under 128 MiB of lockable memory].
+    /// Executors that serve connections and keys [default: physical cores minus one, from 1 to 8;
+    /// at most 4 with under 128 MiB of lockable memory].
     #[arg(long, value_name = "N", value_parser = number(SHARDS))]
     shards: Option<usize>,
     /// Acknowledge writes once they are on disk (sync) or in the page cache (memory).

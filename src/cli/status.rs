@@ -180,6 +180,9 @@ fn print_summary(status: &NodeStatus, waiting: u64) {
         status.shards,
         if status.shards == 1 { "" } else { "s" }
     );
+    if let Some(placement) = status.placement.summary() {
+        outln!("{placement}");
+    }
     outln!(
         "locks held {} · waiting {} · connections {}",
         status.locks_held,

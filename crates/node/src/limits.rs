@@ -11,6 +11,9 @@ pub use ticketing_core::limits::*;
 pub const SHARDS_DEFAULT_MAX: usize = 8;
 /// The same under a memlock limit below [`MEMLOCK_LARGE_BYTES`], which local clusters must share.
 pub const SHARDS_DEFAULT_MAX_LOW_MEMLOCK: usize = 4;
+/// By default, pinned executors stay on one NUMA node if it has this many cores. Keeping to a smaller
+/// one would leave a large machine with one or two shards.
+pub const NUMA_NODE_CORES_MIN: usize = 4;
 
 /// Admin connections that have shown no token. At the limit, a new one evicts an idle one of the
 /// heaviest source.

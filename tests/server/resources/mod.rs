@@ -7,5 +7,6 @@ mod contention;
 mod floods;
 mod memory;
 mod memory_limit;
+mod placement;
 mod process;
 mod shares;

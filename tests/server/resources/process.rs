@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nix::sys::ptrace;
-use procfs::process::{FDTarget, MMapPath, Status};
+use procfs::process::{FDTarget, MMapPath};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::usage::{assert_idle, descriptors, inspect, threads};
-use ticketing_harness::{Options, RawClient, Server, Signal, wait_for, wait_until};
+use ticketing_harness::{Options, RawClient, Server, Signal, wait_until};
 
 use crate::sandbox::{inspectable, on_own_thread};
 
@@ -96,41 +96,6 @@ fn sigbus_has_its_own_exit_code() {
         status.code(),
         Some(ticketing_core::fatal::Fatal::MappedRead.code())
     );
-}
-
-#[test]
-fn only_executors_are_pinned_and_only_if_configured() {
-    let all_cores = threads(std::process::id()).remove(0).cpus_allowed_list;
-    let mut cases = vec![(String::new(), [all_cores.clone(), all_cores.clone()])];
-    // Pinning needs a core for each of the two executors.
-    if let [.., low, high] = ticketing_node::runtime::allowed_cores()[..] {
-        let only = |core: usize| Some(vec![(core as u32, core as u32)]);
-        cases.push((format!("cores = [{low}, {high}]"), [low, high].map(only)));
-        cases.push(("cores = \"pinned\"".to_owned(), [high, low].map(only)));
-    }
-    for (cores, [consensus, shard]) in cases {
-        let server = Server::start(Options::shards(1).settings(&cores));
-        let mut client = RawClient::connect(server.address);
-        let token = client.hold("a", 5);
-        client.release_held("a", token);
-        let is_expected = |Status {
-                               name,
-                               cpus_allowed_list: allowed,
-                               ..
-                           }: &Status| match name.as_str() {
-            "consensus" => *allowed == consensus,
-            "shard-0" => *allowed == shard,
-            // `iou-` threads are the kernel's io_uring workers.
-            name => name.starts_with("iou-") || *allowed == all_cores,
-        };
-
-        // A new disk I/O thread inherits its executor's affinity until it runs its first job.
-        let threads = wait_for(&format!("CPU affinities match `{cores}`"), || {
-            Some(threads(server.pid())).filter(|threads| threads.iter().all(is_expected))
-        });
-        let has = |wanted: &str| threads.iter().any(|thread| thread.name == wanted);
-        assert!(has("shard-0") && has("watchdog"), "{threads:?}");
-    }
 }
 
 #[test]

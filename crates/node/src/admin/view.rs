@@ -15,6 +15,7 @@ use ticketing_core::metrics::health::{Health, Problem};
 use ticketing_raftlog::{Durability, NodeId};
 use ticketing_security::certificate::Expiry;
 
+use crate::config::Placement;
 use crate::runtime;
 
 const STARTING: u8 = 0;
@@ -26,6 +27,7 @@ const STOPPING: u8 = 2;
 pub struct NodeView {
     node_id: NodeId,
     durability: Durability,
+    placement: Placement,
     phase: AtomicU8,
     pub(crate) stalls: Arc<StallCounters>,
     pub(crate) shards: Vec<Arc<ShardCounters>>,
@@ -75,6 +77,8 @@ pub struct NodeStatus {
     /// `starting`, `serving`, `leaderless`, `catching_up` or `stopping`.
     pub phase: String,
     pub shards: usize,
+    #[serde(default)]
+    pub placement: Placement,
     /// Client connections that have passed the handshake.
     pub connections: u64,
     pub locks_held: u64,
@@ -207,7 +211,10 @@ impl NodeStatus {
     /// Messages for the operator about the reporting node.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         let blocked = self.cluster.as_ref().and_then(|it| it.blocked.clone());
-        blocked.into_iter().chain(self.secrets.warnings())
+        blocked
+            .into_iter()
+            .chain(self.secrets.warnings())
+            .chain(self.placement.warnings.clone())
     }
 
     /// The other members to which the reporting node is connected.
@@ -243,6 +250,7 @@ impl NodeView {
         Self {
             node_id,
             durability,
+            placement: Placement::default(),
             phase: AtomicU8::new(STARTING),
             stalls: Arc::default(),
             shards,
@@ -257,7 +265,7 @@ impl NodeView {
         }
     }
 
-    /// Enables the channel depth, disk space and certificate metrics.
+    /// Enables the channel depth, disk space and certificate metrics, and reports the placement.
     #[must_use]
     pub fn with(
         self,
@@ -265,8 +273,10 @@ impl NodeView {
         data_dir: PathBuf,
         secrets: Shared<SecretsStatus>,
         credentials: Shared<Credentials>,
+        placement: Placement,
     ) -> Self {
         Self {
+            placement,
             channels: Some(channels),
             data_dir: Some(data_dir),
             secrets,
@@ -414,6 +424,7 @@ impl NodeView {
             .to_owned(),
             phase: self.phase(state.as_ref()).to_owned(),
             shards: self.shards.len(),
+            placement: self.placement.clone(),
             connections: self.sum(|shard| &shard.connections),
             locks_held: self.sum(|shard| &shard.locks_held),
             waiting: self.sum(|shard| &shard.waiting),

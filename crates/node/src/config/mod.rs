@@ -14,9 +14,6 @@ use ticketing_security::certificate::Expiry;
 use ticketing_security::files;
 use ticketing_security::tls::{Acceptor, PeerTls};
 
-use crate::limits;
-use crate::runtime::{allowed_cores, memlock_bytes};
-
 mod admin;
 mod cleartext;
 mod cluster;
@@ -25,16 +22,19 @@ mod credentials;
 mod memory;
 mod profile;
 mod reference;
+mod resources;
 mod sections;
 mod tokens;
+mod topology;
 
 pub use admin::{AdminAccess, AdminTokens};
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
-pub use cores::CoreChoice;
+pub use cores::{CoreChoice, PinnedExecutor, Placement};
 pub use credentials::{CredentialEntry, CredentialsFile};
 pub use memory::MemoryBudget;
 pub use reference::reference;
+use resources::shards;
 use sections::Written;
 pub use sections::{Limits, LogConfig, RaftConfig};
 pub use tokens::read_token;
@@ -187,6 +187,7 @@ impl Config {
         let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
         let shards = shards(
             flags.shards.map(i64::from),
+            &CoreChoice::default(),
             Limits::default(),
             false,
             &mut problems,
@@ -299,7 +300,7 @@ impl Config {
         };
         let limits = Limits::checked(parsed.limits, &source, &mut problems);
         let has_tls = parsed.tls.is_some();
-        let shards = shards(parsed.shards, limits, has_tls, &mut problems);
+        let shards = shards(parsed.shards, &parsed.cores, limits, has_tls, &mut problems);
         let memory = memory.unwrap_or_else(|| MemoryBudget::new(limits, shards, has_tls));
         let config = Self {
             listen: parsed.listen,
@@ -380,7 +381,7 @@ impl Config {
             cluster.check(&self, &mut problems);
         }
         self.check_tokens(&mut problems);
-        if let Err(problem) = self.cores.assign(self.executors(), &allowed_cores()) {
+        if let Err(problem) = self.cores.check(self.executors()) {
             problems.push(problem);
         }
         if problems.is_empty() {
@@ -459,34 +460,6 @@ where
     converted.ok_or_else(|| format!("{name} = {value}: must be {start} to {end}"))
 }
 
-fn shards(
-    configured: Option<i64>,
-    written: Limits,
-    has_tls: bool,
-    problems: &mut Vec<String>,
-) -> u16 {
-    let shards = match configured {
-        Some(shards) => in_range("shards", shards, &limits::SHARDS),
-        None => {
-            let wanted = default_shards(cores(), memlock_bytes()) as u16;
-            let fit = MemoryBudget::new(written, wanted, has_tls).shards_that_fit();
-            Ok(fit.unwrap_or(1).into())
-        }
-    };
-    shards
-        .map_err(|problem| problems.push(problem))
-        .unwrap_or(1) as u16
-}
-
-/// The default number of shards, which leaves one core free for the replica.
-fn default_shards(cores: usize, memlock_bytes: Option<u64>) -> usize {
-    let max = match memlock_bytes {
-        Some(..limits::MEMLOCK_LARGE_BYTES) => limits::SHARDS_DEFAULT_MAX_LOW_MEMLOCK,
-        _ => limits::SHARDS_DEFAULT_MAX,
-    };
-    (cores - 1).clamp(1, max)
-}
-
 fn tls(files: Option<FileTls>, base: &Path, problems: &mut Vec<String>) -> Option<Acceptor> {
     let files = files?;
     let read = Acceptor::from_files(
@@ -494,10 +467,6 @@ fn tls(files: Option<FileTls>, base: &Path, problems: &mut Vec<String>) -> Optio
         &base.join(files.key_file),
     );
     read.map_err(|problem| problems.push(problem)).ok()
-}
-
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 #[cfg(test)]

@@ -115,8 +115,9 @@ fn top() -> Section {
                 &limits::SHARDS,
                 &format!(
                     "Number of shards: threads that each serve part of the connections and keys. \
-                     The default is the number of cores minus one, capped at {}, or at {} if the \
-                     memlock limit is below {} MiB.",
+                     The default is the number of physical cores minus one, capped at {}, or at {} if \
+                     the memlock limit is below {} MiB. Pinning may lower it to fit one NUMA node, and \
+                     a list in `cores` sets it.",
                     limits::SHARDS_DEFAULT_MAX,
                     limits::SHARDS_DEFAULT_MAX_LOW_MEMLOCK,
                     limits::MEMLOCK_LARGE_BYTES >> 20
@@ -190,8 +191,8 @@ fn top() -> Section {
                 "cores",
                 "\"any\"",
                 "CPU pinning of the shard and Raft threads. \
-                 \"any\": unpinned; \"pinned\": the highest-numbered \
-                 cores this process may use; or a list of cores, the first for Raft and then one \
+                 \"any\": unpinned, unless the CPUs are isolated; \"pinned\": a physical core each, \
+                 on one NUMA node if possible; or a list of CPUs, the first for Raft and then one \
                  per shard, such as [3, 1, 2]. Pin only to cores that no other busy process uses.",
             ),
         ],

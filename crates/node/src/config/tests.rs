@@ -1,4 +1,5 @@
 use super::*;
+use crate::limits;
 use std::fs;
 
 fn parse(text: &str) -> Result<Config, Problems> {
@@ -111,17 +112,13 @@ fn parses_and_validates_cores() {
     };
     assert_eq!(cores(""), Ok(CoreChoice::Any));
     assert_eq!(cores("cores = \"any\"\n"), Ok(CoreChoice::Any));
-    let [first, second, ..] = allowed_cores()[..] else {
-        return assert!(cores("cores = \"pinned\"\n").is_err());
-    };
     assert_eq!(cores("cores = \"pinned\"\n"), Ok(CoreChoice::Pinned));
-    let listed = cores(&format!("cores = [{first}, {second}]\n"));
-    assert_eq!(listed, Ok(CoreChoice::These(vec![first, second])));
+    let listed = cores("cores = [100000, 0]\n");
+    assert_eq!(listed, Ok(CoreChoice::These(vec![100_000, 0])));
     for (written, expected) in [
         ("cores = \"all\"\n", "\"any\", \"pinned\", or a list"),
-        ("cores = [0]\n", "needs its own core"),
-        (&format!("cores = [{first}, {first}]\n"), "twice"),
-        ("cores = [100000, 0]\n", "may not run on core"),
+        ("cores = [0]\n", "needs its own CPU"),
+        ("cores = [1, 1]\n", "twice"),
     ] {
         let refused = cores(written).expect_err(written).to_string();
         assert!(refused.contains(expected), "{written}: {refused}");
@@ -129,24 +126,10 @@ fn parses_and_validates_cores() {
 }
 
 #[test]
-fn pinned_executors_get_one_allowed_core_each() {
-    let allowed = [0, 2, 5];
-    assert_eq!(CoreChoice::Any.assign(9, &allowed), Ok(vec![]));
-    assert_eq!(CoreChoice::Pinned.assign(2, &allowed), Ok(vec![5, 2]));
-    assert!(CoreChoice::Pinned.assign(4, &allowed).is_err());
-    let listed = CoreChoice::These(vec![2, 0, 5]);
-    assert_eq!(listed.assign(2, &allowed), Ok(vec![2, 0]));
-}
-
-#[test]
-fn the_default_shard_count_leaves_a_core_for_consensus_and_is_capped() {
-    let shards = |memlock_bytes| [1, 2, 5, 8, 64].map(|cores| default_shards(cores, memlock_bytes));
-    assert_eq!(shards(None), [1, 1, 4, 7, 8]);
-    assert_eq!(shards(Some(limits::MEMLOCK_LARGE_BYTES)), [1, 1, 4, 7, 8]);
-    assert_eq!(
-        shards(Some(limits::MEMLOCK_LARGE_BYTES - 1)),
-        [1, 1, 4, 4, 4]
-    );
+fn a_low_memlock_limit_caps_the_default_shard_count() {
+    let large = limits::MEMLOCK_LARGE_BYTES;
+    let caps = [None, Some(large), Some(large - 1)].map(resources::default_shards_max);
+    assert_eq!(caps, [8, 8, 4]);
 }
 
 #[test]

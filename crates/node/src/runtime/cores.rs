@@ -1,33 +1,95 @@
-//! CPU affinity of executors and blocking threads.
+//! CPU affinity of executors and helper threads. The CPU sets of glommio and rustix end at 1,024 CPUs.
 
 use std::sync::OnceLock;
+use std::{fs, io};
 
-use glommio::Placement;
-use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use super::fd;
 
-/// The process's affinity before the first executor was pinned. Unset if none is pinned.
-static UNPINNED: OnceLock<CpuSet> = OnceLock::new();
+/// The highest `CONFIG_NR_CPUS` of any architecture.
+const CPUS_MAX: usize = 8_192;
 
-/// The cores the calling thread may run on, in ascending order.
+type Mask = [u64; CPUS_MAX / 64];
+
+/// The affinity of the threads that are not pinned. Unset if they keep the process's.
+static HELPERS: OnceLock<Mask> = OnceLock::new();
+
+/// The CPUs that the calling thread may run on, in ascending order. Empty if a sandbox hides them.
 #[must_use]
-pub fn allowed_cores() -> Vec<usize> {
-    let allowed = sched_getaffinity(None).unwrap_or_default();
-    (0..CpuSet::MAX_CPU)
-        .filter(|&core| allowed.is_set(core))
-        .collect()
+pub fn allowed_cpus() -> Vec<usize> {
+    let mut mask = mask_of(&[]);
+    let _ = fd::get_affinity(&mut mask);
+    cpus_in(&mask)
 }
 
-pub(super) fn placement(core: Option<usize>) -> Placement {
-    core.map_or(Placement::Unbound, |core| {
-        UNPINNED.get_or_init(|| sched_getaffinity(None).unwrap_or_default());
-        Placement::Fixed(core)
-    })
+/// Moves all present and future threads to `cpus`, except for pinned executors. Call it once, before
+/// starting those.
+///
+/// # Errors
+/// A sandbox forbids it, or none of the CPUs is available any more.
+pub fn confine_helpers(cpus: &[usize]) -> io::Result<()> {
+    if cpus == allowed_cpus() {
+        return Ok(());
+    }
+    let mask = HELPERS.get_or_init(|| mask_of(cpus));
+    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten();
+    for thread in tasks.filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok()) {
+        // The thread may have exited.
+        let _ = fd::set_affinity(thread, mask);
+    }
+    fd::set_affinity(0, mask)
+}
+
+pub(super) fn pin(cpu: usize) -> io::Result<()> {
+    fd::set_affinity(0, &mask_of(&[cpu]))
 }
 
 /// Drops the affinity that a blocking thread inherits from the pinned executor that started it.
 pub(super) fn unpin() {
-    if let Some(unpinned) = UNPINNED.get() {
+    if let Some(mask) = HELPERS.get() {
         // Ignore errors: the thread then shares the executor's core, which is slower but correct.
-        let _ = sched_setaffinity(None, unpinned);
+        let _ = fd::set_affinity(0, mask);
+    }
+}
+
+/// Moves the calling executor's io_uring workers and its glommio thread to the helpers' CPUs.
+pub(super) async fn unpin_workers() {
+    let Some(mask) = HELPERS.get() else { return };
+    // glommio hides its rings, but all rings of a thread share their workers. Ignore errors: before
+    // Linux 5.14, the workers cannot be moved.
+    let _ = io_uring::IoUring::new(1).and_then(|it| fd::set_worker_affinity(&it, mask));
+    let moved = glommio::executor().spawn_blocking(|| {
+        // It also inherits the executor's name.
+        let _ = rustix::thread::set_name(c"glommio-helper");
+        unpin();
+    });
+    moved.await;
+}
+
+fn mask_of(cpus: &[usize]) -> Mask {
+    let mut mask = [0; _];
+    for cpu in cpus {
+        mask[cpu / 64] |= 1 << (cpu % 64);
+    }
+    mask
+}
+
+fn cpus_in(mask: &Mask) -> Vec<usize> {
+    Vec::from_iter((0..CPUS_MAX).filter(|cpu| (mask[cpu / 64] >> (cpu % 64)) & 1 == 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::Executor;
+
+    #[test]
+    fn a_mask_holds_every_possible_cpu() {
+        let cpus = [0, 63, 64, 1_024, CPUS_MAX - 1];
+        assert_eq!(cpus_in(&mask_of(&cpus)), cpus);
+    }
+
+    #[test]
+    fn pinning_to_a_missing_cpu_fails() {
+        assert!(Executor::spawn("test", Some(CPUS_MAX - 1), || async {}).is_err());
     }
 }

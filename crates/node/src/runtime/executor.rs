@@ -38,20 +38,20 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Starts a thread called `name`, pinned to `core` if given, and runs `main` to completion.
+    /// Starts a thread called `name`, pinned to `cpu` if given, and runs `main` to completion.
     /// glommio leaks the tasks that are still pending then, so close sockets before returning.
     ///
     /// # Errors
-    /// The thread or its io_uring instances cannot be created, or the core is unavailable.
+    /// The thread or its io_uring instances cannot be created, or the CPU is unavailable.
     pub fn spawn<F>(
         name: &str,
-        core: Option<usize>,
+        cpu: Option<usize>,
         main: impl FnOnce() -> F + Send + 'static,
     ) -> io::Result<Self>
     where
         F: Future<Output = ()> + 'static,
     {
-        Self::with_rings(true, name, core, main)
+        Self::with_rings(true, name, cpu, main)
     }
 
     /// Like [`Self::spawn`], but uses shallow rings unless `may_be_deep` is set.
@@ -61,7 +61,7 @@ impl Executor {
     pub fn with_rings<F>(
         may_be_deep: bool,
         name: &str,
-        core: Option<usize>,
+        cpu: Option<usize>,
         main: impl FnOnce() -> F + Send + 'static,
     ) -> io::Result<Self>
     where
@@ -71,13 +71,18 @@ impl Executor {
             true => ring_depth(memlock_bytes()),
             false => RING_DEPTH,
         };
-        let placement = cores::placement(core);
+        let start = move || {
+            // Pin first, so that the rings are allocated on this CPU's NUMA node.
+            cpu.map_or(Ok(()), cores::pin)?;
+            retry_memlock(|| build(depth))
+        };
         let (started, wait) = mpsc::sync_channel(1);
         // Spawn the thread by hand: `LocalExecutorBuilder::spawn` reports a failed start only on
         // `join`.
         let thread = thread::Builder::new().name(name.to_owned());
-        let thread = thread.spawn(move || match retry_memlock(|| build(&placement, depth)) {
+        let thread = thread.spawn(move || match start() {
             Ok(executor) => executor.run(async move {
+                cores::unpin_workers().await;
                 let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
                 let _ = started.send(Ok(waker));
                 main().await;
@@ -200,11 +205,11 @@ pub async fn yield_to_reactor() {
     .await;
 }
 
-fn build(placement: &Placement, ring_depth: usize) -> io::Result<LocalExecutor> {
+fn build(ring_depth: usize) -> io::Result<LocalExecutor> {
     let built = catch_panic(|| {
         // Keep the default preemption interval. With a short interval, glommio can go to sleep
         // while tasks are still runnable.
-        LocalExecutorBuilder::new(placement.clone())
+        LocalExecutorBuilder::new(Placement::Unbound)
             .ring_depth(ring_depth)
             .io_memory(IO_BUFFER_BYTES)
             .make()

@@ -39,3 +39,34 @@ pub(super) fn tcp_info(fd: BorrowedFd<'_>) -> io::Result<libc::tcp_info> {
         _ => Err(io::Error::last_os_error()),
     }
 }
+
+/// Reads the calling thread's CPU mask.
+pub(super) fn get_affinity(mask: &mut [u64]) -> io::Result<()> {
+    // SAFETY: the call writes at most the given number of bytes.
+    checked(unsafe { libc::sched_getaffinity(0, size_of_val(mask), mask.as_mut_ptr().cast()) })
+}
+
+/// Thread 0 is the calling one.
+pub(super) fn set_affinity(thread: libc::pid_t, mask: &[u64]) -> io::Result<()> {
+    // SAFETY: the call reads at most the given number of bytes.
+    checked(unsafe { libc::sched_setaffinity(thread, size_of_val(mask), mask.as_ptr().cast()) })
+}
+
+/// Sets the CPU mask of the io_uring workers that the calling thread starts from now on.
+pub(super) fn set_worker_affinity(ring: &io_uring::IoUring, mask: &[u64]) -> io::Result<()> {
+    const IORING_REGISTER_IOWQ_AFF: libc::c_uint = 17;
+    let (call, fd, bytes) = (
+        libc::SYS_io_uring_register,
+        ring.as_raw_fd(),
+        size_of_val(mask),
+    );
+    // SAFETY: the call reads at most the given number of bytes.
+    checked(unsafe { libc::syscall(call, fd, IORING_REGISTER_IOWQ_AFF, mask.as_ptr(), bytes) })
+}
+
+fn checked(result: impl Into<i64>) -> io::Result<()> {
+    match result.into() {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}

@@ -320,36 +320,6 @@ fn backlog_holds_a_burst_and_sockets_inherit_options() {
 }
 
 #[test]
-fn pinning_applies_to_the_executor_but_not_blocking_jobs() {
-    let everywhere = allowed_cores();
-    let core = everywhere[everywhere.len() - 1];
-    let (sender, receiver) = mpsc::channel();
-    let executor = Executor::spawn("test", Some(core), move || async move {
-        let own = allowed_cores();
-        let thread = std::thread::spawn(allowed_cores)
-            .join()
-            .expect("the thread should not panic");
-        let job = blocking(allowed_cores).await;
-        sender
-            .send((own, thread, job))
-            .expect("the receiver is alive");
-    });
-    executor
-        .expect("the executor should start")
-        .join()
-        .expect("the executor should not panic");
-    let (own, thread, job) = receiver.recv().expect("received");
-    assert_eq!((own, thread), (vec![core], vec![core]));
-    assert_eq!(job, everywhere);
-    let never = rustix::thread::CpuSet::MAX_CPU - 1;
-    let refused = Executor::spawn("test", Some(never), || async {});
-    assert!(
-        refused.is_err(),
-        "pinning to nonexistent core {never} should fail"
-    );
-}
-
-#[test]
 fn rings_are_large_only_with_a_large_memlock_limit() {
     let depths = [
         Some(MEMLOCK_LARGE_BYTES - 1),

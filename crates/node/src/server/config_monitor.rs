@@ -23,8 +23,12 @@ pub(super) fn start(config: &Config, secrets: Secrets, view: Arc<NodeView>) {
             secrets.renew(&mut renewals);
             let has_expired = secrets.has_client_certificate_expired();
             view.health().set(Problem::CertificateExpired, has_expired);
-            let error = path.as_ref().and_then(|path| Config::from_file(path).err());
-            let error = error.map(|it| it.to_string());
+            let error = path
+                .as_ref()
+                .and_then(|path| match Config::from_file(path) {
+                    Ok(config) => config.placement().err(),
+                    Err(problems) => Some(problems.to_string()),
+                });
             // Wait for a second failure, because a certificate and its key are replaced in two steps.
             let lasting = previous.and(error.clone());
             if let Some(error) = lasting.as_ref().filter(|_| lasting != logged) {

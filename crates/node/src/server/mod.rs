@@ -14,7 +14,7 @@ use ticketing_raftlog::Durability;
 
 use self::exit::exit;
 use crate::admin;
-use crate::config::Config;
+use crate::config::{Config, Placement};
 use crate::runtime;
 use crate::security::port::{self, PortClaim};
 use crate::server::signals::{SignalAction, SignalWatcher};
@@ -69,6 +69,7 @@ pub fn serve(config: &Config) {
     preflight::machine(config.executors(), config.limits.connections)
         .and_then(|()| config.memory.check())
         .unwrap_or_else(|missing| exit(Fatal::Environment, missing));
+    let placement = place_threads(config).unwrap_or_else(|it| exit(Fatal::Environment, it));
     // A cluster node claims its client port only once it is a voter, because the node it replaces
     // may still be using the port.
     let single = config.cluster.is_none();
@@ -98,7 +99,7 @@ pub fn serve(config: &Config) {
         "limits in effect"
     );
     let wiring = Wiring::new(config, listen, &flags, &secrets);
-    let view = Arc::new(wiring.view(config, &recovered.opened));
+    let view = Arc::new(wiring.view(config, &recovered.opened, placement.clone()));
     let (to_peers, to_admin) = RelayChannel::pair();
     let admin = admin.map(|address| {
         let listen = admin::Listen {
@@ -120,14 +121,14 @@ pub fn serve(config: &Config) {
         })
     });
     let doorbells = wiring.doorbells();
-    let cores = cores_of(config);
+    log_placement(config, &placement);
     let transport = peer_listen.map(|listen| TransportSetup {
         listen,
         tls: secrets.peer_tls.clone(),
         allow_cleartext: config.allow_cleartext,
         admin: admin.map(|_| to_admin),
     });
-    let (running, probes) = wiring.start(config, recovered, transport, &cores);
+    let (running, probes) = wiring.start(config, recovered, transport, &placement);
     watchdog::start(probes, Arc::clone(&view));
     config_monitor::start(config, secrets.clone(), Arc::clone(&view));
 
@@ -192,19 +193,23 @@ fn ring(doorbells: &[Arc<Doorbell>]) {
     doorbells.iter().for_each(|doorbell| doorbell.ring());
 }
 
-fn cores_of(config: &Config) -> Vec<usize> {
-    let executors = config.executors();
-    let cores = config.cores.assign(executors, &runtime::allowed_cores());
-    let cores = cores.unwrap_or_else(|problem| exit(Fatal::Environment, problem));
-    let names: Vec<_> = cores.iter().map(usize::to_string).collect();
-    let pinned_to = (!cores.is_empty()).then(|| tracing::field::display(names.join(",")));
+fn place_threads(config: &Config) -> Result<Placement, String> {
+    let placement = config.placement()?;
+    runtime::confine_helpers(&placement.helper_cpus).map_err(|error| {
+        format!("cannot set the CPU affinity: {error}; allow the system call sched_setaffinity")
+    })?;
+    Ok(placement)
+}
+
+fn log_placement(config: &Config, placement: &Placement) {
     tracing::info!(
         shards = config.shards,
-        executors,
-        pinned_to,
+        placement = placement.summary().as_deref().unwrap_or("unpinned"),
         "starting executors"
     );
-    cores
+    for warning in &placement.warnings {
+        tracing::warn!("{warning}");
+    }
 }
 
 fn resolve(address: &Address) -> SocketAddr {

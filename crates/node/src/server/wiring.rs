@@ -25,7 +25,7 @@ use super::peer_transport::TransportSetup;
 use super::random::{random_id, secret_seed};
 use super::secrets::Secrets;
 use crate::admin::{AuditLog, Channels, CommandHandler, NodeView, Shards};
-use crate::config::Config;
+use crate::config::{Config, Placement};
 use crate::limits::{
     RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE, SHARD_CHANNEL_MESSAGES,
     SNAPSHOT_CHUNKS_WAITING,
@@ -110,7 +110,7 @@ impl Wiring {
         wiring
     }
 
-    pub(super) fn view(&self, config: &Config, opened: &Opened) -> NodeView {
+    pub(super) fn view(&self, config: &Config, opened: &Opened, placement: Placement) -> NodeView {
         NodeView::new(
             opened.identity.node_id,
             config.durability,
@@ -133,6 +133,7 @@ impl Wiring {
             config.data_dir.clone(),
             self.secrets.status.clone(),
             self.secrets.credentials.clone(),
+            placement,
         )
     }
 
@@ -172,7 +173,7 @@ impl Wiring {
         config: &Config,
         recovered: Recovered,
         transport: Option<TransportSetup>,
-        cores: &[usize],
+        placement: &Placement,
     ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
         let gate = gate(config, &self.secrets, &recovered.opened);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
@@ -210,7 +211,8 @@ impl Wiring {
             cluster,
         };
         let clock = self.clock;
-        let consensus = executor(config, "consensus", cores.first().copied(), move || {
+        let mut cpus = placement.executors.iter().map(|it| it.cpu);
+        let consensus = executor(config, "consensus", cpus.next(), move || {
             super::replica_driver::run(consensus, clock, transport)
         });
         let mut probes = vec![ExecutorProbe::new(
@@ -243,8 +245,7 @@ impl Wiring {
                 flags: Arc::clone(&self.flags),
             };
             let (listen, gate, memory) = (self.listen, gate.clone(), config.memory);
-            let core = cores.get(running.len()).copied();
-            let shard = executor(config, &name, core, move || {
+            let shard = executor(config, &name, cpus.next(), move || {
                 super::shard_driver::run(setup, clock, listen, gate, memory)
             });
             probes.push(ExecutorProbe::new(
@@ -322,13 +323,13 @@ fn gate(config: &Config, secrets: &Secrets, opened: &Opened) -> HandshakeConfig 
 fn executor<F>(
     config: &Config,
     name: &str,
-    core: Option<usize>,
+    cpu: Option<usize>,
     main: impl FnOnce() -> F + Send + 'static,
 ) -> Executor
 where
     F: Future<Output = ()> + 'static,
 {
-    Executor::with_rings(config.memory.allows_deep_rings(), name, core, main).unwrap_or_else(
+    Executor::with_rings(config.memory.allows_deep_rings(), name, cpu, main).unwrap_or_else(
         |error| {
             exit(
                 Fatal::Environment,
