@@ -64,7 +64,7 @@ fn a_leader_admits_no_more_than_its_smallest_member_can_hold() -> ticketing_harn
             .contains("more locks than this node has the memory for")
             && cluster
                 .log(small)
-                .contains("the default of limits.waiters_per_shard for its memory")
+                .contains("limits.waiters_per_shard times shards is")
             && cluster
                 .log(leader)
                 .contains(&format!("slot {small} has the memory for only"))

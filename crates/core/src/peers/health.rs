@@ -30,17 +30,45 @@ pub enum Setting {
     Value(String),
     /// Stands for a value that is secret or long. It is never displayed.
     Digest(String),
-    /// A number that follows from the machine, so that similar ones count as equal.
-    Derived(u64),
+    /// A limit, summed over the node's shards.
+    Total {
+        value: u64,
+        /// The least change of `value`: the number of shards that it is divided among.
+        step: u64,
+        /// For a default, the highest value that the node has the memory for.
+        capacity: Option<u64>,
+    },
 }
 
 impl Setting {
     /// Whether two members' values of a setting agree.
     #[must_use]
     pub fn agree(a: Option<&Self>, b: Option<&Self>) -> bool {
-        match (a, b) {
-            (Some(&Self::Derived(a)), Some(&Self::Derived(b))) => a.abs_diff(b) <= a.max(b) / 4,
-            _ => a == b,
+        a == b
+            || a.zip(b)
+                .is_some_and(|(a, b)| a.keeps_up_with(b) && b.keeps_up_with(a))
+    }
+
+    fn keeps_up_with(&self, other: &Self) -> bool {
+        let (
+            &Self::Total {
+                value,
+                step,
+                capacity,
+            },
+            &Self::Total {
+                value: wanted,
+                step: other_step,
+                capacity: other_capacity,
+            },
+        ) = (self, other)
+        else {
+            return false;
+        };
+        match (capacity, other_capacity) {
+            // With ample memory, defaults grow with the shards. Only a lack of memory is a mistake.
+            (Some(capacity), Some(_)) => capacity >= wanted - wanted / 4,
+            _ => wanted.saturating_sub(value) < step.max(other_step),
         }
     }
 }

@@ -12,6 +12,7 @@ use ticketing_core::limits::{
     DISPATCH_BACKLOG_BYTES, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES, RECENT_BYTES,
 };
 use ticketing_core::locks::TableLimits;
+use ticketing_core::peers::Setting;
 use ticketing_core::rooms::limits::{NUMBER_BYTES, NUMBERS_MAX, NUMBERS_PER_QUEUED_REQUEST};
 use ticketing_core::shard::ShardLimits;
 use ticketing_raftlog::limits::{MAX_UNPERSISTED_BYTES, MAX_VOTERS};
@@ -101,7 +102,7 @@ impl MemoryBudget {
     }
 
     /// That limit, before the open-files limit is considered.
-    pub(super) fn connections_by_memory(&self) -> u32 {
+    fn connections_by_memory(&self) -> u32 {
         let fit = self.share_bytes(CONNECTIONS_SHARE) / self.connection_bytes();
         lowered(
             self.written.connections,
@@ -130,6 +131,38 @@ impl MemoryBudget {
     pub fn locks_capacity(&self) -> u64 {
         (self.share_bytes(LOCKS_SHARE) / LOCK_BYTES)
             .max(u64::from(self.locks_per_shard()) * self.shards)
+    }
+
+    /// The limits as members with different shard counts can compare them. Each comes with its setting's
+    /// name, and a suffix that describes the total.
+    pub(super) fn totals(&self) -> [(&'static str, &'static str, Setting); 3] {
+        let total = |written: Option<u32>, each: u32, step: u64, capacity: u64| Setting::Total {
+            value: u64::from(each) * step,
+            step,
+            capacity: written.is_none().then_some(capacity),
+        };
+        let Self {
+            written, shards, ..
+        } = *self;
+        let (fit, waiters_fit) = (self.connections_by_memory(), self.waiters_fit() * shards);
+        let connections = total(written.connections, fit, 1, fit.into());
+        let locks = total(
+            written.locks_per_shard,
+            self.locks_per_shard(),
+            shards,
+            self.locks_capacity(),
+        );
+        let waiters = total(
+            written.waiters_per_shard,
+            self.waiters_per_shard(),
+            shards,
+            waiters_fit,
+        );
+        [
+            ("limits.connections", "", connections),
+            ("limits.locks_per_shard", " times shards", locks),
+            ("limits.waiters_per_shard", " times shards", waiters),
+        ]
     }
 
     /// The limit on the numbers of all waiting rooms.
@@ -397,6 +430,52 @@ mod tests {
         assert!(with_locks(25_000).waiters_per_shard() < with_locks(1).waiters_per_shard() / 2);
         let error = with_locks(30_000).check().unwrap_err();
         assert!(error.contains("lower limits.locks_per_shard") && !error.contains("connections"));
+    }
+
+    fn agree(a: MemoryBudget, b: MemoryBudget) -> bool {
+        std::iter::zip(a.totals(), b.totals()).all(|(a, b)| Setting::agree(Some(&a.2), Some(&b.2)))
+    }
+
+    #[test]
+    fn defaults_differ_by_memory_but_not_by_shards() {
+        let host = |limit_mib, shards| budget(limit_mib, shards, Limits::default());
+        for limit_mib in (8..20).map(|it| 1 << it) {
+            for shards in 2..=8 {
+                assert!(
+                    agree(host(limit_mib, 1), host(limit_mib, shards)),
+                    "{limit_mib} {shards}"
+                );
+            }
+        }
+        assert!(agree(host(4_000, 3), host(4_096, 1)));
+        assert!(!agree(host(1_024, 1), host(4_096, 4)));
+        assert!(!agree(host(1 << 16, 8), host(1 << 15, 8)));
+    }
+
+    #[test]
+    fn configured_limits_are_compared_in_total() {
+        let host = |locks_per_shard, shards| {
+            budget(
+                1 << 17,
+                shards,
+                Limits {
+                    locks_per_shard,
+                    ..Limits::default()
+                },
+            )
+        };
+        for (each, expected) in [
+            (332, false),
+            (333, true),
+            (334, true),
+            (335, false),
+            (1_000, false),
+        ] {
+            assert_eq!(agree(host(Some(1_000), 1), host(Some(each), 3)), expected);
+        }
+        assert!(!agree(host(Some(333), 3), host(Some(334), 3)));
+        let doubled = host(Some(2 * LOCKS_PER_SHARD_DEFAULT), 1);
+        assert!(agree(doubled, host(None, 2)) && !agree(doubled, host(None, 1)));
     }
 
     #[test]

@@ -57,30 +57,10 @@ impl Config {
         for (name, value) in limits.values().into_iter().chain(raft.values()) {
             profile.value(name, value);
         }
-        for (name, written, value) in [
-            (
-                "connections",
-                limits.connections,
-                memory.connections_by_memory(),
-            ),
-            (
-                "locks_per_shard",
-                limits.locks_per_shard,
-                memory.locks_per_shard(),
-            ),
-            (
-                "waiters_per_shard",
-                limits.waiters_per_shard,
-                memory.waiters_per_shard(),
-            ),
-        ] {
-            let name = format!("the default of limits.{name} for its memory and shards");
-            if written.is_none() {
-                profile
-                    .profile
-                    .settings
-                    .insert(name, Setting::Derived(value.into()));
-            }
+        for (name, suffix, total) in memory.totals() {
+            let settings = &mut profile.profile.settings;
+            settings.remove(name);
+            settings.insert(format!("{name}{suffix}"), total);
         }
         for credential in &reloaded.credentials.0 {
             profile.credential(credential);

@@ -126,6 +126,23 @@ fn parses_and_validates_cores() {
 }
 
 #[test]
+fn no_compared_setting_differs_only_by_the_shard_count() {
+    let [one, three] = [(1, 300), (3, 100)].map(|(shards, locks)| {
+        let limits = format!("locks_per_shard = {locks}\nmemory_limit_bytes = 1073741824");
+        let config = parse(&format!("{SMALLEST}shards = {shards}\n[limits]\n{limits}")).unwrap();
+        config
+            .profile(&config, ticketing_raftlog::ClusterId([0; 16]))
+            .settings
+    });
+    for name in one.keys() {
+        assert!(
+            ticketing_core::peers::Setting::agree(one.get(name), three.get(name)),
+            "{name}"
+        );
+    }
+}
+
+#[test]
 fn a_low_memlock_limit_caps_the_default_shard_count() {
     let large = limits::MEMLOCK_LARGE_BYTES;
     let caps = [None, Some(large), Some(large - 1)].map(resources::default_shards_max);

@@ -151,17 +151,7 @@ fn differences(members: &[Member]) -> Vec<(NodeId, Difference)> {
         let differs = |it: &&Member| {
             !Setting::agree(it.get(name), common.get(name)) && it.get(parent) == common.get(parent)
         };
-        // A default that one member has overridden is reported under the setting's own name.
-        let is_overridden = |it: &&Member| {
-            matches!(
-                (it.get(name), common.get(name)),
-                (Some(Setting::Derived(_)), None) | (None, Some(Setting::Derived(_)))
-            )
-        };
-        for member in members
-            .iter()
-            .filter(|it| differs(it) && !is_overridden(it))
-        {
+        for member in members.iter().filter(differs) {
             let slots = sharing(common).filter_map(|it| Some(format!("slot {}", it.slot?)));
             let slots = Vec::from_iter(slots).join(", ");
             let description = match (member.get(name), common.get(name)) {
@@ -192,7 +182,12 @@ fn show(setting: Option<&Setting>) -> String {
         None => "absent".to_owned(),
         Some(Setting::Digest(_)) => "set".to_owned(),
         Some(Setting::Value(value)) => value.clone(),
-        Some(Setting::Derived(value)) => value.to_string(),
+        Some(Setting::Total {
+            value, capacity, ..
+        }) => match capacity {
+            Some(_) => format!("{value} (the default for its memory)"),
+            None => value.to_string(),
+        },
     }
 }
 
