@@ -6,12 +6,9 @@ declare -gA FACT=()
 
 KERNEL_MIN_MAJOR=6
 KERNEL_MIN_MINOR=1
-CORES_MIN=2
 # With default settings, the log, snapshots and disk reserve take up to about 900 MiB.
 DATA_MIN_MIB=2048
 BINARY_MIN_MIB=256
-# Lockable memory to require per core. By default there is at most one executor per core.
-MEMLOCK_KIB_PER_CORE=512
 # Each client connection takes one file descriptor.
 OPEN_FILES_MIN=16384
 # How far a host's clock may differ from this machine's.
@@ -50,15 +47,8 @@ preflight() {
 	case $(fact "$slot" io_uring_disabled) in
 		1 | 2) echo 'io_uring is disabled; run sysctl -w kernel.io_uring_disabled=0 and persist it in /etc/sysctl.d' ;;
 	esac
-	local cores memlock_kib
-	cores=$(fact "$slot" cores)
-	memlock_kib=$(fact "$slot" memlock_kib)
-	((memlock_kib >= cores * MEMLOCK_KIB_PER_CORE)) \
-		|| echo "the locked memory limit is $memlock_kib KiB; $cores cores need $((cores * MEMLOCK_KIB_PER_CORE)) KiB;" \
-			'raise the hard limit of the host or container'
 	(($(fact "$slot" open_files) >= OPEN_FILES_MIN)) \
 		|| echo "the open file limit is $(fact "$slot" open_files), below $OPEN_FILES_MIN; run sysctl -w fs.nr_open=1048576"
-	((cores >= CORES_MIN)) || echo "the host has $cores core; a node needs $CORES_MIN"
 	case $(fact "$slot" file_system) in
 		ext2/ext3 | xfs) ;;
 		*) echo "${DATA[slot]} is on $(fact "$slot" file_system); use ext4 or XFS, which guarantee preallocated space" ;;

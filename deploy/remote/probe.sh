@@ -3,8 +3,7 @@
 # Usage: probe.sh DATA NODE_DIR CLIENT PEER ADMIN (NODE_DIR is relative to DATA; the rest are listen addresses)
 set -euo pipefail
 data=$1 node_dir=$2 addresses=("$3" "$4" "$5")
-# The limits requested in ticketing.service.
-MEMLOCK_KIB=131072
+# The limit requested in ticketing.service.
 OPEN_FILES=262144
 # ExecMainCode after a normal exit. Otherwise ExecMainStatus is a signal number, not an exit code.
 CLD_EXITED=1
@@ -58,10 +57,8 @@ resolve() {
 echo "clock_ms=$(date +%s%3N)"
 echo "kernel=$(uname -r)"
 echo "io_uring_disabled=$(first_line /proc/sys/kernel/io_uring_disabled)"
-echo "cores=$(nproc)"
 if [[ -d /run/systemd/system ]]; then echo systemd=yes; else echo systemd=no; fi
 # If a limit cannot be raised as far as the unit requests, systemd uses the hard limit.
-if (ulimit -l "$MEMLOCK_KIB") 2> /dev/null; then echo "memlock_kib=$MEMLOCK_KIB"; else echo "memlock_kib=$(ulimit -Hl)"; fi
 if (ulimit -n "$OPEN_FILES") 2> /dev/null; then echo "open_files=$OPEN_FILES"; else echo "open_files=$(ulimit -Hn)"; fi
 echo "file_system=$(stat -f -c %T "$(existing_ancestor "$data")")"
 echo "free_mib=$(df --output=avail -B1M "$(existing_ancestor "$data")" | tail -n 1 | tr -d ' ')"

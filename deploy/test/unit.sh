@@ -45,9 +45,7 @@ inventory "$THREE"
 GOOD='clock_ms=1000000
 kernel=6.1.0-9-amd64
 io_uring_disabled=0
-cores=8
 systemd=yes
-memlock_kib=131072
 open_files=262144
 file_system=ext2/ext3
 free_mib=50000
@@ -94,9 +92,7 @@ accepted kernel=6.12+deb13-amd64
 refused io_uring_disabled=2 'io_uring is disabled'
 refused io_uring_disabled=1 'io_uring is disabled'
 refused systemd=no 'systemd is not running'
-refused memlock_kib=64 'locked memory limit is 64 KiB'
 refused open_files=1024 'open file limit is 1024'
-refused cores=1 '1 core'
 refused file_system=btrfs 'is on btrfs'
 refused file_system=tmpfs 'is on tmpfs'
 refused free_mib=2047 'has only 2047 MiB'
