@@ -128,7 +128,7 @@ fn parses_and_validates_cores() {
 #[test]
 fn no_compared_setting_differs_only_by_the_shard_count() {
     let [one, three] = [(1, 300), (3, 100)].map(|(shards, locks)| {
-        let limits = format!("locks_per_shard = {locks}\nmemory_limit_bytes = 1073741824");
+        let limits = format!("locks_per_shard = {locks}");
         let config = parse(&format!("{SMALLEST}shards = {shards}\n[limits]\n{limits}")).unwrap();
         config
             .profile(&config, ticketing_raftlog::ClusterId([0; 16]))
