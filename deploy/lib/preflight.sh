@@ -4,8 +4,6 @@
 # The facts of all hosts, keyed by SLOT.NAME.
 declare -gA FACT=()
 
-KERNEL_MIN_MAJOR=6
-KERNEL_MIN_MINOR=1
 # With default settings, the log, snapshots and disk reserve take up to about 900 MiB.
 DATA_MIN_MIB=2048
 BINARY_MIN_MIB=256
@@ -36,13 +34,7 @@ record_clock_skew() {
 # preflight SLOT CLUSTER_ID PLACED: prints one line per problem. PLACED is 1 if the node's data directory has
 # already been moved to the host.
 preflight() {
-	local slot=$1 kernel major minor kind index=0 address
-	kernel=$(fact "$slot" kernel)
-	[[ $kernel =~ ^([0-9]+)\.([0-9]+) ]] || { echo "unrecognized kernel version \"$kernel\""; return; }
-	major=${BASH_REMATCH[1]} minor=${BASH_REMATCH[2]}
-	if ((major < KERNEL_MIN_MAJOR || (major == KERNEL_MIN_MAJOR && minor < KERNEL_MIN_MINOR))); then
-		echo "Linux $kernel is too old; the server needs 6.1 or later"
-	fi
+	local slot=$1 kind index=0 address
 	[[ $(fact "$slot" systemd) == yes ]] || echo 'systemd is not running; it is needed to manage the node'
 	case $(fact "$slot" io_uring_disabled) in
 		1 | 2) echo 'io_uring is disabled; run sysctl -w kernel.io_uring_disabled=0 and persist it in /etc/sysctl.d' ;;

@@ -55,7 +55,6 @@ resolve() {
 }
 
 echo "clock_ms=$(date +%s%3N)"
-echo "kernel=$(uname -r)"
 echo "io_uring_disabled=$(first_line /proc/sys/kernel/io_uring_disabled)"
 if [[ -d /run/systemd/system ]]; then echo systemd=yes; else echo systemd=no; fi
 # If a limit cannot be raised as far as the unit requests, systemd uses the hard limit.

@@ -43,7 +43,6 @@ refused_inventory $'node -oProxyCommand=reboot\nnode 10.0.0.2\nnode 10.0.0.3' 'm
 
 inventory "$THREE"
 GOOD='clock_ms=1000000
-kernel=6.1.0-9-amd64
 io_uring_disabled=0
 systemd=yes
 open_files=262144
@@ -85,10 +84,6 @@ accepted() {
 
 accepted ''
 accepted $'data=present\ncluster=1234567890abcdef1234567890abcdef' 1
-refused kernel=6.0.19 'too old'
-refused kernel=5.15.0-91-generic 'too old'
-accepted kernel=7.0.1
-accepted kernel=6.12+deb13-amd64
 refused io_uring_disabled=2 'io_uring is disabled'
 refused io_uring_disabled=1 'io_uring is disabled'
 refused systemd=no 'systemd is not running'

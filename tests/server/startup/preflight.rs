@@ -4,6 +4,7 @@ use std::process::{Command, Output};
 
 use ticketing_core::fatal::Fatal;
 use ticketing_harness::process::{binary, run_to_exit};
+use ticketing_harness::{Options, RawClient, Server};
 use ticketing_node::runtime::{DirectFile, Executor};
 
 use crate::sandbox::denying;
@@ -49,6 +50,30 @@ fn reports_denied_io_uring() {
             );
         }
     }
+}
+
+#[test]
+fn names_what_the_kernel_lacks() {
+    for (syscall, errno, text) in [
+        // The call is skipped, so the list of supported operations stays empty.
+        (libc::SYS_io_uring_register, 0, "IORING_OP_ACCEPT"),
+        (
+            libc::SYS_io_uring_register,
+            libc::EINVAL,
+            "lacks IORING_REGISTER_PROBE; upgrade",
+        ),
+        (libc::SYS_io_uring_setup, libc::EACCES, "SELinux"),
+    ] {
+        assert_refused(&denying(syscall, errno, || serve(":")), text);
+    }
+}
+
+#[test]
+fn ignores_the_kernel_version() {
+    let launcher = ["setarch", std::env::consts::ARCH, "--uname-2.6"].map(Into::into);
+    let server =
+        Server::start(Options::shards(1).launcher([&launcher[..], &[binary().into()]].concat()));
+    RawClient::connect(server.address).assert_usable();
 }
 
 #[test]

@@ -116,19 +116,8 @@ impl Executor {
 /// Registers for `membarrier(2)`, which glommio calls before parking. Call this while the process
 /// has one thread: later, registration blocks the first executor for tens of milliseconds.
 pub fn register_membarrier() {
-    // Ignore errors: glommio has a fallback for kernels without `membarrier`.
+    // Ignore errors: `probe_membarrier` reports those that matter.
     let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
-}
-
-/// Tries each io_uring system call once. glommio panics without the error code if one fails.
-///
-/// # Errors
-/// The kernel's error; `OutOfMemory` if the user's memlock limit is used up.
-pub fn probe_io_uring() -> io::Result<()> {
-    let ring = retry_memlock(|| io_uring::IoUring::new(1))?;
-    let mut opcodes = io_uring::Probe::new();
-    ring.submitter().register_probe(&mut opcodes)?;
-    ring.submit().map(drop)
 }
 
 /// Whether io_uring's memory is exempt from this process's memlock limit. That takes `CAP_IPC_LOCK`
@@ -226,7 +215,7 @@ pub(super) fn ring_depth(memlock_bytes: Option<u64>) -> usize {
 
 /// Retries `attempt` while it fails for lack of locked memory. The kernel frees a dead process's
 /// rings in the background, so they may still count against the limit after a restart.
-fn retry_memlock<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(super) fn retry_memlock<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let deadline = Instant::now() + MEMLOCK_WAIT;
     loop {
         match attempt() {

@@ -7,6 +7,7 @@ mod cores;
 mod executor;
 mod fd;
 mod file;
+mod kernel;
 pub mod logging;
 mod net;
 mod throttle;
@@ -21,11 +22,12 @@ use glommio::timer::Timer;
 
 pub use cores::{allowed_cpus, confine_helpers};
 pub use executor::{
-    Executor, is_catching_panic, is_memlock_exempt, memlock_bytes, probe_io_uring,
-    register_membarrier, spawn_local, yield_to_reactor,
+    Executor, is_catching_panic, is_memlock_exempt, memlock_bytes, register_membarrier,
+    spawn_local, yield_to_reactor,
 };
 pub use file::DirectFile;
 pub use glommio::timer::sleep;
+pub use kernel::{probe_io_uring, probe_membarrier};
 pub use net::{Listener, Socket, ThreadedListener};
 pub use throttle::Throttle;
 

@@ -2,6 +2,7 @@
 
 use std::{fs, io, thread};
 
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::limits::{
@@ -10,16 +11,12 @@ use crate::limits::{
 };
 use crate::runtime;
 
-/// The oldest supported kernel.
-const KERNEL_MIN: (u32, u32) = (6, 1);
-
 const MEMLOCK_REMEDY: &str = "raise LimitMEMLOCK (ulimit -l), which all processes of this user share; for a container, pass \
      --ulimit memlock=-1";
 
 /// The inputs of the checks, collected up front so that the checks are testable.
 #[derive(Clone, Debug)]
 struct Machine {
-    kernel_release: String,
     is_memlock_exempt: bool,
     memlock_bytes: Option<u64>,
     open_files_hard: Option<u64>,
@@ -46,12 +43,28 @@ pub fn machine(executors: usize, connections: Option<u32>) -> Result<(), String>
     probe_threads(threads).map_err(|error| {
         format!("cannot start {threads} threads: {error}; raise TasksMax (ulimit -u)")
     })?;
-    runtime::probe_io_uring().map_err(|error| {
+    kernel()
+}
+
+fn kernel() -> Result<(), String> {
+    let missing = runtime::probe_io_uring().map_err(|error| {
         let sysctl = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
-        let remedy = io_uring_remedy(error.kind(), sysctl.trim());
+        let remedy = io_uring_remedy(&error, sysctl.trim());
         format!("io_uring is unavailable: {error}; {remedy}")
     })?;
-    Ok(())
+    if !missing.is_empty() {
+        return Err(format!(
+            "this kernel's io_uring lacks {}; upgrade to Linux 5.12 or later, or to a kernel with its \
+             io_uring backported, such as 5.10.162",
+            missing.join(", ")
+        ));
+    }
+    runtime::probe_membarrier().map_err(|error| {
+        format!(
+            "membarrier is unavailable: {error}; use a kernel with CONFIG_MEMBARRIER, and in a \
+             container or sandbox allow that system call"
+        )
+    })
 }
 
 /// Builds the error message for an executor that failed to start, with the limits to check.
@@ -74,11 +87,17 @@ fn probe_threads(count: usize) -> io::Result<()> {
     next.join().map_err(|_| io::ErrorKind::Other)?
 }
 
-fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static str {
-    match (error, io_uring_disabled) {
-        (io::ErrorKind::OutOfMemory, _) => MEMLOCK_REMEDY,
-        (_, "2") => "enable it with sysctl -w kernel.io_uring_disabled=0",
-        (_, "1") => {
+fn io_uring_remedy(error: &io::Error, io_uring_disabled: &str) -> &'static str {
+    match (Errno::from_io_error(error), io_uring_disabled) {
+        (Some(Errno::NOMEM), _) => MEMLOCK_REMEDY,
+        (Some(Errno::ACCESS), _) => {
+            "a security module denies it; find the denial in the audit log, and allow this process \
+             io_uring in the SELinux or AppArmor policy"
+        }
+        (Some(Errno::PERM), "2") => {
+            "enable it with sysctl -w kernel.io_uring_disabled=0, and persist that in /etc/sysctl.d"
+        }
+        (Some(Errno::PERM), "1") => {
             "enable it with sysctl -w kernel.io_uring_disabled=0, or add this user to the group \
              in kernel.io_uring_group"
         }
@@ -93,9 +112,7 @@ fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static st
 
 impl Machine {
     fn detect() -> Self {
-        let uname = rustix::system::uname();
         Self {
-            kernel_release: uname.release().to_string_lossy().into_owned(),
             is_memlock_exempt: runtime::is_memlock_exempt(),
             memlock_bytes: getrlimit(Resource::Memlock).maximum,
             open_files_hard: getrlimit(Resource::Nofile).maximum,
@@ -104,14 +121,6 @@ impl Machine {
 }
 
 fn check(machine: &Machine, executors: usize, connections: Option<u32>) -> Result<(), String> {
-    if let Some(version) = kernel_version(&machine.kernel_release)
-        && version < KERNEL_MIN
-    {
-        return Err(format!(
-            "Linux {} is too old; version {}.{} or later is required",
-            machine.kernel_release, KERNEL_MIN.0, KERNEL_MIN.1
-        ));
-    }
     let charged = if machine.is_memlock_exempt {
         0
     } else {
@@ -139,18 +148,12 @@ fn check(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
     ))
 }
 
-fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut parts = release.split(|c: char| !c.is_ascii_digit());
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn good() -> Machine {
         Machine {
-            kernel_release: "6.1.0-9-amd64".into(),
             is_memlock_exempt: false,
             memlock_bytes: Some(8 * 1024 * 1024),
             open_files_hard: Some(1_048_576),
@@ -164,22 +167,20 @@ mod tests {
     }
 
     #[test]
-    fn an_old_kernel_is_refused() {
-        let mut machine = good();
-        machine.kernel_release = "6.0.19".into();
-        let refused = check(&machine, 1, None).expect_err("Linux 6.0 should be rejected");
-        assert!(refused.contains("6.1"), "{refused}");
-        machine.kernel_release = "6.1.0".into();
-        assert!(check(&machine, 1, None).is_ok());
-    }
-
-    #[test]
     fn the_io_uring_remedy_matches_the_cause() {
-        use io::ErrorKind::{OutOfMemory, PermissionDenied};
-        assert!(io_uring_remedy(PermissionDenied, "2").contains("io_uring_disabled=0"));
-        assert!(io_uring_remedy(PermissionDenied, "1").contains("io_uring_group"));
-        assert!(io_uring_remedy(PermissionDenied, "0").contains("io_uring_setup"));
-        assert!(io_uring_remedy(OutOfMemory, "1").contains("LimitMEMLOCK"));
+        for (errno, sysctl, remedy) in [
+            (Errno::PERM, "2", "io_uring_disabled=0"),
+            (Errno::PERM, "1", "io_uring_group"),
+            (Errno::PERM, "0", "io_uring_setup"),
+            (Errno::NOSYS, "", "CONFIG_IO_URING"),
+            (Errno::ACCESS, "1", "SELinux"),
+            (Errno::NOMEM, "1", "LimitMEMLOCK"),
+        ] {
+            assert!(
+                io_uring_remedy(&errno.into(), sysctl).contains(remedy),
+                "{remedy}"
+            );
+        }
     }
 
     #[test]
