@@ -102,15 +102,12 @@ unavailable() {
 
 # A node with damaged files still serves, and may repair them. Once stopped, it is lost.
 require_restartable() {
-	local slot blockers code
+	local slot blockers
 	for slot in "$@"; do
 		require_verdicts "$slot" "$VERSIONS/${TARGET[slot]}/ticketing"
 		blockers=$(details unrestartable "$slot" "$slot")
 		# Only the target binary can judge the config: it may know more settings than the running one, or fewer.
-		code=0
-		as_root "$slot" "$SSH_TIMEOUT_S" setpriv --reuid ticketing --regid ticketing --init-groups \
-			"$VERSIONS/${TARGET[slot]}/ticketing" check-config /etc/ticketing/ticketing.toml > "$WORK/problems" 2>&1 || code=$?
-		[[ $code -ne $EXIT_USAGE ]] || blockers+=$(cat "$WORK/problems"; echo 'correct the files with make deploy')
+		blockers+=$(start_blockers "$slot" "$VERSIONS/${TARGET[slot]}/ticketing")
 		[[ -z $blockers ]] || { echo "$blockers" >&2; abort "$(name_of "$slot") was not restarted because it would not start again"; }
 	done
 }

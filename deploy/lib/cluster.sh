@@ -205,9 +205,7 @@ check_config() {
 	for file in "$STATE/$dir"/{*.token,*.pem,*.key,credentials.toml}; do
 		[[ ! -f $file ]] || ln -sf "$file" "$dest/"
 	done
-	# Ignore CPU affinity errors (crates/node/src/config/cores.rs): they describe this machine, not the target host.
-	"$BINARY" check-config "$dest/ticketing.toml" > "$WORK/stderr" 2>&1 \
-		|| ! grep -v 'this process may' "$WORK/stderr" > "$WORK/problems" || {
+	"$BINARY" check-config --file-only "$dest/ticketing.toml" > "$WORK/problems" 2>&1 || {
 		echo "$(name_of "$slot"): invalid config${SETTINGS:+ (see $SETTINGS)}; no node was changed:" >&2
 		# Report paths in the state directory, where the operator has to put any missing file.
 		sed "s|$dest/ticketing.toml|its configuration|g; s|$dest/|$STATE/$dir/|g" "$WORK/problems" >&2

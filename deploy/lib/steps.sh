@@ -70,10 +70,22 @@ step() {
 		remove_local_data) remove_local_data "$dir" ;;
 		enable) as_root "$slot" "$SSH_TIMEOUT_S" systemctl enable --quiet ticketing.service ;;
 		start)
+			! start_blockers "$slot" /opt/ticketing/current/ticketing | grep . >&2 || return 1
 			# The node reads its tokens and certificates at startup, so clear any request to reload them.
 			as_root "$slot" "$SSH_TIMEOUT_S" rm -f "$RELOAD_MARKER"
 			as_root "$slot" "$SSH_TIMEOUT_S" systemctl start ticketing.service
 			;;
+	esac
+}
+
+# start_blockers SLOT BINARY: prints why the service would not start with that binary on the host.
+start_blockers() {
+	local output code=0
+	output=$(as_root "$1" "$SSH_TIMEOUT_S" "$2" check-config /etc/ticketing/ticketing.toml 2>&1) || code=$?
+	# The exit codes of `serve`. With any other, the check has no verdict.
+	case $code in
+		"$EXIT_USAGE") printf '%s\n' "$output" 'correct the files with make deploy' ;;
+		[12][0-9]) echo "$output" ;;
 	esac
 }
 

@@ -5,10 +5,20 @@ use std::path::{Path, PathBuf};
 use ticketing_client::ConfigFile;
 use ticketing_console::args::ConfigKind;
 use ticketing_node::config::{self, Config};
+use ticketing_node::server;
 
+use self::service::{Service, UNIT};
 use super::{Failure, servers};
 
+mod service;
+
+const NEXT_PROBLEM: &str = "\nticketing: ";
+
 /// Validate a config file and print "ok" or the problems found.
+///
+/// For a node's config, also check that the node could start or restart on this host, and fail with
+/// the exit code of `serve`. If root checks the config of ticketing.service, the checks run with that
+/// service's user, limits and sandbox.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// A config file: a node's ticketing.toml, or a client.toml.
@@ -17,8 +27,11 @@ pub(super) struct Args {
     /// The same as FILE.
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
     config: Option<PathBuf>,
+    /// Skip the checks of this host, for the config of another one.
+    #[arg(long)]
+    file_only: bool,
     /// Print a template with every setting of a node, its default and its range.
-    #[arg(long, conflicts_with_all = ["file", "config"])]
+    #[arg(long, conflicts_with_all = ["file", "config", "file_only"])]
     reference: bool,
 }
 
@@ -27,40 +40,65 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         super::write_stdout(config::reference());
         return Ok(());
     };
-    let problems = match ConfigKind::of(file) {
-        Some(ConfigKind::Client) => client_problems(file)?,
-        Some(ConfigKind::Node) => node_problems(file),
-        None => {
-            let mut problems = node_problems(file);
-            if let (Some(last), true) = (problems.last_mut(), file.is_file()) {
-                *last +=
-                    "; if this is meant as a client.toml, it needs `connect = [\"HOST:PORT\"]`";
-            }
-            problems
+    if ConfigKind::of(file) == Some(ConfigKind::Client) {
+        let problems = client_problems(file)?;
+        if !problems.is_empty() {
+            return Err(Failure::bad_usage(problems.join(NEXT_PROBLEM)));
         }
-    };
-    if !problems.is_empty() {
-        return Err(Failure::bad_usage(problems.join("\nticketing: ")));
+    } else if args.file_only {
+        load_node(file)?;
+    } else {
+        check_node(file)?;
     }
     outln!("ok");
     Ok(())
 }
 
-/// Prints the warnings about a valid config.
-fn node_problems(path: &Path) -> Vec<String> {
-    let config = match Config::from_file(path) {
-        Ok(config) => config,
-        Err(problems) => return problems.iter().map(str::to_owned).collect(),
+fn check_node(file: &Path) -> Result<(), Failure> {
+    match Service::of(file) {
+        Some(service) if rustix::process::geteuid().is_root() => return service.check(),
+        Some(_) => warn(&format!(
+            "checking with your user and limits; run as root to use those of {UNIT}"
+        )),
+        None => {}
+    }
+    let findings = server::dry_run(&load_node(file)?);
+    findings.warnings.iter().for_each(|it| warn(it));
+    let Some(first) = findings.errors.first() else {
+        return Ok(());
     };
+    let messages: Vec<_> = findings.errors.iter().map(|it| &*it.message).collect();
+    Err(Failure::with_code(
+        first.kind as u8,
+        format_args!(
+            "the file is valid, but the node cannot start on this host (--file-only skips these checks){NEXT_PROBLEM}{}",
+            messages.join(NEXT_PROBLEM)
+        ),
+    ))
+}
+
+/// Prints the warnings about a valid config.
+fn load_node(path: &Path) -> Result<Config, Failure> {
+    let config = Config::from_file(path).map_err(|problems| {
+        let mut text = problems.iter().collect::<Vec<_>>().join(NEXT_PROBLEM);
+        if path.is_file() && ConfigKind::of(path).is_none() {
+            text += "; if this is meant as a client.toml, it needs `connect = [\"HOST:PORT\"]`";
+        }
+        Failure::bad_usage(text)
+    })?;
     let expiries = config.certificates().into_iter();
     for warning in expiries
         .filter_map(|it| it.warning())
         .chain(config.cleartext_warnings())
         .chain(config.deleted_token_warnings())
     {
-        ticketing_console::report(format_args!("ticketing: warning: {warning}"));
+        warn(&warning);
     }
-    Vec::from_iter(config.memory.check().err())
+    Ok(config)
+}
+
+fn warn(warning: &str) {
+    ticketing_console::report(format_args!("ticketing: warning: {warning}"));
 }
 
 fn client_problems(path: &Path) -> Result<Vec<String>, Failure> {

@@ -188,7 +188,7 @@ fn check(archive: &Path) {
     for config in ["slot-0/ticketing.toml", "client/client.toml"] {
         stdout_of(
             ticketing()
-                .arg("check-config")
+                .args(["check-config", "--file-only"])
                 .arg(path("configs").join(config)),
         )
         .unwrap();

@@ -9,6 +9,7 @@ use crate::datadir::OpenOptions;
 use crate::datadir::identity::Identity;
 use crate::error::OpenError;
 use crate::format::{INCARNATION, IncarnationLayout, open_block, seal_block};
+use crate::fs::Fs;
 use crate::types::Term;
 
 /// The file that a cluster node creates in its data directory at its first start.
@@ -22,7 +23,32 @@ pub(crate) fn load_or_create(
     options: &OpenOptions,
 ) -> Result<Incarnation, OpenError> {
     let path = dir.join(INCARNATION_FILE);
-    match options.fs.read(&path) {
+    if let Some(incarnation) = load(&options.fs, dir, identity, last_term)? {
+        return Ok(incarnation);
+    }
+    let layout = IncarnationLayout {
+        magic: INCARNATION.magic,
+        version: INCARNATION.version,
+        crc: 0,
+        node_id: identity.node_id.0,
+        incarnation: options.new_incarnation.0,
+    };
+    options
+        .fs
+        .replace_synced(&path, &seal_block(&layout))
+        .map_err(|e| OpenError::io(&path, "write the incarnation", e))?;
+    Ok(options.new_incarnation)
+}
+
+/// Returns `None` before the first start.
+pub(super) fn load(
+    fs: &Fs,
+    dir: &Path,
+    identity: &Identity,
+    last_term: Term,
+) -> Result<Option<Incarnation>, OpenError> {
+    let path = dir.join(INCARNATION_FILE);
+    match fs.read(&path) {
         Ok(bytes) => {
             let layout: IncarnationLayout =
                 open_block(&bytes, &INCARNATION).map_err(|fault| OpenError::block(&path, fault))?;
@@ -33,7 +59,7 @@ pub(crate) fn load_or_create(
                     "the file belongs to another node",
                 ));
             }
-            Ok(Incarnation(layout.incarnation))
+            Ok(Some(Incarnation(layout.incarnation)))
         }
         // The file is created at the first start; if it is missing later, that is corruption.
         // Detect the first start by the log's term being 0, because the start counter also counts
@@ -46,18 +72,7 @@ pub(crate) fn load_or_create(
                     "the file is missing although the log has replicated entries",
                 ));
             }
-            let layout = IncarnationLayout {
-                magic: INCARNATION.magic,
-                version: INCARNATION.version,
-                crc: 0,
-                node_id: identity.node_id.0,
-                incarnation: options.new_incarnation.0,
-            };
-            options
-                .fs
-                .replace_synced(&path, &seal_block(&layout))
-                .map_err(|e| OpenError::io(&path, "write the incarnation", e))?;
-            Ok(options.new_incarnation)
+            Ok(None)
         }
         Err(error) => Err(OpenError::io(&path, "read the incarnation", error)),
     }

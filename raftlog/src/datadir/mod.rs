@@ -15,6 +15,7 @@ pub(crate) mod check;
 pub(crate) mod hardstate;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
+mod inspect;
 pub(crate) mod peers_file;
 pub(crate) mod retired;
 mod versions;

@@ -49,10 +49,19 @@ impl PeersFile {
         cluster_id: ClusterId,
         node_id: NodeId,
     ) -> Result<Self, OpenError> {
-        let path = dir.join(PEERS_FILE);
         let temp_path = dir.join(PEERS_TEMP_FILE);
         fs.remove_if_present(&temp_path)
             .map_err(|e| OpenError::io(&temp_path, "remove the temporary file", e))?;
+        Self::read(fs, dir, cluster_id, node_id)
+    }
+
+    pub(super) fn read(
+        fs: &Fs,
+        dir: &Path,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+    ) -> Result<Self, OpenError> {
+        let path = dir.join(PEERS_FILE);
         let bytes = fs.read(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => OpenError::corrupt(
                 &path,

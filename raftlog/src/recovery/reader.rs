@@ -10,7 +10,8 @@ use crate::datadir::identity::{self, Identity};
 use crate::datadir::{LOG_DIR, foreign};
 use crate::error::OpenError;
 use crate::fs::Fs;
-use crate::recovery::repair::newest_valid_snapshot;
+use crate::recovery::repair::{find_missing_snapshot, newest_valid_snapshot};
+use crate::recovery::reset::find_overwritten;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
 use crate::types::{BootId, LogIndex, Mode, Position, SegmentId, Term};
@@ -113,6 +114,23 @@ impl LogReader {
         report
     }
 
+    /// Fails if the log is corrupt, and otherwise returns its last term.
+    pub(crate) fn check_recoverable(&self, boot_id: BootId) -> Result<Term, OpenError> {
+        // Recovery completes an interrupted reset of the log.
+        if matches!(find_overwritten(&self.fs, &self.log_dir), Ok(Some(_))) {
+            return Ok(Term(0));
+        }
+        let report = self.verify(boot_id)?;
+        match report.verdict {
+            Verdict::Corrupt { at, reason } => Err(OpenError::corrupt(
+                &self.path_of(at),
+                at.offset().into(),
+                reason,
+            )),
+            Verdict::Clean | Verdict::TornTail { .. } => Ok(report.last_term),
+        }
+    }
+
     /// Opens the newest valid snapshot.
     ///
     /// # Errors
@@ -168,7 +186,8 @@ impl LogReader {
             // The next start discards this log, so it may end before the snapshot.
             scan.classify(same_boot, None)
         } else {
-            scan.verdict_after(self.state.clean_stop, same_boot)
+            find_missing_snapshot(&scan, covered, &self.identity)
+                .unwrap_or_else(|| scan.verdict_after(self.state.clean_stop, same_boot))
         };
         let damaged_snapshot = match (verdict, damaged) {
             // A corrupt snapshot makes the log look corrupt too, so report the snapshot's error.

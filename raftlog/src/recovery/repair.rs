@@ -92,20 +92,22 @@ fn scan_segments(covered: Option<SnapshotMeta>, identity: &Identity, segments: &
     scan
 }
 
-/// Returns the log's start position if the snapshot that should precede the log is missing. Such a
+/// Returns `Verdict::Corrupt` if the snapshot that should precede the log is missing. Such a
 /// log looks valid, but the earlier state is lost.
 ///
 /// Standalone nodes are not checked: they deliberately restart the log without a snapshot after
 /// losing their state.
-fn find_missing_snapshot(
+pub(super) fn find_missing_snapshot(
     scan: &Scan,
     covered: Option<SnapshotMeta>,
     identity: &Identity,
-) -> Option<Position> {
+) -> Option<Verdict> {
     let known = covered.map_or(identity.first_index.previous(), |covered| covered.index);
     let first = scan.kept().first()?;
-    (identity.mode == Mode::Cluster && scan.index().base() > known)
-        .then(|| Position::new(first.segment_id, SEGMENT_HEADER_BYTES as u32))
+    (identity.mode == Mode::Cluster && scan.index().base() > known).then(|| Verdict::Corrupt {
+        at: Position::new(first.segment_id, SEGMENT_HEADER_BYTES as u32),
+        reason: "the snapshot that precedes the log is missing",
+    })
 }
 
 /// Whether the machine crashed while the node was running with memory durability.
@@ -184,11 +186,9 @@ pub(crate) fn recover(
             scan = scan_segments(Some(covered), identity, &segments);
         }
     }
-    if let Some(first) = find_missing_snapshot(&scan, covered, identity) {
-        let reason = "the snapshot that precedes the log is missing";
-        return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, first, reason)));
-    }
-    let trimmed = match scan.verdict_after(before.clean_stop, same_boot) {
+    let verdict = find_missing_snapshot(&scan, covered, identity)
+        .unwrap_or_else(|| scan.verdict_after(before.clean_stop, same_boot));
+    let trimmed = match verdict {
         Verdict::Clean => None,
         // If a snapshot is corrupt, report it as the root cause.
         Verdict::Corrupt { at, reason } => {
@@ -291,7 +291,7 @@ pub(crate) fn newest_valid_snapshot(
     Ok((None, damaged))
 }
 
-fn is_lost(before: &NodeState, same_boot: bool) -> bool {
+pub(crate) fn is_lost(before: &NodeState, same_boot: bool) -> bool {
     before.durability == Durability::Memory && !same_boot && !before.clean_stop
 }
 

@@ -122,7 +122,10 @@ fn config_of_either_kind_is_used_or_its_replacement_is_named() -> Result {
     cluster.start_all()?;
     let root = &cluster.root();
     for config in ["client/client.toml", "slot-1/ticketing.toml"] {
-        assert_eq!(run(root, &format!("check-config {config}"))?, "ok\n");
+        assert_eq!(
+            run(root, &format!("check-config --file-only {config}"))?,
+            "ok\n"
+        );
         run(root, &format!("lock k --config {config} -- true"))?;
     }
     let fingerprint = run(root, "cluster fingerprint --dir .")?;

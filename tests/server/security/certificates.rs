@@ -78,7 +78,7 @@ fn warns_of_expiry_and_never_loads_an_invalid_certificate() -> Result {
         ["client", "peer"].map(|it| days_left(&cluster, 0, it)),
         [365, 365]
     );
-    assert_eq!(run(&["check-config", &config]).stderr, b"");
+    assert_eq!(run(&["check-config", "--file-only", &config]).stderr, b"");
     Ok(())
 }
 

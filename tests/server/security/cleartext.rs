@@ -6,7 +6,7 @@ use ticketing_harness::{Cluster, Result};
 
 fn check_config(cluster: &Cluster, dir: &str) -> Result<String> {
     let file = cluster.root().join(dir).join("ticketing.toml");
-    stdout_of(ticketing().arg("check-config").arg(file))
+    stdout_of(ticketing().args(["check-config", "--file-only"]).arg(file))
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Startup failures and their exit codes and messages.
 
 mod arguments;
+mod check_config;
 mod files;
 mod ports;
 mod preflight;

@@ -34,10 +34,17 @@ impl PortClaim {
 /// # Errors
 /// As [`claim`].
 pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<PortClaim> {
+    retry_while_in_use(limit, || claim(address))
+}
+
+pub(crate) fn retry_while_in_use<T>(
+    limit: Duration,
+    attempt: impl Fn() -> io::Result<T>,
+) -> io::Result<T> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {
-        match claim(address) {
+        match attempt() {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < limit => {
                 std::thread::sleep(RETRY_INTERVAL);
             }
@@ -62,14 +69,7 @@ pub fn claim(address: SocketAddr) -> io::Result<PortClaim> {
         // bind fail.
         _ => Some(hold_names(address)?),
     };
-    let probe = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM,
-        Some(Protocol::TCP),
-    )?;
-    // Ignore a previous process's connections in TIME_WAIT.
-    probe.set_reuse_address(true)?;
-    probe.bind(&address.into())?;
+    let probe = try_bind(address)?;
     let address = probe
         .local_addr()?
         .as_socket()
@@ -79,6 +79,19 @@ pub fn claim(address: SocketAddr) -> io::Result<PortClaim> {
         address,
         _names: names,
     })
+}
+
+/// Binds without listening, which fails beside a listener, but does not keep a server from binding.
+pub(crate) fn try_bind(address: SocketAddr) -> io::Result<Socket> {
+    let probe = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM,
+        Some(Protocol::TCP),
+    )?;
+    // Ignore a previous process's connections in TIME_WAIT.
+    probe.set_reuse_address(true)?;
+    probe.bind(&address.into())?;
+    Ok(probe)
 }
 
 /// Locks `address` by binding abstract Unix socket names. Each port has a pool of

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_core::locks::limits::LEASE_S_MAX;
@@ -97,13 +98,22 @@ impl LastStart {
 
     /// Records this start. Call it before serving.
     pub(super) fn store(&self, opened: &Opened) -> Result<(), FatalError> {
-        let Err(error) = self.write(&Record {
+        let record = Record {
             node_id: opened.identity.node_id.to_string(),
             starts: opened.store.state().starts,
             data_dir: opened.data_dir.path().display().to_string(),
-        }) else {
-            return Ok(());
         };
+        self.write(&record).or_else(|error| self.unwritable(&error))
+    }
+
+    /// Predicts the result of [`Self::store`].
+    pub(super) fn check_writable(&self) -> Result<(), FatalError> {
+        std::path::absolute(&self.path)
+            .and_then(|path| Ok(access(path.with_file_name(""), Access::WRITE_OK)?))
+            .or_else(|error| self.unwritable(&error))
+    }
+
+    fn unwritable(&self, error: &io::Error) -> Result<(), FatalError> {
         let problem = format!(
             "{}: cannot record this start: {error}; make its directory writable, or set {VARIABLE} to a \
              file on another disk than the data",

@@ -9,10 +9,10 @@ use ticketing_core::address::Address;
 use ticketing_core::channels::Doorbell;
 use ticketing_core::channels::admin::RelayChannel;
 use ticketing_core::channels::flags::NodeFlags;
-use ticketing_core::fatal::Fatal;
+use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_raftlog::Durability;
 
-use self::exit::exit;
+use self::exit::{exit, exit_with};
 use crate::admin;
 use crate::config::{Config, Placement};
 use crate::runtime;
@@ -23,6 +23,7 @@ mod appender;
 mod boot_clock;
 mod config_monitor;
 pub mod crash;
+mod dry_run;
 mod exit;
 mod last_start;
 mod open;
@@ -39,6 +40,7 @@ mod storage;
 mod watchdog;
 mod wiring;
 
+pub use dry_run::{Findings, dry_run};
 pub use last_start::awaited_path;
 
 use peer_transport::TransportSetup;
@@ -66,13 +68,11 @@ pub fn serve(config: &Config) {
     let stop = SignalWatcher::watch().unwrap_or_else(|error| {
         exit(Fatal::Environment, format_args!("cannot start the signal thread: {error}; check TasksMax (ulimit -u) and LimitNOFILE (ulimit -n)"))
     });
-    preflight::machine(config.executors(), config.limits.connections)
-        .and_then(|()| config.memory.check())
-        .unwrap_or_else(|missing| exit(Fatal::Environment, missing));
-    let placement = place_threads(config).unwrap_or_else(|it| exit(Fatal::Environment, it));
+    let placement = prepare_process(config).unwrap_or_else(|it| exit(Fatal::Environment, it));
     // A cluster node claims its client port only once it is a voter, because the node it replaces
     // may still be using the port.
     let single = config.cluster.is_none();
+    let resolve = |address| resolve(address).unwrap_or_else(|error| exit_with(error));
     let (listen, admin) = (resolve(&config.listen), config.admin.as_ref().map(resolve));
     let peer_listen = config.cluster.as_ref().map(|it| resolve(&it.peer_listen));
     let mut claims = vec![claim(peer_listen.unwrap_or(listen))];
@@ -113,13 +113,9 @@ pub fn serve(config: &Config) {
             wiring.command_handler(config),
             to_peers,
         )
-        .unwrap_or_else(|error| {
-            exit(
-                Fatal::Listen,
-                format_args!("cannot serve the admin address {address}: {error}; choose another"),
-            )
-        })
+        .unwrap_or_else(|error| exit_with(listen_error(address, &error)))
     });
+    let _marks = dry_run::mark_running(config, [Some(listen), admin, peer_listen]);
     let doorbells = wiring.doorbells();
     log_placement(config, &placement);
     let transport = peer_listen.map(|listen| TransportSetup {
@@ -161,7 +157,7 @@ pub fn serve(config: &Config) {
                         );
                     }
                 }
-                Err(error) => refused(listen, &error),
+                Err(error) => exit_with(listen_error(listen, &error)),
             }
         }
     }
@@ -193,7 +189,10 @@ fn ring(doorbells: &[Arc<Doorbell>]) {
     doorbells.iter().for_each(|doorbell| doorbell.ring());
 }
 
-fn place_threads(config: &Config) -> Result<Placement, String> {
+/// Checks the machine requirements, and sets this process's limits and CPU affinity.
+fn prepare_process(config: &Config) -> Result<Placement, String> {
+    preflight::machine(config.executors(), config.limits.connections)?;
+    config.memory.check()?;
     let placement = config.placement()?;
     runtime::confine_helpers(&placement.helper_cpus).map_err(|error| {
         format!("cannot set the CPU affinity: {error}; allow the system call sched_setaffinity")
@@ -212,24 +211,27 @@ fn log_placement(config: &Config, placement: &Placement) {
     }
 }
 
-fn resolve(address: &Address) -> SocketAddr {
-    resolver::listen_address(address).unwrap_or_else(|error| {
-        exit(Fatal::Listen, format_args!(
+fn resolve(address: &Address) -> Result<SocketAddr, FatalError> {
+    resolver::listen_address(address).map_err(|error| {
+        Fatal::Listen.error(format_args!(
             "cannot listen on {address}: {error}; correct the name, or listen on an IP address or 0.0.0.0"
         ))
     })
 }
 
 fn claim(listen: SocketAddr) -> PortClaim {
-    let timeout_ms = ticketing_console::overrides::overridable(
-        "claim_timeout_ms",
-        CLAIM_TIMEOUT.as_millis() as u64,
-    );
-    port::claim_within(listen, std::time::Duration::from_millis(timeout_ms))
-        .unwrap_or_else(|error| refused(listen, &error))
+    port::claim_within(listen, claim_timeout())
+        .unwrap_or_else(|error| exit_with(listen_error(listen, &error)))
 }
 
-fn refused(listen: SocketAddr, error: &io::Error) -> ! {
+fn claim_timeout() -> Duration {
+    Duration::from_millis(ticketing_console::overrides::overridable(
+        "claim_timeout_ms",
+        CLAIM_TIMEOUT.as_millis() as u64,
+    ))
+}
+
+fn listen_error(listen: SocketAddr, error: &io::Error) -> FatalError {
     let remedy = match error.kind() {
         io::ErrorKind::AddrInUse => {
             "another process is listening on this or an overlapping address; stop it, or choose \
@@ -241,10 +243,7 @@ fn refused(listen: SocketAddr, error: &io::Error) -> ! {
         }
         _ => "choose another address",
     };
-    exit(
-        Fatal::Listen,
-        format_args!("cannot listen on {listen}: {error}; {remedy}"),
-    )
+    Fatal::Listen.error(format_args!("cannot listen on {listen}: {error}; {remedy}"))
 }
 
 fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {

@@ -7,10 +7,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::raft::ConfigEntry;
+use ticketing_raftlog::raft::{self, ConfigEntry};
 use ticketing_raftlog::{
-    BootId, ClusterId, DataDir, FIXED_SIZE, NodeId, OpenError, OpenOptions, Opened, PeersFile,
-    RecoveryReport,
+    BootId, ClusterId, DataDir, FIXED_SIZE, Mode, NodeId, OpenError, OpenOptions, Opened,
+    PeersFile, RecoveryReport,
 };
 
 use super::exit::{exit, exit_with};
@@ -34,7 +34,40 @@ pub(super) struct Member {
 
 /// Opens the data directory and recovers the log. Exits on failure.
 pub(super) fn open(config: &Config) -> Recovered {
-    let options = OpenOptions {
+    let options = options(config);
+    let recovered = match config.cluster {
+        None => open_single(&config.data_dir, &options),
+        Some(_) => open_member(&config.data_dir, &options),
+    };
+    let recovered = recovered.unwrap_or_else(|error| exit_with(error));
+    if let (Some(cluster), Some(member)) = (&config.cluster, &recovered.member)
+        && let Some(last) = member.configs.last()
+    {
+        check_slot(cluster, recovered.opened.identity.node_id, &last.config)
+            .unwrap_or_else(|error| exit_with(error));
+    }
+    report(&recovered.opened.recovery, &config.data_dir);
+    recovered
+}
+
+/// Predicts the result of [`open`], and changes nothing.
+pub(super) fn inspect(config: &Config, is_running: bool) -> Result<(), FatalError> {
+    let (dir, options) = (&config.data_dir, options(config));
+    let Some(cluster) = &config.cluster else {
+        let last_start = LastStart::load()?;
+        last_start.iter().try_for_each(|it| it.check(dir))?;
+        DataDir::inspect(dir, Mode::Single, is_running, &options)?;
+        return last_start.iter().try_for_each(LastStart::check_writable);
+    };
+    DataDir::inspect(dir, Mode::Cluster, is_running, &options)
+        .map_err(|error| member_error(dir, error))?
+        .map_or(Ok(()), |(node_id, members)| {
+            check_slot(cluster, node_id, &members)
+        })
+}
+
+fn options(config: &Config) -> OpenOptions {
+    OpenOptions {
         fs: Fs::os(),
         durability: config.durability,
         segment_bytes: config.log.segment_bytes,
@@ -47,17 +80,7 @@ pub(super) fn open(config: &Config) -> Recovered {
         new_node_id: NodeId(random_id()),
         new_incarnation: Incarnation(random_id()),
         process: ProcessId(random_id()),
-    };
-    let recovered = match config.cluster {
-        None => open_single(&config.data_dir, &options),
-        Some(_) => open_member(&config.data_dir, &options),
-    };
-    let recovered = recovered.unwrap_or_else(|error| exit_with(error));
-    if let (Some(cluster), Some(member)) = (&config.cluster, &recovered.member) {
-        check_slot(cluster, recovered.opened.identity.node_id, member);
     }
-    report(&recovered.opened.recovery, &config.data_dir);
-    recovered
 }
 
 fn open_single(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalError> {
@@ -72,14 +95,7 @@ fn open_single(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalErro
 }
 
 fn open_member(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalError> {
-    let recovered = DataDir::open_member(dir, options).map_err(|error| match error {
-        OpenError::NotInitialized { .. } => Fatal::DataMissing.error(error),
-        // An empty mount point is often inaccessible.
-        OpenError::NoAccess { .. } | OpenError::Io { .. } if dir.read_dir().is_err() => {
-            Fatal::DataMissing.error(error)
-        }
-        _ => error.into(),
-    })?;
+    let recovered = DataDir::open_member(dir, options).map_err(|error| member_error(dir, error))?;
     Ok(Recovered {
         opened: recovered.opened,
         member: Some(Member {
@@ -91,33 +107,40 @@ fn open_member(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalErro
     })
 }
 
-/// Exits if the config file contradicts the membership recorded in the log.
-fn check_slot(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
-    let Some(config) = member.configs.last().map(|entry| entry.config) else {
-        return;
-    };
+fn member_error(dir: &Path, error: OpenError) -> FatalError {
+    match error {
+        OpenError::NotInitialized { .. } => Fatal::DataMissing.error(error),
+        // An empty mount point is often inaccessible.
+        OpenError::NoAccess { .. } | OpenError::Io { .. } if dir.read_dir().is_err() => {
+            Fatal::DataMissing.error(error)
+        }
+        _ => error.into(),
+    }
+}
+
+/// Fails if the config file contradicts the membership recorded in the log.
+fn check_slot(
+    cluster: &ClusterConfig,
+    node_id: NodeId,
+    config: &raft::Config,
+) -> Result<(), FatalError> {
     let (voters, addresses) = (config.voters().len(), cluster.addresses.len());
     if voters > 0 && voters != addresses {
-        exit(
-            Fatal::DataDir,
-            format_args!(
-                "peers.addresses has {addresses} addresses, but this data directory's cluster has \
+        return Err(Fatal::DataDir.error(format_args!(
+            "peers.addresses has {addresses} addresses, but this data directory's cluster has \
              {voters} voters; give one address per voter; {FIXED_SIZE}"
-            ),
-        );
+        )));
     }
     if let Some(slot) = config.slot_of(node_id)
         && slot.0 != cluster.slot
     {
-        exit(
-            Fatal::DataDir,
-            format_args!(
-                "the data directory belongs to slot {}, but the config file says slot {}; correct \
+        return Err(Fatal::DataDir.error(format_args!(
+            "the data directory belongs to slot {}, but the config file says slot {}; correct \
              data_dir or slot",
-                slot.0, cluster.slot
-            ),
-        );
+            slot.0, cluster.slot
+        )));
     }
+    Ok(())
 }
 
 /// The number of segments to keep for reuse: as many as each snapshot frees.

@@ -6,15 +6,18 @@ use procfs::process::{MountInfo, Process};
 
 /// Logs a warning and returns `true` if `data_dir` is known to be on such storage.
 pub(super) fn warn_if_volatile(data_dir: &Path) -> bool {
-    let Some(reason) = mount_of(data_dir).as_ref().and_then(volatility) else {
-        return false;
-    };
-    tracing::warn!(
+    volatility_warning(data_dir)
+        .inspect(|it| tracing::warn!("{it}"))
+        .is_some()
+}
+
+pub(super) fn volatility_warning(data_dir: &Path) -> Option<String> {
+    let reason = volatility(&data_dir.ancestors().find_map(mount_of)?)?;
+    Some(format!(
         "{} is not on durable storage: it is {reason}; acknowledged locks can be lost and fencing \
          tokens reissued; put data_dir on a local disk",
         data_dir.display()
-    );
-    true
+    ))
 }
 
 fn mount_of(path: &Path) -> Option<MountInfo> {

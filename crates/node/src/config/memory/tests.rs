@@ -1,4 +1,3 @@
-
 use super::*;
 
 fn budget(limit_mib: u64, shards: u64, written: Limits) -> MemoryBudget {
