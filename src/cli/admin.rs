@@ -12,6 +12,7 @@ pub(super) use execute::execute;
 use ticketing_core::address::{Address, Host};
 use ticketing_node::admin::NodeStatus;
 use ticketing_node::config::AdminAccess;
+use ticketing_security::files;
 
 use super::{DEPLOYED_CONFIG, Failure, cluster, node_config};
 
@@ -53,7 +54,7 @@ impl Nodes {
     fn access(&self, deployed: &Path) -> Result<Vec<AdminAccess>, Failure> {
         let nodes = match (&self.config, &self.admin[..]) {
             (Some(path), _) => vec![AdminAccess::from_file(node_config(path)?)],
-            (None, []) if deployed.exists() => vec![AdminAccess::from_file(deployed)],
+            (None, []) if !files::is_deleted(deployed) => vec![AdminAccess::from_file(deployed)],
             (None, []) => vec![AdminAccess::new(DEFAULT_ADDRESS)],
             (None, listed) => listed.iter().cloned().map(AdminAccess::new).collect(),
         };

@@ -66,7 +66,8 @@ fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {
              directory)"
         }
         io::ErrorKind::PermissionDenied => {
-            "give the user running ticketing access to the file and its parent directories"
+            "use sudo, or give the user running ticketing access to the file and its parent \
+             directories (the systemd units hide /home and /root)"
         }
         io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => "the path must name a file",
         _ => "check the disk",

@@ -137,7 +137,7 @@ impl Endpoint {
     pub(super) fn bearer(&self) -> Result<String, Failure> {
         match str::from_utf8(self.access.token.bytes()) {
             Ok("") => Err(Failure::bad_usage(format!(
-                "this command requires the admin token; pass --config FILE or --dir DIR, or set {ADMIN_TOKEN_VARIABLE}"
+                "this command requires the admin token; use sudo, pass --config FILE or --dir DIR, or set {ADMIN_TOKEN_VARIABLE}"
             ))),
             Ok(token) => Ok(format!("Bearer {token}")),
             Err(_) => Err(Failure::bad_usage(

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use serde::Deserialize;
 use ticketing_core::address::Address;
 use ticketing_core::auth::token::{ADMIN_TOKEN_VARIABLE, AuthToken, READ_TOKEN_VARIABLE};
@@ -35,6 +37,10 @@ struct FileAdmin {
     slot: Option<u8>,
     admin_token_file: Option<PathBuf>,
     read_token_file: Option<PathBuf>,
+    #[serde(default)]
+    require_read_token: bool,
+    #[serde(default)]
+    admin_tls: bool,
 }
 
 impl AdminTokens {
@@ -102,11 +108,15 @@ impl AdminAccess {
             ))
         })?;
         let base = path.parent().unwrap_or(Path::new("."));
+        // A user who may not read the tokens can still read the status of a node that requires none.
+        let is_open = address.host.is_loopback() && !parsed.require_read_token && !parsed.admin_tls;
+        let is_usable =
+            |file: &PathBuf| !is_open || access(file, Access::READ_OK) != Err(Errno::ACCESS);
         let files = [parsed.admin_token_file, parsed.read_token_file];
         Self::with_files(
             address,
             parsed.slot,
-            files.map(|file| Some(base.join(file?))),
+            files.map(|file| Some(base.join(file?)).filter(is_usable)),
         )
     }
 
