@@ -85,6 +85,13 @@ pub enum OpenError {
         dir.display()
     )]
     NotInitialized { dir: PathBuf },
+    /// [`crate::DataDir::plan_install`] was given a directory in which a node has run.
+    #[error(
+        "{}: a node has already run in this data directory, so it must not be copied; stop that \
+         node, move the original to {}, and give it to the server's user",
+        dir.display(), to.display()
+    )]
+    Used { dir: PathBuf, to: PathBuf },
     /// The machine crashed while the node ran with memory durability.
     #[error(
         "{}: the machine went down while this node kept its log in memory only, so acknowledged \
@@ -124,15 +131,21 @@ pub enum OpenError {
     )]
     NotADirectory { path: PathBuf },
     #[error(
-        "{}: parent directory does not exist; create it or correct the path",
+        "{}: parent directory does not exist; create it or correct the path (the systemd unit \
+         has its own /tmp and /var/tmp)",
         dir.display()
     )]
     NoParent { dir: PathBuf },
     /// Permission was denied, or the file system is read-only.
     #[error(
-        "{}: {source}; give the server's user read and write access to the data directory and \
-         its contents, on a file system mounted read-write",
-        path.display()
+        "{}: {source}; {}", path.display(), match source.kind() {
+            io::ErrorKind::ReadOnlyFilesystem => "the systemd unit makes every path outside its \
+                 ReadWritePaths read-only, so set data_dir to a path in /var/lib/ticketing, or add \
+                 ReadWritePaths=PATH with `systemctl edit ticketing`; otherwise, check that the \
+                 file system is mounted read-write",
+            _ => "give the server's user read and write access to the data directory and its \
+                 contents, as with chown -R; the systemd unit also hides /home and /root",
+        }
     )]
     NoAccess { path: PathBuf, source: io::Error },
     #[error(

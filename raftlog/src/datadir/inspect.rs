@@ -78,7 +78,7 @@ impl DataDir {
     }
 }
 
-fn check_creatable(dir: &Path, options: &OpenOptions) -> Result<(), OpenError> {
+pub(super) fn check_creatable(dir: &Path, options: &OpenOptions) -> Result<(), OpenError> {
     let fs = &options.fs;
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound => OpenError::NoParent {

@@ -18,6 +18,7 @@ pub(crate) mod incarnation;
 mod inspect;
 pub(crate) mod peers_file;
 pub(crate) mod retired;
+mod unused;
 mod versions;
 
 use std::ffi::OsStr;

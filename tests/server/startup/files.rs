@@ -278,7 +278,7 @@ fn rejects_read_only_mount() {
         assert_refused(
             &mut command,
             EXIT_DATA_DIR,
-            &[&path_text, "mounted read-write"],
+            &[&path_text, "ReadWritePaths", "mounted read-write"],
         );
         assert_eq!(entries(dir), before);
     }
@@ -440,5 +440,72 @@ fn a_member_without_its_disk_exits_with_a_code_that_restarts_it() -> Result<(), 
         let mut command = service(&dir.join("ticketing.toml"), &dir.join("last-start"));
         assert_refused(&mut command, code, &["admin.token"]);
     }
+    Ok(())
+}
+
+#[test]
+fn a_service_installs_the_directory_of_a_cluster_node_once() -> Result<(), String> {
+    const LIVE: (&str, &str) = ("TICKETING_CLUSTER_DATA_DIR", "live");
+    let mut cluster = Cluster::create()?;
+    let start = |cluster: &mut Cluster| {
+        for slot in 0..3 {
+            let record = cluster
+                .node_dir(slot)
+                .join("last-start")
+                .display()
+                .to_string();
+            let variables = [LIVE, ("TICKETING_LAST_START_FILE", &record)];
+            cluster.env = variables
+                .map(|(name, value)| (name.into(), value.into()))
+                .into();
+            cluster.spawn(slot)?;
+        }
+        let leader = cluster.leader()?;
+        cluster.wait_listening(leader)?;
+        cluster.connect(leader)
+    };
+    let [config, record, unused, live, aside] =
+        ["ticketing.toml", "last-start", "data", LIVE.1, "aside"]
+            .map(|it| cluster.node_dir(0).join(it));
+    let refuses =
+        |code, finding| assert_refused(service(&config, &record).envs([LIVE]), code, &[finding]);
+    let rename = |from: &Path, to: &Path| fs::rename(from, to).expect("rename");
+
+    // Before the first start, a config error is not blamed on a missing disk.
+    for (name, code, finding) in [
+        ("peer.token", EXIT_USAGE, "peer.token"),
+        ("data", EXIT_DATA_MISSING, "copy all of"),
+    ] {
+        rename(&config.with_file_name(name), &aside);
+        refuses(code, finding);
+        rename(&aside, &config.with_file_name(name));
+    }
+
+    let mut check = ticketing();
+    check.envs([LIVE]).env("TICKETING_LAST_START_FILE", &record);
+    stdout_of(check.arg("check-config").arg(&config))?;
+    assert!(!live.exists());
+
+    let before = entries(&unused);
+    let token = start(&mut cluster)?.hold("seat", 250);
+    (0..3).try_for_each(|slot| cluster.kill(slot))?;
+    assert_eq!(entries(&unused), before);
+
+    rename(&live, &aside);
+    refuses(EXIT_DATA_MISSING, "mount its disk");
+    assert!(!live.exists());
+    rename(&aside, &live);
+
+    rename(&unused, &aside);
+    copy_dir(&cluster.node_dir(1).join("data"), &unused)?;
+    refuses(EXIT_DATA_DIR, "but this host has node");
+    fs::remove_dir_all(&unused).expect("remove directory");
+
+    // A node that has run by hand is moved to the service.
+    fs::remove_file(&record).expect("remove file");
+    rename(&live, &unused);
+    refuses(EXIT_DATA_DIR, "move the original");
+    rename(&unused, &live);
+    start(&mut cluster)?.release_held("seat", token);
     Ok(())
 }

@@ -19,6 +19,7 @@ mod cleartext;
 mod cluster;
 mod cores;
 mod credentials;
+mod data_dirs;
 mod memory;
 mod profile;
 mod reference;
@@ -32,6 +33,7 @@ pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::{CoreChoice, PinnedExecutor, Placement};
 pub use credentials::{CredentialEntry, CredentialsFile};
+pub(crate) use data_dirs::DataDirs;
 pub use memory::MemoryBudget;
 pub use reference::reference;
 use resources::shards;
@@ -48,6 +50,8 @@ pub struct Config {
     /// Overrides the address that a cluster announces to clients for this node.
     pub advertise: Option<Address>,
     pub data_dir: PathBuf,
+    /// See [`DataDirs::unused`].
+    pub(crate) unused_data_dir: Option<PathBuf>,
     pub shards: u16,
     /// When a log entry counts as persisted.
     pub durability: Durability,
@@ -197,6 +201,7 @@ impl Config {
             listen: flags.listen,
             advertise: None,
             data_dir: flags.data_dir,
+            unused_data_dir: None,
             shards,
             durability: flags.durability,
             admin: flags.admin,
@@ -241,15 +246,6 @@ impl Config {
         Self::load(path, Deleted::for_reload(), Some(running.memory))
     }
 
-    /// The data directory of a config that may be invalid, and whether it is a cluster member's.
-    pub(crate) fn peek_data_dir(path: &Path) -> Option<(PathBuf, bool)> {
-        let parsed: FileConfig = Source::read(path).ok()?.parse().ok()?;
-        Some((
-            path.parent()?.join(parsed.data_dir),
-            matches!(parsed.mode, FileMode::Cluster),
-        ))
-    }
-
     fn load(
         path: &Path,
         mut deleted: Deleted,
@@ -258,6 +254,7 @@ impl Config {
         let source = Source::read(path)?;
         let parsed: FileConfig = source.parse()?;
         let base = path.parent().unwrap_or(Path::new("."));
+        let data_dirs = DataDirs::of(&parsed, base);
         let mut problems = Vec::new();
         // Even a deleted or empty file keeps out clients without a token: revoking must admit no one.
         let is_open = parsed.client_token_file.is_none() && parsed.credentials_file.is_none();
@@ -305,7 +302,8 @@ impl Config {
         let config = Self {
             listen: parsed.listen,
             advertise: parsed.advertise,
-            data_dir: base.join(parsed.data_dir),
+            data_dir: data_dirs.live,
+            unused_data_dir: data_dirs.unused,
             shards,
             durability: match parsed.durability {
                 FileDurability::Sync => Durability::Sync,

@@ -34,6 +34,7 @@ impl Config {
             listen: _,
             advertise: _,
             data_dir: _,
+            unused_data_dir: _,
             shards: _,
             cores: _,
             log: _,

@@ -1,5 +1,5 @@
-//! A record of a single node's last start, kept on another disk than its data. Without it, a disk that is not
-//! mounted looks like a first start, or uncovers an old copy. A cluster node has its peers for this.
+//! A record of a service's last start, kept on another disk than its data. Without it, a disk that is not
+//! mounted looks like a first start, or uncovers a single node's old copy.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -10,12 +10,14 @@ use serde::{Deserialize, Serialize};
 use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_core::locks::limits::LEASE_S_MAX;
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::{DataDir, OpenError, Opened};
+use ticketing_raftlog::{DataDir, NewMember, NodeId, OpenError, OpenOptions, Opened};
 
-use crate::config::Config;
+use crate::config::DataDirs;
 
 /// The service sets this, so that it outlasts any edit of the config or the command line.
 const VARIABLE: &str = "TICKETING_LAST_START_FILE";
+/// The value of [`VARIABLE`] in the systemd unit.
+const UNIT_FILE: &str = "/etc/ticketing-state/last-start";
 
 /// If this process is a service, its config file or data directory that should exist but does not. The
 /// files that make the config invalid may then be on a disk that is yet to be mounted.
@@ -25,12 +27,36 @@ pub fn awaited_path(config_file: &Path) -> Option<PathBuf> {
     if !config_file.exists() {
         return Some(config_file.to_owned());
     }
-    let (data_dir, is_member) = Config::peek_data_dir(config_file)?;
-    let is_missing = match is_member {
-        true => !matches!(DataDir::peek(&Fs::os(), &data_dir), Ok(Some(_))),
-        false => last_start.check(&data_dir).is_err(),
+    let dirs = DataDirs::peek(config_file)?;
+    let unused = dirs.unused.as_deref().and_then(node_in);
+    let is_missing = match dirs.is_member {
+        true => node_in(&dirs.live).is_none() && unused.is_none_or(|it| last_start.was_of(it)),
+        false => last_start.check(&dirs.live).is_err(),
     };
-    is_missing.then_some(data_dir)
+    is_missing.then_some(dirs.live)
+}
+
+/// Fails if `dir` is the unused directory of a node that this host's service has run. A node that is
+/// started by hand with the service's config would use it.
+pub(super) fn refuse_leftover(dir: &Path) -> Result<(), FatalError> {
+    let record = LastStart::read(UNIT_FILE.into())
+        .ok()
+        .and_then(|it| it.record);
+    match (record, DataDir::peek(&Fs::os(), dir)) {
+        (Some(last), Ok(Some((found, 0)))) if last.node_id == found.node_id.to_string() => {
+            Err(Fatal::DataDir.error(format_args!(
+                "{}: this data directory is unused, but its node has run with data in {}; use \
+                 `systemctl start ticketing` with that data, or replace the node if it is lost",
+                dir.display(),
+                last.data_dir
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn node_in(dir: &Path) -> Option<NodeId> {
+    Some(DataDir::peek(&Fs::os(), dir).ok()??.0.node_id)
 }
 
 pub(super) struct LastStart {
@@ -49,12 +75,11 @@ struct Record {
 impl LastStart {
     /// Returns `None` if no record is to be kept.
     pub(super) fn load() -> Result<Option<Self>, FatalError> {
-        let Some(path) = std::env::var_os(VARIABLE)
-            .filter(|it| !it.is_empty())
-            .map(PathBuf::from)
-        else {
-            return Ok(None);
-        };
+        let path = std::env::var_os(VARIABLE).filter(|it| !it.is_empty());
+        path.map(|it| Self::read(it.into())).transpose()
+    }
+
+    fn read(path: PathBuf) -> Result<Self, FatalError> {
         let record = match fs::read(&path).and_then(|it| Ok(serde_json::from_slice(&it)?)) {
             Ok(record) => Some(record),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -66,7 +91,40 @@ impl LastStart {
                 )));
             }
         };
-        Ok(Some(Self { path, record }))
+        Ok(Self { path, record })
+    }
+
+    fn was_of(&self, node: NodeId) -> bool {
+        self.record
+            .as_ref()
+            .is_some_and(|it| it.node_id == node.to_string())
+    }
+
+    /// A cluster node's `unused` directory is installed at its first start, and never again: the node would
+    /// forget its votes.
+    pub(super) fn member_to_install(
+        &mut self,
+        unused: &Path,
+        live: &Path,
+        options: &OpenOptions,
+    ) -> Result<Option<NewMember>, FatalError> {
+        let (from, to) = (unused.display(), live.display());
+        match (node_in(unused), node_in(live)) {
+            (Some(new), Some(old)) if new != old => Err(Fatal::DataDir.error(format_args!(
+                "{from} was created for node {new}, but this host has node {old} in {to}; copy that \
+                 node's own slot-K directory here again or, if it is being replaced, move {to} aside"
+            ))),
+            (Some(new), _) if !self.was_of(new) => {
+// Another node's record is no substitute if this start cannot be recorded.
+self.record = None;
+Ok(DataDir::plan_install(unused, live, options)?)}
+            (None, None) if !live.exists() => Err(Fatal::DataMissing.error(format_args!(
+                "{from} is missing, incomplete or unreadable; for a new node, copy all of its slot-K \
+                 directory; otherwise, {}",
+                OpenError::NotInitialized { dir: live.to_owned() }
+            ))),
+            _ => Ok(None),
+        }
     }
 
     /// Fails unless `data_dir` has the data of the last start. Changes nothing.

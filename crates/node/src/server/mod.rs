@@ -42,6 +42,7 @@ mod wiring;
 
 pub use dry_run::{Findings, dry_run};
 pub use last_start::awaited_path;
+pub use resolver::listen_address;
 
 use peer_transport::TransportSetup;
 use secrets::Secrets;
@@ -212,9 +213,10 @@ fn log_placement(config: &Config, placement: &Placement) {
 }
 
 fn resolve(address: &Address) -> Result<SocketAddr, FatalError> {
-    resolver::listen_address(address).map_err(|error| {
+    listen_address(address).map_err(|error| {
         Fatal::Listen.error(format_args!(
-            "cannot listen on {address}: {error}; correct the name, or listen on an IP address or 0.0.0.0"
+            "cannot listen on {address}: {error}; check that this is not another host's config, and correct \
+             the name, or listen on an IP address or 0.0.0.0"
         ))
     })
 }
@@ -237,7 +239,10 @@ fn listen_error(listen: SocketAddr, error: &io::Error) -> FatalError {
             "another process is listening on this or an overlapping address; stop it, or choose \
              another address or port"
         }
-        io::ErrorKind::AddrNotAvailable => "this machine has no such address",
+        io::ErrorKind::AddrNotAvailable => {
+            "this machine has no such address; correct it, or check that this is not another \
+             host's config"
+        }
         io::ErrorKind::PermissionDenied => {
             "ports below 1024 need CAP_NET_BIND_SERVICE: choose another"
         }

@@ -9,12 +9,12 @@ use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{self, ConfigEntry};
 use ticketing_raftlog::{
-    BootId, ClusterId, DataDir, FIXED_SIZE, Mode, NodeId, OpenError, OpenOptions, Opened,
-    PeersFile, RecoveryReport,
+    BootId, ClusterId, DataDir, FIXED_SIZE, Mode, NewMember, NodeId, OpenError, OpenOptions,
+    Opened, PeersFile, RecoveryReport,
 };
 
 use super::exit::{exit, exit_with};
-use super::last_start::LastStart;
+use super::last_start::{LastStart, refuse_leftover};
 use super::random::random_id;
 use crate::config::{ClusterConfig, Config, LogConfig};
 
@@ -37,7 +37,7 @@ pub(super) fn open(config: &Config) -> Recovered {
     let options = options(config);
     let recovered = match config.cluster {
         None => open_single(&config.data_dir, &options),
-        Some(_) => open_member(&config.data_dir, &options),
+        Some(_) => open_member(config, &options),
     };
     let recovered = recovered.unwrap_or_else(|error| exit_with(error));
     if let (Some(cluster), Some(member)) = (&config.cluster, &recovered.member)
@@ -59,6 +59,9 @@ pub(super) fn inspect(config: &Config, is_running: bool) -> Result<(), FatalErro
         DataDir::inspect(dir, Mode::Single, is_running, &options)?;
         return last_start.iter().try_for_each(LastStart::check_writable);
     };
+    if let (Some(last_start), Some(_)) = plan_member(config, &options)? {
+        return last_start.check_writable();
+    }
     DataDir::inspect(dir, Mode::Cluster, is_running, &options)
         .map_err(|error| member_error(dir, error))?
         .map_or(Ok(()), |(node_id, members)| {
@@ -94,8 +97,16 @@ fn open_single(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalErro
     })
 }
 
-fn open_member(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalError> {
+fn open_member(config: &Config, options: &OpenOptions) -> Result<Recovered, FatalError> {
+    let dir = &config.data_dir;
+    let (last_start, to_install) = plan_member(config, options)?;
+    if let Some(member) = to_install {
+        DataDir::create_member(&options.fs, dir, &member)?;
+    }
     let recovered = DataDir::open_member(dir, options).map_err(|error| member_error(dir, error))?;
+    last_start
+        .iter()
+        .try_for_each(|it| it.store(&recovered.opened))?;
     Ok(Recovered {
         opened: recovered.opened,
         member: Some(Member {
@@ -105,6 +116,32 @@ fn open_member(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalErro
             configs: recovered.configs,
         }),
     })
+}
+
+/// Returns the service's record, and the node to install if this is its first start. Changes nothing.
+fn plan_member(
+    config: &Config,
+    options: &OpenOptions,
+) -> Result<(Option<LastStart>, Option<NewMember>), FatalError> {
+    refuse_leftover(&config.data_dir)?;
+    if let Some(unused) = &config.unused_data_dir
+        && let Some(mut last_start) = LastStart::load()?
+    {
+        let member = last_start.member_to_install(unused, &config.data_dir, options)?;
+        if let (
+            Some(cluster),
+            Some(NewMember {
+                node_id,
+                genesis: Some(genesis),
+                ..
+            }),
+        ) = (&config.cluster, &member)
+        {
+            check_slot(cluster, *node_id, genesis)?;
+        }
+        return Ok((Some(last_start), member));
+    }
+    Ok((None, None))
 }
 
 fn member_error(dir: &Path, error: OpenError) -> FatalError {

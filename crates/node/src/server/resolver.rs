@@ -114,7 +114,7 @@ impl Name {
 }
 
 /// Chooses the socket address for a listener. Blocks if the host is a name.
-pub(super) fn listen_address(address: &Address) -> io::Result<SocketAddr> {
+pub fn listen_address(address: &Address) -> io::Result<SocketAddr> {
     if let Some(numeric) = address.numeric() {
         return Ok(numeric);
     }
