@@ -12,14 +12,15 @@ use ticketing_core::address::Host;
 use ticketing_security::certificate::CertificateFile;
 use ticketing_security::files;
 
-use super::node_dir::{lock, write_file};
+use super::node_dir::{lock, make_secret_dir, write_file};
 use super::{client_dir, origin, random_id};
 use crate::cli::Failure;
 
 pub(super) const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const NODE_FILE: &str = "node.pem";
-const NODE_KEY_FILE: &str = "node.key";
+/// The subdirectories of a cluster's directory whose names start with this are gateways'.
+const GATEWAY_PREFIX: &str = "gateway-";
 /// The comma-separated hosts of the node's certificate. `make deploy` reads this file too.
 const HOSTS_FILE: &str = "certified-hosts";
 const CA_DAYS: u64 = 3_650;
@@ -40,7 +41,7 @@ authority_file = "ca.pem"
 mutual = true
 "#;
 
-/// Issue new node certificates from the CA that `cluster init` created.
+/// Issue new node and gateway certificates from the CA that `cluster init` created.
 ///
 /// Afterwards, run `make deploy`, or copy each node's node.pem to its host. A node
 /// keeps its private key; delete node.key first to get a new one.
@@ -53,15 +54,31 @@ pub(in crate::cli) struct Renew {
     #[arg(long, value_name = "DURATION", default_value_t = NODE_DAYS, value_parser = whole(1..=CA_DAYS as u32 - 1, DAYS))]
     days: u64,
     /// Renew only the node in this subdirectory of DIR, such as slot-1.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", group = "subject")]
     node: Option<String>,
+    /// Issue only a gateway's certificate, as gateway.pem and gateway.key in DIR/gateway-NAME.
+    #[arg(long, value_name = "NAME", group = "subject", requires = "hosts", value_parser = gateway_dir)]
+    gateway: Option<String>,
     /// The host names and IP addresses to certify [default: those of the current certificate].
-    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable, requires = "node")]
+    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable, requires = "subject")]
     hosts: Vec<Host>,
     /// Create a new CA for later renewals, and add it to every ca.pem. If the old CA has expired,
     /// also renew the node certificates.
-    #[arg(long, conflicts_with_all = ["days", "node"])]
+    #[arg(long, conflicts_with_all = ["days", "node", "gateway"])]
     new_ca: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Subject {
+    Node,
+    Gateway,
+}
+
+fn gateway_dir(name: &str) -> Result<String, &'static str> {
+    match name.is_empty() || name.contains('/') {
+        true => Err("must be a name without slashes, such as the gateway's host"),
+        false => Ok(format!("{GATEWAY_PREFIX}{name}")),
+    }
 }
 
 pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
@@ -109,6 +126,13 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
             "not found; restore it, or pass --new-ca",
         )
     })?;
+    if let Some(name) = &args.gateway {
+        let dir = args.dir.join(name);
+        if !dir.is_dir() {
+            make_secret_dir(&dir)?;
+        }
+        return authority.renew(Subject::Gateway, &dir, &args.hosts, args.days);
+    }
     for node in nodes {
         let dir = args.dir.join(node.dir_name);
         if !args.hosts.is_empty() && !args.hosts.contains(&node.peer.host) {
@@ -121,13 +145,22 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
             [] => certified_hosts(&dir).unwrap_or(vec![node.peer.host]),
             _ => args.hosts.clone(),
         };
-        authority.issue(&dir, &hosts, args.days)?;
-        let hosts = join(&hosts);
-        outln!(
-            "renewed {} for {hosts}, valid for {} days",
-            dir.join(NODE_FILE).display(),
-            args.days
-        );
+        authority.renew(Subject::Node, &dir, &hosts, args.days)?;
+    }
+    let entries = args
+        .dir
+        .read_dir()
+        .map_err(|it| Failure::at(&args.dir, it))?;
+    for entry in entries.flatten().filter(|_| args.node.is_none()) {
+        // A gateway with the operator's own certificate has no list of hosts.
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(GATEWAY_PREFIX)
+            && let Some(hosts) = certified_hosts(&entry.path())
+        {
+            authority.renew(Subject::Gateway, &entry.path(), &hosts, args.days)?;
+        }
     }
     Ok(())
 }
@@ -206,14 +239,43 @@ impl Authority {
         if !hosts.contains(host) {
             hosts.insert(0, host.clone());
         }
-        self.issue(dir, &hosts, NODE_DAYS)
+        self.issue(Subject::Node, dir, &hosts, NODE_DAYS).map(drop)
     }
 
-    fn issue(&self, dir: &Path, hosts: &[Host], days: u64) -> Result<(), Failure> {
+    fn renew(
+        &self,
+        subject: Subject,
+        dir: &Path,
+        hosts: &[Host],
+        days: u64,
+    ) -> Result<(), Failure> {
+        let (file, hosts) = (self.issue(subject, dir, hosts, days)?, join(hosts));
+        outln!(
+            "renewed {} for {hosts}, valid for {days} days",
+            file.display()
+        );
+        Ok(())
+    }
+
+    /// Returns the certificate's path.
+    fn issue(
+        &self,
+        subject: Subject,
+        dir: &Path,
+        hosts: &[Host],
+        days: u64,
+    ) -> Result<PathBuf, Failure> {
+        use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+        // Without ClientAuth, the peer port refuses a gateway's certificate.
+        let (name, usages) = match subject {
+            Subject::Node => ("node", vec![ServerAuth, ClientAuth]),
+            Subject::Gateway => ("gateway", vec![ServerAuth]),
+        };
+        let (file, key_file) = (format!("{name}.pem"), format!("{name}.key"));
         let names = hosts
             .iter()
             .map(|host| host.to_string().trim_end_matches('.').to_owned());
-        let mut params = params("Ticketing node", names.collect(), days)?;
+        let mut params = params(&format!("Ticketing {name}"), names.collect(), days)?;
         if self.expires < SystemTime::from(params.not_after) {
             const REMEDY: &str = "replace it with `ticketing cluster renew-certs --new-ca`";
             if self.expires < SystemTime::now() {
@@ -225,25 +287,25 @@ impl Authority {
         }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        params.extended_key_usages = usages;
         // Keeping the key makes a renewal a change to one file, which cannot be half installed.
-        let key = match read_key(&dir.join(NODE_KEY_FILE))? {
+        let key = match read_key(&dir.join(&key_file))? {
             Some(key) => key,
             None => {
                 let key = KeyPair::generate().map_err(Failure::failed)?;
-                write_file(dir, NODE_KEY_FILE, key.serialize_pem(), 0o600)?;
+                write_file(dir, &key_file, key.serialize_pem(), 0o600)?;
                 key
             }
         };
         let certificate = params
             .signed_by(&key, &self.issuer)
             .map_err(Failure::failed)?;
-        self.write_bundle(dir)?;
-        write_file(dir, NODE_FILE, certificate.pem(), 0o644)?;
-        write_file(dir, HOSTS_FILE, join(hosts) + "\n", 0o644)
+        if subject == Subject::Node {
+            self.write_bundle(dir)?;
+        }
+        write_file(dir, &file, certificate.pem(), 0o644)?;
+        write_file(dir, HOSTS_FILE, join(hosts) + "\n", 0o644)?;
+        Ok(dir.join(file))
     }
 }
 
