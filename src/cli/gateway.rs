@@ -35,6 +35,9 @@ pub(super) struct Args {
     max_connections: Option<usize>,
     #[command(flatten)]
     drain: DrainOptions,
+    /// Only check the flags' values and the files that they name. Ignores the addresses.
+    #[arg(long)]
+    check: bool,
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
@@ -59,6 +62,14 @@ async fn serve(args: Args) -> Result<(), Failure> {
         args.rooms,
     );
     let page = Page::load(options.rooms_template).map_err(Failure::bad_usage)?;
+    if args.check {
+        // The client's tasks never get to run.
+        servers::builder(&args.servers)?
+            .connect()
+            .map_err(Failure::bad_usage)?;
+        outln!("ok");
+        return Ok(());
+    }
     let (listener, address) = listen(
         "--listen",
         &args.listen,
@@ -114,7 +125,7 @@ fn listen(
             format!("cannot listen on {address}: {error}; check {flag}"),
         )
     };
-    let resolved = address.resolve().map_err(cannot_listen)?[0];
+    let resolved = ticketing_node::server::listen_address(address).map_err(cannot_listen)?;
     if !resolved.ip().is_loopback() {
         protection.map_err(|lack| {
             Failure::bad_usage(format!("{address} is not a loopback address, so {lack}"))
