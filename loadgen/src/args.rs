@@ -369,7 +369,7 @@ pub struct Common {
     /// Fail if more than this many calls fail.
     #[arg(long, value_name = "N", value_parser = number(0..=u64::MAX))]
     pub failed_at_most: Option<u64>,
-    /// Record every grant in this file (38 bytes each) for `loadgen merge` to cross-check.
+    /// Record every grant in this file (38 bytes each) for the `merge` command to cross-check.
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
     #[command(flatten)]

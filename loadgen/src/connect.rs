@@ -330,7 +330,7 @@ pub fn raise_file_limit(connections: usize) -> Result<(), String> {
         Some(max) if max < needed => Err(format!(
             "{connections} connections need {needed} open files, but the limit is {max}; raise \
              the hard limit (`ulimit -n {needed}` as root), use --connections {}, or run several \
-             processes and combine the results with `loadgen merge`",
+             processes and combine the results with the `merge` command",
             max.saturating_sub(FILES_RESERVED)
         )),
         _ => Ok(()),

@@ -198,9 +198,9 @@ async fn run_against_target(
 async fn start_cluster(binary: &Path) -> Result<Cluster, String> {
     let dir = TempDir::with_prefix("ticketing-").map_err(|error| error.to_string())?;
     let mut cluster =
-        Cluster::with_defaults(dir, binary, &[]).map_err(|error| match binary.exists() {
+        Cluster::with_defaults(dir, binary, &[]).map_err(|error| match is_found(binary) {
             true => error,
-            false => format!("{error}; try `make build`"),
+            false => format!("{error}; give the path of the ticketing binary"),
         })?;
     // Ctrl-C must not stop the nodes while requests are still in flight.
     cluster.detached = true;
@@ -214,6 +214,11 @@ async fn start_cluster(binary: &Path) -> Result<Cluster, String> {
         Ok(cluster)
     });
     starting.await.map_err(|error| error.to_string())?
+}
+
+fn is_found(program: &Path) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    program.exists() || std::env::split_paths(&path).any(|dir| dir.join(program).exists())
 }
 
 fn describe(cluster: &Cluster, progress: &Progress) -> Service {

@@ -63,7 +63,11 @@ fn failure_before_the_run() {
         ("hot-key --no-such-flag", 2, "--no-such-flag"),
         ("hot-key --config /no/client.toml", 2, "/no/client.toml"),
         ("hot-key --connect 127.0.0.1:1,127.0.0.1:2", 1, "identity"),
-        ("hot-key --local-cluster /no/such/binary", 1, "make build"),
+        (
+            "hot-key --local-cluster /no/such/binary",
+            1,
+            "give the path",
+        ),
         (
             "hot-key --connect 127.0.0.1:1 --history /no/file",
             1,
