@@ -12,36 +12,25 @@ CLUSTER_TEST = '$(TARGET_DIR)'/$(if $(DEBUG_BUILD),debug,release)/cluster-tests 
 # Names the commit in the version of a release build. Without .git, pass COMMIT=.
 export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
 VERSION = $(shell cargo pkgid | sed 's/.*[#@]//')
-DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
 # Buyers wait as long as the protocol allows, so that a slow machine fails no call.
 DEMO_SALE := sale --connections 24 --lease 10s --wait 255s --failed-at-most 0
 export DEMO_SPIKE := $(DEMO_SALE) --choose-again --buyers 100000 --seconds 18 --half-life 12s --events 1 --seats 60000 \
 	--hold 300ms --chaos --chaos-at 3s
-required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
-# Check these before building anything.
+# Check this before building anything.
 $(if $(BINARY),$(if $(filter demo shop cluster-up,$(MAKECMDGOALS)),\
 	$(if $(filter ticketing,$(firstword $(shell '$(abspath $(BINARY))' --version 2>/dev/null))),,\
 		$(error BINARY=$(BINARY) does not run as ticketing; give the path of a ticketing binary for this machine))))
-$(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(call required,INVENTORY),))
 
-# An ignored DRY_RUN=1 or SLOT=1 would change more than the operator intends, so these targets refuse other variables.
-takes.deploy := INVENTORY BINARY DRY_RUN HEALTHY_S MAJORITY_S COMMIT
-takes.upgrade := $(filter-out DRY_RUN,$(takes.deploy))
-takes.rollback := INVENTORY HEALTHY_S MAJORITY_S
-takes.rolling-restart := $(takes.rollback)
-takes.replace-node := $(takes.rollback) SLOT HOST
+default_binary := $(RELEASE)/ticketing
+local_status := $(if $(INVENTORY),,scripts/local-cluster.sh status)
 takes.cluster-down := CARGO_TARGET_DIR
-given := $(if $(DRY_RUN),DRY_RUN) $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $(name))),$(name)))
-$(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(foreach name,$(filter-out $(takes.$(goal)) CARGO_%,$(given)),\
-	$(error make $(goal) does not take $(name), only $(takes.$(goal)); nothing was changed))))
+include deploy/Makefile
+deploy upgrade: $(if $(BINARY),,build)
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
-
-help:
-	@awk -F ':.*## ' '/^##/ { print "\n" substr($$0, 4) } /^[a-z].*## / { printf "  %-16s %s\n", $$1, $$2 }' Makefile
 
 ## Getting started
 
@@ -61,6 +50,7 @@ test: ## Run every test that needs neither root nor extra packages
 
 build: ## Build optimized ticketing and loadgen binaries
 	scripts/cargo-release.sh build --workspace --bin ticketing --bin loadgen
+	@ln -sf loadgen '$(RELEASE)'/ticketing-loadgen
 
 dist: ## Build the archive, Debian package, image and libraries in target/dist; ONLY='archive go' BINARY=PATH TAG=
 	@scripts/dist.sh
@@ -71,8 +61,7 @@ build-debug:
 cluster-up: $(if $(BINARY),,build-debug) ## Start three local nodes on ports 5225, 6225 and 7225 upwards; BINARY=PATH
 	@scripts/local-cluster.sh up $(LOCAL_BINARY)
 
-cluster-status: ## Show the local cluster, or a deployed one with INVENTORY=FILE
-	@$(if $(INVENTORY),deploy/status.sh '$(INVENTORY)',scripts/local-cluster.sh status)
+cluster-status: ## Show the local cluster
 
 cluster-down: ## Stop the local cluster and delete its data
 	@scripts/local-cluster.sh down
@@ -150,20 +139,3 @@ bench: ## Run SUITE=micro, cost, throughput, rooms or shop; ARGS=
 
 compare: build ## Run the same load against etcd and ZooKeeper; ARGS=--publish also updates the docs
 	@scripts/bench.sh compare $(ARGS)
-
-## Deployment over ssh, each with INVENTORY=FILE (docs/guide/deploying.md)
-
-deploy: $(if $(BINARY),,build) ## Install a cluster on 3 or 5 hosts; BINARY=ARCHIVE|PACKAGE|PATH DRY_RUN=1
-	@deploy/deploy.sh '$(call required,INVENTORY)' $(DEPLOY_BINARY)
-
-rolling-restart: ## Restart the nodes one at a time
-	@deploy/roll.sh restart '$(call required,INVENTORY)'
-
-upgrade: $(if $(BINARY),,build) ## Roll out a new binary; BINARY=ARCHIVE|PACKAGE|PATH
-	@deploy/roll.sh upgrade '$(call required,INVENTORY)' $(DEPLOY_BINARY)
-
-rollback: ## Return to the previous binary
-	@deploy/roll.sh rollback '$(call required,INVENTORY)'
-
-replace-node: ## Replace the node in SLOT=k with one on HOST='10.0.0.4 user=admin'
-	@deploy/replace.sh '$(call required,INVENTORY)' '$(SLOT)' $(HOST)

@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
 # Builds the release files in $DIST; see docs/guide/installing.md. ONLY='part part' selects some of them.
 . scripts/common.sh
+. scripts/dist-checks.sh
 
 # The newest glibc that a tagged release may need. Building on Debian 12 meets it.
 GLIBC_MAX=2.34
 # Docker's default seccomp profile.
 SECCOMP_MODULE=github.com/moby/profiles/seccomp@v0.3.0
+# The Java library's README links to it.
+JAVA_EXAMPLE=src/test/java/example/SeatService.java
 
 read -ra parts <<<"${ONLY:-archive deb image go java php python rust typescript}"
 source=$PWD
@@ -38,47 +41,72 @@ check_tag() {
 	[[ -f tests/fixtures/$version.tar.gz ]] || fail "there are no fixtures for $version; run make fixtures"
 	[[ -e .git && $(git tag --points-at HEAD --list "$TAG") && -z $(git status --porcelain) ]] ||
 		fail "this is not a clean checkout of the tag $TAG"
-	[[ -z ${BINARY:-} ]] || fail 'a tagged release is built from its source; omit BINARY'
+	[[ -z ${BINARY:-}${LOADGEN:-} ]] || fail 'a tagged release is built from its source; omit BINARY and LOADGEN'
+}
+
+# stage_binary FILE NAME: installs it without its symbols, which go to $work/NAME.debug.
+stage_binary() {
+	local glibc
+	glibc=$(objdump -p "$1" | grep -o 'GLIBC_[0-9.]\+' | cut -d _ -f 2 | sort -V | tail -n 1)
+	echo "$2 needs glibc $glibc"
+	[[ -z ${TAG:-} ]] || sort -CV <<<"$glibc"$'\n'"$GLIBC_MAX" || fail "a release must run on glibc $GLIBC_MAX; build it on Debian 12"
+	if builder_paths "$1" "$source" "$target" >&2; then
+		[[ -n ${BINARY:-} ]] || fail "$1 contains these paths of this machine; look for env! in the code, or extend cargo-release.sh"
+		echo "warning: $1 contains the builder's paths; build it with make build" >&2
+	fi
+	objcopy --only-keep-debug "$1" "$work/$2.debug"
+	objcopy --strip-all --remove-section .comment --add-gnu-debuglink "$work/$2.debug" "$1" "$work/$name/bin/$2"
+}
+
+# stage_shared DIR: the deployment, and the docs in the repository's layout, which keeps their links and paths valid.
+stage_shared() {
+	local docs=$1/doc/ticketing
+	cp -r deploy/{Makefile,*.sh,*.service,example.inventory,lib,remote,grafana,proxies,debian/*.toml} \
+		crates/gateway/src/rooms/page.html "$1/ticketing"
+	install -D -t "$1/ticketing/alerts" deploy/alerts/ticketing.yml -m 644
+	ln -s ../../ticketing "$docs/deploy"
+	cp -r --parents -t "$docs" LICENSE-* {README,CONTRIBUTING,SECURITY}.md docs examples/shop/{*.py,*.txt,static} \
+		clients/*/README.md clients/rust/src/sans_io/states.md "clients/java/$JAVA_EXAMPLE"
+	cp CHANGELOG.md "$docs/NEWS.md"
+	# Only contributors need the targets of the links that the last expression removes.
+	find "$docs" -name '*.md' -exec sed -i -E -e 's|(\]\([./]*)CHANGELOG\.md|\1NEWS.md|g' \
+		-e 's|/crates/gateway/src/rooms/page\.html\)|/deploy/page.html)|g' \
+		-e 's#\[([^][]*)\]\([./]*(crates|tests|checker|drivers)/[^)]*\)#\1 (in the source)#g' {} +
+	third_party_licenses >"$docs/THIRD-PARTY"
 }
 
 # Lays out the server's files in $work/$name, as under /usr or /usr/local.
 stage_server() {
-	local binary=${BINARY:-$release/ticketing} root=$work/$name reported glibc
-	# shellcheck disable=SC2119
-	[[ -n ${BINARY:-} ]] || build_release
+	local binary=${BINARY:-$release/ticketing} root=$work/$name reported loadgen
+	loadgen=${LOADGEN:-$(dirname "$binary")/loadgen}
+	[[ -n ${BINARY:-} ]] || build_release --bin loadgen
+	[[ -f $loadgen ]] || fail "$loadgen is missing; set LOADGEN to the loadgen that was built with $binary"
 	reported=$("$(realpath "$binary")" --version | sed -n 1p) || fail "cannot run $binary; give a ticketing binary for this machine"
 	[[ ${reported%+*} == "ticketing $version" ]] || fail "$binary is \"$reported\", but this is the source of ticketing $version"
 	[[ $reported == *+* ]] || echo "warning: $binary names no commit; build it with make build, and without .git pass COMMIT=" >&2
-	glibc=$(objdump -p "$binary" | grep -o 'GLIBC_[0-9.]\+' | cut -d _ -f 2 | sort -V | tail -n 1)
-	echo "$reported needs glibc $glibc"
-	[[ -z ${TAG:-} ]] || sort -CV <<<"$glibc"$'\n'"$GLIBC_MAX" || fail "a release must run on glibc $GLIBC_MAX; build it on Debian 12"
 
-	mkdir -p "$root"/{bin,lib/{systemd/system,sysusers.d}} \
+	mkdir -p "$root"/{bin,libexec,lib/{systemd/system,sysusers.d}} \
 		"$root"/share/{ticketing,doc/ticketing,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
-	objcopy --only-keep-debug "$binary" "$work/ticketing.debug"
-	objcopy --strip-all --remove-section .comment --add-gnu-debuglink "$work/ticketing.debug" "$binary" "$root/bin/ticketing"
+	stage_binary "$binary" ticketing
+	stage_binary "$loadgen" ticketing-loadgen
+	cp -r deploy/service "$root/libexec/ticketing"
 	cp deploy/*.service "$root/lib/systemd/system"
-	sed -i 's|=/usr/bin/ticketing|=/usr/local/bin/ticketing|' "$root"/lib/systemd/system/*
+	sed -i '/^Exec/s|/usr/|/usr/local/|' "$root"/lib/systemd/system/*
 	cp deploy/debian/ticketing.sysusers "$root/lib/sysusers.d/ticketing.conf"
-	cp -r deploy/{proxies,debian/*.toml} crates/gateway/src/rooms/page.html "$root/share/ticketing"
-	cp deploy/alerts/ticketing.yml "$root/share/ticketing/alerts.yml"
-	cp deploy/grafana/ticketing.json "$root/share/ticketing/grafana.json"
-	# The alert rules and the units refer to the docs.
-	cp -r LICENSE-* README.md SECURITY.md docs "$root/share/doc/ticketing"
-	cp CHANGELOG.md "$root/share/doc/ticketing/NEWS.md"
-	third_party_licenses >"$root/share/doc/ticketing/THIRD-PARTY"
+	stage_shared "$root/share"
 	"$root/bin/ticketing" man --dir "$root/share/man/man1"
 	"$root/bin/ticketing" completions bash >"$root/share/bash-completion/completions/ticketing"
 	"$root/bin/ticketing" completions zsh >"$root/share/zsh/site-functions/_ticketing"
 	"$root/bin/ticketing" completions fish >"$root/share/fish/vendor_completions.d/ticketing.fish"
 	chmod -R u=rwX,go=rX "$root"
+	check_links "$root"
 }
 
-# Prints the licenses of the code that is compiled into the binary.
+# Prints the licenses of the code that is compiled into the binaries.
 third_party_licenses() {
 	local crate license manifest authors files
 	echo 'The source of each crate is on crates.io, under its name and version.'
-	cargo tree --locked --package ticketing --edges normal --prefix none --format '{p}' | cut -d ' ' -f 1,2 >"$work/crates"
+	cargo tree --locked --package ticketing --package ticketing-loadgen --edges normal --prefix none --format '{p}' | cut -d ' ' -f 1,2 >"$work/crates"
 	cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
 		jq -r '.packages[] | select(.source) | ["\(.name) v\(.version)", .license, .manifest_path, (.authors | join(", "))] | @tsv' |
 		while IFS=$'\t' read -r crate license manifest authors; do
@@ -105,17 +133,18 @@ pack() {
 # Each part runs in an empty directory, and writes to $out.
 build_archive() {
 	pack "$name-linux.tar.gz" -C "$work" "$name"
-	pack "$name-linux-debug.tar.gz" -C "$work" ticketing.debug
+	pack "$name-linux-debug.tar.gz" -C "$work" ticketing{,-loadgen}.debug
 }
 
 build_deb() {
 	mkdir package && cd package
-	cp -r "$source/deploy/debian" "$work/$name/"{bin,share} .
+	cp -r "$source/deploy/debian" "$work/$name/"{bin,libexec,share} .
 	cp "$source"/deploy/*.service debian
 	[[ -z $repository ]] || sed -i "1a Homepage: $repository" debian/control
 	printf 'ticketing (%s) stable; urgency=medium\n\n  * See NEWS.md.\n\n -- %s  %s\n' \
 		"$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
 	DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent debian/rules binary >/dev/null
+	check_links debian/ticketing
 	mv ../*.deb "$out"
 }
 
@@ -123,9 +152,10 @@ build_image() {
 	local profile
 	mkdir -p root/usr/share data
 	cp -r "$work/$name/bin" root/usr
-	cp -r "$work/$name/share/doc" root/usr/share
+	cp -r "$work/$name/share/"{doc,ticketing} root/usr/share
+	check_links root
 	# Use the libraries that the binary was linked against, so that the image needs no base.
-	ldd root/usr/bin/ticketing | grep -o '/[^ ]*' | xargs cp --parents --dereference -t root
+	ldd root/usr/bin/* | grep -oP '\s\K/\S*' | sort -u | xargs cp --parents --dereference -t root
 	find /usr/share/doc/{libc6,libgcc-s1}/copyright -exec cp --parents -t root {} + || true
 	"$engine" build --quiet --tag "localhost/ticketing:$version" --file "$source/deploy/container/Dockerfile" \
 		--label "org.opencontainers.image.version=$(root/usr/bin/ticketing --version | cut -d ' ' -f 2)" \
@@ -138,10 +168,19 @@ build_image() {
 		"$profile" >"$out/seccomp.json"
 }
 
+# detach_docs DIR: a library has none of the server's docs, so its pages name the installed files instead of linking.
+detach_docs() {
+	# shellcheck disable=SC2016
+	find "$1" -name '*.md' -exec sed -i -zE \
+		's#\[([^][]*)\]\((\.\./){2,}([^)]*)\)#\1 (`/usr/share/doc/ticketing/\3`)#g' {} +
+	check_links "$1"
+}
+
 # stage_library LANGUAGE PATH...: copies these files of a library, its README and the licenses.
 stage_library() {
 	(cd "$source/clients/$1" && cp -r --parents -t "$OLDPWD" README.md "${@:2}")
 	cp "$source"/LICENSE-* .
+	detach_docs .
 }
 
 # A directory for GOPROXY=file://, as in https://go.dev/ref/mod#goproxy-protocol.
@@ -151,6 +190,7 @@ build_go() {
 	versions=goproxy/$module/@v
 	mkdir -p "$versions" "$module@v$version"
 	cp "$source"/clients/go/{*.go,go.mod,go.sum,README.md} "$source"/LICENSE-* "$module@v$version"
+	detach_docs "$module@v$version"
 	zip -qrDX "$versions/v$version.zip" "$module@v$version"
 	cp "$source/clients/go/go.mod" "$versions/v$version.mod"
 	echo "{\"Version\": \"v$version\"}" >"$versions/v$version.info"
@@ -159,7 +199,7 @@ build_go() {
 }
 
 build_java() {
-	stage_library java pom.xml src/main
+	stage_library java pom.xml src/main "$JAVA_EXAMPLE"
 	install -D -m 644 -t src/main/resources/META-INF LICENSE-*
 	mvn --batch-mode --quiet -Dmaven.test.skip package org.apache.maven.plugins:maven-source-plugin:3.3.1:jar-no-fork
 	mv target/ticketing-client-"$version"{,-sources}.jar "$out"
@@ -186,6 +226,7 @@ build_rust() {
 	rm -r ticketing-*/tests
 	sed -i -e '/^\[\(\[test\|dev-dependencies\)/,/^$/d' -e '/^\[lib\]/a test = false\ndoctest = false\nbench = false' \
 		ticketing-*/Cargo.toml
+	for crate in ticketing-*; do detach_docs "$crate"; done
 	pack "ticketing-client-rust-$version.tar.gz" ticketing-{client,protocol}-"$version"
 }
 

@@ -105,13 +105,13 @@ alert-rules) # Unit tests of the alert rules; needs prometheus
 	;;
 deploy-unit) # Lints all shell scripts, and tests the logic of the deployment and of test-all; needs shellcheck, git and jq
 	require shellcheck "Debian's shellcheck"
-	shellcheck .ci/run {scripts,tests}/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p*
+	shellcheck .ci/run {scripts,tests}/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p* deploy/service/*
 	deploy/test/unit.sh
 	tests/test-all.sh
 	;;
 deploy) # Deploys to simulated hosts; needs root, systemd, openssh-server and prometheus
-	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen
-	deploy/test/run.sh "${BINARY:-$release/ticketing}" "${LOADGEN:-$release/loadgen}"
+	need_dist archive
+	deploy/test/run.sh
 	;;
 dist-package) # Installs, upgrades and removes the Debian package in a clean root; needs as deploy, mmdebstrap and lintian
 	require mmdebstrap "Debian's mmdebstrap"
@@ -120,13 +120,12 @@ dist-package) # Installs, upgrades and removes the Debian package in a clean roo
 	ROOT_FS=$(mktemp -d -p /var/tmp)
 	trap 'rm -rf --one-file-system "$ROOT_FS"' EXIT
 	mmdebstrap --quiet --variant apt --include systemd,openssh-server,sudo,curl "${DEBIAN:-bookworm}" "$ROOT_FS"
-	# These cases need neither a binary nor loadgen.
-	ROOT_FS=$ROOT_FS CASES=package deploy/test/run.sh /bin/false /bin/false
+	ROOT_FS=$ROOT_FS CASES=package deploy/test/run.sh
 	;;
 dist-upgrade) # Upgrades a cluster from OLDER=FILE (default: the debug build) and rolls back, under load; needs as deploy
 	need_dist archive deb
-	[[ ${OLDER:-} && ${LOADGEN:-} ]] || build_debug --bin loadgen
-	OLDER=$(realpath -e "${OLDER:-$debug/ticketing}") CASES=upgrade deploy/test/run.sh /bin/false "${LOADGEN:-$debug/loadgen}"
+	[[ ${OLDER:-} ]] || build_debug
+	OLDER=$(realpath -e "${OLDER:-$debug/ticketing}") CASES=upgrade deploy/test/run.sh
 	;;
 dist-libraries) # Installs each library from its package and runs its README's example; needs root and their toolchains
 	need_dist archive go java php python rust typescript

@@ -92,7 +92,7 @@ needs_of() {
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
 	deploy-unit) echo shellcheck:shellcheck git:git jq:jq ;;
-	deploy-* | dist-package | dist-upgrade) echo root jq:jq ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
+	deploy-* | dist-package | dist-upgrade) echo root curl:curl objcopy:binutils jq:jq ip:iproute2 sshd:openssh-server sudo:sudo systemd-analyze:systemd openssl:openssl prometheus:prometheus ;;
 	esac
 }
 

@@ -21,14 +21,14 @@ example() (
 	echo "-- $1"
 	mkdir "$INNER_DIR/$1" && cd "$INNER_DIR/$1"
 	eval "$4"
-	FIRST_ONLY=1 ../clients/conformance/install-readme.sh "../clients/$1/README.md" "$2" "$3"
+	FIRST_ONLY=1 ../clients/conformance/install-readme.sh "../share/doc/ticketing/clients/$1/README.md" "$2" "$3"
 	sed -i "s|http://127.0.0.1:8225|$url|" "$3"
 	eval "$5" | grep 'A-12 with fencing token [0-9]'
 )
 
 libraries() {
 	local address url
-	cp --parents -t "$INNER_DIR" clients/*/README.md clients/conformance/install-readme.sh
+	cp --parents -t "$INNER_DIR" clients/conformance/install-readme.sh
 	mount -t tmpfs tmpfs "$PWD"
 	cd "$INNER_DIR"
 	tar -xf dist/ticketing-*-linux.tar.gz --strip-components 1
@@ -87,6 +87,7 @@ container() {
 	podman-compose up --detach
 	acquire | jq -ne input.token
 	podman exec dist_node_1 ticketing status
+	podman exec dist_node_1 ticketing-loadgen uncontended --seconds 1 --connect 127.0.0.1:5225
 	podman top dist_node_1 user seccomp | grep '^65532 *filter'
 	tar -xf ticketing-*-linux.tar.gz --strip-components 1
 	TICKETING_CLIENT_TOKEN=development-client-token bin/ticketing lock native --connect 127.0.0.1:5225 -- true

@@ -238,7 +238,7 @@ wanted_files() {
 	done
 	node_config "$slot" "$dir" > "$dest/ticketing.toml"
 	echo "$dest/ticketing.toml /etc/ticketing/ticketing.toml 644 root"
-	sed -e '/^# Lets a single node/,/^ReadWritePaths/d' -e "s|=var.mount .*|=$(mount_units "${DATA[slot]}" | sed 's/\\/&&/g')|" \
+	sed -e '/^# Lets the node/,/^ReadWritePaths/d' -e "s|=var.mount .*|=$(mount_units "${DATA[slot]}" | sed 's/\\/&&/g')|" \
 		-e "s|=-/var/lib/ticketing|=-${DATA[slot]}|; s|=/usr/bin/ticketing|=/opt/ticketing/current/ticketing|" \
 		"$DEPLOY_DIR/ticketing.service" > "$dest/ticketing.service"
 	echo "$dest/ticketing.service /etc/systemd/system/ticketing.service 644 root"

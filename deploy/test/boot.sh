@@ -41,6 +41,8 @@ ssh-keygen -q -t ed25519 -N '' -f "$root/etc/ssh/test-host-key"
 # For testing deployment through sudo.
 chroot "$root" useradd --create-home --password '*' deployer
 echo 'deployer ALL=(ALL) NOPASSWD: ALL' > "$root/etc/sudoers.d/deployer"
+# As on RHEL.
+echo 'Defaults secure_path = /sbin:/bin:/usr/sbin:/usr/bin' >> "$root/etc/sudoers.d/deployer"
 cat > "$root/etc/ssh/test.conf" <<END
 ListenAddress $address:22
 ListenAddress $address:2222

@@ -35,6 +35,11 @@ kill_on_output() {
 	cat "$TEST_DIR/output"
 }
 
+# guide_block PAGE HEADING N: prints the Nth code block after a heading of a shipped guide.
+guide_block() {
+	sed "1,/^#.* $2\$/d" "$DOCS/guide/$1.md" | awk -v n="$3" '/^```/ { fences++; next } fences == 2 * n - 1' | grep .
+}
+
 wipe_hosts() {
 	local host
 	for host in 0 1 2 3 4; do
@@ -56,7 +61,7 @@ state_of_hosts() {
 
 # operate TARGET VARIABLE=VALUE...: runs a make target as the guide does. Make hides the scripts' exit codes, so cases
 # that expect a failure call the scripts directly.
-operate() { MAKEFLAGS='' make --no-print-directory -C "$DEPLOY/.." INVENTORY="$INVENTORY" "$@"; }
+operate() { MAKEFLAGS='' make --no-print-directory -C "$TEST_DIR" INVENTORY="$INVENTORY" "$@"; }
 
 leader() { { "$DEPLOY/status.sh" "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
@@ -73,7 +78,7 @@ expect_scrapes() {
 	cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"
 	cp "$DEPLOY/alerts/ticketing.yml" "$TEST_DIR/prometheus/"
 	sed '1,/^```yaml/d; /^```/,$d; s/10.0.0.1/10.99.0.10/; s/10.0.0.2/10.99.0.11/; s/10.0.0.3/10.99.0.12/' \
-		"$DEPLOY/../docs/reference/metrics.md" > "$TEST_DIR/prometheus/config.yml"
+		"$DOCS/reference/metrics.md" > "$TEST_DIR/prometheus/config.yml"
 	prometheus --config.file "$TEST_DIR/prometheus/config.yml" --storage.tsdb.path "$TEST_DIR/prometheus/data" \
 		--web.listen-address 127.0.0.1:9090 --log.level warn &
 	pid=$!

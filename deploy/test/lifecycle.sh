@@ -98,7 +98,7 @@ expect_version "$(short_checksum "$BINARY")"
 begin_case "the runbook's manual rollback recovers too"
 HEALTHY_S=5 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
 broken_slot=$(sed -n 's/^slot \([0-9]\) .*not responding, binary 9.9.9.*/\1/p' "$TEST_DIR/output")
-on_host "$TEST_DIR" "$broken_slot" "$(grep -A 1 '^ln -sfn' "$DEPLOY/../docs/guide/runbook.md")"
+on_host "$TEST_DIR" "$broken_slot" "$(grep -A 1 '^ln -sfn' "$DOCS/guide/runbook.md")"
 until operate cluster-status; do sleep 1; done
 expect_version "$(short_checksum "$BINARY")"
 

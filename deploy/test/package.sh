@@ -13,7 +13,7 @@ lintian --fail-on error --allow-root "$DIST"/ticketing_*.deb
 # The next version has another default config.
 dpkg-deb --raw-extract "$DIST"/ticketing_*.deb "$TEST_DIR/next"
 sed -i 's/^Version: .*/&+next/' "$TEST_DIR/next/DEBIAN/control"
-echo '# next' >> "$TEST_DIR/next/etc/ticketing/ticketing.toml"
+echo '# next' >> "$TEST_DIR/next/usr/share/ticketing/ticketing.toml"
 dpkg-deb -Znone --build "$TEST_DIR/next" "$TEST_DIR/next.deb"
 scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb "$TEST_DIR/next.deb" root@10.99.0.10:/tmp
 
@@ -23,7 +23,7 @@ host "! command -v cargo rustc cc || exit; apt-get install -qq /tmp/ticketing_*.
 echo "granted after $((SECONDS - began)) s"
 ((SECONDS - began < 60)) || fail 'that took too long'
 host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway || exit; systemd-analyze verify ticketing{,-gateway}.service
-	ls /usr/share/{man/man1/ticketing-serve.1.gz,bash-completion/completions/ticketing,ticketing/{alerts.yml,grafana.json}}'
+	ls /usr/share/{man/man1/ticketing-serve.1.gz,bash-completion/completions/ticketing,ticketing/{alerts/ticketing.yml,grafana/ticketing.json}}'
 [[ $(host "stat -c %U /proc/$(main_pid ticketing)") == ticketing ]] || fail 'the node runs as another user'
 
 begin_case 'the gateway works once it is enabled, and everything names the commit'
@@ -36,12 +36,13 @@ expect_output "$version ·"
 expect_output "ticketing_build_info{version=\"${version#* }\""
 expect_output "ticketing_gateway_build_info{version=\"${version#* }\""
 
-begin_case "the guide's admin token creates a room, which the gateway serves"
-host "set -e; $(sed -n '/^head -c 32/,/restart/s/sudo //p' "$DEPLOY/../docs/guide/installing.md")"
+begin_case 'every user can read the status, but only root can create a room, which the gateway serves'
+host 'sudo -u deployer ticketing status'
+expect_exit 2 host 'sudo -u deployer ticketing room create sale --rate 600/min'
+expect_output 'use sudo'
 expect_exit 0 host 'set -e; ticketing room create sale --rate 600/min; test -f /usr/share/ticketing/proxies/rooms/nginx-room.conf
 	curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/sale'
 expect_output 'ticketing-visitor: 1'
-host 'rm /etc/ticketing/admin.token; sed -i /^admin_token_file/d /etc/ticketing/ticketing.toml'
 
 begin_case 'make deploy refuses a host that has the package'
 printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
@@ -51,7 +52,7 @@ expect_output 'run apt-get purge ticketing'
 begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
 node=$(main_pid ticketing) gateway=$(main_pid ticketing-gateway)
 expect_exit 100 host 'echo "shardz = 2" >> /etc/ticketing/ticketing.toml
-	apt-get install -qq -o Dpkg::Options::=--force-confold /tmp/next.deb'
+	apt-get install -qq /tmp/next.deb'
 expect_output 'shardz'
 [[ $(main_pid ticketing) == "$node" ]] || fail 'the node was stopped'
 
@@ -69,7 +70,7 @@ for removal in remove purge; do
 		expect_output 'keeping the data in /var/lib/ticketing'
 		host 'test ! -e /etc/ticketing'
 	fi
-	host 'apt-get install -qq -o Dpkg::Options::=--force-confold /tmp/ticketing_*.deb'
+	host 'apt-get install -qq /tmp/ticketing_*.deb'
 	expect_seat_held
 done
 
@@ -101,10 +102,7 @@ host 'systemctl stop ticketing; rm -r /srv/late/data'
 expect_data_missing 0 'delete /etc/ticketing-state/last-start'
 host "rm /etc/ticketing-state/last-start; ${TAKE_LOCK/probe/seat}"
 
-# archive_steps N: prints the commands of the Nth block in the guide's section on the archive.
-archive_steps() {
-	sed '1,/^## Any Linux/d' "$DEPLOY/../docs/guide/installing.md" | awk -v n="$1" '/^```/ { fences++; next } fences == 2 * n - 1'
-}
+archive_steps() { guide_block installing 'Any Linux' "$1"; }
 
 begin_case 'the archive installs as the guide says, and a second time keeps an edited config'
 scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing{-*-linux.tar.gz,_*.deb} root@10.99.0.11:
@@ -117,4 +115,77 @@ on_host "$TEST_DIR" 1 "umount --lazy /var/lib/ticketing; $TAKE_LOCK"
 begin_case 'the package refuses to install until the archive is removed'
 expect_exit 1 on_host "$TEST_DIR" 1 'dpkg --install ticketing_*.deb'
 expect_output 'the archive is installed in /usr/local'
-on_host "$TEST_DIR" 1 "set -e; $(archive_steps 2); dpkg --force-confold --install ticketing_*.deb; hash -r; $TAKE_LOCK"
+on_host "$TEST_DIR" 1 "set -e; $(archive_steps 2); dpkg --install ticketing_*.deb; hash -r; $TAKE_LOCK"
+
+# Hosts 0 and 2 get the package, and host 1 the archive.
+on() { on_host "$TEST_DIR" "$1" "set -e; $2"; }
+route() { guide_block installing 'Form a cluster' "$1" | sed "s/node-\([0-2]\)/host-\1.test/g; s/slot-0/${2-}/"; }
+# bring HOST DIR: copies a subdirectory of the cluster's directory from host 0.
+bring() { host "tar -c cluster/$2" | ssh -F "$TEST_DIR/ssh.conf" "root@10.99.0.1$1" tar -x; }
+# expect_log HOST TEXT: a restart fails, and logs TEXT.
+expect_log() {
+	on "$1" "systemctl restart ticketing || true; until journalctl -u ticketing | grep -F -m 1 \"$2\"; do sleep 0.5; done
+		systemctl stop ticketing" || fail "the node does not report: $2"
+}
+expect_healthy() { on 0 'until ticketing status --verdicts > verdicts && ! grep -qE "^(unhealthy|disconn)|leaderless" verdicts; do sleep 0.5; done'; }
+
+begin_case 'mistakes in forming a cluster are explained'
+on 1 "dpkg --purge ticketing; $(archive_steps 1)"
+host "$(route 1)"
+for slot in 1 2; do bring "$slot" "slot-$slot"; done
+bring 2 slot-1
+bring 1 client-shop
+# The config may also arrive before the package.
+scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb root@10.99.0.12:
+on 2 'cp -rT cluster/slot-1 /etc/ticketing; dpkg --install ticketing_*.deb'
+expect_log 2 "another host's config"
+on 2 'cp -rT cluster/slot-2 /etc/ticketing; sed -i "s|\"data\"|\"/srv/data\"|" /etc/ticketing/ticketing.toml'
+expect_log 2 'add ReadWritePaths='
+host 'cp -r cluster/slot-0 /etc/ticketing'
+expect_log 0 'slot-0/ticketing.toml is misplaced'
+host 'rm -r /etc/ticketing/slot-0'
+
+begin_case "the guide's commands form a cluster with a gateway, whatever the files' owners and modes"
+on 1 'chown -R deployer: cluster; chmod -R a+rX cluster; cp -aT cluster/slot-1 /etc/ticketing'
+for slot in 0 1 2; do on "$slot" "$(route 2 "slot-$slot")"; done
+expect_healthy
+on 1 "$(route 3); $(route 4); ! sudo -u deployer cat /etc/ticketing/peer.token"
+token=$(on 1 "${HTTP_ACQUIRE/seat/shop/seat}" | jq -er .token)
+on 1 'curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/shop/sale' | grep 'ticketing-visitor: 1'
+for slot in 1 2; do
+	expect_exit 2 on "$slot" 'sudo -u deployer ticketing status'
+	expect_output 'use sudo'
+done
+
+begin_case 'the installed loadgen measures the cluster, and the installed deployment runs'
+host 'ticketing-loadgen steady --rate 50 --seconds 1 --warm-up 0 --wait 20 --config cluster/client/client.toml
+	ticketing-loadgen hot-key --seconds 1 --warm-up 0 --local-cluster ticketing'
+MAKEFLAGS='' make --dry-run -f "$TEST_DIR/next/usr/share/ticketing/Makefile" deploy INVENTORY=hosts | grep -F next/usr/bin/ticketing
+
+begin_case 'repeating the copies and upgrading the package keep the locks, and a reload finds new files'
+for slot in 0 1 2; do on "$slot" "$(route 2 "slot-$slot")"; done
+expect_healthy
+host 'apt-get install -qq /tmp/next.deb'
+expect_healthy
+on 2 'sudo ticketing locks --key shop/seat' | grep -F "$token" || fail 'the lock was lost'
+host 'ticketing credential add late --prefix late/ --dir cluster'
+for slot in 1 2; do bring "$slot" "slot-$slot"; done
+for slot in 0 1 2; do on "$slot" "cp -rT cluster/slot-$slot /etc/ticketing; systemctl reload ticketing"; done
+host 'until ticketing lock late/key --config cluster/client-late/client.toml -- true; do sleep 0.5; done'
+
+begin_case 'the unused copy is neither started by hand, nor installed in place of a missing disk'
+expect_exit 12 on 2 'systemctl stop ticketing; ticketing serve --config /etc/ticketing/ticketing.toml'
+expect_output 'has run with data in /var/lib/ticketing/cluster'
+on 2 'sudo -u ticketing ticketing clear-refusals /var/lib/ticketing/cluster; mount -t tmpfs tmpfs /var/lib/ticketing'
+expect_data_missing 2 'mount its disk'
+on 2 'systemctl stop ticketing; umount /var/lib/ticketing'
+
+begin_case 'a node is replaced on its host'
+host 'ticketing cluster add-node --dir cluster --slot 2' > "$TEST_DIR/added"
+bring 2 'slot-2-*'
+on 2 "$(route 2 'slot-2-*')"
+expect_log 2 'move /var/lib/ticketing/cluster aside'
+on 2 'mv /var/lib/ticketing/{cluster,old}; systemctl restart ticketing'
+host "$(sed -n '/^ticketing member/s/ --config.*//p' "$TEST_DIR/added")"
+expect_healthy
+on 2 'sudo ticketing room status shop/sale'

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # make system-test SUITE=deploy: deploys to simulated hosts. Needs root, systemd, sshd and ip.
-# Usage: run.sh BINARY LOADGEN [DIR]. CASES selects lifecycle (default), tls, recovery or runbook.
+# Usage: run.sh [DIR]. It uses only the release files in DIST.
+# CASES selects lifecycle (default), tls, recovery or runbook.
 # scripts/system-test.sh prepares the cases package and upgrade.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
@@ -15,7 +16,7 @@ if [[ -z ${INNER_GROUP-} ]]; then
 		PATH=$PATH:/usr/sbin command -v "$program" > /dev/null || {
 			echo "the deploy suite needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl prometheus" >&2; exit 2; }
 	done
-	dir=$(mktemp -d -p "${3:-/var/tmp}" ticketing-deploy-test.XXXXXX)
+	dir=$(mktemp -d -p "${1:-/var/tmp}" ticketing-deploy-test.XXXXXX)
 	# shellcheck disable=SC2317 # Called by the trap.
 	cleanup() {
 		mkdir -p "$dir/cgroup"
@@ -28,13 +29,17 @@ if [[ -z ${INNER_GROUP-} ]]; then
 	trap 'exit 130' INT TERM
 	# unshare ignores SIGTERM.
 	INNER_GROUP=$GROUP timeout --foreground --verbose --signal KILL "$TIMEOUT_S" \
-		unshare --net --mount --pid --fork --kill-child --mount-proc "$0" "$(realpath "$1")" "$(realpath "$2")" "$dir"
+		unshare --net --mount --pid --fork --kill-child --mount-proc "$0" "$dir"
 	exit
 fi
 GROUP=$INNER_GROUP
-BINARY=$1 LOADGEN=$2 TEST_DIR=$3
+TEST_DIR=$1
 export TMPDIR=$TEST_DIR
-DEPLOY=$(dirname "$TESTS")
+tar -xf "$DIST"/ticketing-*-"$(uname -m)"-linux.tar.gz -C "$TEST_DIR"
+RELEASE=$(echo "$TEST_DIR"/ticketing-*)
+BINARY=$RELEASE/bin/ticketing LOADGEN=$RELEASE/bin/ticketing-loadgen
+DEPLOY=$RELEASE/share/ticketing DOCS=$RELEASE/share/doc/ticketing/docs
+ln -s "$DEPLOY/Makefile" "$TEST_DIR"
 INVENTORY=$TEST_DIR/hosts.inventory
 # shellcheck source=hosts.sh
 source "$TESTS/hosts.sh"

@@ -414,4 +414,17 @@ unpack_binary renamed.tar.gz 2>&1 > /dev/null | grep -q 'was not checked' || fai
 gzip < /dev/null >> good.tar.gz
 refused_artifact good.tar.gz 'does not match its checksum'
 
+# The checks of make dist.
+# shellcheck source=../../scripts/dist-checks.sh
+source "$DEPLOY_DIR/../scripts/dist-checks.sh"
+CASE_COUNT=$((CASE_COUNT + 2))
+echo '[a](bin/ticketing#x) [b](https://example.com) [c](#top) [d](gone.md#x) [e](../notes)' > release/page.md
+[[ $(dead_links release | sed 's/.* //' | LC_ALL=C sort | xargs) == '../notes gone.md' ]] || fail "dead links: $(dead_links release)"
+for path in /src/crates/harness /out/release/build /home/a/.cargo/registry; do
+	printf '\0text%s\0' "$path" > binary
+	builder_paths binary /src /out > /dev/null || fail "$path was not found in a binary"
+done
+echo /cargo/registry/src/lib.rs > binary
+! builder_paths binary /src /out || fail "a remapped path counts as the builder's"
+
 echo "deploy-unit: $CASE_COUNT cases passed"

@@ -4,8 +4,6 @@
 printf '%s\n' 'node host-0.test' 'node host-1.test' 'node host-2.test client=locks-2.test:5225' \
 	'ssh_config ssh.conf' > "$INVENTORY"
 archive=$(echo "$DIST"/ticketing-*-linux.tar.gz)
-tar -xf "$archive" -C "$TEST_DIR" --strip-components 2 --wildcards '*/bin/ticketing'
-BINARY=$TEST_DIR/ticketing
 
 # Prints the version that the nodes report.
 reported_versions() {
