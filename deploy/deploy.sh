@@ -30,28 +30,37 @@ main() {
 	fi
 	lock_cluster
 	require_same_tokens
+	warn_of_unlisted_gateways
 	for ((slot = 0; slot < NODES; slot++)); do
 		certify "$slot" "$(slot_dir "$slot")"
 	done
 	[[ -n $DRY_RUN ]] || write_client_config
 	check_configs
+	prepare_gateways
 	for slot in $(active_slots); do
 		sync_host "$slot" "$(slot_dir "$slot")"
 	done
 	reload_nodes
-	[[ -z $DRY_RUN ]] || { echo 'dry run: nothing was changed'; return; }
+	[[ -z $DRY_RUN ]] || { sync_gateways; echo 'dry run: nothing was changed'; return; }
 	# Print the next steps even if the cluster is unhealthy, because a restart or an upgrade may be the remedy.
 	wait_for_no "$HEALTHY_S" health_problems || healthy=0
+	if [[ -n $LEADER ]]; then
+		sync_gateways
+		wait_for_no "$HEALTHY_S" gateway_problems || healthy=0
+	else
+		for slot in $(active_gateways); do skip_gateway "$slot" 'the cluster has no leader'; done
+	fi
 	[[ $CHANGED -eq 1 ]] || echo 'nothing to change'
 	show_cluster
 	[[ $CHANGED -eq 0 ]] || echo "clients: $STATE/client/client.toml"
+	[[ $CHANGED -eq 0 || ${#GATEWAYS[@]} -eq 0 ]] || echo "callers of a gateway: $STATE/client-CREDENTIAL/bearer.token"
 	! lacks_tls_ca || echo "TLS is enabled; add tls_ca = \"FILE\" to $STATE/client/client.toml, naming the CA certificate"
 	[[ $RESTART_NEEDED -eq 0 ]] || echo "the new settings need a restart; run make rolling-restart INVENTORY=$1"
-	for slot in $(active_slots); do
+	for slot in $(active_slots; active_gateways); do
 		[[ -z $(current_version "$slot") || $(current_version "$slot") == "$VERSION" ]] || {
-			echo "not all nodes use $VERSION; run make upgrade INVENTORY=$1 BINARY=$2"; break; }
+			echo "not all hosts use $VERSION; run make upgrade INVENTORY=$1 BINARY=$2"; break; }
 	done
-	[[ $healthy -eq 1 ]] || { echo "not healthy within $HEALTHY_S s; see journalctl -u ticketing on the host" >&2; exit 1; }
+	[[ $healthy -eq 1 ]] || { echo "not healthy within $HEALTHY_S s; see journalctl -u 'ticketing*' on the host" >&2; exit 1; }
 	require_complete
 }
 

@@ -257,6 +257,7 @@ main() {
 	show_cluster
 	[[ $old == "${HOST[slot]}" ]] || retire
 	rm "$STATE/slot-$slot.next"
+	update_gateway_addresses
 	echo "clients: each $STATE/client*/client.toml has the new list of addresses"
 	[[ $old == "${HOST[slot]}" ]] || echo "Prometheus: replace the target of $old with that of ${HOST[slot]}"
 	[[ ${#SKIPPED[@]} -eq 0 ]] || echo "next, replace slot ${!SKIPPED[*]}, or run make deploy once its host is back"

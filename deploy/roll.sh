@@ -2,7 +2,8 @@
 # make rolling-restart, upgrade and rollback. Restarts one node at a time, leader last, and only while the others
 # are healthy. Unavailable nodes are restarted first, together, because the quorum may depend on them, and then
 # unhealthy ones. Skips a dead minority, and stops at the first failure.
-# Upgrades and rollbacks skip nodes that already run the target version.
+# Upgrades and rollbacks skip nodes that already run the target version. Gateways follow the nodes, and precede them in a
+# rollback.
 # Usage: roll.sh restart|upgrade|rollback INVENTORY [BINARY]
 set -euo pipefail
 # shellcheck source=lib/all.sh
@@ -22,7 +23,8 @@ prepare_upgrade() {
 	binary=$(unpack_binary "$1")
 	version=$(version_of "$binary")
 	check_hosts
-	for slot in $(active_slots); do
+	probe_gateways
+	for slot in $(active_slots; active_gateways); do
 		TARGET[slot]=$version
 		CURRENT_STEP="$(name_of "$slot"): copy the binary $version"
 		if ! has_binary "$slot" "$version" "$binary"; then
@@ -44,6 +46,7 @@ probe_majority() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do probe_or_skip "$slot" || true; done
 	require_majority_of_hosts
+	probe_gateways
 }
 
 prepare_rollback() {
@@ -52,7 +55,7 @@ prepare_rollback() {
 	version=$(cluster_previous_version)
 	[[ -n $version ]] || {
 		echo 'there is no previous version to roll back to; install one with make upgrade BINARY=PATH' >&2; return 1; }
-	for slot in $(active_slots); do
+	for slot in $(active_slots; active_gateways); do
 		TARGET[slot]=$version
 		copy_from_peer "$slot" "$version"
 	done
@@ -61,7 +64,7 @@ prepare_rollback() {
 prepare_restart() {
 	local slot
 	probe_majority
-	for ((slot = 0; slot < NODES; slot++)); do TARGET[slot]=$(current_version "$slot"); done
+	for slot in $(active_slots; active_gateways); do TARGET[slot]=$(current_version "$slot"); done
 }
 
 # Picks from PENDING: unhealthy nodes first, then followers, then the leader.
@@ -154,6 +157,22 @@ roll_one() {
 	finish_restart "$slot"
 }
 
+# roll_gateways MODE
+roll_gateways() {
+	local at
+	for at in $(gateways_in_order); do
+		[[ $1 == restart || "$(running_version "$at") $(current_version "$at")" != "${TARGET[at]} ${TARGET[at]}" ]] || continue
+		[[ $1 == rollback ]] || require_spare_gateway "$at"
+		step "$at" '' '' use "${TARGET[at]}" gateway
+		restart_gateway "$at"
+		FACT[$at.running]=$VERSIONS/${TARGET[at]}/ticketing
+		echo "$(name_of "$at"): restarted with ${TARGET[at]} and ready"
+	done
+}
+
+# Only with a leader can a gateway become ready. One that is not ready must not hold up the rollback of the nodes.
+can_roll_gateways() { poll_cluster; [[ -n $LEADER && -z $(gateway_problems) ]]; }
+
 main() {
 	local mode=$1 slot unavailable
 	read_inventory "$2"
@@ -168,6 +187,7 @@ main() {
 		[[ $mode != restart && $(running_version "$slot") == "${TARGET[slot]}" ]] || PENDING+=("$slot")
 	done
 	[[ ${#PENDING[@]} -gt 0 ]] || echo "nothing to change: the nodes run ${TARGET[*]: -1}"
+	if [[ $mode == rollback ]] && can_roll_gateways; then roll_gateways "$mode"; fi
 	while [[ ${#PENDING[@]} -gt 0 ]]; do
 		[[ ${#SKIPPED[@]} -eq 0 ]] || reach_leader
 		unavailable > "$WORK/unavailable"
@@ -178,8 +198,9 @@ main() {
 			roll_one "$mode" "$(next_slot)"
 		fi
 	done
+	roll_gateways "$mode"
 	if [[ $mode == upgrade ]]; then
-		for slot in $(active_slots); do run_remote "$slot" "$SSH_TIMEOUT_S" host prune; done
+		for slot in $(active_slots; active_gateways); do run_remote "$slot" "$SSH_TIMEOUT_S" host prune; done
 	fi
 	wait_for_no "$HEALTHY_S" health_problems || abort "the cluster was not healthy within $HEALTHY_S s"
 	show_cluster

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Loads the deployment library. Only ssh.sh, steps.sh, probe.sh and health.sh contact the hosts.
+# Loads the deployment library. Only ssh.sh, steps.sh, probe.sh, health.sh and gateways.sh contact the hosts.
 shopt -s inherit_errexit
 hash jq 2> /dev/null || { echo 'jq is missing on this machine; install the package jq' >&2; exit 1; }
 lib=$(dirname "${BASH_SOURCE[0]}")
@@ -21,3 +21,7 @@ source "$lib/steps.sh"
 source "$lib/probe.sh"
 # shellcheck source=health.sh
 source "$lib/health.sh"
+# shellcheck source=gateway-files.sh
+source "$lib/gateway-files.sh"
+# shellcheck source=gateways.sh
+source "$lib/gateways.sh"

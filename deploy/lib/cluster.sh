@@ -65,6 +65,13 @@ manages_tls() { [[ $TLS == on ]] && ! grep -qE '^[[:space:]]*\[ *(peers\.)?tls *
 
 has_client_tls() { manages_tls || grep -qE '^[[:space:]]*\[ *tls *\]' "${SETTINGS:-/dev/null}"; }
 
+# In a dry run, switches to a copy of the state directory, which may then be changed.
+protect_state() {
+	[[ -n ${DRY_RUN-} && $STATE != "$WORK/cluster" ]] || return 0
+	cp -a "$STATE/." "$WORK/cluster"
+	STATE=$WORK/cluster
+}
+
 # certify SLOT DIR: issues a certificate if one of the node's hosts has changed since the last one.
 certify() {
 	local hosts
@@ -74,10 +81,7 @@ certify() {
 	! grep -qsxF "$hosts" "$STATE/$2/certified-hosts" || return 0
 	[[ -f $STATE/ca.pem ]] || {
 		echo "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in docs/guide/deploying.md" >&2; return 1; }
-	if [[ -n ${DRY_RUN-} && $STATE != "$WORK/cluster" ]]; then
-		cp -a "$STATE/." "$WORK/cluster"
-		STATE=$WORK/cluster
-	fi
+	protect_state
 	"$BINARY" cluster renew-certs --dir "$STATE" --node "$2" --hosts "$hosts" > /dev/null
 	# The command normalizes the hosts. Record them as the inventory spells them, for the comparison above.
 	echo "$hosts" > "$STATE/$2/certified-hosts"

@@ -4,6 +4,8 @@
 
 # Each node's verdicts; empty if the node did not respond.
 VERDICTS=()
+# The error of each `status` that could not even query its node, as with an unreadable config or token.
+USAGE_ERRORS=()
 # The slot of the ready leader; empty if there is none.
 LEADER=''
 # SKIPPED[SLOT] is `lost` or `unreachable` for a node that is neither changed nor waited for.
@@ -23,11 +25,14 @@ poll_cluster() {
 	local slot own role
 	LEADER=''
 	for ((slot = 0; slot < NODES; slot++)); do
-		VERDICTS[slot]=''
+		VERDICTS[slot]='' USAGE_ERRORS[slot]=''
 		# A node can keep running, and even lead, after its data directory is lost.
 		[[ ${SKIPPED[slot]-} != unreachable ]] || continue
-		VERDICTS[slot]=$(admin_command "$slot" "$SSH_TIMEOUT_S" status --verdicts 2> /dev/null) || {
-			[[ $? -ne $EXIT_USAGE ]] || require_verdicts "$slot" /opt/ticketing/current/ticketing
+		VERDICTS[slot]=$(admin_command "$slot" "$SSH_TIMEOUT_S" status --verdicts 2> "$WORK/status-error") || {
+			if [[ $? -eq $EXIT_USAGE ]]; then
+				require_verdicts "$slot" /opt/ticketing/current/ticketing
+				USAGE_ERRORS[slot]="cannot be queried: $(paste -sd ' ' "$WORK/status-error")"
+			fi
 			VERDICTS[slot]=''
 		}
 		read -r _ own role <<< "${VERDICTS[slot]}"
@@ -40,7 +45,7 @@ poll_cluster() {
 # require_verdicts SLOT BINARY: exits if the binary lacks the flag. Its nodes would seem down, and be restarted together.
 require_verdicts() {
 	as_root "$1" "$SSH_TIMEOUT_S" "$2" status --verdicts --help &> /dev/null || [[ $? -ne $EXIT_USAGE ]] || {
-		echo "refused: $2 on $(name_of "$1") has no status --verdicts; run this command from that build's source" >&2; exit 1; }
+		echo "refused: $2 on $(name_of "$1") has no status --verdicts; run this command from that build's release" >&2; exit 1; }
 }
 
 # has_verdict OBSERVER PATTERN: OBSERVER is a slot, or an empty LEADER.
@@ -76,7 +81,7 @@ health_problems() {
 node_problems() {
 	local slot
 	for slot in "$@"; do
-		has_verdict "$slot" self || echo "$(name_of "$slot") is not responding"
+		has_verdict "$slot" self || echo "$(name_of "$slot") ${USAGE_ERRORS[slot]:-is not responding}"
 		details unhealthy "$slot" "$@" ${LEADER:+"$LEADER"}
 	done
 	[[ -n $LEADER ]] || echo 'the cluster has no leader'
@@ -103,7 +108,11 @@ dial_errors() {
 is_leaderless() { [[ -z $LEADER && ${VERDICTS[*]} != *'self '?' follower'* ]]; }
 
 # True if the node cannot be serving: there is no leader, or neither this machine nor the leader can reach it.
-is_unavailable() { is_leaderless || { ! has_verdict "$1" self && has_verdict "$LEADER" "disconnected $1"; }; }
+is_unavailable() {
+	# A running node that cannot be queried may be serving.
+	[[ -z ${USAGE_ERRORS[$1]-} || $(fact "$1" active) != active ]] && is_leaderless && return 0
+	! has_verdict "$1" self && has_verdict "$LEADER" "disconnected $1"
+}
 
 # wait_for_no SECONDS CHECK [SLOT]: polls until the function CHECK prints no problem. On timeout, prints the
 # remaining ones and returns 1.
@@ -133,12 +142,13 @@ transfer_leadership() {
 	return 1
 }
 
-# Exits with code 1 if a node was skipped, because the command has not reached it.
+# Exits with code 1 if a node or a gateway was skipped, because the command has not reached it.
 require_complete() {
-	[[ ${#SKIPPED[@]} -gt 0 ]] || return 0
-	echo "incomplete: skipped slot ${!SKIPPED[*]}; the other nodes are done. Rerun the command once a skipped host" \
+	[[ ${#SKIPPED_GATEWAYS[@]} -eq 0 ]] || echo "incomplete: skipped gateway ${SKIPPED_GATEWAYS[*]}; rerun the command once" \
+		'it is back, or remove it from the inventory' >&2
+	[[ ${#SKIPPED[@]} -eq 0 ]] || echo "incomplete: skipped slot ${!SKIPPED[*]}; the other nodes are done. Rerun the command once a skipped host" \
 		'is back, or run make replace-node' >&2
-	exit 1
+	((${#SKIPPED[@]} + ${#SKIPPED_GATEWAYS[@]} == 0)) || exit 1
 }
 
 # Prints each node's role and binary version.
@@ -146,6 +156,7 @@ show_cluster() {
 	local slot role version
 	for ((slot = 0; slot < NODES; slot++)); do
 		role='not responding'
+		[[ -z ${USAGE_ERRORS[slot]-} ]] || role='cannot be queried'
 		if [[ -n ${VERDICTS[slot]-} ]]; then
 			role='follower'
 			[[ $slot != "$LEADER" ]] || role='leader'
@@ -154,4 +165,5 @@ show_cluster() {
 		version=$(as_root "$slot" "$SSH_TIMEOUT_S" readlink /opt/ticketing/current 2> /dev/null) || version='unknown'
 		echo "$(name_of "$slot"): $role, binary ${version##*/}"
 	done
+	show_gateways
 }

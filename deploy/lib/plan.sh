@@ -44,7 +44,7 @@ has_binary() { has_file "$1" "$3" "$VERSIONS/$2/ticketing" 755 root; }
 # Prints the host's files that are removed once they are no longer wanted, after a rotation or a revocation.
 revocable_files() {
 	printf '%s\n' "${!FACT[@]}" | sed -n "s/^$1\.file //p" \
-		| sed -nE '\#^/etc/ticketing/(.*\.token|credentials\.toml)$#p' | sort
+		| sed -nE '\#^/etc/ticketing(-gateway)?/(.*\.token|credentials\.toml|gateway\.key)$#p' | sort
 }
 
 # Exists on a host until its node has reloaded new tokens and certificates, so that an interrupted run can resume.
@@ -60,13 +60,14 @@ settings_sum() { local sum; sum=$(sed '/^previous_/d; /^credentials_file/d' | sh
 plan() {
 	local slot=$1 placed=$2 version=$3 binary=$4 file path mode owner reload=0 reread=0 wanted=' '
 	[[ -z $(fact "$slot" "file $RELOAD_MARKER") ]] || reread=1
-	[[ $(fact "$slot" user) == yes ]] || echo 'user'
+	[[ $(fact "$slot" user) == yes ]] || echo 'user ticketing'
 	# Existing nodes change binaries only through `make upgrade`. On a host without this node's data, any installed
 	# binary is left over from another node.
 	if [[ -z $(current_version "$slot") || ($(fact "$slot" data) == none && $(current_version "$slot") != "$version") ]]; then
 		has_binary "$slot" "$version" "$binary" || echo "binary $version"
 		echo "use $version"
 	fi
+	[[ $(fact "$slot" command) == /opt/ticketing/current/ticketing ]] || echo 'link'
 	while read -r file path mode owner; do
 		wanted+="$path "
 		has_file "$slot" "$file" "$path" "$mode" "$owner" && continue
@@ -87,12 +88,36 @@ plan() {
 	elif [[ $reread -eq 1 ]]; then echo 'reread'; fi
 }
 
+# plan_gateway INDEX VERSION: like `plan`, for the output of `gateway_files`. A last step `restart` or `reread` leaves
+# the file STEP-due on the host until it is done, so that an interrupted run can resume.
+plan_gateway() {
+	local at=$1 file path mode owner restart reread wanted=' '
+	restart=$(fact "$at" "file $GATEWAY_ETC/restart-due") reread=$(fact "$at" "file $GATEWAY_ETC/reread-due")
+	[[ $(fact "$at" active) == active ]] || restart=1
+	[[ $(fact "$at" user) == yes ]] || echo 'user ticketing-gateway'
+	# Without a config, any binary is left over from another gateway.
+	if [[ -z $(current_version "$at") || -z $(fact "$at" identity) ]]; then
+		[[ -n $(fact "$at" "file $VERSIONS/$2/ticketing") ]] || echo "binary $2"
+		echo "use $2 gateway"
+	fi
+	while read -r file path mode owner; do
+		wanted+="$path "
+		has_file "$at" "$file" "$path" "$mode" "$owner" && continue
+		echo "file $file $path $mode $owner"
+		if [[ $path =~ /(bearer.*|gateway\..*|page\.html)$ ]]; then reread=1; else restart=1; fi
+	done
+	while read -r path; do [[ $wanted == *" $path "* ]] || echo "remove $path"; done < <(revocable_files "$at")
+	[[ $(fact "$at" enabled) == enabled ]] || echo 'enable'
+	if [[ -n $restart ]]; then echo 'restart'; elif [[ -n $reread ]]; then echo 'reread'; fi
+}
+
 # Describes a step in the imperative, so that a dry run can prefix it with "would".
 describe() {
 	case $1 in
-		user) echo 'create the user ticketing' ;;
+		user) echo "create the user $2" ;;
 		binary) echo "copy the binary $2" ;;
 		use) echo "use the binary $2" ;;
+		link) echo 'put the ticketing command on the PATH' ;;
 		file) echo "write $3" ;;
 		remove) echo "remove $2" ;;
 		reload) echo 'reload the systemd unit' ;;
@@ -100,6 +125,7 @@ describe() {
 		remove_local_data) echo 'remove the local copy of the data directory' ;;
 		enable) echo 'enable the service' ;;
 		start) echo 'start the node' ;;
+		restart) echo 'start or restart the gateway' ;;
 		reread) echo 'reload tokens and certificates' ;;
 	esac
 }

@@ -34,7 +34,7 @@ record_clock_skew() {
 # preflight SLOT CLUSTER_ID PLACED: prints one line per problem. PLACED is 1 if the node's data directory has
 # already been moved to the host.
 preflight() {
-	local slot=$1 kind index=0 address
+	local slot=$1
 	[[ $(fact "$slot" systemd) == yes ]] || echo 'systemd is not running; it is needed to manage the node'
 	case $(fact "$slot" io_uring_disabled) in
 		1 | 2) echo 'io_uring is disabled; run sysctl -w kernel.io_uring_disabled=0 and persist it in /etc/sysctl.d' ;;
@@ -53,14 +53,31 @@ preflight() {
 	local skew
 	skew=$(fact "$slot" clock_skew_ms)
 	((${skew#-} <= CLOCK_SKEW_MAX_MS)) || echo "the clock differs from this machine's by $skew ms; synchronize both with NTP"
-	for kind in client peer admin; do
-		address=("${CLIENT[slot]}" "${PEER[slot]}" "${ADMIN[slot]}")
-		[[ $(fact "$slot" "address_$kind") != no ]] || echo "${address[index]} is not an address of this host; set $kind="
-		[[ $(fact "$slot" "port_$kind") != taken ]] \
-			|| echo "the $kind address ${address[index]} is in use by another process; stop it, or set $kind="
-		index=$((index + 1))
-	done
+	preflight_listeners "$slot"
 	preflight_data "$slot" "$2" "$3"
+}
+
+# preflight_gateway INDEX FINGERPRINT: like `preflight`.
+preflight_gateway() {
+	[[ $(fact "$1" systemd) == yes ]] || echo 'systemd is not running; it is needed to manage the gateway'
+	[[ -n $(fact "$1" curl) ]] || echo 'curl is missing; install it, because it checks that the gateway is ready'
+	(($(fact "$1" binary_free_mib) >= BINARY_MIN_MIB)) \
+		|| echo "/opt has only $(fact "$1" binary_free_mib) MiB free; binaries need $BINARY_MIN_MIB; free some"
+	[[ $(fact "$1" package) =~ ^(not-installed)?$ ]] || echo 'the Debian package manages this host; run apt-get purge ticketing'
+	[[ $(fact "$1" identity) =~ ^($2)?$ ]] || echo 'the host has a gateway of another cluster;' \
+		'run systemctl disable --now ticketing-gateway and move /etc/ticketing-gateway aside'
+	preflight_listeners "$1"
+}
+
+preflight_listeners() {
+	local kind address
+	while IFS='=' read -r kind address; do
+		# A node's addresses are also dialed, so only a gateway may use the wildcard.
+		[[ $(fact "$1" "address_$kind") != no ]] || { is_gateway "$1" && [[ $address == 0.0.0.0:* ]]; } \
+			|| echo "$address is not an address of this host; set $kind="
+		[[ $(fact "$1" "port_$kind") != taken ]] \
+			|| echo "the $kind address $address is in use by another process; stop it, or set $kind="
+	done < <(listeners_of "$1" | tr ' ' '\n')
 }
 
 # is_lost SLOT PLACED: true if the node can never run again.
@@ -74,6 +91,8 @@ preflight_data() {
 		echo 'the Debian package manages the node on this host; run apt-get purge ticketing'
 		return
 	fi
+	[[ -z $(fact "$slot" other_command) ]] \
+		|| echo "$(fact "$slot" other_command) would hide the deployed binary; remove it, and any other file of the archive"
 	if [[ -n $reported && $reported != "$cluster_id" ]]; then
 		echo "the host has a node of another cluster ($reported); restore that cluster's state directory, or" \
 			'run systemctl disable --now ticketing and move /etc/ticketing aside'

@@ -8,13 +8,14 @@ now_ms() { date +%s%3N; }
 # probe SLOT DIR: records the host's facts, or prints the error and returns 1. DIR is empty if the node has not
 # been created yet.
 probe() {
-	local slot=$1 name=- before after
+	local slot=$1 name=- before after listeners
 	[[ -z $2 ]] || ! has_cluster || name=$(data_name "$slot" "$2")
+	read -ra listeners <<< "$(listeners_of "$slot")"
 	# Connect first, so that the ssh handshake does not blur the clock measurement.
 	as_root "$slot" "$SSH_TIMEOUT_S" true 2> "$WORK/stderr" || {
 		echo "cannot run commands as root over ssh: $(tail -n 1 "$WORK/stderr")"; return 1; }
 	before=$(now_ms)
-	run_remote "$slot" "$SSH_TIMEOUT_S" probe "${DATA[slot]}" "$name" "${CLIENT[slot]}" "${PEER[slot]}" "${ADMIN[slot]}" \
+	run_remote "$slot" "$SSH_TIMEOUT_S" probe "$(service_of "$slot")" "${DATA[slot]-/}" "$name" "${listeners[@]}" \
 		> "$WORK/facts" 2> "$WORK/stderr" || { echo "probe failed: $(tail -n 1 "$WORK/stderr")"; return 1; }
 	after=$(now_ms)
 	record_facts "$slot" < "$WORK/facts"
@@ -72,6 +73,7 @@ check_hosts() {
 			check_facts "$slot" "$dir" || refused=1
 		fi
 	done
+	check_gateway_hosts || refused=1
 	[[ $refused -eq 0 ]] || { echo 'refused: nothing was changed on any host' >&2; return 1; }
 	require_majority_of_hosts
 }

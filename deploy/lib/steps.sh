@@ -54,21 +54,21 @@ step() {
 	local slot=$1 dir=$2 binary=$3
 	shift 3
 	case $1 in
-		user) run_remote "$slot" "$SSH_TIMEOUT_S" host user ;;
+		user | link) run_remote "$slot" "$SSH_TIMEOUT_S" host "$@" ;;
 		binary) copy_binary "$slot" "$2" "$binary" ;;
 		use)
-			run_remote "$slot" "$SSH_TIMEOUT_S" host use "$2"
+			run_remote "$slot" "$SSH_TIMEOUT_S" host "$@"
 			FACT[$slot.current]=versions/$2
 			;;
 		file)
-			as_root "$slot" "$SSH_TIMEOUT_S" mkdir -p "$(dirname "$3")"
+			as_root "$slot" "$SSH_TIMEOUT_S" mkdir -p -m 755 "$(dirname "$3")"
 			put "$slot" "$2" "$3" "$4" "$5"
 			;;
 		remove) as_root "$slot" "$SSH_TIMEOUT_S" rm -f "$2" ;;
 		reload) as_root "$slot" "$SSH_TIMEOUT_S" systemctl daemon-reload ;;
 		data) upload_data "$slot" "$dir" ;;
 		remove_local_data) remove_local_data "$dir" ;;
-		enable) as_root "$slot" "$SSH_TIMEOUT_S" systemctl enable --quiet ticketing.service ;;
+		enable) as_root "$slot" "$SSH_TIMEOUT_S" systemctl enable --quiet "$(service_of "$slot").service" ;;
 		start)
 			! start_blockers "$slot" /opt/ticketing/current/ticketing | grep . >&2 || return 1
 			# The node reads its tokens and certificates at startup, so clear any request to reload them.
@@ -91,7 +91,7 @@ start_blockers() {
 
 # copy_binary SLOT VERSION BINARY
 copy_binary() {
-	as_root "$1" "$SSH_TIMEOUT_S" mkdir -p "$VERSIONS/$2"
+	as_root "$1" "$SSH_TIMEOUT_S" install -d /opt/ticketing "$VERSIONS" "$VERSIONS/$2"
 	put "$1" "$3" "$VERSIONS/$2/ticketing" 755 root
 	as_root "$1" "$SSH_TIMEOUT_S" "$VERSIONS/$2/ticketing" --version > /dev/null && return
 	as_root "$1" "$SSH_TIMEOUT_S" rm -r "$VERSIONS/$2"

@@ -4,12 +4,17 @@ set -euo pipefail
 
 case $1 in
 	user)
-		useradd --system --user-group --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin ticketing
+		useradd --system --user-group --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin "$2"
 		;;
 	use)
 		# Rename atomically, so that the link always points to a binary.
-		ln -sfn "versions/$2" /opt/ticketing/current.new
-		mv -T /opt/ticketing/current.new /opt/ticketing/current
+		ln -sfn "versions/$2" "/opt/ticketing/${3-current}.new"
+		mv -T "/opt/ticketing/${3-current}"{.new,}
+		;;
+	link)
+		# On RHEL, sudo does not search /usr/local/bin.
+		if [[ -w /usr/bin ]]; then dir=/usr/bin; else dir=/usr/local/bin; fi
+		ln -sfn /opt/ticketing/current/ticketing "$dir/ticketing"
 		;;
 	set_previous)
 		# Records the target of `make rollback`. An empty version clears it.
@@ -22,7 +27,8 @@ case $1 in
 		;;
 	prune)
 		for version in /opt/ticketing/versions/*; do
-			[[ $version -ef /opt/ticketing/current || $version -ef /opt/ticketing/previous ]] || rm -r "$version"
+			for link in /opt/ticketing/{current,previous,gateway}; do [[ ! $version -ef $link ]] || continue 2; done
+			rm -r "$version"
 		done
 		;;
 	stage_data)

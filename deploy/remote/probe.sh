@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Prints facts about this host as NAME=VALUE lines, without changing it.
-# Usage: probe.sh DATA NODE_DIR CLIENT PEER ADMIN (NODE_DIR is relative to DATA; the rest are listen addresses)
+# Usage: probe.sh SERVICE DATA NODE_DIR KIND=ADDRESS... (NODE_DIR is relative to DATA; the rest are listen addresses)
 set -euo pipefail
-data=$1 node_dir=$2 addresses=("$3" "$4" "$5")
+service=$1 data=$2 node_dir=$3 listeners=("${@:4}")
 # The limit requested in ticketing.service.
 OPEN_FILES=262144
 # ExecMainCode after a normal exit. Otherwise ExecMainStatus is a signal number, not an exit code.
@@ -23,7 +23,7 @@ in_hex() {
 port() {
 	local address=$1 number local_address state inode rest found=free wanted=''
 	number=$(printf '%04X' "${address##*:}")
-	[[ $address == \[* ]] || wanted=$(in_hex "$address")
+	[[ $address == \[* || $address == 0.0.0.0:* ]] || wanted=$(in_hex "$address")
 	while read -r _ local_address _ state _ _ _ _ _ inode rest; do
 		[[ $state == 0A && $local_address == *:"$number" ]] || continue
 		[[ -z $wanted || $local_address == *"$wanted" || $local_address =~ ^0+: ]] || continue
@@ -63,27 +63,38 @@ echo "file_system=$(stat -f -c %T "$(existing_ancestor "$data")")"
 echo "free_mib=$(df --output=avail -B1M "$(existing_ancestor "$data")" | tail -n 1 | tr -d ' ')"
 echo "binary_free_mib=$(df --output=avail -B1M "$(existing_ancestor /opt/ticketing)" | tail -n 1 | tr -d ' ')"
 
-unit() { systemctl show --property "$1" --value ticketing.service 2> /dev/null || true; }
+unit() { systemctl show --property "$1" --value "$service.service" 2> /dev/null || true; }
 pid=$(unit MainPID)
 sockets=''
 [[ ${pid:-0} -eq 0 ]] || sockets=$(for file in /proc/"$pid"/fd/*; do readlink "$file" || true; done | tr '\n' ' ')
-for index in 0 1 2; do
-	kind=(client peer admin)
-	address=$(resolve "${addresses[index]}") || { echo "address_${kind[index]}=no"; continue; }
-	echo "port_${kind[index]}=$(port "$address")"
-	echo "address_${kind[index]}=$(has_address "$address")"
+for listener in "${listeners[@]}"; do
+	kind=${listener%%=*}
+	address=$(resolve "${listener#*=}") || { echo "address_$kind=no"; continue; }
+	echo "port_$kind=$(port "$address")"
+	echo "address_$kind=$(has_address "$address")"
 done
-echo "active=$(systemctl is-active ticketing.service 2> /dev/null || true)"
-echo "enabled=$(systemctl is-enabled ticketing.service 2> /dev/null || true)"
+echo "active=$(systemctl is-active "$service.service" 2> /dev/null || true)"
+echo "enabled=$(systemctl is-enabled "$service.service" 2> /dev/null || true)"
 running=''
 [[ ${pid:-0} -eq 0 ]] || running=$(readlink "/proc/$pid/exe" || true)
 echo "running=$running"
-echo "current=$(readlink /opt/ticketing/current || true)"
+link=current
+[[ $service == ticketing ]] || link=gateway
+echo "current=$(readlink "/opt/ticketing/$link" || true)"
+# Where /usr is read-only, /usr/local is usually writable.
+command=/usr/bin/ticketing
+[[ -w /usr/bin ]] || command=/usr/local/bin/ticketing
+echo "command=$(readlink "$command" || true)"
+other=''
+for file in /usr/{,local/}bin/ticketing; do [[ ! -e $file || $(readlink "$file") == /opt/ticketing/* ]] || other=$file; done
+echo "other_command=$other"
+echo "curl=$(command -v curl || true)"
+echo "identity=$(sed -n 's/^identity = "\(.*\)"/\1/p' "/etc/$service/client.toml" 2> /dev/null || true)"
 echo "previous=$(readlink /opt/ticketing/previous || true)"
 
 echo "package=$(dpkg-query --show --showformat '${db:Status-Status}' ticketing 2> /dev/null || true)"
-if id ticketing > /dev/null 2>&1; then echo user=yes; else echo user=no; fi
-for file in /etc/ticketing/* /etc/systemd/system/ticketing.service /opt/ticketing/versions/*/ticketing; do
+if id "$service" > /dev/null 2>&1; then echo user=yes; else echo user=no; fi
+for file in "/etc/$service"/* "/etc/systemd/system/$service.service" /opt/ticketing/versions/*/ticketing; do
 	[[ -f $file ]] || continue
 	sum=$(sha256sum "$file")
 	echo "file $file=${sum%% *} $(stat -c '%a %U' "$file")"

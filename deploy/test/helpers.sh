@@ -44,7 +44,8 @@ wipe_hosts() {
 	local host
 	for host in 0 1 2 3 4; do
 		on_host "$TEST_DIR" "$host" 'systemctl disable --now --quiet ticketing.service 2> /dev/null
-			rm -rf /etc/systemd/system/ticketing.service /etc/ticketing /opt/ticketing /var/lib/ticketing/*
+			systemctl disable --now --quiet ticketing-gateway.service 2> /dev/null
+			rm -rf /etc/systemd/system/ticketing*.service /etc/ticketing{,-gateway} /usr/bin/ticketing /opt/ticketing /var/lib/ticketing/*
 			systemctl daemon-reload; userdel ticketing 2> /dev/null; true'
 	done
 }
@@ -53,9 +54,9 @@ wipe_hosts() {
 state_of_hosts() {
 	local host
 	for host in 0 1 2; do
-		on_host "$TEST_DIR" "$host" 'find /opt/ticketing /etc/ticketing /etc/systemd/system /var/lib/ticketing -maxdepth 2 \
-			! -path "/var/lib/ticketing/*/*" -printf "%p %m %u %s %C@ %l\n" 2> /dev/null | sort; id ticketing 2> /dev/null
-			systemctl show --property MainPID ticketing.service'
+		on_host "$TEST_DIR" "$host" 'find /opt/ticketing /etc/ticketing* /etc/systemd/system /var/lib/ticketing -maxdepth 2 \
+			-path "/var/lib/ticketing/*" -prune -printf "%p %m %u %i\n" -o -printf "%p %m %u %s %C@ %l\n" 2> /dev/null | sort; id ticketing 2> /dev/null
+			systemctl show --property MainPID ticketing{,-gateway}.service'
 	done
 }
 

@@ -60,16 +60,6 @@ lock_as shop shop/seat
 lock_as billing billing/invoice
 ! lock_as shop billing/invoice || fail "a credential locked another's key"
 
-begin_case "the gateway's unit serves a credential's keys, and stops cleanly"
-scp -qpr -F "$TEST_DIR/ssh.conf" -O "$INVENTORY.cluster/client-shop" root@10.99.0.10:/etc/ticketing-gateway
-sed 's|/usr/bin|/opt/ticketing/current|' "$DEPLOY/ticketing-gateway.service" |
-	ssh -F "$TEST_DIR/ssh.conf" root@10.99.0.10 'cat > /run/systemd/system/ticketing-gateway.service'
-on_host "$TEST_DIR" 0 'useradd --system ticketing-gateway && chown -R ticketing-gateway: /etc/ticketing-gateway &&
-	systemctl start ticketing-gateway && for key in shop/http billing/http; do
-		curl -sS --retry 4 --retry-connrefused 127.0.0.1:8225/v1/acquire --json "{\"key\": \"$key\", \"lease_s\": 1}"
-	done && systemctl stop ticketing-gateway && ! systemctl is-failed --quiet ticketing-gateway' > "$TEST_DIR/output"
-jq -ne 'input.token and input.code == "forbidden"' "$TEST_DIR/output" || fail "$(cat "$TEST_DIR/output")"
-
 begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
 expect_scrapes
 expect_exit 1 "$BINARY" status --admin 10.99.0.10:7225
@@ -79,7 +69,7 @@ expect_output 'the token is read-only'
 
 begin_case 'admin commands work on every host'
 for host in 0 1 2; do
-	on_host "$TEST_DIR" "$host" "/opt/ticketing/current/ticketing transfer-leader --to $host --config /etc/ticketing/ticketing.toml"
+	on_host "$TEST_DIR" "$host" "sudo ticketing transfer-leader --to $host"
 done
 
 begin_case 'a rolling restart under load'
@@ -119,7 +109,7 @@ expect_exit 0 operate replace-node SLOT=2 HOST='host-2.test user=deployer port=2
 expect_exit 0 operate cluster-status
 
 begin_case 'a replacement node knows the credentials, and one of them is revoked'
-on_host "$TEST_DIR" 3 '/opt/ticketing/current/ticketing transfer-leader --to 1 --config /etc/ticketing/ticketing.toml'
+on_host "$TEST_DIR" 3 'sudo ticketing transfer-leader --to 1'
 lock_as billing billing/invoice
 cp -a "$INVENTORY.cluster/client-billing" "$TEST_DIR/billing"
 "$BINARY" credential remove billing --dir "$INVENTORY.cluster"

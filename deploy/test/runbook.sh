@@ -11,7 +11,7 @@ printf 'cores = "any"\nshards = 1\n' > "$TEST_DIR/settings.toml"
 deploy() { expect_exit "$1" "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"; }
 replace() { expect_exit "$1" "$DEPLOY/replace.sh" "$INVENTORY" "$2" "10.99.0.1$2" "admin=10.99.0.1$2:7225"; }
 lose_disk() { on_host "$TEST_DIR" "$1" 'systemctl kill --signal KILL ticketing; systemctl stop ticketing; rm -r /var/lib/ticketing/*; systemctl start ticketing'; }
-lead() { on_host "$TEST_DIR" "$1" "for try in 1 2 3; do /opt/ticketing/current/ticketing transfer-leader --to $1 && exit; done; exit 1"; }
+lead() { on_host "$TEST_DIR" "$1" "for try in 1 2 3; do sudo ticketing transfer-leader --to $1 && exit; done; exit 1"; }
 # token_with DIR: takes a lock with a client directory, and prints its fencing token.
 token_with() { "$BINARY" lock shop/seat --wait 10 --config "$1/client.toml" -- printenv TICKETING_TOKEN; }
 
@@ -39,7 +39,7 @@ expect_data_missing 0 'mount its disk'
 on_host "$TEST_DIR" 0 'chmod 0 /var/lib/ticketing'
 expect_data_missing 0 'Permission denied'
 on_host "$TEST_DIR" 0 'mount --bind /srv/disk /var/lib/ticketing
-	until /opt/ticketing/current/ticketing status; do sleep 1; done'
+	until sudo ticketing status; do sleep 1; done'
 
 begin_case 'five nodes with two lost disks still take a revocation'
 for name in shop leaked; do "$BINARY" credential add "$name" --prefix shop/ --dir "$STATE"; done

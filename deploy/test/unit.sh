@@ -40,6 +40,18 @@ refused_inventory $'node 10.0.0.1 data=/home/t\nnode 10.0.0.2\nnode 10.0.0.3' 'n
 refused_inventory $'node 10.0.0.1 data=/srv/../etc\nnode 10.0.0.2\nnode 10.0.0.3' 'an absolute path'
 refused_inventory $'node 10.0.0.1 data=/srv/$(reboot)\nnode 10.0.0.2\nnode 10.0.0.3' 'an absolute path'
 refused_inventory $'node -oProxyCommand=reboot\nnode 10.0.0.2\nnode 10.0.0.3' 'missing or invalid host'
+GATEWAY=$'\ngateway 10.0.0.1 credential=shop'
+inventory "$GATEWAY prefix=a/ prefix=b/ rooms=off"$'\n'"$THREE" || fail "$(cat "$WORK/output")"
+[[ "${HOST[1]} $(listeners_of "${GATEWAYS[0]}") ${PREFIXES[FIRST_GATEWAY]}" == '10.0.0.2 listen=127.0.0.1:8225 a/ b/' ]] \
+	|| fail 'wrong gateway options'
+refused_inventory "$THREE"$'\ngateway web' 'needs a credential'
+refused_inventory "$THREE$GATEWAY$GATEWAY" 'one gateway per host'
+refused_inventory "$THREE$GATEWAY prefix=" 'empty setting: prefix='
+refused_inventory "$THREE$GATEWAY rooms=8226" 'is not HOST:PORT'
+refused_inventory "$THREE$GATEWAY rooms=0.0.0.0:8225" 'need different ports'
+refused_inventory "$THREE$GATEWAY listen=0.0.0.0:7225" 'both use port 7225'
+refused_inventory "$THREE$GATEWAY drain-delay=1|e" 'invalid value'
+refused_inventory "$THREE$GATEWAY template=missing" 'cannot read the file'
 
 inventory "$THREE"
 GOOD='clock_ms=1000000
@@ -55,6 +67,7 @@ port_admin=ours
 address_client=yes
 address_peer=yes
 address_admin=yes
+command=/opt/ticketing/current/ticketing
 cluster=
 data=none'
 
@@ -99,6 +112,7 @@ refused port_client=taken 'client address 10.0.0.1:5225 is in use'
 refused port_admin=taken 'admin address 127.0.0.1:7225 is in use'
 refused address_peer=no '10.0.0.1:6225 is not an address of this host'
 refused cluster=ffffffffffffffffffffffffffffffff 'a node of another cluster'
+refused other_command=/usr/local/bin/ticketing 'would hide the deployed binary'
 refused active=active 'still runs an earlier node'
 refused data=none 'the data directory is missing' 1
 refused data=retired 'is retired' 1
@@ -117,7 +131,7 @@ for state in retired damaged memory_lost no_identity none; do lost "$state" 1 ||
 expect_data_state() {
 	local output
 	CASE_COUNT=$((CASE_COUNT + 1))
-	output=$(PATH=$WORK/host:$PATH UNIT=$2 JOURNAL=${3-} bash "$DEPLOY_DIR/remote/probe.sh" "$WORK/data" node-1 127.0.0.1:1 127.0.0.1:2 127.0.0.1:3)
+	output=$(PATH=$WORK/host:$PATH UNIT=$2 JOURNAL=${3-} bash "$DEPLOY_DIR/remote/probe.sh" ticketing "$WORK/data" node-1 client=127.0.0.1:1)
 	[[ ${output##*$'\n'} == "data=$1" ]] || fail "$2: ${output##*$'\n'} instead of data=$1"
 }
 mkdir -p "$WORK/host" "$WORK/data/node-1"
@@ -153,6 +167,7 @@ expect_plan() {
 # A new node must not use a binary left on the host by another node.
 expect_plan $'data=none\nactive=inactive\ncurrent=versions/0' 'binary 1, use 1, data, start' < /dev/null
 expect_plan 'current=versions/0' '' < /dev/null
+expect_plan 'command=' link < /dev/null
 
 # An obsolete token is removed; unrelated files are kept.
 expect_plan $'file /etc/ticketing/client-previous.token=1 600 ticketing\nfile /etc/ticketing/mine.pem=1 600 ticketing' \
@@ -317,6 +332,7 @@ with() (
 	as_root() {
 		[[ $* != *--help ]] || return "${HELP_CODE-0}"
 		echo "${replies[$1]}"
+		echo 'no token' >&2
 		return "${STATUS_CODE-0}"
 	}
 	poll_cluster
@@ -367,7 +383,9 @@ expect '' 1=d '0=$a disconnected 1' -- unavailable_slots
 # A broken connection may have truncated the verdicts.
 STATUS_CODE=255 expect 'slot 0 (10.0.0.1) is not responding*' -- health_problems
 # An invalid config and an unknown flag have the same exit code.
-STATUS_CODE=2 expect 012 -- unavailable_slots
+STATUS_CODE=2 expect 'slot 0 (10.0.0.1) cannot be queried: no token*' -- health_problems
+record_facts 1 <<< active=active
+STATUS_CODE=2 expect 02 -- unavailable_slots
 STATUS_CODE=2 HELP_CODE=2 expect 'refused: * has no status --verdicts; * (failed)' -- unavailable_slots
 expect 'refused: slot 0 (10.0.0.1) runs the node of slot 2; * (failed)' 0=s/0/2/ -- health_problems
 

@@ -7,7 +7,7 @@ archive=$(echo "$DIST"/ticketing-*-linux.tar.gz)
 
 # Prints the version that the nodes report.
 reported_versions() {
-	on_host "$TEST_DIR" 0 '/opt/ticketing/current/ticketing status --json' | jq -r '.members[].version // empty' | sort -u
+	on_host "$TEST_DIR" 0 'sudo ticketing status --json' | jq -r '.members[].version // empty' | sort -u
 }
 
 begin_case 'the older build is deployed'
