@@ -72,8 +72,12 @@ pub const RING_DEPTH_LARGE: usize = 4_096;
 /// suffices for the maximum shard count, and is the one that `make deploy` sets.
 pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 
-/// Locked memory per executor: three rings of 16 KiB, and `IO_BUFFER_BYTES` once per ring.
-pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 256 << 10;
+/// Locked memory per executor: three rings of 16 KiB, and `IO_BUFFER_BYTES` once per ring. The kernel
+/// charges whole pages, of up to 64 KiB on aarch64, for each ring's two mappings and for the buffer.
+#[must_use]
+pub const fn memlock_per_executor_bytes(page_bytes: u64) -> u64 {
+    (220 << 10) + 3 * 3 * page_bytes
+}
 
 /// glommio refuses to start with a lower memlock limit, even as root.
 pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
@@ -83,7 +87,7 @@ pub const MEMLOCK_USUAL_BYTES: u64 = 8 << 20;
 
 // `make test` needs two default three-node clusters to fit within the default memlock limit.
 const _: () = assert!(
-    2 * 3 * (SHARDS_DEFAULT_MAX_LOW_MEMLOCK as u64 + 1) * MEMLOCK_PER_EXECUTOR_BYTES
+    2 * 3 * (SHARDS_DEFAULT_MAX_LOW_MEMLOCK as u64 + 1) * memlock_per_executor_bytes(4 << 10)
         <= MEMLOCK_USUAL_BYTES
 );
 

@@ -6,8 +6,8 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::limits::{
-    CONNECTIONS_MIN, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES, THREADS_PER_EXECUTOR,
-    THREADS_RESERVE, open_files_reserved,
+    CONNECTIONS_MIN, MEMLOCK_MIN_BYTES, THREADS_PER_EXECUTOR, THREADS_RESERVE,
+    memlock_per_executor_bytes, open_files_reserved,
 };
 use crate::runtime;
 
@@ -19,6 +19,7 @@ const MEMLOCK_REMEDY: &str = "raise LimitMEMLOCK (ulimit -l), which all processe
 struct Machine {
     is_memlock_exempt: bool,
     memlock_bytes: Option<u64>,
+    page_bytes: u64,
     open_files_hard: Option<u64>,
 }
 
@@ -115,6 +116,7 @@ impl Machine {
         Self {
             is_memlock_exempt: runtime::is_memlock_exempt(),
             memlock_bytes: getrlimit(Resource::Memlock).maximum,
+            page_bytes: procfs::page_size(),
             open_files_hard: getrlimit(Resource::Nofile).maximum,
         }
     }
@@ -126,7 +128,8 @@ fn check(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
     } else {
         executors
     };
-    let needed_bytes = MEMLOCK_MIN_BYTES.max(MEMLOCK_PER_EXECUTOR_BYTES * charged as u64);
+    let executor_bytes = memlock_per_executor_bytes(machine.page_bytes);
+    let needed_bytes = MEMLOCK_MIN_BYTES.max(executor_bytes * charged as u64);
     if let Some(memlock_bytes) = machine.memlock_bytes
         && memlock_bytes < needed_bytes
     {
@@ -156,6 +159,7 @@ mod tests {
         Machine {
             is_memlock_exempt: false,
             memlock_bytes: Some(8 * 1024 * 1024),
+            page_bytes: 4 << 10,
             open_files_hard: Some(1_048_576),
         }
     }
@@ -186,7 +190,7 @@ mod tests {
     #[test]
     fn locked_memory_is_counted_per_executor_and_root_is_exempt() {
         let mut machine = good();
-        machine.memlock_bytes = Some(2 * MEMLOCK_PER_EXECUTOR_BYTES);
+        machine.memlock_bytes = Some(512 << 10);
         assert!(check(&machine, 2, None).is_ok());
         let refused = check(&machine, 3, None)
             .expect_err("the memlock limit should be too low for 3 executors");
@@ -196,6 +200,14 @@ mod tests {
         machine.is_memlock_exempt = false;
         machine.memlock_bytes = None;
         assert!(check(&machine, 3, None).is_ok(), "unlimited");
+    }
+
+    #[test]
+    fn large_pages_need_more_locked_memory() {
+        let mut machine = good();
+        machine.page_bytes = 64 << 10;
+        assert!(check(&machine, 10, None).is_ok());
+        assert!(check(&machine, 11, None).is_err());
     }
 
     #[test]
