@@ -52,7 +52,7 @@ build: ## Build optimized ticketing and loadgen binaries
 	scripts/cargo-release.sh build --workspace --bin ticketing --bin loadgen
 	@ln -sf loadgen '$(RELEASE)'/ticketing-loadgen
 
-dist: ## Build the archive, Debian package, image and libraries in target/dist; ONLY='archive go' BINARY=PATH TAG=
+dist: ## Build the archive, Debian package, image and libraries in target/dist; ONLY='archive go' ARCH= BINARY=PATH TAG=
 	@scripts/dist.sh
 
 build-debug:

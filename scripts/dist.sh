@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds the release files in $DIST; see docs/guide/installing.md. ONLY='part part' selects some of them.
+# ARCH='x86_64 aarch64' selects the architectures of the archive and the package.
 . scripts/common.sh
 . scripts/dist-checks.sh
 
@@ -14,7 +15,8 @@ read -ra parts <<<"${ONLY:-archive deb image go java php python rust typescript}
 source=$PWD
 dist=$(realpath -m "${DIST:-$target/dist}")
 repository=$(sed -n 's/^repository = "\(.*\)"/\1/p' Cargo.toml)
-name=ticketing-$version-$(uname -m)
+native=$(uname -m)
+read -ra architectures <<<"${ARCH:-$native}"
 engine=$(command -v podman || echo docker)
 umask 022
 
@@ -35,6 +37,29 @@ needs_of() {
 	esac
 }
 
+# use_architecture ARCH: sets the names and the tools for the server's files.
+use_architecture() {
+	arch=$1 name=ticketing-$version-$1 triple=$1-unknown-linux-gnu
+	case $arch in
+	x86_64) debian_arch=amd64 ;;
+	aarch64) debian_arch=arm64 ;;
+	*) fail "unknown architecture $arch; set ARCH to x86_64, aarch64 or both" ;;
+	esac
+	cross='' emulator=()
+	[[ $arch != "$native" ]] || return 0
+	cross=$arch-linux-gnu-
+	# The binary prints its own man pages. The variable keeps its loader from mixing in a multiarch glibc.
+	emulator=("$(command -v "qemu-$arch" || echo "qemu-$arch-static")" -L "/usr/${cross%-}" -E "LD_LIBRARY_PATH=/usr/${cross%-}/lib")
+}
+
+check_cross_tools() {
+	require "${cross}gcc" "gcc-${arch/_/-}-linux-gnu"
+	[[ -f /usr/${cross%-}/lib/libc.so ]] || fail "the C library for $arch is missing; install libc6-dev-$debian_arch-cross"
+	require "${emulator[0]}" qemu-user-static
+	[[ -n ${BINARY:-} || -d $(rustc --print target-libdir --target "$triple") ]] ||
+		fail "Rust's standard library for $arch is missing; run rustup target add $triple"
+}
+
 check_tag() {
 	[[ $TAG == "v$version" ]] || fail "the tag $TAG does not match the version in Cargo.toml; tag v$version, or change the version"
 	grep -qE "^## $version( |$)" CHANGELOG.md || fail "CHANGELOG.md has no section for $version"
@@ -44,18 +69,23 @@ check_tag() {
 	[[ -z ${BINARY:-}${LOADGEN:-} ]] || fail 'a tagged release is built from its source; omit BINARY and LOADGEN'
 }
 
+# glibc_version FILE...: the oldest glibc on which they all run.
+glibc_version() { "${cross}objdump" -p "$@" | grep -o 'GLIBC_[0-9.]\+' | cut -d _ -f 2 | sort -V | tail -n 1; }
+
 # stage_binary FILE NAME: installs it without its symbols, which go to $work/NAME.debug.
 stage_binary() {
 	local glibc
-	glibc=$(objdump -p "$1" | grep -o 'GLIBC_[0-9.]\+' | cut -d _ -f 2 | sort -V | tail -n 1)
+	[[ $("${cross}objdump" -f "$1") == *"file format elf64-"*"${arch/_/-}"* ]] ||
+		fail "$1 is not a binary for $arch; set ARCH to its architecture"
+	glibc=$(glibc_version "$1")
 	echo "$2 needs glibc $glibc"
 	[[ -z ${TAG:-} ]] || sort -CV <<<"$glibc"$'\n'"$GLIBC_MAX" || fail "a release must run on glibc $GLIBC_MAX; build it on Debian 12"
 	if builder_paths "$1" "$source" "$target" >&2; then
 		[[ -n ${BINARY:-} ]] || fail "$1 contains these paths of this machine; look for env! in the code, or extend cargo-release.sh"
 		echo "warning: $1 contains the builder's paths; build it with make build" >&2
 	fi
-	objcopy --only-keep-debug "$1" "$work/$2.debug"
-	objcopy --strip-all --remove-section .comment --add-gnu-debuglink "$work/$2.debug" "$1" "$work/$name/bin/$2"
+	"${cross}objcopy" --only-keep-debug "$1" "$work/$2.debug"
+	"${cross}objcopy" --strip-all --remove-section .comment --add-gnu-debuglink "$work/$2.debug" "$1" "$work/$name/bin/$2"
 }
 
 # stage_shared DIR: the deployment, and the docs in the repository's layout, which keeps their links and paths valid.
@@ -77,11 +107,13 @@ stage_shared() {
 
 # Lays out the server's files in $work/$name, as under /usr or /usr/local.
 stage_server() {
-	local binary=${BINARY:-$release/ticketing} root=$work/$name reported loadgen
+	local binary=${BINARY:-$target/${cross:+$triple/}release/ticketing} root=$work/$name reported loadgen
 	loadgen=${LOADGEN:-$(dirname "$binary")/loadgen}
-	[[ -n ${BINARY:-} ]] || build_release --bin loadgen
+	[[ -z $cross ]] || export "CARGO_TARGET_${arch^^}_UNKNOWN_LINUX_GNU_LINKER=${cross}gcc"
+	[[ -n ${BINARY:-} ]] || build_release --bin loadgen ${cross:+--target "$triple"}
 	[[ -f $loadgen ]] || fail "$loadgen is missing; set LOADGEN to the loadgen that was built with $binary"
-	reported=$("$(realpath "$binary")" --version | sed -n 1p) || fail "cannot run $binary; give a ticketing binary for this machine"
+	reported=$("${emulator[@]}" "$(realpath "$binary")" --version | sed -n 1p) ||
+		fail "cannot run $binary; give a ticketing binary for $arch, or set ARCH"
 	[[ ${reported%+*} == "ticketing $version" ]] || fail "$binary is \"$reported\", but this is the source of ticketing $version"
 	[[ $reported == *+* ]] || echo "warning: $binary names no commit; build it with make build, and without .git pass COMMIT=" >&2
 
@@ -94,10 +126,10 @@ stage_server() {
 	sed -i '/^Exec/s|/usr/|/usr/local/|' "$root"/lib/systemd/system/*
 	cp deploy/debian/ticketing.sysusers "$root/lib/sysusers.d/ticketing.conf"
 	stage_shared "$root/share"
-	"$root/bin/ticketing" man --dir "$root/share/man/man1"
-	"$root/bin/ticketing" completions bash >"$root/share/bash-completion/completions/ticketing"
-	"$root/bin/ticketing" completions zsh >"$root/share/zsh/site-functions/_ticketing"
-	"$root/bin/ticketing" completions fish >"$root/share/fish/vendor_completions.d/ticketing.fish"
+	"${emulator[@]}" "$root/bin/ticketing" man --dir "$root/share/man/man1"
+	"${emulator[@]}" "$root/bin/ticketing" completions bash >"$root/share/bash-completion/completions/ticketing"
+	"${emulator[@]}" "$root/bin/ticketing" completions zsh >"$root/share/zsh/site-functions/_ticketing"
+	"${emulator[@]}" "$root/bin/ticketing" completions fish >"$root/share/fish/vendor_completions.d/ticketing.fish"
 	chmod -R u=rwX,go=rX "$root"
 	check_links "$root"
 }
@@ -106,8 +138,9 @@ stage_server() {
 third_party_licenses() {
 	local crate license manifest authors files
 	echo 'The source of each crate is on crates.io, under its name and version.'
-	cargo tree --locked --package ticketing --package ticketing-loadgen --edges normal --prefix none --format '{p}' | cut -d ' ' -f 1,2 >"$work/crates"
-	cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
+	cargo tree --locked --target "$triple" --package ticketing --package ticketing-loadgen --edges normal \
+		--prefix none --format '{p}' | cut -d ' ' -f 1,2 >"$work/crates"
+	cargo metadata --locked --format-version 1 --filter-platform "$triple" |
 		jq -r '.packages[] | select(.source) | ["\(.name) v\(.version)", .license, .manifest_path, (.authors | join(", "))] | @tsv' |
 		while IFS=$'\t' read -r crate license manifest authors; do
 			grep -qxF "$crate" "$work/crates" || continue
@@ -137,13 +170,21 @@ build_archive() {
 }
 
 build_deb() {
+	local library
 	mkdir package && cd package
 	cp -r "$source/deploy/debian" "$work/$name/"{bin,libexec,share} .
 	cp "$source"/deploy/*.service debian
 	[[ -z $repository ]] || sed -i "1a Homepage: $repository" debian/control
 	printf 'ticketing (%s) stable; urgency=medium\n\n  * See NEWS.md.\n\n -- %s  %s\n' \
 		"$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
-	DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent debian/rules binary >/dev/null
+	# The metadata of a cross toolchain names its own packages, and the builder's glibc version.
+	for library in 'libc 6' 'libm 6' 'ld-linux-aarch64 1' 'ld-linux-x86-64 2'; do
+		echo "$library libc6 (>= $(glibc_version bin/*))"
+	done >debian/shlibs.local
+	echo 'libgcc_s 1 libgcc-s1' >>debian/shlibs.local
+	DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent CC=${cross}gcc \
+		dpkg-architecture --force --host-arch "$debian_arch" --command debian/rules binary >/dev/null
+	! grep '^Depends:.*\(-cross\|:\)' debian/ticketing/DEBIAN/control || fail 'add the new library to shlibs.local in build_deb'
 	check_links debian/ticketing
 	mv ../*.deb "$out"
 }
@@ -236,6 +277,12 @@ build_typescript() {
 	npm pack --silent --pack-destination "$out"
 }
 
+build_part() (
+	echo "-- $*"
+	cd "$(mktemp -d -p "$work")"
+	"build_$1"
+)
+
 # Debian, Python and GitHub would each rewrite a suffix such as -rc.1 in the file names.
 [[ $version =~ ^[0-9]+(\.[0-9]+){2}$ ]] || fail "the version in Cargo.toml is $version; use MAJOR.MINOR.PATCH"
 require jq jq
@@ -250,6 +297,15 @@ for part in "${parts[@]}"; do
 	needs=$(needs_of "$part")
 	for need in $needs; do require "${need%:*}" "${need#*:}, or leave $part out with ONLY='part part'"; done
 done
+[[ ${parts[*]} =~ archive|deb|image ]] || architectures=()
+[[ -z ${BINARY:-}${LOADGEN:-} || ${#architectures[@]} -le 1 ]] || fail 'BINARY and LOADGEN have one architecture; set ARCH to it'
+[[ -z $(printf '%s\n' "${architectures[@]}" | sort | uniq -d) ]] || fail 'ARCH names an architecture twice'
+for arch in "${architectures[@]}"; do
+	use_architecture "$arch"
+	[[ -z $cross ]] || check_cross_tools
+done
+[[ ${parts[*]} != *image* || ${architectures[*]} == *$native* ]] ||
+	fail "the image is not cross-built; add $native to ARCH, or set ONLY='archive deb'"
 mkdir -p "$dist"
 [[ -z $(ls -A "$dist") || $(grep -cvsE '^\w{64}  (ticketing[-_][^/ ]*|compose.yaml|seccomp.json)$' "$dist/SHA256SUMS") == 0 ]] ||
 	fail "$dist has other files; set DIST to an empty directory"
@@ -257,11 +313,15 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 out=$work/out
 mkdir "$out"
-[[ ! ${parts[*]} =~ archive|deb|image ]] || stage_server
+for arch in "${architectures[@]}"; do
+	use_architecture "$arch"
+	stage_server
+	for part in "${parts[@]}"; do
+		case $part:$arch in archive:* | deb:* | "image:$native") build_part "$part" "$arch" ;; esac
+	done
+done
 for part in "${parts[@]}"; do
-	echo "-- $part"
-	mkdir "$work/$part" && cd "$work/$part"
-	"build_$part"
+	[[ $part =~ archive|deb|image ]] || build_part "$part"
 done
 
 cd "$out"

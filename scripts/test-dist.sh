@@ -31,7 +31,7 @@ libraries() {
 	cp --parents -t "$INNER_DIR" clients/conformance/install-readme.sh
 	mount -t tmpfs tmpfs "$PWD"
 	cd "$INNER_DIR"
-	tar -xf dist/ticketing-*-linux.tar.gz --strip-components 1
+	tar -xf dist/ticketing-*-"$(uname -m)"-linux.tar.gz --strip-components 1
 	read -r _ _ _ _ address _ < <(bin/ticketing serve --data-dir data --listen 127.0.0.1:0 2>node.log)
 	read -r _ _ _ _ _ url < <(bin/ticketing gateway --connect "$address" --listen 127.0.0.1:0 2>gateway.log)
 	export TEST_CLIENT_CONFIG=$INNER_DIR/client.toml GOMODCACHE=$INNER_DIR/modules COMPOSER_ALLOW_SUPERUSER=1
@@ -89,7 +89,7 @@ container() {
 	podman exec dist_node_1 ticketing status
 	podman exec dist_node_1 ticketing-loadgen uncontended --seconds 1 --connect 127.0.0.1:5225
 	podman top dist_node_1 user seccomp | grep '^65532 *filter'
-	tar -xf ticketing-*-linux.tar.gz --strip-components 1
+	tar -xf ticketing-*-"$(uname -m)"-linux.tar.gz --strip-components 1
 	TICKETING_CLIENT_TOKEN=development-client-token bin/ticketing lock native --connect 127.0.0.1:5225 -- true
 
 	echo '-- SIGTERM stops both, and the volume keeps the lock'

@@ -27,7 +27,9 @@ jobs:
       - uses: actions/setup-node@v5
         with: { node-version: 22 }
       - run: apt-get update && apt-get install --yes composer debhelper default-jdk-headless jq maven podman python3-venv zip
-      - run: git config --global --add safe.directory "$PWD" && make dist TAG="$GITHUB_REF_NAME"
+      - run: apt-get install --yes gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static
+      - run: rustup target add aarch64-unknown-linux-gnu
+      - run: git config --global --add safe.directory "$PWD" && make dist ARCH='x86_64 aarch64' TAG="$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with: { name: dist, path: target/dist }
 

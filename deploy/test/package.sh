@@ -8,14 +8,16 @@ TAKE_LOCK='ticketing lock probe --connect 127.0.0.1:5225 --wait 60 -- printenv T
 HTTP_ACQUIRE='curl -sS --retry 6 --retry-connrefused 127.0.0.1:8225/v1/acquire --json "{\"key\": \"seat\", \"lease_s\": 250}"'
 expect_seat_held() { host "$TAKE_LOCK; ticketing locks --key seat" | grep -F "$token" || fail 'the lock was lost'; }
 
+package=$(echo "$DIST"/ticketing_*_"$(dpkg --print-architecture)".deb)
+
 begin_case 'lintian reports no error'
-lintian --fail-on error --allow-root "$DIST"/ticketing_*.deb
+lintian --fail-on error --allow-root "$package"
 # The next version has another default config.
-dpkg-deb --raw-extract "$DIST"/ticketing_*.deb "$TEST_DIR/next"
+dpkg-deb --raw-extract "$package" "$TEST_DIR/next"
 sed -i 's/^Version: .*/&+next/' "$TEST_DIR/next/DEBIAN/control"
 echo '# next' >> "$TEST_DIR/next/usr/share/ticketing/ticketing.toml"
 dpkg-deb -Znone --build "$TEST_DIR/next" "$TEST_DIR/next.deb"
-scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb "$TEST_DIR/next.deb" root@10.99.0.10:/tmp
+scp -q -F "$TEST_DIR/ssh.conf" -O "$package" "$TEST_DIR/next.deb" root@10.99.0.10:/tmp
 
 begin_case 'the package installs, and grants a lock within a minute'
 began=$SECONDS
@@ -46,7 +48,7 @@ expect_output 'ticketing-visitor: 1'
 
 begin_case 'make deploy refuses a host that has the package'
 printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$DIST"/ticketing_*.deb
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
 expect_output 'run apt-get purge ticketing'
 
 begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
@@ -105,7 +107,7 @@ host "rm /etc/ticketing-state/last-start; ${TAKE_LOCK/probe/seat}"
 archive_steps() { guide_block installing 'Any Linux' "$1"; }
 
 begin_case 'the archive installs as the guide says, and a second time keeps an edited config'
-scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing{-*-linux.tar.gz,_*.deb} root@10.99.0.11:
+scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing-*-"$(uname -m)"-linux.tar.gz "$package" root@10.99.0.11:
 on_host "$TEST_DIR" 1 "set -e; $(archive_steps 1); $TAKE_LOCK; echo '# edited' >> /etc/ticketing/ticketing.toml
 	$(archive_steps 1); grep edited /etc/ticketing/ticketing.toml"
 on_host "$TEST_DIR" 1 'systemctl stop ticketing; mount -t tmpfs tmpfs /var/lib/ticketing'
@@ -136,7 +138,7 @@ for slot in 1 2; do bring "$slot" "slot-$slot"; done
 bring 2 slot-1
 bring 1 client-shop
 # The config may also arrive before the package.
-scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb root@10.99.0.12:
+scp -q -F "$TEST_DIR/ssh.conf" -O "$package" root@10.99.0.12:
 on 2 'cp -rT cluster/slot-1 /etc/ticketing; dpkg --install ticketing_*.deb'
 expect_log 2 "another host's config"
 on 2 'cp -rT cluster/slot-2 /etc/ticketing; sed -i "s|\"data\"|\"/srv/data\"|" /etc/ticketing/ticketing.toml'

@@ -3,7 +3,8 @@
 
 printf '%s\n' 'node host-0.test' 'node host-1.test' 'node host-2.test client=locks-2.test:5225' \
 	'ssh_config ssh.conf' > "$INVENTORY"
-archive=$(echo "$DIST"/ticketing-*-linux.tar.gz)
+archive=$(echo "$DIST"/ticketing-*-"$(uname -m)"-linux.tar.gz)
+package=$(echo "$DIST"/ticketing_*_"$(dpkg --print-architecture)".deb)
 
 # Prints the version that the nodes report.
 reported_versions() {
@@ -28,9 +29,9 @@ expect_version "$(short_checksum "$BINARY")"
 [[ "ticketing $(reported_versions)" == "$("$BINARY" --version)" ]] || fail 'the nodes report another version'
 
 begin_case 'the Debian package has the same binary, and cannot be installed over a deployment'
-expect_exit 0 operate upgrade BINARY="$(echo "$DIST"/ticketing_*.deb)"
+expect_exit 0 operate upgrade BINARY="$package"
 expect_output 'nothing to change'
-scp -q -F "$TEST_DIR/ssh.conf" -O "$DIST"/ticketing_*.deb root@10.99.0.10:/tmp/ticketing.deb
+scp -q -F "$TEST_DIR/ssh.conf" -O "$package" root@10.99.0.10:/tmp/ticketing.deb
 expect_exit 1 on_host "$TEST_DIR" 0 'dpkg --install /tmp/ticketing.deb'
 expect_output 'make deploy manages this host'
 
