@@ -127,7 +127,7 @@ bring() { host "tar -c cluster/$2" | ssh -F "$TEST_DIR/ssh.conf" "root@10.99.0.1
 # expect_log HOST TEXT: a restart fails, and logs TEXT.
 expect_log() {
 	on "$1" "systemctl restart ticketing || true; until journalctl -u ticketing | grep -F -m 1 \"$2\"; do sleep 0.5; done
-		systemctl stop ticketing" || fail "the node does not report: $2"
+		systemctl stop ticketing" || fail "the node does not report \"$2\": $(on "$1" 'journalctl -u ticketing --lines 10')"
 }
 expect_healthy() { on 0 'until ticketing status --verdicts > verdicts && ! grep -qE "^(unhealthy|disconn)|leaderless" verdicts; do sleep 0.5; done'; }
 
@@ -142,6 +142,7 @@ scp -q -F "$TEST_DIR/ssh.conf" -O "$package" root@10.99.0.12:
 on 2 'cp -rT cluster/slot-1 /etc/ticketing; dpkg --install ticketing_*.deb'
 expect_log 2 "another host's config"
 on 2 'cp -rT cluster/slot-2 /etc/ticketing; sed -i "s|\"data\"|\"/srv/data\"|" /etc/ticketing/ticketing.toml'
+on 2 'install -d -o ticketing /srv/data'
 expect_log 2 'add ReadWritePaths='
 host 'cp -r cluster/slot-0 /etc/ticketing'
 expect_log 0 'slot-0/ticketing.toml is misplaced'
@@ -183,7 +184,7 @@ expect_data_missing 2 'mount its disk'
 on 2 'systemctl stop ticketing; umount /var/lib/ticketing'
 
 begin_case 'a node is replaced on its host'
-host 'ticketing cluster add-node --dir cluster --slot 2' > "$TEST_DIR/added"
+host 'ticketing cluster add-node --dir cluster --slot 2 --peer-port 6225 --admin-port 7225' > "$TEST_DIR/added"
 bring 2 'slot-2-*'
 on 2 "$(route 2 'slot-2-*')"
 expect_log 2 'move /var/lib/ticketing/cluster aside'

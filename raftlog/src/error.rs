@@ -144,7 +144,8 @@ pub enum OpenError {
                  ReadWritePaths=PATH with `systemctl edit ticketing`; otherwise, check that the \
                  file system is mounted read-write",
             _ => "give the server's user read and write access to the data directory and its \
-                 contents, as with chown -R; the systemd unit also hides /home and /root",
+                 contents, as with chown -R; with the systemd unit, it must also be in \
+                 /var/lib/ticketing or another of its ReadWritePaths, and not in /home or /root",
         }
     )]
     NoAccess { path: PathBuf, source: io::Error },
