@@ -138,7 +138,10 @@ impl Checkers {
                 if leads {
                     self.check("quorums", quorums::committed(node, up_to.0, &self.logs));
                 }
-                self.late_expiry.committed(node, up_to.0, now_us);
+                // A stalled shard starts the lease, and replies, only once it has applied the grant.
+                let stalled_until_us = self.stalled_until_us.get(&node).copied().unwrap_or(0);
+                self.late_expiry
+                    .committed(node, up_to.0, now_us.max(stalled_until_us));
                 self.committed(node, up_to.0, event.term.0);
                 self.replaced
                     .committed(node, up_to.0, false, now_us, &self.history);
