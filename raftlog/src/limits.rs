@@ -127,6 +127,10 @@ pub const MAX_PENDING_READS: usize = 1 << 10;
 /// Maximum number of entries that a learner may lag by when promoted to voter.
 pub const PROMOTION_LAG_ENTRIES: u64 = 4 << 10;
 
+/// A learner's window and allowed lag grow by the entries that are appended during one round trip to it, up
+/// to this many.
+pub const MAX_ROUND_TRIP_ENTRIES: u64 = WINDOW_ENTRIES - LEARNER_WINDOW_ENTRIES;
+
 /// Idle time after which a peer process is presumed dead and another process may use its node id.
 /// This matters only for a partitioned or frozen machine, since sockets close when a process exits.
 /// A shorter timeout would let a cloned node displace a stalled one; a longer one would delay
@@ -179,7 +183,8 @@ const _: () = {
     // entries that a learner may still lack when promoted.
     assert!(MAX_APPEND_ENTRIES as u64 <= WINDOW_ENTRIES && MAX_APPEND_BYTES <= WINDOW_BYTES);
     assert!(WINDOW_ENTRIES <= MAX_UNCOMMITTED_ENTRIES && WINDOW_BYTES <= MAX_UNCOMMITTED_BYTES);
-    assert!(PROMOTION_LAG_ENTRIES <= WINDOW_ENTRIES && PROMOTION_LAG_ENTRIES < FIRST_INDEX);
+    assert!(PROMOTION_LAG_ENTRIES + MAX_ROUND_TRIP_ENTRIES <= WINDOW_ENTRIES);
+    assert!(WINDOW_ENTRIES < FIRST_INDEX);
     assert!(LEARNER_APPEND_ENTRIES <= LEARNER_WINDOW_ENTRIES);
     assert!(LEARNER_APPEND_ENTRIES <= MAX_APPEND_ENTRIES as u64);
     assert!(MAX_PROPOSAL_BYTES <= MAX_APPEND_BYTES && MAX_RECORDS_PER_BATCH <= MAX_APPEND_ENTRIES);

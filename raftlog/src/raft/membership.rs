@@ -42,7 +42,8 @@ impl Core {
             // already be caught up or it could stall commits (thesis 4.2.1).
             let learner = self.state.peers().iter().find(|peer| peer.id == new);
             let caught_up = learner.is_some_and(|peer| {
-                let lag = self.last().index.0 - peer.matched.0;
+                let lag = (self.last().index.0 - peer.matched.0)
+                    .saturating_sub(peer.entries_per_round_trip);
                 let streams = matches!(peer.state, State::Stream);
                 self.is_responsive(peer) && streams && lag <= PROMOTION_LAG_ENTRIES
             });

@@ -21,9 +21,10 @@ pub(super) struct Progress {
     pub(super) heard_ms: u64,
     /// The latest heartbeat round that the peer acknowledged.
     pub(super) acked_round: u64,
-    /// The value of `next` when the last heartbeat was sent. If the reply shows that entries before
-    /// this index are missing, they were dropped in transit and must be resent.
-    pub(super) next_at_round: LogIndex,
+    pub(super) checkpoint: Checkpoint,
+    /// How many entries the leader appended during the peer's last round trip. Even a peer that keeps up
+    /// lags by that much.
+    pub(super) entries_per_round_trip: u64,
     pub(super) report: Option<Report>,
     /// How long the peer's write for the latest disk probe took.
     pub(super) probe_write_ms: Option<u64>,
@@ -33,6 +34,19 @@ pub(super) struct Progress {
     pub(super) catching_up_ms: Option<u64>,
     /// For a peer removed from the cluster: when to stop replicating to it.
     pub(super) leaving_until_ms: Option<u64>,
+}
+
+/// The leader's state when it sent a heartbeat. It is kept until the reply, which can take longer than the
+/// heartbeat interval.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Checkpoint {
+    pub(super) round: u64,
+    pub(super) sent_ms: u64,
+    /// The value of [`Progress::next`]. If the reply shows that entries before this index are missing,
+    /// they were dropped in transit and must be resent.
+    pub(super) next: LogIndex,
+    /// The end of the leader's log.
+    pub(super) last: LogIndex,
 }
 
 /// The replication mode for a peer.
@@ -73,7 +87,8 @@ impl Progress {
             state: State::Probe { waiting: false },
             heard_ms: now_ms,
             acked_round: 0,
-            next_at_round: next,
+            checkpoint: Checkpoint::default(),
+            entries_per_round_trip: 0,
             report: None,
             probe_write_ms: None,
             penalty: 0,
@@ -85,7 +100,7 @@ impl Progress {
     /// Restarts probing at `next`, but not below the match index.
     pub(super) fn probe_from(&mut self, next: LogIndex) {
         self.next = next.max(self.matched.next());
-        self.next_at_round = self.next;
+        self.checkpoint.next = self.next;
         self.streamed_from = self
             .streamed_from
             .map(|from| from.min(self.next.previous()));
@@ -95,7 +110,7 @@ impl Progress {
     /// Starts pipelining. The peer must have received all entries before `next`.
     pub(super) fn stream_from(&mut self, next: LogIndex) {
         self.next = next.max(self.matched.next());
-        self.next_at_round = self.next_at_round.min(self.next);
+        self.checkpoint.next = self.checkpoint.next.min(self.next);
         let before = self.next.previous();
         self.streamed_from = Some(self.streamed_from.map_or(before, |from| from.min(before)));
         self.state = State::Stream;

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 
 use super::core::Core;
 use super::message::{Body, Report};
-use super::progress::State;
+use super::progress::{Checkpoint, State};
 use super::roles::RoleState;
 use super::types::Output;
 use crate::bug;
-use crate::limits::MAX_PENDING_READS;
+use crate::limits::{MAX_PENDING_READS, MAX_ROUND_TRIP_ENTRIES};
 use crate::types::{LogIndex, NodeId};
 
 /// A ReadIndex request that waits for a quorum to acknowledge a heartbeat round.
@@ -39,9 +39,15 @@ impl Core {
             index,
         };
         leader.reads.push_back(waiting);
-        // Send heartbeats now to confirm leadership, unless a heartbeat round is already in flight.
-        // In that case, this read waits for the next round.
-        if leader.round == self.acked_round() {
+        self.begin_round_for_reads(outputs);
+    }
+
+    /// Begins a round if reads need one. While a round for earlier reads is in flight, later ones wait and
+    /// share the next.
+    fn begin_round_for_reads(&mut self, outputs: &mut Vec<Output>) {
+        let (leader, acked) = (self.state.leader(), self.acked_round());
+        let oldest_unconfirmed = leader.reads.iter().find(|read| read.round > acked);
+        if oldest_unconfirmed.is_some_and(|read| read.round > leader.round) {
             self.begin_round(outputs);
         }
     }
@@ -65,9 +71,16 @@ impl Core {
 
     pub(super) fn send_heartbeat(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         let rank = self.rank_of(pos);
-        let round = self.state.leader().round;
+        let (round, last) = (self.state.leader().round, self.last().index);
         let peer = self.state.peer_mut(pos);
-        peer.next_at_round = peer.next;
+        if peer.acked_round >= peer.checkpoint.round {
+            peer.checkpoint = Checkpoint {
+                round,
+                sent_ms: self.now_ms,
+                next: peer.next,
+                last,
+            };
+        }
         let commit = self.commit.min(peer.matched);
         let to = peer.id;
         let body = Body::Heartbeat {
@@ -99,16 +112,20 @@ impl Core {
         let Some(pos) = self.heard_from(from) else {
             return;
         };
-        let newest = self.state.leader().round;
-        if round > newest || received > self.last().index {
+        let last = self.last().index;
+        if round > self.state.leader().round || received > last {
             return;
         }
-        let is_newest = round == newest;
         let now_ms = self.now_ms;
         let stuck_ms = self.election_timeout_ms();
         let peer = self.state.peer_mut(pos);
         peer.report = Some(report);
         peer.acked_round = peer.acked_round.max(round);
+        let checkpoint = peer.checkpoint;
+        // A lost heartbeat or a pause says nothing about the distance.
+        if round == checkpoint.round && now_ms - checkpoint.sent_ms < self.timing.election_ms {
+            peer.entries_per_round_trip = (last.0 - checkpoint.last.0).min(MAX_ROUND_TRIP_ENTRIES);
+        }
         match &mut peer.state {
             // The follower received the probing append, so resume normal replication without
             // waiting for its fsync.
@@ -118,7 +135,7 @@ impl Core {
             // The probe or its reply may have been lost; send it again.
             State::Probe { waiting } => *waiting = false,
             // Entries sent before this heartbeat did not arrive; fall back to probing.
-            State::Stream if is_newest && received.next() < peer.next_at_round => {
+            State::Stream if round >= checkpoint.round && received.next() < checkpoint.next => {
                 peer.probe_from(received.next());
             }
             State::Stream => {}
@@ -134,13 +151,8 @@ impl Core {
             self.send(from, Body::LastIndex { index }, outputs);
         }
         self.send_entries(pos, outputs);
-        if is_newest {
-            self.complete_reads(outputs);
-            let needed_round = self.state.leader().reads.back().map(|read| read.round);
-            if needed_round > Some(newest) && self.acked_round() == newest {
-                self.begin_round(outputs);
-            }
-        }
+        self.complete_reads(outputs);
+        self.begin_round_for_reads(outputs);
         self.advance_transfer(outputs);
     }
 

@@ -165,7 +165,7 @@ impl Core {
             let Some(term) = self.log.term_at(previous) else {
                 return self.begin_snapshot(pos, outputs);
             };
-            let run = self.run_after(previous, self.send_limits(peer.id).0);
+            let run = self.run_after(previous, self.send_limits(peer).0);
             let body = Body::Append {
                 previous: EntryId {
                     term,
@@ -188,15 +188,18 @@ impl Core {
         let sent = peer.next.previous();
         let acknowledged = peer.acknowledged();
         let bytes = self.log.bytes_through(sent);
-        sent.0 - acknowledged.0 >= self.send_limits(peer.id).1
+        sent.0 - acknowledged.0 >= self.send_limits(peer).1
             || bytes.saturating_sub(self.log.bytes_through(acknowledged)) >= WINDOW_BYTES
     }
 
     /// Returns the maximum entries per message and per window. Learners get lower limits so that
-    /// catch-up does not stall the leader.
-    fn send_limits(&self, id: NodeId) -> (u64, u64) {
-        match self.current_config().learners().contains(&id) {
-            true => (LEARNER_APPEND_ENTRIES, LEARNER_WINDOW_ENTRIES),
+    /// catch-up does not stall the leader, but enough to gain on it at any distance.
+    fn send_limits(&self, peer: &Progress) -> (u64, u64) {
+        match self.current_config().learners().contains(&peer.id) {
+            true => (
+                LEARNER_APPEND_ENTRIES,
+                LEARNER_WINDOW_ENTRIES + peer.entries_per_round_trip,
+            ),
             false => (u64::from(MAX_APPEND_ENTRIES), WINDOW_ENTRIES),
         }
     }

@@ -6,6 +6,7 @@ mod bounds;
 mod invalid_messages;
 mod network;
 mod random;
+mod round_trips;
 mod scenarios;
 mod single;
 mod slow_disk;
