@@ -87,6 +87,8 @@ pub enum Bug {
     NotFoundUnapplied,
     /// The Release and the Grant of a lock handoff are proposed separately.
     SplitsHandoff,
+    /// A shard lets another one grant a key while the key's release still waits for the replica.
+    GrantOvertakesRelease,
     /// A former leader never releases the grants that it could not deliver.
     OrphansForgotten,
     /// Every election restarts all leases.

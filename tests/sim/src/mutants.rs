@@ -69,6 +69,7 @@ mutants! {
         ExpireWithoutToken => Any,
         NotFoundUnapplied => Scenarios,
         SplitsHandoff => Any,
+        GrantOvertakesRelease => KeySets,
         OrphansForgotten => Partitions,
         LeaseRestarted => Maintenance,
         RestartRenewsLeases => Maintenance,

@@ -7,7 +7,7 @@ use ticketing_raftlog::LogIndex;
 
 use crate::channels::messages::{Committed, FromReplica, Restored, Routed, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
-use crate::locks::{Applied, Command, Origin, held_locks};
+use crate::locks::{Applied, Command, Origin, SetMessage, held_locks};
 use crate::metrics::counters::between_us;
 use crate::rooms::{RoomCommand, commands_in_chunk};
 
@@ -137,6 +137,9 @@ impl Shard {
                 self.to_shards[usize::from(shard)].owed.messages += messages.len();
                 self.poll_grace();
                 for message in messages {
+                    if let SetMessage::Withdraw { reservation, .. } = &message {
+                        self.unsent_reservations.remove(reservation);
+                    }
                     self.table
                         .handle_set_message(self.now_ms(), message, &mut self.outputs);
                 }

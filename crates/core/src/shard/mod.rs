@@ -33,6 +33,7 @@ mod shutdown;
 mod snapshot;
 mod waitlist;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub use setup::{Setup, ShardLimits, Start};
@@ -42,7 +43,7 @@ use crate::auth::credentials::{Credentials, Login};
 use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
 pub use crate::locks::ConnectionId;
-use crate::locks::{LockTable, Outputs, Refusal, Sharding, key_hash};
+use crate::locks::{LockTable, Outputs, Refusal, Reservation, SetMessage, Sharding, key_hash};
 use crate::rooms::{RoomOutputs, RoomTable};
 
 /// How soon to retry a full channel. Nothing wakes the shard when capacity frees up.
@@ -123,6 +124,8 @@ pub struct Shard {
     inbox: messages::Inbox,
     to_replica: outbox::ReplicaOutbox,
     to_shards: Vec<outbox::Outbox>,
+    /// The reservations to report to their home shards once the replica has taken the pending proposals.
+    unsent_reservations: BTreeSet<Reservation>,
     /// Set while an outgoing channel is full.
     retry_at_ms: Option<u64>,
 }
@@ -162,6 +165,7 @@ impl Shard {
             inbox: Default::default(),
             to_replica: Default::default(),
             to_shards: (0..sharding.shards).map(|_| Default::default()).collect(),
+            unsent_reservations: BTreeSet::new(),
             retry_at_ms: None,
             setup,
         }
@@ -364,15 +368,13 @@ impl Shard {
         for orphan in self.outputs.orphans.drain(..) {
             self.orphans.push(orphan, self.setup.limits.orphans);
         }
-        for (to, message) in self.outputs.set_messages.drain(..) {
-            self.to_shards[usize::from(to)].set_message(message);
-        }
         // Publish metrics before replying, so they include the requests replied to.
         self.publish();
         let (term, proposals) = (self.leadership.term(), &mut self.outputs.proposals);
         let mut sent = self
             .to_replica
             .flush(self.now_us as u32, &self.setup, term, proposals);
+        self.route_set_messages();
         let (window_keys, is_backlogged) = (self.setup.limits.window_keys, self.is_backlogged());
         for (outbox, channel) in self.to_shards.iter_mut().zip(&self.setup.to_shards) {
             sent &= outbox.flush(self.setup.id, channel)
@@ -380,6 +382,25 @@ impl Shard {
         }
         self.retry_at_ms = (!sent).then_some(self.now_ms() + CHANNEL_RETRY_MS);
         self.connections.flush();
+    }
+
+    /// Moves the key set messages to the outboxes. All shards share one channel to the replica, so a grant that
+    /// such a message causes follows the proposals that were sent before it (`docs/adr/0012-key-sets.md`).
+    fn route_set_messages(&mut self) {
+        let would_overtake =
+            !self.outputs.proposals.is_empty() && !bug::GrantOvertakesRelease.injected();
+        while !would_overtake && let Some(it) = self.unsent_reservations.pop_first() {
+            self.to_shards[usize::from(it.home)].set_message(SetMessage::Reserved(it));
+        }
+        for (to, message) in self.outputs.set_messages.drain(..) {
+            match message {
+                SetMessage::Removing { .. } if would_overtake => {}
+                SetMessage::Reserved(it) if would_overtake => {
+                    _ = self.unsent_reservations.insert(it)
+                }
+                _ => self.to_shards[usize::from(to)].set_message(message),
+            }
+        }
     }
 
     fn publish(&self) {

@@ -76,6 +76,10 @@ impl WaitQueues {
         self.last_issued.term = term;
     }
 
+    pub fn term(&self) -> u64 {
+        self.last_issued.term
+    }
+
     /// Forgets the grant rates and the sweeps, which must not reach the waiters of a later term.
     pub fn end_term(&mut self) {
         self.queues

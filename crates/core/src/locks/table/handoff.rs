@@ -142,13 +142,9 @@ impl LockTable {
 
     /// Whether an acquire or a reservation may become a holder, if it is its turn.
     pub(super) fn is_admissible(&self, lock: LockId, requester: &Requester) -> bool {
-        let counted = match requester.origin.reservation() {
-            Some(it) if it.home != self.sharding.shard => Counted::ALL,
-            _ => Counted::ACTIVE,
-        };
         // A resume replaces its owner's grant. Holding both would leave one behind after a Cancel.
         self.holders
-            .admits(lock, requester.claim.max_holders, counted)
+            .admits(lock, requester.claim.max_holders, Counted::ACTIVE)
             && !self.is_held_by_owner(lock, &requester.claim)
     }
 

@@ -2,7 +2,7 @@
 
 use super::{LockTable, Role};
 use crate::bug;
-use crate::locks::parts::holders::{Removal, Stage};
+use crate::locks::parts::holders::{Removal, Stage, Target};
 use crate::locks::rules::deadlines::Phase;
 use crate::locks::types::{
     Command, HolderId, LockId, LockReply, Outputs, PendingId, ProposalOutcome,
@@ -136,6 +136,15 @@ impl LockTable {
                 Some((Stage::Reserved { .. }, target)) => {
                     self.holders.discard(id);
                     self.settle_all(target.lock().as_slice(), out);
+                }
+                // Only the home shard learns whether the set's removal is dropped.
+                Some((Stage::Removing(_), Target::Member(_)))
+                    if self
+                        .holders
+                        .set_by_token(self.holders.get(id).grant.token)
+                        .is_none() =>
+                {
+                    self.holders.abort_removal(id)
                 }
                 Some(_) => {
                     if let Some(request) = self.in_flight.requester(id) {

@@ -11,7 +11,7 @@ use crate::locks::parts::sets::TokenCheck;
 use crate::locks::rules::deadlines::Phase;
 use crate::locks::types::{
     Claim, Dismissal, GrantRef, HolderId, KeySet, LockReply, Modes, Orphan, Outputs, Request,
-    Scope, SetId, SetMessage,
+    Scope, SetId, SetMessage, shard_of,
 };
 
 impl LockTable {
@@ -85,18 +85,52 @@ impl LockTable {
         Ok(())
     }
 
-    /// Proposes the Release or Expire of a held key or key set, and hands this shard's keys to their next
-    /// waiters. Other shards hand off a set's keys only once they have applied the command.
+    /// Proposes the Release or Expire of a held key or key set, and hands its keys to their next waiters.
     pub(super) fn propose_removal(&mut self, holder: HolderId, kind: Removal, out: &mut Outputs) {
         self.holders.begin_removal(holder, kind);
         if let Some(lock) = self.holders.get(holder).target.lock() {
             return self.hand_off(lock, holder, out);
         }
         self.propose([holder], out);
-        for member in self.members_of(holder, Stage::Held) {
-            self.holders.begin_removal(member, kind);
-            self.settle_all(self.holders.get(member).target.lock().as_slice(), out);
+        let (term, token) = (self.queues.term(), self.holders.get(holder).grant.token);
+        let mut members = SmallVec::<[HolderId; SET_KEYS_MAX]>::new();
+        let (keys, _) = self.holders.key_set(holder).expect("a whole set");
+        for key in keys.as_set().iter() {
+            let key_hash = self.sharding.hash(key);
+            match shard_of(key_hash, self.sharding.shards) {
+                shard if shard == self.sharding.shard => {
+                    members.extend(self.holders.current(key_hash, key, token))
+                }
+                shard => self.mailbox.send(
+                    shard,
+                    SetMessage::Removing {
+                        term,
+                        key_hash,
+                        token,
+                    },
+                ),
+            }
         }
+        for member in members {
+            self.hand_off_member(member, kind, out);
+        }
+    }
+
+    /// Handles [`SetMessage::Removing`].
+    pub(super) fn on_removing(&mut self, term: u64, key_hash: u64, token: u64, out: &mut Outputs) {
+        // A removal from another term may have been dropped.
+        if self.role != Role::Following
+            && term == self.queues.term()
+            && let Some(member) = self.holders.held_by_hash(key_hash, token)
+        {
+            // Only the home shard distinguishes a release from an expiry.
+            self.hand_off_member(member, Removal::Release, out);
+        }
+    }
+
+    fn hand_off_member(&mut self, member: HolderId, kind: Removal, out: &mut Outputs) {
+        self.holders.begin_removal(member, kind);
+        self.settle_all(self.holders.get(member).target.lock().as_slice(), out);
     }
 
     /// Releases a grant that no client will use, unless it is being removed already.

@@ -274,6 +274,11 @@ impl LockTable {
                     self.locate(waiter, out);
                 }
             }
+            SetMessage::Removing {
+                term,
+                key_hash,
+                token,
+            } => self.on_removing(term, key_hash, token, out),
             SetMessage::Queued(it, position) => {
                 if let Some((set, request)) = self.sets.reserving(it.set) {
                     self.report_position(request, set.sequence, position, out);

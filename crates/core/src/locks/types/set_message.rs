@@ -8,7 +8,10 @@ use super::reply::LockReply;
 use super::request::Claim;
 
 /// A message between two lock tables of one node. The *home shard*, which owns the set's first key, sends
-/// the first four to the shard of one key. The others are sent to the home shard.
+/// the first five to the shard of one key. The others are sent to the home shard.
+///
+/// `Removing` and `Reserved` lead to a grant on another shard, so they must not overtake the sender's earlier
+/// proposals on their way to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetMessage {
     /// Queue the set for the key, and set the key aside when its turn comes.
@@ -32,6 +35,13 @@ pub enum SetMessage {
     },
     /// Send `Queued` again, if the set still waits for the key.
     Locate(Reservation),
+    /// The removal of the set with `token` was proposed in `term`, so the key can go to its next waiter. This
+    /// message may be dropped: applying the removal has the same effect, one commit later.
+    Removing {
+        term: u64,
+        key_hash: u64,
+        token: u64,
+    },
     /// A set that has an owner waits for the key, at this position.
     Queued(Reservation, Position),
     /// The key is set aside.

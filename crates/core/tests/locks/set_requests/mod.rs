@@ -126,10 +126,8 @@ fn waits_in_one_queue_at_a_time() {
 
 #[test]
 fn acquire_during_a_release_does_not_overtake_the_set() {
-    // Each case is (contended key, expected waiters). The set can reserve key 0 during its release,
-    // because the set's own shard owns that key. Another shard owns key 2, so there the set stays
-    // queued.
-    for (at, queued) in [(0, 1), (2, 2)] {
+    // The set reserves the key during its release, whether or not its home shard owns that key.
+    for at in [0, 2] {
         let (mut node, keys) = three();
         let key = &keys[at..=at];
         let holder = node.acquire_and_settle(key, 5, 50);
@@ -137,7 +135,7 @@ fn acquire_during_a_release_does_not_overtake_the_set() {
         let release = node.release(key, node.token(holder));
         let late = node.acquire(key, 30, 50);
         node.deliver_all();
-        assert_eq!(node.waiters_of(&key[0]), Some(queued));
+        assert_eq!(node.waiters_of(&key[0]), Some(1));
         assert!(node.commit());
         node.settle();
         assert_eq!((node.reply(release), node.reply(set)), ("R", "A"));
@@ -150,40 +148,52 @@ fn acquire_during_a_release_does_not_overtake_the_set() {
 }
 
 #[test]
-fn handoff_on_one_shard_takes_one_commit() {
-    let mut node = Node::serving(1, &TableLimits::default());
-    let all = ["a", "b", "c"];
-    let first = node.acquire_and_settle(&all, 30, 50);
-    let (second, single) = (node.acquire(&all, 30, 50), node.acquire(&["a"], 30, 50));
-    node.settle();
-    node.release(&all, node.token(first));
-    assert_eq!(
-        node.waiting_to_commit(),
-        2,
-        "the release and the next grant should be proposed together"
-    );
-    node.settle();
-    assert_eq!((node.reply(second), node.reply(single)), ("A", "-"));
-    node.release(&all, node.token(second));
-    assert_eq!(node.waiting_to_commit(), 2);
-    node.settle();
-    let third = node.acquire_and_settle(&all, 30, 1);
-    node.release(&["a"], node.token(single));
-    assert_eq!(node.waiting_to_commit(), 2);
-    node.settle();
-    let fourth = node.acquire_and_settle(&all, 30, 50);
-    assert_eq!((node.reply(third), node.reply(fourth)), ("A", "-"));
-    node.pass(1_021);
-    assert_eq!(
-        node.waiting_to_commit(),
-        2,
-        "the expiry and the next grant should be proposed together"
-    );
-    node.settle();
-    assert_eq!(node.reply(fourth), "A");
-    node.release_and_settle(&all, node.token(fourth));
-    node.assert_empty("all locks released");
-    assert_eq!(node.rejected, 0);
+fn every_handoff_takes_one_commit() {
+    let shapes = [0..3, 1..3, 0..2, 0..1, 1..2, 2..3];
+    let pairs = shapes
+        .iter()
+        .flat_map(|from| shapes.iter().map(move |to| (from, to)));
+    for (from, to) in pairs.filter(|(from, to)| from.start < to.end && to.start < from.end) {
+        for (shards, expires) in [(1, false), (1, true), (3, false), (3, true)] {
+            let (mut node, keys) = (Node::serving(shards, &TableLimits::default()), three().1);
+            let (from, to) = (&keys[from.clone()], &keys[to.clone()]);
+            let holder = node.acquire_and_settle(from, 30, 1);
+            let waiter = node.acquire_and_settle(to, 30, 50);
+            match expires {
+                true => node.pass(1_021),
+                false => _ = node.release(from, node.token(holder)),
+            }
+            node.deliver_all();
+            assert_eq!(
+                node.waiting_to_commit(),
+                2,
+                "{from:?} to {to:?} on {shards} shards"
+            );
+            node.settle();
+            node.release_and_settle(to, node.token(waiter));
+            node.assert_empty("all locks released");
+            assert_eq!(node.rejected, 0);
+        }
+    }
+}
+
+#[test]
+fn a_dropped_release_leaves_the_keys_on_other_shards_held() {
+    // The shard of the last key hears of the release as the leader, as a follower, or in the next term.
+    for changes_seen in 0..3 {
+        let (mut node, keys) = three();
+        let set = node.acquire_and_settle(&keys, 30, 50);
+        node.release(&keys, node.token(set));
+        node.step_down();
+        node.lead();
+        (0..changes_seen).for_each(|_| assert!(node.receive(2)));
+        assert!(node.deliver(1, 2));
+        node.settle();
+        let waiter = node.acquire_and_settle(&keys[2..], 30, 50);
+        assert_eq!((node.reply(waiter), node.rejected), ("-", 0));
+        node.release_and_settle(&keys, node.token(set));
+        assert_eq!(node.reply(waiter), "A");
+    }
 }
 
 #[test]

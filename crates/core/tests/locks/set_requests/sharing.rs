@@ -61,16 +61,16 @@ fn dismissing_a_blocked_head_admits_the_next_waiter_at_once() {
 }
 
 #[test]
-fn another_shard_cannot_count_on_a_proposed_release() {
+fn a_permit_goes_to_a_set_of_another_shard_in_one_commit() {
     let (mut node, keys) = three();
     let holders = [1, 2].map(|owner| share(&mut node, &keys[1..2], &[2], (owner, 1)));
     let set = share(&mut node, &keys[..2], &[1, 2], (3, 1));
     node.settle();
     node.release(&keys[1..2], node.token(holders[0]));
     node.deliver_all();
-    assert_eq!(node.waiting_to_commit(), 1);
+    assert_eq!(node.waiting_to_commit(), 2);
     node.settle();
-    assert_eq!(node.reply(set), "A");
+    assert_eq!((node.reply(set), node.rejected), ("A", 0));
 }
 
 #[test]

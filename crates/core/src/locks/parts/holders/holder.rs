@@ -49,7 +49,7 @@ pub enum Stage {
     /// The Grant is in flight.
     Granting,
     Held,
-    /// Held, and this table has proposed the removal.
+    /// Held, and this table, or the home shard of the holder's key set, has proposed the removal.
     Removing(Removal),
     /// No longer held, but this table's removal is not complete: another leader's entry came first, or
     /// other shards have yet to free the keys of the set.

@@ -20,10 +20,8 @@ pub struct Counted([bool; 3]);
 impl Counted {
     /// For a committed grant.
     pub const APPLIED: Self = Self([false, true, true]);
-    /// For a grant that this shard proposes, and that therefore follows its proposed removals.
+    /// For a new grant, which follows the proposed removals in the log.
     pub const ACTIVE: Self = Self([true, true, false]);
-    /// For a grant that another shard proposes, which can overtake this shard's removals.
-    pub const ALL: Self = Self([true, true, true]);
     pub const INCOMING: Self = Self([true, false, false]);
 }
 

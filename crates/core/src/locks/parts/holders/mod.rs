@@ -218,6 +218,16 @@ impl Holders {
             .filter(|&id| self.get(id).is_held())
     }
 
+    /// A [`Stage::Held`] holder with this token, of a key with this hash.
+    pub fn held_by_hash(&self, key_hash: u64, token: u64) -> Option<HolderId> {
+        let holder_of = |id| {
+            self.by_token(LockId(id), token)
+                .filter(|&it| self.get(it).stage == Stage::Held)
+        };
+        let is_match = |id| self.key_hash(LockId(id)) == key_hash && holder_of(id).is_some();
+        holder_of(self.by_key.find(index_hash(key_hash), is_match)?)
+    }
+
     /// The latest of the owner's holders that `is_match` accepts.
     ///
     /// An owner has at most one active holder per key. So do all version 3 acquires together, which
