@@ -55,6 +55,7 @@ define_steps() {
 	scenario chaos 'chaos --seconds 30'
 	scenario chaos-sets 'chaos --seconds 30 --seed 2 --sets --shards 4'
 	scenario stable-leader 'stable-leader --seconds 60'
+	scenario network-delay 'network-delay --rounds 1 --shards 8'
 	while read -r name; do scenario "$name" "$name"; done < <(
 		sed -nE '/^enum Scenario/,/^}/ { /hide = true/ { n; d }; s/^    ([A-Z]\w*).*/\1/p }' tests/cluster/src/main.rs |
 			sed -E 's/\B[A-Z]/-&/g; s/.*/\L&/'
@@ -68,6 +69,7 @@ needs_of() {
 	test | bounds | powercut* | cluster-*) echo root ;;&
 	test | bounds | cluster-*) echo mkfs.ext4:e2fsprogs ;;&
 	cluster-*) echo ip:iproute2 nft:nftables ;;&
+	cluster-network-delay) echo iptables:iptables ;;
 	*shop | test-clients) echo '/usr/lib/postgresql/*/bin/initdb:postgresql' ;;&
 	*shop | test-clients | dist-libraries) echo python3:python3-venv ;;&
 	powercut* | cluster-slow-cluster) echo /dev/fuse:fuse3 ;;&

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use procfs::process::Process;
 use procfs::{CurrentSI as _, KernelStats, ProcResult};
-use ticketing_harness::process::temp_dir;
+use ticketing_harness::process::{stdout_of, temp_dir};
 use ticketing_loadgen::report::Machine;
 
 use crate::Result;
@@ -51,6 +52,13 @@ pub fn describe(awake: &Awake) -> io::Result<String> {
         "{}, data on {file_system}, idle cores {idle}",
         Machine::detect()
     ))
+}
+
+/// The checked-out commit, with a suffix if files have changed.
+pub fn commit() -> String {
+    let args = ["describe", "--always", "--dirty", "--exclude=*"];
+    let described = stdout_of(Command::new("git").args(args));
+    described.as_deref().unwrap_or("unknown").trim().to_owned()
 }
 
 /// The user and system CPU time of a process. Fails if the process does not exist.

@@ -1,4 +1,4 @@
-//! Compares new ratios with those on the benchmark page.
+//! Updates the published tables, and compares new ratios with them.
 
 use crate::Result;
 
@@ -14,6 +14,13 @@ pub fn split<'a>(text: &'a str, name: &str) -> Result<[&'a str; 3]> {
     let (before, rest) = text.split_at(text.find(&start).ok_or_else(missing)? + start.len());
     let (inside, after) = rest.split_at(rest.find(end).ok_or_else(missing)?);
     Ok([before, inside, after])
+}
+
+/// Replaces the generated section `name` of a file.
+pub fn replace(path: &str, name: &str, content: &str) -> Result<()> {
+    let text = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
+    let [before, _, after] = split(&text, name).map_err(|error| format!("{path}: {error}"))?;
+    Ok(std::fs::write(path, [before, content, after].concat())?)
 }
 
 /// Describes each ratio in `table` that regresses from the page's table `name`.

@@ -239,7 +239,8 @@ pub fn cost_table(trials: &[Trial], side: fn(&Trial) -> Sample) -> String {
     table
 }
 
-fn sample_leader(
+/// Measures `load` on the cluster's leader. The connections use the `tokens` in rotation.
+pub fn sample_leader(
     cluster: &mut Cluster,
     tokens: &[String],
     load: Load,

@@ -10,13 +10,12 @@ mod systems;
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use clap::{Parser, value_parser};
-use ticketing_bench::machine::{Awake, describe};
+use ticketing_bench::machine::{Awake, commit, describe};
 use ticketing_bench::throughput::{Subject, rate_table};
 use ticketing_bench::{Result, published};
-use ticketing_harness::process::stdout_of;
 use ticketing_harness::usage::raise_open_files;
 
 use report::{Report, Setup};
@@ -128,10 +127,4 @@ fn measure(cli: &Cli) -> Result<(Report, Vec<String>)> {
     }
     let problems = run::rounds(cli, &mut report)?;
     Ok((report, problems))
-}
-
-fn commit() -> String {
-    let args = ["describe", "--always", "--dirty", "--exclude=*"];
-    let described = stdout_of(Command::new("git").args(args));
-    described.as_deref().unwrap_or("unknown").trim().to_owned()
 }

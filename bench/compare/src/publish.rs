@@ -1,9 +1,7 @@
 //! Writes the results into the documentation. Paths are relative to the repository's root.
 
-use std::fs;
-
 use ticketing_bench::Result;
-use ticketing_bench::published::{PAGE, split};
+use ticketing_bench::published::{PAGE, replace};
 use ticketing_bench::sizing;
 use ticketing_bench::throughput::Load::Pipelined;
 use ticketing_bench::throughput::{Subject, cost_table, median_of, rate_table};
@@ -36,13 +34,6 @@ pub fn write(report: &Report) -> Result<()> {
     )?;
     replace(GUIDE, "projection", &sizing::projection_table(&trials))?;
     replace("README.md", "summary", &(summary(report) + "\n" + &stamp))
-}
-
-/// Replaces the text between the marker `name` and the next end marker.
-fn replace(path: &str, name: &str, content: &str) -> Result<()> {
-    let text = fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
-    let [before, _, after] = split(&text, name).map_err(|error| format!("{path}: {error}"))?;
-    Ok(fs::write(path, [before, content, after].concat())?)
 }
 
 fn summary(report: &Report) -> String {

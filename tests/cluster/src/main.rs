@@ -2,6 +2,7 @@
 //!
 //! Requires root: each scenario runs in its own network and mount namespaces.
 
+mod delay;
 mod disks;
 mod leaks;
 mod load;
@@ -19,7 +20,7 @@ use clap::{Parser, Subcommand};
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
-    lease_expiry, overload, peer_port, rotation, slow_cluster, upgrade,
+    lease_expiry, network_delay, overload, peer_port, rotation, slow_cluster, upgrade,
 };
 
 /// Run a fault-injection scenario against a real cluster. Requires root.
@@ -35,6 +36,9 @@ struct Cli {
     /// Run each node with this many shards.
     #[arg(long, global = true)]
     shards: Option<u16>,
+    /// Delay the packets between nodes by this round trip time. Requires iptables.
+    #[arg(long, global = true)]
+    round_trip_ms: Option<u16>,
     #[command(subcommand)]
     scenario: Scenario,
 }
@@ -43,6 +47,8 @@ struct Cli {
 enum Scenario {
     /// Measure stalls, failed calls and order across leader and connection faults.
     Failover(failover::Args),
+    /// Measure latency, throughput and failover with 1, 5 and 20 ms between the nodes. Requires iptables.
+    NetworkDelay(network_delay::Args),
     /// Offer twice the capacity of a leader with a CPU quota. Requires the cgroup CPU controller.
     Overload(overload::Args),
     /// Connect and disconnect many TLS clients at once during a steady load.
@@ -145,7 +151,14 @@ fn run() -> Result<(), String> {
     }
     let this = std::env::current_exe().map_err(|error| error.to_string())?;
     let server = absolute(cli.server.unwrap_or(this.with_file_name("ticketing")))?;
+    if cli.round_trip_ms.is_some() && matches!(cli.scenario, Scenario::NetworkDelay(_)) {
+        return Err("network-delay sets its own delays; omit --round-trip-ms".to_owned());
+    }
+    let _delay = cli.round_trip_ms.map(delay::Delay::start).transpose()?;
     match cli.scenario {
+        Scenario::NetworkDelay(args) => {
+            network_delay::run(&server, cli.nodes, &args).map_err(|it| it.to_string())
+        }
         Scenario::Failover(args) => failover::run(&server, cli.nodes, &args),
         Scenario::Overload(args) => overload::flood(&server, &args),
         Scenario::ConnectionStorm { clients } => overload::connection_storm(&server, clients),

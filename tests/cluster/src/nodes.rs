@@ -13,6 +13,9 @@ use ticketing_loadgen::connect::Target;
 
 use crate::load::Workload;
 
+/// The subnet of [`host`].
+pub const HOSTS: &str = "127.0.1.0/24";
+
 /// If set, every node runs this many shards.
 pub static SHARDS: OnceLock<u16> = OnceLock::new();
 

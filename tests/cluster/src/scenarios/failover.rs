@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use clap::{ValueEnum, value_parser};
+use clap::{Parser, ValueEnum, value_parser};
 use ticketing_bench::spread;
 use ticketing_client::Client;
 use ticketing_harness::admin::metric;
@@ -33,7 +33,7 @@ const NO_RESUME_DELAY_MS: u64 = 250;
 /// The pause between rounds that overlap.
 const STAGGER: Duration = Duration::from_millis(500);
 
-#[derive(clap::Args)]
+#[derive(Parser)]
 pub struct Args {
     /// Rounds of each fault.
     #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..))]
@@ -62,7 +62,7 @@ pub struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Fault {
+pub enum Fault {
     /// The leader gets SIGKILL.
     Kill,
     /// The leader gets SIGSTOP.
@@ -180,6 +180,20 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
         true => Ok(()),
         false => Err(problems.join("\n")),
     }
+}
+
+/// The stall of one round of a leader fault with the default arguments. Fails if a call fails or the order is lost.
+pub fn stall_ms(cluster: &mut Cluster, fault: Fault, number: u32) -> Result<f64> {
+    let args = &Args::parse_from(["failover"]);
+    let result = Round {
+        args,
+        fault,
+        number,
+    }
+    .leader_fault(cluster)?;
+    result
+        .problem
+        .map_or(Ok(result.queues.longest_stall_ms), Err)
 }
 
 /// The rounds overlap, because they leave the cluster intact and mostly wait for a timeout.

@@ -10,6 +10,7 @@ pub mod identity;
 pub mod large_snapshot;
 pub mod latency;
 pub mod lease_expiry;
+pub mod network_delay;
 pub mod overload;
 pub mod peer_port;
 pub mod rotation;
