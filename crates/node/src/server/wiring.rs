@@ -10,7 +10,7 @@ use ticketing_core::channels::{Doorbell, Receiver, Sender, channel};
 use ticketing_core::fatal::Fatal;
 use ticketing_core::limits::STATE_HASH_EVERY;
 use ticketing_core::locks::TableLimits;
-use ticketing_core::metrics::cluster_view::ClusterView;
+use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView};
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
 use ticketing_core::peers;
 use ticketing_core::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
@@ -111,6 +111,17 @@ impl Wiring {
     }
 
     pub(super) fn view(&self, config: &Config, opened: &Opened, placement: Placement) -> NodeView {
+        if let Some(cluster) = &config.cluster {
+            // The admin server replies before the replica first publishes its state.
+            let cluster_id = opened.identity.cluster_id;
+            let state = ClusterState {
+                cluster_id: cluster_id.to_string(),
+                fingerprint: hex::encode(cluster_fingerprint(&cluster_id.0)),
+                slot: cluster.slot,
+                ..ClusterState::default()
+            };
+            self.cluster_view.set(0, state);
+        }
         NodeView::new(
             opened.identity.node_id,
             config.durability,
