@@ -132,7 +132,7 @@ pub enum OpenError {
     NotADirectory { path: PathBuf },
     #[error(
         "{}: parent directory does not exist; create it or correct the path (the systemd unit \
-         has its own /tmp and /var/tmp)",
+         has its own temporary directories)",
         dir.display()
     )]
     NoParent { dir: PathBuf },
