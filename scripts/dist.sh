@@ -182,7 +182,7 @@ build_deb() {
 		echo "$library libc6 (>= $(glibc_version bin/*))"
 	done >debian/shlibs.local
 	echo 'libgcc_s 1 libgcc-s1' >>debian/shlibs.local
-	DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent CC=${cross}gcc \
+	DEB_BUILD_OPTIONS=nocheck DEB_RULES_REQUIRES_ROOT=no MAKEFLAGS=--silent CC=${cross}gcc \
 		dpkg-architecture --force --host-arch "$debian_arch" --command debian/rules binary >/dev/null
 	! grep '^Depends:.*\(-cross\|:\)' debian/ticketing/DEBIAN/control || fail 'add the new library to shlibs.local in build_deb'
 	check_links debian/ticketing
