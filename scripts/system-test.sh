@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs one test suite that is slow, or needs root or extra packages. It installs nothing.
 . scripts/common.sh
+. deploy/test/images.sh
 
 export RUST_TEST_THREADS=1 RUST_TEST_NOCAPTURE=1
 
@@ -30,6 +31,19 @@ copy_workspace() {
 	cp -a "$debug"/{.fingerprint,build} "$1/debug"
 	find "$debug/deps" -name 'lib*' ! -name 'libticketing*' -exec cp -a -t "$1/debug/deps" {} +
 }
+
+# need_guests KERNELS: builds the missing images.
+need_guests() {
+	((EUID == 0)) || fail 'the guests need root for their disks and their network'
+	for need in qemu-system-x86_64:qemu-system-x86 mmdebstrap cpio depmod:kmod mkfs.ext4:e2fsprogs xz:xz-utils jq; do
+		require "${need%:*}" "Debian's ${need#*:}"
+	done
+	export IMAGES=$target/guests KERNELS=$1
+	# shellcheck disable=SC2086
+	need_images $KERNELS
+}
+
+run_guests() { CASES=guests/$1 deploy/test/run.sh; }
 
 require_proxies() {
 	PATH+=:/usr/sbin
@@ -105,7 +119,7 @@ alert-rules) # Unit tests of the alert rules; needs prometheus
 	;;
 deploy-unit) # Lints all shell scripts, and tests the logic of the deployment and of test-all; needs shellcheck, git and jq
 	require shellcheck "Debian's shellcheck"
-	shellcheck .ci/run {scripts,tests}/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh deploy/debian/*.p* deploy/service/*
+	shellcheck .ci/run {scripts,tests}/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/{*,test/guests}/*.sh deploy/debian/*.p* deploy/service/*
 	deploy/test/unit.sh
 	tests/test-all.sh
 	;;
@@ -119,7 +133,7 @@ dist-package) # Installs, upgrades and removes the Debian package in a clean roo
 	need_dist archive deb
 	ROOT_FS=$(mktemp -d -p /var/tmp)
 	trap 'rm -rf --one-file-system "$ROOT_FS"' EXIT
-	mmdebstrap --quiet --variant apt --include systemd,openssh-server,sudo,curl "${DEBIAN:-bookworm}" "$ROOT_FS"
+	debian_root "${DEBIAN:-bookworm}" "$ROOT_FS"
 	ROOT_FS=$ROOT_FS CASES=package deploy/test/run.sh
 	;;
 dist-upgrade) # Upgrades a cluster from OLDER=FILE (default: the debug build) and rolls back, under load; needs as deploy
@@ -135,6 +149,33 @@ dist-container) # Runs the image and the Compose file; needs root, podman, runc,
 	require podman-compose "Debian's podman-compose"
 	need_dist archive image
 	scripts/test-dist.sh container
+	;;
+guests-cluster) # Cuts the power of a cluster on each of KERNELS='5.10 6.1 6.12'; needs root, QEMU and mmdebstrap
+	need_guests "${KERNELS:-5.10 6.1 6.12}"
+	need_dist archive deb
+	run_guests cluster
+	;;
+guests-service) # Thread placement, check-config and upgrades on 16 CPUs; needs as guests-cluster
+	need_guests 6.12
+	need_dist archive deb
+	run_guests service
+	;;
+guests-arm) # The aarch64 archive and package; needs as guests-cluster, qemu-user-static and the cross toolchain
+	require qemu-system-aarch64 "Debian's qemu-system-arm"
+	need_guests '5.10 6.1 6.12-arm64-16k'
+	ARCH='x86_64 aarch64' need_dist archive deb
+	run_guests aarch64
+	;;
+guests-faults) # Fault tests on each of KERNELS=5.10; needs as guests-cluster
+	need_guests "${KERNELS:-5.10}"
+	need_dist archive
+	build_debug --bin ticketing-powercut --bin cluster-tests
+	server_tests=$(cargo test --workspace --locked --test server --no-run --message-format json-render-diagnostics |
+		jq -r 'select(.profile.test).executable')
+	export TEST_PROGRAMS=$IMAGES/programs
+	install -Ds -t "$TEST_PROGRAMS" "$debug"/{ticketing-powercut,cluster-tests}
+	install -s "$server_tests" "$TEST_PROGRAMS/server-tests"
+	run_guests faults
 	;;
 workflows) # Lints the GitHub Actions workflows; needs actionlint, or Go to build it
 	command -v actionlint >/dev/null || actionlint() { go run github.com/rhysd/actionlint/cmd/actionlint@v1.7.12 "$@"; }

@@ -84,6 +84,10 @@ needs_of() {
 	dist-package | dist-upgrade) echo dh:debhelper ;;&
 	dist-container) echo podman:podman runc:runc podman-compose:podman-compose go:golang curl:curl ip:iproute2 ;;&
 	dist-container) echo iptables:iptables /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns ;;
+	guests-*) echo root qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap cpio:cpio depmod:kmod xz:xz-utils ;;&
+	guests-*) echo mkfs.ext4:e2fsprogs ssh:openssh-client ip:iproute2 jq:jq dh:debhelper ;;&
+	guests-arm) echo aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu /usr/aarch64-linux-gnu/lib/libc.so:libc6-dev-arm64-cross ;;&
+	guests-arm) echo qemu-system-aarch64:qemu-system-arm qemu-aarch64-static:qemu-user-static arch-test:arch-test ;;
 	workflows) echo go:golang ;;
 	waiting-room) echo nginx:nginx ;;
 	proxies | waiting-page) echo nginx:nginx caddy:caddy traefik ;;&

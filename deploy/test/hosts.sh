@@ -3,11 +3,12 @@
 # GROUP (the parent cgroup) and TESTS (this directory).
 
 BOOT_TIMEOUT_S=30
+CONNECT_TIMEOUT_S=5
+COMMAND_TIMEOUT_S=30
 
-# start_hosts DIR COUNT: host K is host-K.test, 10.99.0.1K and fd99::1K, reachable with DIR/ssh.conf. DIR must be
-# on ext4 or XFS.
-start_hosts() {
-	local dir=$1 host address pid deadline=$((SECONDS + BOOT_TIMEOUT_S))
+# start_network DIR COUNT: host K is host-K.test, 10.99.0.1K and fd99::1K, reachable with DIR/ssh.conf.
+start_network() {
+	local dir=$1 host
 	ssh-keygen -q -t ed25519 -N '' -f "$dir/key"
 	cat > "$dir/ssh.conf" <<-END
 		Host *
@@ -23,6 +24,11 @@ start_hosts() {
 	ip address add 10.99.0.1/24 dev hosts
 	ip address add fd99::1/64 dev hosts nodad
 	ip link set hosts up
+}
+
+# start_hosts DIR COUNT: DIR must be on ext4 or XFS.
+start_hosts() {
+	local dir=$1 host address pid deadline=$((SECONDS + BOOT_TIMEOUT_S))
 	mkdir "$dir/cgroup"
 	mount -t cgroup2 cgroup2 "$dir/cgroup"
 	for ((host = 0; host < $2; host++)); do
@@ -52,4 +58,6 @@ start_host() {
 }
 
 # on_host DIR HOST COMMAND: runs COMMAND as root over ssh.
-on_host() { timeout 30 ssh -n -F "$1/ssh.conf" -o ConnectTimeout=5 -o LogLevel=ERROR "root@10.99.0.1$2" "$3"; }
+on_host() {
+	timeout "$COMMAND_TIMEOUT_S" ssh -n -F "$1/ssh.conf" -o ConnectTimeout="$CONNECT_TIMEOUT_S" -o LogLevel=ERROR "root@10.99.0.1$2" "$3"
+}

@@ -2,7 +2,7 @@
 # make system-test SUITE=deploy: deploys to simulated hosts. Needs root, systemd, sshd and ip.
 # Usage: run.sh [DIR]. It uses only the release files in DIST.
 # CASES selects lifecycle (default), tls, recovery or runbook.
-# scripts/system-test.sh prepares the cases package and upgrade.
+# scripts/system-test.sh prepares the cases package, upgrade and guests/*.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID
@@ -12,7 +12,9 @@ TIMEOUT_S=1800
 # Rerun this script in new namespaces, so that all its processes exit with it, then clean up.
 if [[ -z ${INNER_GROUP-} ]]; then
 	[[ $(id -u) -eq 0 ]] || { echo 'the deploy suite needs root to create its hosts' >&2; exit 2; }
-	for program in ssh sshd sudo ip unshare systemd-analyze openssl prometheus promtool; do
+	programs=(ssh ip unshare)
+	[[ ${CASES-} == guests/* ]] || programs+=(sshd sudo systemd-analyze openssl prometheus promtool)
+	for program in "${programs[@]}"; do
 		PATH=$PATH:/usr/sbin command -v "$program" > /dev/null || {
 			echo "the deploy suite needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl prometheus" >&2; exit 2; }
 	done
@@ -46,8 +48,13 @@ source "$TESTS/hosts.sh"
 # shellcheck source=helpers.sh
 source "$TESTS/helpers.sh"
 
-begin_case 'starting the hosts'
-start_hosts "$TEST_DIR" 5
+start_network "$TEST_DIR" 5
+if [[ ${CASES-} == guests/* ]]; then
+	CASES="guests/qemu guests/helpers $CASES"
+else
+	begin_case 'starting the hosts'
+	start_hosts "$TEST_DIR" 5
+fi
 for cases in ${CASES:-lifecycle}; do
 	# shellcheck source=lifecycle.sh
 	source "$TESTS/$cases.sh"
