@@ -41,7 +41,7 @@ cp "$LOADGEN" "$TEST_PROGRAMS/loadgen"
 for kernel in $KERNELS; do
 	begin_case "on Linux $kernel, a node does not start while a write of its killed predecessor is in flight"
 	create_guest 0 "$kernel"
-	power_on 0 -m 4G -smp 2 -virtfs "local,path=$TEST_PROGRAMS,mount_tag=programs,security_model=none,readonly=on"
+	power_on 0 -m 2G -virtfs "local,path=$TEST_PROGRAMS,mount_tag=programs,security_model=none,readonly=on"
 	await_guests
 	guest 0 'mount -t 9p -o trans=virtio,msize=262144 programs /media; cp /media/* /usr/local/bin; modprobe fuse'
 	expect_exit 0 guest 0 "$(declare -f kill_during_write); kill_during_write"
@@ -51,7 +51,7 @@ for kernel in $KERNELS; do
 	guest 0 'ROUNDS=10 ticketing-powercut /usr/local/bin/ticketing'
 
 	begin_case 'crashes, full disks and damaged files'
-	guest 0 'server-tests --test-threads 2 durability::'
+	guest 0 'server-tests --test-threads 1 durability::'
 
 	begin_case 'killed, frozen and partitioned nodes'
 	guest 0 'cluster-tests failover --rounds 2 --faults kill,freeze,partition --no-bounds; cluster-tests chaos --seconds 30'

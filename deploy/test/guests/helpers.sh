@@ -109,9 +109,9 @@ power_cycle() {
 
 # expect_survives_power_cut [QEMU_OPTION...]: the options apply after the power cut.
 expect_survives_power_cut() {
-	guest 0 'echo 0 > /proc/sys/vm/dirty_writeback_centisecs; echo data > unsynced'
 	take first
 	take before
+	guest 0 'echo data > unsynced'
 	power_cycle "$@"
 	guest 0 'test ! -s unsynced' || fail 'the power cut lost no unsynced data'
 	expect_lock_kept before
