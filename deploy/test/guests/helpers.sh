@@ -23,7 +23,8 @@ eventually() {
 
 install_package() {
 	upload "$1" "$DIST"/ticketing_*_"$(guest "$1" 'dpkg --print-architecture')".deb
-	guest "$1" "dpkg --install ticketing_*.deb &> dpkg.log || { cat dpkg.log; exit 1; }; $TAKE_LOCK"
+	guest "$1" "dpkg --install ticketing_*.deb &> dpkg.log || { cat dpkg.log; exit 1; }
+		$TAKE_LOCK || { journalctl -u ticketing; exit 1; }"
 }
 
 # set_drop_in HOST SETTING...: replaces the service's local settings.
@@ -73,7 +74,7 @@ number_of() {
 	reply=$(guest 0 "curl -sSi -H 'Cookie: $(< "$cookie")' -H 'Accept: application/json' -H 'X-Forwarded-For: 192.0.2.1' \
 		127.0.0.1:8226/rooms/shop/sale") || return
 	[[ -s $cookie ]] || sed -n 's/^set-cookie: \(ticketing-[^;]*\).*/\1/p' <<< "$reply" > "$cookie"
-	tail -n 1 <<< "$reply" | jq -e 'select(.state == "paused").number' || { echo "$reply"; return 1; }
+	tail -n 1 <<< "$reply" | jq -en 'input | select(.state == "paused").number' || { echo "$reply"; return 1; }
 }
 
 # take NAME: takes a lock and a room number. Both must be higher than the previous ones.

@@ -1,7 +1,8 @@
 # shellcheck shell=bash
 # The package's service on a large machine. CPUs 2K and 2K+1 share a core, and CPUs 8 to 15 are the second socket.
 
-TOPOLOGY=(-m 2G -smp '16,sockets=2,cores=4,threads=2'
+# With a thread per CPU, QEMU 7.2 can run stale code while the kernel patches itself, which crashes the guest.
+TOPOLOGY=(-accel 'tcg,thread=single' -m 2G -smp '16,sockets=2,cores=4,threads=2'
 	-object 'memory-backend-ram,id=low,size=1G' -numa 'node,cpus=0-7,memdev=low'
 	-object 'memory-backend-ram,id=high,size=1G' -numa 'node,cpus=8-15,memdev=high')
 
@@ -16,7 +17,8 @@ has_placement() {
 	guest 0 'ticketing status --json || true' > "$TEST_DIR/status"
 	guest 0 'cd /proc/$(systemctl show --property MainPID --value ticketing)/task
 		sed -n "s/^\(Name\|Cpus_allowed_list\):\t//p" */status | paste - -' > "$TEST_DIR/threads" || return
-	jq -c .placement "$TEST_DIR/status"
+	# jq 1.6 succeeds on empty input.
+	jq -c .placement "$TEST_DIR/status" | grep . || return
 	jq -e --rawfile threads "$TEST_DIR/threads" '
 		def cpus: [split(",")[] | split("-") | map(tonumber) | range(first; last + 1)];
 		[$threads | split("\n")[:-1][] | split("\t") | {name: first, cpus: last | cpus}] as $threads
