@@ -33,7 +33,7 @@ mod shutdown;
 mod snapshot;
 mod waitlist;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use setup::{Setup, ShardLimits, Start};
@@ -124,8 +124,8 @@ pub struct Shard {
     inbox: messages::Inbox,
     to_replica: outbox::ReplicaOutbox,
     to_shards: Vec<outbox::Outbox>,
-    /// The reservations to report to their home shards once the replica has taken the pending proposals.
-    unsent_reservations: BTreeSet<Reservation>,
+    /// The reservations to report to their home shards once this many proposal batches have been sent.
+    unsent_reservations: BTreeMap<Reservation, u64>,
     /// Set while an outgoing channel is full.
     retry_at_ms: Option<u64>,
 }
@@ -165,7 +165,7 @@ impl Shard {
             inbox: Default::default(),
             to_replica: Default::default(),
             to_shards: (0..sharding.shards).map(|_| Default::default()).collect(),
-            unsent_reservations: BTreeSet::new(),
+            unsent_reservations: BTreeMap::new(),
             retry_at_ms: None,
             setup,
         }
@@ -371,10 +371,11 @@ impl Shard {
         // Publish metrics before replying, so they include the requests replied to.
         self.publish();
         let (term, proposals) = (self.leadership.term(), &mut self.outputs.proposals);
+        let batches_before = self.to_replica.batches_sent();
         let mut sent = self
             .to_replica
             .flush(self.now_us as u32, &self.setup, term, proposals);
-        self.route_set_messages();
+        self.route_set_messages(batches_before);
         let (window_keys, is_backlogged) = (self.setup.limits.window_keys, self.is_backlogged());
         for (outbox, channel) in self.to_shards.iter_mut().zip(&self.setup.to_shards) {
             sent &= outbox.flush(self.setup.id, channel)
@@ -386,17 +387,24 @@ impl Shard {
 
     /// Moves the key set messages to the outboxes. All shards share one channel to the replica, so a grant that
     /// such a message causes follows the proposals that were sent before it (`docs/adr/0012-key-sets.md`).
-    fn route_set_messages(&mut self) {
-        let would_overtake =
-            !self.outputs.proposals.is_empty() && !bug::GrantOvertakesRelease.injected();
-        while !would_overtake && let Some(it) = self.unsent_reservations.pop_first() {
-            self.to_shards[usize::from(it.home)].set_message(SetMessage::Reserved(it));
+    fn route_set_messages(&mut self, batches_before: u64) {
+        let (sent, pending) = (
+            self.to_replica.batches_sent(),
+            self.outputs.proposals.batches.len() as u64,
+        );
+        if !self.unsent_reservations.is_empty() && (sent > batches_before || pending == 0) {
+            // Do not wait for later proposals, which may never run out. A step-down drops the earlier ones.
+            let is_due = |_: &_, batches: &mut u64| *batches <= sent || pending == 0;
+            for (it, _) in self.unsent_reservations.extract_if(.., is_due) {
+                self.to_shards[usize::from(it.home)].set_message(SetMessage::Reserved(it));
+            }
         }
+        let would_overtake = pending > 0 && !bug::GrantOvertakesRelease.injected();
         for (to, message) in self.outputs.set_messages.drain(..) {
             match message {
                 SetMessage::Removing { .. } if would_overtake => {}
                 SetMessage::Reserved(it) if would_overtake => {
-                    _ = self.unsent_reservations.insert(it)
+                    _ = self.unsent_reservations.insert(it, sent + pending)
                 }
                 _ => self.to_shards[usize::from(to)].set_message(message),
             }

@@ -17,11 +17,17 @@ pub struct ReplicaOutbox {
     messages: VecDeque<ToReplica>,
     /// When the pending proposals first found the channel full.
     blocked_since_us: Option<u32>,
+    batches_sent: u64,
 }
 
 impl ReplicaOutbox {
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
+    }
+
+    /// The number of proposal batches that have entered the channel.
+    pub fn batches_sent(&self) -> u64 {
+        self.batches_sent
     }
 
     /// How long the replica has taken none of the pending proposals.
@@ -59,6 +65,7 @@ impl ReplicaOutbox {
                 self.blocked_since_us = Some(since_us);
                 return false;
             }
+            self.batches_sent += 1;
         }
         self.blocked_since_us = None;
         while let Some(message) = self.messages.pop_front() {
