@@ -458,6 +458,7 @@ fn a_service_installs_the_directory_of_a_cluster_node_once() -> Result<(), Strin
             cluster.env = variables
                 .map(|(name, value)| (name.into(), value.into()))
                 .into();
+            cluster.check_files_often();
             cluster.spawn(slot)?;
         }
         let leader = cluster.leader()?;
@@ -507,5 +508,18 @@ fn a_service_installs_the_directory_of_a_cluster_node_once() -> Result<(), Strin
     refuses(EXIT_DATA_DIR, "move the original");
     rename(&unused, &live);
     start(&mut cluster)?.release_held("seat", token);
+
+    // A running node reports the copy that would stop its next start.
+    copy_dir(&cluster.node_dir(1).join("data"), &unused)?;
+    cluster.wait_reported(0, "config_invalid", &[0])?;
+
+    // The directory of the node that it replaced does not stop it.
+    cluster.kill(0)?;
+    let successor = cluster.add_node(0)?.dir().join("data");
+    for (from, to) in [(&successor, &live), (&aside, &unused)] {
+        fs::remove_dir_all(to).expect("remove directory");
+        rename(from, to);
+    }
+    stdout_of(&mut check)?;
     Ok(())
 }

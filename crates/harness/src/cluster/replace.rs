@@ -13,6 +13,12 @@ pub struct Replacement {
     node: Node,
 }
 
+impl Replacement {
+    pub fn dir(&self) -> &std::path::Path {
+        &self.node.dir
+    }
+}
+
 impl Cluster {
     /// Replaces the node in `slot`, which may be running or not.
     pub fn replace(&mut self, slot: usize) -> Result {

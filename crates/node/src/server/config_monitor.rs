@@ -8,6 +8,7 @@ use ticketing_core::metrics::health::Problem;
 use ticketing_security::renewal::FILE_CHECK_INTERVAL;
 
 use super::exit::exit;
+use super::last_start::is_predecessor;
 use super::secrets::Secrets;
 use crate::admin::NodeView;
 use crate::config::Config;
@@ -26,7 +27,9 @@ pub(super) fn start(config: &Config, secrets: Secrets, view: Arc<NodeView>) {
             let error = path
                 .as_ref()
                 .and_then(|path| match Config::from_file(path) {
-                    Ok(config) => config.placement().err(),
+                    Ok(config) => config.placement().err().or_else(|| {
+                        is_predecessor(config.unused_data_dir.as_ref()?, &config.data_dir).err()
+                    }),
                     Err(problems) => Some(problems.to_string()),
                 });
             // Wait for a second failure, because a certificate and its key are replaced in two steps.

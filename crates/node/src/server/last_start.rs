@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_core::locks::limits::LEASE_S_MAX;
 use ticketing_raftlog::fs::Fs;
+use ticketing_raftlog::limits::FIRST_INDEX;
 use ticketing_raftlog::{DataDir, NewMember, NodeId, OpenError, OpenOptions, Opened};
 
 use crate::config::DataDirs;
@@ -53,6 +54,34 @@ pub(super) fn refuse_leftover(dir: &Path) -> Result<(), FatalError> {
         }
         _ => Ok(()),
     }
+}
+
+/// Whether `unused` belongs to an earlier node of the same cluster than `live`. Configuration management may keep
+/// copying the directory of a replaced node, which must not stop its successor.
+///
+/// # Errors
+/// The directories belong to different nodes in any other way.
+pub(super) fn is_predecessor(unused: &Path, live: &Path) -> Result<bool, String> {
+    let identities = [unused, live].map(|dir| Some(DataDir::peek(&Fs::os(), dir).ok()??.0));
+    let [Some(copied), Some(own)] = identities else {
+        return Ok(false);
+    };
+    if copied.node_id == own.node_id {
+        return Ok(false);
+    }
+    // `None` for a founding member.
+    let [copied_s, own_s] =
+        [&copied, &own].map(|it| (it.first_index.0 != FIRST_INDEX).then_some(it.created_unix_s));
+    if copied.cluster_id == own.cluster_id && copied_s < own_s {
+        return Ok(true);
+    }
+    let (from, to) = (unused.display(), live.display());
+    Err(format!(
+        "{from} was created for node {}, but this host has node {} in {to}; copy that node's own \
+         directory (slot-K, or slot-K-XXXXXXXX from add-node) here again or, only if it is being \
+         replaced, move {to} aside",
+        copied.node_id, own.node_id
+    ))
 }
 
 fn node_in(dir: &Path) -> Option<NodeId> {
@@ -108,16 +137,20 @@ impl LastStart {
         live: &Path,
         options: &OpenOptions,
     ) -> Result<Option<NewMember>, FatalError> {
-        let (from, to) = (unused.display(), live.display());
+        let from = unused.display();
+        if is_predecessor(unused, live).map_err(|it| Fatal::DataDir.error(it))? {
+            tracing::warn!(
+                "ignoring {from}, which is from an earlier node; from now on, copy this node's \
+                 slot-K-XXXXXXXX directory to this host"
+            );
+            return Ok(None);
+        }
         match (node_in(unused), node_in(live)) {
-            (Some(new), Some(old)) if new != old => Err(Fatal::DataDir.error(format_args!(
-                "{from} was created for node {new}, but this host has node {old} in {to}; copy that \
-                 node's own slot-K directory here again or, if it is being replaced, move {to} aside"
-            ))),
             (Some(new), _) if !self.was_of(new) => {
-// Another node's record is no substitute if this start cannot be recorded.
-self.record = None;
-Ok(DataDir::plan_install(unused, live, options)?)}
+                // Another node's record is no substitute if this start cannot be recorded.
+                self.record = None;
+                Ok(DataDir::plan_install(unused, live, options)?)
+            }
             (None, None) if !live.exists() => Err(Fatal::DataMissing.error(format_args!(
                 "{from} is missing, incomplete or unreadable; for a new node, copy all of its slot-K \
                  directory; otherwise, {}",
