@@ -17,8 +17,8 @@ const NEXT_PROBLEM: &str = "\nticketing: ";
 /// Validate a config file and print "ok" or the problems found.
 ///
 /// For a node's config, also check that the node could start or restart on this host, and fail with
-/// the exit code of `serve`. If root checks the config of ticketing.service, the checks run with that
-/// service's user, limits and sandbox.
+/// the exit code of `serve`. A config in the directory of ticketing.service is checked with that
+/// service's user, limits and sandbox, which needs root.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// A config file: a node's ticketing.toml, or a client.toml.
@@ -57,9 +57,13 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
 fn check_node(file: &Path) -> Result<(), Failure> {
     match Service::of(file) {
         Some(service) if rustix::process::geteuid().is_root() => return service.check(),
-        Some(_) => warn(&format!(
-            "checking with your user and limits; run as root to use those of {UNIT}"
-        )),
+        Some(_) => {
+            load_node(file)?;
+            return Err(Failure::failed(format_args!(
+                "the file is valid, but only root can check that {UNIT} would start with it; use \
+                 sudo, or pass --file-only"
+            )));
+        }
         None => {}
     }
     let findings = server::dry_run(&load_node(file)?);

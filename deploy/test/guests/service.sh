@@ -78,7 +78,12 @@ done <<'END'
 12 Read-only ReadOnlyPaths=/var/lib/ticketing/data
 1 journalctl User=missing
 END
+set_drop_in 0 ExecStart= "ExecStart=prlimit --memlock=65536 /usr/bin/ticketing serve --config $CONFIG"
+expect_refusal 10 LimitMEMLOCK
+expect_exit 10 guest 0 "cp $CONFIG $CONFIG.new; ticketing check-config $CONFIG.new"
 set_drop_in 0
+expect_exit 1 guest 0 "sudo -u ticketing ticketing check-config $CONFIG"
+expect_output 'use sudo'
 guest 0 "sed -i s/:5225/:522/ $CONFIG"
 expect_refusal 11 CAP_NET_BIND_SERVICE
 guest 0 "sed -i s/:522/:5225/ $CONFIG; cp /usr/bin/ticketing .; ./ticketing check-config $CONFIG

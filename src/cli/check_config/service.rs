@@ -34,11 +34,13 @@ const OMITTED: [&str; 10] = [
 #[derive(Debug, PartialEq)]
 pub(super) struct Service {
     config: String,
+    /// The start of the command line, such as `numactl --membind 0`, that precedes the binary.
+    wrapper: String,
     settings: String,
 }
 
 impl Service {
-    /// Returns the service if it runs the config `file`.
+    /// Returns the service with `file` as its config, if that is its config or a new version beside it.
     pub(super) fn of(file: &Path) -> Option<Self> {
         if std::env::var_os(COPY_VARIABLE).is_some() || !Path::new(RUNTIME_UNITS).is_dir() {
             return None;
@@ -46,12 +48,20 @@ impl Service {
         let service = Self::parse(&String::from_utf8_lossy(
             &systemctl(&["cat", UNIT]).ok()?.stdout,
         ))?;
-        (fs::canonicalize(&service.config).ok()? == file.canonicalize().ok()?).then_some(service)
+        let (own, file) = (
+            fs::canonicalize(&service.config).ok()?,
+            file.canonicalize().ok()?,
+        );
+        let config = match own == file {
+            true => service.config,
+            false => file.to_str()?.to_owned(),
+        };
+        (own.parent() == file.parent()).then_some(Self { config, ..service })
     }
 
     /// Parses the output of `systemctl cat`: the unit, then each drop-in after a comment with its path.
     fn parse(text: &str) -> Option<Self> {
-        let (mut config, mut settings) = (None, String::new());
+        let (mut config, mut wrapper, mut settings) = (None, String::new(), String::new());
         let (mut in_service, mut in_drop_in) = (false, false);
         let mut line = String::new();
         for part in text.lines().map(str::trim) {
@@ -78,6 +88,12 @@ impl Service {
                     .skip_while(|it| *it != "--config")
                     .nth(1)
                     .map(str::to_owned);
+                let command = value.split_once(" serve ").map_or("", |it| it.0.trim());
+                // A quoted command, as in `sh -c`, cannot be continued.
+                let before_binary = command
+                    .rsplit_once(' ')
+                    .filter(|_| !command.contains(['"', '\'']));
+                wrapper = before_binary.map_or("", |it| it.0).to_owned();
             }
             // The unit's own preparation is safe beside a running node. An operator's may not be.
             if (key == "ExecStartPre" && !in_drop_in)
@@ -88,6 +104,7 @@ impl Service {
         }
         Some(Self {
             config: config?,
+            wrapper,
             settings,
         })
     }
@@ -151,7 +168,14 @@ impl Service {
             create(path)?;
         }
         // Mount this binary, because the sandbox may hide its directory.
-        let (Self { config, settings }, binary) = (self, std::env::current_exe()?);
+        let (
+            Self {
+                config,
+                wrapper,
+                settings,
+            },
+            binary,
+        ) = (self, std::env::current_exe()?);
         let text = format!(
             "[Service]\n{settings}\
              Type=oneshot\n\
@@ -161,7 +185,7 @@ impl Service {
              StandardError=append:{dir}/stderr\n\
              Environment={COPY_VARIABLE}=1\n\
              BindReadOnlyPaths=\"{}\":{dir}/ticketing\n\
-             ExecStart={dir}/ticketing check-config {config}\n",
+             ExecStart={wrapper} {dir}/ticketing check-config \"{config}\"\n",
             binary.display()
         );
         fs::write(unit, text)
@@ -184,9 +208,10 @@ mod tests {
         let text = "# /lib/systemd/system/ticketing.service\n[Unit]\nOnFailure=page.service\n[Service]\n\
                     User=ticketing\nExecStartPre=prepare\nExecStart=ticketing serve --config /a\nRestart=always\n\n\
                     # /etc/systemd/system/ticketing.service.d/x.conf\n[Service]\nExecStartPre=hook\nExecStart=\n\
-                    ExecStart=ticketing serve \\\n# comment\n --config=\"/b\"\nExecStopPost=hook\nCPUAffinity=5-7\n";
+                    ExecStart=numactl -N 0 ticketing serve \\\n# comment\n --config=\"/b\"\nExecStopPost=hook\nCPUAffinity=5-7\n";
         let expected = Service {
             config: "/b".into(),
+            wrapper: "numactl -N 0".into(),
             settings: "User=ticketing\nExecStartPre=prepare\nCPUAffinity=5-7\n".into(),
         };
         assert_eq!(Service::parse(text), Some(expected));
