@@ -165,7 +165,6 @@ roll_gateways() {
 		[[ $1 == rollback ]] || require_spare_gateway "$at"
 		step "$at" '' '' use "${TARGET[at]}" gateway
 		restart_gateway "$at"
-		FACT[$at.running]=$VERSIONS/${TARGET[at]}/ticketing
 		echo "$(name_of "$at"): restarted with ${TARGET[at]} and ready"
 	done
 }

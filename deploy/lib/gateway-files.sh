@@ -5,6 +5,7 @@
 GATEWAY_ETC=/etc/ticketing-gateway
 # The name that the shipped proxy configs expect in every gateway's certificate.
 GATEWAY_NAME=gateway.internal
+LOOPBACK_HOSTS='127\.[0-9.]+|::1|localhost'
 
 # The gateway's subdirectory of STATE.
 gateway_dir() { if [[ ${SSH_PORT[$1]} == 22 ]]; then echo "gateway-${HOST[$1]}"; else echo "gateway-${HOST[$1]}-${SSH_PORT[$1]}"; fi; }
@@ -12,9 +13,14 @@ gateway_dir() { if [[ ${SSH_PORT[$1]} == 22 ]]; then echo "gateway-${HOST[$1]}";
 listen_hosts() { host_of "${LISTEN[$1]}"; host_of "${ROOMS[$1]:-${LISTEN[$1]}}"; }
 
 # TLS applies to both listeners, or to neither.
-gateway_has_tls() { [[ $TLS == on ]] && grep -qvxE '127\.[0-9.]+|::1|localhost' <<< "$(listen_hosts "$1")"; }
+gateway_has_tls() { [[ $TLS == on ]] && grep -qvxE "$LOOPBACK_HOSTS" <<< "$(listen_hosts "$1")"; }
 
 gateway_scheme() { if gateway_has_tls "$1"; then echo https; else echo http; fi; }
+
+# `credential remove` leaves no trace, so this list tells a revoked credential from one that prefix= has yet to create.
+has_used_credential() { grep -qsxF -- "${CREDENTIAL[$1]}" "$STATE/used-credentials"; }
+
+has_revoked_credential() { [[ ! -d $STATE/client-${CREDENTIAL[$1]} ]] && has_used_credential "$1"; }
 
 # Creates the missing credentials, tokens and certificates, and checks every gateway's files. Changes no host.
 prepare_gateways() {
@@ -23,8 +29,9 @@ prepare_gateways() {
 	! lacks_tls_ca || { echo "the gateways need the CA; add tls_ca = \"FILE\" to $STATE/client/client.toml" >&2; return 1; }
 	protect_state
 	write_client_config
-	for at in "${GATEWAYS[@]}"; do [[ -z ${PREFIXES[at]} ]] || provide_credential "$at"; done
+	for at in "${GATEWAYS[@]}"; do [[ -z ${PREFIXES[at]} ]] || has_revoked_credential "$at" || provide_credential "$at"; done
 	for at in "${GATEWAYS[@]}"; do
+		! has_revoked_credential "$at" || continue
 		provide_secrets "$at"
 		gateway_files "$at" > "$WORK/wanted-$at"
 		read -ra words <<< "$(gateway_flags "$at")"
@@ -53,7 +60,11 @@ provide_secrets() {
 	local client=$STATE/client-${CREDENTIAL[$1]} name dir hosts
 	name=$(gateway_dir "$1") dir=$STATE/$name
 	[[ -d $client ]] || { echo "$(name_of "$1"): there is no credential ${CREDENTIAL[$1]}; add prefix= to create it" >&2; return 1; }
-	[[ -s $client/bearer.token ]] || (umask 077 && head -c 33 /dev/urandom | base64 > "$client/bearer.token")
+	if [[ ! -s $client/bearer.token ]]; then
+		(umask 077 && head -c 33 /dev/urandom | base64 > "$client/bearer.token")
+		echo "${DRY_RUN:+would }create ${client##*/}/bearer.token, which the gateways' callers need"
+	fi
+	has_used_credential "$1" || echo "${CREDENTIAL[$1]}" >> "$STATE/used-credentials"
 	mkdir -p "$dir"
 	gateway_has_tls "$1" || return 0
 	# The operator's own certificate has no list of hosts.

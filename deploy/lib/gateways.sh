@@ -18,10 +18,20 @@ skip_gateway() {
 	SKIPPED_GATEWAYS[$1]=${HOST[$1]}
 }
 
+# Such a gateway can never become ready, and must not keep the revocation from the nodes.
+skip_revoked_gateways() {
+	local at
+	for at in $(active_gateways); do
+		! has_revoked_credential "$at" || skip_gateway "$at" \
+			"its credential ${CREDENTIAL[at]} was revoked; delete its line, or issue new tokens with ticketing credential add"
+	done
+}
+
 # Prints every preflight failure, and returns 1 if there was any. Skips an installed gateway that is unreachable.
 check_gateway_hosts() {
 	local at refused=0
-	for at in "${GATEWAYS[@]}"; do
+	skip_revoked_gateways
+	for at in $(active_gateways); do
 		if probe "$at" '' > "$WORK/problems"; then
 			preflight_gateway "$at" "$(cluster_field .identity_fingerprint)" > "$WORK/problems"
 		elif [[ $(placed "$(gateway_dir "$at")") -eq 1 ]]; then
@@ -34,9 +44,10 @@ check_gateway_hosts() {
 	return "$refused"
 }
 
-# Skips the gateways that are unreachable or not installed.
+# Skips the gateways that are unreachable, not installed or revoked.
 probe_gateways() {
 	local at
+	skip_revoked_gateways
 	for at in $(active_gateways); do
 		if ! probe "$at" '' > "$WORK/problems"; then
 			skip_gateway "$at" "$(< "$WORK/problems")"
@@ -46,11 +57,28 @@ probe_gateways() {
 	done
 }
 
+# running_flag INDEX NAME: prints the value of a flag, if it is set. Until its restart, a gateway may have other flags
+# than the inventory, which is the fallback.
+running_flag() {
+	local flags
+	flags=$(fact "$1" command_line)
+	[[ $flags == *' --listen '* ]] || flags=$(gateway_flags "$1")
+	[[ ! " $flags" =~ \ --$2\ ([^ ]+) ]] || echo "${BASH_REMATCH[1]}"
+}
+
+# serves_other_hosts INDEX listen|rooms-listen
+serves_other_hosts() {
+	local address
+	address=$(running_flag "$1" "$2")
+	[[ -n $address && ! $(host_of "$address") =~ ^($LOOPBACK_HOSTS)$ ]]
+}
+
 # Prints nothing if the gateway is ready. The request has no secret and stays on the host, so it checks no certificate.
 gateway_problem() {
-	local reply
+	local reply tls
+	tls=$(running_flag "$1" tls-cert)
 	reply=$(as_root "$1" "$SSH_TIMEOUT_S" curl --silent --show-error --insecure --globoff --noproxy '*' \
-		--max-time "$READY_TIMEOUT_S" --write-out ' HTTP %{http_code}' "$(gateway_scheme "$1")://${LISTEN[$1]}/readyz" 2>&1) || true
+		--max-time "$READY_TIMEOUT_S" --write-out ' HTTP %{http_code}' "http${tls:+s}://$(running_flag "$1" listen)/readyz" 2>&1) || true
 	reply=${reply/ HTTP 000/}
 	[[ $reply == *' HTTP 200' ]] || echo "$(name_of "$1") is not ready: ${reply//[$'\r\n']/}"
 }
@@ -66,24 +94,30 @@ gateways_in_order() {
 	echo "$ready"
 }
 
-# Exits if the gateway is the last ready one of several with its credential.
+# Exits if the gateway is the last ready one of several that serve its credential's locks, or rooms, to other hosts.
+# The callers of a loopback listener cannot fail over, so it neither needs a spare nor is one.
 require_spare_gateway() {
-	local at problem problems=''
+	local listener at problem problems
 	[[ -z $(gateway_problem "$1") ]] || return 0
-	for at in "${GATEWAYS[@]}"; do
-		[[ $at != "$1" && ${CREDENTIAL[at]} == "${CREDENTIAL[$1]}" ]] || continue
-		problem=$(gateway_problem "$at")
-		[[ -n $problem ]] || return 0
-		problems+=$problem$'\n'
+	for listener in listen rooms-listen; do
+		serves_other_hosts "$1" "$listener" || continue
+		problems=''
+		for at in "${GATEWAYS[@]}"; do
+			[[ $at != "$1" && ${CREDENTIAL[at]} == "${CREDENTIAL[$1]}" ]] || continue
+			serves_other_hosts "$at" "$listener" || continue
+			problem=$(gateway_problem "$at")
+			[[ -n $problem ]] || continue 2
+			problems+=$problem$'\n'
+		done
+		[[ -z $problems ]] || { echo "${problems}stopped: $(name_of "$1") was not changed because no other gateway would" \
+			'serve its callers; repair those above, or remove them from the inventory' >&2; exit 1; }
 	done
-	[[ -z $problems ]] || { echo "${problems}stopped: $(name_of "$1") was not restarted because no other gateway would" \
-		'serve its callers; repair those above, or remove them from the inventory' >&2; exit 1; }
 }
 
 restart_gateway() {
 	as_root "$1" "$SSH_TIMEOUT_S" systemctl daemon-reload
 	if ! as_root "$1" "$GATEWAY_RESTART_TIMEOUT_S" systemctl restart ticketing-gateway.service \
-		|| ! wait_for_no "$HEALTHY_S" gateway_problem "$1"; then
+		|| ! probe "$1" '' >&2 || ! wait_for_no "$HEALTHY_S" gateway_problem "$1"; then
 		as_root "$1" "$SSH_TIMEOUT_S" journalctl --unit ticketing-gateway --lines 10 --output cat >&2 || true
 		echo "stopped: $(name_of "$1") was not ready within $HEALTHY_S s of its restart; after an upgrade, make rollback" \
 			'returns to the previous binary' >&2
@@ -100,6 +134,7 @@ sync_gateways() {
 	for at in $(gateways_in_order); do
 		plan_gateway "$at" "${version:-$VERSION}" < "$WORK/wanted-$at" > "$WORK/steps"
 		last=$(tail -n 1 "$WORK/steps")
+		[[ -n ${DRY_RUN-} || $last != restart ]] || require_spare_gateway "$at"
 		echo "${HOST[at]}" > "$STATE/$(gateway_dir "$at")/placed"
 		if [[ -z ${DRY_RUN-} && $last =~ ^(restart|reread)$ ]]; then
 			as_root "$at" "$SSH_TIMEOUT_S" install -D -m 644 /dev/null "$GATEWAY_ETC/$last-due"
@@ -118,7 +153,7 @@ sync_gateways() {
 gateway_step() {
 	case $2 in
 		binary) if [[ $3 == "$VERSION" ]]; then copy_binary "$1" "$3" "$BINARY"; else copy_from_peer "$1" "$3" > /dev/null; fi ;;
-		restart) require_spare_gateway "$1"; restart_gateway "$1" ;;
+		restart) restart_gateway "$1" ;;
 		reread)
 			as_root "$1" "$SSH_TIMEOUT_S" systemctl reload ticketing-gateway.service
 			as_root "$1" "$SSH_TIMEOUT_S" rm "$GATEWAY_ETC/reread-due"

@@ -100,6 +100,7 @@ plan_gateway() {
 		[[ -n $(fact "$at" "file $VERSIONS/$2/ticketing") ]] || echo "binary $2"
 		echo "use $2 gateway"
 	fi
+	[[ -n $(fact "$at" command)$(fact "$at" other_command) ]] || echo 'link gateway'
 	while read -r file path mode owner; do
 		wanted+="$path "
 		has_file "$at" "$file" "$path" "$mode" "$owner" && continue

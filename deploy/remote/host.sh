@@ -14,7 +14,8 @@ case $1 in
 	link)
 		# On RHEL, sudo does not search /usr/local/bin.
 		if [[ -w /usr/bin ]]; then dir=/usr/bin; else dir=/usr/local/bin; fi
-		ln -sfn /opt/ticketing/current/ticketing "$dir/ticketing"
+		# A node's binary takes precedence over a gateway's.
+		[[ ${2-} == gateway && -e $dir/ticketing ]] || ln -sfn "/opt/ticketing/${2-current}/ticketing" "$dir/ticketing"
 		;;
 	set_previous)
 		# Records the target of `make rollback`. An empty version clears it.

@@ -78,6 +78,7 @@ echo "enabled=$(systemctl is-enabled "$service.service" 2> /dev/null || true)"
 running=''
 [[ ${pid:-0} -eq 0 ]] || running=$(readlink "/proc/$pid/exe" || true)
 echo "running=$running"
+echo "command_line=$(tr '\0' ' ' 2> /dev/null < "/proc/${pid:-0}/cmdline" || true)"
 link=current
 [[ $service == ticketing ]] || link=gateway
 echo "current=$(readlink "/opt/ticketing/$link" || true)"

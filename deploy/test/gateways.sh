@@ -61,6 +61,7 @@ expect_output 'gateway host-4.test: would write /etc/ticketing-gateway/gateway.p
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 [[ ! -e $STATE ]] || fail 'a cluster was created'
 expect_exit 0 operate deploy
+on_host "$TEST_DIR" 4 'sudo ticketing --version'
 
 begin_case "a gateway serves only its credential's keys and rooms, and has no secret of a node"
 on_host "$TEST_DIR" 2 'sudo ticketing room create shop/sale --rate 600/min && sudo ticketing room pause shop/sale'
@@ -128,8 +129,29 @@ begin_case 'an unreachable gateway is skipped, and the last ready one keeps runn
 ip route add unreachable 10.99.0.14
 deploy 1
 expect_output 'incomplete: skipped gateway host-4.test'
-refused_edit '1s/$/ log-format=json/' 'no other gateway would serve its callers'
+state_of_hosts > "$TEST_DIR/before"
+refused_edit '1s/:8225/:8227/' 'no other gateway would serve its callers'
+state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 sed -i 2d "$INVENTORY"
 deploy 0
 expect_output 'the gateway on host-4.test is no longer in the inventory'
 ip route del unreachable 10.99.0.14
+
+begin_case 'a revocation reaches the nodes, with or without prefix=, and only the operator undoes it'
+for name in shop billing; do
+	cp -a "$STATE/client-$name" "$TEST_DIR/revoked-$name"
+	lock_as "$name" "$name/a"
+	"$BINARY" credential remove "$name" --dir "$STATE"
+done
+deploy 1
+for name in shop billing; do
+	expect_output "its credential $name was revoked"
+	[[ ! -e $STATE/client-$name ]] || fail "$name was created again"
+	! "$BINARY" lock "$name/a" --wait 5 --config "$TEST_DIR/revoked-$name/client.toml" -- true || fail "$name still works"
+	"$BINARY" credential add "$name" --prefix "$name/" --dir "$STATE"
+done
+# A restarted gateway is checked at its new address.
+sed -i '2s/$/ listen=127.0.0.1:8227/' "$INVENTORY"
+deploy 0
+expect_output 'create client-shop/bearer.token'
+[[ $(acquire 10.99.0.10 shop/a) == granted ]] || fail 'the new credential is refused'

@@ -389,6 +389,30 @@ STATUS_CODE=2 expect 02 -- unavailable_slots
 STATUS_CODE=2 HELP_CODE=2 expect 'refused: * has no status --verdicts; * (failed)' -- unavailable_slots
 expect 'refused: slot 0 (10.0.0.1) runs the node of slot 2; * (failed)' 0=s/0/2/ -- health_problems
 
+# restart_of_first VERDICT OPTIONS...: each OPTIONS is a gateway, which is down if it has user=down. RUNNING is the
+# first one's address, if the inventory has changed it.
+restart_of_first() {
+	local options lines='' count=0 verdict=allowed
+	for options in "${@:2}"; do lines+=$'\n'"gateway web-$((count += 1)) credential=shop $options"; done
+	inventory "$THREE$lines" || fail "$(cat "$WORK/output")"
+	(
+		record_facts "$FIRST_GATEWAY" <<< "command_line=${RUNNING:+ticketing gateway --listen $RUNNING --log-format=json}"
+		# shellcheck disable=SC2317 # Called by gateway_problem.
+		as_root() { [[ ${SSH_USER[$1]} != down && $* == *"${RUNNING:+http://$RUNNING}/readyz" ]] && echo ' HTTP 200'; }
+		require_spare_gateway "$FIRST_GATEWAY"
+	) 2> "$WORK/output" || verdict=refused
+	[[ $verdict == "$1" ]] || fail "the restart was $verdict: $lines $(cat "$WORK/output")"
+}
+
+PUBLIC=listen=0.0.0.0:8225
+restart_of_first allowed "$PUBLIC" "$PUBLIC user=down" "$PUBLIC"
+restart_of_first refused "$PUBLIC" "$PUBLIC user=down" ''
+restart_of_first allowed "$PUBLIC" user=down
+restart_of_first allowed 'listen=[::1]:8225' user=down "$PUBLIC user=down"
+restart_of_first refused rooms=0.0.0.0:8226 'rooms=0.0.0.0:8226 user=down' "$PUBLIC rooms=off"
+RUNNING=10.0.0.5:9000 restart_of_first refused "$PUBLIC" "$PUBLIC user=down"
+RUNNING=10.0.0.5:9000 restart_of_first refused '' "$PUBLIC user=down"
+
 # refused_artifact FILE ERROR
 refused_artifact() {
 	CASE_COUNT=$((CASE_COUNT + 1))
