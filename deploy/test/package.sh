@@ -29,7 +29,7 @@ host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway ||
 [[ $(host "stat -c %U /proc/$(main_pid ticketing)") == ticketing ]] || fail 'the node runs as another user'
 
 begin_case 'the gateway works once it is enabled, and everything names the commit'
-token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -r .token)
+token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -ner input.token)
 expect_seat_held
 version=$(host 'ticketing --version')
 [[ $version == 'ticketing '*+* ]] || fail "$version names no commit"
@@ -129,6 +129,10 @@ expect_log() {
 	on "$1" "systemctl restart ticketing || true; until journalctl -u ticketing | grep -F -m 1 \"$2\"; do sleep 0.5; done
 		systemctl stop ticketing" || fail "the node does not report \"$2\": $(on "$1" 'journalctl -u ticketing --lines 10')"
 }
+copy_and_reload() {
+	for slot in 1 2; do bring "$slot" "slot-$slot"; done
+	for slot in 0 1 2; do on "$slot" "cp -rT cluster/slot-$slot /etc/ticketing; systemctl reload ticketing"; done
+}
 expect_healthy() { on 0 'until ticketing status --verdicts > verdicts && ! grep -qE "^(unhealthy|disconn)|leaderless" verdicts; do sleep 0.5; done'; }
 
 begin_case 'mistakes in forming a cluster are explained'
@@ -150,10 +154,10 @@ host 'rm -r /etc/ticketing/slot-0'
 
 begin_case "the guide's commands form a cluster with a gateway, whatever the files' owners and modes"
 on 1 'chown -R deployer: cluster; chmod -R a+rX cluster; cp -aT cluster/slot-1 /etc/ticketing'
-for slot in 0 1 2; do on "$slot" "$(route 2 "slot-$slot")"; done
+for slot in 0 1 2; do on "$slot" "systemctl disable ticketing; $(route 2 "slot-$slot"); systemctl is-enabled ticketing"; done
 expect_healthy
 on 1 "$(route 3); $(route 4); ! sudo -u deployer cat /etc/ticketing/peer.token"
-token=$(on 1 "${HTTP_ACQUIRE/seat/shop/seat}" | jq -er .token)
+token=$(on 1 "${HTTP_ACQUIRE/seat/shop/seat}" | jq -ner input.token)
 on 1 'curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/shop/sale' | grep 'ticketing-visitor: 1'
 for slot in 1 2; do
 	expect_exit 2 on "$slot" 'sudo -u deployer ticketing status'
@@ -172,9 +176,23 @@ host 'apt-get install -qq /tmp/next.deb'
 expect_healthy
 on 2 'sudo ticketing locks --key shop/seat' | grep -F "$token" || fail 'the lock was lost'
 host 'ticketing credential add late --prefix late/ --dir cluster'
-for slot in 1 2; do bring "$slot" "slot-$slot"; done
-for slot in 0 1 2; do on "$slot" "cp -rT cluster/slot-$slot /etc/ticketing; systemctl reload ticketing"; done
+copy_and_reload
 host 'until ticketing lock late/key --config cluster/client-late/client.toml -- true; do sleep 0.5; done'
+
+begin_case "the guide's revocations work through a copy"
+host "cp -a cluster/client-late old-late; cp -a cluster/client old-client
+	$(guide_block securing 'Revoke a token' 1 | sed 's/DIR/cluster/g; s/shop/late/')"
+copy_and_reload
+host 'for old in old-late old-client; do while ticketing lock late/$old --wait 5 --config $old/client.toml -- true; do sleep 0.5; done; done
+	until ticketing lock late/new --config cluster/client/client.toml -- true; do sleep 0.5; done'
+
+begin_case 'a purged member does not come back as a single node, and rejoins after a copy'
+expect_exit 0 on 2 'dpkg --purge ticketing; rm -r /etc/ticketing; dpkg --install ticketing_*.deb; test ! -e /etc/ticketing/ticketing.toml'
+expect_output '/etc/ticketing, including any tokens and private keys'
+expect_output 'not configuring a single node'
+on 2 "$(route 2 slot-2)"
+on 2 'until ticketing locks --key shop/seat; do sleep 0.5; done'
+expect_healthy
 
 begin_case 'the unused copy is neither started by hand, nor installed in place of a missing disk'
 expect_exit 12 on 2 'systemctl stop ticketing; ticketing serve --config /etc/ticketing/ticketing.toml'
