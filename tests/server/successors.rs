@@ -136,5 +136,13 @@ fn a_distant_member_is_avoided() -> Result {
         )?;
     }
     cluster.start_all()?;
+    // In a new cluster, slot 2 can be the successor merely because slot 0 has not replied yet, and one slow
+    // write can outweigh the distance. So let every node show that it can lead, and time several writes.
+    for slot in [0, 2, 1] {
+        lead(&cluster, slot)?;
+    }
+    cluster.wait_until("the leader has heard from slot 0", || {
+        cluster.status_field(0, "commit_index") == cluster.status_field(1, "commit_index")
+    })?;
     check_slot_0_is_the_last_resort(&mut cluster)
 }
