@@ -45,9 +45,15 @@ impl Service {
         if std::env::var_os(COPY_VARIABLE).is_some() || !Path::new(RUNTIME_UNITS).is_dir() {
             return None;
         }
-        let service = Self::parse(&String::from_utf8_lossy(
-            &systemctl(&["cat", UNIT]).ok()?.stdout,
-        ))?;
+        let mut text = systemctl(&["cat", UNIT]).ok()?.stdout;
+        // On a host without D-Bus, only root can use systemctl.
+        if text.is_empty() && !rustix::process::geteuid().is_root() {
+            let read = |prefix| fs::read(format!("{prefix}/systemd/system/{UNIT}")).ok();
+            text = ["/etc", "/usr/local/lib", "/lib"]
+                .into_iter()
+                .find_map(read)?;
+        }
+        let service = Self::parse(&String::from_utf8_lossy(&text))?;
         let (own, file) = (
             fs::canonicalize(&service.config).ok()?,
             file.canonicalize().ok()?,
