@@ -1,5 +1,6 @@
 """Runs PostgreSQL, a three-node cluster and other processes in a temporary directory."""
 
+import atexit
 import glob
 import json
 import os
@@ -35,6 +36,8 @@ http {{
 """
 
 http = build_opener(ProxyHandler({}))
+_port_claims = ExitStack()
+atexit.register(_port_claims.close)
 
 
 class Services:
@@ -151,13 +154,20 @@ def daemon(name):
 
 
 def free_ports(count):
-    """Find consecutive ports below the range that outgoing connections use."""
+    """Find consecutive ports below the range that outgoing connections use.
+
+    A port looks free until its server starts, and during a restart. So this process claims the UDP
+    port of the same number, and no later call in any process returns it again.
+    """
 
     def attempt():
         first = random.randrange(20_000, 30_000)
-        with suppress(OSError):
+        with suppress(OSError), ExitStack() as claims:
             for port in range(first, first + count):
+                claim = claims.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+                claim.bind(("127.0.0.1", port))
                 socket.create_server(("127.0.0.1", port)).close()
+            _port_claims.push(claims.pop_all())
             return range(first, first + count)
 
     return poll(attempt)

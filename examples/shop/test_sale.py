@@ -7,16 +7,24 @@ import signal
 import time
 import unittest
 from contextlib import ExitStack
+from unittest.mock import patch
 
 from app import GATE
 from crowd import Buyer, Crowd
 from launch import SEATS, Shop, post, reaches
-from services import poll
+from services import free_ports, poll
 
 from ticketing_client import Client, Config
 
 BINARY = os.environ["TEST_SERVER_BINARY"]
 BUYERS = int(os.environ.get("BUYERS", 400))
+
+
+class PortsTest(unittest.TestCase):
+    def test_a_port_is_not_offered_again_before_its_server_starts(self):
+        taken = free_ports(3)
+        with patch("random.randrange", side_effect=range(taken[0] - 1, 2**16)):
+            self.assertGreater(free_ports(2)[0], taken[-1])
 
 
 class ShopTest(unittest.TestCase):
