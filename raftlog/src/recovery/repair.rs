@@ -93,7 +93,7 @@ fn scan_segments(covered: Option<SnapshotMeta>, identity: &Identity, segments: &
 }
 
 /// Returns `Verdict::Corrupt` if the snapshot that should precede the log is missing. Such a
-/// log looks valid, but the earlier state is lost.
+/// log looks valid, but the earlier state is lost. Even a complete log lacks the initial membership.
 ///
 /// Standalone nodes are not checked: they deliberately restart the log without a snapshot after
 /// losing their state.
@@ -102,7 +102,7 @@ pub(super) fn find_missing_snapshot(
     covered: Option<SnapshotMeta>,
     identity: &Identity,
 ) -> Option<Verdict> {
-    let known = covered.map_or(identity.first_index.previous(), |covered| covered.index);
+    let known = covered.map_or(LogIndex(0), |covered| covered.index);
     let first = scan.kept().first()?;
     (identity.mode == Mode::Cluster && scan.index().base() > known).then(|| Verdict::Corrupt {
         at: Position::new(first.segment_id, SEGMENT_HEADER_BYTES as u32),

@@ -16,7 +16,7 @@ use crate::types::{BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Positi
 use crate::wal::batch::{Control, EntryKind};
 use crate::wal::blocking;
 use crate::wal::segment;
-use crate::{NewMember, OpenOptions, OpenedMember};
+use crate::{LogReader, NewMember, OpenOptions, OpenedMember, Verdict};
 
 pub(super) const BOOT: BootId = BootId([1; 16]);
 pub(super) const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -409,6 +409,26 @@ fn reset(opened: &mut OpenedMember, last: EntryId) {
     let batch = log.begin_with(Vec::new(), control);
     let write = log.finish(batch).unwrap();
     blocking::append(log, write).unwrap();
+}
+
+#[test]
+fn verify_and_recovery_both_detect_a_missing_snapshot() {
+    let (_temp, unused) = created_member();
+    let genesis = format!("snapshots/{:016x}.snap", first_index().previous().0);
+    fs::remove_file(unused.join(genesis)).unwrap();
+    let (_temp, compacted) = created_member();
+    reset(&mut open(&compacted), last_at(100, 2));
+    for dir in [unused, compacted] {
+        let report = LogReader::open(&dir.fs, &dir)
+            .unwrap()
+            .verify(BOOT)
+            .unwrap();
+        let Verdict::Corrupt { reason, .. } = report.verdict else {
+            panic!("{report:?}");
+        };
+        assert!(reason.contains("the snapshot that precedes"), "{reason}");
+        assert!(refusal(&dir).to_string().contains(reason));
+    }
 }
 
 #[test]

@@ -154,6 +154,7 @@ fn checks_the_data_of_a_cluster_node() -> ticketing_harness::Result {
         (data.join("state"), Fatal::Corrupt),
         (data.join("peers"), Fatal::Corrupt),
         (data.join("incarnation"), Fatal::Corrupt),
+        (first_in("snapshots"), Fatal::Corrupt),
     ] {
         fs::rename(&path, dir.join("aside")).unwrap();
         assert_both_refuse(":", &config, kind);

@@ -109,13 +109,6 @@ impl Cluster {
             let file = log.fs().open(reader.path());
             let file = file.map_err(|error| disk_error(&error, "opening a snapshot"))?;
             snapshot = Some(snapshot_sender.add(&reader.meta(), file)?);
-        } else if log.index().entries() > 0 {
-            // Even a complete log lacks the initial membership, which only snapshots record.
-            return Err(Fatal::Corrupt.error(format_args!(
-                "{}: the snapshot is damaged or missing; keep the data directory for inspection \
-                 and replace this node",
-                setup.peers.data_dir.display()
-            )));
         }
         let start = Start {
             node_id,
