@@ -203,6 +203,7 @@ on 2 'systemctl stop ticketing; umount /var/lib/ticketing'
 
 begin_case 'a node is replaced on its host'
 host 'ticketing cluster add-node --dir cluster --slot 2 --peer-port 6225 --admin-port 7225' > "$TEST_DIR/added"
+grep -qF /etc/ticketing "$TEST_DIR/added" || fail 'add-node does not say how to start the service'
 bring 2 'slot-2-*'
 on 2 "$(route 2 'slot-2-*')"
 expect_log 2 'move /var/lib/ticketing/cluster aside'

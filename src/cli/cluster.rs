@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 use certificates::Authority;
 use clap::builder::TypedValueParser;
 use file::ClusterFile;
-use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_secret_dir};
+use node_dir::{CONFIG_FILE, NodeDir, make_secret_dir, print_start_commands};
 use ticketing_console::args::values::number;
 use ticketing_console::overrides::overridable;
 use ticketing_core::address::{Address, Host};
@@ -195,12 +195,8 @@ fn init(args: &Init) -> Result<(), Failure> {
         dir.display()
     );
     outln!("identity fingerprint {}", file.identity_fingerprint);
-    for node in file.nodes() {
-        outln!(
-            "ticketing serve {}",
-            config_flag(&dir.join(node.dir_name), &node.peer.host)
-        );
-    }
+    let locate = |it: file::Node| (dir.join(it.dir_name), it.peer.host);
+    print_start_commands(&Vec::from_iter(file.nodes().into_iter().map(locate)));
     Ok(())
 }
 

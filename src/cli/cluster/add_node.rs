@@ -14,7 +14,9 @@ use toml_edit::{Array, value};
 use super::certificates::{self, Authority};
 use super::file::{AddedNode, ClusterFile, Node};
 use super::members::{self, Membership};
-use super::node_dir::{CONFIG_FILE, config_flag, lock, make_secret_dir, parent, write_file};
+use super::node_dir::{
+    CONFIG_FILE, config_flag, lock, make_secret_dir, parent, print_start_commands, write_file,
+};
 use super::origin::{self, Origin};
 use super::template::Template;
 use super::{new_member, random_id};
@@ -129,7 +131,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         template.path.display(),
         dir.display()
     );
-    outln!("ticketing serve {}", config_flag(&dir, &peer.host));
+    print_start_commands(&[(dir, peer.host.clone())]);
     // The node being replaced may be down, so go through another slot.
     let others = members.iter().filter(|it| it.0.slot != args.slot);
     if let Some((other, _)) = others.min_by_key(|it| it.1) {

@@ -87,6 +87,19 @@ impl NodeDir<'_> {
     }
 }
 
+/// Prints how to start these nodes, each given by its directory and its host.
+pub(super) fn print_start_commands(nodes: &[(PathBuf, Host)]) {
+    if nodes.iter().any(|(_, host)| !host.is_loopback()) {
+        outln!(
+            "# On a host with the ticketing service, copy the contents of its node's directory to /etc/ticketing,"
+        );
+        outln!("# and run `systemctl restart ticketing`. To start a node by hand:");
+    }
+    for (dir, host) in nodes {
+        outln!("ticketing serve {}", config_flag(dir, host));
+    }
+}
+
 /// The end of a shell command that uses the config in `dir`, and must run on `host`.
 pub(super) fn config_flag(dir: &Path, host: &Host) -> String {
     let mut path = dir.join(CONFIG_FILE).display().to_string();
