@@ -87,6 +87,55 @@ fn frames_may_be_split_anywhere() {
 }
 
 #[test]
+fn a_reservation_waits_for_earlier_proposals_but_not_for_later_ones() {
+    let mut f = Fixture::new();
+    while f
+        .shard
+        .setup
+        .to_replica
+        .try_send(ToReplica::Drained)
+        .is_ok()
+    {}
+    let propose = |f: &mut Fixture| {
+        let proposals = &mut f.shard.outputs.proposals;
+        let batches = proposals.batches.len();
+        while proposals.batches.len() == batches {
+            proposals.push(&[grant(b"c")]);
+        }
+    };
+    let turn = |f: &mut Fixture| {
+        f.shard.tick(0);
+        match f.shard.next_message() {
+            Some(Message::Shard(ToShard::SetMessages(_, messages))) => messages,
+            _ => Vec::new(),
+        }
+    };
+    let reserved = SetMessage::Reserved(Reservation {
+        home: 0,
+        set: Default::default(),
+        key_index: 1,
+    });
+    let removing = SetMessage::Removing {
+        term: 1,
+        key_hash: 0,
+        token: 1,
+    };
+    propose(&mut f);
+    propose(&mut f);
+    f.shard
+        .outputs
+        .set_messages
+        .extend([(0, removing), (0, reserved.clone())]);
+    assert_eq!(turn(&mut f), []);
+    // The replica takes one batch per turn, and the shard adds one, so the backlog never ends.
+    for expected in [vec![], vec![reserved], vec![]] {
+        f.replica.try_recv().unwrap();
+        propose(&mut f);
+        assert_eq!(turn(&mut f), expected);
+    }
+}
+
+#[test]
 fn handoffs_are_sent_before_other_grants_and_releases() {
     let mut f = Fixture::new();
     f.request(acquire(7, b"a"));
