@@ -18,7 +18,10 @@ use crate::{Result, format_number, median, spread};
 /// Idle time after startup, during which the nodes preallocate log segments.
 pub const SETTLE: Duration = Duration::from_secs(6);
 const WARM_UP: Duration = Duration::from_secs(1);
-const HOT_KEY_HOLD: Duration = Duration::from_millis(2);
+/// How long each grant of [`Load::HotKey`] is held.
+pub const HOT_KEY_HOLD: Duration = Duration::from_millis(2);
+/// The requests that [`Load::Pipelined`] keeps in flight.
+pub const PIPELINED_TASKS: u32 = 4 * 1_024;
 
 /// A closed-loop load. Each task has its own key unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -52,7 +55,7 @@ impl Load {
             ..Workload::uncontended()
         };
         let (connections, workload, hold) = match self {
-            Self::Pipelined => (4, own_keys(4 * 1_024), Duration::ZERO),
+            Self::Pipelined => (4, own_keys(PIPELINED_TASKS), Duration::ZERO),
             Self::Shallow => (16, own_keys(16 * 32), Duration::ZERO),
             Self::Connections => (1_000, own_keys(1_000), Duration::ZERO),
             Self::Zipf => (1_000, Workload::skewed(1), Duration::ZERO),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ticketing_bench::machine::{Awake, commit, describe};
-use ticketing_bench::throughput::{self, SETTLE, sample_leader};
+use ticketing_bench::throughput::{self, HOT_KEY_HOLD, PIPELINED_TASKS, SETTLE, sample_leader};
 use ticketing_bench::{Result, format_number, median, published};
 use ticketing_harness::{RawClient, TIMEOUT, raw, secs};
 use ticketing_protocol::Reply;
@@ -22,9 +22,6 @@ const ROUND_TRIPS_MAX: f64 = 1.3;
 const WINDOW: Duration = secs(3);
 /// Operations per latency measurement.
 const SAMPLES: usize = 100;
-/// The hold time of the hot key, and the tasks of the pipelined load.
-const HOLD_MS: f64 = 2.0;
-const TASKS: f64 = 4_096.0;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -69,9 +66,11 @@ const ROWS: [Row; 9] = [
     Row::one_commit("handoff, ms"),
     Row::one_commit("handoff of a set of 4 keys, ms"),
     Row::new("hot key with a 2 ms hold, pairs/s", |ms| {
-        1e3 / (HOLD_MS + ms)
+        1e3 / (HOT_KEY_HOLD.as_secs_f64() * 1e3 + ms)
     }),
-    Row::new("pipelined, pairs/s", |ms| TASKS * 1e3 / (2.0 * ms)),
+    Row::new("pipelined, pairs/s", |ms| {
+        f64::from(PIPELINED_TASKS) * 1e3 / (2.0 * ms)
+    }),
     // The connection closes and a redial is refused. Then come the pre-vote, the vote, the no-op and the grant.
     Row::new("stall when the leader is killed, ms", |ms| 5.5 * ms),
     Row::new("stall when the leader freezes, ms", |ms| 4.5 * ms),
