@@ -122,7 +122,7 @@ impl Core {
         peer.report = Some(report);
         peer.acked_round = peer.acked_round.max(round);
         let checkpoint = peer.checkpoint;
-        // A lost heartbeat or a pause says nothing about the distance.
+        // A reply that took an election timeout measures a stall, not the distance.
         if round == checkpoint.round && now_ms - checkpoint.sent_ms < self.timing.election_ms {
             peer.entries_per_round_trip = (last.0 - checkpoint.last.0).min(MAX_ROUND_TRIP_ENTRIES);
         }
