@@ -4,7 +4,8 @@
 //! work left is in the *backlog*.
 //!
 //! # Invariants
-//! - A queue is a linked list sorted by sequence number. No waiter has a number that is yet to be issued.
+//! - A queue is a linked list sorted by [`SortKey`], except that the latest waiter at [`FRONT`] comes first.
+//! - No waiter has a sequence number that is yet to be issued.
 //! - `by_sequence` has exactly the waiters of all lists, and finds a position in O(log n).
 //! - A queue exists from its first waiter until its lock is deleted, so that it remembers its grant rate.
 //! - A queue is in the backlog at most once.
@@ -19,7 +20,7 @@ use crate::locks::collections::{IdMap, NIL, RankedSet};
 use crate::locks::limits::GRANT_RATE_PERIOD_MS;
 use crate::locks::types::{FRONT, LockId, PendingId, Position, Reason, Sequence};
 
-/// The request's ID comes last, because sequence numbers can repeat.
+/// The request's ID comes last, because sequence numbers can repeat: a restored node issues them again.
 type SortKey = (LockId, Sequence, u32);
 
 pub struct WaitQueues {
@@ -156,12 +157,13 @@ impl WaitQueues {
                 .insert(lock.0, self.queues.insert(Queue::default()) as u32);
         }
         let sequence = self.issue(presented);
+        let tail = self.queue_mut(lock).tail;
         let next = if sequence == FRONT {
             self.iter(lock).next()
-        } else if sequence == self.last_issued {
+        } else if tail.is_none_or(|it| self.sequence(it) < sequence) {
             None
         } else {
-            let (_, next) = self.by_sequence.seek((lock, sequence, NIL));
+            let (_, next) = self.by_sequence.seek((lock, sequence, waiter.0));
             next.filter(|it| it.0 == lock).map(|it| PendingId(it.2))
         };
         let prev = self.before(lock, next).replace(waiter);
@@ -296,5 +298,26 @@ impl GrantRate {
         let wait_ms =
             (elapsed_ms * (u64::from(ahead) + 1)).checked_div(self.grants.iter().sum())?;
         Some(wait_ms.min(u64::from(u32::MAX - 1)) as u32)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_sequence_numbers_keep_the_order_and_the_positions() {
+        let (mut queues, lock) = (WaitQueues::new(1, 8, 0), LockId(0));
+        let [first, second, third] = [(); 3].map(|()| queues.issue(None));
+        for (id, sequence) in [(5, third), (4, third), (3, second), (2, second), (6, first)] {
+            queues.insert(0, lock, PendingId(id), Some(sequence));
+        }
+        let order = queues
+            .iter(lock)
+            .map(|it| (queues.sequence(it), queues.position(0, lock, it).ahead));
+        assert_eq!(
+            Vec::from_iter(order),
+            [(first, 0), (second, 1), (second, 2), (third, 3), (third, 4)]
+        );
     }
 }
