@@ -3,12 +3,11 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
-use std::time::Instant;
 
 use serde_json::Value;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{binary, clean_command, stdout_of, ticketing};
-use ticketing_harness::{Cluster, Process, Result, TIMEOUT};
+use ticketing_harness::{Cluster, Process, Result};
 use ticketing_protocol::Reply;
 
 /// Runs a command in the cluster's directory, without the admin token in its environment.
@@ -33,24 +32,6 @@ fn config(slot: usize) -> String {
 fn audit_logs(cluster: &Cluster) -> String {
     let files = (0..3).map(|slot| cluster.node_dir(slot).join("data/audit.jsonl"));
     files.flat_map(fs::read_to_string).collect()
-}
-
-/// A rolling restart checks the slot in the first status that it gets.
-#[test]
-fn a_starting_node_reports_its_own_slot() -> Result {
-    let mut cluster = Cluster::create()?;
-    cluster.spawn(2)?;
-    let deadline = Instant::now() + TIMEOUT;
-    // Poll without pausing, to get a reply before the executors run.
-    let polls = std::iter::repeat_with(|| cluster.status_field(2, "slot"));
-    assert_eq!(
-        polls
-            .take_while(|_| Instant::now() < deadline)
-            .flatten()
-            .next(),
-        Some(2)
-    );
-    Ok(())
 }
 
 #[test]

@@ -100,7 +100,7 @@ pub fn serve(config: &Config) {
         "limits in effect"
     );
     let wiring = Wiring::new(config, listen, &flags, &secrets);
-    let view = Arc::new(wiring.view(config, &recovered.opened, placement.clone()));
+    let view = Arc::new(wiring.view(config, &recovered.opened.identity, placement.clone()));
     let (to_peers, to_admin) = RelayChannel::pair();
     let admin = admin.map(|address| {
         let listen = admin::Listen {

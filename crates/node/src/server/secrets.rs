@@ -169,7 +169,7 @@ fn status_of(config: &Config) -> SecretsStatus {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -177,7 +177,7 @@ mod tests {
 
     const FILES: [&str; 3] = ["client.token", "admin.token", "peer.token"];
 
-    fn write_tokens(dir: &Path, generation: &str) {
+    pub fn write_tokens(dir: &Path, generation: &str) {
         for file in FILES {
             let path = dir.join(file);
             fs::write(&path, format!("{generation} {file} of 16 bytes")).expect("written");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     /// Writes a cluster config that includes the top-level settings in `lines`.
-    fn write_config(dir: &Path, lines: &str, peer_listen: &str) -> std::path::PathBuf {
+    pub fn write_config(dir: &Path, lines: &str, peer_listen: &str) -> std::path::PathBuf {
         let path = dir.join("ticketing.toml");
         let text = format!(
             "mode = \"cluster\"\nslot = 0\ndata_dir = \"data\"\nallow_cleartext = true\n{lines}\n\

@@ -17,7 +17,7 @@ use ticketing_core::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
 use ticketing_core::rooms::RoomLimits;
 use ticketing_core::shard::{self, ShardLimits, Start};
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
-use ticketing_raftlog::Opened;
+use ticketing_raftlog::{Identity, Opened};
 
 use super::exit::exit;
 use super::open::{Member, Recovered};
@@ -110,10 +110,15 @@ impl Wiring {
         wiring
     }
 
-    pub(super) fn view(&self, config: &Config, opened: &Opened, placement: Placement) -> NodeView {
+    pub(super) fn view(
+        &self,
+        config: &Config,
+        identity: &Identity,
+        placement: Placement,
+    ) -> NodeView {
         if let Some(cluster) = &config.cluster {
             // The admin server replies before the replica first publishes its state.
-            let cluster_id = opened.identity.cluster_id;
+            let cluster_id = identity.cluster_id;
             let state = ClusterState {
                 cluster_id: cluster_id.to_string(),
                 fingerprint: hex::encode(cluster_fingerprint(&cluster_id.0)),
@@ -123,7 +128,7 @@ impl Wiring {
             self.cluster_view.set(0, state);
         }
         NodeView::new(
-            opened.identity.node_id,
+            identity.node_id,
             config.durability,
             self.shards
                 .iter()
@@ -378,5 +383,42 @@ fn table_limits(config: &Config) -> TableLimits {
         waiters_per_key: config.limits.waiters_per_key as usize,
         origin_seed: secret_seed(),
         ..TableLimits::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ticketing_raftlog::{ClusterId, LogIndex, Mode, NodeId};
+
+    use super::*;
+    use crate::server::secrets::tests::{write_config, write_tokens};
+
+    /// A rolling restart checks the slot in the first status that it gets.
+    #[test]
+    fn a_starting_node_reports_its_own_slot() {
+        let dir = tempfile::tempdir().unwrap();
+        write_tokens(dir.path(), "a");
+        let lines = "listen = '127.0.0.1:5225'\nclient_token_file = 'client.token'";
+        let mut config =
+            Config::from_file(&write_config(dir.path(), lines, "10.0.0.1:6225")).unwrap();
+        config.cluster.as_mut().unwrap().slot = 2;
+        let identity = Identity {
+            mode: Mode::Cluster,
+            cluster_id: ClusterId([1; 16]),
+            node_id: NodeId([2; 16]),
+            first_index: LogIndex(1),
+            created_unix_s: 0,
+        };
+        let secrets = Secrets::of(&config, identity.cluster_id);
+        let wiring = Wiring::new(
+            &config,
+            config.listen.numeric().unwrap(),
+            &Arc::default(),
+            &secrets,
+        );
+        let status = wiring
+            .view(&config, &identity, Placement::default())
+            .status();
+        assert_eq!(status.cluster.unwrap().slot, 2);
     }
 }
