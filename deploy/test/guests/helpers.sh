@@ -61,10 +61,12 @@ form_cluster() {
 
 await_cluster() { eventually guest 0 'ticketing status; curl -sSf 127.0.0.1:8225/readyz'; }
 
-# acquire KEY: prints the gateway's reply.
+# acquire KEY: prints the gateway's reply, which has a token or the code `held`. It retries any other, because a
+# starved guest can cause an election.
 acquire() {
-	guest 0 "curl -sS --retry 8 -o reply 127.0.0.1:8225/v1/acquire \
-		--json '{\"key\": \"shop/$1\", \"lease_s\": 250, \"id\": \"$(< /proc/sys/kernel/random/uuid)\"}'; cat reply"
+	eventually guest 0 "curl -sS -o reply 127.0.0.1:8225/v1/acquire \
+		--json '{\"key\": \"shop/$1\", \"lease_s\": 250, \"id\": \"$(< /proc/sys/kernel/random/uuid)\"}'
+		cat reply; grep -qE '\"(token|held)\"' reply"
 }
 
 # number_of VISITOR: polls the room with the visitor's cookie, and prints the number once the cluster confirms it.
@@ -89,7 +91,9 @@ take() {
 
 # expect_lock_kept NAME: the lock of the last `take` is still held.
 expect_lock_kept() {
-	[[ $(acquire "$1" | jq -r .code) == held ]] || fail 'the lock was lost'
+	local reply
+	reply=$(acquire "$1") || fail 'the lock could not be checked'
+	[[ $(jq -r .code <<< "$reply") == held ]] || fail 'the lock was lost'
 	eventually guest 0 "ticketing locks --key shop/$1" | grep -F "$LAST_TOKEN" || fail 'the lock has another token'
 }
 
