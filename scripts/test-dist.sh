@@ -56,7 +56,8 @@ refused() {
 }
 
 acquire() {
-	curl -sS --retry 6 --retry-all-errors -H 'Authorization: Bearer development-gateway-token' 127.0.0.1:8225/v1/acquire \
+	curl -sSf --retry 6 --retry-all-errors 127.0.0.1:8225/readyz >&2
+	curl -sS -H 'Authorization: Bearer development-gateway-token' 127.0.0.1:8225/v1/acquire \
 		--json '{"key": "seat/A-12", "lease_s": 250}'
 }
 

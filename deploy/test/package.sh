@@ -5,7 +5,7 @@ host() { on_host "$TEST_DIR" 0 "set -e; export DEBIAN_FRONTEND=noninteractive; $
 main_pid() { host "systemctl show --property MainPID --value $1"; }
 # The node listens once it can serve, and `lock` retries until then.
 TAKE_LOCK='ticketing lock probe --connect 127.0.0.1:5225 --wait 60 -- printenv TICKETING_TOKEN'
-HTTP_ACQUIRE='curl -sS --retry 6 --retry-connrefused 127.0.0.1:8225/v1/acquire --json "{\"key\": \"seat\", \"lease_s\": 250}"'
+HTTP_ACQUIRE='curl -sSf --retry 6 --retry-all-errors 127.0.0.1:8225/v1/acquire --json "{\"key\": \"seat\", \"lease_s\": 250}"'
 expect_seat_held() { host "$TAKE_LOCK; ticketing locks --key seat" | grep -F "$token" || fail 'the lock was lost'; }
 
 package=$(echo "$DIST"/ticketing_*_"$(dpkg --print-architecture)".deb)
