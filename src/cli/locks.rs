@@ -182,7 +182,7 @@ fn client(client: Option<&ClientStatus>) -> String {
     if let Some(credential) = &client.credential {
         text = format!("[{credential}] {text}").trim_end().to_owned();
     }
-    if !client.connected && !client.id.is_empty() {
+    if client.connected == Some(false) {
         text += " (disconnected)";
     }
     text

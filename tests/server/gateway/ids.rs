@@ -1,7 +1,7 @@
 //! Ids and lasting dismissals, across two gateways. The simulator covers failovers.
 
 use serde_json::{Value, json};
-use ticketing_harness::process::ticketing;
+use ticketing_harness::process::{stdout_of, ticketing};
 use ticketing_harness::{Gateway, Options, Server};
 
 fn gateway(server: &Server, token: Option<&str>) -> Gateway {
@@ -151,4 +151,19 @@ fn a_lasting_dismissal_writes_nothing_until_a_holder_reopens() {
     release(a.call("acquire", &permit).token(), json!({"reopen": {}}));
     b.call("acquire", &with(permit, json!({"dismissible": true})))
         .token();
+}
+
+#[test]
+fn live_callers_are_not_listed_as_disconnected() {
+    let (server, [a, b]) = start();
+    let holder = json!({"id": "holder", "keys": ["gate", "seat"], "lease_s": 250});
+    a.call("acquire", &holder).token();
+    let _waiters = [json!({"id": "waiter"}), json!({})]
+        .map(|id| b.send("acquire", &with(super::waiting("gate"), id)));
+    server.wait_metric("waiting", 2);
+    let admin = format!("--admin={}", server.admin);
+    let text = stdout_of(ticketing().args(["locks", "--key=gate", &admin])).unwrap();
+    assert!(!text.contains("disconnected"), "{text}");
+    assert_eq!(text.matches("gateway caller ").count(), 2, "{text}");
+    assert_eq!(text.matches(" at 127.").count(), 1, "{text}");
 }

@@ -121,12 +121,13 @@ pub struct ClientStatus {
     pub id: String,
     /// The name of its credential; `None` for the plain client token.
     pub credential: Option<String>,
-    /// The name from its Hello, if the reporting node remembers one.
+    /// The name from its Hello, if the reporting node remembers one, or `gateway caller` and the end of `id`.
     pub name: Option<String>,
     /// The address that it connected from.
     pub address: Option<String>,
-    /// Whether it is connected to the reporting node.
-    pub connected: bool,
+    /// Whether it is connected to the reporting node. `None` if the node cannot tell: for a version 3
+    /// client, and for a gateway's caller whose acquire has an id, which belongs to no connection.
+    pub connected: Option<bool>,
 }
 
 impl LockStatus {

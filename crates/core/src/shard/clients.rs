@@ -6,6 +6,9 @@ use crate::auth::credentials::Credentials;
 use crate::channels::inspect::ClientStatus;
 use crate::locks::{ClientId, Owner};
 
+/// How many hexadecimal digits of its ID tell one gateway caller from another.
+const CALLER_DIGITS: usize = 6;
+
 /// Current and recently departed clients. A lock outlives its holder's connection.
 #[derive(Default)]
 pub(super) struct Clients {
@@ -56,7 +59,7 @@ impl Clients {
             id,
             name: Some(client.name.clone()),
             address: client.address.clone(),
-            connected: client.connections > 0,
+            connected: Some(client.connections > 0),
             credential: None,
         })
     }
@@ -70,9 +73,13 @@ pub(super) fn describe(
     owner: Option<Owner>,
 ) -> Option<ClientStatus> {
     let credential = all.named().find(|it| it.id == credential);
+    let id = owner.map(|it| it.client.to_string()).unwrap_or_default();
+    let is_named = owner.is_some_and(Owner::is_named);
     (owner.is_some() || credential.is_some()).then(|| ClientStatus {
-        id: owner.map(|it| it.client.to_string()).unwrap_or_default(),
         credential: credential.map(|it| it.name.clone()),
-        ..ClientStatus::default()
+        name: is_named.then(|| format!("gateway caller {}", &id[id.len() - CALLER_DIGITS..])),
+        address: None,
+        connected: (owner.is_some() && !is_named).then_some(false),
+        id,
     })
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
-use ticketing_harness::process::{binary, clean_command};
-use ticketing_harness::{Cluster, Process, Result, wait_for, wait_until};
+use ticketing_harness::process::{binary, clean_command, ticketing};
+use ticketing_harness::{Cluster, Gateway, Process, Result, wait_for, wait_until};
 use ticketing_protocol::extension::{ClientId, RoomRequest};
 
 use crate::browser::Browser;
@@ -153,6 +153,42 @@ fn shows_locks_and_leader_failure() -> Result {
         let title = title.as_str().expect("valid string");
         title.ends_with("leads · Ticketing") && !title.contains(&leader.to_string())
     });
+    Ok(())
+}
+
+#[test]
+fn shows_gateway_callers_and_wraps_no_key() -> Result {
+    let (cluster, leader) = start_cluster()?;
+    let config = format!(
+        "--config={}",
+        cluster.root().join("client/client.toml").display()
+    );
+    let gateway = Gateway::spawn(ticketing(), &[&config])?;
+    let page = Browser::start();
+    page.open(&format!("http://{}/", cluster.admin(leader)));
+    for key in ["room", "event-7/seat/A-12", &"long-key".repeat(16)] {
+        let request = json!({"key": key, "id": &key[..4], "permits": 20, "lease_s": 250});
+        gateway.call("acquire", &request).token();
+        gateway.hold(&key[1..]);
+        wait_for_text(&page, key);
+        for width in [360, 660, 900, 1280] {
+            page.emulate(width, 900, "light");
+            let wrapped = page.run(
+                "return [...document.querySelectorAll('.key')].filter((cell) => {
+                   const text = new Range();
+                   text.selectNodeContents(cell);
+                   return text.getClientRects().length > 1;
+                 }).map((cell) => cell.textContent)",
+            );
+            assert_eq!(wrapped, json!([]), "at {width} px");
+            let page_width = page.run("return document.documentElement.scrollWidth");
+            assert!(page_width.as_u64() <= Some(width.into()), "{page_width}");
+            page.screenshot(&format!("keys-{}-{width}", key.len()), true);
+        }
+    }
+    let text = page.text();
+    assert_eq!(text.matches("gateway caller ").count(), 3, "{text}");
+    assert!(!text.contains("disconnected"), "{text}");
     Ok(())
 }
 

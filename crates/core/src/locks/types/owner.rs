@@ -58,6 +58,13 @@ pub struct Owner {
     pub acquire_id: u64,
 }
 
+impl Owner {
+    /// Whether `client` is the name of an acquire, and so matches no connection.
+    pub fn is_named(self) -> bool {
+        self.acquire_id == 0
+    }
+}
+
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.client, self.acquire_id)
@@ -97,7 +104,7 @@ impl Attempt {
 
     /// Whether any client with the same credential can resume the acquire.
     pub fn is_named(self) -> bool {
-        self.owner.acquire_id == 0
+        self.owner.is_named()
     }
 
     /// Whether the acquire was sent before.

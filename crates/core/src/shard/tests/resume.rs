@@ -517,12 +517,10 @@ fn only_recently_departed_clients_are_remembered() {
         f.handle(Event::Closed(f.client));
     }
     let connected = |id| {
-        Some(
-            f.shard
-                .clients
-                .status(ClientId([id; 16]).to_string())?
-                .connected,
-        )
+        f.shard
+            .clients
+            .status(ClientId([id; 16]).to_string())?
+            .connected
     };
     assert_eq!([1, 2, 3].map(connected), [Some(true), None, Some(false)]);
 }
