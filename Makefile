@@ -71,9 +71,15 @@ cluster-down: ## Stop the local cluster and delete its data
 lint: ## Check formatting, clippy, rustdoc and, if cargo-deny is installed, the dependencies
 	cargo fmt --all --check
 	cargo clippy $(WORKSPACE) --all-targets --features ticketing-bench/micro -- -D warnings
-	RUSTDOCFLAGS='-D warnings' cargo doc $(WORKSPACE) --no-deps --quiet
+	@$(MAKE) --no-print-directory rustdoc
 	$(if $(shell cargo deny --version 2>/dev/null),cargo deny $(WORKSPACE) check licenses sources bans,\
 		@echo 'skipped the dependency checks: cargo-deny is not installed')
+
+rustdoc:
+	RUSTDOCFLAGS='-D warnings' cargo doc $(WORKSPACE) --no-deps --quiet
+
+docs: ## Build the documentation site in target/docs/site, and check its links (needs mdbook and lychee)
+	@scripts/docs.sh
 
 audit: ## Check the dependencies for security advisories (needs cargo-deny and the network)
 	cargo deny $(WORKSPACE) check advisories
