@@ -107,7 +107,7 @@ coverage: ## Measure test coverage of the shard, replica and log (needs cargo-ll
 
 screenshot: ## Regenerate docs/images/dashboard.png (needs chromium-driver)
 	@scripts/system-test.sh dashboard charts_a_sale
-	cp '$(TARGET_DIR)'/tmp/dashboard/readme.png docs/images/dashboard.png
+	cp '$(TARGET_DIR)'/tmp/screenshots/readme.png docs/images/dashboard.png
 
 ## Fault testing (docs/internals/testing.md)
 

@@ -99,13 +99,18 @@ waiting-room) # Crowds behind nginx, on the release build; FULL_SIZE=1 can take 
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_debug --bin loadgen
-	cargo test --locked -p ticketing-browser-tests --features browser -- --skip waiting_page "${@:2}"
+	cargo test --locked -p ticketing-browser-tests --features browser -- --skip waiting_page --skip docs_site "${@:2}"
 	;;
 waiting-page) # The waiting page in a real browser; needs chromium-driver, caddy, nginx and traefik
 	require chromedriver "Debian's chromium-driver"
 	require_proxies caddy nginx traefik
 	build_debug
 	cargo test --locked -p ticketing-browser-tests --features browser waiting_page -- --test-threads 2
+	;;
+docs-site) # The documentation site in a real browser; needs chromium-driver, mdbook and lychee
+	require chromedriver "Debian's chromium-driver"
+	scripts/docs.sh
+	cargo test --locked -p ticketing-browser-tests --features browser docs_site
 	;;
 dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"

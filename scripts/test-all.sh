@@ -35,7 +35,7 @@ scenario() {
 # The suites, deployment cases and scenarios come from their sources, so new ones run by default.
 define_steps() {
 	local name
-	for name in lint test test-clients sim sim-mutants powercut; do step "$name" "$name"; done
+	for name in lint docs test test-clients sim sim-mutants powercut; do step "$name" "$name"; done
 	step fuzz fuzz FUZZ_SECONDS=10
 	# This step checks safety at full speed. `make bench` checks the rates.
 	step bench-throughput bench SUITE=throughput 'ARGS=--loads pipelined,zipf --rounds 3 --seconds 1 --no-bounds'
@@ -94,7 +94,8 @@ needs_of() {
 	proxies) echo haproxy:haproxy ;;
 	bench-cost) echo valgrind:valgrind ;;
 	fuzz) echo c++:g++ ;;
-	dashboard* | browser-shop | waiting-page) echo chromedriver:chromium-driver ;;
+	docs*) echo docs-tools ;;&
+	dashboard* | docs-site | browser-shop | waiting-page) echo chromedriver:chromium-driver ;;
 	alert-rules | cluster-alerts) echo prometheus:prometheus promtool:prometheus ;;
 	cluster-lease-expiry) echo '/usr/lib/*/faketime:libfaketime' ;;
 	deploy-unit) echo shellcheck:shellcheck git:git jq:jq ;;
@@ -110,6 +111,7 @@ check_prerequisites() {
 			case $need in
 			root) ((EUID == 0)) || fail "step $name needs root" ;;
 			traefik) command -v traefik >/dev/null || fail "step $name needs Traefik 3.7 or later, as from conda-forge" ;;
+			docs-tools) scripts/docs.sh tools || exit ;;
 			/*) compgen -G "${need%:*}" >/dev/null ;;
 			python3:*) python3 -c 'import ensurepip' 2>/dev/null ;;
 			*) command -v "${need%:*}" >/dev/null ;;

@@ -99,9 +99,9 @@ impl Browser {
         self.devtools("Emulation.setEmulatedMedia", media);
     }
 
-    /// Saves the window or the whole page as `target/tmp/dashboard/NAME.png`.
+    /// Saves the window or the whole page as `target/tmp/screenshots/NAME.png`.
     pub fn screenshot(&self, name: &str, is_whole_page: bool) {
-        let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("dashboard/{name}.png"));
+        let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("screenshots/{name}.png"));
         std::fs::create_dir_all(file.with_file_name("")).expect("create directory");
         println!("saving {}", file.display());
         let image = self.devtools(

@@ -1,7 +1,8 @@
-//! Tests of the dashboard and the waiting page in headless Chromium: the system test suites `dashboard`
-//! and `waiting-page`.
+//! Tests of web pages in headless Chromium: the system test suites `dashboard`, `docs-site` and
+//! `waiting-page`.
 
 mod browser;
 mod dashboard;
+mod docs_site;
 mod overhead;
 mod waiting_page;
