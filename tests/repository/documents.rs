@@ -88,8 +88,8 @@ fn anchor(line: &str) -> Option<String> {
     )
 }
 
-#[test]
-fn links_resolve() {
+/// The Markdown pages, relative to the repository's root.
+fn pages() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut names = [
         "README.md",
@@ -98,6 +98,7 @@ fn links_resolve() {
         "clients/conformance/README.md",
         "clients/go/README.md",
         "clients/java/README.md",
+        "clients/php/README.md",
         "clients/python/README.md",
         "clients/rust/README.md",
         "clients/typescript/README.md",
@@ -124,7 +125,27 @@ fn links_resolve() {
         }
     }
     assert!(names.len() > 5);
-    for name in names {
+    names
+}
+
+/// Waiting rooms replaced a feature of that name.
+#[test]
+fn no_page_mentions_places() {
+    for name in pages() {
+        let text = document(&name.to_string_lossy()).to_lowercase();
+        let mut words = text.split(|c: char| !c.is_alphabetic());
+        assert!(
+            !words.any(|word| word == "places"),
+            "{} mentions places; a visitor has a number, and a waiter a position",
+            name.display()
+        );
+    }
+}
+
+#[test]
+fn links_resolve() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    for name in pages() {
         let text = document(&name.to_string_lossy());
         for link in text
             .split("](")
