@@ -80,7 +80,7 @@ certify() {
 		| grep -vxE '0\.0\.0\.0|::' | uniq | paste -sd ,)
 	! grep -qsxF "$hosts" "$STATE/$2/certified-hosts" || return 0
 	[[ -f $STATE/ca.pem ]] || {
-		echo "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in docs/guide/deploying.md" >&2; return 1; }
+		echo "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in docs/reference/deployment.md" >&2; return 1; }
 	protect_state
 	"$BINARY" cluster renew-certs --dir "$STATE" --node "$2" --hosts "$hosts" > /dev/null
 	# The command normalizes the hosts. Record them as the inventory spells them, for the comparison above.

@@ -109,7 +109,7 @@ expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 for host in 3 "${OTHERS[@]}"; do expect_version_on "$host" "$(short_checksum "$BINARY")"; done
 expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"
 
-begin_case 'TLS is turned on later, as in docs/guide/deploying.md'
+begin_case 'TLS is turned on later, as in docs/reference/deployment.md'
 sed -i '/^tls off/d' "$INVENTORY"
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'this cluster has no CA'

@@ -22,7 +22,7 @@ accepts_token() {
 		--identity "$("$BINARY" cluster fingerprint --dir "$INVENTORY.cluster")" -- true
 }
 
-# Follows docs/guide/deploying.md: all nodes accept both tokens before the old one is removed.
+# Follows docs/guide/runbook.md: all nodes accept both tokens before the old one is removed.
 change_tokens() {
 	local slot kind new_client new_peer
 	new_client=$(openssl rand -hex 32) new_peer=$(openssl rand -hex 32)

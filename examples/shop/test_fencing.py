@@ -13,7 +13,7 @@ from services import TIMEOUT_S, Services, poll
 from ticketing_client import Client, Config, Shared
 
 GUIDE = (Path(__file__).parents[2] / "docs/guide/fencing.md").read_text()
-HALLS, WRITE, READ, SELL, EVENTS, ORDER, JOB, NO_LATER_ORDER = re.findall(
+SEATS, WRITE, HALLS, READ, SELL, EVENTS, ORDER, JOB, NO_LATER_ORDER = re.findall(
     r"```sql\n(.*?)```", GUIDE.partition("\n## MySQL")[0], re.DOTALL
 )
 ROWS = """
@@ -36,7 +36,7 @@ class FencingTest(unittest.TestCase):
         self.services = Services(self.cleanup)
         self.services.start_database()
         self.database = self.connect()
-        self.database.execute(HALLS + EVENTS + ROWS)
+        self.database.execute(SEATS + HALLS + EVENTS + ROWS)
         self.database.commit()
 
     def test_single_write(self):

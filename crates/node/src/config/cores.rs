@@ -1,5 +1,5 @@
 //! Chooses the default shard count and the CPU of each thread, as pure functions of the `cores` setting
-//! and the topology (`docs/guide/sizing.md`).
+//! and the topology (`docs/reference/resources.md`).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
 //! Divides the memory that the process may use among the limits that clients can reach
-//! (`docs/guide/sizing.md`).
+//! (`docs/reference/resources.md`).
 //!
 //! Each cost is a worst case, such as a lock with the longest key during a snapshot. The shares are
 //! fixed, because the allocator need not return memory that one kind of record has freed.

@@ -101,7 +101,7 @@ fn top() -> Section {
                 "advertise",
                 "\"locks-1.example.com:5225\"",
                 "Cluster mode only: the address at which clients discover this node. The default \
-                 is listen, with the peer address's host in place of 0.0.0.0 or [::].",
+                 is listen, with the peer address's host instead of 0.0.0.0 or [::].",
             ),
             required(
                 "data_dir",
