@@ -9,8 +9,10 @@ WORKSPACE := --workspace --locked
 export SHARE_TEST_BUILD := --example buy_a_seat
 # DEBUG_BUILD=1 runs cluster scenarios on the build of `make test`, which is too slow for their latency bounds.
 CLUSTER_TEST = '$(TARGET_DIR)'/$(if $(DEBUG_BUILD),debug,release)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards %)
-# Names the commit in the version of a release build. Without .git, pass COMMIT=.
-export COMMIT := $(if $(wildcard .git),$(shell git describe --always --abbrev=12 --dirty=.dirty --exclude='*'))
+# Names the commit in the version of a release build and in benchmark results. Without .git, pass COMMIT=.
+# Edits to the docs do not make it dirty, because each benchmark that publishes makes some.
+export COMMIT := $(if $(wildcard .git),$(shell commit=$$(git rev-parse --short=12 HEAD) && \
+	{ git diff --quiet HEAD -- ':!README.md' ':!docs' && echo $$commit || echo $$commit.dirty; }))
 VERSION = $(shell cargo pkgid | sed 's/.*[#@]//')
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
@@ -143,5 +145,5 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 bench: ## Run SUITE=micro, cost, throughput, rooms or shop; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
-compare: build ## Run the same load against etcd and ZooKeeper; ARGS=--publish also updates the docs
+compare: build ## Compare with Redis, PostgreSQL, etcd and ZooKeeper; ARGS=--publish also updates the docs
 	@scripts/bench.sh compare $(ARGS)

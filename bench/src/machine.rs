@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use procfs::process::Process;
 use procfs::{CurrentSI as _, KernelStats, ProcResult};
-use ticketing_harness::process::{stdout_of, temp_dir};
+use ticketing_harness::process::temp_dir;
 use ticketing_loadgen::report::Machine;
 
 use crate::Result;
@@ -54,11 +53,19 @@ pub fn describe(awake: &Awake) -> io::Result<String> {
     ))
 }
 
-/// The checked-out commit, with a suffix if files have changed.
+/// The commit as the Makefile names it, with a suffix if the code has changed.
 pub fn commit() -> String {
-    let args = ["describe", "--always", "--dirty", "--exclude=*"];
-    let described = stdout_of(Command::new("git").args(args));
-    described.as_deref().unwrap_or("unknown").trim().to_owned()
+    let commit = std::env::var("COMMIT").ok().filter(|it| !it.is_empty());
+    commit.unwrap_or_else(|| "unknown".to_owned())
+}
+
+/// The processes in `pids`, followed by their children.
+pub fn with_children(pids: &[u32]) -> ProcResult<Vec<u32>> {
+    let all = procfs::process::all_processes()?.flat_map(|it| it?.stat());
+    let children = all
+        .filter(|it| pids.contains(&(it.ppid as u32)))
+        .map(|it| it.pid as u32);
+    Ok(pids.iter().copied().chain(children).collect())
 }
 
 /// The user and system CPU time of a process. Fails if the process does not exist.

@@ -77,6 +77,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     if args.publish {
+        if let Ok(commit) = env::var("COMMIT") {
+            table += &format!("\nCounted at commit {commit}.\n");
+        }
         fs::write(PAGE, [before, START, &table, END, after].concat())?;
     } else if !failures.is_empty() {
         eprintln!("\n{}", failures.join("\n"));
