@@ -5,15 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
-use ticketing_bench::machine::{Awake, describe, undisturbed, with_steal};
+use ticketing_bench::machine::{Awake, commit, describe, undisturbed, with_steal};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
-use ticketing_bench::{Result, published, rooms};
+use ticketing_bench::{Result, format_number, published, rooms};
 use ticketing_harness::Cluster;
 use ticketing_harness::process::temp_dir;
 use ticketing_harness::usage::raise_open_files;
 
 /// The lowest acceptable ratio of named credentials to the plain token.
 const CREDENTIALS_RATIO_MIN: f64 = 0.9;
+const PUBLISHED_ROOM_SHARDS: [u16; 2] = [1, 4];
 
 /// Benchmarks of three `sync` nodes on this machine.
 #[derive(Parser)]
@@ -45,6 +46,9 @@ enum Suite {
         /// Connections to the gateway, each with one request at a time.
         #[arg(long, default_value_t = 32, value_parser = value_parser!(u32).range(1..=1_000))]
         connections: u32,
+        /// Measure with 1 and with 4 shards, and update the benchmark page.
+        #[arg(long, conflicts_with = "shards")]
+        publish: bool,
     },
 }
 
@@ -78,7 +82,8 @@ fn main() -> ExitCode {
 fn run(cli: Cli) -> Result<()> {
     raise_open_files();
     let awake = Awake::keep();
-    println!("machine: {}", describe(&awake)?);
+    let machine = describe(&awake)?;
+    println!("machine: {machine}");
     let sibling = std::env::current_exe()?.with_file_name("ticketing");
     let server = cli.server.unwrap_or(sibling);
     match cli.suite {
@@ -86,16 +91,36 @@ fn run(cli: Cli) -> Result<()> {
         Suite::Rooms {
             visitors,
             connections,
+            publish,
         } => {
-            let round = || {
+            let round = |shards: Option<u16>| {
                 let mut cluster = Cluster::with_defaults(temp_dir(), &server, &["--tls"])?;
-                if let Some(shards) = cli.shards {
+                if let Some(shards) = shards {
                     cluster.set_shards(shards.into())?;
                 }
                 with_steal(|| rooms::round(cluster, visitors, connections))
             };
-            let rounds: Result<Vec<_>> = (0..cli.rounds).map(|_| undisturbed(round)).collect();
-            println!("\n{}", rooms::table(&rounds?));
+            let mut results = match publish {
+                true => Vec::from(PUBLISHED_ROOM_SHARDS.map(|it| (Some(it), Vec::new()))),
+                false => vec![(cli.shards, Vec::new())],
+            };
+            for _ in 0..cli.rounds {
+                for (shards, rounds) in &mut results {
+                    rounds.push(undisturbed(|| round(*shards))?);
+                }
+            }
+            let table = format!(
+                "{}\nVisitors: {}. Connections: {connections}. Rounds: {}. \
+                 Measured at commit {}:\n{machine}.\n",
+                rooms::table(&results),
+                format_number(visitors.into()),
+                cli.rounds,
+                commit()
+            );
+            println!("\n{table}");
+            if publish {
+                published::replace(published::PAGE, "rooms", &table)?;
+            }
             Ok(())
         }
     }

@@ -61,14 +61,20 @@ pub fn round(cluster: Cluster, visitors: u32, connections: u32) -> Result<[Sampl
     ])
 }
 
-/// The medians of the rounds, in Markdown.
-pub fn table(rounds: &[[Sample; 4]]) -> String {
-    let mut text =
-        "| request | per second | gateway, CPU us | leader, CPU us |\n|---|--:|--:|--:|\n"
-            .to_owned();
-    for (row, name) in REQUESTS.iter().enumerate() {
-        let cell = |column: usize| format_number(median(rounds.iter().map(|it| it[row][column])));
-        text += &format!("| {name} | {} |\n", [0, 1, 2].map(cell).join(" | "));
+/// The medians of the rounds of each shard count, in Markdown. `None` is the server's default count.
+pub fn table(results: &[(Option<u16>, Vec<[Sample; 4]>)]) -> String {
+    let mut text = "| request | shards | per second | gateway, CPU us | leader, CPU us |\n\
+                    |---|--:|--:|--:|--:|\n"
+        .to_owned();
+    for (shards, rounds) in results {
+        let shards = shards.map_or("default".to_owned(), |it| it.to_string());
+        for (row, name) in REQUESTS.iter().enumerate() {
+            let cell = |at: usize| format_number(median(rounds.iter().map(|it| it[row][at])));
+            text += &format!(
+                "| {name} | {shards} | {} |\n",
+                [0, 1, 2].map(cell).join(" | ")
+            );
+        }
     }
     text
 }
