@@ -105,7 +105,7 @@ async fn measure(
     let recorder = &engine.observer;
     let mut running = engine.closed_loop(TASKS, |_, _| Some(vec![0]));
     sleep(WARM_UP + system.extra_warm_up()).await;
-    let leader = service.leader(system).ok_or("no leader")?;
+    let leader = service.leader().ok_or("no leader")?;
     // Finding the leader blocks this thread, so replace the waiters that it delayed.
     recorder.turnover().await;
 

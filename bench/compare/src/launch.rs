@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 use ticketing_bench::Result;
+use ticketing_bench::machine::with_children;
 use ticketing_harness::cluster::log_tail;
 use ticketing_harness::process::{dying_with_parent, stdout_of, temp_dir};
-use ticketing_harness::{Cluster, Gateway, Options, Process, Server};
+use ticketing_harness::usage::is_alive;
+use ticketing_harness::{Cluster, Gateway, Options, Process, Server, try_wait_for};
 use ticketing_loadgen::connect::Target;
 
 use crate::systems::System;
@@ -28,9 +31,12 @@ const ZOOKEEPER_EXTRA_JARS: [&str; 4] = [
     "netty-transport-native-unix-common",
 ];
 const ZOOKEEPER_MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
+/// The user and group that run PostgreSQL instead of root, which it refuses.
+const NOBODY: u32 = 65_534;
 
 /// A running system. Dropping it kills the processes and removes their data.
 pub struct Service {
+    pub system: System,
     pub target: Target,
     pub pids: Vec<u32>,
     nodes: Nodes,
@@ -40,9 +46,18 @@ enum Nodes {
     Cluster(Cluster, Option<Gateway>),
     Single(Server),
     Other {
-        nodes: Vec<(Process, TempDir)>,
+        nodes: Vec<Node>,
+        _ports: Vec<ticketing_harness::Ports>,
         _certificates: TempDir,
     },
+}
+
+/// A server of another system.
+struct Node {
+    process: Process,
+    command: Command,
+    plaintext: SocketAddr,
+    dir: TempDir,
 }
 
 /// A readiness check: a request, and text that a healthy node's reply contains.
@@ -86,17 +101,18 @@ impl Service {
                     pids.push(gateway.process.pid());
                 }
                 Ok(Self {
+                    system,
                     target,
                     pids,
                     nodes: Nodes::Cluster(cluster, gateway),
                 })
             }
-            System::EtcdHttp => Self::start_other(System::Etcd, ticketing, tls),
             System::TicketingSingle => {
                 let options = Options::shards(1).default_log();
                 let mut server = Server::new(options.launcher(vec![ticketing.into()]));
                 server.try_start()?;
                 Ok(Self {
+                    system,
                     target: Target {
                         addresses: vec![server.address.to_string()],
                         ..Target::default()
@@ -109,9 +125,41 @@ impl Service {
         }
     }
 
+    /// Sends SIGKILL to every process, and then starts the nodes on the same data and ports.
+    pub fn crash_and_restart(&mut self) -> Result<()> {
+        let pids = with_children(&self.pids)?;
+        for pid in pids.iter().filter_map(|&pid| Pid::from_raw(pid as i32)) {
+            // A child may have exited by itself.
+            let _ = kill_process(pid, Signal::KILL);
+        }
+        try_wait_for("the killed processes exit", || {
+            (!pids.iter().copied().any(is_alive)).then_some(())
+        })?;
+        match &mut self.nodes {
+            Nodes::Cluster(cluster, _) => {
+                (0..cluster.slots()).try_for_each(|slot| cluster.wait_exit(slot).map(drop))?;
+                cluster.start_all()?;
+                self.pids = cluster.pids();
+            }
+            Nodes::Single(server) => {
+                server.kill();
+                server.try_start()?;
+                self.pids = vec![server.pid()];
+            }
+            Nodes::Other { nodes, .. } => {
+                for (node, pid) in nodes.iter_mut().zip(&mut self.pids) {
+                    node.process.wait()?;
+                    node.process = Process(node.command.spawn()?);
+                    *pid = node.process.pid();
+                }
+            }
+        }
+        self.wait_ready()
+    }
+
     /// The index of a cluster's leader.
-    pub fn leader(&self, system: System) -> Option<usize> {
-        let (request, reply): (&[u8], _) = match (&self.nodes, system) {
+    pub fn leader(&self) -> Option<usize> {
+        let (request, reply): (&[u8], _) = match (&self.nodes, self.system) {
             (Nodes::Cluster(cluster, _), _) => return cluster.leader().ok(),
             (_, System::Etcd) => (
                 b"GET /metrics HTTP/1.0\r\n\r\n",
@@ -125,10 +173,7 @@ impl Service {
     }
 
     pub fn all_alive(&self) -> bool {
-        self.pids
-            .iter()
-            .copied()
-            .all(ticketing_harness::usage::is_alive)
+        self.pids.iter().copied().all(is_alive)
     }
 
     /// Appends the nodes' logs to an error message.
@@ -138,13 +183,13 @@ impl Service {
                 cluster.log_tails() + &gateway.as_ref().map(Gateway::log).unwrap_or_default()
             }
             Nodes::Single(server) => format!("\n{}", server.stderr()),
-            Nodes::Other { nodes, .. } => nodes.iter().map(|it| log_tail(it.1.path())).collect(),
+            Nodes::Other { nodes, .. } => nodes.iter().map(|it| log_tail(it.dir.path())).collect(),
         };
         error.to_string() + &logs
     }
 
     fn start_other(system: System, ticketing: &Path, tls: bool) -> Result<Self> {
-        let count = if system == System::Redis { 1 } else { 3 };
+        let count = if system.is_cluster() { 3 } else { 1 };
         let reserved = Vec::from_iter((0..count).map(|_| ticketing_harness::Ports::reserve()));
         let ports = Vec::from_iter(reserved.iter().map(|block| {
             let address = |offset| SocketAddr::from(([127, 0, 0, 1], block.first + offset));
@@ -161,15 +206,25 @@ impl Service {
         let tls = tls.then(issue).transpose()?;
         let mut nodes = Vec::new();
         for (node, own) in ports.iter().enumerate() {
-            let dir = temp_dir();
-            let mut command = match system {
+            let dir = match system {
+                // `NOBODY` may have no access to the build directory. Advisory locks use no disk.
+                System::Postgres => TempDir::with_prefix_in("ticketing-compare-", "/tmp")?,
+                _ => temp_dir(),
+            };
+            let mut command = match system.server() {
                 System::Etcd => etcd(node, &ports, &dir.path().join("data"), tls.as_ref()),
                 System::Zookeeper => zookeeper(node, &ports, dir.path(), tls.as_ref())?,
-                _ => redis(own.client, dir.path()),
+                System::Postgres => postgres(own.client, dir.path())?,
+                server => redis(own.client, dir.path(), server == System::RedisFsync),
             };
             let log = fs::File::create(dir.path().join("log.txt"))?;
             command.stdout(log.try_clone()?).stderr(log);
-            nodes.push((Process(command.spawn()?), dir));
+            nodes.push(Node {
+                process: Process(command.spawn()?),
+                command,
+                plaintext: own.client,
+                dir,
+            });
         }
         let address = |it: &Ports| {
             tls.as_ref()
@@ -177,25 +232,48 @@ impl Service {
                 .to_string()
         };
         let service = Self {
+            system,
             target: Target {
                 addresses: ports.iter().map(address).collect(),
                 tls_ca: tls.map(|tls| tls.ca),
                 ..Target::default()
             },
-            pids: nodes.iter().map(|node| node.0.pid()).collect(),
+            pids: nodes.iter().map(|node| node.process.pid()).collect(),
             nodes: Nodes::Other {
                 nodes,
+                _ports: reserved,
                 _certificates: certificates,
             },
         };
-        let (probe, start) = (Probe::of(system), Instant::now());
-        while !ports.iter().all(|it| probe.succeeds(it.client)) {
-            if !service.all_alive() || start.elapsed() > READY_TIMEOUT {
-                return Err(service.with_logs("a node did not start").into());
+        service.wait_ready().map_err(|it| service.with_logs(it))?;
+        Ok(service)
+    }
+
+    fn wait_ready(&self) -> Result<()> {
+        // The harness has waited for Ticketing's nodes.
+        let Nodes::Other { nodes, .. } = &self.nodes else {
+            return Ok(());
+        };
+        let (probe, start) = (Probe::of(self.system.server()), Instant::now());
+        while !nodes.iter().all(|it| probe.succeeds(it.plaintext)) {
+            if !self.all_alive() || start.elapsed() > READY_TIMEOUT {
+                return Err("a node did not start".into());
             }
             std::thread::sleep(PROBE_INTERVAL);
         }
-        Ok(service)
+        Ok(())
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        // After SIGKILL, PostgreSQL would leave its shared memory behind.
+        if let (System::Postgres, Nodes::Other { nodes, .. }) = (self.system, &mut self.nodes)
+            && nodes[0].process.exit_status().is_none()
+        {
+            nodes[0].process.signal(Signal::QUIT);
+            let _ = nodes[0].process.wait();
+        }
     }
 }
 
@@ -218,6 +296,8 @@ impl Probe {
         let (request, reply): (&[u8], _) = match system {
             System::Etcd => (b"GET /health HTTP/1.0\r\n\r\n", r#""health":"true""#),
             System::Zookeeper => (b"srvr", "Mode: "),
+            // A startup message: its length, protocol 3.0 and the user.
+            System::Postgres => (b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0", "server_version"),
             _ => (b"PING\r\n", "PONG"),
         };
         Probe { request, reply }
@@ -324,28 +404,73 @@ fn zookeeper(
     Ok(command)
 }
 
-fn redis(addr: SocketAddr, node_dir: &Path) -> Command {
+fn redis(addr: SocketAddr, node_dir: &Path, fsync: bool) -> Command {
     let mut command = dying_with_parent("redis-server");
     command
         .args(["--bind", "127.0.0.1", "--port", &addr.port().to_string()])
         .arg("--dir")
         .arg(node_dir);
-    command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+    if fsync {
+        command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+    }
     command
+}
+
+/// Creates a database, and returns the command that serves it.
+fn postgres(addr: SocketAddr, node_dir: &Path) -> Result<Command> {
+    let mut user = Vec::new();
+    if geteuid().is_root() {
+        std::os::unix::fs::chown(node_dir, Some(NOBODY), Some(NOBODY))?;
+        user.extend(["--reuid", "--regid"].map(|it| format!("{it}={NOBODY}")));
+        user.push("--clear-groups".to_owned());
+    }
+    let command = |program| {
+        let mut command = Command::new("setpriv");
+        command.args(&user).args(["--pdeathsig", "QUIT", "--"]);
+        command.arg(postgres_program(program)).args(["-D", "data"]);
+        command.current_dir(node_dir).env("LC_ALL", "C");
+        command
+    };
+    stdout_of(command("initdb").args(["--username=postgres", "--auth=trust"]))?;
+    let mut server = command("postgres");
+    server.args(["-h", "127.0.0.1", "-p", &addr.port().to_string()]);
+    // Each of a hot key's waiters needs a connection, and the default allows 100.
+    server.args(["--max_connections=300", "--unix_socket_directories="]);
+    Ok(server)
+}
+
+/// Debian keeps these programs out of `PATH`, in a directory for each major version.
+fn postgres_program(name: &str) -> PathBuf {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
+    let paths = versions
+        .flatten()
+        .map(|it| it.path().join("bin").join(name));
+    paths.filter(|it| it.exists()).max().unwrap_or(name.into())
 }
 
 /// The name and version of an installed server. The error names the Debian packages to install.
 pub fn version(system: System) -> Result<String> {
     const ZOOKEEPER_VERSION: &str = "org.apache.zookeeper.version.VersionInfoMain";
-    let (program, args, packages): (_, &[&str], _) = match system {
-        System::EtcdHttp => return version(System::Etcd),
-        System::Etcd => ("etcd", &["--version"], "etcd-server"),
+    let (server, program, args, packages): (_, PathBuf, &[&str], _) = match system.server() {
+        System::Etcd => ("etcd", "etcd".into(), &["--version"], "etcd-server"),
         System::Zookeeper => (
-            "java",
+            "ZooKeeper",
+            "java".into(),
             &["-cp", ZOOKEEPER_JAR, ZOOKEEPER_VERSION],
             "zookeeper default-jre-headless",
         ),
-        _ => ("redis-server", &["--version"], "redis-server"),
+        System::Postgres => (
+            "PostgreSQL",
+            postgres_program("postgres"),
+            &["--version"],
+            "postgresql",
+        ),
+        _ => (
+            "Redis",
+            "redis-server".into(),
+            &["--version"],
+            "redis-server",
+        ),
     };
     let text = stdout_of(Command::new(program).args(args))
         .map_err(|error| format!("{error}; run `apt-get install {packages}`, or use --only"))?;
@@ -353,5 +478,5 @@ pub fn version(system: System) -> Result<String> {
     let number = numbers
         .find(|it| it.contains('.'))
         .unwrap_or("(unknown version)");
-    Ok(format!("{} {number}", system.name()))
+    Ok(format!("{server} {number}"))
 }

@@ -1,6 +1,7 @@
 //! Runs the same workloads against Ticketing and other lock services, interleaved in one run.
 
 mod clients;
+mod crash;
 mod failover;
 mod launch;
 mod publish;
@@ -12,7 +13,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, value_parser};
+use clap::{Parser, ValueEnum, value_parser};
 use ticketing_bench::machine::{Awake, commit, describe};
 use ticketing_bench::throughput::{Subject, rate_table};
 use ticketing_bench::{Result, published};
@@ -21,8 +22,8 @@ use ticketing_harness::usage::raise_open_files;
 use report::{Report, Setup};
 use systems::{Load, System};
 
-/// Compare Ticketing with etcd, ZooKeeper or Redis. Exits with code 1 if a measurement fails or a
-/// ratio regresses from the published one.
+/// Compare Ticketing with Redis, PostgreSQL, etcd and ZooKeeper. Exits with code 1 if a measurement
+/// fails or a ratio regresses from the published one.
 #[derive(Parser)]
 #[command(version, args_override_self = true)]
 struct Cli {
@@ -45,18 +46,18 @@ struct Cli {
     #[arg(long)]
     quick: bool,
     /// Systems to compare with, comma-separated.
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "etcd,etcd-http,zookeeper"
-    )]
+    #[arg(long, value_delimiter = ',', value_enum, default_values_t = System::value_variants().to_vec())]
     only: Vec<System>,
     /// Workloads to run, comma-separated. Give no value to run none.
-    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "skewed,contended,lone")]
+    #[arg(long, num_args = 0.., value_delimiter = ',')]
+    #[arg(value_enum, default_values_t = Load::value_variants().to_vec())]
     loads: Vec<Load>,
     /// Leader faults to inject, comma-separated. Give no value to inject none.
     #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "kill,freeze")]
     faults: Vec<failover::Fault>,
+    /// Skip the check of whether locks survive a crash.
+    #[arg(long)]
+    no_crash: bool,
     /// Number of rounds.
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
     #[arg(value_parser = value_parser!(u32).range(1..=100))]
@@ -78,15 +79,13 @@ fn compare(cli: &Cli) -> Result<()> {
         true => (Report::load(&cli.json)?, Vec::new()),
         false => measure(cli)?,
     };
-    let comparison = report.comparison_table();
+    println!("{}{}", report.stamp(), report.conditions());
+    for (name, table) in report.tables() {
+        println!("{table}");
+        problems.extend(published::regressions(name, &table)?);
+    }
     let rates = rate_table(&report.trials(), &Subject::RESPONDERS);
-    problems.extend(published::regressions("comparison", &comparison)?);
     problems.extend(published::regressions("throughput", &rates)?);
-    println!(
-        "{}\n{comparison}\n{}",
-        report.stamp(),
-        report.failover_table()
-    );
     if !report.throughput.is_empty() {
         println!("{rates}");
     }

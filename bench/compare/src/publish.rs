@@ -1,13 +1,11 @@
 //! Writes the results into the documentation. Paths are relative to the repository's root.
 
-use ticketing_bench::Result;
 use ticketing_bench::published::{PAGE, replace};
-use ticketing_bench::sizing;
-use ticketing_bench::throughput::Load::Pipelined;
-use ticketing_bench::throughput::{Subject, cost_table, median_of, rate_table};
+use ticketing_bench::throughput::{Subject, cost_table, rate_table};
+use ticketing_bench::{Result, format_number, sizing};
 
 use crate::failover::Fault;
-use crate::report::{Report, cell};
+use crate::report::Report;
 use crate::systems::{Load, System};
 
 const GUIDE: &str = "docs/guide/sizing.md";
@@ -18,15 +16,16 @@ pub fn write(report: &Report) -> Result<()> {
         return Err("there are no throughput results to publish; use --publish --resume".into());
     }
     let rounds = format!("\nRounds: {}.\n", report.throughput.len());
-    replace(PAGE, "stamp", &stamp)?;
+    replace(PAGE, "stamp", &(report.stamp() + &report.conditions()))?;
     replace(
         PAGE,
         "throughput",
         &(rate_table(&trials, &Subject::RESPONDERS) + &rounds),
     )?;
     replace(PAGE, "cpu", &cost_table(&trials, |it| it.own))?;
-    replace(PAGE, "comparison", &report.comparison_table())?;
-    replace(PAGE, "failover", &report.failover_table())?;
+    for (name, table) in report.tables() {
+        replace(PAGE, name, &table)?;
+    }
     replace(
         GUIDE,
         "costs",
@@ -37,36 +36,41 @@ pub fn write(report: &Report) -> Result<()> {
 }
 
 fn summary(report: &Report) -> String {
-    let names = System::CLUSTERS.map(System::name).join(" | ");
-    let mut table = format!("| 3 nodes, default settings | {names} |\n|---|--:|--:|--:|\n");
-    let mut row = |label: &str, value: &dyn Fn(System) -> Option<f64>| {
-        let cells = System::CLUSTERS.map(value).map(cell).join(" | ");
-        table += &format!("| {label} | {cells} |\n");
+    let names = System::SERVERS.map(System::name).join(" | ");
+    let mut table = format!(
+        "| | {names} |\n|---|{}\n",
+        "--:|".repeat(System::SERVERS.len())
+    );
+    let mut row = |label: &str, value: &dyn Fn(System) -> Option<String>| {
+        let cells = System::SERVERS.map(|it| value(it).unwrap_or("-".to_owned()));
+        table += &format!("| {label} | {} |\n", cells.join(" | "));
     };
-    let pipelined = median_of(&report.trials(), Pipelined, |it| it.own.pairs_per_s);
-    let skewed = |system, figure| report.median(system, Load::Skewed, figure);
-    let stall = |system, fault| Some(report.stalls_ms(system, fault)?[1]);
-    row(
-        "pairs/s, pipelined: a raw client, no TLS, 4,096 uncontended keys",
-        &|system| (system == System::Ticketing).then_some(pipelined),
-    );
-    row(
-        "pairs/s, skewed keys: TLS, 1,000 clients, no hold time",
-        &|system| skewed(system, |it| it.pairs_per_s),
-    );
-    row("its p50 latency, ms", &|system| {
-        skewed(system, |it| it.p50_ms)
+    // Each cell shows a server with the client that does best in it, such as Redis's better retry.
+    let variants = |server| {
+        System::ALL
+            .into_iter()
+            .filter(move |it| it.server() == server)
+    };
+    for (label, load) in [
+        ("pairs/s, 64 tasks with a key each", Load::Uncontended),
+        ("pairs/s, 256 waiters on one key", Load::HotKey),
+        ("the same with a 2 ms hold", Load::HeldKey),
+    ] {
+        row(label, &|server| {
+            let rate = |system| report.median(system, load, |it| it.pairs_per_s);
+            let best = variants(server).filter_map(rate).reduce(f64::max);
+            best.map(format_number)
+        });
+    }
+    row("its longest wait, ms", &|server| {
+        let waits = variants(server).filter_map(|it| report.longest_wait(it, Load::HeldKey));
+        Some(waits.min()?.to_string())
     });
-    row(
-        "its p99 latency (waiting for the hottest key), ms",
-        &|system| skewed(system, |it| it.p99_ms),
-    );
-    row(
-        "stall of a key with 256 waiters when the leader is killed, ms",
-        &|system| stall(system, Fault::Kill),
-    );
-    row("the same when the leader freezes, ms", &|system| {
-        stall(system, Fault::Freeze)
+    row("a lock survives `kill -9` of all servers", &|server| {
+        Some(report.crash(server)?.survives().to_owned())
+    });
+    row("stall when the leader is killed, ms", &|server| {
+        Some(format_number(report.stalls_ms(server, Fault::Kill)?[1]))
     });
     table
 }

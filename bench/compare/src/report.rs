@@ -6,11 +6,12 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use ticketing_bench::measure::Measured;
+use ticketing_bench::measure::{Measured, Wait};
 use ticketing_bench::throughput::Trial;
 use ticketing_bench::{Result, format_number, median, spread};
 use ticketing_loadgen::chaos;
 
+use crate::crash::{Crash, LOCKS};
 use crate::failover::{Failover, Fault};
 use crate::systems::{Load, System};
 
@@ -22,6 +23,7 @@ pub struct Report {
     pub throughput: BTreeMap<u32, Vec<Trial>>,
     pub runs: Vec<Run>,
     pub failovers: Vec<Failover>,
+    pub crashes: Vec<Crash>,
 }
 
 /// The conditions that a resumed run must share with the saved one.
@@ -70,6 +72,17 @@ impl Report {
         all.filter(move |it| (it.system, it.fault) == (system, fault))
     }
 
+    pub fn crash(&self, system: System) -> Option<&Crash> {
+        self.crashes.iter().find(|it| it.system == system)
+    }
+
+    /// The longest of all rounds.
+    pub fn longest_wait(&self, system: System, load: Load) -> Option<Wait> {
+        self.runs(system, load)
+            .map(|it| it.measured.longest_wait)
+            .max()
+    }
+
     pub fn median(&self, system: System, load: Load, figure: fn(&Measured) -> f64) -> Option<f64> {
         self.runs(system, load).next()?;
         Some(median(
@@ -97,24 +110,37 @@ impl Report {
         )
     }
 
-    pub fn comparison_table(&self) -> String {
-        let mut table =
-            "| load | system | rounds | pairs/s | p50 ms | p99 ms | server CPU us/pair \
-                         | errors | Ticketing's ratio | range |\n\
-                         |---|---|--:|--:|--:|--:|--:|--:|--:|--:|\n"
-                .to_owned();
-        for &load in Load::value_variants() {
-            for system in System::ALL {
-                let rounds @ 1.. = self.runs(system, load).count() else {
+    /// The tables that compare the systems, each with the name of its section on the benchmark page.
+    pub fn tables(&self) -> [(&'static str, String); 4] {
+        let single = |it: &System| !it.is_cluster() || *it == System::Ticketing;
+        [
+            ("single", self.load_table(single)),
+            ("comparison", self.load_table(|it| it.is_cluster())),
+            ("crash", self.crash_table()),
+            ("failover", self.failover_table()),
+        ]
+    }
+
+    fn load_table(&self, includes: fn(&System) -> bool) -> String {
+        let mut table = "| load | system | rounds | pairs/s | p50 ms | p99 ms | longest wait ms \
+                         | server CPU us/pair | errors | Ticketing's ratio | range |\n\
+                         |---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n"
+            .to_owned();
+        let systems = || System::ALL.into_iter().filter(includes);
+        let is_shared = |load: &&Load| systems().filter(|it| it.runs(**load)).count() > 1;
+        for &load in Load::value_variants().iter().filter(is_shared) {
+            for system in systems() {
+                let Some(wait) = self.longest_wait(system, load) else {
                     continue;
                 };
+                let rounds = self.runs(system, load).count();
                 let of = |figure| cell(self.median(system, load, figure));
                 let ratios = self
                     .ratios(system, load)
-                    .map(|[low, ratio, high]| format!("{ratio:.1} | {low:.1} to {high:.1}"));
+                    .map(|[low, ratio, high]| format!("{ratio:.2} | {low:.2} to {high:.2}"));
                 let errors: u64 = self.runs(system, load).map(|it| it.measured.errors).sum();
                 table += &format!(
-                    "| {} | {} | {rounds} | {} | {} | {} | {} | {errors} | {} |\n",
+                    "| {} | {} | {rounds} | {} | {} | {} | {wait} | {} | {errors} | {} |\n",
                     load.name(),
                     system.name(),
                     of(|it| it.pairs_per_s),
@@ -125,13 +151,27 @@ impl Report {
                 );
             }
         }
-        let steal = spread(self.runs.iter().map(|it| it.measured.steal_percent))[2];
-        let versions = self.setup.versions.join(" and ");
-        table += &format!("\nCompared with {versions}. Steal time was at most {steal:.0}%.\n");
         table
     }
 
-    pub fn failover_table(&self) -> String {
+    pub fn conditions(&self) -> String {
+        let steal = spread(self.runs.iter().map(|it| it.measured.steal_percent))[2];
+        let versions = self.setup.versions.join(", ");
+        format!("Compared with {versions}. Steal time was at most {steal:.0}%.\n")
+    }
+
+    fn crash_table(&self) -> String {
+        let mut table = "| system | held locks that a second client took | a lock survives |\n\
+                         |---|--:|---|\n"
+            .to_owned();
+        for crash in System::SERVERS.into_iter().filter_map(|it| self.crash(it)) {
+            let (name, survives) = (crash.system.name(), crash.survives());
+            table += &format!("| {name} | {} of {LOCKS} | {survives} |\n", crash.taken);
+        }
+        table
+    }
+
+    fn failover_table(&self) -> String {
         let mut table = "| fault | system | rounds | stall p50 ms | worst ms | failed calls \
                          | waiters overtaken | safety violations |\n\
                          |---|---|--:|--:|--:|--:|--:|--:|\n"
@@ -171,7 +211,7 @@ impl Report {
 }
 
 /// A table cell, with a dash for a missing value.
-pub fn cell(value: Option<f64>) -> String {
+fn cell(value: Option<f64>) -> String {
     value.map_or("-".to_owned(), format_number)
 }
 

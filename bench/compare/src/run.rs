@@ -7,21 +7,20 @@ use std::time::Duration;
 use clap::ValueEnum;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use ticketing_bench::Result;
-use ticketing_bench::machine::{undisturbed, with_steal};
-use ticketing_bench::measure::{Length, Measured};
-use ticketing_bench::throughput::{self, SETTLE, Subject};
+use ticketing_bench::machine::{undisturbed, with_children, with_steal};
+use ticketing_bench::measure::{Length, Measured, Pace, Workload};
+use ticketing_bench::throughput::{self, Subject};
+use ticketing_loadgen::engine::LockClient;
 use tokio::runtime::Builder;
 
+use crate::clients::{self, Job};
 use crate::failover::{self, Fault};
 use crate::launch::Service;
 use crate::report::{Report, Run};
 use crate::systems::{Load, System};
-use crate::{Cli, clients};
+use crate::{Cli, crash};
 
 const WARM_UP: Duration = Duration::from_millis(700);
-const WINDOW: Duration = Duration::from_secs(2);
-/// Longer, because each of a thousand clients gets few turns.
-const SKEWED_WINDOW: Duration = Duration::from_secs(6);
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
 /// Bounds the memory of the latency samples.
 const PAIRS_MAX: u64 = 1_000_000;
@@ -34,6 +33,30 @@ enum Step {
     Throughput,
     Load(System, Load),
     Failover(System, Fault),
+    Crash(System),
+}
+
+struct Measure<'a> {
+    workload: Workload,
+    pace: Pace,
+    length: Length,
+    server_pids: &'a [u32],
+}
+
+impl Job for Measure<'_> {
+    type Output = Measured;
+
+    fn tasks(&self) -> usize {
+        self.workload.tasks
+    }
+
+    async fn run(self, clients: Vec<impl LockClient>) -> Result<Measured> {
+        // By now, PostgreSQL has forked a process for each connection.
+        let pids = with_children(self.server_pids)?;
+        self.workload
+            .run(clients, self.pace, self.length, &pids)
+            .await
+    }
 }
 
 struct Runner<'a> {
@@ -60,6 +83,7 @@ pub fn rounds(cli: &Cli, report: &mut Report) -> Result<Vec<String>> {
                 Step::Throughput => runner.throughput(round),
                 Step::Load(system, load) => runner.load(round, system, load),
                 Step::Failover(system, fault) => runner.failover(round, system, fault),
+                Step::Crash(system) => runner.crash(system),
             };
             if runner.interrupted.load(Ordering::Relaxed) {
                 return Err("interrupted; continue with --resume".into());
@@ -83,6 +107,10 @@ fn steps(cli: &Cli) -> Vec<Step> {
             .any(|it| it == system || it.counterpart() == *system)
     };
     let mut steps = Vec::from_iter(cli.publish.then_some(Step::Throughput));
+    if !cli.no_crash {
+        let systems = System::SERVERS.into_iter().filter(is_selected);
+        steps.extend(systems.map(Step::Crash));
+    }
     for &load in &cli.loads {
         let systems = System::ALL.into_iter().filter(is_selected);
         let systems = systems.filter(|it| it.runs(load));
@@ -133,16 +161,23 @@ impl Runner<'_> {
         let mut workload = load.workload(round.into());
         let mut length = Length {
             warm_up: WARM_UP + system.extra_warm_up(),
-            window: if is_skewed { SKEWED_WINDOW } else { WINDOW },
+            window: load.window(),
             pairs_max: PAIRS_MAX,
         };
         if self.cli.quick {
-            (length.warm_up, workload.warm_up_pairs) = (WARM_UP, QUICK_WARM_UP_PAIRS);
+            length.warm_up = WARM_UP;
+            workload.warm_up_pairs = workload.warm_up_pairs.min(QUICK_WARM_UP_PAIRS);
         } else {
-            std::thread::sleep(SETTLE);
+            std::thread::sleep(system.settle());
         }
         let hosts = is_skewed.then_some(workload.tasks);
-        let run = clients::run(system, &service, hosts, workload, length);
+        let job = Measure {
+            workload,
+            pace: load.pace(),
+            length,
+            server_pids: &service.pids,
+        };
+        let run = clients::run(&service, hosts, job);
         let measured = self.block_on(run).map_err(|it| service.with_logs(it))?;
         eprintln!("round {round}, {system:?}, {load:?}: {measured}");
         if !service.all_alive() {
@@ -169,6 +204,19 @@ impl Runner<'_> {
         })?;
         eprintln!("round {round}, {system:?}, {fault:?}: {}", result.queues);
         self.report.failovers.push(result);
+        Ok(())
+    }
+
+    /// Runs once, because the result is not a timing.
+    fn crash(&mut self, system: System) -> Result<()> {
+        if self.report.crash(system).is_some() {
+            return Ok(());
+        }
+        let mut service = Service::start(system, &self.cli.server, false)?;
+        let result = self.block_on(crash::run(&mut service));
+        let crash = result.map_err(|it| service.with_logs(it))?;
+        eprintln!("{system:?}, crash: {} held locks were taken", crash.taken);
+        self.report.crashes.push(crash);
         Ok(())
     }
 

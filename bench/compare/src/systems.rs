@@ -4,22 +4,25 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use ticketing_bench::measure::Workload;
+use ticketing_bench::measure::{Pace, Workload};
+use ticketing_bench::throughput::{HOT_KEY_HOLD, SETTLE};
 
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Load {
-    /// 1,000 clients on skewed keys; clusters only.
-    Skewed,
-    /// 64 tasks on 32 keys.
-    Contended,
+    /// One task, for the latency of an idle service.
+    Lone,
     /// 64 tasks, each on its own key.
     Uncontended,
+    /// 64 tasks on 32 keys.
+    Contended,
     /// 256 waiters on one key.
     HotKey,
-    /// One task, for the latency that the HTTP gateway adds; Ticketing only.
-    Lone,
+    /// The same, with a hold time and a pause between a task's pairs.
+    HeldKey,
+    /// 1,000 clients on skewed keys; clusters only.
+    Skewed,
 }
 
 impl Load {
@@ -29,8 +32,30 @@ impl Load {
             Load::Contended => "contended",
             Load::Uncontended => "uncontended",
             Load::HotKey => "hot-key",
+            Load::HeldKey => "held-key",
             Load::Lone => "lone",
         }
+    }
+
+    pub fn pace(self) -> Pace {
+        match self {
+            Load::HeldKey => Pace {
+                hold: HOT_KEY_HOLD,
+                // Otherwise the last holder would retake a polled lock at once, and starve the others
+                // more than independent buyers would.
+                pause: Duration::from_millis(10),
+            },
+            _ => Pace::default(),
+        }
+    }
+
+    /// The measurement time, which is longer if each task gets few turns.
+    pub fn window(self) -> Duration {
+        Duration::from_secs(match self {
+            Load::HeldKey => 10,
+            Load::Skewed => 6,
+            _ => 2,
+        })
     }
 
     pub fn workload(self, seed: u64) -> Workload {
@@ -38,7 +63,7 @@ impl Load {
             Load::Skewed => Workload::skewed(seed),
             Load::Contended => Workload::contended(seed),
             Load::Uncontended => Workload::uncontended(),
-            Load::HotKey => Workload::hot_key(),
+            Load::HotKey | Load::HeldKey => Workload::hot_key(),
             Load::Lone => Workload {
                 tasks: 1,
                 keys: 1,
@@ -53,7 +78,7 @@ impl Load {
     }
 }
 
-/// A lock service that syncs every grant to disk.
+/// A lock service with its settings and its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum System {
@@ -69,13 +94,21 @@ pub enum System {
     EtcdHttp,
     #[value(skip)]
     TicketingSingle,
-    /// One node with `appendfsync always`, against one Ticketing node with one shard.
+    /// One server with its default persistence.
     Redis,
+    /// The same, with clients that retry every 100 ms.
+    RedisSlowRetry,
+    /// One server with `appendfsync always`.
+    RedisFsync,
+    /// The same, with clients that retry every 100 ms.
+    RedisFsyncSlowRetry,
+    /// One server's advisory locks.
+    Postgres,
 }
 
 impl System {
-    /// In the order of measurement and of the tables.
-    pub const ALL: [Self; 7] = [
+    /// In the order of measurement.
+    pub const ALL: [Self; 11] = [
         Self::Ticketing,
         Self::Zookeeper,
         Self::Etcd,
@@ -83,26 +116,69 @@ impl System {
         Self::EtcdHttp,
         Self::TicketingSingle,
         Self::Redis,
+        Self::RedisSlowRetry,
+        Self::RedisFsync,
+        Self::RedisFsyncSlowRetry,
+        Self::Postgres,
+    ];
+    /// Every value of [`Self::server`].
+    pub const SERVERS: [Self; 7] = [
+        Self::Ticketing,
+        Self::Zookeeper,
+        Self::Etcd,
+        Self::TicketingSingle,
+        Self::Redis,
+        Self::RedisFsync,
+        Self::Postgres,
     ];
     pub const CLUSTERS: [Self; 3] = [Self::Ticketing, Self::Zookeeper, Self::Etcd];
 
     pub fn name(self) -> &'static str {
         match self {
-            Self::Ticketing => "Ticketing",
+            Self::Ticketing => "Ticketing, 3 nodes",
             Self::Etcd => "etcd",
             Self::Zookeeper => "ZooKeeper",
             Self::TicketingHttp => "Ticketing, HTTP",
             Self::EtcdHttp => "etcd, HTTP",
             Self::TicketingSingle => "Ticketing, 1 node",
-            Self::Redis => "Redis, 1 node",
+            Self::Redis => "Redis",
+            Self::RedisSlowRetry => "Redis, slow retry",
+            Self::RedisFsync => "Redis, fsync",
+            Self::RedisFsyncSlowRetry => "Redis, fsync, slow retry",
+            Self::Postgres => "PostgreSQL",
         }
     }
 
+    /// The system that has the same servers and the usual client.
+    pub fn server(self) -> Self {
+        match self {
+            Self::TicketingHttp => Self::Ticketing,
+            Self::EtcdHttp => Self::Etcd,
+            Self::RedisSlowRetry => Self::Redis,
+            Self::RedisFsyncSlowRetry => Self::RedisFsync,
+            _ => self,
+        }
+    }
+
+    pub fn is_cluster(self) -> bool {
+        Self::CLUSTERS.contains(&self.server())
+    }
+
+    pub fn is_ticketing(self) -> bool {
+        self.counterpart() == self
+    }
+
     pub fn runs(self, load: Load) -> bool {
-        match load {
-            Load::Skewed => Self::CLUSTERS.contains(&self),
-            Load::Lone => matches!(self, Self::Ticketing | Self::TicketingHttp),
-            _ => true,
+        match self {
+            Self::Ticketing => true,
+            Self::Etcd | Self::Zookeeper => load != Load::Lone,
+            Self::TicketingHttp => matches!(load, Load::Lone | Load::Contended),
+            Self::EtcdHttp => load == Load::Contended,
+            // Without contention there are no retries.
+            Self::RedisSlowRetry | Self::RedisFsyncSlowRetry => {
+                matches!(load, Load::Contended | Load::HotKey | Load::HeldKey)
+            }
+            _ => load != Load::Skewed,
         }
     }
 
@@ -111,7 +187,15 @@ impl System {
         match self {
             Self::Ticketing | Self::Etcd | Self::Zookeeper => Self::Ticketing,
             Self::TicketingHttp | Self::EtcdHttp => Self::TicketingHttp,
-            Self::TicketingSingle | Self::Redis => Self::TicketingSingle,
+            _ => Self::TicketingSingle,
+        }
+    }
+
+    /// Idle time after startup. Only Ticketing prepares its log in the background.
+    pub fn settle(self) -> Duration {
+        match self.is_ticketing() {
+            true => SETTLE,
+            false => Duration::from_secs(1),
         }
     }
 

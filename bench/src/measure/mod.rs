@@ -3,19 +3,21 @@
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use ticketing_loadgen::checker::ExclusionChecker;
+use ticketing_loadgen::clock::now_ns;
 use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Release};
 use ticketing_loadgen::latency::Latencies;
 use ticketing_loadgen::sale::Zipf;
 use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking, yield_now};
 use tokio::time::{sleep, timeout};
 
-use crate::Result;
 use crate::machine::{cpu_time, steal_time};
+use crate::{Result, format_number};
 
 /// The lease and wait timeout of every acquire.
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -50,7 +52,33 @@ pub struct Length {
     pub pairs_max: u64,
 }
 
-/// A workload in which each task repeatedly acquires a lock and releases it immediately.
+/// The time that a task spends between its requests. Tokio's timer adds up to 1 ms to each delay.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pace {
+    /// From a grant to its release.
+    pub hold: Duration,
+    /// From the end of a pair to the next acquire.
+    pub pause: Duration,
+}
+
+/// The time from sending an acquire to its reply. Ordered by length.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wait {
+    /// Includes any part that fell in the warm-up.
+    pub ns: u64,
+    /// The acquire failed or was still waiting when the run ended, so `ns` is a lower bound.
+    pub is_unserved: bool,
+}
+
+/// In milliseconds, without the unit.
+impl fmt::Display for Wait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bound = if self.is_unserved { "≥ " } else { "" };
+        write!(f, "{bound}{}", format_number(self.ns as f64 / 1e6))
+    }
+}
+
+/// A workload in which each task repeatedly acquires a lock and releases it.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     /// The key prefix.
@@ -78,6 +106,8 @@ pub struct Measured {
     pub p50_ms: f64,
     /// The p99 latency of an acquire plus its release.
     pub p99_ms: f64,
+    /// Of all acquires that were in flight at any time during the measurement.
+    pub longest_wait: Wait,
     /// Client CPU time per acquire-release pair, in microseconds.
     pub client_cpu_us: f64,
     /// CPU time per pair of all server processes together.
@@ -96,11 +126,12 @@ impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:>8.0} pairs/s, p50 {:.2} ms, p99 {:.2} ms, CPU us/pair: client {:.2}, servers {:.2}, \
-             steal {:.0}%",
+            "{:>8.0} pairs/s, p50 {:.2} ms, p99 {:.2} ms, longest wait {} ms, \
+             CPU us/pair: client {:.2}, servers {:.2}, steal {:.0}%",
             self.pairs_per_s,
             self.p50_ms,
             self.p99_ms,
+            self.longest_wait,
             self.client_cpu_us,
             self.server_cpu_us,
             self.steal_percent
@@ -165,6 +196,7 @@ impl Workload {
     pub async fn run(
         self,
         clients: Vec<impl LockClient>,
+        pace: Pace,
         length: Length,
         server_pids: &[u32],
     ) -> Result<Measured> {
@@ -173,21 +205,33 @@ impl Workload {
             wait: LEASE,
             lease: LEASE,
             min_work: Duration::from_secs(1),
+            hold: pace.hold,
             yields: true,
             ..Params::default()
         };
         let engine = Engine::new(clients, params, Recorder::new(self, length));
         let recorder = &engine.observer;
-        let cpu_times = || -> Result<[Duration; 2]> {
-            let servers = server_pids.iter().map(|&pid| cpu_time(pid));
-            Ok([
-                cpu_time(std::process::id())?,
-                servers.sum::<Result<_, _>>()?,
-            ])
+        let server_pids = server_pids.to_vec();
+        let cpu_times = move || {
+            // A server's helper process may exit at any time.
+            let servers = server_pids.iter().flat_map(|&pid| cpu_time(pid)).sum();
+            cpu_time(std::process::id()).map(|client| [client, servers])
         };
 
-        let start = Instant::now();
-        let _running = engine.closed_loop(self.tasks, self.key_source());
+        let (next_key, start) = (Arc::new(self.key_source()), Instant::now());
+        let _running = JoinSet::from_iter((0..self.tasks).map(|task| {
+            let (engine, next_key) = (Arc::clone(&engine), Arc::clone(&next_key));
+            async move {
+                while !engine.is_stopping() {
+                    let outcome = engine.pair(task, vec![next_key(task)], None).await;
+                    if !pace.pause.is_zero() {
+                        sleep(pace.pause).await;
+                    } else if outcome != Outcome::Granted {
+                        yield_now().await;
+                    }
+                }
+            }
+        }));
         sleep(length.warm_up).await;
         let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
         let has_pairs = || recorder.completed.load(Relaxed) >= self.warm_up_pairs;
@@ -200,9 +244,12 @@ impl Workload {
             sleep(Duration::from_millis(10)).await;
         }
 
-        let (cpu_before, steal_before, start) = (cpu_times()?, steal_time()?, Instant::now());
+        // Reading hundreds of processes on this thread would lengthen the waits in flight.
+        let cpu_before = spawn_blocking(cpu_times.clone()).await??;
+        let (steal_before, start) = (steal_time()?, Instant::now());
         recorder.measuring.store(true, Relaxed);
         let _ = timeout(length.window, recorder.done.notified()).await;
+        let longest_wait = recorder.longest_wait();
         recorder.measuring.store(false, Relaxed);
         engine.stop();
         let (elapsed, cpu_after, steal_after) = (start.elapsed(), cpu_times()?, steal_time()?);
@@ -214,6 +261,7 @@ impl Workload {
         });
         let stolen = steal_after.saturating_sub(steal_before);
         Ok(Measured {
+            longest_wait,
             client_cpu_us,
             server_cpu_us,
             steal_percent: 100.0 * stolen.div_duration_f64(elapsed),
@@ -236,11 +284,11 @@ impl Workload {
         schedule
     }
 
-    fn key_source(self) -> impl Fn(usize, usize) -> Option<Vec<u32>> {
+    fn key_source(self) -> impl Fn(usize) -> u32 {
         let (schedule, next) = (self.schedule(), AtomicUsize::new(0));
-        move |task, _| match self.order {
-            KeyOrder::PerTask => Some(vec![task as u32]),
-            _ => Some(vec![schedule[next.fetch_add(1, Relaxed) % schedule.len()]]),
+        move |task| match self.order {
+            KeyOrder::PerTask => task as u32,
+            _ => schedule[next.fetch_add(1, Relaxed) % schedule.len()],
         }
     }
 }
@@ -264,9 +312,11 @@ struct Recorder {
 
 #[derive(Default)]
 struct Task {
-    /// Whether this task's acquire/release pairs are being measured yet. A run skips each
-    /// task's first pair, because those are all sent at once in no defined order.
+    /// Whether this task has completed a pair. Its first acquire never counts as overtaken, because
+    /// those are all sent at once in no defined order.
     is_warm: bool,
+    waiting_since_ns: Option<u64>,
+    longest_wait: Wait,
     overtaken_by_ns: u64,
     /// The latency and `overtaken_by_ns` of each measured pair.
     samples_ns: Vec<(u64, u64)>,
@@ -298,6 +348,20 @@ impl Recorder {
     fn abort(&self, error: String) {
         self.fatal.get_or_init(|| error);
         self.done.notify_one();
+    }
+
+    /// Includes the acquires in flight: a starved task completes nothing, so no sample shows it.
+    fn longest_wait(&self) -> Wait {
+        let end_ns = now_ns();
+        let waits = (0..self.tasks.len()).flat_map(|task| {
+            let task = self.task(task);
+            let in_flight = task.waiting_since_ns.map(|since_ns| Wait {
+                ns: end_ns.saturating_sub(since_ns),
+                is_unserved: true,
+            });
+            in_flight.into_iter().chain([task.longest_wait])
+        });
+        waits.max().unwrap_or_default()
     }
 
     fn summarize(&self, elapsed: Duration) -> Result<Measured> {
@@ -332,15 +396,27 @@ impl Recorder {
 impl Observer for Recorder {
     type Pending = ();
 
-    fn requested(&self, _: &Op) {}
+    fn requested(&self, op: &Op) {
+        self.task(op.task).waiting_since_ns = Some(op.sent_ns);
+    }
 
     fn replied(&self, (): (), op: &Op) {
+        let mut task = self.task(op.task);
+        task.waiting_since_ns = None;
+        if self.measuring.load(Relaxed) {
+            task.longest_wait = task.longest_wait.max(Wait {
+                ns: op.replied_ns - op.sent_ns,
+                is_unserved: op.outcome != Outcome::Granted,
+            });
+        }
         if op.outcome == Outcome::Granted {
             if let Err(violation) = self.checker.granted(&op.keys, op.token) {
                 self.abort(violation.to_string());
             }
             let latest_ns = self.latest_sent_ns[op.keys[0] as usize].fetch_max(op.sent_ns, Relaxed);
-            self.task(op.task).overtaken_by_ns = latest_ns.saturating_sub(op.sent_ns);
+            if task.is_warm {
+                task.overtaken_by_ns = latest_ns.saturating_sub(op.sent_ns);
+            }
         }
     }
 
@@ -359,7 +435,8 @@ impl Observer for Recorder {
             Release::Released => {
                 self.completed.fetch_add(1, Relaxed);
                 let mut task = self.task(op.task);
-                if std::mem::replace(&mut task.is_warm, true) && self.measuring.load(Relaxed) {
+                task.is_warm = true;
+                if self.measuring.load(Relaxed) {
                     let sample = (op.done_ns - op.sent_ns, task.overtaken_by_ns);
                     task.samples_ns.push(sample);
                     if self.pairs_left.fetch_sub(1, Relaxed) == 1 {

@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use ticketing_loadgen::engine::{Failure, Grant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -28,12 +26,18 @@ async fn run(workload: Workload, permits: usize) -> Result<Measured> {
     if permits == 0 {
         client.0.iter().for_each(|semaphore| semaphore.close());
     }
+    run_on(client, workload).await
+}
+
+async fn run_on(client: Semaphores, workload: Workload) -> Result<Measured> {
     let length = Length {
         warm_up: Duration::from_millis(20),
         window: Duration::from_secs(60),
         pairs_max: 500,
     };
-    workload.run(vec![client], length, &[]).await
+    workload
+        .run(vec![client], Pace::default(), length, &[])
+        .await
 }
 
 #[tokio::test]
@@ -47,6 +51,20 @@ async fn fair_locks_run_in_order_until_pair_limit() {
         assert!((500..650).contains(&measured.pairs), "{measured:?}");
         assert_eq!((measured.overtaken, measured.errors), (0, 0));
     }
+}
+
+#[tokio::test]
+async fn longest_wait_includes_a_task_that_is_never_served() {
+    let client = Semaphores(
+        (0..64)
+            .map(|key| Semaphore::new(key.min(1)).into())
+            .collect(),
+    );
+    let wait = run_on(client, Workload::uncontended())
+        .await
+        .unwrap()
+        .longest_wait;
+    assert!(wait.is_unserved && wait.ns > 0, "{wait:?}");
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! The documented single-instance Redis lock: retry `SET key secret NX PX ms` after a random delay,
 //! and release with a compare-and-delete script.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,10 @@ use tokio::time::sleep;
 
 use super::{CONNECT_TIMEOUT, LEASE};
 
-const RETRY_AFTER_US: std::ops::RangeInclusive<u64> = 1_000..=5_000;
+/// About one hold time, so that a free lock is noticed soon.
+pub const FAST_RETRY_US: Range<u64> = 1_000..5_000;
+/// redis-py's default of 100 ms, with jitter. The polls then take little CPU time from the holder.
+pub const SLOW_RETRY_US: Range<u64> = 50_000..150_000;
 
 const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then \
                        return redis.call('del', KEYS[1]) else return 0 end";
@@ -21,11 +25,17 @@ const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then \
 pub struct Redis {
     connection: MultiplexedConnection,
     release: Arc<Script>,
+    retry_us: Range<u64>,
 }
 
 impl Redis {
     /// Opens `connections` connections and returns one client per task, spread evenly over them.
-    pub async fn connect(addr: &str, connections: usize, tasks: usize) -> Result<Vec<Self>> {
+    pub async fn connect(
+        addr: &str,
+        connections: usize,
+        tasks: usize,
+        retry_us: Range<u64>,
+    ) -> Result<Vec<Self>> {
         let client = Client::open(format!("redis://{addr}"))?;
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(CONNECT_TIMEOUT))
@@ -39,6 +49,7 @@ impl Redis {
         let all = opened.iter().cycle().take(tasks).map(|connection| Self {
             connection: connection.clone(),
             release: Arc::clone(&release),
+            retry_us: retry_us.clone(),
         });
         Ok(all.collect())
     }
@@ -58,7 +69,7 @@ impl LockClient for Redis {
             if reply.is_some() {
                 return Ok(Grant::unfenced((name, secret, connection)));
             }
-            sleep(Duration::from_micros(fastrand::u64(RETRY_AFTER_US))).await;
+            sleep(Duration::from_micros(fastrand::u64(self.retry_us.clone()))).await;
         }
     }
 
