@@ -23,7 +23,7 @@ use report::{Report, Setup};
 use systems::{Load, System};
 
 /// Compare Ticketing with Redis, PostgreSQL, etcd and ZooKeeper. Exits with code 1 if a measurement
-/// fails or a ratio regresses from the published one.
+/// fails or, without --publish, a ratio regresses from the published one.
 #[derive(Parser)]
 #[command(version, args_override_self = true)]
 struct Cli {
@@ -80,17 +80,22 @@ fn compare(cli: &Cli) -> Result<()> {
         false => measure(cli)?,
     };
     println!("{}{}", report.stamp(), report.conditions());
+    let mut regressions = Vec::new();
     for (name, table) in report.tables() {
         println!("{table}");
-        problems.extend(published::regressions(name, &table)?);
+        regressions.extend(published::regressions(name, &table)?);
     }
     let rates = rate_table(&report.trials(), &Subject::RESPONDERS);
-    problems.extend(published::regressions("throughput", &rates)?);
+    regressions.extend(published::regressions("throughput", &rates)?);
     if !report.throughput.is_empty() {
         println!("{rates}");
     }
     if cli.publish {
         publish::write(&report)?;
+        // The new ratios replace the old ones, which may be from another machine.
+        regressions.iter().for_each(|it| eprintln!("note: {it}"));
+    } else {
+        problems.extend(regressions);
     }
     match problems.is_empty() {
         true => Ok(()),
@@ -105,6 +110,7 @@ fn measure(cli: &Cli) -> Result<(Report, Vec<String>)> {
     let server =
         std::fs::read(&cli.server).map_err(|error| format!("{}: {error}", cli.server.display()))?;
     let mut versions: Vec<_> = Result::from_iter(cli.only.iter().copied().map(launch::version))?;
+    versions.sort();
     versions.dedup();
     let setup = Setup {
         machine: describe(&awake)?,
