@@ -39,10 +39,11 @@ deploy upgrade: $(if $(BINARY),,build)
 demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINARY=PATH
 	@rm -f '$(TARGET_DIR)'/demo.html '$(TARGET_DIR)'/demo-sold-out.html
 	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
-	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo.html
-	@printf '\nA second sale has standing tickets, all under one lock.\n'
+	@printf '\nFirst, a short sale of standing tickets, all under one lock.\n'
 	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
 		--local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo-sold-out.html
+	@printf '\nNow the main sale. Each seat has its own lock, and the leader will be killed.\n'
+	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo.html
 
 shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python, nginx and PostgreSQL); PORT=8000 BINARY=PATH
 	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)

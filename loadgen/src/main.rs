@@ -145,6 +145,7 @@ async fn run_against_target(
     signals: &Signals,
 ) -> Result<Verdict, String> {
     let common = scenario.common();
+    progress.print(&scenario.description());
     let mut service = Service {
         nodes: target.addresses.len(),
         ..Service::default()
@@ -154,7 +155,7 @@ async fn run_against_target(
     let cluster = match &common.local_cluster {
         None => None,
         Some(binary) => {
-            progress.print("Starting a local 3-node cluster.");
+            progress.step("Starting a local 3-node cluster.");
             // Raise the open file limit before starting the nodes, so that they inherit it.
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
             let started = start_cluster(binary).await;
@@ -178,7 +179,6 @@ async fn run_against_target(
         .history
         .as_deref()
         .map(|path| writer(path, &common.prefix));
-    progress.print(&scenario.description());
     let verdict = run(
         scenario,
         &target,
@@ -190,7 +190,7 @@ async fn run_against_target(
     )
     .await;
     if cluster.is_some() {
-        progress.print("Stopping the nodes.");
+        progress.step("Stopping the nodes.");
     }
     verdict
 }
@@ -227,7 +227,7 @@ fn describe(cluster: &Cluster, progress: &Progress) -> Service {
         .find(|status| status["cluster"]["leader_slot"].is_u64())
         .unwrap_or_default();
     if let Some(slot) = status["cluster"]["leader_slot"].as_u64() {
-        progress.print(&format!("Slot {slot} was elected leader."));
+        progress.step(&format!("Slot {slot} was elected leader."));
         // Choose a follower, because `--chaos` hits the leader.
         let follower = (slot as usize + 1) % cluster.slots();
         let url = format!("http://{}/", cluster.admin(follower));

@@ -1,4 +1,4 @@
-//! Progress output on stderr: a live display on a terminal, otherwise one line per second.
+//! Progress output on stderr: one line that is redrawn on a terminal, otherwise a line per second.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -10,14 +10,12 @@ use crate::stats::Stats;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 const PRINT_INTERVAL: Duration = Duration::from_secs(1);
-const BAR_CELLS: usize = 40;
+const BAR_CELLS: usize = 10;
 
-/// Erases the live display. Between updates, the cursor rests on its first line.
-const ERASE: &str = "\r\x1b[J";
-/// Without wrapping, each line of the display takes one row on a terminal of any width.
+const ERASE_LINE: &str = "\r\x1b[K";
+/// Without wrapping, the line takes one row on a terminal of any width.
 const WRAP_OFF: &str = "\x1b[?7l";
 const WRAP_ON: &str = "\x1b[?7h";
-const TWO_LINES_UP: &str = "\r\x1b[2A";
 
 /// The progress display. It never blocks, so a paused terminal does not pause the load.
 pub struct Progress {
@@ -40,20 +38,30 @@ impl Progress {
         report(text);
     }
 
+    /// Names a step of the run. On a terminal, the next output replaces it.
+    pub fn step(&self, text: &str) {
+        match self.is_live {
+            true => draw(&format!("{ERASE_LINE}{WRAP_OFF}{text}{WRAP_ON}")),
+            false => report(text),
+        }
+    }
+
     /// Updates the display until the future is dropped. `length` is the planned duration of the
-    /// run if known, and `extra` supplies additional status text.
+    /// run if known, and `sold` describes the stock in a sale.
     pub async fn show(
         &self,
         stats: &Stats,
         length: Option<Duration>,
-        extra: impl Fn() -> Option<String>,
+        sold: impl Fn() -> Option<String>,
     ) {
         let status = |since: f64| {
             let recent = stats.recent();
             let rate = recent.granted as f64 / since.max(1e-9);
-            let throughput = match recent.granted {
-                0 => "no grants".to_owned(),
-                _ => format!(
+            let throughput = match (sold(), recent.granted) {
+                (Some(sold), 0) => sold,
+                (Some(sold), _) => format!("{sold}, {rate:.0} grants/s"),
+                (None, 0) => "no grants".to_owned(),
+                (None, _) => format!(
                     "{rate:.0} grants/s, p50 {:.1} ms, p99 {:.1} ms",
                     recent.p50_ms, recent.p99_ms
                 ),
@@ -64,17 +72,16 @@ impl Progress {
                 0 => "no failures".to_owned(),
                 _ => failed.collect::<Vec<_>>().join(", "),
             };
-            let counts = extra().map_or(String::new(), |it| it + "; ") + &failed;
-            [throughput, counts]
+            format!("{throughput}; {failed}")
         };
-        self.show_lines(length, status).await;
+        self.show_status(length, status).await;
     }
 
-    /// Like [`Self::show`], with any two lines. `status` gets the seconds since its last call.
-    pub(crate) async fn show_lines(
+    /// Like [`Self::show`], with any text. `status` gets the seconds since its last call.
+    pub(crate) async fn show_status(
         &self,
         length: Option<Duration>,
-        mut status: impl FnMut(f64) -> [String; 2],
+        mut status: impl FnMut(f64) -> String,
     ) {
         let began = Instant::now();
         let mut ticks = tokio::time::interval(match self.is_live {
@@ -90,28 +97,28 @@ impl Progress {
             let now = Instant::now();
             let (elapsed, since) = (now - began, (now - last).as_secs_f64());
             last = now;
-            let [throughput, counts] = status(since);
+            let status = status(since);
             let time = match length.map(|length| length.checked_sub(elapsed)) {
                 Some(Some(left)) => format!("{} s left", left.as_secs()),
                 Some(None) => format!("{} s, draining", elapsed.as_secs()),
                 None => format!("{} s so far", elapsed.as_secs()),
             };
-            if self.is_live {
-                let share = length.map_or(0.0, |it| elapsed.div_duration_f64(it).min(1.0));
-                let bar = "█".repeat((share * BAR_CELLS as f64) as usize);
-                let lines = format!("{bar:░<BAR_CELLS$} {time}\n{throughput}\n{counts}");
-                draw(&format!("{ERASE}{WRAP_OFF}{lines}{WRAP_ON}{TWO_LINES_UP}"));
-            } else {
-                let elapsed = elapsed.as_secs();
-                report(format!("{elapsed:>4} s: {throughput}; {counts}; {time}"));
-            }
+            self.step(&match length {
+                _ if !self.is_live => format!("{:>4} s: {status}; {time}", elapsed.as_secs()),
+                Some(length) => {
+                    let share = elapsed.div_duration_f64(length).min(1.0);
+                    let bar = "█".repeat((share * BAR_CELLS as f64) as usize);
+                    format!("{bar:░<BAR_CELLS$} {time}: {status}")
+                }
+                None => format!("{time}: {status}"),
+            });
         }
     }
 
     /// Clears the live display, keeping the printed lines.
     pub fn clear(&self) {
         if self.is_live {
-            draw(ERASE);
+            draw(ERASE_LINE);
         }
     }
 }

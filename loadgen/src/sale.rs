@@ -192,12 +192,9 @@ impl Inventory {
 }
 
 impl SaleResult {
-    /// One line for the progress display.
+    /// The stock, for the progress line.
     pub(crate) fn status(&self) -> String {
-        format!(
-            "{} of {} seats sold, {} buyers, {} oversold",
-            self.sold, self.seats, self.buyers, self.oversold
-        )
+        format!("{} of {} seats sold", self.sold, self.seats)
     }
 
     /// What happened to the buyers, in sentences.
@@ -209,9 +206,7 @@ impl SaleResult {
         }];
         let dismissed = match self.chose_again {
             0 => "waiting buyers were dismissed by the last sale.",
-            _ => {
-                "times, a seat was sold while a buyer waited for it; the buyer was dismissed and chose again."
-            }
+            _ => "times, a waiting buyer was told that the seat was sold, and chose again.",
         };
         let told = format!(
             "buyers were told \"sold out\". The {} who were waiting knew within {:.0} ms.",

@@ -188,12 +188,16 @@ impl Verdict {
             Measurements::Room(it) => (it.table(), it.conclusion()),
         };
         if let Some(path) = html {
+            // The story sums up such a run, and the page has its details.
+            if self.passed && !self.story.is_empty() {
+                text.clear();
+            }
             let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            text += &format!("report with charts: {}\n", absolute.display());
+            text += &format!("Report with charts: {}\n", absolute.display());
         }
         if !self.story.is_empty() {
-            text += &format!("\n{}\n\n", self.story.join("\n"));
+            text += &format!("\n{}\n", self.story.join("\n"));
         }
-        escape(format!("{text}{}\n{conclusion}", self.headline()))
+        escape(format!("{text}{conclusion}{}\n", self.headline()))
     }
 }

@@ -153,7 +153,7 @@ pub async fn run(
         () = crowd.visit(&mut running) => {}
         _ = crowd.fatal.wait() => {}
         () = signals.wait_for(1) => {}
-        () = progress.show_lines(None, |_| crowd.observed().report.progress()) => {}
+        () = progress.show_status(None, |_| crowd.observed().report.progress()) => {}
     }
     progress.clear();
     let (scheduling, measured_s) = (probe.finish(), crowd.elapsed_s());

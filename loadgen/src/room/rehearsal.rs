@@ -214,7 +214,7 @@ impl Rehearsal {
         failures
     }
 
-    pub(super) fn progress(&self) -> [String; 2] {
+    pub(super) fn progress(&self) -> String {
         let Visitors {
             waiting,
             entered,
@@ -222,10 +222,9 @@ impl Rehearsal {
             ..
         } = self.visitors;
         let (room, shop) = (self.room_errors.count, self.shop_errors.count);
-        [
-            format!("{waiting} waiting, {entered} entered, {left} left"),
-            format!("{room} errors in the room, {shop} in the shop"),
-        ]
+        format!(
+            "{waiting} waiting, {entered} entered, {left} left; errors: room {room}, shop {shop}"
+        )
     }
 
     pub fn table(&self) -> String {

@@ -115,7 +115,7 @@ fn buyers_who_choose_again_sell_out() {
         story,
         std::fs::read_to_string(dir.path().join("page")).unwrap(),
     ] {
-        for expected in ["300 seats, which sold out", "dismissed and chose again"] {
+        for expected in ["300 seats, which sold out", "sold, and chose again"] {
             assert!(text.contains(expected), "{text}");
         }
     }

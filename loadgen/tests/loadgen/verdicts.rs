@@ -1,12 +1,13 @@
 //! Whatever makes `loadgen` exit with an error also appears in its HTML and JSON.
 
 use std::fs::{self, File};
+use std::io::Read;
 use std::process::{Child, Command};
 
 use serde_json::Value;
 use tempfile::TempDir;
-use ticketing_harness::Signal;
 use ticketing_harness::fake::{Action, FakeServer, grant_all};
+use ticketing_harness::{Options, Server, Signal};
 use ticketing_protocol::RequestKind;
 
 use crate::{SHORT_TIMEOUTS, assert_stderr, loadgen, send, wait_for_progress};
@@ -223,4 +224,39 @@ async fn slow_machine_is_reported_and_passes() {
     for external in ["src=", "href=", "url(", "@import"] {
         assert!(!page.contains(external), "{external}");
     }
+}
+
+#[test]
+fn a_terminal_shows_one_progress_line_and_ends_with_the_verdict() {
+    let server = Server::start(Options::in_memory());
+    let terminal = nix::pty::openpty(None, None).unwrap();
+    let args = "sale --buyers 60000 --seconds 600 --connect";
+    let mut run = Run::start_with(&format!("{args} {}", server.address), |it| {
+        it.stdout(terminal.slave.try_clone().unwrap())
+            .stderr(terminal.slave)
+            .env("TERM", "xterm")
+    });
+    let (mut screen, mut output) = (File::from(terminal.master), Vec::new());
+    let mut read_until = |text: &str, count: usize| loop {
+        let mut buffer = [0; 4096];
+        let len = screen.read(&mut buffer).expect(text);
+        output.extend_from_slice(&buffer[..len]);
+        let output = String::from_utf8_lossy(&output);
+        if output.matches(text).count() >= count {
+            return output.into_owned();
+        }
+    };
+    assert_eq!(read_until(" s left", 2).matches('\n').count(), 1);
+    send(&run.child, Signal::INT);
+    let output = read_until(&format!("{PASSED}\r\n"), 1);
+    assert!(run.child.wait().unwrap().success());
+
+    // Each redraw erases its row.
+    let rows = Vec::from_iter(output.lines().filter_map(|it| it.rsplit("\x1b[K").next()));
+    assert!(rows[1].starts_with("Report with charts"), "{rows:#?}");
+    assert!(rows[3].contains("buyers wanted"), "{rows:#?}");
+    assert!(output.contains("seats sold twice"), "{rows:#?}");
+    assert_eq!(rows.last(), Some(&PASSED));
+    let page = fs::read_to_string(run.dir.path().join("page")).unwrap();
+    assert!(page.contains("p99.9 ms") && !output.contains("p99.9 ms"));
 }
