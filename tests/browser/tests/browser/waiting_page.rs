@@ -1,9 +1,12 @@
 //! A visitor's way through the waiting room, on a phone's screen and behind each real proxy.
 
+use std::io::BufReader;
+
 use serde_json::json;
 use ticketing_harness::echo_shop::EchoShop;
+use ticketing_harness::gateway::Caller;
 use ticketing_harness::room_proxy::{ProxyKind, RoomProxy};
-use ticketing_harness::wait_until;
+use ticketing_harness::{raw, wait_until};
 
 use crate::browser::Browser;
 
@@ -137,6 +140,28 @@ fn follows_the_state_of_the_room() {
     }
     visit.shows("unavailable");
     assert_eq!(visit.shop.access_log(), [""; 0]);
+}
+
+/// Also takes the README's picture, for `make screenshot`.
+#[test]
+fn shows_the_position_behind_a_crowd() {
+    let visit = Visit::start(ProxyKind::Nginx, &[]);
+    visit.browser.emulate(WIDTH, 440, "light");
+    visit.room("set --rate 120/min");
+    let crowd = || Caller(BufReader::new(raw::open(visit.proxy.address).unwrap()));
+    for _ in 0..811 {
+        // A second request keeps the number present for longer than the test needs.
+        let head = "GET / HTTP/1.1\r\nhost: shop\r\n";
+        let joined = crowd().call(&format!("{head}\r\n"));
+        let cookie = joined.header("set-cookie").unwrap();
+        crowd().call(&format!("{head}cookie: {cookie}\r\n\r\n"));
+    }
+    assert_eq!(visit.join(), "812");
+    visit.room("resume");
+    visit.browser.reload();
+    visit.sees("You are in the queue");
+    visit.sees("visitors ahead of you");
+    visit.browser.screenshot("waiting-page", false);
 }
 
 impl Visit {
