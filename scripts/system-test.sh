@@ -138,7 +138,7 @@ dist-package) # Installs, upgrades and removes the Debian package in a clean roo
 	need_dist archive deb
 	ROOT_FS=$(mktemp -d -p /var/tmp)
 	trap 'rm -rf --one-file-system "$ROOT_FS"' EXIT
-	debian_root "${DEBIAN:-bookworm}" "$ROOT_FS"
+	debian_root "${DEBIAN:-bookworm}" "$ROOT_FS" --include nginx
 	ROOT_FS=$ROOT_FS CASES=package deploy/test/run.sh
 	;;
 dist-upgrade) # Upgrades a cluster from OLDER=FILE (default: the debug build) and rolls back, under load; needs as deploy

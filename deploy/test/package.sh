@@ -38,13 +38,31 @@ expect_output "$version ·"
 expect_output "ticketing_build_info{version=\"${version#* }\""
 expect_output "ticketing_gateway_build_info{version=\"${version#* }\""
 
-begin_case 'every user can read the status, but only root can create a room, which the gateway serves'
+begin_case 'every user can read the status, but only root can create a room'
 host 'sudo -u deployer ticketing status'
 expect_exit 2 host 'sudo -u deployer ticketing room create sale --rate 600/min'
 expect_output 'use sudo'
-expect_exit 0 host 'set -e; ticketing room create sale --rate 600/min; test -f /usr/share/ticketing/proxies/rooms/nginx-room.conf
-	curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/sale'
-expect_output 'ticketing-visitor: 1'
+
+# rooms_guide HEADING N: the commands of a block, without any output that it shows.
+rooms_guide() { guide_block rooms "$@" | awk 'sub(/^\$ /, "") { is_console = 1; print } !is_console'; }
+
+begin_case "the guide's commands put a room in front of a shop"
+host "cd /tmp; $(rooms_guide 'Create a room' 1); $(rooms_guide 'Configure the proxy' 1); $(rooms_guide nginx 1)
+	echo 127.0.0.1 shop.example.com >> /etc/hosts
+	echo '$(guide_block rooms nginx 2) server { listen 8000; return 200 shop; }' > /etc/nginx/sites-enabled/shop
+	$(rooms_guide nginx 3); grep 'worker_connections 16000' /etc/nginx/nginx.conf
+	until curl -s shop.example.com/static/ | grep -x shop; do sleep 0.5; done"
+expect_exit 0 host "$(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
+expect_output '{"state":"paused","number":1,'
+expect_output '200 OK'
+expect_output 'Set-Cookie: ticketing-sale='
+
+begin_case "the guide's rehearsal lifts the limit on joins, and restores it"
+crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 500/s
+	ticketing-loadgen waiting-room http://shop.example.com/ --visitors 1000 --seconds 1 --think 0'
+host "$(rooms_guide 'by a rehearsal' 1); $crowd"
+expect_exit 1 host "$(rooms_guide 'by a rehearsal' 3); $crowd"
+expect_output '--rooms-join-limit'
 
 begin_case 'make deploy refuses a host that has the package'
 printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
