@@ -46,7 +46,7 @@ demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINAR
 	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SPIKE) --local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo.html
 
 shop: $(if $(BINARY),,build-debug) ## Run the example web shop (needs Python, nginx and PostgreSQL); PORT=8000 BINARY=PATH
-	@exec scripts/shop.sh launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
+	@exec scripts/python.sh examples/shop/launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
 
 test: ## Run every test that needs neither root nor extra packages
 	cargo test $(WORKSPACE) --no-fail-fast
@@ -108,9 +108,11 @@ fixtures: ## Record this version's data directories and peer traffic in tests/fi
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
 
-screenshot: ## Regenerate docs/images/dashboard.png (needs chromium-driver)
+screenshot: ## Regenerate the screenshots in docs/images (needs chromium-driver and the proxies)
 	@scripts/system-test.sh dashboard charts_a_sale
 	cp '$(TARGET_DIR)'/tmp/screenshots/readme.png docs/images/dashboard.png
+	@scripts/system-test.sh waiting-page
+	cp '$(TARGET_DIR)'/tmp/screenshots/waiting-page.png docs/images/
 
 ## Fault testing (docs/internals/testing.md)
 
@@ -143,7 +145,7 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=micro, cost, throughput, rooms or shop; ARGS=
+bench: ## Run SUITE=micro, cost, throughput, rooms or pretix; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
 compare: build ## Compare with Redis, PostgreSQL, etcd and ZooKeeper; ARGS=--publish also updates the docs

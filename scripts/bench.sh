@@ -19,9 +19,9 @@ throughput | rooms)
 	build_release --bin bench
 	"$release/bench" "$suite" "$@"
 	;;
-shop)
+pretix)
 	[ -n "${BINARY:-}" ] || build_release
-	scripts/shop.sh bench.py "${BINARY:-$release/ticketing}" "$@"
+	PYTHONPATH=examples/shop scripts/python.sh bench/pretix/main.py "${BINARY:-$release/ticketing}" "$@"
 	;;
 compare)
 	require protoc "Debian's protobuf-compiler and libprotobuf-dev"
@@ -30,6 +30,6 @@ compare)
 		--server "$release/ticketing" --json "$out/compare.json" "$@"
 	;;
 *)
-	fail "unknown suite $suite; choose micro, cost, throughput, rooms or shop"
+	fail "unknown suite $suite; choose micro, cost, throughput, rooms or pretix"
 	;;
 esac

@@ -64,19 +64,19 @@ demo-stall) # The demo on the release build, with a bound on the stall; needs an
 shop) # The fencing guide's SQL, and the example shop under faults (BUYERS=400); needs nginx, postgresql and python3-venv
 	[ -n "${BINARY:-}" ] || build_debug
 	export TEST_SERVER_BINARY=${BINARY:-$debug/ticketing}
-	scripts/shop.sh test_fencing.py
-	scripts/shop.sh test_app.py
-	scripts/shop.sh test_sale.py
+	scripts/python.sh examples/shop/test_fencing.py
+	scripts/python.sh examples/shop/test_app.py
+	scripts/python.sh examples/shop/test_sale.py
 	;;
 browser-shop) # The example shop in a real browser; needs as shop, and chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	[ -n "${BINARY:-}" ] || build_debug
-	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_browser.py
+	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/python.sh examples/shop/test_browser.py
 	;;
 php-shop) # A PHP shop with a killed gateway and leader; needs as shop, and composer and php-{fpm,curl,pgsql}
 	require composer "Debian's composer"
 	[ -n "${BINARY:-}" ] || build_debug
-	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_php_sale.py
+	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/python.sh examples/shop/test_php_sale.py
 	;;
 proxies) # Gateways and waiting rooms behind the shipped configurations; needs PROXIES='caddy haproxy nginx traefik'
 	read -ra proxies <<<"${PROXIES:-caddy haproxy nginx traefik}"

@@ -5,7 +5,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/installed
 SHOP := ../../examples/shop
-SOURCES := --config pyproject.toml . $(SHOP)
+SOURCES := --config pyproject.toml . $(SHOP) ../../bench/pretix
 
 .PHONY: lint fix docs test package driver
 

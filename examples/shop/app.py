@@ -16,6 +16,7 @@ from store import Store
 from ticketing_client import Client, Config, LockLostError, Permits, TicketingError
 
 TICKETS_MAX = 4
+PAYMENT_S = 1
 ROOM = "sale"
 LEASE_S = 2
 WAIT_S = 5
@@ -139,7 +140,7 @@ class Payments:
     """Stands in for a payment provider, which charges or refunds each order's id at most once."""
 
     def charge(self, order_id: str):
-        time.sleep(float(os.environ["PAYMENT_S"]))
+        time.sleep(PAYMENT_S)
         log.info("requested the charge of order %s", order_id)
 
     def refund(self, order_id: str):

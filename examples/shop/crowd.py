@@ -16,7 +16,7 @@ RETRY_S = (1, 3)
 REFRESH_S = 5
 TIMEOUT_S = 30
 SALE_TIMEOUT_S = 600
-PROBE_INTERVAL_S = 0.05
+ARRIVALS_PER_S = 500
 
 
 class Buyer:
@@ -24,7 +24,7 @@ class Buyer:
         self.port, self.cookies = port, {}
         self.quantity, self.prefers_seats = rng.randint(1, 4), rng.random() < 0.2
         self.choose_s, self.abandons = rng.uniform(*CHOOSE_S), rng.random() < 0.1
-        self.order, self.tickets, self.errors, self.served, self.slowest_s = {}, 0, 0, 0, 0
+        self.order, self.tickets = {}, 0
 
     async def buy(self, abandon=None):
         """Go through the shop. Some buyers call `abandon` with their cart instead of paying."""
@@ -42,7 +42,7 @@ class Buyer:
                 break
             else:
                 order = await self.insist("/pay")
-        self.order, self.ended_at = order, time.monotonic()
+        self.order = order
         if order["state"] == "paid":
             self.tickets = order["standing"] + len(order["seats"])
 
@@ -55,12 +55,9 @@ class Buyer:
     async def insist(self, path, **form):
         """Repeat the request after each error, as people do."""
         while True:
-            began = time.monotonic()
             status, reply = await self.send("POST", path, **form)
-            self.slowest_s = max(self.slowest_s, time.monotonic() - began)
             if status < 500:
                 return reply
-            self.errors += 1
             await asyncio.sleep(random.uniform(*RETRY_S))
 
     async def send(self, method, path, **form):
@@ -78,7 +75,6 @@ class Buyer:
             return 504, {}
         cookies = re.findall("(?i)\nSet-Cookie: ([^=]+)=([^;\r]*)", head.decode())
         self.cookies = self.cookies | dict(cookies)
-        self.served += status != 429
         return status, reply
 
     async def _exchange(self, request: str) -> bytes:
@@ -98,40 +94,16 @@ class Crowd:
 
     def __init__(self, port: int, size: int, seed=None):
         rng = random.Random(seed)
-        self.port, self.buyers = port, [Buyer(port, rng) for _ in range(size)]
-        self._probes = []
+        self.buyers = [Buyer(port, rng) for _ in range(size)]
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
-    async def run(self, abandon=None, arrivals_per_s=500):
-        self.began_at, visits = time.monotonic(), []
-        probing = asyncio.create_task(self._probe())
+    async def run(self, abandon=None):
+        began_at, visits = time.monotonic(), []
         for number, buyer in enumerate(self.buyers):
-            await asyncio.sleep(self.began_at + number / arrivals_per_s - time.monotonic())
+            await asyncio.sleep(began_at + number / ARRIVALS_PER_S - time.monotonic())
             visits.append(asyncio.create_task(buyer.buy(abandon)))
         await asyncio.wait_for(asyncio.gather(*visits), SALE_TIMEOUT_S)
-        probing.cancel()
-        self.probes = await asyncio.gather(*self._probes)
-
-    async def _probe(self):
-        """Time an unrelated page at a fixed rate, however slowly it responds."""
-
-        async def load(sent_at):
-            status, _ = await Buyer(self.port).send("GET", "/about")
-            return sent_at, time.monotonic() - sent_at if status == 200 else TIMEOUT_S
-
-        while True:
-            self._probes.append(asyncio.create_task(load(time.monotonic())))
-            await asyncio.sleep(PROBE_INTERVAL_S)
-
-    def fair_share(self) -> float:
-        """Return the share of the sold tickets that serving in arrival order would also give."""
-        left = sold = sum(buyer.tickets for buyer in self.buyers)
-        fair = 0
-        for buyer in self.buyers:
-            due = 0 if buyer.abandons else min(buyer.quantity, left)
-            left, fair = left - due, fair + min(due, buyer.tickets)
-        return fair / sold
 
 
 if __name__ == "__main__":

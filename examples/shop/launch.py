@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import os
-import re
 import secrets
 import signal
 import socket
@@ -14,8 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psycopg
-from app import ROOM
-from services import Services, free_ports, http, poll, run
+from services import Services, free_ports, http, poll
 from store import SCHEMA
 
 from ticketing_client import Config
@@ -28,72 +26,52 @@ STANDING = 404
 APP = "app:from_environment()"
 # A payment occupies a worker for a second, so this leaves two workers for everything else.
 RATE = "6/s"
-PROXY_FILES = Path(__file__).resolve().parents[2] / "deploy/proxies/rooms"
 
 
 class Shop(Services):
-    def __init__(self, cleanup: ExitStack, binary, port=0, app=APP, payment_s=1, has_room=True):
+    def __init__(self, cleanup: ExitStack, binary, port=0):
         listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=BACKLOG))
         super().__init__(cleanup)
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, signal.default_int_handler)
-        free_port, self.gateway_port, self.rooms_port = free_ports(3)
-        self.binary, self.port = binary, port or free_port
+        self.port = port or free_ports(1)[0]
         self.url = f"http://127.0.0.1:{self.port}"
-        self.start_cluster(binary)
+        self.start_room(binary, RATE)
         self.start_database()
         self.sql = cleanup.enter_context(
             psycopg.connect(self.database_url, autocommit=True)
         ).execute
         self.sql(SCHEMA)
         self.restock(SEATS, STANDING)
-        self.wait_for(self.leader)
-        self.room("create", "--rate", RATE)
-        self.start_room_gateway()
         self.threads = cleanup.enter_context(ThreadPoolExecutor(WORKERS))
 
-        command = [sys.executable, "-m", "gunicorn", app, f"--bind=fd://{listener.fileno()}"]
+        command = [sys.executable, "-m", "gunicorn", APP, f"--bind=fd://{listener.fileno()}"]
         command += [f"--workers={WORKERS}", "--preload", "--no-control-socket"]
         env = os.environ | {
             "DATABASE_URL": self.database_url,
             "TICKETING_CONFIG": self.config,
             "TICKETING_GATEWAY": f"127.0.0.1:{self.gateway_port}",
             "FLASK_SECRET_KEY": f"key-{secrets.token_hex()}",
-            "PAYMENT_S": str(payment_s),
         }
         here = Path(__file__).parent
         self.spawn("shop", command, cwd=here, env=env, pass_fds=[listener.fileno()])
-        self.start_nginx(self._site(listener.getsockname()[1], has_room))
+        self.start_nginx(self._site(listener.getsockname()[1]))
         # nginx writes this file once it has the port, on which another program might respond.
         pid_file = self.dir / "nginx.pid"
         self.wait_for(lambda: pid_file.stat() and http.open(f"{self.url}/about", timeout=1)).close()
 
-    def _site(self, app_port: int, has_room: bool) -> str:
+    def _site(self, app_port: int) -> str:
         """Adapt the shipped nginx configuration to one gateway on loopback, without TLS."""
-        shared = (PROXY_FILES / "nginx-room.conf").read_text().replace("https:", "http:")
-        (self.dir / "nginx-room.conf").write_text(re.sub(" *proxy_ssl_.*\n", "", shared))
-        site = (PROXY_FILES / "nginx.conf").read_text()
+        site = self.room_config("nginx.conf")
         for old, new in {
             "10.0.0.1:8226": f"127.0.0.1:{self.rooms_port}",
             "server 10.0.0.2": "# server 10.0.0.2",
             "10.0.0.20:8000": f"127.0.0.1:{app_port}",
             "listen 80": f"listen 127.0.0.1:{self.port} backlog={BACKLOG}",
-            "/etc/ticketing-proxy": str(self.dir),
-            "/.ticketing/sale": f"/.ticketing/{ROOM}" if has_room else "off",
             # A buyer with a cart can pay even after the session, or while the gateway is down.
             "location /static/": "location ~ ^/(about|pay)$",
         }.items():
             assert old in site, old
             site = site.replace(old, new)
         return site
-
-    def start_room_gateway(self):
-        # All simulated buyers have the same address.
-        flags = [f"--rooms-listen=127.0.0.1:{self.rooms_port}", "--rooms-join-limit=off"]
-        self.gateway = self.start_gateway(self.binary, self.gateway_port, *flags)
-
-    def room(self, action: str, *flags: str):
-        run([self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"])
 
     def restock(self, seats: list[str], standing: int):
         domain = f"cluster:{Config.from_file(self.config).identity}"
@@ -102,7 +80,7 @@ class Shop(Services):
         self.sql("INSERT INTO standing VALUES (%s)", [standing])
 
     def expire(self, order_id: str, after_s=5):
-        """Bring an order's expiry forward, so that no test or benchmark waits for minutes."""
+        """Bring an order's expiry forward, so that no test waits for minutes."""
         update = "UPDATE orders SET expires_at = now() + %s * interval '1 s' WHERE id = %s"
         self.sql(update, [after_s, order_id])
 

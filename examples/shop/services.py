@@ -5,6 +5,7 @@ import glob
 import json
 import os
 import random
+import re
 import resource
 import shutil
 import signal
@@ -17,10 +18,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
-import psycopg
-
 NODES = 3
 TIMEOUT_S = 60
+PROXY_FILES = Path(__file__).resolve().parents[2] / "deploy/proxies/rooms"
+# The room that those files name.
+ROOM = "sale"
 
 NGINX_CONFIG = """
 daemon off;
@@ -46,6 +48,8 @@ class Services:
     def __init__(self, cleanup: ExitStack):
         self._cleanup = cleanup
         self._starting = {}
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, signal.default_int_handler)
         self.dir = Path(cleanup.enter_context(tempfile.TemporaryDirectory("", "shop-", "/var/tmp")))
 
     def leader(self) -> int | None:
@@ -75,6 +79,28 @@ class Services:
         self.wait_for(lambda: http.open(f"http://127.0.0.1:{port}/readyz", timeout=1)).close()
         return gateway
 
+    def start_room(self, binary, rate: str):
+        """Start a cluster with a waiting room, and a gateway that serves it."""
+        self.binary, (self.gateway_port, self.rooms_port) = binary, free_ports(2)
+        self.start_cluster(binary)
+        self.wait_for(self.leader)
+        self.room("create", "--rate", rate)
+        self.start_room_gateway()
+
+    def start_room_gateway(self):
+        # All simulated buyers have the same address.
+        flags = [f"--rooms-listen=127.0.0.1:{self.rooms_port}", "--rooms-join-limit=off"]
+        self.gateway = self.start_gateway(self.binary, self.gateway_port, *flags)
+
+    def room(self, action: str, *flags: str):
+        run([self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"])
+
+    def room_config(self, name: str) -> str:
+        """Return a shipped nginx file, and write the file that it includes, without TLS."""
+        shared = (PROXY_FILES / "nginx-room.conf").read_text().replace("https:", "http:")
+        (self.dir / "nginx-room.conf").write_text(re.sub(" *proxy_ssl_.*\n", "", shared))
+        return (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))
+
     def start_nginx(self, site: str):
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -94,7 +120,8 @@ class Services:
         command = [postgres_tool("postgres"), "-D", data, "-k", data, "--listen_addresses="]
         self.spawn("postgres", command, **options)
         self.database_url = f"postgresql://shop@/postgres?host={data}"
-        self.wait_for(lambda: psycopg.connect(self.database_url)).close()
+        probe = [postgres_tool("pg_isready"), "--quiet", "--dbname", self.database_url]
+        self.wait_for(lambda: subprocess.call(probe) == 0 or None)
 
     def spawn(self, name, command, **options):
         log = self.dir / f"{name}.log"
@@ -112,7 +139,7 @@ class Services:
             for process, log in self._starting.items():
                 if process.poll() is not None:
                     sys.exit(f"{log.stem} failed to start:\n{log.read_text()}")
-            with suppress(OSError, psycopg.OperationalError):
+            with suppress(OSError):
                 return probe()
 
         result = poll(attempt)

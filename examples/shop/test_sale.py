@@ -67,8 +67,6 @@ class ShopTest(unittest.TestCase):
         self.assertEqual(sum(buyer.tickets for buyer in crowd.buyers), tickets)
         states = {buyer.order["state"] for buyer in crowd.buyers}
         self.assertEqual(states - {"sold_out"}, {"paid", "cart", "closed"})
-        errors = sum(buyer.errors for buyer in crowd.buyers)
-        print(f"{crowd.fair_share():.1%} to the earliest buyers, {errors} failed requests")
 
     def test_payment_holds_no_lock_and_is_refunded_if_too_late(self):
         self.shop.restock(["A-01"], 0)

@@ -1,0 +1,141 @@
+"""A buyer's way through pretix, with the requests that a browser makes for pages and forms."""
+
+import asyncio
+import json
+import random
+import re
+import time
+from dataclasses import dataclass
+
+import aiohttp
+import lxml.html
+from yarl import URL
+
+THINK_S = (1, 3)
+RELOAD_S = (2, 8)
+TIMEOUT_S = 30
+# How long a buyer tries to get a ticket into the cart, and then to check out.
+PATIENCE_S = (60, 300)
+CHECKOUT_PATIENCE_S = 300
+# As in pretix's asynctask.js.
+TASK_POLL_S = 0.25
+# pretix's messages for a failed form that do not report a fault.
+REFUSALS = re.compile("no longer available|cannot select more than")
+
+
+@dataclass
+class Page:
+    url: URL
+    text: str
+    room_state: str | None
+
+
+class Buyer:
+    """Wants one ticket. Times are Unix times, as in pretix's orders."""
+
+    def __init__(self, number: int, seed: int, think_s=THINK_S):
+        self.email = f"buyer-{number}@example.com"
+        self._rng, self._think_s = random.Random(f"{seed}/{number}"), think_s
+        self._patience_s = self._rng.uniform(*PATIENCE_S)
+        self.errors: list[str] = []
+        self.latencies_s: list[float] = []
+        self.cart_at = self.gave_up_at = None
+        # Set from outside. After an error, a buyer learns of the order from its email.
+        self.has_order = False
+
+    async def visit(self, url: str):
+        """Return once the buyer has an order, knows that no ticket is left, or has given up."""
+        try:
+            async with browser() as self._browser, asyncio.timeout(self._patience_s) as patience:
+                await self._buy(await self._wait_in_room(URL(url)), patience)
+        except TimeoutError:
+            self.gave_up_at = time.time()
+
+    async def _wait_in_room(self, url: URL) -> Page:
+        """Do as the waiting page's script does, if there is such a page."""
+        page = await self._load(url)
+        while page.room_state:
+            if page.room_state == "called":
+                page = await self._load(url)
+                continue
+            if page.room_state != "waiting":
+                self.errors.append(f"room {page.room_state}")
+            await asyncio.sleep(int(re.search(r'data-retry-ms="?(\d+)', page.text)[1]) / 1000)
+            page = await self._load(url, headers={"Ticketing-Poll": "1"})
+        return page
+
+    async def _buy(self, page: Page, patience: asyncio.Timeout):
+        while not self.has_order and "/order/" not in page.url.path:
+            assert not page.room_state, f"a buyer in the shop had to wait again at {page.url}"
+            html = lxml.html.fromstring(page.text)
+            forms = html.xpath("//form[contains(@action, 'checkout/start')]")
+            if "/checkout/" in page.url.path:
+                forms = html.xpath("//main//form[@method='post'][not(@action)]")
+            if forms and not self.cart_at:
+                self.cart_at = time.time()
+                patience.reschedule(asyncio.get_running_loop().time() + CHECKOUT_PATIENCE_S)
+            forms = forms or html.xpath("//form[.//input[starts-with(@name, 'item_')]]")
+            if not forms:
+                assert re.search("FULLY BOOKED|Reserved", page.text), f"no form at {page.url}"
+                return
+            await asyncio.sleep(self._rng.uniform(*self._think_s))
+            page = await self._submit(page.url.join(URL(forms[0].get("action", ""))), forms[0])
+
+    async def _submit(self, url: URL, form: lxml.html.FormElement) -> Page:
+        if form.method == "GET":
+            return await self._load(url)
+        data = dict(form.form_values())
+        for name in form.xpath(".//input/@name"):
+            if name == "email" or name.startswith("item_"):
+                data[name] = self.email if name == "email" else "1"
+        if "data-asynctask" not in form.attrib:
+            return await self._load(url, data)
+
+        page, check_url = await self._load(url, data | {"ajax": "1"}), None
+        # A repeated confirmation gets a page instead, because the cart is gone.
+        while page.text.startswith("{"):
+            task = json.loads(page.text)
+            if task["ready"]:
+                if not task["success"] and not REFUSALS.search(task["message"]):
+                    self.errors.append(task["message"])
+                return await self._load(url.join(URL(task["redirect"])))
+            check_url = check_url or url.join(URL(task["check_url"]))
+            await asyncio.sleep(TASK_POLL_S)
+            page = await self._load(check_url)
+        return page
+
+    async def _load(self, url: URL, data=None, headers=None) -> Page:
+        """Follow redirects, and reload after each error."""
+        while True:
+            method, began = "POST" if data else "GET", time.monotonic()
+            try:
+                options = {"data": data, "headers": headers, "allow_redirects": False}
+                async with self._browser.request(method, url, **options) as response:
+                    text = await response.text()
+                if state := response.headers.get("Ticketing-Room"):
+                    shown = re.search(r'data-state="(\w+)"', text)
+                    assert state != "error", text
+                    return Page(url, text, shown[1] if state == "waiting" else state)
+                if response.ok:
+                    self.latencies_s.append(time.monotonic() - began)
+                    if "Location" not in response.headers:
+                        return Page(url, text, None)
+                    url, data = url.join(URL(response.headers["Location"])), None
+                    continue
+                self.errors.append(f"HTTP {response.status}")
+            except TimeoutError:
+                self.latencies_s.append(TIMEOUT_S)
+                self.errors.append("timeout")
+            except aiohttp.ClientError as error:
+                self.errors.append(type(error).__name__)
+            await asyncio.sleep(self._rng.uniform(*RELOAD_S))
+
+
+def browser() -> aiohttp.ClientSession:
+    # By default, aiohttp refuses cookies from an IP address.
+    cookies = aiohttp.CookieJar(unsafe=True, quote_cookie=False)
+    return aiohttp.ClientSession(
+        cookie_jar=cookies,
+        headers={"Accept": "text/html"},
+        timeout=aiohttp.ClientTimeout(TIMEOUT_S),
+    )
