@@ -16,7 +16,7 @@ CONTENTS = Path("docs/README.md")
 IMAGES = {".gif", ".jpg", ".png", ".svg", ".webp"}
 ENTRY = re.compile(r"( *)- \[([^]]+)\]\(([^)#:]+)\)")
 # Matches code first, in order to skip what only looks like a link in it.
-LINK = re.compile(r"(?P<ticks>`+).*?(?P=ticks)|(?<=\]\()(?![a-z]+:)(?P<path>[^)#\s]+)", re.S)
+LINK = re.compile(r'(?P<ticks>`+).*?(?P=ticks)|((?<=\]\()|(?<=<img src="))(?![a-z]+:)(?P<path>[^)"#\s]+)', re.S)
 # Shows links to files that only the site has. They are written as HTML, which the other link checks skip.
 SITE_ONLY = re.compile(r"<!-- site only\n(.*?)-->", re.S)
 # mdBook's highlighter lacks these languages, and would complain in the browser's console.
