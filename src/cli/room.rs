@@ -106,7 +106,7 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
             name,
             nodes,
             format,
-        } => return show(&nodes, name.as_deref(), &format.open()?),
+        } => return show(&nodes, name.as_deref(), &format.open()?).map(drop),
         Command::Delete(room) => return delete(&room),
         Command::Create(it) | Command::Set(it) => (it.room, it.settings.into()),
         Command::Pause(it) => (it.room, state(Some(true), false, it.message)),
@@ -124,15 +124,25 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
         ));
     }
     let (name, output) = (room.name.clone(), room.format.open()?);
+    let sets_opening = settings.opens_at_unix_ms.is_some();
     let command = match is_new {
         true => CommandBody::CreateRoom { name, settings },
         false => CommandBody::ChangeRoom { name, settings },
     };
     execute(&room.nodes, &command, |_| true)?;
-    if let Err(failure) = show(&room.nodes, Some(&room.name), &output) {
-        report(format_args!(
+    match show(&room.nodes, Some(&room.name), &output).as_deref() {
+        Ok([RoomStatus { name, state, .. }])
+            if sets_opening && matches!(state.as_str(), "paused" | "closed") =>
+        {
+            report(format_args!(
+                "ticketing: warning: the room is {state}, so it will not open by itself; run \
+                 `ticketing room resume {name}`, which keeps the opening time"
+            ));
+        }
+        Ok(_) => {}
+        Err(failure) => report(format_args!(
             "ticketing: the command succeeded, but the room's status is unavailable: {failure}"
-        ));
+        )),
     }
     Ok(())
 }
@@ -149,7 +159,7 @@ fn delete(room: &Room) -> Result<(), Failure> {
     Ok(())
 }
 
-fn show(nodes: &Nodes, name: Option<&str>, output: &Output) -> Result<(), Failure> {
+fn show(nodes: &Nodes, name: Option<&str>, output: &Output) -> Result<Vec<RoomStatus>, Failure> {
     let (node, status) = leader_or_any(&nodes.endpoints()?)?;
     let mut found: Rooms = node.get("/rooms", &[])?;
     found
@@ -173,7 +183,7 @@ fn show(nodes: &Nodes, name: Option<&str>, output: &Output) -> Result<(), Failur
         (Some(name), None) => return Err(Failure::failed(unknown_room(name))),
     }
     output.text(|| super::write_stdout(table(&found.rooms)));
-    Ok(())
+    Ok(found.rooms)
 }
 
 fn table(rooms: &[RoomStatus]) -> String {
@@ -210,7 +220,13 @@ fn table(rooms: &[RoomStatus]) -> String {
     }
     for room in rooms {
         if let Some(time) = room.opens_at.as_ref().filter(|_| room.state != "open") {
-            text += &format!("{}: opening time {time}\n", room.name);
+            text += &match room.state.as_str() {
+                "scheduled" => format!("{}: opening time {time}\n", room.name),
+                _ => format!(
+                    "{}: opening time {time}, but only after `resume`\n",
+                    room.name
+                ),
+            };
         }
         if !room.message.is_empty() {
             text += &format!("{}: message \"{}\"\n", room.name, room.message);

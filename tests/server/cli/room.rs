@@ -1,5 +1,7 @@
 //! `ticketing room`, and what a gateway's connection then sees.
 
+use std::process::Command;
+
 use serde_json::{Value, json};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
@@ -14,13 +16,18 @@ fn options() -> Options {
     Options::shards(8).admin_token(ADMIN_TOKEN)
 }
 
-fn room(server: &Server, args: &str) -> Result<String> {
+fn room_command(server: &Server, args: &str) -> Command {
     let mut command = ticketing();
     command
         .env("TICKETING_ADMIN_TOKEN", ADMIN_TOKEN)
         .arg("room")
-        .args(args.split(' '));
-    stdout_of(command.args(["--admin", &server.admin.to_string()]))
+        .args(args.split(' '))
+        .args(["--admin", &server.admin.to_string()]);
+    command
+}
+
+fn room(server: &Server, args: &str) -> Result<String> {
+    stdout_of(&mut room_command(server, args))
 }
 
 fn room_json(server: &Server, args: &str) -> Value {
@@ -38,6 +45,26 @@ fn poll(room_id: u64, number: u64) -> RoomRequest<&'static str> {
         number,
         issued_s: 0,
     }
+}
+
+#[test]
+fn an_opening_time_that_needs_a_resume_says_so() -> Result {
+    let server = Server::start(options());
+    room(&server, "create a --rate 10/s")?;
+    for (args, needs_resume) in [("pause a", true), ("resume a", false), ("close a", true)] {
+        room(&server, args)?;
+        let set = room_command(&server, "set a --opens-at 2099-03-01T10:00:00Z")
+            .output()
+            .unwrap();
+        for text in [
+            String::from_utf8(set.stderr).unwrap(),
+            room(&server, "status")?,
+        ] {
+            assert_eq!(text.contains("resume"), needs_resume, "{args}: {text}");
+        }
+    }
+    assert_eq!(room_json(&server, "resume a")["state"], "scheduled");
+    Ok(())
 }
 
 #[test]
