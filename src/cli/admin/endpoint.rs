@@ -154,9 +154,13 @@ fn read(
     let failed = |error: ureq::Error| {
         let remedy = match &error {
             ureq::Error::Io(error) if error.kind() == InvalidData => {
-                "the server did not prove that it knows the token, so the token was not sent; the \
-                 admin token or read-only token is missing or wrong on one side, or another program \
-                 listens on the address"
+                // The TLS error is only a symptom.
+                return Failure::failed(format!(
+                    "cannot fetch {url}: the admin token or read-only token is missing or wrong on \
+                     one side, or another program listens on the address; check --config, --dir or \
+                     {ADMIN_TOKEN_VARIABLE}. The server did not prove that it knows the token, so \
+                     the token was not sent ({error})"
+                ));
             }
             ureq::Error::Protocol(_) => {
                 "the reply is not HTTP; check that this is the node's admin port, not its client or \

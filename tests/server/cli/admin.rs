@@ -237,6 +237,7 @@ fn config_reload_can_add_an_admin_token() {
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert_eq!(refused.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("missing or wrong"), "{stderr}");
+    assert!(stderr.contains("TICKETING_ADMIN_TOKEN"), "{stderr}");
 
     let data = server.data_dir();
     let dir = data.parent().expect("parent directory");
