@@ -39,7 +39,7 @@ deploy upgrade: $(if $(BINARY),,build)
 demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINARY=PATH
 	@rm -f '$(TARGET_DIR)'/demo.html '$(TARGET_DIR)'/demo-sold-out.html
 	$(BUILD_DEBUG) --bin loadgen $(if $(BINARY),,--bin ticketing)
-	@printf '\nFirst, a short sale of standing tickets, all under one lock.\n'
+	@printf '\nFirst, a short sale of unnumbered seats, all under one lock.\n'
 	@exec '$(DEBUG_DIR)'/loadgen $(DEMO_SALE) --stock 200 --buyers 20000 --seconds 2 --hold 15ms \
 		--local-cluster $(LOCAL_BINARY) --html '$(TARGET_DIR)'/demo-sold-out.html
 	@printf '\nNow the main sale. Each seat has its own lock, and the leader will be killed.\n'

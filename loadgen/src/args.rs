@@ -245,10 +245,10 @@ impl Scenario {
                 stock,
                 ..
             } => format!(
-                "Sale: {buyers} buyers arrive over {seconds} s and compete for {} seats.{}",
+                "Sale: {buyers} buyers arrive over {seconds} s for {} seats{}.",
                 stock.map_or(u64::from(*events) * u64::from(*seats), u64::from),
                 half_life.map_or(String::new(), |it| format!(
-                    " The arrival rate halves every {} s.",
+                    ", half as fast every {} s",
                     it.as_secs_f64()
                 ))
             ),

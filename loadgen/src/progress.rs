@@ -104,13 +104,12 @@ impl Progress {
                 None => format!("{} s so far", elapsed.as_secs()),
             };
             self.step(&match length {
-                _ if !self.is_live => format!("{:>4} s: {status}; {time}", elapsed.as_secs()),
-                Some(length) => {
+                Some(length) if self.is_live => {
                     let share = elapsed.div_duration_f64(length).min(1.0);
                     let bar = "█".repeat((share * BAR_CELLS as f64) as usize);
                     format!("{bar:░<BAR_CELLS$} {time}: {status}")
                 }
-                None => format!("{time}: {status}"),
+                _ => format!("{time}: {status}"),
             });
         }
     }

@@ -206,10 +206,10 @@ impl SaleResult {
         }];
         let dismissed = match self.chose_again {
             0 => "waiting buyers were dismissed by the last sale.",
-            _ => "times, a waiting buyer was told that the seat was sold, and chose again.",
+            _ => "times, a waiting buyer heard that the seat was sold, and chose again.",
         };
         let told = format!(
-            "buyers were told \"sold out\". The {} who were waiting knew within {:.0} ms.",
+            "buyers were told \"sold out\"; the {} in the queue knew within {:.0} ms.",
             self.waiting_at_sold_out,
             self.sold_out_ms.unwrap_or_default()
         );
