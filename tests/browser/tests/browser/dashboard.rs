@@ -177,10 +177,11 @@ fn shows_gateway_callers_and_wraps_no_key() -> Result {
                 "return [...document.querySelectorAll('.key')].filter((cell) => {
                    const text = new Range();
                    text.selectNodeContents(cell);
-                   return text.getClientRects().length > 1;
+                   return new Set([...text.getClientRects()].map((it) => it.top)).size > 1
+                     || cell.offsetWidth > 600;
                  }).map((cell) => cell.textContent)",
             );
-            assert_eq!(wrapped, json!([]), "at {width} px");
+            assert_eq!(wrapped, json!([]), "wrapped or too wide at {width} px");
             let page_width = page.run("return document.documentElement.scrollWidth");
             assert!(page_width.as_u64() <= Some(width.into()), "{page_width}");
             page.screenshot(&format!("keys-{}-{width}", key.len()), true);
