@@ -19,8 +19,10 @@ PATIENCE_S = (60, 300)
 CHECKOUT_PATIENCE_S = 300
 # As in pretix's asynctask.js.
 TASK_POLL_S = 0.25
+TASK_TIMEOUT_S = 60
 # pretix's messages for a failed form that do not report a fault.
-REFUSALS = re.compile("no longer available|cannot select more than")
+NO_FAULT = re.compile("no longer available|cannot select more than")
+REFUSED = "refused by nginx's limit"
 
 
 @dataclass
@@ -38,13 +40,16 @@ class Buyer:
         self._rng, self._think_s = random.Random(f"{seed}/{number}"), think_s
         self._patience_s = self._rng.uniform(*PATIENCE_S)
         self.errors: list[str] = []
+        # Without the first page, for which the buyer may wait in nginx or in the room.
         self.latencies_s: list[float] = []
-        self.cart_at = self.gave_up_at = None
+        self.arrived_at = self.cart_at = self.gave_up_at = None
         # Set from outside. After an error, a buyer learns of the order from its email.
         self.has_order = False
+        self._is_in_shop = False
 
     async def visit(self, url: str):
         """Return once the buyer has an order, knows that no ticket is left, or has given up."""
+        self.arrived_at = time.time()
         try:
             async with browser() as self._browser, asyncio.timeout(self._patience_s) as patience:
                 await self._buy(await self._wait_in_room(URL(url)), patience)
@@ -65,6 +70,7 @@ class Buyer:
         return page
 
     async def _buy(self, page: Page, patience: asyncio.Timeout):
+        self._is_in_shop = True
         while not self.has_order and "/order/" not in page.url.path:
             assert not page.room_state, f"a buyer in the shop had to wait again at {page.url}"
             html = lxml.html.fromstring(page.text)
@@ -91,25 +97,29 @@ class Buyer:
         if "data-asynctask" not in form.attrib:
             return await self._load(url, data)
 
-        page, check_url = await self._load(url, data | {"ajax": "1"}), None
+        page, check_url = (
+            await self._load(url, data | {"ajax": "1"}, timeout_s=TASK_TIMEOUT_S),
+            None,
+        )
         # A repeated confirmation gets a page instead, because the cart is gone.
         while page.text.startswith("{"):
             task = json.loads(page.text)
             if task["ready"]:
-                if not task["success"] and not REFUSALS.search(task["message"]):
+                if not task["success"] and not NO_FAULT.search(task["message"]):
                     self.errors.append(task["message"])
                 return await self._load(url.join(URL(task["redirect"])))
             check_url = check_url or url.join(URL(task["check_url"]))
             await asyncio.sleep(TASK_POLL_S)
-            page = await self._load(check_url)
+            page = await self._load(check_url, timeout_s=None)
         return page
 
-    async def _load(self, url: URL, data=None, headers=None) -> Page:
+    async def _load(self, url: URL, data=None, headers=None, timeout_s=TIMEOUT_S) -> Page:
         """Follow redirects, and reload after each error."""
         while True:
             method, began = "POST" if data else "GET", time.monotonic()
             try:
                 options = {"data": data, "headers": headers, "allow_redirects": False}
+                options["timeout"] = aiohttp.ClientTimeout(timeout_s)
                 async with self._browser.request(method, url, **options) as response:
                     text = await response.text()
                 if state := response.headers.get("Ticketing-Room"):
@@ -117,18 +127,22 @@ class Buyer:
                     assert state != "error", text
                     return Page(url, text, shown[1] if state == "waiting" else state)
                 if response.ok:
-                    self.latencies_s.append(time.monotonic() - began)
+                    self._record_latency(began)
                     if "Location" not in response.headers:
                         return Page(url, text, None)
                     url, data = url.join(URL(response.headers["Location"])), None
                     continue
-                self.errors.append(f"HTTP {response.status}")
+                self.errors.append(REFUSED if response.status == 429 else f"HTTP {response.status}")
             except TimeoutError:
-                self.latencies_s.append(TIMEOUT_S)
+                self._record_latency(began)
                 self.errors.append("timeout")
             except aiohttp.ClientError as error:
                 self.errors.append(type(error).__name__)
             await asyncio.sleep(self._rng.uniform(*RELOAD_S))
+
+    def _record_latency(self, began: float):
+        if self._is_in_shop:
+            self.latencies_s.append(time.monotonic() - began)
 
 
 def browser() -> aiohttp.ClientSession:

@@ -33,12 +33,20 @@ ROWS = {
     "earliest_percent": ("tickets to the earliest buyers who stayed, %", 0),
     "first_arrivals_percent": (f"tickets to the first {TICKETS} arrivals, %", 0),
     "buyers_with_error": ("buyers who saw an error", 0),
-    "gave_up": ("buyers who gave up", 0),
+    "buyers_refused": ("buyers who were refused, and had to reload", 0),
+    "gave_up": ("buyers who gave up before the sale ended", 0),
+    "order_p50_s": ("from arrival to order p50, s", 0),
     "latency_p50_s": ("response time in the shop p50, s", 2),
     "latency_p99_s": ("response time in the shop p99, s", 2),
     "other_event_p50_s": ("another event's page p50, s", 2),
 }
-README_ROWS = ("sold_out_s", "buyers_with_error", "first_arrivals_percent")
+README_ROWS = (
+    "sold",
+    "sold_out_s",
+    "buyers_with_error",
+    "buyers_refused",
+    "first_arrivals_percent",
+)
 
 
 def main():
@@ -52,7 +60,9 @@ def main():
         for seed in range(arguments.rounds):
             rates.append(arguments.rate or find_rate(pretix))
             for crowd in arguments.buyers:
-                for setup in arguments.only:
+                # pretix's database grows, so no setup should always run last.
+                first = seed % len(arguments.only)
+                for setup in arguments.only[first:] + arguments.only[:first]:
                     print(f"round {seed + 1}, {rates[-1]}/min, {crowd} buyers, {setup}", flush=True)
                     result = measure(arguments, pretix, setup, rates[-1], crowd, seed)
                     print(f"  {result}", flush=True)
@@ -87,7 +97,7 @@ def parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if min(arguments.buyers) < TICKETS:
         parser.error(f"--buyers must be at least {TICKETS}, the number of tickets")
-    for name in ("only", "rate", "limit"):
+    for name in ("rounds", "only", "rate", "limit"):
         if arguments.publish and getattr(arguments, name) != parser.get_default(name):
             parser.error(f"--{name} departs from the published method; omit it or --publish")
     if not os.access(arguments.binary, os.X_OK):

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from statistics import median, quantiles
 
 import aiohttp
-from buyer import TIMEOUT_S, Buyer, browser
+from buyer import REFUSED, TIMEOUT_S, Buyer, browser
 from services import poll
 from stack import WEB_WORKERS, Proxy
 
@@ -29,7 +29,9 @@ class Result:
     earliest_percent: float
     first_arrivals_percent: float
     buyers_with_error: int
+    buyers_refused: int
     gave_up: int
+    order_p50_s: float
     latency_p50_s: float
     latency_p99_s: float
     other_event_p50_s: float
@@ -71,14 +73,18 @@ async def sell(proxy: Proxy, crowd: int, seed: int) -> Result:
     def percent_to_first(queue: list[Buyer]) -> float:
         return 100 * sum(it.email in winners for it in queue[:TICKETS]) / TICKETS
 
-    latencies_s = quantiles([s for it in buyers for s in it.latencies_s], n=100)
+    samples_s = [s for it in buyers for s in it.latencies_s]
+    latencies_s = quantiles(samples_s, n=100, method="inclusive")
+    arrived_at = {it.email: it.arrived_at for it in buyers}
     return Result(
         sold=len(orders),
         sold_out_s=orders[-1][1] - began_at if len(orders) == TICKETS else math.inf,
         earliest_percent=percent_to_first([it for it in buyers if it.email not in left]),
         first_arrivals_percent=percent_to_first(buyers),
-        buyers_with_error=sum(bool(it.errors) for it in buyers),
+        buyers_with_error=sum(bool(set(it.errors) - {REFUSED}) for it in buyers),
+        buyers_refused=sum(REFUSED in it.errors for it in buyers),
         gave_up=sum(bool(it.gave_up_at) for it in buyers),
+        order_p50_s=median([at - arrived_at[email] for email, at in orders] or [math.inf]),
         latency_p50_s=latencies_s[49],
         latency_p99_s=latencies_s[98],
         other_event_p50_s=median(other_event_s),

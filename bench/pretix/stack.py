@@ -32,6 +32,8 @@ server {{
 LIMIT_ZONES = """
 map $uri $in_event {{ ~^{event} 1; }}
 map $cookie_pretix_session$uri $is_newcomer {{ {event} 1; }}
+limit_conn_status 429;
+limit_req_status 429;
 limit_conn_zone $in_event zone=all_conn:1m;
 limit_conn_zone $is_newcomer zone=newcomers_conn:1m;
 limit_req_zone $is_newcomer zone=newcomers:1m rate={rate_per_min}r/m;
@@ -39,9 +41,12 @@ limit_req_zone $is_newcomer zone=newcomers:1m rate={rate_per_min}r/m;
 UPSTREAM = "upstream ticketing_rooms {{ server 127.0.0.1:{port} max_fails=0; keepalive 1024; }}"
 
 WIDGET = "w/0123456789abcdef"
-PROTECTED = ["", "cart/add", "checkout/start", "redeem", "widget/product_list"]
-PROTECTED += [f"{it}{WIDGET}/cart/add" for it in ("", "order/", "ticket/%0a", "stripe/x")]
+PROTECTED = ["", "cart/add", "checkout/start", "redeem", "widget/product_list", "waitinglist"]
+PROTECTED += [
+    f"{it}{WIDGET}/cart/add" for it in ("", "order/", "answer/", "ticket/%0a", "stripe/x")
+]
 EXEMPT = ["order/ABCDW/0123456789abcdef/", "resend/", "stripe/webhook/", "theme.css"]
+EXEMPT += ["answer/1/", "ical", "ical/1/", "waitinglist/remove"]
 
 
 class Pretix(Services):
