@@ -52,6 +52,7 @@ fn summary(report: &Report) -> String {
             .filter(move |it| it.server() == server)
     };
     for (label, load) in [
+        ("pairs/s, one task", Load::Lone),
         ("pairs/s, 64 tasks with a key each", Load::Uncontended),
         ("pairs/s, 256 waiters on one key", Load::HotKey),
         ("the same with a 2 ms hold", Load::HeldKey),
@@ -62,7 +63,7 @@ fn summary(report: &Report) -> String {
             best.map(format_number)
         });
     }
-    row("its longest wait, ms", &|server| {
+    row("longest wait with that hold, ms", &|server| {
         let waits = variants(server).filter_map(|it| report.longest_wait(it, Load::HeldKey));
         Some(waits.min()?.to_string())
     });

@@ -170,8 +170,7 @@ impl System {
 
     pub fn runs(self, load: Load) -> bool {
         match self {
-            Self::Ticketing => true,
-            Self::Etcd | Self::Zookeeper => load != Load::Lone,
+            Self::Ticketing | Self::Etcd | Self::Zookeeper => true,
             Self::TicketingHttp => matches!(load, Load::Lone | Load::Contended),
             Self::EtcdHttp => load == Load::Contended,
             // Without contention there are no retries.
