@@ -45,7 +45,7 @@ class Buyer:
         self.arrived_at = self.cart_at = self.gave_up_at = None
         # Set from outside. After an error, a buyer learns of the order from its email.
         self.has_order = False
-        self._is_in_shop = False
+        self.has_asked_for_cart = self.has_left = self._is_in_shop = False
 
     async def visit(self, url: str):
         """Return once the buyer has an order, knows that no ticket is left, or has given up."""
@@ -55,6 +55,7 @@ class Buyer:
                 await self._buy(await self._wait_in_room(URL(url)), patience)
         except TimeoutError:
             self.gave_up_at = time.time()
+        self.has_left = True
 
     async def _wait_in_room(self, url: URL) -> Page:
         """Do as the waiting page's script does, if there is such a page."""
@@ -85,6 +86,7 @@ class Buyer:
                 assert re.search("FULLY BOOKED|Reserved", page.text), f"no form at {page.url}"
                 return
             await asyncio.sleep(self._rng.uniform(*self._think_s))
+            self.has_asked_for_cart = True
             page = await self._submit(page.url.join(URL(forms[0].get("action", ""))), forms[0])
 
     async def _submit(self, url: URL, form: lxml.html.FormElement) -> Page:

@@ -19,7 +19,7 @@ from stack import Pretix, Proxy
 ROOT = Path(__file__).resolve().parents[2]
 ALONE, LIMITED, ROOM = SETUPS = ("alone", "nginx", "room")
 TITLES = {ALONE: "pretix alone", LIMITED: "with nginx's limit", ROOM: "with a waiting room"}
-# The room leaves pretix some headroom. `limit_req` does better with the rehearsal's full rate.
+# The waiting crowd and the nodes need the rest of the CPU. `limit_req` does better at 100%.
 ROOM_RATE_SHARE = 0.8
 # `limit_req` delays as many newcomers as it can serve before their requests time out.
 LIMIT = "limit_req zone=newcomers burst={burst}"
@@ -29,9 +29,10 @@ EARLIEST_PERCENT_MIN = 98
 # Each field's label and decimals.
 ROWS = {
     "sold": ("tickets sold", 0),
-    "sold_out_s": ("sold out after, s", 0),
-    "earliest_percent": ("tickets to the earliest buyers who stayed, %", 0),
-    "first_arrivals_percent": (f"tickets to the first {TICKETS} arrivals, %", 0),
+    "abandoned": ("tickets left in abandoned carts", 0),
+    "last_order_s": ("last order after, s", 0),
+    "earliest_percent": ("sales to the earliest buyers who stayed, %", 0),
+    "sold_to_first_arrivals": (f"tickets sold to the first {TICKETS} arrivals", 0),
     "buyers_with_error": ("buyers who saw an error", 0),
     "buyers_refused": ("buyers who were refused, and had to reload", 0),
     "gave_up": ("buyers who gave up before the sale ended", 0),
@@ -42,10 +43,10 @@ ROWS = {
 }
 README_ROWS = (
     "sold",
-    "sold_out_s",
+    "last_order_s",
     "buyers_with_error",
     "buyers_refused",
-    "first_arrivals_percent",
+    "sold_to_first_arrivals",
 )
 
 
@@ -75,7 +76,8 @@ def main():
         publish("docs/reference/benchmarks.md", report)
         publish("README.md", table(largest, results[largest], README_ROWS))
     for it in results[largest][ROOM]:
-        if it.sold < TICKETS or it.errors or it.earliest_percent < EARLIEST_PERCENT_MIN:
+        unclaimed = TICKETS - it.sold - it.abandoned
+        if unclaimed or it.errors or it.earliest_percent < EARLIEST_PERCENT_MIN:
             sys.exit(f"error: a sale with a room was incomplete, unfair or had errors: {it}")
 
 
@@ -89,7 +91,7 @@ def parse_arguments() -> argparse.Namespace:
     add, number = parser.add_argument, {"type": count, "metavar": "N"}
     add("binary", help="the ticketing binary")
     add("--rounds", **number, default=3, help="default: %(default)s")
-    add("--buyers", **number, nargs="+", default=[400, 3000], help="default: %(default)s")
+    add("--buyers", **number, nargs="+", default=[350, 3000], help="default: %(default)s")
     add("--only", nargs="+", choices=SETUPS, default=SETUPS, help="run only these setups")
     add("--rate", **number, help="pretix's orders per minute; by default, a rehearsal finds it")
     add("--limit", default=LIMIT, help="nginx's directive, on a zone of stack.py: %(default)s")

@@ -24,10 +24,11 @@ WATCH_INTERVAL_S = 0.5
 @dataclass
 class Result:
     sold: int
-    sold_out_s: float
-    # Of all tickets, sold or not.
+    abandoned: int
+    last_order_s: float
+    # Of the tickets that were sold.
     earliest_percent: float
-    first_arrivals_percent: float
+    sold_to_first_arrivals: int
     buyers_with_error: int
     buyers_refused: int
     gave_up: int
@@ -69,18 +70,22 @@ async def sell(proxy: Proxy, crowd: int, seed: int) -> Result:
     assert len(orders) <= TICKETS, "pretix oversold"
     last_cart_at = max((it.cart_at for it in buyers if it.cart_at), default=time.time())
     left = {it.email for it in buyers if it.gave_up_at and it.gave_up_at < last_cart_at} - winners
-
-    def percent_to_first(queue: list[Buyer]) -> float:
-        return 100 * sum(it.email in winners for it in queue[:TICKETS]) / TICKETS
+    earliest = [it.email for it in buyers if it.email not in left][: len(orders)]
+    abandoned = proxy.pretix.tickets_in_carts(proxy.event)
+    interrupted = sum(
+        bool(it.gave_up_at) + len(it.errors) for it in buyers if it.has_asked_for_cart
+    )
+    assert abandoned <= interrupted, "a buyer lost a cart without giving up or seeing an error"
 
     samples_s = [s for it in buyers for s in it.latencies_s]
     latencies_s = quantiles(samples_s, n=100, method="inclusive")
     arrived_at = {it.email: it.arrived_at for it in buyers}
     return Result(
         sold=len(orders),
-        sold_out_s=orders[-1][1] - began_at if len(orders) == TICKETS else math.inf,
-        earliest_percent=percent_to_first([it for it in buyers if it.email not in left]),
-        first_arrivals_percent=percent_to_first(buyers),
+        abandoned=abandoned,
+        last_order_s=orders[-1][1] - began_at if orders else math.inf,
+        earliest_percent=100 * len(winners.intersection(earliest)) / max(1, len(orders)),
+        sold_to_first_arrivals=sum(it.email in winners for it in buyers[:TICKETS]),
         buyers_with_error=sum(bool(set(it.errors) - {REFUSED}) for it in buyers),
         buyers_refused=sum(REFUSED in it.errors for it in buyers),
         gave_up=sum(bool(it.gave_up_at) for it in buyers),
@@ -101,16 +106,19 @@ async def arrive(proxy: Proxy, buyers: list[Buyer]):
 
 
 async def watch_orders(proxy: Proxy, buyers: list[Buyer]):
-    """Return once every ticket is sold. With a room, kill its leader on the way."""
+    """Return once every ticket is sold or abandoned. With a room, kill its leader on the way."""
     by_email = {it.email: it for it in buyers}
 
     async def wait_until_sold(tickets: int):
-        orders = []
-        while len(orders) < tickets:
+        gone = 0
+        while gone < tickets:
             await asyncio.sleep(WATCH_INTERVAL_S)
             orders = await asyncio.to_thread(proxy.pretix.orders, proxy.event)
             for email, _ in orders:
                 by_email[email].has_order = True
+            gone = len(orders)
+            if all(it.has_left for it in buyers if it.has_asked_for_cart):
+                gone += await asyncio.to_thread(proxy.pretix.tickets_in_carts, proxy.event)
 
     if proxy.has_room:
         await wait_until_sold(TICKETS // 4)

@@ -106,9 +106,15 @@ class Pretix(Services):
 
     def orders(self, event: str) -> list[tuple[str, float]]:
         """Return each order's email address and Unix time, oldest first."""
+        return self._select("email, date_part('epoch', datetime)", "order", event)
+
+    def tickets_in_carts(self, event: str) -> int:
+        return len(self._select("id", "cartposition", event))
+
+    def _select(self, columns: str, model: str, event: str) -> list[tuple]:
         with self._database.cursor() as cursor:
             cursor.execute(
-                "SELECT email, date_part('epoch', datetime) FROM pretixbase_order WHERE event_id ="
+                f"SELECT {columns} FROM pretixbase_{model} WHERE event_id ="
                 " (SELECT id FROM pretixbase_event WHERE slug = %s) ORDER BY datetime",
                 [event.split("/")[2]],
             )
