@@ -25,10 +25,11 @@ const BATCH_LEN: usize = 500;
 const HANDOFF_INTERVAL: Duration = Duration::from_micros(500);
 
 /// The paths that the dashboard polls, with requests per second.
-const POLLED_PATHS: [(&str, usize); 4] = [
+const POLLED_PATHS: [(&str, usize); 5] = [
     ("/status", 2),
     ("/history", 1),
     ("/events", 1),
+    ("/rooms", 1),
     ("/locks?prefix=&top=20", 1),
 ];
 const SCRAPE: &str = "/metrics";
