@@ -20,6 +20,9 @@ const NODES: usize = 3;
 /// Small, so that a few thousand commands span many segments.
 const SEGMENT_BYTES: usize = 512 << 10;
 const SNAPSHOT_LOG_BYTES: usize = 1 << 20;
+/// The leader keeps this much log once it has offered a snapshot to the hung follower. The test
+/// writes far less than the default.
+const CATCH_UP_BYTES: usize = 2 * SNAPSHOT_LOG_BYTES;
 /// With 100-byte keys, a snapshot of this many locks takes half the space reserved for one.
 const LOCKS_AT_ONCE: usize = 1_500;
 /// Batches of locks acquired and released per round: enough to trigger one snapshot.
@@ -33,9 +36,9 @@ const HANG_DURATION: Duration = Duration::from_secs(8);
 const THAW_MARGIN: Duration = Duration::from_secs(1);
 /// The test is inconclusive unless this many rounds of writes finish while the disk hangs.
 const ROUNDS_HUNG: usize = 7;
-/// Upper bound on the leader's log segment count. It allows three times `SNAPSHOT_LOG_BYTES`,
-/// doubled to cover entries appended while a snapshot is being written.
-const SEGMENTS_MAX: usize = 6 * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES;
+/// Upper bound on the leader's log segment count, doubled to cover entries appended while a
+/// snapshot is being written.
+const SEGMENTS_MAX: usize = 2 * (CATCH_UP_BYTES + SNAPSHOT_LOG_BYTES) / SEGMENT_BYTES;
 
 // The test must write more than `SEGMENTS_MAX` segments, or a leader that never compacts would
 // pass.
@@ -52,7 +55,8 @@ pub fn run(binary: &Path) -> Result<(), String> {
     let mut cluster = Cluster::create(binary, NODES)?;
     let disks = Disk::for_each(&cluster)?;
     let log = format!(
-        "\n[log]\nsegment_bytes = {SEGMENT_BYTES}\nsnapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n"
+        "\n[log]\nsegment_bytes = {SEGMENT_BYTES}\nsnapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n\
+         catch_up_bytes = {CATCH_UP_BYTES}\n"
     );
     for slot in 0..NODES {
         extend_config(&cluster.node_dir(slot), &log)?;
