@@ -76,8 +76,7 @@ def main():
         publish("docs/reference/benchmarks.md", report)
         publish("README.md", table(largest, results[largest], README_ROWS))
     for it in results[largest][ROOM]:
-        unclaimed = TICKETS - it.sold - it.abandoned
-        if unclaimed or it.errors or it.earliest_percent < EARLIEST_PERCENT_MIN:
+        if it.sold < TICKETS or it.errors or it.earliest_percent < EARLIEST_PERCENT_MIN:
             sys.exit(f"error: a sale with a room was incomplete, unfair or had errors: {it}")
 
 
