@@ -157,6 +157,8 @@ pub enum Bug {
     HidesHungDisk,
     /// Entries are read from the disk without checking their checksum, so damage spreads to peers.
     ReadsUnverified,
+    /// The consensus executor itself reads the entries that are no longer in memory.
+    ReadsOnExecutor,
     /// A called number stays among the present ones.
     CallsTwice,
     /// A number never becomes absent.

@@ -164,9 +164,15 @@ const _: () = assert!(
 
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 8 << 20;
+/// The same on a single node, where no peer can lag and a batch is applied once it is written.
+pub const RECENT_BYTES_SINGLE: usize = 2 * ticketing_raftlog::limits::MAX_BATCH_BYTES;
 
 /// Estimated memory overhead of each cached batch, counted toward the [`RECENT_BYTES`] limit.
 pub const RECENT_OVERHEAD_BYTES: usize = 128;
+
+/// One read of the log covers the batches that start within this many bytes on disk. The shards and each
+/// peer have one read at a time, so appends never queue behind much reading.
+pub const LOG_READ_BYTES: u32 = 512 << 10;
 
 /// Maximum number of committed log entries sent to a shard in one message.
 pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;

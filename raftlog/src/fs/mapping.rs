@@ -2,9 +2,14 @@
 #![allow(unsafe_code)]
 
 use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use memmap2::Mmap;
+use memmap2::{Advice, Mmap};
+
+/// Linux cuts a request to read ahead short at the device's limit, which is 128 KiB by default.
+const PREFETCH_STEP_BYTES: usize = 128 << 10;
 
 /// A shared, read-only mapping of a segment file.
 ///
@@ -19,7 +24,7 @@ use memmap2::Mmap;
 #[derive(Debug)]
 pub(crate) enum Mapping {
     Os(Mmap),
-    Memory(Arc<Pages>),
+    Memory(Arc<Pages>, Arc<Usage>),
 }
 
 impl Mapping {
@@ -33,8 +38,39 @@ impl Mapping {
     pub(crate) fn prefix(&self, bytes: usize) -> &[u8] {
         match self {
             Self::Os(map) => &map[..bytes],
-            Self::Memory(pages) => pages.lend(bytes),
+            Self::Memory(pages, usage) => {
+                usage.operations.fetch_add(1, Ordering::Relaxed);
+                pages.lend(bytes)
+            }
         }
+    }
+
+    /// Starts reading `range` from the disk. A page fault would also read the pages around it, which
+    /// can be megabytes.
+    pub(crate) fn prefetch(&self, range: Range<usize>) {
+        match self {
+            Self::Os(map) => {
+                for at in range.clone().step_by(PREFETCH_STEP_BYTES) {
+                    let bytes = PREFETCH_STEP_BYTES.min(range.end - at);
+                    // After a failure, page faults read the bytes.
+                    let _ = map.advise_range(Advice::WillNeed, at, bytes);
+                }
+            }
+            Self::Memory(_, usage) => usage.add_read(range.len()),
+        }
+    }
+}
+
+/// Counts the uses of an in-memory disk, including those through its mappings.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    pub(super) operations: AtomicU64,
+    pub(super) read_bytes: AtomicU64,
+}
+
+impl Usage {
+    pub(super) fn add_read(&self, bytes: usize) {
+        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 

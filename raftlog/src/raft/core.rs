@@ -38,6 +38,8 @@ pub struct Core {
 
     pub(super) log: Extents,
     pub(super) persisted: LogIndex,
+    /// See [`Input::Evicted`].
+    pub(super) evicted: LogIndex,
     /// See [`Start::uncertain_term`].
     pub(super) uncertain_term: Option<Term>,
     /// See [`Start::known_commit`].
@@ -111,6 +113,7 @@ impl Core {
             hard_persisted: true,
             hard_dirty: false,
             persisted: last,
+            evicted: LogIndex(0),
             uncertain_term: start.uncertain_term,
             known_commit: start.known_commit,
             commit: covered,
@@ -147,6 +150,13 @@ impl Core {
             Input::Tick { now_ms } => self.tick(now_ms, outputs),
             Input::Propose { count, bytes } => self.propose(count, bytes, outputs),
             Input::Persisted { epoch, up_to } => self.log_persisted(epoch, up_to, outputs),
+            Input::Evicted { up_to } => self.evicted = up_to,
+            Input::EntriesRead {
+                peer,
+                term,
+                first,
+                count,
+            } => self.entries_read(peer, term, first, count, outputs),
             Input::HardStatePersisted(hard) => self.hard_state_persisted(hard, outputs),
             Input::Received { from, message } => self.receive(from, message, outputs),
             Input::Receiving { peer } => self.receiving(peer, outputs),
@@ -217,6 +227,12 @@ impl Core {
     #[must_use]
     pub fn persisted(&self) -> LogIndex {
         self.persisted
+    }
+
+    /// The latest [`Input::Evicted`].
+    #[must_use]
+    pub fn evicted(&self) -> LogIndex {
+        self.evicted
     }
 
     /// The last index known committed; 0 before any is.

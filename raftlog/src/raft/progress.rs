@@ -17,6 +17,8 @@ pub(super) struct Progress {
     /// peer whose disk is hung.
     pub(super) streamed_from: Option<LogIndex>,
     pub(super) state: State,
+    /// Whether an [`super::Output::ReadEntries`] is outstanding.
+    pub(super) is_reading: bool,
     /// The time of the peer's last reply in this term.
     pub(super) heard_ms: u64,
     /// The latest heartbeat round that the peer acknowledged.
@@ -85,6 +87,7 @@ impl Progress {
             next,
             streamed_from: None,
             state: State::Probe { waiting: false },
+            is_reading: false,
             heard_ms: now_ms,
             acked_round: 0,
             checkpoint: Checkpoint::default(),

@@ -151,6 +151,31 @@ impl Core {
 
     /// Sends a peer its missing entries, up to the flow control window.
     pub(super) fn send_entries(&mut self, pos: usize, outputs: &mut Vec<Output>) {
+        self.send_entries_with(pos, 0, outputs);
+    }
+
+    pub(super) fn entries_read(
+        &mut self,
+        peer: NodeId,
+        term: Term,
+        first: LogIndex,
+        count: u32,
+        outputs: &mut Vec<Output>,
+    ) {
+        // A leader's log keeps its entries only within one term.
+        let Some(pos) = self.peer_position(peer).filter(|_| term == self.hard.term) else {
+            return;
+        };
+        let peer = self.state.peer_mut(pos);
+        peer.is_reading = false;
+        if count > 0 {
+            let usable = if first == peer.next { count } else { 0 };
+            self.send_entries_with(pos, usable, outputs);
+        }
+    }
+
+    /// The caller has just read the first `read_count` entries that the peer needs.
+    fn send_entries_with(&mut self, pos: usize, mut read_count: u32, outputs: &mut Vec<Output>) {
         loop {
             let peer = &self.state.peers()[pos];
             let streams = match peer.state {
@@ -165,7 +190,12 @@ impl Core {
             let Some(term) = self.log.term_at(previous) else {
                 return self.begin_snapshot(pos, outputs);
             };
-            let run = self.run_after(previous, self.send_limits(peer).0);
+            let mut run = self.run_after(previous, self.send_limits(peer).0);
+            if read_count > 0 {
+                run.count = run.count.min(std::mem::take(&mut read_count));
+            } else if peer.next <= self.evicted && run.count > 0 {
+                return self.read_entries(pos, run.count, outputs);
+            }
             let body = Body::Append {
                 previous: EntryId {
                     term,
@@ -181,6 +211,16 @@ impl Core {
                 return;
             }
             peer.next = peer.next.plus(u64::from(run.count));
+        }
+    }
+
+    /// One read at a time paces the peer by the leader's disk. The window could not: it counts payload,
+    /// while the smallest batch takes a whole block.
+    fn read_entries(&mut self, pos: usize, count: u32, outputs: &mut Vec<Output>) {
+        let peer = self.state.peer_mut(pos);
+        if !std::mem::replace(&mut peer.is_reading, true) {
+            let (peer, first) = (peer.id, peer.next);
+            outputs.push(Output::ReadEntries { peer, first, count });
         }
     }
 

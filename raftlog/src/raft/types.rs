@@ -39,6 +39,19 @@ pub enum Input {
         /// The last persisted index.
         up_to: LogIndex,
     },
+    /// The caller can no longer attach the entries through `up_to` to a message without reading the
+    /// disk. Initially 0.
+    Evicted { up_to: LogIndex },
+    /// Completes [`Output::ReadEntries`]. The caller must keep the entries until it has executed the
+    /// outputs that this input produces.
+    EntriesRead {
+        peer: NodeId,
+        /// This node's term when the read was requested.
+        term: Term,
+        first: LogIndex,
+        /// May be less than requested. After 0, the peer's next reply repeats the request.
+        count: u32,
+    },
     /// Term and vote are synced.
     HardStatePersisted(HardState),
     /// A peer sent a message.
@@ -186,6 +199,13 @@ pub enum Output {
     Send {
         to: NodeId,
         message: Message,
+    },
+    /// A peer needs entries that were [evicted](Input::Evicted). Read some or all of them in the
+    /// background, then report [`Input::EntriesRead`]. Each peer has one read at a time.
+    ReadEntries {
+        peer: NodeId,
+        first: LogIndex,
+        count: u32,
     },
     /// Apply the entries through `up_to` in order.
     ///

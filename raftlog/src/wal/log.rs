@@ -44,7 +44,7 @@ pub struct PendingWrite {
     summary: BatchSummary,
 }
 
-/// The location of the batch that contains an entry.
+/// The location of the batch that contains an entry. Its methods read the mapping, so they can block.
 #[derive(Debug, Clone)]
 pub struct Location {
     pub segment: Arc<Segment>,
@@ -328,17 +328,16 @@ impl Log {
         self.index.locate(index).map(|span| self.location(span))
     }
 
-    /// Locates the first written entry at or after `index`, skipping gaps.
-    #[must_use]
-    pub fn locate_at_or_after(&self, index: LogIndex) -> Option<Location> {
-        self.index
-            .at_or_after(index)
-            .map(|span| self.location(span))
+    /// The batches that contain entries at or after `index`, in log order.
+    pub fn batches_from(&self, index: LogIndex) -> impl Iterator<Item = Location> {
+        let spans = self.index.spans();
+        let skipped = spans.partition_point(|span| span.last < index);
+        spans[skipped..].iter().map(|span| self.location(*span))
     }
 
     /// All batches that contain entries, in log order.
     pub fn batches(&self) -> impl Iterator<Item = Location> {
-        self.index.spans().iter().map(|span| self.location(*span))
+        self.batches_from(LogIndex(0))
     }
 
     /// The term of the written entry at `index`. Also works for the index just before the log's

@@ -2,8 +2,8 @@
 //!
 //! Appends are positioned writes, which bypass the page cache under sync durability
 //! (`docs/adr/0011-direct-writes.md`). Reads use a shared read-only mapping
-//! (`docs/adr/0001-positioned-writes.md`). A disk error during a read raises SIGBUS, which the
-//! process must treat as fatal.
+//! (`docs/adr/0001-positioned-writes.md`). A read can block on a page fault, and a disk error then
+//! raises SIGBUS, which the process must treat as fatal.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::format::{SEGMENT, SegmentHeader, crc_seed, end_marker, open_block, se
 use crate::fs::{File, FileId, Fs, Lock, Mapping};
 use crate::limits::{BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::types::{ClusterId, LogIndex, Position, SegmentId};
-use crate::wal::parse::{BatchRef, Block, inspect};
+use crate::wal::parse::{BatchRef, Block, claimed_bytes, inspect};
 
 /// Polling interval while waiting for a previous process's in-flight writes.
 const AWAIT_WRITES_INTERVAL: Duration = Duration::from_millis(5);
@@ -187,6 +187,15 @@ impl Segment {
             Some(batch) => batch,
             None => panic!("no batch at offset {offset} of {}", self.path.display()),
         }
+    }
+
+    /// Starts reading the written batches from the one at `first_offset` through the one at
+    /// `last_offset`. Blocks until the last one's header has been read.
+    pub fn prefetch(&self, first_offset: u32, last_offset: u32) {
+        let (written, last) = (self.readable(), last_offset as usize);
+        self.map.prefetch(first_offset as usize..last + BLOCK_BYTES);
+        let end = written.len().min(last + claimed_bytes(&written[last..]));
+        self.map.prefetch(last + BLOCK_BYTES..end);
     }
 
     /// Opens an existing segment. No batches are readable until [`Self::set_written`] is called.

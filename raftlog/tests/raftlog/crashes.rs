@@ -56,7 +56,7 @@ fn trims_torn_tail_and_skips_its_indexes() {
         ];
         assert_eq!(replay(&opened.log), expected);
         assert!(opened.log.locate(lost).is_none());
-        let onward = opened.log.locate_at_or_after(lost).unwrap();
+        let onward = opened.log.batches_from(lost).next().unwrap();
         assert_eq!(onward.first_index, next);
         drop((onward, opened));
         let reopened = open(dir.path(), boot);

@@ -321,6 +321,7 @@ impl Host {
             opened,
             key_seed,
             durability: plan.durability,
+            cache_bytes: plan.cache_bytes,
             snapshots: plan.snapshots,
             scrub: plan.scrub,
             disk_timeout_ms: DISK_TIMEOUT_MS_DEFAULT,

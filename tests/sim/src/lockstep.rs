@@ -10,7 +10,9 @@ use std::task::{Context, Waker};
 use ticketing_core::auth::credentials::Login;
 use ticketing_core::channels::inspect::{RoomEdit, ShardQuery};
 use ticketing_core::channels::messages::ToShard;
-use ticketing_core::limits::{FOLLOWER_APPLY_INTERVAL_US, SEGMENT_BYTES, STATE_HASH_EVERY};
+use ticketing_core::limits::{
+    FOLLOWER_APPLY_INTERVAL_US, RECENT_BYTES, SEGMENT_BYTES, STATE_HASH_EVERY,
+};
 use ticketing_core::locks::{TableLimits, key_hash, shard_of};
 use ticketing_core::peers;
 use ticketing_core::replica::{self, ScrubPolicy, SnapshotPolicy};
@@ -69,6 +71,7 @@ impl Lockstep {
             state_hash_every: STATE_HASH_EVERY,
             durability: Durability::Sync,
             segment_bytes: SEGMENT_BYTES,
+            cache_bytes: RECENT_BYTES,
             snapshots: SnapshotPolicy {
                 log_bytes: 1 << 40,
                 log_entries: 1 << 40,

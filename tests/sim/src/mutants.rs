@@ -104,6 +104,7 @@ mutants! {
         IgnoresStateFile => BitRot,
         HidesHungDisk => Any,
         ReadsUnverified => BitRot,
+        ReadsOnExecutor => Crashes,
         CallsTwice => Rooms,
         CallsAbsent => Rooms,
         DropsAbsent => Rooms,

@@ -4,6 +4,7 @@ use clap::ValueEnum;
 use ticketing_client::sans_io::Recovery;
 use ticketing_core::limits::{
     DISK_TIMEOUT_MS_DEFAULT, ELECTION_TIMEOUT_MS_DEFAULT, HEARTBEAT_INTERVAL_MS_DEFAULT,
+    RECENT_BYTES,
 };
 use ticketing_core::locks::TableLimits;
 use ticketing_core::replica::{ScrubPolicy, SnapshotPolicy};
@@ -209,6 +210,10 @@ pub struct Plan {
     pub profile: NetworkProfile,
     /// Minimum and maximum sync latency.
     pub sync_us: (Us, Us),
+    /// How fast the disks read until faults stop. `None` if reads take no extra time.
+    pub read_bytes_per_second: Option<u64>,
+    /// The size of the cache of recent log entries. Older ones are read from the disk.
+    pub cache_bytes: usize,
     /// The longest that a shard takes to wake up.
     pub wake_delay_us: Us,
     /// Minimum and maximum capacity of a cross-core channel.
@@ -341,6 +346,8 @@ impl Plan {
             keys: rng.range(1, 6) as usize,
             profile,
             sync_us: (rng.range(50, 300), rng.range(400, 8_000)),
+            read_bytes_per_second: rng.chance(300).then(|| 1 << rng.range(20, 27)),
+            cache_bytes: *rng.pick(&[0, 1 << 10, 16 << 10, RECENT_BYTES]),
             wake_delay_us,
             channel_capacity,
             shards: (1, 4),
@@ -417,8 +424,8 @@ impl Plan {
         let faults: &[Fault] = match self.focus {
             Focus::Any | Focus::Floods => return,
             Focus::BitRot => {
-                // Memory durability reads every entry from the file instead of caching it.
                 self.durability = *rng.pick(&[Durability::Sync, Durability::Memory]);
+                self.cache_bytes = self.cache_bytes.min(1 << 10);
                 &[BitRot, BitRot, BitRot, FileLoss, Isolate, Heal]
             }
             Focus::Crashes => &[PowerLoss, Blackout, Kill, DiskError, BitFlip, Split, Heal],

@@ -26,7 +26,7 @@ fn reaches(focus: Focus, situations: &[&str]) {
 
 #[test]
 fn reaches_rare_storage_states() {
-    reaches(Focus::BitRot, &["repairs"]);
+    reaches(Focus::BitRot, &["repairs", "reads of the log for peers"]);
     reaches(Focus::DamagedTails, &["committed tails damaged"]);
     reaches(
         Focus::FullDisks,

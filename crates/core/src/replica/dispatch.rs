@@ -7,7 +7,6 @@ use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
 use crate::channels::messages::{Committed, FromReplica, IndexedCommands, Restored};
 use crate::channels::{Sender, shard_of};
-use crate::fatal::{Fatal, FatalError};
 use crate::fencing::TokenOffsets;
 use crate::limits::{
     COMMITTED_BYTES_PER_MESSAGE, COMMITTED_RECORDS_PER_MESSAGE, DISPATCH_BACKLOG_BYTES,
@@ -20,9 +19,9 @@ use crate::rooms::{RoomCommand, commands_in_chunk};
 use super::backlog::Backlog;
 use super::outcomes::{Pending, PendingOutcomes};
 use super::proposals::Proposed;
-use super::storage::log_writer::LogWriter;
-use super::storage::scrubber::damage_at;
-use super::storage::tail::Tail;
+use super::storage::disk::{Actions, Op};
+use super::storage::log_reader::{ReadLog, Reader};
+use super::storage::tail::{Entries, Tail};
 
 /// A cursor over the committed log. Each shard has its own backlog, so that a slow shard does not
 /// delay the others.
@@ -36,8 +35,11 @@ pub(super) struct Dispatcher {
     dispatched_to: Vec<LogIndex>,
     // The index of this leader's no-op, until it is dispatched.
     barrier: Option<LogIndex>,
-    // Appended batches of this leader that can return to their shards unread, in log order.
+    // The batches that this leader has appended but not dispatched, in log order.
     proposed: VecDeque<Proposed>,
+    // Committed entries that were read from the disk, in log order.
+    read: VecDeque<Entries>,
+    is_reading: bool,
     outcomes: PendingOutcomes,
     // The terms in which this process was leader, used to recognize entries that it proposed.
     led: Vec<Term>,
@@ -69,6 +71,8 @@ impl Dispatcher {
             dispatched: None,
             barrier: None,
             proposed: VecDeque::new(),
+            read: VecDeque::new(),
+            is_reading: false,
             outcomes: PendingOutcomes::default(),
             led: Vec::new(),
             term: Term(0),
@@ -90,34 +94,33 @@ impl Dispatcher {
         self.led.push(term);
     }
 
-    /// Keeps an appended batch, to hand it back to its shard when it commits. Entries that need more than
-    /// that are read from the log, as on a follower.
+    /// Keeps an appended batch, to hand it back to its shard when it commits, or to report its outcome
+    /// after a step-down.
     pub(super) fn expect(&mut self, proposed: Proposed) {
-        let (first, count) = (proposed.first.0, u64::from(proposed.batch.count));
-        let is_hashed = |every| first.next_multiple_of(every) < first + count;
-        if !proposed.batch.has_sets && !self.hash_every.is_some_and(is_hashed) {
-            self.proposed.push_back(proposed);
+        self.proposed.push_back(proposed);
+    }
+
+    /// Ends this node's leadership. Remembers the proposals that the shards have not seen commit, so
+    /// that their outcome can be reported later.
+    pub(super) fn step_down(&mut self) {
+        self.barrier = None;
+        for proposed in self.proposed.drain(..) {
+            for record in proposed.run().records() {
+                // Rooms give up their commands when the term ends.
+                if record.index >= self.cursor && RoomCommand::name_in(record.payload).is_none() {
+                    self.outcomes.open(Pending {
+                        index: record.index,
+                        term: record.term,
+                        payload: record.payload.to_vec(),
+                    });
+                }
+            }
         }
     }
 
-    /// Ends this node's leadership of `term`. Remembers the proposals that the shards have not seen
-    /// commit, so that their outcome can be reported later.
-    pub(super) fn step_down(&mut self, term: Term, writer: &LogWriter) {
-        self.barrier = None;
-        self.proposed.clear();
-        let count = writer.last_index().next().0.saturating_sub(self.cursor.0);
-        writer.read(self.cursor, count, |record| {
-            // Rooms give up their commands when the term ends.
-            let is_for_lock = RoomCommand::name_in(record.payload).is_none();
-            if record.term == term && record.kind == RecordKind::Command && is_for_lock {
-                let (index, payload) = (record.index, record.payload.to_vec());
-                self.outcomes.open(Pending {
-                    index,
-                    term,
-                    payload,
-                });
-            }
-        });
+    /// Completes the read that [`Self::run`] started.
+    pub(super) fn entries_read(&mut self, entries: Vec<Entries>) {
+        (self.read, self.is_reading) = (entries.into(), false);
     }
 
     /// The next entry to dispatch.
@@ -236,57 +239,62 @@ impl Dispatcher {
         log: &Log,
         tail: &Tail,
         commit: LogIndex,
-    ) -> Result<(), FatalError> {
-        // Limit reads from the log file to entries that no pending truncation will remove.
-        let in_file = commit.min(tail.stale_from().previous());
-        let holds_nothing = tail.is_resetting();
+        actions: &mut Actions,
+    ) {
         while !self.is_paused() && self.cursor <= commit {
-            let next_kept = self.proposed.front().map(|it| it.first.previous());
-            let up_to = next_kept.map_or(commit, |it| it.min(commit));
             let cursor = self.cursor;
-            let held = || (!holds_nothing).then(|| tail.held(cursor, up_to))?;
-            if let Some(proposed) = self.proposed.pop_front_if(|it| it.first == self.cursor) {
-                self.hand_back(proposed, commit, now_us);
+            let mut due = self.proposed.iter().take_while(|it| it.last() <= commit);
+            let next_unread = due.find(|it| it.first >= cursor && self.may_hand_back(it));
+            let up_to = next_unread.map_or(commit, |it| it.first.previous());
+            let held = || (!tail.is_resetting()).then(|| tail.held(cursor, up_to))?;
+            if let Some(proposed) = self.proposed.pop_front_if(|_| up_to < cursor) {
+                self.hand_back(proposed, now_us);
+            } else if let Some(entries) = self.read.pop_front_if(|it| it.first <= up_to) {
+                self.dispatch(entries.run().records(), up_to, now_us);
+                if self.cursor <= entries.last() {
+                    self.read.push_front(entries);
+                }
             } else if let Some(run) = held() {
-                let taken = self.dispatch(run.records(), up_to, now_us);
-                debug_assert!(
-                    taken,
-                    "the cached records must start at the next log index to be applied"
-                );
-            } else if self.cursor <= in_file
-                && let Some(location) = log.locate_at_or_after(self.cursor)
-            {
-                if !location.is_intact() {
-                    return Err(Fatal::Corrupt.error(damage_at(&location)));
-                }
-                let taken = self.dispatch(location.entries(), up_to.min(in_file), now_us);
-                if !taken {
-                    // This batch has no entries left to send to the shards; move to the next batch.
-                    self.cursor = location.last_index.next();
-                }
+                self.dispatch(run.records(), up_to, now_us);
+                debug_assert!(self.cursor > cursor, "the cached run starts at the cursor");
             } else {
-                break;
+                return self.start_read(up_to, log, tail, actions);
             }
+            while self
+                .proposed
+                .pop_front_if(|it| it.last() < self.cursor)
+                .is_some()
+            {}
             if self.cursor > commit {
                 self.follower_due_us = now_us + FOLLOWER_APPLY_INTERVAL_US;
             }
         }
-        Ok(())
     }
 
-    /// Sends a kept batch to its shard. If only a part of it is due, the batch is left to the log.
-    fn hand_back(&mut self, proposed: Proposed, commit: LogIndex, now_us: u64) {
-        let (term, shard) = (proposed.term, usize::from(proposed.shard));
-        let index = proposed.first.plus(proposed.batch.count.into()).previous();
-        if index <= commit {
-            (self.cursor, self.dispatched_to[shard]) = (index.next(), index);
-            self.dispatched = Some(EntryId { term, index });
-            self.send_commands(
-                shard,
-                IndexedCommands::of(proposed.first, proposed.batch),
-                now_us,
-            );
+    fn start_read(&mut self, up_to: LogIndex, log: &Log, tail: &Tail, actions: &mut Actions) {
+        if self.is_reading {
+            return;
         }
+        let read = ReadLog::new(Reader::Shards, self.cursor, up_to, log, tail);
+        if !read.is_empty() {
+            self.is_reading = true;
+            actions.start(Op::ReadLog(read));
+        }
+    }
+
+    /// Whether a batch can return to its shard unread. Otherwise it is routed as on a follower.
+    fn may_hand_back(&self, proposed: &Proposed) -> bool {
+        let is_hashed = |every| proposed.first.0.next_multiple_of(every) <= proposed.last().0;
+        !proposed.batch.has_sets && !self.hash_every.is_some_and(is_hashed)
+    }
+
+    fn hand_back(&mut self, proposed: Proposed, now_us: u64) {
+        let (term, shard, index) = (proposed.term, usize::from(proposed.shard), proposed.last());
+        debug_assert_eq!(proposed.first, self.cursor);
+        (self.cursor, self.dispatched_to[shard]) = (index.next(), index);
+        self.dispatched = Some(EntryId { term, index });
+        let commands = IndexedCommands::of(proposed.first, proposed.batch);
+        self.send_commands(shard, commands, now_us);
     }
 
     /// Informs the shards which of their proposals were lost, given that the entry at `index`
@@ -305,14 +313,13 @@ impl Dispatcher {
         self.send_to(shard, FromReplica::Dropped { commands, outcome });
     }
 
-    /// Sends the next committed entries in `all` to the shards, and returns whether the cursor
-    /// advanced.
+    /// Sends the next committed entries in `all` to the shards.
     fn dispatch<'a>(
         &mut self,
         all: impl Iterator<Item = RecordRef<'a>>,
         commit: LogIndex,
         now_us: u64,
-    ) -> bool {
+    ) {
         let shards = self.to_shards.len();
         let mut commands = vec![IndexedCommands::default(); shards];
         let (mut taken, mut bytes) = (0, 0);
@@ -401,7 +408,6 @@ impl Dispatcher {
             // `Barrier` exactly at that point in the log.
             self.broadcast(|| FromReplica::Barrier { index });
         }
-        taken > 0
     }
 
     fn send_commands(&mut self, shard: usize, commands: IndexedCommands, now_us: u64) {

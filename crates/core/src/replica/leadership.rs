@@ -85,9 +85,9 @@ impl Leadership {
         false
     }
 
-    /// Ends this node's leadership. Returns the term that it led, if any.
-    pub(super) fn step_down(&mut self) -> Option<Term> {
-        self.term().inspect(|_| self.state = NO_LEADER)
+    /// Ends this node's leadership. Returns whether it was the leader.
+    pub(super) fn step_down(&mut self) -> bool {
+        self.term().inspect(|_| self.state = NO_LEADER).is_some()
     }
 
     /// Handles a new term or leader on a node that does not lead.

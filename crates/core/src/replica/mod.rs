@@ -68,6 +68,8 @@ pub struct Setup {
     pub key_seed: u64,
     /// When an entry counts as persisted.
     pub durability: Durability,
+    /// The size of the cache of recent log entries, such as [`crate::limits::RECENT_BYTES`].
+    pub cache_bytes: usize,
     /// When to take snapshots.
     pub snapshots: SnapshotPolicy,
     /// How often and how fast to verify the files.
@@ -142,7 +144,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Creates a follower from the recovered state. Its first turn is due at once.
+    /// Creates a follower from the recovered state. Its first turn is due at once. Reads the whole log,
+    /// which blocks.
     ///
     /// # Errors
     /// The recovered state is inconsistent, or the snapshot cannot be read.
@@ -187,7 +190,14 @@ impl Replica {
                 hash_every,
             ),
             snapshots: Snapshots::new(setup.snapshots, setup.snapshot_chunks, shards, &log),
-            writer: LogWriter::new(now, log, opened.store, setup.durability, last_index),
+            writer: LogWriter::new(
+                now,
+                log,
+                opened.store,
+                setup.durability,
+                last_index,
+                setup.cache_bytes,
+            ),
             scrubber: Scrubber::new(
                 now.ms(),
                 setup.scrub,
@@ -235,10 +245,10 @@ impl Replica {
             // Backpressure left messages in the channel, and their wake-up is already consumed.
             self.doorbell.ring();
         }
-        self.dispatch()?;
+        self.dispatch();
         self.scrub();
         self.allocate_segments();
-        self.take_snapshot()?;
+        self.take_snapshot();
         self.maintain_clocks();
         self.check_health()?;
         self.maintain_cluster()?;
@@ -324,6 +334,7 @@ impl Replica {
                 let (write, input) =
                     self.writer
                         .appended(self.now, append, result, &self.counters)?;
+                self.report_evicted()?;
                 let bytes = u64::from(write.position_end.offset()) - write.offset;
                 self.snapshots.appended(bytes, write.entries.into());
                 self.step(input)?;
@@ -339,6 +350,7 @@ impl Replica {
                 .writer
                 .state_written(self.now, *store, change, result)?,
             Done::SyncLog(result) => return self.writer.log_synced(result),
+            Done::ReadLog(read) => return self.log_read(*read),
             Done::Allocate(result) => {
                 self.allocator
                     .allocated(now_ms, result, &mut self.space, &mut self.writer)?
@@ -459,7 +471,7 @@ impl Replica {
     }
 
     /// Sends the shards the next part of the snapshot being restored, or else committed entries.
-    fn dispatch(&mut self) -> Result<(), FatalError> {
+    fn dispatch(&mut self) {
         self.dispatcher.flush();
         if self.writer.is_closed() {
             self.dispatcher.end();
@@ -475,10 +487,10 @@ impl Replica {
             {
                 up_to = up_to.min(log.index().next_index().previous());
             }
+            let tail = self.writer.tail();
             self.dispatcher
-                .run(self.now.us, log, self.writer.tail(), up_to)?;
+                .run(self.now.us, log, tail, up_to, &mut self.actions);
         }
-        Ok(())
     }
 
     /// Whether no majority of voters agrees on the lock state. The node then stops proposing.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::{LogIndex, RecordKind, Term};
+use ticketing_raftlog::{LogIndex, RecordKind, RunRef, Term};
 
 use super::storage::tail::Entries;
 use crate::locks::ProposalBatch;
@@ -18,6 +18,21 @@ pub(super) struct Proposed {
     pub batch: ProposalBatch,
     /// When the shard proposed the commands.
     pub since_us: u32,
+}
+
+impl Proposed {
+    pub(super) fn run(&self) -> RunRef<'_> {
+        RunRef {
+            kind: RecordKind::Command,
+            term: self.term,
+            first: self.first,
+            payloads: &self.batch.bytes,
+        }
+    }
+
+    pub(super) fn last(&self) -> LogIndex {
+        self.first.plus(self.batch.count.into()).previous()
+    }
 }
 
 /// Proposals that have not been appended yet.

@@ -6,9 +6,11 @@ use bytes::Bytes;
 use ticketing_raftlog::raft::{
     AppendKind, Body, Config, EntryId, Input, Message, Output, Role, Source, TransferResult,
 };
-use ticketing_raftlog::{LogIndex, NodeId, RecordKind, Term, bug};
+use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RunRef, Term, bug};
 
 use super::leadership::leader_slot;
+use super::storage::disk::{DiskDone, Done, Op};
+use super::storage::log_reader::{LogRead, ReadLog, Reader};
 use super::storage::scrubber;
 use super::storage::tail::{Entries, offset_after};
 use super::{Replica, cluster};
@@ -26,7 +28,7 @@ pub struct RaftEvent {
     pub role: Role,
     /// The node's term at the end of that step.
     pub term: Term,
-    /// The entries of an [`Output::Append`], as read back from the log.
+    /// The entries of an [`Output::Append`], as read back from the log's tail.
     pub entries: Vec<(RecordKind, Term, LogIndex, Vec<u8>)>,
 }
 
@@ -37,6 +39,8 @@ pub(super) enum Payload {
     Received(Vec<u8>),
     /// The shards' commands.
     Proposed(Entries),
+    /// Entries that were read from the disk for a peer.
+    Read(Entries),
 }
 
 impl Replica {
@@ -70,6 +74,35 @@ impl Replica {
         }
         self.outputs = outputs;
         Ok(())
+    }
+
+    /// Informs the core which entries it can send without a read.
+    pub(super) fn report_evicted(&mut self) -> Result<(), FatalError> {
+        let up_to = self.writer.tail().evicted();
+        let has_changed = self.cluster.is_some() && up_to != self.core.evicted();
+        self.step(has_changed.then_some(Input::Evicted { up_to }))
+    }
+
+    /// Passes the entries from a read of the log to their receiver.
+    pub(super) fn log_read(&mut self, read: LogRead) -> Result<(), FatalError> {
+        if let Some(batch) = &read.damaged {
+            let (next, log) = (self.dispatcher.next(), self.writer.log_mut());
+            scrubber::batch_damaged(batch, next, log, &self.counters)?;
+        }
+        let Reader::Peer { peer, term } = read.reader else {
+            self.dispatcher.entries_read(read.entries);
+            return Ok(());
+        };
+        // Raft requests entries of one term and kind, which form a single run.
+        let (first, entries) = (read.first, read.entries.into_iter().next());
+        let count = entries.as_ref().map_or(0, |it| it.count);
+        let input = Input::EntriesRead {
+            peer,
+            term,
+            first,
+            count,
+        };
+        self.step_with(input, entries.map_or(Payload::None, Payload::Read))
     }
 
     /// Proposes the queued commands in batches. The log and the followers get the same bytes.
@@ -121,8 +154,7 @@ impl Replica {
                 previous_term,
                 epoch,
             } => {
-                // Stepping down reads this node's proposals from the log. Do it before they are
-                // truncated, because Raft may emit RoleChanged only afterward.
+                // Raft may emit RoleChanged only afterward, but the proposals' outcomes are open now.
                 self.step_down();
                 tracing::info!(%from, "truncating entries that conflict with the leader's log");
                 self.writer.truncate(from, previous_term, epoch);
@@ -164,7 +196,16 @@ impl Replica {
             Output::Append {
                 first, term, kind, ..
             } => self.append_own(first, term, kind, payload),
-            Output::Send { to, message } => self.send(to, &message)?,
+            Output::Send { to, message } => self.send(to, &message, payload),
+            Output::ReadEntries { peer, first, count } => {
+                let (term, last) = (self.core.term(), first.plus(count.into()).previous());
+                let (log, tail) = (self.writer.log(), self.writer.tail());
+                let read = ReadLog::new(Reader::Peer { peer, term }, first, last, log, tail);
+                match bug::ReadsOnExecutor.injected() {
+                    true => self.disk_done(DiskDone(Done::ReadLog(Box::new(read.run())))),
+                    false => self.actions.start(Op::ReadLog(read)),
+                }
+            }
             // `dispatch` and `propose` read these results from the core and the log.
             Output::Commit { .. } | Output::ProposalRefused { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
@@ -299,25 +340,26 @@ impl Replica {
     }
 
     fn step_down(&mut self) {
-        if let Some(term) = self.leadership.step_down() {
-            self.dispatcher.step_down(term, &self.writer);
+        if self.leadership.step_down() {
+            self.dispatcher.step_down();
         }
     }
 
     /// Sends a Raft message with its log records or snapshot chunk.
-    fn send(&mut self, to: NodeId, message: &Message) -> Result<(), FatalError> {
+    fn send(&mut self, to: NodeId, message: &Message, input: &Payload) {
         let cluster = cluster::of(&mut self.cluster);
         if !cluster.peers.is_connected(to) {
-            return Ok(());
+            return;
         }
         let payload = match message.body {
             Body::Append { previous, run, .. } => {
-                match self.writer.records(previous.index.next(), run.count) {
-                    Ok(records) => records,
-                    Err(unreadable) => {
-                        let (next, log) = (self.dispatcher.next(), self.writer.log_mut());
-                        return scrubber::check_entry(unreadable, next, log, &self.counters);
-                    }
+                let (first, last) = (previous.index.next(), previous.index.plus(run.count.into()));
+                match input {
+                    Payload::Read(entries) if entries.first == first => entries.slice(first, last),
+                    _ => match self.writer.tail().records(first, run.count) {
+                        Some(records) => records,
+                        None => unreachable!("Raft sends the evicted entry {first}"),
+                    },
                 }
             }
             Body::SnapshotChunk { offset, .. } => {
@@ -325,16 +367,13 @@ impl Replica {
                     self.scrubber
                         .prioritize_snapshot(self.now.ms(), self.writer.log());
                 }
-                cluster
-                    .snapshot_sender
-                    .read(to, *message, &mut self.actions);
-                return Ok(());
+                let sender = &mut cluster.snapshot_sender;
+                return sender.read(to, *message, &mut self.actions);
             }
             _ => Bytes::new(),
         };
         let body = wire::Body::Raft(message.body, &payload);
         cluster.peers.send(to, message.term, body);
-        Ok(())
     }
 
     fn record(&mut self, output: Output) {
@@ -343,9 +382,10 @@ impl Replica {
         };
         let mut entries = Vec::new();
         if let Output::Append { first, count, .. } = output {
-            self.writer.read(first, count.into(), |it| {
-                entries.push((it.kind, it.term, it.index, it.payload.into()))
-            });
+            let last = first.plus(count.into()).previous();
+            let records = self.writer.tail().held(first, last).map(RunRef::records);
+            let records = records.into_iter().flatten();
+            entries.extend(records.map(|it| (it.kind, it.term, it.index, it.payload.into())));
         }
         let (role, term) = (self.core.role(), self.core.term());
         trace.push(RaftEvent {

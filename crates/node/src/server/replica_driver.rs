@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use futures_lite::future::{BoxedLocal, FutureExt as _};
+use ticketing_core::channels::Doorbell;
 use ticketing_core::fatal::Fatal;
 use ticketing_core::replica::{Action, DiskDone, Now, Replica, Setup};
 
@@ -16,16 +17,20 @@ use super::exit::{exit, exit_with};
 use super::peer_transport::{PeerTransport, TransportSetup};
 use crate::runtime::{self, Alarm, Clock};
 
-/// Runs this node's replica until graceful shutdown completes. A fatal error exits the process.
-pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) {
+/// Creates the replica. That reads the log, so do not call this on an executor. A fatal error exits the
+/// process.
+pub fn create(setup: Setup, clock: Clock) -> Replica {
+    Replica::new(now(&BootClock::new(), clock), setup).unwrap_or_else(|error| exit_with(error))
+}
+
+/// Runs the replica until graceful shutdown completes. A fatal error exits the process.
+pub async fn run(
+    replica: Replica,
+    doorbell: Arc<Doorbell>,
+    clock: Clock,
+    transport: Option<TransportSetup>,
+) {
     let boot_clock = BootClock::new();
-    let now = || Now {
-        boot: boot_clock.now(),
-        us: clock.now_us(),
-        unix_ms: runtime::unix_ms(),
-    };
-    let doorbell = Arc::clone(&setup.doorbell);
-    let replica = Replica::new(now(), setup).unwrap_or_else(|error| exit_with(error));
     let replica = Rc::new(RefCell::new(replica));
     let transport = transport.map(|setup| {
         let listen = setup.listen;
@@ -41,7 +46,9 @@ pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) 
     // Runs one turn and its actions. Returns whether an append completed at once.
     let turn = |appender: &mut Appender, disk_ops: &mut Vec<BoxedLocal<DiskDone>>| {
         let mut state = replica.borrow_mut();
-        state.turn(now()).unwrap_or_else(|error| exit_with(error));
+        state
+            .turn(now(&boot_clock, clock))
+            .unwrap_or_else(|error| exit_with(error));
         let mut has_appended = false;
         while let Some(action) = state.poll_action() {
             match action {
@@ -97,5 +104,13 @@ pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) 
             // Without this yield, a busy loop would never submit its writes or read its sockets.
             runtime::yield_to_reactor().await;
         }
+    }
+}
+
+fn now(boot_clock: &BootClock, clock: Clock) -> Now {
+    Now {
+        boot: boot_clock.now(),
+        us: clock.now_us(),
+        unix_ms: runtime::unix_ms(),
     }
 }

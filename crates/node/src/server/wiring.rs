@@ -8,7 +8,7 @@ use ticketing_core::channels::flags::NodeFlags;
 use ticketing_core::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use ticketing_core::channels::{Doorbell, Receiver, Sender, channel};
 use ticketing_core::fatal::Fatal;
-use ticketing_core::limits::STATE_HASH_EVERY;
+use ticketing_core::limits::{RECENT_BYTES, RECENT_BYTES_SINGLE, STATE_HASH_EVERY};
 use ticketing_core::locks::TableLimits;
 use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView};
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
@@ -209,7 +209,10 @@ impl Wiring {
             durability: config.durability,
             doorbell: Arc::clone(&self.replica_doorbell),
             from_shards: self.from_shards,
-
+            cache_bytes: match cluster {
+                Some(_) => RECENT_BYTES,
+                None => RECENT_BYTES_SINGLE,
+            },
             snapshots: SnapshotPolicy {
                 log_bytes: config.log.snapshot_log_bytes,
                 log_entries: config.log.snapshot_log_entries,
@@ -227,9 +230,11 @@ impl Wiring {
             cluster,
         };
         let clock = self.clock;
+        let replica = super::replica_driver::create(consensus, clock);
+        let doorbell = Arc::clone(&self.replica_doorbell);
         let mut cpus = placement.executors.iter().map(|it| it.cpu);
         let consensus = executor(config, "consensus", cpus.next(), move || {
-            super::replica_driver::run(consensus, clock, transport)
+            super::replica_driver::run(replica, doorbell, clock, transport)
         });
         let mut probes = vec![ExecutorProbe::new(
             "consensus",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::fs::mapping::{Mapping, Pages};
+use crate::fs::mapping::{Mapping, Pages, Usage};
 use crate::limits::BLOCK_BYTES;
 
 #[derive(Debug)]
@@ -80,9 +80,9 @@ impl Inode {
         self.synced_size = self.size;
     }
 
-    pub fn map(&mut self) -> Mapping {
+    pub fn map(&mut self, usage: Arc<Usage>) -> Mapping {
         self.grow_pages(self.size);
-        Mapping::Memory(Arc::clone(&self.pages))
+        Mapping::Memory(Arc::clone(&self.pages), usage)
     }
 
     /// Reverts the part of each dirty block that `lost` returns.

@@ -6,11 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::io::Errno;
 
 use self::inode::Inode;
+use super::mapping::Usage;
 use super::{File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, OpenMode, Stat};
 use crate::limits::BLOCK_BYTES;
 
@@ -51,7 +53,7 @@ struct Disk {
     last_id: u64,
     capacity: Option<u64>,
     steps_left: Option<u64>,
-    transferred_bytes: u64,
+    usage: Arc<Usage>,
 }
 
 /// An atomic directory operation. It gives an inode its only name, or unlinks it.
@@ -95,7 +97,7 @@ impl MemFs {
     pub fn duplicate(&self) -> Self {
         let mut disk = self.lock().clone();
         disk.open.clear();
-        disk.steps_left = None;
+        (disk.steps_left, disk.usage) = (None, Arc::default());
         Self(Arc::new(Mutex::new(disk)))
     }
 
@@ -151,10 +153,16 @@ impl MemFs {
         self.lock().used_bytes()
     }
 
-    /// The bytes that reads and writes have requested so far. Mapped reads do not count.
+    /// How many calls and accesses to a mapping so far could have blocked on a real disk.
     #[must_use]
-    pub fn transferred_bytes(&self) -> u64 {
-        self.lock().transferred_bytes
+    pub fn operations(&self) -> u64 {
+        self.lock().usage.operations.load(Ordering::Relaxed)
+    }
+
+    /// The bytes that have been read or prefetched so far.
+    #[must_use]
+    pub fn read_bytes(&self) -> u64 {
+        self.lock().usage.read_bytes.load(Ordering::Relaxed)
     }
 
     /// Lets `steps` more operations succeed. Later ones fail with `EIO` until this is called again.
@@ -179,6 +187,7 @@ impl MemFs {
     /// Begins an operation that [`MemFs::fail_after`] counts.
     fn step(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let mut disk = self.lock();
+        disk.usage.operations.fetch_add(1, Ordering::Relaxed);
         if let Some(left) = &mut disk.steps_left {
             *left = left.checked_sub(1).ok_or(Errno::IO)?;
         }
@@ -291,7 +300,7 @@ impl MemFile {
 
 impl OpenFile for MemFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.disk.lock().transferred_bytes += bytes.len() as u64;
+        self.disk.lock().usage.add_read(bytes.len());
         let inode = &self.step(OpenMode::Read)?.inodes[&self.inode];
         if offset + bytes.len() as u64 > inode.size() {
             return Err(ErrorKind::UnexpectedEof.into());
@@ -301,7 +310,6 @@ impl OpenFile for MemFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.lock().transferred_bytes += bytes.len() as u64;
         let end = offset + bytes.len() as u64;
         self.modify(end, |inode| inode.write(bytes, offset as usize))
     }
@@ -345,7 +353,9 @@ impl OpenFile for MemFile {
     }
 
     fn map(&self) -> io::Result<Mapping> {
-        Ok(self.step(OpenMode::Read)?.inode(self.inode).map())
+        let mut disk = self.step(OpenMode::Read)?;
+        let usage = Arc::clone(&disk.usage);
+        Ok(disk.inode(self.inode).map(usage))
     }
 
     fn as_os(&self) -> Option<&std::fs::File> {

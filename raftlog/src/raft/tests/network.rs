@@ -2,12 +2,15 @@
 //! invariants are checked at every step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use crate::raft::{
     AppendKind, Ballot, Body, Change, Config, ConfigEntry, Core, EntryId, Epoch, Extent,
     ExtentKind, Input, Message, Output, Role, Snapshot, Source, Start, Timing,
 };
 use crate::types::{HardState, LogIndex, NodeId, Term};
+
+const ENTRIES_PER_READ: u32 = 4;
 
 /// An entry as the state machine sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +50,7 @@ impl Log {
     }
 }
 
-/// A write that is not yet durable.
+/// A disk operation that has not completed.
 #[derive(Debug, Clone)]
 enum Write {
     Hard(HardState),
@@ -55,6 +58,8 @@ enum Write {
     Truncate(u64),
     Reset(EntryId),
     Probe,
+    /// A read, which is queued like a write. Holds the input that completes it.
+    Read(Box<Input>),
 }
 
 /// The state that survives a crash.
@@ -83,6 +88,8 @@ pub struct Node {
     /// Simulates a full disk: only hard state writes complete.
     pub is_full: bool,
     pub now_ms: u64,
+    /// The entries that the input being handled has read from the disk.
+    read: Range<u64>,
     pub outputs: Vec<Output>,
     /// The configuration from the last `ConfigChanged` output.
     pub config: Config,
@@ -169,6 +176,7 @@ impl Net {
             disk_stalled: false,
             is_full: false,
             now_ms: 0,
+            read: 0..0,
             outputs: Vec::new(),
             config,
             starts: 0,
@@ -288,6 +296,14 @@ impl Net {
         self.start(id);
     }
 
+    /// Drops a node's persisted entries from its memory.
+    pub fn evict(&mut self, id: NodeId) {
+        if let Some(core) = &self.node(id).core {
+            let up_to = core.persisted();
+            self.step(id, Input::Evicted { up_to });
+        }
+    }
+
     /// Steps a node and executes its outputs.
     pub fn step(&mut self, id: NodeId, input: Input) {
         self.step_with(id, input, &[]);
@@ -299,6 +315,10 @@ impl Net {
         };
         let mut outputs = Vec::new();
         core.step(input, &mut outputs);
+        self.node_mut(id).read = match input {
+            Input::EntriesRead { first, count, .. } => first.0..first.0 + u64::from(count),
+            _ => 0..0,
+        };
         for output in outputs {
             self.node_mut(id).outputs.push(output);
             self.execute(id, output, payloads);
@@ -364,6 +384,7 @@ impl Net {
                     self.step(id, Input::Persisted { epoch, up_to });
                 }
                 Write::Probe => self.step(id, Input::DiskProbed { write_ms: 0 }),
+                Write::Read(input) => self.step(id, *input),
                 Write::Truncate(from) => node.disk.log.truncate(from),
                 Write::Reset(base) => {
                     node.disk.log = Log {
@@ -560,6 +581,16 @@ impl Net {
                 self.read_floors[&request]
             ),
             Output::ProbeDisk => self.write(id, Write::Probe),
+            Output::ReadEntries { peer, first, count } => {
+                let (term, count) = (self.core(id).term(), count.min(ENTRIES_PER_READ));
+                let done = Input::EntriesRead {
+                    peer,
+                    term,
+                    first,
+                    count,
+                };
+                self.write(id, Write::Read(done.into()));
+            }
             Output::TailCertain => self.node_mut(id).disk.uncertain_term = None,
             Output::Send { to, message } => self.post(id, to, message),
             Output::Commit { up_to } => self.check_commit(id, up_to),
@@ -625,6 +656,10 @@ impl Net {
             Body::Append { previous, run, .. } => {
                 for pos in 0..u64::from(run.count) {
                     let index = previous.index.0 + 1 + pos;
+                    assert!(
+                        index > self.core(from).evicted().0 || node.read.contains(&index),
+                        "{from} sends the evicted entry {index} without reading it"
+                    );
                     let entry = node.log.get(index).unwrap();
                     assert_eq!((entry.term, entry.kind), (run.term, run.kind));
                     entries.push(*entry);

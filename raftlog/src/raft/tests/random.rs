@@ -76,6 +76,7 @@ fn random_event(net: &mut Net, rng: &mut Rng) {
         }
         94..97 => change(net, rng, other),
         97 => net.step(node, Input::FitToLead { fit: true }),
+        98 => net.evict(node),
         _ => {
             net.deliver_one(|envelope| envelope.to == node);
         }

@@ -17,6 +17,7 @@
 //! | `deliver a>b [append]`, `drop a>b [append]` | deliver or drop the messages on one link |
 //! | `partition a b`, `isolate a`, `heal` | block or restore links |
 //! | `stall-disk a`, `persist a`, `resume-disk a` | pause, flush once, or resume writes |
+//! | `evict a` | drop the persisted entries from memory; a read then waits like a write, and gets 4 |
 //! | `crash a`, `start a` | crash (losing unpersisted state) or restart |
 //! | `tear a 1`, `accept-data-loss a` | restart with a torn tail, losing 1 persisted entry; give it up |
 //! | `propose a 3`, `read-index a` | client requests |
@@ -252,6 +253,7 @@ impl Script {
                 net.node_mut(node(name)?).disk_stalled = false;
                 net.persist(node(name)?);
             }
+            ["evict", name] => net.evict(node(name)?),
             ["crash", name] => net.crash(node(name)?),
             ["start", name] => net.start(node(name)?),
             ["tear", name, count] => net.tear(node(name)?, number(count)?),

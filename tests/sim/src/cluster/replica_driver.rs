@@ -13,7 +13,7 @@ use super::sim::{Event, Sim};
 use super::transport::{Endpoint, Packet};
 use crate::checkers::{identity, non_blocking, status};
 use crate::host::{SocketId, host_at};
-use crate::plan::{Fault, MS};
+use crate::plan::{Fault, MS, SECOND};
 use crate::world::events::Us;
 use crate::world::network::Block;
 
@@ -27,15 +27,15 @@ impl Sim {
             let socket = self.process(host).executors[executor].sockets[position];
             self.read_peer_socket(host, socket);
         }
-        let bytes_before = self.hosts[host].disk.transferred_bytes();
+        let operations_before = self.hosts[host].disk.operations();
         let replica = &mut self.process(host).replica;
         let result = replica.turn(now);
         let events = replica.take_raft_events();
+        let operations = self.hosts[host].disk.operations() - operations_before;
         self.observe_replica(host, &events, result.is_ok());
         result?;
-        let bytes = self.hosts[host].disk.transferred_bytes() - bytes_before;
         self.checkers
-            .check("non_blocking", non_blocking::turn(host, bytes));
+            .check("non_blocking", non_blocking::turn(host, operations));
         // A node does not blame its disk for the time that it was paused itself.
         let pauses = [Fault::Freeze, Fault::CoreStall, Fault::ClockJump];
         if self.plan.scenario_interval_us.is_none()
@@ -97,6 +97,9 @@ impl Sim {
         let wrong_dir = self.wrong_dirs.kind_of(host);
         for event in events {
             self.trace(|| format!("node {host}: {:?}", event.output));
+            if let Output::ReadEntries { .. } = event.output {
+                self.checkers.reached("reads of the log for peers");
+            }
             if let Output::RoleChanged { role, term, .. } = event.output {
                 self.checkers
                     .check("identity", identity::role_changed(host, role, wrong_dir));
@@ -130,17 +133,26 @@ impl Sim {
     }
 
     pub fn run_disk_op(&mut self, host: usize, id: u64) {
-        if let Some(process) = &mut self.hosts[host].process
-            && let Some(op) = process.disk_ops.remove(&id)
+        let machine = &mut self.hosts[host];
+        let Some(op) = (machine.process.as_mut()).and_then(|it| it.disk_ops.remove(&id)) else {
+            return;
+        };
+        let read_before = machine.disk.read_bytes();
+        let done = op();
+        let read_bytes = machine.disk.read_bytes() - read_before;
+        if let Some(rate) = self.plan.read_bytes_per_second
+            && read_bytes > 0
+            && !self.faults_stopped()
         {
-            let done = op();
-            if let (Some(hard_state), None) = (done.hard_state(), self.wrong_dirs.kind_of(host)) {
-                self.checkers.hard_state(host, hard_state);
-            }
-            process.replica.disk_done(done);
-            let executor = process.shards.len();
-            self.wake(host, executor, self.now_us());
+            return self.start_disk_op(host, read_bytes * SECOND / rate, || done);
         }
+        if let (Some(hard_state), None) = (done.hard_state(), self.wrong_dirs.kind_of(host)) {
+            self.checkers.hard_state(host, hard_state);
+        }
+        let process = self.process(host);
+        process.replica.disk_done(done);
+        let executor = process.shards.len();
+        self.wake(host, executor, self.now_us());
     }
 
     /// Reads a peer's bytes between turns, as the connection's task does in production.

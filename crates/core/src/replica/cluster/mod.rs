@@ -35,7 +35,7 @@ use self::status::StatusPublisher;
 use super::raft::Payload;
 use super::storage::disk::Op;
 use super::storage::restore::Restore;
-use super::storage::snapshots::Written;
+use super::storage::snapshots::{Written, identify};
 use super::{Now, Replica};
 use crate::channels::admin::AdminRequest;
 use crate::channels::flags::NodeFlags;
@@ -106,9 +106,11 @@ impl Cluster {
         let mut snapshot_sender = SnapshotSender::default();
         let mut snapshot = None;
         if let Some(reader) = &opened.snapshot {
-            let file = log.fs().open(reader.path());
-            let file = file.map_err(|error| disk_error(&error, "opening a snapshot"))?;
-            snapshot = Some(snapshot_sender.add(&reader.meta(), file)?);
+            let failed = |error| disk_error(&error, "opening a snapshot");
+            let file = log.fs().open(reader.path()).map_err(failed)?;
+            let newest = identify(&file, reader.meta().last()).map_err(failed)?;
+            snapshot_sender.add(newest, file);
+            snapshot = Some(newest);
         }
         let start = Start {
             node_id,
@@ -126,8 +128,11 @@ impl Cluster {
             seed: setup.seed,
         };
         let mut core = Core::new(start).map_err(|error| Fatal::Corrupt.error(error))?;
-        // A new core has no role to give up, so this has no outputs.
-        core.step(Input::Quarantine { active: true }, &mut Vec::new());
+        // A new core has no role to give up, so these have no outputs.
+        let up_to = core.last_index();
+        for input in [Input::Quarantine { active: true }, Input::Evicted { up_to }] {
+            core.step(input, &mut Vec::new());
+        }
         let data_dir = setup.peers.data_dir.clone();
         let cluster = Self {
             peers: Peers::new(
@@ -424,7 +429,8 @@ impl Replica {
             });
         }
         let first_index = log.index().base().next();
-        let snapshot = cluster.snapshot_sender.add(&meta, written.file)?;
+        let snapshot = written.snapshot;
+        cluster.snapshot_sender.add(snapshot, written.file);
         self.step(Input::Compacted {
             snapshot,
             first_index,
@@ -455,7 +461,7 @@ impl Replica {
             Err(error) => return self.abort_transfer(snapshot, &error),
         };
         let cluster = of(&mut self.cluster);
-        cluster.snapshot_sender.add(&reader.meta(), file)?;
+        cluster.snapshot_sender.add(snapshot, file);
         cluster.hashes.forget();
         self.snapshots.forget();
         self.scrubber.snapshot_replaced(snapshot.last);

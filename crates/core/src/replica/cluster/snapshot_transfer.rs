@@ -7,16 +7,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use ticketing_raftlog::fs::{File, Fs};
-use ticketing_raftlog::raft::{Body, ConfigEntry, Core, EntryId, Input, Message, Snapshot};
-use ticketing_raftlog::snapshot::{InstallSpec, SNAPSHOT_TRAILER_BYTES};
-use ticketing_raftlog::{Log, NodeId, Reserve, SnapshotMeta, SnapshotReader};
-use xxhash_rust::xxh3::xxh3_64;
+use ticketing_raftlog::raft::{Body, ConfigEntry, Core, Input, Message, Snapshot};
+use ticketing_raftlog::snapshot::InstallSpec;
+use ticketing_raftlog::{Log, NodeId, Reserve, SnapshotReader};
 
 use crate::disk::{disk_error, is_full, restore_reserve, with_reserve};
 use crate::fatal::FatalError;
 use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
 use crate::peers::{Peers, wire};
 use crate::replica::storage::disk::{Actions, Op};
+use crate::replica::storage::snapshots::identify;
 
 /// The snapshots that can be sent to peers, oldest first. The files stay open, so they remain
 /// readable after a newer snapshot replaces them.
@@ -28,15 +28,11 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Adds the newest snapshot and returns its identifier. Notify Raft only afterward, because it
-    /// may send a chunk immediately.
-    pub(crate) fn add(&mut self, meta: &SnapshotMeta, file: File) -> Result<Snapshot, FatalError> {
-        let snapshot = identify(&file, meta.last())
-            .map_err(|error| disk_error(&error, "reading a snapshot"))?;
+    /// Adds the newest snapshot. Notify Raft only afterward, because it may send a chunk immediately.
+    pub(crate) fn add(&mut self, snapshot: Snapshot, file: File) {
         // A repair can rewrite a snapshot with the same content.
         self.files.retain(|(known, _)| *known != snapshot);
         self.files.push((snapshot, file));
-        Ok(snapshot)
     }
 
     /// Closes the older snapshots that are no longer being sent, which frees their disk space.
@@ -105,17 +101,6 @@ impl ReadChunk {
         }
         self
     }
-}
-
-/// Builds a snapshot's identifier. It includes a hash of the file's trailer, so that two different
-/// files with the same log index get different identifiers.
-fn identify(file: &File, last: EntryId) -> io::Result<Snapshot> {
-    let bytes = file.size()?;
-    let mut trailer = [0; SNAPSHOT_TRAILER_BYTES];
-    let trailer = &mut trailer[..bytes.min(SNAPSHOT_TRAILER_BYTES as u64) as usize];
-    file.read_exact_at(trailer, bytes - trailer.len() as u64)?;
-    let id = xxh3_64(trailer);
-    Ok(Snapshot { last, bytes, id })
 }
 
 /// Receives a snapshot from the leader.

@@ -5,7 +5,7 @@ use ticketing_raftlog::{DataDir, OpenOptions};
 
 use super::*;
 use crate::channels::{Doorbell, Receiver, channel};
-use crate::replica::storage::tail::{Entries, Op};
+use crate::replica::storage::tail::Op;
 
 /// Two shards. Shard 0 owns the even log indexes.
 struct Node {
@@ -33,7 +33,7 @@ impl Node {
             dispatcher: Dispatcher::new(0, vec![to_0, to_1], next, TokenOffsets::default(), None),
             shards: [from_0, from_1],
             log,
-            tail: Tail::new(false),
+            tail: Tail::new(0, next.previous()),
             next,
         }
     }
@@ -69,15 +69,18 @@ impl Node {
         bytes
     }
 
+    fn run(&mut self) {
+        let (commit, actions) = (self.next.previous(), &mut Actions::default());
+        self.dispatcher
+            .run(0, &self.log, &self.tail, commit, actions);
+    }
+
     /// Dispatches until `shard` gets no more entries, and returns their indexes.
     fn drain(&mut self, shard: usize) -> Vec<u64> {
         let mut indexes = Vec::new();
         loop {
             self.dispatcher.flush();
-            let result = self
-                .dispatcher
-                .run(0, &self.log, &self.tail, self.next.previous());
-            result.expect("the entries are in memory");
+            self.run();
             let Some(FromReplica::Committed(it)) = self.shards[shard].try_recv() else {
                 return indexes;
             };
@@ -124,10 +127,8 @@ fn follower_defers_only_briefly_and_not_while_catching_up() {
     for _ in 0..3 {
         node.commit(1);
     }
-    let result = node
-        .dispatcher
-        .run(0, &node.log, &node.tail, node.next.previous());
-    assert!(result.is_ok() && !node.dispatcher.may_defer(0));
+    node.run();
+    assert!(!node.dispatcher.may_defer(0));
     node.drain(0);
     assert!(node.dispatcher.may_defer(FOLLOWER_APPLY_INTERVAL_US - 1));
     assert!(!node.dispatcher.may_defer(FOLLOWER_APPLY_INTERVAL_US));

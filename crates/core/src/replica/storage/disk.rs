@@ -10,6 +10,7 @@ use ticketing_raftlog::{
 };
 
 use super::allocator::Allocate;
+use super::log_reader::{LogRead, ReadLog};
 use super::log_writer::StateChange;
 use super::restore::Chunk;
 use super::scrubber::{Scrub, Scrubbed};
@@ -91,6 +92,7 @@ impl DiskOp {
             Op::SyncLog(segments) => {
                 Done::SyncLog(segments.iter().try_for_each(|s| s.file().sync_data()))
             }
+            Op::ReadLog(read) => Done::ReadLog(Box::new(read.run())),
             Op::Allocate(allocate) => Done::Allocate(allocate.run()),
             Op::Snapshot(op, reserve) => Done::Snapshot(op.run(&reserve)),
             Op::Restore(reader) => Done::Restore(Box::new(Chunk::read(reader))),
@@ -137,6 +139,7 @@ pub(crate) enum Op {
         change: StateChange,
     },
     SyncLog(Vec<Arc<Segment>>),
+    ReadLog(ReadLog),
     Allocate(Allocate),
     Snapshot(SnapshotOp, Reserve),
     Restore(SnapshotReader),
@@ -165,6 +168,7 @@ pub(crate) enum Done {
         result: io::Result<()>,
     },
     SyncLog(io::Result<()>),
+    ReadLog(Box<LogRead>),
     Allocate(io::Result<Segment>),
     Snapshot(io::Result<SnapshotProgress>),
     Restore(Box<Chunk>),

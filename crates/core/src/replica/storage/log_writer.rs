@@ -3,11 +3,10 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use ticketing_raftlog::raft::{Epoch, Input};
 use ticketing_raftlog::{
     BatchBuilder, Control, Durability, HardState, HardStateStore, Log, LogIndex, NeedSegment,
-    PendingWrite, RecordRef, Segment, Term,
+    PendingWrite, Segment, Term,
 };
 
 use super::disk::{Action, Actions, Append, Op};
@@ -129,12 +128,11 @@ impl LogWriter {
         store: HardStateStore,
         durability: Durability,
         last: LogIndex,
+        cache_bytes: usize,
     ) -> Self {
         Self {
             log,
-            // Sync mode writes with O_DIRECT, bypassing the page cache, so keep recent entries in
-            // memory to avoid reading them back from disk.
-            tail: Tail::new(durability == Durability::Sync),
+            tail: Tail::new(cache_bytes, last),
             durability,
             last,
             store: Some(store),
@@ -252,29 +250,6 @@ impl LogWriter {
     pub(crate) fn take_probe_result(&mut self, now: Now) -> Option<Input> {
         let write_ms = now.ms() - self.started_ms;
         std::mem::take(&mut self.is_probing).then_some(Input::DiskProbed { write_ms })
-    }
-
-    /// See [`Tail::read`].
-    pub(crate) fn read(
-        &self,
-        first: LogIndex,
-        count: u64,
-        each: impl FnMut(RecordRef<'_>),
-    ) -> bool {
-        self.tail.read(&self.log, first, count, each)
-    }
-
-    /// Returns `count` encoded entries, or the index of the first that is missing or damaged.
-    pub(crate) fn records(&self, first: LogIndex, count: u32) -> Result<Bytes, LogIndex> {
-        if let Some(records) = self.tail.whole_run(first, count) {
-            return Ok(records);
-        }
-        let (mut records, mut next) = (Vec::new(), first);
-        let is_complete = self.read(first, count.into(), |record| {
-            record.encode(&mut records);
-            next = record.index.next();
-        });
-        is_complete.then(|| records.into()).ok_or(next)
     }
 
     pub(crate) fn persist_hard_state(&mut self, state: HardState) {

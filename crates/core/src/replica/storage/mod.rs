@@ -1,6 +1,7 @@
 //! The replica's files. All I/O goes through [`disk`].
 //!
 //! - The log: entries wait in [`tail`] until [`log_writer`] puts them in an [`allocator`] segment.
+//!   [`log_reader`] reads them back once the tail has dropped them.
 //! - Snapshots: [`snapshots`] writes them, [`restore`] loads them, [`retention`] bounds the log.
 //! - Damage: [`scrubber`] rereads the log and the snapshot, [`dir_monitor`] the other files.
 //!
@@ -10,6 +11,7 @@
 pub(super) mod allocator;
 pub(super) mod dir_monitor;
 pub(super) mod disk;
+pub(super) mod log_reader;
 pub(super) mod log_writer;
 pub(super) mod restore;
 mod retention;
@@ -18,7 +20,6 @@ pub(super) mod snapshots;
 pub(super) mod tail;
 
 use super::Replica;
-use crate::fatal::FatalError;
 
 /// How far the node is in recovering from a full disk. Allocating a segment ends the recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,10 +78,10 @@ impl Replica {
             .preallocate(now_ms, is_allowed, &mut self.writer, &mut self.actions);
     }
 
-    pub(super) fn take_snapshot(&mut self) -> Result<(), FatalError> {
+    pub(super) fn take_snapshot(&mut self) {
         // A concurrent allocation could take the space that is freed for the snapshot.
         if !self.may_snapshot() || self.space.needs_snapshot() && self.allocator.is_busy() {
-            return Ok(());
+            return;
         }
         self.snapshots.turn(
             self.now.ms(),
@@ -89,7 +90,7 @@ impl Replica {
             &self.core,
             &mut self.dispatcher,
             &mut self.actions,
-        )
+        );
     }
 
     /// Whether a snapshot is being written on a full disk. Nothing else may take space meanwhile.

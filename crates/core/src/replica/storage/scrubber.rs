@@ -300,34 +300,28 @@ impl Scrubber {
     }
 }
 
-/// Starts a repair if the entry at `index`, which could not be read, is damaged.
+/// Starts a repair for a batch that a read found damaged.
 ///
 /// # Errors
-/// The entry has not been applied, so no snapshot can replace it.
-pub(crate) fn check_entry(
-    index: LogIndex,
+/// The batch has an entry that has not been applied, so no snapshot can replace it.
+pub(crate) fn batch_damaged(
+    batch: &Location,
     next_to_apply: LogIndex,
     log: &mut Log,
     counters: &ReplicaCounters,
 ) -> Result<(), FatalError> {
-    match log.locate(index).filter(|location| !location.is_intact()) {
-        Some(location) if index >= next_to_apply => {
-            return Err(Fatal::Corrupt.error(damage_at(&location)));
-        }
-        Some(location) if log.mark_damaged(location.segment.segment_id()) => {
-            report(&damage_at(&location), counters)
-        }
-        _ => {}
+    let damage = OpenError::Corrupt {
+        file: batch.segment.path().into(),
+        offset: batch.batch_offset.into(),
+        reason: "checksum mismatch".into(),
+    };
+    if batch.last_index >= next_to_apply {
+        return Err(Fatal::Corrupt.error(damage));
+    }
+    if log.mark_damaged(batch.segment.segment_id()) {
+        report(&damage, counters);
     }
     Ok(())
-}
-
-pub(crate) fn damage_at(location: &Location) -> OpenError {
-    OpenError::Corrupt {
-        file: location.segment.path().into(),
-        offset: location.batch_offset.into(),
-        reason: "checksum mismatch".into(),
-    }
 }
 
 /// The remedy in an [`OpenError`] is meant for a node that cannot start.

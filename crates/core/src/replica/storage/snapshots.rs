@@ -6,10 +6,10 @@
 use std::io;
 
 use ticketing_raftlog::fs::File;
-use ticketing_raftlog::raft::{Core, EntryId};
-use ticketing_raftlog::{
-    Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter, SnapshotWritten,
-};
+use ticketing_raftlog::raft::{Core, EntryId, Snapshot};
+use ticketing_raftlog::snapshot::SNAPSHOT_TRAILER_BYTES;
+use ticketing_raftlog::{Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::channels::Receiver;
 use crate::channels::messages::{FromReplica, SnapshotChunk};
@@ -80,17 +80,20 @@ pub(crate) enum SnapshotOp {
     },
     Write(SnapshotWriter, Vec<SnapshotChunk>),
     Finish(SnapshotWriter),
+    Abandon(SnapshotWriter),
 }
 
 #[derive(Debug)]
 pub(crate) enum SnapshotProgress {
     Open(SnapshotWriter),
-    Finished(SnapshotWritten),
+    Finished(Snapshot, File),
+    Abandoned,
 }
 
 /// A completed local snapshot.
 pub(crate) struct Written {
     pub(crate) meta: SnapshotMeta,
+    pub(crate) snapshot: Snapshot,
     pub(crate) file: File,
     pub(crate) retention: Retention,
 }
@@ -176,7 +179,7 @@ impl Snapshots {
         core: &Core,
         dispatcher: &mut Dispatcher,
         actions: &mut Actions,
-    ) -> Result<(), FatalError> {
+    ) {
         if let State::InProgress(current) = &mut self.state
             && let Some(writer) = current.writer.take()
         {
@@ -186,10 +189,7 @@ impl Snapshots {
                 &mut current.shards_left,
             );
             if current.is_obsolete {
-                writer
-                    .abandon()
-                    .map_err(|error| disk_error(&error, "dropping a snapshot"))?;
-                self.state = State::Discarding(current.shards_left);
+                self.start(SnapshotOp::Abandon(writer), actions);
             } else if !chunks.is_empty() {
                 self.start(SnapshotOp::Write(writer, chunks), actions);
             } else if current.shards_left == 0 {
@@ -221,7 +221,6 @@ impl Snapshots {
             };
             self.begin(spec, space.needs_snapshot(), actions);
         }
-        Ok(())
     }
 
     /// Completes a [`SnapshotOp`]. Returns the snapshot once it is durable.
@@ -238,9 +237,10 @@ impl Snapshots {
         };
         match result {
             Ok(SnapshotProgress::Open(writer)) => current.writer = Some(writer),
-            Ok(SnapshotProgress::Finished(_)) if current.is_obsolete => self.state = State::Idle,
-            Ok(SnapshotProgress::Finished(SnapshotWritten { bytes, file })) => {
-                let meta = current.meta;
+            Ok(SnapshotProgress::Abandoned) => self.state = State::Discarding(current.shards_left),
+            Ok(SnapshotProgress::Finished(..)) if current.is_obsolete => self.state = State::Idle,
+            Ok(SnapshotProgress::Finished(snapshot, file)) => {
+                let (meta, bytes) = (current.meta, snapshot.bytes);
                 tracing::info!(index = meta.index.0, bytes, "snapshot written");
                 counters.snapshots.add(1);
                 counters.snapshot_index.set(current.meta.index.0);
@@ -256,6 +256,7 @@ impl Snapshots {
                 self.state = State::Idle;
                 return Ok(Some(Written {
                     meta,
+                    snapshot,
                     file,
                     retention,
                 }));
@@ -321,10 +322,28 @@ impl SnapshotOp {
                     }
                 }
             }
-            Self::Finish(writer) => writer.finish().map(SnapshotProgress::Finished),
+            Self::Finish(writer) => {
+                let last = writer.meta().last();
+                writer.finish().and_then(|written| {
+                    let snapshot = identify(&written.file, last)?;
+                    Ok(SnapshotProgress::Finished(snapshot, written.file))
+                })
+            }
+            Self::Abandon(writer) => writer.abandon().map(|()| SnapshotProgress::Abandoned),
         };
         result.inspect_err(|_| restore_reserve(reserve))
     }
+}
+
+/// Builds a snapshot's identifier. It includes a hash of the file's trailer, so that two different
+/// files with the same log index get different identifiers. Blocks.
+pub(crate) fn identify(file: &File, last: EntryId) -> io::Result<Snapshot> {
+    let bytes = file.size()?;
+    let mut trailer = [0; SNAPSHOT_TRAILER_BYTES];
+    let trailer = &mut trailer[..bytes.min(SNAPSHOT_TRAILER_BYTES as u64) as usize];
+    file.read_exact_at(trailer, bytes - trailer.len() as u64)?;
+    let id = xxh3_64(trailer);
+    Ok(Snapshot { last, bytes, id })
 }
 
 /// Receives the chunks for one write job.

@@ -10,7 +10,7 @@ use ticketing_raftlog::{
     BatchBuilder, Control, Log, LogIndex, RecordKind, RecordRef, RunRef, Term, encode_payload,
 };
 
-use crate::limits::{RECENT_BYTES, RECENT_OVERHEAD_BYTES};
+use crate::limits::RECENT_OVERHEAD_BYTES;
 
 /// A change of the log.
 #[derive(Debug)]
@@ -45,6 +45,31 @@ impl Entries {
         }
     }
 
+    /// Copies `records` into as few runs as possible.
+    pub(crate) fn collect<'a>(records: impl Iterator<Item = RecordRef<'a>>) -> Vec<Self> {
+        let (mut records, mut runs) = (records.peekable(), Vec::new());
+        while let Some(&RecordRef {
+            kind, term, index, ..
+        }) = records.peek()
+        {
+            let (mut count, mut payloads) = (0, Vec::new());
+            while let Some(record) = records.next_if(|it| {
+                (it.kind, it.term, it.index) == (kind, term, index.plus(u64::from(count)))
+            }) {
+                record.encode(&mut payloads);
+                count += 1;
+            }
+            runs.push(Self {
+                kind,
+                term,
+                first: index,
+                count,
+                payloads: payloads.into_boxed_slice().into(),
+            });
+        }
+        runs
+    }
+
     pub(crate) fn run(&self) -> RunRef<'_> {
         RunRef {
             kind: self.kind,
@@ -56,6 +81,12 @@ impl Entries {
 
     pub(crate) fn last(&self) -> LogIndex {
         self.first.plus(u64::from(self.count)).previous()
+    }
+
+    /// The encoded entries in `first..=last`.
+    pub(crate) fn slice(&self, first: LogIndex, last: LogIndex) -> Bytes {
+        self.payloads
+            .slice(self.offset_of(first)..self.offset_of(last.next()))
     }
 
     /// The byte offset of entry `index`, or the total length if it follows the last.
@@ -99,7 +130,9 @@ pub(crate) fn offset_after(payloads: &[u8], count: u64) -> usize {
 
 #[derive(Debug)]
 pub(crate) struct Tail {
-    keeps_recent: bool,
+    recent_bytes_max: usize,
+    // The entries after this one are in memory.
+    evicted: LogIndex,
     // A cache of the most recently written log entries, in index order.
     recent: VecDeque<Entries>,
     recent_bytes: usize,
@@ -112,10 +145,11 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// Creates an empty buffer of unwritten log changes. `keeps_recent` also caches recent entries.
-    pub(crate) fn new(keeps_recent: bool) -> Self {
+    /// Creates the empty tail of a log that ends at `last`.
+    pub(crate) fn new(recent_bytes_max: usize, last: LogIndex) -> Self {
         Self {
-            keeps_recent,
+            recent_bytes_max,
+            evicted: last,
             recent: VecDeque::new(),
             recent_bytes: 0,
             queue: VecDeque::new(),
@@ -128,6 +162,11 @@ impl Tail {
     /// Whether no changes are queued.
     pub(crate) fn is_empty(&self) -> bool {
         self.queue.is_empty()
+    }
+
+    /// The entries after this index are in memory. So are those after a pending truncation.
+    pub(crate) fn evicted(&self) -> LogIndex {
+        self.evicted
     }
 
     /// The number of log changes waiting to be written.
@@ -235,24 +274,22 @@ impl Tail {
             Some(Control::Reset { .. } | Control::Gap { .. }) => self.drop_recent(LogIndex(0)),
             None => {}
         }
-        if self.keeps_recent {
-            for entries in self.writing.drain(..) {
-                self.recent_bytes += entries.kept_bytes();
-                self.recent.push_back(entries);
-            }
-            while self.recent_bytes > RECENT_BYTES
-                && let Some(oldest) = self.recent.pop_front()
-            {
-                self.recent_bytes -= oldest.kept_bytes();
-            }
-        } else {
-            self.writing.clear();
+        for entries in self.writing.drain(..) {
+            self.recent_bytes += entries.kept_bytes();
+            self.recent.push_back(entries);
+        }
+        while self.recent_bytes > self.recent_bytes_max
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.recent_bytes -= oldest.kept_bytes();
+            self.evicted = oldest.last();
         }
         self.writing_epoch
     }
 
     /// Removes the entries starting at `from` from the cache.
     fn drop_recent(&mut self, from: LogIndex) {
+        self.evicted = self.evicted.min(from.previous());
         while let Some(mut entries) = self.recent.pop_back() {
             self.recent_bytes -= entries.kept_bytes();
             if entries.first < from {
@@ -337,51 +374,22 @@ impl Tail {
         })
     }
 
-    /// Returns these entries without a copy, if they were appended together and are still in memory.
-    pub(crate) fn whole_run(&self, first: LogIndex, count: u32) -> Option<Bytes> {
-        let (entries, last_valid) = self.find_run(first)?;
-        let is_whole = (entries.first, entries.count, entries.last()) == (first, count, last_valid);
-        is_whole.then(|| entries.payloads.clone())
-    }
-
-    /// Calls `each` for `count` entries starting at `first`, from memory or the file. Returns
-    /// `false` if any is missing or damaged.
-    pub(crate) fn read(
-        &self,
-        log: &Log,
-        first: LogIndex,
-        count: u64,
-        mut each: impl FnMut(RecordRef<'_>),
-    ) -> bool {
-        let end = first.plus(count);
-        let stale_from = self.stale_from();
-        let mut next = first;
+    /// The `count` encoded entries from `first` on, if all of them are in memory. Entries that were
+    /// appended together are not copied.
+    pub(crate) fn records(&self, first: LogIndex, count: u32) -> Option<Bytes> {
+        let (mut next, end) = (first, first.plus(count.into()));
+        let mut joined = Vec::new();
         while next < end {
-            let before = next;
-            if let Some((entries, last)) = self.find_run(next) {
-                for record in entries.run().records() {
-                    if record.index == next && next < end && next <= last {
-                        each(record);
-                        next = next.next();
-                    }
-                }
-            } else if next < stale_from
-                && let Some(location) = log.locate(next)
-                && location.is_intact()
-            {
-                for record in location.entries() {
-                    let is_next = record.index == next && next < end && next < stale_from;
-                    if is_next && self.find_run(next).is_none() {
-                        each(record);
-                        next = next.next();
-                    }
-                }
+            let (entries, last_valid) = self.find_run(next)?;
+            let last = last_valid.min(end.previous());
+            let part = entries.slice(next, last);
+            if (next, last.next()) == (first, end) {
+                return Some(part);
             }
-            if next == before {
-                return false;
-            }
+            joined.extend_from_slice(&part);
+            next = last.next();
         }
-        true
+        Some(joined.into())
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests for reading a log that has unwritten changes.
 
 use super::*;
+use crate::limits::RECENT_BYTES;
+use crate::replica::storage::log_reader::{ReadLog, Reader};
 use ticketing_raftlog::{DataDir, EntryKind, OpenOptions, PendingWrite, blocking};
 
 /// Creates a log with five entries of term 1. Also returns the first entry's index.
@@ -44,17 +46,26 @@ fn repeated(first: LogIndex, term: u64, count: u64, payload: &[u8]) -> Entries {
     }
 }
 
-/// The terms of `count` entries from `first` on, if all of them are there.
+fn empty_tail(log: &Log) -> Tail {
+    Tail::new(RECENT_BYTES, log.next_index().previous())
+}
+
+/// The terms of `count` entries from `first` on, if all of them are in memory or can be read.
 fn terms(tail: &Tail, log: &Log, first: LogIndex, count: u64) -> Option<Vec<u64>> {
-    let mut terms = Vec::new();
-    let all = tail.read(log, first, count, |record| terms.push(record.term.0));
-    all.then_some(terms)
+    let term = |index| match tail.held(index, index) {
+        Some(run) => Some(run.term.0),
+        None => {
+            let read = ReadLog::new(Reader::Shards, index, index, log, tail).run();
+            Some(read.entries.first()?.term.0)
+        }
+    };
+    (0..count).map(|at| term(first.plus(at))).collect()
 }
 
 #[test]
 fn truncation_is_visible_before_it_is_written() {
     let (_dir, _data_dir, mut log, first) = log();
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     assert_eq!(terms(&tail, &log, first, 5), Some(vec![1; 5]));
     assert_eq!(tail.stale_from(), LogIndex(u64::MAX));
 
@@ -109,7 +120,7 @@ fn truncation_is_visible_before_it_is_written() {
 #[test]
 fn discarding_a_batch_discards_its_successors() {
     let (_dir, _data_dir, log, first) = log();
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     tail.push(Op::Entries(entries(first.plus(5), 1, 2)), Epoch(0));
     let discarded = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
     assert_eq!(discarded.first_index(), first.plus(5));
@@ -126,7 +137,7 @@ fn discarding_a_batch_discards_its_successors() {
 #[should_panic(expected = "at their own indexes")]
 fn panics_on_an_index_gap() {
     let (_dir, _data_dir, log, first) = log();
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     tail.push(Op::Entries(entries(first.plus(7), 1, 1)), Epoch(0));
     tail.next_batch(&log, &mut Vec::new());
 }
@@ -134,7 +145,7 @@ fn panics_on_an_index_gap() {
 #[test]
 fn pending_reset_hides_the_file() {
     let (_dir, _data_dir, log, first) = log();
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     let control = Control::Reset {
         index: first.plus(1),
         term: Term(2),
@@ -150,7 +161,7 @@ fn pending_reset_hides_the_file() {
 fn reset_is_written_first_and_alone() {
     for is_written in [false, true] {
         let (_dir, _data_dir, mut log, first) = log();
-        let mut tail = Tail::new(true);
+        let mut tail = empty_tail(&log);
         let next = first.plus(5);
         tail.push(Op::Entries(entries(next, 1, 2)), Epoch(0));
         // With `is_written`, this batch's write is in progress at the reset. Without it, the write
@@ -197,14 +208,14 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
             for count in [1, 30, 100, 200] {
                 let (_dir, _data_dir, mut log, first) = log();
                 for at in 0..blocks_used {
-                    let mut tail = Tail::new(false);
+                    let mut tail = empty_tail(&log);
                     tail.push(Op::Entries(run(first.plus(5 + at), 1)), Epoch(0));
                     write_next(&mut tail, &mut log);
                 }
                 if has_spare {
                     blocking::ensure_spare(&mut log).expect("the next segment should be allocated");
                 }
-                let mut tail = Tail::new(false);
+                let mut tail = empty_tail(&log);
                 let waits = log.next_index();
                 tail.push(Op::Entries(run(waits, count)), Epoch(0));
                 if !tail.has_space(&log) {
@@ -228,7 +239,7 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
 #[test]
 fn truncates_unwritten_entries() {
     let (_dir, _data_dir, log, first) = log();
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     tail.push(Op::Entries(entries(first.plus(5), 1, 3)), Epoch(0));
     let control = Control::Truncate {
         from: first.plus(6),
@@ -257,7 +268,7 @@ fn write_next(tail: &mut Tail, log: &mut Log) {
 #[test]
 fn caches_recent_entries_until_truncated() {
     let (_dir, _data_dir, mut log, first) = log();
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     let next = first.plus(5);
     append(&mut tail, &mut log, next, 2, 3);
     append(&mut tail, &mut log, next.plus(3), 2, 2);
@@ -280,11 +291,11 @@ fn caches_recent_entries_until_truncated() {
     assert_eq!(held(&tail, next.plus(4), next.plus(9)), Some(vec![(9, 2)]));
     assert_eq!(held(&tail, next.plus(5), next.plus(9)), None);
 
-    assert_eq!(
-        tail.whole_run(next, 3).as_deref(),
-        tail.held(next, next.plus(2)).map(|it| it.payloads)
-    );
-    assert_eq!(tail.whole_run(next, 2), None);
+    for (skipped, count) in [(0, 3), (1, 1), (2, 3), (5, 0)] {
+        let expected = entries(next, 2, count.into()).payloads;
+        assert_eq!(tail.records(next.plus(skipped), count), Some(expected));
+    }
+    assert_eq!(tail.records(next.previous(), 2), None);
 
     // Truncate in the middle of a cached batch, and check before and after the write.
     let from = next.plus(1);
@@ -299,7 +310,7 @@ fn caches_recent_entries_until_truncated() {
             write_next(&mut tail, &mut log);
         }
         assert_eq!(held(&tail, next, next.plus(9)), Some(vec![(5, 2)]));
-        assert_eq!(tail.whole_run(next, 3), None);
+        assert_eq!(tail.records(next, 3), None);
         assert_eq!(held(&tail, from, next.plus(9)), Some(vec![(6, 3)]));
         assert_eq!(held(&tail, next.plus(2), next.plus(9)), None);
         assert_eq!(
@@ -325,11 +336,12 @@ fn caches_recent_entries_until_truncated() {
 #[test]
 fn cache_respects_its_limit() {
     let (_dir, _data_dir, mut log, first) = log();
-    let mut keeps_none = Tail::new(false);
+    let mut keeps_none = Tail::new(0, first.plus(4));
     append(&mut keeps_none, &mut log, first.plus(5), 2, 1);
     assert_eq!(keeps_none.held(first.plus(5), first.plus(5)), None);
+    assert_eq!(keeps_none.evicted(), first.plus(5));
 
-    let mut tail = Tail::new(true);
+    let mut tail = empty_tail(&log);
     let run = |at: u64, bytes: usize| Entries {
         payloads: vec![0; bytes].into(),
         ..entries(LogIndex(at), 1, 1)
