@@ -327,13 +327,11 @@ impl Core {
 
     fn tick_leader(&mut self, outputs: &mut Vec<Output>) {
         if !self.current_config().is_single() {
-            // CheckQuorum (thesis 6.2): a majority must have responded within an election timeout.
-            let silence_ms = self.now_ms - self.quorum_value(self.now_ms, |peer| peer.heard_ms);
-            let has_quorum = silence_ms < self.election_timeout_ms() || self.awaits_first_replies();
-            if !has_quorum || self.check_stalled_disk(outputs) {
+            let heard_ms = self.quorum_heard_ms();
+            if !self.check_quorum(heard_ms) || self.check_stalled_disk(outputs) {
                 return self.step_down(outputs);
             }
-            self.record_contact(silence_ms, outputs);
+            self.record_contact(self.now_ms - heard_ms, outputs);
         }
         self.tick_transfer(outputs);
         if let RoleState::Leader(leader) = &self.state
@@ -341,6 +339,37 @@ impl Core {
         {
             self.begin_round(outputs);
         }
+    }
+
+    /// CheckQuorum (thesis 6.2): a majority must have responded within an election timeout.
+    ///
+    /// A stalled leader neither sends heartbeats nor reads replies, so the timeout starts again when it
+    /// resumes. That happens once per silence, or repeated stalls would keep an isolated leader in office.
+    fn check_quorum(&mut self, heard_ms: u64) -> bool {
+        let leader = self.state.leader_mut();
+        let was_stalled =
+            self.now_ms.saturating_sub(leader.heartbeat_at_ms) >= self.timing.heartbeat_ms;
+        if was_stalled && leader.resumed_ms <= heard_ms {
+            leader.resumed_ms = self.now_ms;
+        }
+        let silence_ms = self.now_ms - heard_ms.max(leader.resumed_ms);
+        silence_ms < self.election_timeout_ms() || self.awaits_first_replies()
+    }
+
+    /// Whether this leader has resumed after so long a stall that it has probably been deposed, and has
+    /// yet to hear from a majority. Entries that it appends now are unlikely to commit.
+    #[must_use]
+    pub fn may_be_deposed(&self) -> bool {
+        let is_recent = |at_ms| self.now_ms - at_ms < self.election_timeout_ms();
+        self.state.as_leader().is_some_and(|leader| {
+            leader.resumed_ms > 0
+                && is_recent(leader.resumed_ms)
+                && !is_recent(self.quorum_heard_ms())
+        })
+    }
+
+    fn quorum_heard_ms(&self) -> u64 {
+        self.quorum_value(self.now_ms, |peer| peer.heard_ms)
     }
 
     /// Whether `peer` has replied to this leader within the election timeout.

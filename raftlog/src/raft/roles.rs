@@ -55,6 +55,8 @@ pub(super) struct Leader {
     /// The number of heartbeat rounds begun in this term.
     pub(super) round: u64,
     pub(super) heartbeat_at_ms: u64,
+    /// When this node last resumed after a stall of its own.
+    pub(super) resumed_ms: u64,
     /// Oldest first, so rounds and indexes are non-decreasing.
     pub(super) reads: VecDeque<PendingRead>,
     pub(super) transfer: Option<Transfer>,

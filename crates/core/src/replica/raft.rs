@@ -141,8 +141,10 @@ impl Replica {
 
     /// The current term, if there are queued proposals and this node may propose them.
     fn proposing_term(&self) -> Option<Term> {
-        let is_paused =
-            self.proposals.is_empty() || self.core.is_transferring() || self.has_diverged();
+        let is_paused = self.proposals.is_empty()
+            || self.core.is_transferring()
+            || self.core.may_be_deposed()
+            || self.has_diverged();
         self.leadership.term().filter(|_| !is_paused)
     }
 

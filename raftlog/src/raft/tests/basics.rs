@@ -131,10 +131,22 @@ fn leader_steps_down_without_quorum() {
     let mut net = Net::new(3, 0);
     net.elect(node_id(1));
     net.isolate(node_id(1));
-    net.tick(node_id(1), net.timing.election_ms - 1);
+    (1..net.timing.election_ms).for_each(|_| net.tick(node_id(1), 1));
     assert_eq!(net.core(node_id(1)).role(), Role::Leader);
     net.tick(node_id(1), 1);
     assert_eq!(net.core(node_id(1)).role(), Role::Follower);
+}
+
+#[test]
+fn stalled_leader_is_in_doubt_until_a_majority_replies() {
+    let (mut net, leader) = (Net::new(3, 0), node_id(1));
+    net.elect(leader);
+    for (stall_ms, is_in_doubt) in [(499, false), (500, true)] {
+        net.tick(leader, stall_ms);
+        assert_eq!(net.core(leader).may_be_deposed(), is_in_doubt);
+        net.settle();
+        assert!(!net.core(leader).may_be_deposed());
+    }
 }
 
 #[test]
