@@ -139,6 +139,8 @@ pub enum Bug {
     TrimsBelowMark,
     /// The vote of a node that has trimmed its log counts like any other.
     VouchesForTornTail,
+    /// A leader counts a returning voter while its state file still excludes that voter.
+    CountsExcludedVoters,
     /// A second restart makes a node forget that it has trimmed its log.
     ForgetsTornTail,
     /// Recovery takes a batch that reads back as zeros for the end of the log.

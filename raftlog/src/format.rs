@@ -32,7 +32,10 @@ pub const SEGMENT: FileKind = FileKind {
 
 pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
 /// The state file, which holds the term and vote. Both copies in the file use this header.
-pub const STATE: FileKind = FileKind::v1(*b"TCKSTA\xff\0");
+pub const STATE: FileKind = FileKind {
+    magic: *b"TCKSTA\xff\0",
+    version: 2,
+};
 pub const PEERS: FileKind = FileKind::v1(*b"TCKPRS\xff\0");
 /// The file with the data directory's random id, which lets peers detect a wiped node.
 pub const INCARNATION: FileKind = FileKind::v1(*b"TCKINC\xff\0");
@@ -222,8 +225,7 @@ pub struct StateLayout {
     pub voted_for: [u8; 16],
     /// The kernel's boot id at the last successful recovery.
     pub boot_id: [u8; 16],
-    /// With `durability = "memory"`, every log index issued is below this bound. 0 if that mode was
-    /// never used.
+    /// See [`crate::NodeState::ceiling`].
     pub ceiling: u64,
     /// Recovery skips ahead to this log index, so that the indexes of lost entries are never reused
     /// as fencing tokens.
@@ -236,8 +238,10 @@ pub struct StateLayout {
     pub durability: u8,
     /// 1 if the node's last shutdown was graceful.
     pub clean_stop: u8,
+    /// The slots of [`crate::NodeState::exclusion`]; 0 for none.
+    pub excluded_slots: u8,
     /// Reserved; always zero.
-    pub reserved: [u8; 5],
+    pub reserved: [u8; 4],
     /// See [`crate::NodeState::token_offset`].
     pub token_offset: u64,
     /// See [`crate::admission::StartHistory`].
@@ -246,6 +250,9 @@ pub struct StateLayout {
     pub uncertain_term: u64,
     /// See [`crate::NodeState::known_commit`].
     pub known_commit: u64,
+    /// The entry after which those slots are excluded.
+    pub exclusion_term: u64,
+    pub exclusion_index: u64,
 }
 
 /// A peer's standing refusal of this node, in the peers file.
@@ -429,7 +436,7 @@ pub fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
 const _: () = {
     assert!(BATCH_HEADER_BYTES == 80 && RUN_HEADER_BYTES == 24);
     assert!(size_of::<SegmentHeader>() == 48);
-    assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 248);
+    assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 264);
     assert!(size_of::<PeersLayout>() == 64 && size_of::<PeerRecord>() == 80);
     assert!(MAX_PAYLOAD_BYTES <= u16::MAX as usize);
 };

@@ -49,12 +49,12 @@ pub const GAP_INDEXES: u64 = 1 << 20;
 pub const FIRST_INDEX: u64 = 1 << 20;
 
 /// How far the persisted upper bound on log indexes ([`crate::NodeState::ceiling`]) is raised at a
-/// time. Used only with memory durability.
+/// time with memory durability. It is raised when the log comes within half a step of it.
 pub const CEILING_STEP: u64 = 1 << 28;
 
-/// With memory durability, an upper bound on log indexes is kept on disk. The bound is raised when
-/// the log comes within this many indexes of it.
-pub const CEILING_MARGIN: u64 = 1 << 27;
+/// The same for a cluster node with sync durability. A smaller step takes more writes of the state file,
+/// but bounds a torn tail more closely.
+pub const SYNC_CEILING_STEP: u64 = 1 << 15;
 
 /// Maximum log index: half of the range in which a double represents fencing tokens exactly. The
 /// token offset gets the other half.
@@ -176,9 +176,10 @@ const _: () = {
     assert!(MAX_SNAPSHOT_CHUNK_BYTES <= u32::MAX as usize);
     // Skipping GAP_INDEXES after a torn write must not exceed the persisted upper bound on log
     // indexes.
-    assert!(GAP_INDEXES < CEILING_MARGIN && CEILING_MARGIN < CEILING_STEP);
+    assert!(GAP_INDEXES < CEILING_STEP / 2);
     assert!(MAX_RECORDS_PER_BATCH as u64 <= MAX_UNCOMMITTED_ENTRIES);
-    assert!(MAX_RECORDS_PER_BATCH as u64 <= CEILING_MARGIN);
+    // A full batch does not wait while the bound is being raised.
+    assert!(MAX_RECORDS_PER_BATCH as u64 <= SYNC_CEILING_STEP / 2);
     // The flow control window must fit the largest AppendEntries message. It must also fit all the
     // entries that a learner may still lack when promoted.
     assert!(MAX_APPEND_ENTRIES as u64 <= WINDOW_ENTRIES && MAX_APPEND_BYTES <= WINDOW_BYTES);

@@ -7,7 +7,7 @@ use ticketing_harness::{Cluster, Result};
 use ticketing_raftlog::LogReader;
 use ticketing_raftlog::format::end_marker;
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::limits::BLOCK_BYTES;
+use ticketing_raftlog::limits::{BLOCK_BYTES, SYNC_CEILING_STEP};
 use ticketing_raftlog::{BootId, Position};
 
 use crate::clocks::Machine;
@@ -20,6 +20,7 @@ type Damage = fn(&mut [u8]);
 
 const FLIPPED_BIT: Damage = |bytes| bytes[100] ^= 1;
 const ZEROED: Damage = |bytes| bytes.fill(0);
+const MARKER_MISSING: Damage = |bytes| bytes[BLOCK_BYTES..].fill(0);
 const NEXT_WRITE_TORN: Damage = |bytes| bytes[BLOCK_BYTES..][..512].fill(0xa5);
 
 #[test]
@@ -63,6 +64,50 @@ fn intact_majority_recovers_alone() -> Result {
         damage_tail(&cluster, slot, |_| {});
         cluster.start_node(slot)?;
     }
+    assert_held(&cluster, "seat", token)
+}
+
+#[test]
+fn recovers_from_one_torn_tail_without_a_node_that_was_already_down() -> Result {
+    for (is_leader_torn, damage) in [(true, MARKER_MISSING), (true, ZEROED), (false, ZEROED)] {
+        let (machine, mut cluster) = start()?;
+        let leader = cluster.leader()?;
+        let [follower, absent] = others(leader);
+        cluster.kill(absent)?;
+        cluster.wait_until("the leader has excluded the absent node", || {
+            let reader = LogReader::open(&Fs::os(), &data_dir(&cluster, leader));
+            reader.is_ok_and(|it| it.state().exclusion.is_some())
+        })?;
+        let token = hold(&cluster, "seat");
+        kill(&mut cluster, &[leader, follower])?;
+        machine.reboot();
+        let torn = if is_leader_torn { leader } else { follower };
+        damage_tail(&cluster, torn, damage);
+        cluster.start_node(leader)?;
+        cluster.start_node(follower)?;
+        assert_held(&cluster, "seat", token)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn node_that_is_far_past_an_old_tear_needs_no_third_vote() -> Result {
+    let (machine, mut cluster) = start()?;
+    let leader = cluster.leader()?;
+    let [torn, intact] = others(leader);
+    cluster.kill(torn)?;
+    let mut client = cluster.connect(leader)?;
+    let keys = Vec::from_iter((0..256).map(|n| n.to_string()));
+    for _ in (0..3 * SYNC_CEILING_STEP / 2).step_by(2 * keys.len()) {
+        let tokens = client.hold_all(&keys, 250);
+        client.release_all(&keys, &tokens);
+    }
+    let token = hold(&cluster, "seat");
+    kill(&mut cluster, &[leader, intact])?;
+    machine.reboot();
+    damage_tail(&cluster, torn, FLIPPED_BIT);
+    cluster.start_node(torn)?;
+    cluster.start_node(intact)?;
     assert_held(&cluster, "seat", token)
 }
 

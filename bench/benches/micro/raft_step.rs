@@ -29,6 +29,8 @@ fn core(n: u8) -> Core {
     Core::new(Start {
         uncertain_term: None,
         known_commit: LogIndex(0),
+        ceiling: LogIndex(0),
+        exclusion: None,
         node_id: node(n),
         hard_state: HardState::default(),
         base,

@@ -13,6 +13,7 @@ use crate::error::OpenError;
 use crate::format::{BlockFault, STATE, StateLayout, open_block, seal_block};
 use crate::fs::{File, FileId, Fs};
 use crate::limits::BLOCK_BYTES;
+use crate::raft::{EntryId, Exclusion};
 use crate::types::{BootId, Durability, HardState, LogIndex, NodeId, Term};
 
 pub(crate) const STATE_FILE: &str = "state";
@@ -28,8 +29,8 @@ pub struct NodeState {
     pub durability: Durability,
     /// Whether the node's last shutdown was graceful.
     pub clean_stop: bool,
-    /// With [`Durability::Memory`], every log index issued is below this bound. 0 if that mode was
-    /// never used.
+    /// Every entry that the log has or may have lost is below this index. A single node maintains it only
+    /// with [`Durability::Memory`].
     pub ceiling: LogIndex,
     /// Recovery skips the log ahead to this index, so lost fencing tokens are not reissued.
     pub next_index_floor: LogIndex,
@@ -45,6 +46,8 @@ pub struct NodeState {
     pub uncertain_term: Option<Term>,
     /// While `uncertain_term` is set, the highest index that the peer registry showed to be committed.
     pub known_commit: LogIndex,
+    /// The voters whose acknowledgments this node stopped counting when it last led.
+    pub exclusion: Option<Exclusion>,
 }
 
 /// The state file, open for writing. Writes are synced in every durability mode.
@@ -112,6 +115,14 @@ impl HardStateStore {
     /// See [`HardStateStore::write`].
     pub fn record_tail_certain(&mut self) -> io::Result<()> {
         self.update(|state| (state.uncertain_term, state.known_commit) = (None, LogIndex(0)))
+    }
+
+    /// Durably replaces [`NodeState::exclusion`]. Blocks.
+    ///
+    /// # Errors
+    /// See [`HardStateStore::write`].
+    pub fn record_exclusion(&mut self, exclusion: Option<Exclusion>) -> io::Result<()> {
+        self.update(|state| state.exclusion = exclusion)
     }
 
     /// Durably records a graceful shutdown. Call this after the log's final batch is synced.
@@ -257,6 +268,7 @@ fn other_copy(newest: &Newest) -> usize {
 }
 
 fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
+    let exclusion = state.exclusion.unwrap_or_default();
     seal_block(&StateLayout {
         magic: STATE.magic,
         version: STATE.version,
@@ -274,11 +286,14 @@ fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
             Durability::Memory => 2,
         },
         clean_stop: u8::from(state.clean_stop),
-        reserved: [0; 5],
+        excluded_slots: exclusion.slots,
+        reserved: [0; 4],
         start_history: state.start_history.0,
         token_offset: state.token_offset,
         uncertain_term: state.uncertain_term.map_or(0, |term| term.0),
         known_commit: state.known_commit.0,
+        exclusion_term: exclusion.after.term.0,
+        exclusion_index: exclusion.after.index.0,
     })
 }
 
@@ -307,6 +322,13 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
         token_offset: layout.token_offset,
         uncertain_term: (layout.uncertain_term > 0).then_some(Term(layout.uncertain_term)),
         known_commit: LogIndex(layout.known_commit),
+        exclusion: (layout.excluded_slots != 0).then_some(Exclusion {
+            after: EntryId {
+                term: Term(layout.exclusion_term),
+                index: LogIndex(layout.exclusion_index),
+            },
+            slots: layout.excluded_slots,
+        }),
     })
 }
 
@@ -410,6 +432,13 @@ mod tests {
             token_offset: 14,
             uncertain_term: Some(Term(6)),
             known_commit: LogIndex(15),
+            exclusion: Some(Exclusion {
+                after: EntryId {
+                    term: Term(16),
+                    index: LogIndex(17),
+                },
+                slots: 0b101,
+            }),
         };
         let bytes = [encode(&state, 1), vec![0; BLOCK_BYTES]].concat();
         assert_eq!(selected(&bytes).state, state);

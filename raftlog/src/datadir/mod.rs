@@ -34,6 +34,7 @@ use crate::fs::{File, Fs, Lock, is_full};
 use crate::limits::{
     AWAIT_WRITES_TIMEOUT, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
     FIRST_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
+    SYNC_CEILING_STEP,
 };
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{self, SNAPSHOT_DIR, SnapshotMeta, SnapshotSpec, SnapshotWriter};
@@ -64,6 +65,8 @@ pub struct OpenOptions {
     /// The number of compacted segments to keep for reuse; at most
     /// [`crate::limits::MAX_RETIRED_SEGMENTS`].
     pub retired_segments: usize,
+    /// [`SYNC_CEILING_STEP`], except in tests. Must not be 0.
+    pub sync_ceiling_step: u64,
     /// 128 random bits; used only when creating the directory.
     pub new_cluster_id: ClusterId,
     /// A random node id, used only if the directory has to be created.
@@ -84,6 +87,7 @@ impl Default for OpenOptions {
             now_unix_s: 0,
             segment_bytes: DEFAULT_SEGMENT_BYTES,
             retired_segments: DEFAULT_RETIRED_SEGMENTS,
+            sync_ceiling_step: SYNC_CEILING_STEP,
             new_cluster_id: ClusterId::default(),
             new_node_id: NodeId::default(),
             new_incarnation: Incarnation([0; 16]),

@@ -6,7 +6,7 @@ use super::extents::Extents;
 use super::fast_failover::FastFailover;
 use super::install::Incoming;
 use super::jitter::Jitter;
-use super::message::{Body, EntryId, Message, Snapshot};
+use super::message::{Body, EntryId, Exclusion, Message, Snapshot};
 use super::progress::Progress;
 use super::roles::{Follower, RoleState};
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
@@ -44,6 +44,12 @@ pub struct Core {
     pub(super) uncertain_term: Option<Term>,
     /// See [`Start::known_commit`].
     pub(super) known_commit: LogIndex,
+    /// Every entry that this node may have lost is below this index.
+    pub(super) ceiling: LogIndex,
+    /// The latest exclusion that this node has recorded as a leader, or received as a candidate.
+    pub(super) exclusion: Option<Exclusion>,
+    /// Whether [`Input::ExclusionLifted`] is outstanding.
+    pub(super) is_lifting_exclusion: bool,
     /// The commit index. It starts at the snapshot index, or at 0 without a snapshot.
     pub(super) commit: LogIndex,
     /// The last index known to match the log of this term's leader.
@@ -116,6 +122,9 @@ impl Core {
             evicted: LogIndex(0),
             uncertain_term: start.uncertain_term,
             known_commit: start.known_commit,
+            ceiling: start.ceiling,
+            exclusion: start.exclusion,
+            is_lifting_exclusion: false,
             commit: covered,
             epoch: Epoch(0),
             configs_reported: configs
@@ -158,11 +167,12 @@ impl Core {
                 count,
             } => self.entries_read(peer, term, first, count, outputs),
             Input::HardStatePersisted(hard) => self.hard_state_persisted(hard, outputs),
+            Input::ExclusionLifted => self.exclusion_lifted(outputs),
             Input::Received { from, message } => self.receive(from, message, outputs),
             Input::Receiving { peer } => self.receiving(peer, outputs),
             Input::PeerConnected { peer } => self.peer_connected(peer, outputs),
-            Input::PeerLost { peer } => self.peer_lost(peer),
-            Input::PeerRefused { peer } => self.peer_refused(peer),
+            Input::PeerLost { peer } => self.peer_lost(peer, outputs),
+            Input::PeerRefused { peer } => self.peer_refused(peer, outputs),
             Input::ReadIndex { request } => self.read_index(request, outputs),
             Input::Transfer { to } => self.start_transfer(self.fit_successor(to), outputs),
             Input::TransferForShutdown => self.start_transfer(self.known_successor(), outputs),
@@ -332,6 +342,7 @@ impl Core {
                 return self.step_down(outputs);
             }
             self.record_contact(self.now_ms - heard_ms, outputs);
+            self.update_exclusion(outputs);
         }
         self.tick_transfer(outputs);
         if let RoleState::Leader(leader) = &self.state

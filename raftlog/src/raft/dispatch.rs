@@ -15,6 +15,7 @@ impl Core {
         match body {
             Body::LeaderProbe => return self.handle_leader_probe(from, outputs),
             _ if self.is_quarantined => return,
+            Body::Exclusion(exclusion) => return self.handle_exclusion(exclusion),
             Body::PreVote { last } => return self.handle_pre_vote(from, term, last, outputs),
             Body::Vote { last, transfer } => {
                 return self.handle_vote(from, term, last, transfer, outputs);
@@ -82,7 +83,11 @@ impl Core {
                 snapshot,
                 next_offset,
             } => self.handle_snapshot_reply(from, snapshot, next_offset, outputs),
-            Body::StaleTerm | Body::PreVote { .. } | Body::Vote { .. } | Body::LeaderProbe => {}
+            Body::StaleTerm
+            | Body::Exclusion(_)
+            | Body::PreVote { .. }
+            | Body::Vote { .. }
+            | Body::LeaderProbe => {}
         }
     }
 

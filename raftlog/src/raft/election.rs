@@ -147,6 +147,7 @@ impl Core {
             self.reset_election_timer();
         }
         self.defer_election();
+        self.send_exclusion(from, last, outputs);
         let ballot = self.ballot_for(last);
         let body = Body::PreVoteReply { ballot };
         let message = Message { term, body };
@@ -228,6 +229,7 @@ impl Core {
             });
         }
         self.reset_election_timer();
+        self.send_exclusion(from, last, outputs);
         self.send_pending_vote(outputs);
     }
 
@@ -317,16 +319,19 @@ impl Core {
     }
 
     /// Whether enough voters have granted their vote or pre-vote.
-    ///
-    /// The first election needs all of them. Otherwise a majority that lost its state and started
-    /// from empty logs would bootstrap the cluster a second time. So does an election that
-    /// depends on a [`Ballot::Uncertain`].
     fn has_won(&self, votes: &[(NodeId, Ballot)]) -> bool {
         let ballot_of = |node| match votes.iter().find(|(voter, _)| *voter == node) {
             Some(&(_, ballot)) => ballot,
             None if node == self.node_id => self.ballot_for(self.last()),
             None => Ballot::Refused,
         };
+        self.has_enough_votes(ballot_of) || self.wins_by_exclusion(ballot_of)
+    }
+
+    /// The first election needs all voters. Otherwise a majority that lost its state and started
+    /// from empty logs would bootstrap the cluster a second time. So does an election that
+    /// depends on a [`Ballot::Uncertain`].
+    pub(super) fn has_enough_votes(&self, ballot_of: impl Fn(NodeId) -> Ballot) -> bool {
         let config = self.current_config();
         let mut voters = config.members().filter(|node| config.is_voter(*node));
         let is_unanimous = voters.all(|node| ballot_of(node) != Ballot::Refused);

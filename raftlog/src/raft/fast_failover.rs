@@ -39,13 +39,14 @@ impl FastFailover {
 }
 
 impl Core {
-    pub(super) fn peer_lost(&mut self, peer: NodeId) {
+    pub(super) fn peer_lost(&mut self, peer: NodeId, outputs: &mut Vec<Output>) {
         if self.role() == Role::Leader {
             // Appends in flight may be lost, so find out again where the peer's log matches the
             // leader's.
             if let Some(pos) = self.peer_position(peer) {
                 self.state.peer_mut(pos).connection_changed();
             }
+            self.peer_is_down(peer, outputs);
         } else if self.leader == Some(peer) {
             self.failover.suspect = Some(peer);
         }
@@ -64,7 +65,8 @@ impl Core {
         }
     }
 
-    pub(super) fn peer_refused(&mut self, peer: NodeId) {
+    pub(super) fn peer_refused(&mut self, peer: NodeId, outputs: &mut Vec<Output>) {
+        self.peer_is_down(peer, outputs);
         if self.is_suspected(peer) {
             self.backoff.excuse_term();
             self.leader_is_gone();

@@ -63,6 +63,15 @@ pub enum Ballot {
     Uncertain(Term),
 }
 
+/// The voters whose acknowledgments a leader does not count toward its later commits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Exclusion {
+    /// The leader's term, and its commit index when the exclusion began.
+    pub after: EntryId,
+    /// Bit `n` is set if the voters of slot `n` are excluded.
+    pub slots: u8,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Body {
     /// PreVote request (thesis 9.6).
@@ -130,6 +139,8 @@ pub enum Body {
         /// The end of the leader's log, which contains every lost entry that still matters.
         index: LogIndex,
     },
+    /// Precedes a vote or pre-vote. The leader that recorded this exclusion has stepped down, so it is final.
+    Exclusion(Exclusion),
     /// A leader whose write has stalled requests the duration of the receiver's next write.
     DiskProbe {
         /// Increases within a term.

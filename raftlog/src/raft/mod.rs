@@ -14,6 +14,7 @@ mod core;
 mod disk_probe;
 mod dispatch;
 mod election;
+mod exclusion;
 mod extents;
 mod fast_failover;
 mod follower;
@@ -39,7 +40,7 @@ pub use self::config::{
     Change, ChangeRefusal, Config, ConfigEntry, ConfigError, Replacement, Slot,
 };
 pub use self::core::Core;
-pub use self::message::{Ballot, Body, EntryId, Message, Report, Run, Snapshot};
+pub use self::message::{Ballot, Body, EntryId, Exclusion, Message, Report, Run, Snapshot};
 pub use self::snapshot::Needed;
 pub use self::start::{Extent, ExtentKind, Start, StartError, Timing};
 pub use self::types::{

@@ -21,6 +21,8 @@ pub(super) struct Progress {
     pub(super) is_reading: bool,
     /// The time of the peer's last reply in this term.
     pub(super) heard_ms: u64,
+    /// Whether a connection to the peer has closed or been refused since then.
+    pub(super) is_down: bool,
     /// The latest heartbeat round that the peer acknowledged.
     pub(super) acked_round: u64,
     pub(super) checkpoint: Checkpoint,
@@ -89,6 +91,7 @@ impl Progress {
             state: State::Probe { waiting: false },
             is_reading: false,
             heard_ms: now_ms,
+            is_down: false,
             acked_round: 0,
             checkpoint: Checkpoint::default(),
             entries_per_round_trip: 0,

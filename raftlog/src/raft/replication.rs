@@ -354,7 +354,8 @@ impl Core {
     /// the leader or the peer is unknown.
     pub(super) fn heard_from(&mut self, from: NodeId) -> Option<usize> {
         let pos = self.peer_position(from)?;
-        self.state.peer_mut(pos).heard_ms = self.now_ms;
+        let peer = self.state.peer_mut(pos);
+        (peer.heard_ms, peer.is_down) = (self.now_ms, false);
         Some(pos)
     }
 
@@ -366,7 +367,15 @@ impl Core {
         } else {
             self.persisted
         };
-        let index = LogIndex(self.quorum_value(own.0, |peer| peer.matched.0));
+        let excluded = match bug::CountsExcludedVoters.injected() {
+            true => 0,
+            false => self.excluded_slots(),
+        };
+        let counted = |peer: &Progress| match self.is_in(excluded, peer.id) {
+            true => 0,
+            false => peer.matched.0,
+        };
+        let index = LogIndex(self.quorum_value(own.0, counted));
         let in_current_term =
             index >= self.state.leader().term_start || bug::CommitsEarlierTermByCounting.injected();
         if index <= self.commit || !in_current_term {

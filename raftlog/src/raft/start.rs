@@ -1,7 +1,7 @@
 //! The core's initial state and its validation.
 
 use super::config::{Config, ConfigEntry, Configs};
-use super::message::{EntryId, Snapshot};
+use super::message::{EntryId, Exclusion, Snapshot};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
 /// The persisted state and the settings needed to start the Raft core.
@@ -14,6 +14,10 @@ pub struct Start {
     pub uncertain_term: Option<Term>,
     /// See [`crate::NodeState::known_commit`].
     pub known_commit: LogIndex,
+    /// See [`crate::NodeState::ceiling`]. It matters only with an `uncertain_term`.
+    pub ceiling: LogIndex,
+    /// The last [`super::Output::PersistExclusion`] that became durable.
+    pub exclusion: Option<Exclusion>,
     /// The entry just before the log's first.
     pub base: EntryId,
     /// Describes the log after `base`, in order, as runs of consecutive entries (such as one per
@@ -127,6 +131,8 @@ impl Start {
             hard_state,
             uncertain_term: None,
             known_commit: LogIndex(0),
+            ceiling: LogIndex(0),
+            exclusion: None,
             base,
             extents: Vec::new(),
             snapshot: None,

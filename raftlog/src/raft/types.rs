@@ -1,7 +1,7 @@
 //! The core's inputs and outputs.
 
 use super::config::{Change, ChangeRefusal, Config, ConfigEntry};
-use super::message::{Message, Snapshot};
+use super::message::{Exclusion, Message, Snapshot};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
 /// Counts log truncations and resets since the core started.
@@ -54,6 +54,8 @@ pub enum Input {
     },
     /// Term and vote are synced.
     HardStatePersisted(HardState),
+    /// Completes an [`Output::PersistExclusion`] of `None`.
+    ExclusionLifted,
     /// A peer sent a message.
     Received {
         /// The sender, authenticated by the caller. It need not be a known member.
@@ -301,6 +303,9 @@ pub enum Output {
     /// The log is complete again. Clear the stored [`super::Start::uncertain_term`]. Nothing waits for
     /// that write.
     TailCertain,
+    /// Replace the stored [`super::Start::exclusion`]. Appends need not wait for that write. After `None`,
+    /// report [`Input::ExclusionLifted`].
+    PersistExclusion(Option<Exclusion>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,8 @@
 //! (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). Such a node
 //! has an *uncertain tail* until it has caught up with a leader. A candidate needs either a majority
 //! of certain votes, which includes an intact copy of every committed entry (paper 5.4.1), or the
-//! votes of all voters, which include every copy that is left.
+//! votes of all voters, which include every copy that is left. Either can do without a voter that the
+//! leader had [excluded](super::exclusion).
 
 use super::core::Core;
 use super::message::{Ballot, EntryId};
@@ -26,10 +27,14 @@ impl Core {
         self.ballot_for(self.last()) == Ballot::Refused
     }
 
-    /// The vote for an up-to-date candidate whose log ends at `last`. A log with an entry of a later
-    /// term would also have been up to date before this node was trimmed.
+    /// The vote for an up-to-date candidate whose log ends at `last`. A log that reaches a later term,
+    /// or the ceiling in the same term, would also have been up to date before this node was trimmed.
     pub(super) fn ballot_for(&self, last: EntryId) -> Ballot {
-        match self.uncertain_term.filter(|term| last.term <= *term) {
+        let index = self.ceiling;
+        match self
+            .uncertain_term
+            .filter(|&term| last < EntryId { term, index })
+        {
             None => Ballot::Granted,
             Some(_) if bug::VouchesForTornTail.injected() => Ballot::Granted,
             Some(_) if last.index < self.known_commit => Ballot::Refused,

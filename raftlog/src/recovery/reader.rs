@@ -84,6 +84,12 @@ impl LogReader {
         &self.identity
     }
 
+    /// The content of the state file when the directory was opened.
+    #[must_use]
+    pub fn state(&self) -> &NodeState {
+        &self.state
+    }
+
     /// The file that holds a position.
     #[must_use]
     pub fn path_of(&self, position: Position) -> PathBuf {

@@ -12,9 +12,7 @@ use crate::datadir::{LOG_DIR, OpenOptions, make_dir, remove_temp_files};
 use crate::error::OpenError;
 use crate::format::end_marker;
 use crate::fs::Fs;
-use crate::limits::{
-    CEILING_MARGIN, CEILING_STEP, GAP_INDEXES, MAX_SEGMENTS, SEGMENT_HEADER_BYTES,
-};
+use crate::limits::{CEILING_STEP, GAP_INDEXES, MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
 use crate::raft::ConfigEntry;
 use crate::recovery::reset::{
     drop_older, find_overwritten, find_restarted_log, next_segment_id, restart_log,
@@ -59,7 +57,7 @@ pub struct RecoveryReport {
     pub last_term: Term,
     /// The configuration entries, in log order.
     pub configs: Vec<ConfigEntry>,
-    /// With `durability = "memory"`, the persisted upper bound on log indexes.
+    /// See [`Log::ceiling`].
     pub ceiling: Option<LogIndex>,
     /// How many times the node has started, including this time.
     pub starts: u64,
@@ -211,7 +209,7 @@ pub(crate) fn recover(
         .index()
         .next_index()
         .max(store.state().next_index_floor);
-    let ceiling = ceiling_for(options.durability, store.state().ceiling, next);
+    let ceiling = ceiling_for(identity.mode, options, store.state(), next);
     store
         .update(|state| {
             state.boot_id = options.boot_id;
@@ -295,14 +293,23 @@ pub(crate) fn is_lost(before: &NodeState, same_boot: bool) -> bool {
     before.durability == Durability::Memory && !same_boot && !before.clean_stop
 }
 
-/// The highest log index that may be used under memory durability; `None` under sync. Keeps
-/// `current` unless the log's `next` index is close to it, in which case the bound is raised.
-fn ceiling_for(durability: Durability, current: LogIndex, next: LogIndex) -> Option<LogIndex> {
-    match durability {
-        Durability::Sync => None,
-        Durability::Memory if next.plus(CEILING_MARGIN) < current => Some(current),
-        Durability::Memory => Some(current.max(next).plus(CEILING_STEP)),
-    }
+/// The bound on the indexes of a log that continues at `next`. A single node with sync durability needs
+/// none.
+fn ceiling_for(
+    mode: Mode,
+    options: &OpenOptions,
+    state: &NodeState,
+    next: LogIndex,
+) -> Option<LogIndex> {
+    let current = state.ceiling;
+    Some(match (options.durability, mode) {
+        (Durability::Sync, Mode::Single) => return None,
+        // The bound must go on covering the entries that were trimmed.
+        (Durability::Sync, _) if state.uncertain_term.is_some() => current.max(next),
+        (Durability::Sync, _) => next.plus(options.sync_ceiling_step),
+        (Durability::Memory, _) if next.plus(CEILING_STEP / 2) < current => current,
+        (Durability::Memory, _) => current.max(next).plus(CEILING_STEP),
+    })
 }
 
 /// Replaces a lost log with an empty one that starts above every index issued so far.
@@ -458,7 +465,11 @@ fn assemble(
         carried: scan.mark(),
         ceiling,
     })
-    .with_segment_bytes(options.segment_bytes);
+    .with_segment_bytes(options.segment_bytes)
+    .with_ceiling_step(match options.durability {
+        Durability::Sync => options.sync_ceiling_step,
+        Durability::Memory => CEILING_STEP,
+    });
     Ok(Log::new(Parts {
         fs: options.fs.clone(),
         dir: log_dir.clone(),

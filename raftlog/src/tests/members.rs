@@ -402,6 +402,10 @@ pub(super) fn entry_of(last: EntryId) -> ConfigEntry {
 fn reset(opened: &mut OpenedMember, last: EntryId) {
     let log = &mut opened.opened.log;
     blocking::ensure_spare(log).unwrap();
+    if let Some(ceiling) = log.ceiling_due(Some(last.index.next())) {
+        opened.opened.store.raise_ceiling(ceiling).unwrap();
+        log.ceiling_raised(ceiling);
+    }
     let control = Control::Reset {
         index: last.index,
         term: last.term,
@@ -409,6 +413,25 @@ fn reset(opened: &mut OpenedMember, last: EntryId) {
     let batch = log.begin_with(Vec::new(), control);
     let write = log.finish(batch).unwrap();
     blocking::append(log, write).unwrap();
+}
+
+#[test]
+fn ceiling_is_lowered_only_while_the_tail_is_certain() {
+    let (_temp, dir) = created_member();
+    let usual = first_index().plus(crate::limits::SYNC_CEILING_STEP);
+    // As after the loss of many batches.
+    let high = usual.plus(1_000_000);
+    for (uncertain_term, expected) in [(Some(Term(1)), high), (None, usual)] {
+        let mut opened = open(&dir).opened;
+        let change = |state: &mut crate::NodeState| {
+            (state.ceiling, state.uncertain_term) = (high, uncertain_term);
+        };
+        opened.store.update(change).unwrap();
+        drop(opened);
+        let opened = open(&dir).opened;
+        assert_eq!(opened.store.state().ceiling, expected);
+        assert_eq!(opened.log.ceiling(), Some(expected));
+    }
 }
 
 #[test]

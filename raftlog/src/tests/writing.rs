@@ -7,9 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use proptest::prelude::*;
 
 use super::memlog::{BASE, CLUSTER, MemLog, scan};
-use crate::limits::{
-    BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
-};
+use crate::limits::{BLOCK_BYTES, CEILING_STEP, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::recovery::scan::Verdict;
 use crate::types::{LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{Control, EntryKind};
@@ -94,7 +92,7 @@ fn with_ceiling(next: u64, ceiling: u64) -> Planner {
 #[test]
 fn ceiling_is_raised_at_margin() {
     let ceiling = 1 << 30;
-    let at_margin = ceiling - CEILING_MARGIN;
+    let at_margin = ceiling - CEILING_STEP / 2;
     assert_eq!(with_ceiling(at_margin - 1, ceiling).ceiling_due(None), None);
     let mut planner = with_ceiling(at_margin, ceiling);
     assert_eq!(

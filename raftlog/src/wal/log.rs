@@ -303,15 +303,20 @@ impl Log {
         !self.spares.is_empty()
     }
 
-    /// With memory durability, an upper bound on log indexes is kept on disk. Returns a higher
-    /// bound if the log is getting close to the current one.
+    /// The persisted upper bound on log indexes ([`crate::NodeState::ceiling`]), if the log has one.
+    #[must_use]
+    pub fn ceiling(&self) -> Option<LogIndex> {
+        self.planner.ceiling()
+    }
+
+    /// Returns a higher [`Log::ceiling`] if the log is getting close to the current one. `needed` is the
+    /// index that follows the entries, or the installed snapshot, that have yet to be written.
     ///
     /// Persist the result with [`crate::HardStateStore::raise_ceiling`], then call
-    /// [`Log::ceiling_raised`]. If a snapshot is about to be installed, pass the index that follows
-    /// it as `reset_to`.
+    /// [`Log::ceiling_raised`].
     #[must_use]
-    pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
-        self.planner.ceiling_due(reset_to)
+    pub fn ceiling_due(&self, needed: Option<LogIndex>) -> Option<LogIndex> {
+        self.planner.ceiling_due(needed)
     }
 
     /// Lets the log use indexes up to the new limit `ceiling`. Persist the limit first.

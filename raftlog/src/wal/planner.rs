@@ -5,8 +5,8 @@ use crate::format::{
     run_bytes,
 };
 use crate::limits::{
-    BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH,
-    MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
+    BLOCK_BYTES, CEILING_STEP, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH, MIN_SEGMENT_BYTES,
+    SEGMENT_HEADER_BYTES,
 };
 use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control, Placement};
@@ -58,6 +58,7 @@ pub struct Planner {
     /// The highest synced position recorded in a batch header.
     carried: Position,
     ceiling: Option<LogIndex>,
+    ceiling_step: u64,
 }
 
 /// A planner's initial state.
@@ -74,7 +75,7 @@ pub struct Start {
     pub last_term: Term,
     /// The highest log position that any batch header has recorded as synced.
     pub carried: Position,
-    /// Under memory durability, the persisted upper bound on log indexes.
+    /// The persisted upper bound on log indexes, if the log has one.
     pub ceiling: Option<LogIndex>,
 }
 
@@ -101,6 +102,7 @@ impl Planner {
             content_end: end,
             carried: start.carried,
             ceiling: start.ceiling,
+            ceiling_step: CEILING_STEP,
         }
     }
 
@@ -109,6 +111,11 @@ impl Planner {
     #[must_use]
     pub fn with_segment_bytes(mut self, segment_bytes: u32) -> Self {
         self.next_segment_bytes = segment_bytes;
+        self
+    }
+
+    pub(crate) fn with_ceiling_step(mut self, ceiling_step: u64) -> Self {
+        self.ceiling_step = ceiling_step;
         self
     }
 
@@ -276,12 +283,16 @@ impl Planner {
     }
 
     /// Log indexes must stay below a persisted bound. Returns a higher bound to persist if the next
-    /// index, or `reset_to`, is getting close to the current bound.
+    /// index, or `needed`, is getting close to the current bound.
     #[must_use]
-    pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
-        let ceiling = self.ceiling?;
-        let next = reset_to.map_or(self.next_index, |reset_to| reset_to.max(self.next_index));
-        (next.plus(CEILING_MARGIN) >= ceiling).then(|| ceiling.max(next).plus(CEILING_STEP))
+    pub fn ceiling_due(&self, needed: Option<LogIndex>) -> Option<LogIndex> {
+        let (ceiling, step) = (self.ceiling?, self.ceiling_step);
+        let next = needed.map_or(self.next_index, |needed| needed.max(self.next_index));
+        (next.plus(step / 2) >= ceiling).then(|| ceiling.max(next).plus(step))
+    }
+
+    pub(crate) fn ceiling(&self) -> Option<LogIndex> {
+        self.ceiling
     }
 
     /// Records that a higher upper bound on log indexes has been persisted.

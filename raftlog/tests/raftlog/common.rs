@@ -24,6 +24,7 @@ pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
         now_unix_s: NOW_UNIX_S,
         segment_bytes: MIN_SEGMENT_BYTES,
         retired_segments: 2,
+        sync_ceiling_step: ticketing_raftlog::limits::SYNC_CEILING_STEP,
         new_cluster_id: ClusterId([0xc; 16]),
         new_node_id: NodeId([0xd; 16]),
         process: ticketing_raftlog::admission::ProcessId([4; 16]),

@@ -238,6 +238,7 @@ impl Host {
             now_unix_s: CREATED_UNIX_S,
             segment_bytes: plan.segment_bytes,
             retired_segments: rng.range(1, 4) as usize,
+            sync_ceiling_step: plan.sync_ceiling_step,
             new_cluster_id: CLUSTER,
             new_node_id: node_id(host),
             new_incarnation: Incarnation(rng.bytes()),

@@ -20,6 +20,7 @@ use ticketing_core::rooms::{Header, Settings};
 use ticketing_core::shard::{Action, Event, Shard, ShardLimits};
 use ticketing_protocol::extension::SigningKey;
 use ticketing_raftlog::Durability;
+use ticketing_raftlog::limits::SYNC_CEILING_STEP;
 
 use self::loads::{CONNECTIONS, Client, Load, ROOM, ROOM_ID, Tally};
 use crate::host::{Host, Process, host_at};
@@ -72,6 +73,7 @@ impl Lockstep {
             durability: Durability::Sync,
             segment_bytes: SEGMENT_BYTES,
             cache_bytes: RECENT_BYTES,
+            sync_ceiling_step: SYNC_CEILING_STEP,
             snapshots: SnapshotPolicy {
                 log_bytes: 1 << 40,
                 log_entries: 1 << 40,

@@ -95,6 +95,7 @@ mutants! {
         YieldsToSlowPeers => Slowness,
         TrimsBelowMark => Crashes,
         VouchesForTornTail => DamagedTails,
+        CountsExcludedVoters => Partitions,
         ForgetsTornTail => DamagedTails,
         IgnoresEndMarker => DamagedTails,
         SyncsNothing => Crashes,

@@ -10,7 +10,7 @@ use ticketing_core::locks::TableLimits;
 use ticketing_core::replica::{ScrubPolicy, SnapshotPolicy};
 use ticketing_core::shard::ShardLimits;
 use ticketing_raftlog::Durability;
-use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
+use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SYNC_CEILING_STEP};
 use ticketing_raftlog::raft::Timing;
 
 use crate::host::HASH_EVERY;
@@ -225,6 +225,7 @@ pub struct Plan {
     pub state_hash_every: u64,
     pub durability: Durability,
     pub segment_bytes: u32,
+    pub sync_ceiling_step: u64,
     pub snapshots: SnapshotPolicy,
     pub scrub: ScrubPolicy,
     pub timing: Timing,
@@ -359,6 +360,7 @@ impl Plan {
                 Durability::Sync
             },
             segment_bytes: MIN_SEGMENT_BYTES * rng.pick(&[1, 1, 2, 5]),
+            sync_ceiling_step: *rng.pick(&[4, 32, SYNC_CEILING_STEP]),
             snapshots: SnapshotPolicy {
                 log_bytes: rng.range(64, 2_048) << 10,
                 log_entries: rng.range(16, 400),
@@ -469,6 +471,8 @@ impl Plan {
                             Slowness::Links(rng.range(50, 700) * MS),
                             Slowness::Cpus(rng.range(100, 700) * MS),
                         ];
+                        // With tiny steps, most appends would wait for two more flushes.
+                        self.sync_ceiling_step = SYNC_CEILING_STEP;
                         (self.slowness, self.heal_at_us) = (Some(*rng.pick(&kinds)), 45 * SECOND);
                         &[]
                     }

@@ -27,7 +27,10 @@ fn reaches(focus: Focus, situations: &[&str]) {
 #[test]
 fn reaches_rare_storage_states() {
     reaches(Focus::BitRot, &["repairs", "reads of the log for peers"]);
-    reaches(Focus::DamagedTails, &["committed tails damaged"]);
+    reaches(
+        Focus::DamagedTails,
+        &["committed tails damaged", "votes with an exclusion"],
+    );
     reaches(
         Focus::FullDisks,
         &["starts with a full segment and no reserve"],

@@ -283,6 +283,7 @@ impl Replica {
             }
             Output::SnapshotWanted => self.snapshots.want(),
             Output::ProbeDisk => self.writer.probe(),
+            Output::PersistExclusion(exclusion) => self.writer.persist_exclusion(exclusion),
             Output::TailCertain => self.writer.persist_tail_certain(),
         }
         Ok(())

@@ -75,6 +75,7 @@ fn options(config: &Config) -> OpenOptions {
         durability: config.durability,
         segment_bytes: config.log.segment_bytes,
         retired_segments: retired_segments(&config.log),
+        sync_ceiling_step: ticketing_raftlog::limits::SYNC_CEILING_STEP,
         boot_id: boot_id(),
         now_unix_s: SystemTime::now()
             .duration_since(UNIX_EPOCH)

@@ -214,6 +214,8 @@ proptest! {
         let start = Start {
 uncertain_term: None,
 known_commit: LogIndex(0),
+ceiling: LogIndex(u64::MAX),
+exclusion: None,
             node_id: node_id(1),
             hard_state: HardState::default(),
             base: EntryId::default(),

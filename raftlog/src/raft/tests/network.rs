@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use crate::raft::{
-    AppendKind, Ballot, Body, Change, Config, ConfigEntry, Core, EntryId, Epoch, Extent,
+    AppendKind, Ballot, Body, Change, Config, ConfigEntry, Core, EntryId, Epoch, Exclusion, Extent,
     ExtentKind, Input, Message, Output, Role, Snapshot, Source, Start, Timing,
 };
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
 const ENTRIES_PER_READ: u32 = 4;
+/// How far the index ceiling is beyond the end of a log when that is torn.
+const CEILING_GAP: u64 = 10;
 
 /// An entry as the state machine sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +59,7 @@ enum Write {
     Append(Vec<Entry>, Epoch),
     Truncate(u64),
     Reset(EntryId),
+    Exclusion(Option<Exclusion>),
     Probe,
     /// A read, which is queued like a write. Holds the input that completes it.
     Read(Box<Input>),
@@ -67,6 +70,8 @@ enum Write {
 pub struct Disk {
     pub hard: HardState,
     pub uncertain_term: Option<Term>,
+    pub ceiling: LogIndex,
+    pub exclusion: Option<Exclusion>,
     pub log: Log,
     pub snapshot: Option<Snapshot>,
     /// The snapshot's configuration, or the initial one.
@@ -85,7 +90,7 @@ pub struct Node {
     writes: VecDeque<Write>,
     /// If set, writes complete only when [`Net::persist`] is called.
     pub disk_stalled: bool,
-    /// Simulates a full disk: only hard state writes complete.
+    /// Simulates a full disk: only writes to the state file complete.
     pub is_full: bool,
     pub now_ms: u64,
     /// The entries that the input being handled has read from the disk.
@@ -93,6 +98,8 @@ pub struct Node {
     pub outputs: Vec<Output>,
     /// The configuration from the last `ConfigChanged` output.
     pub config: Config,
+    /// The persisted entries that tears have trimmed, by index. A leader may still count them.
+    trimmed: Vec<(u64, Entry)>,
     starts: u64,
 }
 
@@ -179,6 +186,7 @@ impl Net {
             read: 0..0,
             outputs: Vec::new(),
             config,
+            trimmed: Vec::new(),
             starts: 0,
         });
         self.start(id);
@@ -265,6 +273,8 @@ impl Net {
             base: disk.log.base,
             uncertain_term: disk.uncertain_term,
             known_commit: LogIndex(0),
+            ceiling: disk.ceiling,
+            exclusion: disk.exclusion,
             extents,
             snapshot: disk.snapshot,
             configs,
@@ -290,7 +300,10 @@ impl Net {
     pub fn tear(&mut self, id: NodeId, count: u64) {
         self.crash(id);
         self.queue.retain(|envelope| envelope.to != id);
-        let disk = &mut self.node_mut(id).disk;
+        let Node { disk, trimmed, .. } = self.node_mut(id);
+        let lost = disk.log.last() + 1 - count..=disk.log.last();
+        trimmed.extend(lost.map(|index| (index, *disk.log.get(index).unwrap())));
+        disk.ceiling = disk.ceiling.max(LogIndex(disk.log.last() + CEILING_GAP));
         disk.log.truncate(disk.log.last() + 1 - count);
         disk.uncertain_term = Some(disk.hard.term);
         self.start(id);
@@ -368,7 +381,9 @@ impl Net {
     pub fn persist(&mut self, id: NodeId) {
         loop {
             let node = self.node_mut(id);
-            let has_space = |write: &Write| !node.is_full || matches!(write, Write::Hard(_));
+            let has_space = |write: &Write| {
+                !node.is_full || matches!(write, Write::Hard(_) | Write::Exclusion(_))
+            };
             let Some(pos) = node.writes.iter().position(has_space) else {
                 break;
             };
@@ -382,6 +397,12 @@ impl Net {
                     node.disk.log.entries.extend(entries);
                     let up_to = LogIndex(node.disk.log.last());
                     self.step(id, Input::Persisted { epoch, up_to });
+                }
+                Write::Exclusion(exclusion) => {
+                    node.disk.exclusion = exclusion;
+                    if exclusion.is_none() {
+                        self.step(id, Input::ExclusionLifted);
+                    }
                 }
                 Write::Probe => self.step(id, Input::DiskProbed { write_ms: 0 }),
                 Write::Read(input) => self.step(id, *input),
@@ -591,6 +612,7 @@ impl Net {
                 };
                 self.write(id, Write::Read(done.into()));
             }
+            Output::PersistExclusion(exclusion) => self.write(id, Write::Exclusion(exclusion)),
             Output::TailCertain => self.node_mut(id).disk.uncertain_term = None,
             Output::Send { to, message } => self.post(id, to, message),
             Output::Commit { up_to } => self.check_commit(id, up_to),
@@ -700,6 +722,7 @@ impl Net {
                 let node = self.nodes.iter().find(|node| node.id == **id);
                 node.is_some_and(|n| {
                     n.disk.log.get(up_to.0) == Some(&entry)
+                        || n.trimmed.contains(&(up_to.0, entry))
                         || n.disk.snapshot.is_some_and(|s| s.last.index >= up_to)
                 })
             };

@@ -3,7 +3,7 @@
 
 use fastrand::Rng;
 
-use super::network::{Net, node_id};
+use super::network::{Net, Node, node_id};
 use crate::raft::{Change, Input, Role, Slot};
 use crate::types::NodeId;
 
@@ -53,6 +53,7 @@ fn random_event(net: &mut Net, rng: &mut Rng) {
             net.propose(to.unwrap_or(node), rng.u64(1..4) as u32);
         }
         75..80 => net.persist(node),
+        80 if rng.bool() => tear(net, rng, node),
         80 => net.crash(node),
         81 | 82 if !net.core_is_up(node) => net.start(node),
         83 => net.node_mut(node).disk_stalled ^= true,
@@ -80,6 +81,17 @@ fn random_event(net: &mut Net, rng: &mut Rng) {
         _ => {
             net.deliver_one(|envelope| envelope.to == node);
         }
+    }
+}
+
+/// Trims up to 20 entries from a log, unless another copy is damaged and not yet repaired.
+fn tear(net: &mut Net, rng: &mut Rng, node: NodeId) {
+    let is_damaged = |it: &Node| it.id != node && it.disk.uncertain_term.is_some();
+    let disk = &net.node(node).disk;
+    let snapshot = disk.snapshot.map_or(disk.log.base, |it| it.last);
+    let trimmable = disk.log.last().saturating_sub(snapshot.index.0);
+    if disk.hard.term.0 > 0 && !net.nodes.iter().any(is_damaged) {
+        net.tear(node, rng.u64(0..=trimmable.min(20)));
     }
 }
 
@@ -118,8 +130,9 @@ fn heal(net: &mut Net) {
 /// Checks that the other nodes elect a leader, wherever a membership change was interrupted.
 fn survive_loss_of(net: &mut Net, lost: NodeId) {
     heal(net);
-    // The first election needs every voter.
-    if (1..=3).all(|n| net.core(node_id(n)).is_bootstrapped()) {
+    // The first election needs every voter, and so can one with an uncertain tail.
+    let is_certain = net.nodes.iter().all(|it| it.disk.uncertain_term.is_none());
+    if is_certain && (1..=3).all(|n| net.core(node_id(n)).is_bootstrapped()) {
         net.crash(lost);
         net.isolate(lost);
         net.run(1_000);

@@ -19,7 +19,7 @@
 //! | `stall-disk a`, `persist a`, `resume-disk a` | pause, flush once, or resume writes |
 //! | `evict a` | drop the persisted entries from memory; a read then waits like a write, and gets 4 |
 //! | `crash a`, `start a` | crash (losing unpersisted state) or restart |
-//! | `tear a 1`, `accept-data-loss a` | restart with a torn tail, losing 1 persisted entry; give it up |
+//! | `tear a 1`, `accept-data-loss a` | restart with a torn tail, losing 1 persisted entry; give it up. The index ceiling is 10 past the old end |
 //! | `propose a 3`, `read-index a` | client requests |
 //! | `transfer a [b]`, `transfer-for-shutdown a` | leadership transfer |
 //! | `add-learner a d`, `remove-learner a d`, `replace a 0 a d` | membership change via `a` |
@@ -108,6 +108,7 @@ fn scenarios_detect_injected_bugs() {
             bug::FixedTimeouts,
             bug::MajorityBootstraps,
             bug::VouchesForTornTail,
+            bug::CountsExcludedVoters,
         ],
     ]
     .concat();
@@ -169,6 +170,7 @@ fn kind(envelope: &Envelope) -> &'static str {
         Body::SnapshotChunk { .. } => "chunk",
         Body::SnapshotReply { .. } => "chunk-reply",
         Body::LastIndex { .. } => "last-index",
+        Body::Exclusion(_) => "exclusion",
         Body::DiskProbe { .. } => "disk-probe",
         Body::DiskProbeReply { .. } => "disk-probe-reply",
         Body::TimeoutNow => "timeout-now",

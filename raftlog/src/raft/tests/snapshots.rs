@@ -38,6 +38,8 @@ fn follower() -> Core {
     let start = Start {
         uncertain_term: None,
         known_commit: LogIndex(0),
+        ceiling: LogIndex(0),
+        exclusion: None,
         node_id: node_id(1),
         hard_state,
         base: EntryId::default(),

@@ -35,6 +35,8 @@ pub(super) fn start() -> Start {
     Start {
         uncertain_term: None,
         known_commit: LogIndex(0),
+        ceiling: LogIndex(0),
+        exclusion: None,
         node_id: node_id(1),
         hard_state: HardState::default(),
         base: EntryId::default(),

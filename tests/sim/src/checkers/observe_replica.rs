@@ -2,13 +2,13 @@
 
 use ticketing_core::replica::RaftEvent;
 use ticketing_raftlog::raft::{Output, Role};
-use ticketing_raftlog::{HardState, RecordRef};
+use ticketing_raftlog::{HardState, NodeState, RecordRef};
 
 use super::history::{Change, Entry, Granted};
 use super::logs::ShadowLog;
 use super::{
     Checkers, early_expiry, leader_append_only, leader_completeness, lost_grants, membership,
-    quorums, state_machine_safety, status,
+    state_machine_safety, status,
 };
 use crate::host::{Process, node_id};
 use crate::plan::{Focus, SECOND};
@@ -39,8 +39,13 @@ impl Checkers {
         }
     }
 
-    /// Called when the term and vote of `node` become durable.
-    pub fn hard_state(&mut self, node: usize, hard_state: HardState) {
+    /// Called when a change to the state file of `node` has become durable.
+    pub fn state_written(&mut self, node: usize, state: &NodeState) {
+        self.quorums.excludes(node, state.exclusion);
+        self.hard_state(node, state.hard);
+    }
+
+    fn hard_state(&mut self, node: usize, hard_state: HardState) {
         self.quorums.durable(node, hard_state);
         let check = self.one_vote.durable(node, hard_state);
         self.check("one vote", check);
@@ -136,7 +141,10 @@ impl Checkers {
             }
             Output::Commit { up_to } => {
                 if leads {
-                    self.check("quorums", quorums::committed(node, up_to.0, &self.logs));
+                    let check = self
+                        .quorums
+                        .committed(node, event.term, up_to.0, &self.logs);
+                    self.check("quorums", check);
                 }
                 // A stalled shard starts the lease, and replies, only once it has applied the grant.
                 let stalled_until_us = self.stalled_until_us.get(&node).copied().unwrap_or(0);

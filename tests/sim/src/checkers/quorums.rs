@@ -1,20 +1,21 @@
 //! Every election and commit has a majority, of both voter sets in a joint configuration (Raft
 //! paper, figure 2 and section 6). Votes and entries are counted on the disks, independently of the
-//! Raft cores.
+//! Raft cores. The voters that a leader's state file excludes do not count toward its commits.
 
 use std::collections::BTreeMap;
 
-use ticketing_raftlog::raft::{Config, ConfigEntry};
-use ticketing_raftlog::{HardState, NodeId};
+use ticketing_raftlog::raft::{Config, ConfigEntry, Exclusion};
+use ticketing_raftlog::{HardState, NodeId, Term};
 
 use super::Check;
 use super::logs::ShadowLog;
 use crate::host::{host_of, node_id};
 
-/// Tracks durable votes by term and voter.
+/// Tracks durable votes by term and voter, and each node's durable exclusion.
 #[derive(Clone, Debug, Default)]
 pub struct Quorums {
     votes: BTreeMap<u64, BTreeMap<usize, NodeId>>,
+    exclusions: BTreeMap<usize, Option<Exclusion>>,
 }
 
 impl Quorums {
@@ -43,23 +44,36 @@ impl Quorums {
             )
         })
     }
-}
 
-/// Called when the leader `node` advances its commit index to `index`.
-pub fn committed(node: usize, index: u64, logs: &[ShadowLog]) -> Check {
-    let log = &logs[node];
-    let (Some(ConfigEntry { config, .. }), Some(chain)) = (log.config(), log.chain(index)) else {
-        return Ok(());
-    };
-    let copies = (0..logs.len()).filter(|host| logs[*host].has_durable(index, chain));
-    let copies: Vec<NodeId> = copies.map(node_id).collect();
-    majorities(config, &copies).map_err(|voter_set| {
-        let (copies, voter_set) = (hosts(&copies), hosts(&voter_set));
-        format!(
-            "node {node} committed index {index} while durable only on {copies:?}, which is not \
-             a majority of {voter_set:?}"
-        )
-    })
+    pub fn excludes(&mut self, node: usize, exclusion: Option<Exclusion>) {
+        self.exclusions.insert(node, exclusion);
+    }
+
+    /// Called when the leader `node` advances its commit index to `index`.
+    pub fn committed(&self, node: usize, term: Term, index: u64, logs: &[ShadowLog]) -> Check {
+        let log = &logs[node];
+        let (Some(ConfigEntry { config, .. }), Some(chain)) = (log.config(), log.chain(index))
+        else {
+            return Ok(());
+        };
+        let exclusion = self.exclusions.get(&node).copied().flatten();
+        let exclusion = exclusion.filter(|it| it.after.term == term);
+        let excluded = exclusion.map_or(0, |it| it.slots);
+        let is_counted = |id: &NodeId| {
+            config
+                .slot_of(*id)
+                .is_none_or(|it| excluded >> it.0 & 1 == 0)
+        };
+        let copies = (0..logs.len()).filter(|host| logs[*host].has_durable(index, chain));
+        let copies: Vec<NodeId> = copies.map(node_id).filter(is_counted).collect();
+        majorities(config, &copies).map_err(|voter_set| {
+            let (copies, voter_set) = (hosts(&copies), hosts(&voter_set));
+            format!(
+                "node {node} committed index {index} while durable only on {copies:?} apart from the \
+                 excluded slots {excluded:#b}, which is not a majority of {voter_set:?}"
+            )
+        })
+    }
 }
 
 fn hosts(nodes: &[NodeId]) -> Vec<usize> {

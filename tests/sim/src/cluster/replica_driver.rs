@@ -7,7 +7,7 @@ use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LE
 use ticketing_core::peers::wire::{Body, Parsed, parse};
 use ticketing_core::peers::{self, ConnectionId};
 use ticketing_core::replica::{Action, DiskDone, RaftEvent};
-use ticketing_raftlog::raft::{Output, Role};
+use ticketing_raftlog::raft::{self, Output, Role};
 
 use super::sim::{Event, Sim};
 use super::transport::{Endpoint, Packet};
@@ -97,8 +97,14 @@ impl Sim {
         let wrong_dir = self.wrong_dirs.kind_of(host);
         for event in events {
             self.trace(|| format!("node {host}: {:?}", event.output));
-            if let Output::ReadEntries { .. } = event.output {
-                self.checkers.reached("reads of the log for peers");
+            match event.output {
+                Output::ReadEntries { .. } => self.checkers.reached("reads of the log for peers"),
+                Output::Send { message, .. }
+                    if matches!(message.body, raft::Body::Exclusion(_)) =>
+                {
+                    self.checkers.reached("votes with an exclusion");
+                }
+                _ => {}
             }
             if let Output::RoleChanged { role, term, .. } = event.output {
                 self.checkers
@@ -146,8 +152,8 @@ impl Sim {
         {
             return self.start_disk_op(host, read_bytes * SECOND / rate, || done);
         }
-        if let (Some(hard_state), None) = (done.hard_state(), self.wrong_dirs.kind_of(host)) {
-            self.checkers.hard_state(host, hard_state);
+        if let (Some(state), None) = (done.state(), self.wrong_dirs.kind_of(host)) {
+            self.checkers.state_written(host, state);
         }
         let process = self.process(host);
         process.replica.disk_done(done);

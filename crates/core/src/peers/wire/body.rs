@@ -38,6 +38,7 @@ kinds! {
     LAST_INDEX = 17,
     DISK_PROBE = 18,
     DISK_PROBE_REPLY = 19,
+    EXCLUSION = 20,
     RELEASE = 32,
     RELEASE_REPLY = 33,
     STATE_HASH = 34,

@@ -4,7 +4,7 @@ use ticketing_raftlog::limits::{
     CONFIG_BYTES, MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, SNAPSHOT_CHUNK_BYTES,
 };
 use ticketing_raftlog::raft::{
-    AppendKind, Ballot, Body, Config, ConfigEntry, Report, Run, Snapshot,
+    AppendKind, Ballot, Body, Config, ConfigEntry, Exclusion, Report, Run, Snapshot,
 };
 use ticketing_raftlog::{LogIndex, RunRef, Term};
 
@@ -120,6 +120,11 @@ pub(super) fn encode(body: &Body, out: &mut Vec<u8>) -> u8 {
             put_u64(out, index.0);
             kind::LAST_INDEX
         }
+        Body::Exclusion(exclusion) => {
+            put_entry_id(out, exclusion.after);
+            out.push(exclusion.slots);
+            kind::EXCLUSION
+        }
         Body::DiskProbe { id } => {
             put_u64(out, id);
             kind::DISK_PROBE
@@ -183,6 +188,10 @@ pub(super) fn read<'a>(kind: u8, reader: &mut Reader<'a>) -> Option<(Body, &'a [
         kind::LAST_INDEX => Body::LastIndex {
             index: reader.index()?,
         },
+        kind::EXCLUSION => Body::Exclusion(Exclusion {
+            after: reader.entry_id()?,
+            slots: reader.u8()?,
+        }),
         kind::DISK_PROBE => Body::DiskProbe { id: reader.u64()? },
         kind::DISK_PROBE_REPLY => Body::DiskProbeReply {
             id: reader.u64()?,

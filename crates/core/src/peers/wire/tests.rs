@@ -9,7 +9,8 @@ use ticketing_raftlog::limits::{
     MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, MAX_PAYLOAD_BYTES, SNAPSHOT_CHUNK_BYTES,
 };
 use ticketing_raftlog::raft::{
-    AppendKind, Ballot, Body as Raft, Config, ConfigEntry, EntryId, Report, Run, Snapshot,
+    AppendKind, Ballot, Body as Raft, Config, ConfigEntry, EntryId, Exclusion, Report, Run,
+    Snapshot,
 };
 use ticketing_raftlog::{LogIndex, NodeId, Term, encode_payload};
 
@@ -160,6 +161,13 @@ fn bodies() -> Vec<Body<'static>> {
             id: 3,
             write_ms: 900,
         }),
+        raft(Raft::Exclusion(Exclusion {
+            after: EntryId {
+                term: Term(2),
+                index,
+            },
+            slots: 0b100,
+        })),
         Body::Release {
             number: 5,
             token: 71,

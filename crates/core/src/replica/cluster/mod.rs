@@ -117,6 +117,8 @@ impl Cluster {
             hard_state: opened.hard_state,
             uncertain_term: opened.store.state().uncertain_term,
             known_commit: opened.store.state().known_commit,
+            ceiling: opened.store.state().ceiling,
+            exclusion: opened.store.state().exclusion,
             base: EntryId {
                 term: log.index().base_term(),
                 index: log.index().base(),

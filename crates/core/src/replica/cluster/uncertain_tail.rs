@@ -22,11 +22,12 @@ struct Voters {
 /// Names the voters that an election needs, if uncertain tails keep a running majority from electing
 /// a leader.
 pub(super) fn blocked(core: &Core, peers: &Peers, health: &HealthMonitor) -> Option<String> {
-    if core.leader().is_some() {
+    // The votes may yet prove certain, which only the candidate can tell.
+    if core.leader().is_some() || !health.is_leader_overdue() {
         return None;
     }
     let voters = Voters::of(core, peers, health);
-    if voters.absent.is_empty() && core.lacks_known_commit() && health.is_leader_overdue() {
+    if voters.absent.is_empty() && core.lacks_known_commit() {
         return Some("this node lost a committed entry with the end of its log, and no node that has it has \
              been elected. If this lasts, every copy is damaged: see `ticketing help accept-data-loss`".to_owned());
     }

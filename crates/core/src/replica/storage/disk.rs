@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ticketing_raftlog::raft::Snapshot;
 use ticketing_raftlog::{
-    DirCheck, DirReport, HardState, HardStateStore, Reserve, Segment, SnapshotReader,
+    DirCheck, DirReport, HardStateStore, NodeState, Reserve, Segment, SnapshotReader,
 };
 
 use super::allocator::Allocate;
@@ -118,15 +118,15 @@ impl DiskOp {
 }
 
 impl DiskDone {
-    /// The term and vote that the operation made durable, if any.
+    /// The content of the state file, if the operation has made it durable.
     #[must_use]
-    pub fn hard_state(&self) -> Option<HardState> {
-        match self.0 {
+    pub fn state(&self) -> Option<&NodeState> {
+        match &self.0 {
             Done::State {
-                change: StateChange::HardState(state),
+                store,
                 result: Ok(()),
                 ..
-            } => Some(state),
+            } => Some(store.state()),
             _ => None,
         }
     }

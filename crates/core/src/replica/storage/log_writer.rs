@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use ticketing_raftlog::raft::{Epoch, Input};
+use ticketing_raftlog::raft::{Epoch, Exclusion, Input};
 use ticketing_raftlog::{
     BatchBuilder, Control, Durability, HardState, HardStateStore, Log, LogIndex, NeedSegment,
     PendingWrite, Segment, Term,
@@ -21,7 +21,7 @@ use crate::replica::Now;
 /// batches were synced.
 const IDLE_MARK_MS: u64 = 50;
 
-/// Runs one write at a time. A new term or vote is written before any later entry.
+/// Runs one write to each file at a time. A new term or vote is written before any later entry.
 pub(crate) struct LogWriter {
     log: Log,
     tail: Tail,
@@ -29,11 +29,14 @@ pub(crate) struct LogWriter {
     // The last entry passed to the writer. `Core::last_index` is ahead of it while the replica is
     // still executing the core's outputs.
     last: LogIndex,
+    // The highest value of `last`. A truncation lowers that, but the entries before it are still written.
+    highest: LogIndex,
     // `None` while the state file is being written.
     store: Option<HardStateStore>,
     hard_state_due: Option<HardState>,
     token_offset_due: Option<u64>,
     tail_certain_due: bool,
+    exclusion_due: Option<Option<Exclusion>>,
     // Whether Raft is waiting for the duration of a synced write.
     is_probing: bool,
     in_flight: Option<InFlight>,
@@ -43,6 +46,8 @@ pub(crate) struct LogWriter {
     idle_since_ms: u64,
     // When the last append or write of the state file was started.
     started_ms: u64,
+    // When the write of the state file that runs beside the appends was started.
+    beside_since_ms: Option<u64>,
     write_us: RecentMin<16>,
     has_rewrite_failed: bool,
 }
@@ -78,13 +83,15 @@ enum Phase {
 pub(crate) enum StateChange {
     /// Term and vote.
     HardState(HardState),
-    /// A higher bound on log indexes. With memory durability it keeps tokens monotonic after a
-    /// power loss.
+    /// A higher bound on the indexes that a power loss can take from the log. Only an append beyond the
+    /// old bound waits for it.
     Ceiling(LogIndex),
-    /// A single node's token offset, for the same purpose.
+    /// A single node's token offset. With memory durability it keeps tokens monotonic after a power loss.
     TokenOffset(u64),
     /// The log is complete again after a torn tail.
     TailCertain,
+    /// The voters that this leader does not count. Appends do not wait for it.
+    Exclusion(Option<Exclusion>),
     /// The same state again. It times the disk under memory durability, where appends do not.
     Probe,
     CleanStop,
@@ -99,6 +106,7 @@ impl StateChange {
             Self::Ceiling(ceiling) => store.raise_ceiling(ceiling),
             Self::TokenOffset(offset) => store.raise_token_offset(offset),
             Self::TailCertain => store.record_tail_certain(),
+            Self::Exclusion(exclusion) => store.record_exclusion(exclusion),
             Self::Probe => {
                 let hard = store.state().hard;
                 store.write(&hard)
@@ -114,6 +122,7 @@ impl StateChange {
             Self::Ceiling(_) => "persisting the upper bound on log indexes",
             Self::TokenOffset(_) => "persisting the token offset",
             Self::TailCertain => "recording that the log is complete",
+            Self::Exclusion(_) => "recording the absent voters",
             Self::Probe => "timing a write",
             Self::CleanStop => "recording the clean shutdown",
             Self::Rewrite => "repairing the state file",
@@ -135,10 +144,12 @@ impl LogWriter {
             tail: Tail::new(cache_bytes, last),
             durability,
             last,
+            highest: last,
             store: Some(store),
             hard_state_due: None,
             token_offset_due: None,
             tail_certain_due: false,
+            exclusion_due: None,
             is_probing: false,
             in_flight: None,
             stalled: None,
@@ -146,6 +157,7 @@ impl LogWriter {
             buffer: Vec::new(),
             idle_since_ms: now.ms(),
             started_ms: now.ms(),
+            beside_since_ms: None,
             write_us: RecentMin::default(),
             has_rewrite_failed: false,
         }
@@ -173,9 +185,10 @@ impl LogWriter {
         self.idle_since_ms
     }
 
-    /// When the write that is holding up the log was started.
+    /// When the oldest write that can hold up commits was started.
     pub(crate) fn busy_since_ms(&self) -> Option<u64> {
-        self.in_flight.as_ref().map(|_| self.started_ms)
+        let in_flight_ms = self.in_flight.as_ref().map(|_| self.started_ms);
+        in_flight_ms.into_iter().chain(self.beside_since_ms).min()
     }
 
     /// Whether an append is waiting for the disk itself.
@@ -264,8 +277,13 @@ impl LogWriter {
         self.tail_certain_due = true;
     }
 
+    pub(crate) fn persist_exclusion(&mut self, exclusion: Option<Exclusion>) {
+        self.exclusion_due = Some(exclusion);
+    }
+
     pub(crate) fn append(&mut self, entries: Entries, epoch: Epoch) {
         self.last = entries.last();
+        self.highest = self.highest.max(self.last);
         self.tail.push(tail::Op::Entries(entries), epoch);
     }
 
@@ -283,7 +301,7 @@ impl LogWriter {
         // A batch that is waiting for disk space is obsolete, and would block the reset.
         self.stalled = None;
         self.tail.reset(index, term, epoch, self.is_appending());
-        self.last = index;
+        (self.last, self.highest) = (index, self.highest.max(index));
     }
 
     pub(crate) fn add_segment(&mut self, segment: Segment) {
@@ -299,6 +317,7 @@ impl LogWriter {
 
     /// Starts writing the next change that Raft has requested, unless a write is in progress.
     pub(crate) fn write_queued(&mut self, now: Now, actions: &mut Actions) {
+        self.write_state_beside_appends(now, actions);
         if self.in_flight.is_some() {
             return;
         }
@@ -311,6 +330,9 @@ impl LogWriter {
             if self.write_state(change, actions) {
                 self.hard_state_due = None;
             }
+            return;
+        }
+        if self.log.ceiling().is_some_and(|it| self.highest >= it) {
             return;
         }
         let batch = match self
@@ -422,14 +444,18 @@ impl LogWriter {
             return Ok(None);
         }
         result.map_err(|error| disk_error(&error, change.description()))?;
-        (self.in_flight, self.store) = (None, Some(store));
+        self.store = Some(store);
+        if self.beside_since_ms.take().is_none() {
+            self.in_flight = None;
+        }
         match change {
             StateChange::HardState(state) => return Ok(Some(Input::HardStatePersisted(state))),
             StateChange::Ceiling(ceiling) => self.log.ceiling_raised(ceiling),
             StateChange::TokenOffset(_) => self.token_offset_due = None,
             StateChange::TailCertain => self.tail_certain_due = false,
             StateChange::Probe => return Ok(self.take_probe_result(now)),
-            StateChange::CleanStop | StateChange::Rewrite => {}
+            StateChange::Exclusion(None) => return Ok(Some(Input::ExclusionLifted)),
+            StateChange::Exclusion(Some(_)) | StateChange::CleanStop | StateChange::Rewrite => {}
         }
         Ok(None)
     }
@@ -451,16 +477,27 @@ impl LogWriter {
 
     /// The change to the state file that must be durable before the next append.
     fn state_change_due(&self) -> Option<StateChange> {
-        let reset_to = self.tail.pending_reset().map(LogIndex::next);
-        let ceiling = self.log.ceiling_due(reset_to).map(StateChange::Ceiling);
         let offset = self.token_offset_due.map(StateChange::TokenOffset);
         let needs_probe = self.is_probing && self.durability == Durability::Memory;
         self.hard_state_due
             .map(StateChange::HardState)
-            .or(ceiling)
             .or(offset)
             .or(self.tail_certain_due.then_some(StateChange::TailCertain))
             .or(needs_probe.then_some(StateChange::Probe))
+    }
+
+    /// Starts a change to the state file that appends need not wait for, unless a more urgent one is due.
+    fn write_state_beside_appends(&mut self, now: Now, actions: &mut Actions) {
+        let ceiling = self.log.ceiling_due(Some(self.highest.next()));
+        let exclusion = self.exclusion_due.map(StateChange::Exclusion);
+        if let Some(change) = exclusion.or(ceiling.map(StateChange::Ceiling))
+            && self.phase <= Phase::Flushing
+            && self.state_change_due().is_none()
+            && let Some(store) = self.store.take()
+        {
+            (self.exclusion_due, self.beside_since_ms) = (None, Some(now.ms()));
+            actions.start(Op::State { store, change });
+        }
     }
 
     /// Returns `false` if the state file is still being written.
