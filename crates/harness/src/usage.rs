@@ -44,6 +44,14 @@ pub fn threads(pid: u32) -> Vec<Status> {
     tasks.flat_map(|task| task?.status()).collect()
 }
 
+/// The bytes that the threads called `name` have read from a disk, including those of page faults.
+pub fn thread_read_bytes(pid: u32, name: &str) -> u64 {
+    let tasks = inspect(pid).tasks().expect("list threads").flatten();
+    let named = tasks.filter(|task| task.stat().is_ok_and(|it| it.comm == name));
+    let bytes = named.map(|task| task.io().expect("read io").read_bytes);
+    bytes.reduce(|a, b| a + b).expect("a thread of that name")
+}
+
 /// Total CPU time of the threads that are still running.
 pub fn cpu_time(pid: u32) -> Duration {
     let tasks = inspect(pid).tasks().expect("list threads");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, major, minor};
 use rustix::io::Errno;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::stdout_of;
@@ -93,6 +93,12 @@ impl Disk {
                 .arg(&self.mount),
         )
         .map(drop)
+    }
+
+    /// The block device, as `major:minor`.
+    pub fn device(&self) -> Result<String, String> {
+        let stat = rustix::fs::stat(&self.mount).map_err(|error| error.to_string())?;
+        Ok(format!("{}:{}", major(stat.st_dev), minor(stat.st_dev)))
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

@@ -2,6 +2,7 @@
 //!
 //! Requires root: each scenario runs in its own network and mount namespaces.
 
+mod cgroup;
 mod delay;
 mod disks;
 mod leaks;
@@ -20,7 +21,7 @@ use clap::{Parser, Subcommand};
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
-    lease_expiry, network_delay, overload, peer_port, rotation, slow_cluster, upgrade,
+    lease_expiry, network_delay, overload, peer_port, rotation, slow_cluster, slow_reads, upgrade,
 };
 
 /// Run a fault-injection scenario against a real cluster. Requires root.
@@ -80,6 +81,8 @@ enum Scenario {
     },
     /// Slow down all disks or all CPUs, with and without killing the leader. Requires /dev/fuse.
     SlowCluster(slow_cluster::Args),
+    /// Catch up from a leader whose disk reads slowly. Requires the cgroup I/O controller.
+    SlowReads(slow_reads::Args),
     /// Fill and hang disks while nodes need snapshots.
     DiskFull,
     /// Expire leases in bulk, with clock jumps and leader changes. Requires libfaketime.
@@ -167,6 +170,7 @@ fn run() -> Result<(), String> {
         Scenario::ReplaceNode { rounds } => latency::replace_node(&server, cli.nodes, rounds),
         Scenario::SlowDisk { rounds } => latency::slow_disk(&server, rounds),
         Scenario::SlowCluster(args) => slow_cluster::run(&server, cli.nodes, &args),
+        Scenario::SlowReads(args) => slow_reads::run(&server, &args),
         Scenario::DiskFull => disk_full::run(&server),
         Scenario::LeaseExpiry { count } => lease_expiry::run(&server, count),
         Scenario::LargeSnapshot { count } => large_snapshot::run(&server, count),

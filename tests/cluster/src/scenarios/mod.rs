@@ -15,4 +15,5 @@ pub mod overload;
 pub mod peer_port;
 pub mod rotation;
 pub mod slow_cluster;
+pub mod slow_reads;
 pub mod upgrade;

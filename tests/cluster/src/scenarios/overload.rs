@@ -1,8 +1,7 @@
 //! More load, or more new connections, than the leader can serve.
 
-use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -18,6 +17,7 @@ use ticketing_loadgen::connect::raise_file_limit;
 use ticketing_loadgen::latency::Latencies;
 use ticketing_loadgen::report::Report;
 
+use crate::cgroup::Cgroup;
 use crate::load::{Load, Workload};
 use crate::nodes::Cluster;
 
@@ -31,8 +31,6 @@ const QUOTA_USED_MIN: f64 = 0.9;
 /// How long the polite client runs alone before and after the flood.
 const QUIET_S: u64 = 8;
 const RECOVERY_MS: u64 = 2_000;
-/// Short, so that throttling resembles a slow core and not a series of pauses.
-const QUOTA_PERIOD_US: u32 = 10_000;
 /// With three connections each, this many clients fit an open-files limit of 20,000.
 const CLIENTS_PER_PROCESS: usize = 5_000;
 const STORM_TIMEOUT: Duration = Duration::from_secs(120);
@@ -63,7 +61,7 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
     thread::sleep(secs(6));
     let (leader, terms) = (cluster.leader()?, cluster.terms());
     let pid = cluster.pid(leader);
-    let _quota = CpuQuota::set(pid, args.cpu_percent)?;
+    let _quota = Cgroup::limit_cpu(pid, args.cpu_percent)?;
     let connections = format!("--connections {} --keys 1000000", 3 * args.clients);
     let capacity = match args.capacity {
         Some(capacity) => capacity,
@@ -274,49 +272,4 @@ fn latencies(report: &Report, from_ms: u64, until_ms: u64) -> Latencies {
         .range(steps)
         .for_each(|(_, it)| all.merge(it));
     all
-}
-
-/// A cgroup that limits one process's CPU time until it is dropped.
-struct CpuQuota {
-    group: PathBuf,
-    pid: u32,
-}
-
-impl CpuQuota {
-    fn set(pid: u32, percent: u32) -> Result<Self> {
-        let quota_us = QUOTA_PERIOD_US * percent / 100;
-        let (root, settings) = match Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-            true => (
-                "/sys/fs/cgroup",
-                vec![("cpu.max", format!("{quota_us} {QUOTA_PERIOD_US}"))],
-            ),
-            false => (
-                "/sys/fs/cgroup/cpu",
-                vec![
-                    ("cpu.cfs_period_us", QUOTA_PERIOD_US.to_string()),
-                    ("cpu.cfs_quota_us", quota_us.to_string()),
-                ],
-            ),
-        };
-        let group = Path::new(root).join(format!("ticketing-test-{pid}"));
-        let failed = |error| format!("cannot set a CPU quota under {root}: {error}");
-        fs::create_dir(&group).map_err(failed)?;
-        let quota = Self { group, pid };
-        for (file, value) in settings
-            .into_iter()
-            .chain([("cgroup.procs", pid.to_string())])
-        {
-            fs::write(quota.group.join(file), value).map_err(failed)?;
-        }
-        Ok(quota)
-    }
-}
-
-impl Drop for CpuQuota {
-    fn drop(&mut self) {
-        // Only an empty group can be removed.
-        let parent = self.group.with_file_name("cgroup.procs");
-        let _ = fs::write(parent, self.pid.to_string());
-        let _ = fs::remove_dir(&self.group);
-    }
 }
