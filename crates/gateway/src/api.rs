@@ -9,7 +9,7 @@ use serde_json::json;
 use ticketing_client::limits::{DISMISSAL_MAX, LEASE_MAX, WAIT_MAX};
 use ticketing_client::sans_io::Keys;
 use ticketing_client::{
-    AcquireError, AcquireOptions, Client, Dismiss, InvalidArgument, MaxHolders, NamedAttempt,
+    AcquireError, AcquireOptions, Dismiss, InvalidArgument, MaxHolders, NamedAttempt,
     QueuePosition, Released, TicketSet,
 };
 use ticketing_protocol::limits::SET_KEYS_MAX;
@@ -175,7 +175,7 @@ pub(super) struct Release {
     /// False if the token did not hold the key, for example because its lease had ended.
     pub(super) released: bool,
     /// True if `released` is false after a retry, so an earlier attempt may have released the lock.
-    pub(super) retried: bool,
+    retried: bool,
 }
 
 /// A validated acquire.
@@ -260,7 +260,11 @@ pub(super) async fn cancel(
     (status = "4XX", body = Problem, content_type = "application/problem+json",
         description = "424: `indeterminate`, `misconfigured`. 401: `unauthorized`. 403: `forbidden`. Others: `invalid`"),
 ))]
-pub(super) async fn release(client: &Client, request: ReleaseRequest) -> Result<Release, Problem> {
+pub(super) async fn release(
+    gateway: &Gateway,
+    request: ReleaseRequest,
+) -> Result<Release, Problem> {
+    let client = &gateway.client;
     let keys = key_names(request.key, request.keys)?;
     let token = request.token.parse()?;
     let names = |keys: Option<Vec<Key>>| match keys {
@@ -296,6 +300,9 @@ pub(super) async fn release(client: &Client, request: ReleaseRequest) -> Result<
         ([key], ..) => client.release(key, token).await,
         _ => client.release_set(&keys, token).await,
     }?;
+    if outcome == Released::Released {
+        gateway.holders.remove(token);
+    }
     Ok(Release {
         released: outcome == Released::Released,
         retried: outcome == Released::NotCurrentAfterRetry,

@@ -303,7 +303,7 @@ impl Connection<'_> {
             result = api::acquire(gateway, request, self.from) => result,
         }?;
         let grant = api::Grant::new(&held, received_at);
-        gateway.holders.add(held.valid_until());
+        gateway.holders.add(&held);
         self.socket.hold_until_written(held);
         Ok(("granted", json(JSON, &grant)))
     }
@@ -313,10 +313,7 @@ impl Connection<'_> {
         let request = read_json(request).await?;
         self.activity.set_busy();
         let _permit = self.gateway.releases.take().await;
-        let release = api::release(&self.gateway.client, request).await?;
-        if release.released || release.retried {
-            self.gateway.holders.remove();
-        }
+        let release = api::release(self.gateway, request).await?;
         let outcome = if release.released {
             "released"
         } else {

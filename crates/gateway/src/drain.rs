@@ -4,7 +4,6 @@
 //! sends callers elsewhere by failing `/readyz`, by closing connections after their response, and
 //! finally by refusing new ones, which proxies do retry.
 
-use std::cell::Cell;
 use std::net::Shutdown;
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
@@ -40,20 +39,13 @@ pub(super) enum Phase {
     Canceling,
 }
 
-/// Estimates how many callers still have to release, so that a drain can wait for them. It is off
-/// when callers release at other gateways, but then they do not depend on this one.
-#[derive(Default)]
-pub(super) struct Holders {
-    count: Cell<usize>,
-    last_expiry: Cell<Option<Instant>>,
-}
-
 impl Gateway {
     pub(super) async fn drain(&self, options: DrainOptions, port: &Socket, stop: impl Future) {
         self.phase.send_replace(Phase::Draining);
         tracing::info!(acquires = self.acquires.used(), "draining");
         tokio::select! {
             () = self.finish_calls(options, port) => {}
+            () = self.holders.watch(&self.client) => {}
             _ = stop => self.refuse_connections(port),
         }
         if let canceled @ 1.. = self.acquires.used() {
@@ -76,7 +68,7 @@ impl Gateway {
         // acquire shows that callers are still sent here.
         let delay_end = Instant::now();
         wait_until(began + options.drain_timeout, || {
-            self.acquires.used() + self.holders.count() == 0
+            (self.acquires.used() == 0 && self.holders.is_empty())
                 || self.last_acquire_at.get() > delay_end
         })
         .await;
@@ -84,7 +76,7 @@ impl Gateway {
         sleep(DRAIN_LINGER).await;
         let deadline = self.last_acquire_at.get().max(began) + options.drain_timeout;
         wait_until(deadline, || {
-            self.acquires.used() == 0 && (self.holders.count() == 0 || self.connections.used() == 0)
+            self.acquires.used() == 0 && (self.holders.is_empty() || self.connections.used() == 0)
         })
         .await;
     }
@@ -99,24 +91,6 @@ impl Gateway {
 
     pub(super) fn phase(&self) -> Phase {
         *self.phase.borrow()
-    }
-}
-
-impl Holders {
-    pub(super) fn add(&self, valid_until: Instant) {
-        self.count.set(self.count() + 1);
-        self.last_expiry.update(|it| it.max(Some(valid_until)));
-    }
-
-    pub(super) fn remove(&self) {
-        self.count.update(|count| count.saturating_sub(1));
-    }
-
-    fn count(&self) -> usize {
-        match self.last_expiry.get() > Some(Instant::now()) {
-            true => self.count.get(),
-            false => 0,
-        }
     }
 }
 

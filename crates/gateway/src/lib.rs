@@ -11,6 +11,7 @@ mod access;
 mod api;
 mod connection;
 mod drain;
+mod holders;
 mod idle;
 mod ids;
 pub mod limits;
@@ -40,7 +41,8 @@ use tokio::time::{interval, sleep, timeout};
 
 pub use self::access::{AccessFiles, GatewayAuth};
 pub use self::drain::DrainOptions;
-use self::drain::{Holders, Phase};
+use self::drain::Phase;
+use self::holders::Holders;
 use self::idle::IdleSet;
 use self::ids::RecentIds;
 use self::limits::{

@@ -43,6 +43,12 @@ pub const STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// How long a drain waits for the requests of the last connections. It is also the least time that
 /// an acquire gets before the drain cancels it.
 pub const DRAIN_LINGER: Duration = Duration::from_secs(1);
+/// The grants that a gateway remembers for a drain. At this limit, it forgets all but the newest half.
+pub const HOLDERS_MAX: usize = 1 << 16;
+/// How often a drain checks whether a holder still has its lock.
+pub const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The most such checks in progress.
+pub const HOLDER_CHECKS_MAX: usize = 512;
 /// How often a certificate that expires soon is logged.
 pub const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 

@@ -4,11 +4,11 @@ use std::io::BufReader;
 use std::net::Shutdown;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use ticketing_gateway::limits::{DRAIN_LINGER, acquires_max};
 use ticketing_harness::gateway::{Caller, post};
 use ticketing_harness::usage::{inspect, raise_open_files};
-use ticketing_harness::{RawClient, Signal, raw, repeat_until, wait_until};
+use ticketing_harness::{Gateway, RawClient, Signal, raw, repeat_until, wait_until};
 
 use super::{start, waiting};
 
@@ -184,10 +184,60 @@ fn drain_serves_new_acquires_and_then_refuses_connections() {
 fn drain_ends_when_the_last_holder_releases() {
     let (_server, mut gateway) = start(&["--drain-delay", "0", "--drain-timeout", "255"]);
     let token = gateway.hold("seat");
+    let set = gateway
+        .call("acquire", &json!({"keys": ["a", "b"], "lease_s": 250}))
+        .token();
     gateway.process.signal(Signal::TERM);
+    // The drain checks the newest holder, which must not release it.
+    std::thread::sleep(DRAIN_LINGER);
+    let release = gateway.call("release", &json!({"keys": ["a", "b"], "token": set}));
+    assert_eq!(release.json()["released"], true);
     std::thread::sleep(2 * DRAIN_LINGER);
     gateway.release_held("seat", token);
     assert!(gateway.process.wait().unwrap().success());
+}
+
+#[test]
+fn drain_does_not_wait_for_locks_that_ended_elsewhere() {
+    let (server, mut gateway) = start(&["--drain-delay", "0", "--drain-timeout", "255"]);
+    let other = Gateway::start(server.address, &[]);
+    let acquire = |at: &Gateway, mut request: Value| {
+        request["lease_s"] = json!(250);
+        at.call("acquire", &request).token()
+    };
+    // Another holder of a shared key is not this gateway's concern.
+    acquire(&other, json!({"key": "event", "shared": true}));
+    let token = acquire(&gateway, json!({"key": "event", "shared": true}));
+    other.release_held("event", token);
+    let token = acquire(&gateway, json!({"keys": ["a", "b"]}));
+    other.call("release", &json!({"keys": ["a", "b"], "token": token}));
+    acquire(&gateway, json!({"key": "canceled", "id": "one"}));
+    gateway.call(
+        "cancel",
+        &json!({"key": "canceled", "id": "one", "attempt": 2}),
+    );
+    acquire(&gateway, json!({"key": "resumed", "id": "two"}));
+    acquire(&other, json!({"key": "resumed", "id": "two", "attempt": 2}));
+    let longest = "k".repeat(128);
+    let token = gateway.hold(&longest);
+    gateway.process.signal(Signal::TERM);
+    wait_until("the drain starts", || gateway.get("/readyz").status == 503);
+    other.release_held(&longest, token);
+    assert!(gateway.process.wait().unwrap().success());
+    server.wait_metric("locks_held", 2);
+}
+
+#[test]
+fn drain_sends_no_check_without_a_leader() {
+    let (mut server, mut gateway) = start(&["--drain-delay", "0", "--drain-timeout", "0"]);
+    gateway.hold("seat");
+    server.kill();
+    wait_until("the gateway notices", || {
+        gateway.get("/readyz").status == 503
+    });
+    gateway.process.signal(Signal::TERM);
+    assert!(gateway.process.wait().unwrap().success());
+    assert!(!gateway.log().contains("release failed"));
 }
 
 #[test]
