@@ -100,7 +100,7 @@ pub use datadir::retired::{RETIRED_FILE, retire};
 pub use datadir::{DataDir, NewMember, OpenOptions};
 pub use error::{FIXED_SIZE, OpenError};
 pub use format::RecordKind;
-pub use fs::is_full as is_disk_full;
+pub use fs::{is_full as is_disk_full, is_transient};
 pub use recovery::open::{Opened, OpenedMember};
 pub use recovery::reader::{LogReader, LogReport};
 pub use recovery::repair::{RecoveryReport, Trimmed};

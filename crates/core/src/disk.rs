@@ -1,5 +1,5 @@
-//! Disk error policy: running out of space or file descriptors is temporary, and any other error is
-//! fatal.
+//! Disk error policy: running out of space or file descriptors is retried. After any other error the
+//! node exits, with a code that says whether a restart is enough.
 
 use std::io;
 
@@ -54,10 +54,12 @@ pub(crate) fn restore_reserve(reserve: &Reserve) {
 
 /// The error for a failed disk operation, after which the state on disk is unknown.
 pub(crate) fn disk_error(error: &io::Error, operation: &str) -> FatalError {
-    Fatal::Disk.error(format_args!(
-        "{operation} failed: {error}; exiting because the state on disk is unknown; check the \
-         disk, then restart"
-    ))
+    FatalError::if_transient(error, format_args!("{operation} failed")).unwrap_or_else(|| {
+        Fatal::Disk.error(format_args!(
+            "{operation} failed: {error}; exiting because the state on disk is unknown; check the \
+             disk, then restart"
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -69,5 +71,29 @@ mod tests {
         let is_full = |errno: Errno| super::is_full(&errno.into());
         assert!([Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE].map(is_full) == [true; 4]);
         assert!([Errno::IO, Errno::ROFS, Errno::NOENT].map(is_full) == [false; 3]);
+    }
+
+    #[test]
+    fn only_transient_errors_lead_to_a_restart() {
+        let kinds = |errno: Errno| {
+            let at_startup = FatalError::from(ticketing_raftlog::OpenError::Io {
+                path: "data".into(),
+                action: "write",
+                source: errno.into(),
+            });
+            [disk_error(&errno.into(), "a write").kind, at_startup.kind]
+        };
+        for errno in [
+            Errno::AGAIN,
+            Errno::INTR,
+            Errno::NOMEM,
+            Errno::NOBUFS,
+            Errno::NFILE,
+        ] {
+            assert_eq!(kinds(errno), [Fatal::Transient; 2], "{errno}");
+        }
+        for errno in [Errno::IO, Errno::TIMEDOUT, Errno::UCLEAN] {
+            assert_eq!(kinds(errno), [Fatal::Disk, Fatal::DataDir], "{errno}");
+        }
     }
 }

@@ -2,8 +2,9 @@
 //! restart the server.
 
 use std::fmt::Display;
+use std::io;
 
-use ticketing_raftlog::OpenError;
+use ticketing_raftlog::{OpenError, is_transient};
 
 /// A reason to exit, with its exit code.
 ///
@@ -27,7 +28,7 @@ pub enum Fatal {
     Executor = 16,
     /// A mapped part of the log could not be read back from the disk (SIGBUS).
     MappedRead = 17,
-    /// This node was replaced. Do not restart.
+    /// This node was replaced or removed. Do not restart.
     Replaced = 18,
     /// A majority rejected this node's identity: its data directory is a copy, an old backup, or
     /// has lost data. Do not restart.
@@ -36,11 +37,13 @@ pub enum Fatal {
     Diverged = 20,
     /// The node's data is not at its path, perhaps because a disk is not mounted yet. Restart.
     DataMissing = 21,
+    /// A file operation other than a sync was interrupted, or the kernel lacked a resource. Restart.
+    Transient = 22,
 }
 
 impl Fatal {
     /// All variants, for checking the documentation.
-    pub const ALL: [Fatal; 12] = [
+    pub const ALL: [Fatal; 13] = [
         Fatal::Environment,
         Fatal::Listen,
         Fatal::DataDir,
@@ -53,6 +56,7 @@ impl Fatal {
         Fatal::Rejected,
         Fatal::Diverged,
         Fatal::DataMissing,
+        Fatal::Transient,
     ];
 
     /// The process exit code.
@@ -85,8 +89,30 @@ pub struct FatalError {
     pub message: String,
 }
 
+impl FatalError {
+    /// The error to exit with if a restart can cure `error`. `failure` says which operation failed.
+    pub fn if_transient(error: &io::Error, failure: impl Display) -> Option<Self> {
+        is_transient(error).then(|| {
+            Fatal::Transient.error(format_args!(
+                "{failure}: {error}; this error is temporary, so restart the node; if it recurs, \
+                 check the free memory and the limits on tasks and open files"
+            ))
+        })
+    }
+}
+
 impl From<OpenError> for FatalError {
     fn from(error: OpenError) -> Self {
+        if let OpenError::Io {
+            path,
+            action,
+            source,
+        } = &error
+            && let Some(transient) =
+                Self::if_transient(source, format_args!("{}: cannot {action}", path.display()))
+        {
+            return transient;
+        }
         let kind = match &error {
             OpenError::Corrupt { .. } => Some(Fatal::Corrupt),
             OpenError::Retired { code, .. } => code.and_then(Fatal::from_code),

@@ -31,6 +31,24 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
+/// Whether the error is an interruption or a shortage in the kernel, and so says nothing about the disk.
+/// A failed sync is never transient.
+#[must_use]
+pub fn is_transient(error: &io::Error) -> bool {
+    use io::ErrorKind::{Interrupted, OutOfMemory, WouldBlock};
+    use rustix::io::Errno;
+    // io_uring cancels a write for which it cannot start a worker.
+    let shortages = [
+        Errno::NOBUFS,
+        Errno::MFILE,
+        Errno::NFILE,
+        Errno::NOLCK,
+        Errno::CANCELED,
+    ];
+    matches!(error.kind(), Interrupted | OutOfMemory | WouldBlock)
+        || Errno::from_io_error(error).is_some_and(|errno| shortages.contains(&errno))
+}
+
 /// A handle to a file system. The default is the operating system's.
 #[derive(Debug, Clone)]
 pub struct Fs(Arc<dyn FileSystem>);

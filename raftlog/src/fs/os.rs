@@ -68,7 +68,9 @@ impl FileSystem for OsFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::File::open(self.resolve(dir))?.sync_all()
+        fs::File::open(self.resolve(dir))?
+            .sync_all()
+            .map_err(failed_sync)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -137,11 +139,11 @@ impl OpenFile for OsFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_all()
+        self.0.sync_all().map_err(failed_sync)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.0.sync_data().map_err(failed_sync)
     }
 
     fn try_lock(&self, lock: Lock) -> io::Result<()> {
@@ -158,5 +160,13 @@ impl OpenFile for OsFile {
 
     fn as_os(&self) -> Option<&fs::File> {
         Some(&self.0)
+    }
+}
+
+/// Keeps the error from counting as transient: whatever the cause, the kernel may have dropped the dirty pages.
+fn failed_sync(error: io::Error) -> io::Error {
+    match super::is_transient(&error) {
+        true => io::Error::other(format!("fsync: {error}")),
+        false => error,
     }
 }

@@ -9,12 +9,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use rustix::io::Errno;
 use tempfile::TempDir;
 use ticketing_harness::process::{binary, stdout_of, temp_dir};
 use ticketing_harness::{Cluster, Options, wait_for};
 use ticketing_protocol::Reply;
 
-/// A fake wall clock and boot id for the processes that are started through [`Machine::binary`].
+/// A fake wall clock, boot id and disk errors for the processes that are started through [`Machine::binary`].
 pub struct Machine(TempDir);
 
 impl Machine {
@@ -55,6 +56,12 @@ impl Machine {
             (year - 1970) * 31_556_952 + 15_000_000 - now_s as i64
         });
         fs::write(self.0.path().join("shift_s"), shift_s.to_string()).expect("write shift");
+    }
+
+    /// Makes `pwrite` or `fdatasync` fail from now on, or succeed again.
+    pub fn fail(&self, call: &str, errno: Option<Errno>) {
+        let code = errno.map_or(0, Errno::raw_os_error);
+        fs::write(self.0.path().join(call), code.to_string()).expect("write errno");
     }
 
     pub fn reboot(&self) {

@@ -1,6 +1,7 @@
 //! Acknowledged state survives crashes, compaction and full disks.
 
 mod crash;
+mod disk_errors;
 mod full_disk;
 mod scrub;
 mod snapshots;

@@ -51,7 +51,12 @@ impl DirectFile {
             let mut buffer = self.0.alloc_dma_buffer(bytes.len());
             buffer.as_bytes_mut().copy_from_slice(bytes);
             let written = self.0.write_at(buffer, offset_bytes).await;
-            match written.map_err(io::Error::from) {
+            // glommio's own conversion drops the errno, by which transient errors are recognized.
+            let with_errno = |error: glommio::GlommioError<()>| match error.raw_os_error() {
+                Some(errno) => io::Error::from_raw_os_error(errno),
+                None => error.into(),
+            };
+            match written.map_err(with_errno) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => return result,
             }

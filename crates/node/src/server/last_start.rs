@@ -113,11 +113,18 @@ impl LastStart {
             Ok(record) => Some(record),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                return Err(Fatal::DataDir.error(format_args!(
-                    "{}: cannot read the record of the last start: {error}; make sure that the data \
-                     directory's disk is mounted, then delete this file",
+                let failure = format!(
+                    "{}: cannot read the record of the last start",
                     path.display()
-                )));
+                );
+                return Err(
+                    FatalError::if_transient(&error, &failure).unwrap_or_else(|| {
+                        Fatal::DataDir.error(format_args!(
+                        "{failure}: {error}; make sure that the data directory's disk is mounted, \
+                         then delete this file"
+                    ))
+                    }),
+                );
             }
         };
         Ok(Self { path, record })
@@ -205,13 +212,15 @@ impl LastStart {
     }
 
     fn unwritable(&self, error: &io::Error) -> Result<(), FatalError> {
-        let problem = format!(
-            "{}: cannot record this start: {error}; make its directory writable, or set {VARIABLE} to a \
-             file on another disk than the data",
-            self.path.display()
-        );
+        let failure = format!("{}: cannot record this start", self.path.display());
+        let problem = FatalError::if_transient(error, &failure).unwrap_or_else(|| {
+            Fatal::DataDir.error(format_args!(
+                "{failure}: {error}; make its directory writable, or set {VARIABLE} to a file on \
+                 another disk than the data"
+            ))
+        });
         if self.record.is_none() {
-            return Err(Fatal::DataDir.error(problem));
+            return Err(problem);
         }
         // The earlier record still detects a missing disk, so a full root disk need not stop the node.
         tracing::warn!("{problem}");

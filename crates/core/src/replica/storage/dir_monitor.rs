@@ -3,10 +3,10 @@
 
 use std::io;
 
-use ticketing_raftlog::{DataDir, DirReport, OpenError, bug, is_disk_full};
+use ticketing_raftlog::{DataDir, DirReport, OpenError, bug, is_transient};
 
 use super::disk::Op;
-use crate::disk::{disk_error, is_full};
+use crate::disk::disk_error;
 use crate::fatal::FatalError;
 use crate::limits::{DIR_CHECK_MS, REPAIR_POLL_MS};
 use crate::replica::Replica;
@@ -116,10 +116,9 @@ impl Replica {
             report.map_err(|error| disk_error(&error, "a test write to the data directory"))?;
         self.dir.data_dir.checked(&mut report, self.writer.log());
         if let Some(OpenError::Io { source, .. }) = &report.failure
-            && is_full(source)
-            && !is_disk_full(source)
+            && is_transient(source)
         {
-            // The process is out of file descriptors. The next check tries again.
+            // The next check tries again.
             return Ok(());
         }
         self.dir.is_moved = report.is_moved;

@@ -8,11 +8,11 @@ use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::snapshot::SnapshotScrub;
 use ticketing_raftlog::{
     DirReport, Location, Log, LogIndex, OpenError, SegmentId, SegmentScrub, SnapshotMeta, bug,
+    is_transient,
 };
 
 use super::dir_monitor::DirMonitor;
 use super::disk::{Actions, Op};
-use crate::disk::is_full;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::{REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND, SCRUB_INTERVAL_MS};
 use crate::metrics::counters::ReplicaCounters;
@@ -190,8 +190,8 @@ impl Scrubber {
                 counters.scrubbed_bytes.add(bytes);
                 self.state = State::BetweenReads(scrub);
             }
-            // The process is out of file descriptors. The next pass tries again.
-            Scrubbed(_, Err(OpenError::Io { source, .. })) if is_full(&source) => {}
+            // The next pass tries again.
+            Scrubbed(_, Err(OpenError::Io { source, .. })) if is_transient(&source) => {}
             Scrubbed(Scrub::Snapshot(_), Err(error)) => self.snapshot_failed(&error, counters),
             Scrubbed(Scrub::Segment(scrub), Err(error)) => {
                 if log.confirms_damage(&scrub)
@@ -221,7 +221,7 @@ impl Scrubber {
             report(damage, counters);
         }
         if let Some((index, error)) = &found.snapshot
-            && !matches!(error, OpenError::Io { source, .. } if is_full(source))
+            && !matches!(error, OpenError::Io { source, .. } if is_transient(source))
             && self.checked_snapshot.take() == Some(*index)
         {
             self.snapshot_failed(error, counters);
