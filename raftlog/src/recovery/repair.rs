@@ -216,6 +216,8 @@ pub(crate) fn recover(
             state.durability = options.durability;
             state.clean_stop = false;
             state.starts += 1;
+            // Lets later starts tell a skip from a wrong clock.
+            state.next_index_floor = lost_memory_log.unwrap_or(state.next_index_floor);
             if trimmed.is_none() && bug::ForgetsTornTail.injected() {
                 state.uncertain_term = None;
             }

@@ -102,6 +102,27 @@ fn survive_a_lost_log_with_a_wrong_clock() {
 }
 
 #[test]
+fn a_lost_log_is_not_blamed_on_the_clock() {
+    let machine = Machine::new();
+    let mut server = Server::start(machine.options().durability("memory"));
+    server.kill();
+    machine.reboot();
+    // The second start no longer sees the loss, but its tokens are still ahead.
+    for _ in 0..2 {
+        server.restart();
+        wait_until("it is unhealthy", || {
+            server.stderr().contains("tokens_ahead")
+        });
+        let stderr = server.stderr();
+        assert!(
+            stderr.contains("a crash lost the log") && !stderr.contains("check the"),
+            "{stderr}"
+        );
+        server.kill();
+    }
+}
+
+#[test]
 fn survive_wrong_clocks_in_a_cluster() {
     let machine = Machine::new();
     machine.set_year(Some(9999));

@@ -62,8 +62,8 @@ problems! {
     CertificateExpired = "certificate_expired",
         "its client certificate or CA has expired, so new clients fail; replace the certificate's files";
     TokensAhead = "tokens_ahead",
-        "its fencing tokens are ahead of its clock, so do not restore a backup now; check the \
-         nodes' clocks, and whether the load exceeds 524,288 pairs/s";
+        "its fencing tokens are ahead of the time, so do not restore a backup now; its log has the \
+         cause and the remedy";
     TailUncertain = "tail_uncertain",
         "it found the end of its log torn or damaged, and may lack entries that it acknowledged; \
          keep the other nodes running until it has caught up with a leader";

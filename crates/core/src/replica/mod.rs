@@ -171,7 +171,8 @@ impl Replica {
                 .for_each(|(term, offset)| cluster.peers.record_token_offset(term, offset));
         }
         let lease_clock = LeaseClock::recover(now, &opened, &offsets);
-        let token_clock = TokenClock::new(opened.store.state().token_offset);
+        let state = opened.store.state();
+        let token_clock = TokenClock::new(state.token_offset, state.next_index_floor);
         let log = opened.log;
         // The shards load the state before the log's first entry from the snapshot.
         let first = log.index().base().next();

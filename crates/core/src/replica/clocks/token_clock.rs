@@ -16,14 +16,17 @@ const TOKENS_AHEAD_REMINDER_MS: u64 = 600_000;
 pub(crate) struct TokenClock {
     // The offset in the state file. It outlasts a log that was lost under memory durability.
     stored_offset: u64,
+    // The log index to which recovery last skipped ahead, or 0.
+    skipped_to: LogIndex,
     warned_ms: Option<u64>,
     is_suspended: bool,
 }
 
 impl TokenClock {
-    pub(crate) fn new(stored_offset: u64) -> Self {
+    pub(crate) fn new(stored_offset: u64, skipped_to: LogIndex) -> Self {
         Self {
             stored_offset,
+            skipped_to,
             warned_ms: None,
             is_suspended: false,
         }
@@ -61,7 +64,14 @@ impl TokenClock {
             Some(ahead_ms) => tracing::warn!(
                 ahead_ms,
                 "fencing tokens are ahead of the clock, so restoring or losing the data \
-                 directories would make them go backwards; check the clock of every node"
+                 directories would make them go backwards; {}",
+                match clock.is_some_and(|clock| self.is_within_skip(clock)) {
+                    true =>
+                        "recovery skipped them ahead, because a crash lost the log or its last write; \
+                             this ends by itself after ahead_ms",
+                    false =>
+                        "check the clock of every node, and whether the load exceeds 524,288 pairs/s",
+                }
             ),
             None => tracing::warn!(
                 unix_ms = now.unix_ms,
@@ -70,12 +80,17 @@ impl TokenClock {
             ),
         }
     }
+
+    /// Whether the clock's token has passed the offset, and has only skipped indexes left to pass.
+    fn is_within_skip(&self, clock: u64) -> bool {
+        (self.stored_offset..self.stored_offset + self.skipped_to.0).contains(&clock)
+    }
 }
 
 #[test]
 fn is_suspended_while_the_log_outruns_the_clock() {
     const START_MS: u64 = 1_800_000_000_000;
-    let mut clock = TokenClock::new(0);
+    let mut clock = TokenClock::new(0, LogIndex(0));
     let mut is_suspended = |seconds: u64, pairs: u64| {
         let now = Now {
             boot: ticketing_raftlog::BootTime { clock_id: 1, ms: 0 },
@@ -88,4 +103,11 @@ fn is_suspended_while_the_log_outruns_the_clock() {
     assert!(!is_suspended(10, 10 * 524_288));
     assert!(is_suspended(20, 20 * 600_000));
     assert!(!is_suspended(23, 20 * 600_000));
+}
+
+#[test]
+fn a_skip_explains_only_its_own_lead() {
+    let clock = TokenClock::new(1_000, LogIndex(500));
+    let explained = [999, 1_000, 1_499, 1_500].map(|token| clock.is_within_skip(token));
+    assert_eq!(explained, [false, true, true, false]);
 }
