@@ -1,6 +1,7 @@
 //! The threads run where `status` says, and hosts may differ in their CPUs.
 
 use procfs::process::Status;
+use rustix::thread::{CpuSet, Pid, sched_setaffinity};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::process::run;
 use ticketing_harness::usage::threads;
@@ -55,6 +56,38 @@ fn every_thread_runs_where_status_says() {
         assert!(has("shard-0") && has("watchdog"), "{threads:?}");
         assert_eq!(has("glommio-helper"), !pinned.is_empty());
     }
+}
+
+#[test]
+fn status_follows_a_change_of_affinity() {
+    let [.., low, high] = allowed_cpus()[..] else {
+        return println!("skipped: pinning needs two CPUs");
+    };
+    let server = Server::start(Options::shards(1).settings(&format!("cores = [{low}, {high}]")));
+    let status_after_moving_to = |cpus: &[usize]| {
+        let mut set = CpuSet::new();
+        cpus.iter().for_each(|&cpu| set.set(cpu));
+        for thread in threads(server.pid()) {
+            // The thread may have exited.
+            let _ = sched_setaffinity(Pid::from_raw(thread.pid), &set);
+        }
+        let status = run(&["status", "--admin", &server.admin.to_string()]);
+        String::from_utf8_lossy(&status.stdout).into_owned()
+    };
+    let text = status_after_moving_to(&[low]);
+    for expected in [
+        format!("consensus on CPU {low} · shards on {low} ·"),
+        format!("other threads on {low}\n"),
+        format!("moved shard-0 from CPU {high} to {low};"),
+        "share a physical core".to_owned(),
+    ] {
+        assert!(text.contains(&expected), "{text}");
+    }
+    let text = status_after_moving_to(&[low, high]);
+    assert!(
+        !text.contains("consensus on") && text.contains("moved consensus"),
+        "{text}"
+    );
 }
 
 #[test]

@@ -313,7 +313,7 @@ async fn exposition(
 }
 
 async fn status(State(view): State<Arc<NodeView>>) -> Json<NodeStatus> {
-    Json(view.status())
+    Json(view.report())
 }
 
 #[cfg(test)]

@@ -149,7 +149,7 @@ impl Relay {
 
     async fn execute(&self, peer: NodeId, role: Role, request: Request) -> Reply {
         let json = match request {
-            Request::Status => serde_json::to_string(&self.view.status()),
+            Request::Status => serde_json::to_string(&self.view.report()),
             Request::Locks(query) => {
                 let locks = query
                     .run(self.handler.shards.clone(), &self.access, role)

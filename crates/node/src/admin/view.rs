@@ -356,6 +356,15 @@ impl NodeView {
         self.shards.iter().map(|shard| of(shard).get()).sum()
     }
 
+    /// The status for an operator. Unlike [`Self::status`], it reads every thread's affinity from the kernel.
+    pub(super) fn report(&self) -> NodeStatus {
+        NodeStatus {
+            placement: self.placement.current(),
+            ..self.status()
+        }
+    }
+
+    /// Has the placement of the start.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let applied_index = self.consensus.applied_index(&self.shards);

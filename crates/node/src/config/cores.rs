@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::topology::{Cpu, Topology, format_list};
 use crate::limits::{NUMA_NODE_CORES_MIN, SHARDS};
+use crate::runtime;
 
 /// Consensus and one shard.
 const EXECUTORS_MIN: usize = 2;
+const CONSENSUS: &str = "consensus";
 
 /// The `cores` setting.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -32,7 +34,7 @@ pub enum CoreChoice {
 /// The CPUs on which a node's threads run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Consensus, then the shards. Empty if they are not pinned.
+    /// Consensus, then the shards, but only those that are pinned.
     pub executors: Vec<PinnedExecutor>,
     /// The affinity of every thread that is not pinned.
     pub helper_cpus: Vec<usize>,
@@ -53,16 +55,81 @@ impl Placement {
     /// One line for the log and for `status`, if the executors are pinned.
     #[must_use]
     pub fn summary(&self) -> Option<String> {
-        let (consensus, shards) = self.executors.split_first()?;
+        let first = self.executors.first()?;
+        let (consensus, shards) = match first.name == CONSENSUS {
+            true => (format!("on CPU {}", first.cpu), &self.executors[1..]),
+            false => ("unpinned".to_owned(), &self.executors[..]),
+        };
+        let shards = match shards {
+            [] => "unpinned".to_owned(),
+            _ => format!("on {}", format_list(shards.iter().map(|it| it.cpu))),
+        };
         let nodes = BTreeSet::from_iter(self.executors.iter().map(|it| it.numa_node));
         Some(format!(
-            "consensus on CPU {} · shards on {} · NUMA node{} {} · other threads on {}",
-            consensus.cpu,
-            format_list(shards.iter().map(|it| it.cpu)),
+            "consensus {consensus} · shards {shards} · NUMA node{} {} · other threads on {}",
             if nodes.len() == 1 { "" } else { "s" },
             format_list(nodes),
             format_list(self.helper_cpus.iter().copied()),
         ))
+    }
+
+    /// This placement as it is now: `taskset`, a changed cpuset or CPU hotplug can move a running thread.
+    #[must_use]
+    pub fn current(&self) -> Self {
+        self.observed(&runtime::thread_cpus(), Topology::at_startup())
+    }
+
+    /// `threads` has the name and the affinity of each thread.
+    fn observed(&self, threads: &[(String, Vec<usize>)], topology: &Topology) -> Self {
+        let (mut executors, mut moved) = (Vec::new(), Vec::new());
+        for planned in &self.executors {
+            let thread = threads.iter().find(|it| it.0 == planned.name);
+            let Some((name, cpus)) = thread.filter(|it| it.1 != [planned.cpu]) else {
+                executors.push(planned.clone());
+                continue;
+            };
+            let list = format_list(cpus.iter().copied());
+            moved.push(format!("{name} from CPU {} to {list}", planned.cpu));
+            let cpu = topology.cpus.iter().find(|it| *cpus == [it.id]);
+            executors.extend(cpu.map(|cpu| PinnedExecutor::new(name.clone(), cpu)));
+        }
+        // The kernel places its io_uring workers, and a new disk I/O thread has its executor's CPU at first.
+        let is_helper = |name: &str| {
+            !["iou-", "blocking"].iter().any(|it| name.starts_with(it))
+                && self.executors.iter().all(|it| it.name != name)
+        };
+        let helpers = threads.iter().filter(|it| is_helper(&it.0));
+        let helpers = BTreeSet::from_iter(helpers.flat_map(|it| it.1.iter().copied()));
+        let mut current = Self {
+            executors,
+            ..self.clone()
+        };
+        if !helpers.is_empty() {
+            current.helper_cpus = Vec::from_iter(helpers);
+        }
+        if !moved.is_empty() {
+            current.warnings = vec![format!(
+                "cores: since the start, taskset, a cpuset or CPU hotplug has moved {}; restart the \
+                 node to pin its executors again",
+                moved.join(", ")
+            )];
+            let cores = count_cores(&allowed(topology));
+            current
+                .warnings
+                .extend(sharing_warning(&current.executors, cores));
+        }
+        current
+    }
+}
+
+impl PinnedExecutor {
+    fn new(name: String, cpu: &Cpu) -> Self {
+        Self {
+            name,
+            cpu: cpu.id,
+            core: cpu.core,
+            numa_node: cpu.numa_node,
+        }
     }
 }
 
@@ -123,14 +190,9 @@ impl CoreChoice {
             _ => return Ok(unpinned(cpus)),
         };
         chosen.truncate(executors);
-        let describe = |(index, cpu): (usize, &Cpu)| PinnedExecutor {
-            name: match index {
-                0 => "consensus".to_owned(),
-                _ => format!("shard-{}", index - 1),
-            },
-            cpu: cpu.id,
-            core: cpu.core,
-            numa_node: cpu.numa_node,
+        let describe = |(index, cpu): (usize, &Cpu)| match index {
+            0 => PinnedExecutor::new(CONSENSUS.to_owned(), cpu),
+            _ => PinnedExecutor::new(format!("shard-{}", index - 1), cpu),
         };
         let executors = Vec::from_iter(chosen.iter().enumerate().map(describe));
         Ok(Placement {

@@ -16,9 +16,16 @@ static HELPERS: OnceLock<Mask> = OnceLock::new();
 /// The CPUs that the calling thread may run on, in ascending order. Empty if a sandbox hides them.
 #[must_use]
 pub fn allowed_cpus() -> Vec<usize> {
-    let mut mask = mask_of(&[]);
-    let _ = fd::get_affinity(&mut mask);
-    cpus_in(&mask)
+    cpus_of(0).unwrap_or_default()
+}
+
+/// The name and the current affinity of each thread, oldest first.
+#[must_use]
+pub fn thread_cpus() -> Vec<(String, Vec<usize>)> {
+    Vec::from_iter(threads().filter_map(|thread| {
+        let name = fs::read_to_string(format!("/proc/self/task/{thread}/comm")).ok()?;
+        Some((name.trim_end().to_owned(), cpus_of(thread)?))
+    }))
 }
 
 /// Moves all present and future threads to `cpus`, except for pinned executors. Call it once, before
@@ -31,8 +38,7 @@ pub fn confine_helpers(cpus: &[usize]) -> io::Result<()> {
         return Ok(());
     }
     let mask = HELPERS.get_or_init(|| mask_of(cpus));
-    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten();
-    for thread in tasks.filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok()) {
+    for thread in threads() {
         // The thread may have exited.
         let _ = fd::set_affinity(thread, mask);
     }
@@ -63,6 +69,17 @@ pub(super) async fn unpin_workers() {
         unpin();
     });
     moved.await;
+}
+
+fn threads() -> impl Iterator<Item = libc::pid_t> {
+    let tasks = fs::read_dir("/proc/self/task").into_iter().flatten();
+    tasks.filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok())
+}
+
+fn cpus_of(thread: libc::pid_t) -> Option<Vec<usize>> {
+    let mut mask = mask_of(&[]);
+    fd::get_affinity(thread, &mut mask).ok()?;
+    Some(cpus_in(&mask))
 }
 
 fn mask_of(cpus: &[usize]) -> Mask {

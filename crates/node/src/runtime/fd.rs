@@ -40,10 +40,10 @@ pub(super) fn tcp_info(fd: BorrowedFd<'_>) -> io::Result<libc::tcp_info> {
     }
 }
 
-/// Reads the calling thread's CPU mask.
-pub(super) fn get_affinity(mask: &mut [u64]) -> io::Result<()> {
+/// Reads a thread's CPU mask. Thread 0 is the calling one.
+pub(super) fn get_affinity(thread: libc::pid_t, mask: &mut [u64]) -> io::Result<()> {
     // SAFETY: the call writes at most the given number of bytes.
-    checked(unsafe { libc::sched_getaffinity(0, size_of_val(mask), mask.as_mut_ptr().cast()) })
+    checked(unsafe { libc::sched_getaffinity(thread, size_of_val(mask), mask.as_mut_ptr().cast()) })
 }
 
 /// Thread 0 is the calling one.

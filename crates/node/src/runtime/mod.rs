@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_lite::future;
 use glommio::timer::Timer;
 
-pub use cores::{allowed_cpus, confine_helpers};
+pub use cores::{allowed_cpus, confine_helpers, thread_cpus};
 pub use executor::{
     Executor, is_catching_panic, is_memlock_exempt, memlock_bytes, register_membarrier,
     spawn_local, yield_to_reactor,
