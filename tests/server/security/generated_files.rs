@@ -1,9 +1,11 @@
-//! The generated directories do not leak secrets through Git, or through a copy for a client.
+//! The generated directories do not leak secrets through Git, a copy for a client, or a loose mode.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use ticketing_harness::process::{copy_dir, stdout_of, temp_dir, ticketing};
+use ticketing_harness::cluster::edit_config;
+use ticketing_harness::process::{copy_dir, run, stdout_of, temp_dir, ticketing};
 use ticketing_harness::{Cluster, Result};
 
 #[test]
@@ -81,4 +83,27 @@ fn adding_a_revoked_credential_again_names_the_leftover_directory() -> Result {
     assert!(error.contains("client-shop is left from"), "{error}");
     fs::remove_dir_all(cluster.root().join("client-shop")).expect("delete");
     add().map(drop)
+}
+
+#[test]
+fn a_readable_secret_gives_exactly_one_error() -> Result {
+    let cluster = Cluster::create_with(&["--tls"])?;
+    let dir = cluster.node_dir(0);
+    // Without a read-only token, this setting depends on the admin token.
+    edit_config(
+        &dir,
+        &[("read_token_file = ", "require_read_token = true\n# ")],
+    )?;
+    let config = dir.join("ticketing.toml").display().to_string();
+    for name in ["peer.token", "admin.token", "client.token", "node.key"] {
+        let set_mode = |mode| fs::set_permissions(dir.join(name), PermissionsExt::from_mode(mode));
+        set_mode(0o644).expect("set mode");
+        let stderr = String::from_utf8(run(&["check-config", &config]).stderr).expect("text");
+        assert!(
+            stderr.lines().count() == 1 && stderr.contains(&format!("{name} is accessible")),
+            "{stderr}"
+        );
+        set_mode(0o600).expect("set mode");
+    }
+    Ok(())
 }

@@ -1,5 +1,6 @@
 //! Parses and validates the configuration, reporting all problems at once.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -382,6 +383,9 @@ impl Config {
         if let Err(problem) = self.cores.check(self.executors()) {
             problems.push(problem);
         }
+        // Several settings may name the same file.
+        let mut seen = BTreeSet::new();
+        problems.retain(|problem| seen.insert(problem.clone()));
         if problems.is_empty() {
             Ok(self)
         } else {

@@ -108,9 +108,12 @@ pub fn read_token(file: Option<&Path>, variable: &str) -> Result<AuthToken, Stri
     }
 }
 
+/// Like [`read_token`], but adds an error to `problems`, which rejects the config. It then returns a stand-in,
+/// so that later checks do not also report the token as unset, or as equal to another.
 pub(super) fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
     read_token(file, variable).unwrap_or_else(|problem| {
         problems.push(problem);
-        AuthToken::none()
+        let stand_in = format!("stand-in for {variable}");
+        AuthToken::new(stand_in.as_bytes(), variable).expect("the stand-in is long enough")
     })
 }
