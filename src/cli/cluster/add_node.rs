@@ -123,7 +123,7 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
     cluster.added.push(node);
     cluster.store(&args.dir)?;
 
-    for warning in warnings(args, &template, &dir) {
+    for warning in warnings(&template, &dir) {
         ticketing_console::report(format_args!("ticketing: warning: {warning}"));
     }
     outln!(
@@ -131,6 +131,11 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         template.path.display(),
         dir.display()
     );
+    if args.from.is_none() && !template.has_data_file(INCARNATION_FILE) {
+        outln!(
+            "# If you have changed settings or tokens only on the hosts, repeat this with --from."
+        );
+    }
     print_start_commands(&[(dir, peer.host.clone())]);
     // The node being replaced may be down, so go through another slot.
     let others = members.iter().filter(|it| it.0.slot != args.slot);
@@ -243,18 +248,11 @@ fn config_for(
 }
 
 /// Lists the work that is left to the operator before the new node in `dir` can start.
-fn warnings(args: &AddNode, template: &Template, dir: &Path) -> Vec<String> {
+fn warnings(template: &Template, dir: &Path) -> Vec<String> {
     let mut warnings = match Config::from_file(&dir.join(CONFIG_FILE)) {
         Ok(config) => config.deleted_token_warnings(),
         Err(problems) => vec![format!("the new node would not start yet: {problems}")],
     };
-    if args.from.is_none() && !template.has_data_file(INCARNATION_FILE) {
-        warnings.push(format!(
-            "no node has run from {}, so it lacks any change made on the hosts; if there was one, \
-             delete the new node and {PASS_FROM}",
-            parent(&template.path).display()
-        ));
-    }
     let external = template.external.iter().map(|it| it.display());
     warnings.extend(external.map(|it| format!("{it} was not copied; the new host must have it")));
     if template.get("advertise").is_some() {

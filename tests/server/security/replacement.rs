@@ -192,9 +192,22 @@ fn add_node_does_not_guess_between_members_that_differ() -> Result {
     let dir = cluster.root().display().to_string();
     let remote = ["--slot=1", "--host=10.0.0.4", "--dir", &dir];
     let output = run(&[&["cluster", "add-node"], &remote[..]].concat());
-    for warning in ["allow_cleartext", "no node has run from"] {
-        assert!(format!("{output:?}").contains(warning), "{output:?}");
-    }
+    assert!(
+        format!("{output:?}").contains("allow_cleartext"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn add_node_has_no_warning_if_the_nodes_run_from_copies() -> Result {
+    let cluster = Cluster::create_with(&["--hosts=127.0.0.1,127.0.0.2,127.0.0.3", "--tls"])?;
+    let dir = format!("--dir={}", cluster.root().display());
+    let output = run(&["cluster", "add-node", "--slot=2", &dir]);
+    assert!(
+        output.status.success() && output.stderr.is_empty(),
+        "{output:?}"
+    );
     Ok(())
 }
 
