@@ -26,7 +26,7 @@ static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         index: LogIndex(1 << 39),
         config: Config::new(&voters, &[]).unwrap(),
     };
-    let mut encoder = SnapshotEncoder::begin(CLUSTER, &meta, &config, 0, &mut bytes);
+    let mut encoder = SnapshotEncoder::begin(CLUSTER, &meta, &config, 0, &[], &mut bytes);
     for chunk in 1..5_u32 {
         encoder.chunk(chunk, &vec![chunk as u8; 40 * chunk as usize], &mut bytes);
     }

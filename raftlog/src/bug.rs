@@ -115,6 +115,8 @@ pub enum Bug {
     JoiningNodeServesEarly,
     /// A node keeps running after it has been replaced.
     ReplacedStays,
+    /// A snapshot omits the former members, so a node that installs it can add them again.
+    SnapshotForgetsRemoved,
     /// The slot to which clients are redirected is not refreshed after a membership change.
     LeaderLookedUpOnce,
     /// A peer is admitted while another process with its node ID is connected.

@@ -148,8 +148,8 @@ pub const REMEMBERED_STARTS: usize = 32;
 /// Maximum nodes in the peer registry. The oldest non-member is evicted first.
 pub const MAX_REMEMBERED_NODES: usize = 64;
 
-/// Maximum removed node ids in the peer registry. The oldest is evicted first.
-pub const MAX_REMOVED_NODES: usize = 256;
+/// Maximum removed node ids in the peer registry and in a snapshot's header. The oldest is evicted first.
+pub const MAX_REMOVED_NODES: usize = 128;
 
 /// Delay before a peer's acknowledged index is saved to the peers file in the background.
 pub const PEERS_SAVE_MS: u64 = 1_000;

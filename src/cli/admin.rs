@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 pub(super) use endpoint::Endpoint;
-pub(super) use execute::execute;
+pub(super) use execute::{POLL_INTERVAL, execute, unreachability};
 use ticketing_core::address::{Address, Host};
 use ticketing_node::admin::NodeStatus;
 use ticketing_node::config::AdminAccess;

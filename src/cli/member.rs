@@ -2,15 +2,19 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use ticketing_console::overrides::overridable;
 use ticketing_core::address::Address;
 use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
 use ticketing_raftlog::{DataDir, NodeId};
 
-use super::admin::{Nodes, execute, leader_or_any};
+use super::admin::{Nodes, POLL_INTERVAL, execute, leader_or_any, unreachability};
 use super::output::Format;
 use super::{Failure, slot};
+
+/// How long `add-learner` waits for the learner to start replicating.
+const LEARNER_REPLY_TIMEOUT_MS: u64 = 3_000;
 
 /// List or change the cluster's members, one change at a time.
 #[derive(Debug, clap::Subcommand)]
@@ -56,7 +60,7 @@ pub(super) struct Replace {
     node_id: NodeId,
 }
 
-/// Remove a learner.
+/// Remove a learner for good: its node ID cannot be added again.
 #[derive(Debug, clap::Args)]
 pub(super) struct Remove {
     #[command(flatten)]
@@ -135,6 +139,14 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             };
             let is_in = |status: &NodeStatus| status.members.iter().any(|m| m.node_id == node_id);
             change(&args.nodes, &command, is_in)?;
+            if let Some(reason) = await_learner(&args.nodes, &node_id)? {
+                // The leader refuses the repeated command if the learner has shown that it lost state.
+                change(&args.nodes, &command, is_in)?;
+                ticketing_console::report(format_args!(
+                    "ticketing: warning: {reason}; start the learner, or check its ID and address \
+                     and read its log"
+                ));
+            }
             outln!("node {node_id} is a learner at {}", args.peer_addr);
             Ok(())
         }
@@ -164,9 +176,29 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 status.is_leader() && status.members.iter().all(|m| m.node_id != node_id)
             };
             change(&args.nodes, &command, is_out)?;
-            outln!("node {node_id} was removed");
+            outln!("node {node_id} was removed, and its ID cannot be reused");
             Ok(())
         }
+    }
+}
+
+/// Waits for a new learner to replicate the log. Returns the reason if the leader does not hear from it.
+fn await_learner(nodes: &Nodes, node_id: &str) -> Result<Option<String>, Failure> {
+    let timeout_ms = overridable("learner_reply_timeout_ms", LEARNER_REPLY_TIMEOUT_MS);
+    let (endpoints, began) = (nodes.endpoints()?, Instant::now());
+    loop {
+        let found = leader_or_any(&endpoints).ok();
+        let mut members = found.iter().flat_map(|(_, status)| &status.members);
+        let learner = members.find(|it| it.node_id == node_id);
+        let reason = learner.and_then(unreachability);
+        if reason.is_none() && learner.is_some_and(|it| it.synced_index.is_some()) {
+            return Ok(None);
+        }
+        if began.elapsed() >= Duration::from_millis(timeout_ms) {
+            // A learner that replies may still be receiving the snapshot.
+            return Ok(reason);
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

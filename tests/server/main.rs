@@ -12,6 +12,7 @@ mod fixtures;
 mod gateway;
 mod health;
 mod history;
+mod learners;
 mod lost_state;
 mod metrics;
 mod offline_log;

@@ -174,8 +174,8 @@ pub enum Reason {
     )]
     DuplicateProcess,
     #[error(
-        "this node was replaced or removed while offline, and its id cannot be reused; its data \
-         directory can be deleted"
+        "this node was replaced or removed, and its id cannot be reused; its data directory can be \
+         deleted"
     )]
     Replaced,
     /// The node's data directory was wiped or swapped ([`AdmissionError::IncarnationMismatch`]).

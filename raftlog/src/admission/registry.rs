@@ -118,14 +118,30 @@ impl PeerRegistry {
         let mut changed = false;
         for node in before.members().filter(|node| !now.is_member(*node)) {
             self.nodes.retain(|(other, _)| *other != node);
+            self.record_removed(&[node]);
+            changed = true;
+        }
+        changed
+    }
+
+    /// The former members, oldest first.
+    #[must_use]
+    pub fn removed(&self) -> &[NodeId] {
+        &self.removed
+    }
+
+    /// Records committed removals, oldest first. Returns true if any was unknown. The nodes' histories
+    /// are kept, because this node's configuration may still include them.
+    pub fn record_removed(&mut self, nodes: &[NodeId]) -> bool {
+        let has_unknown = nodes.iter().any(|node| !self.was_removed(*node));
+        for &node in nodes {
             self.removed.retain(|other| *other != node);
             if self.removed.len() == MAX_REMOVED_NODES {
                 self.removed.remove(0);
             }
             self.removed.push(node);
-            changed = true;
         }
-        changed
+        has_unknown
     }
 
     /// Whether this registry has a refusal that `other` lacks.

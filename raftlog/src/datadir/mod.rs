@@ -400,6 +400,7 @@ fn write_genesis_snapshot(
         },
         config: ConfigEntry { index, config },
         token_offset: 0,
+        removed: Vec::new(),
     })?;
     writer.finish().map(drop)
 }

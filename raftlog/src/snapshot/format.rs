@@ -3,9 +3,9 @@
 use bytemuck::{Pod, Zeroable};
 
 use crate::format::{BlockFault, SNAPSHOT, open_block, read, seal_block};
-use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_SNAPSHOT_CHUNK_BYTES};
+use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_REMOVED_NODES, MAX_SNAPSHOT_CHUNK_BYTES};
 use crate::raft::{Config, ConfigEntry, EntryId};
-use crate::types::{ClusterId, LogIndex, Position, Term};
+use crate::types::{ClusterId, LogIndex, NodeId, Position, Term};
 
 pub const TRAILER_MAGIC: [u8; 8] = *b"TCKEND\xff\0";
 /// Size of a chunk header. The body follows, padded to 8 bytes.
@@ -32,12 +32,14 @@ pub struct SnapshotHeader {
     pub config_index: u64,
     /// Size of the encoded configuration.
     pub config_bytes: u32,
-    /// Reserved; always zero.
-    pub reserved: u32,
+    /// How many ids in `removed` are in use.
+    pub removed_count: u32,
     /// The configuration ([`Config::encode`]), zero-padded.
     pub config: [u8; CONFIG_BYTES as usize],
     /// See [`crate::SnapshotSpec::token_offset`].
     pub token_offset: u64,
+    /// See [`crate::SnapshotSpec::removed`]. Zero-padded.
+    pub removed: [[u8; 16]; MAX_REMOVED_NODES],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
@@ -133,13 +135,15 @@ impl Encoder {
     /// index.
     ///
     /// # Panics
-    /// If `config` is newer than the snapshot or has no members.
+    /// If `config` is newer than the snapshot or has no members, or `removed` exceeds
+    /// [`MAX_REMOVED_NODES`].
     #[must_use]
     pub fn begin(
         cluster_id: ClusterId,
         meta: &SnapshotMeta,
         config: &ConfigEntry,
         token_offset: u64,
+        removed: &[NodeId],
         out: &mut Vec<u8>,
     ) -> Self {
         assert!(
@@ -153,6 +157,10 @@ impl Encoder {
         config.config.encode(&mut members);
         let mut padded = [0; CONFIG_BYTES as usize];
         padded[..members.len()].copy_from_slice(&members);
+        let mut removed_ids = [[0; 16]; MAX_REMOVED_NODES];
+        for (at, node) in removed.iter().enumerate() {
+            removed_ids[at] = node.0;
+        }
         out.extend_from_slice(&seal_block(&SnapshotHeader {
             magic: SNAPSHOT.magic,
             version: SNAPSHOT.version,
@@ -164,9 +172,10 @@ impl Encoder {
             config_index: config.index.0,
             // The cast is safe: the length is at most CONFIG_BYTES.
             config_bytes: members.len() as u32,
-            reserved: 0,
+            removed_count: removed.len() as u32,
             config: padded,
             token_offset,
+            removed: removed_ids,
         }));
         Self {
             seed: seed_of(cluster_id, meta.index),
@@ -228,6 +237,7 @@ pub struct Decoder {
     meta: SnapshotMeta,
     config: ConfigEntry,
     token_offset: u64,
+    removed: Vec<NodeId>,
     seed: u32,
     file_bytes: u64,
     chunks_crc: u32,
@@ -266,10 +276,13 @@ impl Decoder {
             term: Term(header.term),
             position: Position::from_u64(header.position),
         };
+        let removed = header.removed.get(..header.removed_count as usize);
+        let removed = removed.ok_or(damaged(68, "too many removed nodes"))?;
         Ok(Self {
             meta,
             config: read_config(&header).map_err(|reason| damaged(56, reason))?,
             token_offset: header.token_offset,
+            removed: removed.iter().copied().map(NodeId).collect(),
             seed: seed_of(cluster_id, meta.index),
             file_bytes,
             chunks_crc: 0,
@@ -296,6 +309,12 @@ impl Decoder {
     #[must_use]
     pub fn token_offset(&self) -> u64 {
         self.token_offset
+    }
+
+    /// See [`crate::SnapshotSpec::removed`].
+    #[must_use]
+    pub fn removed(&self) -> &[NodeId] {
+        &self.removed
     }
 
     /// The number of items decoded so far.
@@ -401,7 +420,7 @@ fn read_config(header: &SnapshotHeader) -> Result<ConfigEntry, &'static str> {
     let Some((members, rest)) = header.config.split_at_checked(size) else {
         return Err("invalid snapshot configuration length");
     };
-    if header.reserved != 0 || rest.iter().any(|byte| *byte != 0) {
+    if rest.iter().any(|byte| *byte != 0) {
         return Err("nonzero padding after the snapshot's configuration");
     }
     let config = Config::decode_members(members).map_err(|_| "invalid snapshot configuration")?;
@@ -442,7 +461,7 @@ fn trailer_crc(seed: u32, trailer: &SnapshotTrailer) -> u32 {
 }
 
 const _: () = {
-    assert!(size_of::<SnapshotHeader>() == 336 && size_of::<SnapshotHeader>() <= BLOCK_BYTES);
+    assert!(size_of::<SnapshotHeader>() == 2_384 && size_of::<SnapshotHeader>() <= BLOCK_BYTES);
     assert!(CHUNK_HEADER_BYTES == 16 && SNAPSHOT_TRAILER_BYTES == 40);
     assert!(CHUNK_HEADER_BYTES.is_multiple_of(CHUNK_ALIGN));
 };

@@ -62,6 +62,7 @@ impl InstallSpec {
             },
             config: *config,
             token_offset: received.token_offset(),
+            removed: received.removed().to_vec(),
         })?;
         let mut body = Vec::new();
         let to_io_error = |error: OpenError| match error {

@@ -8,7 +8,7 @@ use crate::error::OpenError;
 use crate::fs::{File, Fs};
 use crate::limits::BLOCK_BYTES;
 use crate::raft::ConfigEntry;
-use crate::types::{ClusterId, LogIndex};
+use crate::types::{ClusterId, LogIndex, NodeId};
 
 /// A validated snapshot, open for reading.
 #[derive(Debug)]
@@ -97,6 +97,12 @@ impl SnapshotReader {
     #[must_use]
     pub fn token_offset(&self) -> u64 {
         self.decoder.token_offset()
+    }
+
+    /// See [`crate::SnapshotSpec::removed`].
+    #[must_use]
+    pub fn removed(&self) -> &[NodeId] {
+        self.decoder.removed()
     }
 
     #[must_use]

@@ -9,7 +9,7 @@ use crate::datadir::make_dir;
 use crate::fs::{File, Fs};
 use crate::limits::SNAPSHOT_SYNC_BYTES;
 use crate::raft::ConfigEntry;
-use crate::types::ClusterId;
+use crate::types::{ClusterId, NodeId};
 
 /// Parameters for writing a snapshot, from [`crate::Log::snapshot_spec`].
 #[derive(Debug, Clone)]
@@ -23,6 +23,9 @@ pub struct SnapshotSpec {
     pub config: ConfigEntry,
     /// The difference between fencing tokens and log indexes at the snapshot index.
     pub token_offset: u64,
+    /// The former members, oldest first. A node that installs the snapshot never sees the entries that
+    /// removed them. The list may include removals that committed after the snapshot index.
+    pub removed: Vec<NodeId>,
 }
 
 /// Writes a snapshot to a temporary file, which recovery ignores.
@@ -61,6 +64,7 @@ impl SnapshotWriter {
             &spec.meta,
             &spec.config,
             spec.token_offset,
+            &spec.removed,
             &mut buffer,
         );
         let mut writer = Self {

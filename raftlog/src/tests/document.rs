@@ -123,7 +123,7 @@ fn snapshot() -> Vec<u8> {
         index: LogIndex(2_000_000),
         config: Config::new(&[id(0x20), id(0x40), id(0x60)], &[]).unwrap(),
     };
-    let mut encoder = Encoder::begin(CLUSTER, &meta, &config, TOKEN_OFFSET, &mut bytes);
+    let mut encoder = Encoder::begin(CLUSTER, &meta, &config, TOKEN_OFFSET, &[], &mut bytes);
     encoder.chunk(1, &lock, &mut bytes);
     encoder.end(&mut bytes);
     bytes

@@ -362,6 +362,7 @@ pub(super) fn receive(opened: &OpenedMember, last: EntryId, config: ConfigEntry)
     let sender = Dir::in_memory();
     let mut writer = SnapshotWriter::create(&SnapshotSpec {
         token_offset: 0,
+        removed: Vec::new(),
         fs: sender.fs.clone(),
         dir: sender.to_path_buf(),
         cluster_id: CLUSTER,

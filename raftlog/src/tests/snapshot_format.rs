@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use crate::format::seal_block;
-use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_INDEX, MAX_SNAPSHOT_CHUNK_BYTES};
+use crate::limits::{
+    BLOCK_BYTES, CONFIG_BYTES, MAX_INDEX, MAX_REMOVED_NODES, MAX_SNAPSHOT_CHUNK_BYTES,
+};
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{Decoder, Encoder, Fault, SnapshotHeader, SnapshotMeta};
 use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
@@ -33,7 +35,7 @@ fn encode(meta: &SnapshotMeta, chunks: &Chunks) -> Vec<u8> {
 
 fn encode_with(meta: &SnapshotMeta, config: &ConfigEntry, chunks: &Chunks) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let mut encoder = Encoder::begin(CLUSTER, meta, config, 0, &mut bytes);
+    let mut encoder = Encoder::begin(CLUSTER, meta, config, 0, &[], &mut bytes);
     for (items, body) in chunks {
         encoder.chunk(*items, body, &mut bytes);
     }
@@ -130,7 +132,7 @@ fn rejects_invalid_config() {
         "a configuration at the snapshot's last index should be accepted"
     );
     type Forgery = (&'static str, fn(&mut SnapshotHeader));
-    let forgeries: [Forgery; 9] = [
+    let forgeries: [Forgery; 8] = [
         ("index past the snapshot", |h| h.config_index = 1_001),
         ("zero length", |h| h.config_bytes = 0),
         ("length too short", |h| h.config_bytes -= 1),
@@ -139,7 +141,6 @@ fn rejects_invalid_config() {
             h.config_bytes = CONFIG_BYTES as u32 + 1
         }),
         ("nonzero padding", |h| h.config[255] = 1),
-        ("nonzero reserved field", |h| h.reserved = 1),
         ("two voters", |h| h.config[0] = 2),
         ("duplicate member", |h| h.config.copy_within(4..20, 20)),
     ];
@@ -255,4 +256,11 @@ fn enforces_chunk_size_limit() {
     assert_eq!(decode(&encode(&meta(), &longest)), Ok((meta(), longest)));
     let longer = vec![(1, vec![5; MAX_SNAPSHOT_CHUNK_BYTES + 1])];
     assert!(std::panic::catch_unwind(|| encode(&meta(), &longer)).is_err());
+}
+
+#[test]
+fn the_count_of_removed_nodes_is_bounded() {
+    let with = |count: usize| decode(&forged(|header| header.removed_count = count as u32));
+    assert!(with(MAX_REMOVED_NODES).is_ok());
+    assert!(with(MAX_REMOVED_NODES + 1).is_err());
 }

@@ -130,6 +130,7 @@ impl Log {
             },
             config,
             token_offset: 0,
+            removed: Vec::new(),
         }
     }
 

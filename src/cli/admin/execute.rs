@@ -6,12 +6,12 @@
 use std::time::{Duration, Instant};
 
 use ticketing_core::channels::admin::AdminResult;
-use ticketing_node::admin::{CommandBody, NodeStatus};
+use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus};
 
 use super::{Endpoint, Nodes, leader_or_any};
 use crate::cli::Failure;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(in crate::cli) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// How long to wait for an accepted command to take effect before resending it. The leader may have
 /// crashed, or a leadership transfer may have elected the wrong node.
@@ -203,6 +203,11 @@ fn obstacle(command: &CommandBody, status: &NodeStatus) -> Option<String> {
         CommandBody::Replace { node_id, .. } => member.node_id == *node_id && member.slot.is_none(),
         _ => false,
     })?;
+    unreachability(target)
+}
+
+/// Why the leader does not hear from `target`.
+pub(in crate::cli) fn unreachability(target: &MemberStatus) -> Option<String> {
     if let Some(error) = &target.last_error {
         return Some(format!("{} is unreachable at {error}", target.name()));
     }

@@ -83,6 +83,7 @@ mutants! {
         ReleasesByOwner => Resumes,
         JoiningNodeServesEarly => Membership,
         ReplacedStays => Membership,
+        SnapshotForgetsRemoved => Membership,
         LeaderLookedUpOnce => Membership,
         AdmitsDuplicateProcess => WrongDirs,
         AdmitsStaleDataDir => WrongDirs,

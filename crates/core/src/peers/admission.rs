@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use ticketing_raftlog::Term;
 use ticketing_raftlog::admission::{
-    Admission, AdmissionError, LiveConnection, PeerIdentity, Reason,
+    Admission, AdmissionError, Consequence, LiveConnection, PeerIdentity, Reason,
 };
+use ticketing_raftlog::{NodeId, Term};
 
 use super::connection::{CloseReason, Connection, State};
 use super::handshake::Transcript;
@@ -29,6 +29,13 @@ impl Peers {
             State::Closing { refused } => refused.map(|(claim, reason)| (claim, Err(reason))),
             _ => None,
         }
+    }
+
+    /// Why this node refuses a member that has lost state. A refused copy of a connected member does
+    /// not count.
+    #[must_use]
+    pub fn refusal_of(&self, node: NodeId) -> Option<&AdmissionError> {
+        self.refused.get(&node).filter(|_| !self.is_connected(node))
     }
 
     pub(super) fn begin_identity_check(
@@ -78,6 +85,11 @@ impl Peers {
             }
             None => self.admit(id, claim),
             Some(refusal) => {
+                if refusal.reason().consequence() == Consequence::Exit
+                    && self.raft.config.is_member(claim.node_id)
+                {
+                    self.refused.insert(claim.node_id, refusal);
+                }
                 self.handshake_failed(dialed.as_ref(), &refusal.to_string());
                 self.finish(id, Some((claim, refusal.reason())));
             }
@@ -152,6 +164,7 @@ impl Peers {
         if let Some(address) = self.connection(id).dialed.clone() {
             self.dialer.target(&address).admitted(node);
         }
+        self.refused.remove(&node);
         self.admitted_by(node);
         self.check_started();
         self.send_addresses(id, node);

@@ -179,6 +179,12 @@ impl RegistryStore {
         }
     }
 
+    pub(super) fn record_removed(&mut self, nodes: &[NodeId], now_ms: u64) {
+        if self.registry.record_removed(nodes) {
+            self.due_ms = Some(now_ms);
+        }
+    }
+
     pub(super) fn record_refusals(&mut self, refusals: &RefusalTracker, now_ms: u64) {
         if !bug::ForgetsRefusals.injected() && refusals.save_to(&mut self.registry) {
             self.due_ms = Some(now_ms);

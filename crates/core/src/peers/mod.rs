@@ -34,7 +34,7 @@ pub use network::{Action, ConnectionId};
 pub use quarantine::Quarantine;
 pub use received::Received;
 use ticketing_raftlog::admission::{
-    Incarnation, PeerHistory, ProcessId, RefusalTracker, StartHistory,
+    AdmissionError, Incarnation, PeerHistory, ProcessId, RefusalTracker, StartHistory,
 };
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{Config, EntryId};
@@ -129,6 +129,8 @@ pub struct Peers {
     raft: RaftState,
     store: RegistryStore,
     refusals: RefusalTracker,
+    // The members that this node has refused for lost state, and has not admitted since.
+    refused: BTreeMap<NodeId, AdmissionError>,
     token_offsets: BTreeMap<Term, u64>,
     // Some address has not been tried since the process started.
     is_starting: bool,
@@ -166,6 +168,7 @@ impl Peers {
     ) -> Self {
         let mut peers = Self {
             refusals: RefusalTracker::new(setup.node_id, file.registry()),
+            refused: BTreeMap::new(),
             token_offsets: BTreeMap::new(),
             is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
@@ -208,6 +211,7 @@ impl Peers {
             // A node can miss the commit of its own removal. It then learns of it by being refused.
             if now_ms >= self.committed_ms + REMOVED_PEER_CLOSE_MS
                 && self.was_removed(node) == Some(true)
+                && !self.raft.config.is_member(node)
                 && !bug::KeepsRemovedPeers.injected()
             {
                 self.close(id, &CloseReason::Evicted);
@@ -249,6 +253,7 @@ impl Peers {
         let config_changed = self.raft.config != raft.config;
         self.raft = raft;
         if config_changed {
+            self.refused.retain(|&node, _| raft.config.is_member(node));
             self.dial();
         }
     }
@@ -294,6 +299,18 @@ impl Peers {
     #[must_use]
     pub fn was_removed(&self, node: NodeId) -> Option<bool> {
         self.store.was_removed(node)
+    }
+
+    /// The former members, oldest first, including those whose removal is not yet saved.
+    #[must_use]
+    pub fn removed(&self) -> &[NodeId] {
+        self.store.registry().removed()
+    }
+
+    /// Records the former members that a snapshot lists.
+    pub fn record_removed(&mut self, nodes: &[NodeId]) {
+        self.store.record_removed(nodes, self.now_ms);
+        self.wake_at(self.store.due_ms());
     }
 
     /// Records the members removed by the committed change from `before` to `now`.

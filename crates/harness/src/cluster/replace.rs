@@ -17,6 +17,10 @@ impl Replacement {
     pub fn dir(&self) -> &std::path::Path {
         &self.node.dir
     }
+
+    pub fn id(&self) -> &str {
+        &self.id
+    }
 }
 
 impl Cluster {
@@ -55,7 +59,8 @@ impl Cluster {
         self.promote(replacement)
     }
 
-    fn add_node_at(
+    /// Like [`Cluster::add_node`], with addresses that the caller has reserved.
+    pub fn add_node_at(
         &mut self,
         slot: usize,
         peer: SocketAddr,

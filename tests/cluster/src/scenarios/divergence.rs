@@ -82,6 +82,7 @@ pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
         .ok_or("a newly created node should have an initial snapshot")?;
     let spec = SnapshotSpec {
         token_offset: snapshot.token_offset(),
+        removed: Vec::new(),
         fs: Fs::os(),
         dir: data.join(SNAPSHOT_DIR),
         cluster_id: opened.identity.cluster_id,

@@ -1,5 +1,5 @@
-//! Each membership change is a single valid step, and only voters campaign (Raft paper, section 6;
-//! Ongaro's thesis, chapter 4).
+//! Each membership change is a single valid step, no removed node returns, and only voters campaign
+//! (Raft paper, section 6; Ongaro's thesis, chapter 4).
 
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::raft::{Config, ConfigEntry, Replacement, Role};
@@ -19,6 +19,22 @@ pub fn committed(configs: &[ConfigEntry]) -> Check {
         return Err(format!(
             "the number of voters must stay constant, but changed to {} at index {}",
             new.voters().len(),
+            now.index
+        ));
+    }
+    let was_member = |node| {
+        configs
+            .iter()
+            .rev()
+            .skip(1)
+            .any(|it| it.config.is_member(node))
+    };
+    if let Some(node) = new
+        .members()
+        .find(|it| !old.is_member(*it) && was_member(*it))
+    {
+        return Err(format!(
+            "the removed node {node} was added again at index {}",
             now.index
         ));
     }

@@ -1,6 +1,7 @@
 //! A simulated operator. It replaces voters with spare hosts during faults, one at a time, and
 //! inspects and releases locks.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::mpsc::sync_channel;
 
@@ -98,9 +99,14 @@ impl Sim {
         if !self.operator.is_busy() && self.now_us() < self.plan.heal_at_us + LAST_BEGIN_US {
             self.provision_spare(&config, leader);
         }
-        let Some(command) = self.operator.next(&config) else {
-            return;
-        };
+        if let Some(command) = self.operator.next(&config) {
+            self.change_members(command, leader);
+        }
+        // Last, because the channel to the replica may hold only one command.
+        self.add_former_members(&config, leader);
+    }
+
+    fn change_members(&mut self, command: AdminCommand, leader: usize) {
         let target = if self.rng.chance(50) {
             self.rng.index(self.hosts.len())
         } else {
@@ -111,6 +117,17 @@ impl Sim {
         if matches!(command, AdminCommand::Replace { .. }) && self.rng.chance(600) {
             self.events
                 .after(self.rng.below(EXTRA_FAULT_DELAY_US), Event::ExtraFault);
+        }
+    }
+
+    /// Tries to undo every removal and replacement. Each leader must refuse, also one that knows of them
+    /// only from a snapshot.
+    fn add_former_members(&mut self, config: &Config, leader: usize) {
+        let configs = self.checkers.history().configs().iter();
+        let ever = BTreeSet::from_iter(configs.flat_map(|it| it.config.members()));
+        for node in ever.into_iter().filter(|it| !config.is_member(*it)) {
+            let address = peer_address(host_of(node));
+            self.admin(leader, AdminCommand::AddLearner { node, address });
         }
     }
 

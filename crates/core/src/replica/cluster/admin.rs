@@ -8,6 +8,7 @@ use ticketing_raftlog::{FIXED_SIZE, NodeId};
 use super::health::HealthMonitor;
 use super::uncertain_tail;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
+use crate::metrics::health::Problem;
 use crate::peers::Peers;
 use crate::replica::leadership::leader_slot;
 
@@ -16,6 +17,7 @@ const DRAIN_RETRY_MS: u64 = 2_000;
 
 pub(super) const SINGLE_MODE: &str =
     "this command requires a cluster, but the node runs in single mode";
+const CHANGING: &str = "another membership change is in progress";
 const TRANSFERRING: &str = "a leadership transfer is in progress";
 
 /// The admin commands in progress.
@@ -104,7 +106,8 @@ impl Admin {
                 },
             });
         }
-        if let Some(result) = precheck(&config, command, |node| peers.was_removed(node)) {
+        let standing = |node| standing_of(node, core, peers, health);
+        if let Some(result) = precheck(&config, command, standing) {
             return Err(result);
         }
         let voter = |slot: u8| {
@@ -165,7 +168,7 @@ impl Admin {
             None => AdminResult::Accepted,
             Some(ChangeRefusal::NotLeader) => AdminResult::NotLeader { leader_slot },
             Some(ChangeRefusal::NotReady) => later("the new leader is not ready yet"),
-            Some(ChangeRefusal::Busy) => later("another membership change is in progress"),
+            Some(ChangeRefusal::Busy) => later(CHANGING),
             Some(ChangeRefusal::Transferring) => later(TRANSFERRING),
             Some(ChangeRefusal::NotCaughtUp) => {
                 later("the learner is unreachable or has not caught up with the log")
@@ -192,25 +195,61 @@ pub(super) fn refused(message: impl Into<String>) -> AdminResult {
     AdminResult::Refused { message }
 }
 
+/// The leader's knowledge of a node, beyond its place in the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Standing {
+    /// A usable member, or an unknown node.
+    Clear,
+    /// A former member. Its peers refuse it for good, and it exits when it learns of its removal.
+    Removed,
+    /// Not a member, but its removal may be uncommitted or unsaved.
+    Unsettled,
+    /// A member that a peer refuses for lost state, with the evidence.
+    Refused(String),
+}
+
+fn standing_of(node: NodeId, core: &Core, peers: &Peers, health: &HealthMonitor) -> Standing {
+    if core.config().config.is_member(node) {
+        return match peers.refusal_of(node) {
+            Some(refusal) => Standing::Refused(refusal.to_string()),
+            None if health.problems_of(node).contains(Problem::Refused) => Standing::Refused(
+                format!("a peer refuses node {node}; its log has the reason"),
+            ),
+            None => Standing::Clear,
+        };
+    }
+    match peers.was_removed(node) {
+        Some(true) => Standing::Removed,
+        Some(false) if core.config().index <= core.commit() => Standing::Clear,
+        _ => Standing::Unsettled,
+    }
+}
+
 /// Returns a result immediately if `command` is invalid or has already taken effect. Returns `None`
 /// if the command still has to run.
-///
-/// `was_removed` reports whether a node is a former member, or `None` if that is temporarily
-/// unknown.
 fn precheck(
     config: &Config,
     command: &AdminCommand,
-    was_removed: impl Fn(NodeId) -> Option<bool>,
+    standing: impl Fn(NodeId) -> Standing,
 ) -> Option<AdminResult> {
     let refused = |message: String| Some(AdminResult::Refused { message });
+    let unusable = |node| match standing(node) {
+        Standing::Clear => None,
+        Standing::Unsettled => Some(later(CHANGING)),
+        Standing::Removed => refused(format!(
+            "node {node} was removed or replaced, and a node ID cannot be reused; stop that node, \
+             and create a new one with `ticketing cluster add-node`"
+        )),
+        Standing::Refused(evidence) => refused(format!(
+            "this learner cannot replicate the log: {evidence}; remove it with `ticketing member \
+             remove --node-id {node}`, and create a new one with `ticketing cluster add-node`"
+        )),
+    };
     match *command {
-        AdminCommand::AddLearner { node, .. } => {
-            if config.learners().contains(&node) {
-                return Some(AdminResult::Accepted);
-            }
-            let slot = config.slot_of(node)?.0;
-            refused(format!("node {node} is already the voter of slot {slot}"))
-        }
+        AdminCommand::AddLearner { node, .. } => match config.slot_of(node) {
+            Some(Slot(slot)) => refused(format!("node {node} is already the voter of slot {slot}")),
+            None => unusable(node).or(config.is_member(node).then_some(AdminResult::Accepted)),
+        },
         AdminCommand::RemoveLearner(node) => {
             if let Some(Slot(slot)) = config.slot_of(node) {
                 return refused(format!(
@@ -221,16 +260,18 @@ fn precheck(
             if config.is_member(node) {
                 return None;
             }
-            match was_removed(node) {
-                Some(true) => Some(AdminResult::Accepted),
-                Some(false) => refused(format!(
+            match standing(node) {
+                Standing::Removed => Some(AdminResult::Accepted),
+                Standing::Unsettled => Some(later(CHANGING)),
+                Standing::Clear | Standing::Refused(_) => refused(format!(
                     "node {node} has never been a member; see `ticketing member list`"
                 )),
-                None => Some(later("the list of former members is being updated")),
             }
         }
         AdminCommand::Replace { slot, new } => {
-            let in_slot = config.slot_of(new)?.0;
+            let Some(Slot(in_slot)) = config.slot_of(new) else {
+                return unusable(new);
+            };
             if in_slot == slot {
                 return Some(AdminResult::Accepted);
             }
@@ -263,7 +304,9 @@ mod tests {
     }
 
     const LEARNER: NodeId = NodeId([9; 16]);
+    const WIPED: NodeId = NodeId([8; 16]);
     const LEFT: NodeId = NodeId([7; 16]);
+    const LEAVING: NodeId = NodeId([6; 16]);
 
     fn voter(slot: u8) -> NodeId {
         NodeId([slot + 1; 16])
@@ -271,8 +314,13 @@ mod tests {
 
     fn result_of(command: AdminCommand) -> Option<AdminResult> {
         let voters = [voter(0), voter(1), voter(2)];
-        let config = Config::new(&voters, &[LEARNER]).expect("valid");
-        precheck(&config, &command, |node| Some(node == LEFT))
+        let config = Config::new(&voters, &[LEARNER, WIPED]).expect("valid");
+        precheck(&config, &command, |node| match node {
+            LEFT => Standing::Removed,
+            LEAVING => Standing::Unsettled,
+            WIPED => Standing::Refused("its state is lost".to_owned()),
+            _ => Standing::Clear,
+        })
     }
 
     fn refusal(command: AdminCommand) -> String {
@@ -312,6 +360,28 @@ mod tests {
         for slot in [0, 9] {
             let message = refusal(AdminCommand::Replace { slot, new: node });
             assert!(message.contains("the voter of slot 2"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_cannot_join_is_neither_added_nor_promoted() {
+        let commands = |node| {
+            let address = "node-1:6225".parse().expect("an address");
+            let promote = AdminCommand::Replace { slot: 0, new: node };
+            [AdminCommand::AddLearner { node, address }, promote]
+        };
+        for (node, cause) in [(LEFT, "cannot be reused"), (WIPED, "its state is lost")] {
+            for message in commands(node).map(refusal) {
+                assert!(
+                    message.contains(cause) && message.contains("add-node"),
+                    "{message}"
+                );
+            }
+        }
+        assert_eq!(result_of(AdminCommand::RemoveLearner(WIPED)), None);
+        let remove = AdminCommand::RemoveLearner(LEAVING);
+        for command in commands(LEAVING).into_iter().chain([remove]) {
+            assert_eq!(result_of(command), Some(later(CHANGING)));
         }
     }
 

@@ -82,6 +82,9 @@ impl Membership {
         }
         let is_removed = before.is_member(self.node_id) && !config.is_member(self.node_id);
         if is_removed && !bug::ReplacedStays.injected() {
+            if !before.is_voter(self.node_id) {
+                return Err(self.retire(Fatal::Replaced, Reason::Replaced));
+            }
             if !is_leader {
                 return Err(self.replaced());
             }

@@ -136,7 +136,7 @@ impl Cluster {
             core.step(input, &mut Vec::new());
         }
         let data_dir = setup.peers.data_dir.clone();
-        let cluster = Self {
+        let mut cluster = Self {
             peers: Peers::new(
                 now.us,
                 setup.peers,
@@ -155,6 +155,10 @@ impl Cluster {
             node_id,
             slot: setup.slot,
         };
+        // The node may have stopped between installing the snapshot and saving the peers file.
+        if let Some(reader) = &opened.snapshot {
+            cluster.peers.record_removed(reader.removed());
+        }
         Ok((core, cluster))
     }
 
@@ -464,6 +468,7 @@ impl Replica {
         };
         let cluster = of(&mut self.cluster);
         cluster.snapshot_sender.add(snapshot, file);
+        cluster.peers.record_removed(reader.removed());
         cluster.hashes.forget();
         self.snapshots.forget();
         self.scrubber.snapshot_replaced(snapshot.last);

@@ -87,7 +87,7 @@ impl Replica {
             self.now.ms(),
             self.space,
             self.writer.log(),
-            &self.core,
+            (&self.core, self.cluster.as_ref().map(|it| &it.peers)),
             &mut self.dispatcher,
             &mut self.actions,
         );

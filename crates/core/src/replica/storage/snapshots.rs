@@ -8,7 +8,7 @@ use std::io;
 use ticketing_raftlog::fs::File;
 use ticketing_raftlog::raft::{Core, EntryId, Snapshot};
 use ticketing_raftlog::snapshot::SNAPSHOT_TRAILER_BYTES;
-use ticketing_raftlog::{Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter};
+use ticketing_raftlog::{Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter, bug};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::channels::Receiver;
@@ -17,6 +17,7 @@ use crate::disk::{disk_error, is_full, restore_reserve, was_deleted};
 use crate::fatal::FatalError;
 use crate::limits::{SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES};
 use crate::metrics::counters::ReplicaCounters;
+use crate::peers::Peers;
 
 use super::DiskSpace;
 use super::disk::{Actions, Op};
@@ -176,7 +177,7 @@ impl Snapshots {
         now_ms: u64,
         space: DiskSpace,
         log: &Log,
-        core: &Core,
+        (core, peers): (&Core, Option<&Peers>),
         dispatcher: &mut Dispatcher,
         actions: &mut Actions,
     ) {
@@ -215,8 +216,10 @@ impl Snapshots {
             && let Some(config) = core.config_at(index)
         {
             dispatcher.broadcast(|| FromReplica::Snapshot { index });
+            let peers = peers.filter(|_| !bug::SnapshotForgetsRemoved.injected());
             let spec = SnapshotSpec {
                 token_offset: dispatcher.token_offsets.get(last.term).unwrap_or(0),
+                removed: peers.map_or_else(Vec::new, |it| it.removed().to_vec()),
                 ..log.snapshot_spec_at(last, config)
             };
             self.begin(spec, space.needs_snapshot(), actions);
