@@ -10,6 +10,9 @@ use crate::types::Mode;
 pub const FIXED_SIZE: &str = "the number of nodes cannot change, so move to a new cluster for that \
                               (see docs/guide/maintenance.md)";
 
+/// Ends every error that leads to `cluster init --from`.
+pub const GROWING: &str = "(see docs/guide/installing.md#grow-from-one-node)";
+
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process holds the directory's lock.
@@ -64,12 +67,11 @@ pub enum OpenError {
     },
     /// The directory was created for the other mode (single or cluster).
     #[error(
-        "{}: {}; {FIXED_SIZE}", dir.display(), match found {
-            Mode::Cluster => "this data directory belongs to a cluster node, not a single node; start with \
-                 that node's config file, or use another directory",
-            Mode::Single => "this data directory belongs to a single node, not a cluster node; start in \
-                 single mode, or use the directory created by `ticketing cluster init` or \
-                 `cluster add-node`",
+        "{}: {}", dir.display(), match found {
+            Mode::Cluster => format!("this data directory belongs to a cluster node, not a single node; start \
+                 with that node's config file, or use another directory; {FIXED_SIZE}"),
+            Mode::Single => format!("this data directory belongs to a single node, not a cluster node; start in \
+                 single mode, or carry its data to a new cluster with `ticketing cluster init --from` {GROWING}"),
         }
     )]
     WrongMode {
@@ -85,6 +87,25 @@ pub enum OpenError {
         dir.display()
     )]
     NotInitialized { dir: PathBuf },
+    /// A member's directory was prepared, but not activated.
+    #[error(
+        "{}: `ticketing cluster init --from` was interrupted before it completed this data directory; run that \
+         command again, and then repeat any copy of the node's directory",
+        dir.display()
+    )]
+    Pending { dir: PathBuf },
+    /// A single node's data has moved to a cluster.
+    #[error(
+        "{}: this single node is retired: {reason}; use that cluster, because running both would give a key two \
+         holders {GROWING}",
+        dir.display()
+    )]
+    Moved { dir: PathBuf, reason: String },
+    #[error(
+        "{}: not a single node's data directory: {reason}; pass the single node's config file or its data_dir",
+        dir.display()
+    )]
+    NotSingle { dir: PathBuf, reason: &'static str },
     /// [`crate::DataDir::plan_install`] was given a directory in which a node has run.
     #[error(
         "{}: a node has already run in this data directory, so it must not be copied; stop that \

@@ -92,13 +92,14 @@ mod types;
 mod wal;
 
 pub use datadir::check::{DirCheck, DirReport};
+pub use datadir::founding::{InitialState, Retirement, SingleLog, StoppedSingle};
 pub use datadir::hardstate::{HardStateStore, NodeState};
 pub use datadir::identity::Identity;
 pub use datadir::incarnation::INCARNATION_FILE;
 pub use datadir::peers_file::PeersFile;
 pub use datadir::retired::{RETIRED_FILE, retire};
 pub use datadir::{DataDir, NewMember, OpenOptions};
-pub use error::{FIXED_SIZE, OpenError};
+pub use error::{FIXED_SIZE, GROWING, OpenError};
 pub use format::RecordKind;
 pub use fs::{is_full as is_disk_full, is_transient};
 pub use recovery::open::{Opened, OpenedMember};

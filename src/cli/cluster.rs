@@ -6,15 +6,17 @@ use std::time::UNIX_EPOCH;
 use certificates::Authority;
 use clap::builder::TypedValueParser;
 use file::ClusterFile;
-use node_dir::{CONFIG_FILE, NodeDir, make_secret_dir, print_start_commands};
+use inherited::Inherited;
+use node_dir::{CONFIG_FILE, NodeDir, TOKENS, make_secret_dir, print_start_commands};
 use ticketing_console::args::values::number;
 use ticketing_console::overrides::overridable;
 use ticketing_core::address::{Address, Host};
 use ticketing_node::config::AdminAccess;
 use ticketing_node::limits::SEGMENT_BYTES;
 use ticketing_protocol::handshake::cluster_fingerprint;
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config as Members;
-use ticketing_raftlog::{ClusterId, NewMember, NodeId};
+use ticketing_raftlog::{ClusterId, DataDir, NewMember, NodeId, OpenError};
 
 use super::Failure;
 
@@ -23,6 +25,8 @@ mod certificates;
 mod client_dir;
 pub(super) mod credential;
 mod file;
+mod grow;
+mod inherited;
 mod members;
 mod node_dir;
 mod origin;
@@ -37,6 +41,8 @@ pub(super) enum Command {
     Fingerprint(Fingerprint),
     AddNode(add_node::AddNode),
     RenewCerts(certificates::Renew),
+    #[command(hide = true)]
+    CheckReplaceable(grow::CheckReplaceable),
 }
 
 /// Create a new cluster.
@@ -51,6 +57,11 @@ pub(super) struct Init {
     /// Number of nodes: 3 or 5. It cannot be changed later.
     #[arg(long, value_name = "N", value_parser = voters)]
     nodes: usize,
+    /// Start with the locks and rooms of a stopped single node, which can never start again. PATH is its
+    /// ticketing.toml, whose tokens, credentials and limits are kept too, or its data directory. If the command is
+    /// interrupted, run it again.
+    #[arg(long, value_name = "PATH")]
+    from: Option<PathBuf>,
     /// Each node's host name or IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
     /// port numbers].
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable)]
@@ -102,6 +113,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
         }
         Command::AddNode(args) => add_node::run(args),
         Command::RenewCerts(args) => certificates::renew(args),
+        Command::CheckReplaceable(args) => grow::check_replaceable(args),
     }
 }
 
@@ -147,48 +159,20 @@ fn init(args: &Init) -> Result<(), Failure> {
     }
     let addresses = Addresses::of(args);
     addresses.check()?;
-    let cluster_id = ClusterId(random_id()?);
-    let node_ids = (0..nodes)
-        .map(|_| random_id().map(NodeId))
-        .collect::<Result<Vec<_>, _>>()?;
-    let genesis = Members::new(&node_ids, &[]).map_err(Failure::failed)?;
-    let file = ClusterFile {
-        cluster_id: cluster_id.to_string(),
-        identity_fingerprint: hex::encode(cluster_fingerprint(&cluster_id.0)),
-        client_addrs: addresses.client.clone(),
-        peer_addrs: addresses.peer.clone(),
-        admin_addrs: addresses.admin.clone(),
-        node_ids: node_ids.iter().map(ToString::to_string).collect(),
-        added: Vec::new(),
-    };
     let dir = &args.dir;
-    make_secret_dir(dir)?;
-    let is_remote = args.hosts.iter().any(|host| !host.is_loopback());
-    let has_tls = args.tls || (is_remote && !args.allow_cleartext);
-    let authority = has_tls.then(|| Authority::create(dir)).transpose()?;
-    let tokens = [new_token()?, new_token()?, new_token()?, new_token()?];
-    for (slot, &node_id) in node_ids.iter().enumerate() {
-        let node = NodeDir {
-            dir: dir.join(format!("slot-{slot}")),
-            slot,
-            listen: addresses.client[slot].clone(),
-            admin: addresses.admin[slot].clone(),
-            peers: &addresses.peer,
-            tokens: &tokens,
-            authority: authority.as_ref(),
-            allow_cleartext: args.allow_cleartext,
-        };
-        node.make(&new_member(cluster_id, node_id, Some(genesis)))?;
-    }
-    let client = ticketing_client::ConfigFile {
-        connect: addresses.client.iter().map(Address::to_string).collect(),
-        identity: Some(file.identity_fingerprint.clone()),
-        tls_ca: authority.map(|_| dir.join(certificates::CA_FILE)),
-        ..Default::default()
+    let file = match &args.from {
+        Some(from) => grow::run(args, &addresses, from)?,
+        None => {
+            let file = new_cluster(&addresses)?;
+            make_secret_dir(dir)?;
+            write_nodes(args, &file, &Inherited::default(), |dir, member| {
+                DataDir::create_member(&Fs::os(), dir, member)
+            })?;
+            // Write `cluster.json` last: its presence shows that initialization completed.
+            file.store(dir)?;
+            file
+        }
     };
-    client_dir::make(&dir.join(client_dir::DEFAULT), &client, &tokens[0])?;
-    // Write `cluster.json` last: its presence shows that initialization completed.
-    file.store(dir)?;
     outln!(
         "cluster {} of {nodes} nodes in {}",
         file.cluster_id,
@@ -197,6 +181,76 @@ fn init(args: &Init) -> Result<(), Failure> {
     outln!("identity fingerprint {}", file.identity_fingerprint);
     let locate = |it: file::Node| (dir.join(it.dir_name), it.peer.host);
     print_start_commands(&Vec::from_iter(file.nodes().into_iter().map(locate)));
+    Ok(())
+}
+
+/// Draws the IDs of a cluster and its nodes.
+fn new_cluster(addresses: &Addresses) -> Result<ClusterFile, Failure> {
+    let cluster_id = ClusterId(random_id()?);
+    let node_ids = addresses
+        .peer
+        .iter()
+        .map(|_| Ok(NodeId(random_id()?).to_string()));
+    Ok(ClusterFile {
+        cluster_id: cluster_id.to_string(),
+        identity_fingerprint: hex::encode(cluster_fingerprint(&cluster_id.0)),
+        client_addrs: addresses.client.clone(),
+        peer_addrs: addresses.peer.clone(),
+        admin_addrs: addresses.admin.clone(),
+        node_ids: node_ids.collect::<Result<_, Failure>>()?,
+        added: Vec::new(),
+        grown_from: None,
+    })
+}
+
+/// Writes the CA, and the directories of the nodes and the clients.
+fn write_nodes(
+    args: &Init,
+    file: &ClusterFile,
+    inherited: &Inherited,
+    create_data: impl Fn(&Path, &NewMember) -> Result<(), OpenError>,
+) -> Result<(), Failure> {
+    let dir = &args.dir;
+    let node_ids = Vec::from_iter(file.node_ids.iter().filter_map(|it| NodeId::parse(it)));
+    let genesis = Members::new(&node_ids, &[]).map_err(Failure::failed)?;
+    let is_remote = args.hosts.iter().any(|host| !host.is_loopback());
+    let has_tls = args.tls || (is_remote && !args.allow_cleartext);
+    let authority = has_tls.then(|| Authority::create(dir)).transpose()?;
+    let mut tokens = inherited.tokens.clone();
+    for name in TOKENS {
+        tokens.entry(name.to_owned()).or_insert(new_token()?);
+    }
+    for (slot, &node_id) in node_ids.iter().enumerate() {
+        let node = NodeDir {
+            dir: dir.join(format!("slot-{slot}")),
+            slot,
+            listen: file.client_addrs[slot].clone(),
+            admin: file.admin_addrs[slot].clone(),
+            peers: &file.peer_addrs,
+            tokens: &tokens,
+            inherited,
+            authority: authority.as_ref(),
+            allow_cleartext: args.allow_cleartext,
+        };
+        let member = new_member(file.id(), node_id, Some(genesis));
+        node.make(&member)?;
+        create_data(&node.dir.join("data"), &member).map_err(Failure::failed)?;
+    }
+    let client = ticketing_client::ConfigFile {
+        connect: file.client_addrs.iter().map(Address::to_string).collect(),
+        identity: Some(file.identity_fingerprint.clone()),
+        tls_ca: authority.map(|_| dir.join(certificates::CA_FILE)),
+        ..Default::default()
+    };
+    client_dir::make(
+        &dir.join(client_dir::DEFAULT),
+        &client,
+        &tokens["client.token"],
+    )?;
+    for (name, entry) in &inherited.credentials.0 {
+        let token = &tokens[&*entry.token_file.to_string_lossy()];
+        client_dir::make(&dir.join(format!("client-{name}")), &client, token)?;
+    }
     Ok(())
 }
 
@@ -285,6 +339,7 @@ mod tests {
             let addresses = Addresses::of(&Init {
                 dir: PathBuf::new(),
                 nodes: 3,
+                from: None,
                 hosts: hosts.iter().map(|ip| ip.parse().expect("an IP")).collect(),
                 client_port: 5225,
                 tls: false,

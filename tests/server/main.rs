@@ -10,6 +10,7 @@ mod discovery;
 mod durability;
 mod fixtures;
 mod gateway;
+mod growing;
 mod health;
 mod history;
 mod learners;

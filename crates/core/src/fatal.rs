@@ -116,6 +116,7 @@ impl From<OpenError> for FatalError {
         let kind = match &error {
             OpenError::Corrupt { .. } => Some(Fatal::Corrupt),
             OpenError::Retired { code, .. } => code.and_then(Fatal::from_code),
+            OpenError::Moved { .. } => Some(Fatal::Replaced),
             _ => None,
         };
         kind.unwrap_or(Fatal::DataDir).error(error)

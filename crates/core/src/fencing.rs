@@ -18,7 +18,7 @@ pub const TOKENS_PER_SECOND: u64 = 1 << 20;
 /// would keep them ahead of the corrected clock for good.
 pub const PLAUSIBLE_UNIX_MS: Range<u64> = 1_735_689_600_000..4_102_444_800_000;
 
-const OFFSET_MAX: u64 = PLAUSIBLE_UNIX_MS.end / 1_000 * TOKENS_PER_SECOND;
+pub(crate) const OFFSET_MAX: u64 = PLAUSIBLE_UNIX_MS.end / 1_000 * TOKENS_PER_SECOND;
 
 // No clock and no log takes a token to 2^53, from where a double cannot represent every integer.
 const _: () = assert!(OFFSET_MAX + MAX_INDEX < 1 << 53);

@@ -9,6 +9,8 @@ use crate::fs::Fs;
 use crate::types::{ClusterId, LogIndex, Mode, NodeId};
 
 pub(crate) const IDENTITY_FILE: &str = "identity";
+/// Its name in a member that must not start yet; see [`super::founding`].
+pub(crate) const PENDING_IDENTITY_FILE: &str = "identity.pending";
 
 /// The cluster and node that a data directory belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,18 +25,25 @@ pub struct Identity {
     pub created_unix_s: u64,
 }
 
-/// Writes and syncs the file. The caller must sync the directory.
-pub(crate) fn create(fs: &Fs, dir: &Path, identity: &Identity) -> io::Result<()> {
-    fs.write_synced(&dir.join(IDENTITY_FILE), &encode(identity))
-}
-
 /// Returns `None` if the file does not exist.
 pub(crate) fn load(fs: &Fs, dir: &Path) -> Result<Option<Identity>, OpenError> {
     let path = dir.join(IDENTITY_FILE);
     match fs.read(&path) {
         Ok(bytes) => decode(&bytes, &path).map(Some),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            refuse_pending(fs, dir).map(|()| None)
+        }
         Err(error) => Err(OpenError::io(&path, "read the identity", error)),
+    }
+}
+
+/// Names the cause if the identity file is missing because it is still pending.
+pub(crate) fn refuse_pending(fs: &Fs, dir: &Path) -> Result<(), OpenError> {
+    match fs.exists(&dir.join(PENDING_IDENTITY_FILE)) {
+        Ok(true) => Err(OpenError::Pending {
+            dir: dir.to_owned(),
+        }),
+        _ => Ok(()),
     }
 }
 

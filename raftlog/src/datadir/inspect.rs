@@ -56,7 +56,9 @@ impl DataDir {
         }
         let state = hardstate::read_only(fs, dir)?;
         let is_lost = is_lost(&state, state.boot_id == options.boot_id);
-        if mode == Mode::Cluster {
+        if mode == Mode::Single {
+            retired::check_single(fs, dir)?;
+        } else {
             retired::check(fs, dir)?;
             PeersFile::read(fs, dir, identity.cluster_id, identity.node_id)?;
             if is_lost {

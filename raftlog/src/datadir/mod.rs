@@ -12,6 +12,7 @@
 //! ```
 
 pub(crate) mod check;
+pub(crate) mod founding;
 pub(crate) mod hardstate;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
@@ -26,8 +27,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::admission::{Incarnation, ProcessId};
+use crate::datadir::founding::{InitialState, write_genesis_snapshot};
 use crate::datadir::hardstate::{HardStateStore, NodeState, STATE_FILE};
-use crate::datadir::identity::{IDENTITY_FILE, Identity};
+use crate::datadir::identity::{IDENTITY_FILE, Identity, PENDING_IDENTITY_FILE};
 use crate::datadir::peers_file::{PEERS_FILE, PEERS_TEMP_FILE, PeersFile};
 use crate::error::OpenError;
 use crate::fs::{File, Fs, Lock, is_full};
@@ -36,8 +38,8 @@ use crate::limits::{
     FIRST_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
     SYNC_CEILING_STEP,
 };
-use crate::raft::{Config, ConfigEntry};
-use crate::snapshot::{self, SNAPSHOT_DIR, SnapshotMeta, SnapshotSpec, SnapshotWriter};
+use crate::raft::Config;
+use crate::snapshot::{self, SNAPSHOT_DIR};
 use crate::types::{
     BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, SegmentId, Term,
 };
@@ -165,7 +167,7 @@ impl DataDir {
             first_index: LogIndex(FIRST_INDEX),
             created_unix_s: options.now_unix_s,
         };
-        let created = data_dir.create_if_missing(&new, None, options)?;
+        let created = data_dir.create_if_missing(&new, IDENTITY_FILE, None, options)?;
         let Some(identity) = identity::load(fs, dir)? else {
             return Err(foreign(dir, "the identity file disappeared during startup"));
         };
@@ -175,6 +177,7 @@ impl DataDir {
                 found: identity.mode,
             });
         }
+        retired::check_single(fs, dir)?;
         Ok((data_dir, identity, created))
     }
 
@@ -184,22 +187,7 @@ impl DataDir {
         let file = fs
             .open_or_create(&path)
             .map_err(|e| OpenError::io(&path, "open the lock file", e))?;
-        match file.try_lock(Lock::Exclusive) {
-            Ok(()) => {
-                segment::await_writes(fs, &dir.join(LOG_DIR), AWAIT_WRITES_TIMEOUT)?;
-                versions::check(fs, dir)?;
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                // Best effort: the PID is only used in the error message.
-                let text = file.read_at_most(BLOCK_BYTES as u64).unwrap_or_default();
-                let holder = String::from_utf8_lossy(&text).trim().parse().ok();
-                return Err(OpenError::Locked {
-                    dir: dir.to_path_buf(),
-                    holder,
-                });
-            }
-            Err(error) => return Err(OpenError::io(&path, "lock the directory", error)),
-        }
+        take_lock(fs, dir, &file)?;
         // Overwrite before truncating: on a full disk, a freed block might not be available again.
         write_pid(&file)
             .and_then(|bytes| file.truncate(bytes))
@@ -235,6 +223,29 @@ impl DataDir {
     /// # Errors
     /// An [`OpenError`], for example if the directory is not empty.
     pub fn create_member(fs: &Fs, dir: &Path, member: &NewMember) -> Result<(), OpenError> {
+        Self::create_member_with(fs, dir, member, &InitialState::default())
+    }
+
+    /// Like [`DataDir::create_member`], for a founding member of a cluster that starts with `state`.
+    ///
+    /// # Errors
+    /// As for [`DataDir::create_member`].
+    pub fn create_member_with(
+        fs: &Fs,
+        dir: &Path,
+        member: &NewMember,
+        state: &InitialState,
+    ) -> Result<(), OpenError> {
+        Self::create_member_as(fs, dir, member, state, IDENTITY_FILE)
+    }
+
+    fn create_member_as(
+        fs: &Fs,
+        dir: &Path,
+        member: &NewMember,
+        state: &InitialState,
+        identity_file: &str,
+    ) -> Result<(), OpenError> {
         let options = OpenOptions {
             fs: fs.clone(),
             segment_bytes: member.segment_bytes,
@@ -254,7 +265,8 @@ impl DataDir {
             first_index: LogIndex(member.genesis.map_or(1, |_| FIRST_INDEX)),
             created_unix_s: member.now_unix_s,
         };
-        let created = data_dir.create_if_missing(&identity, member.genesis, &options)?;
+        let genesis = member.genesis.map(|config| (config, state));
+        let created = data_dir.create_if_missing(&identity, identity_file, genesis, &options)?;
         match created {
             true => Ok(()),
             false => Err(foreign(dir, "it is already initialized for a node")),
@@ -275,6 +287,7 @@ impl DataDir {
         let missing = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
         let found = fs.stat(&dir.join(IDENTITY_FILE));
         if found.is_err_and(|error| missing.contains(&error.kind())) {
+            identity::refuse_pending(fs, dir)?;
             return Err(absent(dir));
         }
         let data_dir = Self::lock(fs, dir)?;
@@ -304,7 +317,8 @@ impl DataDir {
     fn create_if_missing(
         &self,
         identity: &Identity,
-        config: Option<Config>,
+        identity_file: &str,
+        genesis: Option<(Config, &InitialState)>,
         options: &OpenOptions,
     ) -> Result<bool, OpenError> {
         let fs = &options.fs;
@@ -339,14 +353,15 @@ impl DataDir {
             is_awaited: Default::default(),
         };
         begin_log(&spec, identity.first_index, Term(0)).map_err(io_error)?;
-        if let Some(config) = config {
-            write_genesis_snapshot(fs, &snapshot_dir, identity, config).map_err(io_error)?;
+        if let Some((config, state)) = genesis {
+            write_genesis_snapshot(fs, &snapshot_dir, identity, config, state).map_err(io_error)?;
         }
         if identity.mode == Mode::Cluster {
             PeersFile::create(fs, dir, identity.cluster_id, identity.node_id).map_err(io_error)?;
         }
         HardStateStore::create(fs, dir, NodeState::default()).map_err(io_error)?;
-        identity::create(fs, dir, identity).map_err(io_error)?;
+        fs.write_synced(&dir.join(identity_file), &identity::encode(identity))
+            .map_err(io_error)?;
         fs.sync_dir(dir).map_err(io_error)?;
         fs.remove_if_present(&marker).map_err(io_error)?;
         fs.sync_dir(dir).map_err(io_error)?;
@@ -355,7 +370,13 @@ impl DataDir {
 
     /// Removes the files left by an interrupted creation.
     fn wipe(&self, fs: &Fs) -> io::Result<()> {
-        for file in [IDENTITY_FILE, STATE_FILE, PEERS_FILE, PEERS_TEMP_FILE] {
+        for file in [
+            IDENTITY_FILE,
+            PENDING_IDENTITY_FILE,
+            STATE_FILE,
+            PEERS_FILE,
+            PEERS_TEMP_FILE,
+        ] {
             fs.remove_if_present(&self.dir.join(file))?;
         }
         let log_dir = self.dir.join(LOG_DIR);
@@ -374,35 +395,34 @@ impl DataDir {
     }
 }
 
+/// Locks `file`, the lock file of `dir`, and waits for the writes of its previous holder.
+fn take_lock(fs: &Fs, dir: &Path, file: &File) -> Result<(), OpenError> {
+    match file.try_lock(Lock::Exclusive) {
+        Ok(()) => {
+            segment::await_writes(fs, &dir.join(LOG_DIR), AWAIT_WRITES_TIMEOUT)?;
+            versions::check(fs, dir)
+        }
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            // Best effort: the PID is only used in the error message.
+            let text = file.read_at_most(BLOCK_BYTES as u64).unwrap_or_default();
+            Err(OpenError::Locked {
+                dir: dir.to_path_buf(),
+                holder: String::from_utf8_lossy(&text).trim().parse().ok(),
+            })
+        }
+        Err(error) => Err(OpenError::io(
+            &dir.join(LOCK_FILE),
+            "lock the directory",
+            error,
+        )),
+    }
+}
+
 /// Returns the number of bytes written.
 fn write_pid(lock: &File) -> io::Result<u64> {
     let holder = format!("{}\n", std::process::id());
     lock.write_at(holder.as_bytes(), 0)?;
     Ok(holder.len() as u64)
-}
-
-/// Writes the cluster's initial snapshot: the founding members and no locks.
-fn write_genesis_snapshot(
-    fs: &Fs,
-    dir: &Path,
-    identity: &Identity,
-    config: Config,
-) -> io::Result<()> {
-    let index = identity.first_index.previous();
-    let writer = SnapshotWriter::create(&SnapshotSpec {
-        fs: fs.clone(),
-        dir: dir.to_path_buf(),
-        cluster_id: identity.cluster_id,
-        meta: SnapshotMeta {
-            index,
-            term: Term(0),
-            position: Position::ZERO,
-        },
-        config: ConfigEntry { index, config },
-        token_offset: 0,
-        removed: Vec::new(),
-    })?;
-    writer.finish().map(drop)
 }
 
 /// Rejects a non-empty directory that is not a Ticketing data directory. Look for `CREATING_FILE`

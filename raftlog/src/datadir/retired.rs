@@ -43,3 +43,11 @@ pub(crate) fn check(fs: &Fs, dir: &Path) -> Result<(), OpenError> {
         reason: reason.to_owned(),
     })
 }
+
+/// Like [`check`], for a single node. Only the move of its data to a cluster retires one.
+pub(crate) fn check_single(fs: &Fs, dir: &Path) -> Result<(), OpenError> {
+    check(fs, dir).map_err(|error| match error {
+        OpenError::Retired { dir, reason, .. } => OpenError::Moved { dir, reason },
+        error => error,
+    })
+}

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::founding::InitialState;
 use super::inspect::check_creatable;
 use super::{CREATING_FILE, DataDir, NewMember, OpenOptions, identity};
 use crate::error::OpenError;
@@ -10,8 +11,8 @@ use crate::snapshot::{SNAPSHOT_DIR, SnapshotReader};
 use crate::types::Mode;
 
 impl DataDir {
-    /// Returns the parameters with which [`DataDir::create_member`] makes `to` the same node as `from`,
-    /// unless `to` is initialized. The caller must know that the node has never run elsewhere.
+    /// Returns the parameters with which [`DataDir::create_member_with`] makes `to` the same node as
+    /// `from`, unless `to` is initialized. The caller must know that the node has never run elsewhere.
     ///
     /// # Errors
     /// `from` is not the unused result of [`DataDir::create_member`], or `to` cannot be created.
@@ -19,7 +20,7 @@ impl DataDir {
         from: &Path,
         to: &Path,
         options: &OpenOptions,
-    ) -> Result<Option<NewMember>, OpenError> {
+    ) -> Result<Option<(NewMember, InitialState)>, OpenError> {
         let fs = &options.fs;
         let is_unfinished = fs
             .exists(&to.join(CREATING_FILE))
@@ -49,14 +50,22 @@ impl DataDir {
             let index = identity.first_index.previous();
             SnapshotReader::open(fs, &from.join(SNAPSHOT_DIR), identity.cluster_id, index)
         });
+        let (mut genesis, mut state) = (genesis.transpose()?, InitialState::default());
+        if let Some(snapshot) = &mut genesis {
+            state.token_offset = snapshot.token_offset();
+            let mut body = Vec::new();
+            while let Some(items) = snapshot.next_chunk(&mut body)? {
+                state.chunks.push((items, std::mem::take(&mut body)));
+            }
+        }
         let member = NewMember {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
-            genesis: genesis.transpose()?.map(|it| it.config().config),
+            genesis: genesis.map(|it| it.config().config),
             now_unix_s: identity.created_unix_s,
             segment_bytes: options.segment_bytes,
         };
         check_creatable(to, options)?;
-        Ok(Some(member))
+        Ok(Some((member, state)))
     }
 }

@@ -5,6 +5,7 @@ mod configs;
 mod dir;
 mod disk_errors;
 mod document;
+mod founding;
 mod full_disk;
 mod members;
 mod memfs;

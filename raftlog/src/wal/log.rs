@@ -67,11 +67,7 @@ impl Location {
     /// When the batch was written.
     #[must_use]
     pub fn written(&self) -> BootTime {
-        let header = *self.segment.batch(self.batch_offset).header();
-        BootTime {
-            clock_id: header.boot_clock_id,
-            ms: header.written_boot_ms,
-        }
+        self.segment.batch(self.batch_offset).written()
     }
 
     /// The entry at `index`; `None` outside the batch.

@@ -41,6 +41,15 @@ impl<'a> BatchRef<'a> {
         Position::from_u64(self.header.synced)
     }
 
+    /// The write time on the boot clock.
+    #[must_use]
+    pub fn written(&self) -> crate::BootTime {
+        crate::BootTime {
+            clock_id: self.header.boot_clock_id,
+            ms: self.header.written_boot_ms,
+        }
+    }
+
     /// The wall-clock write time in Unix milliseconds, if recorded.
     #[must_use]
     pub fn written_unix_ms(&self) -> Option<u64> {

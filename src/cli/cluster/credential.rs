@@ -16,7 +16,7 @@ use super::node_dir::{CONFIG_FILE, lock, parent, read, write_file};
 use super::{client_dir, new_token, origin};
 use crate::cli::{Failure, node_config};
 
-const CREDENTIALS_FILE: &str = "credentials.toml";
+pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
 const CLIENT_TEMPLATE: &str = "client/client.toml";
 

@@ -12,6 +12,8 @@ use super::super::Failure;
 use super::node_dir::write_file;
 
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
+/// Its name until `cluster init --from` has finished.
+pub(super) const PENDING_FILE: &str = "cluster.pending";
 /// Added to a new node's port numbers if its host already runs another node.
 const ADDED_PORT_STEP: u16 = 100;
 
@@ -26,6 +28,9 @@ pub(super) struct ClusterFile {
     pub(super) node_ids: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) added: Vec<AddedNode>,
+    /// The ID of the single node whose data the cluster started with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) grown_from: Option<String>,
 }
 
 /// A node created by `cluster add-node`. It is not necessarily a current member.
@@ -54,7 +59,17 @@ impl Node {
 
 impl ClusterFile {
     pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
-        let path = dir.join(CLUSTER_FILE);
+        if dir.join(PENDING_FILE).exists() {
+            return Err(Failure::at(
+                dir,
+                "`ticketing cluster init --from` was interrupted; run it again",
+            ));
+        }
+        Self::load_as(dir, CLUSTER_FILE)
+    }
+
+    pub(super) fn load_as(dir: &Path, name: &str) -> Result<Self, Failure> {
+        let path = dir.join(name);
         let text = fs::read_to_string(&path).map_err(|error| {
             Failure::failed(format!(
                 "{}: {error}; pass the directory created by `ticketing cluster init`",
@@ -96,8 +111,12 @@ impl ClusterFile {
 
     /// Replaces `cluster.json` atomically.
     pub(super) fn store(&self, dir: &Path) -> Result<(), Failure> {
+        self.store_as(dir, CLUSTER_FILE)
+    }
+
+    pub(super) fn store_as(&self, dir: &Path, name: &str) -> Result<(), Failure> {
         let json = serde_json::to_string_pretty(self).map_err(Failure::failed)?;
-        write_file(dir, CLUSTER_FILE, json + "\n", 0o644)
+        write_file(dir, name, json + "\n", 0o644)
     }
 
     /// Every node ever created, oldest first.
@@ -176,6 +195,7 @@ mod tests {
             admin_addrs: all(7225),
             node_ids: Vec::new(),
             added: Vec::new(),
+            grown_from: None,
         }
     }
 

@@ -1,21 +1,23 @@
 //! Writes a node's directory.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use ticketing_core::address::{Address, Host};
-use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::{DataDir, NewMember};
+use ticketing_raftlog::NewMember;
 use ticketing_security::files;
 
 use super::certificates::{Authority, TLS_SETTINGS};
+use super::credential::CREDENTIALS_FILE;
+use super::inherited::Inherited;
 use super::origin::Origin;
 use crate::cli::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";
-const TOKENS: [&str; 4] = ["client.token", "peer.token", "admin.token", "read.token"];
+pub(super) const TOKENS: [&str; 4] = ["client.token", "peer.token", "admin.token", "read.token"];
 
 /// The contents of a founding node's directory.
 pub(super) struct NodeDir<'a> {
@@ -24,16 +26,23 @@ pub(super) struct NodeDir<'a> {
     pub(super) listen: Address,
     pub(super) admin: Address,
     pub(super) peers: &'a [Address],
-    pub(super) tokens: &'a [Vec<u8>; 4],
+    /// The contents of the token files, by name.
+    pub(super) tokens: &'a BTreeMap<String, Vec<u8>>,
+    pub(super) inherited: &'a Inherited,
     pub(super) authority: Option<&'a Authority>,
     pub(super) allow_cleartext: bool,
 }
 
 impl NodeDir<'_> {
+    /// Writes all but the data directory.
     pub(super) fn make(&self, member: &NewMember) -> Result<(), Failure> {
         make_secret_dir(&self.dir)?;
-        for (name, token) in TOKENS.iter().zip(self.tokens) {
+        for (name, token) in self.tokens {
             write_file(&self.dir, name, token, 0o600)?;
+        }
+        if !self.inherited.credentials.0.is_empty() {
+            let text = toml::to_string(&self.inherited.credentials).map_err(Failure::failed)?;
+            write_file(&self.dir, CREDENTIALS_FILE, text, 0o644)?;
         }
         let origin = Origin {
             cluster_id: member.cluster_id,
@@ -44,8 +53,12 @@ impl NodeDir<'_> {
             authority.issue_first(&self.dir, &self.listen.host)?;
             config += TLS_SETTINGS;
         }
-        write_file(&self.dir, CONFIG_FILE, config, 0o644)?;
-        DataDir::create_member(&Fs::os(), &self.dir.join("data"), member).map_err(Failure::failed)
+        write_file(
+            &self.dir,
+            CONFIG_FILE,
+            config + &self.inherited.sections,
+            0o644,
+        )
     }
 
     fn config(&self) -> String {
@@ -63,6 +76,10 @@ impl NodeDir<'_> {
             (
                 !self.listen.host.is_loopback(),
                 "require_read_token = true\n",
+            ),
+            (
+                !self.inherited.credentials.0.is_empty(),
+                "credentials_file = \"credentials.toml\"\n",
             ),
         ];
         let options = String::from_iter(
@@ -120,6 +137,10 @@ pub(super) fn config_flag(dir: &Path, host: &Host) -> String {
 /// directory must be empty.
 pub(super) fn make_secret_dir(dir: &Path) -> Result<(), Failure> {
     make_empty(dir)?;
+    ignore_in_git(dir)
+}
+
+pub(super) fn ignore_in_git(dir: &Path) -> Result<(), Failure> {
     write_file(
         dir,
         ".gitignore",
@@ -128,11 +149,15 @@ pub(super) fn make_secret_dir(dir: &Path) -> Result<(), Failure> {
     )
 }
 
-fn make_empty(dir: &Path) -> Result<(), Failure> {
+pub(super) fn make_empty(dir: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::at(dir, error);
     let made = fs::DirBuilder::new().mode(0o700).create(dir);
     match made {
-        Ok(()) => Ok(()),
+        Ok(()) => match File::open(parent(dir)) {
+            Ok(parent) => parent.sync_all().map_err(failed),
+            // The user may be allowed to write there, but not to read.
+            Err(_) => Ok(()),
+        },
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             if fs::read_dir(dir).map_err(failed)?.next().is_none() {
                 return Ok(());

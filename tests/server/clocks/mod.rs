@@ -47,7 +47,7 @@ impl Machine {
     }
 
     /// Sets the clock of later processes to the middle of `year`, or corrects it.
-    fn set_year(&self, year: Option<i64>) {
+    pub fn set_year(&self, year: Option<i64>) {
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .expect("clock")

@@ -14,6 +14,7 @@ mod clocks;
 mod cluster;
 mod dispatch;
 mod leadership;
+mod offline;
 mod outcomes;
 mod proposals;
 mod raft;
@@ -43,6 +44,7 @@ pub use cluster::ClusterSetup;
 use cluster::health::HealthMonitor;
 use dispatch::Dispatcher;
 use leadership::Leadership;
+pub use offline::SingleState;
 use proposals::{ProposalQueue, Proposed};
 pub use raft::RaftEvent;
 use shutdown::Shutdown;
@@ -172,7 +174,11 @@ impl Replica {
         }
         let lease_clock = LeaseClock::recover(now, &opened, &offsets);
         let state = opened.store.state();
-        let token_clock = TokenClock::new(state.token_offset, state.next_index_floor);
+        let snapshot = opened.snapshot.as_ref().map(|it| it.meta().last());
+        let founding = snapshot.filter(|last| last.term.0 == 0);
+        let inherited_token = founding.map_or(0, |last| offsets.token(last));
+        let token_clock =
+            TokenClock::new(state.token_offset, state.next_index_floor, inherited_token);
         let log = opened.log;
         // The shards load the state before the log's first entry from the snapshot.
         let first = log.index().base().next();

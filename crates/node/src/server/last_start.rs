@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
@@ -11,14 +12,22 @@ use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_core::locks::limits::LEASE_S_MAX;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::FIRST_INDEX;
-use ticketing_raftlog::{DataDir, NewMember, NodeId, OpenError, OpenOptions, Opened};
+use ticketing_raftlog::{
+    DataDir, InitialState, Mode, NewMember, NodeId, OpenError, OpenOptions, Opened,
+};
 
+use super::single_data::check_replaceable;
 use crate::config::DataDirs;
 
 /// The service sets this, so that it outlasts any edit of the config or the command line.
 const VARIABLE: &str = "TICKETING_LAST_START_FILE";
 /// The value of [`VARIABLE`] in the systemd unit.
 const UNIT_FILE: &str = "/etc/ticketing-state/last-start";
+/// The package's data directory for a single node, beside that for a cluster node.
+const SINGLE_DIR: &str = "data";
+
+/// The node that a service creates at its first start.
+pub(super) type Installation = (NewMember, InitialState);
 
 /// If this process is a service, its config file or data directory that should exist but does not. The
 /// files that make the config invalid may then be on a disk that is yet to be mounted.
@@ -54,6 +63,31 @@ pub(super) fn refuse_leftover(dir: &Path) -> Result<(), FatalError> {
         }
         _ => Ok(()),
     }
+}
+
+/// Fails if `dir` is a copy of the single node that this host's service has run. A cluster that is founded on a copy
+/// would lack the later grants, and leave the original able to start.
+///
+/// # Errors
+/// As described.
+pub fn refuse_copy(dir: &Path) -> Result<(), FatalError> {
+    let path = std::env::var_os(VARIABLE).map_or(UNIT_FILE.into(), PathBuf::from);
+    let record = LastStart::read(path).ok().and_then(|it| it.record);
+    let (Some(last), Ok(Some((found, starts)))) = (record, DataDir::peek(&Fs::os(), dir)) else {
+        return Ok(());
+    };
+    let original = Path::new(&last.data_dir);
+    let inode = |dir: &Path| dir.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let is_old = last.node_id == found.node_id.to_string() && starts < last.starts;
+    if is_old || (node_in(original) == Some(found.node_id) && inode(original) != inode(dir)) {
+        return Err(Fatal::DataDir.error(format_args!(
+            "{}: this is a copy of the data with which this host's service last ran in {}; use the original \
+             (nothing was changed)",
+            dir.display(),
+            last.data_dir
+        )));
+    }
+    Ok(())
 }
 
 /// Whether `unused` belongs to an earlier node of the same cluster than `live`. Configuration management may keep
@@ -97,8 +131,10 @@ pub(super) struct LastStart {
 struct Record {
     node_id: String,
     starts: u64,
-    /// Only for messages: the directory may move.
+    /// The directory may have moved since.
     data_dir: String,
+    #[serde(default)]
+    is_single: bool,
 }
 
 impl LastStart {
@@ -143,8 +179,13 @@ impl LastStart {
         unused: &Path,
         live: &Path,
         options: &OpenOptions,
-    ) -> Result<Option<NewMember>, FatalError> {
+    ) -> Result<Option<Installation>, FatalError> {
         let from = unused.display();
+        if let Err(error @ OpenError::Pending { .. }) = DataDir::peek(&options.fs, unused)
+            && node_in(live).is_none()
+        {
+            return Err(error.into());
+        }
         if is_predecessor(unused, live).map_err(|it| Fatal::DataDir.error(it))? {
             tracing::warn!(
                 "ignoring {from}, which is from an earlier node; from now on, copy this node's \
@@ -154,9 +195,11 @@ impl LastStart {
         }
         match (node_in(unused), node_in(live)) {
             (Some(new), _) if !self.was_of(new) => {
+                let installation = DataDir::plan_install(unused, live, options)?;
+                installation.iter().try_for_each(|it| self.check_replaced(it, live))?;
                 // Another node's record is no substitute if this start cannot be recorded.
                 self.record = None;
-                Ok(DataDir::plan_install(unused, live, options)?)
+                Ok(installation)
             }
             (None, None) if !live.exists() => Err(Fatal::DataMissing.error(format_args!(
                 "{from} is missing, incomplete or unreadable; for a new node, copy all of its slot-K \
@@ -164,6 +207,39 @@ impl LastStart {
                 OpenError::NotInitialized { dir: live.to_owned() }
             ))),
             _ => Ok(None),
+        }
+    }
+
+    /// Fails if the installation would drop the rooms or live leases of this service's single node.
+    fn check_replaced(
+        &self,
+        (member, state): &Installation,
+        live: &Path,
+    ) -> Result<(), FatalError> {
+        let check = |dir: &Path| check_replaceable(dir, Some(member.cluster_id));
+        let Some(last) = self.record.as_ref().filter(|it| it.is_single) else {
+            // Purging the package deletes the record, but not the data. If a member has run since, the single node
+            // matters only if it was retired for a cluster, which may be running.
+            let (fs, dir) = (Fs::os(), live.with_file_name(SINGLE_DIR));
+            let is_single =
+                matches!(DataDir::peek(&fs, &dir), Ok(Some((it, _))) if it.mode == Mode::Single);
+            let matters =
+                self.record.is_none() || matches!(DataDir::successor(&fs, &dir), Ok(Some(_)));
+            return if is_single && matters {
+                check(&dir)
+            } else {
+                Ok(())
+            };
+        };
+        let dir = Path::new(&last.data_dir);
+        match self.check(dir) {
+            Ok(()) => check(dir).map_err(|it| {
+                it.kind
+                    .error(format_args!("{it}, along with {}", self.path.display()))
+            }),
+            // The cluster has a single node's data, whose old directory may have been deleted.
+            Err(_) if state.token_offset > 0 => Ok(()),
+            missing => missing,
         }
     }
 
@@ -200,6 +276,7 @@ impl LastStart {
             node_id: opened.identity.node_id.to_string(),
             starts: opened.store.state().starts,
             data_dir: opened.data_dir.path().display().to_string(),
+            is_single: opened.identity.mode == Mode::Single,
         };
         self.write(&record).or_else(|error| self.unwritable(&error))
     }

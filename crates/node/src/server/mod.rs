@@ -36,13 +36,15 @@ mod resolver;
 mod secrets;
 mod shard_driver;
 mod signals;
+mod single_data;
 mod storage;
 mod watchdog;
 mod wiring;
 
 pub use dry_run::{Findings, dry_run};
-pub use last_start::awaited_path;
+pub use last_start::{awaited_path, refuse_copy};
 pub use resolver::listen_address;
+pub use single_data::{check_replaceable, read_single};
 
 use peer_transport::TransportSetup;
 use secrets::Secrets;

@@ -14,7 +14,7 @@ use ticketing_raftlog::{
 };
 
 use super::exit::{exit, exit_with};
-use super::last_start::{LastStart, refuse_leftover};
+use super::last_start::{Installation, LastStart, refuse_leftover};
 use super::random::random_id;
 use crate::config::{ClusterConfig, Config, LogConfig};
 
@@ -101,8 +101,8 @@ fn open_single(dir: &Path, options: &OpenOptions) -> Result<Recovered, FatalErro
 fn open_member(config: &Config, options: &OpenOptions) -> Result<Recovered, FatalError> {
     let dir = &config.data_dir;
     let (last_start, to_install) = plan_member(config, options)?;
-    if let Some(member) = to_install {
-        DataDir::create_member(&options.fs, dir, &member)?;
+    if let Some((member, state)) = to_install {
+        DataDir::create_member_with(&options.fs, dir, &member, &state)?;
     }
     let recovered = DataDir::open_member(dir, options).map_err(|error| member_error(dir, error))?;
     last_start
@@ -123,7 +123,7 @@ fn open_member(config: &Config, options: &OpenOptions) -> Result<Recovered, Fata
 fn plan_member(
     config: &Config,
     options: &OpenOptions,
-) -> Result<(Option<LastStart>, Option<NewMember>), FatalError> {
+) -> Result<(Option<LastStart>, Option<Installation>), FatalError> {
     refuse_leftover(&config.data_dir)?;
     if let Some(unused) = &config.unused_data_dir
         && let Some(mut last_start) = LastStart::load()?
@@ -131,11 +131,14 @@ fn plan_member(
         let member = last_start.member_to_install(unused, &config.data_dir, options)?;
         if let (
             Some(cluster),
-            Some(NewMember {
-                node_id,
-                genesis: Some(genesis),
-                ..
-            }),
+            Some((
+                NewMember {
+                    node_id,
+                    genesis: Some(genesis),
+                    ..
+                },
+                _,
+            )),
         ) = (&config.cluster, &member)
         {
             check_slot(cluster, *node_id, genesis)?;

@@ -8,8 +8,7 @@ mod file;
 
 use std::io;
 
-use file::CommitTimesFile;
-pub(crate) use file::Save;
+pub(crate) use file::{CommitTimesFile, Save};
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{BootTime, NodeId, Opened, Term, bug};
 
@@ -49,7 +48,8 @@ pub(crate) struct LeaseClock {
 impl LeaseClock {
     /// Recovers the times that earlier processes recorded since the machine booted. Blocks.
     pub(crate) fn recover(now: Now, opened: &Opened, offsets: &TokenOffsets) -> Self {
-        let file = CommitTimesFile::new(opened);
+        let (fs, dir) = (opened.log.fs(), opened.data_dir.path());
+        let file = CommitTimesFile::at(fs, dir, opened.identity.cluster_id);
         let is_usable = |written: BootTime| {
             (written.precedes(now.boot) || bug::TrustsEarlierBoot.injected())
                 && !bug::RestartRenewsLeases.injected()
@@ -66,10 +66,8 @@ impl LeaseClock {
             if let Some(last) = batch.entries().last() {
                 let (term, index) = (last.term, last.index);
                 let token = offsets.token(EntryId { term, index });
-                let at_ms = (batch.written().ms + COMMIT_ALLOWANCE_MS).cast_signed();
-                if saved.is_none_or(|saved| saved.token < token) {
-                    let at_ms = saved.map_or(at_ms, |saved| saved.at_ms.max(at_ms));
-                    uncommitted.insert(CommitMark { token, at_ms });
+                if let Some(mark) = mark_of_write(saved, token, batch.written()) {
+                    uncommitted.insert(mark);
                 }
             }
         }
@@ -183,4 +181,17 @@ impl LeaseClock {
             );
         }
     }
+}
+
+/// The bound that a batch's write time gives for its last `token`, unless the file's `saved` last mark covers it.
+pub(crate) fn mark_of_write(
+    saved: Option<CommitMark>,
+    token: u64,
+    written: BootTime,
+) -> Option<CommitMark> {
+    let at_ms = (written.ms + COMMIT_ALLOWANCE_MS).cast_signed();
+    let at_ms = saved.map_or(at_ms, |saved| saved.at_ms.max(at_ms));
+    saved
+        .is_none_or(|saved| saved.token < token)
+        .then_some(CommitMark { token, at_ms })
 }

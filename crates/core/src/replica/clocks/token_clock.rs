@@ -18,15 +18,18 @@ pub(crate) struct TokenClock {
     stored_offset: u64,
     // The log index to which recovery last skipped ahead, or 0.
     skipped_to: LogIndex,
+    // The last token of the single node on whose data this cluster was founded, or 0.
+    inherited_token: u64,
     warned_ms: Option<u64>,
     is_suspended: bool,
 }
 
 impl TokenClock {
-    pub(crate) fn new(stored_offset: u64, skipped_to: LogIndex) -> Self {
+    pub(crate) fn new(stored_offset: u64, skipped_to: LogIndex, inherited_token: u64) -> Self {
         Self {
             stored_offset,
             skipped_to,
+            inherited_token,
             warned_ms: None,
             is_suspended: false,
         }
@@ -65,13 +68,7 @@ impl TokenClock {
                 ahead_ms,
                 "fencing tokens are ahead of the clock, so restoring or losing the data \
                  directories would make them go backwards; {}",
-                match clock.is_some_and(|clock| self.is_within_skip(clock)) {
-                    true =>
-                        "recovery skipped them ahead, because a crash lost the log or its last write; \
-                             this ends by itself after ahead_ms",
-                    false =>
-                        "check the clock of every node, and whether the load exceeds 524,288 pairs/s",
-                }
+                self.cause(clock.unwrap_or_default())
             ),
             None => tracing::warn!(
                 unix_ms = now.unix_ms,
@@ -81,16 +78,25 @@ impl TokenClock {
         }
     }
 
-    /// Whether the clock's token has passed the offset, and has only skipped indexes left to pass.
-    fn is_within_skip(&self, clock: u64) -> bool {
-        (self.stored_offset..self.stored_offset + self.skipped_to.0).contains(&clock)
+    /// Why the tokens are ahead of `clock`, the token for the current time.
+    fn cause(&self, clock: u64) -> &'static str {
+        // The clock has passed the offset, and has only skipped indexes left to pass.
+        if (self.stored_offset..self.stored_offset + self.skipped_to.0).contains(&clock) {
+            "recovery skipped them ahead, because a crash lost the log or its last write; this ends by \
+             itself after ahead_ms"
+        } else if clock < self.inherited_token {
+            "they continue those of the single node, which were already ahead of this clock; unless that \
+             node had lost its log in a crash, check the clock of every node"
+        } else {
+            "check the clock of every node, and whether the load exceeds 524,288 pairs/s"
+        }
     }
 }
 
 #[test]
 fn is_suspended_while_the_log_outruns_the_clock() {
     const START_MS: u64 = 1_800_000_000_000;
-    let mut clock = TokenClock::new(0, LogIndex(0));
+    let mut clock = TokenClock::new(0, LogIndex(0), 0);
     let mut is_suspended = |seconds: u64, pairs: u64| {
         let now = Now {
             boot: ticketing_raftlog::BootTime { clock_id: 1, ms: 0 },
@@ -107,7 +113,11 @@ fn is_suspended_while_the_log_outruns_the_clock() {
 
 #[test]
 fn a_skip_explains_only_its_own_lead() {
-    let clock = TokenClock::new(1_000, LogIndex(500));
-    let explained = [999, 1_000, 1_499, 1_500].map(|token| clock.is_within_skip(token));
-    assert_eq!(explained, [false, true, true, false]);
+    let first_word = |clock: &TokenClock, token| clock.cause(token).split(' ').next();
+    let clock = TokenClock::new(1_000, LogIndex(500), 0);
+    let causes = [999, 1_000, 1_499, 1_500].map(|token| first_word(&clock, token));
+    assert_eq!(causes, ["check", "recovery", "recovery", "check"].map(Some));
+    let clock = TokenClock::new(0, LogIndex(0), 1_000);
+    let causes = [999, 1_000].map(|token| first_word(&clock, token));
+    assert_eq!(causes, ["they", "check"].map(Some));
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::{BootTime, Opened};
+use ticketing_raftlog::{BootTime, ClusterId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::locks::limits::COMMIT_MARKS_MAX;
@@ -19,7 +19,7 @@ const HEADER_WORDS: usize = 4;
 const _: () = assert!((HEADER_WORDS + 2 * COMMIT_MARKS_MAX) * 8 <= COPY_BYTES);
 
 #[derive(Clone, Debug)]
-pub(super) struct CommitTimesFile {
+pub(crate) struct CommitTimesFile {
     fs: Fs,
     path: PathBuf,
     // Invalidates the file of another cluster.
@@ -34,11 +34,11 @@ pub(crate) struct Save {
 }
 
 impl CommitTimesFile {
-    pub(super) fn new(opened: &Opened) -> Self {
+    pub(crate) fn at(fs: &Fs, dir: &Path, cluster_id: ClusterId) -> Self {
         Self {
-            fs: opened.log.fs().clone(),
-            path: opened.data_dir.path().join(FILE_NAME),
-            seed: xxh3_64(&opened.identity.cluster_id.0),
+            fs: fs.clone(),
+            path: dir.join(FILE_NAME),
+            seed: xxh3_64(&cluster_id.0),
         }
     }
 
@@ -47,7 +47,7 @@ impl CommitTimesFile {
     }
 
     /// Returns `None` if the file is missing or damaged, or its write time is not usable. Blocks.
-    pub(super) fn load(&self, is_usable: impl Fn(BootTime) -> bool) -> Option<CommitTimes> {
+    pub(crate) fn load(&self, is_usable: impl Fn(BootTime) -> bool) -> Option<CommitTimes> {
         let bytes = self.fs.read(&self.path).ok()?;
         let (written, times) = bytes
             .chunks(COPY_BYTES)

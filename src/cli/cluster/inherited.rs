@@ -1,0 +1,111 @@
+//! The tokens, credentials and settings that a new cluster takes from a single node's config.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use ticketing_node::config::CredentialsFile;
+use ticketing_security::files;
+use toml::{Table, Value};
+
+use super::node_dir::{parent, read};
+use crate::cli::{Failure, node_config};
+
+/// The sections that mean the same on every node of a cluster.
+const SECTIONS: [&str; 3] = ["limits", "log", "raft"];
+/// The settings that `cluster init` chooses anyway, and that nobody expects to keep.
+const REPLACED: [&str; 4] = ["mode", "allow_cleartext", "admin_tls", "require_read_token"];
+/// The settings of the packaged node, whose loss needs no warning.
+const USUAL: [(&str, &str); 4] = [
+    ("listen", "127.0.0.1:5225"),
+    ("admin", "127.0.0.1:7225"),
+    ("data_dir", "/var/lib/ticketing/data"),
+    ("durability", "sync"),
+];
+
+#[derive(Default)]
+pub(super) struct Inherited {
+    /// The contents of token files, by their names in a node's directory.
+    pub(super) tokens: BTreeMap<String, Vec<u8>>,
+    pub(super) credentials: CredentialsFile,
+    /// Tables for the end of a config.
+    pub(super) sections: String,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Inherited {
+    /// `from` is a single node's config or data directory. Also returns that data directory.
+    pub(super) fn read(from: &Path) -> Result<(PathBuf, Self), Failure> {
+        let mut inherited = Self::default();
+        if !from.is_file() {
+            inherited.warnings.push(
+                "a data directory has no settings or tokens, so the cluster has new ones; `ticketing credential \
+                 import` copies named credentials"
+                    .to_owned(),
+            );
+            return Ok((from.to_owned(), inherited));
+        }
+        // Use only the message of an error: the rest quotes a line, which might contain a secret.
+        let mut config: Table = toml::from_slice(&read(node_config(from)?)?)
+            .map_err(|it| Failure::at(from, it.message()))?;
+        let is_single = config.get("mode").and_then(Value::as_str) == Some("single");
+        let data_dir = config.get("data_dir").and_then(Value::as_str);
+        let data_dir = data_dir.map(|it| parent(from).join(it));
+        let mut take_path = |key: &str| Some(parent(from).join(config.remove(key)?.as_str()?));
+        let Some(data_dir) = data_dir.filter(|_| is_single) else {
+            return Err(Failure::at(
+                from,
+                "not a single node's config; if it was overwritten, pass that node's data directory, such as \
+                 /var/lib/ticketing/data",
+            ));
+        };
+        for kind in ["client", "admin", "read"] {
+            if let Some(path) = take_path(&format!("{kind}_token_file")) {
+                inherited.add_token(&format!("{kind}.token"), &path)?;
+            }
+        }
+        if let Some(path) = take_path("credentials_file") {
+            inherited.add_credentials(&path)?;
+        }
+        let (sections, rest): (Table, Table) = config
+            .into_iter()
+            .partition(|(key, _)| SECTIONS.contains(&key.as_str()));
+        if !sections.is_empty() {
+            inherited.sections = format!("\n{sections}");
+        }
+        let dropped = rest.iter().filter(|(key, value)| {
+            let is_usual = USUAL.contains(&(key, value.as_str().unwrap_or_default()));
+            !REPLACED.contains(&key.as_str()) && !is_usual
+        });
+        inherited.warnings.extend(dropped.map(|(key, _)| {
+            format!("the setting `{key}` was not copied; if the nodes need it, set it in each ticketing.toml")
+        }));
+        Ok((data_dir, inherited))
+    }
+
+    fn add_credentials(&mut self, path: &Path) -> Result<(), Failure> {
+        let file = CredentialsFile::load(path).map_err(Failure::failed)?;
+        if let Some(problem) = file.problems().first() {
+            return Err(Failure::at(path, problem));
+        }
+        for (name, mut entry) in file.0 {
+            let token_file = format!("credential-{name}.token");
+            let paths = entry.token_files().map(|it| parent(path).join(it));
+            for path in Vec::from_iter(paths).iter().rev() {
+                self.add_token(&token_file, path)?;
+            }
+            if self.tokens.contains_key(&token_file) {
+                (entry.token_file, entry.previous_token_file) = (token_file.into(), None);
+                self.credentials.0.insert(name, entry);
+            }
+        }
+        Ok(())
+    }
+
+    /// A token whose file was deleted stays revoked.
+    fn add_token(&mut self, name: &str, path: &Path) -> Result<(), Failure> {
+        if !files::is_deleted(path) {
+            self.tokens.insert(name.to_owned(), read(path)?);
+        }
+        Ok(())
+    }
+}
