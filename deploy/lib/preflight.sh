@@ -87,6 +87,11 @@ is_lost() { [[ -n $(loss_reason "$1" "$2") ]]; }
 preflight_data() {
 	local slot=$1 cluster_id=$2 placed=$3 reported
 	reported=$(fact "$slot" cluster)
+	# This comes first, because the other remedies would remove the single node's config.
+	if [[ -n $(fact "$slot" single_problem) ]]; then
+		fact "$slot" single_problem
+		return
+	fi
 	if [[ ! $(fact "$slot" package) =~ ^(not-installed)?$ ]]; then
 		echo 'the Debian package manages the node on this host; run apt-get purge ticketing'
 		return

@@ -25,7 +25,23 @@ probe() {
 # check_host SLOT DIR: prints every preflight failure to stderr, and returns 1 if there was any.
 check_host() {
 	probe "$1" "$2" > "$WORK/problems" || { echo "$(name_of "$1"): $(cat "$WORK/problems")" >&2; return 1; }
+	inspect_single_node "$1"
 	check_facts "$1" "$2"
+}
+
+# inspect_single_node SLOT: records why a fresh member must not replace the host's single node. Only a binary can read
+# its log, and the host may have none, so this runs a temporary copy of BINARY.
+inspect_single_node() {
+	local single problem
+	single=$(fact "$1" single)
+	FACT[$1.single_problem]=''
+	[[ -n $single && $(fact "$1" data) == none && -x ${BINARY-} ]] || return 0
+	local run='file=$(mktemp -p /opt) || exit; cat > "$file" && chmod 700 "$file" && "$file" cluster check-replaceable "$@"; '
+	run+='code=$?; rm "$file"; exit $code'
+	problem=$(with_input "$1" "$COPY_TIMEOUT_S" bash -c "$run" check "$single" "$(cluster_id)" < "$BINARY" 2>&1) && return
+	problem=${problem##*$'\n'}
+	[[ $problem == 'ticketing: '* ]] || problem="cannot check the single node in $single for rooms and live leases: $problem"
+	FACT[$1.single_problem]=${problem#ticketing: }
 }
 
 # check_facts SLOT DIR: like `check_host`, for a host that has been probed.

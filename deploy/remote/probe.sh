@@ -111,6 +111,13 @@ fi
 echo "cluster=$cluster"
 echo "node=$node"
 echo "settings=${settings%% *}"
+# The data directory of a single node that has run here. Only a cluster node's has a `peers` file.
+single=''
+recorded=$(sed -n 's/.*"data_dir":"\([^"]*\)".*/\1/p' /etc/ticketing-state/last-start 2> /dev/null || true)
+for dir in "$data" "$data/data" /var/lib/ticketing/data "$recorded"; do
+	[[ ! -e $dir/identity || -e $dir/peers ]] || single=$dir
+done
+echo "single=$single"
 dir=$data/$node_dir
 
 # Prints the node's exit code, or nothing if it is running, was killed, or has not run since boot. The pid must

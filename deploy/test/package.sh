@@ -28,6 +28,11 @@ host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway ||
 	ls /usr/share/{man/man1/ticketing-serve.1.gz,bash-completion/completions/ticketing,ticketing/{alerts/ticketing.yml,grafana/ticketing.json}}'
 [[ $(host "stat -c %U /proc/$(main_pid ticketing)") == ticketing ]] || fail 'the node runs as another user'
 
+begin_case 'make deploy refuses a host that has the package'
+printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_output 'run apt-get purge ticketing'
+
 begin_case 'the gateway works once it is enabled, and everything names the commit'
 token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -ner input.token)
 expect_seat_held
@@ -63,11 +68,6 @@ crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing ro
 host "$(rooms_guide 'by a rehearsal' 1); $crowd"
 expect_exit 1 host "$(rooms_guide 'by a rehearsal' 3); $crowd"
 expect_output '--rooms-join-limit'
-
-begin_case 'make deploy refuses a host that has the package'
-printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
-expect_output 'run apt-get purge ticketing'
 
 begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
 node=$(main_pid ticketing) gateway=$(main_pid ticketing-gateway)
@@ -229,3 +229,76 @@ on 2 'mv /var/lib/ticketing/{cluster,old}; systemctl restart ticketing'
 host "$(sed -n '/^ticketing member/s/ --config.*//p' "$TEST_DIR/added")"
 expect_healthy
 on 2 'sudo ticketing room status shop/sale'
+
+# visit STATE COUNT: new visitors call host 0's gateway, which must reply with STATE. Their cookies go to the file STATE.
+visit() {
+	host "for ((n = 0; n < $2; n++)); do
+			printf 'next\nurl = $ROOM\ninclude\nheader = \"accept: application/json\"\nheader = \"x-forwarded-for: 10.%s.%s.1\"\n' \$((n / 250)) \$((n % 250))
+		done | sed 1d | curl -sS --config - > replies
+		sed -n 's/^set-cookie: \(ticketing-sale=[^;]*\).*/\1/p' replies > $1; [ \$(wc -l < $1) = $2 ]"
+}
+# revisit STATE: those visitors call again. Prints their numbers, and marks passes.
+revisit() {
+	host "sed 's|.*|next\nurl = $ROOM\ninclude\nheader = \"accept: application/json\"\nheader = \"x-forwarded-for: 10.9.9.9\"\ncookie = &|' $1 |
+		sed 1d | curl -sS --config -" | grep -oP '"number":\K\d+|ticketing-visitor: \d+'
+}
+ROOM=127.0.0.1:8226/rooms/sale
+growing() { guide_block installing 'Grow from one node' "$1" | sed 's/node-\([0-2]\)/host-\1.test/g'; }
+
+# Hosts 0 to 2 start again with the package. Host 0 gets a held lock, a visitor with a pass, and 1,000 who wait.
+start_sale() {
+	local slot
+	for slot in 0 1 2; do
+		on "$slot" "systemctl stop ticketing; systemctl stop ticketing-gateway; [ ! -e /usr/local/bin/ticketing ] || { $(archive_steps 2); }
+			dpkg --purge ticketing; rm -rf cluster /etc/ticketing* /var/lib/ticketing/* /etc/systemd/system/ticketing*.d
+			dpkg --install ticketing_*.deb; hash -r; $TAKE_LOCK"
+	done
+	token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -ner input.token)
+	host 'ticketing room create sale --rate 600/min'
+	visit entered 1
+	host 'ticketing room pause sale'
+	visit waiting 1000
+}
+
+expect_sale_kept() {
+	host 'curl -sSf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz'
+	[[ $(revisit entered) == 'ticketing-visitor: 1' ]] || fail 'the pass was lost'
+	[[ $(revisit waiting) == "$(seq 2 1001)" ]] || fail 'a number was lost'
+	host "${HTTP_ACQUIRE/-sSf/-sS}" | jq -ne 'input.code == "held"' || fail 'the key was granted again'
+	host "curl -sSf 127.0.0.1:8225/v1/release --json '{\"key\": \"seat\", \"token\": $token}'" | jq -ne input.released
+	(($(host "$HTTP_ACQUIRE" | jq -ner input.token) > token)) || fail 'the fencing tokens went backwards'
+}
+
+begin_case 'neither the package nor make deploy puts a fresh member over a sale'
+host 'cp /tmp/ticketing_*.deb .'
+start_sale
+host "cp -a /etc/ticketing single; $(route 1); cp -rT cluster/slot-0 /etc/ticketing"
+expect_log 0 'has 1 room and 1 live lease'
+host 'rm -r cluster /etc/ticketing; mv single /etc/ticketing; systemctl start ticketing'
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_output 'cluster init --from /var/lib/ticketing/data'
+
+begin_case "the guide's commands grow the node into a cluster, which keeps its lock, its numbers and its pass"
+host "$(growing 1)"
+expect_log 0 'this single node is retired'
+[[ $(revisit entered) == 'ticketing-visitor: 1' ]] || fail 'the pass does not work during the move'
+for slot in 1 2; do bring "$slot" "slot-$slot"; done
+for slot in 0 1 2; do on "$slot" "$(route 2 "slot-$slot")"; done
+expect_healthy
+host "$(growing 2)"
+expect_sale_kept
+
+begin_case 'make deploy installs a cluster that has grown from the node, and no other'
+start_sale
+host "$(growing 1)"
+for slot in 0 1 2; do on "$slot" 'dpkg --purge ticketing'; done
+printf 'settings settings.toml\n' >> "$INVENTORY"
+printf 'cores = "any"\nshards = 1\n' > "$TEST_DIR/settings.toml"
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_output 'has moved its locks and rooms to another cluster'
+host 'tar -c cluster' | tar -x -C "$TEST_DIR"
+mv "$TEST_DIR/cluster" "$INVENTORY.cluster"
+operate deploy BINARY="$package"
+ssh -F "$TEST_DIR/ssh.conf" root@10.99.0.10 'cat > cluster/client/client.toml' < "$INVENTORY.cluster/client/client.toml"
+host 'setsid --fork ticketing gateway --config cluster/client/client.toml --rooms-listen 127.0.0.1:8226 &> gateway.log'
+expect_sale_kept

@@ -113,6 +113,7 @@ refused port_admin=taken 'admin address 127.0.0.1:7225 is in use'
 refused address_peer=no '10.0.0.1:6225 is not an address of this host'
 refused cluster=ffffffffffffffffffffffffffffffff 'a node of another cluster'
 refused other_command=/usr/local/bin/ticketing 'would hide the deployed binary'
+refused $'package=installed\nsingle_problem=the single node has 1 room' 'the single node has 1 room'
 refused active=active 'still runs an earlier node'
 refused data=none 'the data directory is missing' 1
 refused data=retired 'is retired' 1

@@ -27,8 +27,8 @@ pub fn read_single(dir: &Path) -> Result<Option<SingleState>, FatalError> {
 pub fn check_replaceable(dir: &Path, cluster: Option<ClusterId>) -> Result<(), FatalError> {
     let path = dir.display();
     let keep = format!(
-        "stop it, and create the cluster with `ticketing cluster init --from {path}`, or from its config file \
-         to keep its tokens too"
+        "stop it, and create the cluster with `ticketing cluster init --from {path}`, or from a copy of its \
+         own config file to keep its tokens too"
     );
     let (finding, remedy) = match DataDir::successor(&Fs::os(), dir)?.map(|it| it.0) {
         Some(successor) if Some(successor) == cluster => return Ok(()),
