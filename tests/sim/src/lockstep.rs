@@ -2,6 +2,8 @@
 //! executes the same instructions. The cost benchmark measures it.
 
 pub mod flood;
+#[cfg(test)]
+mod hung_reads;
 pub mod loads;
 
 use std::sync::mpsc::sync_channel;
@@ -58,11 +60,13 @@ pub struct Lockstep {
     now_us: Us,
     holders: usize,
     tally: Tally,
+    /// The nodes whose disk reads never complete.
+    hung_readers: Vec<usize>,
 }
 
 impl Lockstep {
-    /// Starts nodes with the server's default limits, and waits for a leader.
-    fn start(shards: usize, rng: &mut Rng, adjust: impl FnOnce(&mut Plan)) -> Self {
+    /// Starts nodes with the server's default limits.
+    fn boot(shards: usize, rng: &mut Rng, adjust: impl FnOnce(&mut Plan)) -> Self {
         let mut plan = Plan {
             nodes: NODES,
             shards: (shards as u64, shards as u64),
@@ -93,7 +97,7 @@ impl Lockstep {
             host.start(index, 0, &plan, rng).expect("a new node");
             host
         };
-        let mut this = Self {
+        Self {
             hosts: (0..NODES).map(start).collect(),
             links: Vec::new(),
             leader: None,
@@ -101,7 +105,13 @@ impl Lockstep {
             now_us: 0,
             holders: 0,
             tally: Tally::default(),
-        };
+            hung_readers: Vec::new(),
+        }
+    }
+
+    /// Starts the nodes, and waits for a leader.
+    fn start(shards: usize, rng: &mut Rng, adjust: impl FnOnce(&mut Plan)) -> Self {
+        let mut this = Self::boot(shards, rng, adjust);
         let leader = loop {
             this.turn(&mut |_, work| work());
             if let Some(node) = (0..NODES).find(|&it| this.process(it).replica.is_ready()) {
@@ -252,12 +262,18 @@ impl Lockstep {
                 self.process(from).peers().written(sender, count);
             }
         }
-        let process = self.process(node);
+        let Host { disk, process, .. } = &mut self.hosts[node];
+        let process = process.as_mut().expect("a running node");
         meter(&mut || process.replica.turn(now).unwrap());
         while let Some(action) = process.replica.poll_action() {
             match action {
                 replica::Action::Append(append) => process.replica.disk_done(append.run()),
-                replica::Action::Disk(op) => process.replica.disk_done(op.run()),
+                replica::Action::Disk(op) => {
+                    let (read_bytes, done) = (disk.read_bytes(), op.run());
+                    if disk.read_bytes() == read_bytes || !self.hung_readers.contains(&node) {
+                        process.replica.disk_done(done);
+                    }
+                }
                 replica::Action::CloseSegment => {}
             }
         }

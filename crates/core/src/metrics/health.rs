@@ -46,7 +46,7 @@ problems! {
     ExecutorStalled = "executor_stalled",
         "an executor makes no progress; check for a hung file system, swapping or a busy core";
     DiskHung = "disk_hung",
-        "a disk write takes longer than raft.disk_timeout_ms; check the volume of its data_dir";
+        "a disk read or write takes longer than raft.disk_timeout_ms; check the volume of its data_dir";
     DiskFull = "disk_full", "it has no space for its log; free space in its data_dir";
     StorageDamaged = "storage_damaged",
         "files in its data_dir are damaged or missing; do not restart it, and see its log";

@@ -483,7 +483,8 @@ impl Replica {
         if self.writer.is_closed() {
             self.dispatcher.end();
         } else if !self.restore.is_done() {
-            self.restore.read_next(&self.dispatcher, &mut self.actions);
+            self.restore
+                .read_next(self.now.ms(), &self.dispatcher, &mut self.actions);
         } else if self.leadership.term().is_some() || !self.dispatcher.may_defer(self.now.us) {
             // Committed entries are normally applied even before they reach the local disk, but
             // that keeps a snapshot from starting. So wait for the disk if a snapshot is due or

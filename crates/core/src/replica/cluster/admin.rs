@@ -12,8 +12,8 @@ use crate::metrics::health::Problem;
 use crate::peers::Peers;
 use crate::replica::leadership::leader_slot;
 
-/// How often a leader that is drained for maintenance retries transferring its leadership.
-const DRAIN_RETRY_MS: u64 = 2_000;
+/// How often a leader that is drained, or cannot serve, retries transferring its leadership.
+const TRANSFER_RETRY_MS: u64 = 2_000;
 
 pub(super) const SINGLE_MODE: &str =
     "this command requires a cluster, but the node runs in single mode";
@@ -31,12 +31,12 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
-    /// Whether this leader, which an operator has drained, should start another leadership transfer
-    /// now. It may have been re-elected since the last transfer.
+    /// Whether a leader that is drained or cannot serve should start another leadership transfer now.
+    /// It may have been re-elected since the last transfer.
     pub(super) fn should_transfer(&mut self, now_ms: u64) -> bool {
-        let is_due = self.drained && self.transfer.is_none() && now_ms >= self.next_transfer_ms;
+        let is_due = self.transfer.is_none() && now_ms >= self.next_transfer_ms;
         if is_due {
-            self.next_transfer_ms = now_ms + DRAIN_RETRY_MS;
+            self.next_transfer_ms = now_ms + TRANSFER_RETRY_MS;
         }
         is_due
     }
@@ -291,16 +291,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drained_leader_retries_transfer_periodically() {
+    fn retries_a_transfer_periodically() {
         let mut admin = Admin::default();
-        assert!(
-            !admin.should_transfer(10),
-            "a leader that was not asked to drain should keep leadership"
-        );
-        admin.drained = true;
         assert!(admin.should_transfer(10));
-        assert!(!admin.should_transfer(10 + DRAIN_RETRY_MS - 1));
-        assert!(admin.should_transfer(10 + DRAIN_RETRY_MS));
+        assert!(!admin.should_transfer(10 + TRANSFER_RETRY_MS - 1));
+        assert!(admin.should_transfer(10 + TRANSFER_RETRY_MS));
     }
 
     const LEARNER: NodeId = NodeId([9; 16]);

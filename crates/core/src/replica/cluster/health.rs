@@ -1,5 +1,5 @@
 //! Decides which members are unhealthy ([`crate::metrics::health`]), and ranks them as successors.
-//! Only the choice of a successor depends on the result.
+//! Only leadership transfers depend on the result.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +23,9 @@ const MEMBER_LAGGING_MS: u64 = 3_000;
 const SUCCESSOR_LAGGING_MS: u64 = 500;
 /// A successor is slow if its commits would take this much longer than 1.5 times the fastest one's.
 const SUCCESSOR_SLOW_MS: u64 = 5;
+/// A leader waits for a read for this many disk timeouts before it gives up. A successor whose disk
+/// is just as slow has reported that by then.
+const READ_TIMEOUTS: u64 = 2;
 
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
@@ -60,8 +63,12 @@ struct Lag {
 impl Replica {
     /// Updates the problems of this node and of its peers.
     pub(in crate::replica) fn check_health(&mut self) -> Result<(), FatalError> {
+        let since_ms = [
+            self.writer.busy_since_ms(),
+            self.dir.busy_since_ms(),
+            self.reading_since_ms(),
+        ];
         let (monitor, health) = (&mut self.health, &self.counters.health);
-        let since_ms = [self.writer.busy_since_ms(), self.dir.busy_since_ms()];
         monitor.advance(self.now.ms());
         monitor.check_disk(
             since_ms.into_iter().flatten().min(),
@@ -95,6 +102,22 @@ impl Replica {
         self.flags.room_quota.set_cluster_numbers_max(numbers);
         let penalties = monitor.penalties(&self.core, &cluster.peers, &cluster.settings);
         penalties.into_iter().try_for_each(|input| self.step(input))
+    }
+
+    /// Whether this node leads but cannot serve, because a read hangs, and its successor's disk is well.
+    /// Raft sees no fault, since heartbeats and writes continue.
+    pub(super) fn should_yield_to_readable_disk(&self) -> bool {
+        let monitor = &self.health;
+        let is_overdue =
+            |since_ms| monitor.waited_ms(since_ms) >= READ_TIMEOUTS * monitor.disk_timeout_ms;
+        let is_well = |node| !monitor.problems_of(node).contains(Problem::DiskHung);
+        self.core.role() == Role::Leader
+            && self.reading_since_ms().is_some_and(is_overdue)
+            && self.core.known_successor().is_some_and(is_well)
+    }
+
+    fn reading_since_ms(&self) -> Option<u64> {
+        (self.dispatcher.reading_since_ms()).or(self.restore.reading_since_ms())
     }
 }
 

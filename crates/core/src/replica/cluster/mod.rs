@@ -199,14 +199,16 @@ impl Replica {
                 self.doorbell.ring();
             }
         }
+        let cannot_read = self.should_yield_to_readable_disk();
         let (now_ms, cluster) = (self.now.ms(), of(&mut self.cluster));
         let fit =
             cluster.membership.is_fit_to_lead(now_ms) && cluster.is_willing_to_lead(&self.flags);
-        let drains = self.leadership.is_ready() && cluster.admin.should_transfer(now_ms);
+        let drains = self.leadership.is_ready() && cluster.admin.is_drained();
+        let transfers = (drains || cannot_read) && cluster.admin.should_transfer(now_ms);
         let retry = cluster.snapshot_receiver.tick(now_ms);
         self.step(retry)?;
         self.step(Input::FitToLead { fit })?;
-        self.step(drains.then_some(Input::Transfer { to: None }))?;
+        self.step(transfers.then_some(Input::Transfer { to: None }))?;
         // Loop, because Raft can refuse a transfer immediately, and the shards must then be notified.
         while self.writer.is_open()
             && let Some(input) = self
