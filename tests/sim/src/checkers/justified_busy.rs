@@ -25,6 +25,9 @@ pub struct JustifiedBusy {
     excess: BTreeSet<u64>,
     /// By node, the last time at which one of its limits applied to every acquire.
     full_us: BTreeMap<usize, Us>,
+    /// By node and count, the last time at which one of its shards had that many locks to spare. A key set
+    /// that needs more is refused and withdrawn within one turn, so `observe` never sees the table full.
+    spare_us: BTreeMap<(usize, usize), Us>,
     /// The nodes and shards whose last turn ended with proposals that the replica had not taken.
     blocked: BTreeSet<(usize, usize)>,
     /// By node, the last time at which each key was in use.
@@ -58,9 +61,10 @@ impl JustifiedBusy {
     pub fn observe(&mut self, node: usize, process: &Process, shard: &Shard, now_us: Us) {
         let (table, used_us) = (shard.table(), self.used_us.entry(node).or_default());
         let (stats, limits) = (table.stats(), table.limits());
-        let mut is_full = stats.locks >= limits.locks_total as u64
-            || stats.requests >= limits.waiters_total as u64
-            || process.flags.log_refusal().is_some();
+        let spare = limits.locks_total.saturating_sub(stats.locks as usize);
+        self.spare_us.insert((node, spare), now_us);
+        let mut is_full =
+            stats.requests >= limits.waiters_total as u64 || process.flags.log_refusal().is_some();
         for lock in table.locks(0) {
             is_full |= lock.waiters >= limits.waiters_per_key;
             match used_us.get_mut(lock.key) {
@@ -122,8 +126,13 @@ impl JustifiedBusy {
                 || sets.any(|(_, keys)| keys.contains(key))
         };
         let is_held = || waiter.tries_once() && keys_of(&request.name).iter().any(was_used);
+        let too_few = (node, 0)..(node, keys_of(&request.name).len());
         let is_overloaded = (waiter.tries_once() && now_us - arrived_us > 4 * SECOND)
             || self.excess.contains(&request.id)
+            || self
+                .spare_us
+                .range(too_few)
+                .any(|(_, at_us)| applied(Some(at_us)))
             || applied(self.full_us.get(&node));
         let problem = match verdict {
             Verdict::Held if !is_held() => "none of its keys was in use",

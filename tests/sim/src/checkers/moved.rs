@@ -1,5 +1,6 @@
 //! A follower that knows the leader redirects clients to it. A redirect never names the node's own
-//! slot or a slot that does not exist.
+//! slot or a slot that does not exist. A stalled shard may still name the slot that its node has taken
+//! over meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -26,13 +27,14 @@ impl Moved {
         self.since_us.insert(node, now_us);
     }
 
-    /// Checks a reply from `node`, whose Raft core follows `leader`.
+    /// Checks a reply from `node`, whose Raft core follows `leader`. `is_delayed` if it was stalled lately.
     pub fn replied(
         &self,
         node: usize,
         log: &ShadowLog,
         leader: Option<NodeId>,
         verdict: Verdict,
+        is_delayed: bool,
         now_us: Us,
     ) -> Check {
         let Some(config) = log.config().map(|entry| entry.config) else {
@@ -41,7 +43,7 @@ impl Moved {
         let own = config.slot_of(node_id(node));
         match verdict {
             Verdict::Moved(Some(slot)) => {
-                let other = own.is_none_or(|own| own.0 != slot);
+                let other = is_delayed || own.is_none_or(|own| own.0 != slot);
                 if other && usize::from(slot) < config.voters().len() {
                     return Ok(());
                 }
@@ -52,7 +54,7 @@ impl Moved {
             Verdict::NoLeader => {
                 let slot = leader.and_then(|leader| config.slot_of(leader));
                 let since_us = self.since_us.get(&node).copied().unwrap_or(now_us);
-                if slot.is_none() || slot == own || now_us < since_us + KNOWN_US {
+                if is_delayed || slot.is_none() || slot == own || now_us < since_us + KNOWN_US {
                     return Ok(());
                 }
                 Err(format!(

@@ -257,19 +257,18 @@ impl Checkers {
         }
         self.positions.finished(node, &request);
         let core = process.replica.core();
-        let leader = core
-            .leader()
-            .filter(|_| core.role() != Role::Leader && !self.is_delayed(node));
+        let leader = core.leader().filter(|_| core.role() != Role::Leader);
+        let (log, is_delayed) = (&self.logs[node], self.is_delayed(node));
         self.check(
             "moved",
             self.moved
-                .replied(node, &self.logs[node], leader, verdict, self.now_us),
+                .replied(node, log, leader, verdict, is_delayed, self.now_us),
         );
         let check = self.one_reply.replied(id, verdict);
         self.check("one reply", check);
         let check = self
             .deadlines
-            .replied(id, verdict, self.now_us / 1_000, self.is_delayed(node));
+            .replied(id, verdict, self.now_us / 1_000, is_delayed);
         self.check("deadlines", check);
 
         let check = self
