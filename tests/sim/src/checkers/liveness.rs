@@ -13,12 +13,16 @@ const READY_US: Us = 6 * SECOND;
 #[derive(Debug, Default)]
 pub struct Liveness {
     healed_us: Option<Us>,
+    allowed_us: Us,
     served_us: Option<Us>,
     unserved_requests: u64,
 }
 
 impl Liveness {
-    pub fn faults_stopped(&mut self, now_us: Us) {
+    /// `election_timeout_ms` is the highest of any node. If failed elections have raised it, the next one
+    /// can take twice that long to start.
+    pub fn faults_stopped(&mut self, now_us: Us, election_timeout_ms: u64) {
+        self.allowed_us = READY_US.max(2 * election_timeout_ms * MS + SECOND);
         self.healed_us = Some(now_us);
     }
 
@@ -38,7 +42,7 @@ impl Liveness {
     pub fn finish(&self, processes: &[(usize, &Process)], unfinished: usize) -> Check {
         if let Some(served_us) = self.served_us
             && let Some(healed_us) = self.healed_us
-            && served_us > healed_us + READY_US
+            && served_us > healed_us + self.allowed_us
             && self.unserved_requests > 2
         {
             let after_ms = (served_us - healed_us) / MS;

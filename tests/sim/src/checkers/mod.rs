@@ -264,8 +264,9 @@ impl Checkers {
         self.commits_stall_until_us = self.commits_stall_until_us.max(until_us);
     }
 
-    pub fn faults_stopped(&mut self) {
-        self.liveness.faults_stopped(self.now_us);
+    pub fn faults_stopped(&mut self, election_timeout_ms: u64) {
+        self.liveness
+            .faults_stopped(self.now_us, election_timeout_ms);
     }
 
     /// Runs the final checks. `knows_removed` pairs each running node with the nodes that it knows

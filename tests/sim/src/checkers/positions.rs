@@ -40,7 +40,13 @@ impl Positions {
             reported: None,
             outdated: None,
         };
-        self.0.extend(id_of(node, request).map(|id| (id, waiting)));
+        let Some(id @ (_, owner, _)) = id_of(node, request) else {
+            return;
+        };
+        // This attempt may replace one that had left the queue for a grant, and is owed no update.
+        let others = self.0.range_mut((node, owner, 0)..(node, owner, u64::MAX));
+        others.for_each(|(_, other)| other.outdated = None);
+        self.0.insert(id, waiting);
     }
 
     /// Returns whether this is an update.

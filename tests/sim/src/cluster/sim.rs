@@ -293,7 +293,9 @@ impl Sim {
             host.disk.fail_after(None);
             self.events.after(50 * MS, Event::Start(index));
         }
-        self.checkers.faults_stopped();
+        let cores = (0..self.hosts.len()).filter_map(|host| self.core(host));
+        let timeout_ms = cores.map(|core| core.election_timeout_ms()).max();
+        self.checkers.faults_stopped(timeout_ms.unwrap_or(0));
     }
 
     fn unfinished_tasks(&self) -> usize {
