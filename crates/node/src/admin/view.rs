@@ -364,7 +364,7 @@ impl NodeView {
         }
     }
 
-    /// Has the placement of the start.
+    /// Reports the CPU placement that was chosen at startup, which may have changed since.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let applied_index = self.consensus.applied_index(&self.shards);
