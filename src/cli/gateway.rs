@@ -10,7 +10,7 @@ use ticketing_core::fatal::Fatal;
 use ticketing_gateway::limits::{
     CONNECTIONS_MAX, CONNECTIONS_MIN, FILES_RESERVE, STARTUP_WAIT, acquires_max, sockets_max,
 };
-use ticketing_gateway::rooms::{Page, RoomOptions, Rooms};
+use ticketing_gateway::rooms::{RoomOptions, Rooms, WaitingPage};
 use ticketing_gateway::{AccessFiles, DrainOptions, Gateway, GatewayAuth};
 use ticketing_node::runtime::logging;
 
@@ -61,7 +61,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
         GatewayAuth::load(args.access).map_err(Failure::bad_usage)?,
         args.rooms,
     );
-    let page = Page::load(options.rooms_template).map_err(Failure::bad_usage)?;
+    let page = WaitingPage::load(options.rooms_template).map_err(Failure::bad_usage)?;
     if args.check {
         // The client's tasks never get to run.
         servers::builder(&args.servers)?

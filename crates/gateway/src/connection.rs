@@ -30,7 +30,7 @@ use tokio::time::{sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::access::{Authorization, is_proxied};
-use super::idle::Activity;
+use super::idle::IdleTimer;
 use super::limits::{
     BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
 };
@@ -61,7 +61,7 @@ struct Connection<'a> {
     gateway: &'a Gateway,
     from: SocketAddr,
     socket: Socket,
-    activity: Activity<'a>,
+    idle_timer: IdleTimer<'a>,
     next_acquire: Cell<Option<Acquire>>,
     /// Whether any request was authorized. A proxy sends those of all callers on one connection.
     is_authorized: Cell<bool>,
@@ -74,7 +74,7 @@ pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr
         gateway,
         from,
         socket: Socket::new(stream),
-        activity: gateway.idle.track(from.ip()),
+        idle_timer: gateway.idle.track(from.ip()),
         next_acquire: Cell::default(),
         is_authorized: Cell::new(false),
         unauthorized_at: Cell::default(),
@@ -82,7 +82,7 @@ pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr
     tokio::select! {
         // An evicted connection must not start a call.
         biased;
-        () = connection.activity.ended() => {}
+        () = connection.idle_timer.ended() => {}
         _ = connection.run() => {}
     }
     if connection.socket.has_unwritten_grant() {
@@ -107,7 +107,7 @@ impl Connection<'_> {
             _ => self.serve_http(&self.socket, tls.is_some()).await?,
         }
         // Closing with unread input would reset the connection, and the caller could miss a response.
-        self.activity.set_idle(false);
+        self.idle_timer.set_idle(false);
         timeout(
             *READ_TIMEOUT,
             tokio::io::copy(&mut &self.socket, &mut tokio::io::sink()),
@@ -137,7 +137,7 @@ impl Connection<'_> {
         while let Some(mut acquire) = self.serve_until_acquire(&mut stream, lacks_tls).await {
             let (began, is_late) = (Instant::now(), self.gateway.phase() >= Phase::Refusing);
             self.gateway.last_acquire_at.set(began);
-            self.activity.set_busy();
+            self.idle_timer.set_busy();
             let outcome = tokio::select! {
                 biased;
                 () = self.hung_up(&mut stream, &mut acquire.keeps_alive) => {
@@ -146,7 +146,7 @@ impl Connection<'_> {
                 }
                 outcome = self.acquire(acquire.request, acquire.bearer_token.as_ref()) => outcome,
             };
-            self.activity.set_idle(true);
+            self.idle_timer.set_idle(true);
             // A holder may be unable to open another connection for its release. A proxy would use
             // this one for other callers, and so might the caller of a late acquire.
             let awaits_release =
@@ -211,7 +211,7 @@ impl Connection<'_> {
         let access = self.gateway.access.borrow().authorize(request.headers());
         let is_authorized = access.is_ok() && !lacks_tls;
         self.is_authorized.update(|it| it || is_authorized);
-        self.activity.set_idle(self.is_authorized.get());
+        self.idle_timer.set_idle(self.is_authorized.get());
         if !is_authorized {
             if let Some(last) = self.unauthorized_at.get() {
                 sleep_until((last + *UNAUTHORIZED_INTERVAL).into()).await;
@@ -236,7 +236,7 @@ impl Connection<'_> {
             ),
             _ => ("other", self.get(&request, access)),
         };
-        self.activity.set_idle(self.is_authorized.get());
+        self.idle_timer.set_idle(self.is_authorized.get());
         let mut response = self.finish(operation, outcome, began);
         if self.gateway.phase() != Phase::Serving {
             response
@@ -311,7 +311,7 @@ impl Connection<'_> {
     async fn release(&self, request: Request, access: Authorization) -> Outcome {
         access?;
         let request = read_json(request).await?;
-        self.activity.set_busy();
+        self.idle_timer.set_busy();
         let _permit = self.gateway.releases.take().await;
         let release = api::release(self.gateway, request).await?;
         let outcome = if release.released {
@@ -325,7 +325,7 @@ impl Connection<'_> {
     async fn cancel(&self, request: Request, access: Authorization) -> Outcome {
         access?;
         let request = read_json(request).await?;
-        self.activity.set_busy();
+        self.idle_timer.set_busy();
         let _permit = self.gateway.releases.take().await;
         Ok((
             "canceled",
@@ -341,7 +341,7 @@ impl Connection<'_> {
     ) -> Outcome {
         access?;
         let request = read_json(request).await?;
-        self.activity.set_busy();
+        self.idle_timer.set_busy();
         let _permit = self.gateway.releases.take().await;
         let status = change(&self.gateway.client, request).await?;
         Ok(("ok", json(JSON, &status)))

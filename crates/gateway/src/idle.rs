@@ -34,7 +34,7 @@ struct Group {
 }
 
 /// Tracks whether one connection is idle.
-pub(super) struct Activity<'a> {
+pub(super) struct IdleTimer<'a> {
     set: &'a IdleSet,
     ip: IpAddr,
     eviction: Rc<Notify>,
@@ -57,16 +57,16 @@ impl IdleSet {
     }
 
     /// Adds a new connection.
-    pub(super) fn track(&self, ip: IpAddr) -> Activity<'_> {
-        let activity = Activity {
+    pub(super) fn track(&self, ip: IpAddr) -> IdleTimer<'_> {
+        let idle_timer = IdleTimer {
             set: self,
             ip,
             eviction: Rc::default(),
             place: Cell::new((&self.anonymous, 0)),
             deadline: Cell::default(),
         };
-        activity.set_idle(false);
-        activity
+        idle_timer.set_idle(false);
+        idle_timer
     }
 
     /// Frees capacity for a new connection.
@@ -91,7 +91,7 @@ impl Group {
     }
 }
 
-impl<'a> Activity<'a> {
+impl<'a> IdleTimer<'a> {
     pub(super) fn set_busy(&self) {
         self.move_to(&self.set.busy);
         self.deadline.set(None);
@@ -138,7 +138,7 @@ impl<'a> Activity<'a> {
     }
 }
 
-impl Drop for Activity<'_> {
+impl Drop for IdleTimer<'_> {
     fn drop(&mut self) {
         let (group, id) = self.place.get();
         group.borrow_mut().remove(id);
@@ -152,17 +152,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_idle_connections_time_out() {
         let set = IdleSet::new(1, Counter::default());
-        let activity = set.track([10, 0, 0, 1].into());
+        let idle_timer = set.track([10, 0, 0, 1].into());
         for (is_authorized, timeout) in [(false, *READ_TIMEOUT), (true, IDLE_TIMEOUT)] {
             let began = Instant::now();
-            activity.set_idle(is_authorized);
-            activity.ended().await;
+            idle_timer.set_idle(is_authorized);
+            idle_timer.ended().await;
             assert_eq!(began.elapsed().as_secs(), timeout.as_secs());
         }
-        activity.set_busy();
+        idle_timer.set_busy();
         set.track([10, 0, 0, 1].into()).set_idle(true);
         assert!(
-            tokio::time::timeout(3 * IDLE_TIMEOUT, activity.ended())
+            tokio::time::timeout(3 * IDLE_TIMEOUT, idle_timer.ended())
                 .await
                 .is_err()
         );

@@ -36,7 +36,7 @@ pub(super) struct RoomMetrics {
     /// Indexed by [`State`].
     pub(super) states: [Counter; State::ALL.len()],
     pub(super) connections: Gauge,
-    pub(super) held: Gauge,
+    pub(super) delayed: Gauge,
     pub(super) evictions: Counter,
 }
 
@@ -80,7 +80,7 @@ impl Metrics {
                 "room_connections",
                 "Open connections of the rooms listener",
             ),
-            held: add(
+            delayed: add(
                 &mut registry,
                 "room_held_responses",
                 "Responses that are delayed to spread first entries",

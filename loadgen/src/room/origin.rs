@@ -20,7 +20,7 @@ use tokio_rustls::TlsConnector;
 use crate::locked;
 use crate::run::shortened;
 
-/// A gateway holds an entry for up to 20 s, which leaves the shop 30 s.
+/// A gateway delays an entry for up to 20 s, which leaves the shop 30 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 /// The rest of a body is read and discarded. The room's JSON is much shorter.
 const BODY_KEPT_BYTES: usize = 4_096;

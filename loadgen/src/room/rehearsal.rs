@@ -33,7 +33,7 @@ pub(crate) struct Rehearsal {
     /// From a visitor's first request to its entry.
     pub wait: Latencies,
     pub poll: Latencies,
-    /// The successful pages after the entry, whose own response the gateway may have held.
+    /// The successful pages after the entry, whose own response the gateway may have delayed.
     pub shop: Latencies,
     /// How much later than planned `loadgen` sent its requests.
     pub lag: Latencies,

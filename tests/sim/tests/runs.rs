@@ -139,7 +139,7 @@ fn serves_waiting_rooms() {
     reaches(
         Focus::Rooms,
         &[
-            "rooms: entries held",
+            "rooms: entries delayed",
             "rooms: sessions ended",
             "rooms: newcomers refused",
         ],

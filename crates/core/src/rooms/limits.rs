@@ -23,9 +23,9 @@ pub const SESSION_S_DEFAULT: u32 = 1_800;
 /// Unused rate accumulates for this long, beyond the time for one call.
 pub const BURST_MS: u64 = 2_000;
 /// The longest time for which a first entry is delayed.
-pub const HOLD_MS_MAX: u64 = 20_000;
+pub const DELAY_MS_MAX: u64 = 20_000;
 /// How far ahead of its schedule a visitor may collect an earlier call. One that is called during its
-/// request gets [`BURST_MS`] instead, so that a quiet room holds no visitor.
+/// request gets [`BURST_MS`] instead, so that a quiet room delays no visitor.
 pub const ENTRY_TOLERANCE_MS: u64 = 200;
 /// After this long without a request, a gateway counts as disconnected.
 pub const GATEWAY_SILENCE_MS: u64 = 3_000;

@@ -5,14 +5,13 @@
 //!
 //! - The *record* is replicated, and changes only when a [`RoomCommand`] is applied. It has the
 //!   settings, and says which numbers were issued and when the session of each called one ends.
-//! - The *caller* exists only on the leader. It tracks which numbers are present, and decides which
+//! - The *scheduler* exists only on the leader. It tracks which numbers are present, and decides which
 //!   to issue and to call. It has at most one command in flight, which batches all that arrived
 //!   during the previous one.
 //!
 //! Every reply is read from the record, so a visitor learns only what has committed.
 
 mod activity;
-mod caller;
 mod command;
 mod gateways;
 pub mod limits;
@@ -21,6 +20,7 @@ mod page;
 mod presence;
 mod quota;
 mod record;
+mod scheduler;
 mod settings;
 mod snapshot;
 mod table;

@@ -1,6 +1,6 @@
 //! Paces calls with a token bucket, and first entries with the generic cell rate algorithm.
 
-use super::limits::{BURST_MS, HOLD_MS_MAX};
+use super::limits::{BURST_MS, DELAY_MS_MAX};
 use crate::bug;
 
 /// Each millisecond earns `rate_per_min` credits.
@@ -49,9 +49,9 @@ impl Pacing {
         self.counted_at_ms = now_ms;
     }
 
-    /// Schedules a first entry, and returns how long it must be held. It may be `tolerance_ms` early.
+    /// Schedules a first entry, and returns how long it must be delayed. It may be `tolerance_ms` early.
     pub fn schedule_entry(&mut self, now_ms: u64, tolerance_ms: u64) -> u64 {
-        let latest_ms = now_ms + tolerance_ms + HOLD_MS_MAX;
+        let latest_ms = now_ms + tolerance_ms + DELAY_MS_MAX;
         let due_us = self.next_entry_us.clamp(now_ms * 1_000, latest_ms * 1_000);
         self.next_entry_us = due_us + ENTRY_INTERVAL_US / self.rate_per_min;
         (due_us / 1_000).saturating_sub(now_ms + tolerance_ms)

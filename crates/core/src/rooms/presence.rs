@@ -141,7 +141,7 @@ impl Presence {
     }
 
     /// When a called number enters, which `schedule` decides the first time. So a reload neither
-    /// shortens a hold nor delays other visitors.
+    /// shortens its delay nor lengthens that of others.
     pub fn entry_ms(&mut self, number: u64, schedule: impl FnOnce() -> u64) -> u64 {
         let (at, offset) = self.find(number);
         if self.pages[at].tick(offset) == 0 {

@@ -6,11 +6,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
-use super::caller::{Caller, Queued, Visit};
 use super::command::{Header, RoomCommand, RoomOperation};
 use super::limits::{RoomLimits, SWEEP_INTERVAL_MS};
 use super::quota::{Quota, Share};
 use super::record::Record;
+use super::scheduler::{Poll, Queued, Scheduler};
 use super::settings::Change;
 use super::snapshot::RoomCapture;
 use super::types::{Now, Rejection, RoomOutputs, RoomResult, RoomStatus};
@@ -29,7 +29,7 @@ pub struct RoomTable<R> {
     /// The creations in flight, by name.
     creating: BTreeMap<String, (R, Share)>,
     is_leader: bool,
-    /// The weight of the callers' requests that have no reply yet.
+    /// The weight of the schedulers' requests that have no reply yet.
     backlog: usize,
     has_work: bool,
     sweep_at_ms: u64,
@@ -40,7 +40,7 @@ struct Room<R> {
     record: Record,
     share: Share,
     /// Present exactly on the leader.
-    caller: Option<Box<Caller<R>>>,
+    scheduler: Option<Box<Scheduler<R>>>,
 }
 
 impl<R> RoomTable<R> {
@@ -63,7 +63,7 @@ impl<R> RoomTable<R> {
         assert!(!self.is_leader, "the previous term has not ended");
         self.is_leader = true;
         for room in self.rooms.values_mut() {
-            room.caller = Some(Caller::new(now_ms, &room.record, self.limits, false).into());
+            room.scheduler = Some(Scheduler::new(now_ms, &room.record, self.limits, false).into());
         }
     }
 
@@ -75,8 +75,8 @@ impl<R> RoomTable<R> {
             out.replies.push((sender, Err(Rejection::Unknown)));
         }
         for room in self.rooms.values_mut() {
-            if let Some(mut caller) = room.caller.take() {
-                caller.abort(out);
+            if let Some(mut scheduler) = room.scheduler.take() {
+                scheduler.abort(out);
                 room.share.set_pages(room.record.page_count());
             }
         }
@@ -94,7 +94,7 @@ impl<R> RoomTable<R> {
     ) {
         let Some(Room {
             record,
-            caller: Some(caller),
+            scheduler: Some(scheduler),
             ..
         }) = self.rooms.get_mut(name)
         else {
@@ -102,8 +102,8 @@ impl<R> RoomTable<R> {
         };
         // A gateway that only passes on a shop's commands may have no listener for visitors.
         if !matches!(request, RoomRequest::Close { .. } | RoomRequest::Reopen) {
-            caller.heard(now.ms, record, connection);
-            self.has_work |= caller.is_ready_to_propose();
+            scheduler.heard(now.ms, record, connection);
+            self.has_work |= scheduler.is_ready_to_propose();
         }
         let (header, backlog_max) = (record.header(), self.limits.queued_requests);
         let set_closed = |is_closed, message| {
@@ -124,14 +124,14 @@ impl<R> RoomTable<R> {
             RoomRequest::Poll {
                 number, issued_s, ..
             } => {
-                let visit = Visit { number, issued_s };
-                let (is_next, reply) = caller.poll(now, record, visit);
+                let poll = Poll { number, issued_s };
+                let (is_next, reply) = scheduler.poll(now, record, poll);
                 let is_unknown =
                     number > header.issued && !bug::StaleLeaderExpiresNumber.injected();
                 if !(is_unknown || is_next && self.backlog < backlog_max) {
                     return out.replies.push((sender, Ok(reply)));
                 }
-                Queued::Visit(visit)
+                Queued::Poll(poll)
             }
             RoomRequest::Close { message } => set_closed(true, Some(message.to_owned())),
             RoomRequest::Reopen => set_closed(false, None),
@@ -198,17 +198,17 @@ impl<R> RoomTable<R> {
         for Room {
             record,
             share,
-            caller,
+            scheduler,
         } in self.rooms.values_mut()
         {
-            let Some(caller) = caller else { return };
+            let Some(scheduler) = scheduler else { return };
             if is_sweep_due {
-                caller.request_sweep();
+                scheduler.request_sweep();
             }
-            if caller.is_ready_to_propose() {
-                self.backlog -= caller.backlog();
-                caller.propose(now, record, share, has_space, out);
-                self.backlog += caller.backlog();
+            if scheduler.is_ready_to_propose() {
+                self.backlog -= scheduler.backlog();
+                scheduler.propose(now, record, share, has_space, out);
+                self.backlog += scheduler.backlog();
             }
         }
     }
@@ -228,29 +228,29 @@ impl<R> RoomTable<R> {
             }
             return;
         };
-        if let Some(caller) = &room.caller {
+        if let Some(scheduler) = &room.scheduler {
             assert!(
-                caller.in_flight() == Some(command),
+                scheduler.in_flight() == Some(command),
                 "a leader applies only its own commands"
             );
-            self.backlog -= caller.backlog();
+            self.backlog -= scheduler.backlog();
         }
         match &command.operation {
             RoomOperation::Create(_) => {}
             RoomOperation::Page { index, ends_s } => room.record.restore_page(*index, ends_s),
             RoomOperation::Update(update) => {
                 room.record.update(command.clock_ms, update);
-                if let Some(caller) = &mut room.caller {
-                    caller.committed(now, &room.record, update, out);
-                    self.backlog += caller.backlog();
-                    self.has_work |= caller.is_ready_to_propose();
+                if let Some(scheduler) = &mut room.scheduler {
+                    scheduler.committed(now, &room.record, update, out);
+                    self.backlog += scheduler.backlog();
+                    self.has_work |= scheduler.is_ready_to_propose();
                 } else {
                     room.record.set_clock(now.ms, command.clock_ms);
                 }
             }
             RoomOperation::Delete => {
-                if let Some(caller) = room.caller.take() {
-                    caller.deleted(now, &room.record, out);
+                if let Some(scheduler) = room.scheduler.take() {
+                    scheduler.deleted(now, &room.record, out);
                 }
                 return drop(self.rooms.remove(name));
             }
@@ -281,7 +281,7 @@ impl<R> RoomTable<R> {
     pub fn in_flight(&self) -> impl Iterator<Item = &RoomCommand> {
         self.rooms
             .values()
-            .filter_map(|it| it.caller.as_ref()?.in_flight())
+            .filter_map(|it| it.scheduler.as_ref()?.in_flight())
     }
 
     /// Sorted by name.
@@ -298,15 +298,15 @@ impl<R> RoomTable<R> {
             None => Share::new(&self.quota),
         };
         share.set_pages(0);
-        let caller = self
+        let scheduler = self
             .is_leader
-            .then(|| Caller::new(now.ms, &record, self.limits, true).into());
+            .then(|| Scheduler::new(now.ms, &record, self.limits, true).into());
         self.rooms.insert(
             record.name().as_bytes().into(),
             Room {
                 record,
                 share,
-                caller,
+                scheduler,
             },
         );
     }
@@ -319,15 +319,19 @@ impl<R> RoomTable<R> {
         sender: R,
         out: &mut RoomOutputs<R>,
     ) {
-        match self.rooms.get_mut(name).and_then(|it| it.caller.as_mut()) {
+        match self
+            .rooms
+            .get_mut(name)
+            .and_then(|it| it.scheduler.as_mut())
+        {
             None => out.replies.push((sender, self.not_served())),
             Some(_) if self.backlog >= backlog_max => {
                 out.replies.push((sender, Err(Rejection::Busy)))
             }
-            Some(caller) => {
+            Some(scheduler) => {
                 self.backlog += request.weight();
-                caller.enqueue(sender, request);
-                self.has_work |= caller.is_ready_to_propose();
+                scheduler.enqueue(sender, request);
+                self.has_work |= scheduler.is_ready_to_propose();
             }
         }
     }
@@ -356,7 +360,7 @@ impl<R> Room<R> {
             called: header.called,
             highest_called: header.highest_called,
             activity: self
-                .caller
+                .scheduler
                 .as_ref()
                 .map(|it| it.activity(now.ms, &self.record)),
         }

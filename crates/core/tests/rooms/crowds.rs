@@ -38,8 +38,8 @@ fn sale(behavior_of: impl Fn(u64) -> Behavior) -> BTreeMap<u64, u64> {
             .filter(|&it| now_ms < behavior_of(it).leaves_at_ms)
         {
             match cluster.poll(number) {
-                RoomReply::Called { hold_ms, .. } => {
-                    entries.insert(number, now_ms + u64::from(hold_ms));
+                RoomReply::Called { delay_ms, .. } => {
+                    entries.insert(number, now_ms + u64::from(delay_ms));
                 }
                 RoomReply::Waiting { ahead, .. } => {
                     let advised_ms = (u64::from(ahead) * 100 / 4)

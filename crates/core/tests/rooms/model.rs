@@ -102,7 +102,7 @@ impl Model {
                 RoomReply::Called {
                     number,
                     ends_s,
-                    hold_ms: 0,
+                    delay_ms: 0,
                 }
             }
             _ => RoomReply::Expired,
@@ -143,8 +143,8 @@ fn random_sales_match_the_reference_model() {
                     let at = rng.usize(..=model.visitors.len());
                     (cluster.poll(at as u64 + 1), model.poll(at))
                 };
-                if let RoomReply::Called { hold_ms, .. } = &mut actual {
-                    assert!(std::mem::take(hold_ms) <= 20_000);
+                if let RoomReply::Called { delay_ms, .. } = &mut actual {
+                    assert!(std::mem::take(delay_ms) <= 20_000);
                 }
                 assert_eq!(actual, expected, "seed {seed}, step {step}");
             }

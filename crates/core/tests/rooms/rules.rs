@@ -1,4 +1,4 @@
-//! The rules that the reference model leaves out: commits, gateways, clocks, holds and statistics.
+//! The rules that the reference model leaves out: commits, gateways, clocks, delays and statistics.
 
 use ticketing_core::rooms::Rejection;
 
@@ -106,13 +106,13 @@ fn a_burst_of_first_entries_is_spread_and_a_replay_changes_nothing() {
     cluster.join(500);
     (1..=500).for_each(|number| drop(cluster.poll(number)));
     cluster.run(60_000);
-    let holds = |cluster: &mut Cluster| {
+    let delays = |cluster: &mut Cluster| {
         Vec::from_iter((21..=500).map(|number| match cluster.poll(number) {
-            RoomReply::Called { hold_ms, .. } => hold_ms,
+            RoomReply::Called { delay_ms, .. } => delay_ms,
             other => panic!("{other:?}"),
         }))
     };
-    let first = holds(&mut cluster);
+    let first = delays(&mut cluster);
     assert_eq!(
         first
             .iter()
@@ -124,7 +124,7 @@ fn a_burst_of_first_entries_is_spread_and_a_replay_changes_nothing() {
     assert_eq!((first[0], first[479]), (0, 20_000));
     cluster.run(5_000);
     assert_eq!(
-        holds(&mut cluster),
+        delays(&mut cluster),
         Vec::from_iter(first.iter().map(|it| it.saturating_sub(5_000)))
     );
     let activity = cluster.activity();
@@ -132,7 +132,7 @@ fn a_burst_of_first_entries_is_spread_and_a_replay_changes_nothing() {
 }
 
 #[test]
-fn a_hold_never_uses_up_a_session() {
+fn a_delay_never_uses_up_a_session() {
     let mut cluster = Cluster::new(Settings {
         session_s: 60,
         ..Settings::new(600)
@@ -146,7 +146,7 @@ fn a_hold_never_uses_up_a_session() {
         RoomReply::Called {
             number: 21,
             ends_s: 61,
-            hold_ms: 1_000
+            delay_ms: 1_000
         }
     );
 }

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cookie::Visitor;
+use super::delays::{Delays, Limit};
 use super::directory::{Directory, Entry, Room};
-use super::holds::{Holds, Limit};
 use super::join_limit::{JoinLimit, JoinLimiter};
 use super::limits::{DECISION_TIMEOUT, POLL_MIN_MS, waiting_max};
 use super::notice::{Notice, State};
@@ -24,7 +24,7 @@ pub(super) struct Admission {
     pub client: Client,
     /// The requests that wait for the leader.
     pub pending: Capacity,
-    pub holds: Holds,
+    pub delays: Delays,
     pub directory: Rc<Directory>,
     joins: RefCell<JoinLimiter>,
     phase: watch::Receiver<Phase>,
@@ -54,7 +54,7 @@ enum Standing {
     },
     Called {
         visitor: Visitor,
-        hold_ms: u32,
+        delay_ms: u32,
     },
     Refused(State),
     /// The room was closed, deleted or replaced after the last heartbeat.
@@ -72,7 +72,7 @@ impl Admission {
             directory: Directory::new(client.clone()),
             client,
             pending: Capacity::new(waiting_max(connections_max)),
-            holds: Holds::new(waiting_max(connections_max)),
+            delays: Delays::new(waiting_max(connections_max)),
             joins: JoinLimiter::new(join_limit).into(),
             phase,
         }
@@ -125,8 +125,8 @@ impl Admission {
         }
         let standing = self.standing(room, visit, known, deadline).await;
         let (notice, set_cookie) = match standing {
-            Some(Standing::Called { visitor, hold_ms })
-                if self.hold(room, visitor, hold_ms).await =>
+            Some(Standing::Called { visitor, delay_ms })
+                if self.delay(room, visitor, delay_ms).await =>
             {
                 return Some(Decision::Enter {
                     number: visitor.number,
@@ -208,16 +208,16 @@ impl Admission {
         timeout_at(deadline, reply).await.ok()
     }
 
-    /// Delays a first entry. Returns false for a replay whose pass several held responses will deliver.
-    async fn hold(&self, room: &Room, visitor: Visitor, hold_ms: u32) -> bool {
-        if hold_ms == 0 {
+    /// Delays a first entry. Returns false for a replay whose pass several delayed responses will deliver.
+    async fn delay(&self, room: &Room, visitor: Visitor, delay_ms: u32) -> bool {
+        if delay_ms == 0 {
             return true;
         }
-        match self.holds.try_take((room.info.id, visitor.number)) {
-            Ok(_hold) => {
+        match self.delays.try_take((room.info.id, visitor.number)) {
+            Ok(_delay) => {
                 let mut phase = self.phase.clone();
                 let stopping = phase.wait_for(|it| *it == Phase::Canceling);
-                let _ = timeout(Duration::from_millis(hold_ms.into()), stopping).await;
+                let _ = timeout(Duration::from_millis(delay_ms.into()), stopping).await;
                 true
             }
             // An early entry does less harm than asking a slow poller to poll again.
@@ -245,10 +245,10 @@ impl Standing {
             RoomReply::Called {
                 number,
                 ends_s,
-                hold_ms,
+                delay_ms,
             } => Self::Called {
                 visitor: visitor(number, 0, ends_s),
-                hold_ms,
+                delay_ms,
             },
             RoomReply::Full => Self::Refused(State::Full),
             RoomReply::Closed | RoomReply::NotFound => Self::RoomChanged,

@@ -28,18 +28,18 @@ pub const COOKIE_LIFETIME_DAYS: i64 = 7;
 /// After this long without a reply to a heartbeat, visitors get `unavailable` at once. Waiting for the
 /// leader would use up the proxy's connections, which the visitors in the shop need.
 pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The longest time for which a request waits for the leader. With a hold of 20 s, a response takes less
+/// The longest time for which a request waits for the leader. With a delay of 20 s, a response takes less
 /// than the 30 s that Traefik allows.
 pub const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 /// Names that are being looked up, or were just found not to exist. Each costs the leader two requests
 /// a second.
 pub const UNKNOWN_NAMES_MAX: usize = 256;
-/// The held responses of one number. A browser opens up to six connections.
-pub const HOLDS_PER_NUMBER_MAX: usize = 8;
+/// The delayed responses of one number. A browser opens up to six connections.
+pub const DELAYS_PER_NUMBER_MAX: usize = 8;
 /// An address's joins are remembered until at least this many other addresses have joined.
 pub const ADDRESSES_REMEMBERED: usize = 14_000;
 
-/// The most requests that wait for the leader, and also the most that are held. That leaves a fifth of
+/// The most requests that wait for the leader, and also the most that are delayed. That leaves a fifth of
 /// the connections for visitors with a pass.
 #[must_use]
 pub const fn waiting_max(connections_max: usize) -> usize {

@@ -28,9 +28,9 @@ use super::admission::{Admission, Decision};
 use super::limits::{DECISION_TIMEOUT, HEAD_BYTES_MAX};
 use super::notice::{Notice, State};
 use super::request::Visit;
-use super::{Page, Rooms, cookie};
+use super::{Rooms, WaitingPage, cookie};
 use crate::drain::{refuse_connections, wait_until};
-use crate::idle::{Activity, IdleSet};
+use crate::idle::{IdleSet, IdleTimer};
 use crate::limits::{ELECTION_MAX, OUTAGE_CHECK_INTERVAL, STARTUP_WAIT, sockets_max};
 use crate::metrics::RoomMetrics;
 use crate::{Capacity, GatewayAuth, Phase, accept};
@@ -48,7 +48,7 @@ type Response = hyper::Response<String>;
 
 struct Listener {
     admission: Admission,
-    page: RefCell<Page>,
+    page: RefCell<WaitingPage>,
     allows_cleartext: bool,
     access: watch::Receiver<GatewayAuth>,
     phase: watch::Receiver<Phase>,
@@ -97,9 +97,11 @@ pub(super) async fn serve(
     let _ = phase.wait_for(|it| *it >= Phase::Refusing).await;
     refuse_connections(&port);
     let _ = phase.wait_for(|it| *it == Phase::Canceling).await;
-    let Admission { pending, holds, .. } = &listener.admission;
+    let Admission {
+        pending, delays, ..
+    } = &listener.admission;
     wait_until(Instant::now() + DECISION_TIMEOUT, || {
-        pending.used() + holds.count() == 0
+        pending.used() + delays.count() == 0
     })
     .await;
     Ok(())
@@ -112,12 +114,12 @@ impl Listener {
                 _ = hangup.recv() => self.page.borrow_mut().reload(),
                 () = sleep(OUTAGE_CHECK_INTERVAL) => {}
             }
-            let Admission { client, holds, .. } = &self.admission;
+            let Admission { client, delays, .. } = &self.admission;
             if client.leader_problem().is_none() {
                 self.leader_seen_at.set(Some(Instant::now()));
             }
             self.metrics.connections.set(self.connections.used() as i64);
-            self.metrics.held.set(holds.count() as i64);
+            self.metrics.delayed.set(delays.count() as i64);
         }
     }
 
@@ -125,11 +127,11 @@ impl Listener {
         let serve = |stream, from: SocketAddr| {
             let listener = Rc::clone(&self);
             async move {
-                let activity = listener.idle.track(from.ip());
+                let idle_timer = listener.idle.track(from.ip());
                 tokio::select! {
                     biased;
-                    () = activity.ended() => {}
-                    _ = listener.serve_connection(stream, from, &activity) => {}
+                    () = idle_timer.ended() => {}
+                    _ = listener.serve_connection(stream, from, &idle_timer) => {}
                 }
             }
         };
@@ -140,7 +142,7 @@ impl Listener {
         &self,
         stream: TcpStream,
         from: SocketAddr,
-        activity: &Activity<'_>,
+        idle_timer: &IdleTimer<'_>,
     ) -> io::Result<()> {
         let tls = self.access.borrow().tls.as_ref().map(|it| it.config());
         let mut first = [0];
@@ -152,10 +154,10 @@ impl Listener {
                         auth_log::failed(Port::Gateway, from, error);
                     }
                 })?;
-                self.serve_http(stream, activity, false).await
+                self.serve_http(stream, idle_timer, false).await
             }
             _ => {
-                self.serve_http(stream, activity, !self.allows_cleartext)
+                self.serve_http(stream, idle_timer, !self.allows_cleartext)
                     .await
             }
         }
@@ -164,13 +166,13 @@ impl Listener {
     async fn serve_http(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        activity: &Activity<'_>,
+        idle_timer: &IdleTimer<'_>,
         lacks_tls: bool,
     ) -> io::Result<()> {
         let service = service_fn(|request| async move {
-            activity.set_busy();
+            idle_timer.set_busy();
             let mut response = self.route(&request, lacks_tls).await;
-            activity.set_idle(true);
+            idle_timer.set_idle(true);
             if *self.phase.borrow() >= Phase::Refusing {
                 response
                     .headers_mut()

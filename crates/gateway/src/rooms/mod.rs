@@ -6,8 +6,8 @@
 mod admission;
 pub(crate) mod api;
 pub mod cookie;
+mod delays;
 mod directory;
-mod holds;
 mod join_limit;
 pub mod limits;
 mod listener;
@@ -26,7 +26,7 @@ use tokio::task::LocalSet;
 
 use self::join_limit::JoinLimit;
 pub(crate) use self::notice::State;
-pub use self::page::Page;
+pub use self::page::WaitingPage;
 use crate::Gateway;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -53,7 +53,7 @@ pub struct Rooms {
     /// Non-blocking.
     pub listener: TcpListener,
     pub client: Builder,
-    pub page: Page,
+    pub page: WaitingPage,
     pub join_limit: JoinLimit,
     /// Whether a proxy may connect without TLS.
     pub allows_cleartext: bool,

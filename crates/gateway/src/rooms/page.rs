@@ -32,11 +32,11 @@ static SCRIPT: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// The operator's template and its file, if there is one.
-pub struct Page(Option<(PathBuf, Template)>);
+pub struct WaitingPage(Option<(PathBuf, Template)>);
 
 struct Template(Environment<'static>);
 
-impl Page {
+impl WaitingPage {
     /// # Errors
     /// A message with the file, the cause and a remedy.
     pub fn load(path: Option<PathBuf>) -> Result<Self, String> {
@@ -259,7 +259,7 @@ mod tests {
     fn a_late_failure_shows_the_built_in_page() {
         let template =
             load("{{ polling }}{% if room == 'sale' %}{{ room.missing }}{% endif %}").unwrap();
-        let page = Page(Some((PathBuf::new(), template)));
+        let page = WaitingPage(Some((PathBuf::new(), template)));
         let text = page.render("sale", None, &Notice::new(State::Full, None));
         assert!(text.contains("The queue is full"));
     }

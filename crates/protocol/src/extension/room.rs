@@ -59,8 +59,8 @@ pub enum RoomReply {
         number: u64,
         /// The end of the session, which is the same in every reply for this number.
         ends_s: u32,
-        /// How long the gateway holds its response to spread first entries; at most 20,000.
-        hold_ms: u32,
+        /// How long the gateway delays its response to spread first entries; at most 20,000.
+        delay_ms: u32,
     },
     /// The session has ended, or the number was absent for a day. The visitor needs a new number.
     Expired,
@@ -232,14 +232,14 @@ impl RoomReply {
             Self::Called {
                 number,
                 ends_s,
-                hold_ms,
+                delay_ms,
             } => {
                 put(
                     3,
                     &[
                         &number.to_be_bytes(),
                         &ends_s.to_be_bytes(),
-                        &hold_ms.to_be_bytes(),
+                        &delay_ms.to_be_bytes(),
                     ],
                 );
             }
@@ -273,7 +273,7 @@ impl RoomReply {
             3 => Self::Called {
                 number: fields.number()?,
                 ends_s: fields.u32()?,
-                hold_ms: fields.u32()?,
+                delay_ms: fields.u32()?,
             },
             4 => Self::Expired,
             5 => Self::Closed,

@@ -104,7 +104,7 @@ fn replies_round_trip() {
         RoomReply::Called {
             number: 1,
             ends_s: 2,
-            hold_ms: 3,
+            delay_ms: 3,
         },
         RoomReply::Expired,
         RoomReply::Closed,

@@ -93,7 +93,7 @@ fn a_crowd_leaves_connections_for_passes_and_locks() {
 }
 
 #[test]
-fn a_burst_of_entries_is_held_until_a_drain_lets_it_in() {
+fn a_burst_of_entries_is_delayed_until_a_drain_lets_it_in() {
     let (server, mut gateway) = start("--rate=100/s", &["--drain-delay=0"]);
     room(&server, "pause sale");
     let visitors = [(); 4].map(|()| Visitor::arrive(&gateway, "paused"));

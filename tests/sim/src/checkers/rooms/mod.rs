@@ -104,7 +104,7 @@ impl Checkers {
             self.check("room numbers", check);
         }
         match reply {
-            RoomReply::Called { hold_ms: 1.., .. } => self.reached("rooms: entries held"),
+            RoomReply::Called { delay_ms: 1.., .. } => self.reached("rooms: entries delayed"),
             RoomReply::Expired => self.reached("rooms: sessions ended"),
             RoomReply::Closed => self.reached("rooms: newcomers refused"),
             _ => {}

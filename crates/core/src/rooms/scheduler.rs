@@ -24,7 +24,7 @@ use super::types::{Now, Rejection, RoomOutputs};
 use crate::bug;
 
 #[derive(Debug)]
-pub(super) struct Caller<R> {
+pub(super) struct Scheduler<R> {
     limits: RoomLimits,
     presence: Presence,
     gateways: Gateways,
@@ -44,13 +44,13 @@ pub(super) struct Caller<R> {
 pub(super) enum Queued {
     Join,
     /// A poll, or a join that has been given its number.
-    Visit(Visit),
+    Poll(Poll),
     Change(Box<Change>),
     Delete,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Visit {
+pub(super) struct Poll {
     pub number: u64,
     pub issued_s: u32,
 }
@@ -62,7 +62,7 @@ struct InFlight<R> {
     requests: Vec<(R, Queued)>,
 }
 
-impl<R> Caller<R> {
+impl<R> Scheduler<R> {
     /// Only a room that `is_new` starts with unused rate.
     pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, is_new: bool) -> Self {
         let mut presence = Presence::new(now_ms, record);
@@ -96,22 +96,22 @@ impl<R> Caller<R> {
 
     /// Keeps the number present. Returns whether it is about to be called, so that the reply is worth
     /// delaying, and the reply as of now.
-    pub fn poll(&mut self, now: Now, record: &Record, visit: Visit) -> (bool, RoomReply) {
-        if record.state_of(now.ms, visit.number) == NumberState::Uncalled {
-            let absent_since_ms = self.presence.absent_since_ms(visit.number);
+    pub fn poll(&mut self, now: Now, record: &Record, poll: Poll) -> (bool, RoomReply) {
+        if record.state_of(now.ms, poll.number) == NumberState::Uncalled {
+            let absent_since_ms = self.presence.absent_since_ms(poll.number);
             if absent_since_ms.is_some_and(|it| {
                 it + self.limits.absence_ms <= now.ms || bug::DropsAbsent.injected()
             }) {
                 return (false, RoomReply::Expired);
             }
             self.presence
-                .renew(visit.number, now.ms + self.limits.presence_ms);
+                .renew(poll.number, now.ms + self.limits.presence_ms);
         }
         let mut calls = self.in_flight.as_ref().map_or(0, |it| it.calls);
         if record.header().settings.allows_calls(now.unix_ms) {
             calls += self.pacing.calls_allowed(now.ms);
         }
-        let reply = self.reply_to(now.ms, record, visit, ENTRY_TOLERANCE_MS);
+        let reply = self.reply_to(now.ms, record, poll, ENTRY_TOLERANCE_MS);
         (
             matches!(reply, RoomReply::Waiting { ahead, .. } if u64::from(ahead) < calls),
             reply,
@@ -119,7 +119,7 @@ impl<R> Caller<R> {
     }
 
     pub fn enqueue(&mut self, sender: R, request: Queued) {
-        self.may_call |= matches!(request, Queued::Join | Queued::Visit(_));
+        self.may_call |= matches!(request, Queued::Join | Queued::Poll(_));
         self.queued.push((sender, request));
     }
 
@@ -184,7 +184,7 @@ impl<R> Caller<R> {
                     issued += 1;
                     requests.push((
                         sender,
-                        Queued::Visit(Visit {
+                        Queued::Poll(Poll {
                             number: issued,
                             issued_s,
                         }),
@@ -205,7 +205,7 @@ impl<R> Caller<R> {
         // A later leader may have issued the number. A commit proves that there is none.
         let needs_proof = requests
             .iter()
-            .any(|it| matches!(it.1, Queued::Visit(it) if it.number > issued));
+            .any(|it| matches!(it.1, Queued::Poll(it) if it.number > issued));
         let is_clock_due =
             has_space && record.unrecorded_session_ms(now.ms) >= CLOCK_ENTRY_INTERVAL_MS;
         if update != Update::default() || needs_proof || is_clock_due {
@@ -337,7 +337,7 @@ impl<R> Caller<R> {
     ) {
         for (sender, request) in requests {
             let reply = match request {
-                Queued::Visit(visit) => Ok(self.reply_to(now.ms, record, visit, BURST_MS)),
+                Queued::Poll(poll) => Ok(self.reply_to(now.ms, record, poll, BURST_MS)),
                 _ => Ok(record.info(now)),
             };
             out.replies.push((sender, reply));
@@ -348,7 +348,7 @@ impl<R> Caller<R> {
         &mut self,
         now_ms: u64,
         record: &Record,
-        Visit { number, issued_s }: Visit,
+        Poll { number, issued_s }: Poll,
         tolerance_ms: u64,
     ) -> RoomReply {
         let ends_s = match record.state_of(now_ms, number) {
@@ -363,20 +363,20 @@ impl<R> Caller<R> {
         };
         let entry_ms = self.presence.entry_ms(number, || {
             let clock_ms = record.clock_ms(now_ms);
-            // The pass must outlast its hold.
-            let hold_ms = self
+            // The pass must outlast its delay.
+            let delay_ms = self
                 .pacing
                 .schedule_entry(now_ms, tolerance_ms)
                 .min((u64::from(ends_s) * 1_000 - clock_ms) / 2);
             let second = self.last_minute.at(now_ms);
             second.entered += 1;
-            second.waited_s += ((clock_ms + hold_ms) / 1_000).saturating_sub(issued_s.into());
-            now_ms + hold_ms
+            second.waited_s += ((clock_ms + delay_ms) / 1_000).saturating_sub(issued_s.into());
+            now_ms + delay_ms
         });
         RoomReply::Called {
             number,
             ends_s,
-            hold_ms: entry_ms.saturating_sub(now_ms) as u32,
+            delay_ms: entry_ms.saturating_sub(now_ms) as u32,
         }
     }
 }

@@ -1,24 +1,24 @@
-//! Bounds the responses that are held to spread first entries.
+//! Bounds the responses that are delayed to spread first entries.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::limits::HOLDS_PER_NUMBER_MAX;
+use super::limits::DELAYS_PER_NUMBER_MAX;
 use crate::Capacity;
 
 /// A room's id and a number.
 type Key = (u64, u64);
 
-pub(super) struct Holds {
+pub(super) struct Delays {
     capacity: Capacity,
     counts: RefCell<HashMap<Key, usize>>,
 }
 
 /// Counts until it is dropped.
-pub(super) struct Hold<'a> {
-    holds: &'a Holds,
+pub(super) struct Delay<'a> {
+    delays: &'a Delays,
     key: Key,
     _permit: OwnedSemaphorePermit,
 }
@@ -29,7 +29,7 @@ pub(super) enum Limit {
     Gateway,
 }
 
-impl Holds {
+impl Delays {
     pub fn new(limit: usize) -> Self {
         Self {
             capacity: Capacity::new(limit),
@@ -37,15 +37,15 @@ impl Holds {
         }
     }
 
-    pub fn try_take(&self, key: Key) -> Result<Hold<'_>, Limit> {
+    pub fn try_take(&self, key: Key) -> Result<Delay<'_>, Limit> {
         let mut counts = self.counts.borrow_mut();
-        if counts.get(&key) == Some(&HOLDS_PER_NUMBER_MAX) {
+        if counts.get(&key) == Some(&DELAYS_PER_NUMBER_MAX) {
             return Err(Limit::Number);
         }
         let _permit = self.capacity.try_take().ok_or(Limit::Gateway)?;
         *counts.entry(key).or_default() += 1;
-        Ok(Hold {
-            holds: self,
+        Ok(Delay {
+            delays: self,
             key,
             _permit,
         })
@@ -56,9 +56,9 @@ impl Holds {
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for Delay<'_> {
     fn drop(&mut self) {
-        let mut counts = self.holds.counts.borrow_mut();
+        let mut counts = self.delays.counts.borrow_mut();
         if let Some(count @ 2..) = counts.remove(&self.key) {
             counts.insert(self.key, count - 1);
         }
@@ -71,12 +71,12 @@ mod tests {
 
     #[test]
     fn replays_leave_capacity_for_other_numbers() {
-        let holds = Holds::new(HOLDS_PER_NUMBER_MAX + 1);
-        let mut taken = Vec::from_iter((0..100).flat_map(|_| holds.try_take((1, 1))));
-        taken.push(holds.try_take((2, 1)).unwrap());
-        assert_eq!(holds.try_take((1, 1)).err(), Some(Limit::Number));
-        assert_eq!(holds.try_take((1, 2)).err(), Some(Limit::Gateway));
+        let delays = Delays::new(DELAYS_PER_NUMBER_MAX + 1);
+        let mut taken = Vec::from_iter((0..100).flat_map(|_| delays.try_take((1, 1))));
+        taken.push(delays.try_take((2, 1)).unwrap());
+        assert_eq!(delays.try_take((1, 1)).err(), Some(Limit::Number));
+        assert_eq!(delays.try_take((1, 2)).err(), Some(Limit::Gateway));
         drop(taken);
-        assert_eq!((holds.count(), holds.counts.borrow().len()), (0, 0));
+        assert_eq!((delays.count(), delays.counts.borrow().len()), (0, 0));
     }
 }
