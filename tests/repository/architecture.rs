@@ -187,6 +187,19 @@ fn modules_import_only_lower_layers() {
 }
 
 #[test]
+fn replica_components_do_not_import_the_list_of_disk_operations() {
+    for (file, code) in code_of("crates/core/src/replica") {
+        let routes_events = file.ends_with("mod.rs") || file.ends_with("raft.rs");
+        let imports = mentions(&code, "storage::disk") || mentions(&code, "super::disk");
+        assert!(
+            routes_events || !imports,
+            "{} must use `Submit`",
+            file.display()
+        );
+    }
+}
+
+#[test]
 fn lock_table_directories_import_only_lower_ones() {
     let layers = ["collections", "types", "rules", "parts", "table"];
     for (index, layer) in layers.iter().enumerate().take(4) {

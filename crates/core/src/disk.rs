@@ -1,6 +1,7 @@
 //! Disk error policy: running out of space or file descriptors is retried. After any other error the
 //! node exits, with a code that says whether a restart is enough.
 
+use std::fmt::Display;
 use std::io;
 
 use rustix::io::Errno;
@@ -15,6 +16,12 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
         Some(Errno::MFILE | Errno::NFILE)
     );
     has_no_files || is_disk_full(error)
+}
+
+/// The remedy in an [`ticketing_raftlog::OpenError`] is meant for a node that cannot start.
+pub(crate) fn without_remedy(error: &impl Display) -> String {
+    let message = error.to_string();
+    message.split("; ").next().unwrap_or_default().to_owned()
 }
 
 /// Runs a blocking operation. If the disk is full, frees the reserved disk space and retries. The

@@ -19,8 +19,8 @@ use crate::rooms::{RoomCommand, commands_in_chunk};
 use super::backlog::Backlog;
 use super::outcomes::{Pending, PendingOutcomes};
 use super::proposals::Proposed;
-use super::storage::disk::{Actions, Op};
 use super::storage::log_reader::{ReadLog, Reader};
+use super::storage::submit::Submit;
 use super::storage::tail::{Entries, Tail};
 
 /// A cursor over the committed log. Each shard has its own backlog, so that a slow shard does not
@@ -244,7 +244,7 @@ impl Dispatcher {
         log: &Log,
         tail: &Tail,
         commit: LogIndex,
-        actions: &mut Actions,
+        actions: &mut impl Submit<ReadLog>,
     ) {
         while !self.is_paused() && self.cursor <= commit {
             let cursor = self.cursor;
@@ -282,7 +282,7 @@ impl Dispatcher {
         up_to: LogIndex,
         log: &Log,
         tail: &Tail,
-        actions: &mut Actions,
+        actions: &mut impl Submit<ReadLog>,
     ) {
         if self.reading_since_ms.is_some() {
             return;
@@ -290,7 +290,7 @@ impl Dispatcher {
         let read = ReadLog::new(Reader::Shards, self.cursor, up_to, log, tail);
         if !read.is_empty() {
             self.reading_since_ms = Some(now_ms);
-            actions.start(Op::ReadLog(read));
+            actions.submit(read);
         }
     }
 

@@ -51,13 +51,14 @@ use shutdown::Shutdown;
 use storage::DiskSpace;
 use storage::allocator::SegmentAllocator;
 use storage::dir_monitor::DirMonitor;
-pub use storage::disk::{Action, Append, DiskDone, DiskOp};
+pub use storage::disk::{Action, DiskDone, DiskOp};
 use storage::disk::{Actions, Done};
+pub use storage::log_writer::Append;
 use storage::log_writer::LogWriter;
 use storage::restore::Restore;
+pub use storage::retention::SnapshotPolicy;
 pub use storage::scrubber::ScrubPolicy;
 use storage::scrubber::Scrubber;
-pub use storage::snapshots::SnapshotPolicy;
 use storage::snapshots::Snapshots;
 use timing::Commits;
 

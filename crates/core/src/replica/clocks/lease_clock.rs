@@ -18,7 +18,7 @@ use crate::locks::limits::{COMMIT_AGE_MS_MAX, COMMIT_MARKS_MAX, LEASE_STRETCH_PE
 use crate::locks::{CommitMark, CommitTimes};
 use crate::peers::wire::CommitAge;
 use crate::replica::Now;
-use crate::replica::storage::disk::{Actions, Op};
+use crate::replica::storage::submit::Submit;
 
 /// The pause between writes of the `commit-times` file.
 const COMMIT_TIMES_SAVE_MS: u64 = 250;
@@ -160,12 +160,12 @@ impl LeaseClock {
 
     /// Starts writing the file if it is out of date. Ignores the rate limit until the file covers
     /// `urgent_token`.
-    pub(crate) fn save(&mut self, now: Now, urgent_token: u64, actions: &mut Actions) {
+    pub(crate) fn save(&mut self, now: Now, urgent_token: u64, actions: &mut impl Submit<Save>) {
         let is_due = |at_ms| self.saved_token < urgent_token || now.ms() >= at_ms;
         if self.next_deadline_ms().is_some_and(is_due) {
             (self.is_unsaved, self.save_ms) = (false, None);
             self.saved_token = self.committed_token;
-            actions.start(Op::SaveCommitTimes(self.file.save(now.boot, &self.times)));
+            actions.submit(self.file.save(now.boot, &self.times));
         }
     }
 

@@ -15,8 +15,8 @@ use crate::disk::{disk_error, is_full, restore_reserve, with_reserve};
 use crate::fatal::FatalError;
 use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
 use crate::peers::{Peers, wire};
-use crate::replica::storage::disk::{Actions, Op};
 use crate::replica::storage::snapshots::identify;
+use crate::replica::storage::submit::Submit;
 
 /// The snapshots that can be sent to peers, oldest first. The files stay open, so they remain
 /// readable after a newer snapshot replaces them.
@@ -48,7 +48,12 @@ impl SnapshotSender {
 
     /// Starts reading the chunk that `message` names. If the peer's previous chunk is still being
     /// read, drops the message, so that Raft's retries cannot pile up on a slow disk.
-    pub(crate) fn read(&mut self, to: NodeId, message: Message, actions: &mut Actions) {
+    pub(crate) fn read(
+        &mut self,
+        to: NodeId,
+        message: Message,
+        actions: &mut impl Submit<ReadChunk>,
+    ) {
         let Body::SnapshotChunk {
             snapshot,
             offset,
@@ -64,13 +69,13 @@ impl SnapshotSender {
         if !self.reading.contains(&to) {
             self.reading.push(to);
             let (file, chunk) = (file.clone(), vec![0; bytes as usize]);
-            actions.start(Op::ReadChunk(ReadChunk {
+            actions.submit(ReadChunk {
                 to,
                 message,
                 file,
                 offset,
                 chunk,
-            }));
+            });
         }
     }
 
@@ -156,7 +161,7 @@ impl SnapshotReceiver {
         offset: u64,
         chunk: &[u8],
         log: &Log,
-        actions: &mut Actions,
+        actions: &mut impl Submit<StoreChunk>,
     ) {
         let file = match &self.state {
             _ if offset == 0 => None,
@@ -176,7 +181,7 @@ impl SnapshotReceiver {
             *restart = Some(store);
         } else {
             self.state = State::Storing { restart: None };
-            actions.start(Op::StoreChunk(store));
+            actions.submit(store);
         }
     }
 
@@ -184,12 +189,12 @@ impl SnapshotReceiver {
     pub(crate) fn stored(
         &mut self,
         stored: Stored,
-        actions: &mut Actions,
+        actions: &mut impl Submit<StoreChunk>,
     ) -> io::Result<Option<Input>> {
         if let State::Storing { restart } = &mut self.state
             && let Some(store) = restart.take()
         {
-            actions.start(Op::StoreChunk(store));
+            actions.submit(store);
             return Ok(None);
         }
         self.state = State::Receiving(stored.file?);
@@ -205,21 +210,21 @@ impl SnapshotReceiver {
         snapshot: Snapshot,
         config: ConfigEntry,
         log: &Log,
-        actions: &mut Actions,
+        actions: &mut impl Submit<Install>,
     ) {
         let State::Receiving(received) = std::mem::take(&mut self.state) else {
             unreachable!("a snapshot must be received before it is installed");
         };
         let (index, bytes) = (snapshot.last.index, snapshot.bytes);
         tracing::info!(%index, bytes, "installing the leader's snapshot");
-        actions.start(Op::Install(Install {
+        actions.submit(Install {
             snapshot,
             config,
             received,
             fs: log.fs().clone(),
             spec: log.install_spec(),
             reserve: log.reserve(),
-        }));
+        });
     }
 
     /// Handles a failure to store or install `snapshot`. On a full disk, schedules a retry.

@@ -5,6 +5,7 @@ use ticketing_raftlog::{DataDir, OpenOptions};
 
 use super::*;
 use crate::channels::{Doorbell, Receiver, channel};
+use crate::replica::storage::disk::Actions;
 use crate::replica::storage::tail::Op;
 
 /// Two shards. Shard 0 owns the even log indexes.

@@ -6,8 +6,8 @@ use ticketing_raftlog::raft::Input;
 use ticketing_raftlog::{Log, Reserve, Segment, SegmentSpec};
 
 use super::DiskSpace;
-use super::disk::{Actions, Op};
 use super::log_writer::LogWriter;
+use super::submit::Submit;
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted};
 use crate::fatal::FatalError;
 use crate::limits::FULL_REMINDER_MS;
@@ -70,7 +70,7 @@ impl SegmentAllocator {
         now_ms: u64,
         may_use_reserve: bool,
         writer: &mut LogWriter,
-        actions: &mut Actions,
+        actions: &mut impl Submit<Allocate>,
     ) {
         if !self.is_busy()
             && now_ms >= self.next_retry_ms
@@ -91,7 +91,7 @@ impl SegmentAllocator {
         now_ms: u64,
         is_allowed: bool,
         writer: &mut LogWriter,
-        actions: &mut Actions,
+        actions: &mut impl Submit<Allocate>,
     ) {
         self.deadline_ms = (self.next_retry_ms > now_ms).then_some(self.next_retry_ms);
         // A log that is waiting for a slow disk is not idle.
@@ -160,14 +160,20 @@ impl SegmentAllocator {
         }
     }
 
-    fn start(&mut self, purpose: Purpose, spec: SegmentSpec, log: &Log, actions: &mut Actions) {
+    fn start(
+        &mut self,
+        purpose: Purpose,
+        spec: SegmentSpec,
+        log: &Log,
+        actions: &mut impl Submit<Allocate>,
+    ) {
         self.in_flight = Some(purpose);
         let reserve = log.reserve();
-        actions.start(Op::Allocate(Allocate {
+        actions.submit(Allocate {
             purpose,
             spec,
             reserve,
-        }));
+        });
     }
 }
 

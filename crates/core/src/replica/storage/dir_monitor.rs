@@ -3,10 +3,10 @@
 
 use std::io;
 
-use ticketing_raftlog::{DataDir, DirReport, OpenError, bug, is_transient};
+use ticketing_raftlog::{DataDir, DirCheck, DirReport, OpenError, bug, is_transient};
 
-use super::disk::Op;
-use crate::disk::disk_error;
+use super::submit::Submit;
+use crate::disk::{disk_error, without_remedy};
 use crate::fatal::FatalError;
 use crate::limits::{DIR_CHECK_MS, REPAIR_POLL_MS};
 use crate::replica::Replica;
@@ -25,6 +25,22 @@ pub(crate) struct DirMonitor {
     findings: Vec<String>,
     is_blocked: bool,
     is_moved: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct CheckDir {
+    check: DirCheck,
+    /// Whether to test the disk with a write first.
+    is_probe: bool,
+}
+
+impl CheckDir {
+    pub(crate) fn run(self) -> io::Result<DirReport> {
+        if self.is_probe {
+            self.check.probe()?;
+        }
+        Ok(self.check.run())
+    }
 }
 
 impl DirMonitor {
@@ -102,7 +118,7 @@ impl Replica {
             self.writer.store(),
             self.cluster.as_ref().and_then(|it| it.peers.saved_file()),
         );
-        self.actions.start(Op::CheckDir { check, is_probe });
+        self.actions.submit(CheckDir { check, is_probe });
     }
 
     /// Reports a check's findings, and starts the repairs that the check could not make itself.
@@ -133,7 +149,7 @@ impl Replica {
             .map(|it| format!("{it}; repairing it; find out what changed it"))
             .collect();
         findings.extend(report.failure.map(|error| {
-            let finding = super::scrubber::without_remedy(&error);
+            let finding = without_remedy(&error);
             format!(
                 "{finding}; this node cannot repair that; correct it, and do not restart the node \
                  until it logs \"storage repaired\""

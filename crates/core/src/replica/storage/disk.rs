@@ -1,20 +1,22 @@
 //! Disk operations as values. The driver runs them off the executor and returns their results.
+//!
+//! This module knows every component's operations, so the components use [`Submit`] instead of it.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use ticketing_raftlog::raft::Snapshot;
-use ticketing_raftlog::{
-    DirCheck, DirReport, HardStateStore, NodeState, Reserve, Segment, SnapshotReader,
-};
+use ticketing_raftlog::{DirReport, HardStateStore, NodeState, Reserve, Segment, SnapshotReader};
 
 use super::allocator::Allocate;
+use super::dir_monitor::CheckDir;
 use super::log_reader::{LogRead, ReadLog};
-use super::log_writer::StateChange;
+use super::log_writer::{Append, LogOp, StateChange};
 use super::restore::Chunk;
 use super::scrubber::{Scrub, Scrubbed};
 use super::snapshots::{SnapshotOp, SnapshotProgress};
+use super::submit::Submit;
 use crate::disk::restore_reserve;
 use crate::peers;
 use crate::replica::clocks::lease_clock::Save;
@@ -32,19 +34,6 @@ pub enum Action {
     Disk(DiskOp),
     /// Close any file kept open for appends, so that deleting its segment frees the space.
     CloseSegment,
-}
-
-/// A write of one log batch.
-#[derive(Debug)]
-pub struct Append {
-    /// The segment to write to.
-    pub segment: Arc<Segment>,
-    /// The block-aligned file offset.
-    pub offset: u64,
-    /// A whole number of blocks.
-    pub bytes: Vec<u8>,
-    /// Whether the write must be durable before it completes.
-    pub sync: bool,
 }
 
 impl Append {
@@ -84,7 +73,7 @@ impl DiskOp {
             Op::State { mut store, change } => {
                 let result = change.write(&mut store);
                 Done::State {
-                    store: Box::new(store),
+                    store,
                     change,
                     result,
                 }
@@ -94,7 +83,7 @@ impl DiskOp {
             }
             Op::ReadLog(read) => Done::ReadLog(Box::new(read.run())),
             Op::Allocate(allocate) => Done::Allocate(allocate.run()),
-            Op::Snapshot(op, reserve) => Done::Snapshot(op.run(&reserve)),
+            Op::Snapshot((op, reserve)) => Done::Snapshot(op.run(&reserve)),
             Op::Restore(reader) => Done::Restore(Box::new(Chunk::read(reader))),
             Op::ReadChunk(read) => Done::ReadChunk(Box::new(read.run())),
             Op::StoreChunk(store) => Done::StoreChunk(store.run()),
@@ -107,10 +96,7 @@ impl DiskOp {
                 Done::RestoreReserve
             }
             Op::Scrub(scrub) => Done::Scrub(Box::new(scrub.run())),
-            Op::CheckDir { check, is_probe } => {
-                let probed = if is_probe { check.probe() } else { Ok(()) };
-                Done::CheckDir(Box::new(probed.map(|()| check.run())))
-            }
+            Op::CheckDir(check) => Done::CheckDir(Box::new(check.run())),
             Op::SaveCommitTimes(save) => Done::SaveCommitTimes(save.run()),
             Op::Peers(op) => Done::Peers(op.run()),
         })
@@ -135,23 +121,20 @@ impl DiskDone {
 #[derive(Debug)]
 pub(crate) enum Op {
     State {
-        store: HardStateStore,
+        store: Box<HardStateStore>,
         change: StateChange,
     },
     SyncLog(Vec<Arc<Segment>>),
     ReadLog(ReadLog),
     Allocate(Allocate),
-    Snapshot(SnapshotOp, Reserve),
+    Snapshot((SnapshotOp, Reserve)),
     Restore(SnapshotReader),
     ReadChunk(ReadChunk),
     StoreChunk(StoreChunk),
     Install(Install),
     RestoreReserve(Reserve),
     Scrub(Scrub),
-    CheckDir {
-        check: DirCheck,
-        is_probe: bool,
-    },
+    CheckDir(CheckDir),
     SaveCommitTimes(Save),
     Peers(peers::DiskOp),
 }
@@ -190,15 +173,45 @@ pub(crate) enum Done {
 pub(crate) struct Actions(VecDeque<Action>);
 
 impl Actions {
-    pub(crate) fn push(&mut self, action: Action) {
-        self.0.push_back(action);
-    }
-
     pub(crate) fn start(&mut self, op: Op) {
-        self.push(Action::Disk(DiskOp(Box::new(op))));
+        self.0.push_back(Action::Disk(DiskOp(Box::new(op))));
     }
 
     pub(crate) fn pop(&mut self) -> Option<Action> {
         self.0.pop_front()
     }
+}
+
+impl Submit<LogOp> for Actions {
+    fn submit(&mut self, op: LogOp) {
+        match op {
+            LogOp::Append(append) => self.0.push_back(Action::Append(append)),
+            LogOp::CloseSegment => self.0.push_back(Action::CloseSegment),
+            LogOp::Sync(segments) => self.start(Op::SyncLog(segments)),
+            LogOp::State { store, change } => self.start(Op::State { store, change }),
+        }
+    }
+}
+
+macro_rules! submit_as {
+    ($($op:ty => $variant:path,)*) => {$(
+        impl Submit<$op> for Actions {
+            fn submit(&mut self, op: $op) {
+                self.start($variant(op));
+            }
+        }
+    )*};
+}
+
+submit_as! {
+    ReadLog => Op::ReadLog,
+    Allocate => Op::Allocate,
+    (SnapshotOp, Reserve) => Op::Snapshot,
+    SnapshotReader => Op::Restore,
+    ReadChunk => Op::ReadChunk,
+    StoreChunk => Op::StoreChunk,
+    Install => Op::Install,
+    Scrub => Op::Scrub,
+    CheckDir => Op::CheckDir,
+    Save => Op::SaveCommitTimes,
 }

@@ -9,7 +9,7 @@ use ticketing_raftlog::{
     PendingWrite, Segment, Term,
 };
 
-use super::disk::{Action, Actions, Append, Op};
+use super::submit::Submit;
 use super::tail::{self, Entries, Tail};
 use crate::disk::disk_error;
 use crate::fatal::FatalError;
@@ -50,6 +50,30 @@ pub(crate) struct LogWriter {
     beside_since_ms: Option<u64>,
     write_us: RecentMin<16>,
     has_rewrite_failed: bool,
+}
+
+/// The writer's disk operations.
+pub(crate) enum LogOp {
+    Append(Append),
+    CloseSegment,
+    Sync(Vec<Arc<Segment>>),
+    State {
+        store: Box<HardStateStore>,
+        change: StateChange,
+    },
+}
+
+/// A write of one log batch.
+#[derive(Debug)]
+pub struct Append {
+    /// The segment to write to.
+    pub segment: Arc<Segment>,
+    /// The block-aligned file offset.
+    pub offset: u64,
+    /// A whole number of blocks.
+    pub bytes: Vec<u8>,
+    /// Whether the write must be durable before it completes.
+    pub sync: bool,
 }
 
 enum InFlight {
@@ -206,10 +230,13 @@ impl LogWriter {
         self.store.as_ref()
     }
 
-    pub(crate) fn rewrite_state(&mut self, actions: &mut Actions) {
+    pub(crate) fn rewrite_state(&mut self, actions: &mut impl Submit<LogOp>) {
         if let Some(store) = self.store.take() {
             let change = StateChange::Rewrite;
-            actions.start(Op::State { store, change });
+            actions.submit(LogOp::State {
+                store: store.into(),
+                change,
+            });
         }
     }
 
@@ -316,7 +343,7 @@ impl LogWriter {
     }
 
     /// Starts writing the next change that Raft has requested, unless a write is in progress.
-    pub(crate) fn write_queued(&mut self, now: Now, actions: &mut Actions) {
+    pub(crate) fn write_queued(&mut self, now: Now, actions: &mut impl Submit<LogOp>) {
         self.write_state_beside_appends(now, actions);
         if self.in_flight.is_some() {
             return;
@@ -350,7 +377,7 @@ impl LogWriter {
     }
 
     /// With no entries left to write, records the synced position or continues closing the log.
-    pub(crate) fn write_if_idle(&mut self, now: Now, actions: &mut Actions) {
+    pub(crate) fn write_if_idle(&mut self, now: Now, actions: &mut impl Submit<LogOp>) {
         match self.phase {
             Phase::Open
                 if self
@@ -373,7 +400,7 @@ impl LogWriter {
                 }
                 self.phase = Phase::Syncing;
                 self.in_flight = Some(InFlight::Other);
-                actions.start(Op::SyncLog(self.log.segments().cloned().collect()));
+                actions.submit(LogOp::Sync(self.log.segments().cloned().collect()));
             }
             Phase::Syncing => {
                 let mark = self.log.clean_stop_mark(Vec::new());
@@ -487,7 +514,7 @@ impl LogWriter {
     }
 
     /// Starts a change to the state file that appends need not wait for, unless a more urgent one is due.
-    fn write_state_beside_appends(&mut self, now: Now, actions: &mut Actions) {
+    fn write_state_beside_appends(&mut self, now: Now, actions: &mut impl Submit<LogOp>) {
         let ceiling = self.log.ceiling_due(Some(self.highest.next()));
         let exclusion = self.exclusion_due.map(StateChange::Exclusion);
         if let Some(change) = exclusion.or(ceiling.map(StateChange::Ceiling))
@@ -496,17 +523,23 @@ impl LogWriter {
             && let Some(store) = self.store.take()
         {
             (self.exclusion_due, self.beside_since_ms) = (None, Some(now.ms()));
-            actions.start(Op::State { store, change });
+            actions.submit(LogOp::State {
+                store: store.into(),
+                change,
+            });
         }
     }
 
     /// Returns `false` if the state file is still being written.
-    fn write_state(&mut self, change: StateChange, actions: &mut Actions) -> bool {
+    fn write_state(&mut self, change: StateChange, actions: &mut impl Submit<LogOp>) -> bool {
         let Some(store) = self.store.take() else {
             return false;
         };
         self.in_flight = Some(InFlight::Other);
-        actions.start(Op::State { store, change });
+        actions.submit(LogOp::State {
+            store: store.into(),
+            change,
+        });
         true
     }
 
@@ -515,11 +548,11 @@ impl LogWriter {
         now: Now,
         sealed: Result<PendingWrite, NeedSegment>,
         durability: Durability,
-        actions: &mut Actions,
+        actions: &mut impl Submit<LogOp>,
     ) {
         match sealed {
             Ok(mut write) => {
-                actions.push(Action::Append(Append {
+                actions.submit(LogOp::Append(Append {
                     segment: Arc::clone(&write.segment),
                     offset: write.offset,
                     bytes: std::mem::take(&mut write.bytes),
@@ -531,7 +564,7 @@ impl LogWriter {
                 });
             }
             Err(NeedSegment { batch }) => {
-                actions.push(Action::CloseSegment);
+                actions.submit(LogOp::CloseSegment);
                 if let Some(index) = self.tail.pending_reset() {
                     self.log.discard_if_superseded(index);
                 }

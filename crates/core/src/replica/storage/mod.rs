@@ -1,4 +1,4 @@
-//! The replica's files. All I/O goes through [`disk`].
+//! The replica's files. Components [`submit`] their I/O, and [`disk`] passes it to the driver.
 //!
 //! - The log: entries wait in [`tail`] until [`log_writer`] puts them in an [`allocator`] segment.
 //!   [`log_reader`] reads them back once the tail has dropped them.
@@ -14,9 +14,10 @@ pub(super) mod disk;
 pub(super) mod log_reader;
 pub(super) mod log_writer;
 pub(super) mod restore;
-mod retention;
+pub(super) mod retention;
 pub(super) mod scrubber;
 pub(super) mod snapshots;
+pub(super) mod submit;
 pub(super) mod tail;
 
 use super::Replica;

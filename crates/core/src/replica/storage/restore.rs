@@ -2,7 +2,7 @@
 
 use ticketing_raftlog::{LogIndex, OpenError, SnapshotReader};
 
-use super::disk::{Actions, Op};
+use super::submit::Submit;
 use crate::fatal::{Fatal, FatalError};
 use crate::replica::dispatch::Dispatcher;
 
@@ -58,11 +58,11 @@ impl Restore {
         &mut self,
         now_ms: u64,
         dispatcher: &Dispatcher,
-        actions: &mut Actions,
+        actions: &mut impl Submit<SnapshotReader>,
     ) {
         if let Some(reader) = self.reader.take_if(|_| !dispatcher.has_backlog()) {
             self.reading_since_ms = Some(now_ms);
-            actions.start(Op::Restore(reader));
+            actions.submit(reader);
         }
     }
 

@@ -3,8 +3,18 @@
 use ticketing_raftlog::raft::Needed;
 use ticketing_raftlog::{Log, LogIndex};
 
-use super::snapshots::SnapshotPolicy;
 use crate::limits::{LOG_KEPT_FOR_PEERS, SNAPSHOT_SEGMENT_FILES};
+
+/// Snapshot thresholds. Reaching either one triggers a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotPolicy {
+    /// Log bytes since the last snapshot.
+    pub log_bytes: u64,
+    /// Log entries since the last snapshot.
+    pub log_entries: u64,
+    /// The most log bytes to keep for a peer that is catching up from a snapshot.
+    pub catch_up_bytes: u64,
+}
 
 /// The most log bytes to keep for a peer. The bounds keep a stuck peer from filling this node's disk.
 #[derive(Clone, Copy, Debug)]

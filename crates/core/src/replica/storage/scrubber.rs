@@ -12,7 +12,8 @@ use ticketing_raftlog::{
 };
 
 use super::dir_monitor::DirMonitor;
-use super::disk::{Actions, Op};
+use super::submit::Submit;
+use crate::disk::without_remedy;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::{REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND, SCRUB_INTERVAL_MS};
 use crate::metrics::counters::ReplicaCounters;
@@ -127,7 +128,7 @@ impl Scrubber {
         log: &Log,
         dir: &DirMonitor,
         counters: &ReplicaCounters,
-        actions: &mut Actions,
+        actions: &mut impl Submit<Scrub>,
     ) {
         if self.is_snapshot_damaged || log.is_damaged() {
             self.verification = Verification::Needed;
@@ -160,7 +161,7 @@ impl Scrubber {
             self.state = State::Reading {
                 is_snapshot_replaced: false,
             };
-            actions.start(Op::Scrub(scrub));
+            actions.submit(scrub);
         } else {
             counters.scrub_passes.add(1);
             self.due_ms = now_ms + self.policy.interval_ms;
@@ -322,12 +323,6 @@ pub(crate) fn batch_damaged(
         report(&damage, counters);
     }
     Ok(())
-}
-
-/// The remedy in an [`OpenError`] is meant for a node that cannot start.
-pub(crate) fn without_remedy(error: &impl Display) -> String {
-    let message = error.to_string();
-    message.split("; ").next().unwrap_or_default().to_owned()
 }
 
 fn report(error: &impl Display, counters: &ReplicaCounters) {

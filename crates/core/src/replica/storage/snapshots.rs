@@ -20,20 +20,9 @@ use crate::metrics::counters::ReplicaCounters;
 use crate::peers::Peers;
 
 use super::DiskSpace;
-use super::disk::{Actions, Op};
-use super::retention::Retention;
+use super::retention::{Retention, SnapshotPolicy};
+use super::submit::Submit;
 use crate::replica::dispatch::Dispatcher;
-
-/// Snapshot thresholds. Reaching either one triggers a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotPolicy {
-    /// Log bytes since the last snapshot.
-    pub log_bytes: u64,
-    /// Log entries since the last snapshot.
-    pub log_entries: u64,
-    /// The most log bytes to keep for a peer that is catching up from a snapshot.
-    pub catch_up_bytes: u64,
-}
 
 pub(crate) struct Snapshots {
     policy: SnapshotPolicy,
@@ -179,7 +168,7 @@ impl Snapshots {
         log: &Log,
         (core, peers): (&Core, Option<&Peers>),
         dispatcher: &mut Dispatcher,
-        actions: &mut Actions,
+        actions: &mut impl Submit<(SnapshotOp, Reserve)>,
     ) {
         if let State::InProgress(current) = &mut self.state
             && let Some(writer) = current.writer.take()
@@ -287,7 +276,12 @@ impl Snapshots {
                     || space.needs_snapshot() && log.could_recycle())
     }
 
-    fn begin(&mut self, spec: SnapshotSpec, uses_reserve: bool, actions: &mut Actions) {
+    fn begin(
+        &mut self,
+        spec: SnapshotSpec,
+        uses_reserve: bool,
+        actions: &mut impl Submit<(SnapshotOp, Reserve)>,
+    ) {
         self.state = State::InProgress(InProgress {
             meta: spec.meta,
             writer: None,
@@ -300,8 +294,8 @@ impl Snapshots {
         self.start(SnapshotOp::Create { spec, uses_reserve }, actions);
     }
 
-    fn start(&self, op: SnapshotOp, actions: &mut Actions) {
-        actions.start(Op::Snapshot(op, self.reserve.clone()));
+    fn start(&self, op: SnapshotOp, actions: &mut impl Submit<(SnapshotOp, Reserve)>) {
+        actions.submit((op, self.reserve.clone()));
     }
 }
 

@@ -6,6 +6,7 @@ use ticketing_raftlog::{DataDir, EntryKind, NodeId, OpenOptions, Term, blocking}
 use super::*;
 use crate::channels::{Doorbell, channel};
 use crate::limits::LOG_KEPT_FOR_PEERS;
+use crate::replica::storage::disk::Actions;
 
 /// A log of several segments, and the last index of each of its batches.
 fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
