@@ -73,7 +73,7 @@ cluster-down: ## Stop the local cluster and delete its data
 
 lint: ## Check formatting, clippy, rustdoc and, if cargo-deny is installed, the dependencies
 	cargo fmt --all --check
-	cargo clippy $(WORKSPACE) --all-targets --features ticketing-bench/micro -- -D warnings
+	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 	@$(MAKE) --no-print-directory rustdoc
 	$(if $(shell cargo deny --version 2>/dev/null),cargo deny $(WORKSPACE) check licenses sources bans,\
 		@echo 'skipped the dependency checks: cargo-deny is not installed')
@@ -145,8 +145,8 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=micro, cost, throughput, rooms or pretix; ARGS=
-	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
+bench: ## Run SUITE=cost, throughput, rooms or pretix; ARGS=
+	@scripts/bench.sh $(or $(SUITE),cost) $(ARGS)
 
 compare: build ## Compare with Redis, PostgreSQL, etcd and ZooKeeper; ARGS=--publish also updates the docs
 	@scripts/bench.sh compare $(ARGS)

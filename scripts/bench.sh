@@ -8,9 +8,6 @@ shift
 mkdir -p "$target"
 export TMPDIR=$target
 case $suite in
-micro)
-	scripts/cargo-release.sh bench --workspace --bench micro --features ticketing-bench/micro -- "$@"
-	;;
 cost)
 	require valgrind "Debian's valgrind"
 	scripts/cargo-release.sh bench --package ticketing-sim --bench cost -- "$@"
@@ -30,6 +27,6 @@ compare)
 		--server "$release/ticketing" --json "$out/compare.json" "$@"
 	;;
 *)
-	fail "unknown suite $suite; choose micro, cost, throughput, rooms or pretix"
+	fail "unknown suite $suite; choose cost, throughput, rooms or pretix"
 	;;
 esac

@@ -112,11 +112,6 @@ docs-site) # The documentation site in a real browser; needs chromium-driver, md
 	scripts/docs.sh
 	cargo test --locked -p ticketing-browser-tests --features browser docs_site
 	;;
-dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
-	require chromedriver "Debian's chromium-driver"
-	build_release --bin loadgen
-	scripts/cargo-release.sh test -p ticketing-browser-tests --features browser -- --ignored
-	;;
 alert-rules) # Unit tests of the alert rules; needs prometheus
 	require promtool "Debian's prometheus"
 	promtool check rules deploy/alerts/ticketing.yml
@@ -226,9 +221,6 @@ sim)
 sim-mutants)
 	build_debug --bin sim --features ticketing-sim/bugs
 	"$debug/sim" --mutants --only "${ONLY:-}"
-	;;
-bench-micro) # Runs each microbenchmark once, in a debug build
-	run_tests --bench micro --features ticketing-bench/micro
 	;;
 raft-mutants) # Checks that the randomized Raft test catches the injected safety bugs
 	run_tests --lib raft::tests:: -- --ignored

@@ -9,7 +9,6 @@ pub mod published;
 pub mod raw_client;
 pub mod responder;
 pub mod rooms;
-pub mod sizing;
 pub mod throughput;
 
 /// The result of a benchmark step. Any error invalidates the run.

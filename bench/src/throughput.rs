@@ -8,7 +8,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use ticketing_harness::admin::metric;
 use ticketing_harness::process::{stdout_of, temp_dir};
-use ticketing_harness::{Cluster, RawClient, try_wait_for};
+use ticketing_harness::{Cluster, RawClient};
 
 use crate::machine::{thread_cpu_time, undisturbed, with_steal};
 use crate::measure::Workload;
@@ -68,7 +68,7 @@ impl Load {
     }
 }
 
-/// One measurement. The responder has no CPU times, batches or shards.
+/// One measurement. The responder has no CPU times or batches.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
     /// Counts only pairs whose acquire and release both succeeded.
@@ -81,8 +81,6 @@ pub struct Sample {
     pub consensus_us: f64,
     /// Pairs per write to the leader's log.
     pub pairs_per_batch: f64,
-    /// The leader's shard count.
-    pub shards: u64,
 }
 
 /// Consecutive measurements of one load.
@@ -196,7 +194,7 @@ pub fn median_of(trials: &[Trial], load: Load, figure: impl Fn(&Trial) -> f64) -
 }
 
 /// The loads that have at least one trial.
-pub fn loads_in(trials: &[Trial]) -> impl Iterator<Item = Load> {
+fn loads_in(trials: &[Trial]) -> impl Iterator<Item = Load> {
     let all = Load::value_variants().iter().copied();
     all.filter(|&load| trials.iter().any(|it| it.load == load))
 }
@@ -263,10 +261,7 @@ pub fn sample_leader(
     if !(0..cluster.slots()).all(|slot| cluster.is_running(slot)) {
         return Err("a node exited".into());
     }
-    let shards = try_wait_for("the leader reports its shard count", || {
-        cluster.status(leader)?["shards"].as_u64()
-    })?;
-    Ok(Sample { shards, ..sample })
+    Ok(sample)
 }
 
 /// `totals` returns the CPU microseconds of the shards and of consensus, and the batch count.
@@ -287,6 +282,5 @@ fn sample(
         shard_us: shard_us / pairs,
         consensus_us: consensus_us / pairs,
         pairs_per_batch: if batches > 0.0 { pairs / batches } else { 0.0 },
-        shards: 0,
     })
 }

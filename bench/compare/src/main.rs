@@ -33,7 +33,7 @@ struct Cli {
     /// The file in which results are saved after each measurement.
     #[arg(long)]
     json: PathBuf,
-    /// Also run the throughput suite, and update the README, benchmark page and sizing guide.
+    /// Also run the throughput suite, and update the README and the benchmark page.
     #[arg(long)]
     publish: bool,
     /// Keep the saved results, and measure only the missing ones.

@@ -2,13 +2,11 @@
 
 use ticketing_bench::published::{PAGE, replace};
 use ticketing_bench::throughput::{Subject, cost_table, rate_table};
-use ticketing_bench::{Result, format_number, sizing};
+use ticketing_bench::{Result, format_number};
 
 use crate::failover::Fault;
 use crate::report::Report;
 use crate::systems::{Load, System};
-
-const GUIDE: &str = "docs/guide/sizing.md";
 
 pub fn write(report: &Report) -> Result<()> {
     let (trials, stamp) = (report.trials(), report.stamp());
@@ -26,12 +24,6 @@ pub fn write(report: &Report) -> Result<()> {
     for (name, table) in report.tables() {
         replace(PAGE, name, &table)?;
     }
-    replace(
-        GUIDE,
-        "costs",
-        &(sizing::cost_table(&trials) + "\n" + &stamp),
-    )?;
-    replace(GUIDE, "projection", &sizing::projection_table(&trials))?;
     replace("README.md", "summary", &(summary(report) + "\n" + &stamp))
 }
 

@@ -1,6 +1,4 @@
 //! Steps the Raft core through batches of commands, as a leader of three nodes and as a follower.
-//!
-//! The microbenchmarks time these steps, and the tests count their allocations.
 
 use ticketing_raftlog::raft::{
     AppendKind, Ballot, Body, Config, ConfigEntry, Core, EntryId, Input, Message, Output, Role,
@@ -9,7 +7,7 @@ use ticketing_raftlog::raft::{
 use ticketing_raftlog::{HardState, LogIndex, NodeId, Term};
 
 /// Commands in a batch.
-pub const BATCH: u32 = 64;
+const BATCH: u32 = 64;
 const BATCH_BYTES: u64 = BATCH as u64 * 48;
 /// Batches between log compactions.
 pub const COMPACT_EVERY: u64 = 1_000;
