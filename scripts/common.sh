@@ -25,3 +25,9 @@ build_debug() {
 build_release() {
 	scripts/cargo-release.sh build --workspace --bin ticketing "$@"
 }
+
+# test_binary NAME: builds an integration test, and prints its path.
+test_binary() {
+	cargo test --workspace --locked --test "$1" --no-run --message-format json-render-diagnostics |
+		jq -r 'select(.profile.test).executable'
+}

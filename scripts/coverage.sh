@@ -3,7 +3,6 @@
 # coverage of the raftlog crate under its tests and the simulator.
 . scripts/common.sh
 
-require cargo-llvm-cov 'it with cargo install cargo-llvm-cov and rustup component add llvm-tools'
 cargo llvm-cov clean --workspace
 cargo llvm-cov --no-report run --locked --package ticketing-sim -- --count 200 --from 100000
 for module in shard replica; do

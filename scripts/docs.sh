@@ -1,17 +1,6 @@
 #!/usr/bin/env bash
-# Builds the documentation site in $target/docs/site, and checks its links. `docs.sh tools` only looks for the tools.
+# Builds the documentation site in $target/docs/site, and checks its links.
 . scripts/common.sh
-
-tools=scripts/docs/tools.txt
-while IFS='=' read -r tool wanted; do
-	found=$("$tool" --version 2>/dev/null) || found=none
-	# Both tools change their settings between minor versions.
-	[[ $found == *[\ v]"${wanted%.*}".* ]] || fail "the site needs $tool ${wanted%.*}, but found $found; run" \
-		"'cargo install --locked $tool@$wanted' or 'micromamba install --channel conda-forge --file $tools'"
-done <$tools
-require python3 "Debian's python3"
-require git "Debian's git"
-[[ ${1:-} != tools ]] || exit 0
 
 book=$target/docs
 rm -rf "$book"

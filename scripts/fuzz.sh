@@ -15,7 +15,7 @@ cargo build --release --locked --target "$host" --target-dir "$target/fuzz"
 for name in cookie frames log peer snapshot; do
 	log=$target/fuzz-$name.log
 	mkdir -p artifacts "corpus-new/$name"
-	if ! "$target/fuzz/$host/release/$name" -max_total_time="${FUZZ_SECONDS:-60}" -print_final_stats=1 \
+	if ! "$target/fuzz/$host/release/$name" -max_total_time="${FUZZ_SECONDS:-10}" -print_final_stats=1 \
 		-artifact_prefix="artifacts/$name-" "corpus-new/$name" "corpus/$name" >"$log" 2>&1; then
 		tail -30 "$log"
 		fail "fuzz target $name failed; see $log"

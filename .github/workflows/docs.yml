@@ -19,10 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: rustup default "$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
-      - run: |
-          "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/tools" \
-            --override-channels --channel conda-forge --file scripts/docs/tools.txt
-          echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
+      - run: make test-deps ONLY=docs
       - run: make docs
       - uses: actions/upload-pages-artifact@v4
         with:

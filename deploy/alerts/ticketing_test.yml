@@ -1,4 +1,4 @@
-# Run with `make system-test SUITE=alert-rules`.
+# Run with `make alert-rules`.
 rule_files: [ticketing.yml]
 evaluation_interval: 5s
 tests:

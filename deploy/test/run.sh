@@ -1,8 +1,6 @@
 #!/usr/bin/env bash
-# make system-test SUITE=deploy: deploys to simulated hosts. Needs root, systemd, sshd and ip.
+# Runs the file of cases that CASES names on simulated hosts; see the deploy-* suites in tests/suites.mk.
 # Usage: run.sh [DIR]. It uses only the release files in DIST.
-# CASES selects lifecycle (default), tls, recovery or runbook.
-# scripts/system-test.sh prepares the cases package, upgrade and guests/*.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID
@@ -11,13 +9,6 @@ TIMEOUT_S=1800
 
 # Rerun this script in new namespaces, so that all its processes exit with it, then clean up.
 if [[ -z ${INNER_GROUP-} ]]; then
-	[[ $(id -u) -eq 0 ]] || { echo 'the deploy suite needs root to create its hosts' >&2; exit 2; }
-	programs=(ssh ip unshare)
-	[[ ${CASES-} == guests/* ]] || programs+=(sshd sudo systemd-analyze openssl prometheus promtool)
-	for program in "${programs[@]}"; do
-		PATH=$PATH:/usr/sbin command -v "$program" > /dev/null || {
-			echo "the deploy suite needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl prometheus" >&2; exit 2; }
-	done
 	dir=$(mktemp -d -p "${1:-/var/tmp}" ticketing-deploy-test.XXXXXX)
 	# shellcheck disable=SC2317 # Called by the trap.
 	cleanup() {
@@ -55,7 +46,7 @@ else
 	begin_case 'starting the hosts'
 	start_hosts "$TEST_DIR" 5
 fi
-for cases in ${CASES:-lifecycle}; do
+for cases in $CASES; do
 	# shellcheck source=lifecycle.sh
 	source "$TESTS/$cases.sh"
 done

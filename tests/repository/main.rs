@@ -3,3 +3,4 @@
 mod architecture;
 mod documents;
 mod quick_start;
+mod suites;

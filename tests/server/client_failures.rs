@@ -147,8 +147,8 @@ fn disconnect_racing_a_grant_leaks_no_lock() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn many_disconnects_racing_grants_leak_no_lock() {
+#[ignore = "slow: make bounds"]
+fn bounds_many_disconnects_racing_grants_leak_no_lock() {
     race_disconnects(250);
 }
 

@@ -81,8 +81,10 @@ pub fn binary() -> &'static Path {
 
 /// Creates a directory under `target/tmp`, because `/tmp` is often a small tmpfs.
 pub fn temp_dir() -> TempDir {
-    let parent = find_above_executable("CACHEDIR.TAG")
-        .map_or_else(env::temp_dir, |tag| tag.with_file_name("tmp"));
+    // Cargo keeps this file in each profile's directory, such as `target/debug`.
+    let parent = find_above_executable(".cargo-lock")
+        .and_then(|lock| Some(lock.parent()?.with_file_name("tmp")))
+        .unwrap_or_else(env::temp_dir);
     fs::create_dir_all(&parent)
         .and_then(|()| TempDir::with_prefix_in("test-", parent))
         .expect("create temporary directory")

@@ -80,8 +80,8 @@ async fn capacity_charts_its_steps() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: make system-test SUITE=bounds"]
-async fn capacity_finds_the_rate_limit_of_a_server() {
+#[ignore = "slow: make bounds"]
+async fn bounds_capacity_finds_the_rate_limit_of_a_server() {
     // A token bucket admits 300 acquires/s, and at most 330 in a step of one second. It refuses the
     // others at once, so the p99 of the grants is good at any rate.
     let (mut tokens, mut last) = (0.0, Instant::now());

@@ -55,8 +55,8 @@ fn waiters_survive_a_frozen_leader() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn frozen_leader_fails_waiters_that_do_not_resume() {
+#[ignore = "slow: make bounds"]
+fn bounds_frozen_leader_fails_waiters_that_do_not_resume() {
     let args = "hot-key --tasks 32 --seconds 3 --lease 30 --stall-at-most 25000 --no-resume";
     let report = run_on_cluster(&format!("{args} --chaos freeze"));
     assert_ne!(report["queues"]["failed_calls"], 0, "{report}");

@@ -195,3 +195,19 @@ fn absolute(path: PathBuf) -> Result<PathBuf, String> {
     path.canonicalize()
         .map_err(|error| format!("{}: {error}", path.display()))
 }
+
+#[test]
+fn every_scenario_has_a_suite() {
+    let words = Vec::from_iter(include_str!("../../suites.mk").split_whitespace());
+    let cli = <Cli as clap::CommandFactory>::command();
+    for scenario in cli.get_subcommands().filter(|it| !it.is_hide_set()) {
+        let name = scenario.get_name();
+        let runs_it = |pair: &[&str]| {
+            pair[1] == name && (pair[0] == "$(scenario)" || pair[0].ends_with("/cluster-tests"))
+        };
+        assert!(
+            words.windows(2).any(runs_it),
+            "add {name} to tests/suites.mk"
+        );
+    }
+}

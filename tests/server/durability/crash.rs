@@ -29,8 +29,8 @@ fn survives_kills_with_memory_durability() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn survives_many_kills() {
+#[ignore = "slow: make bounds"]
+fn bounds_survives_many_kills() {
     Trial::new("sync", 3).run(20);
     Trial::new("memory", 2).run(20);
 }

@@ -356,8 +356,8 @@ fn scaled(release_bound: Duration) -> Duration {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn replays_a_million_commands_quickly() {
+#[ignore = "slow: make bounds"]
+fn bounds_replays_a_million_commands_quickly() {
     const COMMANDS: usize = 1_000_000;
     let mut server = Server::start(Options::shards(1).default_log());
     server.kill();
@@ -395,8 +395,8 @@ fn replays_a_million_commands_quickly() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn large_snapshot_does_not_block_clients_and_loads_quickly() {
+#[ignore = "slow: make bounds"]
+fn bounds_large_snapshot_does_not_block_clients_and_loads_quickly() {
     let locks = if cfg!(debug_assertions) {
         100_000
     } else {

@@ -254,8 +254,8 @@ fn drain_times_out() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn waiters_10k() {
+#[ignore = "slow: make bounds"]
+fn bounds_waiters_10k() {
     raise_open_files();
     let (server, gateway) = start(&[]);
     gateway.hold("seat");

@@ -131,8 +131,8 @@ const ROUNDING: Duration = Duration::from_millis(2);
 const ATTEMPTS: u32 = 8;
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn timeout_arrives_just_before_the_wait_ends() {
+#[ignore = "slow: make bounds"]
+fn bounds_timeout_arrives_just_before_the_wait_ends() {
     let second = Duration::from_secs(1);
     // During its first 5 s, a new leader shortens waits longer than 1 s by one second.
     let in_time = (0..ATTEMPTS).find_map(|_| {

@@ -62,8 +62,8 @@ fn idle_connections_2k() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn idle_connections_10k() {
+#[ignore = "slow: make bounds"]
+fn bounds_idle_connections_10k() {
     idle_connections(10_000, 64 * 1024);
 }
 
@@ -101,8 +101,8 @@ fn held_keys_100k() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn held_keys_1m() {
+#[ignore = "slow: make bounds"]
+fn bounds_held_keys_1m() {
     held_keys(1_000_000, 300 * 1024);
 }
 
@@ -161,7 +161,7 @@ fn released_keys_use_no_memory_200k() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn released_keys_use_no_memory_10m() {
+#[ignore = "slow: make bounds"]
+fn bounds_released_keys_use_no_memory_10m() {
     churn(10_000_000);
 }

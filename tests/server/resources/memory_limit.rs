@@ -187,8 +187,8 @@ impl Drop for Cgroup {
 }
 
 #[test]
-#[ignore = "needs root: make system-test SUITE=bounds"]
-fn no_load_gets_a_node_killed_in_a_cgroup_of_128_mib() -> ticketing_harness::Result {
+#[ignore = "needs root: make bounds"]
+fn bounds_no_load_gets_a_node_killed_in_a_cgroup_of_128_mib() -> ticketing_harness::Result {
     let certificate = Certificate::loopback();
     for (shards, has_tls) in [(1, false), (4, true), (8, false), (16, true)] {
         let cgroups = ["0", "1", "2"].map(Cgroup::new);

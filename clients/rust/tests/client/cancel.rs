@@ -21,8 +21,8 @@ async fn no_leaks_after_10k_cancellations() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow: make system-test SUITE=bounds"]
-async fn no_leaks_after_100k_cancellations() {
+#[ignore = "slow: make bounds"]
+async fn bounds_no_leaks_after_100k_cancellations() {
     cancel_many(100_000).await;
 }
 

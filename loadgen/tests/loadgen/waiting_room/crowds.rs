@@ -179,7 +179,7 @@ fn serve_shop(listener: &TcpListener, entries: &Entries) {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn changes_and_faults_keep_the_numbers_the_order_and_the_rate() -> Result {
     let (mut sale, visitors) = (Sale::start()?, scaled(50_000));
     sale.operate("pause", 0.0)?;
@@ -254,7 +254,7 @@ fn changes_and_faults_keep_the_numbers_the_order_and_the_rate() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn slow_pollers_all_enter() -> Result {
     let (mut sale, seconds, interval_s) = (Sale::start()?, scaled(600), scaled(60));
     let visitors = RATE_PER_S * (seconds + 2);
@@ -272,7 +272,7 @@ fn slow_pollers_all_enter() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn visitors_who_leave_waste_little_of_the_rate() -> Result {
     let (mut sale, seconds, visitors) = (Sale::start()?, scaled(600), scaled(30_000));
     let args = format!(
@@ -289,7 +289,7 @@ fn visitors_who_leave_waste_little_of_the_rate() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn one_shot_visitors_cost_little() -> Result {
     let (mut sale, seconds) = (Sale::start()?, scaled(300));
     sale.crowd(5_000, "--seconds 0 --one-shot 1 --failed-at-most 0")
@@ -313,7 +313,7 @@ fn one_shot_visitors_cost_little() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn delayed_replies_only_delay() -> Result {
     let (mut sale, seconds) = (Sale::start()?, scaled(300));
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -352,7 +352,7 @@ fn delayed_replies_only_delay() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn estimates_are_accurate_from_the_first_poll() -> Result {
     let (mut sale, seconds) = (Sale::start()?, scaled(600));
     let visitors = RATE_PER_S * seconds;
@@ -371,7 +371,7 @@ fn estimates_are_accurate_from_the_first_poll() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=waiting-room"]
+#[ignore = "needs nginx: make waiting-room"]
 fn the_largest_crowd_takes_little_memory_and_blocks_no_lock() -> Result {
     let (sale, visitors) = (Sale::start()?, scaled(1_000_000));
     let site = &sale.site;

@@ -269,7 +269,7 @@ mod bugs {
     }
 
     #[test]
-    #[ignore = "slow: make system-test SUITE=raft-mutants"]
+    #[ignore = "slow: make slow-tests"]
     fn detects_every_injected_bug() {
         for bug in SAFETY_BUGS {
             assert!(is_caught(bug), "injected bug {bug:?} was not detected");

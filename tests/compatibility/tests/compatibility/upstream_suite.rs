@@ -32,7 +32,7 @@ const CLUSTER_TESTS: [(&str, &str); 2] = [
 const KILL_INTERVAL: Duration = secs(4);
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
+#[ignore = "slow: make slow-tests"]
 fn upstream_tests_pass() -> Result {
     let dir = temp_dir();
     compile_tests(dir.path())?;

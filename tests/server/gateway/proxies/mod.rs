@@ -20,13 +20,13 @@ const HAPROXY: &str = include_str!("../../../../deploy/proxies/haproxy.cfg");
 const NGINX: &str = include_str!("../../../../deploy/proxies/nginx.conf");
 
 #[test]
-#[ignore = "needs HAProxy: make system-test SUITE=proxies"]
+#[ignore = "needs HAProxy: make proxies"]
 fn haproxy_with_checks() {
     restart_both_gateways("haproxy -db -f", HAPROXY);
 }
 
 #[test]
-#[ignore = "needs HAProxy: make system-test SUITE=proxies"]
+#[ignore = "needs HAProxy: make proxies"]
 fn haproxy_without_checks() {
     let config = HAPROXY.replace("default-server check", "default-server no-check");
     assert_ne!(config, HAPROXY);
@@ -34,7 +34,7 @@ fn haproxy_without_checks() {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=proxies"]
+#[ignore = "needs nginx: make proxies"]
 fn nginx() {
     restart_both_gateways("nginx -e stderr -p . -c", &nginx_config(NGINX));
 }

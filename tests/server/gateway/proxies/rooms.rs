@@ -18,7 +18,7 @@ macro_rules! for_each_proxy {
     )*};
     ($test:ident: $($name:ident $kind:ident),*) => {$(
         #[test]
-        #[ignore = "needs the proxy: make system-test SUITE=proxies"]
+        #[ignore = "needs the proxy: make proxies"]
         fn $name() {
             super::$test(super::$kind);
         }
@@ -260,7 +260,7 @@ fn each_route_has_its_own_room(kind: ProxyKind) {
 }
 
 #[test]
-#[ignore = "needs nginx: make system-test SUITE=proxies"]
+#[ignore = "needs nginx: make proxies"]
 fn nginx_keeps_the_sites_own_directives_working() {
     let site = "add_header Strict-Transport-Security max-age=1;
         error_page 502 503 504 /static/error;

@@ -37,8 +37,8 @@ fn clients_1k_attackers_500() {
 }
 
 #[test]
-#[ignore = "slow: make system-test SUITE=bounds"]
-fn clients_10k_attackers_5k() {
+#[ignore = "slow: make bounds"]
+fn bounds_clients_10k_attackers_5k() {
     let (clients, attackers) = (10_000, 5_000);
     let (server, decoy) = (check_contention(clients, attackers), start_server());
     // The control is an attack on another server, which competes for the same cores.

@@ -1,32 +1,22 @@
 #!/usr/bin/env bash
-# Tests the release files in $DIST as a user would. Usage: test-dist.sh libraries|container. Needs root.
+# Tests the release files in $DIST as a user would. Usage: dist.sh library ARGS... | container
 . scripts/common.sh
 
 # In its own namespaces, the test can hide the clone or use the default ports, and its processes end with it.
 if [[ -z ${INNER_DIR:-} ]]; then
-	((EUID == 0)) || fail 'this suite needs root'
 	dir=$(mktemp -d -p /var/tmp)
 	trap 'rm -rf "$dir"' EXIT
 	cp -r "$DIST" "$dir/dist"
 	# The libraries download their dependencies.
-	[[ $1 == libraries ]] || network=--net
-	INNER_DIR=$dir unshare --mount --pid --fork --kill-child --mount-proc ${network:+"$network"} "$0" "$1"
+	[[ $1 == library ]] || network=--net
+	INNER_DIR=$dir unshare --mount --pid --fork --kill-child --mount-proc ${network:+"$network"} "$0" "$@"
 	exit
 fi
 export TICKETING_DIST=$INNER_DIR/dist
 (cd "$TICKETING_DIST" && sha256sum --quiet --check SHA256SUMS)
 
-# example LANGUAGE FENCE FILE SETUP RUN: follows a library's README in a new project, and runs its first example.
-example() (
-	echo "-- $1"
-	mkdir "$INNER_DIR/$1" && cd "$INNER_DIR/$1"
-	eval "$4"
-	FIRST_ONLY=1 ../clients/conformance/install-readme.sh "../share/doc/ticketing/clients/$1/README.md" "$2" "$3"
-	sed -i "s|http://127.0.0.1:8225|$url|" "$3"
-	eval "$5" | grep 'A-12 with fencing token [0-9]'
-)
-
-libraries() {
+# library LANGUAGE FENCE FILE SETUP RUN: follows a library's README in a new project, and runs its first example.
+library() {
 	local address url
 	cp --parents -t "$INNER_DIR" clients/conformance/install-readme.sh
 	mount -t tmpfs tmpfs "$PWD"
@@ -38,14 +28,11 @@ libraries() {
 	echo "connect = [\"$address\"]" >"$TEST_CLIENT_CONFIG"
 	# Maven would otherwise find a copy from an earlier run.
 	mkdir -p ~/.m2/repository/io/ticketing && mount -t tmpfs tmpfs ~/.m2/repository/io/ticketing
-	example go go main.go 'go mod init example' 'go run .'
-	example java java BuyASeat.java : "java -cp ~/.m2/repository/io/ticketing/*/$version/*-$version.jar BuyASeat.java"
-	example php php buy.php 'echo "{\"repositories\": {\"packagist.org\": false}}" >composer.json' 'php buy.php'
-	example python python buy.py 'python3 -m venv .venv && . .venv/bin/activate' 'python buy.py'
-	# Install it in a workspace member, where Cargo ignores settings such as [patch].
-	printf '[workspace]\nresolver = "3"\n' >Cargo.toml
-	example rust rust,no_run src/main.rs 'cargo init --quiet --name example --vcs none' 'cargo test --quiet --workspace && cargo run --quiet'
-	example typescript js buy.mjs 'echo {} >package.json' 'node buy.mjs'
+	mkdir example && cd example
+	eval "$4"
+	FIRST_ONLY=1 ../clients/conformance/install-readme.sh "../share/doc/ticketing/clients/$1/README.md" "$2" "$3"
+	sed -i "s|http://127.0.0.1:8225|$url|" "$3"
+	eval "$5" | grep 'A-12 with fencing token [0-9]'
 }
 
 # refused TEXT OPTION...: the image must fail and print TEXT.
@@ -105,5 +92,5 @@ container() {
 	podman-compose down --volumes
 }
 
-"$1"
+"$@"
 echo "$1: passed in $SECONDS s"

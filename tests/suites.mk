@@ -1,0 +1,402 @@
+# The table of test suites. `make test-all` and CI run them in this order; CONTRIBUTING.md describes the tiers.
+#
+#   $(call suite,NAME,TIER,REQUIREMENTS) := DESCRIPTION
+#   NAME: the builds that it uses
+#   	its commands
+#
+# A requirement is a Debian package with a command of the same name, unless the end of this file says otherwise.
+
+cargo_test := cargo test $(WORKSPACE) --no-fail-fast
+alone := --test-threads 1 --nocapture
+
+# Rust tests and lints. The Makefile has the rules of the first three.
+
+$(call suite,demo,ci) := The README's sale, in which the leader is killed
+$(call suite,test,ci,curl) := The quick Rust tests
+$(call suite,docs,ci,git lychee mdbook python3) := Builds the documentation site and checks its links
+
+$(call suite,lint,ci) := rustfmt, clippy and rustdoc
+lint: rustdoc
+	cargo fmt --all --check
+	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
+
+$(call suite,lint-dependencies,ci,cargo-deny) := The licenses and sources of the dependencies
+lint-dependencies:
+	cargo deny $(WORKSPACE) check licenses sources bans
+
+$(call suite,lint-scripts,ci,actionlint shellcheck) := The shell scripts and the GitHub workflows
+lint-scripts:
+	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/{.,*,test/guests}/*.sh \
+		deploy/debian/*.p* deploy/service/*
+	actionlint .github/workflows/*.yml
+
+$(call suite,slow-tests,ci) := Every ignored Rust test that no other suite runs, including the Raft mutants
+slow-tests:
+	$(cargo_test) --tests -- --ignored \
+		$(addprefix --skip ,::bounds_ fixtures::record gateway::proxies mixed:: waiting_room::crowds)
+
+$(call suite,bounds,full,root open-files e2fsprogs git) := Time limits, and the tests named bounds_*, one at a time
+bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle|"skipped: ' tests/server loadgen/tests)
+bounds: build-debug
+	STRICT_TIMING=1 $(cargo_test) --test client -- $(alone) --include-ignored
+	STRICT_TIMING=1 $(cargo_test) --test server --test loadgen -- $(alone) --include-ignored ::bounds_ \
+		$(addsuffix ::,$(basename $(notdir $(modules:/mod.rs=))))
+
+$(call suite,local-cluster,ci) := make cluster-up, cluster-status and cluster-down
+local-cluster:
+	$(MAKE) cluster-up
+	trap '$(MAKE) cluster-down' EXIT; $(MAKE) cluster-status
+	! (: </dev/tcp/127.0.0.1/5225) 2>/dev/null
+
+$(call suite,fuzz,full,g++) := Fuzzes each parser for FUZZ_SECONDS=10
+fuzz:
+	scripts/fuzz.sh
+
+$(call suite,audit,manual,cargo-deny) := Downloads the security advisories, and checks the dependencies
+audit:
+	cargo deny $(WORKSPACE) check advisories
+
+$(call suite,coverage,manual,cargo-llvm-cov) := The coverage of the shard, the replica and the log
+coverage:
+	scripts/coverage.sh
+
+# The simulator
+
+$(call suite,sim-fixed,ci) := The same 100 seeds every time
+sim-fixed:
+	$(MAKE) sim SEED= COUNT=100 FROM=100000
+
+$(call suite,sim,full) := COUNT=200 new seeds, or those from FROM=n; SEED=n replays one
+sim:
+	$(BUILD_DEBUG) --bin sim
+	@'$(DEBUG_DIR)'/sim $(if $(SEED),--seed $(SEED),--count $(or $(COUNT),200) --from $(or $(FROM),$$(date +%s)))
+
+$(call suite,sim-mutants,full) := The simulator must catch every injected bug; ONLY=name
+sim-mutants:
+	$(BUILD_DEBUG) --bin sim --features ticketing-sim/bugs
+	'$(DEBUG_DIR)'/sim --mutants --only '$(ONLY)'
+
+$(call suite,bench-cost,ci,valgrind) := Instructions and allocations per pair, against the published counts
+bench-cost:
+	scripts/bench.sh cost
+
+$(call suite,sim-determinism,full) := Seeds replay identically in the debug and release builds
+sim-determinism:
+	$(BUILD_DEBUG) --bin sim
+	scripts/cargo-release.sh build --package ticketing-sim
+	cd '$(TARGET_DIR)'; for build in debug release; do $$build/sim --hashes --count 60 --from 1 >sim-$$build.txt; done
+	cmp '$(TARGET_DIR)'/sim-{debug,release}.txt
+
+# Client libraries (clients/conformance/README.md)
+
+$(call suite,client-rust,manual,jq) := The Rust library and its fake; a part of test-clients, like each client-*
+$(call suite,client-go,manual,jq golang zip) := The Go library
+$(call suite,client-typescript,manual,jq nodejs npm) := The TypeScript library
+$(call suite,client-java,manual,jq default-jdk-headless maven) := The Java library
+$(call suite,client-python,manual,jq postgresql python3-venv) := The Python library
+$(call suite,client-php,manual,jq composer php-codesniffer php-curl phpunit) := The PHP library
+$(call suite,client-gateway,manual,jq curl python3-venv ruby) := The HTTP API
+all_clients := $(filter client-%,$(suites))
+clients := $(or $(CLIENT:%=client-%),$(all_clients))
+clients_needs := golang $(foreach name,$(clients),$(needs.$(name)))
+all_steps := lint test package conformance mixed
+steps = $(foreach step,$(or $(STEPS),$(all_steps)),$(or $(filter $(step),$(all_steps)),\
+	$(error unknown step $(step); choose from: $(all_steps))))
+drivers = $(filter-out %-fake,$(notdir $(wildcard $(clients:client-%=clients/conformance/drivers/%*))))
+with_server = TEST_SERVER_BINARY=$(LOCAL_BINARY)
+$(all_clients): client-%: $(local_build)
+	$(with_server) clients/conformance/run.sh $* $(steps)
+
+$(call suite,test-clients,ci,$(clients_needs)) := The client-* suites side by side, then all on one cluster; CLIENT='go java'
+test-clients:
+	$(foreach name,$(filter-out $(all_clients),$(clients)),$(error unknown CLIENT; choose from: $(all_clients:client-%=%)))
+	$(MAKE) --jobs --keep-going --output-sync $(clients)
+	$(sync_builds)
+	$(if $(and $(filter mixed,$(steps)),$(drivers)),\
+		$(with_server) DRIVERS='$(drivers)' $(cargo_test) --test scenarios -- $(alone) --ignored mixed::)
+
+# Shops, proxies and web pages
+
+shop_needs := nginx postgresql python3-venv
+shop_test = $(with_server) scripts/python.sh examples/shop/test_$1.py
+browser_test := cargo test --locked --package ticketing-browser-tests --features browser --
+
+$(call suite,shop-python,ci,$(shop_needs)) := The fencing guide's SQL, and the example shop under faults; BUYERS=400
+shop-python: $(local_build)
+	$(call shop_test,fencing)
+	$(call shop_test,app)
+	$(call shop_test,sale)
+
+$(call suite,shop-php,full,$(shop_needs) composer php-curl php-fpm php-pgsql) := A PHP shop that loses a gateway and the leader
+shop-php: $(local_build)
+	$(call shop_test,php_sale)
+
+$(call suite,shop-browser,full,$(shop_needs) chromium-driver) := The example shop in a browser
+shop-browser: $(local_build)
+	$(call shop_test,browser)
+
+PROXIES ?= caddy haproxy nginx traefik
+$(call suite,proxies,ci,$(PROXIES)) := Gateways and rooms behind the shipped configurations; PROXIES='caddy nginx'
+proxies: build-debug
+	$(cargo_test) --test server -- --ignored --test-threads 3 $(PROXIES:%=::%)
+
+$(call suite,dashboard,full,chromium-driver) := The dashboard in a browser
+dashboard: build-debug
+	$(browser_test) $(alone) --skip waiting_page --skip docs_site
+
+$(call suite,waiting-page,full,caddy chromium-driver nginx traefik) := The waiting page in a browser
+waiting-page: build-debug
+	$(browser_test) --test-threads 2 waiting_page
+
+$(call suite,docs-site,full,$(needs.docs) chromium-driver) := The documentation site in a browser
+docs-site: docs
+	$(browser_test) $(alone) docs_site
+
+$(call suite,alert-rules,full,prometheus) := Unit tests of the alert rules
+alert-rules:
+	promtool check rules deploy/alerts/ticketing.yml
+	promtool test rules deploy/alerts/ticketing_test.yml
+
+# Load on the release build
+
+$(call suite,demo-stall,full) := The demo's main sale, with a bound on the stall
+demo-stall: build
+	$(sync_builds)
+	'$(RELEASE)'/loadgen $(DEMO_SPIKE) --stall-at-most 1s --local-cluster '$(RELEASE)'/ticketing
+
+$(call suite,bench-smoke,full) := Safety at full speed, in a short run of the benchmarks
+bench-smoke:
+	scripts/bench.sh throughput --loads pipelined,zipf --rounds 1 --seconds 1 --no-bounds
+	scripts/bench.sh rooms --rounds 1
+
+# A crowd's TLS handshakes occupy a core in loadgen and one in nginx. The two large crowds need the whole machine.
+$(call suite,waiting-room,full,nginx) := Crowds behind nginx; FULL_SIZE=1 can take an hour
+waiting-room: export TEST_SERVER_BINARY = $(RELEASE)/ticketing
+waiting-room: export TEST_LOADGEN_BINARY = $(RELEASE)/loadgen
+waiting-room: build
+	$(cargo_test) --test loadgen -- --ignored --nocapture --test-threads $$((($$(nproc) + 1) / 2)) waiting_room::crowds \
+		--skip largest_crowd --skip changes_and_faults
+	$(cargo_test) --test loadgen -- --ignored $(alone) largest_crowd changes_and_faults
+
+# Power loss, and modified servers
+
+powercut = SEED=$(or $(SEED),7) ROUNDS=$(or $(ROUNDS),50) timeout 900 '$(DEBUG_DIR)'/ticketing-powercut
+# A suite's own target directory, with the source and the built dependencies. It keeps a modified server from
+# replacing the real one.
+copy = '$(TARGET_DIR)'/$@
+define copy_workspace
+rm -rf $(copy) && mkdir -p $(copy)/{source,debug/deps}
+tar -c --exclude={.git,target,node_modules,'./$(subst $(CURDIR)/,,$(TARGET_DIR))'} . | tar -x --touch -C $(copy)/source
+cp -a '$(DEBUG_DIR)'/{.fingerprint,build} $(copy)/debug
+find '$(DEBUG_DIR)'/deps -name 'lib*' ! -name 'libticketing*' -exec cp -a -t $(copy)/debug/deps {} +
+endef
+
+$(call suite,powercut,ci,root fuse3) := Power losses under load; ROUNDS=50 SEED=7
+powercut: build-faults
+	$(powercut) '$(DEBUG_DIR)'/ticketing
+
+$(call suite,powercut-nosync,full,root fuse3 patch) := powercut must fail after a power loss if the server does not sync
+powercut-nosync: build-faults
+	$(copy_workspace)
+	patch --batch --forward --directory $(copy)/source --strip 1 <tests/powercut/no-sync.patch
+	$(BUILD_DEBUG) --bin ticketing --manifest-path $(copy)/source/Cargo.toml --target-dir $(copy)
+	! $(powercut) $(copy)/debug/ticketing 2>&1 | tee $(copy)/log
+	grep -E ': in round ([2-9]|[1-9][0-9]+): ' $(copy)/log
+
+# The last command proves which runtime was tested: a binary names the source files in which it can panic.
+$(call suite,glommio-fork,full) := The server's tests on glommio-ng, the community fork (ADR 0015)
+glommio-fork: fork_version := 0.12.0
+glommio-fork: build-debug
+	$(copy_workspace)
+	sed -i -e "s/^glommio = .*/glommio = { package = 'glommio-ng', version = '=$(fork_version)' }/" \
+		-e 's/^glommio\.opt-level/glommio-ng.opt-level/' $(copy)/source/Cargo.toml
+	cd $(copy)/source && CARGO_TARGET_DIR=$(copy) TEST_SERVER_BINARY=$(copy)/debug/ticketing \
+		cargo test --no-fail-fast --package ticketing --package ticketing-node --lib --test server
+	[[ $$(grep -aoE 'glommio[a-z-]*-[0-9.]+/src' $(copy)/debug/ticketing | sort -u) == glommio-ng-$(fork_version)/src ]]
+
+# Faults in real clusters. `make cluster-test` describes each scenario.
+
+cluster_needs := root e2fsprogs iproute2 nftables
+
+# The debug build is too slow for latency bounds, so these runs have none.
+$(call suite,cluster-smoke,ci,$(cluster_needs)) := Cloned and restored nodes, random faults and a few failovers
+cluster-smoke: build-faults
+	'$(DEBUG_DIR)'/cluster-tests identity
+	'$(DEBUG_DIR)'/cluster-tests chaos --seconds 30 --seed 2 --sets --shards 4
+	'$(DEBUG_DIR)'/cluster-tests failover --rounds 1 --faults kill,freeze,partition,transfer --lease 8 --no-bounds
+
+$(call suite,cluster-failover,full,$(cluster_needs)) := Stalls, failed calls and order across each kind of fault
+cluster-failover: build-scenarios
+	$(scenario) failover --rounds 5
+	$(scenario) failover --rounds 3 --permits 8
+	$(scenario) failover --rounds 2 --faults kill --waiters 10000
+	$(scenario) failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds
+
+$(call suite,cluster-load,full,$(cluster_needs) libfaketime) := Full load, overload, connection storms and mass expiry
+cluster-load: build-scenarios
+	$(scenario) stable-leader --seconds 60
+	$(scenario) overload
+	$(scenario) connection-storm
+	$(scenario) lease-expiry
+
+$(call suite,cluster-disks,full,$(cluster_needs) fuse3) := Slow, hung and full disks, large snapshots and a diverged node
+cluster-disks: build-scenarios
+	$(scenario) slow-disk
+	$(scenario) slow-cluster --spells 1
+	$(scenario) slow-reads --mib-per-second 20
+	$(scenario) disk-full
+	$(scenario) large-snapshot
+	$(scenario) divergence
+
+$(call suite,cluster-network,full,$(cluster_needs) iptables) := Distant nodes, floods of the peer port and changed addresses
+cluster-network: build-scenarios
+	$(scenario) network-delay --rounds 1 --shards 8
+	$(scenario) peer-port
+	$(scenario) host-names
+
+$(call suite,cluster-operations,full,$(cluster_needs)) := Node replacement, rotation of secrets and upgrades under load
+cluster-operations: build-scenarios
+	$(scenario) replace-node
+	$(scenario) rotation
+	$(scenario) upgrade
+
+$(call suite,cluster-alerts,full,$(cluster_needs) prometheus) := Triggers every alert, and runs the Grafana queries
+cluster-alerts: build-scenarios
+	$(scenario) alerts
+
+$(call suite,failover,release,$(cluster_needs)) := Each fault ROUNDS=50 times; FAULTS=a,b NODES=3 ARGS=
+failover: build-scenarios
+	$(scenario) failover --rounds $(or $(ROUNDS),50) $(FAULTS:%=--faults %) $(ARGS)
+
+$(call suite,soak,release,$(cluster_needs)) := Random faults under load; MINUTES=10 SEED=n SETS=1 SHARDS=n
+soak: build-scenarios
+	$(scenario) chaos --seconds $$(($(or $(MINUTES),10) * 60)) --seed $(or $(SEED),$$(date +%s)) $(if $(SETS),--sets) $(ARGS)
+
+# The deployment and the release files. DIST=DIRECTORY tests existing files instead of building them.
+
+dist_needs := root binutils curl iproute2 jq
+hosts_needs := $(dist_needs) openssh-server openssl prometheus sudo systemd
+dist := DIST="$$(realpath -m '$(or $(DIST),$(TARGET_DIR)/dist-test)')"
+# $(call build_dist,PARTS,ARCHITECTURES)
+build_dist = $(if $(DIST),,$(dist) ONLY='$1' ARCH='$2' scripts/dist.sh)
+
+$(call suite,deploy-lifecycle,full,$(hosts_needs)) := Deploys, restarts and replaces under load, with host names and TLS
+$(call suite,deploy-gateways,full,$(hosts_needs)) := Gateways through every operation
+$(call suite,deploy-tls,full,$(hosts_needs)) := Five nodes, IPv6, the operator's CA and token rotation
+$(call suite,deploy-recovery,full,$(hosts_needs)) := Interrupted operations and failed hosts
+$(call suite,deploy-runbook,full,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
+$(filter deploy-%,$(suites)): deploy-%:
+	$(call build_dist,archive)
+	$(dist) CASES=$* deploy/test/run.sh
+
+$(call suite,deploy-unit,ci,git jq) := The deployment's logic, without hosts
+deploy-unit:
+	deploy/test/unit.sh
+
+$(call suite,dist-package,full,$(hosts_needs) debhelper lintian mmdebstrap) := The Debian package and the archive on clean hosts
+dist-package:
+	$(call build_dist,archive deb)
+	. deploy/test/images.sh; root=$$(mktemp -d -p /var/tmp); trap 'rm -rf --one-file-system "$$root"' EXIT; \
+		debian_root $(or $(DEBIAN),bookworm) "$$root" --include nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
+
+$(call suite,dist-upgrade,full,$(hosts_needs) debhelper) := Upgrades from OLDER=FILE or the debug build, and rolls back
+dist-upgrade: $(if $(OLDER),,build-debug)
+	$(call build_dist,archive deb)
+	older=$$(realpath -e '$(or $(OLDER),$(DEBUG_DIR)/ticketing)'); $(dist) OLDER=$$older CASES=upgrade deploy/test/run.sh
+
+# Rust's example is a workspace member, where Cargo ignores settings such as [patch].
+$(call suite,dist-libraries,full,$(dist_needs) $(clients_needs)) := Installs each library without the source, and runs its example
+dist-libraries: example = $(dist) deploy/test/dist.sh library
+dist-libraries:
+	$(call build_dist,archive go java php python rust typescript)
+	$(example) go go main.go 'go mod init example' 'go run .'
+	$(example) java java BuyASeat.java : 'java -cp ~/.m2/repository/io/ticketing/*/*/*-$(VERSION).jar BuyASeat.java'
+	$(example) php php buy.php 'echo {} >composer.json && composer config repo.packagist false' 'php buy.php'
+	$(example) python python buy.py 'python3 -m venv .venv && . .venv/bin/activate' 'python buy.py'
+	$(example) rust rust,no_run src/main.rs 'echo workspace.resolver = \"3\" >../Cargo.toml && cargo init --vcs none' \
+		'cargo test --quiet --workspace && cargo run --quiet'
+	$(example) typescript js buy.mjs 'echo {} >package.json' 'node buy.mjs'
+
+container_needs := aardvark-dns golang iptables netavark podman podman-compose runc
+$(call suite,dist-container,full,$(dist_needs) $(container_needs)) := The image and the Compose file
+dist-container:
+	$(call build_dist,archive image)
+	$(dist) deploy/test/dist.sh container
+
+# Emulated machines
+
+guests_needs := $(dist_needs) cpio debhelper e2fsprogs kmod mmdebstrap openssh-client qemu-system-x86 xz-utils
+# $(call guests,CASE,KERNELS)
+guests = . deploy/test/images.sh; export IMAGES='$(TARGET_DIR)'/guests KERNELS='$2'; need_images $2; \
+	$(dist) CASES=guests/$1 deploy/test/run.sh
+
+$(call suite,guests-cluster,release,$(guests_needs)) := Cuts the power of a cluster on each of KERNELS='5.10 6.1 6.12'
+guests-cluster:
+	$(call build_dist,archive deb)
+	$(call guests,cluster,$(or $(KERNELS),5.10 6.1 6.12))
+
+$(call suite,guests-service,release,$(guests_needs)) := Thread placement, check-config and upgrades on 16 CPUs
+guests-service:
+	$(call build_dist,archive deb)
+	$(call guests,service,6.12)
+
+$(call suite,guests-faults,release,$(guests_needs)) := Fault tests on each of KERNELS=5.10
+guests-faults: export TEST_PROGRAMS = $(TARGET_DIR)/guests/programs
+guests-faults: build-faults
+	$(call build_dist,archive)
+	install -Ds -t "$$TEST_PROGRAMS" '$(DEBUG_DIR)'/{ticketing-powercut,cluster-tests}
+	. scripts/common.sh; install -s "$$(test_binary server)" "$$TEST_PROGRAMS"/server-tests
+	$(call guests,faults,$(or $(KERNELS),5.10))
+
+arm_needs := arch-test gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-system-arm qemu-user-static
+$(call suite,guests-arm,release,$(guests_needs) $(arm_needs)) := The aarch64 archive and package
+guests-arm:
+	$(call build_dist,archive deb,x86_64 aarch64)
+	$(call guests,aarch64,5.10 6.1 6.12-arm64-16k)
+
+# Requirements
+
+# `make test-deps` cannot install these.
+not_packages := root open-files cargo-llvm-cov
+
+# It installs these versions from conda-forge.
+conda.actionlint := 1.7
+conda.cargo-deny := 0.19.0
+conda.lychee := 0.23.0
+conda.mdbook := 0.5.2
+conda.traefik := 3.7
+
+# The commands that detect a requirement. lychee and mdBook change their settings between minor versions.
+probe.root := test $$(id -u) = 0
+probe.open-files := test $$(ulimit -Hn) -ge 16000
+probe.aardvark-dns := ls /usr/lib/podman/aardvark-dns
+probe.binutils := type objcopy
+probe.chromium-driver := type chromedriver
+probe.debhelper := type dh
+probe.default-jdk-headless := type javac
+probe.e2fsprogs := type mkfs.ext4
+probe.fuse3 := ls /dev/fuse
+probe.gcc-aarch64-linux-gnu := type aarch64-linux-gnu-gcc
+probe.golang := type go
+probe.iproute2 := type ip
+probe.libc6-dev-arm64-cross := ls /usr/aarch64-linux-gnu/lib/libc.so
+probe.libfaketime := ls /usr/lib/*/faketime
+probe.lychee := [[ $$(lychee --version) == *' $(basename $(conda.lychee)).'* ]]
+probe.maven := type mvn
+probe.mdbook := [[ $$(mdbook --version) == *v$(basename $(conda.mdbook)).* ]]
+probe.netavark := ls /usr/lib/podman/netavark
+probe.nftables := type nft
+probe.nodejs := type node
+probe.openssh-client := type ssh
+probe.openssh-server := type sshd
+probe.php-codesniffer := type phpcs
+probe.php-curl := ls /usr/lib/php/*/curl.so
+probe.php-fpm := ls /usr/sbin/php-fpm*
+probe.php-pgsql := ls /usr/lib/php/*/pdo_pgsql.so
+probe.postgresql := ls /usr/lib/postgresql/*/bin/initdb
+probe.python3-venv := python3 -c 'import ensurepip'
+probe.qemu-system-arm := type qemu-system-aarch64
+probe.qemu-system-x86 := type qemu-system-x86_64
+probe.qemu-user-static := type qemu-aarch64-static
+probe.systemd := type systemd-analyze
+probe.xz-utils := type xz
