@@ -193,6 +193,7 @@ endef
 
 $(call suite,powercut,ci,root fuse3) := Power losses under load; ROUNDS=50 SEED=7
 powercut: build-faults
+	$(cargo_test) --bin ticketing-powercut
 	$(powercut) '$(DEBUG_DIR)'/ticketing
 
 $(call suite,powercut-nosync,full,root fuse3 patch) := powercut must fail after a power loss if the server does not sync
@@ -224,6 +225,7 @@ cluster-smoke: build-faults
 	'$(DEBUG_DIR)'/cluster-tests identity
 	'$(DEBUG_DIR)'/cluster-tests chaos --seconds 30 --seed 2 --sets --shards 4
 	'$(DEBUG_DIR)'/cluster-tests failover --rounds 1 --faults kill,freeze,partition,transfer --lease 8 --no-bounds
+	$(cargo_test) --bin cluster-tests
 
 $(call suite,cluster-failover,full,$(cluster_needs)) := Stalls, failed calls and order across each kind of fault
 cluster-failover: build-scenarios

@@ -225,6 +225,7 @@ pub(crate) fn trailer_of(block: &[u8], salt: u32) -> Position {
 }
 
 pub(crate) fn is_zero(block: &[u8]) -> bool {
-    // Deliberately no early exit: this form vectorizes, and most blocks are all zero anyway.
-    block.iter().fold(0, |all, byte| all | byte) == 0
+    // Comparing slices calls memcmp, which is fast in an unoptimized build too.
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    block.chunks(BLOCK_BYTES).all(|it| it == &ZEROS[..it.len()])
 }

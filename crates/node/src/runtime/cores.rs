@@ -91,7 +91,11 @@ fn mask_of(cpus: &[usize]) -> Mask {
 }
 
 fn cpus_in(mask: &Mask) -> Vec<usize> {
-    Vec::from_iter((0..CPUS_MAX).filter(|cpu| (mask[cpu / 64] >> (cpu % 64)) & 1 == 1))
+    let words = mask
+        .iter()
+        .rposition(|&word| word != 0)
+        .map_or(0, |last| last + 1);
+    Vec::from_iter((0..words * 64).filter(|cpu| (mask[cpu / 64] >> (cpu % 64)) & 1 == 1))
 }
 
 #[cfg(test)]
