@@ -15,7 +15,8 @@ fn others(slot: usize) -> [usize; 2] {
 
 #[test]
 fn reports_a_frozen_or_dead_voter_in_an_idle_cluster() -> Result {
-    let mut cluster = Cluster::start()?;
+    let mut cluster = Cluster::create()?.with_early_transfers()?;
+    cluster.start_all()?;
     cluster.wait_healthy()?;
     let sick = others(cluster.leader()?)[0];
     cluster.signal(sick, Signal::STOP)?;
@@ -84,7 +85,9 @@ fn status_fails_without_a_leader() -> Result {
 
 #[test]
 fn reports_a_token_file_that_the_next_start_would_miss() -> Result {
-    let cluster = Cluster::start()?;
+    let mut cluster = Cluster::create()?;
+    cluster.check_files_often();
+    cluster.start_all()?;
     let token = cluster.node_dir(1).join("peer.token");
     let aside = token.with_extension("aside");
     fs::rename(&token, &aside).unwrap();

@@ -99,7 +99,7 @@ fn an_old_sequence_number_covers_one_expired_grant() {
 
 #[test]
 fn a_leader_change_does_not_allow_more_regrants() -> Result {
-    let mut cluster = Cluster::create()?;
+    let mut cluster = Cluster::create()?.with_early_transfers()?;
     cluster.add_settings(&format!("limits.{PATIENT}"))?;
     cluster.start_all()?;
     let connect = || {

@@ -95,6 +95,10 @@ pub const ORPHANS_MAX: usize = 4_096;
 pub const CONNECTIONS: RangeInclusive<u32> = 1..=1_000_000;
 pub const CONNECTIONS_DEFAULT: u32 = 20_000;
 
+/// A node accepts leadership transfers only after its client port has been open this long. Until
+/// then clients may still be in their reconnect backoff.
+pub const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
+
 /// How long a new leader parks acquires, so that resumed waiters can reclaim their positions.
 pub const RESUME_GRACE_MS: RangeInclusive<u32> = 0..=2_000;
 /// The default of [`RESUME_GRACE_MS`] in a cluster.

@@ -36,7 +36,8 @@ fn audit_logs(cluster: &Cluster) -> String {
 
 #[test]
 fn commands_work_through_any_node() -> Result {
-    let cluster = Cluster::start()?;
+    let mut cluster = Cluster::create()?.with_early_transfers()?;
+    cluster.start_all()?;
     // Each lock takes over 200 bytes, so a relayed listing has several parts.
     const LOCKS: usize = ticketing_node::limits::ADMIN_RELAY_PART_BYTES / 200;
     let key = |number| format!("{number:é>60}");

@@ -244,7 +244,7 @@ fn a_crowd_uses_none_of_the_limits_for_locks() {
 
 #[test]
 fn followers_relay_commands_and_the_smallest_voter_sets_the_limit() -> Result {
-    let mut cluster = Cluster::create()?;
+    let mut cluster = Cluster::create()?.with_early_transfers()?;
     cluster.set_shards(4)?;
     edit_config(
         &cluster.node_dir(2),

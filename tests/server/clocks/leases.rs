@@ -155,7 +155,7 @@ fn reach_a_rebooted_follower_that_installs_a_snapshot() {
     let machine = Machine::new();
     let mut cluster = Cluster::create_by(&machine.binary(), &[]).unwrap();
     cluster
-        .add_settings("log.snapshot_log_entries = 16")
+        .add_settings("log.snapshot_log_entries = 16\nraft.fit_to_lead_after_ms = 0")
         .unwrap();
     cluster.start_all().unwrap();
     hold_new(&cluster, 250);

@@ -228,7 +228,7 @@ fn outage_is_reported_without_a_retried_status() {
 
 #[test]
 fn followers_do_not_make_a_gateway_ready() -> Result {
-    let mut cluster = Cluster::create()?;
+    let mut cluster = Cluster::create()?.with_early_transfers()?;
     for slot in 0..3 {
         let line = "advertise = '127.0.0.1:1'\ndata_dir";
         edit_config(&cluster.node_dir(slot), &[("data_dir", line)])?;

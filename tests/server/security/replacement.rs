@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use ticketing_harness::cluster::{edit_config, extend_config};
-use ticketing_harness::process::{binary, run, stdout_of, ticketing};
+use ticketing_harness::process::{run, stdout_of, ticketing};
 use ticketing_harness::{Cluster, Options, Ports, RawClient, Result, Server};
 use ticketing_node::config::Config;
 use ticketing_protocol::Reply;
@@ -56,7 +56,7 @@ fn after_rotations_and_replacements_each_leader_accepts_exactly_the_current_toke
     const NEW: &str = "the-new-client-token";
     const NEW_NAMED: &str = "the-new-credential-token";
     const NEW_READ: &str = "the-new-read-only-token";
-    let (mut cluster, ports) = (Cluster::create()?, Ports::reserve());
+    let (mut cluster, ports) = (Cluster::create()?.with_early_transfers()?, Ports::reserve());
     let replace = |cluster: &mut Cluster, slot: usize| {
         cluster.replace_on(slot, [127, 0, 0, 2].into(), ports.first + slot as u16)
     };
@@ -128,7 +128,7 @@ fn after_rotations_and_replacements_each_leader_accepts_exactly_the_current_toke
 
 #[test]
 fn a_minimal_backup_yields_a_node_with_every_setting() -> Result {
-    let cluster = Cluster::init(binary(), 3, &["--tls"])?;
+    let cluster = Cluster::init_files(&["--tls"])?;
     add_credential(&cluster, "shop")?;
     let member = cluster.node_dir(1);
     let plain = "client_token_file = \"client.token\"";
@@ -165,7 +165,7 @@ fn a_minimal_backup_yields_a_node_with_every_setting() -> Result {
 
 #[test]
 fn add_node_does_not_guess_between_members_that_differ() -> Result {
-    let cluster = Cluster::init(binary(), 3, &[])?;
+    let cluster = Cluster::init_files(&[])?;
     let from = |slot| {
         let dir = cluster.node_dir(slot);
         format!("--slot=1 --from={}/ticketing.toml", dir.display())
@@ -307,7 +307,7 @@ fn assert_refused(cluster: &Cluster, args: &str, message: &str) {
 #[test]
 fn commands_refuse_the_files_of_another_cluster() -> Result {
     const ADD_NODE: &str = "cluster add-node --slot=1";
-    let init = || Cluster::init(binary(), 3, &["--tls"]);
+    let init = || Cluster::init_files(&["--tls"]);
     let (cluster, other) = (init()?, init()?);
     let from = format!(
         "{ADD_NODE} --from={}/ticketing.toml",
@@ -349,10 +349,7 @@ fn commands_refuse_the_files_of_another_cluster() -> Result {
 
 #[test]
 fn commands_refuse_files_that_are_not_what_they_need() -> Result {
-    let (cluster, old) = (
-        Cluster::init(binary(), 3, &["--tls"])?,
-        Cluster::init(binary(), 3, &[])?,
-    );
+    let (cluster, old) = (Cluster::init_files(&["--tls"])?, Cluster::init_files(&[])?);
     let credentials = old.node_dir(0).join("credentials.toml");
     let import = format!("credential import {}", credentials.display());
     fs::write(credentials, "").expect("write file");

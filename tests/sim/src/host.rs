@@ -280,6 +280,7 @@ impl Host {
                 timing: plan.timing,
                 state_hash_every: plan.state_hash_every,
                 settings_grace_ms: 0,
+                fit_to_lead_after_ms: ticketing_core::limits::FIT_TO_LEAD_AFTER_MS,
                 view: Arc::clone(&view),
             };
             (member.opened, Some(cluster))

@@ -121,6 +121,11 @@ impl Cluster {
         Self::init_in(temp_dir(), binary, nodes, args, "")
     }
 
+    /// Like [`Cluster::init`] with three small logs, for tests that only look at the files.
+    pub fn init_files(args: &[&str]) -> Result<Self> {
+        Self::init_in(temp_dir(), binary(), 3, args, SMALL_LOG[0])
+    }
+
     fn init_in(
         dir: TempDir,
         binary: &Path,
@@ -354,6 +359,12 @@ impl Cluster {
     /// Runs `ticketing ARGS` with the admin token and returns its stdout.
     pub fn command(&self, args: &[&str]) -> Result<String> {
         stdout_of(&mut self.admin_command(args))
+    }
+
+    /// Makes the nodes accept a leadership transfer as soon as they have started, not 4 s later.
+    pub fn with_early_transfers(mut self) -> Result<Self> {
+        self.add_settings("raft.fit_to_lead_after_ms = 0")?;
+        Ok(self)
     }
 
     /// Makes the nodes that start from now on notice changed files sooner.

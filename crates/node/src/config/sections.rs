@@ -162,6 +162,7 @@ section! {
     }
     constants {
         settings_grace_ms: u64 = SETTINGS_GRACE_MS;
+        fit_to_lead_after_ms: u64 = limits::FIT_TO_LEAD_AFTER_MS;
     }
 }
 

@@ -310,6 +310,7 @@ impl Wiring {
             },
             state_hash_every: STATE_HASH_EVERY,
             settings_grace_ms: config.raft.settings_grace_ms,
+            fit_to_lead_after_ms: config.raft.fit_to_lead_after_ms,
             file: member.peers,
             configs: member.configs,
             seed: secret_seed(),

@@ -12,9 +12,6 @@ use crate::channels::flags::NodeFlags;
 use crate::fatal::{Fatal, FatalError};
 use crate::peers::Peers;
 
-/// A node accepts leadership transfers only after its client port has been open this long. Until
-/// then clients may still be in their reconnect backoff.
-const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
 /// Delay before a replaced leader exits, so that its last messages reach its successor.
 const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 
@@ -25,6 +22,7 @@ pub(super) struct Membership {
     data_dir: PathBuf,
     committed: Config,
     state: State,
+    fit_to_lead_after_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +41,13 @@ enum State {
 }
 
 impl Membership {
-    pub(super) fn new(node_id: NodeId, fs: Fs, data_dir: PathBuf, core: &Core) -> Self {
+    pub(super) fn new(
+        node_id: NodeId,
+        fs: Fs,
+        data_dir: PathBuf,
+        core: &Core,
+        fit_to_lead_after_ms: u64,
+    ) -> Self {
         let committed = core.config_at(core.commit());
         Self {
             node_id,
@@ -51,6 +55,7 @@ impl Membership {
             data_dir,
             committed: committed.map_or(Config::unknown(), |entry| entry.config),
             state: State::Joining,
+            fit_to_lead_after_ms,
         }
     }
 
@@ -60,7 +65,7 @@ impl Membership {
 
     /// Whether the client port has been open long enough for clients to have reconnected.
     pub(super) fn is_fit_to_lead(&self, now_ms: u64) -> bool {
-        matches!(self.state, State::Serving { since_ms } if now_ms >= since_ms + FIT_TO_LEAD_AFTER_MS)
+        matches!(self.state, State::Serving { since_ms } if now_ms >= since_ms + self.fit_to_lead_after_ms)
     }
 
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {

@@ -68,6 +68,8 @@ pub struct ClusterSetup {
     pub state_hash_every: u64,
     /// How long the members' settings may differ before that is reported.
     pub settings_grace_ms: u64,
+    /// [`crate::limits::FIT_TO_LEAD_AFTER_MS`], unless a test shortens it.
+    pub fit_to_lead_after_ms: u64,
     /// Where the cluster state is published for the admin server to read.
     pub view: Arc<ClusterView>,
 }
@@ -150,7 +152,13 @@ impl Cluster {
             admin: Admin::default(),
             hashes: Hashes::default(),
             settings: Comparison::new(setup.settings_grace_ms),
-            membership: Membership::new(node_id, log.fs().clone(), data_dir, &core),
+            membership: Membership::new(
+                node_id,
+                log.fs().clone(),
+                data_dir,
+                &core,
+                setup.fit_to_lead_after_ms,
+            ),
             status: StatusPublisher::new(setup.view, &opened.identity, setup.slot),
             node_id,
             slot: setup.slot,
