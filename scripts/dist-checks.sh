@@ -4,7 +4,7 @@
 # Prints the relative links of a Markdown file, without their anchors.
 links_in() { grep -oP '\]\(\K(?![a-z]+:)[^)#]+' "$1" | sort -u || true; }
 
-# dead_links DIR: prints each link that does not lead to a file in DIR. tests/repository checks the anchors.
+# dead_links DIR: prints each link that does not lead to a file in DIR. `make docs` checks the anchors.
 dead_links() {
 	local root page link
 	root=$(realpath "$1")

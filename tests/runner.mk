@@ -24,8 +24,8 @@ include $(TABLE)
 
 quote = '$(subst ','\'',$1)'
 # $(call missing,SUITES): their unmet requirements.
-missing = $(strip $(foreach need,$(sort $(foreach name,$1,$(needs.$(name)))),\
-	$(shell PATH=$(call quote,$(PATH)); { $(or $(probe.$(need)),command -v $(need)); } >/dev/null 2>&1 || echo $(need))))
+missing = $(shell PATH=$(call quote,$(PATH)); $(foreach need,$(sort $(foreach name,$1,$(needs.$(name)))),\
+	{ $(or $(probe.$(need)),type $(need)); } >/dev/null 2>&1 || echo $(need);))
 unmet = $(if $(call missing,$1),needs $(call missing,$1))
 selected = $(or $(strip \
 	$(foreach name,$(filter-out $(suites),$(ONLY) $(SKIP)),$(error unknown suite $(name); make suites lists them)) \
@@ -41,7 +41,7 @@ $(foreach name,$(filter $(suites),$(MAKECMDGOALS)),$(if $(call missing,$(name)),
 
 suites: TIER := $(TIERS)
 suites: ## List the suites; `make NAME` runs one
-	@$(foreach name,$(selected),printf '%-25s %-8s %s\n' $(name) $(tier.$(name)) \
+	@$(foreach name,$(selected),printf '%-19s %-8s %s\n' $(name) $(tier.$(name)) \
 		$(call quote,$(about.$(name))$(if $(call missing,$(name)), [$(call unmet,$(name))]));)
 
 apt = $(if $(filter 0,$(shell id -u)),,sudo) env DEBIAN_FRONTEND=noninteractive apt-get -qq
@@ -70,7 +70,7 @@ test-all: ## Run the suites of TIER='ci full' (root, an idle machine); ONLY='nam
 	@$(if $(call missing,$(selected)),echo 'some suites will be skipped: this run $(call unmet,$(selected)); see make test-deps')
 	@mkdir -p '$(logs)' && : >'$(logs)/summary' && echo 'logs: $(logs)/NAME.log'
 	$(foreach name,$(selected),@$(if $(call missing,$(name)),result=skipped note='$(call unmet,$(name))',$(call run,$(name))); \
-		printf '%-25s %-7s %5d s%s\n' $(name) $$result $$SECONDS "$${note:+  $$note}" | tee -a '$(logs)/summary'$(newline))
-	@awk 'NR == 1 { print "\nSummary" } { print; count[$$2]++; total += $$3 } END { printf "%-33s %5d s\n", "total", total; \
+		printf '%-19s %-7s %5d s%s\n' $(name) $$result $$SECONDS "$${note:+  $$note}" | tee -a '$(logs)/summary'$(newline))
+	@awk 'NR == 1 { print "\nSummary" } { print; count[$$2]++; total += $$3 } END { printf "%-27s %5d s\n", "total", total; \
 		printf "%d passed, %d failed, %d skipped\n", count["passed"], count["FAILED"], count["skipped"]; \
 		exit count["passed"] < NR }' '$(logs)/summary'

@@ -12,13 +12,14 @@ alone := --test-threads 1 --nocapture
 # Rust tests and lints. The Makefile has the rules of the first three.
 
 $(call suite,demo,ci) := The README's sale, in which the leader is killed
-$(call suite,test,ci,curl) := The quick Rust tests
+$(call suite,test,ci) := The quick Rust tests
 $(call suite,docs,ci,git lychee mdbook python3) := Builds the documentation site and checks its links
 
 $(call suite,lint,ci) := rustfmt, clippy and rustdoc
 lint: rustdoc
 	cargo fmt --all --check
 	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
+	cargo clippy $(WORKSPACE) --test scenarios -- -D warnings
 
 $(call suite,lint-dependencies,ci,cargo-deny) := The licenses and sources of the dependencies
 lint-dependencies:
@@ -33,7 +34,7 @@ lint-scripts:
 $(call suite,slow-tests,ci) := Every ignored Rust test that no other suite runs, including the Raft mutants
 slow-tests:
 	$(cargo_test) --tests -- --ignored \
-		$(addprefix --skip ,::bounds_ fixtures::record gateway::proxies mixed:: waiting_room::crowds)
+		$(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds)
 
 $(call suite,bounds,full,root open-files e2fsprogs git) := Time limits, and the tests named bounds_*, one at a time
 bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle|"skipped: ' tests/server loadgen/tests)

@@ -17,12 +17,12 @@ scenarios() { env --chdir clients/conformance "$runner" "$@"; }
 conformance() {
 	local filters all names
 	read -ra filters < <(sed -n 's/^# scenarios: //p' "$1" | xargs -r) || filters=(--skip fake::)
-	all=$(scenarios --list "${filters[@]}" | sed -n 's/: test$//p' | grep -v ^mixed::) || fail "$1 selects no scenario"
+	all=$(scenarios --list "${filters[@]}" | sed -n 's/: test$//p' | grep .) || fail "$1 selects no scenario"
 	mapfile -t names < <(grep -F -- "${ONLY:-}" <<<"$all")
 	echo "${1##*/}: ${#names[@]} scenarios"
 	# Most scenarios only wait for timers, so more of them run at once than there are cores.
 	((${#names[@]} == 0)) ||
-		DRIVER=${1##*/} scenarios --quiet --include-ignored --test-threads "${THREADS:-6}" --exact "${names[@]}"
+		DRIVER=${1##*/} scenarios --quiet --test-threads "${THREADS:-6}" --exact "${names[@]}"
 }
 
 mkdir -p "$target"

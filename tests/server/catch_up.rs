@@ -98,6 +98,7 @@ fn term(cluster: &Cluster) -> u64 {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn needs_only_one_snapshot() {
     let mut lagging = Lagging::start("");
     let first_term = term(&lagging.cluster);
@@ -123,6 +124,7 @@ fn needs_only_one_snapshot() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn leader_names_the_limit_that_prevents_it() {
     let mut lagging = Lagging::start("log.catch_up_bytes = 0");
     let has_warned = |cluster: &Cluster| {

@@ -89,6 +89,7 @@ fn wait_for_grant(cluster: &Cluster, key: &str) -> usize {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn cluster_works_with_broken_outputs() -> Result {
     for fault in FAULTS {
         println!("{fault:?}");
@@ -172,6 +173,7 @@ fn file_size_limit_on_stderr_is_not_fatal() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn rate_limit_does_not_hide_other_log_lines() -> Result {
     let started = Instant::now();
     let mut cluster = Cluster::create()?;

@@ -21,6 +21,7 @@ async fn lock_and_release(client: &Client) {
 }
 
 #[tokio::test]
+#[ignore = "slow: make slow-tests"]
 async fn one_followers_address_outlasts_the_replacement_of_every_node() -> Result {
     let (mut cluster, ports) = (Cluster::create_with(&["--tls"])?, Ports::reserve());
     cluster.start_all()?;

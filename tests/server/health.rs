@@ -14,6 +14,7 @@ fn others(slot: usize) -> [usize; 2] {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reports_a_frozen_or_dead_voter_in_an_idle_cluster() -> Result {
     let mut cluster = Cluster::create()?.with_early_transfers()?;
     cluster.start_all()?;
@@ -64,6 +65,7 @@ fn a_follower_is_not_ready_until_it_has_caught_up() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn status_fails_without_a_leader() -> Result {
     let mut cluster = Cluster::start()?;
     cluster.leader()?;
@@ -98,6 +100,7 @@ fn reports_a_token_file_that_the_next_start_would_miss() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn an_expired_certificate_fails_readiness_until_it_is_replaced() -> Result {
     let (mut cluster, certificate) = (Cluster::create()?, Certificate::loopback());
     extend_config(&cluster.node_dir(1), &certificate.client_section())?;
@@ -110,6 +113,7 @@ fn an_expired_certificate_fails_readiness_until_it_is_replaced() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reports_a_moved_data_directory_and_never_writes_to_its_successor() -> Result {
     let mut cluster = Cluster::start()?;
     let slot = cluster.leader()?;
@@ -134,6 +138,7 @@ fn reports_a_moved_data_directory_and_never_writes_to_its_successor() -> Result 
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reports_damage_that_only_the_operator_can_repair() -> Result {
     let cluster = Cluster::start()?;
     for name in ["retired", "log/7fffffff.seg"] {

@@ -30,6 +30,7 @@ fn grant_until_sampled(client: &mut RawClient, admin: SocketAddr, slot: Option<u
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn single_node_records_its_activity() {
     let server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
@@ -79,6 +80,7 @@ fn single_node_records_its_activity() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn survivors_keep_the_activity_of_both_leaders() -> Result {
     let mut cluster = Cluster::start()?;
     let old = cluster.leader()?;
@@ -96,6 +98,7 @@ fn survivors_keep_the_activity_of_both_leaders() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn follower_without_an_admin_address_ignores_samples() -> Result {
     let mut cluster = Cluster::create()?;
     cluster.bootstrap()?;

@@ -28,6 +28,7 @@ fn first_election_waits_for_every_voter() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn wiped_majority_never_bootstraps_again() -> Result {
     let mut cluster = Cluster::create()?;
     back_up(&cluster, &ALL, "init")?;
@@ -46,6 +47,7 @@ fn wiped_majority_never_bootstraps_again() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn restored_majority_stays_out_through_restarts() -> Result {
     let mut cluster = Cluster::start()?;
     hold(&cluster, "before");
@@ -83,6 +85,7 @@ fn restored_majority_stays_out_through_restarts() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn follower_detects_backups_of_running_nodes() -> Result {
     let mut cluster = Cluster::start()?;
     hold(&cluster, "before");
@@ -102,6 +105,7 @@ fn follower_detects_backups_of_running_nodes() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn faulty_peers_do_not_retire_a_healthy_node() -> Result {
     let mut cluster = Cluster::create()?;
     back_up(&cluster, &ALL, "init")?;

@@ -36,6 +36,7 @@ fn extended(mut client: RawClient) -> RawClient {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn repeats_by_id_at_two_gateways_yield_to_a_waiter() {
     let server = Server::start(Options::shards(8).durability("memory"));
     let gateways = [(); 2].map(|()| Gateway::start(server.address, &[]));
@@ -65,6 +66,7 @@ fn repeats_by_id_at_two_gateways_yield_to_a_waiter() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn an_old_sequence_number_covers_one_expired_grant() {
     let server = Server::start(Options::shards(8).limits(PATIENT));
     let mut client = extended(RawClient::connect(server.address));
@@ -98,6 +100,7 @@ fn an_old_sequence_number_covers_one_expired_grant() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_leader_change_does_not_allow_more_regrants() -> Result {
     let mut cluster = Cluster::create()?.with_early_transfers()?;
     cluster.add_settings(&format!("limits.{PATIENT}"))?;

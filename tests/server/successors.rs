@@ -43,6 +43,7 @@ fn check_slot_0_is_the_last_resort(cluster: &mut Cluster) -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn different_settings_are_reported_and_avoided() -> Result {
     const TOKEN: &str = "a token that was revoked";
     let mut cluster = Cluster::create()?;
@@ -111,6 +112,7 @@ fn different_settings_are_reported_and_avoided() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_distant_member_is_avoided() -> Result {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut cluster = Cluster::create()?;

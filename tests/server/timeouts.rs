@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use ticketing_harness::{Cluster, Result};
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn no_election_starts_before_the_configured_timeout() -> Result {
     let mut cluster = Cluster::create()?;
     cluster.add_settings("raft.election_timeout_ms = 2000")?;

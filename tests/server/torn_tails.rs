@@ -24,6 +24,7 @@ const MARKER_MISSING: Damage = |bytes| bytes[BLOCK_BYTES..].fill(0);
 const NEXT_WRITE_TORN: Damage = |bytes| bytes[BLOCK_BYTES..][..512].fill(0xa5);
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn damaged_copy_forms_no_majority_with_a_node_that_missed_the_grant() -> Result {
     for damage in [FLIPPED_BIT, ZEROED] {
         let (_machine, mut cluster, token) = grant_without_slot_2()?;
@@ -68,6 +69,7 @@ fn intact_majority_recovers_alone() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn recovers_from_one_torn_tail_without_a_node_that_was_already_down() -> Result {
     for (is_leader_torn, damage) in [(true, MARKER_MISSING), (true, ZEROED), (false, ZEROED)] {
         let (machine, mut cluster) = start()?;
@@ -91,6 +93,7 @@ fn recovers_from_one_torn_tail_without_a_node_that_was_already_down() -> Result 
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn node_that_is_far_past_an_old_tear_needs_no_third_vote() -> Result {
     let (machine, mut cluster) = start()?;
     let leader = cluster.leader()?;
@@ -112,6 +115,7 @@ fn node_that_is_far_past_an_old_tear_needs_no_third_vote() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn running_leader_repairs_a_follower_whose_vote_then_counts() -> Result {
     let (machine, mut cluster) = start()?;
     let token = hold(&cluster, "seat");
@@ -137,6 +141,7 @@ fn running_leader_repairs_a_follower_whose_vote_then_counts() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn operator_gives_up_a_node_that_is_gone_for_good() -> Result {
     let (_machine, mut cluster, token) = grant_without_slot_2()?;
     let assert_refused = |cluster: &Cluster, slot, reason| {
@@ -165,6 +170,7 @@ fn operator_gives_up_a_node_that_is_gone_for_good() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn waits_for_the_operator_if_a_known_commit_has_no_copy_left() -> Result {
     let (machine, mut cluster) = start()?;
     cluster.kill(2)?;

@@ -9,6 +9,7 @@ use ticketing_bench::throughput::{Load, Subject};
 use ticketing_harness::{Options, RawClient, Server, millis, secs};
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn responders_serve_pipelines_and_wait_queues() {
     for mut responder in Subject::responders().unwrap() {
         for load in [Load::Pipelined, Load::HotKey] {

@@ -118,6 +118,7 @@ async fn detects_token_regression() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make slow-tests"]
 async fn detects_late_reply() {
     let server = FakeServer::single(|request| {
         if request.kind == RequestKind::Acquire {

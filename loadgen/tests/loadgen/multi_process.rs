@@ -12,6 +12,7 @@ use ticketing_loadgen::connect::Target;
 use crate::{against, assert_stderr, interrupt, loadgen, parse, wait_for_progress};
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn sale_survives_failover_and_cleans_up() {
     // Under the usual memlock limit, each node defaults to at most four shards.
     let _memlock = Memlock::reserve(3 * (4 + 1));
@@ -116,6 +117,7 @@ pub fn merge_two(address: SocketAddr, args: &str, prefixes: [&str; 2], exit_code
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn merge_cross_checks_shared_keys() {
     let server = Server::start(Options::in_memory());
     let report = merge_two(server.address, "hot-key --tasks 10", ["k", "k"], 0);

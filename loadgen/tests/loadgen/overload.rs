@@ -145,6 +145,7 @@ async fn overload_is_a_failed_call_only_if_the_buyer_gives_up() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn search_fails_if_the_server_dies() {
     let mut server = ticketing_harness::Server::start(ticketing_harness::Options::in_memory());
     let args = "capacity --p99 5000 --seconds 1 --wait 1 --max-rate 100000";

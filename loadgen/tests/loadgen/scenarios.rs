@@ -139,6 +139,7 @@ fn history_includes_locks_held_at_interrupt() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn checks_open_file_limit_before_connecting() {
     let server = Server::start(Options::in_memory());
     let command = against(server.address, "uncontended --connections 101 --seconds 1");

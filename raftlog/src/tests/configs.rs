@@ -142,6 +142,7 @@ fn torn_write_keeps_earlier_configs() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn bit_flip_never_alters_config() {
     let (log, expected) = log_with_configs();
     for (from_end, batch) in log.batches.iter().rev().take(3).enumerate() {

@@ -98,6 +98,7 @@ fn assert_can_finish(dir: &Dir, case: &str) {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn an_interruption_at_any_step_leaves_one_owner_of_the_data() {
     let original = single();
     for step in 0.. {

@@ -61,6 +61,7 @@ fn reset_reclaims_space_from_old_log() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reset_on_full_disk_is_crash_safe() {
     for (ahead, segments) in [(1_000, 4), (5, 4), (1_000, 1), (5, 1)] {
         let template = Dir::in_memory();

@@ -120,6 +120,7 @@ enum Crash {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn recycling_is_crash_safe() {
     let template = Dir::in_memory();
     let mut opened = open(&template, 1);

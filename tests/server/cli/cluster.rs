@@ -148,6 +148,7 @@ fn wildcard_admin_address_works_and_another_cluster_is_refused() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn commands_printed_by_add_node_replace_the_leader() -> Result {
     // The second cluster only reserves ports for the new node.
     let (mut cluster, spare) = (Cluster::create_with(&["--tls"])?, Cluster::create()?);

@@ -133,6 +133,7 @@ fn lost_connection_runs_the_command_only_if_resuming() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn sends_sigterm_and_then_sigkill_before_the_lease_expires() {
     let server = Server::start(Options::shards(2));
     let dir = tempfile::tempdir().expect("create directory");

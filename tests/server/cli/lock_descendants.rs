@@ -90,6 +90,7 @@ impl Job {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn wrapper_and_its_process_group_are_killed_or_stopped() {
     let jobs = [false, true].map(|on_terminal| {
         [Signal::KILL, Signal::STOP].map(|signal| {
@@ -104,6 +105,7 @@ fn wrapper_and_its_process_group_are_killed_or_stopped() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn guard_or_command_is_killed_or_stopped() {
     let jobs = ["guard", "command"].map(|victim| {
         [(Signal::KILL, 16, 128 + 9), (Signal::STOP, 4, 123)].map(|(signal, lease_s, code)| {

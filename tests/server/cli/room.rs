@@ -243,6 +243,7 @@ fn a_crowd_uses_none_of_the_limits_for_locks() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn followers_relay_commands_and_the_smallest_voter_sets_the_limit() -> Result {
     let mut cluster = Cluster::create()?.with_early_transfers()?;
     cluster.set_shards(4)?;

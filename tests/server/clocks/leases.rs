@@ -110,6 +110,7 @@ fn expire_on_a_crash_looping_single_node() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn expire_during_a_rolling_restart() {
     let (mut cluster, mut slots) = (Cluster::start().unwrap(), (0..3).cycle());
     expire_despite(|restarts, keys| {
@@ -151,6 +152,7 @@ fn outlast_a_restart_from_a_snapshot() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reach_a_rebooted_follower_that_installs_a_snapshot() {
     let machine = Machine::new();
     let mut cluster = Cluster::create_by(&machine.binary(), &[]).unwrap();

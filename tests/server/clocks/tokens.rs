@@ -123,6 +123,7 @@ fn a_lost_log_is_not_blamed_on_the_clock() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn survive_wrong_clocks_in_a_cluster() {
     let machine = Machine::new();
     machine.set_year(Some(9999));

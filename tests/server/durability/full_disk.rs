@@ -129,6 +129,7 @@ fn log_without_snapshots(segment_bytes: u32) -> &'static str {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn preallocation_leaves_free_space() {
     let log = "\n[log]\nsegment_bytes = 1048576\n";
     let Some((server, _disk)) = server_on_small_disk(40, log) else {
@@ -150,6 +151,7 @@ fn preallocation_leaves_free_space() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn rejects_acquires_until_space_is_freed() {
     // A segment holds about 250 batches. One more segment's worth of disk is reserved for
     // snapshots.
@@ -306,6 +308,7 @@ fn restart_with_a_full_log_uses_the_reserve() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn shutdown_does_not_wait_for_free_space() {
     let log = log_without_snapshots(65536);
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {

@@ -75,6 +75,7 @@ fn idle_node_repairs_every_part_of_its_files() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn every_member_repairs_itself_and_can_restart() -> Result {
     let mut cluster = Cluster::create()?;
     cluster.add_settings("log.scrub_interval_ms = 10\nlog.scrub_bytes_per_second = 134217728")?;
@@ -104,6 +105,7 @@ fn replace(path: &Path, content: &[u8]) {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn idle_node_repairs_everything_that_startup_needs() {
     let mut server = Server::start(Options::shards(1).sections(LOG));
     let data = server.data_dir();
@@ -166,6 +168,7 @@ fn node_rebuilds_a_directory_that_is_emptied_while_it_creates_a_segment() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn cluster_restarts_after_its_files_were_deleted_on_every_node() -> Result {
     let mut cluster = Cluster::start()?;
     let token = cluster.connect(cluster.leader()?)?.hold("seat", 250);
@@ -201,6 +204,7 @@ fn cluster_restarts_after_its_files_were_deleted_on_every_node() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn leader_repairs_its_snapshot_when_a_peer_needs_it() -> Result {
     let mut cluster = Cluster::create()?;
     cluster.bootstrap()?;

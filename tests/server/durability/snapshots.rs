@@ -297,6 +297,7 @@ fn recovers_with_any_shard_count_in_memory_mode() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn idle_server_preallocates_segments() {
     let server = Server::start(Options::shards(1).sections(SMALL_LOG));
     // Expect enough 64 KiB segments for the 256 KiB of log between snapshots, plus two.

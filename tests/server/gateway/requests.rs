@@ -227,6 +227,7 @@ fn outage_is_reported_without_a_retried_status() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn followers_do_not_make_a_gateway_ready() -> Result {
     let mut cluster = Cluster::create()?.with_early_transfers()?;
     for slot in 0..3 {
@@ -252,12 +253,13 @@ fn followers_do_not_make_a_gateway_ready() -> Result {
     lead(0, 200, "ready")?;
     let cause = "is unreachable at 127.0.0.1:1: Connection refused";
     lead(1, 503, cause)?;
+    // A gateway that has only just started is unready before its outage is long enough to refuse calls.
+    wait_until("the cause is logged", || gateway.log().contains(cause));
     gateway.call("acquire", &waiting("seat")).assert_problem(
         424,
         "unavailable",
         "no leader for over",
     );
-    wait_until("the cause is logged", || gateway.log().contains(cause));
     lead(0, 200, "ready")?;
     cluster.kill(1)?;
     cluster.kill(2)?;

@@ -69,6 +69,7 @@ fn lock_table_limits_are_counted_and_logged() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_burst_for_one_key_is_queued_in_order_whatever_the_shards() {
     const ACQUIRES: usize = 100_000;
     /// Every handoff takes a commit, so only the head of the queue is served.

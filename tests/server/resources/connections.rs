@@ -81,6 +81,7 @@ fn releases_beyond_the_in_flight_limit_are_served() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn tcp_user_timeout_closes_a_version_3_connection_that_accepts_no_data() {
     let server = Server::start(Options::in_memory().limits("client_silence_ms = 1000"));
     let mut client = RawClient::connect(server.address);

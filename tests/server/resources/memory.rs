@@ -57,6 +57,7 @@ fn idle_connections(count: usize, bound_kib: u64) {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn idle_connections_2k() {
     idle_connections(2_000, 64 * 1024 / 5);
 }
@@ -156,6 +157,7 @@ fn churn(count: usize) {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn released_keys_use_no_memory_200k() {
     churn(200_000);
 }

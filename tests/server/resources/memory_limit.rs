@@ -21,6 +21,7 @@ const LIMIT_BYTES: u64 = 128 << 20;
 const SETTING: &str = "memory_limit_bytes = 134217728";
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn default_limits_keep_a_node_within_its_memory() {
     let limits = format!("{SETTING}\nclient_silence_ms = 300000");
     let server = Server::start(Options::shards(8).durability("memory").limits(&limits));
@@ -41,6 +42,7 @@ fn default_limits_keep_a_node_within_its_memory() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_leader_admits_no_more_than_its_smallest_member_can_hold() -> ticketing_harness::Result {
     let mut cluster = Cluster::create()?;
     cluster.start_all()?;

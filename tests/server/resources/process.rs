@@ -68,6 +68,7 @@ fn executors_have_own_rings_and_segments_are_mapped() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn closed_connections_leak_no_descriptors_or_cpu() {
     let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 2097152\n";
     let server = inspectable(|| Server::start(Options::shards(2).sections(log)));
@@ -99,6 +100,7 @@ fn sigbus_has_its_own_exit_code() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn probes_fail_while_an_executor_is_stalled() {
     let server = inspectable(|| Server::start(Options::shards(2)));
     let probes = || ["/healthz", "/readyz"].map(|path| http_get(server.admin, path).is_ok());

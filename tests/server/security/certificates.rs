@@ -83,6 +83,7 @@ fn warns_of_expiry_and_never_loads_an_invalid_certificate() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn loads_renewed_certificates_without_a_signal() -> Result {
     let lasting = |names, days: i64| Certificate::valid_during(names, -60..days * 86_400);
     let mut cluster = Cluster::create()?;

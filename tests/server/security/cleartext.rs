@@ -55,6 +55,7 @@ fn init_defaults_to_tls_off_loopback_and_new_nodes_follow() -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_loopback_cluster_does_not_dial_a_remote_learner() -> Result {
     let cluster = Cluster::start()?;
     let (id, admins) = ("1".repeat(32), cluster.admins());

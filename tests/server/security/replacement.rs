@@ -52,6 +52,7 @@ fn add_node(cluster: &Cluster, flags: &str) -> Result<PathBuf> {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn after_rotations_and_replacements_each_leader_accepts_exactly_the_current_tokens() -> Result {
     const NEW: &str = "the-new-client-token";
     const NEW_NAMED: &str = "the-new-credential-token";

@@ -46,6 +46,7 @@ fn append_grants(data: &Path, count: u32) {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn sigterm_during_replay_exits_cleanly() {
     for shards in [1, 4] {
         let mut server = Server::start(Options::shards(shards));
@@ -198,6 +199,7 @@ fn was_parked_too_long(reply: &Reply) -> bool {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn leader_transfers_under_continuous_releases() -> Result {
     let keys = if strict_timing() { 3_500 } else { 8_000 };
     /// The pause between releases. It is shorter than the commit latency, so that the leader always

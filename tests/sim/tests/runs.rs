@@ -25,6 +25,7 @@ fn reaches(focus: Focus, situations: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reaches_rare_storage_states() {
     reaches(Focus::BitRot, &["repairs", "reads of the log for peers"]);
     reaches(
@@ -46,6 +47,7 @@ fn reaches_rare_storage_states() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn loses_majorities_and_stays_slow() {
     reaches(
         Focus::LostMajority,
@@ -73,6 +75,7 @@ fn floods_stay_within_the_memory_budget() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn completes_every_scenario() {
     reaches(
         Focus::Scenarios,
@@ -85,6 +88,7 @@ fn completes_every_scenario() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn exercises_operations_and_key_sets() {
     reaches(Focus::Maintenance, &["graceful shutdowns"]);
     reaches(
@@ -99,6 +103,7 @@ fn exercises_operations_and_key_sets() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn rolls_back_single_nodes_and_clusters() {
     reaches(
         Focus::Rollbacks,
@@ -124,6 +129,7 @@ fn retries_named_acquires_through_gateways() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn shares_keys_and_dismisses_waiters() {
     reaches(
         Focus::Sharing,

@@ -164,6 +164,7 @@ async fn deadlines_and_limits_hold_while_stalled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: make slow-tests"]
 async fn unsent_requests_fail_over_after_three_seconds() {
     let mut fakes = vec![FakeServer::start(Handshake::slot(0), silent()).await];
     for slot in 1..3 {

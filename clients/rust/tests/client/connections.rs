@@ -35,6 +35,7 @@ async fn problem(client: &Client) -> LinkError {
 }
 
 #[tokio::test]
+#[ignore = "slow: make slow-tests"]
 async fn reconnect_backoff_doubles_with_jitter() {
     let mut handshake = Handshake::single();
     handshake.closes = true;

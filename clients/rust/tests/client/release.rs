@@ -81,6 +81,7 @@ async fn maps_each_reply_to_an_outcome() {
 }
 
 #[tokio::test]
+#[ignore = "slow: make slow-tests"]
 async fn release_on_drop_retries_for_five_seconds() {
     let fake = FakeServer::single(releases(vec![
         |request_id| Action::reply(Reply::Indeterminate { request_id }),

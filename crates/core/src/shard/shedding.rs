@@ -267,6 +267,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: make slow-tests"]
     fn overload_keeps_goodput_and_bounds_delay() {
         for factor in [2, 10] {
             let mut model = Model::new();

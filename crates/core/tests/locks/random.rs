@@ -624,18 +624,28 @@ fn change(payload: &[u8]) -> (Key, Change) {
     (number(command.key()), change)
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, ..ProptestConfig::default() })]
+#[test]
+fn table_matches_model() {
+    compare_histories(200);
+}
 
-    #[test]
-    fn table_matches_model(
-        limits in limits(),
-        steps in prop::collection::vec(step(), 1..150),
-    ) {
+#[test]
+#[ignore = "slow: make slow-tests"]
+fn table_matches_model_in_more_histories() {
+    compare_histories(1_000);
+}
+
+fn compare_histories(cases: u32) {
+    let config = ProptestConfig {
+        cases,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    proptest!(config, |(limits in limits(), steps in prop::collection::vec(step(), 1..150))| {
         let mut world = World::new(limits);
         for step in &steps {
             world.step(step);
         }
         world.drain();
-    }
+    });
 }

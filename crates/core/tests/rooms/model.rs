@@ -112,7 +112,17 @@ impl Model {
 
 #[test]
 fn random_sales_match_the_reference_model() {
-    for seed in 0..60 {
+    compare_sales(0..10);
+}
+
+#[test]
+#[ignore = "slow: make slow-tests"]
+fn more_random_sales_match_the_reference_model() {
+    compare_sales(10..60);
+}
+
+fn compare_sales(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut cluster = Cluster::new(Settings::new(60));
         let mut model = Model {

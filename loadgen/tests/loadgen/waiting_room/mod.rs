@@ -94,6 +94,7 @@ fn kill_all(cluster: &mut Cluster) -> Result {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn no_number_is_lost_with_the_token_the_gateways_or_the_nodes() -> Result {
     let options = GatewayOptions {
         certificate: Some(Certificate::loopback()),

@@ -237,6 +237,7 @@ fn faulty_rooms_fail_the_run() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_lasting_outage_ends_the_run() {
     let mut command = visit(&serve(|_| room("unavailable", 0), None).0, "--visitors 1");
     assert_stderr(

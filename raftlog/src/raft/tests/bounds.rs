@@ -102,6 +102,7 @@ fn enforces_promotion_lag_limit() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn learner_catches_up_in_small_batches() {
     let mut net = Net::new(3, 1);
     net.elect(node_id(1));

@@ -196,6 +196,7 @@ impl Driver {
 static LEADER_STEPS: AtomicU32 = AtomicU32::new(0);
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn arbitrary_messages_never_panic() {
     any_message();
     let leader_steps = LEADER_STEPS.load(Ordering::Relaxed);

@@ -33,6 +33,7 @@ fn full_disk_votes_by_persisted_log() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn reconnects_do_not_grow_disk_backlog() {
     // Stall a learner's disk: learners reach their limit of unacknowledged entries sooner than
     // voters do.

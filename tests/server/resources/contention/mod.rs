@@ -32,6 +32,7 @@ const FIFO_WAITERS: u64 = 200;
 const LIMITS: &str = "connections = 19000\nunauthenticated_connections = 16384";
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn clients_1k_attackers_500() {
     check_contention(1_000, 500);
 }

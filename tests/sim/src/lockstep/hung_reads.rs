@@ -31,6 +31,7 @@ fn leader(cluster: &mut Lockstep) -> Option<usize> {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_leader_that_cannot_read_reports_it_and_yields() {
     let (mut cluster, first) = run(|leader| vec![leader]);
     let successor = leader(&mut cluster).expect("a leader");
@@ -41,6 +42,7 @@ fn a_leader_that_cannot_read_reports_it_and_yields() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn a_leader_stays_if_no_node_can_read() {
     let (mut cluster, first) = run(|_| (0..NODES).collect());
     assert_eq!(leader(&mut cluster), Some(first));

@@ -138,6 +138,7 @@ fn run(seed: u64, changes_leader: bool) -> usize {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
 fn all_requests_finish_with_a_stable_leader() {
     let granted: usize = (0..800).map(|seed| run(seed, false)).sum();
     assert!(granted > 2_000, "only {granted} sets were granted");
