@@ -16,7 +16,7 @@ sync_builds = @sync --file-system '$(TARGET_DIR)'
 # Names the commit in the version of a release build and in benchmark results. Without .git, pass COMMIT=.
 # Edits to the docs do not make it dirty, because each benchmark that publishes makes some.
 export COMMIT := $(if $(wildcard .git),$(shell commit=$$(git rev-parse --short=12 HEAD) && \
-	{ git diff --quiet HEAD -- ':!README.md' ':!docs' && echo $$commit || echo $$commit.dirty; }))
+	{ git diff --quiet HEAD -- ':!README.md' ':!docs' && echo $$commit || echo $$commit.dirty; }),$(COMMIT))
 VERSION = $(shell cargo pkgid | sed 's/.*[#@]//')
 BUILD_DEBUG = cargo build $(WORKSPACE) $(SHARE_TEST_BUILD)
 LOCAL_BINARY = '$(or $(abspath $(BINARY)),$(DEBUG_DIR)/ticketing)'
@@ -91,7 +91,8 @@ fixtures: ## Record this version's data directories and peer traffic in tests/fi
 	$(if $(shell git tag --list v$(VERSION)),$(error $(VERSION) is released and keeps its fixtures; raise the version))
 	FIXTURE='$(CURDIR)'/tests/fixtures/$(VERSION).tar.gz cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
 
-screenshot: dashboard waiting-page ## Regenerate the screenshots in docs/images from the browser suites
+screenshot: ## Regenerate the screenshots in docs/images from the browser suites
+	$(MAKE) dashboard waiting-page
 	cp '$(TARGET_DIR)'/tmp/screenshots/readme.png docs/images/dashboard.png
 	cp '$(TARGET_DIR)'/tmp/screenshots/waiting-page.png docs/images/
 

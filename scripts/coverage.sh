@@ -10,5 +10,5 @@ for module in shard replica; do
 	cargo llvm-cov report --package ticketing-core --package ticketing-sim \
 		--ignore-filename-regex "tests/sim|$others" --fail-under-lines 85
 done
-cargo llvm-cov --no-report --locked --package ticketing-raftlog
+cargo llvm-cov --no-report --locked --package ticketing-raftlog -- --include-ignored
 cargo llvm-cov report --package ticketing-raftlog --show-missing-lines --fail-under-regions 95

@@ -7,6 +7,7 @@
 # A requirement is a Debian package with a command of the same name, unless the end of this file says otherwise.
 
 cargo_test := cargo test $(WORKSPACE) --no-fail-fast
+skip_other_suites := $(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds)
 alone := --test-threads 1 --nocapture
 
 # Rust tests and lints. The Makefile has the rules of the first three.
@@ -31,10 +32,9 @@ lint-scripts:
 		deploy/debian/*.p* deploy/service/*
 	actionlint .github/workflows/*.yml
 
-$(call suite,slow-tests,ci) := Every ignored Rust test that no other suite runs, including the Raft mutants
+$(call suite,slow-tests,ci,e2fsprogs) := Every ignored Rust test that no other suite runs, including the Raft mutants
 slow-tests:
-	$(cargo_test) --tests -- --ignored \
-		$(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds)
+	$(cargo_test) --tests -- --ignored $(skip_other_suites)
 
 $(call suite,bounds,full,root open-files e2fsprogs git) := Time limits, and the tests named bounds_*, one at a time
 bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle|"skipped: ' tests/server loadgen/tests)
@@ -46,7 +46,7 @@ bounds: build-debug
 $(call suite,local-cluster,ci) := make cluster-up, cluster-status and cluster-down
 local-cluster:
 	$(MAKE) cluster-up
-	trap '$(MAKE) cluster-down' EXIT; $(MAKE) cluster-status
+	trap 'MAKEFLAGS= $(MAKE) cluster-down' EXIT; $(MAKE) cluster-status
 	! (: </dev/tcp/127.0.0.1/5225) 2>/dev/null
 
 $(call suite,fuzz,full,g++) := Fuzzes each parser for FUZZ_SECONDS=10
@@ -170,14 +170,16 @@ bench-smoke:
 	scripts/bench.sh throughput --loads pipelined,zipf --rounds 1 --seconds 1 --no-bounds
 	scripts/bench.sh rooms --rounds 1
 
-# A crowd's TLS handshakes occupy a core in loadgen and one in nginx. The two large crowds need the whole machine.
-$(call suite,waiting-room,full,nginx) := Crowds behind nginx; FULL_SIZE=1 can take an hour
-waiting-room: export TEST_SERVER_BINARY = $(RELEASE)/ticketing
-waiting-room: export TEST_LOADGEN_BINARY = $(RELEASE)/loadgen
-waiting-room: build
-	$(cargo_test) --test loadgen -- --ignored --nocapture --test-threads $$((($$(nproc) + 1) / 2)) waiting_room::crowds \
-		--skip largest_crowd --skip changes_and_faults
-	$(cargo_test) --test loadgen -- --ignored $(alone) largest_crowd changes_and_faults
+# One crowd runs at a time, because its TLS handshakes occupy a core in loadgen and one in nginx.
+long_crowds := slow_pollers visitors_who_leave estimates_are_accurate
+$(call suite,waiting-room,full,nginx) := Crowds behind nginx, with changes and faults; FULL_SIZE=1
+$(call suite,waiting-room-soak,release,nginx) := Long sales: slow visitors, those who leave, and estimates; FULL_SIZE=1
+waiting-room: crowds := waiting_room::crowds $(long_crowds:%=--skip %)
+waiting-room-soak: crowds := $(long_crowds:%=crowds::%)
+waiting-room waiting-room-soak: $(if $(and $(BINARY),$(LOADGEN)),,build)
+	TEST_SERVER_BINARY='$(abspath $(or $(BINARY),$(RELEASE)/ticketing))' \
+		TEST_LOADGEN_BINARY='$(abspath $(or $(LOADGEN),$(RELEASE)/loadgen))' \
+		$(cargo_test) --test loadgen -- --ignored $(alone) $(crowds)
 
 # Power loss, and modified servers
 
@@ -206,14 +208,15 @@ powercut-nosync: build-faults
 	grep -E ': in round ([2-9]|[1-9][0-9]+): ' $(copy)/log
 
 # The last command proves which runtime was tested: a binary names the source files in which it can panic.
-$(call suite,glommio-fork,full) := The server's tests on glommio-ng, the community fork (ADR 0015)
+$(call suite,glommio-fork,release) := The server's tests on glommio-ng, the community fork (ADR 0015)
 glommio-fork: fork_version := 0.12.0
 glommio-fork: build-debug
 	$(copy_workspace)
 	sed -i -e "s/^glommio = .*/glommio = { package = 'glommio-ng', version = '=$(fork_version)' }/" \
 		-e 's/^glommio\.opt-level/glommio-ng.opt-level/' $(copy)/source/Cargo.toml
 	cd $(copy)/source && CARGO_TARGET_DIR=$(copy) TEST_SERVER_BINARY=$(copy)/debug/ticketing \
-		cargo test --no-fail-fast --package ticketing --package ticketing-node --lib --test server
+		cargo test --no-fail-fast --package ticketing --package ticketing-node --lib --test server \
+		-- --include-ignored $(skip_other_suites)
 	[[ $$(grep -aoE 'glommio[a-z-]*-[0-9.]+/src' $(copy)/debug/ticketing | sort -u) == glommio-ng-$(fork_version)/src ]]
 
 # Faults in real clusters. `make cluster-test` describes each scenario.
@@ -278,7 +281,7 @@ soak: build-scenarios
 # The deployment and the release files. DIST=DIRECTORY tests existing files instead of building them.
 
 dist_needs := root binutils curl iproute2 jq
-hosts_needs := $(dist_needs) openssh-server openssl prometheus sudo systemd
+hosts_needs := $(dist_needs) openssh-server openssl prometheus sudo systemd var-tmp-on-ext4-or-xfs
 dist := DIST="$$(realpath -m '$(or $(DIST),$(TARGET_DIR)/dist-test)')"
 # $(call build_dist,PARTS,ARCHITECTURES)
 build_dist = $(if $(DIST),,$(dist) ONLY='$1' ARCH='$2' scripts/dist.sh)
@@ -308,7 +311,7 @@ dist-upgrade: $(if $(OLDER),,build-debug)
 	older=$$(realpath -e '$(or $(OLDER),$(DEBUG_DIR)/ticketing)'); $(dist) OLDER=$$older CASES=upgrade deploy/test/run.sh
 
 # Rust's example is a workspace member, where Cargo ignores settings such as [patch].
-$(call suite,dist-libraries,full,$(dist_needs) $(clients_needs)) := Installs each library without the source, and runs its example
+$(call suite,dist-libraries,release,$(dist_needs) $(clients_needs)) := Installs each library without the source, and runs its example
 dist-libraries: example = $(dist) deploy/test/dist.sh library
 dist-libraries:
 	$(call build_dist,archive go java php python rust typescript)
@@ -351,7 +354,7 @@ guests-faults: build-faults
 	. scripts/common.sh; install -s "$$(test_binary server)" "$$TEST_PROGRAMS"/server-tests
 	$(call guests,faults,$(or $(KERNELS),5.10))
 
-arm_needs := arch-test gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-system-arm qemu-user-static
+arm_needs := arch-test gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-system-arm qemu-user-static rustup-target-aarch64
 $(call suite,guests-arm,release,$(guests_needs) $(arm_needs)) := The aarch64 archive and package
 guests-arm:
 	$(call build_dist,archive deb,x86_64 aarch64)
@@ -360,7 +363,7 @@ guests-arm:
 # Requirements
 
 # `make test-deps` cannot install these.
-not_packages := root open-files cargo-llvm-cov
+not_packages := root open-files cargo-llvm-cov rustup-target-aarch64 var-tmp-on-ext4-or-xfs
 
 # It installs these versions from conda-forge.
 conda.actionlint := 1.7
@@ -372,6 +375,8 @@ conda.traefik := 3.7
 # The commands that detect a requirement. lychee and mdBook change their settings between minor versions.
 probe.root := test $$(id -u) = 0
 probe.open-files := test $$(ulimit -Hn) -ge 16000
+probe.rustup-target-aarch64 := ls "$$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)"
+probe.var-tmp-on-ext4-or-xfs := df --type ext4 --type xfs /var/tmp
 probe.aardvark-dns := ls /usr/lib/podman/aardvark-dns
 probe.binutils := type objcopy
 probe.chromium-driver := type chromedriver

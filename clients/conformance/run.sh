@@ -8,7 +8,7 @@ library=clients/${language/#gateway/conformance/gateway}
 mapfile -t drivers < <(compgen -G "clients/conformance/drivers/$language*")
 unset MAKEFLAGS
 
-# `make lint` and `make test` cover the Rust client, and Cargo builds its driver.
+# The workspace's lints and tests cover the Rust client, and Cargo builds its driver.
 make_library() { [[ $language == rust ]] || make --no-print-directory -C "$library" "$1"; }
 
 scenarios() { env --chdir clients/conformance "$runner" "$@"; }

@@ -27,7 +27,7 @@ fn make(extra: &str, args: &str) -> (bool, String) {
         .env_clear()
         .envs(std::env::vars_os().filter(|(name, _)| name == "PATH"))
         .env("CARGO_TARGET_DIR", dir.path())
-        .arg(format!("TABLE={}", table.display()))
+        .arg(format!("SUITE_TABLE={}", table.display()))
         .args(args.split(' '))
         .output()
         .unwrap();
@@ -72,9 +72,17 @@ fn only_a_run_whose_suites_all_pass_succeeds() {
 }
 
 #[test]
+fn a_second_run_does_not_change_the_verdict() {
+    let second = "$(call suite,second,full) := Runs\nsecond: ; make test-all ONLY=good";
+    let (passed, output) = make(second, "test-all");
+    assert!(!passed && output.contains("2 passed, 2 failed"), "{output}");
+}
+
+#[test]
 fn mistakes_in_the_table_are_refused() {
     for (line, error) in [
         ("$(call suite,good,ci) := Again", "two suites named good"),
+        ("$(call suite,new,ci,a,b) := New", "with spaces"),
         ("$(call suite,new,nightly) := New", "unknown tier 'nightly'"),
     ] {
         let (passed, output) = make(line, "suites");

@@ -19,7 +19,7 @@ final class ReadmeTest extends TestCase
             '127.0.0.1:9125' => stream_socket_get_name($statsd, false),
         ]);
         preg_match_all('/^```\w+\n(.*?)^```/ms', $readme, $blocks);
-        // The recipe for transactions needs PostgreSQL, so the php-shop suite runs it.
+        // The recipe for transactions needs PostgreSQL, so the shop-php suite runs it.
         [$install, $example, , $test, $metrics] = $blocks[1];
 
         $root = escapeshellarg(dirname(__DIR__, 3));

@@ -56,5 +56,6 @@ fn down(link: &Path) -> Result<(), Box<dyn Error>> {
         try_wait_for("the node exits", || (!node.is_alive()).then_some(()))?;
     }
     fs::remove_file(link)?;
-    Ok(fs::remove_dir_all(root)?)
+    fs::remove_dir_all(&root)?;
+    Ok(root.parent().map_or(Ok(()), fs::remove_dir)?)
 }

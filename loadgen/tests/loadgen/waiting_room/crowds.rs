@@ -254,7 +254,7 @@ fn changes_and_faults_keep_the_numbers_the_order_and_the_rate() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make waiting-room"]
+#[ignore = "needs nginx: make waiting-room-soak"]
 fn slow_pollers_all_enter() -> Result {
     let (mut sale, seconds, interval_s) = (Sale::start()?, scaled(600), scaled(60));
     let visitors = RATE_PER_S * (seconds + 2);
@@ -272,7 +272,7 @@ fn slow_pollers_all_enter() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make waiting-room"]
+#[ignore = "needs nginx: make waiting-room-soak"]
 fn visitors_who_leave_waste_little_of_the_rate() -> Result {
     let (mut sale, seconds, visitors) = (Sale::start()?, scaled(600), scaled(30_000));
     let args = format!(
@@ -352,7 +352,7 @@ fn delayed_replies_only_delay() -> Result {
 }
 
 #[test]
-#[ignore = "needs nginx: make waiting-room"]
+#[ignore = "needs nginx: make waiting-room-soak"]
 fn estimates_are_accurate_from_the_first_poll() -> Result {
     let (mut sale, seconds) = (Sale::start()?, scaled(600));
     let visitors = RATE_PER_S * seconds;
