@@ -18,6 +18,8 @@ use crate::limits::CLAIMS_PER_PORT;
 pub struct PortClaim {
     address: SocketAddr,
     _names: Vec<UnixListener>,
+    /// Keeps the kernel from assigning the same port to another socket before the shards listen.
+    _assigned: Option<Socket>,
 }
 
 impl PortClaim {
@@ -74,10 +76,12 @@ pub fn claim(address: SocketAddr) -> io::Result<PortClaim> {
         .local_addr()?
         .as_socket()
         .ok_or_else(|| io::Error::other("the bound socket has no IP address"))?;
+    let assigned = names.is_none().then_some(probe);
     let names = names.map_or_else(|| hold_names(address), Ok)?;
     Ok(PortClaim {
         address,
         _names: names,
+        _assigned: assigned,
     })
 }
 
@@ -141,6 +145,13 @@ mod tests {
         let address = first.address();
         drop(first);
         claim(address).expect("the address should be free again");
+    }
+
+    #[test]
+    fn an_assigned_port_stays_bound() {
+        let claim = claim(loopback(0)).expect("a free port");
+        let other = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        assert!(other.bind(&claim.address().into()).is_err());
     }
 
     fn at(address: &str, port: u16) -> SocketAddr {
