@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use clap::Parser;
-use ticketing_sim::{Coverage, Focus, Keep, MUTANTS, Outcome, run};
+use ticketing_sim::{Coverage, Focus, Keep, MUTANTS, Mutant, run};
 
 /// The number of seeds within which the checkers must catch an injected bug.
 const MUTANT_SEEDS_MAX: u64 = 1_000;
@@ -83,7 +83,6 @@ fn run_seeds(options: &Options) -> Result<(), String> {
             for (situation, count) in outcome.coverage {
                 *coverage.entry(situation).or_default() += count;
             }
-            true
         },
     );
     if !options.hashes {
@@ -102,46 +101,52 @@ fn run_seeds(options: &Options) -> Result<(), String> {
     }
 }
 
-/// Injects each bug in turn, and prints the first seed and the checker that catch it.
+/// Injects each bug, and prints the first seed and the checker that catch it.
 fn mutants(options: &Options) -> Result<(), String> {
     if !cfg!(feature = "bugs") {
         return Err("--mutants requires the `bugs` feature; run `make sim-mutants`".to_owned());
     }
-    let seeds: Vec<u64> = (options.from..).take(MUTANT_SEEDS_MAX as usize).collect();
+    let selected = Vec::from_iter(MUTANTS.iter().filter(|it| it.name.contains(&options.only)));
     let mut problems = Vec::new();
-    for mutant in MUTANTS.iter().filter(|it| it.name.contains(&options.only)) {
-        let (name, focus) = (mutant.name, mutant.focus);
-        let with_bug = |seed| {
-            (mutant.inject)();
-            run(seed, focus, Keep::Nothing)
-        };
-        let mut caught = None;
-        in_parallel(&seeds, with_bug, |seed, outcome| {
-            caught = outcome.failure.map(|failure| (seed, failure));
-            caught.is_none()
-        });
-        match caught {
-            None => problems.push(format!("{name} was not caught")),
-            // The bug is not injected on this thread.
-            Some((seed, _)) if run(seed, focus, Keep::Nothing).failure.is_some() => {
-                problems.push(format!(
-                    "seed {seed} with focus {focus:?} fails without {name}"
-                ));
-            }
-            Some((seed, failure)) => println!("{name:<29} seed {seed:<4} {failure}"),
-        }
-    }
+    in_parallel(
+        &selected,
+        |mutant| catch(mutant, options.from),
+        |_, result| match result {
+            Ok(line) => println!("{line}"),
+            Err(problem) => problems.push(problem),
+        },
+    );
     match problems.is_empty() {
         true => Ok(()),
         false => Err(problems.join("\n")),
     }
 }
 
-/// Runs `seeds` on all cores, and passes the outcomes to `report` in order until it returns false.
-fn in_parallel(
-    seeds: &[u64],
-    run: impl Fn(u64) -> Outcome + Sync,
-    mut report: impl FnMut(u64, Outcome) -> bool,
+/// Describes the first seed that fails with the bug, and passes without it.
+fn catch(mutant: &Mutant, first_seed: u64) -> Result<String, String> {
+    let (name, focus) = (mutant.name, mutant.focus);
+    let failure_of = |seed| Some((seed, run(seed, focus, Keep::Nothing).failure?));
+    let search = || {
+        (mutant.inject)();
+        (first_seed..)
+            .take(MUTANT_SEEDS_MAX as usize)
+            .find_map(failure_of)
+    };
+    // An injected bug stays on its thread.
+    match std::thread::scope(|scope| scope.spawn(search).join()).expect("`run` catches panics") {
+        None => Err(format!("{name} was not caught")),
+        Some((seed, _)) if failure_of(seed).is_some() => Err(format!(
+            "seed {seed} with focus {focus:?} fails without {name}"
+        )),
+        Some((seed, failure)) => Ok(format!("{name:<29} seed {seed:<4} {failure}")),
+    }
+}
+
+/// Runs `jobs` on all cores, and passes the outcomes to `report` in order.
+fn in_parallel<J: Copy + Sync, O: Send>(
+    jobs: &[J],
+    run: impl Fn(J) -> O + Sync,
+    mut report: impl FnMut(J, O),
 ) {
     let (next, run) = (&AtomicUsize::new(0), &run);
     std::thread::scope(|scope| {
@@ -150,8 +155,8 @@ fn in_parallel(
             let sender = sender.clone();
             scope.spawn(move || {
                 while let position = next.fetch_add(1, Ordering::Relaxed)
-                    && let Some(&seed) = seeds.get(position)
-                    && sender.send((position, run(seed))).is_ok()
+                    && let Some(&job) = jobs.get(position)
+                    && sender.send((position, run(job))).is_ok()
                 {}
             });
         }
@@ -160,9 +165,7 @@ fn in_parallel(
         for (position, outcome) in receiver {
             finished.insert(position, outcome);
             while let Some(outcome) = finished.remove(&reported) {
-                if !report(seeds[reported], outcome) {
-                    return;
-                }
+                report(jobs[reported], outcome);
                 reported += 1;
             }
         }
