@@ -36,13 +36,6 @@ $(call suite,slow-tests,ci,e2fsprogs) := Every ignored Rust test that no other s
 slow-tests:
 	$(cargo_test) --tests -- --ignored $(skip_other_suites)
 
-$(call suite,bounds,full,root open-files e2fsprogs git) := Time limits, and the tests named bounds_*, one at a time
-bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle|"skipped: ' tests/server loadgen/tests)
-bounds: build-debug
-	STRICT_TIMING=1 $(cargo_test) --test client -- $(alone) --include-ignored
-	STRICT_TIMING=1 $(cargo_test) --test server --test loadgen -- $(alone) --include-ignored ::bounds_ \
-		$(addsuffix ::,$(basename $(notdir $(modules:/mod.rs=))))
-
 $(call suite,local-cluster,ci) := make cluster-up, cluster-status and cluster-down
 local-cluster:
 	$(MAKE) cluster-up
@@ -164,6 +157,15 @@ $(call suite,demo-stall,full) := The demo's main sale, with a bound on the stall
 demo-stall: build
 	$(sync_builds)
 	'$(RELEASE)'/loadgen $(DEMO_SPIKE) --stall-at-most 1s --local-cluster '$(RELEASE)'/ticketing
+
+$(call suite,bounds,full,root open-files e2fsprogs git) := Time limits, and the tests named bounds_*, one at a time
+bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle|"skipped: ' tests/server loadgen/tests)
+bounds: export STRICT_TIMING = 1
+bounds: export TEST_SERVER_BINARY = $(RELEASE)/ticketing
+bounds: build
+	$(cargo_test) --test client -- $(alone) --include-ignored
+	$(cargo_test) --test server --test loadgen -- $(alone) --include-ignored ::bounds_ \
+		$(addsuffix ::,$(basename $(notdir $(modules:/mod.rs=))))
 
 $(call suite,bench-smoke,full) := Safety at full speed, in a short run of the benchmarks
 bench-smoke:
