@@ -288,14 +288,21 @@ dist := DIST="$$(realpath -m '$(or $(DIST),$(TARGET_DIR)/dist-test)')"
 # $(call build_dist,PARTS,ARCHITECTURES)
 build_dist = $(if $(DIST),,$(dist) ONLY='$1' ARCH='$2' scripts/dist.sh)
 
-$(call suite,deploy-lifecycle,full,$(hosts_needs)) := Deploys, restarts and replaces under load, with host names and TLS
-$(call suite,deploy-gateways,full,$(hosts_needs)) := Gateways through every operation
-$(call suite,deploy-tls,full,$(hosts_needs)) := Five nodes, IPv6, the operator's CA and token rotation
-$(call suite,deploy-recovery,full,$(hosts_needs)) := Interrupted operations and failed hosts
-$(call suite,deploy-runbook,full,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
-$(filter deploy-%,$(suites)): deploy-%:
+$(call suite,deploy-lifecycle,manual,$(hosts_needs)) := Deploys, restarts and replaces under load, with host names and TLS
+$(call suite,deploy-gateways,manual,$(hosts_needs)) := Gateways through every operation
+$(call suite,deploy-tls,manual,$(hosts_needs)) := Five nodes, IPv6, the operator's CA and token rotation
+$(call suite,deploy-recovery,manual,$(hosts_needs)) := Interrupted operations and failed hosts
+$(call suite,deploy-runbook,manual,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
+deployments := $(filter deploy-%,$(suites))
+$(deployments): deploy-%:
 	$(call build_dist,archive)
 	$(dist) CASES=$* deploy/test/run.sh
+
+# They mostly wait for timers, and each has its own network.
+$(call suite,test-deploy,full,$(hosts_needs)) := The deploy-* suites above, three at a time
+test-deploy:
+	$(call build_dist,archive)
+	$(MAKE) --jobs 3 --keep-going --output-sync $(dist) $(deployments)
 
 $(call suite,deploy-unit,ci,git jq) := The deployment's logic, without hosts
 deploy-unit:

@@ -16,6 +16,8 @@ start_network() {
 		IdentitiesOnly yes
 		UserKnownHostsFile $dir/known
 		StrictHostKeyChecking accept-new
+		# The post-quantum default costs several times the CPU time, and a suite connects hundreds of times.
+		KexAlgorithms curve25519-sha256
 	END
 	for ((host = 0; host < $2; host++)); do echo "10.99.0.1$host host-$host.test locks-$host.test"; done > "$dir/hosts"
 	mount --bind "$dir/hosts" /etc/hosts

@@ -3,7 +3,7 @@
 # Usage: run.sh [DIR]. It uses only the release files in DIST.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
-GROUP=ticketing-deploy-test-$PPID
+GROUP=ticketing-deploy-test-$$
 # On an idle machine, the suite takes less than half of this timeout.
 TIMEOUT_S=1800
 
