@@ -298,23 +298,17 @@ $(deployments): deploy-%:
 	$(call build_dist,archive)
 	$(dist) CASES=$* deploy/test/run.sh
 
-# They mostly wait for timers, and each has its own network.
-$(call suite,test-deploy,full,$(hosts_needs)) := The deploy-* suites above, three at a time
-test-deploy:
-	$(call build_dist,archive)
-	$(MAKE) --jobs 3 --keep-going --output-sync $(dist) $(deployments)
-
 $(call suite,deploy-unit,ci,git jq) := The deployment's logic, without hosts
 deploy-unit:
 	deploy/test/unit.sh
 
-$(call suite,dist-package,full,$(hosts_needs) debhelper lintian mmdebstrap) := The Debian package and the archive on clean hosts
+$(call suite,dist-package,manual,$(hosts_needs) debhelper lintian mmdebstrap) := The Debian package and the archive on clean hosts
 dist-package:
 	$(call build_dist,archive deb)
 	. deploy/test/images.sh; root=$$(mktemp -d -p /var/tmp); trap 'rm -rf --one-file-system "$$root"' EXIT; \
 		debian_root $(or $(DEBIAN),bookworm) "$$root" --include nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
 
-$(call suite,dist-upgrade,full,$(hosts_needs) debhelper) := Upgrades from OLDER=FILE or the debug build, and rolls back
+$(call suite,dist-upgrade,manual,$(hosts_needs) debhelper) := Upgrades from OLDER=FILE or the debug build, and rolls back
 dist-upgrade: $(if $(OLDER),,build-debug)
 	$(call build_dist,archive deb)
 	older=$$(realpath -e '$(or $(OLDER),$(DEBUG_DIR)/ticketing)'); $(dist) OLDER=$$older CASES=upgrade deploy/test/run.sh
@@ -333,10 +327,18 @@ dist-libraries:
 	$(example) typescript js buy.mjs 'echo {} >package.json' 'node buy.mjs'
 
 container_needs := aardvark-dns golang iptables netavark podman podman-compose runc
-$(call suite,dist-container,full,$(dist_needs) $(container_needs)) := The image and the Compose file
+$(call suite,dist-container,manual,$(dist_needs) $(container_needs)) := The image and the Compose file
 dist-container:
 	$(call build_dist,archive image)
 	$(dist) deploy/test/dist.sh container
+
+# They mostly wait for timers, and each has its own network.
+installations := dist-package $(deployments) dist-upgrade dist-container
+installations_needs := $(foreach name,$(installations),$(needs.$(name)))
+$(call suite,test-deploy,full,$(installations_needs)) := The manual deploy-* and dist-* suites, three at a time
+test-deploy: $(if $(OLDER),,build-debug)
+	$(call build_dist,archive deb image)
+	$(MAKE) --jobs 3 --keep-going --output-sync $(dist) $(installations)
 
 # Emulated machines
 
