@@ -23,7 +23,9 @@ type Groups = Vec<Vec<Browser>>;
 
 /// Starts `cluster`, and measures each row of the [`table`] with about `visitors` requests.
 pub fn round(cluster: Cluster, visitors: u32, connections: u32) -> Result<[Sample; 4]> {
-    let site = Site::start(cluster, GatewayOptions::default(), "10000/s")?;
+    // One address and a few passes make all requests. The gateway still counts those of each pass.
+    let settings = "--rate=10000/s --exempt-network=192.0.2.1 --pass-limit=600000/min";
+    let site = Site::start(cluster, GatewayOptions::default(), settings)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;

@@ -62,12 +62,12 @@ expect_output '{"state":"paused","number":1,'
 expect_output '200 OK'
 expect_output 'Set-Cookie: ticketing-sale='
 
-begin_case "the guide's rehearsal lifts the limit on joins, and restores it"
-crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 500/s
-	ticketing-loadgen waiting-room http://shop.example.com/ --visitors 1000 --seconds 1 --think 0'
+begin_case "the guide's rehearsal exempts its address, and removes the exemption"
+crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 50/s
+	ticketing-loadgen waiting-room http://shop.example.com/ --visitors 800 --seconds 0 --think 0'
 host "$(rooms_guide 'by a rehearsal' 1); $crowd"
 expect_exit 1 host "$(rooms_guide 'by a rehearsal' 3); $crowd"
-expect_output '--rooms-join-limit'
+expect_output '--exempt-network'
 
 begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
 node=$(main_pid ticketing) gateway=$(main_pid ticketing-gateway)

@@ -84,19 +84,20 @@ class Services:
         self.binary, (self.gateway_port, self.rooms_port) = binary, free_ports(2)
         self.start_cluster(binary)
         self.wait_for(self.leader)
-        self.room("create", "--rate", rate)
+        # All simulated buyers have the same address.
+        self.room("create", "--rate", rate, "--exempt-network", "127.0.0.1")
         self.start_room_gateway()
 
     def start_room_gateway(self):
-        # All simulated buyers have the same address.
-        flags = [f"--rooms-listen=127.0.0.1:{self.rooms_port}", "--rooms-join-limit=off"]
-        self.gateway = self.start_gateway(self.binary, self.gateway_port, *flags)
+        flag = f"--rooms-listen=127.0.0.1:{self.rooms_port}"
+        self.gateway = self.start_gateway(self.binary, self.gateway_port, flag)
 
     def room(self, action: str, *flags: str):
         run([self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"])
 
     def room_config(self, name: str) -> str:
-        """Return a shipped nginx file, and write the file that it includes, without TLS."""
+        """Return a shipped nginx file, and write the files that it includes, without TLS."""
+        shutil.copy(PROXY_FILES / "nginx-room-headers.conf", self.dir)
         shared = (PROXY_FILES / "nginx-room.conf").read_text().replace("https:", "http:")
         (self.dir / "nginx-room.conf").write_text(re.sub(" *proxy_ssl_.*\n", "", shared))
         return (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))

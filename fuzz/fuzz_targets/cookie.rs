@@ -3,24 +3,28 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ticketing_gateway::rooms::cookie::{Signer, Visitor};
+use ticketing_core::rooms::Network;
+use ticketing_gateway::rooms::cookie::{Scope, Signer, Visitor};
 use ticketing_protocol::extension::SigningKey;
 
 /// The only visitor whose signature is in the corpus.
 const GENUINE: Visitor = Visitor {
     number: 7,
+    home: Network(0xc000_0201_0000_0020),
     issued_s: 10,
     position: 3,
     ends_s: 100,
+    generation: 2,
 };
 
 fuzz_target!(|bytes: &[u8]| {
     let signer = Signer::new("shop/a:b", &SigningKey([1; 32]));
-    let read = |bytes: &[u8]| signer.read(bytes.split(|&byte| byte == b'\n'), 0);
-    assert!(read(bytes).is_none_or(|it| it == GENUINE));
+    let read = |bytes: &[u8]| signer.read(bytes.split(|&byte| byte == b'\n'), Scope::default());
+    assert!(read(bytes).iter().all(|&it| it == GENUINE));
 
-    let (before, after) = bytes.split_at(bytes.len() / 2);
-    let set_cookie = signer.write(GENUINE, false);
+    let set_cookie = signer.write(GENUINE, Scope::default());
     let pair = set_cookie.split(';').next().unwrap().as_bytes();
-    assert_eq!(read(&[before, pair, after].join(&b';')), Some(GENUINE));
+    for parts in [[bytes, pair], [pair, bytes]] {
+        assert_eq!(read(&parts.join(&b';')), [GENUINE]);
+    }
 });

@@ -187,6 +187,26 @@ pub enum Bug {
     IgnoresRoomId,
     /// A deposed leader replies Expired for a number that its successor has issued.
     StaleLeaderExpiresNumber,
+    /// The log does not say that a number has become absent, so a new leader calls it.
+    ForgetsAbsences,
+    /// The log does not say that an absent number has returned, so a new leader passes it.
+    ForgetsReturns,
+    /// A network gets any share of the numbers.
+    IgnoresNetworkShare,
+    /// An exempt network gets only its share of the numbers.
+    IgnoresExemption,
+    /// A full room keeps its absent numbers, and refuses newcomers.
+    EvictsNothing,
+    /// A full room gives up numbers that have polled before those that never have.
+    EvictsPolledFirst,
+    /// A full room gives up a number whose return is not in the log yet.
+    EvictsReturned,
+    /// After all sessions have been ended, a called number gets a new pass.
+    KeepsEndedSessions,
+    /// Sessions outlast the opening.
+    OpeningKeepsSessions,
+    /// A leader whose wall clock is behind schedules an open room again.
+    ClockUndoesOpening,
 }
 
 const ENABLED: bool = cfg!(any(test, feature = "bugs"));

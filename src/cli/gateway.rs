@@ -90,7 +90,6 @@ async fn serve(args: Args) -> Result<(), Failure> {
             listener,
             client: builder.clone(),
             page,
-            join_limit: options.rooms_join_limit,
             allows_cleartext: args.allow_cleartext || address.ip().is_loopback(),
             connections_max,
         });

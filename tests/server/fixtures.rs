@@ -157,13 +157,22 @@ fn fill_room(admin: SocketAddr, token: &str, mut client: RawClient, name: &str) 
         name,
         "--rate",
         "600/min",
+        "--exempt-network=192.0.2.0/24,2001:db8::/48",
+        "--cookie-domain=example.com",
         "--admin",
         &admin.to_string(),
     ]);
     stdout_of(command.env("TICKETING_ADMIN_TOKEN", token)).unwrap();
     client.hello(ClientId([1; 16]), "gateway");
     let room_id = client.room_id(name);
-    client.room_requests(name, RoomRequest::Join { room_id }, 1_500);
+    client.room_requests(
+        name,
+        RoomRequest::Join {
+            room_id,
+            address: [192, 0, 2, 1].into(),
+        },
+        1_500,
+    );
     client.room(
         name,
         RoomRequest::Close {
@@ -292,6 +301,8 @@ fn locks(admin: SocketAddr) -> String {
             "message",
             "issued",
             "called",
+            "exempt_networks",
+            "cookie_domain",
         ];
         format!("{}\n", json!(fields.map(|it| &room[it])))
     }));

@@ -59,13 +59,16 @@ fn a_cluster_keeps_the_locks_tokens_numbers_and_passes() -> Result {
     let mut server = Server::new(options.sections("[log]\nsnapshot_log_entries = 16\n"));
     server.set_shards(3);
     server.restart();
-    room(&server, "create sale --rate=100/s");
+    room(&server, "create sale --rate=100/s --network-share=off");
     let [mut locks, mut gateway] = [(); 2].map(|()| RawClient::connect(server.address));
     gateway.hello(ClientId([1; 16]), "gateway");
     let RoomReply::Info(before) = gateway.room("sale", RoomRequest::Heartbeat) else {
         panic!("no room");
     };
-    let join = RoomRequest::Join { room_id: before.id };
+    let join = RoomRequest::Join {
+        room_id: before.id,
+        address: [192, 0, 2, 1].into(),
+    };
     let RoomReply::Called { ends_s, .. } = gateway.room("sale", join) else {
         panic!("the first visitor is not called");
     };

@@ -32,6 +32,7 @@ pub(super) struct Metrics {
 pub(super) struct RoomMetrics {
     pub(super) passed: Counter,
     pub(super) entered: Counter,
+    pub(super) subresources: Counter,
     pub(super) errors: Counter,
     /// Indexed by [`State`].
     pub(super) states: [Counter; State::ALL.len()],
@@ -73,6 +74,7 @@ impl Metrics {
         let rooms = RoomMetrics {
             passed: outcome("passed"),
             entered: outcome("entered"),
+            subresources: outcome("subresource"),
             errors: outcome("error"),
             states: State::ALL.map(|it| outcome(it.name())),
             connections: add(

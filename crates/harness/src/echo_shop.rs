@@ -8,8 +8,13 @@ use crate::room_proxy::{ProxyKind, RoomProxy, Routes};
 use crate::site::{GatewayOptions, ROOM, Site};
 use crate::{Certificate, Cluster};
 
+/// Loads 100 images that are not exempt, and has a form that leads to itself.
+pub const PAGE: &str = "<form method=post></form><script>for (let n = 0; n < 100; n++) \
+    document.body.append(Object.assign(new Image, {src: '/image?' + Math.random()}))</script>";
+
 /// Responds with the head of each request and the size of its body, and sets the cookie `shop`.
-/// `/status/N` responds with that status.
+/// `/status/N` responds with that status, and `/page` with [`PAGE`]. Every response allows caching.
+/// `/crash` closes the connection instead.
 pub struct EchoShop {
     pub site: Site,
     address: SocketAddr,
@@ -17,17 +22,17 @@ pub struct EchoShop {
 }
 
 impl EchoShop {
-    /// The nodes and the gateways use TLS. `join_limit` is the gateways' `--rooms-join-limit`.
-    pub fn start(join_limit: &'static str) -> Self {
+    /// The nodes and the gateways use TLS. The address 127.0.0.1 is exempt from the network share.
+    pub fn start() -> Self {
         let certificate = Certificate::new("gateway.internal");
         let mut cluster = Cluster::create_with(&["--tls"]).expect("create the cluster");
         cluster.set_shards(4).expect("set the shards");
         let options = GatewayOptions {
             certificate: Some(certificate),
             overrides: "room_poll_max_ms = 2000".into(),
-            join_limit: Some(join_limit),
         };
-        let site = Site::start(cluster, options, "1000/s").expect("start the site");
+        let settings = "--rate=1000/s --exempt-network=127.0.0.1";
+        let site = Site::start(cluster, options, settings).expect("start the site");
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
         let (address, (sender, log)) = (listener.local_addr().expect("bound"), channel());
         std::thread::spawn(move || {
@@ -71,11 +76,17 @@ fn echo(mut stream: &TcpStream, log: &Sender<String>) -> io::Result<()> {
         .lines()
         .find_map(|it| it.strip_prefix("Content-Length: ")?.parse().ok());
     let bytes = io::copy(&mut reader.take(length.unwrap_or(0)), &mut io::sink())?;
+    if request.ends_with(" /crash") {
+        return Ok(());
+    }
     let status = request.split_once("/status/").map_or("200", |it| it.1);
-    let body = format!("{head}\n{bytes} bytes\n");
+    let (kind, body) = match request.ends_with(" /page") {
+        true => ("html", PAGE.to_owned()),
+        false => ("plain", format!("{head}\n{bytes} bytes\n")),
+    };
     let response = format!(
         "HTTP/1.1 {status} Echo\r\nconnection: close\r\nset-cookie: shop=1\r\n\
-         content-type: text/plain\r\ncontent-length: {}\r\n\r\n{body}",
+         cache-control: public, s-maxage=60\r\ncontent-type: text/{kind}\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(response.as_bytes())

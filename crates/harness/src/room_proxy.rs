@@ -19,6 +19,12 @@ pub enum ProxyKind {
     Traefik,
 }
 
+/// An [edit](Routes::edits) with which nginx believes a client's `X-Forwarded-For`.
+pub const TRUST_CLAIMED_ADDRESS: (&str, &str) = (
+    "listen 80;",
+    "listen 80; set_real_ip_from 127.0.0.1; real_ip_header X-Forwarded-For;",
+);
+
 /// A proxy's room and upstreams. Paths under `/static/` are exempt from the room.
 pub struct Routes<'a> {
     pub room: &'a str,
@@ -53,7 +59,7 @@ impl RoomProxy {
             ProxyKind::Nginx => (
                 "nginx",
                 "-e stderr -p . -c nginx.conf",
-                &["nginx.conf", "nginx-room.conf"],
+                &["nginx.conf", "nginx-room.conf", "nginx-room-headers.conf"],
             ),
             ProxyKind::Caddy => ("caddy", "run", &["Caddyfile", "room.caddy"]),
             ProxyKind::Traefik => (

@@ -27,13 +27,11 @@ pub struct GatewayOptions {
     pub certificate: Option<Certificate>,
     /// The value of [`OVERRIDES_VARIABLE`].
     pub overrides: String,
-    /// The limit on new numbers per address, such as `10/min`.
-    pub join_limit: Option<&'static str>,
 }
 
 impl Site {
-    /// Starts the nodes and the gateways, with a room that has `rate`, such as `10/s`.
-    pub fn start(mut cluster: Cluster, options: GatewayOptions, rate: &str) -> Result<Self> {
+    /// Starts the nodes and the gateways, with a room that has `settings`, such as `--rate=10/s`.
+    pub fn start(mut cluster: Cluster, options: GatewayOptions, settings: &str) -> Result<Self> {
         let dir = format!("--dir={}", cluster.root().display());
         cluster.command(&["credential", "add", "shop", "--prefix=shop/", &dir])?;
         cluster.start_all()?;
@@ -43,7 +41,7 @@ impl Site {
             options,
             ports: Ports::reserve(),
         };
-        site.room(&format!("create --rate {rate}"))?;
+        site.room(&format!("create {settings}"))?;
         site.start_gateways()?;
         Ok(site)
     }
@@ -120,10 +118,6 @@ impl Site {
         let mut flags = vec![
             format!("--config={}", self.client_config().display()),
             format!("--rooms-listen={}", self.listeners()[index]),
-            format!(
-                "--rooms-join-limit={}",
-                self.options.join_limit.unwrap_or("off")
-            ),
             "--drain-delay=0".to_owned(),
         ];
         if let Some(it) = &self.options.certificate {

@@ -115,6 +115,8 @@ pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + TOPOLOGY_BODY_MAX;
 
 /// Longest message of a waiting room, in bytes.
 pub const ROOM_MESSAGE_MAX_BYTES: usize = 500;
+/// Longest cookie domain of a waiting room, as of any DNS name.
+pub const COOKIE_DOMAIN_MAX_BYTES: usize = 253;
 /// The time between a gateway's heartbeats for each room that it serves.
 pub const ROOM_HEARTBEAT_MS: u64 = 500;
 

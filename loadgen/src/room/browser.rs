@@ -1,5 +1,7 @@
 //! Loads a page as a browser does, with cookies and redirects, and tells the room from the shop.
 
+use std::net::Ipv4Addr;
+
 use cookie::Cookie;
 use cookie::time::OffsetDateTime;
 use hyper::Response;
@@ -20,6 +22,7 @@ const ERROR_TEXT_MAX_CHARS: usize = 300;
 pub struct Browser {
     cookies: Vec<Stored>,
     has_pass: bool,
+    claimed_address: Option<Ipv4Addr>,
 }
 
 /// Smaller than a [`Cookie`], because there can be millions.
@@ -55,7 +58,7 @@ pub struct Status {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub enum State {
     Waiting,
     Scheduled,
@@ -63,6 +66,7 @@ pub enum State {
     Closed,
     Full,
     Limited,
+    PassLimited,
     Unavailable,
 }
 
@@ -75,6 +79,15 @@ impl Status {
 }
 
 impl Browser {
+    /// Sends `address` in `X-Forwarded-For`, which has an effect only if the proxy trusts this host.
+    #[must_use]
+    pub fn claiming(address: Ipv4Addr) -> Self {
+        Self {
+            claimed_address: Some(address),
+            ..Self::default()
+        }
+    }
+
     /// Whether the room has set a cookie on a response other than the waiting page.
     #[must_use]
     pub fn has_pass(&self) -> bool {
@@ -125,6 +138,10 @@ impl Browser {
             Accept::Html => "text/html, */*;q=0.8",
         };
         headers.insert(ACCEPT, HeaderValue::from_static(accept));
+        if let Some(address) = self.claimed_address {
+            let value = address.to_string().try_into().expect("an address is ASCII");
+            headers.insert("x-forwarded-for", value);
+        }
         let given = headers.get_all(COOKIE).iter().flat_map(HeaderValue::to_str);
         let cookies = Vec::from_iter(self.cookies_for(path, unix_s()).chain(given)).join("; ");
         if !cookies.is_empty() {
@@ -134,8 +151,9 @@ impl Browser {
         let lines = response.headers().get_all(SET_COOKIE).iter();
         for cookie in lines.flat_map(|it| Cookie::parse(String::from_utf8_lossy(it.as_bytes()))) {
             if origin.is_secure() || cookie.secure() != Some(true) {
+                let name = cookie.name().trim_start_matches("__Host-");
                 self.has_pass |=
-                    cookie.name().starts_with(ROOM_COOKIE_PREFIX) && !is_waiting_page(&response);
+                    name.starts_with(ROOM_COOKIE_PREFIX) && !is_waiting_page(&response);
                 self.store(&cookie, path, unix_s());
             }
         }

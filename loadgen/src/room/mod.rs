@@ -5,8 +5,10 @@
 pub mod browser;
 pub mod origin;
 mod rehearsal;
+mod script;
 mod visitor;
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -30,6 +32,11 @@ use crate::signals::Signals;
 use crate::verdict::{Measurements, Verdict};
 
 pub(crate) const SCENARIO: &str = "waiting-room";
+/// Visitors claim addresses from 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
+const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
+const ADDRESSES_MAX: u32 = 100_000;
+/// Each has an address in 203.0.113.0/24, which is reserved for documentation (RFC 5737).
+const SCRIPTS_MAX: u32 = 250;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
@@ -57,6 +64,16 @@ pub struct Options {
     /// The share of visitors that send one request and never return.
     #[arg(long, value_name = "X", default_value_t = 0.0, value_parser = number(0.0..=1.0))]
     one_shot: f64,
+    /// Number of scalpers' scripts. Each has one address, and asks for a new number 50 times a second.
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = number(0..=SCRIPTS_MAX))]
+    scripts: u32,
+    /// How long the scripts run before the crowd arrives; a number means seconds.
+    #[arg(long, value_name = "DURATION", default_value = "0s", requires = "scripts", value_parser = duration(0.0..=86_400.0, SECONDS))]
+    head_start: Duration,
+    /// Spread the visitors over this many addresses in X-Forwarded-For, which the proxy must trust from
+    /// this host [default: 100000 with --scripts, and otherwise no such header].
+    #[arg(long, value_name = "N", value_parser = number(1..=ADDRESSES_MAX))]
+    addresses: Option<u32>,
     /// A page to load after entering, relative to URL; repeat it for more. Defaults to URL itself.
     #[arg(long, value_name = "PATH")]
     page: Vec<String>,
@@ -169,6 +186,7 @@ pub async fn run(
     if !has_seen_room {
         return Err(fatal.unwrap_or(format!("interrupted before {url} responded")));
     }
+    report.scripts.count = options.scripts;
     report.finish(measured_s);
     let failures = report.failures(violations.count());
     let failed = report.room_errors.count + report.shop_errors.count;
@@ -197,6 +215,14 @@ pub async fn run(
 }
 
 impl Options {
+    /// `None` if all visitors have this host's address.
+    fn address_of(&self, visitor: u32) -> Option<Ipv4Addr> {
+        let addresses = self
+            .addresses
+            .or((self.scripts > 0).then_some(ADDRESSES_MAX))?;
+        Some((FIRST_ADDRESS.to_bits() + visitor % addresses).into())
+    }
+
     fn arrival_connections(&self) -> u32 {
         self.connections / 4
     }
@@ -233,22 +259,32 @@ impl Crowd {
         })
     }
 
-    /// Starts each visitor at its time, and waits for all of them.
+    /// Starts each visitor at its time, and waits for all of them. The scripts stop with the last one.
     async fn visit(self: &Arc<Self>, running: &mut JoinSet<()>) {
         let (options, all) = (&self.options, self.options.arrival_connections());
         let arrivals = Arc::new(Semaphore::new(all as usize));
+        let mut scripts = JoinSet::new();
         for index in 0..options.visitors {
-            let due_ns =
-                self.start_ns + (options.seconds * index / options.visitors).as_nanos() as u64;
+            let delay =
+                options.head_start * index.min(1) + options.seconds * index / options.visitors;
+            let due_ns = self.start_ns + delay.as_nanos() as u64;
             sleep_until(due_ns).await;
+            let connection = Arc::clone(&arrivals)
+                .acquire_owned()
+                .await
+                .expect("never closed");
+            running.spawn(Visitor::run(Arc::clone(self), index, due_ns, connection));
+            if index > 0 {
+                continue;
+            }
             // The first visitor arrives alone, so that a shop without a room is spared the crowd.
-            let connection =
-                Arc::clone(&arrivals).acquire_many_owned(if index == 0 { all } else { 1 });
-            let connection = connection.await.expect("never closed");
+            drop(arrivals.acquire_many(all).await);
             if self.fatal.initialized() {
                 return;
             }
-            running.spawn(Visitor::run(Arc::clone(self), due_ns, connection));
+            for host in 1..=options.scripts as u8 {
+                scripts.spawn(script::run(Arc::clone(self), [203, 0, 113, host].into()));
+            }
         }
         while let Some(result) = running.join_next().await {
             result.unwrap_or_else(|error| self.abort(error.to_string()));

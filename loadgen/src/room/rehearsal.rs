@@ -17,6 +17,8 @@ const ESTIMATE_ERROR_MAX: f64 = 0.25;
 const REASONS_MAX: usize = 10;
 /// The shortest advised time between polls.
 const LAG_WARNING_MS: f64 = 2_000.0;
+/// The first entries get the best tickets, so the scripts' share of them is reported.
+const FIRST_ENTRIES: u64 = 1_000;
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Rehearsal {
@@ -28,6 +30,7 @@ pub(crate) struct Rehearsal {
     pub interrupted: bool,
     pub measured_s: f64,
     pub visitors: Visitors,
+    pub scripts: Scripts,
     /// From the second of the first entry to that of the last.
     pub entered_per_min: f64,
     /// From a visitor's first request to its entry.
@@ -58,6 +61,20 @@ pub(crate) struct Visitors {
     /// Visitors with a poll so late that the room may have skipped them.
     pub absent: u64,
     pub overtaken: u64,
+    /// Visitors that were refused at least once, because their network had had its share.
+    pub limited: u64,
+}
+
+/// No other figure includes the scripts.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Scripts {
+    pub count: u32,
+    pub numbers: u64,
+    /// Requests for a number beyond the network's share.
+    pub refused: u64,
+    entered: u64,
+    /// Among the first [`FIRST_ENTRIES`] of visitors and scripts together.
+    entered_early: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -168,6 +185,15 @@ impl Rehearsal {
                     .add(&estimates.sample, now_s, estimates.count);
             }
         }
+    }
+
+    pub(super) fn script_entered(&mut self) {
+        self.scripts.entered += 1;
+        self.scripts.entered_early += u64::from(self.all_entries() <= FIRST_ENTRIES);
+    }
+
+    fn all_entries(&self) -> u64 {
+        self.visitors.entered + self.scripts.entered
     }
 
     pub(super) fn room_failed(&mut self, now_s: f64, reason: &str) {
@@ -281,10 +307,25 @@ impl Rehearsal {
         ] {
             outcomes.extend((count > 0).then(|| format!(", {count} {outcome}")));
         }
-        vec![
+        let mut story = vec![
             format!("{arrived} visitors arrived at {}.", self.url),
             outcomes + ".",
-        ]
+        ];
+        if let Scripts {
+            count: 1..,
+            refused,
+            entered,
+            entered_early,
+            ..
+        } = self.scripts
+        {
+            let (all, first) = (self.all_entries(), self.all_entries().min(FIRST_ENTRIES));
+            story.push(format!(
+                "Scripts took {entered_early} of the first {first} entries, and {entered} of all {all}. They \
+                 were refused {refused} times."
+            ));
+        }
+        story
     }
 
     pub fn key_figures(&self) -> [(&'static str, String); 7] {
@@ -319,6 +360,12 @@ impl Rehearsal {
                 "Requests waited up to {:.0} s for a connection, so the load was lighter than planned. \
                  Raise --connections or --seconds.",
                 self.lag.max_ms() / 1e3
+            ));
+        }
+        if let limited @ 1.. = self.visitors.limited {
+            warnings.push(format!(
+                "{limited} visitors were refused at first, because their network had had its share. If \
+                 `ticketing room status` names this host, make the proxy trust its X-Forwarded-For header."
             ));
         }
         warnings

@@ -19,8 +19,10 @@ const RELOAD_DELAY: Duration = Duration::from_secs(2);
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 const UNAVAILABLE: &str = "the room is unavailable";
-const LIMITED: &str = "the gateway limits the new numbers per client address, and all of these visitors share \
-    one; for the rehearsal, start the gateways with --rooms-join-limit off";
+const LIMITED: &str = "the room limits each network's share of the numbers, and all of these visitors have one \
+    address; for the rehearsal, run `ticketing room set NAME --exempt-network ADDRESS` with the address that \
+    `ticketing room status` names";
+const PASS_LIMITED: &str = "the pass is at the room's --pass-limit; raise that, or --think";
 
 pub(super) struct Visitor<'a> {
     crowd: &'a Crowd,
@@ -30,11 +32,12 @@ pub(super) struct Visitor<'a> {
     arrived_s: f64,
     is_slow: bool,
     has_waited: bool,
+    was_limited: bool,
 }
 
 impl<'a> Visitor<'a> {
     /// Requests are boxed, so that the task of a sleeping visitor stays small.
-    pub async fn run(crowd: Arc<Crowd>, due_ns: u64, connection: OwnedSemaphorePermit) {
+    pub async fn run(crowd: Arc<Crowd>, index: u32, due_ns: u64, connection: OwnedSemaphorePermit) {
         let options = &crowd.options;
         let is_one_shot = fastrand::f64() < options.one_shot;
         let leaves_ns = match fastrand::f64() < options.leave {
@@ -44,12 +47,16 @@ impl<'a> Visitor<'a> {
         };
         let mut visitor = Visitor {
             crowd: &crowd,
-            browser: Browser::default(),
+            browser: options
+                .address_of(index)
+                .map(Browser::claiming)
+                .unwrap_or_default(),
             visit: Visit::default(),
             estimates: Estimates::default(),
             arrived_s: crowd.elapsed_s(),
             is_slow: fastrand::f64() < options.slow,
             has_waited: false,
+            was_limited: false,
         };
         crowd
             .observed()
@@ -155,7 +162,13 @@ impl<'a> Visitor<'a> {
         observed.report.poll.add(now_ns() - sent.at_ns);
         match (status.state, status.uncalled()) {
             (State::Closed | State::Full, _) => return Break(Outcome::TurnedAway),
-            (State::Limited, _) => self.crowd.abort(LIMITED.to_owned()),
+            (State::Limited, _) if self.crowd.options.address_of(0).is_none() => {
+                self.crowd.abort(LIMITED.to_owned());
+            }
+            (State::Limited, _) => {
+                observed.report.visitors.limited += u64::from(!self.was_limited);
+                self.was_limited = true;
+            }
             (_, Some(number)) => {
                 self.has_waited = true;
                 if let Some(violation) = observed.checker.waiting(&mut self.visit, sent, number) {
@@ -200,6 +213,9 @@ impl<'a> Visitor<'a> {
             let (observed, now_s) = (&mut *crowd.observed(), crowd.elapsed_s());
             match page {
                 Ok(Page::Shop | Page::Elsewhere(_)) => observed.report.shop.add(now_ns() - sent_ns),
+                Ok(Page::Room(Some(status))) if status.state == State::PassLimited => {
+                    observed.report.shop_failed(now_s, PASS_LIMITED);
+                }
                 Ok(Page::Room(Some(status))) if status.state != State::Unavailable => {
                     let after_s = (now_s - entered_s) as u64;
                     return observed.violations.add(&Violation::LostPass { after_s });

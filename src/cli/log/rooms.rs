@@ -1,5 +1,7 @@
 //! Shows the commands of waiting rooms, without their signing keys.
 
+use std::ops::Range;
+
 use serde_json::{Value, json};
 use ticketing_core::rooms::{RoomCommand, RoomOperation, Settings};
 
@@ -17,22 +19,24 @@ pub(super) fn line(index: u64, term: u64, command: RoomCommand) -> Line<'static>
             "room-create"
         }
         RoomOperation::Update(update) => {
-            let calls = update
-                .calls
-                .iter()
-                .map(|it| format!("{}-{}", it.start, it.end - 1));
             details.extend(update.settings.iter().flat_map(settings));
-            details.extend([
-                ("joins", json!(update.joins)),
-                ("calls", calls.collect()),
-                ("retired_pages", json!(update.retired)),
-            ]);
+            details.extend(
+                update
+                    .ends_sessions
+                    .then_some(("ends_sessions", json!(true))),
+            );
+            details.push(("joins", json!(update.joins)));
+            for (name, list) in update.lists().into_iter().filter(|it| !it.1.is_empty()) {
+                details.push((name, list.as_slice().iter().map(range).collect()));
+            }
             "room-update"
         }
         RoomOperation::Delete => "room-delete",
-        RoomOperation::Page { index, ends_s } => {
-            let called = ends_s.iter().filter(|&&it| it > 0).count();
-            details.extend([("page", json!(index)), ("called", json!(called))]);
+        RoomOperation::Page { state, runs } => {
+            details.extend([
+                ("state", json!(format!("{state:?}").to_lowercase())),
+                ("numbers", runs.iter().map(|it| range(&it.0)).collect()),
+            ]);
             "room-page"
         }
     };
@@ -43,13 +47,25 @@ pub(super) fn line(index: u64, term: u64, command: RoomCommand) -> Line<'static>
     }
 }
 
-fn settings(settings: &Settings) -> [(&'static str, Value); 6] {
+fn range(numbers: &Range<u64>) -> String {
+    format!("{}-{}", numbers.start, numbers.end - 1)
+}
+
+fn settings(settings: &Settings) -> [(&'static str, Value); 11] {
     [
         ("rate_per_min", json!(settings.rate_per_min)),
         ("session_s", json!(settings.session_s)),
         ("opens_at_unix_ms", json!(settings.opens_at_unix_ms)),
+        ("scheduled", json!(settings.is_scheduled)),
         ("paused", json!(settings.is_paused)),
         ("closed", json!(settings.is_closed)),
+        (
+            "network_share_per_mille",
+            json!(settings.network_share_per_mille),
+        ),
+        ("exempt_networks", json!(settings.exempt_networks)),
+        ("pass_limit_per_min", json!(settings.pass_limit_per_min)),
+        ("cookie_domain", json!(settings.cookie_domain)),
         ("message", json!(settings.message)),
     ]
 }

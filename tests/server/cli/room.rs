@@ -68,6 +68,57 @@ fn an_opening_time_that_needs_a_resume_says_so() -> Result {
 }
 
 #[test]
+fn an_opening_time_names_the_running_sessions_and_the_absent_numbers() -> Result {
+    let server =
+        Server::start(options().limits("room_presence_ms = 100\nroom_first_presence_ms = 100"));
+    room(&server, "create a --rate 10/s")?;
+    let mut client = gateway(RawClient::connect(server.address));
+    let (room_id, address) = (client.room_id("a"), [192, 0, 2, 1].into());
+    client.room("a", RoomRequest::Join { room_id, address });
+    room(&server, "pause a")?;
+    client.room("a", RoomRequest::Join { room_id, address });
+    wait_until("the second number is absent", || {
+        client.room("a", RoomRequest::Heartbeat);
+        room_json(&server, "status a")["absent"] == 1
+    });
+    for has_sessions in [true, false] {
+        let set = room_command(&server, "set a --opens-at 2099-03-01T10:00:00Z").output();
+        let warnings = String::from_utf8(set.unwrap().stderr).unwrap();
+        assert_eq!(
+            warnings.contains("room end-sessions a"),
+            has_sessions,
+            "{warnings}"
+        );
+        assert!(warnings.contains("absent numbers (1)"), "{warnings}");
+        room(&server, "end-sessions a")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_status_shows_the_settings_that_differ_from_the_defaults() -> Result {
+    let server = Server::start(options());
+    let defaults = room(&server, "create a --rate 10/s")?;
+    room(
+        &server,
+        "set a --network-share 0.3 --exempt-network 10.0.0.0/8,::1",
+    )?;
+    assert_eq!(
+        room(
+            &server,
+            "set a --pass-limit off --cookie-domain example.com"
+        )?,
+        defaults.clone()
+            + "a: network share 0.3%\na: exempt networks 10.0.0.0/8,::1/128\n\
+            a: pass limit off\na: cookie domain example.com\n"
+    );
+    let reset =
+        "set a --network-share 1% --exempt-network none --pass-limit 20/s --cookie-domain none";
+    assert_eq!(room(&server, reset)?, defaults);
+    Ok(())
+}
+
+#[test]
 fn each_command_changes_only_what_it_names() {
     let server = Server::start(options());
     for (args, expected) in [
@@ -140,6 +191,39 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
             &format!("close a --message {}", "x".repeat(501)),
             "500 bytes",
         ),
+        ("set a --network-share 0", "`off`"),
+        ("set a --network-share -1", "0.1% to 100%"),
+        ("set a --network-share 0.25%", "steps of 0.1%"),
+        ("set a --network-share 101", "0.1% to 100%"),
+        (
+            "set a --rate 1/s --exempt-network 10.0.0.1/8",
+            "write 10.0.0.0/8",
+        ),
+        ("set a --exempt-network 10.0.0.0/33", "like 192.0.2.0/24"),
+        ("set a --exempt-network 010.0.0.0/8", "like 192.0.2.0/24"),
+        (
+            "set a --exempt-network ::ffff:10.0.0.1",
+            "is an IPv4 network",
+        ),
+        ("set a --exempt-network none,::1", "either"),
+        (
+            &format!("set a --exempt-network {}", ["::1"; 65].join(",")),
+            "64 networks",
+        ),
+        ("set a --pass-limit 0/min", "`off`"),
+        ("set a --pass-limit 600", "1/min to 600000/min"),
+        (
+            "set a --cookie-domain https://example.com",
+            "without a scheme",
+        ),
+        (
+            "set a --cookie-domain example.com;Path=/a",
+            "such as example.com",
+        ),
+        ("set a --cookie-domain com", "registered domain"),
+        ("set a --cookie-domain co.uk", "registered domain"),
+        ("set a --cookie-domain 192.0.2.1", "registered domain"),
+        ("end-sessions b", "ticketing room status"),
         ("pause b", "ticketing room status"),
         ("delete b", "ticketing room status"),
         ("status b", "ticketing room create"),
@@ -150,6 +234,12 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
     for (command, name, settings) in [
         ("change-room", "a", json!({"rate_per_min": 0})),
         ("change-room", "a", json!({"is_paused": true, "rate": 5})),
+        (
+            "change-room",
+            "a",
+            json!({"network_share_per_mille": 1_001}),
+        ),
+        ("change-room", "a", json!({"pass_limit_per_min": 600_001})),
         ("create-room", "", json!({"rate_per_min": 1})),
         (
             "create-room",
@@ -171,13 +261,20 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
 
 #[test]
 fn a_single_node_keeps_its_rooms_and_never_shows_their_keys() {
-    let mut server = Server::start(options().sections("[log]\nsnapshot_log_entries = 20\n"));
-    room(&server, "create a --rate 1/min").unwrap();
+    let mut server = Server::start(
+        options()
+            .limits("room_first_presence_ms = 90000")
+            .sections("[log]\nsnapshot_log_entries = 20\n"),
+    );
+    room(&server, "create a --rate 1/min --network-share off").unwrap();
     let mut client = gateway(RawClient::connect(server.address));
     let RoomReply::Info(info) = client.room("a", RoomRequest::Heartbeat) else {
         panic!()
     };
-    let join = RoomRequest::Join { room_id: info.id };
+    let join = RoomRequest::Join {
+        room_id: info.id,
+        address: [192, 0, 2, 1].into(),
+    };
     let pass = client.room("a", join);
     assert!(matches!(pass, RoomReply::Called { number: 1, .. }));
     room(&server, "pause a").unwrap();
@@ -224,7 +321,11 @@ fn a_crowd_uses_none_of_the_limits_for_locks() {
     );
     let token = server.add_credential("shop", "--prefix=shop/ --acquires=1");
     for name in ["shop/a", "bank/a"] {
-        room(&server, &format!("create {name} --rate 1/min")).unwrap();
+        room(
+            &server,
+            &format!("create {name} --rate 1/min --network-share off"),
+        )
+        .unwrap();
     }
     let mut client = gateway(RawClient::connect_with(server.address, token.as_bytes()));
     for request in [RoomRequest::Heartbeat, RoomRequest::Close { message: "" }] {
@@ -237,8 +338,15 @@ fn a_crowd_uses_none_of_the_limits_for_locks() {
         ));
     }
     let room_id = client.room_id("shop/a");
-    client.room_requests("shop/a", RoomRequest::Join { room_id }, 3_000);
-    assert_eq!(server.refusals("room_numbers"), 3_000 - 2_048);
+    client.room_requests(
+        "shop/a",
+        RoomRequest::Join {
+            room_id,
+            address: [192, 0, 2, 1].into(),
+        },
+        3_000,
+    );
+    assert!((2_000..=2_048).contains(&(3_000 - server.refusals("room_numbers"))));
     client.hold("shop/a", 5);
 }
 

@@ -154,6 +154,16 @@ pub struct Executor {
     pub has_stopped: bool,
 }
 
+thread_local! {
+    /// The wall clock of the shard that is running, which only waiting rooms read.
+    pub static SHARD_UNIX_MS: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// The hosts' clocks differ by seconds, so that a new leader's can be before a past opening.
+pub fn shard_unix_ms(host: usize, now_us: Us) -> u64 {
+    now_us / 1_000 + host as u64 % 3 * 3_000
+}
+
 impl Process {
     pub fn peers(&mut self) -> &mut Peers {
         self.replica.peers_mut().expect("a cluster node")
@@ -299,7 +309,7 @@ impl Host {
             let (to_shard, from_replica) = channel(capacity(), &doorbell);
             let setup = shard::Setup {
                 id: id as u16,
-                unix_ms: || 0,
+                unix_ms: || SHARD_UNIX_MS.get(),
                 key_seed,
                 is_cluster: cluster.is_some(),
                 cluster_id: opened.identity.cluster_id.0,

@@ -168,6 +168,7 @@ impl Lockstep {
         self.turn(&mut |_, work| work());
         let settings = Settings {
             is_paused: true,
+            network_share_per_mille: 0,
             ..Settings::new(600)
         };
         let header = Header::new(ROOM_ID, SigningKey([1; 32]), settings);

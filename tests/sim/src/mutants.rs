@@ -119,6 +119,16 @@ mutants! {
         SnapshotForgetsCalls => Rooms,
         IgnoresRoomId => Rooms,
         StaleLeaderExpiresNumber => Rooms,
+        ForgetsAbsences => Rooms,
+        ForgetsReturns => Rooms,
+        IgnoresNetworkShare => Rooms,
+        IgnoresExemption => Rooms,
+        EvictsNothing => Rooms,
+        EvictsPolledFirst => Rooms,
+        EvictsReturned => Rooms,
+        KeepsEndedSessions => Rooms,
+        OpeningKeepsSessions => Rooms,
+        ClockUndoesOpening => Rooms,
     }
     ClientBug {
         AcceptsOlderAttempt => Resumes,

@@ -1,5 +1,7 @@
 //! The parameters of a run, drawn from its seed: cluster size, workload, latencies and faults.
 
+use std::net::{IpAddr, Ipv4Addr};
+
 use clap::ValueEnum;
 use ticketing_client::sans_io::Recovery;
 use ticketing_core::limits::{
@@ -25,6 +27,8 @@ pub const MS: Us = 1_000;
 
 /// Short enough for visitors to become absent during a run.
 pub const ROOM_PRESENCE_MS: u64 = 2_000;
+/// Every room exempts this address from the network share.
+pub const EXEMPT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 const SERVER_TIMING: Timing = Timing {
     election_ms: ELECTION_TIMEOUT_MS_DEFAULT,
@@ -510,6 +514,8 @@ impl Plan {
                 (self.recoveries, self.snapshots.log_entries) = (&[Recovery::Resume], 40);
                 self.shard_limits.rooms.presence_ms = ROOM_PRESENCE_MS;
                 self.shard_limits.rooms.first_presence_ms = ROOM_PRESENCE_MS / 4;
+                // Most of this is the overhead of the two rooms.
+                self.shard_limits.rooms.numbers = *rng.pick(&[2_200, 2_300, 100_000]);
                 self.shard_limits.rooms.queued_requests = *rng.pick(&[2, 1_000]);
                 self.scenario_interval_us = rng.chance(300).then_some(SECOND);
                 // The rooms' checkers compare the leader's monotonic clock with real time.

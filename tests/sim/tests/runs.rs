@@ -148,6 +148,8 @@ fn serves_waiting_rooms() {
             "rooms: entries delayed",
             "rooms: sessions ended",
             "rooms: newcomers refused",
+            "rooms: networks limited",
+            "rooms: filled",
         ],
     );
 }

@@ -50,6 +50,7 @@ pub enum ShardQuery {
 pub enum RoomEdit {
     Create(Header),
     Change(Change),
+    EndSessions,
     Delete,
 }
 

@@ -13,6 +13,8 @@ pub struct Activity {
     pub waiting: u64,
     /// Uncalled numbers that are skipped until their next poll.
     pub absent: u64,
+    /// Absent numbers that the full room has given up since the last leader change.
+    pub evicted: u64,
     pub called_per_min: u64,
     /// Visitors that collected their pass.
     pub entered_per_min: u64,
@@ -44,7 +46,7 @@ impl LastMinute {
         &mut self.0[0]
     }
 
-    pub fn activity(&self, now_ms: u64, waiting: u64, absent: u64) -> Activity {
+    pub fn activity(&self, now_ms: u64, waiting: u64, absent: u64, evicted: u64) -> Activity {
         let seconds = self
             .0
             .iter()
@@ -53,6 +55,7 @@ impl LastMinute {
         Activity {
             waiting,
             absent,
+            evicted,
             called_per_min: sum(|it| it.called),
             entered_per_min: sum(|it| it.entered),
             wait_s: sum(|it| it.waited_s).checked_div(sum(|it| it.entered)),

@@ -1,21 +1,28 @@
 //! The commands that change a room's record. `docs/reference/log-format.md` has their layout.
 
+use core::net::IpAddr;
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _, TryGetError};
+use ipnet::IpNet;
 use ticketing_protocol::extension::{SigningKey, is_valid_room_name};
 use ticketing_raftlog::limits::MAX_PAYLOAD_BYTES;
 
-use super::limits::{CALL_RANGES_MAX, NUMBERS_MAX, PAGE_NUMBERS, SWEEP_PAGES};
+use super::limits::{
+    EXEMPT_NETWORKS_MAX, LIST_NUMBERS_MAX, LIST_RANGES_MAX, NUMBERS_MAX, PAGE_NUMBERS,
+};
+use super::ranges::Ranges;
 use super::settings::Settings;
 
 /// The first byte of a payload. Those of the lock table's commands differ.
 const TAG: u8 = 7;
 /// Bounds all but a command's lists.
 const FIXED_BYTES_MAX: usize = 1_024;
-const _: () =
-    assert!(FIXED_BYTES_MAX + 12 * CALL_RANGES_MAX + 8 * SWEEP_PAGES <= MAX_PAYLOAD_BYTES);
-const _: () = assert!(FIXED_BYTES_MAX + 6 * PAGE_NUMBERS <= MAX_PAYLOAD_BYTES);
+const _: () = assert!(
+    FIXED_BYTES_MAX + 18 * EXEMPT_NETWORKS_MAX + 5 * 10 * LIST_RANGES_MAX <= MAX_PAYLOAD_BYTES
+);
+const _: () = assert!(FIXED_BYTES_MAX + 14 * PAGE_NUMBERS as usize <= MAX_PAYLOAD_BYTES);
+const _: () = assert!(LIST_NUMBERS_MAX <= u16::MAX as u64);
 
 /// The payload of a log entry, or a record of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,15 +36,27 @@ pub struct RoomCommand {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoomOperation {
     Create(Header),
-    Update(Update),
+    Update(Box<Update>),
     Delete,
     /// Only in a snapshot, after its room's `Create`.
     Page {
-        /// Page 0 starts with number 1.
-        index: u64,
-        /// The end of each number's session on the room clock, or 0 if it is not called.
-        ends_s: Box<[u32; PAGE_NUMBERS]>,
+        state: NumberState,
+        /// Consecutive numbers, and the time in seconds that their state describes.
+        runs: Vec<(Range<u64>, u32)>,
     },
+}
+
+/// Each number in a record has a state, and a time on the room clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NumberState {
+    /// The time is 0, because only the leader knows the polls.
+    Present,
+    /// Has polled, and is absent since the time.
+    Absent,
+    /// Has never polled, and is absent since the time.
+    Abandoned,
+    /// The session ends at the time.
+    Called,
 }
 
 /// All of a record but its pages.
@@ -51,18 +70,30 @@ pub struct Header {
     /// The count of called numbers.
     pub called: u64,
     pub highest_called: u64,
+    /// Rises whenever all sessions end. Passes of earlier generations are void.
+    pub generation: u32,
+    /// Numbers issued before this time on the room clock may be in a cookie for a former cookie domain.
+    pub former_domain_until_s: u32,
 }
 
 /// The fields take effect in order. An empty update only advances the room clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
     pub settings: Option<Settings>,
+    /// Retires all called numbers, and starts the next generation of passes.
+    pub ends_sessions: bool,
+    /// The numbers that have expired, or that a full room gives up.
+    pub retired: Ranges,
+    /// The numbers that become [`NumberState::Present`] again.
+    pub returned: Ranges,
+    /// The numbers that become [`NumberState::Absent`].
+    pub absent: Ranges,
+    /// The numbers that become [`NumberState::Abandoned`].
+    pub abandoned: Ranges,
     /// How many further numbers are issued.
     pub joins: u32,
-    /// The numbers whose sessions start.
-    pub calls: Vec<Range<u64>>,
-    /// The indexes of pages whose numbers have all expired.
-    pub retired: Vec<u64>,
+    /// The numbers whose sessions start, in ascending order.
+    pub calls: Ranges,
 }
 
 /// Names the part of a payload that is not canonical.
@@ -88,14 +119,28 @@ impl Header {
             issued: 0,
             called: 0,
             highest_called: 0,
+            generation: 0,
+            former_domain_until_s: 0,
         }
     }
 }
 
+impl NumberState {
+    /// In the order of the declaration.
+    pub const ALL: [Self; 4] = [Self::Present, Self::Absent, Self::Abandoned, Self::Called];
+    pub const UNCALLED: [Self; 3] = [Self::Present, Self::Absent, Self::Abandoned];
+}
+
 impl Update {
-    /// The called numbers, in ascending order.
-    pub fn called(&self) -> impl Iterator<Item = u64> {
-        self.calls.iter().cloned().flatten()
+    /// Each list of numbers with its name, in the order of the declaration.
+    pub fn lists(&self) -> [(&'static str, &Ranges); 5] {
+        [
+            ("retired", &self.retired),
+            ("returned", &self.returned),
+            ("absent", &self.absent),
+            ("abandoned", &self.abandoned),
+            ("calls", &self.calls),
+        ]
     }
 }
 
@@ -127,29 +172,27 @@ impl RoomCommand {
                 for count in [header.issued, header.called, header.highest_called] {
                     out.put_u64_le(count);
                 }
+                out.put_u32_le(header.generation);
+                out.put_u32_le(header.former_domain_until_s);
             }
             RoomOperation::Update(update) => {
                 out.put_slice(&[2, update.settings.is_some().into()]);
                 if let Some(settings) = &update.settings {
                     put_settings(settings, out);
                 }
+                out.put_u8(update.ends_sessions.into());
                 out.put_u32_le(update.joins);
-                out.put_u16_le(update.calls.len() as u16);
-                for range in &update.calls {
-                    out.put_u64_le(range.start);
-                    out.put_u32_le((range.end - range.start) as u32);
+                for (_, list) in update.lists() {
+                    put_list(list.as_slice(), out, put_range);
                 }
-                out.put_u16_le(update.retired.len() as u16);
-                update.retired.iter().for_each(|&it| out.put_u64_le(it));
             }
             RoomOperation::Delete => out.put_u8(3),
-            RoomOperation::Page { index, ends_s } => {
-                out.put_u8(4);
-                out.put_u64_le(*index);
-                for run in ends_s.chunk_by(|a, b| a == b) {
-                    out.put_u16_le(run.len() as u16);
-                    out.put_u32_le(run[0]);
-                }
+            RoomOperation::Page { state, runs } => {
+                out.put_slice(&[4, *state as u8]);
+                put_list(runs, out, |(range, time_s), out| {
+                    put_range(range, out);
+                    out.put_u32_le(*time_s);
+                });
             }
         }
     }
@@ -176,22 +219,26 @@ impl RoomCommand {
                     issued: get_count(input)?,
                     called: get_count(input)?,
                     highest_called: get_count(input)?,
+                    generation: input.try_get_u32_le()?,
+                    former_domain_until_s: input.try_get_u32_le()?,
                 })
             }
-            2 => RoomOperation::Update(Update {
+            2 => RoomOperation::Update(Box::new(Update {
                 settings: get_bool(input)?.then(|| get_settings(input)).transpose()?,
+                ends_sessions: get_bool(input)?,
                 joins: get_length(input)?,
-                calls: get_list(input, |input| {
-                    let start = get_count(input)?;
-                    require(start > 0, "number")?;
-                    Ok(start..start + u64::from(get_length(input)?))
-                })?,
-                retired: get_list(input, get_count)?,
-            }),
+                retired: get_ranges(input)?,
+                returned: get_ranges(input)?,
+                absent: get_ranges(input)?,
+                abandoned: get_ranges(input)?,
+                calls: get_ranges(input)?,
+            })),
             3 => RoomOperation::Delete,
             4 => RoomOperation::Page {
-                index: get_count(input)?,
-                ends_s: get_runs(input)?,
+                state: *NumberState::ALL
+                    .get(usize::from(input.try_get_u8()?))
+                    .ok_or(InvalidRoomCommand("state"))?,
+                runs: get_runs(input)?,
             },
             _ => return Err(InvalidRoomCommand("kind")),
         };
@@ -209,9 +256,36 @@ fn put_settings(settings: &Settings, out: &mut Vec<u8>) {
     out.put_u32_le(settings.rate_per_min);
     out.put_u32_le(settings.session_s);
     out.put_u64_le(settings.opens_at_unix_ms);
-    out.put_slice(&[settings.is_paused.into(), settings.is_closed.into()]);
-    out.put_u16_le(settings.message.len() as u16);
-    out.put_slice(settings.message.as_bytes());
+    out.put_slice(
+        &[
+            settings.is_scheduled,
+            settings.is_paused,
+            settings.is_closed,
+        ]
+        .map(u8::from),
+    );
+    out.put_u32_le(settings.network_share_per_mille);
+    out.put_u32_le(settings.pass_limit_per_min);
+    put_list(&settings.exempt_networks, out, |network, out| {
+        out.put_slice(&[network.addr().is_ipv6().into(), network.prefix_len()]);
+        match network.addr() {
+            IpAddr::V4(it) => out.put_slice(&it.octets()),
+            IpAddr::V6(it) => out.put_slice(&it.octets()),
+        }
+    });
+    for text in [&settings.cookie_domain, &settings.message] {
+        put_list(text.as_bytes(), out, |&byte, out| out.put_u8(byte));
+    }
+}
+
+fn put_range(range: &Range<u64>, out: &mut Vec<u8>) {
+    out.put_u64_le(range.start);
+    out.put_u16_le((range.end - range.start) as u16);
+}
+
+fn put_list<T>(items: &[T], out: &mut Vec<u8>, put: impl Fn(&T, &mut Vec<u8>)) {
+    out.put_u16_le(items.len() as u16);
+    items.iter().for_each(|it| put(it, out));
 }
 
 fn get_settings(input: &mut &[u8]) -> Decoded<Settings> {
@@ -219,22 +293,45 @@ fn get_settings(input: &mut &[u8]) -> Decoded<Settings> {
         rate_per_min: input.try_get_u32_le()?,
         session_s: input.try_get_u32_le()?,
         opens_at_unix_ms: input.try_get_u64_le()?,
+        is_scheduled: get_bool(input)?,
         is_paused: get_bool(input)?,
         is_closed: get_bool(input)?,
-        message: String::from_utf8(get_list(input, |it| Ok(it.try_get_u8()?))?)
-            .map_err(|_| InvalidRoomCommand("message"))?,
+        network_share_per_mille: input.try_get_u32_le()?,
+        pass_limit_per_min: input.try_get_u32_le()?,
+        exempt_networks: get_list(input, get_network)?,
+        cookie_domain: get_text(input)?,
+        message: get_text(input)?,
     };
     require(settings.check().is_ok(), "setting").map(|()| settings)
 }
 
-fn get_runs(input: &mut &[u8]) -> Decoded<Box<[u32; PAGE_NUMBERS]>> {
-    let mut ends_s = Vec::with_capacity(PAGE_NUMBERS);
-    while ends_s.len() < PAGE_NUMBERS {
-        let (len, end_s) = (input.try_get_u16_le()?, input.try_get_u32_le()?);
-        require(len > 0 && ends_s.last() != Some(&end_s), "page")?;
-        ends_s.extend(std::iter::repeat_n(end_s, len.into()));
-    }
-    ends_s.try_into().map_err(|_| InvalidRoomCommand("page"))
+fn get_network(input: &mut &[u8]) -> Decoded<IpNet> {
+    let (is_ipv6, prefix_len) = (get_bool(input)?, input.try_get_u8()?);
+    let address = match is_ipv6 {
+        true => IpAddr::V6(input.try_get_u128()?.into()),
+        false => IpAddr::V4(input.try_get_u32()?.into()),
+    };
+    IpNet::new(address, prefix_len).map_err(|_| InvalidRoomCommand("network"))
+}
+
+fn get_text(input: &mut &[u8]) -> Decoded<String> {
+    String::from_utf8(get_list(input, |it| Ok(it.try_get_u8()?))?)
+        .map_err(|_| InvalidRoomCommand("text"))
+}
+
+fn get_runs(input: &mut &[u8]) -> Decoded<Vec<(Range<u64>, u32)>> {
+    let runs = get_list(input, |it| Ok((get_range(it)?, it.try_get_u32_le()?)))?;
+    let numbers: u64 = runs.iter().map(|it| it.0.end - it.0.start).sum();
+    require(numbers <= PAGE_NUMBERS, "page").map(|()| runs)
+}
+
+fn get_ranges(input: &mut &[u8]) -> Decoded<Ranges> {
+    Ranges::new(get_list(input, get_range)?).ok_or(InvalidRoomCommand("count"))
+}
+
+fn get_range(input: &mut &[u8]) -> Decoded<Range<u64>> {
+    let (start, len) = (get_count(input)?, input.try_get_u16_le()?);
+    require(start > 0 && len > 0, "number").map(|()| start..start + u64::from(len))
 }
 
 fn get_list<T>(input: &mut &[u8], get: impl Fn(&mut &[u8]) -> Decoded<T>) -> Decoded<Vec<T>> {

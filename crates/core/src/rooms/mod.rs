@@ -4,10 +4,10 @@
 //! [`RoomTable`] is a sans-IO state machine beside a shard's lock table. Each room has two parts:
 //!
 //! - The *record* is replicated, and changes only when a [`RoomCommand`] is applied. It has the
-//!   settings, and says which numbers were issued and when the session of each called one ends.
-//! - The *scheduler* exists only on the leader. It tracks which numbers are present, and decides which
-//!   to issue and to call. It has at most one command in flight, which batches all that arrived
-//!   during the previous one.
+//!   settings, and says which numbers are present, absent or called.
+//! - The *scheduler* exists only on the leader. It tracks the polls and the networks' shares, and decides
+//!   which numbers to issue, to call and to retire. It has at most one command in flight, which batches
+//!   all that arrived during the previous one.
 //!
 //! Every reply is read from the record, so a visitor learns only what has committed.
 
@@ -15,21 +15,28 @@ mod activity;
 mod command;
 mod gateways;
 pub mod limits;
+mod network;
+mod number_map;
 mod pacing;
-mod page;
 mod presence;
 mod quota;
+mod ranges;
 mod record;
+mod refusals;
 mod scheduler;
 mod settings;
+mod shares;
 mod snapshot;
 mod table;
 mod types;
 
 pub use activity::Activity;
-pub use command::{Header, InvalidRoomCommand, RoomCommand, RoomOperation, Update};
+pub use command::{Header, InvalidRoomCommand, NumberState, RoomCommand, RoomOperation, Update};
 pub use limits::RoomLimits;
+pub use network::Network;
 pub use quota::Quota;
+pub use ranges::Ranges;
+pub use refusals::{NetworkRefusals, Refusals};
 pub use settings::{Change, Settings};
 pub use snapshot::{RoomCapture, commands_in_chunk};
 pub use table::RoomTable;

@@ -44,6 +44,11 @@ impl Pacing {
         self.credits_at(now_ms) / CREDITS_PER_CALL
     }
 
+    /// Whether the rate allows this many calls in less than `within_ms`.
+    pub fn allows_within(&self, now_ms: u64, calls: u64, within_ms: u64) -> bool {
+        calls * CREDITS_PER_CALL < self.credits_at(now_ms) + within_ms * self.rate_per_min
+    }
+
     pub fn spend(&mut self, now_ms: u64, calls: u64) {
         self.credits = self.credits_at(now_ms) - calls * CREDITS_PER_CALL;
         self.counted_at_ms = now_ms;

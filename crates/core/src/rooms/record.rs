@@ -1,52 +1,39 @@
 //! The replicated state of one room.
 //!
-//! Invariants: every issued number is in a page until that is retired, and only a full page is
-//! retired. A number is called at most once, and the end of its session never changes.
+//! Invariants: every issued number is in exactly one state until it is retired. A number is called at
+//! most once.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::Range;
 
 use ticketing_protocol::extension::{RoomInfo, RoomReply};
-use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
+use super::command::NumberState::{self, Abandoned, Absent, Called, Present};
 use super::command::{Header, RoomCommand, RoomOperation, Update};
-use super::limits::PAGE_NUMBERS;
-use super::page::{Bitmap, count_up_to, locate, number_at};
+use super::limits::{COOKIE_DOMAIN_LAG_S, PAGE_OVERHEAD_NUMBERS};
+use super::number_map::NumberMap;
+use super::ranges::Ranges;
 use super::types::Now;
 use crate::bug;
 
-/// A clone shares the pages until they change, so a snapshot starts without copying them.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     name: String,
     header: Header,
-    pages: BTreeMap<u64, Arc<Page>>,
-    /// The sum of the pages' hashes.
-    pages_hash: u64,
-    uncalled: u64,
-    last_end_s: u32,
+    /// Indexed by [`NumberState`].
+    states: [Numbers; 4],
     /// The room clock of the last command.
     committed_clock_ms: u64,
     /// The room clock minus this process's clock. It is not replicated.
     clock_offset_ms: i64,
 }
 
-#[derive(Clone, Debug)]
-struct Page {
-    ends_s: [u32; PAGE_NUMBERS],
-    uncalled: Bitmap,
-    last_end_s: u32,
+/// The numbers in one state.
+#[derive(Clone, Debug, Default)]
+struct Numbers {
+    times_s: NumberMap,
+    /// The sum of the members' hashes.
     hash: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NumberState {
-    Uncalled,
-    InSession {
-        ends_s: u32,
-    },
-    /// Also a number that was never issued.
-    Expired,
 }
 
 impl Record {
@@ -54,10 +41,7 @@ impl Record {
         Self {
             name,
             header,
-            pages: BTreeMap::new(),
-            pages_hash: 0,
-            uncalled: 0,
-            last_end_s: 0,
+            states: Default::default(),
             committed_clock_ms: clock_ms,
             clock_offset_ms: clock_ms.cast_signed() - now_ms.cast_signed(),
         }
@@ -75,6 +59,10 @@ impl Record {
         now_ms.saturating_add_signed(self.clock_offset_ms)
     }
 
+    pub fn clock_s(&self, now_ms: u64) -> u32 {
+        (self.clock_ms(now_ms) / 1_000) as u32
+    }
+
     /// Follows the leader's clock, so that drift does not add up until the next leader change.
     pub fn set_clock(&mut self, now_ms: u64, clock_ms: u64) {
         self.clock_offset_ms = clock_ms.cast_signed() - now_ms.cast_signed();
@@ -82,7 +70,7 @@ impl Record {
 
     /// How much longer a session would last if this node restarted now.
     pub fn unrecorded_session_ms(&self, now_ms: u64) -> u64 {
-        match self.committed_clock_ms < u64::from(self.last_end_s) * 1_000 {
+        match self.numbers(Called).len() > 0 {
             true => self
                 .clock_ms(now_ms)
                 .saturating_sub(self.committed_clock_ms),
@@ -98,75 +86,111 @@ impl Record {
             state: settings.state(),
             rate_per_min: settings.rate_per_min,
             session_s: settings.session_s,
-            opens_in_ms: settings.opens_at_unix_ms.saturating_sub(now.unix_ms),
+            opens_in_ms: match settings.is_scheduled {
+                true => settings.opens_at_unix_ms.saturating_sub(now.unix_ms).max(1),
+                false => 0,
+            },
             clock_ms: self.clock_ms(now.ms),
+            generation: self.header.generation,
+            pass_limit_per_min: settings.pass_limit_per_min,
+            former_domain_until_s: self.header.former_domain_until_s,
+            cookie_domain: settings.cookie_domain.clone(),
             message: settings.message.clone(),
         }))
     }
 
-    pub fn state_of(&self, now_ms: u64, number: u64) -> NumberState {
-        let (index, offset) = locate(number);
-        match self.pages.get(&index) {
-            Some(page) if page.uncalled.contains(offset) => NumberState::Uncalled,
-            Some(page) if !self.has_passed(now_ms, page.ends_s[offset]) => NumberState::InSession {
-                ends_s: page.ends_s[offset],
-            },
-            _ => NumberState::Expired,
-        }
+    pub fn numbers(&self, state: NumberState) -> &NumberMap {
+        &self.states[state as usize].times_s
+    }
+
+    pub fn is_uncalled(&self, number: u64) -> bool {
+        let mut states = NumberState::UNCALLED.into_iter();
+        states.any(|it| self.numbers(it).get(number).is_some())
     }
 
     pub fn uncalled(&self) -> u64 {
-        self.uncalled
-    }
-
-    pub fn page_count(&self) -> u64 {
-        self.pages.len() as u64
-    }
-
-    /// Each page's index and uncalled numbers, in ascending order.
-    pub fn uncalled_by_page(&self) -> impl Iterator<Item = (u64, &Bitmap)> {
-        self.pages
+        NumberState::UNCALLED
+            .map(|it| self.numbers(it).len())
             .iter()
-            .map(|(&index, page)| (index, &page.uncalled))
+            .sum()
     }
 
-    /// Whether all numbers of a page have expired. Only the leader knows that of the uncalled ones.
-    pub fn may_retire(&self, now_ms: u64, index: u64, uncalled_have_expired: bool) -> bool {
-        let page = &self.pages[&index];
-        count_up_to(index, self.header.issued) == PAGE_NUMBERS
-            && self.has_passed(now_ms, page.last_end_s)
-            && (uncalled_have_expired || page.uncalled.count() == 0)
+    /// `None` unless the number's session is running.
+    pub fn session_end_s(&self, now_ms: u64, number: u64) -> Option<u32> {
+        let ends_s = self.numbers(Called).get(number)?;
+        (ends_s > self.clock_s(now_ms)).then_some(ends_s)
+    }
+
+    pub fn ended_sessions(&self, now_ms: u64) -> impl Iterator<Item = u64> {
+        self.numbers(Called)
+            .with_value_below(self.clock_s(now_ms) + 1)
+    }
+
+    /// The numbers that have been absent for longer than `absence_ms`.
+    pub fn long_absent(&self, now_ms: u64, absence_ms: u64) -> impl Iterator<Item = u64> {
+        let limit_s = (self.clock_ms(now_ms).saturating_sub(absence_ms) / 1_000) as u32;
+        let states = [Abandoned, Absent].into_iter();
+        states.flat_map(move |it| self.numbers(it).with_value_below(limit_s))
+    }
+
+    /// The absent numbers, in the order in which a full room gives them up.
+    pub fn eviction_order(&self) -> impl Iterator<Item = u64> {
+        let states: &[_] = match () {
+            () if bug::EvictsPolledFirst.injected() => &[Absent, Abandoned],
+            () if bug::EvictsNothing.injected() => &[],
+            () => &[Abandoned, Absent],
+        };
+        states.iter().flat_map(|&it| self.numbers(it).by_value())
+    }
+
+    /// The memory of the numbers and their pages, in units of one number.
+    pub fn memory_numbers(&self) -> u64 {
+        let maps = self.states.iter().map(|it| &it.times_s);
+        maps.map(|it| it.len() + it.page_count() * PAGE_OVERHEAD_NUMBERS)
+            .sum()
     }
 
     pub fn update(&mut self, clock_ms: u64, update: &Update) {
         self.committed_clock_ms = clock_ms;
+        let clock_s = (clock_ms / 1_000) as u32;
         if let Some(settings) = &update.settings {
+            if !self.header.settings.cookie_domain.is_empty() {
+                self.header.former_domain_until_s = clock_s.saturating_add(COOKIE_DOMAIN_LAG_S);
+            }
             self.header.settings = settings.clone();
         }
+        if update.ends_sessions {
+            self.header.generation = self.header.generation.saturating_add(1);
+            if !bug::KeepsEndedSessions.injected() {
+                self.states[Called as usize] = Numbers::default();
+            }
+        }
+        for range in update.retired.as_slice() {
+            self.states.iter_mut().for_each(|it| it.remove(range, drop));
+        }
+        self.transition(&update.returned, Present, 0);
+        self.transition(&update.absent, Absent, clock_s);
+        self.transition(&update.abandoned, Abandoned, clock_s);
         for _ in 0..update.joins {
             self.header.issued += 1;
-            self.insert(self.header.issued);
+            self.states[Present as usize].insert(self.header.issued, 0);
         }
         let ends_s =
             (clock_ms.div_ceil(1_000) as u32).saturating_add(self.header.settings.session_s);
-        for number in update.called() {
-            if self.call(number, ends_s) {
-                self.header.called += 1;
-                self.header.highest_called = self.header.highest_called.max(number);
-            }
-        }
-        for page in update.retired.iter().filter_map(|it| self.pages.remove(it)) {
-            self.pages_hash = self.pages_hash.wrapping_sub(page.hash);
-            self.uncalled -= u64::from(page.uncalled.count());
+        for number in self.transition(&update.calls, Called, ends_s) {
+            self.header.called += 1;
+            self.header.highest_called = self.header.highest_called.max(number);
         }
     }
 
-    pub fn restore_page(&mut self, index: u64, ends_s: &[u32; PAGE_NUMBERS]) {
-        let issued = &ends_s[..count_up_to(index, self.header.issued)];
-        for (number, &ends_s) in (number_at(index, 0)..).zip(issued) {
-            self.insert(number);
-            if ends_s > 0 && !bug::SnapshotForgetsCalls.injected() {
-                self.call(number, ends_s);
+    pub fn restore_page(&mut self, state: NumberState, runs: &[(Range<u64>, u32)]) {
+        for (range, time_s) in runs {
+            let (state, time_s) = match state {
+                Called if bug::SnapshotForgetsCalls.injected() => (Present, 0),
+                _ => (state, *time_s),
+            };
+            for number in range.clone() {
+                self.states[state as usize].insert(number, time_s);
             }
         }
     }
@@ -178,17 +202,20 @@ impl Record {
 
     /// Consumes the first page of a snapshot's clone.
     pub fn take_page_command(&mut self) -> Option<RoomCommand> {
-        let (index, page) = self.pages.pop_first()?;
-        Some(self.command(RoomOperation::Page {
-            index,
-            ends_s: page.ends_s.into(),
-        }))
+        let (state, members) = NumberState::ALL
+            .into_iter()
+            .find_map(|it| Some((it, self.states[it as usize].times_s.pop_page()?)))?;
+        let runs = members
+            .chunk_by(|a, b| (a.0 + 1, a.1) == *b)
+            .map(|run| (run[0].0..run[0].0 + run.len() as u64, run[0].1))
+            .collect();
+        Some(self.command(RoomOperation::Page { state, runs }))
     }
 
     pub fn hash(&self) -> u128 {
-        let mut header = Vec::new();
-        self.header_command().encode(&mut header);
-        xxh3_128_with_seed(&header, self.pages_hash)
+        let mut bytes = Vec::from_iter(self.states.iter().flat_map(|it| it.hash.to_le_bytes()));
+        self.header_command().encode(&mut bytes);
+        xxh3_128(&bytes)
     }
 
     fn command(&self, operation: RoomOperation) -> RoomCommand {
@@ -199,47 +226,35 @@ impl Record {
         }
     }
 
-    fn has_passed(&self, now_ms: u64, clock_s: u32) -> bool {
-        u64::from(clock_s) * 1_000 <= self.clock_ms(now_ms)
-    }
-
-    fn insert(&mut self, number: u64) {
-        let (index, offset) = locate(number);
-        let page = self.pages.entry(index).or_insert_with(|| {
-            let hash = hash_of(number, 0);
-            self.pages_hash = self.pages_hash.wrapping_add(hash);
-            Arc::new(Page {
-                ends_s: [0; _],
-                uncalled: Bitmap::default(),
-                last_end_s: 0,
-                hash,
-            })
-        });
-        self.uncalled += u64::from(Arc::make_mut(page).uncalled.set(offset, true));
-    }
-
-    /// Returns `false`, and changes nothing, unless the number is uncalled.
-    fn call(&mut self, number: u64, ends_s: u32) -> bool {
-        let (index, offset) = locate(number);
-        let Some(page) = self
-            .pages
-            .get_mut(&index)
-            .filter(|it| it.uncalled.contains(offset))
-        else {
-            return false;
-        };
-        let (page, hash) = (Arc::make_mut(page), hash_of(number, ends_s));
-        page.uncalled.set(offset, false);
-        page.ends_s[offset] = ends_s;
-        page.last_end_s = page.last_end_s.max(ends_s);
-        page.hash = page.hash.wrapping_add(hash);
-        self.uncalled -= 1;
-        self.last_end_s = self.last_end_s.max(ends_s);
-        self.pages_hash = self.pages_hash.wrapping_add(hash);
-        true
+    /// Changes the state of the uncalled numbers in `list`, and returns them.
+    fn transition(&mut self, list: &Ranges, to: NumberState, time_s: u32) -> Vec<u64> {
+        let mut moved = Vec::new();
+        for range in list.as_slice() {
+            for from in NumberState::UNCALLED {
+                self.states[from as usize].remove(range, |it| moved.push(it));
+            }
+        }
+        for &number in &moved {
+            self.states[to as usize].insert(number, time_s);
+        }
+        moved
     }
 }
 
-fn hash_of(number: u64, ends_s: u32) -> u64 {
-    xxh3_64_with_seed(&number.to_le_bytes(), ends_s.into())
+impl Numbers {
+    fn insert(&mut self, number: u64, time_s: u32) {
+        self.times_s.insert(number, time_s);
+        self.hash = self.hash.wrapping_add(hash_of(number, time_s));
+    }
+
+    fn remove(&mut self, range: &Range<u64>, mut removed: impl FnMut(u64)) {
+        self.times_s.remove(range, |number, time_s| {
+            self.hash = self.hash.wrapping_sub(hash_of(number, time_s));
+            removed(number);
+        });
+    }
+}
+
+fn hash_of(number: u64, time_s: u32) -> u64 {
+    xxh3_64_with_seed(&number.to_le_bytes(), time_s.into())
 }

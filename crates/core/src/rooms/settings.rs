@@ -1,10 +1,17 @@
 //! A room's settings, and the changes that operators and shops make to them.
 
+use core::net::IpAddr;
+
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use ticketing_protocol::extension::{RoomState, is_valid_room_message};
+use ticketing_protocol::extension::{RoomState, is_valid_cookie_domain, is_valid_room_message};
 use ticketing_protocol::limits::ROOM_MESSAGE_MAX_BYTES;
 
-use super::limits::{RATE_PER_MIN, SESSION_S, SESSION_S_DEFAULT};
+use super::limits::{
+    EXEMPT_NETWORKS_MAX, NETWORK_SHARE_PER_MILLE, NETWORK_SHARE_PER_MILLE_DEFAULT,
+    PASS_LIMIT_PER_MIN, PASS_LIMIT_PER_MIN_DEFAULT, RATE_PER_MIN, SESSION_S, SESSION_S_DEFAULT,
+};
+use super::network::Network;
 use crate::fencing::PLAUSIBLE_UNIX_MS;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,9 +21,19 @@ pub struct Settings {
     pub session_s: u32,
     /// Compared with the leader's wall clock; 0 for none.
     pub opens_at_unix_ms: u64,
+    /// True until a leader commits the opening, so that a later leader's clock cannot undo it.
+    pub is_scheduled: bool,
     /// Separate from `is_closed`, so that a shop cannot end a pause by closing and reopening.
     pub is_paused: bool,
     pub is_closed: bool,
+    /// The numbers that a network earns for each 1,000 that the room issues or calls; 0 for no limit.
+    pub network_share_per_mille: u32,
+    /// The addresses to which the share does not apply.
+    pub exempt_networks: Vec<IpNet>,
+    /// The requests of one pass at each gateway. 0 also lifts the limit on its networks.
+    pub pass_limit_per_min: u32,
+    /// Empty for a cookie that only its own host receives.
+    pub cookie_domain: String,
     pub message: String,
 }
 
@@ -34,20 +51,34 @@ pub struct Change {
     pub is_paused: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_closed: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network_share_per_mille: Option<u32>,
+    /// Replaces the whole list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exempt_networks: Option<Vec<IpNet>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pass_limit_per_min: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cookie_domain: Option<String>,
     /// Without one, a change of state clears the message, which described the old state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
 
 impl Settings {
-    /// An open room with the default session.
+    /// An open room with the default settings.
     pub fn new(rate_per_min: u32) -> Self {
         Self {
             rate_per_min,
             session_s: SESSION_S_DEFAULT,
             opens_at_unix_ms: 0,
+            is_scheduled: false,
             is_paused: false,
             is_closed: false,
+            network_share_per_mille: NETWORK_SHARE_PER_MILLE_DEFAULT,
+            exempt_networks: Vec::new(),
+            pass_limit_per_min: PASS_LIMIT_PER_MIN_DEFAULT,
+            cookie_domain: String::new(),
             message: String::new(),
         }
     }
@@ -61,27 +92,52 @@ impl Settings {
     }
 
     /// `open`, `scheduled`, `paused` or `closed`.
-    pub fn state_name(&self, unix_ms: u64) -> &'static str {
+    pub fn state_name(&self) -> &'static str {
         match self.state() {
-            RoomState::Open if self.allows_calls(unix_ms) => "open",
+            RoomState::Open if self.allows_calls() => "open",
             RoomState::Open => "scheduled",
             RoomState::Paused => "paused",
             RoomState::Closed => "closed",
         }
     }
 
-    pub fn allows_calls(&self, unix_ms: u64) -> bool {
-        self.state() == RoomState::Open && unix_ms >= self.opens_at_unix_ms
+    pub fn allows_calls(&self) -> bool {
+        self.state() == RoomState::Open && !self.is_scheduled
     }
 
+    /// Whether `address` may take any share of the numbers. Gateways repeat a refusal for a whole
+    /// [`Network`], so exempting a part of one exempts all of it.
+    pub fn exempts(&self, address: IpAddr) -> bool {
+        let network = Network::from(address);
+        let covers = |it: &IpNet| it.contains(&network.address()) || network == it.addr().into();
+        self.network_share_per_mille == 0 || self.exempt_networks.iter().any(covers)
+    }
+
+    /// Only a new opening time after `unix_ms` schedules a room that has opened.
     #[must_use]
-    pub fn with(&self, change: &Change) -> Self {
+    pub fn with(&self, change: &Change, unix_ms: u64) -> Self {
+        let schedules = |it| it > unix_ms && it != self.opens_at_unix_ms;
         let mut new = Self {
             rate_per_min: change.rate_per_min.unwrap_or(self.rate_per_min),
             session_s: change.session_s.unwrap_or(self.session_s),
             opens_at_unix_ms: change.opens_at_unix_ms.unwrap_or(self.opens_at_unix_ms),
+            is_scheduled: self.is_scheduled || change.opens_at_unix_ms.is_some_and(schedules),
             is_paused: change.is_paused.unwrap_or(self.is_paused),
             is_closed: change.is_closed.unwrap_or(self.is_closed),
+            network_share_per_mille: change
+                .network_share_per_mille
+                .unwrap_or(self.network_share_per_mille),
+            exempt_networks: change
+                .exempt_networks
+                .as_ref()
+                .unwrap_or(&self.exempt_networks)
+                .clone(),
+            pass_limit_per_min: change.pass_limit_per_min.unwrap_or(self.pass_limit_per_min),
+            cookie_domain: change
+                .cookie_domain
+                .as_ref()
+                .unwrap_or(&self.cookie_domain)
+                .clone(),
             message: change.message.clone().unwrap_or_default(),
         };
         if change.message.is_none() && new.state() == self.state() {
@@ -91,11 +147,21 @@ impl Settings {
     }
 
     /// # Errors
-    /// Names the first value that is out of range, and its range.
+    /// Names the first invalid value, and the remedy.
     pub fn check(&self) -> Result<(), String> {
         for (name, value, range) in [
             ("rate_per_min", self.rate_per_min, RATE_PER_MIN),
             ("session_s", self.session_s, SESSION_S),
+            (
+                "network_share_per_mille",
+                self.network_share_per_mille,
+                NETWORK_SHARE_PER_MILLE,
+            ),
+            (
+                "pass_limit_per_min",
+                self.pass_limit_per_min,
+                PASS_LIMIT_PER_MIN,
+            ),
         ] {
             if !range.contains(&value) {
                 return Err(format!(
@@ -113,7 +179,19 @@ impl Settings {
                 "the message must be one line of at most {ROOM_MESSAGE_MAX_BYTES} bytes, without control characters"
             ));
         }
-        Ok(())
+        if !is_valid_cookie_domain(&self.cookie_domain) || is_common_suffix(&self.cookie_domain) {
+            return Err(
+                "the cookie domain must be a registered domain such as example.com, in lower-case \
+                ASCII and without a scheme, a port or a wildcard"
+                    .to_owned(),
+            );
+        }
+        if self.exempt_networks.len() > EXEMPT_NETWORKS_MAX {
+            return Err(format!(
+                "a room can exempt {EXEMPT_NETWORKS_MAX} networks; combine them into shorter prefixes"
+            ));
+        }
+        self.exempt_networks.iter().try_for_each(check_network)
     }
 }
 
@@ -121,6 +199,28 @@ impl Change {
     /// # Errors
     /// As for [`Settings::check`].
     pub fn check(&self) -> Result<(), String> {
-        Settings::new(*RATE_PER_MIN.start()).with(self).check()
+        Settings::new(*RATE_PER_MIN.start()).with(self, 0).check()
     }
+}
+
+/// Browsers drop a cookie for a public suffix. This finds the likely mistake of `co.uk` for `shop.co.uk`.
+fn is_common_suffix(domain: &str) -> bool {
+    let (first, rest) = domain.split_once('.').unwrap_or_default();
+    rest.len() == 2 && ["ac", "co", "com", "edu", "gov", "ne", "net", "or", "org"].contains(&first)
+}
+
+/// Refuses a network that would match other addresses than it seems to.
+fn check_network(network: &IpNet) -> Result<(), String> {
+    let (address, whole) = (network.addr(), network.trunc());
+    if address.to_canonical() != address {
+        return Err(format!(
+            "{network} is an IPv4 network; write it like 192.0.2.0/24"
+        ));
+    }
+    if whole != *network {
+        return Err(format!(
+            "{network} has host bits set; write {whole} for the network, or {address} for one address"
+        ));
+    }
+    Ok(())
 }

@@ -7,8 +7,8 @@ use super::record::Record;
 
 /// Starts a room's chunk. A chunk of locks starts with a fencing token, which is never 0.
 const MARKER: [u8; 8] = [0; 8];
-/// Bounds a chunk to 112 KiB, and the time that a shard spends on it.
-const COMMANDS_PER_CHUNK: u32 = 16;
+/// Bounds a chunk to 114 KiB, and the time that a shard spends on it.
+const COMMANDS_PER_CHUNK: u32 = 8;
 
 /// A shard's rooms at one log index, which remain to be written.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl RoomCapture {
             bytes.append(&mut payload);
             count += 1;
         }
-        self.has_begun = self.records.pop_if(|it| it.page_count() == 0).is_none();
+        self.has_begun = self.records.pop_if(|it| it.memory_numbers() == 0).is_none();
         Some((count, bytes))
     }
 }

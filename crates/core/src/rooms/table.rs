@@ -6,9 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
-use super::command::{Header, RoomCommand, RoomOperation};
+use super::command::{Header, NumberState, RoomCommand, RoomOperation};
 use super::limits::{RoomLimits, SWEEP_INTERVAL_MS};
-use super::quota::{Quota, Share};
+use super::quota::{Quota, Reservation};
 use super::record::Record;
 use super::scheduler::{Poll, Queued, Scheduler};
 use super::settings::Change;
@@ -27,7 +27,7 @@ pub struct RoomTable<R> {
     quota: Arc<Quota>,
     rooms: BTreeMap<Box<[u8]>, Room<R>>,
     /// The creations in flight, by name.
-    creating: BTreeMap<String, (R, Share)>,
+    creating: BTreeMap<String, (R, Reservation)>,
     is_leader: bool,
     /// The weight of the schedulers' requests that have no reply yet.
     backlog: usize,
@@ -38,7 +38,7 @@ pub struct RoomTable<R> {
 #[derive(Debug)]
 struct Room<R> {
     record: Record,
-    share: Share,
+    reservation: Reservation,
     /// Present exactly on the leader.
     scheduler: Option<Box<Scheduler<R>>>,
 }
@@ -77,7 +77,7 @@ impl<R> RoomTable<R> {
         for room in self.rooms.values_mut() {
             if let Some(mut scheduler) = room.scheduler.take() {
                 scheduler.abort(out);
-                room.share.set_pages(room.record.page_count());
+                room.reservation.set_numbers(room.record.memory_numbers());
             }
         }
     }
@@ -115,12 +115,23 @@ impl<R> RoomTable<R> {
         };
         let queued = match request {
             RoomRequest::Heartbeat => return out.replies.push((sender, Ok(record.info(now)))),
-            RoomRequest::Join { room_id } | RoomRequest::Poll { room_id, .. }
+            RoomRequest::Join { room_id, .. } | RoomRequest::Poll { room_id, .. }
                 if room_id != header.id && !bug::IgnoresRoomId.injected() =>
             {
                 return out.replies.push((sender, Ok(RoomReply::NotFound)));
             }
-            RoomRequest::Join { .. } => Queued::Join,
+            RoomRequest::Join { address, .. } => {
+                scheduler.refusals.sample_join(address);
+                Queued::Join(address)
+            }
+            RoomRequest::Refused {
+                reason,
+                address,
+                count,
+            } => {
+                scheduler.refusals.add(reason, address, count);
+                return out.replies.push((sender, Ok(record.info(now))));
+            }
             RoomRequest::Poll {
                 number, issued_s, ..
             } => {
@@ -147,8 +158,8 @@ impl<R> RoomTable<R> {
             Rejection::Exists
         } else if self.creating.contains_key(name) {
             Rejection::Busy
-        } else if let Some(share) = Share::try_new(&self.quota, self.limits.numbers) {
-            self.creating.insert(name.to_owned(), (sender, share));
+        } else if let Some(reservation) = Reservation::try_new(&self.quota, self.limits.numbers) {
+            self.creating.insert(name.to_owned(), (sender, reservation));
             let (name, operation) = (name.to_owned(), RoomOperation::Create(header));
             return out.commands.push(RoomCommand {
                 name,
@@ -167,6 +178,18 @@ impl<R> RoomTable<R> {
         self.enqueue(
             name.as_bytes(),
             Queued::Change(change.into()),
+            backlog_max,
+            sender,
+            out,
+        );
+    }
+
+    /// Voids all passes, and the calls that have not been collected.
+    pub fn end_sessions(&mut self, name: &str, sender: R, out: &mut RoomOutputs<R>) {
+        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
+        self.enqueue(
+            name.as_bytes(),
+            Queued::EndSessions,
             backlog_max,
             sender,
             out,
@@ -197,7 +220,7 @@ impl<R> RoomTable<R> {
         self.has_work = false;
         for Room {
             record,
-            share,
+            reservation,
             scheduler,
         } in self.rooms.values_mut()
         {
@@ -207,7 +230,7 @@ impl<R> RoomTable<R> {
             }
             if scheduler.is_ready_to_propose() {
                 self.backlog -= scheduler.backlog();
-                scheduler.propose(now, record, share, has_space, out);
+                scheduler.propose(now, record, reservation, has_space, out);
                 self.backlog += scheduler.backlog();
             }
         }
@@ -237,7 +260,7 @@ impl<R> RoomTable<R> {
         }
         match &command.operation {
             RoomOperation::Create(_) => {}
-            RoomOperation::Page { index, ends_s } => room.record.restore_page(*index, ends_s),
+            RoomOperation::Page { state, runs } => room.record.restore_page(*state, runs),
             RoomOperation::Update(update) => {
                 room.record.update(command.clock_ms, update);
                 if let Some(scheduler) = &mut room.scheduler {
@@ -255,7 +278,7 @@ impl<R> RoomTable<R> {
                 return drop(self.rooms.remove(name));
             }
         }
-        room.share.set_pages(room.record.page_count());
+        room.reservation.set_numbers(room.record.memory_numbers());
     }
 
     /// Removes all rooms, because a snapshot from the leader follows.
@@ -290,14 +313,14 @@ impl<R> RoomTable<R> {
     }
 
     fn insert(&mut self, now: Now, record: Record, out: &mut RoomOutputs<R>) {
-        let mut share = match self.creating.remove(record.name()) {
-            Some((sender, share)) => {
+        let mut reservation = match self.creating.remove(record.name()) {
+            Some((sender, reservation)) => {
                 out.replies.push((sender, Ok(record.info(now))));
-                share
+                reservation
             }
-            None => Share::new(&self.quota),
+            None => Reservation::new(&self.quota, self.limits.numbers),
         };
-        share.set_pages(0);
+        reservation.set_numbers(0);
         let scheduler = self
             .is_leader
             .then(|| Scheduler::new(now.ms, &record, self.limits, true).into());
@@ -305,7 +328,7 @@ impl<R> RoomTable<R> {
             record.name().as_bytes().into(),
             Room {
                 record,
-                share,
+                reservation,
                 scheduler,
             },
         );
@@ -350,15 +373,24 @@ impl<R> Room<R> {
         let opens_at = UNIX_EPOCH + Duration::from_millis(settings.opens_at_unix_ms);
         RoomStatus {
             name: self.record.name().to_owned(),
-            state: settings.state_name(now.unix_ms).to_owned(),
+            state: settings.state_name().to_owned(),
             rate_per_min: settings.rate_per_min,
             session_s: settings.session_s,
             opens_at: (opens_at > UNIX_EPOCH)
                 .then(|| humantime::format_rfc3339_seconds(opens_at).to_string()),
+            network_share_per_mille: settings.network_share_per_mille,
+            exempt_networks: settings.exempt_networks.clone(),
+            pass_limit_per_min: settings.pass_limit_per_min,
+            cookie_domain: Some(settings.cookie_domain.clone()).filter(|it| !it.is_empty()),
             message: settings.message.clone(),
             issued: header.issued,
             called: header.called,
             highest_called: header.highest_called,
+            sessions: self.record.numbers(NumberState::Called).len(),
+            refused: self
+                .scheduler
+                .as_ref()
+                .map(|it| it.refusals.summary(settings)),
             activity: self
                 .scheduler
                 .as_ref()

@@ -92,6 +92,7 @@ impl Shard {
         match edit {
             RoomEdit::Create(header) => self.rooms.create(name, header, sender, out),
             RoomEdit::Change(change) => self.rooms.change(name, change, sender, out),
+            RoomEdit::EndSessions => self.rooms.end_sessions(name, sender, out),
             RoomEdit::Delete => self.rooms.delete(name, sender, out),
         }
     }

@@ -1,7 +1,7 @@
 //! Commands and snapshots as bytes.
 
 use ticketing_core::locks::Command;
-use ticketing_core::rooms::{RoomOperation, Update};
+use ticketing_core::rooms::{NumberState, Ranges, RoomOperation, Update};
 
 use super::*;
 
@@ -9,20 +9,27 @@ use super::*;
 fn commands_have_one_encoding_and_damage_never_panics() {
     let settings = Settings {
         message: "Ausverkauft, tschüss".into(),
+        exempt_networks: vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()],
+        cookie_domain: "example.com".into(),
         ..paused(600)
     };
+    let list = |first| Ranges::new(vec![first..first + 2, 70..71]).unwrap();
     for operation in [
         RoomOperation::Create(header(settings.clone())),
-        RoomOperation::Update(Update {
+        RoomOperation::Update(Box::new(Update {
             settings: Some(settings),
             joins: 9,
-            calls: vec![1..3, 7..8],
-            retired: vec![4],
-        }),
+            ends_sessions: true,
+            retired: list(1),
+            returned: list(2),
+            absent: list(3),
+            abandoned: list(4),
+            calls: list(5),
+        })),
         RoomOperation::Delete,
         RoomOperation::Page {
-            index: 3,
-            ends_s: Box::new(std::array::from_fn(|it| it as u32 / 400)),
+            state: NumberState::Absent,
+            runs: vec![(1..400, 5), (500..501, 6)],
         },
     ] {
         let command = RoomCommand {

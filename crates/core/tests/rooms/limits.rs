@@ -1,46 +1,107 @@
 //! Reaches every bound.
 
-use ticketing_core::rooms::limits::{CALL_RANGES_MAX, PAGE_NUMBERS, ROOMS_MAX};
+use ticketing_core::rooms::limits::{LIST_RANGES_MAX, PAGE_NUMBERS, ROOMS_MAX};
 use ticketing_core::rooms::{Quota, Rejection};
 
 use super::*;
 
 const EIGHT_PAGES: RoomLimits = RoomLimits {
-    numbers: 8 * PAGE_NUMBERS as u64,
-    absence_ms: 100_000,
+    numbers: 8 * PAGE_NUMBERS,
     ..RoomLimits::DEFAULT
 };
 
+/// Joins in one batch, and returns how many numbers are issued.
+fn flood(cluster: &mut Cluster, visitors: usize) -> usize {
+    let replies = cluster.join(visitors).into_iter().map(Result::unwrap);
+    replies.filter(|it| *it != RoomReply::Full).count()
+}
+
 #[test]
-fn a_full_room_refuses_only_newcomers_until_numbers_expire() {
+fn a_full_room_gives_up_no_present_number_and_no_session() {
     for is_paused in [false, true] {
         let settings = Settings {
             is_paused,
-            session_s: 100,
+            session_s: 90,
             ..Settings::new(600_000)
         };
         let mut cluster = Cluster::with_limits(settings, EIGHT_PAGES);
-        cluster.join(7 * PAGE_NUMBERS);
-        assert_eq!(cluster.status().issued, 6 * PAGE_NUMBERS as u64);
+        assert_eq!(flood(&mut cluster, 7_000), 6_144);
+        (1..=6_144).for_each(|it| drop(cluster.poll(it)));
         assert_eq!(
             cluster.create("other", paused(1)),
             Err(Rejection::NoCapacity)
         );
-        cluster.run(99_000);
+        cluster.run(89_000);
         assert_eq!(cluster.call(JOIN), RoomReply::Full);
-        assert_ne!(cluster.poll(1), RoomReply::Expired);
-        cluster.run(12_000);
-        assert_ne!(cluster.call(JOIN), RoomReply::Full);
-        cluster.restart_follower_from_snapshot();
+        assert_eq!(cluster.activity().evicted, 0);
+        assert_eq!(cluster.status().refused.unwrap().full, 7_001 - 6_144);
+        cluster.run(1_000);
+        assert_eq!(flood(&mut cluster, 6_000), 6_000);
+    }
+}
+
+#[test]
+fn numbers_that_keep_polling_pin_no_others() {
+    for (stride, floods) in [(2, 1), (500, 10), (1_024, 10)] {
+        let mut cluster = Cluster::with_limits(paused(60), EIGHT_PAGES);
+        for _ in 0..floods {
+            assert!((4_500..7_000).contains(&flood(&mut cluster, 7_000)));
+            for number in (1..=cluster.status().issued).step_by(stride) {
+                assert_ne!(cluster.poll(number), RoomReply::Expired);
+            }
+            cluster.run(11_000);
+            cluster.restart_follower_from_snapshot();
+            cluster.fail_over();
+        }
+        assert_eq!(flood(&mut cluster, 2_500), 2_500);
+    }
+}
+
+#[test]
+fn a_full_room_gives_up_the_unpolled_and_then_the_longest_absent() {
+    // The groups are 1 to 2,000, which polls last, 2,001 to 4,000, and the rest, which never polls.
+    for (newcomers, expected) in [(1_500, [true, true, false]), (3_500, [true, false, false])] {
+        let mut cluster = Cluster::with_limits(paused(60), EIGHT_PAGES);
+        cluster.join(4_000);
+        for group in [2_001..=4_000, 1..=2_000] {
+            group.for_each(|it| drop(cluster.poll(it)));
+            cluster.run(100_000);
+        }
+        cluster.join(2_000);
+        cluster.run(11_000);
         cluster.fail_over();
-        assert_eq!(cluster.poll(1) == waiting(1, 0), is_paused);
-        assert_eq!(cluster.poll(2_000), RoomReply::Expired);
+        // The log does not have this return yet.
+        cluster.poll(4_001);
+        assert_eq!(flood(&mut cluster, newcomers), newcomers);
+        assert_eq!(cluster.poll(4_001), waiting(4_001, 0));
+        assert_eq!(
+            [1, 2_001, 4_002].map(|it| cluster.poll(it) != RoomReply::Expired),
+            expected
+        );
+    }
+}
+
+#[test]
+fn absent_numbers_keep_no_newcomer_out_of_another_room() {
+    let mut cluster = Cluster::with_limits(paused(60), EIGHT_PAGES);
+    cluster.create("other", paused(60)).unwrap();
+    flood(&mut cluster, 7_000);
+    cluster.run(11_000);
+    for batch in 0..10 {
+        for visitor in 0..250 {
+            let join = join_from(ipv4(250 * batch + visitor));
+            cluster
+                .leader
+                .request(cluster.now, b"other", 1, join, (), &mut cluster.out);
+        }
+        assert!(!cluster.commit().contains(&Ok(RoomReply::Full)));
+        cluster.run(500);
     }
 }
 
 #[test]
 fn the_limits_cover_all_shards_and_the_smallest_voter() {
-    for (cluster_numbers, rooms) in [(None, ROOMS_MAX), (Some(EIGHT_PAGES.numbers), 4)] {
+    for (cluster_numbers, rooms) in [(None, ROOMS_MAX), (Some(EIGHT_PAGES.numbers), 7)] {
         let (quota, mut out) = (Arc::<Quota>::default(), RoomOutputs::default());
         quota.set_cluster_numbers_max(cluster_numbers);
         let mut shards = [(); 8].map(|()| RoomTable::new(RoomLimits::DEFAULT, Arc::clone(&quota)));
@@ -112,7 +173,7 @@ fn a_full_log_stops_joins_and_calls_but_not_changes() {
 
 #[test]
 fn scattered_calls_continue_in_further_commands() {
-    let (mut cluster, present) = (Cluster::new(paused(600_000)), 3 * CALL_RANGES_MAX as u64);
+    let (mut cluster, present) = (Cluster::new(paused(600_000)), 3 * LIST_RANGES_MAX as u64);
     cluster.join(2 * present as usize);
     (1..=present).for_each(|it| drop(cluster.poll(2 * it)));
     cluster.run(10_000);

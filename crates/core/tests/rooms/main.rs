@@ -1,11 +1,13 @@
 //! Tests the room table in virtual time, with the real timeouts.
 
+mod cheaters;
 mod crowds;
 mod encoding;
 mod limits;
 mod model;
 mod rules;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use ticketing_core::rooms::{
@@ -17,7 +19,7 @@ use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 
 const ROOM: &str = "shop/tour";
 const ROOM_ID: u64 = 7;
-const JOIN: RoomRequest<&str> = RoomRequest::Join { room_id: ROOM_ID };
+const JOIN: RoomRequest<&str> = join_from(ipv4(1));
 
 /// A leader, a follower and a gateway.
 struct Cluster {
@@ -29,6 +31,7 @@ struct Cluster {
     connection: u64,
     log_has_space: bool,
     entries: usize,
+    addresses_used: u32,
 }
 
 impl Cluster {
@@ -46,6 +49,7 @@ impl Cluster {
             connection: 1,
             log_has_space: true,
             entries: 0,
+            addresses_used: 0,
         };
         cluster.leader.lead(0);
         cluster.create(ROOM, settings).unwrap();
@@ -96,8 +100,12 @@ impl Cluster {
         self.only_reply().unwrap()
     }
 
+    /// Each visitor has a new address.
     fn join(&mut self, visitors: usize) -> Vec<RoomResult> {
-        (0..visitors).for_each(|_| self.send(JOIN));
+        for _ in 0..visitors {
+            self.addresses_used += 1;
+            self.send(join_from(ipv4(!self.addresses_used)));
+        }
         self.commit()
     }
 
@@ -178,6 +186,17 @@ fn header(settings: Settings) -> Header {
     Header::new(ROOM_ID, SigningKey([9; 32]), settings)
 }
 
+const fn ipv4(bits: u32) -> IpAddr {
+    IpAddr::V4(Ipv4Addr::from_bits(bits))
+}
+
+const fn join_from(address: IpAddr) -> RoomRequest<&'static str> {
+    RoomRequest::Join {
+        room_id: ROOM_ID,
+        address,
+    }
+}
+
 fn poll(number: u64) -> RoomRequest<&'static str> {
     RoomRequest::Poll {
         room_id: ROOM_ID,
@@ -197,5 +216,6 @@ fn is_called(reply: &RoomReply) -> bool {
 fn encode(command: &RoomCommand) -> Vec<u8> {
     let mut payload = Vec::new();
     command.encode(&mut payload);
+    assert!(payload.len() <= ticketing_raftlog::limits::MAX_PAYLOAD_BYTES);
     payload
 }

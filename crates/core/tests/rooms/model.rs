@@ -2,6 +2,9 @@
 
 use super::*;
 
+const SCRIPT: IpAddr = ipv4(1);
+const BURST_TOKENS: u64 = 20_000;
+
 #[derive(Clone, Copy)]
 enum Visitor {
     Waiting { present_until_ms: u64 },
@@ -14,6 +17,11 @@ struct Model {
     visitors: Vec<Visitor>,
     /// In 60,000ths of a call.
     credit: u64,
+    /// In thousandths of a number.
+    script_tokens: u64,
+    /// The calls that will earn tokens.
+    calls_owed: u64,
+    generation: u32,
 }
 
 impl Model {
@@ -31,42 +39,56 @@ impl Model {
         self.credit = (self.credit + ms * rate).min(2_000 * rate + 59_999);
     }
 
+    fn moved(&mut self, numbers: u64) {
+        let earned = numbers * u64::from(self.settings.network_share_per_mille);
+        self.script_tokens = BURST_TOKENS.min(self.script_tokens + earned);
+    }
+
+    fn end_sessions(&mut self) {
+        self.generation += 1;
+        for visitor in &mut self.visitors {
+            if let Visitor::Called { ends_s } = visitor {
+                *ends_s = 0;
+            }
+        }
+    }
+
+    fn open_if_due(&mut self) {
+        if self.settings.is_scheduled && self.settings.opens_at_unix_ms <= self.now_ms {
+            self.settings.is_scheduled = false;
+            self.end_sessions();
+        }
+    }
+
     fn call(&mut self) {
-        let Settings {
-            is_paused,
-            is_closed,
-            opens_at_unix_ms,
-            session_s,
-            ..
-        } = self.settings;
-        if is_paused || is_closed || self.now_ms < opens_at_unix_ms {
+        self.open_if_due();
+        if !self.settings.allows_calls() {
             return;
         }
         for at in 0..self.visitors.len() {
             if self.credit >= 60_000 && self.is_present(at) {
                 self.credit -= 60_000;
+                self.moved(self.calls_owed.min(1));
+                self.calls_owed = self.calls_owed.saturating_sub(1);
                 self.visitors[at] = Visitor::Called {
-                    ends_s: self.now_ms.div_ceil(1_000) as u32 + session_s,
+                    ends_s: self.now_ms.div_ceil(1_000) as u32 + self.settings.session_s,
                 };
             }
         }
     }
 
     fn outage(&mut self, ms: u64, is_leader_change: bool) {
-        let highest_called = self
-            .visitors
-            .iter()
-            .rposition(|it| matches!(it, Visitor::Called { .. }));
-        for at in 0..self.visitors.len() {
-            let is_present =
-                Some(at) > highest_called || (self.is_present(at) && !is_leader_change);
-            if let Visitor::Waiting { present_until_ms } = &mut self.visitors[at] {
-                *present_until_ms = if is_present {
-                    self.now_ms + ms + 90_000
-                } else {
-                    0
-                };
+        for visitor in &mut self.visitors {
+            if let Visitor::Waiting { present_until_ms } = visitor
+                && *present_until_ms > self.now_ms
+            {
+                *present_until_ms = self.now_ms + ms + 90_000;
             }
+        }
+        if is_leader_change {
+            self.script_tokens = BURST_TOKENS;
+            let is_uncalled = |it: &&Visitor| matches!(it, Visitor::Waiting { .. });
+            self.calls_owed = self.visitors.iter().filter(is_uncalled).count() as u64;
         }
         self.credit *= u64::from(!is_leader_change);
         self.pass(ms);
@@ -81,9 +103,36 @@ impl Model {
         let visitor = Visitor::Waiting {
             present_until_ms: self.now_ms + 10_000,
         };
+        let ahead = self.present_before(self.visitors.len());
+        let busy = (ahead..ahead + visitors)
+            .filter(|&it| !self.is_quiet(it))
+            .count() as u64;
+        self.calls_owed += busy;
+        self.moved(busy);
         self.visitors.extend(vec![visitor; visitors]);
         self.call();
         self.reply(self.visitors.len() - 1)
+    }
+
+    fn is_quiet(&self, ahead: usize) -> bool {
+        let lacking = ((ahead as u64 + 1) * 60_000).saturating_sub(self.credit);
+        self.settings.allows_calls() && lacking / u64::from(self.settings.rate_per_min) < 5_000
+    }
+
+    fn join_as_script(&mut self) -> RoomReply {
+        let settings = &self.settings;
+        let is_free = settings.is_closed
+            || settings.network_share_per_mille == 0
+            || !settings.exempt_networks.is_empty()
+            || self.is_quiet(self.present_before(self.visitors.len()));
+        match self
+            .script_tokens
+            .checked_sub(if is_free { 0 } else { 1_000 })
+        {
+            Some(left) => self.script_tokens = left,
+            None => return RoomReply::Limited,
+        }
+        self.join(1)
     }
 
     fn poll(&mut self, at: usize) -> RoomReply {
@@ -102,6 +151,7 @@ impl Model {
                 RoomReply::Called {
                     number,
                     ends_s,
+                    generation: self.generation,
                     delay_ms: 0,
                 }
             }
@@ -130,6 +180,9 @@ fn compare_sales(seeds: std::ops::Range<u64>) {
             settings: Settings::new(60),
             visitors: Vec::new(),
             credit: u32::MAX.into(),
+            script_tokens: BURST_TOKENS,
+            calls_owed: 0,
+            generation: 0,
         };
         for step in 0..600 {
             disturb(&mut rng, &mut cluster, &mut model);
@@ -149,6 +202,8 @@ fn compare_sales(seeds: std::ops::Range<u64>) {
                         cluster.join(visitors).pop().unwrap().unwrap(),
                         model.join(visitors),
                     )
+                } else if rng.u8(..4) == 0 {
+                    (cluster.call(join_from(SCRIPT)), model.join_as_script())
                 } else {
                     let at = rng.usize(..=model.visitors.len());
                     (cluster.poll(at as u64 + 1), model.poll(at))
@@ -172,6 +227,10 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
     match rng.u8(..200) {
         kind @ 0..2 => {
             let (ms, is_leader_change) = (500 * rng.u64(7..300), kind == 0);
+            // The log may lack only the latest changes of presence.
+            cluster.run(500);
+            model.pass(500);
+            model.call();
             if is_leader_change {
                 cluster.fail_over();
             }
@@ -188,11 +247,19 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
                 opens_at_unix_ms: Some((model.now_ms + rng.u64(..20_000)).saturating_sub(15_000)),
                 is_paused: Some(rng.u8(..5) == 0),
                 is_closed: Some(rng.u8(..8) == 0),
-                message: None,
+                network_share_per_mille: rng.choice([0, 1, 10, 10, 200]),
+                exempt_networks: Some(Vec::from_iter((rng.u8(..6) == 0).then(|| SCRIPT.into()))),
+                ..Change::default()
             };
             model.pass(0);
-            model.settings = model.settings.with(&change);
+            model.settings = model.settings.with(&change, model.now_ms);
+            model.open_if_due();
             cluster.change(change);
+        }
+        12 => {
+            cluster.leader.end_sessions(ROOM, (), &mut cluster.out);
+            cluster.only_reply().unwrap();
+            model.end_sessions();
         }
         _ => {}
     }

@@ -8,10 +8,10 @@ use super::*;
 fn joins_are_batched_and_polls_write_nothing() {
     let mut cluster = Cluster::new(paused(60));
     cluster.join(1_000);
-    for number in 1..=1_000 {
-        cluster.poll(number);
+    for _minute in 0..5 {
+        (1..=1_000).for_each(|it| drop(cluster.poll(it)));
+        cluster.run(60_000);
     }
-    cluster.run(60_000);
     assert_eq!(cluster.entries, 2);
 }
 
@@ -59,6 +59,38 @@ fn restarting_all_gateways_is_an_outage_but_a_rolling_restart_is_not() {
 }
 
 #[test]
+fn an_outage_makes_no_number_absent_or_present() {
+    let outages: [fn(&mut Cluster); 4] = [
+        |it| it.fail_over(),
+        |it| {
+            it.restart_follower_from_snapshot();
+            it.fail_over();
+        },
+        |it| it.connection += 1,
+        |it| it.skip(600_000),
+    ];
+    for outage in outages {
+        let mut cluster = Cluster::new(paused(600));
+        cluster.join(12_000);
+        (1..=1_200).for_each(|it| drop(cluster.poll(10 * it)));
+        cluster.run(60_000);
+        cluster.set_paused(false);
+        cluster.run(500);
+        // Number 5 has been passed, and returns.
+        cluster.set_paused(true);
+        cluster.poll(5);
+        cluster.run(500);
+        outage(&mut cluster);
+        cluster.set_paused(false);
+        cluster.run(89_000);
+        assert_eq!(cluster.activity().absent, 10_799);
+        assert!(is_called(&cluster.poll(5)) && is_called(&cluster.poll(9_000)));
+        cluster.run(5_000);
+        assert_eq!(cluster.activity().waiting, 0);
+    }
+}
+
+#[test]
 fn many_gateways_are_no_outage() {
     let mut cluster = Cluster::new(paused(60));
     cluster.join(1);
@@ -80,7 +112,9 @@ fn an_absent_number_keeps_its_position_for_a_day() {
         [cluster.poll(1), cluster.poll(3)],
         [waiting(1, 0), waiting(3, 1)]
     );
-    cluster.run(10_000);
+    cluster.run(5_000);
+    cluster.fail_over();
+    cluster.run(6_000);
     assert_eq!(cluster.poll(2), RoomReply::Expired);
 }
 
@@ -146,6 +180,7 @@ fn a_delay_never_uses_up_a_session() {
         RoomReply::Called {
             number: 21,
             ends_s: 61,
+            generation: 0,
             delay_ms: 1_000
         }
     );
@@ -189,6 +224,9 @@ fn deleting_a_room_voids_its_numbers() {
         &mut cluster.out,
     );
     cluster.commit();
-    cluster.call(RoomRequest::Join { room_id: 8 });
+    cluster.call(RoomRequest::Join {
+        room_id: 8,
+        address: [192, 0, 2, 1].into(),
+    });
     assert_eq!(cluster.poll(1), RoomReply::NotFound);
 }

@@ -3,6 +3,7 @@
 //! A cookie is written only from the leader's reply for its number, so no failure takes a number away.
 
 use std::cell::RefCell;
+use std::ops::ControlFlow::Break;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,9 +15,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::cookie::Visitor;
 use super::delays::{Delays, Limit};
 use super::directory::{Directory, Entry, Room};
-use super::join_limit::{JoinLimit, JoinLimiter};
 use super::limits::{DECISION_TIMEOUT, POLL_MIN_MS, waiting_max};
-use super::notice::{Notice, State};
+use super::notice::{Notice, State, position_to_show};
+use super::passes::PassLimiter;
+use super::polls::RecentPolls;
 use super::request::Visit;
 use crate::{Capacity, Phase};
 
@@ -26,7 +28,8 @@ pub(super) struct Admission {
     pub pending: Capacity,
     pub delays: Delays,
     pub directory: Rc<Directory>,
-    joins: RefCell<JoinLimiter>,
+    passes: RefCell<PassLimiter>,
+    polls: RefCell<RecentPolls>,
     phase: watch::Receiver<Phase>,
 }
 
@@ -39,6 +42,8 @@ pub(super) enum Decision {
         notice: Notice,
         set_cookie: Option<String>,
     },
+    /// A preflight or a part of a page, which has no number and takes none.
+    Subresource,
     /// This gateway has not been able to get the room's key. Another one may have it.
     NoKey,
     /// The cause and the remedy.
@@ -49,7 +54,6 @@ pub(super) enum Decision {
 enum Standing {
     Queued {
         visitor: Visitor,
-        ahead: u32,
         is_new: bool,
     },
     Called {
@@ -57,23 +61,20 @@ enum Standing {
         delay_ms: u32,
     },
     Refused(State),
+    Subresource,
     /// The room was closed, deleted or replaced after the last heartbeat.
     RoomChanged,
 }
 
 impl Admission {
-    pub fn new(
-        client: Client,
-        join_limit: JoinLimit,
-        connections_max: usize,
-        phase: watch::Receiver<Phase>,
-    ) -> Self {
+    pub fn new(client: Client, connections_max: usize, phase: watch::Receiver<Phase>) -> Self {
         Self {
             directory: Directory::new(client.clone()),
             client,
             pending: Capacity::new(waiting_max(connections_max)),
             delays: Delays::new(waiting_max(connections_max)),
-            joins: JoinLimiter::new(join_limit).into(),
+            passes: PassLimiter::new().into(),
+            polls: RecentPolls::new().into(),
             phase,
         }
     }
@@ -111,95 +112,151 @@ impl Admission {
         visit: &Visit<'_>,
         deadline: Instant,
     ) -> Option<Decision> {
-        let (clock_s, unsent) = (room.clock_s(), visit.unsent_cookie());
-        let known = room.cookies.read(visit.cookies().chain(unsent), clock_s);
-        let write = |visitor| {
-            (!visit.may_hide_cookie()).then(|| room.cookies.write(visitor, visit.is_https()))
-        };
-        if let Some(visitor) = known.filter(|it| it.has_pass(clock_s)) {
-            let set_cookie = unsent.and_then(|_| write(visitor));
-            return Some(Decision::Enter {
-                number: visitor.number,
-                set_cookie,
-            });
+        let (scope, unsent) = (visit.cookie_scope(&room.info), visit.unsent_cookie());
+        let mut known = room.cookies.read(visit.cookies().chain(unsent), scope);
+        let write =
+            |visitor| (!visit.may_hide_cookie()).then(|| room.cookies.write(visitor, scope));
+        let mut has_pass = false;
+        for visitor in known.extract_if(.., |it| room.accepts_pass(it)) {
+            if self.try_use_pass(room, visit, visitor) {
+                let (number, set_cookie) = (visitor.number, unsent.and_then(|_| write(visitor)));
+                return Some(Decision::Enter { number, set_cookie });
+            }
+            has_pass = true;
         }
-        let standing = self.standing(room, visit, known, deadline).await;
+        let standing = self.standing(room, visit, &known, has_pass, deadline).await;
         let (notice, set_cookie) = match standing {
             Some(Standing::Called { visitor, delay_ms })
                 if self.delay(room, visitor, delay_ms).await =>
             {
-                return Some(Decision::Enter {
-                    number: visitor.number,
-                    set_cookie: write(visitor),
-                });
+                let (number, set_cookie) = (visitor.number, write(visitor));
+                let is_void = delay_ms > 0 && self.was_voided(room, visit, visitor);
+                return (!is_void).then_some(Decision::Enter { number, set_cookie });
             }
-            Some(Standing::Queued {
-                visitor,
-                ahead,
-                is_new,
-            }) => {
-                let mut notice = Notice::queued(room, visitor, ahead);
+            Some(Standing::Queued { visitor, is_new }) => {
+                let mut notice = Notice::queued(room, visitor);
                 if is_new {
                     notice.retry_after_ms = *POLL_MIN_MS;
                 }
                 (notice, write(visitor))
             }
             Some(Standing::Refused(state)) => (Notice::new(state, Some(room)), None),
+            Some(Standing::Subresource) => return Some(Decision::Subresource),
             Some(Standing::RoomChanged) => return None,
-            Some(Standing::Called { .. }) | None => (Notice::unavailable(room, known), None),
+            Some(Standing::Called { .. }) | None => {
+                (Notice::unavailable(room, known.first().copied()), None)
+            }
         };
         Some(Decision::Wait { notice, set_cookie })
     }
 
-    /// Polls the visitor's number, or takes a new one. Returns `None` if the leader does not reply.
+    /// Polls the best of the `known` numbers. Without one, takes a new number, unless that would replace
+    /// a pass that is at its limit. Returns `None` if the leader does not reply.
     async fn standing(
         &self,
         room: &Room,
         visit: &Visit<'_>,
-        known: Option<Visitor>,
+        known: &[Visitor],
+        mut has_pass: bool,
         deadline: Instant,
     ) -> Option<Standing> {
-        let call = async |request| match room.is_leader_silent() {
-            true => None,
-            false => self
-                .wait(deadline, self.client.room(visit.room, request))
-                .await?
-                .ok(),
-        };
-        let room_id = room.info.id;
         // A pass that seems to have ended is polled too, because the room clock stops in an outage.
-        if let Some(Visitor {
-            number, issued_s, ..
-        }) = known
-        {
-            match call(RoomRequest::Poll {
-                room_id,
-                number,
-                issued_s,
-            })
-            .await?
-            {
+        for &visitor in known {
+            match self.poll(room, visit, visitor, deadline).await? {
                 RoomReply::Expired => {}
-                reply => return Some(Standing::new(&reply, room, known)),
+                RoomReply::Called { generation, .. } if generation < room.info.generation => {}
+                // A copy of a called number is as good as a copy of its pass.
+                RoomReply::Called { .. } if !self.try_use_pass(room, visit, visitor) => {
+                    has_pass = true
+                }
+                reply => return Some(Standing::new(&reply, room, visit, Some(visitor))),
             }
         }
-        if room.info.state == RoomState::Closed {
-            return Some(Standing::Refused(State::Closed));
+        Some(if has_pass {
+            Standing::Refused(State::PassLimited)
+        } else if visit.is_subresource() {
+            Standing::Subresource
+        } else if room.info.state == RoomState::Closed {
+            Standing::Refused(State::Closed)
+        } else if visit.is_from_script() && !visit.keeps_cookies() {
+            Standing::Refused(State::NoCookies)
+        } else {
+            Standing::new(&self.join(room, visit, deadline).await?, room, visit, None)
+        })
+    }
+
+    async fn poll(
+        &self,
+        room: &Room,
+        visit: &Visit<'_>,
+        Visitor {
+            number, issued_s, ..
+        }: Visitor,
+        deadline: Instant,
+    ) -> Option<RoomReply> {
+        let key @ (room_id, _) = (room.info.id, number);
+        if let Break(last) = self.polls.borrow_mut().start(Instant::now(), key) {
+            return last;
         }
-        if visit.is_from_script() && !visit.keeps_cookies() {
-            return Some(Standing::Refused(State::NoCookies));
+        let request = RoomRequest::Poll {
+            room_id,
+            number,
+            issued_s,
+        };
+        let reply = self.call(room, visit, request, deadline).await?;
+        self.polls.borrow_mut().finish(Instant::now(), key, &reply);
+        Some(reply)
+    }
+
+    async fn join(&self, room: &Room, visit: &Visit<'_>, deadline: Instant) -> Option<RoomReply> {
+        let (room_id, address) = (room.info.id, visit.address);
+        if let Some(refusal) = room.refusals.borrow_mut().repeat(address.into()) {
+            return Some(refusal);
         }
-        if !self.joins.borrow_mut().try_take(visit.source) {
-            return Some(Standing::Refused(State::Limited));
+        let request = RoomRequest::Join { room_id, address };
+        let reply = self.call(room, visit, request, deadline).await?;
+        room.refusals.borrow_mut().remember(address.into(), &reply);
+        Some(reply)
+    }
+
+    async fn call(
+        &self,
+        room: &Room,
+        visit: &Visit<'_>,
+        request: RoomRequest,
+        deadline: Instant,
+    ) -> Option<RoomReply> {
+        if room.is_leader_silent() {
+            return None;
         }
-        let reply = call(RoomRequest::Join { room_id }).await;
-        if !matches!(
-            reply,
-            Some(RoomReply::Waiting { .. } | RoomReply::Called { .. })
-        ) {
-            self.joins.borrow_mut().refund(visit.source);
+        self.wait(deadline, self.client.room(visit.room, request))
+            .await?
+            .ok()
+    }
+
+    fn try_use_pass(&self, room: &Room, visit: &Visit<'_>, visitor: Visitor) -> bool {
+        let (key, limit_per_min) = ((room.info.id, visitor.number), room.info.pass_limit_per_min);
+        let roaming = Some(visit.address.into()).filter(|&it| it != visitor.home);
+        let mut passes = self.passes.borrow_mut();
+        let is_allowed = passes.try_use(Instant::now(), key, roaming, limit_per_min);
+        if !is_allowed {
+            room.refusals.borrow_mut().count_pass();
         }
-        Some(Standing::new(&reply?, room, None))
+        is_allowed
+    }
+
+    /// Whether a heartbeat after that of `room` has voided the pass.
+    fn was_voided(&self, room: &Room, visit: &Visit<'_>, pass: Visitor) -> bool {
+        match self
+            .directory
+            .watch(visit.room)
+            .map(|it| it.borrow().clone())
+        {
+            Some(Entry::Found(it)) => {
+                it.info.id != room.info.id || it.info.generation > pass.generation
+            }
+            _ => true,
+        }
     }
 
     /// Returns `None` at the deadline, or if too many requests wait.
@@ -229,27 +286,34 @@ impl Admission {
 
 impl Standing {
     /// `polled` is `None` for the reply to a join.
-    fn new(reply: &RoomReply, room: &Room, polled: Option<Visitor>) -> Self {
-        let visitor = |number, ahead: u32, ends_s| Visitor {
+    fn new(reply: &RoomReply, room: &Room, visit: &Visit<'_>, polled: Option<Visitor>) -> Self {
+        let visitor = |number, ahead| Visitor {
             number,
+            home: polled.map_or_else(|| visit.address.into(), |it| it.home),
             issued_s: polled.map_or_else(|| room.clock_s(), |it| it.issued_s),
-            position: polled.map_or(ahead, |it| it.position.min(ahead)),
-            ends_s,
+            position: polled.map_or(ahead, |it| position_to_show(it.position, ahead)),
+            ends_s: 0,
+            generation: 0,
         };
         match *reply {
             RoomReply::Waiting { number, ahead } => Self::Queued {
-                visitor: visitor(number, ahead, 0),
-                ahead,
+                visitor: visitor(number, ahead),
                 is_new: polled.is_none(),
             },
             RoomReply::Called {
                 number,
                 ends_s,
+                generation,
                 delay_ms,
             } => Self::Called {
-                visitor: visitor(number, 0, ends_s),
+                visitor: Visitor {
+                    ends_s,
+                    generation,
+                    ..visitor(number, 0)
+                },
                 delay_ms,
             },
+            RoomReply::Limited => Self::Refused(State::Limited),
             RoomReply::Full => Self::Refused(State::Full),
             RoomReply::Closed | RoomReply::NotFound => Self::RoomChanged,
             // A leader sends neither here.

@@ -5,8 +5,8 @@
 //! | bytes | field |
 //! |---|---|
 //! | 1 | the version, 1 |
-//! | 8 | `number` |
-//! | 4 each | `issued_s`, `position`, `ends_s` |
+//! | 8 each | `number`, `home` |
+//! | 4 each | `issued_s`, `position`, `ends_s`, `generation` |
 //! | 24 | the first bytes of the HMAC-SHA256 of the above, with the room's key |
 
 use std::cmp::Reverse;
@@ -17,25 +17,43 @@ use bytes::{Buf as _, BufMut as _};
 use cookie::{Cookie, SameSite, time};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
+use ticketing_core::rooms::Network;
 use ticketing_protocol::extension::SigningKey;
 
-use super::limits::COOKIE_LIFETIME_DAYS;
+use super::limits::{COOKIE_LIFETIME_DAYS, COOKIES_VERIFIED_MAX};
 
-/// The start of every cookie's name, and the whole name of the [`probe`].
+/// The start of a cookie's plain name, and the whole name of the [`probe`].
 const PREFIX: &str = "ticketing";
+/// A browser accepts a name with this prefix only from the host itself, over HTTPS (RFC 6265bis, 4.1.3.2).
+const HOST_PREFIX: &str = "__Host-";
 const VERSION: u8 = 1;
-const FIELD_BYTES: usize = 21;
+const FIELD_BYTES: usize = 33;
 const VALUE_BYTES: usize = FIELD_BYTES + 24;
+const VALUE_CHARS: usize = VALUE_BYTES / 3 * 4;
 
 /// Times are on the room clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Visitor {
     pub number: u64,
+    /// The network that took the number.
+    pub home: Network,
     pub issued_s: u32,
-    /// The lowest position that the visitor has been shown.
+    /// The position that the visitor was last shown.
     pub position: u32,
     /// The end of the session, or 0 before the call.
     pub ends_s: u32,
+    /// The room's generation of passes at the call.
+    pub generation: u32,
+}
+
+/// Where a browser sends a cookie.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Scope<'a> {
+    pub is_https: bool,
+    /// `None` for only the host that sets it.
+    pub domain: Option<&'a str>,
+    /// Numbers issued before this time may be in a cookie for a former domain.
+    pub former_domain_until_s: u32,
 }
 
 /// Reads and writes the cookies of one room.
@@ -44,10 +62,9 @@ pub struct Signer {
     mac: Hmac<Sha256>,
 }
 
-impl Visitor {
-    #[must_use]
-    pub fn has_pass(&self, clock_s: u32) -> bool {
-        clock_s < self.ends_s
+impl Scope<'_> {
+    fn needs_host_prefix(self) -> bool {
+        self.is_https && self.domain.is_none()
     }
 }
 
@@ -62,34 +79,65 @@ impl Signer {
         }
     }
 
-    /// Finds this room's cookie in the values of `Cookie` headers. Of several, it prefers a pass and then
-    /// the newest number, so that an expired duplicate cannot hide the cookie that replaces it.
+    /// Finds this room's cookies in the values of `Cookie` headers. The lowest number comes first, so that
+    /// a planted cookie cannot replace a better one.
     pub fn read<'a>(
         &self,
         headers: impl IntoIterator<Item = &'a [u8]>,
-        clock_s: u32,
-    ) -> Option<Visitor> {
-        own_cookies(headers)
-            .filter(|it| it.name() == self.name)
-            .filter_map(|it| self.verify(it.value_trimmed()))
-            .max_by_key(|it| (it.has_pass(clock_s), it.number, Reverse(it.position)))
+        scope: Scope<'_>,
+    ) -> Vec<Visitor> {
+        // A sibling domain can set a cookie that lacks the prefix.
+        let plain_until_s = match scope.needs_host_prefix() {
+            true => scope.former_domain_until_s,
+            false => u32::MAX,
+        };
+        let mut candidates = Vec::new();
+        for (has_prefix, pair) in own_cookies(headers) {
+            let until_s = if has_prefix { u32::MAX } else { plain_until_s };
+            if let Some([b'=', value @ ..]) = pair.strip_prefix(self.name.as_bytes())
+                && value.len() == VALUE_CHARS
+                && until_s > 0
+            {
+                // Keep both ends: a browser sends cookies with longer paths before ours, and newer ones after it.
+                if candidates.len() == COOKIES_VERIFIED_MAX {
+                    candidates.remove(COOKIES_VERIFIED_MAX / 2);
+                }
+                candidates.push((value, until_s));
+            }
+        }
+        let verified = |(value, until_s)| self.verify(value).filter(|it| it.issued_s < until_s);
+        let mut visitors = Vec::from_iter(candidates.into_iter().filter_map(verified));
+        visitors.sort_by_key(|it| (it.number, Reverse(it.ends_s), it.position));
+        visitors.dedup_by_key(|it| it.number);
+        visitors
     }
 
     /// Returns the value of a `Set-Cookie` header.
     #[must_use]
-    pub fn write(&self, visitor: Visitor, is_https: bool) -> String {
+    pub fn write(&self, visitor: Visitor, scope: Scope<'_>) -> String {
         let mut bytes = Vec::with_capacity(VALUE_BYTES);
         bytes.put_u8(VERSION);
         bytes.put_u64(visitor.number);
+        bytes.put_u64(visitor.home.0);
         bytes.put_u32(visitor.issued_s);
         bytes.put_u32(visitor.position);
         bytes.put_u32(visitor.ends_s);
+        bytes.put_u32(visitor.generation);
         let tag = self.mac.clone().chain_update(&bytes).finalize();
         bytes.put_slice(&tag.into_bytes()[..VALUE_BYTES - FIELD_BYTES]);
-        set_cookie(&self.name, &BASE64_URL_SAFE_NO_PAD.encode(bytes), is_https)
+        let prefix = if scope.needs_host_prefix() {
+            HOST_PREFIX
+        } else {
+            ""
+        };
+        set_cookie(
+            &[prefix, &self.name].concat(),
+            &BASE64_URL_SAFE_NO_PAD.encode(bytes),
+            scope,
+        )
     }
 
-    fn verify(&self, value: &str) -> Option<Visitor> {
+    fn verify(&self, value: &[u8]) -> Option<Visitor> {
         let bytes: [u8; VALUE_BYTES] =
             BASE64_URL_SAFE_NO_PAD.decode(value).ok()?.try_into().ok()?;
         let (mut fields, tag) = bytes.split_at(FIELD_BYTES);
@@ -98,9 +146,11 @@ impl Signer {
         let version = fields.get_u8();
         let visitor = Visitor {
             number: fields.get_u64(),
+            home: Network(fields.get_u64()),
             issued_s: fields.get_u32(),
             position: fields.get_u32(),
             ends_s: fields.get_u32(),
+            generation: fields.get_u32(),
         };
         // The leader would close the connection that polls number 0.
         (version == VERSION && visitor.number != 0).then_some(visitor)
@@ -109,28 +159,44 @@ impl Signer {
 
 /// A `Set-Cookie` value for a page without a number. Its return shows that the browser keeps cookies.
 pub(super) fn probe(is_https: bool) -> String {
-    set_cookie(PREFIX, "1", is_https)
+    set_cookie(
+        PREFIX,
+        "1",
+        Scope {
+            is_https,
+            ..Scope::default()
+        },
+    )
 }
 
-/// Splits before decoding, because the shop's own cookies need not be UTF-8.
+/// Whether each cookie has the [`HOST_PREFIX`], and its `NAME=VALUE` without that. The shop's own cookies
+/// need not be UTF-8.
 pub(super) fn own_cookies<'a>(
     headers: impl IntoIterator<Item = &'a [u8]>,
-) -> impl Iterator<Item = Cookie<'a>> {
-    headers
-        .into_iter()
-        .flat_map(|header| header.split(|&byte| byte == b';'))
-        .filter(|pair| pair.trim_ascii_start().starts_with(PREFIX.as_bytes()))
-        .filter_map(|pair| Cookie::parse(str::from_utf8(pair).ok()?).ok())
+) -> impl Iterator<Item = (bool, &'a [u8])> {
+    let pairs = headers.into_iter().flat_map(|header| {
+        let (ends, mut start) = (memchr::memchr_iter(b';', header).chain([header.len()]), 0);
+        ends.map(move |end| header[std::mem::replace(&mut start, end + 1)..end].trim_ascii())
+    });
+    pairs
+        .map(|pair| match pair.strip_prefix(HOST_PREFIX.as_bytes()) {
+            Some(rest) => (true, rest),
+            None => (false, pair),
+        })
+        .filter(|it| it.1.starts_with(PREFIX.as_bytes()))
 }
 
-fn set_cookie(name: &str, value: &str, is_https: bool) -> String {
-    Cookie::build((name, value))
+fn set_cookie(name: &str, value: &str, scope: Scope<'_>) -> String {
+    let cookie = Cookie::build((name, value))
         .http_only(true)
         .same_site(SameSite::Lax)
-        .secure(is_https)
+        .secure(scope.is_https)
         .path("/")
-        .max_age(time::Duration::days(COOKIE_LIFETIME_DAYS))
-        .to_string()
+        .max_age(time::Duration::days(COOKIE_LIFETIME_DAYS));
+    match scope.domain {
+        Some(domain) => cookie.domain(domain).to_string(),
+        None => cookie.to_string(),
+    }
 }
 
 #[cfg(test)]
@@ -139,52 +205,81 @@ mod tests {
 
     const PASS: Visitor = Visitor {
         number: 7,
+        home: Network(0xc000_0201_0000_0020),
         issued_s: 10,
         position: 3,
         ends_s: 100,
+        generation: 2,
     };
     /// Computed from the table above with Python's `hmac`.
-    const RECORDED: &str =
-        "ticketing-shop~a!b=AQAAAAAAAAAHAAAACgAAAAMAAABkQRPTjLe7dDJuabgwvrvOpVbv03mF4wsB";
+    const RECORDED: &str = "ticketing-shop~a!b=AQAAAAAAAAAHwAACAQAAACAAAAAKAAAAAwAAAGQAAAACjGq2hxKstJMzmd_6NDT5x_mUXkBqxT1x";
+    const HTTPS: Scope<'_> = Scope {
+        is_https: true,
+        domain: None,
+        former_domain_until_s: 0,
+    };
 
     fn signer() -> Signer {
         Signer::new("shop/a:b", &SigningKey([1; 32]))
     }
 
+    fn read(header: &[u8]) -> Vec<Visitor> {
+        signer().read([header], Scope::default())
+    }
+
     #[test]
     fn the_format_is_stable() {
-        assert_eq!(signer().read([RECORDED.as_bytes()], 0), Some(PASS));
+        assert_eq!(read(RECORDED.as_bytes()), [PASS]);
+        assert_eq!(PASS.home, std::net::IpAddr::from([192, 0, 2, 1]).into());
         let expected =
-            format!("{RECORDED}; HttpOnly; SameSite=Lax; Secure; Path=/; Max-Age=604800");
-        assert_eq!(signer().write(PASS, true), expected);
+            format!("__Host-{RECORDED}; HttpOnly; SameSite=Lax; Secure; Path=/; Max-Age=604800");
+        assert_eq!(signer().write(PASS, HTTPS), expected);
     }
 
     #[test]
     fn any_change_or_another_key_voids_a_cookie() {
         for at in 0..RECORDED.len() {
-            assert_eq!(signer().read([&RECORDED.as_bytes()[..at]], 0), None);
+            assert_eq!(read(&RECORDED.as_bytes()[..at]), []);
             for bit in 0..8 {
                 let mut bytes = RECORDED.as_bytes().to_vec();
                 bytes[at] ^= 1 << bit;
-                assert_eq!(signer().read([&*bytes], 0), None);
+                assert_eq!(read(&bytes), []);
             }
         }
         let other = Signer::new("shop/a:b", &SigningKey([2; 32]));
-        assert_eq!(other.read([RECORDED.as_bytes()], 0), None);
+        assert_eq!(other.read([RECORDED.as_bytes()], Scope::default()), []);
     }
 
     #[test]
-    fn duplicates_and_garbage_hide_nothing() {
-        let newer = Visitor {
-            number: 8,
-            ends_s: 0,
-            ..PASS
-        };
-        let first = [b"a=\xff\"; ;=; ticketing-shop~a!b=x;", RECORDED.as_bytes()].concat();
-        let second = signer().write(newer, false).into_bytes();
-        for headers in [[&*first, &second], [&second, &first]] {
-            assert_eq!(signer().read(headers, 99), Some(PASS));
-            assert_eq!(signer().read(headers, 100), Some(newer));
+    fn few_cookies_are_verified_and_planted_ones_hide_none() {
+        let write = |number| signer().write(Visitor { number, ..PASS }, Scope::default()) + ";";
+        let planted = String::from_iter((8..100).map(write)).into_bytes();
+        let own = [b"a=\xff\"; ;=; ticketing-shop~a!b=x;", RECORDED.as_bytes()].concat();
+        for headers in [[&*own, &planted], [&planted, &own]] {
+            let visitors = signer().read(headers, Scope::default());
+            assert_eq!((visitors[0], visitors.len()), (PASS, COOKIES_VERIFIED_MAX));
+        }
+    }
+
+    #[test]
+    fn https_trusts_other_hosts_only_for_numbers_from_the_time_of_a_cookie_domain() {
+        for (prefix, domain, former_domain_until_s, found) in [
+            ("", None, 0, 0),
+            ("__host-", None, 0, 0),
+            ("=__Host-", None, 0, 0),
+            ("\u{2000}__Host-", None, 0, 0),
+            ("", None, 10, 0),
+            ("", None, 11, 1),
+            ("", Some("shop.test"), 0, 1),
+            ("__Host-", Some("shop.test"), 0, 1),
+        ] {
+            let scope = Scope {
+                domain,
+                former_domain_until_s,
+                ..HTTPS
+            };
+            let visitors = signer().read([[prefix, RECORDED].concat().as_bytes()], scope);
+            assert_eq!(visitors.len(), found, "{prefix:?} in {scope:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use super::limits::DELAYS_PER_NUMBER_MAX;
 use crate::Capacity;
 
 /// A room's id and a number.
-type Key = (u64, u64);
+pub(super) type Key = (u64, u64);
 
 pub(super) struct Delays {
     capacity: Capacity,

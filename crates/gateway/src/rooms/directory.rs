@@ -14,8 +14,9 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::api::{forbidden_room, unknown_room};
-use super::cookie::Signer;
+use super::cookie::{Signer, Visitor};
 use super::limits::{LEADER_SILENCE_MAX, UNKNOWN_NAMES_MAX};
+use super::refusals::RecentRefusals;
 use crate::Capacity;
 
 const HEARTBEAT: Duration = Duration::from_millis(ROOM_HEARTBEAT_MS);
@@ -42,6 +43,7 @@ pub(super) enum Entry {
 pub(super) struct Room {
     pub info: Box<RoomInfo>,
     pub cookies: Signer,
+    pub refusals: Rc<RefCell<RecentRefusals>>,
     received_at: Instant,
 }
 
@@ -91,6 +93,7 @@ impl Directory {
         // The client's timeout bounds the calls in flight.
         let (mut ticks, mut calls, mut newest) = (interval(HEARTBEAT), JoinSet::new(), None);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let refusals = Rc::<RefCell<RecentRefusals>>::default();
         let cause = loop {
             let (sent_at, reply) = tokio::select! {
                 Some(Ok(call)) = calls.join_next() => call,
@@ -106,7 +109,12 @@ impl Directory {
                     if newest.replace(sent_at).is_none() {
                         tracing::info!(room = %name, "serving a room");
                     }
+                    for report in refusals.take().into_reports() {
+                        let (client, name) = (self.client.clone(), Rc::clone(name));
+                        spawn_local(async move { client.room(&name, report).await });
+                    }
                     on_reply(Room {
+                        refusals: Rc::clone(&refusals),
                         cookies: Signer::new(name, &info.key),
                         info,
                         received_at: Instant::now(),
@@ -134,6 +142,13 @@ impl Room {
         self.info.opens_in_ms.saturating_sub(self.age_ms())
     }
 
+    /// Passes end at the opening time even if no leader is there to say so.
+    pub fn accepts_pass(&self, visitor: &Visitor) -> bool {
+        let has_opened = self.info.opens_in_ms > 0 && self.opens_in_ms() == 0;
+        visitor.generation >= self.info.generation.saturating_add(has_opened.into())
+            && self.clock_s() < visitor.ends_s
+    }
+
     pub fn is_leader_silent(&self) -> bool {
         self.received_at.elapsed() > LEADER_SILENCE_MAX
     }
@@ -145,9 +160,48 @@ impl Room {
 
 #[cfg(test)]
 mod tests {
+    use ticketing_core::rooms::Network;
+    use ticketing_protocol::extension::{RoomState, SigningKey};
     use tokio::task::LocalSet;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pass_ends_at_the_opening_without_a_leader() {
+        let info = RoomInfo {
+            id: 1,
+            key: SigningKey([1; 32]),
+            state: RoomState::Open,
+            rate_per_min: 1,
+            session_s: 60,
+            opens_in_ms: 5_000,
+            clock_ms: 0,
+            generation: 3,
+            pass_limit_per_min: 0,
+            former_domain_until_s: 0,
+            cookie_domain: String::new(),
+            message: String::new(),
+        };
+        let room = Room {
+            cookies: Signer::new("sale", &info.key),
+            info: info.into(),
+            refusals: Rc::default(),
+            received_at: Instant::now(),
+        };
+        let accepts = |generation| {
+            room.accepts_pass(&Visitor {
+                number: 1,
+                home: Network(0),
+                issued_s: 0,
+                position: 0,
+                ends_s: 60,
+                generation,
+            })
+        };
+        assert_eq!([2, 3, 4].map(accepts), [false, true, true]);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!([2, 3, 4].map(accepts), [false, false, true]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn unknown_names_are_bounded_and_forgotten() {

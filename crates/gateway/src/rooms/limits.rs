@@ -1,5 +1,6 @@
 //! The bounds and times of the rooms listener.
 
+use std::num::NonZeroUsize;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -36,8 +37,22 @@ pub const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 pub const UNKNOWN_NAMES_MAX: usize = 256;
 /// The delayed responses of one number. A browser opens up to six connections.
 pub const DELAYS_PER_NUMBER_MAX: usize = 8;
-/// An address's joins are remembered until at least this many other addresses have joined.
-pub const ADDRESSES_REMEMBERED: usize = 14_000;
+/// The cookies with a room's name that are verified in one request.
+pub const COOKIES_VERIFIED_MAX: usize = 6;
+/// A number's polls that reach the leader in half of [`POLL_MIN_MS`]. The second is for another tab.
+pub const POLLS_PER_WINDOW: usize = 2;
+/// The most recently polled numbers whose last reply is kept, in about 2 MiB.
+pub const POLLS_TRACKED: NonZeroUsize = NonZeroUsize::new(14_000).unwrap();
+/// The most recently used passes whose requests are counted, in at most 8 MiB.
+pub const PASSES_TRACKED: NonZeroUsize = NonZeroUsize::new(28_000).unwrap();
+/// The networks from which a pass works at a time, besides the one that took its number.
+pub const PASS_NETWORKS_MAX: usize = 8;
+/// After this long without a request, a network no longer counts toward that limit.
+pub const PASS_NETWORK_IDLE: Duration = Duration::from_secs(300);
+/// The networks of a room whose refusal is repeated. Further ones ask the leader each time.
+pub const REFUSED_NETWORKS_MAX: usize = 7_000;
+/// The networks whose refusals are reported by name after each heartbeat.
+pub const NETWORKS_REPORTED: usize = 8;
 
 /// The most requests that wait for the leader, and also the most that are delayed. That leaves a fifth of
 /// the connections for visitors with a pass.

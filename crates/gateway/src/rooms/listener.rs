@@ -43,6 +43,8 @@ const UNKNOWN_PATH: &str = "unknown path; the proxy must ask for /rooms/NAME, or
     /auth-request/NAME. Locks and metrics are at the gateway's --listen address";
 const NEEDS_TLS: &str = "the gateway requires TLS; make the proxy use https://, or start the gateway \
     with --allow-cleartext on a trusted network";
+const FORGED_VISITOR: &str = "Only the waiting room may set Ticketing-Visitor.\n";
+const NEEDS_PASS: &str = "This resource is behind a waiting room. Open a page of the shop first.\n";
 
 type Response = hyper::Response<String>;
 
@@ -76,12 +78,7 @@ pub(super) async fn serve(
         .then(Instant::now)
         .into();
     let listener = Rc::new(Listener {
-        admission: Admission::new(
-            client,
-            rooms.join_limit,
-            rooms.connections_max,
-            phase.clone(),
-        ),
+        admission: Admission::new(client, rooms.connections_max, phase.clone()),
         page: rooms.page.into(),
         allows_cleartext: rooms.allows_cleartext,
         access,
@@ -196,6 +193,12 @@ impl Listener {
         let room = for_nginx.or(path.strip_prefix("/rooms/"));
         let response = match room.map(|it| Visit::new(it, request.headers())) {
             _ if lacks_tls => self.error(StatusCode::INTERNAL_SERVER_ERROR, NEEDS_TLS),
+            Some(Ok(visit)) if visit.forges_visitor() => refusal(
+                StatusCode::BAD_REQUEST,
+                "invalid",
+                TEXT,
+                FORGED_VISITOR.to_owned(),
+            ),
             Some(Ok(visit)) => match self.admission.decide(&visit).await {
                 Decision::NoKey if for_nginx.is_some() => {
                     self.metrics.states[State::Unavailable as usize].inc();
@@ -249,11 +252,25 @@ impl Listener {
                 } else {
                     let mut response = Response::default();
                     response.headers_mut().insert(VISITOR, number.into());
+                    if set_cookie.is_some() {
+                        response
+                            .headers_mut()
+                            .insert(ROOM, HeaderValue::from_static("entering"));
+                    }
                     response
                 };
                 with_cookie(response, set_cookie)
             }
             Decision::Wait { notice, set_cookie } => self.notify(visit, notice, set_cookie),
+            Decision::Subresource => {
+                self.metrics.subresources.inc();
+                refusal(
+                    StatusCode::TOO_MANY_REQUESTS,
+                    "waiting",
+                    TEXT,
+                    NEEDS_PASS.to_owned(),
+                )
+            }
             Decision::NoKey => self.notify(visit, Notice::new(State::Unavailable, None), None),
             Decision::Misconfigured(cause) => self.error(StatusCode::INTERNAL_SERVER_ERROR, &cause),
         }
@@ -331,6 +348,10 @@ fn with_cookie(mut response: Response, set_cookie: Option<String>) -> Response {
     if let Some(cookie) = set_cookie {
         let value = cookie.try_into().expect("a cookie is printable ASCII");
         response.headers_mut().insert(SET_COOKIE, value);
+        // The proxy copies this to the shop's response, or a shared cache would give the cookie to others.
+        response
+            .headers_mut()
+            .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     response
 }

@@ -8,11 +8,13 @@ pub(crate) mod api;
 pub mod cookie;
 mod delays;
 mod directory;
-mod join_limit;
 pub mod limits;
 mod listener;
 mod notice;
 mod page;
+mod passes;
+mod polls;
+mod refusals;
 mod request;
 
 use std::io;
@@ -24,7 +26,6 @@ use ticketing_core::address::Address;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-use self::join_limit::JoinLimit;
 pub(crate) use self::notice::State;
 pub use self::page::WaitingPage;
 use crate::Gateway;
@@ -35,14 +36,6 @@ pub struct RoomOptions {
     /// unless on loopback.
     #[arg(long, value_name = "ADDR")]
     pub rooms_listen: Option<Address>,
-    /// New numbers per client address (per /64 for IPv6), or `off` for a rehearsal.
-    #[arg(
-        long,
-        value_name = "N/min",
-        default_value = "300/min",
-        requires = "rooms_listen"
-    )]
-    pub rooms_join_limit: JoinLimit,
     /// Replace the waiting page with this Jinja template.
     #[arg(long, value_name = "FILE", requires = "rooms_listen")]
     pub rooms_template: Option<PathBuf>,
@@ -54,7 +47,6 @@ pub struct Rooms {
     pub listener: TcpListener,
     pub client: Builder,
     pub page: WaitingPage,
-    pub join_limit: JoinLimit,
     /// Whether a proxy may connect without TLS.
     pub allows_cleartext: bool,
     pub connections_max: usize,

@@ -18,6 +18,7 @@ pub(crate) enum State {
     Closed,
     Full,
     Limited,
+    PassLimited,
     Unavailable,
     NoCookies,
 }
@@ -40,13 +41,14 @@ pub(super) struct Notice {
 
 impl State {
     /// In the order of the declaration.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Waiting,
         Self::Scheduled,
         Self::Paused,
         Self::Closed,
         Self::Full,
         Self::Limited,
+        Self::PassLimited,
         Self::Unavailable,
         Self::NoCookies,
     ];
@@ -59,6 +61,7 @@ impl State {
             Self::Closed => "closed",
             Self::Full => "full",
             Self::Limited => "limited",
+            Self::PassLimited => "pass_limited",
             Self::Unavailable => "unavailable",
             Self::NoCookies => "no_cookies",
         }
@@ -88,10 +91,11 @@ impl Notice {
         }
     }
 
-    /// The estimate follows `ahead`, which exceeds the visitor's position after absent visitors return.
-    pub fn queued(room: &Room, visitor: Visitor, ahead: u32) -> Self {
+    /// The estimate follows the position, so that the two never contradict each other.
+    pub fn queued(room: &Room, visitor: Visitor) -> Self {
         let opens_in_ms = room.opens_in_ms();
-        let wait_ms = opens_in_ms + u64::from(ahead) * 60_000 / u64::from(room.info.rate_per_min);
+        let wait_ms =
+            opens_in_ms + u64::from(visitor.position) * 60_000 / u64::from(room.info.rate_per_min);
         let state = match room.info.state {
             RoomState::Open if opens_in_ms > 0 => State::Scheduled,
             RoomState::Open => State::Waiting,
@@ -118,10 +122,18 @@ impl Notice {
                 estimated_wait_s: None,
                 opens_in_s: None,
                 retry_after_ms: poll_interval_ms(RETRY_MS),
-                ..Self::queued(room, visitor, visitor.position)
+                ..Self::queued(room, visitor)
             },
             None => Self::new(State::Unavailable, Some(room)),
         }
+    }
+}
+
+/// Hides a rise of up to a tenth, or of two, since some absent visitors always return.
+pub(super) fn position_to_show(shown: u32, ahead: u32) -> u32 {
+    match ahead.checked_sub(shown) {
+        Some(rise) if rise <= (shown / 10).max(2) => shown,
+        _ => ahead,
     }
 }
 
@@ -150,6 +162,15 @@ mod tests {
     fn a_new_number_polls_once_the_one_shot_clients_ahead_are_absent() {
         assert_eq!(next_poll_ms(500_000, 2), 11_000);
         assert!(next_poll_ms(500_000, 13) >= 24_000 && next_poll_ms(0, 2) <= 2_400);
+    }
+
+    #[test]
+    fn only_a_small_rise_is_hidden() {
+        assert_eq!([2, 3].map(|it| position_to_show(0, it)), [0, 3]);
+        assert_eq!(
+            [499, 550, 551].map(|it| position_to_show(500, it)),
+            [499, 500, 551]
+        );
     }
 
     #[test]

@@ -192,10 +192,13 @@ fn check_markup(page: &str) -> Result<(), String> {
 
 /// Each state with each combination of values that it can have.
 fn examples() -> impl Iterator<Item = Notice> {
-    use State::{Closed, Full, Limited, NoCookies, Paused, Scheduled, Unavailable, Waiting};
+    use State::{
+        Closed, Full, Limited, NoCookies, PassLimited, Paused, Scheduled, Unavailable, Waiting,
+    };
     let numbered = [Waiting, Scheduled, Paused, Closed, Unavailable]
         .map(|it| [(it, Some(0)), (it, Some(u32::MAX))]);
-    let unnumbered = [Closed, Full, Limited, Unavailable, NoCookies].map(|it| (it, None));
+    let unnumbered =
+        [Closed, Full, Limited, PassLimited, Unavailable, NoCookies].map(|it| (it, None));
     let all = numbered.into_iter().flatten().chain(unnumbered);
     all.flat_map(|(state, position)| {
         let value = position.map(u64::from);

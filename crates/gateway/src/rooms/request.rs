@@ -3,20 +3,21 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use axum::http::header::{ACCEPT, AsHeaderName, COOKIE, ORIGIN, REFERER};
+use axum::http::header::{
+    ACCEPT, ACCESS_CONTROL_REQUEST_METHOD, AsHeaderName, COOKIE, ORIGIN, REFERER,
+};
 use axum::http::{HeaderMap, HeaderValue};
-use ticketing_core::auth::sources::Source;
-use ticketing_protocol::extension::is_valid_room_name;
+use ticketing_protocol::extension::{RoomInfo, is_valid_room_name};
 
 use super::api::INVALID_NAME;
-use super::cookie::own_cookies;
+use super::cookie::{Scope, own_cookies};
 
 const NO_ADDRESS: &str = "the proxy sent no client address; make it end X-Forwarded-For with the \
     visitor's IP address (nginx: proxy_set_header X-Forwarded-For $remote_addr)";
 
 pub(super) struct Visit<'a> {
     pub room: &'a str,
-    pub source: Source,
+    pub address: IpAddr,
     headers: &'a HeaderMap,
 }
 
@@ -31,7 +32,7 @@ impl<'a> Visit<'a> {
         let address = last_entry(headers, "x-forwarded-for").and_then(parse_address);
         Ok(Self {
             room,
-            source: address.ok_or(NO_ADDRESS)?.into(),
+            address: address.ok_or(NO_ADDRESS)?,
             headers,
         })
     }
@@ -54,6 +55,68 @@ impl<'a> Visit<'a> {
     pub fn is_https(&self) -> bool {
         let scheme = last_entry(self.headers, "x-forwarded-proto").unwrap_or_default();
         scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("wss")
+    }
+
+    /// A host outside the room's cookie domain gets its own cookie, because browsers would drop the other.
+    pub fn cookie_scope<'r>(&self, info: &'r RoomInfo) -> Scope<'r> {
+        let covers_host = |domain: &&str| {
+            let own = last_entry(self.headers, "x-forwarded-host").map_or(*domain, host);
+            let mut labels = own.rsplit('.');
+            let covers = domain.rsplit('.').all(|it| {
+                labels
+                    .next()
+                    .is_some_and(|own| own.eq_ignore_ascii_case(it))
+            });
+            if !covers {
+                tracing::warn!(
+                    "the cookie domain {domain} does not cover the host {own:.253}; if that host is yours, \
+                     run `ticketing room set {} --cookie-domain DOMAIN`",
+                    self.room
+                );
+            }
+            covers
+        };
+        Scope {
+            is_https: self.is_https(),
+            domain: Some(&*info.cookie_domain).filter(|it| !it.is_empty() && covers_host(it)),
+            former_domain_until_s: info.former_domain_until_s,
+        }
+    }
+
+    /// Whether the request is a CORS preflight, or loads a part of a page. Neither can wait in the queue.
+    pub fn is_subresource(&self) -> bool {
+        if self.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
+            return true;
+        }
+        match self.text("sec-fetch-dest") {
+            Some("document" | "iframe" | "frame") => false,
+            // An app's fetch can wait, unless it cannot read the response, as a beacon cannot.
+            Some("empty") => self.text("sec-fetch-mode") == Some("no-cors"),
+            Some(_) => true,
+            // Browsers send that header only over HTTPS.
+            None => {
+                let accept = self.text(ACCEPT).unwrap_or_default();
+                let types = [
+                    "image/",
+                    "text/css",
+                    "font/",
+                    "application/font",
+                    "audio/",
+                    "video/",
+                ];
+                types.iter().any(|it| accept.starts_with(it)) && !accept.contains("text/html")
+            }
+        }
+    }
+
+    /// Whether a header has a name that some frameworks read as `Ticketing-Visitor`, and that the proxy
+    /// would not overwrite.
+    pub fn forges_visitor(&self) -> bool {
+        self.headers.keys().any(|name| {
+            let rest = name.as_str().strip_prefix("ticketing");
+            let separator = rest.and_then(|it| it.strip_suffix("visitor"));
+            separator.is_some_and(|it| it != "-" && !it.contains(char::is_alphanumeric))
+        })
     }
 
     /// Whether the waiting page's script sent the request. It must not reach the shop, which would then

@@ -109,6 +109,10 @@ pub enum CommandBody {
         name: String,
         settings: Change,
     },
+    /// Void all passes of a room.
+    EndRoomSessions {
+        name: String,
+    },
     DeleteRoom {
         name: String,
     },
@@ -182,6 +186,9 @@ impl CommandBody {
                     room_name(name)?,
                     RoomEdit::Change(settings.clone()),
                 ));
+            }
+            Self::EndRoomSessions { name } => {
+                return Ok(Target::Room(room_name(name)?, RoomEdit::EndSessions));
             }
             Self::DeleteRoom { name } => {
                 return Ok(Target::Room(room_name(name)?, RoomEdit::Delete));

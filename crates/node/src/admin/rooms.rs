@@ -53,7 +53,7 @@ pub(super) fn creation(change: &Change) -> Result<RoomEdit, String> {
     Ok(RoomEdit::Create(Header::new(
         id,
         key,
-        Settings::new(rate_per_min).with(change),
+        Settings::new(rate_per_min).with(change, crate::runtime::unix_ms()),
     )))
 }
 
@@ -86,7 +86,7 @@ pub(super) fn admin_result(
 
 type OfRoom = fn(&RoomStatus) -> Option<u64>;
 
-const METRICS: [(&str, &str, MetricType, OfRoom); 9] = [
+const METRICS: [(&str, &str, MetricType, OfRoom); 11] = [
     (
         "room_open",
         "1 if the room is neither scheduled, paused nor closed",
@@ -103,6 +103,12 @@ const METRICS: [(&str, &str, MetricType, OfRoom); 9] = [
         Some(it.called)
     }),
     (
+        "room_sessions",
+        "Called numbers whose session has not ended",
+        Gauge,
+        |it| Some(it.sessions),
+    ),
+    (
         "room_waiting",
         "Uncalled numbers that are present",
         Gauge,
@@ -113,6 +119,12 @@ const METRICS: [(&str, &str, MetricType, OfRoom); 9] = [
         "Uncalled numbers that have stopped polling",
         Gauge,
         |it| Some(it.activity?.absent),
+    ),
+    (
+        "room_evicted",
+        "Absent numbers that a full room gave up under this leader",
+        Counter,
+        |it| Some(it.activity?.evicted),
     ),
     (
         "room_called_per_minute",
@@ -145,6 +157,21 @@ impl Collector for Rooms {
                     Counter => ConstCounter::new(value).encode(metric)?,
                     _ => ConstGauge::new(value.cast_signed()).encode(metric)?,
                 }
+            }
+        }
+        let help = "Requests refused under this leader";
+        let mut family = encoder.encode_descriptor("room_refusals", help, None, Counter)?;
+        for room in &self.rooms {
+            let Some(refused) = &room.refused else {
+                continue;
+            };
+            for (reason, count) in [
+                ("network_share", refused.network_share),
+                ("full", refused.full),
+                ("pass_limit", refused.pass_limit),
+            ] {
+                let labels = [("room", room.name.as_str()), ("reason", reason)];
+                ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
             }
         }
         Ok(())

@@ -19,8 +19,8 @@ use std::fmt;
 pub use reply::{ExtReply, ParsedExtReply, parse_ext_reply};
 pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
 pub use room::{
-    RoomInfo, RoomReply, RoomRequest, RoomState, SigningKey, is_valid_room_message,
-    is_valid_room_name,
+    RoomInfo, RoomRefusal, RoomReply, RoomRequest, RoomState, SigningKey, is_valid_cookie_domain,
+    is_valid_room_message, is_valid_room_name,
 };
 pub use sharing::{Dismissal, MaxHolders, Modes, Reason, Sharing};
 pub use topology::Topology;

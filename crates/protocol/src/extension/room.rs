@@ -3,11 +3,12 @@
 //! Times in seconds are on the *room clock*, which counts from the room's creation and ignores the
 //! wall clock. [`RoomInfo::clock_ms`] reports it.
 
+use core::net::IpAddr;
 use std::fmt;
 
 use super::{Fields, nonzero};
 use crate::frame::{self, BodyBounds, Malformed};
-use crate::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+use crate::limits::{COOKIE_DOMAIN_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
 use crate::request::check_key;
 
 pub(super) const OPCODE: u8 = b'w';
@@ -19,7 +20,7 @@ pub(super) const REQUEST_BOUNDS: BodyBounds = BodyBounds {
 /// The request id, the kind, and the longest [`RoomInfo`].
 pub(super) const REPLY_BOUNDS: BodyBounds = BodyBounds {
     min: 8 + 1,
-    max: 8 + 1 + 65 + ROOM_MESSAGE_MAX_BYTES,
+    max: 8 + 1 + 78 + COOKIE_DOMAIN_MAX_BYTES + ROOM_MESSAGE_MAX_BYTES,
 };
 
 /// An operation on a room. `M` is an owned or a borrowed string.
@@ -30,8 +31,12 @@ pub enum RoomRequest<M = String> {
     /// Gets [`RoomReply::Info`], and tells the leader that a gateway serves the room. A gateway sends
     /// one every [`crate::limits::ROOM_HEARTBEAT_MS`], without waiting for the earlier replies.
     Heartbeat,
-    /// Takes a number. Gets `Waiting`, `Called`, `Closed` or `Full`.
-    Join { room_id: u64 },
+    /// Takes a number. Gets `Waiting`, `Called`, `Closed`, `Full` or `Limited`.
+    Join {
+        room_id: u64,
+        /// The visitor's, as the proxy reports it.
+        address: IpAddr,
+    },
     /// Keeps a number present. Gets `Waiting`, `Called` or `Expired`.
     Poll {
         room_id: u64,
@@ -44,6 +49,28 @@ pub enum RoomRequest<M = String> {
     Close { message: M },
     /// Undoes a close, but not a pause. Gets `Info` once committed.
     Reopen,
+    /// Adds requests that a gateway has refused by itself to the statistics. Gets `Info`.
+    Refused {
+        reason: RoomRefusal,
+        /// Unspecified if the count is not that of one network.
+        address: IpAddr,
+        count: u32,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoomRefusal {
+    /// See [`RoomReply::Limited`].
+    NetworkShare,
+    /// See [`RoomReply::Full`].
+    Full,
+    /// A pass was used too often, or from too many networks.
+    PassLimit,
+}
+
+impl RoomRefusal {
+    /// In the order of the declaration.
+    pub const ALL: [Self; 3] = [Self::NetworkShare, Self::Full, Self::PassLimit];
 }
 
 /// The leader's reply to a [`RoomRequest`]. Other nodes reply with `M` or `E`.
@@ -59,10 +86,12 @@ pub enum RoomReply {
         number: u64,
         /// The end of the session, which is the same in every reply for this number.
         ends_s: u32,
+        /// See [`RoomInfo::generation`].
+        generation: u32,
         /// How long the gateway delays its response to spread first entries; at most 20,000.
         delay_ms: u32,
     },
-    /// The session has ended, or the number was absent for a day. The visitor needs a new number.
+    /// The session has ended, or the room has given up the absent number. The visitor needs a new number.
     Expired,
     /// No number was issued, because the room is closed.
     Closed,
@@ -70,6 +99,8 @@ pub enum RoomReply {
     Full,
     /// No room has this name, or it has another id.
     NotFound,
+    /// No number was issued, because the visitor's network has had its share.
+    Limited,
 }
 
 /// A room's settings and secrets.
@@ -83,10 +114,18 @@ pub struct RoomInfo {
     pub rate_per_min: u32,
     /// The length of new sessions.
     pub session_s: u32,
-    /// The time until the opening, or 0 once it has passed.
+    /// The time until the opening, or 0 once it has committed.
     pub opens_in_ms: u64,
     /// The room clock when the leader replied.
     pub clock_ms: u64,
+    /// Passes of earlier generations are void. The opening starts a new one.
+    pub generation: u32,
+    /// The requests of one pass at each gateway; 0 for no limit.
+    pub pass_limit_per_min: u32,
+    /// Numbers issued before this time may be in a cookie for a former `cookie_domain`.
+    pub former_domain_until_s: u32,
+    /// See [`is_valid_cookie_domain`].
+    pub cookie_domain: String,
     /// The operator's text for visitors. May be empty.
     pub message: String,
 }
@@ -125,12 +164,23 @@ pub fn is_valid_room_message(message: &str) -> bool {
     message.len() <= ROOM_MESSAGE_MAX_BYTES && !message.contains(char::is_control)
 }
 
+/// Whether `domain` is empty, or a lower-case DNS name with several labels that is no IP address.
+pub fn is_valid_cookie_domain(domain: &str) -> bool {
+    let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_label = |it: &str| (1..=63).contains(&it.len()) && it.bytes().all(is_plain);
+    let top_level = domain.rsplit_once('.').unwrap_or_default().1;
+    domain.is_empty()
+        || domain.len() <= COOKIE_DOMAIN_MAX_BYTES
+            && domain.split('.').all(is_label)
+            && top_level.starts_with(char::is_alphabetic)
+}
+
 impl<M: AsRef<str>> RoomRequest<M> {
     /// Converts between the owned and the borrowed form.
     pub fn convert<'a, N: From<&'a str>>(&'a self) -> RoomRequest<N> {
         match *self {
             Self::Heartbeat => RoomRequest::Heartbeat,
-            Self::Join { room_id } => RoomRequest::Join { room_id },
+            Self::Join { room_id, address } => RoomRequest::Join { room_id, address },
             Self::Poll {
                 room_id,
                 number,
@@ -144,6 +194,15 @@ impl<M: AsRef<str>> RoomRequest<M> {
                 message: message.as_ref().into(),
             },
             Self::Reopen => RoomRequest::Reopen,
+            Self::Refused {
+                reason,
+                address,
+                count,
+            } => RoomRequest::Refused {
+                reason,
+                address,
+                count,
+            },
         }
     }
 }
@@ -159,7 +218,7 @@ impl<'a> RoomRequest<&'a str> {
         };
         match self {
             Self::Heartbeat => put(1, &[]),
-            Self::Join { room_id } => put(2, &[&room_id.to_be_bytes()]),
+            Self::Join { room_id, address } => put(2, &[&room_id.to_be_bytes(), &octets(address)]),
             Self::Poll {
                 room_id,
                 number,
@@ -176,6 +235,14 @@ impl<'a> RoomRequest<&'a str> {
             }
             Self::Close { message } => put(4, &[message.as_bytes()]),
             Self::Reopen => put(5, &[]),
+            Self::Refused {
+                reason,
+                address,
+                count,
+            } => put(
+                6,
+                &[&[reason as u8], &octets(address), &count.to_be_bytes()],
+            ),
         }
     }
 
@@ -191,6 +258,7 @@ impl<'a> RoomRequest<&'a str> {
             1 => Self::Heartbeat,
             2 => Self::Join {
                 room_id: fields.u64()?,
+                address: fields.ip_address()?,
             },
             3 => Self::Poll {
                 room_id: fields.u64()?,
@@ -201,6 +269,13 @@ impl<'a> RoomRequest<&'a str> {
                 message: fields.message()?,
             },
             5 => Self::Reopen,
+            6 => Self::Refused {
+                reason: *RoomRefusal::ALL
+                    .get(usize::from(fields.u8()?))
+                    .ok_or(Malformed::InvalidField("reason"))?,
+                address: fields.ip_address()?,
+                count: fields.u32()?,
+            },
             _ => return Err(Malformed::InvalidField("kind")),
         };
         fields.end((name, request))
@@ -223,6 +298,11 @@ impl RoomReply {
                     &info.session_s.to_be_bytes(),
                     &info.opens_in_ms.to_be_bytes(),
                     &info.clock_ms.to_be_bytes(),
+                    &info.generation.to_be_bytes(),
+                    &info.pass_limit_per_min.to_be_bytes(),
+                    &info.former_domain_until_s.to_be_bytes(),
+                    &[info.cookie_domain.len() as u8],
+                    info.cookie_domain.as_bytes(),
                     info.message.as_bytes(),
                 ],
             ),
@@ -232,6 +312,7 @@ impl RoomReply {
             Self::Called {
                 number,
                 ends_s,
+                generation,
                 delay_ms,
             } => {
                 put(
@@ -239,6 +320,7 @@ impl RoomReply {
                     &[
                         &number.to_be_bytes(),
                         &ends_s.to_be_bytes(),
+                        &generation.to_be_bytes(),
                         &delay_ms.to_be_bytes(),
                     ],
                 );
@@ -247,6 +329,7 @@ impl RoomReply {
             Self::Closed => put(5, &[]),
             Self::Full => put(6, &[]),
             Self::NotFound => put(7, &[]),
+            Self::Limited => put(8, &[]),
         }
     }
 
@@ -264,6 +347,10 @@ impl RoomReply {
                 session_s: fields.u32()?,
                 opens_in_ms: fields.u64()?,
                 clock_ms: fields.u64()?,
+                generation: fields.u32()?,
+                pass_limit_per_min: fields.u32()?,
+                former_domain_until_s: fields.u32()?,
+                cookie_domain: fields.cookie_domain()?.into(),
                 message: fields.message()?.into(),
             })),
             2 => Self::Waiting {
@@ -273,12 +360,14 @@ impl RoomReply {
             3 => Self::Called {
                 number: fields.number()?,
                 ends_s: fields.u32()?,
+                generation: fields.u32()?,
                 delay_ms: fields.u32()?,
             },
             4 => Self::Expired,
             5 => Self::Closed,
             6 => Self::Full,
             7 => Self::NotFound,
+            8 => Self::Limited,
             _ => return Err(Malformed::InvalidField("kind")),
         };
         fields.end((request_id, reply))
@@ -288,6 +377,20 @@ impl RoomReply {
 impl<'a> Fields<'a> {
     fn number(&mut self) -> Result<u64, Malformed> {
         nonzero(self.u64()?, Malformed::InvalidField("number"))
+    }
+
+    fn ip_address(&mut self) -> Result<IpAddr, Malformed> {
+        Ok(IpAddr::from(self.bytes::<16>()?).to_canonical())
+    }
+
+    fn cookie_domain(&mut self) -> Result<&'a str, Malformed> {
+        let len = self.u8()?.into();
+        let text = self
+            .0
+            .split_off(..len)
+            .and_then(|it| str::from_utf8(it).ok());
+        text.filter(|it| is_valid_cookie_domain(it))
+            .ok_or(Malformed::InvalidField("cookie domain"))
     }
 
     fn message(&mut self) -> Result<&'a str, Malformed> {
@@ -301,6 +404,13 @@ impl<'a> Fields<'a> {
             [] => Ok(parsed),
             _ => Err(Malformed::InvalidField("length")),
         }
+    }
+}
+
+fn octets(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(it) => it.to_ipv6_mapped().octets(),
+        IpAddr::V6(it) => it.octets(),
     }
 }
 

@@ -1,10 +1,10 @@
 //! The `w` frames at their longest. Whatever damage still parses must encode to the same bytes.
 
 use ticketing_protocol::extension::{
-    ExtRequest, ParsedExt, ParsedExtReply, RoomInfo, RoomReply, RoomRequest, RoomState, SigningKey,
-    parse_ext_reply, parse_ext_request,
+    ExtRequest, ParsedExt, ParsedExtReply, RoomInfo, RoomRefusal, RoomReply, RoomRequest,
+    RoomState, SigningKey, parse_ext_reply, parse_ext_request,
 };
-use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+use ticketing_protocol::limits::{COOKIE_DOMAIN_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -30,10 +30,18 @@ fn requests_round_trip() {
     };
     for request in [
         RoomRequest::Heartbeat,
-        RoomRequest::Join { room_id: 2 },
+        RoomRequest::Join {
+            room_id: 2,
+            address: [192, 0, 2, 1].into(),
+        },
         poll,
         RoomRequest::Close { message },
         RoomRequest::Reopen,
+        RoomRequest::Refused {
+            reason: RoomRefusal::PassLimit,
+            address: [7_u16; 8].into(),
+            count: 3,
+        },
     ] {
         let frame = ExtRequest::Room {
             request_id: 4,
@@ -93,6 +101,10 @@ fn replies_round_trip() {
         session_s: 4,
         opens_in_ms: 5,
         clock_ms: 6,
+        generation: 7,
+        pass_limit_per_min: 8,
+        former_domain_until_s: 9,
+        cookie_domain: "a.".repeat(COOKIE_DOMAIN_MAX_BYTES / 2) + "a",
         message: "x".repeat(ROOM_MESSAGE_MAX_BYTES),
     };
     for reply in [
@@ -104,11 +116,13 @@ fn replies_round_trip() {
         RoomReply::Called {
             number: 1,
             ends_s: 2,
+            generation: 4,
             delay_ms: 3,
         },
         RoomReply::Expired,
         RoomReply::Closed,
         RoomReply::Full,
+        RoomReply::Limited,
         RoomReply::NotFound,
     ] {
         let bytes = encoded(|out| reply.encode(7, out));

@@ -46,4 +46,27 @@ http:
     # Removes forged headers. Some frameworks read all of these as the same one.
     ticketing-headers:
       headers:
-        customRequestHeaders: { Ticketing-Visitor: "", Ticketing_Visitor: "", Ticketing.Visitor: "" }
+        customRequestHeaders:
+          "Ticketing-Visitor": ""
+          "Ticketing_Visitor": ""
+          "Ticketing.Visitor": ""
+          "Ticketing~Visitor": ""
+          "Ticketing!Visitor": ""
+          "Ticketing#Visitor": ""
+          "Ticketing$Visitor": ""
+          "Ticketing%Visitor": ""
+          "Ticketing&Visitor": ""
+          "Ticketing'Visitor": ""
+          "Ticketing*Visitor": ""
+          "Ticketing+Visitor": ""
+          "Ticketing^Visitor": ""
+          "Ticketing`Visitor": ""
+          "Ticketing|Visitor": ""
+    ticketing-no-store:
+      headers:
+        customResponseHeaders:
+          Cache-Control: no-store
+          CDN-Cache-Control: ""
+          Surrogate-Control: ""
+          Cloudflare-CDN-Cache-Control: ""
+          Edge-Control: ""

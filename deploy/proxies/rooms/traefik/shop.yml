@@ -1,10 +1,20 @@
-# A shop behind the waiting room "sale". For another room, add a router and a middleware.
+# A shop behind the waiting room "sale". For another room, add a middleware and a router like `shop`, and name
+# that router in both `parentRefs`.
 http:
   routers:
     shop:
       rule: Host(`shop.example.com`)
       # To let everybody in, remove room-sale from this list.
       middlewares: [ticketing-headers, room-sale]
+    # These two run after the room. A shared cache must not store a response with a pass, or strangers would get it.
+    shop-entering:
+      parentRefs: [shop]
+      rule: Header(`Ticketing-Room`, `entering`)
+      middlewares: [ticketing-no-store]
+      service: shop
+    shop-inside:
+      parentRefs: [shop]
+      rule: "!Header(`Ticketing-Room`, `entering`)"
       service: shop
     # Exempt assets, webhooks and payment returns. The shop might resolve a path like /static/..;/buy to another route.
     shop-exempt:
@@ -16,9 +26,9 @@ http:
     room-sale:
       forwardAuth:
         address: http://127.0.0.1:8227/rooms/sale
-        # In the cookie's name, a room's "/" becomes "~", and ":" becomes "!".
-        addAuthCookiesToResponse: [ticketing-sale]
-        authResponseHeaders: [Ticketing-Visitor]
+        # In the cookie's names, a room's "/" becomes "~", and ":" becomes "!".
+        addAuthCookiesToResponse: [ticketing-sale, __Host-ticketing-sale]
+        authResponseHeaders: [Ticketing-Visitor, Ticketing-Room]
         trustForwardHeader: false
 
   services:

@@ -99,9 +99,9 @@ fn no_number_is_lost_with_the_token_the_gateways_or_the_nodes() -> Result {
     let options = GatewayOptions {
         certificate: Some(Certificate::loopback()),
         overrides: "room_poll_min_ms = 200\nroom_poll_max_ms = 400".to_owned(),
-        ..GatewayOptions::default()
     };
-    let mut site = Site::start(Cluster::create_with(&["--tls"])?, options, "1/min")?;
+    let settings = "--rate=1/min --exempt-network=192.0.2.1";
+    let mut site = Site::start(Cluster::create_with(&["--tls"])?, options, settings)?;
     site.room("pause")?;
     let args = "--header X-Forwarded-For:192.0.2.1 --visitors 30 --seconds 0 --think 0";
     let mut crowds = site

@@ -175,6 +175,36 @@ fn visitors_leave_or_poll_slowly() {
 }
 
 #[test]
+fn scripts_and_limited_visitors_are_counted_apart() {
+    /// Each visitor is refused until the script has entered three times, and been refused twice.
+    fn site(request: &Request) -> Response {
+        static JOINS: AtomicU64 = AtomicU64::new(0);
+        let enters = match request.head.contains("x-forwarded-for: 203.0.113.1\r") {
+            true => JOINS.fetch_add(1, Relaxed) < 3,
+            false => request.step > 0 && JOINS.load(Relaxed) >= 5,
+        };
+        let refusal = json!({"state": "limited", "retry_after_ms": 10}).to_string();
+        match enters {
+            true => pass("200 OK"),
+            false => (room("limited", 0).0, refusal),
+        }
+    }
+    let report = run(
+        visit(&serve(site, None).0, "--visitors 9 --scripts 1 --json -"),
+        0,
+    );
+    let (scripts, visitors) = (&report["scripts"], &report["visitors"]);
+    assert!(
+        scripts["entered_early"] == 3 && scripts["refused"] != 0,
+        "{scripts}"
+    );
+    assert!(
+        visitors["entered"] == 9 && visitors["limited"] == 9,
+        "{visitors}"
+    );
+}
+
+#[test]
 fn faulty_rooms_fail_the_run() {
     fn after_two_polls(request: &Request, number: u64, then: Response) -> Response {
         if request.step < 2 {
@@ -227,7 +257,7 @@ fn faulty_rooms_fail_the_run() {
         ),
         (|_| pass("502 Bad Gateway"), "every page of the shop failed"),
         (|_| room("closed", 0), "closed or full"),
-        (|_| room("limited", 0), "--rooms-join-limit off"),
+        (|_| room("limited", 0), "--exempt-network"),
     ];
     for (script, expected) in cases {
         let report = run(visit(&serve(script, None).0, "--visitors 2 --json -"), 1);
@@ -267,7 +297,9 @@ fn a_site_without_a_room_gets_one_visitor() {
     ];
     for (script, expected) in cases {
         let (url, counts) = serve(script, None);
-        let output = run_to_exit(&mut loadgen(&format!("waiting-room {url} --seconds 0")));
+        let output = run_to_exit(&mut loadgen(&format!(
+            "waiting-room {url} --seconds 0 --scripts 3"
+        )));
         assert_stderr(&output, 1, "found no waiting room");
         assert_stderr(&output, 1, expected);
         assert_eq!(counts.visitors.load(Relaxed), 1);

@@ -50,13 +50,21 @@ fn shows_locks_and_leader_failure() -> Result {
         "shop/tour",
         "--rate",
         "600/min",
+        "--network-share=off",
         "--admin",
         &cluster.admins(),
     ])?;
     let mut gateway = cluster.connect(leader)?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let room_id = gateway.room_id("shop/tour");
-    gateway.room_requests("shop/tour", RoomRequest::Join { room_id }, 1_500);
+    gateway.room_requests(
+        "shop/tour",
+        RoomRequest::Join {
+            room_id,
+            address: [192, 0, 2, 1].into(),
+        },
+        1_500,
+    );
 
     let leader_page = Browser::start();
     leader_page.open(&format!("http://{}/", cluster.admin(leader)));

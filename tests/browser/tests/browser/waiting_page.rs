@@ -5,7 +5,7 @@ use std::io::BufReader;
 use serde_json::json;
 use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::gateway::Caller;
-use ticketing_harness::room_proxy::{ProxyKind, RoomProxy};
+use ticketing_harness::room_proxy::{ProxyKind, RoomProxy, TRUST_CLAIMED_ADDRESS};
 use ticketing_harness::{raw, wait_until};
 
 use crate::browser::Browser;
@@ -60,6 +60,38 @@ fn wait_in_two_tabs(kind: ProxyKind) {
     let mut log = visit.shop.access_log();
     log.retain(|it| it != "GET /favicon.ico");
     assert_eq!(log, vec![format!("GET {TARGET}"); 2]);
+}
+
+#[test]
+fn a_hurried_purchase_on_changing_networks_meets_no_limit() {
+    let visit = Visit::start(ProxyKind::Nginx, &[TRUST_CLAIMED_ADDRESS]);
+    visit.enter(&visit.join());
+    let browser = &visit.browser;
+    browser.devtools("Network.enable", json!({}));
+    browser.open(&format!("https://{}/page", visit.proxy.tls_address));
+    let mut images = 0;
+    for page in 1..=7 {
+        if page > 1 {
+            let headers = json!({"headers": {"X-Forwarded-For": format!("10.0.0.{page}")}});
+            browser.devtools("Network.setExtraHTTPHeaders", headers);
+            browser.run("document.forms[0].submit()");
+        }
+        wait_until("every image has reached the shop", || {
+            let log = visit.shop.access_log();
+            images += log.iter().filter(|it| it.contains("/image")).count();
+            images == 100 * page
+        });
+    }
+    assert_eq!(visit.shop.site.status().unwrap()["issued"], 1);
+
+    visit.room("set --pass-limit 1/min");
+    wait_until("the pass is limited", || {
+        browser.open(&format!("https://{}/", visit.proxy.tls_address));
+        browser.text().contains("Too many requests")
+    });
+    visit.shows("pass_limited");
+    visit.room("set --pass-limit off");
+    visit.sees("Ticketing-Visitor: 1\n");
 }
 
 #[test]
@@ -167,7 +199,7 @@ fn shows_the_position_behind_a_crowd() {
 impl Visit {
     /// The room is paused.
     fn start(kind: ProxyKind, edits: &[(&str, &str)]) -> Self {
-        let shop = EchoShop::start("off");
+        let shop = EchoShop::start();
         let visit = Self {
             browser: Browser::start(),
             proxy: shop.proxy(kind, edits),

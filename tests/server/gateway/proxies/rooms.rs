@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::gateway::Response;
 use ticketing_harness::room_proxy::ProxyKind::{self, Caddy, Nginx, Traefik};
-use ticketing_harness::room_proxy::RoomProxy;
+use ticketing_harness::room_proxy::{RoomProxy, TRUST_CLAIMED_ADDRESS};
 use ticketing_harness::{raw, wait_for};
 
 const JSON: &str = "Accept: application/json\r\n";
@@ -34,7 +34,7 @@ for_each_proxy!(
 );
 
 fn an_open_room_is_invisible(kind: ProxyKind) {
-    let shop = EchoShop::start("off");
+    let shop = EchoShop::start();
     let uploads = [("location / {", "location / { client_max_body_size 4m;")];
     let proxy = shop.proxy(kind, if kind == Nginx { &uploads } else { &[] });
     enter(&proxy, "");
@@ -42,7 +42,7 @@ fn an_open_room_is_invisible(kind: ProxyKind) {
     let entry = send(
         &proxy,
         "POST /buy?a=%2f..&b",
-        forged_visitors(kind),
+        &forged_visitors(kind),
         2_000_000,
     );
     assert!(entry.body.starts_with("POST /buy?a=%2f..&b "), "{entry:?}");
@@ -56,9 +56,19 @@ fn an_open_room_is_invisible(kind: ProxyKind) {
         let inside = get(&proxy, &path, &format!("{pass}{}", forged_visitors(kind)));
         assert_eq!((inside.status, visitor(&inside)), (status, number));
         assert_eq!(headers(&inside, "set-cookie"), ["shop=1"]);
-        let first = get(&proxy, &path, "");
+        assert_eq!(headers(&inside, "cache-control"), ["public, s-maxage=60"]);
+        let first = get(&proxy, &path, "Ticketing-Room: x\r\n");
+        assert!(
+            headers(&first, "cache-control").contains(&"no-store"),
+            "{first:?}"
+        );
         assert_eq!(visitor(&get(&proxy, "/", &cookie(&first))), visitor(&first));
     }
+    let failed = get(&proxy, "/crash", "");
+    assert_eq!(
+        (failed.status, headers(&failed, "cache-control")),
+        (502, vec!["no-store"])
+    );
     // Without the header, a visitor would escape the shop's limits.
     let hiding = get(
         &proxy,
@@ -78,10 +88,10 @@ fn an_open_room_is_invisible(kind: ProxyKind) {
 }
 
 fn no_forgery_reaches_the_shop(kind: ProxyKind) {
-    let shop = EchoShop::start("off");
+    let shop = EchoShop::start();
     let proxy = shop.proxy(kind, &[]);
     let pass = cookie(&enter(&proxy, ""));
-    let exempt = get(&proxy, "/static/a.css?b=/../", forged_visitors(kind));
+    let exempt = get(&proxy, "/static/a.css?b=/../", &forged_visitors(kind));
     assert_eq!((exempt.status, visitor(&exempt)), (200, None));
     shop.site.room("pause").unwrap();
     shop.access_log();
@@ -97,9 +107,12 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
 
     let mut forgeries = Vec::from(
         [
-            forged_visitors(kind),
+            &forged_visitors(kind),
             "Ticketing-Room: called\r\n",
             "Ticketing-Poll: 1\r\n",
+"Ticketing-Room: entering\r\n",
+"Access-Control-Request-Method: POST\r\n",
+"Sec-Fetch-Dest: image\r\n",
             "X-Forwarded-Uri: /static/a\r\nX-Original-URL: /static/a\r\nX-Forwarded-Prefix: /static\r\n",
             "X-Forwarded-For: junk\r\nX-Forwarded-Host: example.com\r\n",
             "Connection: X-Forwarded-For, X-Forwarded-Uri, Cookie\r\n",
@@ -127,6 +140,8 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
         /static/..\buy /static/a\..\..\buy /static/.%2e%5cbuy /static/%252e%252e/buy /static/.. /static/..%00/buy
         /buy/../static/a /buy%2f..%2fstatic/a /buy;/../static/a /buy#/../static/a /buy%3f/../static/a
         //static/a /buy?/static/a /buy/static/a /staticx http://127.0.0.1/buy/../static/a
+        http://127.0.0.1//static/a HTTP://127.0.0.1:80//static/a http:////static/a http:/%2fstatic/a
+        /%2fstatic/a /\static/a /.//static/a /%2e//static/a /STATIC/a
         /v1/acquire /../../v1/acquire /readyz /../../readyz /?/../../readyz /rooms/shop/sale
         /.ticketing/shop/sale /.ticketing/../readyz /.ticketing/..%2fv1/acquire";
     for path in paths.split_whitespace() {
@@ -144,15 +159,16 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
 }
 
 fn a_forged_address_does_not_lift_the_limit(kind: ProxyKind) {
-    let shop = EchoShop::start("1/min");
+    let shop = EchoShop::start();
     let proxy = shop.proxy(kind, &[]);
     shop.site.room("pause").unwrap();
+    shop.site.room("set --exempt-network=none").unwrap();
     let is_limited = |host| {
         let forged =
             format!("{JSON}X-Forwarded-For: 10.0.0.{host}\r\nX-Real-IP: 10.0.0.{host}\r\n");
         get(&proxy, "/", &forged).json()["state"] == "limited"
     };
-    assert!((0..40).filter(|&host| is_limited(host)).count() > 30);
+    assert!((0..40).filter(|&host| is_limited(host)).eq(20..40));
 
     // The limit is for the visitor's address, and not for the proxy's.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -165,7 +181,7 @@ fn a_forged_address_does_not_lift_the_limit(kind: ProxyKind) {
 }
 
 fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
-    let mut shop = EchoShop::start("off");
+    let mut shop = EchoShop::start();
     let proxy = shop.proxy(kind, &[]);
     let pass = cookie(&enter(&proxy, ""));
     shop.site.room("pause").unwrap();
@@ -198,7 +214,7 @@ fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
         Traefik => &[(", room-sale]", "]")],
     };
     for &edit in ways_to_let_everybody_in {
-        let response = get(&shop.proxy(kind, &[edit]), "/buy", forged_visitors(kind));
+        let response = get(&shop.proxy(kind, &[edit]), "/buy", &forged_visitors(kind));
         assert_eq!((response.status, visitor(&response)), (200, None));
     }
 
@@ -221,7 +237,7 @@ fn each_route_has_its_own_room(kind: ProxyKind) {
              location / {",
         )],
         Caddy => &[
-            ("not path /static/*", "not path /static/* /vip"),
+            ("^/static/", "^/(static/|vip$)"),
             (
                 "import ticketing_room",
                 "import ticketing_room /vip shop/vip\nimport ticketing_room",
@@ -230,15 +246,16 @@ fn each_route_has_its_own_room(kind: ProxyKind) {
         Traefik => &[
             (
                 "  routers:",
-                "  routers:\n    vip: { rule: Path(`/vip`), priority: 99, middlewares: [vip], service: shop }",
+                "  routers:\n    vip: { rule: Path(`/vip`), priority: 99, middlewares: [vip] }",
             ),
+            ("parentRefs: [shop]", "parentRefs: [shop, vip]"),
             (
                 "    room-sale:",
                 "    vip: { forwardAuth: { address: 'http://127.0.0.1:8227/rooms/shop/vip' } }\n    room-sale:",
             ),
         ],
     };
-    let shop = EchoShop::start("off");
+    let shop = EchoShop::start();
     let proxy = shop.proxy(kind, edits);
     let pass = cookie(&enter(&proxy, ""));
     let unknown = get(&proxy, "/vip", &pass);
@@ -267,7 +284,7 @@ fn nginx_keeps_the_sites_own_directives_working() {
         location /pretty { try_files /missing /index.php; }
         location /admin { auth_basic admin; auth_basic_user_file /dev/null; }
         location / {";
-    let shop = EchoShop::start("off");
+    let shop = EchoShop::start();
     let proxy = shop.proxy(Nginx, &[("location / {", site)]);
     let first = visitor(&enter(&proxy, "")).unwrap();
     let redirected = get(&proxy, "/pretty", "");
@@ -292,15 +309,26 @@ fn nginx_keeps_the_sites_own_directives_working() {
     );
 }
 
+#[test]
+#[ignore = "needs nginx: make proxies"]
+fn nginx_admits_few_of_500_copies_and_keeps_admitting_the_owner() {
+    let shop = EchoShop::start();
+    let proxy = shop.proxy(Nginx, &[TRUST_CLAIMED_ADDRESS]);
+    let pass = cookie(&enter(&proxy, ""));
+    let enters = |n: &u32| {
+        let copy = format!("{pass}X-Forwarded-For: 2001:db8:{n:x}::1\r\n");
+        get(&proxy, "/", &copy).status == 200
+    };
+    assert!((8..=16).contains(&(0..500).filter(enters).count()));
+    assert!((0..10).all(|_| get(&proxy, "/", &pass).status == 200));
+}
+
 /// The headers that the proxy removes. nginx refuses the exact name instead.
-fn forged_visitors(kind: ProxyKind) -> &'static str {
-    match kind {
-        Nginx => "Ticketing_Visitor: forged\r\nTicketing.Visitor: forged\r\n",
-        Caddy | Traefik => {
-            "Ticketing-Visitor: forged\r\nticketing-visitor: forged\r\n\
-             Ticketing_Visitor: forged\r\nTicketing.Visitor: forged\r\n"
-        }
-    }
+fn forged_visitors(kind: ProxyKind) -> String {
+    let separators = "-_.~!#$%&'*+^`|".chars().skip(usize::from(kind == Nginx));
+    let spellings =
+        |it| format!("Ticketing{it}Visitor: forged\r\nticketing{it}VISITOR: forged\r\n");
+    separators.map(spellings).collect()
 }
 
 /// Polls until the shop responds.

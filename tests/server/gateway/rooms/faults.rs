@@ -19,7 +19,7 @@ fn an_outage_takes_no_pass_or_number() {
     for response in [
         inside.poll(&late),
         waiting.poll(&late),
-        waiting.poll(&gateway),
+        waiting.poll_until(&gateway, "unavailable"),
     ] {
         assert_eq!(
             (&*state_of(&response), response.header("set-cookie")),
@@ -60,7 +60,7 @@ fn deleting_a_room_voids_its_passes() {
     room(&server, "delete sale");
     assert!(
         visitor
-            .poll(&gateway)
+            .poll_until(&gateway, "error")
             .body
             .contains("ticketing room create sale")
     );

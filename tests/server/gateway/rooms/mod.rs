@@ -1,5 +1,6 @@
 //! The rooms listener, called as a proxy calls it.
 
+mod cheaters;
 mod faults;
 mod setup;
 mod visitors;

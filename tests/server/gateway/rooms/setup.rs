@@ -86,8 +86,7 @@ fn bad_flags_are_refused() {
             &["--rooms-listen=192.0.2.1:0", "--allow-cleartext"],
             "check --rooms-listen",
         ),
-        (&["--rooms-join-limit=off"], "--rooms-listen"),
-        (&[LISTEN, "--rooms-join-limit=0/min"], "`off`"),
+        (&["--rooms-template=/dev/null"], "--rooms-listen"),
         (&[LISTEN, "--rooms-template=/dev/null"], "{{ polling }}"),
     ] {
         let flags = [flags, &["--connect=127.0.0.1:1"]].concat();

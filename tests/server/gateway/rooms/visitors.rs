@@ -43,7 +43,7 @@ fn a_visitor_waits_through_every_state_and_enters_at_another_gateway() {
     room(&server, "resume sale");
     let (other, mut replay) = (Gateway::start(server.address, &[LISTEN]), visitor.clone());
     visitor.poll_until(&other, "entered");
-    replay.poll(&gateway);
+    replay.poll_until(&gateway, "entered");
     assert_eq!(replay.cookie, visitor.cookie);
     let inside = visitor.poll(&gateway);
     assert_eq!(
@@ -67,20 +67,25 @@ fn a_visitor_waits_through_every_state_and_enters_at_another_gateway() {
 }
 
 #[test]
-fn a_returning_visitor_raises_the_estimate_but_not_the_position() {
+fn returning_visitors_raise_the_position_and_the_estimate_together() {
     let options = Options::shards(2).limits("room_first_presence_ms = 100");
     let (_server, gateway) =
         start_with(options, "--rate=1/min --opens-at=2099-01-01T00:00:00Z", &[]);
-    let [mut absent, mut visitor] = [(); 2].map(|()| Visitor::arrive(&gateway, "scheduled"));
-    wait_until("the first is absent", || {
-        visitor.poll(&gateway).json()["position"] == 0
-    });
-    absent.poll(&gateway);
-    wait_until("the estimate rises", || {
-        let notice = visitor.poll(&gateway).json();
-        assert_eq!(notice["position"], 0);
-        notice["estimated_wait_s"] == notice["opens_in_s"].as_u64().unwrap() + 60
-    });
+    let [absent @ .., mut visitor] = [(); 4].map(|()| Visitor::arrive(&gateway, "scheduled"));
+    let mut sees = |expected| {
+        wait_until("the position changes", || {
+            let notice = visitor.poll(&gateway).json();
+            let [position, opens_in_s] =
+                ["position", "opens_in_s"].map(|it| notice[it].as_u64().unwrap());
+            assert_eq!(notice["estimated_wait_s"], opens_in_s + 60 * position);
+            position == expected
+        });
+    };
+    sees(0);
+    absent
+        .into_iter()
+        .for_each(|mut it| drop(it.poll(&gateway)));
+    sees(3);
 }
 
 #[test]
@@ -167,31 +172,10 @@ fn a_browser_without_cookies_stops_polling() {
 }
 
 #[test]
-fn only_issued_numbers_count_toward_the_limit_of_the_reported_address() {
-    let (server, gateway) = start("--rate=100/s", &["--rooms-join-limit=1/min"]);
-    let join = |list: &str| {
-        state_of(&ask(
-            &gateway,
-            "/rooms/sale",
-            &format!("{JSON}x-forwarded-for: {list}\r\n"),
-        ))
-    };
-    assert_eq!(join("2001:db8::1"), "entered");
-    assert_eq!(join("198.51.100.1, 2001:db8::2"), "limited");
-    assert_eq!(join("[2001:db8:0:1::1]:80"), "entered");
-    room(&server, "close sale");
-    assert_eq!([join("192.0.2.1"), join("192.0.2.1")], ["closed"; 2]);
-    room(&server, "pause sale");
-    gateway.call("rooms/reopen", &json!({"room": "sale"}));
-    let mut visitor = Visitor::arrive(&gateway, "paused");
-    assert_eq!(join("::ffff:192.0.2.1"), "limited");
-    assert_eq!(state_of(&visitor.poll(&gateway)), "paused");
-}
-
-#[test]
 fn a_full_room_refuses_only_newcomers() {
-    let options = Options::in_memory().limits("room_numbers = 2048");
-    let (server, gateway) = start_with(options, "--rate=1/s", &["--rooms-join-limit=off"]);
+    let options =
+        Options::in_memory().limits("room_numbers = 1200\nroom_first_presence_ms = 90000");
+    let (server, gateway) = start_with(options, "--rate=1/s --network-share=off", &[]);
     room(&server, "pause sale");
     let mut first = Visitor::arrive(&gateway, "paused");
     repeat_until("the room is full", || {
@@ -199,6 +183,7 @@ fn a_full_room_refuses_only_newcomers() {
         joins.map(|mut it| state_of(&it.response())) == ["full"; 32]
     });
     assert_eq!(first.poll(&gateway).json()["number"], 1);
+    assert!(room(&server, "status").contains("gave up 0 absent numbers"));
 }
 
 #[test]

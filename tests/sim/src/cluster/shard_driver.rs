@@ -9,7 +9,7 @@ use ticketing_protocol::extension::{ParsedExtReply, parse_ext_reply};
 use super::faults::STALE_TOKEN;
 use super::sim::{self, Sim};
 use super::transport::{Endpoint, Packet};
-use crate::host::SocketId;
+use crate::host::{SHARD_UNIX_MS, SocketId, shard_unix_ms};
 use crate::messages::{Request, Verdict, unique_id};
 
 /// A host and one of its shards.
@@ -18,6 +18,7 @@ type At = (usize, usize);
 impl Sim {
     pub fn run_shard(&mut self, host: usize, shard: usize) -> Result<(), FatalError> {
         let at = (host, shard);
+        SHARD_UNIX_MS.set(shard_unix_ms(host, self.now_us()));
         for socket in self.process(host).executors[shard].sockets.clone() {
             self.poll_client_socket(at, socket)?;
         }

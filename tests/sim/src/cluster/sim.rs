@@ -302,7 +302,7 @@ impl Sim {
         let tasks: usize = self.clients.iter().map(Client::unfinished).sum();
         tasks
             + usize::from(self.operator.is_busy())
-            + usize::from(self.checkers.has_running_sessions())
+            + usize::from(self.checkers.has_room_commands_due())
     }
 
     fn finish(&mut self) {

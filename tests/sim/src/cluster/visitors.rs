@@ -1,6 +1,7 @@
 //! The visitors and the operator of waiting rooms. The clients play their gateways.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::mpsc::sync_channel;
 
 use ticketing_client::sans_io::{CallId, Keys};
@@ -12,7 +13,8 @@ use ticketing_protocol::extension::{RoomReply, RoomRequest, SigningKey};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
-use crate::plan::{MS, SECOND};
+use crate::host::shard_unix_ms;
+use crate::plan::{EXEMPT_ADDRESS, MS, SECOND};
 use crate::world::events::Us;
 
 const ROOMS: [&str; 2] = ["hall", "shop/arena"];
@@ -30,6 +32,7 @@ pub enum RoomEvent {
 #[derive(Clone, Copy, Debug)]
 pub struct Visitor {
     room: &'static str,
+    address: IpAddr,
     /// The room's ID and the number.
     cookie: Option<(u64, u64)>,
     interval_us: Us,
@@ -76,13 +79,7 @@ impl Sim {
                 self.rng.below(SECOND)
             }
             RoomEvent::Arrival => {
-                let visitor = Visitor {
-                    room: ROOMS[self.rng.index(ROOMS.len())],
-                    cookie: None,
-                    interval_us: *self.rng.pick(&[300, 1_000, 1_500, 4_000]) * MS,
-                    visits_left: *self.rng.pick(&[1, 3, 15]),
-                };
-                self.room_event(RoomEvent::Visit(visitor));
+                self.arrive();
                 self.rng.below(200 * MS)
             }
             RoomEvent::Visit(visitor) => match self.visitors.room_ids.get(visitor.room) {
@@ -128,6 +125,26 @@ impl Sim {
         }
     }
 
+    /// Mostly one visitor. Sometimes a script that varies its address within a /56, or an exempt campus.
+    fn arrive(&mut self) {
+        let (room, kind) = (ROOMS[self.rng.index(ROOMS.len())], self.rng.below(80));
+        for _ in 0..if kind < 2 { 30 } else { 1 } {
+            let random = self.rng.draw() as u32;
+            let visitor = Visitor {
+                room,
+                address: match kind {
+                    0 => [0x2001, 0xdb8, 0, random as u16 % 256, 0, 0, 0, 1].into(),
+                    1 => EXEMPT_ADDRESS,
+                    _ => IpAddr::V4(random.into()),
+                },
+                cookie: None,
+                interval_us: *self.rng.pick(&[300, 1_000, 1_500, 4_000]) * MS,
+                visits_left: *self.rng.pick(&[1, 3, 15]),
+            };
+            self.room_event(RoomEvent::Visit(visitor));
+        }
+    }
+
     fn visit(&mut self, visitor: Visitor, current_id: u64) {
         let gateway = self.rng.index(GATEWAYS);
         let (room_id, request) = match visitor.cookie {
@@ -143,6 +160,7 @@ impl Sim {
                 current_id,
                 RoomRequest::Join {
                     room_id: current_id,
+                    address: visitor.address,
                 },
             ),
         };
@@ -175,22 +193,26 @@ impl Sim {
             self.visitors.gateways_down_until_us = self.now_us() + self.rng.range(1, 5) * SECOND;
         }
         let Some(host) = self.leader() else { return };
-        let rng = &mut self.rng;
+        let (unix_ms, rng) = (shard_unix_ms(host, self.now_us()), &mut self.rng);
         let (name, rate_per_min) = (*rng.pick(&ROOMS), *rng.pick(&RATES_PER_MIN));
         let change = Change {
             rate_per_min: rng.chance(500).then_some(rate_per_min),
             session_s: Some(rng.range(1, 5) as u32),
             is_paused: Some(rng.chance(150)),
             is_closed: Some(rng.chance(100)),
+            opens_at_unix_ms: rng.chance(200).then(|| unix_ms + rng.below(2_000)),
+            network_share_per_mille: Some(*rng.pick(&[0, 10, 10, 100])),
+            exempt_networks: Some(vec![EXEMPT_ADDRESS.into()]),
             ..Change::default()
         };
         let edit = Box::new(match rng.below(40) {
             0 => RoomEdit::Delete,
-            1..16 => RoomEdit::Change(change),
+            1..3 => RoomEdit::EndSessions,
+            3..18 => RoomEdit::Change(change),
             _ => RoomEdit::Create(Header::new(
                 rng.draw(),
                 SigningKey(rng.bytes()),
-                Settings::new(rate_per_min).with(&change),
+                Settings::new(rate_per_min).with(&change, unix_ms),
             )),
         });
         let process = self.process(host);

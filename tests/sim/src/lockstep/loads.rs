@@ -225,7 +225,13 @@ impl Client {
         let sent = Sent::Preload(index);
         match self.load {
             load if index >= load.preloaded() => {}
-            Load::RoomPolls => self.send_to_room(sent, RoomRequest::Join { room_id: ROOM_ID }),
+            Load::RoomPolls => self.send_to_room(
+                sent,
+                RoomRequest::Join {
+                    room_id: ROOM_ID,
+                    address: [192, 0, 2, 1].into(),
+                },
+            ),
             // The lease outlasts the longest run.
             _ => self.send_acquire(sent, &[format!("other/{index}")], LEASE_S_MAX),
         }

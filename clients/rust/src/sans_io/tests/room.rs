@@ -9,7 +9,14 @@ fn only_the_reply_of_the_latest_leader_counts() {
     let mut s = Script::cluster(Recovery::Resume);
     let id = s
         .core
-        .room(s.now, key(), RoomRequest::Join { room_id: 1 })
+        .room(
+            s.now,
+            key(),
+            RoomRequest::Join {
+                room_id: 1,
+                address: [192, 0, 2, 1].into(),
+            },
+        )
         .unwrap();
     let first = s.sent(0)[0];
     s.elect(1, 2);

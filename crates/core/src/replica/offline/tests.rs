@@ -12,7 +12,7 @@ use crate::fencing::Noop;
 use crate::limits::COMMIT_ALLOWANCE_MS;
 use crate::locks::limits::{ADVANCE_BUDGET, padded_lease_ms};
 use crate::locks::{KeySet, MaxHolders, Modes};
-use crate::rooms::{Header, RoomOperation, Settings, Update};
+use crate::rooms::{Header, Ranges, RoomOperation, Settings, Update};
 
 const DIR: &str = "/data";
 const OFFSET: u64 = 5 << 40;
@@ -150,10 +150,10 @@ fn has_the_state_of_the_snapshot_and_of_the_log_after_it() {
     let joins = |calls| {
         let update = Update {
             joins: 1_500,
-            calls: vec![calls],
+            calls: Ranges::new(vec![calls]).unwrap(),
             ..Update::default()
         };
-        RoomOperation::Update(update)
+        RoomOperation::Update(update.into())
     };
     let room = Header::new(7, SigningKey([3; 32]), Settings::new(60));
     let commands = [

@@ -96,7 +96,7 @@ fn configured_limits_are_compared_in_total() {
 
 #[test]
 fn the_sizing_guide_has_the_right_figures() {
-    let [small, medium, large] = [128, 600, 6 << 10].map(|it| budget(it, 4, Limits::default()));
+    let [small, medium, large] = [128, 850, 9 << 10].map(|it| budget(it, 4, Limits::default()));
     assert_eq!(small.waiters_per_shard().next_multiple_of(100), 2_200);
     assert!((1_000_000..1_200_000).contains(&(medium.room_numbers() * 3 / 4)));
     assert_eq!(large.room_numbers(), NUMBERS_MAX);

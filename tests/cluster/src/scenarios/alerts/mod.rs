@@ -83,7 +83,7 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     let disks = Disk::for_each(&cluster)?;
     let config = format!(
         "\n[limits]\nconnections = {CONNECTIONS}\nrequests_in_flight = {IN_FLIGHT}\n\
-         queue_delay_ms = {QUEUE_DELAY_MS}\n\n\
+         queue_delay_ms = {QUEUE_DELAY_MS}\nroom_numbers = 2000\n\n\
          [log]\nsegment_bytes = {SEGMENT_BYTES}\nscrub_interval_ms = 1000\n\
          scrub_bytes_per_second = 16777216\n"
     );
@@ -171,7 +171,13 @@ fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let mut gateway = cluster.connect_leader()?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let room_id = gateway.room_id("tour");
-    gateway.room("tour", RoomRequest::Join { room_id });
+    gateway.room(
+        "tour",
+        RoomRequest::Join {
+            room_id,
+            address: [192, 0, 2, 1].into(),
+        },
+    );
     room(&["resume"])?;
     watch.wait_firing(fault)?;
     gateway.room(

@@ -3,6 +3,7 @@
 mod numbers;
 mod presence;
 mod rate;
+mod shares;
 
 use std::collections::BTreeMap;
 
@@ -32,6 +33,7 @@ struct Room {
     numbers: numbers::Numbers,
     presence: presence::Presence,
     rate: rate::Rate,
+    shares: shares::Shares,
 }
 
 #[derive(Debug)]
@@ -70,7 +72,7 @@ impl Checkers {
         };
         let current_id = self.rooms.ids.get(&*String::from_utf8_lossy(name)).copied();
         let room_id = match request {
-            RoomRequest::Join { room_id } | RoomRequest::Poll { room_id, .. } => Some(room_id),
+            RoomRequest::Join { room_id, .. } | RoomRequest::Poll { room_id, .. } => Some(room_id),
             _ => current_id,
         };
         let arrived = Arrived {
@@ -99,24 +101,34 @@ impl Checkers {
             );
         };
         if let Some(room) = arrived.room_id.and_then(|it| self.rooms.rooms.get_mut(&it)) {
-            room.presence.replied(&arrived, reply, self.now_us);
-            let check = room.numbers.replied(&arrived.request, reply, self.now_us);
-            self.check("room numbers", check);
+            let (request, now_us) = (&arrived.request, self.now_us);
+            for (checker, check) in [
+                (
+                    "room presence",
+                    room.presence.replied(&arrived, reply, now_us),
+                ),
+                ("room numbers", room.numbers.replied(request, reply, now_us)),
+                ("room shares", room.shares.replied(request, reply)),
+            ] {
+                self.check(checker, check);
+            }
         }
         match reply {
             RoomReply::Called { delay_ms: 1.., .. } => self.reached("rooms: entries delayed"),
             RoomReply::Expired => self.reached("rooms: sessions ended"),
             RoomReply::Closed => self.reached("rooms: newcomers refused"),
+            RoomReply::Limited => self.reached("rooms: networks limited"),
+            RoomReply::Full => self.reached("rooms: filled"),
             _ => {}
         }
     }
 
-    /// Whether a restart could still make a session last longer, so that another command is due.
-    pub fn has_running_sessions(&self) -> bool {
+    /// Whether a session has yet to be retired, or a room to open.
+    pub fn has_room_commands_due(&self) -> bool {
         self.rooms
             .ids
             .values()
-            .any(|it| self.rooms.rooms[it].numbers.has_running_sessions())
+            .any(|it| self.rooms.rooms[it].numbers.has_commands_due())
     }
 
     pub(super) fn observe_room_proposals(&mut self, shard: &Shard) {
@@ -149,6 +161,7 @@ impl Checkers {
                     rate: rate::Rate::new(header.settings.rate_per_min, ready_us),
                     numbers: numbers::Numbers::new(header.settings),
                     presence: presence::Presence::new(self.now_us),
+                    shares: shares::Shares::default(),
                 };
                 self.rooms.rooms.insert(header.id, room);
                 return assert_eq!(
@@ -186,6 +199,8 @@ impl Checkers {
                 room.presence.committed(proposal, &update, self.now_us),
             ),
         ];
+        room.shares
+            .committed(proposal, &room.numbers.settings, &update);
         for (checker, check) in checks {
             self.check(checker, check.map_err(|it| format!("{name}: {it}")));
         }

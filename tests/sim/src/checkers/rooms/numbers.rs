@@ -1,5 +1,5 @@
 //! No number is lost, issued twice or called twice. A visitor learns only what has committed, and
-//! gets the same pass throughout its session.
+//! gets the same pass throughout its session. An opening ends all sessions, and is never undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +13,23 @@ use crate::world::events::Us;
 
 #[derive(Debug)]
 pub struct Numbers {
-    settings: Settings,
+    pub settings: Settings,
     clock_ms: u64,
     issued: u64,
     handed_out: BTreeSet<u64>,
-    /// The end of each session on the room clock, and the earliest that this can be in real time.
-    sessions: BTreeMap<u64, (u32, Us)>,
+    generation: u32,
+    sessions: BTreeMap<u64, Session>,
+    /// The numbers that have not been retired.
+    live: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Session {
+    generation: u32,
+    /// On the room clock.
+    ends_s: u32,
+    /// The earliest that this can be in real time.
+    ends_us: Us,
 }
 
 impl Numbers {
@@ -28,42 +39,71 @@ impl Numbers {
             clock_ms: 0,
             issued: 0,
             handed_out: BTreeSet::new(),
+            generation: 0,
             sessions: BTreeMap::new(),
+            live: BTreeSet::new(),
         }
     }
 
-    pub fn has_running_sessions(&self) -> bool {
-        self.sessions
-            .values()
-            .any(|it| u64::from(it.0) * 1_000 > self.clock_ms)
+    pub fn has_commands_due(&self) -> bool {
+        self.settings.is_scheduled || self.live.iter().any(|it| self.sessions.contains_key(it))
     }
 
     pub fn committed(&mut self, proposal: Proposal, clock_ms: u64, update: &Update) -> Check {
         if std::mem::replace(&mut self.clock_ms, clock_ms) > clock_ms {
             return Err(format!("the clock went back to {clock_ms} ms"));
         }
-        self.settings = update.settings.clone().unwrap_or(self.settings.clone());
+        if let Some(new) = &update.settings {
+            let old = std::mem::replace(&mut self.settings, new.clone());
+            match (old.is_scheduled, new.is_scheduled) {
+                (true, false) if !update.ends_sessions => {
+                    return Err("sessions outlast the opening".to_owned());
+                }
+                (false, true) if old.opens_at_unix_ms == new.opens_at_unix_ms => {
+                    return Err("the opening was undone".to_owned());
+                }
+                _ => {}
+            }
+        }
         let Settings {
             is_closed,
             is_paused,
+            is_scheduled,
             session_s,
             ..
         } = self.settings;
-        if (is_closed && update.joins > 0) || ((is_closed || is_paused) && !update.calls.is_empty())
-        {
+        let is_stopped = is_closed || is_paused || is_scheduled;
+        if (is_closed && update.joins > 0) || (is_stopped && !update.calls.is_empty()) {
             return Err(format!(
                 "{update:?} is not allowed with {:?}",
                 self.settings
             ));
         }
+        if update.ends_sessions {
+            self.generation += 1;
+            self.live.retain(|it| !self.sessions.contains_key(it));
+        }
+        for number in update.retired.numbers() {
+            self.live.remove(&number);
+            if self
+                .sessions
+                .get(&number)
+                .is_some_and(|it| it.ends_us > proposal.at_us)
+            {
+                return Err(format!("number {number} was retired during its session"));
+            }
+        }
+        self.live
+            .extend((self.issued + 1..).take(update.joins as usize));
         self.issued += u64::from(update.joins);
-        // 1% covers drift and rounding.
-        let session = (
-            clock_ms.div_ceil(1_000) as u32 + session_s,
-            proposal.at_us + u64::from(session_s) * 990 * MS,
-        );
-        for number in update.called() {
-            if number > self.issued || self.sessions.insert(number, session).is_some() {
+        let session = Session {
+            generation: self.generation,
+            ends_s: clock_ms.div_ceil(1_000) as u32 + session_s,
+            // 1% covers drift and rounding.
+            ends_us: proposal.at_us + u64::from(session_s) * 990 * MS,
+        };
+        for number in update.calls.numbers() {
+            if !self.live.contains(&number) || self.sessions.insert(number, session).is_some() {
                 return Err(format!("number {number} was called, but was not waiting"));
             }
         }
@@ -72,8 +112,18 @@ impl Numbers {
 
     pub fn replied(&mut self, request: &RoomRequest, reply: &RoomReply, now_us: Us) -> Check {
         let is_valid = match (request, reply) {
-            (_, RoomReply::Called { number, ends_s, .. })
-                if self.sessions.get(number).is_none_or(|it| it.0 != *ends_s) =>
+            (
+                _,
+                RoomReply::Called {
+                    number,
+                    ends_s,
+                    generation,
+                    ..
+                },
+            ) if self
+                .sessions
+                .get(number)
+                .is_none_or(|it| (it.ends_s, it.generation) != (*ends_s, *generation)) =>
             {
                 false
             }
@@ -81,9 +131,12 @@ impl Numbers {
                 RoomRequest::Join { .. },
                 RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. },
             ) => *number <= self.issued && self.handed_out.insert(*number),
-            // No run lasts long enough for an absent number to expire.
             (RoomRequest::Poll { number, .. }, RoomReply::Expired) => {
-                self.sessions.get(number).is_some_and(|it| it.1 <= now_us)
+                !self.live.contains(number)
+                    || self
+                        .sessions
+                        .get(number)
+                        .is_some_and(|it| it.ends_us <= now_us)
             }
             _ => true,
         };

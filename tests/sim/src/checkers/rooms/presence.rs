@@ -1,10 +1,12 @@
 //! The leader calls the lowest present numbers, skips the absent ones, and calls none without a gateway.
+//! The log soon has each change of presence. A full room gives up only absent numbers, in their order.
 //!
 //! A request takes effect at an unknown time between its arrival and its reply, so a number may be
 //! neither certainly present nor certainly absent.
 
 use std::collections::BTreeMap;
 
+use ticketing_core::rooms::NumberState::{self, Abandoned, Absent, Present};
 use ticketing_core::rooms::Update;
 use ticketing_core::rooms::limits::GATEWAY_SILENCE_MS;
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
@@ -26,7 +28,6 @@ const ABSENT_US: Us = (GATEWAY_SILENCE_MS + ROOM_PRESENCE_MS) * MS + 3 * GAP_US;
 pub struct Presence {
     uncalled: BTreeMap<u64, Number>,
     issued: u64,
-    highest_called: u64,
     /// Each connection's latest series of requests that were served without a gap.
     gateways: BTreeMap<SocketId, Served>,
     last_request_us: Us,
@@ -35,10 +36,19 @@ pub struct Presence {
 
 #[derive(Debug)]
 struct Number {
-    issued_us: Us,
+    logged: Logged,
+    /// Since when the leader has certainly known that `logged` is out of date.
+    outdated_us: Option<Us>,
     /// The latest time at which it can have been renewed.
     heard_us: Us,
     last_poll: Option<Served>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Logged {
+    state: NumberState,
+    proposal: Proposal,
+    committed_us: Us,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,10 +73,16 @@ impl Presence {
         }
     }
 
-    pub fn replied(&mut self, arrived: &Arrived, reply: &RoomReply, now_us: Us) {
+    pub fn replied(&mut self, arrived: &Arrived, reply: &RoomReply, now_us: Us) -> Check {
         let Arrived { node, at_us, .. } = *arrived;
         if *reply == RoomReply::NotFound {
-            return;
+            return Ok(());
+        }
+        let was_evictable = |it: &Number| {
+            it.stays_absent() && it.logged.proposal.leader == node && it.logged.committed_us < at_us
+        };
+        if *reply == RoomReply::Full && self.uncalled.values().any(was_evictable) {
+            return Err("an absent number kept a newcomer out".to_owned());
         }
         if let Some(number) = self.polled_by(arrived) {
             number.last_poll = Some(Served {
@@ -88,15 +104,36 @@ impl Presence {
                 until_us: at_us,
             },
         );
+        Ok(())
     }
 
     pub fn committed(&mut self, proposal: Proposal, update: &Update, now_us: Us) -> Check {
+        let logged = |state| Logged {
+            state,
+            proposal,
+            committed_us: now_us,
+        };
+        self.check_departures(proposal, update)?;
+        for (list, state) in [
+            (&update.returned, Present),
+            (&update.absent, Absent),
+            (&update.abandoned, Abandoned),
+        ] {
+            for number in list.numbers() {
+                let it = self.uncalled.get_mut(&number);
+                let it = it.ok_or_else(|| {
+                    format!("number {number} became {state:?}, but was not waiting")
+                })?;
+                (it.logged, it.outdated_us) = (logged(state), None);
+            }
+        }
         for _ in 0..update.joins {
             self.issued += 1;
             self.uncalled.insert(
                 self.issued,
                 Number {
-                    issued_us: now_us,
+                    logged: logged(Present),
+                    outdated_us: None,
                     heard_us: now_us,
                     last_poll: None,
                 },
@@ -114,24 +151,78 @@ impl Presence {
                 update.calls
             ));
         }
-        for called in update.called() {
+        for called in update.calls.numbers() {
             if self
                 .uncalled
                 .remove(&called)
-                .is_some_and(|it| self.is_absent(&it, proposal))
+                .is_some_and(|it| it.stays_absent() || self.is_absent(&it, proposal))
             {
                 return Err(format!("number {called} was called although it is absent"));
             }
             if let Some((passed, _)) = self
                 .uncalled
                 .range(..called)
-                .find(|it| self.is_present(*it.0, it.1, proposal))
+                .find(|it| it.1.is_present(proposal))
             {
                 return Err(format!(
                     "number {called} was called before {passed}, which is present"
                 ));
             }
-            self.highest_called = self.highest_called.max(called);
+        }
+        // Only these show that the log has space.
+        match update.joins > 0 || !update.calls.is_empty() {
+            true => self.check_lag(proposal),
+            false => Ok(()),
+        }
+    }
+
+    /// Checks the numbers that become absent or are retired, and removes the latter.
+    fn check_departures(&mut self, proposal: Proposal, update: &Update) -> Check {
+        let lists = [&update.absent, &update.abandoned, &update.retired];
+        for number in lists.iter().flat_map(|it| it.numbers()) {
+            if self
+                .uncalled
+                .get(&number)
+                .is_some_and(|it| it.is_present(proposal))
+            {
+                return Err(format!(
+                    "number {number} is present, which {update:?} contradicts"
+                ));
+            }
+        }
+        for number in update.retired.numbers() {
+            let is_abandoned = |it: &Number| it.logged.state == Abandoned && it.stays_absent();
+            match self.uncalled.remove(&number).map(|it| it.logged.state) {
+                None | Some(Abandoned) => {}
+                Some(Absent) if !self.uncalled.values().any(is_abandoned) => {}
+                Some(state) => {
+                    return Err(format!(
+                        "number {number} was given up too early, as {state:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_lag(&mut self, proposal: Proposal) -> Check {
+        let is_outdated = |it: &Number| match it.logged.state {
+            Present => self.is_absent(it, proposal),
+            _ => it.is_present(proposal),
+        };
+        let outdated = Vec::from_iter(self.uncalled.values().map(is_outdated));
+        for ((number, it), is_outdated) in self.uncalled.iter_mut().zip(outdated) {
+            let since_us = it
+                .outdated_us
+                .filter(|&it| it > proposal.ready_us)
+                .unwrap_or(proposal.at_us);
+            it.outdated_us = is_outdated.then_some(since_us);
+            if is_outdated && since_us + GAP_US < proposal.at_us {
+                return Err(format!(
+                    "the log still has number {number} as {:?}",
+                    it.logged.state
+                ));
+            }
         }
         Ok(())
     }
@@ -141,25 +232,6 @@ impl Presence {
             RoomRequest::Poll { number, .. } => self.uncalled.get_mut(&number),
             _ => None,
         }
-    }
-
-    fn is_present(&self, number: u64, state: &Number, proposal: Proposal) -> bool {
-        let Proposal {
-            leader,
-            ready_us,
-            at_us,
-            ..
-        } = proposal;
-        let is_in_grace = number > self.highest_called
-            && state.issued_us <= ready_us
-            && at_us < ready_us + PRESENT_US;
-        is_in_grace
-            || state.last_poll.is_some_and(|it| {
-                it.node == leader
-                    && it.from_us > ready_us
-                    && it.until_us < at_us
-                    && at_us < it.from_us + PRESENT_US
-            })
     }
 
     fn is_absent(&self, state: &Number, proposal: Proposal) -> bool {
@@ -175,5 +247,35 @@ impl Presence {
             .max(proposal.stalled_until_us)
             < since_us
             && self.gateways.values().any(was_connected)
+    }
+}
+
+impl Number {
+    /// Whether it is absent in the log, and has certainly not polled since.
+    fn stays_absent(&self) -> bool {
+        let Logged {
+            state, proposal, ..
+        } = self.logged;
+        state != Present
+            && self.heard_us.max(proposal.stalled_until_us) + GAP_US / 4 < proposal.at_us
+    }
+
+    fn is_present(&self, proposal: Proposal) -> bool {
+        let Proposal {
+            leader,
+            ready_us,
+            at_us,
+            ..
+        } = proposal;
+        let is_in_grace = self.logged.state == Present
+            && self.logged.proposal.ready_us < ready_us
+            && at_us < ready_us + PRESENT_US;
+        is_in_grace
+            || self.last_poll.is_some_and(|it| {
+                it.node == leader
+                    && it.from_us > ready_us
+                    && it.until_us < at_us
+                    && at_us < it.from_us + PRESENT_US
+            })
     }
 }

@@ -40,8 +40,7 @@ impl Rate {
         if let Some(settings) = &update.settings {
             self.per_second = f64::from(settings.rate_per_min) / 60.0;
         }
-        self.allowed =
-            self.allowed.min(2.0 * self.per_second + 1.0) - update.called().count() as f64;
+        self.allowed = self.allowed.min(2.0 * self.per_second + 1.0) - update.calls.len() as f64;
         match self.allowed < -ROUNDING {
             true => Err(format!(
                 "{:?} exceeds the rate by {:.1} calls",

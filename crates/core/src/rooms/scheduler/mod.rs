@@ -3,23 +3,23 @@
 //! At most one command is in flight, so each is decided on the record that it will be applied to.
 //! Only a gateway's request starts calls, so none are made while no gateway is connected.
 
-use std::ops::Range;
+mod update;
+
+use core::net::IpAddr;
 
 use ticketing_protocol::extension::RoomReply;
 
 use super::activity::{Activity, LastMinute};
-use super::command::{RoomCommand, RoomOperation, Update};
+use super::command::{NumberState, RoomCommand, RoomOperation, Update};
 use super::gateways::Gateways;
-use super::limits::{
-    BURST_MS, CALL_INTERVAL_MS, CALL_RANGES_MAX, CLOCK_ENTRY_INTERVAL_MS, ENTRY_TOLERANCE_MS,
-    RoomLimits,
-};
+use super::limits::{BURST_MS, CLOCK_ENTRY_INTERVAL_MS, ENTRY_TOLERANCE_MS, RoomLimits};
 use super::pacing::Pacing;
-use super::page::locate;
 use super::presence::Presence;
-use super::quota::Share;
-use super::record::{NumberState, Record};
+use super::quota::Reservation;
+use super::record::Record;
+use super::refusals::RefusalCounters;
 use super::settings::Change;
+use super::shares::Shares;
 use super::types::{Now, Rejection, RoomOutputs};
 use crate::bug;
 
@@ -29,7 +29,10 @@ pub(super) struct Scheduler<R> {
     presence: Presence,
     gateways: Gateways,
     pacing: Pacing,
+    shares: Shares,
     last_minute: LastMinute,
+    evicted: u64,
+    pub refusals: RefusalCounters,
     /// For the next command.
     queued: Vec<(R, Queued)>,
     in_flight: Option<InFlight<R>>,
@@ -42,10 +45,11 @@ pub(super) struct Scheduler<R> {
 /// A request whose reply waits for a commit.
 #[derive(Debug)]
 pub(super) enum Queued {
-    Join,
+    Join(IpAddr),
     /// A poll, or a join that has been given its number.
     Poll(Poll),
     Change(Box<Change>),
+    EndSessions,
     Delete,
 }
 
@@ -65,8 +69,8 @@ struct InFlight<R> {
 impl<R> Scheduler<R> {
     /// Only a room that `is_new` starts with unused rate.
     pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, is_new: bool) -> Self {
-        let mut presence = Presence::new(now_ms, record);
-        presence.grant_grace(now_ms + limits.presence_ms, record);
+        let mut presence = Presence::new(now_ms, record.numbers(NumberState::Present).clone());
+        presence.grant_grace(now_ms, now_ms + limits.presence_ms, record.header().issued);
         let mut pacing = Pacing::new(now_ms, record.header().settings.rate_per_min);
         if is_new || bug::FailoverAddsRate.injected() {
             pacing.fill();
@@ -76,7 +80,10 @@ impl<R> Scheduler<R> {
             presence,
             pacing,
             gateways: Gateways::default(),
+            shares: Shares::new(record.uncalled()),
             last_minute: LastMinute::default(),
+            evicted: 0,
+            refusals: RefusalCounters::default(),
             queued: Vec::new(),
             in_flight: None,
             may_call: false,
@@ -87,9 +94,13 @@ impl<R> Scheduler<R> {
 
     /// Must precede each heartbeat, join and poll.
     pub fn heard(&mut self, now_ms: u64, record: &Record, connection: u64) {
+        let served_until_ms = self.gateways.served_until_ms();
         if self.gateways.heard(now_ms, connection) {
-            self.presence
-                .grant_grace(now_ms + self.limits.presence_ms, record);
+            self.presence.grant_grace(
+                served_until_ms,
+                now_ms + self.limits.presence_ms,
+                record.header().issued,
+            );
         }
         self.may_call |= now_ms >= self.next_call_ms;
     }
@@ -97,18 +108,16 @@ impl<R> Scheduler<R> {
     /// Keeps the number present. Returns whether it is about to be called, so that the reply is worth
     /// delaying, and the reply as of now.
     pub fn poll(&mut self, now: Now, record: &Record, poll: Poll) -> (bool, RoomReply) {
-        if record.state_of(now.ms, poll.number) == NumberState::Uncalled {
-            let absent_since_ms = self.presence.absent_since_ms(poll.number);
-            if absent_since_ms.is_some_and(|it| {
-                it + self.limits.absence_ms <= now.ms || bug::DropsAbsent.injected()
-            }) {
-                return (false, RoomReply::Expired);
-            }
+        if self.presence.contains(poll.number)
+            || record.is_uncalled(poll.number) && !bug::DropsAbsent.injected()
+        {
             self.presence
                 .renew(poll.number, now.ms + self.limits.presence_ms);
+        } else if record.session_end_s(now.ms, poll.number).is_none() {
+            return (false, RoomReply::Expired);
         }
         let mut calls = self.in_flight.as_ref().map_or(0, |it| it.calls);
-        if record.header().settings.allows_calls(now.unix_ms) {
+        if record.header().settings.allows_calls() {
             calls += self.pacing.calls_allowed(now.ms);
         }
         let reply = self.reply_to(now.ms, record, poll, ENTRY_TOLERANCE_MS);
@@ -119,7 +128,7 @@ impl<R> Scheduler<R> {
     }
 
     pub fn enqueue(&mut self, sender: R, request: Queued) {
-        self.may_call |= matches!(request, Queued::Join | Queued::Poll(_));
+        self.may_call |= matches!(request, Queued::Join(_) | Queued::Poll(_));
         self.queued.push((sender, request));
     }
 
@@ -142,66 +151,31 @@ impl<R> Scheduler<R> {
         self.in_flight.is_none() && (self.may_call || self.is_sweep_due || !self.queued.is_empty())
     }
 
-    /// Decides the next command, if one is needed. Unless the log `has_space`, only settings change.
+    /// Decides the next command, if one is needed. Unless the log `has_space`, only the
+    /// operator's commands and the opening take effect.
     pub fn propose(
         &mut self,
         now: Now,
         record: &Record,
-        share: &mut Share,
+        reservation: &mut Reservation,
         has_space: bool,
         out: &mut RoomOutputs<R>,
     ) {
-        let mut requests = std::mem::take(&mut self.queued);
+        let requests = std::mem::take(&mut self.queued);
         if requests.iter().any(|it| matches!(it.1, Queued::Delete)) {
             return self.send(now.ms, record, RoomOperation::Delete, requests, out);
         }
-        let (header, mut update) = (record.header(), Update::default());
-        for (_, request) in &requests {
-            if let Queued::Change(change) = request {
-                let settings = update
-                    .settings
-                    .as_ref()
-                    .unwrap_or(&header.settings)
-                    .with(change);
-                update.settings = Some(settings);
-            }
+        let mut draft = update::Draft::new(now, record, &requests);
+        self.pacing.set_rate(now.ms, draft.settings().rate_per_min);
+        if std::mem::take(&mut self.is_sweep_due) && has_space {
+            self.sweep(&mut draft, reservation.excess());
         }
-        let settings = update.settings.as_ref().unwrap_or(&header.settings);
-        self.pacing.set_rate(now.ms, settings.rate_per_min);
-
-        let (mut issued, issued_s) = (header.issued, (record.clock_ms(now.ms) / 1_000) as u32);
-        for (sender, request) in std::mem::take(&mut requests) {
-            let needs_page = locate(issued + 1).1 == 0;
-            match request {
-                Queued::Join if settings.is_closed => {
-                    out.replies.push((sender, Ok(RoomReply::Closed)))
-                }
-                Queued::Join if !has_space => out.replies.push((sender, Err(Rejection::Busy))),
-                Queued::Join if needs_page && !share.try_add_page(self.limits.numbers) => {
-                    out.replies.push((sender, Ok(RoomReply::Full)));
-                }
-                Queued::Join => {
-                    issued += 1;
-                    requests.push((
-                        sender,
-                        Queued::Poll(Poll {
-                            number: issued,
-                            issued_s,
-                        }),
-                    ));
-                }
-                other => requests.push((sender, other)),
-            }
-        }
-        update.joins = (issued - header.issued) as u32;
-
-        let allows_calls = settings.allows_calls(now.unix_ms) || bug::CallsWhilePaused.injected();
+        let requests = self.issue(&mut draft, requests, has_space.then_some(reservation), out);
+        let allows_calls = draft.settings().allows_calls() || bug::CallsWhilePaused.injected();
         if std::mem::take(&mut self.may_call) && allows_calls && has_space {
-            update.calls = self.choose_calls(now.ms, header.issued + 1..issued + 1);
+            self.call(&mut draft);
         }
-        if std::mem::take(&mut self.is_sweep_due) {
-            update.retired = self.sweep(now.ms, record);
-        }
+        let (issued, update) = (draft.issued(), draft.update);
         // A later leader may have issued the number. A commit proves that there is none.
         let needs_proof = requests
             .iter()
@@ -209,7 +183,13 @@ impl<R> Scheduler<R> {
         let is_clock_due =
             has_space && record.unrecorded_session_ms(now.ms) >= CLOCK_ENTRY_INTERVAL_MS;
         if update != Update::default() || needs_proof || is_clock_due {
-            self.send(now.ms, record, RoomOperation::Update(update), requests, out);
+            self.send(
+                now.ms,
+                record,
+                RoomOperation::Update(update.into()),
+                requests,
+                out,
+            );
         } else {
             self.reply_to_all(now, record, requests, out);
         }
@@ -228,16 +208,9 @@ impl<R> Scheduler<R> {
         out: &mut RoomOutputs<R>,
     ) {
         let in_flight = self.in_flight.take().expect("an update is in flight");
-        let issued = record.header().issued;
-        for number in issued + 1 - u64::from(update.joins)..=issued {
-            self.presence
-                .issue(number, now.ms + self.limits.first_presence_ms);
-        }
-        update.called().for_each(|it| self.presence.called(it));
-        update
-            .retired
-            .iter()
-            .for_each(|&it| self.presence.retire(it));
+        let until_ms = now.ms + self.limits.first_presence_ms;
+        self.presence
+            .committed(update, record.header().issued, until_ms);
         self.last_minute.at(now.ms).called += in_flight.calls;
         self.reply_to_all(now, record, in_flight.requests, out);
     }
@@ -269,38 +242,7 @@ impl<R> Scheduler<R> {
     pub fn activity(&self, now_ms: u64, record: &Record) -> Activity {
         let waiting = self.presence.total();
         self.last_minute
-            .activity(now_ms, waiting, record.uncalled() - waiting)
-    }
-
-    /// The lowest present numbers that the rate allows. Those that are `joining` come last.
-    fn choose_calls(&mut self, now_ms: u64, joining: Range<u64>) -> Vec<Range<u64>> {
-        let allowed = self.pacing.calls_allowed(now_ms) as usize;
-        let mut numbers = self
-            .presence
-            .lowest(self.gateways.served_until_ms(), allowed);
-        if bug::CallsNewcomersFirst.injected() && !joining.is_empty() {
-            numbers.clear();
-        }
-        numbers.extend(joining.take(allowed - numbers.len()));
-        let runs = numbers.chunk_by(|a, b| a + 1 == *b).take(CALL_RANGES_MAX);
-        let calls = Vec::from_iter(runs.map(|it| it[0]..it[0] + it.len() as u64));
-        self.pacing
-            .spend(now_ms, calls.iter().map(|it| it.end - it.start).sum());
-        self.may_call = calls.len() == CALL_RANGES_MAX;
-        self.next_call_ms = now_ms + CALL_INTERVAL_MS;
-        calls
-    }
-
-    /// Returns the pages to retire.
-    fn sweep(&mut self, now_ms: u64, record: &Record) -> Vec<u64> {
-        let mut retired = Vec::new();
-        self.presence
-            .sweep(self.gateways.served_until_ms(), |index, since_ms| {
-                if record.may_retire(now_ms, index, since_ms + self.limits.absence_ms <= now_ms) {
-                    retired.push(index);
-                }
-            });
-        retired
+            .activity(now_ms, waiting, record.uncalled() - waiting, self.evicted)
     }
 
     fn send(
@@ -312,7 +254,7 @@ impl<R> Scheduler<R> {
         out: &mut RoomOutputs<R>,
     ) {
         let calls = match &operation {
-            RoomOperation::Update(update) => update.called().count() as u64,
+            RoomOperation::Update(update) => update.calls.len(),
             _ => 0,
         };
         let command = RoomCommand {
@@ -351,15 +293,12 @@ impl<R> Scheduler<R> {
         Poll { number, issued_s }: Poll,
         tolerance_ms: u64,
     ) -> RoomReply {
-        let ends_s = match record.state_of(now_ms, number) {
-            NumberState::Uncalled => {
-                return RoomReply::Waiting {
-                    number,
-                    ahead: self.presence.ahead(number),
-                };
-            }
-            NumberState::InSession { ends_s } => ends_s,
-            NumberState::Expired => return RoomReply::Expired,
+        if self.presence.contains(number) || record.is_uncalled(number) {
+            let ahead = self.presence.ahead(number);
+            return RoomReply::Waiting { number, ahead };
+        }
+        let Some(ends_s) = record.session_end_s(now_ms, number) else {
+            return RoomReply::Expired;
         };
         let entry_ms = self.presence.entry_ms(number, || {
             let clock_ms = record.clock_ms(now_ms);
@@ -376,6 +315,7 @@ impl<R> Scheduler<R> {
         RoomReply::Called {
             number,
             ends_s,
+            generation: record.header().generation,
             delay_ms: entry_ms.saturating_sub(now_ms) as u32,
         }
     }

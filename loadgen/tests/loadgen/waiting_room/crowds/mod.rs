@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{binary, temp_dir};
-use ticketing_harness::room_proxy::{ProxyKind, RoomProxy, Routes};
+use ticketing_harness::room_proxy::{ProxyKind, RoomProxy, Routes, TRUST_CLAIMED_ADDRESS};
 use ticketing_harness::site::{GatewayOptions, ROOM, Site};
 use ticketing_harness::usage::{anonymous_kib, raise_open_files};
 use ticketing_harness::{
@@ -46,10 +46,18 @@ struct Sale {
 
 impl Sale {
     fn start() -> Result<Self> {
+        Self::with_settings("")
+    }
+
+    /// `settings` are the nodes'. Visitors that claim no other address are exempt from the network share.
+    fn with_settings(settings: &str) -> Result<Self> {
         raise_open_files();
         let mut cluster = Cluster::with_defaults(temp_dir(), binary(), &["--tls"])?;
         cluster.set_shards(4)?;
-        cluster.add_settings(&format!("limits.room_presence_ms = {}", scaled(90_000)))?;
+        cluster.add_settings(&format!(
+            "{settings}\nlimits.room_presence_ms = {}",
+            scaled(90_000)
+        ))?;
         let options = GatewayOptions {
             certificate: Some(Certificate::new("gateway.internal,127.0.0.1")),
             overrides: format!(
@@ -57,9 +65,9 @@ impl Sale {
                 scaled(2_000),
                 scaled(30_000)
             ),
-            ..GatewayOptions::default()
         };
-        let site = Site::start(cluster, options, &format!("{RATE_PER_S}/s"))?;
+        let room = format!("--rate={RATE_PER_S}/s --exempt-network=127.0.0.1");
+        let site = Site::start(cluster, options, &room)?;
         let (shop, entries) = (
             TcpListener::bind("127.0.0.1:0").unwrap(),
             Entries::default(),
@@ -69,7 +77,7 @@ impl Sale {
             shop: shop.local_addr().unwrap(),
             gateways: site.listeners(),
             certificate: site.options.certificate.as_ref().unwrap(),
-            edits: &[],
+            edits: &[TRUST_CLAIMED_ADDRESS],
         };
         let recorded = Arc::clone(&entries);
         std::thread::spawn(move || serve_shop(&shop, &recorded));
@@ -382,7 +390,7 @@ fn the_largest_crowd_takes_little_memory_and_blocks_no_lock() -> Result {
     // Each visitor joins and polls once. As advised, they would poll 37,000 times a second.
     let mut crowd = sale.crowd(
         visitors,
-        "--seconds 0 --slow 1 --slow-interval 1h --connections 128 --failed-at-most 0",
+        "--seconds 0 --slow 1 --slow-interval 1h --addresses 100000 --connections 128 --failed-at-most 0",
     );
     let mut issued = 0;
     while issued < visitors {

@@ -1,0 +1,194 @@
+//! The steps that decide an update: the settings, the sweep, the new numbers and the calls.
+
+use core::net::IpAddr;
+
+use ticketing_protocol::extension::{RoomRefusal, RoomReply};
+
+use super::{Poll, Queued, Scheduler};
+use crate::bug;
+use crate::rooms::command::Update;
+use crate::rooms::limits::{CALL_INTERVAL_MS, QUIET_WAIT_MS};
+use crate::rooms::presence::Presence;
+use crate::rooms::quota::Reservation;
+use crate::rooms::record::Record;
+use crate::rooms::settings::Settings;
+use crate::rooms::types::{Now, Rejection, RoomOutputs, RoomResult};
+
+/// An update that is being decided, and the record that it will be applied to.
+pub(super) struct Draft<'a> {
+    now_ms: u64,
+    record: &'a Record,
+    pub update: Update,
+    /// Whether the sweep has retired numbers, which a join must not retire again.
+    frees_memory: bool,
+}
+
+enum Join {
+    Issued,
+    /// The room is full, but may have space after this update.
+    Deferred,
+    Refused(RoomResult),
+}
+
+impl<'a> Draft<'a> {
+    /// Starts with the operator's commands, and with the opening if its time has come.
+    pub fn new<R>(now: Now, record: &'a Record, requests: &[(R, Queued)]) -> Self {
+        let mut draft = Self {
+            now_ms: now.ms,
+            record,
+            update: Update::default(),
+            frees_memory: false,
+        };
+        for (_, request) in requests {
+            match request {
+                Queued::Change(change) => {
+                    draft.update.settings = Some(draft.settings().with(change, now.unix_ms));
+                }
+                Queued::EndSessions => draft.update.ends_sessions = true,
+                _ => {}
+            }
+        }
+        let settings = draft.settings();
+        let is_scheduled = (settings.is_scheduled || bug::ClockUndoesOpening.injected())
+            && now.unix_ms < settings.opens_at_unix_ms;
+        if is_scheduled != settings.is_scheduled {
+            draft.update.settings = Some(Settings {
+                is_scheduled,
+                ..settings.clone()
+            });
+            // A scheduled room calls no number, so every session is from before it was scheduled.
+            draft.update.ends_sessions |= !bug::OpeningKeepsSessions.injected();
+        }
+        draft
+    }
+
+    pub fn settings(&self) -> &Settings {
+        let changed = self.update.settings.as_ref();
+        changed.unwrap_or(&self.record.header().settings)
+    }
+
+    pub fn issued(&self) -> u64 {
+        self.record.header().issued + u64::from(self.update.joins)
+    }
+}
+
+impl<R> Scheduler<R> {
+    /// Logs the changes of presence. Retires the expired numbers, and then absent ones up to `excess` in all.
+    pub(super) fn sweep(&mut self, draft: &mut Draft<'_>, excess: u64) {
+        let (now_ms, record, update) = (draft.now_ms, draft.record, &mut draft.update);
+        let long_absent = record.long_absent(now_ms, self.limits.absence_ms);
+        let long_absent = still_absent(&self.presence, long_absent);
+        let expired = record.ended_sessions(now_ms).chain(long_absent);
+        let excess = excess.saturating_sub(update.retired.fill(expired));
+        let evictable = still_absent(&self.presence, record.eviction_order());
+        self.evicted += update.retired.fill(evictable.take(excess as usize));
+        draft.frees_memory = !update.retired.is_empty();
+
+        self.presence.sweep(self.gateways.served_until_ms(), update);
+        self.is_sweep_due = update.lists().iter().any(|it| it.1.is_full());
+    }
+
+    /// Gives each join a number or refuses it, and returns the requests that wait for this update.
+    /// There is no `reservation` while the log has no space.
+    pub(super) fn issue(
+        &mut self,
+        draft: &mut Draft<'_>,
+        requests: Vec<(R, Queued)>,
+        mut reservation: Option<&mut Reservation>,
+        out: &mut RoomOutputs<R>,
+    ) -> Vec<(R, Queued)> {
+        let (now_ms, record, mut waiting) = (draft.now_ms, draft.record, Vec::new());
+        let mut evictable = record.ended_sessions(now_ms).chain(record.eviction_order());
+        for (sender, request) in requests {
+            let Queued::Join(address) = request else {
+                waiting.push((sender, request));
+                continue;
+            };
+            let outcome = match &mut reservation {
+                _ if draft.settings().is_closed => Join::Refused(Ok(RoomReply::Closed)),
+                None => Join::Refused(Err(Rejection::Busy)),
+                Some(reservation) => self.join(draft, address, reservation, &mut evictable),
+            };
+            match outcome {
+                Join::Issued => {
+                    let (number, issued_s) = (draft.issued(), record.clock_s(now_ms));
+                    waiting.push((sender, Queued::Poll(Poll { number, issued_s })));
+                }
+                Join::Deferred => self.queued.push((sender, request)),
+                Join::Refused(reply) => out.replies.push((sender, reply)),
+            }
+        }
+        waiting
+    }
+
+    /// In a full room, the new number replaces the next one of `evictable`.
+    fn join(
+        &mut self,
+        draft: &mut Draft<'_>,
+        address: IpAddr,
+        reservation: &mut Reservation,
+        evictable: impl Iterator<Item = u64>,
+    ) -> Join {
+        let (now_ms, settings, network) = (draft.now_ms, draft.settings(), address.into());
+        let is_exempt = settings.exempts(address) && !bug::IgnoresExemption.injected();
+        let calls = self.presence.total() + u64::from(draft.update.joins) + 1;
+        let is_quiet =
+            settings.allows_calls() && self.pacing.allows_within(now_ms, calls, QUIET_WAIT_MS);
+        if !is_exempt && !self.shares.allows(now_ms, network, is_quiet) {
+            self.refusals.add(RoomRefusal::NetworkShare, address, 1);
+            return Join::Refused(Ok(RoomReply::Limited));
+        }
+        if !reservation.try_add_number() {
+            let retired = &mut draft.update.retired;
+            let may_evict = !draft.frees_memory && !retired.is_full();
+            match may_evict
+                .then(|| still_absent(&self.presence, evictable).next())
+                .flatten()
+            {
+                Some(number) => {
+                    retired.fill([number]);
+                    self.evicted += u64::from(draft.record.is_uncalled(number));
+                }
+                None if retired.is_empty() => {
+                    self.refusals.add(RoomRefusal::Full, address, 1);
+                    return Join::Refused(Ok(RoomReply::Full));
+                }
+                None => return Join::Deferred,
+            }
+        }
+        if !is_exempt {
+            self.shares.charge(now_ms, network, is_quiet);
+        }
+        if !is_quiet {
+            self.shares.issued(draft.settings().network_share_per_mille);
+        }
+        draft.update.joins += 1;
+        Join::Issued
+    }
+
+    /// Calls the lowest present numbers that the rate allows. Those that are joining come last.
+    pub(super) fn call(&mut self, draft: &mut Draft<'_>) {
+        let (now_ms, share_per_mille) = (draft.now_ms, draft.settings().network_share_per_mille);
+        let joining = draft.record.header().issued + 1..draft.issued() + 1;
+        let (allowed, update) = (self.pacing.calls_allowed(now_ms), &mut draft.update);
+        let at_ms = self.gateways.served_until_ms();
+        let is_complete = bug::CallsNewcomersFirst.injected() && !joining.is_empty()
+            || self.presence.call_lowest(at_ms, allowed, update);
+        if is_complete {
+            let left = allowed - update.calls.len();
+            update.calls.fill(joining.take(left as usize));
+        }
+        self.pacing.spend(now_ms, update.calls.len());
+        self.shares.called(update.calls.len(), share_per_mille);
+        self.may_call = !is_complete || update.calls.is_full() || !self.queued.is_empty();
+        self.next_call_ms = now_ms + CALL_INTERVAL_MS;
+    }
+}
+
+/// Leaves out the numbers whose return is not in the record yet.
+fn still_absent(
+    presence: &Presence,
+    numbers: impl Iterator<Item = u64>,
+) -> impl Iterator<Item = u64> {
+    numbers.filter(|&it| !presence.contains(it) || bug::EvictsReturned.injected())
+}

@@ -1,0 +1,208 @@
+//! Scripts, shared addresses, and passes from before the opening.
+
+use ticketing_core::rooms::limits::FLOOD_JOINS_PER_MIN;
+use ticketing_protocol::extension::RoomRefusal;
+
+use super::*;
+
+fn ipv6(site: u16, network: u16, host: u16) -> IpAddr {
+    [
+        0x2001,
+        0xdb8,
+        site,
+        256 * network + host % 256,
+        0,
+        0,
+        0,
+        host,
+    ]
+    .into()
+}
+
+/// Joins from each address, and returns the numbers that are issued.
+fn take(cluster: &mut Cluster, addresses: impl IntoIterator<Item = IpAddr>) -> Vec<u64> {
+    addresses
+        .into_iter()
+        .for_each(|it| cluster.send(join_from(it)));
+    let numbers = cluster
+        .commit()
+        .into_iter()
+        .filter_map(|it| match it.unwrap() {
+            RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. } => Some(number),
+            RoomReply::Limited => None,
+            other => panic!("{other:?}"),
+        });
+    numbers.collect()
+}
+
+fn schedule(cluster: &mut Cluster, unix_ms: u64) {
+    cluster.change(Change {
+        opens_at_unix_ms: Some(unix_ms),
+        ..Change::default()
+    });
+}
+
+/// The guide quotes these figures.
+#[test]
+fn scripts_get_their_share_of_the_first_thousand_and_no_fan_is_refused() {
+    type Script = fn(u16) -> IpAddr;
+    let cases: [(Script, bool, usize); 5] = [
+        (|_| ipv4(1_000), false, 29),
+        (|it| ipv6(0, 0, it), false, 29),
+        (|_| ipv4(1_000), true, 49),
+        (|it| ipv6(0, it, 0), false, 119),
+        (|it| ipv4(1_000 + u32::from(it)), false, 580),
+    ];
+    for (script, fails_over, expected) in cases {
+        let (mut cluster, mut taken) = (Cluster::new(Settings::new(600)), Vec::new());
+        schedule(&mut cluster, 1_800_000);
+        for _minute in 0..29 {
+            taken.extend(take(&mut cluster, (0..20).map(script)));
+            cluster.run(60_000);
+        }
+        let mut fans = Vec::from_iter((0..5_000).map(|it| ipv4(it / 50)));
+        fastrand::Rng::with_seed(1).shuffle(&mut fans);
+        for (at, fans) in fans.chunks(10).enumerate() {
+            if fails_over && at == 50 {
+                cluster.fail_over();
+            }
+            assert_eq!(take(&mut cluster, fans.to_vec()).len(), fans.len());
+            taken.extend(take(&mut cluster, (0..20).map(script)));
+        }
+        assert_eq!(taken.iter().filter(|&&it| it <= 1_000).count(), expected);
+    }
+}
+
+#[test]
+fn a_quiet_room_refuses_only_a_flood() {
+    let mut cluster = Cluster::new(Settings::new(600));
+    for _ in 0..200 {
+        assert_eq!(take(&mut cluster, [ipv4(1); 5]).len(), 5);
+        cluster.run(500);
+    }
+    // The unused rate, five seconds of it, and the network's burst.
+    assert_eq!(take(&mut cluster, [ipv4(1); 200]).len(), 20 + 50 + 20);
+
+    let mut cluster = Cluster::new(Settings::new(600_000));
+    let flood = vec![ipv4(1); FLOOD_JOINS_PER_MIN as usize + 1];
+    assert_eq!(take(&mut cluster, flood).len() as u64, FLOOD_JOINS_PER_MIN);
+}
+
+#[test]
+fn a_script_cannot_hoard_absent_numbers_while_the_room_is_quiet() {
+    let mut cluster = Cluster::new(Settings::new(60));
+    for _round in 0..5 {
+        take(&mut cluster, [ipv4(1); 50]);
+        cluster.run(15_000);
+        for second in 0..1_000 {
+            assert_eq!(take(&mut cluster, [ipv4(1 + second % 2)]).len(), 1);
+            cluster.run(1_000);
+        }
+    }
+    schedule(&mut cluster, 86_400_000);
+    take(&mut cluster, [ipv4(1); 50]);
+    let Activity {
+        waiting, absent, ..
+    } = cluster.activity();
+    assert!(
+        (1..=20).contains(&(waiting + absent)),
+        "{waiting} and {absent}"
+    );
+}
+
+#[test]
+fn a_lone_network_leaves_no_rate_unused() {
+    let mut cluster = Cluster::new(Settings::new(600));
+    for _ in 0..20 {
+        take(&mut cluster, [ipv4(1); 200]);
+        cluster.run(6_000);
+    }
+    assert!(cluster.status().called >= 1_200);
+}
+
+#[test]
+fn an_exemption_covers_whole_networks_and_no_others() {
+    let exempt = ["192.0.2.0/24", "2001:db8::5/128", "2001:db8:1::/48"];
+    let mut cluster = Cluster::new(Settings {
+        exempt_networks: exempt.map(|it| it.parse().unwrap()).into(),
+        ..paused(60)
+    });
+    for (address, expected) in [
+        ("192.0.2.255", 30),
+        ("::ffff:192.0.2.1", 30),
+        ("2001:db8:0:ff::1", 30),
+        ("2001:db8:1:ffff::1", 30),
+        ("2001:db8:0:100::5", 20),
+        ("192.0.3.0", 20),
+        ("::ffff:192.0.3.0", 0),
+    ] {
+        let numbers = take(&mut cluster, [address.parse().unwrap(); 30]);
+        assert_eq!(numbers.len(), expected, "{address}");
+    }
+}
+
+#[test]
+fn the_status_finds_the_most_refused_network_among_thousands() {
+    let mut cluster = Cluster::new(paused(60));
+    let refused = |cluster: &Cluster| cluster.status().refused.unwrap();
+    for other in 1..=2_000 {
+        let reason = RoomRefusal::NetworkShare;
+        cluster.call(RoomRequest::Refused {
+            reason,
+            address: ipv4(other),
+            count: 2,
+        });
+        take(
+            &mut cluster,
+            (other > 1_000).then(|| ipv6(1, 2, other as u16)),
+        );
+    }
+    let (before, script) = (refused(&cluster), "2001:db8:1:200::/56");
+    assert_eq!((before.network_share, before.networks.len()), (4_980, 5));
+    assert_eq!(
+        (&*before.networks[0].network, before.networks[0].refused),
+        (script, 980)
+    );
+    assert_eq!(before.dominant_network.unwrap(), script);
+    cluster.join(100);
+    assert_eq!(refused(&cluster).dominant_network, None);
+}
+
+#[test]
+fn a_slow_clock_does_not_undo_the_opening() {
+    let mut cluster = Cluster::new(Settings::new(60));
+    schedule(&mut cluster, 600_000);
+    cluster.run(600_000);
+    assert!(is_called(&cluster.call(JOIN)));
+    cluster.restart_follower_from_snapshot();
+    cluster.fail_over();
+    cluster.now.unix_ms -= 300_000;
+    // Nor does a repeated command, or a needless `--opens-at now`.
+    for unix_ms in [600_000, 0] {
+        schedule(&mut cluster, unix_ms);
+        cluster.run(1_000);
+        let RoomReply::Info(info) = cluster.call(RoomRequest::Heartbeat) else {
+            panic!()
+        };
+        assert_eq!((info.opens_in_ms, &*cluster.status().state), (0, "open"));
+        assert!(is_called(&cluster.call(JOIN)) && is_called(&cluster.poll(1)));
+    }
+}
+
+#[test]
+fn no_session_outlasts_an_opening_that_is_moved_or_paused() {
+    for moved_unix_ms in [0, 5_000, 60_000] {
+        let mut cluster = Cluster::new(Settings::new(60));
+        cluster.join(1);
+        schedule(&mut cluster, 30_000);
+        cluster.set_paused(true);
+        cluster.join(1);
+        assert!(is_called(&cluster.poll(1)));
+        schedule(&mut cluster, moved_unix_ms);
+        cluster.run(moved_unix_ms);
+        assert_eq!(
+            [cluster.poll(1), cluster.poll(2)],
+            [RoomReply::Expired, waiting(2, 0)]
+        );
+    }
+}

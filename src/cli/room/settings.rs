@@ -1,0 +1,173 @@
+//! The flags of `room create` and `room set`.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use ticketing_console::args::values::SECONDS;
+use ticketing_core::rooms::Change;
+use ticketing_core::rooms::limits::{
+    NETWORK_SHARE_PER_MILLE, PASS_LIMIT_PER_MIN, RATE_PER_MIN, SESSION_S,
+};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// An opening time that is further in the past is probably a wrong date or time zone.
+const OPENING_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// A value of `--exempt-network`, or `None` for `none`.
+type Exemption = Option<IpNet>;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Settings {
+    /// How many visitors to let in, such as 600/min or 10/s.
+    #[arg(long, value_parser = rate_per_min)]
+    rate: Option<u32>,
+    /// How long a called visitor may use the shop, up to 24h. A new room has 30m.
+    #[arg(long, value_name = "DURATION", value_parser = session_s)]
+    session: Option<u32>,
+    /// When to start calling numbers: a time like 2030-03-01T10:00:00+01:00, or `now`. When a
+    /// scheduled room opens, all running sessions end.
+    #[arg(long, value_name = "TIME", value_parser = opening_unix_ms)]
+    opens_at: Option<u64>,
+    /// Text for the waiting page. An empty one removes it.
+    #[arg(long, value_name = "TEXT")]
+    message: Option<String>,
+    /// The share of a busy room's numbers that one IPv4 address or IPv6 /56 gets after its first 20, or
+    /// `off`. A new room has 1%.
+    #[arg(long, value_name = "PERCENT", value_parser = share_per_mille, allow_hyphen_values = true)]
+    network_share: Option<u32>,
+    /// Networks that may take any share, such as 192.0.2.0/24, or `none`. Repeat it or use commas to
+    /// name all of them, because it replaces the room's list.
+    #[arg(long, value_name = "CIDR", value_parser = exemption, value_delimiter = ',')]
+    exempt_network: Vec<Exemption>,
+    /// The requests that all copies of a pass may make at each gateway. `off` also lets a pass work from
+    /// any number of networks. A new room has 1200/min.
+    #[arg(long, value_name = "N/min", value_parser = pass_limit_per_min, allow_hyphen_values = true)]
+    pass_limit: Option<u32>,
+    /// Share numbers and passes among all hosts of this domain, such as example.com, or `none`.
+    #[arg(long, value_name = "DOMAIN")]
+    cookie_domain: Option<String>,
+}
+
+impl TryFrom<Settings> for Change {
+    type Error = &'static str;
+
+    fn try_from(settings: Settings) -> Result<Self, Self::Error> {
+        let exempt_networks = match settings.exempt_network[..] {
+            [] => None,
+            [None] => Some(Vec::new()),
+            _ => Some(
+                Option::from_iter(settings.exempt_network)
+                    .ok_or("--exempt-network takes either networks or `none`")?,
+            ),
+        };
+        Ok(Self {
+            rate_per_min: settings.rate,
+            session_s: settings.session,
+            opens_at_unix_ms: settings.opens_at,
+            message: settings.message,
+            network_share_per_mille: settings.network_share,
+            exempt_networks,
+            pass_limit_per_min: settings.pass_limit,
+            cookie_domain: settings.cookie_domain.as_deref().map(cookie_domain),
+            ..Self::default()
+        })
+    }
+}
+
+/// The unit is required, because a guess could be 60 times too high.
+fn rate_per_min(text: &str) -> Result<u32, String> {
+    let rate = match text
+        .split_once('/')
+        .map(|(count, unit)| (count.parse::<f64>(), unit))
+    {
+        Some((Ok(count), "s" | "sec")) => count * 60.0,
+        Some((Ok(count), "m" | "min")) => count,
+        Some((Ok(count), "h")) => count / 60.0,
+        _ => return Err("write it like 600/min, 10/s or 36000/h".to_owned()),
+    };
+    match rate.round() as u32 {
+        _ if rate == 0.0 => Err("to let no visitor in, use `ticketing room pause`".to_owned()),
+        whole if RATE_PER_MIN.contains(&whole) && (rate - f64::from(whole)).abs() < 1e-6 => {
+            Ok(whole)
+        }
+        _ => Err(format!(
+            "must be {}/min to {}/min, in whole visitors per minute",
+            RATE_PER_MIN.start(),
+            RATE_PER_MIN.end()
+        )),
+    }
+}
+
+/// The unit is required, because 30 probably means minutes here.
+fn session_s(text: &str) -> Result<u32, String> {
+    if text.parse::<f64>().is_ok() {
+        return Err("write it with a unit, like 30m".to_owned());
+    }
+    let range = (*SESSION_S.start()).into()..=(*SESSION_S.end()).into();
+    Ok(SECONDS.parse(text, &range)?.as_secs_f64().ceil() as u32)
+}
+
+fn opening_unix_ms(text: &str) -> Result<u64, &'static str> {
+    if text == "now" {
+        return Ok(0);
+    }
+    let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| {
+        "write it with seconds and a time zone, like 2030-03-01T10:00:00+01:00 or 2030-03-01T09:00:00Z"
+    })?;
+    let unix_ms = u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
+    match unix_ms + (OPENING_AGE_MAX.as_millis() as u64) < ticketing_node::runtime::unix_ms() {
+        true => Err("that time has passed; check the date and the time zone, or write `now`"),
+        false => Ok(unix_ms),
+    }
+}
+
+fn share_per_mille(text: &str) -> Result<u32, &'static str> {
+    let percent = text
+        .strip_suffix('%')
+        .unwrap_or(text)
+        .parse()
+        .unwrap_or(f64::NAN);
+    match (percent * 10.0).round() as u32 {
+        _ if text == "off" => Ok(0),
+        whole @ 1..
+            if NETWORK_SHARE_PER_MILLE.contains(&whole) && f64::from(whole) / 10.0 == percent =>
+        {
+            Ok(whole)
+        }
+        _ => Err("must be 0.1% to 100% in steps of 0.1%, or `off`"),
+    }
+}
+
+fn exemption(text: &str) -> Result<Exemption, &'static str> {
+    match text.trim() {
+        "none" | "off" => Ok(None),
+        // `IpNet` alone would accept leading zeros, which other tools read as octal.
+        text => match text.split_once('/') {
+            Some((address, _)) => address.parse::<IpAddr>().ok().and(text.parse().ok()),
+            None => text.parse::<IpAddr>().ok().map(IpNet::from),
+        }
+        .map(Some)
+        .ok_or("write an address, a network like 192.0.2.0/24 or 2001:db8::/48, or `none`"),
+    }
+}
+
+fn pass_limit_per_min(text: &str) -> Result<u32, String> {
+    match rate_per_min(text) {
+        _ if text == "off" => Ok(0),
+        Ok(limit) if PASS_LIMIT_PER_MIN.contains(&limit) => Ok(limit),
+        _ => Err(format!(
+            "must be 1/min to {}/min, or `off`",
+            PASS_LIMIT_PER_MIN.end()
+        )),
+    }
+}
+
+/// Browsers ignore the case and a leading dot.
+fn cookie_domain(text: &str) -> String {
+    match text.strip_prefix('.').filter(|it| !it.is_empty()) {
+        _ if matches!(text, "none" | "off") => String::new(),
+        rest => rest.unwrap_or(text).to_ascii_lowercase(),
+    }
+}

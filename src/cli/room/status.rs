@@ -1,0 +1,180 @@
+//! The output of `room status`, which the other commands print too.
+
+use std::time::Duration;
+
+use ticketing_console::report;
+use ticketing_core::rooms::limits::{NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_PER_MIN_DEFAULT};
+use ticketing_core::rooms::{Activity, Refusals, RoomStatus};
+use ticketing_node::admin::{Rooms, unknown_room};
+
+use crate::cli::admin::{Nodes, leader_or_any};
+use crate::cli::output::Output;
+use crate::cli::{Failure, write_stdout};
+
+pub(super) fn show(
+    nodes: &Nodes,
+    name: Option<&str>,
+    output: &Output,
+) -> Result<Vec<RoomStatus>, Failure> {
+    let (node, status) = leader_or_any(&nodes.endpoints()?)?;
+    let mut found: Rooms = node.get("/rooms", &[])?;
+    found
+        .rooms
+        .retain(|it| name.is_none_or(|name| it.name == name));
+    if !status.is_leader() {
+        // A restarted node applies its log only once a leader has told it what has committed.
+        if found.rooms.is_empty() {
+            return Err(Failure::failed(
+                "the cluster has no leader; check that a majority is running",
+            ));
+        }
+        report(format_args!(
+            "ticketing: no leader was found; a follower may be behind, and does not know which \
+             visitors are waiting"
+        ));
+    }
+    match (name, found.rooms.first()) {
+        (None, _) => output.json(&found),
+        (Some(_), Some(room)) => output.json(room),
+        (Some(name), None) => return Err(Failure::failed(unknown_room(name))),
+    }
+    output.text(|| write_stdout(table(&found.rooms)));
+    Ok(found.rooms)
+}
+
+fn table(rooms: &[RoomStatus]) -> String {
+    if rooms.is_empty() {
+        return "there are no rooms; add one with `ticketing room create NAME --rate 600/min`\n"
+            .to_owned();
+    }
+    let head = [
+        "room",
+        "state",
+        "rate",
+        "session",
+        "waiting",
+        "absent",
+        "called/min",
+        "entered/min",
+        "wait",
+    ];
+    let rows = Vec::from_iter(
+        [head.map(str::to_owned)]
+            .into_iter()
+            .chain(rooms.iter().map(row)),
+    );
+    let mut text = String::new();
+    for row in &rows {
+        let cells = row.iter().enumerate().map(|(column, cell)| {
+            let width = rows.iter().map(|it| it[column].len()).max().unwrap_or(0);
+            match column {
+                ..2 => format!("{cell:<width$}"),
+                _ => format!("{cell:>width$}"),
+            }
+        });
+        text += &(Vec::from_iter(cells).join("  ") + "\n");
+    }
+    for room in rooms {
+        let refusals = room.refused.iter().flat_map(refusal_notes);
+        for note in setting_notes(room)
+            .into_iter()
+            .chain(capacity_note(room))
+            .chain(refusals)
+        {
+            text += &format!("{}: {note}\n", room.name);
+        }
+    }
+    text
+}
+
+/// The settings outside the table that differ from a new room's.
+fn setting_notes(room: &RoomStatus) -> Vec<String> {
+    let mut notes = Vec::new();
+    match (&room.opens_at, room.state.as_str()) {
+        (None, _) | (_, "open") => {}
+        (Some(time), "scheduled") => notes.push(format!("opening time {time}")),
+        (Some(time), _) => notes.push(format!("opening time {time}, but only after `resume`")),
+    }
+    if !room.message.is_empty() {
+        notes.push(format!("message \"{}\"", room.message));
+    }
+    match room.network_share_per_mille {
+        NETWORK_SHARE_PER_MILLE_DEFAULT => {}
+        0 => notes.push("network share off".to_owned()),
+        share => notes.push(format!("network share {}%", f64::from(share) / 10.0)),
+    }
+    if !room.exempt_networks.is_empty() {
+        let networks = Vec::from_iter(room.exempt_networks.iter().map(ToString::to_string));
+        notes.push(format!("exempt networks {}", networks.join(",")));
+    }
+    match room.pass_limit_per_min {
+        PASS_LIMIT_PER_MIN_DEFAULT => {}
+        0 => notes.push("pass limit off".to_owned()),
+        limit => notes.push(format!("pass limit {limit}/min")),
+    }
+    notes.extend(
+        room.cookie_domain
+            .iter()
+            .map(|it| format!("cookie domain {it}")),
+    );
+    notes
+}
+
+fn capacity_note(room: &RoomStatus) -> Option<String> {
+    let (evicted, sessions) = (room.activity?.evicted, room.sessions);
+    (evicted > 0 || room.refused.as_ref()?.full > 0).then(|| {
+        format!("the room was full, and gave up {evicted} absent numbers; running sessions hold {sessions}")
+    })
+}
+
+fn refusal_notes(refused: &Refusals) -> Vec<String> {
+    let counts = [
+        (refused.network_share, "over a network's share"),
+        (refused.full, "while the room was full"),
+        (refused.pass_limit, "over a pass's limit"),
+    ];
+    let counts = counts.iter().filter(|it| it.0 > 0);
+    let counts = Vec::from_iter(counts.map(|(count, reason)| format!("{count} {reason}")));
+    let networks = refused.networks.iter();
+    let networks = Vec::from_iter(networks.map(|it| format!("{} ({})", it.network, it.refused)));
+    let mut notes = Vec::new();
+    for (name, list) in [
+        ("refused requests", counts),
+        ("most refused networks", networks),
+    ] {
+        notes.extend((!list.is_empty()).then(|| format!("{name}: {}", list.join(", "))));
+    }
+    if let Some(network) = &refused.dominant_network {
+        notes.push(format!(
+            "most joins come from {network}. Unless that is a script, the proxy may be reporting the address \
+             of a CDN or load balancer; make it report the visitor's (nginx: set_real_ip_from). For a campus \
+             or a rehearsal, use --exempt-network"
+        ));
+    }
+    notes
+}
+
+fn row(room: &RoomStatus) -> [String; 9] {
+    let count = |of: fn(Activity) -> u64| {
+        room.activity
+            .map_or("-".to_owned(), |it| of(it).to_string())
+    };
+    let duration = |seconds| {
+        humantime::format_duration(Duration::from_secs(seconds))
+            .to_string()
+            .replace(' ', "")
+    };
+    [
+        room.name.clone(),
+        room.state.clone(),
+        format!("{}/min", room.rate_per_min),
+        duration(room.session_s.into()),
+        count(|it| it.waiting),
+        count(|it| it.absent),
+        count(|it| it.called_per_min),
+        count(|it| it.entered_per_min),
+        room.activity
+            .and_then(|it| it.wait_s)
+            .map_or("-".to_owned(), duration),
+    ]
+}

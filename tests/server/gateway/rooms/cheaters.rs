@@ -1,0 +1,204 @@
+//! Scripts, copied passes, planted cookies, and requests that must take no number.
+
+use ticketing_gateway::rooms::limits::PASS_NETWORKS_MAX;
+use ticketing_harness::{Signal, wait_until};
+
+use super::*;
+
+fn state_from(gateway: &Gateway, visitor: &Visitor, addresses: &str) -> String {
+    let headers = format!("{}x-forwarded-for: {addresses}\r\n", visitor.headers());
+    state_of(&ask(gateway, "/rooms/sale", &headers))
+}
+
+fn status(server: &Server) -> serde_json::Value {
+    room(server, "status sale --json").parse().unwrap()
+}
+
+#[test]
+fn all_gateways_together_give_a_network_one_share_until_it_is_exempt() {
+    let (server, first) = start("--rate=100/s --opens-at=2099-01-01T00:00:00Z", &[]);
+    let gateways = [first, Gateway::start(server.address, &[LISTEN])];
+    let join = |n: usize| {
+        let addresses = format!("10.0.0.{n}, [2001:db8:0:{n:x}::1]:80");
+        state_from(&gateways[n % 2], &Visitor::default(), &addresses)
+    };
+    for n in 0..100 {
+        assert_eq!(join(n), if n < 20 { "scheduled" } else { "limited" });
+    }
+    wait_until("the gateways have reported their refusals", || {
+        room(&server, "status").contains("2001:db8::/56 (80)")
+    });
+    assert!(room(&server, "status").contains("CDN"));
+    let metric = r#"ticketing_room_refusals_total{room="sale",reason="network_share"} 80"#;
+    assert!(server.metrics().contains(metric));
+
+    assert!(!room(&server, "set sale --exempt-network=2001:db8::/32").contains("CDN"));
+    for n in 0..30 {
+        wait_until("the network is exempt", || join(n) == "scheduled");
+    }
+}
+
+#[test]
+fn early_polls_and_repeated_refusals_need_no_leader() {
+    let (server, _) = start("--rate=100/s --opens-at=2099-01-01T00:00:00Z", &[]);
+    let mut command = ticketing();
+    command.env(
+        ticketing_harness::process::OVERRIDES_VARIABLE,
+        "room_poll_min_ms = 600000",
+    );
+    let gateway =
+        Gateway::spawn(command, &[LISTEN, &format!("--connect={}", server.address)]).unwrap();
+    let [visitor, ..] = [(); 20].map(|()| Visitor::arrive(&gateway, "scheduled"));
+    let states = || {
+        [&visitor, &visitor, &Visitor::default()].map(|it| state_from(&gateway, it, "192.0.2.1"))
+    };
+    // A heartbeat just before the signal makes the gateway forget the refusal.
+    wait_until("the gateway replies by itself", || {
+        server.signal(Signal::CONT);
+        states();
+        server.signal(Signal::STOP);
+        [states(), states()] == [["scheduled", "scheduled", "limited"]; 2]
+    });
+}
+
+#[test]
+fn copies_of_a_pass_and_of_its_number_share_networks_and_a_budget() {
+    let (server, gateway) = start("--rate=100/s", &[]);
+    room(&server, "pause sale");
+    let mut pass = Visitor::arrive(&gateway, "paused");
+    let number = pass.clone();
+    room(&server, "resume sale");
+    pass.poll_until(&gateway, "entered");
+    let copy = |n: usize| state_from(&gateway, [&number, &pass][n % 2], &format!("10.0.0.{n}"));
+    for n in 0..40 {
+        assert_eq!(
+            copy(n),
+            if n < PASS_NETWORKS_MAX {
+                "entered"
+            } else {
+                "pass_limited"
+            }
+        );
+    }
+    assert_eq!(pass.clone().poll(&gateway).status, 200);
+    wait_until("the refusals are reported", || {
+        status(&server)["refused"]["pass_limit"] == 40 - PASS_NETWORKS_MAX
+    });
+
+    room(&server, "set sale --pass-limit=1/min");
+    let refusal = pass.clone().poll_until(&gateway, "pass_limited");
+    assert_eq!(refusal.header("set-cookie"), None);
+    room(&server, "set sale --pass-limit=off");
+    wait_until("the limit is off", || (0..40).all(|n| copy(n) == "entered"));
+    assert_eq!(status(&server)["issued"], 1);
+}
+
+#[test]
+fn the_operator_and_the_opening_end_sessions_and_keep_the_queue() {
+    for command in ["end-sessions sale", "set sale --opens-at=now"] {
+        let (server, gateway) = start("--rate=100/s", &[]);
+        let mut inside = Visitor::arrive(&gateway, "entered");
+        room(&server, "set sale --opens-at=2099-01-01T00:00:00Z");
+        let mut waiting = Visitor::arrive(&gateway, "scheduled");
+        room(&server, "pause sale");
+        assert_eq!(inside.poll(&gateway).status, 200);
+        room(&server, command);
+        assert_eq!(inside.poll_until(&gateway, "paused").json()["number"], 3);
+        room(&server, "set sale --opens-at=now");
+        room(&server, "resume sale");
+        waiting.poll_until(&gateway, "entered");
+        assert_eq!(
+            waiting.poll(&gateway).header("ticketing-visitor"),
+            Some("2")
+        );
+    }
+}
+
+#[test]
+fn preflights_and_subresources_take_no_number_and_need_a_pass() {
+    let (server, gateway) = start("--rate=100/s", &[]);
+    let pass = Visitor::arrive(&gateway, "entered").cookie;
+    for header in [
+        "access-control-request-method: POST",
+        "sec-fetch-dest: script",
+        "sec-fetch-dest: empty\r\nsec-fetch-mode: no-cors",
+        "accept: image/avif,image/webp,*/*;q=0.8",
+        "accept: text/css,*/*;q=0.1",
+    ] {
+        for (cookie, expected) in [("", 429), (&pass, 200)] {
+            let response = ask(
+                &gateway,
+                "/rooms/sale",
+                &format!("{header}\r\ncookie: {cookie}\r\n"),
+            );
+            assert_eq!(
+                (response.status, response.header("set-cookie")),
+                (expected, None),
+                "{header}"
+            );
+        }
+    }
+    assert_eq!(
+        ask(&gateway, "/rooms/sale", "Ticketing~Visitor: 1\r\n").status,
+        400
+    );
+    assert_eq!(status(&server)["issued"], 1);
+    for destination in ["document", "iframe", "empty"] {
+        let response = ask(
+            &gateway,
+            "/rooms/sale",
+            &format!("sec-fetch-dest: {destination}\r\n"),
+        );
+        assert_eq!(
+            (response.status, response.header("cache-control")),
+            (200, Some("no-store"))
+        );
+    }
+}
+
+#[test]
+fn a_planted_cookie_replaces_no_better_number() {
+    let (server, gateway) = start("--rate=100/s", &[]);
+    let ended = Visitor::arrive(&gateway, "entered").cookie;
+    room(&server, "end-sessions sale");
+    room(&server, "pause sale");
+    let [own, worse] = [(); 2].map(|()| Visitor::arrive(&gateway, "paused").cookie);
+    for cookie in [
+        format!("{ended}; {worse}; {own}"),
+        format!("{own}; {worse}; {ended}"),
+    ] {
+        assert_eq!(Visitor { cookie }.poll(&gateway).json()["number"], 2);
+    }
+    let https = format!("{JSON}cookie: {own}\r\nx-forwarded-proto: https\r\n");
+    assert_eq!(ask(&gateway, "/rooms/sale", &https).json()["number"], 4);
+}
+
+#[test]
+fn a_number_outlasts_changes_of_the_cookie_domain() {
+    let (server, gateway) = start("--rate=100/s --opens-at=2099-01-01T00:00:00Z", &[]);
+    let mut cookie = String::new();
+    for (domain, is_shared) in [
+        ("none", false),
+        (".Shop.test", true),
+        ("hop.test", false),
+        ("shop.test", true),
+        ("none", false),
+    ] {
+        room(&server, &format!("set sale --cookie-domain={domain}"));
+        wait_until(domain, || {
+            let site = "x-forwarded-proto: https\r\nx-forwarded-host: www.SHOP.test:8443";
+            let response = ask(
+                &gateway,
+                "/rooms/sale",
+                &format!("{JSON}{site}\r\ncookie: {cookie}\r\n"),
+            );
+            assert_eq!(response.json()["number"], 1);
+            cookie = response.header("set-cookie").unwrap().to_owned();
+            assert_ne!(cookie.starts_with("__Host-"), cookie.contains("Domain="));
+            cookie.contains("Domain=shop.test") == is_shared
+        });
+    }
+    wait_until("the typo is logged", || {
+        gateway.log().contains("hop.test does not cover")
+    });
+}
