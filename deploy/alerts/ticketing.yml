@@ -56,6 +56,15 @@ groups:
           summary: "Visitors wait in the open room {{ $labels.room }}, and none enters"
           runbook: "docs/reference/metrics.md#ticketingroomstalled"
 
+      - alert: TicketingRoomFull
+        # Giving up absent numbers is no reason to page: after a flood, a room does so for a day.
+        expr: max by (job, room) (rate(ticketing_room_refusals_total{reason="full"}[1m])) > 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "The room {{ $labels.room }} is full, and refuses newcomers"
+          runbook: "docs/reference/metrics.md#ticketingroomfull"
+
       - alert: TicketingNodeUnhealthy
         expr: ticketing_unhealthy == 1
         for: 30s
@@ -199,7 +208,7 @@ groups:
 
       - alert: TicketingOverloaded
         # Lists the reasons that are normal or have their own alert, so that no limit is left out.
-        expr: rate(ticketing_refusals_total{reason!~"key_held|not_serving|disk_full|diverged|duplicate_releases|credential_prefixes|.*connections?|listen_backlog"}[1m]) > 0
+        expr: rate(ticketing_refusals_total{reason!~"key_held|not_serving|disk_full|room_numbers|diverged|duplicate_releases|credential_prefixes|.*connections?|listen_backlog"}[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:

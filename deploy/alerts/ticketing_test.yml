@@ -288,3 +288,18 @@ tests:
             exp_annotations:
               summary: "Visitors wait in the open room stalled, and none enters"
               runbook: "docs/reference/metrics.md#ticketingroomstalled"
+
+  - name: a full room pages, and a refused script does not
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_room_refusals_total{job="a", instance="a", room="flooded", reason="full"}', values: "0+50x12 600x48" }
+      - { series: 'ticketing_room_refusals_total{job="a", instance="a", room="busy", reason="network_share"}', values: "0+50x60" }
+    alert_rule_test:
+      - eval_time: 90s
+        alertname: TicketingRoomFull
+        exp_alerts:
+          - exp_labels: { severity: page, job: a, room: flooded }
+            exp_annotations:
+              summary: "The room flooded is full, and refuses newcomers"
+              runbook: "docs/reference/metrics.md#ticketingroomfull"
+      - { eval_time: 4m, alertname: TicketingRoomFull }

@@ -130,6 +130,7 @@ fn trigger_all(
     watch.stays_quiet()?;
     grafana::use_gateway(cluster)?;
     stall_a_room(cluster, &mut watch)?;
+    fill_a_room(cluster, &mut watch)?;
     certificates::expire(cluster, certificate, &mut watch)?;
     restart_often(cluster, disks, &mut watch)?;
     client_and_disk_faults(cluster, disks, &mut watch)?;
@@ -189,6 +190,25 @@ fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
         },
     );
     Ok(())
+}
+
+fn fill_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
+    let fault = watch.expect_alerts(&["TicketingRoomFull"], "flooded a room")?;
+    let admins = format!("--admin={}", cluster.admins());
+    cluster.command(&["room", "set", "tour", "--network-share=off", &admins])?;
+    cluster.command(&["room", "pause", "tour", &admins])?;
+    let mut gateway = cluster.connect_leader()?;
+    gateway.hello(ClientId([1; 16]), "gateway");
+    let join = RoomRequest::Join {
+        room_id: gateway.room_id("tour"),
+        address: [192, 0, 2, 1].into(),
+    };
+    // The alert needs refusals in several scrapes.
+    for _ in 0..20 {
+        gateway.room_requests("tour", join, 500);
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    watch.wait_firing(fault)
 }
 
 /// Moves leadership back and forth between two nodes to trigger the frequent leader change alert.
