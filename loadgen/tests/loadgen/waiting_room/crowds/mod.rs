@@ -2,6 +2,8 @@
 //!
 //! Unless `FULL_SIZE` is set, the times and sizes that [`scaled`] marks are a fifth of the real ones.
 
+mod cheaters;
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
