@@ -6,7 +6,7 @@ http:
       rule: Host(`shop.example.com`)
       # To let everybody in, remove room-sale from this list.
       middlewares: [ticketing-headers, room-sale]
-    # These two run after the room. A shared cache must not store a response with a pass, or strangers would get it.
+    # These two run after the room. A shared cache must not store a response with a pass, or others would get it.
     shop-entering:
       parentRefs: [shop]
       rule: Header(`Ticketing-Room`, `entering`)
