@@ -16,7 +16,11 @@ fn status(server: &Server) -> serde_json::Value {
 
 #[test]
 fn all_gateways_together_give_a_network_one_share_until_it_is_exempt() {
-    let (server, first) = start("--rate=100/s --opens-at=2099-01-01T00:00:00Z", &[]);
+    let (server, first) = start_with(
+        Options::shards(8),
+        "--rate=100/s --opens-at=2099-01-01T00:00:00Z",
+        &[],
+    );
     let gateways = [first, Gateway::start(server.address, &[LISTEN])];
     let join = |n: usize| {
         let addresses = format!("10.0.0.{n}, [2001:db8:0:{n:x}::1]:80");
@@ -112,6 +116,25 @@ fn the_operator_and_the_opening_end_sessions_and_keep_the_queue() {
             Some("2")
         );
     }
+}
+
+#[test]
+fn ending_the_sessions_stops_an_entry_that_is_being_delayed() {
+    let (server, gateway) = start("--rate=100/s", &["--drain-delay=0"]);
+    room(&server, "pause sale");
+    let [mut first, second] = [(); 2].map(|()| Visitor::arrive(&gateway, "paused"));
+    room(&server, "resume sale");
+    Visitor::arrive(&gateway, "entered");
+    room(&server, "set sale --rate=1/min");
+    room(&server, "pause sale");
+    first.poll_until(&gateway, "entered");
+    let mut entry = send(&gateway, "/rooms/sale", &second.headers());
+    gateway.wait_metric("room_held_responses", 1);
+    room(&server, "end-sessions sale");
+    first.poll_until(&gateway, "paused");
+    // A drain cuts the delay short.
+    gateway.process.signal(Signal::TERM);
+    assert_eq!(entry.response().status, 429);
 }
 
 #[test]
