@@ -1,4 +1,4 @@
-"""Creates an event with free tickets, one per order: event.py SLUG TICKETS."""
+"""Creates an event with free tickets, one per order: event.py SLUG TICKETS CART_MINUTES."""
 
 import sys
 from datetime import UTC, datetime, timedelta
@@ -8,7 +8,7 @@ from django_scopes import scopes_disabled
 
 
 @scopes_disabled()
-def create(slug: str, tickets: int):
+def create(slug: str, tickets: int, cart_minutes: int):
     from pretix.base.models import Organizer  # This import needs django.setup().
 
     organizer, _ = Organizer.objects.get_or_create(slug="acme", defaults={"name": "Acme"})
@@ -16,10 +16,11 @@ def create(slug: str, tickets: int):
     event = organizer.events.create(slug=slug, name=slug, date_from=date, live=True)
     event.set_defaults()
     event.settings.max_items_per_order = 1
+    event.settings.reservation_time = cart_minutes
     item = event.items.create(name="Ticket", default_price=0, admission=True)
     event.quotas.create(name="Tickets", size=tickets).items.add(item)
 
 
 if __name__ == "__main__":
     django.setup()
-    create(sys.argv[1], int(sys.argv[2]))
+    create(sys.argv[1], *map(int, sys.argv[2:]))

@@ -38,7 +38,6 @@ limit_conn_zone $in_event zone=all_conn:1m;
 limit_conn_zone $is_newcomer zone=newcomers_conn:1m;
 limit_req_zone $is_newcomer zone=newcomers:1m rate={rate_per_min}r/m;
 """
-UPSTREAM = "upstream ticketing_rooms {{ server 127.0.0.1:{port} max_fails=0; keepalive 1024; }}"
 
 WIDGET = "w/0123456789abcdef"
 PROTECTED = ["", "cart/add", "checkout/start", "redeem", "widget/product_list", "waitinglist"]
@@ -95,13 +94,13 @@ class Pretix(Services):
             self.spawn(module, [sys.executable, "-m", module, *arguments.split()], **self._options)
         self.other_event = self.create_event(1)
 
-    def create_event(self, tickets: int) -> str:
+    def create_event(self, tickets: int, cart_minutes=30) -> str:
         """Return the path of a new event, once pretix has worked off any earlier sale."""
         self.wait_for(lambda: status_of(self.app_port, "/healthcheck/") == 200 or None)
         # Apart from its routing tables, the broker has keys only for unfinished tasks.
         poll(lambda: all(it.startswith(b"_kombu") for it in self._broker.scan_iter()) or None)
         script, slug = Path(__file__).with_name("event.py"), next(self._slugs)
-        run([sys.executable, script, slug, str(tickets)], **self._options)
+        run([sys.executable, script, slug, str(tickets), str(cart_minutes)], **self._options)
         return f"/acme/{slug}/"
 
     def orders(self, event: str) -> list[tuple[str, float]]:
@@ -109,7 +108,7 @@ class Pretix(Services):
         return self._select("email, date_part('epoch', datetime)", "order", event)
 
     def tickets_in_carts(self, event: str) -> int:
-        return len(self._select("id", "cartposition", event))
+        return sum(it for (it,) in self._select("expires > now()", "cartposition", event))
 
     def _select(self, columns: str, model: str, event: str) -> list[tuple]:
         with self._database.cursor() as cursor:
@@ -141,7 +140,7 @@ class Proxy(Services):
         self.has_room = True
         self.start_room(binary, f"{rate_per_min}/min")
         server = self.room_config("nginx-pretix.conf").replace("/acme/tour/", self.event)
-        self.start(UPSTREAM.format(port=self.rooms_port), server)
+        self.start(f"include {self.dir}/nginx-upstream.conf;", server)
 
         # A closed room issues no numbers, so these requests do not affect the sale.
         self.room("close")

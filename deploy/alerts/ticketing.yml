@@ -56,6 +56,15 @@ groups:
           summary: "Visitors wait in the open room {{ $labels.room }}, and none enters"
           runbook: "docs/reference/metrics.md#ticketingroomstalled"
 
+      - alert: TicketingRoomSuspended
+        # A busy shop has many short suspensions, with calls between them. The majority outvotes a lagging node.
+        expr: avg by (job, room) (ticketing_room_suspended) > 0.5 unless on (job, room) ticketing_room_called_per_minute > 0
+        for: 4m
+        labels: { severity: page }
+        annotations:
+          summary: "The health check has suspended the room {{ $labels.room }} for minutes"
+          runbook: "docs/reference/metrics.md#ticketingroomsuspended"
+
       - alert: TicketingRoomFull
         # Giving up absent numbers is no reason to page: after a flood, a room does so for a day.
         expr: max by (job, room) (rate(ticketing_room_refusals_total{reason="full"}[1m])) > 0

@@ -289,6 +289,24 @@ tests:
               summary: "Visitors wait in the open room stalled, and none enters"
               runbook: "docs/reference/metrics.md#ticketingroomstalled"
 
+  - name: a long suspension pages, and a busy shop or a lagging node does not
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_room_suspended{job="a", instance="a", room="down"}', values: "1x70" }
+      - { series: 'ticketing_room_suspended{job="a", instance="a", room="busy"}', values: "1x70" }
+      - { series: 'ticketing_room_called_per_minute{job="a", instance="a", room="busy"}', values: "40x70" }
+      - { series: 'ticketing_room_suspended{job="a", instance="a", room="resumed"}', values: "0x70" }
+      - { series: 'ticketing_room_suspended{job="a", instance="b", room="resumed"}', values: "1x70" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: TicketingRoomSuspended }
+      - eval_time: 5m
+        alertname: TicketingRoomSuspended
+        exp_alerts:
+          - exp_labels: { severity: page, job: a, room: down }
+            exp_annotations:
+              summary: "The health check has suspended the room down for minutes"
+              runbook: "docs/reference/metrics.md#ticketingroomsuspended"
+
   - name: a full room pages, and a refused script does not
     interval: 5s
     input_series:

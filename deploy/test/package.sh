@@ -52,15 +52,20 @@ expect_output 'use sudo'
 rooms_guide() { guide_block rooms "$@" | awk 'sub(/^\$ /, "") { is_console = 1; print } !is_console'; }
 
 begin_case "the guide's commands put a room in front of a shop"
-host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1); $(rooms_guide 'Configure the proxy' 1); $(rooms_guide nginx 1)
+host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1); $(rooms_guide 'Configure the proxy' 1)
 	echo 127.0.0.1 shop.example.com >> /etc/hosts
-	echo '$(guide_block rooms nginx 2) server { listen 8000; return 200 \$http_host; }' > /etc/nginx/sites-enabled/shop
-	$(rooms_guide nginx 3); grep 'worker_connections 16000' /etc/nginx/nginx.conf
+	echo 'server { listen 8000; return 200 \$http_host; }' > /etc/nginx/sites-enabled/application
+	$(rooms_guide nginx 1); $(rooms_guide nginx 2); grep 'worker_connections 16000' /etc/nginx/nginx.conf
 	until curl -s shop.example.com/static/ | grep -x shop.example.com; do sleep 0.5; done"
 expect_exit 0 host "$(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
 expect_output '{"state":"paused","number":1,'
 expect_output '200 OK'
 expect_output 'Set-Cookie: ticketing-sale='
+
+begin_case "the guide's health check and invitation work in the gateway's sandbox"
+expect_exit 0 host "$(rooms_guide 'Add a health check' 1); curl -si \$($(rooms_guide 'Invite staff and guests' 1) | head -1)"
+expect_output 'the check passes'
+expect_output '303 See Other'
 
 begin_case "the guide's rehearsal exempts its address, and removes the exemption"
 crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 50/s

@@ -59,12 +59,10 @@ class Shop(Services):
         self.wait_for(lambda: pid_file.stat() and http.open(f"{self.url}/about", timeout=1)).close()
 
     def _site(self, app_port: int) -> str:
-        """Adapt the shipped nginx configuration to one gateway on loopback, without TLS."""
+        """Adapt the shipped nginx configuration to this shop's ports and routes."""
         site = self.room_config("nginx.conf")
         for old, new in {
-            "10.0.0.1:8226": f"127.0.0.1:{self.rooms_port}",
-            "server 10.0.0.2": "# server 10.0.0.2",
-            "10.0.0.20:8000": f"127.0.0.1:{app_port}",
+            "127.0.0.1:8000": f"127.0.0.1:{app_port}",
             "listen 80": f"listen 127.0.0.1:{self.port} backlog={BACKLOG}",
             # A buyer with a cart can pay even after the session, or while the gateway is down.
             "location /static/": "location ~ ^/(about|pay)$",

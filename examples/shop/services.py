@@ -5,7 +5,6 @@ import glob
 import json
 import os
 import random
-import re
 import resource
 import shutil
 import signal
@@ -35,6 +34,17 @@ http {{
     scgi_temp_path tmp; uwsgi_temp_path tmp;
     {site}
 }}
+"""
+
+FPM_CONFIG = """
+[global]
+error_log = {dir}/php-fpm.log
+[shop]
+listen = {dir}/php.sock
+pm = static
+pm.max_children = {workers}
+php_value[memory_limit] = 32M
+php_flag[log_errors] = on
 """
 
 http = build_opener(ProxyHandler({}))
@@ -92,14 +102,16 @@ class Services:
         flag = f"--rooms-listen=127.0.0.1:{self.rooms_port}"
         self.gateway = self.start_gateway(self.binary, self.gateway_port, flag)
 
-    def room(self, action: str, *flags: str):
-        run([self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"])
+    def room(self, action: str, *flags: str) -> dict:
+        command = [self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"]
+        return json.loads(subprocess.check_output([*command, "--json"]))
 
     def room_config(self, name: str) -> str:
-        """Return a shipped nginx file, and write the files that it includes, without TLS."""
-        shutil.copy(PROXY_FILES / "nginx-room-headers.conf", self.dir)
-        shared = (PROXY_FILES / "nginx-room.conf").read_text().replace("https:", "http:")
-        (self.dir / "nginx-room.conf").write_text(re.sub(" *proxy_ssl_.*\n", "", shared))
+        """Return a shipped nginx file, and write the files that it includes."""
+        for file in PROXY_FILES.glob("nginx-*.conf"):
+            (self.dir / file.name).write_text(
+                file.read_text().replace(":8226", f":{self.rooms_port}")
+            )
         return (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))
 
     def start_nginx(self, site: str):
@@ -107,6 +119,12 @@ class Services:
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
         (self.dir / "nginx.conf").write_text(NGINX_CONFIG.format(site=site))
         self.spawn("nginx", [daemon("nginx"), "-p", self.dir, "-c", "nginx.conf", "-e", "stderr"])
+
+    def start_php(self, workers: int):
+        """Start php-fpm, which listens on `php.sock`."""
+        (self.dir / "fpm.conf").write_text(FPM_CONFIG.format(dir=self.dir, workers=workers))
+        self.spawn("php-fpm", [daemon("php-fpm"), "-FR", "-y", self.dir / "fpm.conf"])
+        self.wait_for((self.dir / "php.sock").stat)
 
     def start_database(self):
         data = self.dir / "postgres"

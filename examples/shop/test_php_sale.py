@@ -11,23 +11,12 @@ from urllib.parse import urlencode
 
 import psycopg
 from launch import SEATS
-from services import TIMEOUT_S, Services, daemon, free_ports, http, poll, run
+from services import TIMEOUT_S, Services, free_ports, http, poll, run
 
 from ticketing_client import Client, Config, HeldError, TicketingError
 
 BUYERS = 8
 PACKAGE = Path(__file__).resolve().parents[2] / "clients/php"
-
-FPM_CONFIG = """
-[global]
-error_log = {dir}/php-fpm.log
-[shop]
-listen = {dir}/php.sock
-pm = static
-pm.max_children = {workers}
-php_value[memory_limit] = 32M
-php_flag[log_errors] = on
-"""
 
 NGINX_SITE = """
 server {{
@@ -56,19 +45,16 @@ class PhpShop(Services):
         port, *ports = free_ports(3)
         self.url, *urls = (f"http://127.0.0.1:{it}" for it in (port, *ports))
         self.gateways = [self.start_gateway(binary, it) for it in ports]
-        self._start_php(port=port, gateways=",".join(urls))
+        self._start_shop(port=port, gateways=",".join(urls))
         self.wait_for(lambda: http.open(f"{self.url}/ready", timeout=1)).close()
 
-    def _start_php(self, **values):
+    def _start_shop(self, **values):
         run(["make", "-C", PACKAGE, "vendor/autoload.php"])
         readme = (PACKAGE / "README.md").read_text()
         recipe = re.search("## Transactions.*?```php\n(.*?)```", readme, re.DOTALL)[1]
         (self.dir / "recipe.php").write_text(recipe)
-        values |= {"dir": self.dir, "package": PACKAGE, "workers": BUYERS + 1}
-        (self.dir / "fpm.conf").write_text(FPM_CONFIG.format(**values))
-        self.spawn("php-fpm", [daemon("php-fpm"), "-FR", "-y", self.dir / "fpm.conf"])
-        self.start_nginx(NGINX_SITE.format(**values))
-        self.wait_for((self.dir / "php.sock").stat)
+        self.start_php(BUYERS + 1)
+        self.start_nginx(NGINX_SITE.format(dir=self.dir, package=PACKAGE, **values))
 
 
 class PhpSaleTest(unittest.TestCase):

@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use ticketing_core::rooms::Network;
-use ticketing_gateway::rooms::cookie::{Scope, Signer, Visitor};
+use ticketing_gateway::rooms::cookie::{Expired, Scope, Signer, Visitor};
 use ticketing_protocol::extension::SigningKey;
 
 /// The only visitor whose signature is in the corpus.
@@ -13,8 +13,11 @@ const GENUINE: Visitor = Visitor {
     home: Network(0xc000_0201_0000_0020),
     issued_s: 10,
     position: 3,
+    position_max: 9,
     ends_s: 100,
+    first_ends_s: 90,
     generation: 2,
+    expired: Some(Expired::Session),
 };
 
 fuzz_target!(|bytes: &[u8]| {

@@ -207,6 +207,12 @@ pub enum Bug {
     OpeningKeepsSessions,
     /// A leader whose wall clock is behind schedules an open room again.
     ClockUndoesOpening,
+    /// A single failed health check suspends the calls.
+    SuspendsAtFirstFailure,
+    /// A leader without any result of the health check resumes the calls.
+    FailoverEndsSuspension,
+    /// Unused rate accumulates during a suspension.
+    SuspensionStoresCalls,
 }
 
 const ENABLED: bool = cfg!(any(test, feature = "bugs"));

@@ -101,7 +101,7 @@ pub(super) fn force_release(args: &ForceRelease) -> Result<(), Failure> {
         prefix,
         reason,
     };
-    match execute(&args.nodes, &command, |_| true)? {
+    match execute(&args.nodes, &command, |_| true)?.released {
         0 => outln!("no held lock matches; `ticketing locks` shows the keys and their credentials"),
         1 => outln!("released 1 lock"),
         count => outln!("released {count} locks"),

@@ -1,7 +1,10 @@
 //! `ticketing room`
 
+mod invite;
 mod settings;
 mod status;
+
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use ticketing_console::report;
@@ -9,13 +12,16 @@ use ticketing_core::rooms::{Change, RoomLimits, RoomStatus};
 use ticketing_node::admin::{CommandBody, room_name};
 
 use self::settings::Settings;
-use self::status::show;
+use self::status::{fetch, show};
 use super::Failure;
 use super::admin::{Nodes, execute};
 use super::output::Format;
 
 /// A real browser can exceed a lower pass limit with one page and its assets.
 const PASS_LIMIT_SAFE_PER_MIN: u32 = 120;
+/// A gateway learns of a new health check within this time.
+const HEALTH_START_MAX: Duration = Duration::from_secs(3);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Manage the waiting rooms that gateways put in front of a shop.
 ///
@@ -34,8 +40,16 @@ pub(super) enum Command {
     Resume(Room),
     /// Stop issuing and calling numbers. Waiting visitors keep theirs.
     Close(WithMessage),
+    /// Print links that enter the shop at once, also before the opening and during a pause.
+    Invite(invite::Invite),
     /// Void all passes, and keep the queue. Visitors in the shop must take a new number.
-    EndSessions(Room),
+    EndSessions {
+        /// Also void the links of all invitations. Otherwise a link gives its visitor a new pass.
+        #[arg(long)]
+        invitations: bool,
+        #[command(flatten)]
+        room: Room,
+    },
     /// Remove a room, which voids its numbers and passes.
     Delete(Room),
     /// Show one room, or all.
@@ -92,10 +106,8 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
             nodes,
             format,
         } => return show(&nodes, name.as_deref(), &format.open()?).map(drop),
-        Command::EndSessions(room) => {
-            let name = room.name.clone();
-            return submit(&room, &CommandBody::EndRoomSessions { name }).map(drop);
-        }
+        Command::Invite(args) => return invite::run(args),
+        Command::EndSessions { room, invitations } => return end_sessions(&room, invitations),
         Command::Delete(room) => return delete(&room),
         Command::Create(it) | Command::Set(it) => {
             (it.room, it.settings.try_into().map_err(Failure::bad_usage)?)
@@ -105,7 +117,8 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
         Command::Close(it) => (it.room, state(None, true, it.message)),
     };
     settings.check().map_err(Failure::bad_usage)?;
-    let (name, change) = (room.name.clone(), settings.clone());
+    require_health_url(&room, &settings, is_new)?;
+    let (name, change, settings) = (room.name.clone(), settings.clone(), settings.into());
     let command = match is_new {
         true => CommandBody::CreateRoom { name, settings },
         false => CommandBody::ChangeRoom { name, settings },
@@ -122,12 +135,68 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
 fn submit(room: &Room, command: &CommandBody) -> Result<Option<RoomStatus>, Failure> {
     let output = room.format.open()?;
     execute(&room.nodes, command, |_| true)?;
+    if let CommandBody::CreateRoom { settings, .. } | CommandBody::ChangeRoom { settings, .. } =
+        command
+        && changes_health_check(settings)
+    {
+        wait_for_health_check(room);
+    }
     let shown = show(&room.nodes, Some(&room.name), &output).inspect_err(|failure| {
         report(format_args!(
             "ticketing: the command succeeded, but the room's status is unavailable: {failure}"
         ));
     });
     Ok(shown.unwrap_or_default().pop())
+}
+
+fn changes_health_check(change: &Change) -> bool {
+    change.health_url.is_some()
+        || change.health_expect.is_some()
+        || change.health_timeout_ms.is_some()
+}
+
+/// Refuses settings that would seem to protect the shop, and do nothing.
+fn require_health_url(room: &Room, change: &Change, is_new: bool) -> Result<(), Failure> {
+    if change.health_timeout_ms.is_none()
+        && change.health_expect.as_ref().is_none_or(String::is_empty)
+    {
+        return Ok(());
+    }
+    let has_url = match &change.health_url {
+        Some(url) => !url.is_empty(),
+        None => {
+            !is_new
+                && fetch(&room.nodes, Some(&room.name))?.rooms[0]
+                    .health_url
+                    .is_some()
+        }
+    };
+    has_url.then_some(()).ok_or_else(|| {
+        Failure::bad_usage(
+            "--health-expect and --health-timeout need a page to check; add --health-url URL",
+        )
+    })
+}
+
+/// Returns at the first success, once every serving gateway has failed, or when the results are overdue.
+fn wait_for_health_check(room: &Room) {
+    let began = Instant::now();
+    let is_pending = |it: &RoomStatus| {
+        let gateways = it.activity.map_or(0, |it| it.gateways);
+        it.health_url.is_some()
+            && it
+                .health
+                .as_ref()
+                .is_none_or(|health| match health.passing {
+                    0 => health.failing < gateways,
+                    _ => it.suspension.is_some(),
+                })
+            && began.elapsed()
+                < HEALTH_START_MAX + Duration::from_millis(it.health_timeout_ms.into())
+    };
+    while fetch(&room.nodes, Some(&room.name)).is_ok_and(|it| is_pending(&it.rooms[0])) {
+        std::thread::sleep(HEALTH_POLL_INTERVAL);
+    }
 }
 
 /// The effects of a valid change that the operator may not expect.
@@ -157,6 +226,12 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
              at least {PASS_LIMIT_SAFE_PER_MIN}/min for a real sale"
         ));
     }
+    if changes_health_check(change) && room.health.as_ref().is_some_and(|it| it.passing == 0) {
+        warnings.push(format!(
+            "the room calls no number while its health check fails; correct the check, or remove it with \
+             `ticketing room set {name} --health-url none`"
+        ));
+    }
     let Some(opens_at_unix_ms) = change.opens_at_unix_ms else {
         return warnings;
     };
@@ -173,17 +248,33 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
              delete the room and create it with --opens-at"
         ));
     }
-    if *sessions > 0 {
+    if room.renewable_for_s > 0 {
+        let running = match sessions {
+            0 => "renewed sessions may be running".to_owned(),
+            _ => format!("sessions are running ({sessions})"),
+        };
         let effect = match opens_at_unix_ms > ticketing_node::runtime::unix_ms() {
-            true => "their visitors lose their passes at the opening, even if you move it",
+            true => "they are no longer renewed, and end at the opening at the latest",
             false => "they continue, since the opening has passed",
         };
         warnings.push(format!(
-            "sessions are running ({sessions}), and {effect}; to end them now, run \
+            "{running}, and {effect}; to end them now, run \
              `ticketing room end-sessions {name}`"
         ));
     }
     warnings
+}
+
+fn end_sessions(room: &Room, invitations: bool) -> Result<(), Failure> {
+    let name = room.name.clone();
+    let status = submit(room, &CommandBody::EndRoomSessions { name, invitations })?;
+    if let Some(count @ 1..) = status.map(|it| it.invitations) {
+        report(format_args!(
+            "ticketing: warning: the links of invitations ({count}) work until they expire; to void them, add \
+             --invitations"
+        ));
+    }
+    Ok(())
 }
 
 fn delete(room: &Room) -> Result<(), Failure> {

@@ -32,6 +32,8 @@ pub(super) struct Metrics {
 pub(super) struct RoomMetrics {
     pub(super) passed: Counter,
     pub(super) entered: Counter,
+    pub(super) invited: Counter,
+    pub(super) invalid_invitations: Counter,
     pub(super) subresources: Counter,
     pub(super) errors: Counter,
     /// Indexed by [`State`].
@@ -74,6 +76,8 @@ impl Metrics {
         let rooms = RoomMetrics {
             passed: outcome("passed"),
             entered: outcome("entered"),
+            invited: outcome("invited"),
+            invalid_invitations: outcome("invalid_invitation"),
             subresources: outcome("subresource"),
             errors: outcome("error"),
             states: State::ALL.map(|it| outcome(it.name())),

@@ -14,9 +14,11 @@ pub const PAGE: &str = "<form method=post></form><script>for (let n = 0; n < 100
 
 /// Responds with the head of each request and the size of its body, and sets the cookie `shop`.
 /// `/status/N` responds with that status, and `/page` with [`PAGE`]. Every response allows caching.
-/// `/crash` closes the connection instead.
+/// `/crash` closes the connection instead, and `/hang` never responds. It allows every origin.
 pub struct EchoShop {
     pub site: Site,
+    /// How many gateways a new proxy uses; see [`Routes::gateways`].
+    pub gateways_used: usize,
     address: SocketAddr,
     log: Receiver<String>,
 }
@@ -29,7 +31,7 @@ impl EchoShop {
         cluster.set_shards(4).expect("set the shards");
         let options = GatewayOptions {
             certificate: Some(certificate),
-            overrides: "room_poll_max_ms = 2000".into(),
+            overrides: "room_poll_max_ms = 2000\nroom_health_interval_ms = 500".into(),
         };
         let settings = "--rate=1000/s --exempt-network=127.0.0.1";
         let site = Site::start(cluster, options, settings).expect("start the site");
@@ -41,7 +43,12 @@ impl EchoShop {
                 std::thread::spawn(move || echo(&stream, &sender));
             }
         });
-        Self { site, address, log }
+        Self {
+            site,
+            gateways_used: 2,
+            address,
+            log,
+        }
     }
 
     /// See [`Routes::edits`]. This clears the access log.
@@ -49,7 +56,7 @@ impl EchoShop {
         let routes = Routes {
             room: ROOM,
             shop: self.address,
-            gateways: self.site.listeners(),
+            gateways: &self.site.listeners()[..self.gateways_used],
             certificate: self.site.options.certificate.as_ref().expect("TLS is on"),
             edits,
         };
@@ -79,6 +86,13 @@ fn echo(mut stream: &TcpStream, log: &Sender<String>) -> io::Result<()> {
     if request.ends_with(" /crash") {
         return Ok(());
     }
+    if request.ends_with(" /hang") {
+        return stream.read_exact(&mut [0]);
+    }
+    let origin = head
+        .lines()
+        .find_map(|it| it.strip_prefix("Origin: "))
+        .unwrap_or("*");
     let status = request.split_once("/status/").map_or("200", |it| it.1);
     let (kind, body) = match request.ends_with(" /page") {
         true => ("html", PAGE.to_owned()),
@@ -86,6 +100,7 @@ fn echo(mut stream: &TcpStream, log: &Sender<String>) -> io::Result<()> {
     };
     let response = format!(
         "HTTP/1.1 {status} Echo\r\nconnection: close\r\nset-cookie: shop=1\r\n\
+         access-control-allow-origin: {origin}\r\naccess-control-allow-credentials: true\r\n\
          cache-control: public, s-maxage=60\r\ncontent-type: text/{kind}\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );

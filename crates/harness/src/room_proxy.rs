@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::BufReader;
 use std::net::SocketAddr;
+use std::process::Command;
 
 use tempfile::TempDir;
 
@@ -29,8 +30,8 @@ pub const TRUST_CLAIMED_ADDRESS: (&str, &str) = (
 pub struct Routes<'a> {
     pub room: &'a str,
     pub shop: SocketAddr,
-    /// The visitor listeners.
-    pub gateways: [SocketAddr; 2],
+    /// The visitor listeners. One is local, as shipped. Two get the variation for other hosts, with TLS.
+    pub gateways: &'a [SocketAddr],
     /// The gateways' certificate, for `gateway.internal`. The proxy presents it too.
     pub certificate: &'a Certificate,
     /// An operator's changes to the shipped files, as old and new text.
@@ -42,6 +43,7 @@ pub struct RoomProxy {
     pub address: SocketAddr,
     pub tls_address: SocketAddr,
     pub process: Process,
+    command: Command,
     dir: TempDir,
     _ports: Ports,
 }
@@ -55,11 +57,18 @@ impl RoomProxy {
         fs::create_dir(path("traefik")).expect("create directory");
         fs::copy(&routes.certificate.file, path("ca.pem")).expect("copy the certificate");
         fs::copy(&routes.certificate.key_file, path("key.pem")).expect("copy the key");
+        std::os::unix::fs::symlink(format!("{SHIPPED}/plugins-local"), path("plugins-local"))
+            .expect("link the plugin");
         let (program, flags, files): (_, _, &[_]) = match kind {
             ProxyKind::Nginx => (
                 "nginx",
                 "-e stderr -p . -c nginx.conf",
-                &["nginx.conf", "nginx-room.conf", "nginx-room-headers.conf"],
+                &[
+                    "nginx.conf",
+                    "nginx-room.conf",
+                    "nginx-room-headers.conf",
+                    "nginx-upstream.conf",
+                ],
             ),
             ProxyKind::Caddy => ("caddy", "run", &["Caddyfile", "room.caddy"]),
             ProxyKind::Traefik => (
@@ -77,6 +86,9 @@ impl RoomProxy {
             {
                 text = text.replace(old, new);
             }
+            if routes.gateways.len() > 1 {
+                text = for_other_hosts(&text);
+            }
             fs::write(path(name), localize(name, &text, routes, addresses)).expect(name);
         }
         assert_eq!(unused_edits, [], "these edits match no shipped file");
@@ -90,6 +102,7 @@ impl RoomProxy {
             address: addresses[0],
             tls_address: addresses[1],
             process: Process::spawn(command.stderr(log)),
+            command,
             dir,
             _ports: ports,
         };
@@ -101,6 +114,11 @@ impl RoomProxy {
             })
         });
         proxy
+    }
+
+    /// Starts it again after its process was killed.
+    pub fn restart(&mut self) {
+        self.process = Process::spawn(&mut self.command);
     }
 }
 
@@ -124,6 +142,20 @@ pub fn nginx_config(http: &str) -> String {
     )
 }
 
+/// Follows the comments that start with "For gateways on other hosts".
+fn for_other_hosts(text: &str) -> String {
+    let (mut lines, mut is_in_variation) = (Vec::new(), false);
+    for line in text.split_inclusive('\n') {
+        if line.contains("other hosts, replace the line above") {
+            lines.pop();
+        }
+        is_in_variation = line.contains("# For gateways on other hosts")
+            || is_in_variation && line.contains("#   ");
+        lines.push(line.replacen("#   ", "", is_in_variation.into()));
+    }
+    lines.concat()
+}
+
 /// Replaces the example's names and addresses, and turns off everything that would leave loopback.
 fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr; 3]) -> String {
     let [http, https, internal] = addresses;
@@ -132,9 +164,13 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
         .replace("/sale", &format!("/{}", routes.room))
         .replace(" sale", &format!(" {}", routes.room))
         .replace("ticketing-sale", &format!("ticketing-{cookie}"))
+        .replace("127.0.0.1:8226", &routes.gateways[0].to_string())
         .replace("10.0.0.1:8226", &routes.gateways[0].to_string())
-        .replace("10.0.0.2:8226", &routes.gateways[1].to_string())
-        .replace("10.0.0.20:8000", &routes.shop.to_string())
+        .replace(
+            "10.0.0.2:8226",
+            &routes.gateways[routes.gateways.len() - 1].to_string(),
+        )
+        .replace("127.0.0.1:8000", &routes.shop.to_string())
         .replace("127.0.0.1:8227", &internal.to_string())
         .replace("/etc/ticketing-proxy", ".");
     match file {
@@ -158,6 +194,6 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
                 .replace("websecure:", &web)
                 + "global: { checkNewVersion: false }\n"
         }
-        _ => text.replace("shop.example.com", "127.0.0.1"),
+        _ => text.replace("Host(`shop.example.com`)", "HostRegexp(`.`)"),
     }
 }

@@ -70,7 +70,7 @@ impl Site {
         let dir = format!("--dir={}", self.cluster.root().display());
         let args = Vec::from_iter(args.split(' '));
         self.cluster
-            .command(&[&["room"], &args[..], &[&dir, ROOM]].concat())
+            .command(&[&["room"], &args[..1], &[&dir, ROOM], &args[1..]].concat())
     }
 
     /// The output of `room status --json`, once there is a leader.

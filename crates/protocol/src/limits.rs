@@ -115,6 +115,14 @@ pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + TOPOLOGY_BODY_MAX;
 
 /// Longest message of a waiting room, in bytes.
 pub const ROOM_MESSAGE_MAX_BYTES: usize = 500;
+/// Longest title of a waiting room, in bytes.
+pub const ROOM_TITLE_MAX_BYTES: usize = 100;
+/// Longest URL of a room's health check.
+pub const HEALTH_URL_MAX_BYTES: usize = 400;
+/// Longest text that a health check expects.
+pub const HEALTH_EXPECT_MAX_BYTES: usize = 200;
+/// Longest description of a failed health check.
+pub const HEALTH_DETAIL_MAX_BYTES: usize = 300;
 /// Longest cookie domain of a waiting room, as of any DNS name.
 pub const COOKIE_DOMAIN_MAX_BYTES: usize = 253;
 /// The time between a gateway's heartbeats for each room that it serves.

@@ -14,3 +14,8 @@ entryPoints:
 providers:
   file:
     directory: /etc/ticketing-proxy/traefik
+
+# Serves the page for an outage of the gateways. Traefik finds it in `plugins-local`, below its working directory.
+experimental:
+  localPlugins:
+    unavailable: { moduleName: unavailable }

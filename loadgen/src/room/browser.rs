@@ -61,6 +61,7 @@ pub struct Status {
 #[serde(rename_all = "snake_case")]
 pub enum State {
     Waiting,
+    Suspended,
     Scheduled,
     Paused,
     Closed,
@@ -208,12 +209,18 @@ fn is_waiting_page(response: &Response<Vec<u8>>) -> bool {
         .is_some_and(|it| it == "waiting")
 }
 
-/// Includes a body other than HTML, because a gateway's errors name their remedy.
+/// Includes a body other than HTML, which may name the cause.
 fn describe(response: &Response<Vec<u8>>) -> String {
     let kind = response.headers().get(CONTENT_TYPE);
     let is_text = kind.is_some_and(|it| !it.as_bytes().starts_with(b"text/html"));
     let mut text = format!("HTTP {}", response.status());
-    if is_text && !response.body().is_empty() {
+    if response
+        .headers()
+        .get("ticketing-room")
+        .is_some_and(|it| it == "error")
+    {
+        text += ": the waiting room is misconfigured; the gateway's log has the cause";
+    } else if is_text && !response.body().is_empty() {
         text += ": ";
         text.extend(
             String::from_utf8_lossy(response.body())

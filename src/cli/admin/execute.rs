@@ -36,13 +36,21 @@ const MEMBERSHIP_TIMEOUTS: Timeouts = Timeouts {
     blocked: Duration::from_secs(10),
 };
 
-/// Sends `command` until it is accepted and a node's status satisfies `is_done`. Returns the
-/// confirmed number of grants that a `ForceReleaseAll` released.
+/// The confirmed results of the commands that have any.
+#[derive(Default)]
+pub(in crate::cli) struct Outcome {
+    /// The grants that a `ForceReleaseAll` has released.
+    pub released: u64,
+    /// The visitor and the token of each new invitation.
+    pub invitations: Vec<(u64, String)>,
+}
+
+/// Sends `command` until it is accepted and a node's status satisfies `is_done`.
 pub(in crate::cli) fn execute(
     nodes: &Nodes,
     command: &CommandBody,
     is_done: impl Fn(&NodeStatus) -> bool,
-) -> Result<u64, Failure> {
+) -> Result<Outcome, Failure> {
     let endpoints = nodes.endpoints()?;
     endpoints.iter().try_for_each(|it| it.bearer().map(drop))?;
     let mut execution = Execution::new(command);
@@ -54,7 +62,7 @@ pub(in crate::cli) fn execute(
                     execution.step(&endpoint, &status)?;
                 }
                 if execution.was_accepted && is_done(&status) {
-                    return Ok(execution.released);
+                    return Ok(execution.outcome);
                 }
             }
             Err(Failure { message, .. }) => execution.blocked(message)?,
@@ -84,7 +92,7 @@ struct Execution<'a> {
     next_attempt: Instant,
     blocked_since: Option<Instant>,
     was_accepted: bool,
-    released: u64,
+    outcome: Outcome,
     /// Whether an attempt may have run the command without confirming it.
     is_uncertain: bool,
     /// The reason for waiting that was printed last.
@@ -107,7 +115,7 @@ impl<'a> Execution<'a> {
             next_attempt: began,
             blocked_since: None,
             was_accepted: false,
-            released: 0,
+            outcome: Outcome::default(),
             is_uncertain: false,
             reason: String::new(),
         }
@@ -140,12 +148,22 @@ impl<'a> Execution<'a> {
                 return Ok(RESEND_DELAY_MIN);
             }
             Ok(AdminResult::Released { count, more }) => {
-                (self.released, self.was_accepted) = (self.released + count, !more);
-                self.reason = format!("released {} so far; repeat the command", self.released);
+                (self.outcome.released, self.was_accepted) = (self.outcome.released + count, !more);
+                self.reason = format!(
+                    "released {} so far; repeat the command",
+                    self.outcome.released
+                );
                 if count > 0 {
                     self.began = Instant::now();
                 }
                 return Ok(Duration::ZERO);
+            }
+            Ok(AdminResult::Invited {
+                first_visitor,
+                tokens,
+            }) => {
+                self.outcome.invitations = (first_visitor..).zip(tokens).collect();
+                self.was_accepted = true;
             }
             Ok(AdminResult::Refused { message }) => return Err(self.failure(&message)),
             Ok(AdminResult::NotLeader { .. }) => self.report("the leader has changed".to_owned()),

@@ -23,7 +23,10 @@ pub(super) fn line(index: u64, term: u64, command: RoomCommand) -> Line<'static>
             details.extend(
                 update
                     .ends_sessions
-                    .then_some(("ends_sessions", json!(true))),
+                    .map(|it| ("ends_sessions", json!(format!("{it:?}")))),
+            );
+            details.extend(
+                (update.invitations > 0).then(|| ("invitations", json!(update.invitations))),
             );
             details.push(("joins", json!(update.joins)));
             for (name, list) in update.lists().into_iter().filter(|it| !it.1.is_empty()) {
@@ -51,7 +54,7 @@ fn range(numbers: &Range<u64>) -> String {
     format!("{}-{}", numbers.start, numbers.end - 1)
 }
 
-fn settings(settings: &Settings) -> [(&'static str, Value); 11] {
+fn settings(settings: &Settings) -> [(&'static str, Value); 16] {
     [
         ("rate_per_min", json!(settings.rate_per_min)),
         ("session_s", json!(settings.session_s)),
@@ -66,6 +69,11 @@ fn settings(settings: &Settings) -> [(&'static str, Value); 11] {
         ("exempt_networks", json!(settings.exempt_networks)),
         ("pass_limit_per_min", json!(settings.pass_limit_per_min)),
         ("cookie_domain", json!(settings.cookie_domain)),
+        ("health_url", json!(settings.health_check.url)),
+        ("health_expect", json!(settings.health_check.expect)),
+        ("health_timeout_ms", json!(settings.health_check.timeout_ms)),
+        ("suspension", json!(settings.suspension.map(|it| it.name()))),
+        ("title", json!(settings.title)),
         ("message", json!(settings.message)),
     ]
 }

@@ -1,14 +1,15 @@
 //! The flags of `room create` and `room set`.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use ticketing_console::args::values::SECONDS;
-use ticketing_core::rooms::Change;
 use ticketing_core::rooms::limits::{
-    NETWORK_SHARE_PER_MILLE, PASS_LIMIT_PER_MIN, RATE_PER_MIN, SESSION_S,
+    HEALTH_TIMEOUT_MS, NETWORK_SHARE_PER_MILLE, PASS_LIMIT_PER_MIN, RATE_PER_MIN, SESSION_S,
 };
+use ticketing_core::rooms::{Change, parse_url};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -23,13 +24,27 @@ pub(super) struct Settings {
     /// How many visitors to let in, such as 600/min or 10/s.
     #[arg(long, value_parser = rate_per_min)]
     rate: Option<u32>,
-    /// How long a called visitor may use the shop, up to 24h. A new room has 30m.
+    /// How long a pass lasts without a request, up to 24h. Requests renew it, for four sessions in all. A
+    /// new room has 30m.
     #[arg(long, value_name = "DURATION", value_parser = session_s)]
     session: Option<u32>,
     /// When to start calling numbers: a time like 2030-03-01T10:00:00+01:00, or `now`. When a
     /// scheduled room opens, all running sessions end.
     #[arg(long, value_name = "TIME", value_parser = opening_unix_ms)]
     opens_at: Option<u64>,
+    /// A page of the shop that the gateways fetch every 2s, or `none`. After two failures in a row, the room
+    /// calls no number until a check succeeds.
+    #[arg(long, value_name = "URL", value_parser = health_url)]
+    health_url: Option<String>,
+    /// Text that the source of that page has only while tickets are on sale. An empty one removes it.
+    #[arg(long, value_name = "TEXT")]
+    health_expect: Option<String>,
+    /// How long that page may take, up to 30s. A new room has 2s.
+    #[arg(long, value_name = "DURATION", value_parser = health_timeout_ms)]
+    health_timeout: Option<u32>,
+    /// The name of the sale on the waiting page. An empty one removes it.
+    #[arg(long, value_name = "TEXT")]
+    title: Option<String>,
     /// Text for the waiting page. An empty one removes it.
     #[arg(long, value_name = "TEXT")]
     message: Option<String>,
@@ -66,6 +81,10 @@ impl TryFrom<Settings> for Change {
             rate_per_min: settings.rate,
             session_s: settings.session,
             opens_at_unix_ms: settings.opens_at,
+            health_url: settings.health_url,
+            health_expect: settings.health_expect,
+            health_timeout_ms: settings.health_timeout,
+            title: settings.title,
             message: settings.message,
             network_share_per_mille: settings.network_share,
             exempt_networks,
@@ -100,12 +119,30 @@ fn rate_per_min(text: &str) -> Result<u32, String> {
     }
 }
 
-/// The unit is required, because 30 probably means minutes here.
+/// An empty value is probably an unset shell variable, and must not remove the check.
+fn health_url(text: &str) -> Result<String, &'static str> {
+    match text {
+        "none" | "off" => Ok(String::new()),
+        _ => parse_url(text).map(|_| text.to_owned()),
+    }
+}
+
+fn health_timeout_ms(text: &str) -> Result<u32, String> {
+    let [start, end] =
+        [HEALTH_TIMEOUT_MS.start(), HEALTH_TIMEOUT_MS.end()].map(|&it| f64::from(it) / 1e3);
+    Ok(SECONDS.parse(text, &(start..=end))?.as_millis() as u32)
+}
+
 fn session_s(text: &str) -> Result<u32, String> {
+    duration_s(text, &SESSION_S)
+}
+
+/// The unit is required, because 30 probably means minutes here.
+pub(super) fn duration_s(text: &str, range_s: &RangeInclusive<u32>) -> Result<u32, String> {
     if text.parse::<f64>().is_ok() {
         return Err("write it with a unit, like 30m".to_owned());
     }
-    let range = (*SESSION_S.start()).into()..=(*SESSION_S.end()).into();
+    let range = (*range_s.start()).into()..=(*range_s.end()).into();
     Ok(SECONDS.parse(text, &range)?.as_secs_f64().ceil() as u32)
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ticketing_console::report;
 use ticketing_core::rooms::limits::{NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_PER_MIN_DEFAULT};
-use ticketing_core::rooms::{Activity, Refusals, RoomStatus};
+use ticketing_core::rooms::{Activity, HealthStatus, Refusals, RoomStatus};
 use ticketing_node::admin::{Rooms, unknown_room};
 
 use crate::cli::admin::{Nodes, leader_or_any};
@@ -16,30 +16,37 @@ pub(super) fn show(
     name: Option<&str>,
     output: &Output,
 ) -> Result<Vec<RoomStatus>, Failure> {
-    let (node, status) = leader_or_any(&nodes.endpoints()?)?;
-    let mut found: Rooms = node.get("/rooms", &[])?;
-    found
-        .rooms
-        .retain(|it| name.is_none_or(|name| it.name == name));
-    if !status.is_leader() {
-        // A restarted node applies its log only once a leader has told it what has committed.
-        if found.rooms.is_empty() {
-            return Err(Failure::failed(
-                "the cluster has no leader; check that a majority is running",
-            ));
-        }
+    let found = fetch(nodes, name)?;
+    if found.rooms.iter().any(|it| it.activity.is_none()) {
         report(format_args!(
             "ticketing: no leader was found; a follower may be behind, and does not know which \
              visitors are waiting"
         ));
     }
-    match (name, found.rooms.first()) {
-        (None, _) => output.json(&found),
-        (Some(_), Some(room)) => output.json(room),
-        (Some(name), None) => return Err(Failure::failed(unknown_room(name))),
+    match name.and(found.rooms.first()) {
+        None => output.json(&found),
+        Some(room) => output.json(room),
     }
     output.text(|| write_stdout(table(&found.rooms)));
     Ok(found.rooms)
+}
+
+/// With a `name`, the result has exactly that room.
+pub(super) fn fetch(nodes: &Nodes, name: Option<&str>) -> Result<Rooms, Failure> {
+    let (node, status) = leader_or_any(&nodes.endpoints()?)?;
+    let mut found: Rooms = node.get("/rooms", &[])?;
+    found
+        .rooms
+        .retain(|it| name.is_none_or(|name| it.name == name));
+    match name {
+        _ if !found.rooms.is_empty() => Ok(found),
+        // A restarted node applies its log only once a leader has told it what has committed.
+        _ if !status.is_leader() => Err(Failure::failed(
+            "the cluster has no leader; check that a majority is running",
+        )),
+        Some(name) => Err(Failure::failed(unknown_room(name))),
+        None => Ok(found),
+    }
 }
 
 fn table(rooms: &[RoomStatus]) -> String {
@@ -78,6 +85,7 @@ fn table(rooms: &[RoomStatus]) -> String {
         let refusals = room.refused.iter().flat_map(refusal_notes);
         for note in setting_notes(room)
             .into_iter()
+            .chain(health_notes(room))
             .chain(capacity_note(room))
             .chain(refusals)
         {
@@ -91,9 +99,12 @@ fn table(rooms: &[RoomStatus]) -> String {
 fn setting_notes(room: &RoomStatus) -> Vec<String> {
     let mut notes = Vec::new();
     match (&room.opens_at, room.state.as_str()) {
-        (None, _) | (_, "open") => {}
+        (None, _) | (_, "open" | "suspended") => {}
         (Some(time), "scheduled") => notes.push(format!("opening time {time}")),
         (Some(time), _) => notes.push(format!("opening time {time}, but only after `resume`")),
+    }
+    if !room.title.is_empty() {
+        notes.push(format!("title \"{}\"", room.title));
     }
     if !room.message.is_empty() {
         notes.push(format!("message \"{}\"", room.message));
@@ -118,6 +129,29 @@ fn setting_notes(room: &RoomStatus) -> Vec<String> {
             .map(|it| format!("cookie domain {it}")),
     );
     notes
+}
+
+fn health_notes(room: &RoomStatus) -> Vec<String> {
+    let Some(url) = &room.health_url else {
+        return Vec::new();
+    };
+    let timeout = Duration::from_millis(room.health_timeout_ms.into());
+    let expect = room
+        .health_expect
+        .as_ref()
+        .map(|it| format!(", expects '{it}'"));
+    let setting = format!(
+        "health check {url}, timeout {timeout:?}{}",
+        expect.unwrap_or_default()
+    );
+    let result = match &room.health {
+        None if room.activity.is_none() => return vec![setting],
+        None => "no gateway has reported a result; it needs --rooms-listen, and a credential for this room".to_owned(),
+        Some(HealthStatus { error: None, duration_ms, .. }) => format!("the check passes in {duration_ms} ms"),
+        Some(HealthStatus { error: Some(error), passing: 0, .. }) => format!("the check fails: {error}"),
+        Some(HealthStatus { error: Some(error), passing, failing, .. }) => format!("the check passes, except at {failing} of {} gateways: {error}", passing + failing),
+    };
+    vec![setting, result]
 }
 
 fn capacity_note(room: &RoomStatus) -> Option<String> {

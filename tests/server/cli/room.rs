@@ -34,6 +34,19 @@ fn room_json(server: &Server, args: &str) -> Value {
     serde_json::from_str(&room(server, &format!("{args} --json")).unwrap()).unwrap()
 }
 
+fn post_command(
+    server: &Server,
+    command: &str,
+    name: &str,
+    settings: &Value,
+) -> std::result::Result<(), ureq::Error> {
+    ureq::post(format!("http://{}/commands", server.admin))
+        .header("Authorization", format!("Bearer {ADMIN_TOKEN}"))
+        .content_type("application/json")
+        .send(json!({"command": command, "name": name, "settings": settings}).to_string())
+        .map(drop)
+}
+
 fn gateway(mut client: RawClient) -> RawClient {
     client.hello(ClientId([1; 16]), "gateway");
     client
@@ -223,6 +236,36 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
         ("set a --cookie-domain com", "registered domain"),
         ("set a --cookie-domain co.uk", "registered domain"),
         ("set a --cookie-domain 192.0.2.1", "registered domain"),
+        ("set a --health-url shop.example.com", "a scheme and a host"),
+        (
+            "set a --health-url file:///etc/passwd",
+            "a scheme and a host",
+        ),
+        ("set a --health-url=", "a scheme and a host"),
+        ("set a --health-url http://ann:secret@shop/", "password"),
+        ("set a --health-url http://shop:65536/", "1 to 65535"),
+        ("set a --health-url http://shop/é", "percent-encode"),
+        (
+            &format!("set a --health-url {:x<401}", "http://shop/"),
+            "400 bytes",
+        ),
+        (&format!("set a --health-expect {:x<201}", ""), "200 bytes"),
+        (&format!("set a --title {:x<101}", ""), "100 bytes"),
+        ("set a --health-expect Buy", "add --health-url"),
+        (
+            "create b --rate 1/s --health-timeout 1s",
+            "add --health-url",
+        ),
+        ("set a --health-timeout 31s", "0.1s to 30s"),
+        ("invite a /tickets", "a scheme and a host"),
+        (
+            "invite a http://shop/?ticketing_invite=1",
+            "an invitation already",
+        ),
+        ("invite a http://shop/ --count 10001", "1 to 10000"),
+        ("invite a http://shop/ --valid-for 24", "with a unit"),
+        ("invite a http://shop/ --valid-for 367d", "must be 1s to"),
+        ("invite b http://shop/", "ticketing room status"),
         ("end-sessions b", "ticketing room status"),
         ("pause b", "ticketing room status"),
         ("delete b", "ticketing room status"),
@@ -240,6 +283,7 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
             json!({"network_share_per_mille": 1_001}),
         ),
         ("change-room", "a", json!({"pass_limit_per_min": 600_001})),
+        ("change-room", "a", json!({"health_url": "gopher://a/"})),
         ("create-room", "", json!({"rate_per_min": 1})),
         (
             "create-room",
@@ -247,10 +291,7 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
             json!({"rate_per_min": 1, "session_s": 0}),
         ),
     ] {
-        let result = ureq::post(format!("http://{}/commands", server.admin))
-            .header("Authorization", format!("Bearer {ADMIN_TOKEN}"))
-            .content_type("application/json")
-            .send(json!({"command": command, "name": name, "settings": settings}).to_string());
+        let result = post_command(&server, command, name, &settings);
         assert!(
             matches!(result, Err(ureq::Error::StatusCode(400 | 422))),
             "{result:?}"
@@ -312,6 +353,30 @@ fn a_single_node_keeps_its_rooms_and_never_shows_their_keys() {
             ahead: issued as u32 - 1
         }
     );
+}
+
+#[test]
+fn a_gateway_discovers_only_the_rooms_of_its_credential() {
+    let server = Server::start(options());
+    let token = server.add_credential("shop", "--prefix=shop/");
+    let names = Vec::from_iter((0..10).map(|it| format!("shop/{it}")));
+    let settings = json!({"rate_per_min": 1, "health_url": "http://shop/"});
+    for name in names.iter().map(String::as_str).chain(["bank/a"]) {
+        post_command(&server, "create-room", name, &settings).unwrap();
+    }
+    let mut client = gateway(RawClient::connect_with(server.address, token.as_bytes()));
+    let (mut cursors, mut found) = (vec![0, u32::MAX], Vec::new());
+    while let Some(cursor) = cursors.pop() {
+        let RoomReply::Discovered { name, cursor } =
+            client.room("*", RoomRequest::Discover { cursor })
+        else {
+            panic!()
+        };
+        found.extend((!name.is_empty()).then(|| name.to_string()));
+        cursors.extend((cursor != 0).then_some(cursor));
+    }
+    found.sort();
+    assert_eq!(found, names);
 }
 
 #[test]
@@ -379,6 +444,12 @@ fn followers_relay_commands_and_the_smallest_voter_sets_the_limit() -> Result {
             Err(error) => error.contains("ticketing room delete"),
         }
     });
+    assert_eq!(
+        room("invite a http://127.0.0.1:1/ --count 10000")?
+            .lines()
+            .count(),
+        10_000
+    );
     wait_until("a follower has the room", || {
         http_get(cluster.admin(2), "/rooms")
             .unwrap()

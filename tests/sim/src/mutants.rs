@@ -129,6 +129,9 @@ mutants! {
         KeepsEndedSessions => Rooms,
         OpeningKeepsSessions => Rooms,
         ClockUndoesOpening => Rooms,
+        SuspendsAtFirstFailure => Rooms,
+        FailoverEndsSuspension => Rooms,
+        SuspensionStoresCalls => Rooms,
     }
     ClientBug {
         AcceptsOlderAttempt => Resumes,

@@ -150,6 +150,7 @@ fn serves_waiting_rooms() {
             "rooms: newcomers refused",
             "rooms: networks limited",
             "rooms: filled",
+            "rooms: calls suspended",
         ],
     );
 }

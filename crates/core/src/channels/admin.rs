@@ -55,6 +55,13 @@ pub enum AdminResult {
         /// Whether further grants may match, so that the command must be repeated.
         more: bool,
     },
+    /// Invitations to a room have committed.
+    Invited {
+        /// The first one's `Ticketing-Visitor`. The others follow it.
+        first_visitor: u64,
+        /// The secrets of the links, which no log may show.
+        tokens: Vec<String>,
+    },
     /// A temporary failure; retry shortly.
     Later {
         /// The reason, for the operator.
@@ -75,7 +82,7 @@ pub enum AdminResult {
 impl fmt::Display for AdminResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Accepted => "accepted",
+            Self::Accepted | Self::Invited { .. } => "accepted",
             Self::Released { count, .. } => return write!(f, "released {count}"),
             Self::NotLeader { .. } => "not the leader",
             Self::Later { message } | Self::Refused { message } => message,

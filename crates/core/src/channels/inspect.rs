@@ -4,7 +4,7 @@ use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
 
-use crate::rooms::{Change, Header, RoomResult, RoomStatus};
+use crate::rooms::{Change, Header, RoomResult, RoomStatus, Voids};
 
 /// An admin request to a shard. Each reply channel has capacity 1, so replying never blocks.
 #[derive(Debug)]
@@ -50,7 +50,9 @@ pub enum ShardQuery {
 pub enum RoomEdit {
     Create(Header),
     Change(Change),
-    EndSessions,
+    EndSessions(Voids),
+    /// The count of invitations.
+    Invite(u32),
     Delete,
 }
 

@@ -15,6 +15,8 @@ pub struct Activity {
     pub absent: u64,
     /// Absent numbers that the full room has given up since the last leader change.
     pub evicted: u64,
+    /// The gateways that serve the room. Without one, no number is called.
+    pub gateways: usize,
     pub called_per_min: u64,
     /// Visitors that collected their pass.
     pub entered_per_min: u64,
@@ -46,19 +48,18 @@ impl LastMinute {
         &mut self.0[0]
     }
 
-    pub fn activity(&self, now_ms: u64, waiting: u64, absent: u64, evicted: u64) -> Activity {
+    /// Fills in only the figures of the last minute.
+    pub fn activity(&self, now_ms: u64) -> Activity {
         let seconds = self
             .0
             .iter()
             .filter(|it| it.at_s + WINDOW_S > now_ms / 1_000);
         let sum = |of: fn(&Second) -> u64| seconds.clone().map(of).sum::<u64>();
         Activity {
-            waiting,
-            absent,
-            evicted,
             called_per_min: sum(|it| it.called),
             entered_per_min: sum(|it| it.entered),
             wait_s: sum(|it| it.waited_s).checked_div(sum(|it| it.entered)),
+            ..Activity::default()
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _, TryGetError};
 use ipnet::IpNet;
-use ticketing_protocol::extension::{SigningKey, is_valid_room_name};
+use ticketing_protocol::extension::{HealthCheck, HealthFailure, SigningKey, is_valid_room_name};
 use ticketing_raftlog::limits::MAX_PAYLOAD_BYTES;
 
 use super::limits::{
@@ -17,7 +17,7 @@ use super::settings::Settings;
 /// The first byte of a payload. Those of the lock table's commands differ.
 const TAG: u8 = 7;
 /// Bounds all but a command's lists.
-const FIXED_BYTES_MAX: usize = 1_024;
+const FIXED_BYTES_MAX: usize = 2_048;
 const _: () = assert!(
     FIXED_BYTES_MAX + 18 * EXEMPT_NETWORKS_MAX + 5 * 10 * LIST_RANGES_MAX <= MAX_PAYLOAD_BYTES
 );
@@ -35,7 +35,7 @@ pub struct RoomCommand {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoomOperation {
-    Create(Header),
+    Create(Box<Header>),
     Update(Box<Update>),
     Delete,
     /// Only in a snapshot, after its room's `Create`.
@@ -72,6 +72,12 @@ pub struct Header {
     pub highest_called: u64,
     /// Rises whenever all sessions end. Passes of earlier generations are void.
     pub generation: u32,
+    /// The latest generation that an operator has started. It applies to invited visitors.
+    pub invited_generation: u32,
+    /// The serial numbers of the invitations that are not void.
+    pub invitations: Range<u64>,
+    /// The latest end of a call's first session in this generation, or 0.
+    pub last_session_end_s: u32,
     /// Numbers issued before this time on the room clock may be in a cookie for a former cookie domain.
     pub former_domain_until_s: u32,
 }
@@ -81,7 +87,9 @@ pub struct Header {
 pub struct Update {
     pub settings: Option<Settings>,
     /// Retires all called numbers, and starts the next generation of passes.
-    pub ends_sessions: bool,
+    pub ends_sessions: Option<Voids>,
+    /// How many further invitations are issued.
+    pub invitations: u32,
     /// The numbers that have expired, or that a full room gives up.
     pub retired: Ranges,
     /// The numbers that become [`NumberState::Present`] again.
@@ -94,6 +102,16 @@ pub struct Update {
     pub joins: u32,
     /// The numbers whose sessions start, in ascending order.
     pub calls: Ranges,
+}
+
+/// The reach of an end of sessions. Each includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Voids {
+    /// The passes of visitors from the queue, as at the opening.
+    CalledPasses = 1,
+    /// An invited visitor gets a new one from the same link.
+    AllPasses,
+    Invitations,
 }
 
 /// Names the part of a payload that is not canonical.
@@ -120,6 +138,9 @@ impl Header {
             called: 0,
             highest_called: 0,
             generation: 0,
+            invited_generation: 0,
+            invitations: 1..1,
+            last_session_end_s: 0,
             former_domain_until_s: 0,
         }
     }
@@ -169,10 +190,18 @@ impl RoomCommand {
                 out.put_u64_le(header.id);
                 out.put_slice(&header.key.0);
                 put_settings(&header.settings, out);
-                for count in [header.issued, header.called, header.highest_called] {
+                for count in [
+                    header.issued,
+                    header.called,
+                    header.highest_called,
+                    header.invitations.start,
+                    header.invitations.end,
+                ] {
                     out.put_u64_le(count);
                 }
                 out.put_u32_le(header.generation);
+                out.put_u32_le(header.invited_generation);
+                out.put_u32_le(header.last_session_end_s);
                 out.put_u32_le(header.former_domain_until_s);
             }
             RoomOperation::Update(update) => {
@@ -180,7 +209,8 @@ impl RoomCommand {
                 if let Some(settings) = &update.settings {
                     put_settings(settings, out);
                 }
-                out.put_u8(update.ends_sessions.into());
+                out.put_u8(update.ends_sessions.map_or(0, |it| it as u8));
+                out.put_u32_le(update.invitations);
                 out.put_u32_le(update.joins);
                 for (_, list) in update.lists() {
                     put_list(list.as_slice(), out, put_range);
@@ -212,20 +242,30 @@ impl RoomCommand {
             1 => {
                 let (id, mut key) = (input.try_get_u64_le()?, SigningKey([0; 32]));
                 input.try_copy_to_slice(&mut key.0)?;
-                RoomOperation::Create(Header {
+                RoomOperation::Create(Box::new(Header {
                     id,
                     key,
                     settings: get_settings(input)?,
                     issued: get_count(input)?,
                     called: get_count(input)?,
                     highest_called: get_count(input)?,
+                    invitations: get_count(input)?..get_count(input)?,
                     generation: input.try_get_u32_le()?,
+                    invited_generation: input.try_get_u32_le()?,
+                    last_session_end_s: input.try_get_u32_le()?,
                     former_domain_until_s: input.try_get_u32_le()?,
-                })
+                }))
             }
             2 => RoomOperation::Update(Box::new(Update {
                 settings: get_bool(input)?.then(|| get_settings(input)).transpose()?,
-                ends_sessions: get_bool(input)?,
+                ends_sessions: match input.try_get_u8()? {
+                    0 => None,
+                    1 => Some(Voids::CalledPasses),
+                    2 => Some(Voids::AllPasses),
+                    3 => Some(Voids::Invitations),
+                    _ => return Err(InvalidRoomCommand("flag")),
+                },
+                invitations: input.try_get_u32_le()?,
                 joins: get_length(input)?,
                 retired: get_ranges(input)?,
                 returned: get_ranges(input)?,
@@ -273,7 +313,16 @@ fn put_settings(settings: &Settings, out: &mut Vec<u8>) {
             IpAddr::V6(it) => out.put_slice(&it.octets()),
         }
     });
-    for text in [&settings.cookie_domain, &settings.message] {
+    let check = &settings.health_check;
+    out.put_u8(HealthFailure::encode(settings.suspension));
+    out.put_u32_le(check.timeout_ms);
+    for text in [
+        &check.url,
+        &check.expect,
+        &settings.cookie_domain,
+        &settings.title,
+        &settings.message,
+    ] {
         put_list(text.as_bytes(), out, |&byte, out| out.put_u8(byte));
     }
 }
@@ -299,7 +348,15 @@ fn get_settings(input: &mut &[u8]) -> Decoded<Settings> {
         network_share_per_mille: input.try_get_u32_le()?,
         pass_limit_per_min: input.try_get_u32_le()?,
         exempt_networks: get_list(input, get_network)?,
+        suspension: HealthFailure::decode(input.try_get_u8()?)
+            .map_err(|_| InvalidRoomCommand("suspension"))?,
+        health_check: HealthCheck {
+            timeout_ms: input.try_get_u32_le()?,
+            url: get_text(input)?,
+            expect: get_text(input)?,
+        },
         cookie_domain: get_text(input)?,
+        title: get_text(input)?,
         message: get_text(input)?,
     };
     require(settings.check().is_ok(), "setting").map(|()| settings)

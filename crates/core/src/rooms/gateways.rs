@@ -3,10 +3,7 @@
 //! Each connection vouches for the time between its first and its last request. A new connection
 //! says nothing about the time before it, so even a quick restart of all gateways is an outage.
 
-use super::limits::GATEWAY_SILENCE_MS;
-
-/// Further connections are served too, but do not vouch until one of these has ended.
-const CONNECTIONS_TRACKED: usize = 64;
+use super::limits::{GATEWAY_SILENCE_MS, GATEWAYS_TRACKED};
 
 #[derive(Debug, Default)]
 pub(super) struct Gateways {
@@ -38,7 +35,7 @@ impl Gateways {
         if let Some(connection) = self.connections.iter_mut().find(|it| it.id == id) {
             connection.last_ms = now_ms;
             vouches |= Some(connection.first_ms) <= self.served_until_ms;
-        } else if self.connections.len() < CONNECTIONS_TRACKED {
+        } else if self.connections.len() < GATEWAYS_TRACKED {
             self.connections.push(Connection {
                 id,
                 first_ms: now_ms,

@@ -23,6 +23,11 @@ pub const ROOM_OVERHEAD_NUMBERS: u64 = 1_024;
 pub const RATE_PER_MIN: RangeInclusive<u32> = 1..=600_000;
 pub const SESSION_S: RangeInclusive<u32> = 1..=86_400;
 pub const SESSION_S_DEFAULT: u32 = 1_800;
+/// Gateways renew a pass for at most this many sessions after its first one.
+pub const RENEWED_SESSIONS_MAX: u32 = 3;
+/// The links of one `room invite`.
+pub const INVITATION_COUNT: RangeInclusive<u32> = 1..=10_000;
+pub const INVITATION_VALIDITY_S: RangeInclusive<u32> = 1..=366 * 86_400;
 /// 0 turns the limit off.
 pub const NETWORK_SHARE_PER_MILLE: RangeInclusive<u32> = 0..=1_000;
 pub const NETWORK_SHARE_PER_MILLE_DEFAULT: u32 = 10;
@@ -31,6 +36,15 @@ pub const EXEMPT_NETWORKS_MAX: usize = 64;
 pub const PASS_LIMIT_PER_MIN: RangeInclusive<u32> = 0..=600_000;
 /// Ten pages a minute, each with over a hundred assets that are not exempt.
 pub const PASS_LIMIT_PER_MIN_DEFAULT: u32 = 1_200;
+
+pub const HEALTH_TIMEOUT_MS: RangeInclusive<u32> = 100..=30_000;
+pub const HEALTH_TIMEOUT_MS_DEFAULT: u32 = 2_000;
+/// From the start of a gateway's health check to its next one, unless the first takes longer.
+pub const HEALTH_INTERVAL_MS: u64 = 2_000;
+/// Calls are suspended once every gateway has had this many failures in a row.
+pub const HEALTH_FAILURES: u32 = 2;
+/// The gateways of a room whose connections and health checks count. Further ones are served too.
+pub const GATEWAYS_TRACKED: usize = 64;
 
 /// The numbers that a network may take at once.
 pub const NETWORK_BURST: u64 = 20;

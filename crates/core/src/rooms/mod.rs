@@ -5,15 +5,17 @@
 //!
 //! - The *record* is replicated, and changes only when a [`RoomCommand`] is applied. It has the
 //!   settings, and says which numbers are present, absent or called.
-//! - The *scheduler* exists only on the leader. It tracks the polls and the networks' shares, and decides
-//!   which numbers to issue, to call and to retire. It has at most one command in flight, which batches
-//!   all that arrived during the previous one.
+//! - The *scheduler* exists only on the leader. It tracks the polls, the networks' shares and the shop's
+//!   health, and decides which numbers to issue, to call and to retire. It has at most one command in
+//!   flight, which batches all that arrived during the previous one.
 //!
 //! Every reply is read from the record, so a visitor learns only what has committed.
 
 mod activity;
 mod command;
 mod gateways;
+mod health;
+mod invitation;
 pub mod limits;
 mod network;
 mod number_map;
@@ -27,11 +29,17 @@ mod scheduler;
 mod settings;
 mod shares;
 mod snapshot;
+mod status;
 mod table;
 mod types;
+mod url;
 
 pub use activity::Activity;
-pub use command::{Header, InvalidRoomCommand, NumberState, RoomCommand, RoomOperation, Update};
+pub use command::{
+    Header, InvalidRoomCommand, NumberState, RoomCommand, RoomOperation, Update, Voids,
+};
+pub use health::HealthStatus;
+pub use invitation::Invitation;
 pub use limits::RoomLimits;
 pub use network::Network;
 pub use quota::Quota;
@@ -39,5 +47,7 @@ pub use ranges::Ranges;
 pub use refusals::{NetworkRefusals, Refusals};
 pub use settings::{Change, Settings};
 pub use snapshot::{RoomCapture, commands_in_chunk};
+pub use status::RoomStatus;
 pub use table::RoomTable;
-pub use types::{Now, Rejection, RoomOutputs, RoomResult, RoomStatus};
+pub use types::{Now, Rejection, RoomOutputs, RoomResult};
+pub use url::parse_url;

@@ -10,7 +10,8 @@ const NETWORK_BITS: u8 = 56;
 const SITE_BITS: u8 = 48;
 
 /// An IPv4 address or an IPv6 prefix. The high bits are the prefix, and the low byte is its length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// The default is the network of no address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Network(pub u64);
 
 impl Network {

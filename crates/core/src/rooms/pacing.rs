@@ -14,6 +14,9 @@ pub(super) struct Pacing {
     credits: u64,
     counted_at_ms: u64,
     next_entry_us: u64,
+    is_suspended: bool,
+    /// One bit for each second up to `counted_at_ms`, of which the latest is the lowest.
+    suspended_seconds: u128,
 }
 
 impl Pacing {
@@ -24,6 +27,8 @@ impl Pacing {
             credits: 0,
             counted_at_ms: now_ms,
             next_entry_us: 0,
+            is_suspended: false,
+            suspended_seconds: 0,
         }
     }
 
@@ -40,6 +45,20 @@ impl Pacing {
         self.rate_per_min = rate_per_min.into();
     }
 
+    /// A suspension earns nothing. It keeps a fraction of a call, so that short healthy periods add up.
+    pub fn set_suspended(&mut self, now_ms: u64, is_suspended: bool) {
+        self.spend(now_ms, 0);
+        self.is_suspended = is_suspended && !bug::SuspensionStoresCalls.injected();
+        if self.is_suspended {
+            self.credits = self.credits.min(CREDITS_PER_CALL - 1);
+        }
+    }
+
+    /// The share of the last 128 s without a suspension.
+    pub fn calling_per_mille(&self) -> u16 {
+        (1_000 * self.suspended_seconds.count_zeros() / u128::BITS) as u16
+    }
+
     pub fn calls_allowed(&self, now_ms: u64) -> u64 {
         self.credits_at(now_ms) / CREDITS_PER_CALL
     }
@@ -51,7 +70,17 @@ impl Pacing {
 
     pub fn spend(&mut self, now_ms: u64, calls: u64) {
         self.credits = self.credits_at(now_ms) - calls * CREDITS_PER_CALL;
+        for _ in (self.counted_at_ms / 1_000..now_ms / 1_000).take(u128::BITS as usize) {
+            self.suspended_seconds = self.suspended_seconds << 1 | u128::from(self.is_suspended);
+        }
         self.counted_at_ms = now_ms;
+    }
+
+    /// Delays the next first entries, to leave time for this many visitors who already have a pass.
+    pub fn reserve_entries(&mut self, now_ms: u64, visitors: u64) {
+        let reserved_us =
+            (visitors * ENTRY_INTERVAL_US / self.rate_per_min).min(DELAY_MS_MAX * 1_000);
+        self.next_entry_us = self.next_entry_us.max(now_ms * 1_000 + reserved_us);
     }
 
     /// Schedules a first entry, and returns how long it must be delayed. It may be `tolerance_ms` early.
@@ -68,7 +97,10 @@ impl Pacing {
         } else {
             BURST_MS
         };
-        let earned = now_ms.saturating_sub(self.counted_at_ms) * self.rate_per_min;
+        let earned = match self.is_suspended {
+            true => 0,
+            false => now_ms.saturating_sub(self.counted_at_ms) * self.rate_per_min,
+        };
         // Rounds the burst up to whole calls, and loses no fraction of a call between two heartbeats.
         let credits_max = burst_ms * self.rate_per_min + CREDITS_PER_CALL - 1;
         self.credits.saturating_add(earned).min(credits_max)

@@ -88,7 +88,7 @@ impl Presence {
         for number in issued + 1 - u64::from(update.joins)..=issued {
             self.present.insert(number, value);
         }
-        if update.ends_sessions {
+        if update.ends_sessions.is_some() {
             self.entries = NumberMap::default();
         }
         for range in update.retired.as_slice() {

@@ -5,12 +5,12 @@
 
 use std::ops::Range;
 
-use ticketing_protocol::extension::{RoomInfo, RoomReply};
+use ticketing_protocol::extension::{HealthCheck, RoomInfo};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use super::command::NumberState::{self, Abandoned, Absent, Called, Present};
-use super::command::{Header, RoomCommand, RoomOperation, Update};
-use super::limits::{COOKIE_DOMAIN_LAG_S, PAGE_OVERHEAD_NUMBERS};
+use super::command::{Header, RoomCommand, RoomOperation, Update, Voids};
+use super::limits::{COOKIE_DOMAIN_LAG_S, PAGE_OVERHEAD_NUMBERS, RENEWED_SESSIONS_MAX};
 use super::number_map::NumberMap;
 use super::ranges::Ranges;
 use super::types::Now;
@@ -70,7 +70,7 @@ impl Record {
 
     /// How much longer a session would last if this node restarted now.
     pub fn unrecorded_session_ms(&self, now_ms: u64) -> u64 {
-        match self.numbers(Called).len() > 0 {
+        match self.committed_clock_ms / 1_000 < self.passes_end_s().into() {
             true => self
                 .clock_ms(now_ms)
                 .saturating_sub(self.committed_clock_ms),
@@ -78,13 +78,35 @@ impl Record {
         }
     }
 
-    pub fn info(&self, now: Now) -> RoomReply {
+    /// When the last pass from the queue ends, if gateways renew it for as long as they may.
+    pub fn passes_end_s(&self) -> u32 {
+        match self.header.last_session_end_s {
+            0 => 0,
+            end_s => end_s.saturating_add(RENEWED_SESSIONS_MAX * self.header.settings.session_s),
+        }
+    }
+
+    pub fn health_check_id(&self) -> u64 {
+        let HealthCheck {
+            url,
+            expect,
+            timeout_ms,
+        } = &self.header.settings.health_check;
+        let parts = [url.as_bytes(), expect.as_bytes(), &timeout_ms.to_le_bytes()];
+        parts
+            .iter()
+            .fold(self.header.id, |seed, it| xxh3_64_with_seed(it, seed))
+    }
+
+    pub fn info(&self, now: Now, calling_per_mille: u16) -> Box<RoomInfo> {
         let settings = &self.header.settings;
-        RoomReply::Info(Box::new(RoomInfo {
+        Box::new(RoomInfo {
             id: self.header.id,
             key: self.header.key,
             state: settings.state(),
+            suspension: settings.suspension,
             rate_per_min: settings.rate_per_min,
+            calling_per_mille,
             session_s: settings.session_s,
             opens_in_ms: match settings.is_scheduled {
                 true => settings.opens_at_unix_ms.saturating_sub(now.unix_ms).max(1),
@@ -92,11 +114,16 @@ impl Record {
             },
             clock_ms: self.clock_ms(now.ms),
             generation: self.header.generation,
+            invited_generation: self.header.invited_generation,
+            invitations: self.header.invitations.clone(),
             pass_limit_per_min: settings.pass_limit_per_min,
             former_domain_until_s: self.header.former_domain_until_s,
+            health_check_id: self.health_check_id(),
+            health_check: settings.health_check.clone(),
             cookie_domain: settings.cookie_domain.clone(),
+            title: settings.title.clone(),
             message: settings.message.clone(),
-        }))
+        })
     }
 
     pub fn numbers(&self, state: NumberState) -> &NumberMap {
@@ -159,12 +186,10 @@ impl Record {
             }
             self.header.settings = settings.clone();
         }
-        if update.ends_sessions {
-            self.header.generation = self.header.generation.saturating_add(1);
-            if !bug::KeepsEndedSessions.injected() {
-                self.states[Called as usize] = Numbers::default();
-            }
+        if let Some(voids) = update.ends_sessions {
+            self.end_sessions(voids);
         }
+        self.header.invitations.end += u64::from(update.invitations);
         for range in update.retired.as_slice() {
             self.states.iter_mut().for_each(|it| it.remove(range, drop));
         }
@@ -179,6 +204,7 @@ impl Record {
             (clock_ms.div_ceil(1_000) as u32).saturating_add(self.header.settings.session_s);
         for number in self.transition(&update.calls, Called, ends_s) {
             self.header.called += 1;
+            self.header.last_session_end_s = self.header.last_session_end_s.max(ends_s);
             self.header.highest_called = self.header.highest_called.max(number);
         }
     }
@@ -197,7 +223,7 @@ impl Record {
 
     /// The command that restores the record without its pages.
     pub fn header_command(&self) -> RoomCommand {
-        self.command(RoomOperation::Create(self.header.clone()))
+        self.command(RoomOperation::Create(self.header.clone().into()))
     }
 
     /// Consumes the first page of a snapshot's clone.
@@ -223,6 +249,20 @@ impl Record {
             name: self.name.clone(),
             clock_ms: self.committed_clock_ms,
             operation,
+        }
+    }
+
+    fn end_sessions(&mut self, voids: Voids) {
+        let header = &mut self.header;
+        (header.generation, header.last_session_end_s) = (header.generation.saturating_add(1), 0);
+        if voids >= Voids::AllPasses {
+            header.invited_generation = header.generation;
+        }
+        if voids == Voids::Invitations {
+            header.invitations.start = header.invitations.end;
+        }
+        if !bug::KeepsEndedSessions.injected() {
+            self.states[Called as usize] = Numbers::default();
         }
     }
 

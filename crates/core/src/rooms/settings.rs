@@ -4,20 +4,26 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use ticketing_protocol::extension::{RoomState, is_valid_cookie_domain, is_valid_room_message};
-use ticketing_protocol::limits::ROOM_MESSAGE_MAX_BYTES;
+use ticketing_protocol::extension::{
+    HealthCheck, HealthFailure, RoomState, is_valid_cookie_domain, is_valid_line,
+};
+use ticketing_protocol::limits::{
+    HEALTH_EXPECT_MAX_BYTES, HEALTH_URL_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_TITLE_MAX_BYTES,
+};
 
 use super::limits::{
-    EXEMPT_NETWORKS_MAX, NETWORK_SHARE_PER_MILLE, NETWORK_SHARE_PER_MILLE_DEFAULT,
-    PASS_LIMIT_PER_MIN, PASS_LIMIT_PER_MIN_DEFAULT, RATE_PER_MIN, SESSION_S, SESSION_S_DEFAULT,
+    EXEMPT_NETWORKS_MAX, HEALTH_TIMEOUT_MS, HEALTH_TIMEOUT_MS_DEFAULT, NETWORK_SHARE_PER_MILLE,
+    NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_PER_MIN, PASS_LIMIT_PER_MIN_DEFAULT, RATE_PER_MIN,
+    SESSION_S, SESSION_S_DEFAULT,
 };
 use super::network::Network;
+use super::url::parse_url;
 use crate::fencing::PLAUSIBLE_UNIX_MS;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub rate_per_min: u32,
-    /// Applies to later calls only.
+    /// Applies to later calls and renewals.
     pub session_s: u32,
     /// Compared with the leader's wall clock; 0 for none.
     pub opens_at_unix_ms: u64,
@@ -26,6 +32,9 @@ pub struct Settings {
     /// Separate from `is_closed`, so that a shop cannot end a pause by closing and reopening.
     pub is_paused: bool,
     pub is_closed: bool,
+    /// Only the leader changes this, by the results of `health_check`.
+    pub suspension: Option<HealthFailure>,
+    pub health_check: HealthCheck,
     /// The numbers that a network earns for each 1,000 that the room issues or calls; 0 for no limit.
     pub network_share_per_mille: u32,
     /// The addresses to which the share does not apply.
@@ -34,6 +43,7 @@ pub struct Settings {
     pub pass_limit_per_min: u32,
     /// Empty for a cookie that only its own host receives.
     pub cookie_domain: String,
+    pub title: String,
     pub message: String,
 }
 
@@ -60,6 +70,15 @@ pub struct Change {
     pub pass_limit_per_min: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cookie_domain: Option<String>,
+    /// An empty one removes the check, with its expected text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_expect: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_timeout_ms: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub title: Option<String>,
     /// Without one, a change of state clears the message, which described the old state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
@@ -75,10 +94,17 @@ impl Settings {
             is_scheduled: false,
             is_paused: false,
             is_closed: false,
+            suspension: None,
+            health_check: HealthCheck {
+                url: String::new(),
+                expect: String::new(),
+                timeout_ms: HEALTH_TIMEOUT_MS_DEFAULT,
+            },
             network_share_per_mille: NETWORK_SHARE_PER_MILLE_DEFAULT,
             exempt_networks: Vec::new(),
             pass_limit_per_min: PASS_LIMIT_PER_MIN_DEFAULT,
             cookie_domain: String::new(),
+            title: String::new(),
             message: String::new(),
         }
     }
@@ -91,10 +117,11 @@ impl Settings {
         }
     }
 
-    /// `open`, `scheduled`, `paused` or `closed`.
+    /// `open`, `suspended`, `scheduled`, `paused` or `closed`.
     pub fn state_name(&self) -> &'static str {
         match self.state() {
             RoomState::Open if self.allows_calls() => "open",
+            RoomState::Open if self.is_suspended() => "suspended",
             RoomState::Open => "scheduled",
             RoomState::Paused => "paused",
             RoomState::Closed => "closed",
@@ -102,7 +129,12 @@ impl Settings {
     }
 
     pub fn allows_calls(&self) -> bool {
-        self.state() == RoomState::Open && !self.is_scheduled
+        self.state() == RoomState::Open && !self.is_scheduled && self.suspension.is_none()
+    }
+
+    /// Whether only the health check prevents calls.
+    pub fn is_suspended(&self) -> bool {
+        self.state() == RoomState::Open && !self.is_scheduled && self.suspension.is_some()
     }
 
     /// Whether `address` may take any share of the numbers. Gateways repeat a refusal for a whole
@@ -117,6 +149,7 @@ impl Settings {
     #[must_use]
     pub fn with(&self, change: &Change, unix_ms: u64) -> Self {
         let schedules = |it| it > unix_ms && it != self.opens_at_unix_ms;
+        let text = |new: &Option<String>, old: &String| new.as_ref().unwrap_or(old).clone();
         let mut new = Self {
             rate_per_min: change.rate_per_min.unwrap_or(self.rate_per_min),
             session_s: change.session_s.unwrap_or(self.session_s),
@@ -124,6 +157,14 @@ impl Settings {
             is_scheduled: self.is_scheduled || change.opens_at_unix_ms.is_some_and(schedules),
             is_paused: change.is_paused.unwrap_or(self.is_paused),
             is_closed: change.is_closed.unwrap_or(self.is_closed),
+            suspension: self.suspension,
+            health_check: HealthCheck {
+                url: text(&change.health_url, &self.health_check.url),
+                expect: text(&change.health_expect, &self.health_check.expect),
+                timeout_ms: change
+                    .health_timeout_ms
+                    .unwrap_or(self.health_check.timeout_ms),
+            },
             network_share_per_mille: change
                 .network_share_per_mille
                 .unwrap_or(self.network_share_per_mille),
@@ -133,13 +174,14 @@ impl Settings {
                 .unwrap_or(&self.exempt_networks)
                 .clone(),
             pass_limit_per_min: change.pass_limit_per_min.unwrap_or(self.pass_limit_per_min),
-            cookie_domain: change
-                .cookie_domain
-                .as_ref()
-                .unwrap_or(&self.cookie_domain)
-                .clone(),
+            cookie_domain: text(&change.cookie_domain, &self.cookie_domain),
+            title: text(&change.title, &self.title),
             message: change.message.clone().unwrap_or_default(),
         };
+        if change.health_url.as_deref() == Some("") {
+            new.suspension = None;
+            new.health_check.expect.clear();
+        }
         if change.message.is_none() && new.state() == self.state() {
             new.message.clone_from(&self.message);
         }
@@ -152,6 +194,11 @@ impl Settings {
         for (name, value, range) in [
             ("rate_per_min", self.rate_per_min, RATE_PER_MIN),
             ("session_s", self.session_s, SESSION_S),
+            (
+                "health_timeout_ms",
+                self.health_check.timeout_ms,
+                HEALTH_TIMEOUT_MS,
+            ),
             (
                 "network_share_per_mille",
                 self.network_share_per_mille,
@@ -174,10 +221,18 @@ impl Settings {
         if self.opens_at_unix_ms >= PLAUSIBLE_UNIX_MS.end {
             return Err("the opening time must be before the year 2100".to_owned());
         }
-        if !is_valid_room_message(&self.message) {
-            return Err(format!(
-                "the message must be one line of at most {ROOM_MESSAGE_MAX_BYTES} bytes, without control characters"
-            ));
+        let HealthCheck { url, expect, .. } = &self.health_check;
+        for (name, text, bytes_max) in [
+            ("title", &self.title, ROOM_TITLE_MAX_BYTES),
+            ("message", &self.message, ROOM_MESSAGE_MAX_BYTES),
+            ("health URL", url, HEALTH_URL_MAX_BYTES),
+            ("expected text", expect, HEALTH_EXPECT_MAX_BYTES),
+        ] {
+            if !is_valid_line(text, bytes_max) {
+                return Err(format!(
+                    "the {name} must be one line of at most {bytes_max} bytes, without control characters"
+                ));
+            }
         }
         if !is_valid_cookie_domain(&self.cookie_domain) || is_common_suffix(&self.cookie_domain) {
             return Err(
@@ -199,6 +254,10 @@ impl Change {
     /// # Errors
     /// As for [`Settings::check`].
     pub fn check(&self) -> Result<(), String> {
+        // The log's decoder does not repeat this, so a stricter parser cannot make a log unreadable.
+        if let Some(url) = self.health_url.as_ref().filter(|it| !it.is_empty()) {
+            parse_url(url).map_err(|error| format!("the health URL {error}"))?;
+        }
         Settings::new(*RATE_PER_MIN.start()).with(self, 0).check()
     }
 }

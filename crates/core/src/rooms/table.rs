@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
-use super::command::{Header, NumberState, RoomCommand, RoomOperation};
+use super::command::{Header, RoomCommand, RoomOperation, Voids};
+use super::health::Outcome;
 use super::limits::{RoomLimits, SWEEP_INTERVAL_MS};
 use super::quota::{Quota, Reservation};
 use super::record::Record;
 use super::scheduler::{Poll, Queued, Scheduler};
 use super::settings::Change;
 use super::snapshot::RoomCapture;
-use super::types::{Now, Rejection, RoomOutputs, RoomResult, RoomStatus};
+use super::status::RoomStatus;
+use super::types::{Now, Rejection, RoomOutputs, RoomResult};
 use crate::bug;
 
 /// How far operators' commands may exceed [`RoomLimits::queued_requests`], so that no crowd locks them out.
@@ -82,7 +83,7 @@ impl<R> RoomTable<R> {
         }
     }
 
-    /// Handles a gateway's request. `connection` differs between connections.
+    /// Handles a gateway's request, other than `Discover`. `connection` differs between connections.
     pub fn request(
         &mut self,
         now: Now,
@@ -100,9 +101,10 @@ impl<R> RoomTable<R> {
         else {
             return out.replies.push((sender, self.not_served()));
         };
-        // A gateway that only passes on a shop's commands may have no listener for visitors.
-        if !matches!(request, RoomRequest::Close { .. } | RoomRequest::Reopen) {
-            scheduler.heard(now.ms, record, connection);
+        // The other requests do not show that visitors can reach the gateway.
+        let is_visit = matches!(request, RoomRequest::Join { .. } | RoomRequest::Poll { .. });
+        if is_visit || request == RoomRequest::Heartbeat {
+            scheduler.heard(now.ms, record, connection, is_visit);
             self.has_work |= scheduler.is_ready_to_propose();
         }
         let (header, backlog_max) = (record.header(), self.limits.queued_requests);
@@ -114,7 +116,29 @@ impl<R> RoomTable<R> {
             }))
         };
         let queued = match request {
-            RoomRequest::Heartbeat => return out.replies.push((sender, Ok(record.info(now)))),
+            RoomRequest::Heartbeat | RoomRequest::Assist => {
+                scheduler
+                    .health
+                    .register(now.ms, connection, request == RoomRequest::Heartbeat);
+                return out.replies.push((sender, Ok(scheduler.info(now, record))));
+            }
+            RoomRequest::Checked {
+                check_id,
+                failure,
+                duration_ms,
+                detail,
+            } => {
+                if check_id == record.health_check_id() {
+                    let outcome = Outcome {
+                        failure,
+                        duration_ms,
+                    };
+                    scheduler.checked(now.ms, record, connection, outcome, detail);
+                    self.has_work |= scheduler.is_ready_to_propose();
+                }
+                return out.replies.push((sender, Ok(scheduler.info(now, record))));
+            }
+            RoomRequest::Discover { .. } => unreachable!("it concerns no single room"),
             RoomRequest::Join { room_id, .. } | RoomRequest::Poll { room_id, .. }
                 if room_id != header.id && !bug::IgnoresRoomId.injected() =>
             {
@@ -130,7 +154,7 @@ impl<R> RoomTable<R> {
                 count,
             } => {
                 scheduler.refusals.add(reason, address, count);
-                return out.replies.push((sender, Ok(record.info(now))));
+                return out.replies.push((sender, Ok(scheduler.info(now, record))));
             }
             RoomRequest::Poll {
                 number, issued_s, ..
@@ -160,7 +184,7 @@ impl<R> RoomTable<R> {
             Rejection::Busy
         } else if let Some(reservation) = Reservation::try_new(&self.quota, self.limits.numbers) {
             self.creating.insert(name.to_owned(), (sender, reservation));
-            let (name, operation) = (name.to_owned(), RoomOperation::Create(header));
+            let (name, operation) = (name.to_owned(), RoomOperation::Create(header.into()));
             return out.commands.push(RoomCommand {
                 name,
                 clock_ms: 0,
@@ -174,31 +198,37 @@ impl<R> RoomTable<R> {
 
     /// The change must be [valid](Change::check).
     pub fn change(&mut self, name: &str, change: Change, sender: R, out: &mut RoomOutputs<R>) {
-        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
-        self.enqueue(
-            name.as_bytes(),
-            Queued::Change(change.into()),
-            backlog_max,
-            sender,
-            out,
-        );
+        self.operate(name, Queued::Change(change.into()), sender, out);
     }
 
-    /// Voids all passes, and the calls that have not been collected.
-    pub fn end_sessions(&mut self, name: &str, sender: R, out: &mut RoomOutputs<R>) {
-        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
-        self.enqueue(
-            name.as_bytes(),
-            Queued::EndSessions,
-            backlog_max,
-            sender,
-            out,
-        );
+    /// Also voids the calls that have not been collected.
+    pub fn end_sessions(&mut self, name: &str, voids: Voids, sender: R, out: &mut RoomOutputs<R>) {
+        self.operate(name, Queued::EndSessions(voids), sender, out);
+    }
+
+    /// `count` must be within [`super::limits::INVITATION_COUNT`]. The reply's `invitations` are the new ones.
+    pub fn invite(&mut self, name: &str, count: u32, sender: R, out: &mut RoomOutputs<R>) {
+        self.operate(name, Queued::Invite(count), sender, out);
     }
 
     pub fn delete(&mut self, name: &str, sender: R, out: &mut RoomOutputs<R>) {
-        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
-        self.enqueue(name.as_bytes(), Queued::Delete, backlog_max, sender, out);
+        self.operate(name, Queued::Delete, sender, out);
+    }
+
+    /// One of the rooms whose health check needs another gateway, by its `index` among them.
+    ///
+    /// # Errors
+    /// This node is not the leader.
+    pub fn discover(&self, now_ms: u64, index: usize) -> Result<Option<&str>, Rejection> {
+        let mut rooms = self.rooms.values().filter(|room| {
+            !room.record.header().settings.health_check.url.is_empty()
+                && room
+                    .scheduler
+                    .as_ref()
+                    .is_some_and(|it| it.health.needs_assistance(now_ms))
+        });
+        self.not_served()
+            .map(|_| rooms.nth(index).map(|it| it.record.name()))
     }
 
     /// May be in the past.
@@ -245,7 +275,7 @@ impl<R> RoomTable<R> {
                     now.ms,
                     command.name.clone(),
                     command.clock_ms,
-                    header.clone(),
+                    Header::clone(header),
                 );
                 self.insert(now, record, out);
             }
@@ -262,12 +292,12 @@ impl<R> RoomTable<R> {
             RoomOperation::Create(_) => {}
             RoomOperation::Page { state, runs } => room.record.restore_page(*state, runs),
             RoomOperation::Update(update) => {
-                room.record.update(command.clock_ms, update);
                 if let Some(scheduler) = &mut room.scheduler {
-                    scheduler.committed(now, &room.record, update, out);
+                    scheduler.committed(now, &mut room.record, command.clock_ms, update, out);
                     self.backlog += scheduler.backlog();
                     self.has_work |= scheduler.is_ready_to_propose();
                 } else {
+                    room.record.update(command.clock_ms, update);
                     room.record.set_clock(now.ms, command.clock_ms);
                 }
             }
@@ -309,13 +339,17 @@ impl<R> RoomTable<R> {
 
     /// Sorted by name.
     pub fn status(&self, now: Now) -> Vec<RoomStatus> {
-        self.rooms.values().map(|it| it.status(now)).collect()
+        self.rooms
+            .values()
+            .map(|it| RoomStatus::new(now.ms, &it.record, it.scheduler.as_deref()))
+            .collect()
     }
 
     fn insert(&mut self, now: Now, record: Record, out: &mut RoomOutputs<R>) {
         let mut reservation = match self.creating.remove(record.name()) {
             Some((sender, reservation)) => {
-                out.replies.push((sender, Ok(record.info(now))));
+                out.replies
+                    .push((sender, Ok(RoomReply::Info(record.info(now, 1_000)))));
                 reservation
             }
             None => Reservation::new(&self.quota, self.limits.numbers),
@@ -332,6 +366,11 @@ impl<R> RoomTable<R> {
                 scheduler,
             },
         );
+    }
+
+    fn operate(&mut self, name: &str, command: Queued, sender: R, out: &mut RoomOutputs<R>) {
+        let backlog_max = self.limits.queued_requests + OPERATOR_RESERVE;
+        self.enqueue(name.as_bytes(), command, backlog_max, sender, out);
     }
 
     fn enqueue(
@@ -363,38 +402,6 @@ impl<R> RoomTable<R> {
         match self.is_leader {
             true => Ok(RoomReply::NotFound),
             false => Err(Rejection::NotLeader),
-        }
-    }
-}
-
-impl<R> Room<R> {
-    fn status(&self, now: Now) -> RoomStatus {
-        let header @ Header { settings, .. } = self.record.header();
-        let opens_at = UNIX_EPOCH + Duration::from_millis(settings.opens_at_unix_ms);
-        RoomStatus {
-            name: self.record.name().to_owned(),
-            state: settings.state_name().to_owned(),
-            rate_per_min: settings.rate_per_min,
-            session_s: settings.session_s,
-            opens_at: (opens_at > UNIX_EPOCH)
-                .then(|| humantime::format_rfc3339_seconds(opens_at).to_string()),
-            network_share_per_mille: settings.network_share_per_mille,
-            exempt_networks: settings.exempt_networks.clone(),
-            pass_limit_per_min: settings.pass_limit_per_min,
-            cookie_domain: Some(settings.cookie_domain.clone()).filter(|it| !it.is_empty()),
-            message: settings.message.clone(),
-            issued: header.issued,
-            called: header.called,
-            highest_called: header.highest_called,
-            sessions: self.record.numbers(NumberState::Called).len(),
-            refused: self
-                .scheduler
-                .as_ref()
-                .map(|it| it.refusals.summary(settings)),
-            activity: self
-                .scheduler
-                .as_ref()
-                .map(|it| it.activity(now.ms, &self.record)),
         }
     }
 }

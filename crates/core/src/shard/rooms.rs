@@ -15,6 +15,9 @@ use crate::channels::messages::RoomMessage;
 use crate::locks::{LockReply, Refusal, shard_of};
 use crate::rooms::{Now, Rejection, RoomCommand, RoomResult};
 
+/// The cursor of a discovery combines a shard with an index among its rooms.
+const CURSORS_PER_SHARD: u32 = 1 << 16;
+
 /// The receiver of a room's reply.
 #[derive(Debug)]
 pub(super) enum Sender {
@@ -40,10 +43,14 @@ impl Shard {
         name: &[u8],
         request: RoomRequest<&str>,
     ) {
-        if let Some(code) = self.denial(connection, |it| it.allows(name)) {
+        let shard = if let RoomRequest::Discover { cursor } = request {
+            // The cursor may come from a former leader with more shards.
+            (cursor / CURSORS_PER_SHARD).min(self.to_shards.len() as u32 - 1) as u16
+        } else if let Some(code) = self.denial(connection, |it| it.allows(name)) {
             return self.reply(connection, Reply::Error { request_id, code });
-        }
-        let shard = shard_of(self.hash(name), self.to_shards.len());
+        } else {
+            shard_of(self.hash(name), self.to_shards.len())
+        };
         let in_flight = InFlight {
             request_id,
             shard,
@@ -82,7 +89,7 @@ impl Shard {
                 reply,
             } => {
                 owed.messages += 1;
-                self.deliver_from_room(connection, request_id, &reply);
+                self.deliver_from_room(connection, request_id, reply);
             }
         }
     }
@@ -92,7 +99,8 @@ impl Shard {
         match edit {
             RoomEdit::Create(header) => self.rooms.create(name, header, sender, out),
             RoomEdit::Change(change) => self.rooms.change(name, change, sender, out),
-            RoomEdit::EndSessions => self.rooms.end_sessions(name, sender, out),
+            RoomEdit::EndSessions(voids) => self.rooms.end_sessions(name, voids, sender, out),
+            RoomEdit::Invite(count) => self.rooms.invite(name, count, sender, out),
             RoomEdit::Delete => self.rooms.delete(name, sender, out),
         }
     }
@@ -150,6 +158,12 @@ impl Shard {
             connection,
             request_id,
         };
+        if let RoomRequest::Discover { cursor } = request {
+            return self
+                .room_outputs
+                .replies
+                .push((sender, self.discover_room(cursor)));
+        }
         let unique = u64::from(shard) << 32 | u64::from(connection.generation);
         self.rooms.request(
             self.room_time(),
@@ -159,6 +173,16 @@ impl Shard {
             sender,
             &mut self.room_outputs,
         );
+    }
+
+    fn discover_room(&self, cursor: u32) -> RoomResult {
+        let index = (cursor % CURSORS_PER_SHARD) as usize;
+        let next_shard = (u32::from(self.setup.id) + 1) % self.to_shards.len() as u32;
+        let (name, cursor) = match self.rooms.discover(self.now_ms(), index)? {
+            Some(name) => (name.into(), cursor + 1),
+            None => (Box::default(), next_shard * CURSORS_PER_SHARD),
+        };
+        Ok(RoomReply::Discovered { name, cursor })
     }
 
     fn route_from_room(&mut self, sender: Sender, result: RoomResult) {
@@ -177,7 +201,7 @@ impl Shard {
         let origin = connection.origin(shard, request_id);
         match result {
             Ok(reply) if shard == self.setup.id => {
-                self.deliver_from_room(connection, request_id, &reply)
+                self.deliver_from_room(connection, request_id, reply)
             }
             Ok(reply) => self.to_shards[usize::from(shard)].room_message(RoomMessage::Reply {
                 connection,
@@ -193,7 +217,21 @@ impl Shard {
         }
     }
 
-    fn deliver_from_room(&mut self, connection: ConnectionId, request_id: u64, reply: &RoomReply) {
+    fn deliver_from_room(
+        &mut self,
+        connection: ConnectionId,
+        request_id: u64,
+        mut reply: RoomReply,
+    ) {
+        if let RoomReply::Discovered { name, .. } = &mut reply
+            && let Some(credential) = self
+                .connections
+                .get(connection)
+                .and_then(|it| it.login.named())
+            && !credential.allows(name.as_bytes())
+        {
+            *name = Box::default();
+        }
         self.connections.end_request(connection, request_id);
         self.connections
             .reply(connection, |out| reply.encode(request_id, out));

@@ -11,15 +11,18 @@ fn commands_have_one_encoding_and_damage_never_panics() {
         message: "Ausverkauft, tschüss".into(),
         exempt_networks: vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()],
         cookie_domain: "example.com".into(),
-        ..paused(600)
+        title: "Tour".into(),
+        suspension: Some(ticketing_protocol::extension::HealthFailure::Timeout),
+        ..health::checked(paused(600))
     };
     let list = |first| Ranges::new(vec![first..first + 2, 70..71]).unwrap();
     for operation in [
-        RoomOperation::Create(header(settings.clone())),
+        RoomOperation::Create(header(settings.clone()).into()),
         RoomOperation::Update(Box::new(Update {
             settings: Some(settings),
             joins: 9,
-            ends_sessions: true,
+            ends_sessions: Some(Voids::Invitations),
+            invitations: 3,
             retired: list(1),
             returned: list(2),
             absent: list(3),

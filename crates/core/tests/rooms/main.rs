@@ -3,6 +3,8 @@
 mod cheaters;
 mod crowds;
 mod encoding;
+mod health;
+mod invitations;
 mod limits;
 mod model;
 mod rules;
@@ -12,9 +14,9 @@ use std::sync::Arc;
 
 use ticketing_core::rooms::{
     Activity, Change, Header, Now, RoomCommand, RoomLimits, RoomOutputs, RoomResult, RoomStatus,
-    RoomTable, Settings, commands_in_chunk,
+    RoomTable, Settings, Voids, commands_in_chunk,
 };
-use ticketing_protocol::extension::{RoomReply, RoomRequest, SigningKey};
+use ticketing_protocol::extension::{RoomInfo, RoomReply, RoomRequest, SigningKey};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 
 const ROOM: &str = "shop/tour";
@@ -98,6 +100,10 @@ impl Cluster {
     fn call(&mut self, request: RoomRequest<&str>) -> RoomReply {
         self.send(request);
         self.only_reply().unwrap()
+    }
+
+    fn info(&mut self) -> RoomInfo {
+        info_of(self.call(RoomRequest::Heartbeat))
     }
 
     /// Each visitor has a new address.
@@ -207,6 +213,13 @@ fn poll(number: u64) -> RoomRequest<&'static str> {
 
 fn waiting(number: u64, ahead: u32) -> RoomReply {
     RoomReply::Waiting { number, ahead }
+}
+
+fn info_of(reply: RoomReply) -> RoomInfo {
+    match reply {
+        RoomReply::Info(info) => *info,
+        other => panic!("{other:?}"),
+    }
 }
 
 fn is_called(reply: &RoomReply) -> bool {

@@ -257,7 +257,9 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
             cluster.change(change);
         }
         12 => {
-            cluster.leader.end_sessions(ROOM, (), &mut cluster.out);
+            cluster
+                .leader
+                .end_sessions(ROOM, Voids::AllPasses, (), &mut cluster.out);
             cluster.only_reply().unwrap();
             model.end_sessions();
         }

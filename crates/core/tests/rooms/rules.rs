@@ -129,6 +129,8 @@ fn a_session_ignores_the_wall_clock_and_a_restart_adds_at_most_10_s() {
     cluster.fail_over();
     cluster.run(11_000);
     assert_eq!(cluster.poll(1), RoomReply::Expired);
+    // A gateway may renew the pass for three more sessions.
+    cluster.run(3 * 1_800_000 + 10_000);
     let entries = cluster.entries;
     cluster.run(60_000);
     assert_eq!(cluster.entries, entries, "an idle room writes nothing");

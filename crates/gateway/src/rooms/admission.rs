@@ -5,21 +5,22 @@
 use std::cell::RefCell;
 use std::ops::ControlFlow::Break;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use ticketing_client::Client;
 use ticketing_protocol::extension::{RoomReply, RoomRequest, RoomState};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cookie::Visitor;
+use super::cookie::{Expired, Visitor};
 use super::delays::{Delays, Limit};
-use super::directory::{Directory, Entry, Room};
+use super::directory::{Directory, Entry};
 use super::limits::{DECISION_TIMEOUT, POLL_MIN_MS, waiting_max};
 use super::notice::{Notice, State, position_to_show};
 use super::passes::PassLimiter;
 use super::polls::RecentPolls;
 use super::request::Visit;
+use super::room::Room;
 use crate::{Capacity, Phase};
 
 pub(super) struct Admission {
@@ -36,6 +37,12 @@ pub(super) struct Admission {
 pub(super) enum Decision {
     Enter {
         number: u64,
+        set_cookie: Option<String>,
+        is_first: bool,
+    },
+    /// Removes an invitation's token from the URL, also if it is invalid.
+    Redirect {
+        location: String,
         set_cookie: Option<String>,
     },
     Wait {
@@ -115,32 +122,77 @@ impl Admission {
         let (scope, unsent) = (visit.cookie_scope(&room.info), visit.unsent_cookie());
         let mut known = room.cookies.read(visit.cookies().chain(unsent), scope);
         let write =
-            |visitor| (!visit.may_hide_cookie()).then(|| room.cookies.write(visitor, scope));
+            |visitor| (!visit.may_hide_cookie(scope)).then(|| room.cookies.write(visitor, scope));
+        if let Some((token, location)) = visit.invitation() {
+            let unix_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            let set_cookie = room.redeem(token, unix_s).and_then(write);
+            return Some(Decision::Redirect {
+                location,
+                set_cookie,
+            });
+        }
         let mut has_pass = false;
         for visitor in known.extract_if(.., |it| room.accepts_pass(it)) {
             if self.try_use_pass(room, visit, visitor) {
-                let (number, set_cookie) = (visitor.number, unsent.and_then(|_| write(visitor)));
-                return Some(Decision::Enter { number, set_cookie });
+                return Some(Decision::Enter {
+                    number: visitor.number,
+                    set_cookie: room
+                        .renew(visitor)
+                        .or(unsent.and(Some(visitor)))
+                        .and_then(write),
+                    is_first: false,
+                });
             }
             has_pass = true;
         }
+        if known.is_empty() {
+            visit.warn_of_missing_cookie_domain(scope);
+        }
+        // This applies if the leader knows none of the numbers.
+        let expired = known
+            .last()
+            .filter(|_| !has_pass)
+            .map(|it| match it.ends_s {
+                0 => Expired::Number,
+                _ if it.is_invited() => Expired::InvitedSession,
+                _ => Expired::Session,
+            });
+        known.retain(|it| !it.is_invited() && !it.is_health_check());
         let standing = self.standing(room, visit, &known, has_pass, deadline).await;
         let (notice, set_cookie) = match standing {
             Some(Standing::Called { visitor, delay_ms })
                 if self.delay(room, visitor, delay_ms).await =>
             {
-                let (number, set_cookie) = (visitor.number, write(visitor));
                 let is_void = delay_ms > 0 && self.was_voided(room, visit, visitor);
-                return (!is_void).then_some(Decision::Enter { number, set_cookie });
+                return (!is_void).then(|| Decision::Enter {
+                    number: visitor.number,
+                    set_cookie: write(room.renew(visitor).unwrap_or(visitor)),
+                    is_first: true,
+                });
             }
-            Some(Standing::Queued { visitor, is_new }) => {
+            Some(Standing::Queued {
+                mut visitor,
+                is_new,
+            }) => {
+                if is_new {
+                    visitor.expired = expired;
+                }
                 let mut notice = Notice::queued(room, visitor);
                 if is_new {
                     notice.retry_after_ms = *POLL_MIN_MS;
                 }
                 (notice, write(visitor))
             }
-            Some(Standing::Refused(state)) => (Notice::new(state, Some(room)), None),
+            Some(Standing::Refused(state)) => {
+                let expired = expired.filter(|_| state != State::PassLimited);
+                (
+                    Notice {
+                        expired,
+                        ..Notice::new(state, Some(room))
+                    },
+                    None,
+                )
+            }
             Some(Standing::Subresource) => return Some(Decision::Subresource),
             Some(Standing::RoomChanged) => return None,
             Some(Standing::Called { .. }) | None => {
@@ -238,7 +290,8 @@ impl Admission {
         let (key, limit_per_min) = ((room.info.id, visitor.number), room.info.pass_limit_per_min);
         let roaming = Some(visit.address.into()).filter(|&it| it != visitor.home);
         let mut passes = self.passes.borrow_mut();
-        let is_allowed = passes.try_use(Instant::now(), key, roaming, limit_per_min);
+        let is_allowed = visitor.is_health_check()
+            || passes.try_use(Instant::now(), key, roaming, limit_per_min);
         if !is_allowed {
             room.refusals.borrow_mut().count_pass();
         }
@@ -292,8 +345,11 @@ impl Standing {
             home: polled.map_or_else(|| visit.address.into(), |it| it.home),
             issued_s: polled.map_or_else(|| room.clock_s(), |it| it.issued_s),
             position: polled.map_or(ahead, |it| position_to_show(it.position, ahead)),
-            ends_s: 0,
-            generation: 0,
+            position_max: polled.map_or(ahead, |it| {
+                it.position_max.max(position_to_show(it.position, ahead))
+            }),
+            expired: polled.and_then(|it| it.expired),
+            ..Visitor::default()
         };
         match *reply {
             RoomReply::Waiting { number, ahead } => Self::Queued {
@@ -308,7 +364,10 @@ impl Standing {
             } => Self::Called {
                 visitor: Visitor {
                     ends_s,
+                    first_ends_s: ends_s,
                     generation,
+                    position_max: 0,
+                    expired: None,
                     ..visitor(number, 0)
                 },
                 delay_ms,
@@ -316,8 +375,10 @@ impl Standing {
             RoomReply::Limited => Self::Refused(State::Limited),
             RoomReply::Full => Self::Refused(State::Full),
             RoomReply::Closed | RoomReply::NotFound => Self::RoomChanged,
-            // A leader sends neither here.
-            RoomReply::Info(_) | RoomReply::Expired => Self::Refused(State::Unavailable),
+            // A leader sends none of these here.
+            RoomReply::Info(_) | RoomReply::Discovered { .. } | RoomReply::Expired => {
+                Self::Refused(State::Unavailable)
+            }
         }
     }
 }

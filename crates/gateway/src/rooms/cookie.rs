@@ -6,7 +6,8 @@
 //! |---|---|
 //! | 1 | the version, 1 |
 //! | 8 each | `number`, `home` |
-//! | 4 each | `issued_s`, `position`, `ends_s`, `generation` |
+//! | 4 each | `issued_s`, `position`, `position_max`, `ends_s`, `first_ends_s`, `generation` |
+//! | 1 | `expired`, or 0 |
 //! | 24 | the first bytes of the HMAC-SHA256 of the above, with the room's key |
 
 use std::cmp::Reverse;
@@ -27,23 +28,43 @@ const PREFIX: &str = "ticketing";
 /// A browser accepts a name with this prefix only from the host itself, over HTTPS (RFC 6265bis, 4.1.3.2).
 const HOST_PREFIX: &str = "__Host-";
 const VERSION: u8 = 1;
-const FIELD_BYTES: usize = 33;
+const FIELD_BYTES: usize = 42;
 const VALUE_BYTES: usize = FIELD_BYTES + 24;
 const VALUE_CHARS: usize = VALUE_BYTES / 3 * 4;
 
 /// Times are on the room clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Visitor {
     pub number: u64,
-    /// The network that took the number.
+    /// The network that took the number. An invitation has none.
     pub home: Network,
     pub issued_s: u32,
     /// The position that the visitor was last shown.
     pub position: u32,
+    /// The start of the progress bar.
+    pub position_max: u32,
     /// The end of the session, or 0 before the call.
     pub ends_s: u32,
+    /// `ends_s` before any renewal.
+    pub first_ends_s: u32,
     /// The room's generation of passes at the call.
     pub generation: u32,
+    /// Why a waiting visitor needed this number.
+    pub expired: Option<Expired>,
+}
+
+/// The end of a visitor's previous cookie.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Expired {
+    Session = 1,
+    /// The call was not collected, or the room gave up the absent number.
+    Number,
+    InvitedSession,
+}
+
+impl Expired {
+    pub(super) const ALL: [Self; 3] = [Self::Session, Self::Number, Self::InvitedSession];
 }
 
 /// Where a browser sends a cookie.
@@ -107,7 +128,7 @@ impl Signer {
         }
         let verified = |(value, until_s)| self.verify(value).filter(|it| it.issued_s < until_s);
         let mut visitors = Vec::from_iter(candidates.into_iter().filter_map(verified));
-        visitors.sort_by_key(|it| (it.number, Reverse(it.ends_s), it.position));
+        visitors.sort_by_key(|it| (it.number, Reverse((it.generation, it.ends_s)), it.position));
         visitors.dedup_by_key(|it| it.number);
         visitors
     }
@@ -121,8 +142,11 @@ impl Signer {
         bytes.put_u64(visitor.home.0);
         bytes.put_u32(visitor.issued_s);
         bytes.put_u32(visitor.position);
+        bytes.put_u32(visitor.position_max);
         bytes.put_u32(visitor.ends_s);
+        bytes.put_u32(visitor.first_ends_s);
         bytes.put_u32(visitor.generation);
+        bytes.put_u8(visitor.expired.map_or(0, |it| it as u8));
         let tag = self.mac.clone().chain_update(&bytes).finalize();
         bytes.put_slice(&tag.into_bytes()[..VALUE_BYTES - FIELD_BYTES]);
         let prefix = if scope.needs_host_prefix() {
@@ -149,8 +173,11 @@ impl Signer {
             home: Network(fields.get_u64()),
             issued_s: fields.get_u32(),
             position: fields.get_u32(),
+            position_max: fields.get_u32(),
             ends_s: fields.get_u32(),
+            first_ends_s: fields.get_u32(),
             generation: fields.get_u32(),
+            expired: Expired::ALL.into_iter().find(|&it| fields == [it as u8]),
         };
         // The leader would close the connection that polls number 0.
         (version == VERSION && visitor.number != 0).then_some(visitor)
@@ -208,11 +235,14 @@ mod tests {
         home: Network(0xc000_0201_0000_0020),
         issued_s: 10,
         position: 3,
+        position_max: 9,
         ends_s: 100,
+        first_ends_s: 90,
         generation: 2,
+        expired: Some(Expired::Session),
     };
     /// Computed from the table above with Python's `hmac`.
-    const RECORDED: &str = "ticketing-shop~a!b=AQAAAAAAAAAHwAACAQAAACAAAAAKAAAAAwAAAGQAAAACjGq2hxKstJMzmd_6NDT5x_mUXkBqxT1x";
+    const RECORDED: &str = "ticketing-shop~a!b=AQAAAAAAAAAHwAACAQAAACAAAAAKAAAAAwAAAAkAAABkAAAAWgAAAAIBAeZW7DNZzmgfOfVPfTJTmD4sqLh_YKhh";
     const HTTPS: Scope<'_> = Scope {
         is_https: true,
         domain: None,

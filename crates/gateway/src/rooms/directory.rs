@@ -7,22 +7,24 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ticketing_client::{Client, InvalidArgument, RoomError};
-use ticketing_protocol::extension::{RoomInfo, RoomReply, RoomRequest};
+use ticketing_protocol::extension::{RoomReply, RoomRequest};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::api::{forbidden_room, unknown_room};
-use super::cookie::{Signer, Visitor};
-use super::limits::{LEADER_SILENCE_MAX, UNKNOWN_NAMES_MAX};
+use super::health::HealthChecks;
+use super::limits::UNKNOWN_NAMES_MAX;
 use super::refusals::RecentRefusals;
+use super::room::Room;
 use crate::Capacity;
 
 const HEARTBEAT: Duration = Duration::from_millis(ROOM_HEARTBEAT_MS);
 
 pub(super) struct Directory {
     client: Client,
+    pub health_checks: Rc<HealthChecks>,
     entries: RefCell<HashMap<Rc<str>, watch::Receiver<Entry>>>,
     unknown_names: Capacity,
 }
@@ -39,17 +41,10 @@ pub(super) enum Entry {
     Refused(String),
 }
 
-/// The reply to a heartbeat.
-pub(super) struct Room {
-    pub info: Box<RoomInfo>,
-    pub cookies: Signer,
-    pub refusals: Rc<RefCell<RecentRefusals>>,
-    received_at: Instant,
-}
-
 impl Directory {
     pub fn new(client: Client) -> Rc<Self> {
         Rc::new(Self {
+            health_checks: HealthChecks::new(client.clone()),
             client,
             entries: RefCell::default(),
             unknown_names: Capacity::new(UNKNOWN_NAMES_MAX),
@@ -70,7 +65,9 @@ impl Directory {
         spawn_local(async move {
             let on_reply = |room| {
                 drop(permit.take());
-                sender.send_replace(Entry::Found(Rc::new(room)));
+                let room = Rc::new(room);
+                directory.health_checks.update(&name, &room);
+                sender.send_replace(Entry::Found(room));
             };
             sender.send_replace(directory.send_heartbeats(&name, on_reply).await);
             // Requests in this time cost the leader nothing.
@@ -113,12 +110,7 @@ impl Directory {
                         let (client, name) = (self.client.clone(), Rc::clone(name));
                         spawn_local(async move { client.room(&name, report).await });
                     }
-                    on_reply(Room {
-                        refusals: Rc::clone(&refusals),
-                        cookies: Signer::new(name, &info.key),
-                        info,
-                        received_at: Instant::now(),
-                    });
+                    on_reply(Room::new(name, info, Rc::clone(&refusals)));
                 }
                 Ok(_) => break unknown_room(name),
                 Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => {
@@ -133,75 +125,11 @@ impl Directory {
     }
 }
 
-impl Room {
-    pub fn clock_s(&self) -> u32 {
-        ((self.info.clock_ms + self.age_ms()) / 1_000) as u32
-    }
-
-    pub fn opens_in_ms(&self) -> u64 {
-        self.info.opens_in_ms.saturating_sub(self.age_ms())
-    }
-
-    /// Passes end at the opening time even if no leader is there to say so.
-    pub fn accepts_pass(&self, visitor: &Visitor) -> bool {
-        let has_opened = self.info.opens_in_ms > 0 && self.opens_in_ms() == 0;
-        visitor.generation >= self.info.generation.saturating_add(has_opened.into())
-            && self.clock_s() < visitor.ends_s
-    }
-
-    pub fn is_leader_silent(&self) -> bool {
-        self.received_at.elapsed() > LEADER_SILENCE_MAX
-    }
-
-    fn age_ms(&self) -> u64 {
-        self.received_at.elapsed().as_millis() as u64
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use ticketing_core::rooms::Network;
-    use ticketing_protocol::extension::{RoomState, SigningKey};
     use tokio::task::LocalSet;
 
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_pass_ends_at_the_opening_without_a_leader() {
-        let info = RoomInfo {
-            id: 1,
-            key: SigningKey([1; 32]),
-            state: RoomState::Open,
-            rate_per_min: 1,
-            session_s: 60,
-            opens_in_ms: 5_000,
-            clock_ms: 0,
-            generation: 3,
-            pass_limit_per_min: 0,
-            former_domain_until_s: 0,
-            cookie_domain: String::new(),
-            message: String::new(),
-        };
-        let room = Room {
-            cookies: Signer::new("sale", &info.key),
-            info: info.into(),
-            refusals: Rc::default(),
-            received_at: Instant::now(),
-        };
-        let accepts = |generation| {
-            room.accepts_pass(&Visitor {
-                number: 1,
-                home: Network(0),
-                issued_s: 0,
-                position: 0,
-                ends_s: 60,
-                generation,
-            })
-        };
-        assert_eq!([2, 3, 4].map(accepts), [false, true, true]);
-        sleep(Duration::from_secs(5)).await;
-        assert_eq!([2, 3, 4].map(accepts), [false, false, true]);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn unknown_names_are_bounded_and_forgotten() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ticketing_client::limits::ROOM_CALLS_MAX;
 use ticketing_console::overrides::overridable;
-use ticketing_core::rooms::limits::RoomLimits;
+use ticketing_core::rooms::limits::{HEALTH_INTERVAL_MS, RoomLimits};
 
 use crate::limits::CONNECTIONS_MAX;
 
@@ -53,6 +53,20 @@ pub const PASS_NETWORK_IDLE: Duration = Duration::from_secs(300);
 pub const REFUSED_NETWORKS_MAX: usize = 7_000;
 /// The networks whose refusals are reported by name after each heartbeat.
 pub const NETWORKS_REPORTED: usize = 8;
+
+/// A pass is renewed at most this often per session, because no cache may store those responses.
+pub const RENEWALS_PER_SESSION: u32 = 30;
+
+/// The body of a health check's response, which is never kept.
+pub const HEALTH_BODY_BYTES_MAX: usize = 4 << 20;
+/// The chunks of that body. Each takes time from the visitors' thread, however short it is.
+pub const HEALTH_BODY_CHUNKS_MAX: usize = 1 << 15;
+/// A check's pass outlasts its timeout by this, for the gateway that the proxy asks.
+pub const HEALTH_PASS_MARGIN_S: u32 = 15;
+/// See [`HEALTH_INTERVAL_MS`].
+pub static HEALTH_INTERVAL: LazyLock<Duration> = LazyLock::new(|| {
+    Duration::from_millis(overridable("room_health_interval_ms", HEALTH_INTERVAL_MS))
+});
 
 /// The most requests that wait for the leader, and also the most that are delayed. That leaves a fifth of
 /// the connections for visitors with a pass.

@@ -7,7 +7,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use axum::http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, RETRY_AFTER, SET_COOKIE};
+use axum::http::header::{
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, REFERRER_POLICY, RETRY_AFTER, SET_COOKIE,
+};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -27,6 +29,7 @@ use tokio_rustls::TlsAcceptor;
 use super::admission::{Admission, Decision};
 use super::limits::{DECISION_TIMEOUT, HEAD_BYTES_MAX};
 use super::notice::{Notice, State};
+use super::page::PageRequest;
 use super::request::Visit;
 use super::{Rooms, WaitingPage, cookie};
 use crate::drain::{refuse_connections, wait_until};
@@ -39,6 +42,7 @@ const ROOM: HeaderName = HeaderName::from_static("ticketing-room");
 const VISITOR: HeaderName = HeaderName::from_static("ticketing-visitor");
 const BODY: HeaderName = HeaderName::from_static("ticketing-body");
 const TEXT: &str = "text/plain; charset=utf-8";
+const HTML: &str = "text/html; charset=utf-8";
 const UNKNOWN_PATH: &str = "unknown path; the proxy must ask for /rooms/NAME, or nginx for \
     /auth-request/NAME. Locks and metrics are at the gateway's --listen address";
 const NEEDS_TLS: &str = "the gateway requires TLS; make the proxy use https://, or start the gateway \
@@ -88,6 +92,7 @@ pub(super) async fn serve(
         idle: IdleSet::new(rooms.connections_max, metrics.evictions.clone()),
         metrics,
     });
+    spawn_local(Rc::clone(&listener.admission.directory.health_checks).discover());
     spawn_local(Rc::clone(&listener).maintain(hangup));
     spawn_local(Rc::clone(&listener).accept(TcpListener::from_std(rooms.listener)?));
 
@@ -212,6 +217,10 @@ impl Listener {
             None if path == "/readyz" && !request.headers().contains_key("x-forwarded-uri") => {
                 self.readiness()
             }
+            // Without a proxy's header, the reader is the operator.
+            None if !request.headers().contains_key("x-forwarded-for") => {
+                plain(StatusCode::NOT_FOUND, format!("{UNKNOWN_PATH}\n"))
+            }
             None => self.error(StatusCode::NOT_FOUND, UNKNOWN_PATH),
         };
         match for_nginx {
@@ -237,10 +246,14 @@ impl Listener {
 
     fn respond(&self, visit: &Visit<'_>, decision: Decision) -> Response {
         match decision {
-            Decision::Enter { number, set_cookie } => {
-                match set_cookie {
-                    Some(_) => self.metrics.entered.inc(),
-                    None => self.metrics.passed.inc(),
+            Decision::Enter {
+                number,
+                set_cookie,
+                is_first,
+            } => {
+                match is_first {
+                    true => self.metrics.entered.inc(),
+                    false => self.metrics.passed.inc(),
                 };
                 let response = if visit.is_from_script() {
                     refusal(
@@ -259,6 +272,24 @@ impl Listener {
                     }
                     response
                 };
+                with_cookie(response, set_cookie)
+            }
+            Decision::Redirect {
+                location,
+                set_cookie,
+            } => {
+                match set_cookie {
+                    Some(_) => self.metrics.invited.inc(),
+                    None => self.metrics.invalid_invitations.inc(),
+                };
+                let mut response =
+                    refusal(StatusCode::SEE_OTHER, "invitation", TEXT, String::new());
+                let headers = response.headers_mut();
+                headers.insert(
+                    LOCATION,
+                    location.try_into().expect("it is part of a header"),
+                );
+                headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
                 with_cookie(response, set_cookie)
             }
             Decision::Wait { notice, set_cookie } => self.notify(visit, notice, set_cookie),
@@ -292,12 +323,17 @@ impl Listener {
                 if notice.number.is_some() && visit.is_refresh() {
                     notice = Notice {
                         retry_after_ms: notice.retry_after_ms,
+                        title: notice.title,
                         ..Notice::new(State::NoCookies, None)
                     };
                 }
             }
-            let page = self.page.borrow().render(visit.room, visit.uri(), &notice);
-            ("text/html; charset=utf-8", page)
+            let request = PageRequest {
+                room: visit.room,
+                uri: visit.uri(),
+                language: &visit.language(),
+            };
+            (HTML, self.page.borrow().render(request, &notice))
         };
         self.metrics.states[notice.state as usize].inc();
         let mut response = refusal(StatusCode::TOO_MANY_REQUESTS, "waiting", media_type, body);
@@ -307,14 +343,15 @@ impl Listener {
         with_cookie(response, set_cookie)
     }
 
+    /// Only the log gets the cause. The page polls until the mistake is corrected.
     fn error(&self, status: StatusCode, cause: &str) -> Response {
         self.metrics.errors.inc();
         tracing::warn!("cannot serve a visitor: {cause}");
-        refusal(
-            status,
-            "error",
-            TEXT,
-            format!("The waiting room is misconfigured: {cause}.\n"),
+        let notice = Notice::new(State::Unavailable, None);
+        let page = self.page.borrow().render(PageRequest::default(), &notice);
+        with_cookie(
+            refusal(status, "error", HTML, page),
+            Some(cookie::probe(false)),
         )
     }
 }

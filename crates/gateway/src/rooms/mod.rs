@@ -8,6 +8,8 @@ pub(crate) mod api;
 pub mod cookie;
 mod delays;
 mod directory;
+pub mod fetch;
+mod health;
 pub mod limits;
 mod listener;
 mod notice;
@@ -16,6 +18,7 @@ mod passes;
 mod polls;
 mod refusals;
 mod request;
+mod room;
 
 use std::io;
 use std::net::TcpListener;

@@ -1,18 +1,21 @@
 //! The content of a 429, which becomes JSON or the variables of the page.
 
 use serde::{Serialize, Serializer};
-use ticketing_protocol::extension::RoomState;
+use ticketing_protocol::extension::{HealthFailure, RoomState};
 
-use super::cookie::Visitor;
-use super::directory::Room;
+use super::cookie::{Expired, Visitor};
 use super::limits::{POLL_MAX_MS, POLL_MIN_MS, SETTLED_AGE_S};
+use super::room::Room;
 
 /// The advised time after a failed poll or a refused join, unless the room is closed.
 const RETRY_MS: u64 = 6_000;
+/// Bounds the estimates right after a long suspension.
+const CALLING_PER_MILLE_MIN: u16 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Waiting,
+    Suspended,
     Scheduled,
     Paused,
     Closed,
@@ -23,26 +26,35 @@ pub(crate) enum State {
     NoCookies,
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub(super) struct Notice {
     pub state: State,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expired: Option<Expired>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress_percent: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub estimated_wait_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opens_in_s: Option<u64>,
     pub retry_after_ms: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
+    pub title: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
 impl State {
     /// In the order of the declaration.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Waiting,
+        Self::Suspended,
         Self::Scheduled,
         Self::Paused,
         Self::Closed,
@@ -56,6 +68,7 @@ impl State {
     pub fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
+            Self::Suspended => "suspended",
             Self::Scheduled => "scheduled",
             Self::Paused => "paused",
             Self::Closed => "closed",
@@ -79,14 +92,18 @@ impl Notice {
     pub fn new(state: State, room: Option<&Room>) -> Self {
         Self {
             state,
+            reason: None,
+            expired: None,
             number: None,
             position: None,
+            progress_percent: None,
             estimated_wait_s: None,
             opens_in_s: None,
             retry_after_ms: poll_interval_ms(match state {
                 State::Closed => *POLL_MAX_MS,
                 _ => RETRY_MS,
             }),
+            title: room.map(|it| it.info.title.clone()).unwrap_or_default(),
             message: room.map(|it| it.info.message.clone()).unwrap_or_default(),
         }
     }
@@ -94,21 +111,43 @@ impl Notice {
     /// The estimate follows the position, so that the two never contradict each other.
     pub fn queued(room: &Room, visitor: Visitor) -> Self {
         let opens_in_ms = room.opens_in_ms();
-        let wait_ms =
-            opens_in_ms + u64::from(visitor.position) * 60_000 / u64::from(room.info.rate_per_min);
+        let queue_ms = u64::from(visitor.position) * 60_000 / u64::from(room.info.rate_per_min);
         let state = match room.info.state {
             RoomState::Open if opens_in_ms > 0 => State::Scheduled,
+            RoomState::Open if room.info.suspension.is_some() => State::Suspended,
             RoomState::Open => State::Waiting,
             RoomState::Paused => State::Paused,
             RoomState::Closed => State::Closed,
         };
+        let (reason, calling_per_mille) = (
+            room.info.suspension.filter(|_| state == State::Suspended),
+            room.info.calling_per_mille,
+        );
+        // A busy shop alternates between calls and suspensions. The end of any other is unknown.
+        let has_estimate = room.info.state == RoomState::Open
+            && reason.is_none_or(|it| it == HealthFailure::Timeout && calling_per_mille > 0);
+        let wait_ms = opens_in_ms
+            + queue_ms * 1_000 / u64::from(calling_per_mille.max(CALLING_PER_MILLE_MIN));
+        let passed = visitor.position_max.saturating_sub(visitor.position);
         Self {
             state,
+            reason: reason.map(HealthFailure::name),
+            expired: visitor.expired,
             number: Some(visitor.number),
             position: Some(visitor.position),
-            estimated_wait_s: (room.info.state == RoomState::Open).then(|| wait_ms.div_ceil(1_000)),
+            progress_percent: Some(
+                (100 * u64::from(passed))
+                    .checked_div(visitor.position_max.into())
+                    .unwrap_or(100),
+            ),
+            estimated_wait_s: has_estimate.then(|| wait_ms.div_ceil(1_000)),
             opens_in_s: (state == State::Scheduled).then(|| opens_in_ms.div_ceil(1_000)),
-            retry_after_ms: next_poll_ms(wait_ms, room.clock_s().saturating_sub(visitor.issued_s)),
+            // The full rate can return at any time.
+            retry_after_ms: next_poll_ms(
+                opens_in_ms + queue_ms,
+                room.clock_s().saturating_sub(visitor.issued_s),
+            ),
+            title: room.info.title.clone(),
             message: room.info.message.clone(),
         }
     }
@@ -119,6 +158,7 @@ impl Notice {
         match visitor.filter(|it| it.ends_s == 0) {
             Some(visitor) => Self {
                 state: State::Unavailable,
+                reason: None,
                 estimated_wait_s: None,
                 opens_in_s: None,
                 retry_after_ms: poll_interval_ms(RETRY_MS),
@@ -157,6 +197,34 @@ fn poll_interval_ms(wanted_ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rooms::room::tests::room;
+
+    #[test]
+    fn the_estimate_follows_the_real_rate() {
+        use HealthFailure::{TextMissing, Timeout};
+        let visitor = Visitor {
+            position: 100,
+            position_max: 400,
+            ..Visitor::default()
+        };
+        for (health, wait_s) in [
+            ((None, 1_000), Some(100)),
+            ((None, 250), Some(400)),
+            ((None, 0), Some(1_000)),
+            ((Some(Timeout), 250), Some(400)),
+            ((Some(Timeout), 0), None),
+            ((Some(TextMissing), 900), None),
+        ] {
+            let notice = Notice::queued(
+                &room(|it| (it.suspension, it.calling_per_mille) = health),
+                visitor,
+            );
+            assert_eq!(
+                (notice.estimated_wait_s, notice.progress_percent),
+                (wait_s, Some(75))
+            );
+        }
+    }
 
     #[test]
     fn a_new_number_polls_once_the_one_shot_clients_ahead_are_absent() {

@@ -1,25 +1,35 @@
 //! Renders the waiting page, from the built-in template or the operator's.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use minijinja::{Environment, HtmlEscape, UndefinedBehavior, Value, context};
-use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+use ticketing_core::rooms::Invitation;
+use ticketing_protocol::extension::HealthFailure;
+use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_TITLE_MAX_BYTES};
 use ticketing_security::files;
 
+use super::cookie::Expired;
 use super::limits::{PAGE_BYTES_MAX, REFRESH_URL_BYTES_MAX};
 use super::notice::{Notice, State};
+use super::request::{is_language, last_segment};
 
 /// The extension turns on HTML escaping.
 const NAME: &str = "page.html";
-const VARIABLES: [&str; 8] = [
+const VARIABLES: [&str; 13] = [
     "polling",
     "room",
+    "language",
     "state",
+    "reason",
+    "expired",
     "number",
     "position",
+    "progress_percent",
     "estimated_wait_s",
     "opens_in_s",
+    "title",
     "message",
 ];
 
@@ -33,6 +43,14 @@ static SCRIPT: LazyLock<String> = LazyLock::new(|| {
 
 /// The operator's template and its file, if there is one.
 pub struct WaitingPage(Option<(PathBuf, Template)>);
+
+/// The parts of a visitor's request that affect the page.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PageRequest<'a> {
+    pub room: &'a str,
+    pub uri: Option<&'a str>,
+    pub language: &'a str,
+}
 
 struct Template(Environment<'static>);
 
@@ -62,9 +80,9 @@ impl WaitingPage {
         }
     }
 
-    pub(super) fn render(&self, room: &str, uri: Option<&str>, notice: &Notice) -> String {
+    pub(super) fn render(&self, request: PageRequest<'_>, notice: &Notice) -> String {
         if let Some((path, template)) = &self.0 {
-            match template.render(room, uri, notice) {
+            match template.render(request, notice) {
                 Ok(page) => return page,
                 Err(error) => tracing::error!(
                     "showing the built-in page; template {}: {error}",
@@ -72,9 +90,7 @@ impl WaitingPage {
                 ),
             }
         }
-        BUILT_IN
-            .render(room, uri, notice)
-            .expect("a test checks it")
+        BUILT_IN.render(request, notice).expect("a test checks it")
     }
 }
 
@@ -93,11 +109,8 @@ impl Template {
     fn checked(self) -> Result<Self, String> {
         let is_known =
             |name: &str| VARIABLES.contains(&name) || self.0.globals().any(|it| it.0 == name);
-        let used = self
-            .0
-            .get_template(NAME)
-            .map_err(describe)?
-            .undeclared_variables(false);
+        let template = self.0.get_template(NAME).map_err(describe)?;
+        let used = template.undeclared_variables(false);
         if let Some(name) = used.iter().find(|it| !is_known(it)) {
             return Err(format!(
                 "unknown variable `{name}`; use {}",
@@ -105,23 +118,45 @@ impl Template {
             ));
         }
         let (room, uri) = ("a".repeat(KEY_MAX_BYTES), "a".repeat(REFRESH_URL_BYTES_MAX));
-        for notice in examples() {
-            self.render(&room, Some(&uri), &notice)
-                .and_then(|page| check_markup(&page))
-                .map_err(|error| format!("in the state `{}`: {error}", notice.state.name()))?;
+        // A translation's branch runs only for its language, which is among the quoted strings.
+        let literals = template
+            .source()
+            .split(['"', '\''])
+            .filter(|it| is_language(it));
+        for language in BTreeSet::from_iter(literals.chain([""])) {
+            let request = PageRequest {
+                room: &room,
+                uri: Some(&uri),
+                language,
+            };
+            for notice in examples() {
+                self.render(request, &notice)
+                    .and_then(|page| check_markup(&page))
+                    .map_err(|error| {
+                        format!(
+                            "in the state `{}` and the language \"{language}\": {error}",
+                            notice.state.name()
+                        )
+                    })?;
+            }
         }
         Ok(self)
     }
 
-    fn render(&self, room: &str, uri: Option<&str>, notice: &Notice) -> Result<String, String> {
+    fn render(&self, request: PageRequest<'_>, notice: &Notice) -> Result<String, String> {
         let variables = context! {
-            polling => Value::from_safe_string(polling(uri, notice)),
-            room,
+            polling => Value::from_safe_string(polling(request.uri, notice)),
+            room => request.room,
+            language => request.language,
             state => notice.state,
+            reason => notice.reason,
+            expired => notice.expired,
             number => notice.number,
             position => notice.position,
+            progress_percent => notice.progress_percent,
             estimated_wait_s => notice.estimated_wait_s,
             opens_in_s => notice.opens_in_s,
+            title => notice.title,
             message => notice.message,
         };
         let page = self
@@ -152,19 +187,20 @@ fn polling(uri: Option<&str>, notice: &Notice) -> String {
             )
         }
     };
-    // `Visit::is_refresh` needs the referrer.
+    // `Visit::is_refresh` needs the referrer, but the assets of a template must not pass on an invitation.
+    let referrer = match uri.is_some_and(|it| it.contains(Invitation::PARAMETER)) {
+        true => "no-referrer",
+        false => "same-origin",
+    };
     format!(
-        "<meta name=referrer content=same-origin>\
+        "<meta name=referrer content={referrer}>\
          <script data-retry-ms={delay_ms}>{script}</script>{refresh}</noscript>"
     )
 }
 
-/// A refresh without a target only scrolls if the URL has a fragment. This relative target cannot leave
-/// the site, whatever `uri` contains.
+/// A refresh without a target only scrolls if the URL has a fragment.
 fn refresh_target(uri: &str) -> Option<String> {
-    let path = uri.split('?').next()?;
-    let last_segment_at = path.rfind('/').map_or(0, |at| at + 1);
-    let url = HtmlEscape(&uri[last_segment_at..]).to_string();
+    let url = HtmlEscape(last_segment(uri)).to_string();
     (url.len() <= REFRESH_URL_BYTES_MAX).then(|| format!(";url=./{url}"))
 }
 
@@ -190,26 +226,42 @@ fn check_markup(page: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Each state with each combination of values that it can have.
+/// Each state with each combination of values that it can lack, and with the longest texts.
 fn examples() -> impl Iterator<Item = Notice> {
     use State::{
-        Closed, Full, Limited, NoCookies, PassLimited, Paused, Scheduled, Unavailable, Waiting,
+        Closed, Full, Limited, NoCookies, PassLimited, Paused, Scheduled, Suspended, Unavailable,
+        Waiting,
     };
-    let numbered = [Waiting, Scheduled, Paused, Closed, Unavailable]
-        .map(|it| [(it, Some(0)), (it, Some(u32::MAX))]);
-    let unnumbered =
-        [Closed, Full, Limited, PassLimited, Unavailable, NoCookies].map(|it| (it, None));
-    let all = numbered.into_iter().flatten().chain(unnumbered);
-    all.flat_map(|(state, position)| {
-        let value = position.map(u64::from);
-        [0, ROOM_MESSAGE_MAX_BYTES].map(|message_bytes| Notice {
-            number: value.map(|it| it + 1),
-            position,
-            estimated_wait_s: value.filter(|_| matches!(state, Waiting | Scheduled)),
-            opens_in_s: value.filter(|_| state == Scheduled),
-            message: "\"".repeat(message_bytes),
-            ..Notice::new(state, None)
-        })
+    let mut notices = [Closed, Full, Limited, PassLimited, Unavailable, NoCookies]
+        .map(|it| Notice::new(it, None))
+        .to_vec();
+    let states = [Waiting, Scheduled, Paused, Closed, Unavailable].map(|it| (it, None));
+    for (state, reason) in states
+        .into_iter()
+        .chain(HealthFailure::ALL.map(|it| (Suspended, Some(it))))
+    {
+        for value in [0, u64::from(u32::MAX)] {
+            let has_estimate = matches!(state, Waiting | Scheduled)
+                || reason == Some(HealthFailure::Timeout) && value > 0;
+            notices.push(Notice {
+                reason: reason.map(HealthFailure::name),
+                number: Some(value + 1),
+                position: Some(value as u32),
+                progress_percent: Some(value.min(100)),
+                estimated_wait_s: has_estimate.then_some(value),
+                opens_in_s: (state == Scheduled).then_some(value),
+                ..Notice::new(state, None)
+            });
+        }
+    }
+    notices.into_iter().flat_map(|notice| {
+        let longest = Expired::ALL.map(|it| Notice {
+            expired: Some(it),
+            title: "\"".repeat(ROOM_TITLE_MAX_BYTES),
+            message: "\"".repeat(ROOM_MESSAGE_MAX_BYTES),
+            ..notice.clone()
+        });
+        longest.into_iter().chain([notice])
     })
 }
 
@@ -245,7 +297,11 @@ mod tests {
                 "{% if position == 7 %}{{ postion }}{% endif %}",
                 "`postion`",
             ),
-            ("{{ estimated_wait_s // 60 }}", "state `paused`"),
+            ("{{ estimated_wait_s // 60 }}", "state `closed`"),
+            (
+                "{% if language == 'de' %}{{ title.de }}{% endif %}",
+                "language \"de\"",
+            ),
             ("{{ polling }}", "once"),
             ("<SCRIPT>// a\nb()</SCRIPT>", "several lines"),
             (&"a".repeat(PAGE_BYTES_MAX), "the limit is"),
@@ -263,7 +319,13 @@ mod tests {
         let template =
             load("{{ polling }}{% if room == 'sale' %}{{ room.missing }}{% endif %}").unwrap();
         let page = WaitingPage(Some((PathBuf::new(), template)));
-        let text = page.render("sale", None, &Notice::new(State::Full, None));
+        let text = page.render(
+            PageRequest {
+                room: "sale",
+                ..PageRequest::default()
+            },
+            &Notice::new(State::Full, None),
+        );
         assert!(text.contains("The queue is full"));
     }
 

@@ -1,6 +1,6 @@
 // Polls the page's own URL. It is sent as one line, so comments must be on lines of their own.
 (() => {
-  let timer, isBusy, delayMs = +document.currentScript.dataset.retryMs;
+  let timer, isBusy, receivedAt = Date.now(), delayMs = +document.currentScript.dataset.retryMs;
   // Disables the refresh that follows. Unlike a literal element, this leaves it on if a policy blocks scripts.
   document.write('<noscript>');
   const content = page => page.querySelector('main') || page.body;
@@ -13,6 +13,13 @@
     children.forEach((it, at) => old.childNodes[at] ? update(old.childNodes[at], it) : old.append(it));
     while (old.childNodes[children.length]) old.lastChild.remove();
   };
+  // Uses only elapsed time, because the visitor's clock may be wrong.
+  const countDown = () => document.querySelectorAll('[data-countdown-s]').forEach(it => {
+    const s = Math.max(0, Math.ceil(it.dataset.countdownS - (Date.now() - receivedAt) / 1000));
+    it.textContent = !s && it.dataset.ended ||
+      (s < 86400 ? '' : Math.floor(s / 86400) + 'd ') + new Date(s * 1000).toISOString().slice(s < 3600 ? 14 : 11, 19);
+  });
+  setInterval(countDown, 250);
   const poll = async () => {
     if (isBusy) return;
     isBusy = true;
@@ -33,6 +40,8 @@
       const isFinal = !page.querySelector('[http-equiv=refresh]');
       document.title = page.title;
       update(content(document), content(page));
+      receivedAt = Date.now();
+      countDown();
       if (isFinal) return;
     } catch {}
     isBusy = false;

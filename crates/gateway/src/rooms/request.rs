@@ -4,14 +4,17 @@
 use std::net::{IpAddr, SocketAddr};
 
 use axum::http::header::{
-    ACCEPT, ACCESS_CONTROL_REQUEST_METHOD, AsHeaderName, COOKIE, ORIGIN, REFERER,
+    ACCEPT, ACCEPT_LANGUAGE, ACCESS_CONTROL_REQUEST_METHOD, AsHeaderName, COOKIE, ORIGIN, REFERER,
 };
 use axum::http::{HeaderMap, HeaderValue};
+use ticketing_core::rooms::Invitation;
 use ticketing_protocol::extension::{RoomInfo, is_valid_room_name};
 
 use super::api::INVALID_NAME;
 use super::cookie::{Scope, own_cookies};
 
+/// Marks the requests of a [`super::fetch::Fetcher`], which take no number.
+pub(super) const CHECK_HEADER: &str = "ticketing-check";
 const NO_ADDRESS: &str = "the proxy sent no client address; make it end X-Forwarded-For with the \
     visitor's IP address (nginx: proxy_set_header X-Forwarded-For $remote_addr)";
 
@@ -61,12 +64,7 @@ impl<'a> Visit<'a> {
     pub fn cookie_scope<'r>(&self, info: &'r RoomInfo) -> Scope<'r> {
         let covers_host = |domain: &&str| {
             let own = last_entry(self.headers, "x-forwarded-host").map_or(*domain, host);
-            let mut labels = own.rsplit('.');
-            let covers = domain.rsplit('.').all(|it| {
-                labels
-                    .next()
-                    .is_some_and(|own| own.eq_ignore_ascii_case(it))
-            });
+            let covers = is_in_domain(own, domain);
             if !covers {
                 tracing::warn!(
                     "the cookie domain {domain} does not cover the host {own:.253}; if that host is yours, \
@@ -83,9 +81,12 @@ impl<'a> Visit<'a> {
         }
     }
 
-    /// Whether the request is a CORS preflight, or loads a part of a page. Neither can wait in the queue.
+    /// Whether the request is a CORS preflight or a health check, or loads a part of a page. None of these
+    /// can wait in the queue.
     pub fn is_subresource(&self) -> bool {
-        if self.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD) {
+        if self.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+            || self.headers.contains_key(CHECK_HEADER)
+        {
             return true;
         }
         match self.text("sec-fetch-dest") {
@@ -135,6 +136,52 @@ impl<'a> Visit<'a> {
             .filter(|it| it.starts_with('/'))
     }
 
+    /// The token of an invitation's link, and a reference to the same page without it.
+    pub fn invitation(&self) -> Option<(&'a str, String)> {
+        // A mail client may have changed the separators around the parameter.
+        let has_token = |text: &str| text.contains(Invitation::PARAMETER);
+        let (segment, query) = last_segment(self.uri()?)
+            .split_once('?')
+            .filter(|it| has_token(it.1))?;
+        let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| has_token(it));
+        let (_, value) = own.last()?.rsplit_once(Invitation::PARAMETER)?;
+        let separator = if others.is_empty() { "" } else { "?" };
+        Some((
+            value.strip_prefix('=').unwrap_or_default(),
+            format!("./{segment}{separator}{}", others.join("&")),
+        ))
+    }
+
+    /// The primary subtag of the preferred language, such as `de`. May be empty.
+    pub fn language(&self) -> String {
+        let mut best = ("", 0.0);
+        for (tag, weight) in weights(self.text(ACCEPT_LANGUAGE).unwrap_or_default()) {
+            let primary = tag.split('-').next().unwrap_or_default();
+            if weight > best.1 && is_language(primary) {
+                best = (primary, weight);
+            }
+        }
+        best.0.to_ascii_lowercase()
+    }
+
+    /// Logs a mistake that a quiet room hides: a page calls another host of its site without the pass.
+    pub fn warn_of_missing_cookie_domain(&self, scope: Scope<'_>) {
+        if scope.domain.is_none()
+            && self.text("sec-fetch-site") == Some("same-site")
+            && let Some((page, own)) = self
+                .text(ORIGIN)
+                .map(host)
+                .zip(self.text("x-forwarded-host").map(host))
+            && page != own
+        {
+            tracing::warn!(
+                "a page on {page:.253} calls {own:.253}, where its pass is not valid; if both hosts are yours, \
+                 run `ticketing room set {} --cookie-domain DOMAIN`",
+                self.room
+            );
+        }
+    }
+
     pub fn keeps_cookies(&self) -> bool {
         own_cookies(self.cookies()).next().is_some()
     }
@@ -151,35 +198,63 @@ impl<'a> Visit<'a> {
     }
 
     /// A browser omits a `SameSite=Lax` cookie from another site's POST, but lets the response replace it.
-    pub fn may_hide_cookie(&self) -> bool {
+    pub fn may_hide_cookie(&self, scope: Scope<'_>) -> bool {
         let is_cross_site = |origin: &str| match self.text("sec-fetch-site") {
             Some(site) => site == "cross-site",
             // Browsers send that header only over HTTPS.
-            None => self
-                .text("x-forwarded-host")
-                .is_some_and(|own| host(own) != host(origin)),
+            None => {
+                self.text("x-forwarded-host")
+                    .is_some_and(|own| host(own) != host(origin))
+                    && scope
+                        .domain
+                        .is_none_or(|it| !is_in_domain(host(origin), it))
+            }
         };
         self.text(ORIGIN).is_some_and(is_cross_site) && !self.keeps_cookies()
     }
 
     /// The weight that `Accept` gives to exactly this media type.
     fn quality(&self, media_type: &str) -> f32 {
-        let weight = |range: &str| {
-            let mut parts = range.split(';').map(str::trim);
-            let matches = parts.next()?.eq_ignore_ascii_case(media_type);
-            matches.then(|| {
-                parts
-                    .find_map(|it| it.strip_prefix("q=")?.parse().ok())
-                    .unwrap_or(1.0)
-            })
-        };
-        let accept = self.text(ACCEPT).unwrap_or_default();
-        accept.split(',').find_map(weight).unwrap_or(0.0)
+        weights(self.text(ACCEPT).unwrap_or_default())
+            .find(|it| it.0.eq_ignore_ascii_case(media_type))
+            .map_or(0.0, |it| it.1)
     }
 
     fn text(&self, name: impl AsHeaderName) -> Option<&'a str> {
         self.headers.get(name)?.to_str().ok()
     }
+}
+
+/// The last segment of the path, with the query. After `./` it cannot leave the site, whatever `uri` contains.
+pub(super) fn last_segment(uri: &str) -> &str {
+    let path = uri.split('?').next().unwrap_or_default();
+    &uri[path.rfind('/').map_or(0, |at| at + 1)..]
+}
+
+pub(super) fn is_language(text: &str) -> bool {
+    matches!(text.len(), 2 | 3) && text.bytes().all(|it| it.is_ascii_alphabetic())
+}
+
+/// The entries of a header such as `Accept` (RFC 9110, 12.4.2).
+fn weights(list: &str) -> impl Iterator<Item = (&str, f32)> {
+    list.split(',').filter_map(|entry| {
+        let mut parts = entry.split(';').map(str::trim);
+        Some((
+            parts.next()?,
+            parts
+                .find_map(|it| it.strip_prefix("q=")?.parse().ok())
+                .unwrap_or(1.0),
+        ))
+    })
+}
+
+fn is_in_domain(host: &str, domain: &str) -> bool {
+    let mut labels = host.rsplit('.');
+    domain.rsplit('.').all(|it| {
+        labels
+            .next()
+            .is_some_and(|own| own.eq_ignore_ascii_case(it))
+    })
 }
 
 /// A proxy appends to the list that the client sent.
@@ -199,4 +274,51 @@ fn host(origin: &str) -> &str {
     let authority = origin.split_once("://").map_or(origin, |it| it.1);
     let with_port = authority.rsplit_once(':').filter(|it| !it.1.ends_with(']'));
     with_port.map_or(authority, |it| it.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(name: &'static str, value: &'static str) -> HeaderMap {
+        let pairs = [("x-forwarded-for", "::1"), (name, value)];
+        HeaderMap::from_iter(pairs.map(|it| (it.0.parse().unwrap(), it.1.parse().unwrap())))
+    }
+
+    #[test]
+    fn the_redirect_of_a_link_has_no_token_and_stays_on_the_site() {
+        for (uri, token, location) in [
+            ("/?ticketing_invite=a", "a", "./"),
+            ("/b/c?d=/e&ticketing_invite=a&utm=1", "a", "./c?d=/e&utm=1"),
+            ("/b?c&amp;ticketing_invite=a", "a", "./b?c"),
+            ("/b?ticketing_invite%3Da", "", "./b"),
+            (
+                "//example.com?ticketing_invite=b&ticketing_invite=a",
+                "a",
+                "./example.com",
+            ),
+        ] {
+            let headers = headers("x-forwarded-uri", uri);
+            assert_eq!(
+                Visit::new("a", &headers).unwrap().invitation(),
+                Some((token, location.to_owned()))
+            );
+        }
+    }
+
+    #[test]
+    fn the_language_is_the_preferred_one_and_is_harmless() {
+        for (list, language) in [
+            ("DE-ch,en", "de"),
+            ("en;q=0.5, *, fil;q=0.7", "fil"),
+            ("<b>, de;q=0, fr;q=NaN", ""),
+        ] {
+            assert_eq!(
+                Visit::new("a", &headers("accept-language", list))
+                    .unwrap()
+                    .language(),
+                language
+            );
+        }
+    }
 }

@@ -19,7 +19,8 @@ use ticketing_core::channels::messages::ToReplica;
 use ticketing_core::locks::limits::RELEASE_REPLY_MS;
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::metrics::health::Problem;
-use ticketing_core::rooms::Change;
+use ticketing_core::rooms::{Change, Voids};
+use ticketing_protocol::extension::RoomReply;
 use ticketing_protocol::limits::{LEASE_S_MAX, LEASE_S_MIN};
 use ticketing_protocol::validate_key;
 use ticketing_raftlog::NodeId;
@@ -103,15 +104,23 @@ pub enum CommandBody {
     /// The settings must include the rate.
     CreateRoom {
         name: String,
-        settings: Change,
+        settings: Box<Change>,
     },
     ChangeRoom {
         name: String,
-        settings: Change,
+        settings: Box<Change>,
     },
     /// Void all passes of a room.
     EndRoomSessions {
         name: String,
+        /// Void the links of its invitations too.
+        #[serde(default)]
+        invitations: bool,
+    },
+    InviteToRoom {
+        name: String,
+        count: u32,
+        valid_for_s: u32,
     },
     DeleteRoom {
         name: String,
@@ -132,7 +141,12 @@ pub struct Submission {
 enum Target {
     Replica(AdminCommand),
     Shards(GrantFilter),
-    Room(String, RoomEdit),
+    Room(String, Box<RoomEdit>),
+    Invite {
+        name: String,
+        count: u32,
+        valid_for_s: u32,
+    },
 }
 
 impl CommandBody {
@@ -178,20 +192,42 @@ impl CommandBody {
                 }));
             }
             Self::CreateRoom { name, settings } => {
-                return Ok(Target::Room(room_name(name)?, rooms::creation(settings)?));
+                return Ok(Target::Room(
+                    room_name(name)?,
+                    rooms::creation(settings)?.into(),
+                ));
             }
             Self::ChangeRoom { name, settings } => {
                 settings.check()?;
                 return Ok(Target::Room(
                     room_name(name)?,
-                    RoomEdit::Change(settings.clone()),
+                    RoomEdit::Change(Change::clone(settings)).into(),
                 ));
             }
-            Self::EndRoomSessions { name } => {
-                return Ok(Target::Room(room_name(name)?, RoomEdit::EndSessions));
+            Self::EndRoomSessions { name, invitations } => {
+                let voids = match invitations {
+                    true => Voids::Invitations,
+                    false => Voids::AllPasses,
+                };
+                return Ok(Target::Room(
+                    room_name(name)?,
+                    RoomEdit::EndSessions(voids).into(),
+                ));
+            }
+            &Self::InviteToRoom {
+                ref name,
+                count,
+                valid_for_s,
+            } => {
+                rooms::check_invitations(count, valid_for_s)?;
+                return Ok(Target::Invite {
+                    name: room_name(name)?,
+                    count,
+                    valid_for_s,
+                });
             }
             Self::DeleteRoom { name } => {
-                return Ok(Target::Room(room_name(name)?, RoomEdit::Delete));
+                return Ok(Target::Room(room_name(name)?, RoomEdit::Delete.into()));
             }
             Self::AddLearner { node_id, peer_addr } => AdminCommand::AddLearner {
                 node: node(node_id)?,
@@ -302,7 +338,11 @@ impl CommandHandler {
                 format!("cannot write the audit log ({error}); the command was not run")
             })?;
         let done = self.execute(command);
-        if let Err(error) = self.audit.write(submission, origin, Some(&done)) {
+        let without_secrets = match done {
+            AdminResult::Invited { .. } => &AdminResult::Accepted,
+            _ => &done,
+        };
+        if let Err(error) = self.audit.write(submission, origin, Some(without_secrets)) {
             tracing::error!("cannot write the command's result to the audit log: {error}");
         }
         Ok(done)
@@ -322,6 +362,19 @@ impl CommandHandler {
             Target::Room(name, edit) => {
                 let result = self.shards.edit_room(&name, &edit, ADMIN_COMMAND_TIMEOUT);
                 result.map(|it| rooms::admin_result(&name, &it, self.shards.leader_slot()))
+            }
+            Target::Invite {
+                name,
+                count,
+                valid_for_s,
+            } => {
+                let result =
+                    self.shards
+                        .edit_room(&name, &RoomEdit::Invite(count), ADMIN_COMMAND_TIMEOUT);
+                result.map(|it| match it {
+                    Ok(RoomReply::Info(info)) => rooms::invitations(&info, valid_for_s),
+                    _ => rooms::admin_result(&name, &it, self.shards.leader_slot()),
+                })
             }
         };
         done.unwrap_or_else(|| AdminResult::Later {

@@ -8,9 +8,11 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde::{Deserialize, Serialize};
 use ticketing_core::channels::admin::AdminResult;
 use ticketing_core::channels::inspect::RoomEdit;
-use ticketing_core::rooms::limits::ROOMS_MAX;
-use ticketing_core::rooms::{Change, Header, Rejection, RoomResult, RoomStatus, Settings};
-use ticketing_protocol::extension::{RoomReply, SigningKey, is_valid_room_name};
+use ticketing_core::rooms::limits::{INVITATION_COUNT, INVITATION_VALIDITY_S, ROOMS_MAX};
+use ticketing_core::rooms::{
+    Change, Header, Invitation, Rejection, RoomResult, RoomStatus, Settings,
+};
+use ticketing_protocol::extension::{RoomInfo, RoomReply, SigningKey, is_valid_room_name};
 use ticketing_protocol::limits::KEY_MAX_BYTES;
 
 /// The response of `/rooms`.
@@ -57,6 +59,40 @@ pub(super) fn creation(change: &Change) -> Result<RoomEdit, String> {
     )))
 }
 
+pub(super) fn check_invitations(count: u32, valid_for_s: u32) -> Result<(), String> {
+    for (name, value, range) in [
+        ("count", count, INVITATION_COUNT),
+        ("valid_for_s", valid_for_s, INVITATION_VALIDITY_S),
+    ] {
+        if !range.contains(&value) {
+            return Err(format!(
+                "{name} = {value}: must be {} to {}",
+                range.start(),
+                range.end()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Signs the invitations in the reply to a [`RoomEdit::Invite`].
+pub(super) fn invitations(info: &RoomInfo, valid_for_s: u32) -> AdminResult {
+    let expires_unix_s =
+        (crate::runtime::unix_ms().div_ceil(1_000) as u32).saturating_add(valid_for_s);
+    let invitation = |serial| Invitation {
+        serial,
+        expires_unix_s,
+    };
+    AdminResult::Invited {
+        first_visitor: invitation(info.invitations.start).visitor(),
+        tokens: info
+            .invitations
+            .clone()
+            .map(|it| invitation(it).sign(&info.key))
+            .collect(),
+    }
+}
+
 pub(super) fn admin_result(
     name: &str,
     result: &RoomResult,
@@ -86,12 +122,24 @@ pub(super) fn admin_result(
 
 type OfRoom = fn(&RoomStatus) -> Option<u64>;
 
-const METRICS: [(&str, &str, MetricType, OfRoom); 11] = [
+const METRICS: [(&str, &str, MetricType, OfRoom); 13] = [
     (
         "room_open",
-        "1 if the room is neither scheduled, paused nor closed",
+        "1 if the room is neither suspended, scheduled, paused nor closed",
         Gauge,
         |it| Some((it.state == "open").into()),
+    ),
+    (
+        "room_suspended",
+        "1 if only the health check keeps the room from calling numbers",
+        Gauge,
+        |it| Some((it.state == "suspended").into()),
+    ),
+    (
+        "room_failing_gateways",
+        "Gateways whose latest health check has failed",
+        Gauge,
+        |it| Some(it.health.as_ref()?.failing as u64),
     ),
     ("room_rate_per_minute", "The configured rate", Gauge, |it| {
         Some(it.rate_per_min.into())
@@ -104,7 +152,7 @@ const METRICS: [(&str, &str, MetricType, OfRoom); 11] = [
     }),
     (
         "room_sessions",
-        "Called numbers whose session has not ended",
+        "Called numbers whose first session has not ended",
         Gauge,
         |it| Some(it.sessions),
     ),
@@ -157,6 +205,15 @@ impl Collector for Rooms {
                     Counter => ConstCounter::new(value).encode(metric)?,
                     _ => ConstGauge::new(value.cast_signed()).encode(metric)?,
                 }
+            }
+        }
+        let help = "The duration of the latest health check";
+        let mut family =
+            encoder.encode_descriptor("room_health_check_seconds", help, None, Gauge)?;
+        for room in &self.rooms {
+            if let Some(health) = &room.health {
+                ConstGauge::new(f64::from(health.duration_ms) / 1e3)
+                    .encode(family.encode_family(&[("room", room.name.as_str())])?)?;
             }
         }
         let help = "Requests refused under this leader";

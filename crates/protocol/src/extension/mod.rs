@@ -11,6 +11,7 @@
 mod reply;
 mod request;
 mod room;
+mod room_info;
 mod sharing;
 mod topology;
 
@@ -18,9 +19,10 @@ use std::fmt;
 
 pub use reply::{ExtReply, ParsedExtReply, parse_ext_reply};
 pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
-pub use room::{
-    RoomInfo, RoomRefusal, RoomReply, RoomRequest, RoomState, SigningKey, is_valid_cookie_domain,
-    is_valid_room_message, is_valid_room_name,
+pub use room::{RoomRefusal, RoomReply, RoomRequest};
+pub use room_info::{
+    HealthCheck, HealthFailure, RoomInfo, RoomState, SigningKey, is_valid_cookie_domain,
+    is_valid_line, is_valid_room_message, is_valid_room_name,
 };
 pub use sharing::{Dismissal, MaxHolders, Modes, Reason, Sharing};
 pub use topology::Topology;

@@ -4,11 +4,13 @@
 //! wall clock. [`RoomInfo::clock_ms`] reports it.
 
 use core::net::IpAddr;
-use std::fmt;
 
+use super::room_info::{HealthFailure, RoomInfo, is_valid_line};
 use super::{Fields, nonzero};
 use crate::frame::{self, BodyBounds, Malformed};
-use crate::limits::{COOKIE_DOMAIN_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+use crate::limits::{
+    HEALTH_DETAIL_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, TOPOLOGY_BODY_MAX,
+};
 use crate::request::check_key;
 
 pub(super) const OPCODE: u8 = b'w';
@@ -20,8 +22,9 @@ pub(super) const REQUEST_BOUNDS: BodyBounds = BodyBounds {
 /// The request id, the kind, and the longest [`RoomInfo`].
 pub(super) const REPLY_BOUNDS: BodyBounds = BodyBounds {
     min: 8 + 1,
-    max: 8 + 1 + 78 + COOKIE_DOMAIN_MAX_BYTES + ROOM_MESSAGE_MAX_BYTES,
+    max: 8 + 1 + RoomInfo::BYTES_MAX,
 };
+const _: () = assert!(REPLY_BOUNDS.max <= TOPOLOGY_BODY_MAX);
 
 /// An operation on a room. `M` is an owned or a borrowed string.
 ///
@@ -45,7 +48,7 @@ pub enum RoomRequest<M = String> {
         /// When the number was issued, for the statistics of the real wait.
         issued_s: u32,
     },
-    /// Gets `Info` once committed. See [`is_valid_room_message`].
+    /// Gets `Info` once committed. See [`super::is_valid_room_message`].
     Close { message: M },
     /// Undoes a close, but not a pause. Gets `Info` once committed.
     Reopen,
@@ -55,6 +58,23 @@ pub enum RoomRequest<M = String> {
         /// Unspecified if the count is not that of one network.
         address: IpAddr,
         count: u32,
+    },
+    /// Lists the rooms that need another gateway for their health check. It ignores the frame's name.
+    /// Gets `Discovered`.
+    Discover {
+        /// 0 at first.
+        cursor: u32,
+    },
+    /// Gets `Info`, and tells the leader that a gateway runs the health check without serving visitors.
+    Assist,
+    /// Reports the result of a health check. Gets `Info`.
+    Checked {
+        /// See [`RoomInfo::health_check_id`].
+        check_id: u64,
+        failure: Option<HealthFailure>,
+        duration_ms: u32,
+        /// The cause and the remedy of a failure, as one line of up to [`HEALTH_DETAIL_MAX_BYTES`].
+        detail: M,
     },
 }
 
@@ -101,78 +121,12 @@ pub enum RoomReply {
     NotFound,
     /// No number was issued, because the visitor's network has had its share.
     Limited,
-}
-
-/// A room's settings and secrets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RoomInfo {
-    /// Random, so that it differs after a room is deleted and created again.
-    pub id: u64,
-    pub key: SigningKey,
-    pub state: RoomState,
-    /// Calls per minute; never 0.
-    pub rate_per_min: u32,
-    /// The length of new sessions.
-    pub session_s: u32,
-    /// The time until the opening, or 0 once it has committed.
-    pub opens_in_ms: u64,
-    /// The room clock when the leader replied.
-    pub clock_ms: u64,
-    /// Passes of earlier generations are void. The opening starts a new one.
-    pub generation: u32,
-    /// The requests of one pass at each gateway; 0 for no limit.
-    pub pass_limit_per_min: u32,
-    /// Numbers issued before this time may be in a cookie for a former `cookie_domain`.
-    pub former_domain_until_s: u32,
-    /// See [`is_valid_cookie_domain`].
-    pub cookie_domain: String,
-    /// The operator's text for visitors. May be empty.
-    pub message: String,
-}
-
-/// Running sessions continue in every state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RoomState {
-    /// Issues numbers, and calls them from the opening time on.
-    Open,
-    /// Issues numbers, and calls none.
-    Paused,
-    /// Neither issues nor calls numbers.
-    Closed,
-}
-
-/// The secret with which gateways sign a room's cookies. `Debug` hides it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct SigningKey(pub [u8; 32]);
-
-impl fmt::Debug for SigningKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("<redacted>")
-    }
-}
-
-/// Whether `name` is at most [`KEY_MAX_BYTES`] long and needs no escaping in a URL's path: segments of
-/// ASCII letters, digits and `-_.:`, separated by single slashes, of which none is `.` or `..`.
-pub fn is_valid_room_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
-    let is_segment = |it: &str| !matches!(it, "" | "." | "..") && it.bytes().all(is_plain);
-    name.len() <= KEY_MAX_BYTES && name.split('/').all(is_segment)
-}
-
-/// Whether `message` has at most [`ROOM_MESSAGE_MAX_BYTES`] bytes and no control character.
-pub fn is_valid_room_message(message: &str) -> bool {
-    message.len() <= ROOM_MESSAGE_MAX_BYTES && !message.contains(char::is_control)
-}
-
-/// Whether `domain` is empty, or a lower-case DNS name with several labels that is no IP address.
-pub fn is_valid_cookie_domain(domain: &str) -> bool {
-    let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    let is_label = |it: &str| (1..=63).contains(&it.len()) && it.bytes().all(is_plain);
-    let top_level = domain.rsplit_once('.').unwrap_or_default().1;
-    domain.is_empty()
-        || domain.len() <= COOKIE_DOMAIN_MAX_BYTES
-            && domain.split('.').all(is_label)
-            && top_level.starts_with(char::is_alphabetic)
+    Discovered {
+        /// Empty if this step has found no room that the credential may use.
+        name: Box<str>,
+        /// For the next step, or 0 after the last.
+        cursor: u32,
+    },
 }
 
 impl<M: AsRef<str>> RoomRequest<M> {
@@ -194,6 +148,19 @@ impl<M: AsRef<str>> RoomRequest<M> {
                 message: message.as_ref().into(),
             },
             Self::Reopen => RoomRequest::Reopen,
+            Self::Discover { cursor } => RoomRequest::Discover { cursor },
+            Self::Assist => RoomRequest::Assist,
+            Self::Checked {
+                check_id,
+                failure,
+                duration_ms,
+                ref detail,
+            } => RoomRequest::Checked {
+                check_id,
+                failure,
+                duration_ms,
+                detail: detail.as_ref().into(),
+            },
             Self::Refused {
                 reason,
                 address,
@@ -243,6 +210,22 @@ impl<'a> RoomRequest<&'a str> {
                 6,
                 &[&[reason as u8], &octets(address), &count.to_be_bytes()],
             ),
+            Self::Discover { cursor } => put(7, &[&cursor.to_be_bytes()]),
+            Self::Assist => put(8, &[]),
+            Self::Checked {
+                check_id,
+                failure,
+                duration_ms,
+                detail,
+            } => put(
+                9,
+                &[
+                    &check_id.to_be_bytes(),
+                    &[HealthFailure::encode(failure)],
+                    &duration_ms.to_be_bytes(),
+                    detail.as_bytes(),
+                ],
+            ),
         }
     }
 
@@ -266,7 +249,7 @@ impl<'a> RoomRequest<&'a str> {
                 issued_s: fields.u32()?,
             },
             4 => Self::Close {
-                message: fields.message()?,
+                message: fields.message(ROOM_MESSAGE_MAX_BYTES)?,
             },
             5 => Self::Reopen,
             6 => Self::Refused {
@@ -275,6 +258,16 @@ impl<'a> RoomRequest<&'a str> {
                     .ok_or(Malformed::InvalidField("reason"))?,
                 address: fields.ip_address()?,
                 count: fields.u32()?,
+            },
+            7 => Self::Discover {
+                cursor: fields.u32()?,
+            },
+            8 => Self::Assist,
+            9 => Self::Checked {
+                check_id: fields.u64()?,
+                failure: HealthFailure::decode(fields.u8()?)?,
+                duration_ms: fields.u32()?,
+                detail: fields.message(HEALTH_DETAIL_MAX_BYTES)?,
             },
             _ => return Err(Malformed::InvalidField("kind")),
         };
@@ -288,24 +281,7 @@ impl RoomReply {
         let mut put =
             |kind, fields: &[&[u8]]| put(out, &[&request_id.to_be_bytes(), &[kind]], fields);
         match self {
-            Self::Info(info) => put(
-                1,
-                &[
-                    &info.id.to_be_bytes(),
-                    &info.key.0,
-                    &[info.state as u8],
-                    &info.rate_per_min.to_be_bytes(),
-                    &info.session_s.to_be_bytes(),
-                    &info.opens_in_ms.to_be_bytes(),
-                    &info.clock_ms.to_be_bytes(),
-                    &info.generation.to_be_bytes(),
-                    &info.pass_limit_per_min.to_be_bytes(),
-                    &info.former_domain_until_s.to_be_bytes(),
-                    &[info.cookie_domain.len() as u8],
-                    info.cookie_domain.as_bytes(),
-                    info.message.as_bytes(),
-                ],
-            ),
+            Self::Info(info) => put(1, &[&info.to_bytes()]),
             Self::Waiting { number, ahead } => {
                 put(2, &[&number.to_be_bytes(), &ahead.to_be_bytes()])
             }
@@ -330,6 +306,7 @@ impl RoomReply {
             Self::Full => put(6, &[]),
             Self::NotFound => put(7, &[]),
             Self::Limited => put(8, &[]),
+            Self::Discovered { name, cursor } => put(9, &[&cursor.to_be_bytes(), name.as_bytes()]),
         }
     }
 
@@ -337,22 +314,7 @@ impl RoomReply {
     pub(super) fn parse(mut fields: Fields<'_>) -> Result<(u64, Self), Malformed> {
         let request_id = fields.request_id()?;
         let reply = match fields.u8()? {
-            1 => Self::Info(Box::new(RoomInfo {
-                id: fields.u64()?,
-                key: SigningKey(fields.bytes()?),
-                state: *[RoomState::Open, RoomState::Paused, RoomState::Closed]
-                    .get(usize::from(fields.u8()?))
-                    .ok_or(Malformed::InvalidField("room state"))?,
-                rate_per_min: nonzero(fields.u32()?, Malformed::InvalidField("rate"))?,
-                session_s: fields.u32()?,
-                opens_in_ms: fields.u64()?,
-                clock_ms: fields.u64()?,
-                generation: fields.u32()?,
-                pass_limit_per_min: fields.u32()?,
-                former_domain_until_s: fields.u32()?,
-                cookie_domain: fields.cookie_domain()?.into(),
-                message: fields.message()?.into(),
-            })),
+            1 => Self::Info(RoomInfo::parse(&mut fields)?.into()),
             2 => Self::Waiting {
                 number: fields.number()?,
                 ahead: fields.u32()?,
@@ -368,6 +330,10 @@ impl RoomReply {
             6 => Self::Full,
             7 => Self::NotFound,
             8 => Self::Limited,
+            9 => Self::Discovered {
+                cursor: fields.u32()?,
+                name: fields.message(KEY_MAX_BYTES)?.into(),
+            },
             _ => return Err(Malformed::InvalidField("kind")),
         };
         fields.end((request_id, reply))
@@ -383,19 +349,10 @@ impl<'a> Fields<'a> {
         Ok(IpAddr::from(self.bytes::<16>()?).to_canonical())
     }
 
-    fn cookie_domain(&mut self) -> Result<&'a str, Malformed> {
-        let len = self.u8()?.into();
-        let text = self
-            .0
-            .split_off(..len)
-            .and_then(|it| str::from_utf8(it).ok());
-        text.filter(|it| is_valid_cookie_domain(it))
-            .ok_or(Malformed::InvalidField("cookie domain"))
-    }
-
-    fn message(&mut self) -> Result<&'a str, Malformed> {
-        let text = std::str::from_utf8(std::mem::take(&mut self.0)).ok();
-        text.filter(|it| is_valid_room_message(it))
+    /// Takes the rest of the frame.
+    fn message(&mut self, bytes_max: usize) -> Result<&'a str, Malformed> {
+        let text = str::from_utf8(std::mem::take(&mut self.0)).ok();
+        text.filter(|it| is_valid_line(it, bytes_max))
             .ok_or(Malformed::InvalidField("message"))
     }
 

@@ -1,10 +1,13 @@
 //! The `w` frames at their longest. Whatever damage still parses must encode to the same bytes.
 
 use ticketing_protocol::extension::{
-    ExtRequest, ParsedExt, ParsedExtReply, RoomInfo, RoomRefusal, RoomReply, RoomRequest,
-    RoomState, SigningKey, parse_ext_reply, parse_ext_request,
+    ExtRequest, HealthCheck, HealthFailure, ParsedExt, ParsedExtReply, RoomInfo, RoomRefusal,
+    RoomReply, RoomRequest, RoomState, SigningKey, parse_ext_reply, parse_ext_request,
 };
-use ticketing_protocol::limits::{COOKIE_DOMAIN_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES};
+use ticketing_protocol::limits::{
+    COOKIE_DOMAIN_MAX_BYTES, HEALTH_DETAIL_MAX_BYTES, HEALTH_EXPECT_MAX_BYTES,
+    HEALTH_URL_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_TITLE_MAX_BYTES,
+};
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -37,6 +40,14 @@ fn requests_round_trip() {
         poll,
         RoomRequest::Close { message },
         RoomRequest::Reopen,
+        RoomRequest::Discover { cursor: 5 },
+        RoomRequest::Assist,
+        RoomRequest::Checked {
+            check_id: 6,
+            failure: Some(HealthFailure::Timeout),
+            duration_ms: 7,
+            detail: &message[..HEALTH_DETAIL_MAX_BYTES],
+        },
         RoomRequest::Refused {
             reason: RoomRefusal::PassLimit,
             address: [7_u16; 8].into(),
@@ -104,6 +115,17 @@ fn replies_round_trip() {
         generation: 7,
         pass_limit_per_min: 8,
         former_domain_until_s: 9,
+        suspension: Some(HealthFailure::TextMissing),
+        calling_per_mille: 10,
+        invited_generation: 11,
+        invitations: 12..13,
+        health_check_id: 14,
+        health_check: HealthCheck {
+            url: "u".repeat(HEALTH_URL_MAX_BYTES),
+            expect: "e".repeat(HEALTH_EXPECT_MAX_BYTES),
+            timeout_ms: 15,
+        },
+        title: "t".repeat(ROOM_TITLE_MAX_BYTES),
         cookie_domain: "a.".repeat(COOKIE_DOMAIN_MAX_BYTES / 2) + "a",
         message: "x".repeat(ROOM_MESSAGE_MAX_BYTES),
     };
@@ -124,6 +146,10 @@ fn replies_round_trip() {
         RoomReply::Full,
         RoomReply::Limited,
         RoomReply::NotFound,
+        RoomReply::Discovered {
+            name: "a".repeat(KEY_MAX_BYTES).into(),
+            cursor: 1,
+        },
     ] {
         let bytes = encoded(|out| reply.encode(7, out));
         assert_eq!(

@@ -1,4 +1,4 @@
-# Shared by all waiting rooms. Adapt the gateways' addresses and TLS settings.
+# Shared by all waiting rooms.
 http:
   routers:
     ticketing:
@@ -6,6 +6,13 @@ http:
       rule: PathPrefix(`/rooms/`)
       middlewares: [ticketing-retry]
       service: ticketing
+    # Keeps the rooms working if Traefik has not found the plugin of `ticketing-page`.
+    ticketing-without-page:
+      entryPoints: [ticketing]
+      rule: PathPrefix(`/rooms/`)
+      priority: 1
+      middlewares: [ticketing-retry]
+      service: ticketing-gateways
 
   services:
     ticketing:
@@ -16,33 +23,39 @@ http:
           status: ["502-504"]
     ticketing-gateways:
       loadBalancer:
-        servers:
-          - url: https://10.0.0.1:8226
-          - url: https://10.0.0.2:8226
+        servers: [url: "http://127.0.0.1:8226"]
+        # For gateways on other hosts, replace the line above with:
+        #   servers: [url: "https://10.0.0.1:8226", url: "https://10.0.0.2:8226"]
         serversTransport: ticketing
         healthCheck: { path: /readyz, interval: 3s, timeout: 2s }
     # While every gateway is down, no request reaches the shop, and visitors keep their numbers and passes.
     # They get a 503 that reloads itself.
     ticketing-down:
-      middlewares: [ticketing-refresh]
+      middlewares: [ticketing-page]
       loadBalancer:
         servers: []
 
   serversTransports:
     ticketing:
-      rootCAs: [/etc/ticketing-proxy/ca.pem]
-      serverName: gateway.internal
+      # For gateways on other hosts, add:
+      #   rootCAs: [/etc/ticketing-proxy/ca.pem]
+      #   serverName: gateway.internal
       maxIdleConnsPerHost: 64
       forwardingTimeouts: { dialTimeout: 2s }
 
   middlewares:
     ticketing-retry:
       retry: { attempts: 4, status: ["502-504"] }
-    ticketing-refresh:
-      headers:
-        # A bare scheme means this URL without its fragment. With a fragment, a browser would only scroll.
-        # For a site without TLS, write `http:`.
-        customResponseHeaders: { Cache-Control: no-store, Retry-After: "10", Refresh: "10; url=https:" }
+    ticketing-page:
+      plugin:
+        unavailable:
+          html: >-
+            <!doctype html><html lang="en"><meta name="viewport" content="width=device-width">
+            <meta name="color-scheme" content="light dark"><link rel="icon" href="data:,"><title>Waiting room</title>
+            <main data-state="down" style="font:1.1rem/1.5 system-ui;text-align:center;margin:25vh 2rem 0">
+            <h1 style="font-size:1.6rem">One moment, please</h1>
+            <p>The waiting room is unavailable. If you were in the queue, you keep your position.</p>
+            <p>Keep this page open. It tries again by itself.</p></main></html>
     # Removes forged headers. Some frameworks read all of these as the same one.
     ticketing-headers:
       headers:

@@ -30,8 +30,20 @@ http:
         addAuthCookiesToResponse: [ticketing-sale, __Host-ticketing-sale]
         authResponseHeaders: [Ticketing-Visitor, Ticketing-Room]
         trustForwardHeader: false
+        # For the redirect of an invitation's link.
+        preserveLocationHeader: true
+    # If pages on another host call this one as their API, set the room's --cookie-domain, and list this middleware
+    # before room-sale. It replies to their CORS preflights, which never have a pass.
+    allow-origin:
+      headers:
+        accessControlAllowOriginList: ["https://www.example.com"]
+        accessControlAllowCredentials: true
+        accessControlAllowMethods: [GET, POST, PUT, PATCH, DELETE]
+        # Add the other headers that those pages send.
+        accessControlAllowHeaders: [Authorization, Content-Type]
+        accessControlMaxAge: 600
 
   services:
     shop:
       loadBalancer:
-        servers: [url: "http://10.0.0.20:8000"]
+        servers: [url: "http://127.0.0.1:8000"]

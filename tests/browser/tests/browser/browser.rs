@@ -39,6 +39,7 @@ impl Browser {
             "--disable-gpu",
             "--ignore-certificate-errors",
             "--disable-dev-shm-usage",
+            "--host-resolver-rules=MAP *.test 127.0.0.1",
         ] {
             capabilities.add_arg(arg).expect("add argument");
         }

@@ -1,12 +1,14 @@
 //! A visitor's way through the waiting room, on a phone's screen and behind each real proxy.
 
 use std::io::BufReader;
+use std::thread::sleep;
+use std::time::Instant;
 
 use serde_json::json;
 use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::gateway::Caller;
 use ticketing_harness::room_proxy::{ProxyKind, RoomProxy, TRUST_CLAIMED_ADDRESS};
-use ticketing_harness::{raw, wait_until};
+use ticketing_harness::{millis, raw, secs, wait_until};
 
 use crate::browser::Browser;
 
@@ -19,20 +21,26 @@ struct Visit {
     shop: EchoShop,
 }
 
-#[test]
-fn through_nginx() {
-    wait_in_two_tabs(ProxyKind::Nginx);
+macro_rules! through_each_proxy {
+    ($($test:ident),*) => {$(
+        mod $test {
+            through_each_proxy!($test: nginx Nginx, caddy Caddy, traefik Traefik);
+        }
+    )*};
+    ($test:ident: $($name:ident $kind:ident),*) => {$(
+        #[test]
+        fn $name() {
+            super::$test(super::ProxyKind::$kind);
+        }
+    )*};
 }
 
-#[test]
-fn through_caddy() {
-    wait_in_two_tabs(ProxyKind::Caddy);
-}
-
-#[test]
-fn through_traefik() {
-    wait_in_two_tabs(ProxyKind::Traefik);
-}
+through_each_proxy!(
+    wait_in_two_tabs,
+    buy_for_three_sessions_and_then_idle,
+    follow_invitations,
+    call_an_api_on_another_host
+);
 
 fn wait_in_two_tabs(kind: ProxyKind) {
     let mut visit = Visit::start(kind, &[]);
@@ -40,6 +48,7 @@ fn wait_in_two_tabs(kind: ProxyKind) {
     visit.browser.reload();
     assert_eq!(visit.number(), number);
     visit.browser.select_tab(1);
+    visit.browser.emulate(WIDTH, 640, "dark");
     assert_eq!(visit.join(), number);
     let cookie = &visit.browser.devtools("Network.getCookies", json!({}))["cookies"][0];
     assert_eq!(
@@ -50,7 +59,7 @@ fn wait_in_two_tabs(kind: ProxyKind) {
     // The first tab keeps polling through the outage, and the second one shows the proxy's page.
     visit.shop.site.gateways.clear();
     visit.browser.reload();
-    visit.sees("available");
+    visit.shows_as("down", &format!("down-{kind:?}"));
     visit.shop.site.start_gateways().unwrap();
     visit.enter(&number);
     visit.browser.select_tab(0);
@@ -60,6 +69,168 @@ fn wait_in_two_tabs(kind: ProxyKind) {
     let mut log = visit.shop.access_log();
     log.retain(|it| it != "GET /favicon.ico");
     assert_eq!(log, vec![format!("GET {TARGET}"); 2]);
+}
+
+fn buy_for_three_sessions_and_then_idle(kind: ProxyKind) {
+    let (visit, session) = (Visit::start(kind, &[]), secs(5));
+    visit.room(&format!("set --session {session:?}"));
+    visit.room("resume");
+    let (browser, began) = (&visit.browser, Instant::now());
+    let pay = || {
+        browser.run("document.body.innerHTML = '<form method=post action=/pay><input name=a>'; document.forms[0].submit()")
+    };
+    browser.open(&visit.url());
+    visit.room("pause");
+    while began.elapsed() < 3 * session {
+        sleep(millis(500));
+        assert_eq!(
+            browser.run("return fetch('/cart').then(it => it.status)"),
+            200
+        );
+    }
+    pay();
+    visit.sees("POST /pay");
+    visit.sees("Ticketing-Visitor: 1\n");
+
+    browser.devtools("Network.clearBrowserCookies", json!({}));
+    visit.room("resume");
+    browser.open(&visit.url());
+    visit.arrives("2");
+    visit.room("pause");
+    sleep(session + secs(3));
+    pay();
+    assert_eq!(visit.number(), "3");
+    browser.open(&visit.url());
+    visit.sees("Your session in the shop has ended");
+    visit.shows_as("paused", "expired");
+}
+
+fn follow_invitations(kind: ProxyKind) {
+    let visit = Visit::start(kind, &[]);
+    visit.room("set --opens-at 2090-01-01T00:00:00Z");
+    visit.room("resume");
+    let invite = |validity| {
+        visit
+            .shop
+            .site
+            .room(&format!("invite {} --valid-for {validity}", visit.url()))
+            .unwrap()
+    };
+    let (expired, valid) = (invite("1s"), invite("1h"));
+    let click = |link: &str| {
+        visit.browser.open(&format!(
+            "https://mail.test:{}/static/",
+            visit.proxy.tls_address.port()
+        ));
+        visit.browser.run(&format!(
+            "Object.assign(document.createElement('a'), {{href: '{}'}}).click()",
+            link.trim()
+        ));
+    };
+    sleep(secs(2));
+    for link in [expired, valid.replace("invite=0", "invite=1")] {
+        click(&link);
+        assert_eq!(visit.number(), "1");
+    }
+    for _ in 0..2 {
+        click(&valid);
+        visit.arrives("1000000000000002");
+        assert_eq!(visit.browser.run("return location.href"), visit.url());
+        assert!(!(visit.browser.text() + &*visit.shop.access_log().concat()).contains("invite"));
+    }
+}
+
+fn call_an_api_on_another_host(kind: ProxyKind) {
+    let visit = Visit::start(kind, &[]);
+    let origin = format!("https://www.shop.test:{}", visit.proxy.tls_address.port());
+    let allow = match kind {
+        ProxyKind::Nginx => ("#   set $ticketing_allowed", "set $ticketing_allowed"),
+        ProxyKind::Caddy => ("#   import", "import"),
+        ProxyKind::Traefik => (", room-sale]", ", allow-origin, room-sale]"),
+    };
+    let api = visit
+        .shop
+        .proxy(kind, &[allow, ("https://www.example.com", &origin)]);
+    let order = || {
+        let text = visit.browser.run(&format!(
+            "const json = 'application/json', headers = {{'Content-Type': json, Accept: json}};
+             return fetch('https://api.shop.test:{}/order', {{method: 'PUT', credentials: 'include', headers}})
+               .then(it => it.text(), () => 'blocked')",
+            api.tls_address.port()
+        ));
+        text.as_str().unwrap().to_owned()
+    };
+    visit.browser.open(&format!("{origin}/static/"));
+    assert!(
+        order().contains("paused"),
+        "the page must be able to read a 429"
+    );
+    wait_until("a gateway names the missing setting", || {
+        visit
+            .shop
+            .site
+            .gateways
+            .iter()
+            .any(|it| it.log().contains("--cookie-domain"))
+    });
+
+    visit.room("set --cookie-domain shop.test");
+    visit
+        .browser
+        .devtools("Network.clearBrowserCookies", json!({}));
+    visit.browser.open(&origin);
+    visit.room("resume");
+    visit.sees("Ticketing-Visitor: 2\n");
+    visit.room("pause");
+    assert!(order().contains("Ticketing-Visitor: 2\n"));
+    visit.browser.open(&origin.replace("www", "blog"));
+    assert_eq!(order(), "blocked");
+    let mut log = visit.shop.access_log();
+    log.retain(|it| it.ends_with("/order"));
+    assert_eq!(log, ["PUT /order"]);
+}
+
+#[test]
+fn counts_down_and_explains_a_failing_shop() {
+    let visit = Visit::start(ProxyKind::Nginx, &[]);
+    visit.join();
+    let shop = format!("--health-url http://{}", visit.proxy.address);
+    visit.room(&format!(
+        "set {shop}/status/500 --opens-at 2090-01-01T00:00:00Z"
+    ));
+    visit.room("resume");
+    visit.shows_as("scheduled", "countdown");
+    let mut shown = std::collections::BTreeSet::new();
+    wait_until("the countdown runs, and the room is suspended", || {
+        shown.insert(
+            visit
+                .browser
+                .run("return document.querySelector('time').innerText")
+                .to_string(),
+        );
+        shown.len() > 3 && visit.shop.site.status().unwrap()["suspension"] == "error"
+    });
+    for (settings, text, name) in [
+        ("--opens-at now", "shop is unavailable", "error"),
+        (
+            &format!("{shop}/ --health-expect Buy"),
+            "No tickets",
+            "text_missing",
+        ),
+        (
+            &format!("{shop}/hang --health-timeout 200ms"),
+            "very busy",
+            "timeout",
+        ),
+    ] {
+        visit.room(&format!("set {settings}"));
+        visit.sees(text);
+        visit.shows_as("suspended", name);
+    }
+    visit.room("delete");
+    visit.shows_as("unavailable", "misconfigured");
+    visit.room("create --rate 10/s");
+    visit.arrives("1");
 }
 
 #[test]
@@ -132,10 +303,7 @@ fn without_cookies() {
     let no_cookies = "internal; proxy_set_header Cookie '';";
     let visit = Visit::start(
         ProxyKind::Nginx,
-        &[(
-            "internal;\n    proxy_pass",
-            &format!("{no_cookies} proxy_pass"),
-        )],
+        &[("internal;\n    if", &format!("{no_cookies} if"))],
     );
     visit.browser.open(&visit.url());
     visit.shows("no_cookies");
@@ -178,7 +346,7 @@ fn follows_the_state_of_the_room() {
 #[test]
 fn shows_the_position_behind_a_crowd() {
     let visit = Visit::start(ProxyKind::Nginx, &[]);
-    visit.browser.emulate(WIDTH, 440, "light");
+    visit.browser.emulate(WIDTH, 520, "light");
     visit.room("set --rate 120/min");
     let crowd = || Caller(BufReader::new(raw::open(visit.proxy.address).unwrap()));
     for _ in 0..811 {
@@ -207,6 +375,7 @@ impl Visit {
         };
         visit.browser.emulate(WIDTH, 640, "light");
         visit.room("pause");
+        visit.room("set --title Summer\u{a0}Tour");
         visit
     }
 
@@ -248,7 +417,11 @@ impl Visit {
     }
 
     fn shows(&self, state: &str) {
-        let script = "return document.querySelector('main').dataset.state";
+        self.shows_as(state, state);
+    }
+
+    fn shows_as(&self, state: &str, screenshot: &str) {
+        let script = "return document.querySelector('main')?.dataset.state";
         wait_until(state, || self.browser.run(script) == state);
         assert_eq!(
             self.browser
@@ -256,6 +429,6 @@ impl Visit {
             WIDTH
         );
         self.browser
-            .screenshot(&format!("waiting-page-{state}"), false);
+            .screenshot(&format!("waiting-page-{screenshot}"), false);
     }
 }

@@ -4,9 +4,11 @@ use std::io::{self, Write as _};
 
 use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::gateway::Response;
+use ticketing_harness::process::ticketing;
 use ticketing_harness::room_proxy::ProxyKind::{self, Caddy, Nginx, Traefik};
 use ticketing_harness::room_proxy::{RoomProxy, TRUST_CLAIMED_ADDRESS};
-use ticketing_harness::{raw, wait_for};
+use ticketing_harness::site::ROOM;
+use ticketing_harness::{raw, wait_for, wait_until};
 
 const JSON: &str = "Accept: application/json\r\n";
 
@@ -30,7 +32,8 @@ for_each_proxy!(
     no_forgery_reaches_the_shop,
     a_forged_address_does_not_lift_the_limit,
     numbers_and_passes_outlast_the_gateways,
-    each_route_has_its_own_room
+    each_route_has_its_own_room,
+    a_local_gateway_serves_checks_and_invitations
 );
 
 fn an_open_room_is_invisible(kind: ProxyKind) {
@@ -87,6 +90,55 @@ fn an_open_room_is_invisible(kind: ProxyKind) {
     }
 }
 
+fn a_local_gateway_serves_checks_and_invitations(kind: ProxyKind) {
+    let mut shop = EchoShop::start();
+    shop.gateways_used = 1;
+    // An operator may forget to install Traefik's plugin.
+    let no_plugin = [("moduleName: unavailable", "moduleName: missing")];
+    let proxy = shop.proxy(kind, if kind == Traefik { &no_plugin } else { &[] });
+    let (site, url) = (&shop.site, format!("http://{}", proxy.address));
+    site.room("pause").unwrap();
+    let check = format!(
+        "set --health-url={url} --health-expect=1000000000000000 --health-timeout=30s --pass-limit=2/min"
+    );
+    assert!(site.room(&check).unwrap().contains("the check passes"));
+    let mut checks = 0;
+    wait_until("the checks have exceeded the pass limit", || {
+        checks += shop.access_log().len();
+        checks > 3
+    });
+
+    let invite = |path| {
+        let mut command = ticketing();
+        command.args(["room", "invite", ROOM, &format!("{url}{path}"), "--dir"]);
+        let output = command.arg(site.cluster.root()).output().unwrap();
+        [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap())
+    };
+    assert!(invite("/static/a")[1].contains("warning"));
+    let [link, warnings] = invite("/buy?a=%2f");
+    assert!(
+        !warnings.contains("will not work") && !warnings.contains("was refused"),
+        "{warnings}"
+    );
+    let redirect = get(&proxy, &link.trim()[url.len()..], "");
+    for (name, value) in [
+        ("location", "./buy?a=%2f"),
+        ("cache-control", "no-store"),
+        ("referrer-policy", "no-referrer"),
+    ] {
+        assert_eq!(
+            (redirect.status, headers(&redirect, name)),
+            (303, vec![value])
+        );
+    }
+    assert_eq!(
+        visitor(&get(&proxy, "/buy", &cookie(&redirect))),
+        Some(1_000_000_000_000_002)
+    );
+    assert!(!shop.access_log().concat().contains("invite=0"));
+    assert_eq!(site.status().unwrap()["issued"], 0);
+}
+
 fn no_forgery_reaches_the_shop(kind: ProxyKind) {
     let shop = EchoShop::start();
     let proxy = shop.proxy(kind, &[]);
@@ -110,9 +162,10 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
             &forged_visitors(kind),
             "Ticketing-Room: called\r\n",
             "Ticketing-Poll: 1\r\n",
-"Ticketing-Room: entering\r\n",
-"Access-Control-Request-Method: POST\r\n",
-"Sec-Fetch-Dest: image\r\n",
+            "Ticketing-Room: entering\r\n",
+            "Ticketing-Check: 1\r\n",
+            "Access-Control-Request-Method: POST\r\n",
+            "Sec-Fetch-Dest: image\r\n",
             "X-Forwarded-Uri: /static/a\r\nX-Original-URL: /static/a\r\nX-Forwarded-Prefix: /static\r\n",
             "X-Forwarded-For: junk\r\nX-Forwarded-Host: example.com\r\n",
             "Connection: X-Forwarded-For, X-Forwarded-Uri, Cookie\r\n",
@@ -201,6 +254,7 @@ fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
             (503, vec!["10"]),
             "{response:?}"
         );
+        assert!(response.body.ends_with("</html>"), "{response:?}");
     }
     assert_eq!(shop.access_log(), [""; 0]);
     assert_eq!(get(&proxy, "/static/a", "").status, 200);
@@ -233,7 +287,7 @@ fn each_route_has_its_own_room(kind: ProxyKind) {
     let edits: &[_] = match kind {
         Nginx => &[(
             "location / {",
-            "location /vip { auth_request /.ticketing/shop/vip; proxy_pass http://10.0.0.20:8000; }
+            "location /vip { auth_request /.ticketing/shop/vip; proxy_pass http://127.0.0.1:8000; }
              location / {",
         )],
         Caddy => &[
@@ -260,7 +314,7 @@ fn each_route_has_its_own_room(kind: ProxyKind) {
     let pass = cookie(&enter(&proxy, ""));
     let unknown = get(&proxy, "/vip", &pass);
     assert!(
-        unknown.status == 500 && unknown.body.contains("room create"),
+        unknown.status == 500 && unknown.body.contains("One moment"),
         "{unknown:?}"
     );
 

@@ -2,6 +2,8 @@
 
 mod cheaters;
 mod faults;
+mod health;
+mod invitations;
 mod setup;
 mod visitors;
 

@@ -9,6 +9,17 @@ use ticketing_harness::{Certificate, Signal, wait_until};
 
 use super::*;
 
+#[track_caller]
+fn assert_only_the_log_has(remedy: &str, gateway: &Gateway, response: &Response) {
+    assert!(
+        response.status == 500
+            && response.body.contains("One moment")
+            && !response.body.contains(remedy),
+        "{response:?}"
+    );
+    wait_until(remedy, || gateway.log().contains(remedy));
+}
+
 #[test]
 fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
     let options = Options::shards(2).token("the-token-of-all-clients");
@@ -27,12 +38,9 @@ fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
         ("../v1/acquire", 422, "invalid", "single slashes"),
     ] {
         let response = ask(&gateway, &format!("/rooms/{name}"), "");
+        assert_only_the_log_has(remedy, &gateway, &response);
         assert!(
-            response.status == 500 && response.body.contains(remedy),
-            "{response:?}"
-        );
-        assert!(
-            ask(&gateway, &format!("/auth-request/{name}"), "")
+            !ask(&gateway, &format!("/auth-request/{name}"), "")
                 .head
                 .contains(remedy)
         );
@@ -56,7 +64,7 @@ fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
         .assert_problem(404, "invalid", "--rooms-listen");
     for header in ["", "x-forwarded-for: 192.0.2.1, unix:\r\n"] {
         let response = connect(&gateway).call(&format!("GET /rooms/sale HTTP/1.1\r\n{header}\r\n"));
-        assert!(response.status == 500 && response.body.contains("X-Forwarded-For"));
+        assert_only_the_log_has("X-Forwarded-For", &gateway, &response);
     }
     for request in [
         post("acquire", "", json!({"key": "shop/a", "lease_s": 1})),
@@ -75,7 +83,7 @@ fn cleartext_is_refused_off_loopback() {
     let key = format!("--tls-key={}", certificate.key_file.display());
     let gateway = Gateway::start(server.address, &["--rooms-listen=0.0.0.0:0", &cert, &key]);
     let response = ask(&gateway, "/rooms/sale", "");
-    assert!(response.status == 500 && response.body.contains("https://"));
+    assert_only_the_log_has("https://", &gateway, &response);
 }
 
 #[test]
@@ -110,7 +118,7 @@ fn the_template_of_the_guide_is_served_and_reloaded() {
     );
     room(&server, "pause sale");
     assert!(
-        ask(&gateway, "/rooms/sale", "")
+        ask(&gateway, "/rooms/sale", "accept-language: de-CH\r\n")
             .body
             .contains("Vor Ihnen: 0")
     );
@@ -118,7 +126,7 @@ fn the_template_of_the_guide_is_served_and_reloaded() {
         (
             "{{ polling }}{{ typo }}",
             "keeping the current template",
-            "Vor Ihnen",
+            "Ahead of you",
         ),
         (
             "{{ polling }}{{ room }} is {{ state }}",

@@ -90,16 +90,21 @@ fn returning_visitors_raise_the_position_and_the_estimate_together() {
 
 #[test]
 fn ended_foreign_and_damaged_cookies_make_a_new_visitor() {
-    let (server, gateway) = start("--rate=100/s --session=2s", &[]);
+    let (server, gateway) = start("--rate=100/s --session=1s", &[]);
     let mut ended = Visitor::arrive(&gateway, "entered");
     room(&server, "pause sale");
     room(&server, "create other --rate=100/s");
     let pass = ask(&gateway, "/rooms/other", "x-forwarded-proto: https\r\n");
     let pass = pass.header("set-cookie").unwrap();
     assert!(pass.contains("; Secure"));
-    let mut number = ended.poll_until(&gateway, "paused").json()["number"]
-        .as_u64()
-        .unwrap();
+    // This discards the renewed passes.
+    wait_until("the session ends", || {
+        ended.clone().poll(&gateway).status == 429
+    });
+    ended.poll_until(&gateway, "paused");
+    let notice = ended.poll(&gateway).json();
+    assert_eq!(notice["expired"], "session");
+    let mut number = notice["number"].as_u64().unwrap();
     assert!(number > 1);
     let renamed = pass.replace("ticketing-other", "ticketing-sale");
     let huge = format!("ticketing-sale={}", "A".repeat(HEAD_BYTES_MAX / 2));
@@ -120,6 +125,28 @@ fn ended_foreign_and_damaged_cookies_make_a_new_visitor() {
     let mut caller = connect(&gateway);
     caller.send(&request("/rooms/sale", &format!("cookie: {huge}{huge}"))[..HEAD_BYTES_MAX]);
     assert_eq!(caller.response().status, 431);
+}
+
+#[test]
+fn a_gateway_renews_a_pass_without_the_cluster() {
+    let (server, gateway) = start("--rate=100/s", &[]);
+    let mut visitor = Visitor::arrive(&gateway, "entered");
+    room(&server, "set sale --session=1h");
+    wait_until("the gateway has the change", || {
+        visitor
+            .clone()
+            .poll(&gateway)
+            .header("set-cookie")
+            .is_some()
+    });
+    drop(server);
+    for cache_control in [Some("no-store"), None] {
+        let response = visitor.poll(&gateway);
+        assert_eq!(
+            ["ticketing-visitor", "cache-control"].map(|it| response.header(it)),
+            [Some("1"), cache_control]
+        );
+    }
 }
 
 #[test]

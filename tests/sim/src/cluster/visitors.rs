@@ -8,8 +8,8 @@ use ticketing_client::sans_io::{CallId, Keys};
 use ticketing_core::channels::inspect::{RoomEdit, ShardQuery};
 use ticketing_core::channels::messages::ToShard;
 use ticketing_core::locks::{key_hash, shard_of};
-use ticketing_core::rooms::{Change, Header, Settings};
-use ticketing_protocol::extension::{RoomReply, RoomRequest, SigningKey};
+use ticketing_core::rooms::{Change, Header, Settings, Voids};
+use ticketing_protocol::extension::{HealthFailure, RoomReply, RoomRequest, SigningKey};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
@@ -46,11 +46,13 @@ pub struct Visitors {
     room_ids: BTreeMap<&'static str, u64>,
     calls: BTreeMap<(usize, CallId), Call>,
     gateways_down_until_us: Us,
+    shop_down_until_us: Us,
 }
 
 #[derive(Debug)]
 enum Call {
     Heartbeat(&'static str),
+    Report,
     Visit { visitor: Visitor, room_id: u64 },
 }
 
@@ -100,8 +102,11 @@ impl Sim {
         ) {
             (Call::Heartbeat(room), Some(RoomReply::Info(info))) => {
                 self.visitors.room_ids.insert(room, info.id);
+                if !info.health_check.url.is_empty() {
+                    self.check_health(gateway, room, info.health_check_id);
+                }
             }
-            (Call::Heartbeat(_), _) => {}
+            (Call::Heartbeat(_) | Call::Report, _) => {}
             (
                 Call::Visit {
                     mut visitor,
@@ -123,6 +128,21 @@ impl Sim {
                 }
             }
         }
+    }
+
+    fn check_health(&mut self, gateway: usize, room: &str, check_id: u64) {
+        if self.rng.chance(30) && !self.faults_stopped() {
+            self.visitors.shop_down_until_us = self.now_us() + self.rng.below(4 * SECOND);
+        }
+        let is_down = self.now_us() < self.visitors.shop_down_until_us;
+        let failure = is_down.then(|| *self.rng.pick(&HealthFailure::ALL));
+        let request = RoomRequest::Checked {
+            check_id,
+            failure,
+            duration_ms: 1,
+            detail: String::new(),
+        };
+        self.call_room(gateway, room, request, Call::Report);
     }
 
     /// Mostly one visitor. Sometimes a script that varies its address within a /56, or an exempt campus.
@@ -203,12 +223,14 @@ impl Sim {
             opens_at_unix_ms: rng.chance(200).then(|| unix_ms + rng.below(2_000)),
             network_share_per_mille: Some(*rng.pick(&[0, 10, 10, 100])),
             exempt_networks: Some(vec![EXEMPT_ADDRESS.into()]),
+            health_url: (name == ROOMS[0]).then(|| "http://shop".to_owned()),
             ..Change::default()
         };
         let edit = Box::new(match rng.below(40) {
             0 => RoomEdit::Delete,
-            1..3 => RoomEdit::EndSessions,
+            1..3 => RoomEdit::EndSessions(*rng.pick(&[Voids::AllPasses, Voids::Invitations])),
             3..18 => RoomEdit::Change(change),
+            18 => RoomEdit::Invite(3),
             _ => RoomEdit::Create(Header::new(
                 rng.draw(),
                 SigningKey(rng.bytes()),

@@ -160,7 +160,7 @@ fn has_the_state_of_the_snapshot_and_of_the_log_after_it() {
         grant("released"),
         grant("kept"),
         grant_as("shared", MaxHolders::SHARED),
-        in_room(0, RoomOperation::Create(room)),
+        in_room(0, RoomOperation::Create(room.into())),
         in_room(4_000, joins(1..3)),
         encoded(Command::Release {
             key: b"released",

@@ -3,6 +3,7 @@
 //! At most one command is in flight, so each is decided on the record that it will be applied to.
 //! Only a gateway's request starts calls, so none are made while no gateway is connected.
 
+mod suspension;
 mod update;
 
 use core::net::IpAddr;
@@ -10,8 +11,9 @@ use core::net::IpAddr;
 use ticketing_protocol::extension::RoomReply;
 
 use super::activity::{Activity, LastMinute};
-use super::command::{NumberState, RoomCommand, RoomOperation, Update};
+use super::command::{NumberState, RoomCommand, RoomOperation, Update, Voids};
 use super::gateways::Gateways;
+use super::health::Health;
 use super::limits::{BURST_MS, CLOCK_ENTRY_INTERVAL_MS, ENTRY_TOLERANCE_MS, RoomLimits};
 use super::pacing::Pacing;
 use super::presence::Presence;
@@ -28,6 +30,11 @@ pub(super) struct Scheduler<R> {
     limits: RoomLimits,
     presence: Presence,
     gateways: Gateways,
+    pub health: Health,
+    /// The time of the latest join or poll.
+    visited_ms: u64,
+    /// The first entries since the last successful health check.
+    unchecked_entries: u64,
     pacing: Pacing,
     shares: Shares,
     last_minute: LastMinute,
@@ -49,7 +56,9 @@ pub(super) enum Queued {
     /// A poll, or a join that has been given its number.
     Poll(Poll),
     Change(Box<Change>),
-    EndSessions,
+    EndSessions(Voids),
+    /// The count of invitations. The reply lists only their serial numbers.
+    Invite(u32),
     Delete,
 }
 
@@ -75,11 +84,15 @@ impl<R> Scheduler<R> {
         if is_new || bug::FailoverAddsRate.injected() {
             pacing.fill();
         }
+        pacing.set_suspended(now_ms, record.header().settings.is_suspended());
         Self {
             limits,
             presence,
             pacing,
             gateways: Gateways::default(),
+            health: Health::default(),
+            visited_ms: 0,
+            unchecked_entries: 0,
             shares: Shares::new(record.uncalled()),
             last_minute: LastMinute::default(),
             evicted: 0,
@@ -93,9 +106,12 @@ impl<R> Scheduler<R> {
     }
 
     /// Must precede each heartbeat, join and poll.
-    pub fn heard(&mut self, now_ms: u64, record: &Record, connection: u64) {
+    pub fn heard(&mut self, now_ms: u64, record: &Record, connection: u64, is_visit: bool) {
+        if is_visit {
+            self.visited_ms = now_ms;
+        }
         let served_until_ms = self.gateways.served_until_ms();
-        if self.gateways.heard(now_ms, connection) {
+        if !self.are_visitors_cut_off(now_ms, record) && self.gateways.heard(now_ms, connection) {
             self.presence.grant_grace(
                 served_until_ms,
                 now_ms + self.limits.presence_ms,
@@ -167,6 +183,11 @@ impl<R> Scheduler<R> {
         }
         let mut draft = update::Draft::new(now, record, &requests);
         self.pacing.set_rate(now.ms, draft.settings().rate_per_min);
+        if has_space {
+            self.follow_health(&mut draft);
+        }
+        self.pacing
+            .set_suspended(now.ms, draft.settings().is_suspended());
         if std::mem::take(&mut self.is_sweep_due) && has_space {
             self.sweep(&mut draft, reservation.excess());
         }
@@ -199,15 +220,25 @@ impl<R> Scheduler<R> {
         self.in_flight.as_ref().map(|it| &it.command)
     }
 
-    /// Completes the update in flight, which `record` includes.
+    /// Applies and completes the update in flight.
     pub fn committed(
         &mut self,
         now: Now,
-        record: &Record,
+        record: &mut Record,
+        clock_ms: u64,
         update: &Update,
         out: &mut RoomOutputs<R>,
     ) {
         let in_flight = self.in_flight.take().expect("an update is in flight");
+        let has_new_check = update
+            .settings
+            .as_ref()
+            .is_some_and(|it| it.health_check != record.header().settings.health_check);
+        if has_new_check {
+            self.health.reset(now.ms);
+            self.unchecked_entries = 0;
+        }
+        record.update(clock_ms, update);
         let until_ms = now.ms + self.limits.first_presence_ms;
         self.presence
             .committed(update, record.header().issued, until_ms);
@@ -228,12 +259,13 @@ impl<R> Scheduler<R> {
     }
 
     pub fn deleted(self, now: Now, record: &Record, out: &mut RoomOutputs<R>) {
+        let info = self.info(now, record);
         let proposed = self.in_flight.into_iter().flat_map(|it| it.requests);
         out.replies.extend(
             proposed
                 .chain(self.queued)
                 .map(|(sender, request)| match request {
-                    Queued::Delete => (sender, Ok(record.info(now))),
+                    Queued::Delete => (sender, Ok(info.clone())),
                     _ => (sender, Ok(RoomReply::NotFound)),
                 }),
         );
@@ -241,8 +273,17 @@ impl<R> Scheduler<R> {
 
     pub fn activity(&self, now_ms: u64, record: &Record) -> Activity {
         let waiting = self.presence.total();
-        self.last_minute
-            .activity(now_ms, waiting, record.uncalled() - waiting, self.evicted)
+        Activity {
+            waiting,
+            absent: record.uncalled() - waiting,
+            evicted: self.evicted,
+            gateways: self.health.serving_gateways(now_ms),
+            ..self.last_minute.activity(now_ms)
+        }
+    }
+
+    pub fn info(&self, now: Now, record: &Record) -> RoomReply {
+        RoomReply::Info(record.info(now, self.pacing.calling_per_mille()))
     }
 
     fn send(
@@ -277,10 +318,17 @@ impl<R> Scheduler<R> {
         requests: Vec<(R, Queued)>,
         out: &mut RoomOutputs<R>,
     ) {
+        let mut serials_end = record.header().invitations.end;
         for (sender, request) in requests {
             let reply = match request {
                 Queued::Poll(poll) => Ok(self.reply_to(now.ms, record, poll, BURST_MS)),
-                _ => Ok(record.info(now)),
+                Queued::Invite(count) => {
+                    let mut info = record.info(now, self.pacing.calling_per_mille());
+                    info.invitations = serials_end - u64::from(count)..serials_end;
+                    serials_end = info.invitations.start;
+                    Ok(RoomReply::Info(info))
+                }
+                _ => Ok(self.info(now, record)),
             };
             out.replies.push((sender, reply));
         }
@@ -309,6 +357,7 @@ impl<R> Scheduler<R> {
                 .min((u64::from(ends_s) * 1_000 - clock_ms) / 2);
             let second = self.last_minute.at(now_ms);
             second.entered += 1;
+            self.unchecked_entries += 1;
             second.waited_s += ((clock_ms + delay_ms) / 1_000).saturating_sub(issued_s.into());
             now_ms + delay_ms
         });

@@ -6,7 +6,7 @@ use ticketing_protocol::extension::{RoomRefusal, RoomReply};
 
 use super::{Poll, Queued, Scheduler};
 use crate::bug;
-use crate::rooms::command::Update;
+use crate::rooms::command::{Update, Voids};
 use crate::rooms::limits::{CALL_INTERVAL_MS, QUIET_WAIT_MS};
 use crate::rooms::presence::Presence;
 use crate::rooms::quota::Reservation;
@@ -16,8 +16,8 @@ use crate::rooms::types::{Now, Rejection, RoomOutputs, RoomResult};
 
 /// An update that is being decided, and the record that it will be applied to.
 pub(super) struct Draft<'a> {
-    now_ms: u64,
-    record: &'a Record,
+    pub now_ms: u64,
+    pub record: &'a Record,
     pub update: Update,
     /// Whether the sweep has retired numbers, which a join must not retire again.
     frees_memory: bool,
@@ -44,7 +44,8 @@ impl<'a> Draft<'a> {
                 Queued::Change(change) => {
                     draft.update.settings = Some(draft.settings().with(change, now.unix_ms));
                 }
-                Queued::EndSessions => draft.update.ends_sessions = true,
+                Queued::EndSessions(voids) => draft.end_sessions(*voids),
+                Queued::Invite(count) => draft.update.invitations += count,
                 _ => {}
             }
         }
@@ -57,7 +58,9 @@ impl<'a> Draft<'a> {
                 ..settings.clone()
             });
             // A scheduled room calls no number, so every session is from before it was scheduled.
-            draft.update.ends_sessions |= !bug::OpeningKeepsSessions.injected();
+            if !bug::OpeningKeepsSessions.injected() {
+                draft.end_sessions(Voids::CalledPasses);
+            }
         }
         draft
     }
@@ -69,6 +72,10 @@ impl<'a> Draft<'a> {
 
     pub fn issued(&self) -> u64 {
         self.record.header().issued + u64::from(self.update.joins)
+    }
+
+    fn end_sessions(&mut self, voids: Voids) {
+        self.update.ends_sessions = self.update.ends_sessions.max(Some(voids));
     }
 }
 

@@ -3,10 +3,12 @@
 //! Unless `FULL_SIZE` is set, the times and sizes that [`scaled`] marks are a fifth of the real ones.
 
 mod cheaters;
+mod outages;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Instant;
@@ -40,6 +42,7 @@ struct Sale {
     site: Site,
     proxy: RoomProxy,
     entries: Entries,
+    is_shop_down: Arc<AtomicBool>,
     rate: RateChecker,
     began: Instant,
     /// The numbers up to this one belong to visitors who keep polling.
@@ -77,12 +80,13 @@ impl Sale {
         let routes = Routes {
             room: ROOM,
             shop: shop.local_addr().unwrap(),
-            gateways: site.listeners(),
+            gateways: &site.listeners(),
             certificate: site.options.certificate.as_ref().unwrap(),
             edits: &[TRUST_CLAIMED_ADDRESS],
         };
-        let recorded = Arc::clone(&entries);
-        std::thread::spawn(move || serve_shop(&shop, &recorded));
+        let is_shop_down = Arc::default();
+        let (recorded, is_down) = (Arc::clone(&entries), Arc::clone(&is_shop_down));
+        std::thread::spawn(move || serve_shop(&shop, &recorded, &is_down));
         let (proxy, mut rate) = (
             RoomProxy::start(ProxyKind::Nginx, &routes),
             RateChecker::default(),
@@ -92,6 +96,7 @@ impl Sale {
             site,
             proxy,
             entries,
+            is_shop_down,
             rate,
             began: Instant::now(),
             polling: 0,
@@ -171,8 +176,11 @@ impl Sale {
     }
 }
 
-fn serve_shop(listener: &TcpListener, entries: &Entries) {
+fn serve_shop(listener: &TcpListener, entries: &Entries, is_down: &AtomicBool) {
     for mut stream in listener.incoming().flatten() {
+        if is_down.load(Ordering::Relaxed) {
+            continue;
+        }
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
         for line in lines.take_while(|it| !it.is_empty()) {
             if let Some(number) = line.strip_prefix("Ticketing-Visitor: ") {

@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::{Certificate, RawClient, TIMEOUT, raw};
 use ticketing_protocol::Reply;
-use ticketing_protocol::extension::{ClientId, RoomRequest};
+use ticketing_protocol::extension::{ClientId, HealthFailure, RoomReply, RoomRequest};
 
 use self::prometheus::{Prometheus, State, shorten};
 use super::divergence;
@@ -161,7 +161,7 @@ fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     watch.wait_firing(fault)
 }
 
-/// Opens a room whose only gateway is silent, and then lets its visitor in.
+/// Opens a room whose only gateway is silent, lets its visitor in, and then fails its health check.
 fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let fault = watch.expect_alerts(&["TicketingRoomStalled"], "silenced a room's gateway")?;
     let admins = cluster.admins();
@@ -189,7 +189,25 @@ fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
             issued_s: 0,
         },
     );
-    Ok(())
+
+    let fault = watch.expect_alerts(&["TicketingRoomSuspended"], "failed a room's health check")?;
+    room(&[
+        "set",
+        "--health-url=http://127.0.0.1:1/",
+        "--health-timeout=100ms",
+    ])?;
+    let RoomReply::Info(info) = gateway.room("tour", RoomRequest::Heartbeat) else {
+        return Err("the room is gone".to_owned());
+    };
+    let failed = RoomRequest::Checked {
+        check_id: info.health_check_id,
+        failure: Some(HealthFailure::Unreachable),
+        duration_ms: 1,
+        detail: "",
+    };
+    gateway.room_requests("tour", failed, 2);
+    watch.wait_firing(fault)?;
+    room(&["set", "--health-url=none"]).map(drop)
 }
 
 fn fill_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {

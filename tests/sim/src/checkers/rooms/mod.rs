@@ -1,5 +1,6 @@
 //! Passes the waiting rooms' requests, replies and commands to their checkers.
 
+mod health;
 mod numbers;
 mod presence;
 mod rate;
@@ -30,6 +31,7 @@ pub struct Rooms {
 
 #[derive(Debug)]
 struct Room {
+    health: health::Health,
     numbers: numbers::Numbers,
     presence: presence::Presence,
     rate: rate::Rate,
@@ -84,6 +86,7 @@ impl Checkers {
         };
         if let Some(room) = current_id.and_then(|it| self.rooms.rooms.get_mut(&it)) {
             room.presence.arrived(&arrived);
+            room.health.arrived(&arrived);
         }
         self.rooms.requests.insert((socket, request_id), arrived);
     }
@@ -118,6 +121,9 @@ impl Checkers {
             RoomReply::Expired => self.reached("rooms: sessions ended"),
             RoomReply::Closed => self.reached("rooms: newcomers refused"),
             RoomReply::Limited => self.reached("rooms: networks limited"),
+            RoomReply::Info(it) if it.suspension.is_some() => {
+                self.reached("rooms: calls suspended")
+            }
             RoomReply::Full => self.reached("rooms: filled"),
             _ => {}
         }
@@ -162,6 +168,7 @@ impl Checkers {
                     numbers: numbers::Numbers::new(header.settings),
                     presence: presence::Presence::new(self.now_us),
                     shares: shares::Shares::default(),
+                    health: health::Health::default(),
                 };
                 self.rooms.rooms.insert(header.id, room);
                 return assert_eq!(
@@ -193,6 +200,7 @@ impl Checkers {
                 "room numbers",
                 room.numbers.committed(proposal, clock_ms, &update),
             ),
+            ("room health", room.health.committed(proposal, &update)),
             ("room rate", room.rate.committed(proposal, &update)),
             (
                 "room presence",

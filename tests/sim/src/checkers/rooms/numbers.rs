@@ -18,6 +18,7 @@ pub struct Numbers {
     issued: u64,
     handed_out: BTreeSet<u64>,
     generation: u32,
+    last_end_s: Option<u32>,
     sessions: BTreeMap<u64, Session>,
     /// The numbers that have not been retired.
     live: BTreeSet<u64>,
@@ -40,13 +41,19 @@ impl Numbers {
             issued: 0,
             handed_out: BTreeSet::new(),
             generation: 0,
+            last_end_s: None,
             sessions: BTreeMap::new(),
             live: BTreeSet::new(),
         }
     }
 
     pub fn has_commands_due(&self) -> bool {
-        self.settings.is_scheduled || self.live.iter().any(|it| self.sessions.contains_key(it))
+        // The leader writes the clock until no renewed pass can be left.
+        let is_renewable =
+            |end_s| self.clock_ms / 1_000 < u64::from(end_s + 3 * self.settings.session_s);
+        self.settings.is_scheduled
+            || self.last_end_s.is_some_and(is_renewable)
+            || self.live.iter().any(|it| self.sessions.contains_key(it))
     }
 
     pub fn committed(&mut self, proposal: Proposal, clock_ms: u64, update: &Update) -> Check {
@@ -56,7 +63,7 @@ impl Numbers {
         if let Some(new) = &update.settings {
             let old = std::mem::replace(&mut self.settings, new.clone());
             match (old.is_scheduled, new.is_scheduled) {
-                (true, false) if !update.ends_sessions => {
+                (true, false) if update.ends_sessions.is_none() => {
                     return Err("sessions outlast the opening".to_owned());
                 }
                 (false, true) if old.opens_at_unix_ms == new.opens_at_unix_ms => {
@@ -72,14 +79,16 @@ impl Numbers {
             session_s,
             ..
         } = self.settings;
-        let is_stopped = is_closed || is_paused || is_scheduled;
+        let is_stopped =
+            is_closed || is_paused || is_scheduled || self.settings.suspension.is_some();
         if (is_closed && update.joins > 0) || (is_stopped && !update.calls.is_empty()) {
             return Err(format!(
                 "{update:?} is not allowed with {:?}",
                 self.settings
             ));
         }
-        if update.ends_sessions {
+        if update.ends_sessions.is_some() {
+            self.last_end_s = None;
             self.generation += 1;
             self.live.retain(|it| !self.sessions.contains_key(it));
         }
@@ -103,6 +112,7 @@ impl Numbers {
             ends_us: proposal.at_us + u64::from(session_s) * 990 * MS,
         };
         for number in update.calls.numbers() {
+            self.last_end_s = self.last_end_s.max(Some(session.ends_s));
             if !self.live.contains(&number) || self.sessions.insert(number, session).is_some() {
                 return Err(format!("number {number} was called, but was not waiting"));
             }

@@ -32,6 +32,8 @@ pub struct Presence {
     gateways: BTreeMap<SocketId, Served>,
     last_request_us: Us,
     called_without_gateway: bool,
+    /// The end of the last suspension, which may count as an outage.
+    suspended_until_us: Us,
 }
 
 #[derive(Debug)]
@@ -113,6 +115,12 @@ impl Presence {
             proposal,
             committed_us: now_us,
         };
+        if let Some(settings) = &update.settings {
+            self.suspended_until_us = match settings.suspension {
+                Some(_) => Us::MAX,
+                None => self.suspended_until_us.min(now_us),
+            };
+        }
         self.check_departures(proposal, update)?;
         for (list, state) in [
             (&update.returned, Present),
@@ -244,6 +252,7 @@ impl Presence {
         state
             .heard_us
             .max(proposal.ready_us)
+            .max(self.suspended_until_us)
             .max(proposal.stalled_until_us)
             < since_us
             && self.gateways.values().any(was_connected)

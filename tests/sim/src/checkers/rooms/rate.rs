@@ -1,5 +1,5 @@
 //! Calls never exceed the rate. Unused rate accumulates for 2 s and one visitor, and a new leader
-//! starts without any.
+//! starts without any. A suspension keeps at most one call.
 
 use ticketing_core::rooms::Update;
 
@@ -16,6 +16,7 @@ const ROUNDING: f64 = 0.1;
 pub struct Rate {
     per_second: f64,
     allowed: f64,
+    is_suspended: bool,
     at_us: Us,
     ready_us: Us,
 }
@@ -25,6 +26,7 @@ impl Rate {
         Self {
             per_second: f64::from(rate_per_min) / 60.0,
             allowed: f64::MAX,
+            is_suspended: false,
             at_us: 0,
             ready_us,
         }
@@ -37,7 +39,11 @@ impl Rate {
         self.allowed +=
             proposal.at_us.saturating_sub(self.at_us) as f64 / 1e6 * self.per_second * DRIFT;
         self.at_us = self.at_us.max(proposal.at_us);
+        if self.is_suspended {
+            self.allowed = self.allowed.min(1.0);
+        }
         if let Some(settings) = &update.settings {
+            self.is_suspended = settings.is_suspended();
             self.per_second = f64::from(settings.rate_per_min) / 60.0;
         }
         self.allowed = self.allowed.min(2.0 * self.per_second + 1.0) - update.calls.len() as f64;

@@ -1,0 +1,174 @@
+//! The leader's view of the shop's health, from the checks that gateways report.
+//!
+//! One gateway's success shows that the shop works, whereas its failure may be the gateway's own fault.
+//! So a suspension needs all gateways to agree, and any one of them ends it.
+
+use serde::{Deserialize, Serialize};
+use ticketing_protocol::extension::{HealthCheck, HealthFailure};
+
+use super::limits::{GATEWAY_SILENCE_MS, GATEWAYS_TRACKED, HEALTH_FAILURES, HEALTH_INTERVAL_MS};
+use crate::bug;
+
+/// The best of the gateways' latest results.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthStatus {
+    pub duration_ms: u32,
+    /// The gateways whose latest check has succeeded.
+    pub passing: usize,
+    pub failing: usize,
+    /// The cause and the remedy, from the failed check that got furthest.
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    checkers: Vec<Checker>,
+    /// Kept only once, to bound a room's memory.
+    error: String,
+}
+
+/// A gateway's connection.
+#[derive(Debug)]
+struct Checker {
+    connection: u64,
+    serves_visitors: bool,
+    heard_ms: u64,
+    /// The time of `latest`, or since when the first result is awaited.
+    reported_ms: u64,
+    latest: Option<Outcome>,
+    failures_in_a_row: u32,
+}
+
+/// The result of one check.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Outcome {
+    pub failure: Option<HealthFailure>,
+    pub duration_ms: u32,
+}
+
+impl Health {
+    /// Records a gateway that runs the check if there is one. A suspension waits for its results.
+    pub fn register(&mut self, now_ms: u64, connection: u64, serves_visitors: bool) {
+        self.checkers.retain(|it| it.is_connected(now_ms));
+        if let Some(checker) = self.checker(connection) {
+            checker.heard_ms = now_ms;
+            checker.serves_visitors |= serves_visitors;
+        } else if self.checkers.len() < GATEWAYS_TRACKED {
+            self.checkers.push(Checker {
+                connection,
+                serves_visitors,
+                heard_ms: now_ms,
+                reported_ms: now_ms,
+                latest: None,
+                failures_in_a_row: 0,
+            });
+        }
+    }
+
+    pub fn report(&mut self, now_ms: u64, connection: u64, outcome: Outcome, detail: &str) {
+        self.register(now_ms, connection, false);
+        let Some(checker) = self.checker(connection) else {
+            return;
+        };
+        (checker.reported_ms, checker.latest) = (now_ms, Some(outcome));
+        checker.failures_in_a_row = match outcome.failure {
+            Some(_) => checker.failures_in_a_row.saturating_add(1),
+            None => 0,
+        };
+        if outcome.failure.is_some()
+            && self
+                .checkers
+                .iter()
+                .all(|it| it.failure() <= outcome.failure)
+        {
+            detail.clone_into(&mut self.error);
+        }
+    }
+
+    /// Forgets the results, because the check has changed.
+    pub fn reset(&mut self, now_ms: u64) {
+        for it in &mut self.checkers {
+            (it.reported_ms, it.latest, it.failures_in_a_row) = (now_ms, None, 0);
+        }
+    }
+
+    /// The suspension that should follow `current`, which stands while the results are inconclusive.
+    pub fn suspension(
+        &self,
+        now_ms: u64,
+        check: &HealthCheck,
+        current: Option<HealthFailure>,
+    ) -> Option<HealthFailure> {
+        // A gateway whose results are overdue must not prevent a suspension.
+        let patience_ms = 2 * HEALTH_INTERVAL_MS + u64::from(check.timeout_ms);
+        let checkers = || {
+            self.connected(now_ms)
+                .filter(|it| now_ms <= it.reported_ms + patience_ms)
+        };
+        let failures_min = if bug::SuspendsAtFirstFailure.injected() {
+            1
+        } else {
+            HEALTH_FAILURES
+        };
+        let current = current.filter(|_| !bug::FailoverEndsSuspension.injected());
+        if check.url.is_empty() || checkers().any(Checker::is_passing) {
+            None
+        } else if checkers().all(|it| it.failures_in_a_row >= failures_min) {
+            checkers().filter_map(Checker::failure).max().or(current)
+        } else {
+            current
+        }
+    }
+
+    /// Whether no gateway with visitors can reach the shop, so that the other gateways should try.
+    pub fn needs_assistance(&self, now_ms: u64) -> bool {
+        self.connected(now_ms)
+            .all(|it| !it.serves_visitors || it.failure() == Some(HealthFailure::Unreachable))
+    }
+
+    pub fn serving_gateways(&self, now_ms: u64) -> usize {
+        self.connected(now_ms)
+            .filter(|it| it.serves_visitors)
+            .count()
+    }
+
+    /// `None` until a gateway has reported.
+    pub fn status(&self, now_ms: u64) -> Option<HealthStatus> {
+        let outcomes = || self.connected(now_ms).filter_map(|it| it.latest);
+        let failing = outcomes().filter(|it| it.failure.is_some()).count();
+        Some(HealthStatus {
+            duration_ms: outcomes()
+                .max_by_key(|it| (it.failure.is_none(), it.failure))?
+                .duration_ms,
+            passing: outcomes().count() - failing,
+            failing,
+            error: (failing > 0).then(|| self.error.clone()),
+        })
+    }
+
+    fn connected(&self, now_ms: u64) -> impl Iterator<Item = &Checker> {
+        self.checkers
+            .iter()
+            .filter(move |it| it.is_connected(now_ms))
+    }
+
+    fn checker(&mut self, connection: u64) -> Option<&mut Checker> {
+        self.checkers
+            .iter_mut()
+            .find(|it| it.connection == connection)
+    }
+}
+
+impl Checker {
+    fn is_connected(&self, now_ms: u64) -> bool {
+        now_ms <= self.heard_ms + GATEWAY_SILENCE_MS
+    }
+
+    fn is_passing(&self) -> bool {
+        self.latest.is_some() && self.failures_in_a_row == 0
+    }
+
+    fn failure(&self) -> Option<HealthFailure> {
+        self.latest?.failure
+    }
+}

@@ -1,0 +1,60 @@
+//! The token in an invitation's link, which a node signs and any gateway verifies.
+//!
+//! It is lower-case hex, because mail clients drop punctuation from the end of a link. The bytes are the
+//! big-endian fields, and the first 16 of their HMAC-SHA256. Later releases must keep reading it.
+
+use bytes::Buf as _;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
+use ticketing_protocol::extension::SigningKey;
+
+const FIELD_BYTES: usize = 12;
+const TAG_BYTES: usize = 16;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Invitation {
+    /// Counts a room's invitations from 1.
+    pub serial: u64,
+    /// On the wall clock, because a restart sets back the clock of an idle room.
+    pub expires_unix_s: u32,
+}
+
+impl Invitation {
+    /// The query parameter that has the token.
+    pub const PARAMETER: &str = "ticketing_invite";
+    /// Exceeds every number of the queue. Invited visitors follow it, and are still exact in JavaScript.
+    pub const VISITOR_BASE: u64 = 1_000_000_000_000_000;
+
+    /// The value of `Ticketing-Visitor`.
+    pub fn visitor(self) -> u64 {
+        Self::VISITOR_BASE.saturating_add(self.serial)
+    }
+
+    pub fn sign(self, key: &SigningKey) -> String {
+        let fields = [
+            &self.serial.to_be_bytes()[..],
+            &self.expires_unix_s.to_be_bytes(),
+        ]
+        .concat();
+        let tag = mac(key, &fields).finalize().into_bytes();
+        hex::encode([&fields, &tag[..TAG_BYTES]].concat())
+    }
+
+    /// Checks only the signature.
+    pub fn verify(token: &str, key: &SigningKey) -> Option<Self> {
+        let mut bytes = [0; FIELD_BYTES + TAG_BYTES];
+        hex::decode_to_slice(token, &mut bytes).ok()?;
+        let (mut fields, tag) = bytes.split_at(FIELD_BYTES);
+        mac(key, fields).verify_truncated_left(tag).ok()?;
+        (!token.contains(char::is_uppercase)).then(|| Self {
+            serial: fields.get_u64(),
+            expires_unix_s: fields.get_u32(),
+        })
+    }
+}
+
+/// The prefix separates these signatures from those of cookies.
+fn mac(key: &SigningKey, fields: &[u8]) -> Hmac<Sha256> {
+    let mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC takes a key of any length");
+    mac.chain_update("invitation").chain_update(fields)
+}

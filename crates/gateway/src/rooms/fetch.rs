@@ -1,0 +1,204 @@
+//! Fetches a page of the shop, in bounded time and memory. No error quotes the response.
+
+use std::error::Error as _;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::header::{
+    ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, COOKIE, HOST, USER_AGENT,
+};
+use axum::http::{Request, Response, Uri};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use ticketing_protocol::extension::HealthFailure::{self, Error, Timeout, Unreachable};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{self, CertificateError, ClientConfig, RootCertStore};
+
+use super::limits::{HEALTH_BODY_BYTES_MAX, HEALTH_BODY_CHUNKS_MAX};
+use super::request::CHECK_HEADER;
+
+/// The kind, and a message with the cause.
+pub type Failure = (HealthFailure, String);
+
+/// Opens a new connection each time, as a new visitor does. It follows no redirect.
+#[derive(Default)]
+pub struct Fetcher {
+    /// Dropped after an unknown issuer, so that a new CA needs no restart.
+    tls: Option<TlsConnector>,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Stage {
+    #[default]
+    Connecting,
+    Head,
+    Body,
+}
+
+impl Fetcher {
+    /// Returns the head, and whether the response is 2xx and contains `expect`. `cookie` may be empty.
+    ///
+    /// # Errors
+    /// There was no valid response within `timeout` and the limits on a body.
+    pub async fn get(
+        &mut self,
+        url: &Uri,
+        cookie: &str,
+        expect: &str,
+        timeout: Duration,
+    ) -> Result<Response<bool>, Failure> {
+        let mut request = Request::get(
+            url.path().to_owned() + &url.query().map(|it| format!("?{it}")).unwrap_or_default(),
+        )
+        .header(HOST, url.authority().map_or("", |it| it.as_str()))
+        .header(USER_AGENT, "ticketing-health-check")
+        .header(CHECK_HEADER, "1")
+        .header(ACCEPT, "text/html, */*")
+        .header(ACCEPT_ENCODING, "identity")
+        .header(CACHE_CONTROL, "no-cache")
+        .header(CONNECTION, "close");
+        if !cookie.is_empty() {
+            request = request.header(COOKIE, cookie);
+        }
+        let request = request
+            .body(String::new())
+            .map_err(|it| (Error, it.to_string()))?;
+        self.stage = Stage::Connecting;
+        let result = tokio::time::timeout(timeout, self.send(url, request, expect)).await;
+        result.unwrap_or_else(|_| Err(match self.stage {
+            Stage::Connecting => (Unreachable, format!("no connection within {timeout:?}; check the DNS name, the firewall and the proxy")),
+            Stage::Head => (Timeout, format!("no response within {timeout:?}; the shop is overloaded, or hangs")),
+            Stage::Body => (Timeout, format!("the body did not end within {timeout:?}; the page is slow, or is a stream")),
+        }))
+    }
+
+    async fn send(
+        &mut self,
+        url: &Uri,
+        request: Request<String>,
+        expect: &str,
+    ) -> Result<Response<bool>, Failure> {
+        let is_https = url.scheme_str() == Some("https");
+        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        let stream = TcpStream::connect((host, port)).await.map_err(|error| {
+            (Unreachable, format!("cannot connect: {error}; check the host and the port, and that the server is running"))
+        })?;
+        let _ = stream.set_nodelay(true);
+        if !is_https {
+            return self.exchange(stream, request, expect).await;
+        }
+        let handshake = async {
+            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+            let tls = match &self.tls {
+                Some(tls) => tls,
+                None => self.tls.insert(spawn_blocking(load_tls).await??),
+            };
+            tls.connect(name, stream).await
+        };
+        let stream = handshake.await.map_err(|error| self.tls_failure(&error))?;
+        self.exchange(stream, request, expect).await
+    }
+
+    async fn exchange(
+        &mut self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        request: Request<String>,
+        expect: &str,
+    ) -> Result<Response<bool>, Failure> {
+        self.stage = Stage::Head;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(http_failure)?;
+        let response = async {
+            let (head, body) = sender
+                .send_request(request)
+                .await
+                .map_err(http_failure)?
+                .into_parts();
+            self.stage = Stage::Body;
+            let is_found = head.status.is_success() && contains(body, expect).await?;
+            Ok(Response::from_parts(head, is_found))
+        };
+        tokio::select! {
+            biased;
+            result = response => result,
+            Err(error) = connection => Err(http_failure(error)),
+        }
+    }
+
+    fn tls_failure(&mut self, error: &io::Error) -> Failure {
+        let remedy = match error.get_ref().and_then(|it| it.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                self.tls = None;
+                "add the site's CA to the system's certificates, or name it in SSL_CERT_FILE"
+            }
+            Some(rustls::Error::InvalidCertificate(_)) => {
+                "check the host name and the site's certificate"
+            }
+            _ => "check that this port serves HTTPS",
+        };
+        (
+            Unreachable,
+            format!(
+                "the TLS handshake failed: {:.180}; {remedy}",
+                error.to_string()
+            ),
+        )
+    }
+}
+
+/// Reads to the end, because a page that breaks off is a failure.
+async fn contains(mut body: Incoming, text: &str) -> Result<bool, Failure> {
+    let (mut window, mut is_found, mut bytes, mut chunks) = (Vec::new(), text.is_empty(), 0, 0);
+    while let Some(frame) = body.frame().await {
+        let data = frame.map_err(http_failure)?.into_data().unwrap_or_default();
+        (bytes, chunks) = (bytes + data.len(), chunks + 1);
+        if bytes > HEALTH_BODY_BYTES_MAX || chunks > HEALTH_BODY_CHUNKS_MAX {
+            let mib = HEALTH_BODY_BYTES_MAX >> 20;
+            return Err((
+                Error,
+                format!(
+                    "the body exceeds {mib} MiB or {HEALTH_BODY_CHUNKS_MAX} chunks; use a smaller page, and no stream"
+                ),
+            ));
+        }
+        if !is_found {
+            window.drain(..window.len().saturating_sub(text.len()));
+            window.extend_from_slice(&data);
+            is_found = memchr::memmem::find(&window, text.as_bytes()).is_some();
+        }
+        // One read can have thousands of chunks, and the visitors share this thread.
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(is_found)
+}
+
+fn http_failure(error: hyper::Error) -> Failure {
+    let cause = error
+        .source()
+        .map(|it| format!(": {it}"))
+        .unwrap_or_default();
+    (
+        Error,
+        format!(
+            "no valid HTTP response ({error}{cause}); check the scheme, the port and the shop's log"
+        ),
+    )
+}
+
+fn load_tls() -> io::Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let config = ClientConfig::builder_with_provider(ticketing_security::tls::provider())
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?;
+    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()).into())
+}
