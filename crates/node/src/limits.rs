@@ -48,6 +48,8 @@ pub const ADMIN_HELPERS: usize = 8;
 pub const LOCKS_LISTED_MAX: usize = 10_000;
 /// Samples that a node keeps for the dashboard's charts. A new one replaces the oldest.
 pub const HISTORY_SAMPLES: usize = 300;
+/// The points of all rooms in the dashboard's charts: 6 hours of one busy room, in about 1 MiB.
+pub const HISTORY_ROOM_POINTS: usize = 10_800;
 
 /// Size at which the audit log is rotated. One old file is kept.
 pub const AUDIT_LOG_BYTES: u64 = 16 << 20;

@@ -4,6 +4,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 
 const PAGE: &str = include_str!("dashboard.html");
+const ROOMS_SCRIPT: &str = include_str!("dashboard-rooms.js");
 /// The chart library, with the notice that its license requires in every copy.
 const UPLOT_SCRIPT: &str = concat!(
     "/*\n",
@@ -38,6 +39,7 @@ pub(super) async fn page() -> Response {
     ];
     let page = PAGE
         .replace(NONCE, &nonce)
+        .replace("{ROOMS_SCRIPT}", ROOMS_SCRIPT)
         .replace("{UPLOT_STYLE}", UPLOT_STYLE)
         .replace("{UPLOT_SCRIPT}", UPLOT_SCRIPT);
     (headers, Html(page)).into_response()
@@ -61,7 +63,7 @@ mod tests {
             " style=",
             " onclick",
         ] {
-            for text in [PAGE, UPLOT_SCRIPT, UPLOT_STYLE] {
+            for text in [PAGE, ROOMS_SCRIPT, UPLOT_SCRIPT, UPLOT_STYLE] {
                 assert!(!text.contains(forbidden), "{forbidden}");
             }
         }

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
+use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::process::{binary, clean_command, ticketing};
+use ticketing_harness::room_proxy::ProxyKind;
 use ticketing_harness::{Cluster, Gateway, Process, Result, wait_for, wait_until};
 use ticketing_protocol::extension::{ClientId, RoomRequest};
 
@@ -120,7 +122,7 @@ fn shows_locks_and_leader_failure() -> Result {
     wait_until("the charts have some data", || {
         leader_page.run("return charts[0].plot.data[1].filter(Boolean).length >= 5") == true
     });
-    save_screenshots(&leader_page);
+    save_screenshots(&leader_page, "locks");
     drop(load);
     assert_eq!(
         leader_page.console_messages(),
@@ -137,7 +139,7 @@ fn shows_locks_and_leader_failure() -> Result {
     });
 
     wait_until("the follower shows the leader's visitors", || {
-        follower_page.run("return /^1,4/.test(document.querySelector('#rooms [data-label=Waiting]')?.textContent)") == true
+        follower_page.run("return /^1,4/.test(document.querySelector('#rooms [data-field=waiting]')?.textContent)") == true
     });
 
     let killed = Instant::now();
@@ -329,17 +331,64 @@ fn charts_a_sale_across_a_failover() -> Result {
     Ok(())
 }
 
+#[test]
+fn charts_a_room_during_and_after_its_sale() -> Result {
+    let mut shop = EchoShop::start();
+    let proxy = shop.proxy(ProxyKind::Nginx, &[]);
+    let (site, url) = (&mut shop.site, format!("http://{}/", proxy.address));
+    site.room(&format!("set --rate 10/s --health-url {url}"))?;
+    let dir = format!("--dir={}", site.cluster.root().display());
+    site.cluster
+        .command(&["room", "create", "shop/winter", "--rate=1/s", &dir])?;
+    let (leader, page) = (site.cluster.leader()?, Browser::start());
+    page.emulate(1200, 900, "light");
+    page.open(&format!(
+        "https://{}/",
+        site.cluster.admin((leader + 1) % 3)
+    ));
+    let mut loadgen = clean_command(binary().with_file_name("loadgen"));
+    let mut crowd = Process::spawn(
+        loadgen
+            .args(["waiting-room", &url, "--visitors=250", "--seconds=5"])
+            .stderr(Stdio::null()),
+    );
+    let holds = |script: &str| wait_until(script, || page.run(&format!("return {script}")) == true);
+    holds("roomPoints.length >= 5");
+    site.room("set --health-expect Buy")?;
+    wait_for_text(&page, "Not calling: the page lacks the expected text");
+    site.cluster.kill(leader)?;
+    site.cluster.start_node(leader)?;
+    holds("roomPoints.filter((it) => it.is_suspended).length >= 4");
+    assert_eq!(
+        page.run("return [...document.querySelectorAll('details')].map((it) => it.open)"),
+        json!([true, false, false])
+    );
+    page.screenshot("room-during", true);
+
+    site.room("set --health-expect=")?;
+    holds("roomPoints.at(-1).waiting === 0");
+    crowd.wait()?;
+    site.room("close")?;
+    page.reload();
+    wait_for_text(&page, "Not calling: the room is closed");
+    holds(
+        "roomViews.get('shop/sale').charts?.filter(({ plot }) => plot.data[1].some(Boolean)).length === 4",
+    );
+    save_screenshots(&page, "room-after");
+    Ok(())
+}
+
 /// Saves desktop and phone screenshots in both color schemes, and checks for horizontal overflow.
-fn save_screenshots(browser: &Browser) {
+fn save_screenshots(browser: &Browser, prefix: &str) {
     for (name, width, height) in [("desktop", 1280, 900), ("phone", 360, 740)] {
         for scheme in ["light", "dark"] {
             browser.emulate(width, height, scheme);
             wait_until("the charts fit their figures", || {
                 let script = "return charts.every(({ plot }) => \
-                              plot.width === plot.root.parentElement.clientWidth)";
+                              !plot.root.checkVisibility() || plot.width === plot.root.parentElement.clientWidth)";
                 browser.run(script) == true
             });
-            browser.screenshot(&format!("{name}-{scheme}"), true);
+            browser.screenshot(&format!("{prefix}-{name}-{scheme}"), true);
             let page_width = browser.run("return document.documentElement.scrollWidth");
             assert!(
                 page_width.as_u64() <= Some(width.into()),

@@ -13,22 +13,24 @@ use serde::{Deserialize, Serialize};
 use ticketing_core::channels::inspect::LockFilter;
 use tokio::time::{MissedTickBehavior, interval};
 
+use self::rooms::{RoomHistory, RoomPoint, SAMPLES_PER_POINT};
 use super::metrics::Distribution;
 use super::{NodeStatus, NodeView, Shards};
-use crate::limits::HISTORY_SAMPLES;
+use crate::limits::{HISTORY_ROOM_POINTS, HISTORY_SAMPLES};
 use crate::runtime;
 
 /// Time between the samples of the dashboard's charts.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 /// How many of the longest wait queues a sample names.
 const HOT_KEYS_MAX: usize = 5;
-/// A sample names none if a shard takes longer to list them.
-const HOT_KEYS_TIMEOUT: Duration = Duration::from_millis(250);
+/// A sample lacks the hot keys or the rooms if a shard takes longer to list them.
+const LISTING_TIMEOUT: Duration = Duration::from_millis(250);
 /// A p99 acquire latency that makes the log name the hottest key, as a timeout does.
 const SLOW_ACQUIRE_US: u64 = 5_000_000;
 /// The least time between two such log lines.
 const HOT_KEY_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+mod rooms;
 #[cfg(test)]
 mod tests;
 
@@ -59,6 +61,9 @@ pub(super) struct Sample {
     log_append: Option<Latency>,
     /// Longest wait queue first.
     hot_keys: Vec<HotKey>,
+    /// The history moves these out of the sample, and keeps them for longer.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rooms: Vec<RoomPoint>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +99,7 @@ struct Entries {
     list: VecDeque<Entry>,
     /// The refusals of deposed leaders, to be added to the next sample.
     carried: Sample,
+    rooms: RoomHistory,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -107,7 +113,11 @@ struct Entry {
 impl History {
     /// Appends a sample. `at_ms` is the current time in Unix milliseconds.
     pub(super) fn record(&self, mut at_ms: u64, mut sample: Sample) {
-        let Entries { list, carried } = &mut *self.lock();
+        let Entries {
+            list,
+            carried,
+            rooms,
+        } = &mut *self.lock();
         if let Some(last) = list.back()
             && last.at_ms.abs_diff(at_ms) < CURRENT_FOR_MS
         {
@@ -124,6 +134,7 @@ impl History {
         if list.len() == HISTORY_SAMPLES {
             list.pop_front();
         }
+        rooms.record(at_ms, std::mem::take(&mut sample.rooms));
         list.push_back(Entry { at_ms, sample });
     }
 
@@ -151,6 +162,8 @@ pub(super) struct HistoryResponse {
     interval_ms: u128,
     samples_max: usize,
     samples: Vec<Entry>,
+    room_points_max: usize,
+    room_points: Vec<RoomPoint>,
 }
 
 pub(super) async fn handle(
@@ -162,6 +175,8 @@ pub(super) async fn handle(
         now_ms: runtime::unix_ms(),
         interval_ms: HISTORY_INTERVAL.as_millis(),
         samples_max: HISTORY_SAMPLES,
+        room_points_max: HISTORY_ROOM_POINTS,
+        room_points: history.lock().rooms.after(query.after_ms),
     })
 }
 
@@ -177,11 +192,14 @@ pub(super) async fn run(
     ticks.tick().await;
     let mut sampler = Sampler::new(&view, Instant::now());
     let mut log = HotKeyLog::default();
-    loop {
+    for count in 0.. {
         ticks.tick().await;
         if let Some((mut sample, peers)) = sampler.sample(&view, Instant::now()) {
             if sample.waiting > 0 {
                 sample.hot_keys = hot_keys(shards.clone()).await.unwrap_or_default();
+            }
+            if count % SAMPLES_PER_POINT == 0 {
+                sample.rooms = room_points(shards.clone()).await.unwrap_or_default();
             }
             log.observe(&sample);
             peers.iter().for_each(|peer| send(peer, &sample));
@@ -191,13 +209,20 @@ pub(super) async fn run(
 }
 
 async fn hot_keys(shards: Shards) -> Option<Vec<HotKey>> {
-    let list = move || shards.locks(&LockFilter::Contended(HOT_KEYS_MAX), HOT_KEYS_TIMEOUT);
+    let list = move || shards.locks(&LockFilter::Contended(HOT_KEYS_MAX), LISTING_TIMEOUT);
     let locks = tokio::task::spawn_blocking(list).await.ok()??.into_iter();
     let hot_keys = locks.map(|lock| HotKey {
         key: lock.key,
         waiting: lock.waiting,
     });
     Some(hot_keys.collect())
+}
+
+async fn room_points(shards: Shards) -> Option<Vec<RoomPoint>> {
+    let found = tokio::task::spawn_blocking(move || shards.rooms(LISTING_TIMEOUT))
+        .await
+        .ok()??;
+    Some(found.rooms.into_iter().filter_map(RoomPoint::new).collect())
 }
 
 /// Names the hottest key of a slow sale in the log, which outlasts the history.
@@ -317,6 +342,7 @@ impl Totals {
             log_append: Latency::between(&before.log_append, &self.log_append),
             hold: Latency::between(&before.hold, &self.hold),
             hot_keys: Vec::new(),
+            rooms: Vec::new(),
         }
     }
 }
