@@ -125,6 +125,11 @@ $(call suite,shop-php,full,$(shop_needs) composer php-curl php-fpm php-pgsql) :=
 shop-php: $(local_build)
 	$(call shop_test,php_sale)
 
+wordpress_needs := mariadb-server nginx php php-fpm python3-venv wordpress wordpress-theme-twentytwentythree
+$(call suite,shop-wordpress,full,$(wordpress_needs)) := A room in front of WordPress, and attempts to bypass it
+shop-wordpress: $(local_build)
+	$(call shop_test,wordpress)
+
 $(call suite,shop-browser,full,$(shop_needs) chromium-driver) := The example shop in a browser
 shop-browser: $(local_build)
 	$(call shop_test,browser)
@@ -182,6 +187,11 @@ waiting-room waiting-room-soak: $(if $(and $(BINARY),$(LOADGEN)),,build)
 	TEST_SERVER_BINARY='$(abspath $(or $(BINARY),$(RELEASE)/ticketing))' \
 		TEST_LOADGEN_BINARY='$(abspath $(or $(LOADGEN),$(RELEASE)/loadgen))' \
 		$(cargo_test) --test loadgen -- --ignored $(alone) $(crowds)
+
+$(call suite,shop-pretix,release,$(shop_needs) redis-server) := The health check in pretix: a wrong rate, and abandoned carts
+shop-pretix: $(if $(BINARY),,build)
+	TEST_SERVER_BINARY='$(abspath $(or $(BINARY),$(RELEASE)/ticketing))' PYTHONPATH=examples/shop \
+		scripts/python.sh bench/pretix/test_health.py $(ARGS)
 
 # Power loss, and modified servers
 
@@ -401,6 +411,7 @@ probe.iproute2 := type ip
 probe.libc6-dev-arm64-cross := ls /usr/aarch64-linux-gnu/lib/libc.so
 probe.libfaketime := ls /usr/lib/*/faketime
 probe.lychee := [[ $$(lychee --version) == *' $(basename $(conda.lychee)).'* ]]
+probe.mariadb-server := type mariadb-install-db
 probe.maven := type mvn
 probe.mdbook := [[ $$(mdbook --version) == *v$(basename $(conda.mdbook)).* ]]
 probe.netavark := ls /usr/lib/podman/netavark
@@ -418,4 +429,6 @@ probe.qemu-system-arm := type qemu-system-aarch64
 probe.qemu-system-x86 := type qemu-system-x86_64
 probe.qemu-user-static := type qemu-aarch64-static
 probe.systemd := type systemd-analyze
+probe.wordpress := ls /usr/share/wordpress/index.php
+probe.wordpress-theme-twentytwentythree := ls /var/lib/wordpress/wp-content/themes/twentytwentythree
 probe.xz-utils := type xz

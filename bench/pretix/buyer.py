@@ -35,10 +35,11 @@ class Page:
 class Buyer:
     """Wants one ticket. Times are Unix times, as in pretix's orders."""
 
-    def __init__(self, number: int, seed: int, think_s=THINK_S):
+    def __init__(self, number: int, seed: int, think_s=THINK_S, patience_s=PATIENCE_S):
         self.email = f"buyer-{number}@example.com"
         self._rng, self._think_s = random.Random(f"{seed}/{number}"), think_s
-        self._patience_s = self._rng.uniform(*PATIENCE_S)
+        self._patience_s = self._rng.uniform(*patience_s)
+        self.abandons_cart = False
         self.errors: list[str] = []
         # Without the first page, for which the buyer may wait in nginx or in the room.
         self.latencies_s: list[float] = []
@@ -64,7 +65,7 @@ class Buyer:
             if page.room_state == "called":
                 page = await self._load(url)
                 continue
-            if page.room_state != "waiting":
+            if page.room_state not in ("waiting", "suspended"):
                 self.errors.append(f"room {page.room_state}")
             await asyncio.sleep(int(re.search(r'data-retry-ms="?(\d+)', page.text)[1]) / 1000)
             page = await self._load(url, headers={"Ticketing-Poll": "1"})
@@ -80,6 +81,8 @@ class Buyer:
                 forms = html.xpath("//main//form[@method='post'][not(@action)]")
             if forms and not self.cart_at:
                 self.cart_at = time.time()
+                if self.abandons_cart:
+                    return
                 patience.reschedule(asyncio.get_running_loop().time() + CHECKOUT_PATIENCE_S)
             forms = forms or html.xpath("//form[.//input[starts-with(@name, 'item_')]]")
             if not forms:
