@@ -1,8 +1,11 @@
 //! Fetches a page of the shop, in bounded time and memory. No error quotes the response.
 
+use std::cell::Cell;
 use std::error::Error as _;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::http::header::{
@@ -13,15 +16,18 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use ticketing_protocol::extension::HealthFailure::{self, Error, Timeout, Unreachable};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig, RootCertStore};
 
-use super::limits::{HEALTH_BODY_BYTES_MAX, HEALTH_BODY_CHUNKS_MAX};
+use super::limits::{HEAD_BYTES_MAX, HEALTH_BODY_BYTES_MAX, HEALTH_BODY_CHUNKS_MAX};
 use super::request::CHECK_HEADER;
+
+/// Covers the sizes of the chunks, and the bytes that hyper reads ahead.
+const FRAMING_BYTES_MAX: usize = 2 << 20;
 
 /// The kind, and a message with the cause.
 pub type Failure = (HealthFailure, String);
@@ -114,6 +120,8 @@ impl Fetcher {
         expect: &str,
     ) -> Result<Response<bool>, Failure> {
         self.stage = Stage::Head;
+        let ((reader, writer), bytes_left) = (tokio::io::split(stream), &Cell::new(HEAD_BYTES_MAX));
+        let stream = tokio::io::join(BoundedReader { reader, bytes_left }, writer);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(http_failure)?;
@@ -124,6 +132,7 @@ impl Fetcher {
                 .map_err(http_failure)?
                 .into_parts();
             self.stage = Stage::Body;
+            bytes_left.set(HEALTH_BODY_BYTES_MAX + FRAMING_BYTES_MAX);
             let is_found = head.status.is_success() && contains(body, expect).await?;
             Ok(Response::from_parts(head, is_found))
         };
@@ -152,6 +161,29 @@ impl Fetcher {
                 error.to_string()
             ),
         )
+    }
+}
+
+/// hyper skips any amount of 1xx responses and of padding in a chunk's size, which would occupy the thread.
+struct BoundedReader<'a, R> {
+    reader: R,
+    bytes_left: &'a Cell<usize>,
+}
+
+impl<R: AsyncRead + Unpin> AsyncRead for BoundedReader<'_, R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.bytes_left.get() == 0 {
+            return Poll::Ready(Err(io::Error::other("the response is too large")));
+        }
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
+        self.bytes_left
+            .update(|it| it.saturating_sub(buffer.filled().len() - before));
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -10,7 +10,8 @@ use ticketing_core::rooms::limits::{HEALTH_INTERVAL_MS, RoomLimits};
 
 use crate::limits::CONNECTIONS_MAX;
 
-/// The request line and the headers, which include all of the shop's cookies.
+/// The request line and the headers, which include all of the shop's cookies. Also bounds the head of
+/// a health check's response.
 pub const HEAD_BYTES_MAX: usize = 128 << 10;
 /// A rendered page. nginx receives it in a header, so its `proxy_buffer_size` must be larger.
 pub const PAGE_BYTES_MAX: usize = 40 << 10;

@@ -43,6 +43,7 @@ fn respond(mut stream: impl Read + Write) -> io::Result<()> {
         "/chunks" => (CHUNKED, "1\r\na\r\n"),
         "/headers" => ("HTTP/1.1 200 OK\r\n", "secret: 1\r\n"),
         "/continue" => ("", "HTTP/1.1 100 Continue\r\n\r\n"),
+        "/padding" => (CHUNKED, "00000000"),
         "/crash" => return stream.write_all(CHUNKED.as_bytes()),
         _ => ("SSH-2.0-secret\r\n", ""),
     };
@@ -91,6 +92,8 @@ fn a_bad_url_gets_its_cause_before_the_first_visitor_and_harms_nothing() {
         (format!("http://{shop}/stream"), "exceeds 4 MiB"),
         (format!("http://{shop}/chunks"), "32768 chunks"),
         (format!("http://{shop}/headers"), "too large"),
+        (format!("http://{shop}/continue"), "too large"),
+        (format!("http://{shop}/padding"), "too large"),
         (format!("http://{shop}/crash"), "no valid HTTP response"),
         (format!("http://{shop}/ssh"), "no valid HTTP response"),
     ] {
@@ -106,7 +109,6 @@ fn a_bad_url_gets_its_cause_before_the_first_visitor_and_harms_nothing() {
     for (path, expected) in [
         ("hang", "no response within 100ms"),
         ("stall", "the body did not end"),
-        ("continue", "no response within"),
     ] {
         room(
             &server,
