@@ -60,6 +60,7 @@ class WordPress(Services):
             "listen 80": f"listen 127.0.0.1:{self.port}",
             "/usr/share/wordpress": str(root),
             "/run/php/php-fpm.sock": f"{self.dir}/php.sock",
+            "#   ": "",
             "192.0.2.0/24": PROVIDER,
         }.items():
             assert old in site, old
@@ -116,7 +117,9 @@ class WordPressTest(unittest.TestCase):
                     self.assertFalse(response.ran_php, target)
         for types in ([JSON], [FORM], [JSON, FORM], [FORM, JSON], [f"{FORM}; {JSON}"], []):
             for body in (ORDER, '{"rest_route": "/shop/order"}'):
-                self.assertNotIn("ordered by", self.shop.request("POST", JSON_HOOK, body, types).text)
+                self.assertNotIn(
+                    "ordered by", self.shop.request("POST", JSON_HOOK, body, types).text
+                )
 
     def test_invitations_and_the_health_check_pass_the_front_controller(self):
         page = f"{self.shop.url}/wp-json/shop/order"

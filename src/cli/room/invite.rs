@@ -26,7 +26,7 @@ pub(in crate::cli) struct Invite {
     /// How many links to print, up to 10000. Each is one visitor.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = count)]
     count: u32,
-    /// How long the links work, up to 366 days.
+    /// How long the links can start a session, up to 366 days.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = valid_for_s)]
     valid_for: u32,
 }
@@ -72,7 +72,7 @@ async fn probe(url: &str, token: &str) -> Result<(), String> {
             .get(&parse_url(&link(url, token))?, "", "", PROBE_TIMEOUT)
             .await;
         response.map_err(|(_, cause)| {
-            format!("open a link before you send them, because this host could not: {cause}")
+            format!("this host cannot test the links, so try one in a browser: {cause}")
         })
     };
     // The real token is sent only once a room is known to keep it from the shop.

@@ -29,11 +29,11 @@ pub(super) struct Settings {
     #[arg(long, value_name = "DURATION", value_parser = session_s)]
     session: Option<u32>,
     /// When to start calling numbers: a time like 2030-03-01T10:00:00+01:00, or `now`. When a
-    /// scheduled room opens, all running sessions end.
+    /// scheduled room opens, all sessions end, except those of invited visitors.
     #[arg(long, value_name = "TIME", value_parser = opening_unix_ms)]
     opens_at: Option<u64>,
-    /// A page of the shop that the gateways fetch every 2s, or `none`. After two failures in a row, the room
-    /// calls no number until a check succeeds.
+    /// A page of the shop that the gateways fetch every 2s, or `none`, which removes --health-expect too. After
+    /// two failures in a row at every gateway, the room calls no number until a check succeeds.
     #[arg(long, value_name = "URL", value_parser = health_url)]
     health_url: Option<String>,
     /// Text that the source of that page has only while tickets are on sale. An empty one removes it.

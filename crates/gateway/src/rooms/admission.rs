@@ -125,7 +125,11 @@ impl Admission {
             |visitor| (!visit.may_hide_cookie(scope)).then(|| room.cookies.write(visitor, scope));
         if let Some((token, location)) = visit.invitation() {
             let unix_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-            let set_cookie = room.redeem(token, unix_s).and_then(write);
+            // A link that was shared too widely must not replace a number by a useless pass.
+            let pass = room
+                .redeem(token, unix_s)
+                .filter(|&it| self.try_use_pass(room, visit, it));
+            let set_cookie = pass.and_then(write);
             return Some(Decision::Redirect {
                 location,
                 set_cookie,

@@ -138,18 +138,17 @@ impl<'a> Visit<'a> {
 
     /// The token of an invitation's link, and a reference to the same page without it.
     pub fn invitation(&self) -> Option<(&'a str, String)> {
-        // A mail client may have changed the separators around the parameter.
+        // A mail client may have changed the separators around the parameter, or appended punctuation.
         let has_token = |text: &str| text.contains(Invitation::PARAMETER);
         let (segment, query) = last_segment(self.uri()?)
             .split_once('?')
             .filter(|it| has_token(it.1))?;
         let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| has_token(it));
         let (_, value) = own.last()?.rsplit_once(Invitation::PARAMETER)?;
+        let value = value.strip_prefix('=').unwrap_or_default();
+        let token = value.split(|it: char| !it.is_alphanumeric()).next()?;
         let separator = if others.is_empty() { "" } else { "?" };
-        Some((
-            value.strip_prefix('=').unwrap_or_default(),
-            format!("./{segment}{separator}{}", others.join("&")),
-        ))
+        Some((token, format!("./{segment}{separator}{}", others.join("&"))))
     }
 
     /// The primary subtag of the preferred language, such as `de`. May be empty.
@@ -289,6 +288,7 @@ mod tests {
     fn the_redirect_of_a_link_has_no_token_and_stays_on_the_site() {
         for (uri, token, location) in [
             ("/?ticketing_invite=a", "a", "./"),
+            ("/?ticketing_invite=a).?utm=1", "a", "./"),
             ("/b/c?d=/e&ticketing_invite=a&utm=1", "a", "./c?d=/e&utm=1"),
             ("/b?c&amp;ticketing_invite=a", "a", "./b?c"),
             ("/b?ticketing_invite%3Da", "", "./b"),

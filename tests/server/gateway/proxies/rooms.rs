@@ -108,6 +108,8 @@ fn a_local_gateway_serves_checks_and_invitations(kind: ProxyKind) {
         checks > 3
     });
 
+    site.room("set --pass-limit=off --health-timeout=29s")
+        .unwrap();
     let invite = |path| {
         let mut command = ticketing();
         command.args(["room", "invite", ROOM, &format!("{url}{path}"), "--dir"]);
@@ -255,6 +257,8 @@ fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
             "{response:?}"
         );
         assert!(response.body.ends_with("</html>"), "{response:?}");
+        // Behind a load balancer, the proxy knows neither the scheme nor the host.
+        assert_eq!(headers(&response, "refresh"), ["10; url=/./buy"]);
     }
     assert_eq!(shop.access_log(), [""; 0]);
     assert_eq!(get(&proxy, "/static/a", "").status, 200);

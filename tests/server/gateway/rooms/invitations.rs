@@ -55,6 +55,8 @@ fn each_link_is_one_visitor_until_it_is_voided() {
             == 200
     };
     assert_eq!((0..20).filter(enters_from).count(), PASS_NETWORKS_MAX - 1);
+    let late = open(&gateway, links[1], "x-forwarded-for: 10.0.1.1\r\n");
+    assert_eq!(late.cookie, "", "a useless pass would replace a number");
 
     let mut guest = open(&gateway, links[0], "");
     room(&server, "set sale --opens-at=now");

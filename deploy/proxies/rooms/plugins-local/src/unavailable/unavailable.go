@@ -21,8 +21,8 @@ func New(_ context.Context, _ http.Handler, config *Config, _ string) (http.Hand
 		header.Set("Content-Type", "text/html; charset=utf-8")
 		header.Set("Cache-Control", "no-store")
 		header.Set("Retry-After", "10")
-		// A bare scheme means this URL without its fragment. With a fragment, a browser would only scroll.
-		header.Set("Refresh", "10; url="+request.Header.Get("X-Forwarded-Proto")+":")
+		// Without a URL, a page with a fragment would only scroll. The dot keeps a path like //host on this site.
+		header.Set("Refresh", "10; url=/."+request.Header.Get("X-Forwarded-Uri"))
 		response.WriteHeader(http.StatusServiceUnavailable)
 		response.Write([]byte(config.HTML))
 	}), nil
