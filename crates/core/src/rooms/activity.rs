@@ -15,6 +15,8 @@ pub struct Activity {
     pub absent: u64,
     /// Absent numbers that the full room has given up since the last leader change.
     pub evicted: u64,
+    /// Visitors that have collected their pass since the last leader change.
+    pub entered: u64,
     /// The gateways that serve the room. Without one, no number is called.
     pub gateways: usize,
     pub called_per_min: u64,

@@ -48,8 +48,9 @@ function whyNotCalling(room) {
   return room.gateways === 0 && room.waiting > 0 ? 'no gateway is connected' : '';
 }
 
-function describeHealth({ health_url, health }) {
+function describeHealth({ health_url, health, gateways }) {
   if (!health_url) return 'The room has no health check.';
+  if (gateways === undefined) return `Waiting for the leader's result for ${health_url}.`;
   if (!health) return `The check of ${health_url} has no result yet.`;
   if (!health.error) return `The check of ${health_url} passes in ${span(health.duration_ms)}.`;
   return `The check of ${health_url} fails at ${health.failing} of ${health.failing + health.passing} gateways: ${health.error}.`;
@@ -63,12 +64,23 @@ function latestSale(room) {
   return room.issued > 0 ? points.slice(start) : [];
 }
 
+// Averages over 10 s, or up to a minute in a long sale. A new leader counts the entries from 0.
+function withRates(points) {
+  const count = Math.min(30, 5 + Math.floor(points.length / 100)), totals = [];
+  return points.map((point, at) => {
+    const previous = points[at - 1] ?? point, from = Math.max(0, at - count);
+    totals.push((totals.at(-1) ?? 0) + point.entered - (point.entered < previous.entered ? 0 : previous.entered));
+    const perMin = (rise) => (at === 0 ? null : 60000 * rise / (point.at_ms - points[from].at_ms));
+    return { ...point, called_per_min: perMin(point.called - points[from].called), entered_per_min: perMin(totals[at] - totals[from]) };
+  });
+}
+
 function drawRoom(view) {
   const { room, section } = view, details = section.firstElementChild, points = view.points = latestSale(room);
   const show = (field, text, kind) => setText(section.querySelector(`[data-field=${field}]`), text, kind);
   const why = whyNotCalling(room), { refused } = room;
   show('state', room.state, why ? 'warn' : 'good');
-  show('why', why && `Not calling: ${why}.`, 'warn');
+  show('why', why ? `Not calling: ${why}.` : room.waiting === 0 ? 'No visitor is waiting.' : 'Calling numbers.', why && 'warn');
   show('health', describeHealth(room), 'dim');
   show('period', points.length ? `visitors from ${clock(points[0].at_ms)} to ${clock(points.at(-1).at_ms)}` : 'no recent visitors', 'dim');
   // A follower does not know the visitors.
@@ -91,7 +103,7 @@ function drawRoom(view) {
     [WAIT, [['Mean wait', '--accent', (it) => it.wait_s]]],
     [LATENCY, [['Duration', '--accent', (it) => (Number.isFinite(it.health_ms) ? 1000 * Math.max(it.health_ms, 1) : null)]]],
   ].map(([unit, lines], at) => chart(figures[at], unit, lines, () => view.range, (plot) => shadeSuspensions(plot, view.points)));
-  setData(view.charts, points, points.at(-1).at_ms, POINT_GAP_MS);
+  setData(view.charts, withRates(points), points.at(-1).at_ms, POINT_GAP_MS);
 }
 
 function shadeSuspensions(plot, points) {

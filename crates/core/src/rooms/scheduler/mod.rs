@@ -39,6 +39,7 @@ pub(super) struct Scheduler<R> {
     shares: Shares,
     last_minute: LastMinute,
     evicted: u64,
+    entered: u64,
     pub refusals: RefusalCounters,
     /// For the next command.
     queued: Vec<(R, Queued)>,
@@ -96,6 +97,7 @@ impl<R> Scheduler<R> {
             shares: Shares::new(record.uncalled()),
             last_minute: LastMinute::default(),
             evicted: 0,
+            entered: 0,
             refusals: RefusalCounters::default(),
             queued: Vec::new(),
             in_flight: None,
@@ -277,6 +279,7 @@ impl<R> Scheduler<R> {
             waiting,
             absent: record.uncalled() - waiting,
             evicted: self.evicted,
+            entered: self.entered,
             gateways: self.health.serving_gateways(now_ms),
             ..self.last_minute.activity(now_ms)
         }
@@ -357,6 +360,7 @@ impl<R> Scheduler<R> {
                 .min((u64::from(ends_s) * 1_000 - clock_ms) / 2);
             let second = self.last_minute.at(now_ms);
             second.entered += 1;
+            self.entered += 1;
             self.unchecked_entries += 1;
             second.waited_s += ((clock_ms + delay_ms) / 1_000).saturating_sub(issued_s.into());
             now_ms + delay_ms

@@ -22,8 +22,8 @@ pub(super) struct RoomPoint {
     issued: u64,
     waiting: u32,
     absent: u32,
-    called_per_min: u32,
-    entered_per_min: u32,
+    called: u64,
+    entered: u64,
     wait_s: Option<u32>,
     health_ms: Option<u32>,
 }
@@ -46,8 +46,8 @@ impl RoomPoint {
             issued: room.issued,
             waiting: activity.waiting as u32,
             absent: activity.absent as u32,
-            called_per_min: activity.called_per_min as u32,
-            entered_per_min: activity.entered_per_min as u32,
+            called: room.called,
+            entered: activity.entered,
             wait_s: activity.wait_s.map(|it| it as u32),
             health_ms: room.health.map(|it| it.duration_ms),
         })
