@@ -127,6 +127,7 @@ stage_server() {
 	cp deploy/debian/ticketing.sysusers "$root/lib/sysusers.d/ticketing.conf"
 	stage_shared "$root/share"
 	"${emulator[@]}" "$root/bin/ticketing" man --dir "$root/share/man/man1"
+	"${emulator[@]}" "$root/bin/ticketing-loadgen" man --dir "$root/share/man/man1"
 	"${emulator[@]}" "$root/bin/ticketing" completions bash >"$root/share/bash-completion/completions/ticketing"
 	"${emulator[@]}" "$root/bin/ticketing" completions zsh >"$root/share/zsh/site-functions/_ticketing"
 	"${emulator[@]}" "$root/bin/ticketing" completions fish >"$root/share/fish/vendor_completions.d/ticketing.fish"

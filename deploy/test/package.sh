@@ -25,7 +25,7 @@ host "! command -v cargo rustc cc || exit; apt-get install -qq /tmp/ticketing_*.
 echo "granted after $((SECONDS - began)) s"
 ((SECONDS - began < 60)) || fail 'that took too long'
 host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway || exit; systemd-analyze verify ticketing{,-gateway}.service
-	ls /usr/share/{man/man1/ticketing-serve.1.gz,bash-completion/completions/ticketing,ticketing/{alerts/ticketing.yml,grafana/ticketing.json}}'
+	ls /usr/share/{man/man1/ticketing-{serve,loadgen{,-sale}}.1.gz,bash-completion/completions/ticketing,ticketing/{alerts/ticketing.yml,grafana/ticketing.json}}'
 [[ $(host "stat -c %U /proc/$(main_pid ticketing)") == ticketing ]] || fail 'the node runs as another user'
 
 begin_case 'make deploy refuses a host that has the package'

@@ -7,7 +7,7 @@ use clap::builder::TypedValueParser as _;
 use clap::{Args, Parser, Subcommand};
 use ticketing_client::MaxHolders;
 use ticketing_console::args::values::{self, MILLISECONDS, SECONDS, duration, number, whole};
-use ticketing_console::args::{Servers, json_flag, output_file};
+use ticketing_console::args::{Man, Servers, json_flag, output_file};
 
 use crate::chaos::Fault;
 use crate::sale::{Inventory, Seating};
@@ -45,6 +45,7 @@ pub enum Command {
         #[command(flatten)]
         output: Output,
     },
+    Man(Man),
 }
 
 #[derive(Debug, Subcommand)]

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use clap::CommandFactory as _;
 use tempfile::TempDir;
-use ticketing_console::args::{STDOUT, try_parse};
-use ticketing_console::flush;
+use ticketing_console::args::{Man, STDOUT, try_parse};
+use ticketing_console::{flush, report_fatal};
 use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario, merged_file};
 use ticketing_loadgen::chaos::Chaos;
@@ -26,6 +27,8 @@ use ticketing_loadgen::run::run;
 use ticketing_loadgen::signals::Signals;
 use ticketing_loadgen::verdict::{Outputs, Verdict};
 
+/// The binary's name in the release files.
+const INSTALLED_NAME: &str = "ticketing-loadgen";
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
@@ -38,6 +41,7 @@ fn main() -> ExitCode {
         Command::Run(scenario) => (outputs(&scenario.common().output), &[][..]),
         Command::WaitingRoom(room) => (outputs(&room.output), &[][..]),
         Command::Merge { results, output } => (outputs(output), &results[..]),
+        Command::Man(man) => return write_man_pages(man),
     };
     let canonical = |path: &Path| path.canonicalize().ok();
     let is_input = |path: &&Path| {
@@ -66,6 +70,7 @@ fn main() -> ExitCode {
             block_on(async |progress, signals| room::run(options, signals, progress).await)
         }
         Command::Merge { results, .. } => merge(results),
+        Command::Man(_) => unreachable!("handled above"),
     });
     let result = catch_unwind(execute).unwrap_or_else(|panic| {
         let message = panic.downcast_ref::<String>().map(String::as_str);
@@ -73,6 +78,14 @@ fn main() -> ExitCode {
         Err(format!("loadgen panicked: {}", message.unwrap_or_default()))
     });
     result.unwrap_or_else(Verdict::error).publish(outputs)
+}
+
+fn write_man_pages(man: &Man) -> ExitCode {
+    if let Err(error) = man.write(Cli::command().name(INSTALLED_NAME)) {
+        report_fatal(format_args!("error: {error}"));
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
 fn outputs(output: &Output) -> Outputs<'_> {

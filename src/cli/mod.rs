@@ -33,7 +33,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use signal_hook::consts::SIGPIPE;
 use signal_hook::flag::register_conditional_shutdown;
-use ticketing_console::args::ConfigKind;
+use ticketing_console::args::{ConfigKind, Man};
 use ticketing_console::{escape, flush, report, report_fatal};
 use ticketing_protocol::limits::SLOT_MAX;
 
@@ -83,7 +83,7 @@ enum Command {
     #[command(subcommand)]
     Log(log::Command),
     Completions(help::Completions),
-    Man(help::Man),
+    Man(Man),
 }
 
 /// An error message with its exit code.
@@ -211,7 +211,7 @@ pub fn run() -> ExitCode {
         Command::ClearRefusals(args) => member::clear_refusals(&args),
         Command::Log(command) => log::run(&command),
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
-        Command::Man(args) => help::man(&args, Cli::command()),
+        Command::Man(args) => args.write(Cli::command()).map_err(Failure::failed),
         Command::Lock(args) => return finish(lock::run(&args)),
         Command::LockGuard(args) => return finish(lock::guard::run(&args)),
     };

@@ -63,3 +63,15 @@ fn interrupt(child: Child, signal: Signal) -> Value {
 fn send(child: &Child, signal: Signal) {
     kill_process(Pid::from_child(child), signal).unwrap();
 }
+
+#[test]
+fn man_pages_have_the_installed_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let man = |args| loadgen(args).current_dir(&dir).output().unwrap();
+    assert_stderr(&man("man --dir man1"), 0, "");
+    let read = |page| std::fs::read_to_string(dir.path().join("man1").join(page)).unwrap();
+    assert!(read("ticketing-loadgen.1").contains(r"ticketing\-loadgen\-sale(1)"));
+    assert!(read("ticketing-loadgen-sale.1").contains(r"\-\-buyers"));
+    let output = man("man --dir man1/ticketing-loadgen.1");
+    assert_stderr(&output, 1, "man1/ticketing-loadgen.1: File exists");
+}

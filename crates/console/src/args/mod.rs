@@ -4,6 +4,7 @@
 //! Give every numeric flag a parser from [`values`]. clap's own would report the range of the
 //! field's type.
 
+mod man;
 #[cfg(feature = "client")]
 mod servers;
 pub mod values;
@@ -12,6 +13,7 @@ use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, Parser};
+pub use man::Man;
 #[cfg(feature = "client")]
 pub use servers::{ConfigKind, Servers};
 
