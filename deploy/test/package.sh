@@ -52,10 +52,11 @@ expect_output 'use sudo'
 rooms_guide() { guide_block rooms "$@" | awk 'sub(/^\$ /, "") { is_console = 1; print } !is_console'; }
 
 begin_case "the guide's commands put a room in front of a shop"
-host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1); $(rooms_guide 'Configure the proxy' 1)
+host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1)
 	echo 127.0.0.1 shop.example.com >> /etc/hosts
 	echo 'server { listen 8000; return 200 \$http_host; }' > /etc/nginx/sites-enabled/application
-	$(rooms_guide nginx 1); $(rooms_guide nginx 2); grep 'worker_connections 16000' /etc/nginx/nginx.conf
+	$(rooms_guide 'Configure nginx' 1); $(rooms_guide 'Configure nginx' 2)
+	grep 'worker_connections 16000' /etc/nginx/nginx.conf
 	until curl -s shop.example.com/static/ | grep -x shop.example.com; do sleep 0.5; done"
 expect_exit 0 host "$(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
 expect_output '{"state":"paused","number":1,'
