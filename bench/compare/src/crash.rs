@@ -28,12 +28,6 @@ pub struct Crash {
     pub taken: usize,
 }
 
-impl Crash {
-    pub fn survives(&self) -> &'static str {
-        if self.taken == 0 { "yes" } else { "no" }
-    }
-}
-
 pub async fn run(service: &mut Service) -> Result<Crash> {
     // The control has its own keys, because its abandoned waiters may stay queued.
     if let taken @ 1.. = trial(service, 0, |_| Ok(())).await? {

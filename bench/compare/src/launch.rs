@@ -107,8 +107,11 @@ impl Service {
                     nodes: Nodes::Cluster(cluster, gateway),
                 })
             }
-            System::TicketingSingle => {
-                let options = Options::shards(1).default_log();
+            System::TicketingSingle | System::TicketingMemory => {
+                let mut options = Options::shards(1).default_log();
+                if system == System::TicketingMemory {
+                    options = options.durability("memory");
+                }
                 let mut server = Server::new(options.launcher(vec![ticketing.into()]));
                 server.try_start()?;
                 Ok(Self {

@@ -1,11 +1,11 @@
 //! Writes the results into the documentation. Paths are relative to the repository's root.
 
 use ticketing_bench::published::{PAGE, replace};
-use ticketing_bench::throughput::{Subject, cost_table, rate_table};
-use ticketing_bench::{Result, format_number};
+use ticketing_bench::throughput::{self, Subject, cost_table, rate_table};
+use ticketing_bench::{Result, format_number, median};
 
 use crate::failover::Fault;
-use crate::report::Report;
+use crate::report::{Report, cell};
 use crate::systems::{Load, System};
 
 pub fn write(report: &Report) -> Result<()> {
@@ -24,46 +24,71 @@ pub fn write(report: &Report) -> Result<()> {
     for (name, table) in report.tables() {
         replace(PAGE, name, &table)?;
     }
-    replace("README.md", "summary", &(summary(report) + "\n" + &stamp))
+    replace("README.md", "summary", &(summary(report) + "\n" + &stamp))?;
+    let headline =
+        headline(report).ok_or("the README needs all results; use --publish --resume")?;
+    replace("README.md", "headline", &headline)
 }
 
+/// The cluster's throughput and failover, or `None` if a measurement is missing.
+fn headline(report: &Report) -> Option<String> {
+    let trials = report.trials().into_iter();
+    let pipelined = trials.filter(|it| it.load == throughput::Load::Pipelined);
+    let ratio = |other| Some(report.ratios(other, Load::Uncontended)?[1]);
+    let stall_ms = |system| Some(format_number(report.stalls_ms(system, Fault::Kill)?[1]));
+    let kills = || report.failovers(System::Ticketing, Fault::Kill);
+    Some(format!(
+        "- **Throughput.** Three nodes that sync every grant take and release **{} locks a second** for pipelined \
+         clients,\n  while all share one small machine. With 64 workers, they are {:.0} times as fast as etcd, \
+         and {:.0} times as fast as ZooKeeper.\n\
+         - **Failover.** When the leader is killed, grants stall for **{} ms**, against {} ms in ZooKeeper and {} ms \
+         in etcd.\n  Of {} waiters, {} saw an error and {} lost their turn.\n",
+        format_number(median(pipelined.map(|it| it.own.pairs_per_s))),
+        ratio(System::Etcd)?,
+        ratio(System::Zookeeper)?,
+        stall_ms(System::Ticketing)?,
+        stall_ms(System::Zookeeper)?,
+        stall_ms(System::Etcd)?,
+        kills().map(|it| it.queues.waiters).sum::<u64>(),
+        kills().map(|it| it.queues.failed_calls).sum::<u64>(),
+        kills().map(|it| it.queues.overtaken).sum::<u64>(),
+    ))
+}
+
+/// One row for each server, by group.
 fn summary(report: &Report) -> String {
-    let names = System::SERVERS.map(System::name).join(" | ");
-    let mut table = format!(
-        "| | {names} |\n|---|{}\n",
-        "--:|".repeat(System::SERVERS.len())
-    );
-    let mut row = |label: &str, value: &dyn Fn(System) -> Option<String>| {
-        let cells = System::SERVERS.map(|it| value(it).unwrap_or("-".to_owned()));
-        table += &format!("| {label} | {} |\n", cells.join(" | "));
-    };
-    // Each cell shows a server with the client that does best in it, such as Redis's better retry.
-    let variants = |server| {
-        System::ALL
-            .into_iter()
-            .filter(move |it| it.server() == server)
-    };
-    for (label, load) in [
-        ("pairs/s, one task", Load::Lone),
-        ("pairs/s, 64 tasks with a key each", Load::Uncontended),
-        ("pairs/s, 256 waiters on one key", Load::HotKey),
-        ("the same with a 2 ms hold", Load::HeldKey),
-    ] {
-        row(label, &|server| {
-            let rate = |system| report.median(system, load, |it| it.pairs_per_s);
-            let best = variants(server).filter_map(rate).reduce(f64::max);
-            best.map(format_number)
-        });
+    let mut table = "| a lock survives | system | 1 worker, locks/s | 64 workers, locks/s \
+                     | hot key, locks/s | longest wait, ms | hot key held 2 ms, locks/s \
+                     | longest wait, ms | failover, ms |\n\
+                     |---|---|--:|--:|--:|--:|--:|--:|--:|\n"
+        .to_owned();
+    for server in System::SERVERS {
+        // Each cell shows a server with the client that does best in it, such as Redis's better retry.
+        let variants = || System::ALL.into_iter().filter(|it| it.server() == server);
+        let rate = |load| {
+            let rates = variants().filter_map(|it| report.median(it, load, |it| it.pairs_per_s));
+            cell(rates.reduce(f64::max))
+        };
+        let wait = |load| {
+            let waits = variants().filter_map(|it| report.longest_wait(it, load));
+            waits.min().map_or(cell(None), |it| it.to_string())
+        };
+        let [group, name] = match server.is_ticketing() {
+            true => [server.group().survives(), server.name()].map(|it| format!("**{it}**")),
+            false => [String::new(), server.name().to_owned()],
+        };
+        let cells = [
+            group,
+            name,
+            rate(Load::Lone),
+            rate(Load::Uncontended),
+            rate(Load::HotKey),
+            wait(Load::HotKey),
+            rate(Load::HeldKey),
+            wait(Load::HeldKey),
+            cell(report.stalls_ms(server, Fault::Kill).map(|[_, p50, _]| p50)),
+        ];
+        table += &format!("| {} |\n", cells.join(" | "));
     }
-    row("longest wait with that hold, ms", &|server| {
-        let waits = variants(server).filter_map(|it| report.longest_wait(it, Load::HeldKey));
-        Some(waits.min()?.to_string())
-    });
-    row("a lock survives `kill -9` of all servers", &|server| {
-        Some(report.crash(server)?.survives().to_owned())
-    });
-    row("stall when the leader is killed, ms", &|server| {
-        Some(format_number(report.stalls_ms(server, Fault::Kill)?[1]))
-    });
     table
 }

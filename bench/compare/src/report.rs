@@ -13,7 +13,7 @@ use ticketing_loadgen::chaos;
 
 use crate::crash::{Crash, LOCKS};
 use crate::failover::{Failover, Fault};
-use crate::systems::{Load, System};
+use crate::systems::{Group, Load, System};
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Report {
@@ -111,25 +111,20 @@ impl Report {
     }
 
     /// The tables that compare the systems, each with the name of its section on the benchmark page.
-    pub fn tables(&self) -> [(&'static str, String); 4] {
-        let single = |it: &System| !it.is_cluster() || *it == System::Ticketing;
-        [
-            ("single", self.load_table(single)),
-            ("comparison", self.load_table(|it| it.is_cluster())),
-            ("crash", self.crash_table()),
-            ("failover", self.failover_table()),
-        ]
+    pub fn tables(&self) -> Vec<(&'static str, String)> {
+        let mut tables = Vec::from(Group::ALL.map(|it| (it.section(), self.load_table(it))));
+        tables.push(("crash", self.crash_table()));
+        tables.push(("failover", self.failover_table()));
+        tables
     }
 
-    fn load_table(&self, includes: fn(&System) -> bool) -> String {
+    fn load_table(&self, group: Group) -> String {
         let mut table = "| load | system | rounds | pairs/s | p50 ms | p99 ms | longest wait ms \
                          | server CPU us/pair | errors | Ticketing's ratio | range |\n\
                          |---|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n"
             .to_owned();
-        let systems = || System::ALL.into_iter().filter(includes);
-        let is_shared = |load: &&Load| systems().filter(|it| it.runs(**load)).count() > 1;
-        for &load in Load::value_variants().iter().filter(is_shared) {
-            for system in systems() {
+        for &load in Load::value_variants() {
+            for system in System::ALL.into_iter().filter(|it| it.group() == group) {
                 let Some(wait) = self.longest_wait(system, load) else {
                     continue;
                 };
@@ -161,12 +156,9 @@ impl Report {
     }
 
     fn crash_table(&self) -> String {
-        let mut table = "| system | held locks that a second client took | a lock survives |\n\
-                         |---|--:|---|\n"
-            .to_owned();
+        let mut table = "| system | held locks that a second client took |\n|---|--:|\n".to_owned();
         for crash in System::SERVERS.into_iter().filter_map(|it| self.crash(it)) {
-            let (name, survives) = (crash.system.name(), crash.survives());
-            table += &format!("| {name} | {} of {LOCKS} | {survives} |\n", crash.taken);
+            table += &format!("| {} | {} of {LOCKS} |\n", crash.system.name(), crash.taken);
         }
         table
     }
@@ -200,7 +192,7 @@ impl Report {
     }
 
     /// The lowest, median and highest ratio of Ticketing's throughput to `other`'s in one round.
-    fn ratios(&self, other: System, load: Load) -> Option<[f64; 3]> {
+    pub fn ratios(&self, other: System, load: Load) -> Option<[f64; 3]> {
         let own = other.counterpart();
         let ratios = Vec::from_iter(self.runs(other, load).filter_map(|theirs| {
             let ours = self.runs(own, load).find(|it| it.round == theirs.round)?;
@@ -211,7 +203,7 @@ impl Report {
 }
 
 /// A table cell, with a dash for a missing value.
-fn cell(value: Option<f64>) -> String {
+pub fn cell(value: Option<f64>) -> String {
     value.map_or("-".to_owned(), format_number)
 }
 

@@ -183,7 +183,8 @@ impl Runner<'_> {
         if !service.all_alive() {
             return Err(service.with_logs("a node exited").into());
         }
-        if (system, load) == (System::TicketingSingle, Load::HotKey) && measured.overtaken > 0 {
+        let is_one_node = system.is_ticketing() && !system.is_cluster();
+        if is_one_node && load == Load::HotKey && measured.overtaken > 0 {
             return Err("the grants were not in FIFO order".into());
         }
         Ok(measured)

@@ -78,6 +78,38 @@ impl Load {
     }
 }
 
+/// The worst failure that a held lock survives by design. Only systems of one group are compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Group {
+    /// A majority of three nodes syncs each grant.
+    Replicated,
+    /// One server syncs each grant.
+    Synced,
+    /// One server syncs nothing.
+    Unsynced,
+}
+
+impl Group {
+    pub const ALL: [Self; 3] = [Self::Replicated, Self::Synced, Self::Unsynced];
+
+    /// The name of its section on the benchmark page.
+    pub fn section(self) -> &'static str {
+        match self {
+            Self::Replicated => "replicated",
+            Self::Synced => "synced",
+            Self::Unsynced => "unsynced",
+        }
+    }
+
+    pub fn survives(self) -> &'static str {
+        match self {
+            Self::Replicated => "the loss of a machine",
+            Self::Synced => "a power loss",
+            Self::Unsynced => "neither",
+        }
+    }
+}
+
 /// A lock service with its settings and its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
@@ -94,41 +126,45 @@ pub enum System {
     EtcdHttp,
     #[value(skip)]
     TicketingSingle,
-    /// One server with its default persistence.
-    Redis,
-    /// The same, with clients that retry every 100 ms.
-    RedisSlowRetry,
     /// One server with `appendfsync always`.
     RedisFsync,
     /// The same, with clients that retry every 100 ms.
     RedisFsyncSlowRetry,
+    #[value(skip)]
+    TicketingMemory,
+    /// One server with its default persistence.
+    Redis,
+    /// The same, with clients that retry every 100 ms.
+    RedisSlowRetry,
     /// One server's advisory locks.
     Postgres,
 }
 
 impl System {
     /// In the order of measurement.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Ticketing,
         Self::Zookeeper,
         Self::Etcd,
         Self::TicketingHttp,
         Self::EtcdHttp,
         Self::TicketingSingle,
-        Self::Redis,
-        Self::RedisSlowRetry,
         Self::RedisFsync,
         Self::RedisFsyncSlowRetry,
+        Self::TicketingMemory,
+        Self::Redis,
+        Self::RedisSlowRetry,
         Self::Postgres,
     ];
     /// Every value of [`Self::server`].
-    pub const SERVERS: [Self; 7] = [
+    pub const SERVERS: [Self; 8] = [
         Self::Ticketing,
         Self::Zookeeper,
         Self::Etcd,
         Self::TicketingSingle,
-        Self::Redis,
         Self::RedisFsync,
+        Self::TicketingMemory,
+        Self::Redis,
         Self::Postgres,
     ];
     pub const CLUSTERS: [Self; 3] = [Self::Ticketing, Self::Zookeeper, Self::Etcd];
@@ -141,6 +177,7 @@ impl System {
             Self::TicketingHttp => "Ticketing, HTTP",
             Self::EtcdHttp => "etcd, HTTP",
             Self::TicketingSingle => "Ticketing, 1 node",
+            Self::TicketingMemory => "Ticketing, memory",
             Self::Redis => "Redis",
             Self::RedisSlowRetry => "Redis, slow retry",
             Self::RedisFsync => "Redis, fsync",
@@ -160,8 +197,16 @@ impl System {
         }
     }
 
+    pub fn group(self) -> Group {
+        match self.server() {
+            server if Self::CLUSTERS.contains(&server) => Group::Replicated,
+            Self::TicketingSingle | Self::RedisFsync => Group::Synced,
+            _ => Group::Unsynced,
+        }
+    }
+
     pub fn is_cluster(self) -> bool {
-        Self::CLUSTERS.contains(&self.server())
+        self.group() == Group::Replicated
     }
 
     pub fn is_ticketing(self) -> bool {
@@ -181,12 +226,13 @@ impl System {
         }
     }
 
-    /// Ticketing with as many nodes as this system, and the same kind of protocol.
+    /// Ticketing in this system's group, with the same kind of protocol.
     pub fn counterpart(self) -> Self {
-        match self {
-            Self::Ticketing | Self::Etcd | Self::Zookeeper => Self::Ticketing,
-            Self::TicketingHttp | Self::EtcdHttp => Self::TicketingHttp,
-            _ => Self::TicketingSingle,
+        match (self, self.group()) {
+            (Self::TicketingHttp | Self::EtcdHttp, _) => Self::TicketingHttp,
+            (_, Group::Replicated) => Self::Ticketing,
+            (_, Group::Synced) => Self::TicketingSingle,
+            (_, Group::Unsynced) => Self::TicketingMemory,
         }
     }
 

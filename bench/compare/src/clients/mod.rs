@@ -38,7 +38,7 @@ pub async fn run<J: Job>(service: &Service, hosts: Option<usize>, job: J) -> Res
     // This default gave the best throughput in trials with 1, 2, 3, 8 and 64 connections.
     let connections = hosts.unwrap_or(addrs.len().max(2));
     match system {
-        System::Ticketing | System::TicketingSingle => {
+        System::Ticketing | System::TicketingSingle | System::TicketingMemory => {
             let shares = target.shares(None).repeat(hosts.unwrap_or(1));
             let clients = target.connect(&shares).await?;
             job.run(clients).await
