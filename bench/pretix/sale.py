@@ -10,28 +10,44 @@ from dataclasses import dataclass
 from statistics import median, quantiles
 
 import aiohttp
-from buyer import REFUSED, TIMEOUT_S, Buyer, browser
+from buyer import REFUSED, TIMEOUT_S, Buyer, ScriptSession, browser
 from services import poll
 from stack import WEB_WORKERS, Proxy
 
-TICKETS = 100
 ARRIVAL_PERIOD_S = 10
+SCRIPT_SESSIONS = 100
+# In the order in which the buyers get their carts.
+ABANDONED_CARTS = range(5, 51, 5)
+SALE_MAX_S = 720
+STALL_MAX_S = 300
 REHEARSAL_ORDERS = 60
 PROBE_INTERVAL_S = 2
 WATCH_INTERVAL_S = 0.5
 
 
+@dataclass(frozen=True)
+class Sale:
+    title: str
+    buyers: int
+    tickets: int
+    cart_minutes: int
+    # The admitted rate, as a multiple of pretix's capacity.
+    rate_factor: int
+    setups: tuple[str, ...]
+
+
 @dataclass
 class Result:
+    """Only `sold`, `sold_out_s` and `sold_to_script` count the script."""
+
     sold: int
-    abandoned: int
-    last_order_s: float
-    # Of the tickets that were sold.
+    sold_out_s: float
+    sold_to_script: int
     earliest_percent: float
-    sold_to_first_arrivals: int
+    sold_out_of_turn: int
     buyers_with_error: int
     buyers_refused: int
-    gave_up: int
+    lost_cart: int
     order_p50_s: float
     latency_p50_s: float
     latency_p99_s: float
@@ -53,43 +69,43 @@ async def rehearse(proxy: Proxy) -> float:
     return 60 * orders / (time.monotonic() - began)
 
 
-async def sell(proxy: Proxy, crowd: int, seed: int) -> Result:
-    """Run until the last order, or until every buyer has left. A seed determines the buyers."""
-    buyers = [Buyer(number, seed) for number in range(crowd)]
+async def sell(proxy: Proxy, sale: Sale, seed: int) -> Result:
+    """Run until the sale sells out, stalls or runs out of time. A seed determines the buyers."""
+    buyers = [Buyer(number, seed) for number in range(sale.buyers)]
+    script = [ScriptSession(number, seed) for number in range(SCRIPT_SESSIONS)]
+    carts = itertools.count(1)
+    for buyer in buyers:
+        buyer.abandons_cart = lambda: next(carts) in ABANDONED_CARTS
     probes, began_at = [], time.time()
     async with asyncio.TaskGroup() as group:
-        parts = (arrive(proxy, buyers), watch_orders(proxy, buyers), probe(proxy, probes))
-        tasks = [group.create_task(it) for it in parts]
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        crowd = (arrive(proxy, script, 0), arrive(proxy, buyers, ARRIVAL_PERIOD_S))
+        tasks = [group.create_task(it) for it in (*crowd, probe(proxy, probes))]
+        await watch_orders(proxy, sale.tickets, buyers + script)
         for task in tasks:
             task.cancel()
+    orders = proxy.pretix.orders(proxy.event)
+    assert len(orders) <= sale.tickets, "pretix oversold"
     other_event_s = await asyncio.gather(*probes)
 
-    orders = proxy.pretix.orders(proxy.event)
-    winners = {email for email, _ in orders}
-    assert len(orders) <= TICKETS, "pretix oversold"
-    last_cart_at = max((it.cart_at for it in buyers if it.cart_at), default=time.time())
-    left = {it.email for it in buyers if it.gave_up_at and it.gave_up_at < last_cart_at} - winners
-    earliest = [it.email for it in buyers if it.email not in left][: len(orders)]
-    abandoned = proxy.pretix.tickets_in_carts(proxy.event)
-    interrupted = sum(
-        bool(it.gave_up_at) + len(it.errors) for it in buyers if it.has_asked_for_cart
-    )
-    assert abandoned <= interrupted, "a buyer lost a cart without giving up or seeing an error"
-
+    ordered_at = dict(orders)
+    winners = {it for it in buyers if it.email in ordered_at}
+    last_cart_at = max((it.cart_at or 0 for it in winners), default=0)
+    left = {
+        it for it in buyers if it.has_abandoned_cart or (it.gave_up_at or math.inf) < last_cart_at
+    } - winners
+    earliest = winners.intersection([it for it in buyers if it not in left][: len(winners)])
     samples_s = [s for it in buyers for s in it.latencies_s]
     latencies_s = quantiles(samples_s, n=100, method="inclusive")
-    arrived_at = {it.email: it.arrived_at for it in buyers}
     return Result(
         sold=len(orders),
-        abandoned=abandoned,
-        last_order_s=orders[-1][1] - began_at if orders else math.inf,
-        earliest_percent=100 * len(winners.intersection(earliest)) / max(1, len(orders)),
-        sold_to_first_arrivals=sum(it.email in winners for it in buyers[:TICKETS]),
+        sold_out_s=orders[-1][1] - began_at if len(orders) == sale.tickets else math.inf,
+        sold_to_script=sum(it.email in ordered_at for it in script),
+        earliest_percent=100 * len(earliest) / max(1, len(winners)),
+        sold_out_of_turn=len(winners - earliest),
         buyers_with_error=sum(bool(set(it.errors) - {REFUSED}) for it in buyers),
         buyers_refused=sum(REFUSED in it.errors for it in buyers),
-        gave_up=sum(bool(it.gave_up_at) for it in buyers),
-        order_p50_s=median([at - arrived_at[email] for email, at in orders] or [math.inf]),
+        lost_cart=sum(it.has_lost_cart for it in buyers),
+        order_p50_s=median([ordered_at[it.email] - it.arrived_at for it in winners] or [math.inf]),
         latency_p50_s=latencies_s[49],
         latency_p99_s=latencies_s[98],
         other_event_p50_s=median(other_event_s),
@@ -97,33 +113,29 @@ async def sell(proxy: Proxy, crowd: int, seed: int) -> Result:
     )
 
 
-async def arrive(proxy: Proxy, buyers: list[Buyer]):
+async def arrive(proxy: Proxy, buyers: list[Buyer], period_s: float):
     began = time.monotonic()
     async with asyncio.TaskGroup() as visits:
         for number, buyer in enumerate(buyers):
-            await asyncio.sleep(began + ARRIVAL_PERIOD_S * number / len(buyers) - time.monotonic())
+            await asyncio.sleep(began + period_s * number / len(buyers) - time.monotonic())
             visits.create_task(buyer.visit(proxy.pretix.url + proxy.event))
 
 
-async def watch_orders(proxy: Proxy, buyers: list[Buyer]):
-    """Return once every ticket is sold or abandoned. With a room, kill its leader on the way."""
+async def watch_orders(proxy: Proxy, tickets: int, buyers: list[Buyer]):
+    """Return when the sale ends. With a room, kill its leader on the way."""
     by_email = {it.email: it for it in buyers}
-
-    async def wait_until_sold(tickets: int):
-        gone = 0
-        while gone < tickets:
-            await asyncio.sleep(WATCH_INTERVAL_S)
-            orders = await asyncio.to_thread(proxy.pretix.orders, proxy.event)
-            for email, _ in orders:
-                by_email[email].has_order = True
-            gone = len(orders)
-            if all(it.has_left for it in buyers if it.has_asked_for_cart):
-                gone += await asyncio.to_thread(proxy.pretix.tickets_in_carts, proxy.event)
-
-    if proxy.has_room:
-        await wait_until_sold(TICKETS // 4)
-        proxy.nodes[await asyncio.to_thread(poll, proxy.leader)].kill()
-    await wait_until_sold(TICKETS)
+    began_at, orders, kills_leader = time.time(), [], proxy.has_room
+    while len(orders) < tickets:
+        last_order_at = orders[-1][1] if orders else began_at
+        if time.time() > min(began_at + SALE_MAX_S, last_order_at + STALL_MAX_S):
+            return
+        await asyncio.sleep(WATCH_INTERVAL_S)
+        orders = await asyncio.to_thread(proxy.pretix.orders, proxy.event)
+        for email, _ in orders:
+            by_email[email].has_order = True
+        if kills_leader and len(orders) >= tickets // 4:
+            kills_leader = False
+            proxy.nodes[await asyncio.to_thread(poll, proxy.leader)].kill()
 
 
 async def probe(proxy: Proxy, probes: list[asyncio.Task]):

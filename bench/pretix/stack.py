@@ -30,14 +30,16 @@ server {{
 """
 # nginx does not limit a request whose key is empty. A buyer gets a session with the first cart.
 LIMIT_ZONES = """
-map $uri $in_event {{ ~^{event} 1; }}
 map $cookie_pretix_session$uri $is_newcomer {{ {event} 1; }}
-limit_conn_status 429;
+map $is_newcomer $newcomer_address {{ 1 $binary_remote_addr; }}
 limit_req_status 429;
-limit_conn_zone $in_event zone=all_conn:1m;
-limit_conn_zone $is_newcomer zone=newcomers_conn:1m;
 limit_req_zone $is_newcomer zone=newcomers:1m rate={rate_per_min}r/m;
+limit_req_zone $newcomer_address zone=addresses:1m rate={share_per_min}r/m;
 """
+# An address gets the same share as in a room: 20 admissions at once, and then 1% of the rate.
+LIMITS = "limit_req zone=addresses burst=19 nodelay; limit_req zone=newcomers burst={burst};"
+# `limit_req` delays as many newcomers as pretix can take before their requests time out.
+BURST_S = 25
 
 WIDGET = "w/0123456789abcdef"
 PROTECTED = ["", "cart/add", "checkout/start", "redeem", "widget/product_list", "waitinglist"]
@@ -132,11 +134,13 @@ class Proxy(Services):
         self.start_nginx(site.replace(":8345", f":{self.pretix.app_port}"))
         self.wait_for(lambda: status_of(self.pretix.port, "/healthcheck/") == 200 or None)
 
-    def start_with_limit(self, directive: str, rate_per_min: int):
-        self.start(LIMIT_ZONES.format(event=self.event, rate_per_min=rate_per_min), f"{directive};")
+    def start_with_limit(self, rate_per_min: int, capacity_per_min: int):
+        rates = {"rate_per_min": rate_per_min, "share_per_min": max(1, round(rate_per_min / 100))}
+        limits = LIMITS.format(burst=max(1, BURST_S * capacity_per_min // 60))
+        self.start(LIMIT_ZONES.format(event=self.event, **rates), limits)
 
     def start_with_room(self, binary: str, rate_per_min: int):
-        """Use the shipped configuration, and check which paths it protects."""
+        """Use the shipped configuration and a health check, and test which paths are protected."""
         self.has_room = True
         self.start_room(binary, f"{rate_per_min}/min")
         server = self.room_config("nginx-pretix.conf").replace("/acme/tour/", self.event)
@@ -148,6 +152,8 @@ class Proxy(Services):
             status = status_of(self.pretix.port, self.event + path)
             assert (status == 429) == (path in PROTECTED), f"{self.event}{path} gave {status}"
         self.room("resume")
+        url = self.pretix.url + self.event
+        self.room("set", f"--health-url={url}", '--health-expect=name="item_')
         # A change reaches the gateway within a second.
         time.sleep(2)
 

@@ -10,7 +10,7 @@ from statistics import quantiles
 
 from buyer import Buyer
 from main import find_rate
-from sale import arrive
+from sale import ARRIVAL_PERIOD_S, arrive
 from services import poll
 from stack import Pretix, Proxy
 
@@ -34,10 +34,9 @@ class HealthCheckTest(unittest.IsolatedAsyncioTestCase):
         proxy = Proxy(self.enterContext(ExitStack()), self.pretix, event)
         rate_per_min = round(rate_share * self.capacity_per_min)
         proxy.start_with_room(os.environ["TEST_SERVER_BINARY"], rate_per_min)
-        proxy.room("set", f"--health-url={self.pretix.url}{event}", '--health-expect=name="item_')
         buyers = [Buyer(it, seed=0, patience_s=(SALE_MAX_S,) * 2) for it in range(BUYERS)]
         async with asyncio.TaskGroup() as group:
-            visits = group.create_task(arrive(proxy, buyers))
+            visits = group.create_task(arrive(proxy, buyers, ARRIVAL_PERIOD_S))
             yield proxy, buyers
             visits.cancel()
         pages_s = quantiles([s for it in buyers for s in it.latencies_s], n=100)
@@ -58,8 +57,10 @@ class HealthCheckTest(unittest.IsolatedAsyncioTestCase):
         tickets, sold, called, lag_s = 40, 0, 0, 0
         event = self.pretix.create_event(tickets, cart_minutes=2)
         async with self.sale(event, 0.8) as (proxy, buyers), asyncio.timeout(SALE_MAX_S):
+            for buyer in buyers:
+                buyer.waits_for_carts = False
             for buyer in buyers[3::4]:
-                buyer.abandons_cart = True
+                buyer.abandons_cart = lambda: True
             began = on_sale_at = time.monotonic()
             while sold < tickets or time.monotonic() < on_sale_at + 2 * CALLS_STOP_MAX_S:
                 await asyncio.sleep(0.25)
@@ -69,7 +70,7 @@ class HealthCheckTest(unittest.IsolatedAsyncioTestCase):
                 before, called = called, (await asyncio.to_thread(proxy.room, "status"))["called"]
                 if called > before:
                     lag_s = max(lag_s, time.monotonic() - on_sale_at)
-        abandoned = sum(bool(it.abandons_cart and it.cart_at) for it in buyers)
+        abandoned = sum(it.has_abandoned_cart for it in buyers)
         print(f"the last cart was filled after {on_sale_at - began:.0f} s; {abandoned} abandoned")
         print(f"calls stopped within {lag_s:.1f} s")
         self.assertGreater(abandoned, 0)
