@@ -35,9 +35,9 @@ fn normalize(line: &str) -> String {
 #[test]
 fn quick_start_output_matches() {
     let mut steps = quick_start();
-    assert_eq!(steps[0].0, "cargo install --path . --locked");
+    assert_eq!(steps[0].0, "export PATH=$PWD/target/debug:$PATH");
     let dir = tempfile::tempdir().expect("create directory");
-    // Skip `cargo install` and put the binary under test on the path instead.
+    // Skip that command, because `CARGO_TARGET_DIR` may have moved the binary.
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_ticketing"));
     let bin_dir = binary.parent().expect("parent directory");
     let path = format!(
