@@ -245,7 +245,7 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
     if absent > 0 && room.called > 0 {
         warnings.push(format!(
             "absent numbers ({absent}) can return ahead of later visitors; if they are from an earlier sale, \
-             delete the room and create it with --opens-at, which also voids any invitations"
+             delete the room and create it with --opens-at, which also erases its settings and invitations"
         ));
     }
     if room.renewable_for_s > 0 {

@@ -103,7 +103,7 @@ fn an_opening_time_names_the_running_sessions_and_the_absent_numbers() -> Result
             "{warnings}"
         );
         assert!(warnings.contains("absent numbers (1)"), "{warnings}");
-        assert!(warnings.contains("voids any invitations"), "{warnings}");
+        assert!(warnings.contains("erases its settings"), "{warnings}");
         room(&server, "end-sessions a")?;
     }
     Ok(())
