@@ -31,10 +31,11 @@ OUT_OF_TURN_SHARE_MAX = 0.02
 ROWS = {
     "sold": ("tickets sold", 0),
     "sold_out_s": ("sold out after, s", 0),
-    "earliest_percent": ("buyers' orders from the earliest arrivals, %", 0),
+    "earliest_percent": ("orders from the first buyers in line, %", 0),
     "sold_to_script": ("tickets sold to the script", 0),
     "buyers_with_error": ("buyers who saw an error", 0),
     "buyers_refused": ("buyers who were refused, and had to reload", 0),
+    "gave_up": ("buyers who gave up before the sale ended", 0),
     "lost_cart": ("buyers whose cart expired during the checkout", 0),
     "order_p50_s": ("from arrival to order p50, s", 0),
     "latency_p50_s": ("response time in the shop p50, s", 1),
@@ -165,7 +166,7 @@ def markdown(titles: list[str], columns: list[list[Result]], fields, format_cell
 def cell(values: list[float], decimals=0) -> str:
     """Format the median, and the range if there is one."""
     low, middle, high = (
-        f"{pick(values):,.{decimals}f}".replace("inf", "never") for pick in (min, median_high, max)
+        f"{pick(values):,.{decimals}f}".replace("inf", "-") for pick in (min, median_high, max)
     )
     return middle if low == high else f"{middle} ({low} to {high})"
 

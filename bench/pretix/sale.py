@@ -38,7 +38,7 @@ class Sale:
 
 @dataclass
 class Result:
-    """Only `sold`, `sold_out_s` and `sold_to_script` count the script."""
+    """Only `sold`, `sold_out_s` and `sold_to_script` count the script. Infinity means no value."""
 
     sold: int
     sold_out_s: float
@@ -47,6 +47,7 @@ class Result:
     sold_out_of_turn: int
     buyers_with_error: int
     buyers_refused: int
+    gave_up: int
     lost_cart: int
     order_p50_s: float
     latency_p50_s: float
@@ -95,15 +96,18 @@ async def sell(proxy: Proxy, sale: Sale, seed: int) -> Result:
     } - winners
     earliest = winners.intersection([it for it in buyers if it not in left][: len(winners)])
     samples_s = [s for it in buyers for s in it.latencies_s]
-    latencies_s = quantiles(samples_s, n=100, method="inclusive")
+    latencies_s = [math.inf] * 99
+    if len(samples_s) > 1:
+        latencies_s = quantiles(samples_s, n=100, method="inclusive")
     return Result(
         sold=len(orders),
         sold_out_s=orders[-1][1] - began_at if len(orders) == sale.tickets else math.inf,
         sold_to_script=sum(it.email in ordered_at for it in script),
-        earliest_percent=100 * len(earliest) / max(1, len(winners)),
+        earliest_percent=100 * len(earliest) / len(winners) if winners else math.inf,
         sold_out_of_turn=len(winners - earliest),
         buyers_with_error=sum(bool(set(it.errors) - {REFUSED}) for it in buyers),
         buyers_refused=sum(REFUSED in it.errors for it in buyers),
+        gave_up=sum(bool(it.gave_up_at) for it in buyers),
         lost_cart=sum(it.has_lost_cart for it in buyers),
         order_p50_s=median([ordered_at[it.email] - it.arrived_at for it in winners] or [math.inf]),
         latency_p50_s=latencies_s[49],

@@ -34,32 +34,45 @@ pub fn write(report: &Report) -> Result<()> {
 fn headline(report: &Report) -> Option<String> {
     let trials = report.trials().into_iter();
     let pipelined = trials.filter(|it| it.load == throughput::Load::Pipelined);
-    let ratio = |other| Some(report.ratios(other, Load::Uncontended)?[1]);
-    let stall_ms = |system| Some(format_number(report.stalls_ms(system, Fault::Kill)?[1]));
-    let kills = || report.failovers(System::Ticketing, Fault::Kill);
+    let rate = |system| report.median(system, Load::Uncontended, |it| it.pairs_per_s);
+    let stall_ms = |system, fault| Some(report.stalls_ms(system, fault)?[1]);
+    let [own, zookeeper, etcd] = System::CLUSTERS.map(|it| rate(it).map(format_number));
+    let [killed, zookeeper_killed, etcd_killed] =
+        System::CLUSTERS.map(|it| stall_ms(it, Fault::Kill).map(format_number));
+    let failovers = report
+        .failovers
+        .iter()
+        .filter(|it| it.system.is_ticketing());
+    let disturbed: u64 = failovers
+        .map(|it| it.queues.failed_calls + it.queues.overtaken)
+        .sum();
     Some(format!(
-        "- **Throughput.** Three nodes that sync every grant take and release **{} locks a second** for pipelined \
-         clients,\n  while all share one small machine. With 64 workers, they are {:.0} times as fast as etcd, \
-         and {:.0} times as fast as ZooKeeper.\n\
+        "- **Throughput.** Three nodes on one small machine sync every grant to disk, and serve 64 workers \
+         **{} locks a\n  second**. ZooKeeper serves {}, and etcd {}. With 4,096 requests in flight, Ticketing \
+         serves **{}**.\n\
          - **Failover.** When the leader is killed, grants stall for **{} ms**, against {} ms in ZooKeeper and {} ms \
-         in etcd.\n  Of {} waiters, {} saw an error and {} lost their turn.\n",
+         in\n  etcd. When it freezes, they stall for {} ms.{}\n",
+        own?,
+        zookeeper?,
+        etcd?,
         format_number(median(pipelined.map(|it| it.own.pairs_per_s))),
-        ratio(System::Etcd)?,
-        ratio(System::Zookeeper)?,
-        stall_ms(System::Ticketing)?,
-        stall_ms(System::Zookeeper)?,
-        stall_ms(System::Etcd)?,
-        kills().map(|it| it.queues.waiters).sum::<u64>(),
-        kills().map(|it| it.queues.failed_calls).sum::<u64>(),
-        kills().map(|it| it.queues.overtaken).sum::<u64>(),
+        killed?,
+        zookeeper_killed?,
+        etcd_killed?,
+        format_number(stall_ms(System::Ticketing, Fault::Freeze)?),
+        if disturbed == 0 {
+            " Waiters keep their turn, and see no error."
+        } else {
+            ""
+        },
     ))
 }
 
 /// One row for each server, by group.
 fn summary(report: &Report) -> String {
     let mut table = "| a lock survives | system | 1 worker, locks/s | 64 workers, locks/s \
-                     | hot key, locks/s | longest wait, ms | hot key held 2 ms, locks/s \
-                     | longest wait, ms | failover, ms |\n\
+                     | hot key, locks/s | its longest wait, ms | hot key held 2 ms, locks/s \
+                     | its longest wait, ms | leader killed, stall in ms |\n\
                      |---|---|--:|--:|--:|--:|--:|--:|--:|\n"
         .to_owned();
     for server in System::SERVERS {

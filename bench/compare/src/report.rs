@@ -192,7 +192,7 @@ impl Report {
     }
 
     /// The lowest, median and highest ratio of Ticketing's throughput to `other`'s in one round.
-    pub fn ratios(&self, other: System, load: Load) -> Option<[f64; 3]> {
+    fn ratios(&self, other: System, load: Load) -> Option<[f64; 3]> {
         let own = other.counterpart();
         let ratios = Vec::from_iter(self.runs(other, load).filter_map(|theirs| {
             let ours = self.runs(own, load).find(|it| it.round == theirs.round)?;

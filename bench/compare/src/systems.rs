@@ -105,7 +105,7 @@ impl Group {
         match self {
             Self::Replicated => "the loss of a machine",
             Self::Synced => "a power loss",
-            Self::Unsynced => "neither",
+            Self::Unsynced => "neither of these",
         }
     }
 }

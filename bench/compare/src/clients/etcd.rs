@@ -3,6 +3,7 @@
 //! Lock and Unlock are idempotent for one lease, so a failed request is retried. As etcd's client
 //! design advises, keepalive pings detect a silent node, and the client then uses another.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -11,13 +12,15 @@ use etcd_client::{Certificate, Client, ConnectOptions, Error, LockOptions, TlsOp
 use ticketing_bench::Result;
 use ticketing_loadgen::connect::Target;
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{LEASE, RETRY_DELAY};
 
 /// The shortest interval that the server accepts by default.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// etcd drops a proposal that it forwarded to a dead leader, and reports that only after 7 s.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One task's client. Each task needs its own lease, which etcd treats as the lock's owner.
 pub struct Etcd {
@@ -125,7 +128,10 @@ impl LockClient for Etcd {
     async fn release(&self, held: Vec<u8>) -> Result<bool, Failure> {
         let reply = self.endpoints.retry(|client| {
             let (mut client, held) = (client.lock_client(), held.clone());
-            async move { client.unlock(held).await }
+            async move {
+                let reply = timeout(UNLOCK_TIMEOUT, client.unlock(held)).await;
+                reply.map_err(io::Error::from)?
+            }
         });
         reply.await?;
         Ok(true)
