@@ -51,7 +51,8 @@ for kernel in $KERNELS; do
 	guest 0 'ROUNDS=10 ticketing-powercut /usr/local/bin/ticketing'
 
 	begin_case 'crashes, full disks and damaged files'
-	guest 0 'server-tests --test-threads 1 --include-ignored --skip ::bounds_ durability::'
+	# The disk_errors tests compile a preload library, and the guest has no compiler.
+	guest 0 'server-tests --test-threads 1 --include-ignored --skip ::bounds_ --skip ::disk_errors durability::'
 
 	begin_case 'killed, frozen and partitioned nodes'
 	guest 0 'cluster-tests failover --rounds 2 --faults kill,freeze,partition --no-bounds; cluster-tests chaos --seconds 30'
