@@ -118,6 +118,16 @@ fn a_cluster_keeps_the_locks_tokens_numbers_and_passes() -> Result {
 }
 
 #[test]
+fn a_mistyped_host_retires_no_node() {
+    let (root, mut server) = (temp_dir(), Server::start(Options::shards(1)));
+    server.kill();
+    let mut command = init(&server.data_dir(), &root.path().join("cluster"));
+    command.arg("--hosts=127.0.0.1,127.0.0.2,127.0.0.3,127.0.0.4,typo.invalid");
+    assert_fails(&mut command, 1, "cannot resolve typo.invalid");
+    server.restart();
+}
+
+#[test]
 fn a_rerun_finishes_the_same_cluster_and_creates_no_other() -> Result {
     let (root, mut server) = (temp_dir(), Server::start(Options::shards(1)));
     let [dir, other] = ["cluster", "other"].map(|it| root.path().join(it));

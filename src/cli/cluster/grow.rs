@@ -49,6 +49,7 @@ pub(super) fn run(args: &Init, addresses: &Addresses, from: &Path) -> Result<Clu
             (lock(&args.dir)?, file)
         }
         None => {
+            check_names(addresses)?;
             let state = read(&source)?;
             let mut file = new_cluster(addresses)?;
             file.grown_from = Some(single.identity().node_id.to_string());
@@ -79,6 +80,19 @@ pub(super) fn run(args: &Init, addresses: &Addresses, from: &Path) -> Result<Clu
         file.identity_fingerprint
     );
     Ok(file)
+}
+
+/// A mistyped name would show only after the node has retired. This host becomes a member, so it must know them all.
+fn check_names(addresses: &Addresses) -> Result<(), Failure> {
+    addresses.peer.iter().try_for_each(|address| {
+        address.resolve().map(drop).map_err(|error| {
+            Failure::failed(format!(
+                "cannot resolve {} in --hosts: {error}; correct the name, or add it to DNS or /etc/hosts \
+                 (nothing was changed)",
+                address.host
+            ))
+        })
+    })
 }
 
 fn read(source: &Path) -> Result<SingleState, Failure> {
