@@ -167,8 +167,9 @@ fn read(
                  peer port"
             }
             _ => {
-                "check that the node is running with this admin address, and run the command on its \
-                 host if that is on loopback; select another node with --admin, --config or --dir"
+                "check that the node is running with this admin address (`journalctl -u ticketing` says why \
+                 a service is not), and run the command on its host if that is on loopback; \
+                 select another node with --admin, --config or --dir"
             }
         };
         Failure::failed(format!("cannot fetch {url}: {error}; {remedy}"))

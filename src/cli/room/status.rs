@@ -85,6 +85,7 @@ fn table(rooms: &[RoomStatus]) -> String {
         let refusals = room.refused.iter().flat_map(refusal_notes);
         for note in setting_notes(room)
             .into_iter()
+            .chain(gateway_note(room))
             .chain(health_notes(room))
             .chain(capacity_note(room))
             .chain(refusals)
@@ -129,6 +130,15 @@ fn setting_notes(room: &RoomStatus) -> Vec<String> {
             .map(|it| format!("cookie domain {it}")),
     );
     notes
+}
+
+fn gateway_note(room: &RoomStatus) -> Option<String> {
+    let activity = room.activity?;
+    (activity.gateways == 0 && activity.waiting + activity.absent > 0).then(|| {
+        "no gateway serves the room, so no number is called; see the gateways' logs. After a move to a \
+         cluster, they need its client.toml"
+            .to_owned()
+    })
 }
 
 fn health_notes(room: &RoomStatus) -> Vec<String> {

@@ -110,6 +110,25 @@ fn an_opening_time_names_the_running_sessions_and_the_absent_numbers() -> Result
 }
 
 #[test]
+fn the_status_says_when_a_queue_has_no_gateway() -> Result {
+    let mut server = Server::start(options());
+    room(&server, "create a --rate 10/s")?;
+    assert!(!room(&server, "pause a")?.contains("no gateway"));
+    let mut client = gateway(RawClient::connect(server.address));
+    let (room_id, address) = (client.room_id("a"), [192, 0, 2, 1].into());
+    client.room("a", RoomRequest::Join { room_id, address });
+    server.kill();
+    server.restart();
+    assert!(room(&server, "status")?.contains("no gateway serves the room"));
+    let mut client = gateway(RawClient::connect(server.address));
+    wait_until("the gateway counts", || {
+        client.room("a", RoomRequest::Heartbeat);
+        room(&server, "status").is_ok_and(|it| !it.contains("no gateway"))
+    });
+    Ok(())
+}
+
+#[test]
 fn the_status_shows_the_settings_that_differ_from_the_defaults() -> Result {
     let server = Server::start(options());
     let defaults = room(&server, "create a --rate 10/s")?;
