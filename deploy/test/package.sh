@@ -21,7 +21,7 @@ scp -q -F "$TEST_DIR/ssh.conf" -O "$package" "$TEST_DIR/next.deb" root@10.99.0.1
 
 begin_case 'the package installs, and grants a lock within a minute'
 began=$SECONDS
-host "! command -v cargo rustc cc || exit; apt-get install -qq /tmp/ticketing_*.deb; $TAKE_LOCK"
+host "! command -v cargo rustc cc || exit; apt-get install -qq /tmp/ticketing_*.deb; ticketing status; $TAKE_LOCK"
 echo "granted after $((SECONDS - began)) s"
 ((SECONDS - began < 60)) || fail 'that took too long'
 host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway || exit; systemd-analyze verify ticketing{,-gateway}.service
@@ -289,8 +289,13 @@ host "$(growing 1)"
 expect_log 0 'this single node is retired'
 [[ $(revisit entered) == 'ticketing-visitor: 1' ]] || fail 'the pass does not work during the move'
 for slot in 1 2; do bring "$slot" "slot-$slot"; done
-for slot in 0 1 2; do on "$slot" "$(route 2 "slot-$slot")"; done
+had_leader=$(guide_block installing 'Start over' 1)
+for slot in 0 1 2; do
+	expect_exit 1 host "$had_leader"
+	on "$slot" "$(route 2 "slot-$slot")"
+done
 expect_healthy
+host "$had_leader"
 host "$(growing 2)"
 expect_sale_kept
 
