@@ -243,13 +243,15 @@ fn leader_transfers_under_continuous_releases() -> Result {
 
 #[test]
 fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
-    const KEYS: usize = 60;
-    let key = |number: usize| format!("row-{number}");
+    /// Enough for releases until the 5 s shutdown limit.
+    const KEYS: usize = 250;
+    const RELEASE_INTERVAL: Duration = Duration::from_millis(20);
+    /// As many as are sent while one is parked, so that some are parked whenever a transfer fails.
+    const IN_FLIGHT: usize = 15;
+    let names: Vec<String> = (0..KEYS).map(|number| format!("row-{number}")).collect();
     let cluster = Cluster::start()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
-    let tokens: Vec<u64> = (0..KEYS)
-        .map(|number| client.hold(&key(number), 250))
-        .collect();
+    let tokens = client.hold_all(&names, 250);
     // The leader's choice follows measured latencies, unless one of the followers is drained.
     let choice = || Some(cluster.status(leader)?["cluster"]["successor_slot"].as_u64()? as usize);
     let drained = wait_for("the leader has a successor", choice);
@@ -259,25 +261,23 @@ fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
     });
     cluster.signal(successor, Signal::STOP)?;
     cluster.signal(leader, Signal::TERM)?;
-    let mut last = 0;
-    for (number, token) in tokens.iter().enumerate() {
-        // Pace the releases so that they outlast the first leadership transfer's 300 ms timeout.
-        std::thread::sleep(Duration::from_millis(12));
-        last = client.send_release(&key(number), *token);
-    }
-    let (mut released, mut last_moved) = (0, false);
-    for _ in 0..KEYS {
+    // A transfer's timeout grows with the commit latency, so only a redirect ends the releases.
+    let mut released = 0;
+    for (number, (name, token)) in names.iter().zip(tokens).enumerate() {
+        std::thread::sleep(RELEASE_INTERVAL);
+        client.send_release(name, token);
+        if number < IN_FLIGHT {
+            continue;
+        }
         match client.reply() {
             Reply::Released { .. } => released += 1,
-            Reply::Moved { request_id, .. } => last_moved |= request_id == last,
+            Reply::Moved { .. } => {
+                assert!(released > 0, "no release was accepted between the attempts");
+                return Ok(());
+            }
             reply if was_parked_too_long(&reply) && (released == 0 || !strict_timing()) => {}
             other => panic!("unexpected reply after {released} releases: {other:?}"),
         }
     }
-    assert!(
-        released > 0,
-        "expected the leader to accept a release between its attempts to transfer leadership"
-    );
-    assert!(last_moved, "leadership did not move to the other follower");
-    Ok(())
+    panic!("leadership did not move to the other follower");
 }
