@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 
 use ticketing_core::address::Host;
 use ticketing_harness::process::{EXIT_LISTEN, OVERRIDES_VARIABLE, run_to_exit, ticketing};
-use ticketing_harness::{Memlock, Options, Ports, Process, RawClient, Server, wait_until};
-use ticketing_node::security::port::claim;
+use ticketing_harness::{Memlock, Options, Ports, Process, RawClient, Server, TIMEOUT, wait_until};
+use ticketing_node::security::port::claim_within;
 
 const TOKEN: &str = "a-token-of-many-bytes";
 
@@ -76,7 +76,7 @@ fn rejects_overlap_with_a_starting_server() {
         ("[::]", "[::1]"),
     ] {
         let address: SocketAddr = format!("{first}:0").parse().expect("socket address");
-        let first = claim(address).expect("free port");
+        let first = claim_within(address, TIMEOUT).expect("free port");
         assert_refused(other, first.address().port());
     }
 }
@@ -113,7 +113,7 @@ fn listens_while_another_programs_connections_are_in_time_wait() {
 fn only_one_concurrent_start_gets_the_port() {
     let _memlock = Memlock::reserve(2);
     let dir = tempfile::tempdir().expect("create directory");
-    let port = claim(SocketAddr::from(([0, 0, 0, 0], 0)))
+    let port = claim_within(SocketAddr::from(([0, 0, 0, 0], 0)), TIMEOUT)
         .expect("free port")
         .address()
         .port();

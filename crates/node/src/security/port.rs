@@ -137,19 +137,25 @@ mod tests {
         SocketAddr::from(([127, 0, 0, 1], port))
     }
 
+    /// Retries as a server does, because the kernel may assign the same port to a concurrent test.
+    #[track_caller]
+    fn claim_free(address: SocketAddr) -> PortClaim {
+        claim_within(address, Duration::from_secs(10)).expect("the address should be free")
+    }
+
     #[test]
     fn claim_is_exclusive_until_dropped() {
-        let first = claim(loopback(0)).expect("a free port");
+        let first = claim_free(loopback(0));
         let taken = claim(first.address()).expect_err("a second claim should fail");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
         let address = first.address();
         drop(first);
-        claim(address).expect("the address should be free again");
+        claim_free(address);
     }
 
     #[test]
     fn an_assigned_port_stays_bound() {
-        let claim = claim(loopback(0)).expect("a free port");
+        let claim = claim_free(loopback(0));
         let other = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
         assert!(other.bind(&claim.address().into()).is_err());
     }
@@ -171,42 +177,38 @@ mod tests {
         ];
         for (one, other) in clash {
             for (first, second) in [(one, other), (other, one)] {
-                let first = claim(at(first, 0)).expect("a free port");
+                let first = claim_free(at(first, 0));
                 let port = first.address().port();
                 let taken = claim(at(second, port)).expect_err(second);
                 assert_eq!(taken.kind(), io::ErrorKind::AddrInUse, "{one} {other}");
                 drop(first);
-                claim(at(second, port)).expect("the address should be free again");
+                claim_free(at(second, port));
             }
         }
-        let first = claim(at("127.0.0.1", 0)).expect("a free port");
+        let first = claim_free(at("127.0.0.1", 0));
         let port = first.address().port();
-        let beside = [at("127.0.0.2", port), at("::1", port)].map(claim);
-        assert!(beside.iter().all(Result::is_ok), "{beside:?}");
+        let _beside = [at("127.0.0.2", port), at("::1", port)].map(claim_free);
     }
 
     #[test]
     fn limits_claims_per_port() {
-        let first = claim(at("127.0.0.1", 0)).expect("a free port");
+        let first = claim_free(at("127.0.0.1", 0));
         let port = first.address().port();
         let mut claims = vec![first];
         for host in 2..=CLAIMS_PER_PORT {
-            claims.push(
-                claim(at(&format!("127.0.0.{host}"), port))
-                    .expect("a claim within the limit should succeed"),
-            );
+            claims.push(claim_free(at(&format!("127.0.0.{host}"), port)));
         }
         let one_more = at(&format!("127.0.0.{}", CLAIMS_PER_PORT + 1), port);
         let full = claim(one_more).expect_err("a claim over the limit should fail");
         assert_eq!(full.kind(), io::ErrorKind::AddrInUse);
         claims.pop();
-        claim(one_more).expect("claiming the port should succeed once an earlier claim is dropped");
+        claim_free(one_more);
     }
 
     #[test]
     fn concurrent_claims_never_overlap() {
         for _ in 0..20 {
-            let port = claim(loopback(0)).expect("a free port").address().port();
+            let port = claim_free(loopback(0)).address().port();
             let start = std::sync::Barrier::new(6);
             let claims: Vec<_> = std::thread::scope(|scope| {
                 let threads =
@@ -230,8 +232,7 @@ mod tests {
 
     #[test]
     fn waits_for_an_address_to_be_released() {
-        let limit = Duration::from_secs(10);
-        let first = claim(loopback(0)).expect("a free port");
+        let first = claim_free(loopback(0));
         let address = first.address();
         let taken = claim_within(address, Duration::from_millis(50))
             .expect_err("the address should still be claimed");
@@ -240,8 +241,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(50));
             drop(first);
         });
-        claim_within(address, limit)
-            .expect("the claim should succeed once the address is released");
+        claim_free(address);
         releaser.join().expect("ended");
     }
 
