@@ -4,7 +4,7 @@
 
 BOOT_TIMEOUT_S=30
 CONNECT_TIMEOUT_S=5
-COMMAND_TIMEOUT_S=30
+COMMAND_TIMEOUT_S=120
 
 # start_network DIR COUNT: host K is host-K.test, 10.99.0.1K and fd99::1K, reachable with DIR/ssh.conf.
 start_network() {

@@ -255,7 +255,9 @@ growing() { guide_block installing 'Grow from one node' "$1" | sed 's/node-\([0-
 start_sale() {
 	local slot
 	for slot in 0 1 2; do
-		on "$slot" "systemctl stop ticketing; systemctl stop ticketing-gateway; [ ! -e /usr/local/bin/ticketing ] || { $(archive_steps 2); }
+		# With two signals, the gateway does not wait for the holder of an earlier case.
+		on "$slot" "systemctl kill ticketing-gateway || true; systemctl stop ticketing; systemctl stop ticketing-gateway
+			[ ! -e /usr/local/bin/ticketing ] || { $(archive_steps 2); }
 			dpkg --purge ticketing; rm -rf cluster /etc/ticketing* /var/lib/ticketing/* /etc/systemd/system/ticketing*.d
 			dpkg --install ticketing_*.deb; hash -r; $TAKE_LOCK"
 	done
