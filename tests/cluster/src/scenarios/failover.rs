@@ -3,6 +3,7 @@
 //! Each round has new clients and its own key. It lets the queue turn over once, so that the order
 //! of all waiters is known, injects the fault, and ends when those waiters have been served.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum, value_parser};
 use ticketing_bench::spread;
 use ticketing_client::Client;
-use ticketing_harness::admin::metric;
+use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::{Result, Signal, millis, secs};
 use ticketing_loadgen::checker::QueueSummary;
 use ticketing_loadgen::clock::now_ns;
@@ -32,6 +33,10 @@ const LONG_QUEUE_STALL_MS: u64 = 500;
 const NO_RESUME_DELAY_MS: u64 = 250;
 /// The pause between rounds that overlap.
 const STAGGER: Duration = Duration::from_millis(500);
+/// The bucket of `log_append_seconds` above which a write uses up a third of the tightest bound.
+const SLOW_WRITE_S: &str = "0.049152";
+/// A disk that is slow in this many attempts of a round is judged as it is.
+const ROUND_ATTEMPTS: u32 = 3;
 
 #[derive(Parser)]
 pub struct Args {
@@ -145,7 +150,7 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
             Fault::DroppedFlow | Fault::Vanish => connection_faults::<Client>(&cluster, rounds),
             Fault::VanishV3 => connection_faults::<PublishedClient>(&cluster, rounds),
             _ => rounds
-                .map(|round| round.leader_fault(&mut cluster))
+                .map(|round| round.undisturbed_leader_fault(&mut cluster))
                 .collect(),
         };
         let results = results.inspect_err(|_| cluster.print_logs())?;
@@ -227,22 +232,35 @@ struct RoundResult {
     queues: QueueSummary,
     /// Resumes that no grace period protected.
     late_resumes: u64,
+    /// Log writes over [`SLOW_WRITE_S`] on the nodes that a leader fault spared.
+    slow_writes: u64,
     problem: Option<String>,
 }
 
 impl<'a> Round<'a> {
+    /// Repeats a round in which a disk paused, whatever its stall. Such a pause stops the queue
+    /// without any fault, and shared disks have one every few minutes.
+    fn undisturbed_leader_fault(self, cluster: &mut Cluster) -> Result<RoundResult> {
+        for _ in 1..ROUND_ATTEMPTS {
+            let result = self.leader_fault(cluster)?;
+            if result.slow_writes == 0 || result.problem.is_some() || self.args.no_bounds {
+                return Ok(result);
+            }
+            println!("repeating the round: a log write took over {SLOW_WRITE_S} s");
+        }
+        self.leader_fault(cluster)
+    }
+
     fn leader_fault(self, cluster: &mut Cluster) -> Result<RoundResult> {
         wait_healthy(cluster)?;
         let mut load = Load::start(&self.workload(cluster))?;
         warm_up(&load)?;
         let (leader, slots) = (cluster.leader()?, cluster.slots());
-        let late_resumes = |cluster: &Cluster| -> u64 {
-            let others = (0..slots).filter(|&slot| slot != leader);
-            others
-                .map(|slot| metric(cluster.admin(slot), "late_resumes"))
-                .sum()
-        };
-        let late_before = late_resumes(cluster);
+        let others = (0..slots).filter(|&slot| slot != leader);
+        let others = Vec::from_iter(others.map(|slot| cluster.admin(slot)));
+        let late_resumes = || -> u64 { others.iter().map(|&it| metric(it, "late_resumes")).sum() };
+        let slow_writes = || -> Result<u64> { others.iter().copied().map(slow_writes).sum() };
+        let (late_before, slow_before) = (late_resumes(), slow_writes()?);
         load.queues().measure_stalls_from(now_ns());
         match self.fault {
             Fault::Kill => cluster.kill(leader)?,
@@ -255,7 +273,8 @@ impl<'a> Round<'a> {
         }
         load.wait_for_turnover()?;
         load.drain()?;
-        let result = self.evaluate(&load, load.resumed(), late_resumes(cluster) - late_before);
+        let mut result = self.evaluate(&load, load.resumed(), late_resumes() - late_before);
+        result.slow_writes = slow_writes()? - slow_before;
         match self.fault {
             Fault::Kill | Fault::Shutdown => cluster.spawn(leader)?,
             Fault::Freeze | Fault::LoneWaiter => cluster.signal(leader, Signal::CONT)?,
@@ -357,9 +376,24 @@ impl<'a> Round<'a> {
         RoundResult {
             queues,
             late_resumes,
+            slow_writes: 0,
             problem: problem.map(|problem| format!("{label}: {problem}")),
         }
     }
+}
+
+/// The number of a node's log writes that took over [`SLOW_WRITE_S`].
+fn slow_writes(admin: SocketAddr) -> Result<u64> {
+    // One scrape, because the buckets of two would count different writes.
+    let text = http_get(admin, "/metrics").map_err(|error| format!("scrape {admin}: {error}"))?;
+    let within = |bound_s: &str| -> Result<u64> {
+        let name = format!("ticketing_log_append_seconds_bucket{{le=\"{bound_s}\"}} ");
+        let count = text
+            .lines()
+            .find_map(|it| it.strip_prefix(&name)?.parse().ok());
+        count.ok_or(format!("no metric {name}"))
+    };
+    Ok(within("+Inf")? - within(SLOW_WRITE_S)?)
 }
 
 fn warm_up(load: &Load) -> Result {
