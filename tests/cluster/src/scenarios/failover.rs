@@ -33,9 +33,9 @@ const LONG_QUEUE_STALL_MS: u64 = 500;
 const NO_RESUME_DELAY_MS: u64 = 250;
 /// The pause between rounds that overlap.
 const STAGGER: Duration = Duration::from_millis(500);
-/// The bucket of `log_append_seconds` above which a write uses up a third of the tightest bound.
+/// The bucket bound of `log_append_seconds` that is closest to a third of the tightest stall bound.
 const SLOW_WRITE_S: &str = "0.049152";
-/// A disk that is slow in this many attempts of a round is judged as it is.
+/// How often a round may run. The last attempt counts even if a write was slow.
 const ROUND_ATTEMPTS: u32 = 3;
 
 #[derive(Parser)]
@@ -239,7 +239,7 @@ struct RoundResult {
 
 impl<'a> Round<'a> {
     /// Repeats a round in which a disk paused, whatever its stall. Such a pause stops the queue
-    /// without any fault, and shared disks have one every few minutes.
+    /// even without a fault, so it says nothing about the failover.
     fn undisturbed_leader_fault(self, cluster: &mut Cluster) -> Result<RoundResult> {
         for _ in 1..ROUND_ATTEMPTS {
             let result = self.leader_fault(cluster)?;
