@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ticketing_bench::machine::{Awake, commit, describe};
+use ticketing_bench::machine::{Awake, commit, describe, undisturbed, with_steal};
 use ticketing_bench::throughput::{self, HOT_KEY_HOLD, PIPELINED_TASKS, SETTLE, sample_leader};
 use ticketing_bench::{Result, format_number, median, published};
 use ticketing_harness::{RawClient, TIMEOUT, raw, secs};
@@ -83,8 +83,10 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result<()> {
     for round in 1..=args.rounds {
         for (round_trip_ms, results) in ROUND_TRIPS_MS.into_iter().zip(&mut results) {
             let _delay = Delay::start(round_trip_ms)?;
-            let mut cluster = Cluster::start(binary, nodes)?;
-            let figures = measure(&mut cluster, round).inspect_err(|_| cluster.print_logs())?;
+            let figures = undisturbed(|| {
+                let mut cluster = Cluster::start(binary, nodes)?;
+                with_steal(|| measure(&mut cluster, round)).inspect_err(|_| cluster.print_logs())
+            })?;
             println!(
                 "round {round}, {round_trip_ms} ms: {}",
                 figures.map(format_number).join("; ")
