@@ -26,9 +26,10 @@ enum Disconnect {
 const DISCONNECTS: [Disconnect; 2] = [Disconnect::Close, Disconnect::Reset];
 
 impl Disconnect {
-    fn apply(self, client: RawClient) {
+    fn apply(self, mut client: RawClient) {
         match self {
-            Disconnect::Close => drop(client),
+            // Dropping alone sends no FIN while another test's forked child shares the socket.
+            Disconnect::Close => client.half_close(),
             Disconnect::Reset => client.reset(),
         }
     }
@@ -110,7 +111,9 @@ fn mass_disconnect_is_read_before_the_next_grant() {
     std::thread::sleep(millis(500));
     holder.send_release("key", token);
     // The first waiter's close is the last to be read.
-    dying.into_iter().rev().for_each(drop);
+    for waiter in dying.into_iter().rev() {
+        Disconnect::Close.apply(waiter);
+    }
     server.signal(Signal::CONT);
     let reply = survivor.try_reply(TIMEOUT);
     assert!(

@@ -265,8 +265,10 @@ fn panic_in_any_task_exits_the_process() {
 
 #[test]
 fn closed_stdout_exits_without_a_panic() {
-    let (reader, writer) = std::io::pipe().expect("create pipe");
+    let (reader, mut writer) = io::pipe().expect("create pipe");
     drop(reader);
+    // A child forked by another test keeps the reader open until it executes.
+    wait_until("the pipe is closed", || writer.write(b"\n").is_err());
     let output = ticketing()
         .args(["check-config", "--reference"])
         .stdout(writer)

@@ -1,5 +1,6 @@
 //! Shutdown during log replay or with requests in flight, including a leader's leadership transfer.
 
+use std::fs::File;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -43,6 +44,11 @@ fn append_grants(data: &Path, count: u32) {
             blocking::append(&mut opened.log, write).expect("write file");
         }
     }
+    drop(opened);
+    // A child forked by another test keeps the directory locked until it executes.
+    let file = File::open(data.join("lock")).expect("open the lock file");
+    file.lock().expect("wait for the lock");
+    file.unlock().expect("unlock");
 }
 
 #[test]
