@@ -113,10 +113,8 @@ fn listens_while_another_programs_connections_are_in_time_wait() {
 fn only_one_concurrent_start_gets_the_port() {
     let _memlock = Memlock::reserve(2);
     let dir = tempfile::tempdir().expect("create directory");
-    let port = claim_within(SocketAddr::from(([0, 0, 0, 0], 0)), TIMEOUT)
-        .expect("free port")
-        .address()
-        .port();
+    let ports = Ports::reserve();
+    let port = ports.first;
     let mut running: Vec<Process> = ["0.0.0.0", "127.0.0.1", "[::]", "0.0.0.0"]
         .iter()
         .enumerate()

@@ -131,6 +131,11 @@ fn hold_name(name: &str) -> io::Result<UnixListener> {
 
 #[cfg(test)]
 mod tests {
+    //! A test that claims a port twice reserves it. An assigned port is free only on the address
+    //! that asked for it, and only while it stays bound.
+
+    use ticketing_harness::Ports;
+
     use super::*;
 
     fn loopback(port: u16) -> SocketAddr {
@@ -145,7 +150,8 @@ mod tests {
 
     #[test]
     fn claim_is_exclusive_until_dropped() {
-        let first = claim_free(loopback(0));
+        let ports = Ports::reserve();
+        let first = claim_free(loopback(ports.first));
         let taken = claim(first.address()).expect_err("a second claim should fail");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
         let address = first.address();
@@ -154,10 +160,11 @@ mod tests {
     }
 
     #[test]
-    fn an_assigned_port_stays_bound() {
-        let claim = claim_free(loopback(0));
+    fn an_assigned_port_stays_claimed_and_bound() {
+        let first = claim_free(loopback(0));
+        claim(first.address()).expect_err("a second claim should fail");
         let other = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        assert!(other.bind(&claim.address().into()).is_err());
+        assert!(other.bind(&first.address().into()).is_err());
     }
 
     fn at(address: &str, port: u16) -> SocketAddr {
@@ -166,6 +173,8 @@ mod tests {
 
     #[test]
     fn only_overlapping_addresses_conflict() {
+        let ports = Ports::reserve();
+        let port = ports.first;
         let clash = [
             ("0.0.0.0", "127.0.0.1"),
             ("0.0.0.0", "0.0.0.0"),
@@ -177,25 +186,22 @@ mod tests {
         ];
         for (one, other) in clash {
             for (first, second) in [(one, other), (other, one)] {
-                let first = claim_free(at(first, 0));
-                let port = first.address().port();
+                let first = claim_free(at(first, port));
                 let taken = claim(at(second, port)).expect_err(second);
                 assert_eq!(taken.kind(), io::ErrorKind::AddrInUse, "{one} {other}");
                 drop(first);
                 claim_free(at(second, port));
             }
         }
-        let first = claim_free(at("127.0.0.1", 0));
-        let port = first.address().port();
-        let _beside = [at("127.0.0.2", port), at("::1", port)].map(claim_free);
+        let _distinct = ["127.0.0.1", "127.0.0.2", "::1"].map(|ip| claim_free(at(ip, port)));
     }
 
     #[test]
     fn limits_claims_per_port() {
-        let first = claim_free(at("127.0.0.1", 0));
-        let port = first.address().port();
-        let mut claims = vec![first];
-        for host in 2..=CLAIMS_PER_PORT {
+        let ports = Ports::reserve();
+        let port = ports.first;
+        let mut claims = Vec::new();
+        for host in 1..=CLAIMS_PER_PORT {
             claims.push(claim_free(at(&format!("127.0.0.{host}"), port)));
         }
         let one_more = at(&format!("127.0.0.{}", CLAIMS_PER_PORT + 1), port);
@@ -207,8 +213,9 @@ mod tests {
 
     #[test]
     fn concurrent_claims_never_overlap() {
+        let ports = Ports::reserve();
+        let port = ports.first;
         for _ in 0..20 {
-            let port = claim_free(loopback(0)).address().port();
             let start = std::sync::Barrier::new(6);
             let claims: Vec<_> = std::thread::scope(|scope| {
                 let threads =
@@ -232,7 +239,8 @@ mod tests {
 
     #[test]
     fn waits_for_an_address_to_be_released() {
-        let first = claim_free(loopback(0));
+        let ports = Ports::reserve();
+        let first = claim_free(loopback(ports.first));
         let address = first.address();
         let taken = claim_within(address, Duration::from_millis(50))
             .expect_err("the address should still be claimed");
