@@ -104,7 +104,7 @@ cluster-test: build-scenarios ## Run one fault SCENARIO=name (root), or list the
 bench: ## Run SUITE=cost, throughput, rooms or pretix; ARGS=
 	@scripts/bench.sh $(or $(SUITE),cost) $(ARGS)
 
-compare: build ## Compare with Redis, PostgreSQL, etcd and ZooKeeper; ARGS=--publish also updates the docs
+compare: build ## Install Redis, PostgreSQL, etcd and ZooKeeper in target/, and compare with them; ARGS=--help
 	@scripts/bench.sh compare $(ARGS)
 
 # The builds that the suites share.

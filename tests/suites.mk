@@ -174,8 +174,15 @@ bounds: build
 
 $(call suite,bench-smoke,full) := Safety at full speed, in a short run of the benchmarks
 bench-smoke:
-	scripts/bench.sh throughput --loads pipelined,zipf --rounds 1 --seconds 1 --no-bounds
+	scripts/bench.sh throughput --loads pipelined,zipf --rounds 1 --seconds 1 --warm-up 0 --no-bounds
 	scripts/bench.sh rooms --rounds 1
+
+$(call suite,bench-compare,full,libprotobuf-dev protobuf-compiler) := Lints and tests the binary of make compare
+bench-compare: package := --manifest-path bench/compare/Cargo.toml
+bench-compare: $(local_build)
+	cargo fmt $(package) --check
+	cargo clippy $(package) --locked --target-dir '$(TARGET_DIR)'/compare --all-targets -- -D warnings
+	$(with_server) cargo test $(package) --locked --target-dir '$(TARGET_DIR)'/compare
 
 # One crowd runs at a time, because its TLS handshakes occupy a core in loadgen and one in nginx.
 long_crowds := slow_pollers visitors_who_leave estimates_are_accurate
@@ -410,6 +417,7 @@ probe.golang := type go
 probe.iproute2 := type ip
 probe.libc6-dev-arm64-cross := ls /usr/aarch64-linux-gnu/lib/libc.so
 probe.libfaketime := ls /usr/lib/*/faketime
+probe.libprotobuf-dev := ls /usr/include/google/protobuf/descriptor.proto
 probe.lychee := [[ $$(lychee --version) == *' $(basename $(conda.lychee)).'* ]]
 probe.mariadb-server := type mariadb-install-db
 probe.maven := type mvn
@@ -424,6 +432,7 @@ probe.php-curl := ls /usr/lib/php/*/curl.so
 probe.php-fpm := ls /usr/sbin/php-fpm*
 probe.php-pgsql := ls /usr/lib/php/*/pdo_pgsql.so
 probe.postgresql := ls /usr/lib/postgresql/*/bin/initdb
+probe.protobuf-compiler := type protoc
 probe.python3-venv := python3 -c 'import ensurepip'
 probe.qemu-system-arm := type qemu-system-aarch64
 probe.qemu-system-x86 := type qemu-system-x86_64

@@ -30,13 +30,12 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     spread(values)[1]
 }
 
-/// Formats a number with three significant digits or, from 100 up, as an integer with commas.
+/// Formats a number with commas and two significant digits. A third would be noise.
 pub fn format_number(value: f64) -> String {
-    let size = value.abs();
-    if size < 100.0 {
-        let decimals = (2.0 - size.log10().floor()).clamp(1.0, 9.0) as usize;
-        let text = format!("{value:.decimals$}");
-        return text.trim_end_matches('0').trim_end_matches('.').to_owned();
+    let value: f64 = format!("{value:.1e}").parse().unwrap_or(value);
+    if value != 0.0 && value.abs() < 10.0 {
+        let decimals = (1.0 - value.abs().log10().floor()) as usize;
+        return format!("{value:.decimals$}");
     }
     let mut text = format!("{value:.0}");
     let first_digit = usize::from(value < 0.0);
@@ -51,10 +50,10 @@ pub fn format_number(value: f64) -> String {
 
 #[test]
 fn formats_numbers() {
-    let small = [0.0, 0.00125, 1.0, 10.0, 12.345, 99.96].map(format_number);
-    assert_eq!(small, ["0", "0.00125", "1", "10", "12.3", "100"]);
-    let large = [100.4, 1_234.0, 1e6, -250_000.0].map(format_number);
-    assert_eq!(large, ["100", "1,234", "1,000,000", "-250,000"]);
+    let small = [0.0, 0.00126, 0.1, 0.996, 9.96, 12.345, 99.6].map(format_number);
+    assert_eq!(small, ["0", "0.0013", "0.10", "1.0", "10", "12", "100"]);
+    let large = [104.0, 22_644.0, 999_000.0, -254_000.0].map(format_number);
+    assert_eq!(large, ["100", "23,000", "1,000,000", "-250,000"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Describes the machine that runs the benchmark, and measures the CPU time of processes.
 
+use std::fmt;
 use std::fs;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -11,8 +12,10 @@ use ticketing_loadgen::report::Machine;
 
 use crate::Result;
 
-const STEAL_PERCENT_MAX: f64 = 10.0;
-const STEAL_ATTEMPTS: usize = 3;
+/// A measurement with more steal time is repeated, whatever its figures.
+pub const STEAL_PERCENT_MAX: f64 = 10.0;
+/// A benchmark stops when one measurement has been attempted this often in a row.
+pub const ATTEMPTS_MAX: usize = 5;
 
 /// While this file is open, cores avoid sleep states with a higher wake-up latency than the value
 /// written to it.
@@ -97,15 +100,28 @@ pub fn with_steal<T>(measure: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
     Ok((result, 100.0 * stolen.div_duration_f64(start.elapsed())))
 }
 
-/// Repeats a measurement whose steal percentage is too high, whatever its result.
-pub fn undisturbed<T>(mut measure: impl FnMut() -> Result<(T, f64)>) -> Result<T> {
-    for _ in 0..STEAL_ATTEMPTS {
-        match measure()? {
-            (result, ..=STEAL_PERCENT_MAX) => return Ok(result),
-            (_, percent) => eprintln!("discarded a measurement with {percent:.0}% steal time"),
+/// Counts the measurements that were repeated because of steal time. Displays as a sentence for the benchmark page.
+#[derive(Default)]
+pub struct Repeats(usize);
+
+impl Repeats {
+    /// Repeats a measurement whose steal percentage is too high. Returns an error at once.
+    pub fn undisturbed<T>(&mut self, mut measure: impl FnMut() -> Result<(T, f64)>) -> Result<T> {
+        for _ in 0..ATTEMPTS_MAX {
+            match measure()? {
+                (result, ..=STEAL_PERCENT_MAX) => return Ok(result),
+                (_, percent) => eprintln!("discarded a measurement with {percent:.0}% steal time"),
+            }
+            self.0 += 1;
         }
+        Err(format!("steal time stays above {STEAL_PERCENT_MAX}%; use a quieter machine").into())
     }
-    Err(format!("steal time stays above {STEAL_PERCENT_MAX}%; use a quieter machine").into())
+}
+
+impl fmt::Display for Repeats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Repeats because of steal time: {}.", self.0)
+    }
 }
 
 /// The time since boot for which the hypervisor withheld a core, averaged over the cores.
@@ -127,10 +143,11 @@ fn file_system_name(magic: u64) -> String {
 
 #[test]
 fn discards_measurements_by_their_steal_time_alone() {
-    let first_kept = |steal: [f64; 4]| {
-        let mut attempts = (1..).zip(steal);
-        undisturbed(|| Ok(attempts.next().unwrap())).ok()
+    let first_kept = |steal: &[f64]| {
+        let (mut attempts, mut repeats) = ((1..).zip(steal.iter().copied()), Repeats::default());
+        let kept = repeats.undisturbed(|| Ok(attempts.next().unwrap()));
+        (kept.ok(), repeats.0)
     };
-    assert_eq!(first_kept([57.0, 10.1, 10.0, 0.0]), Some(3));
-    assert_eq!(first_kept([57.0, 57.0, 57.0, 0.0]), None);
+    assert_eq!(first_kept(&[57.0, 10.1, 10.0, 0.0]), (Some(3), 2));
+    assert_eq!(first_kept(&[57.0; ATTEMPTS_MAX]), (None, ATTEMPTS_MAX));
 }

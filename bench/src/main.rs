@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
-use ticketing_bench::machine::{Awake, commit, describe, undisturbed, with_steal};
+use ticketing_bench::machine::{Awake, Repeats, describe, with_steal};
+use ticketing_bench::measure::{WARM_UP, WINDOW};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
 use ticketing_bench::{Result, format_number, published, rooms};
 use ticketing_harness::Cluster;
@@ -25,7 +26,7 @@ struct Cli {
     /// The `ticketing` binary. Defaults to the one next to this binary.
     #[arg(long, global = true, value_name = "BINARY")]
     server: Option<PathBuf>,
-    /// Rounds, each with newly started nodes.
+    /// How often to measure each row.
     #[arg(long, global = true, default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Shards per node, instead of the server's default.
@@ -64,8 +65,14 @@ struct Throughput {
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Load::value_variants().to_vec())]
     loads: Vec<Load>,
     /// Seconds to measure each load.
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, default_value_t = WINDOW.as_secs(), value_parser = value_parser!(u64).range(1..=600))]
     seconds: u64,
+    /// Seconds of load that each server gets before the first round.
+    #[arg(long, default_value_t = WARM_UP.as_secs(), value_parser = value_parser!(u64).range(..=600))]
+    warm_up: u64,
+    /// Update the benchmark page and the README.
+    #[arg(long, conflicts_with_all = ["baseline", "credentials", "loads", "seconds", "warm_up", "shards", "rounds"])]
+    publish: bool,
     /// Report a regression without failing.
     #[arg(long)]
     no_bounds: bool,
@@ -87,7 +94,9 @@ fn run(cli: Cli) -> Result<()> {
     let sibling = std::env::current_exe()?.with_file_name("ticketing");
     let server = cli.server.unwrap_or(sibling);
     match cli.suite {
-        Suite::Throughput(options) => throughput(options, &server, cli.rounds, cli.shards),
+        Suite::Throughput(options) => {
+            throughput(options, &server, cli.rounds, cli.shards, &machine)
+        }
         Suite::Rooms {
             visitors,
             connections,
@@ -98,24 +107,24 @@ fn run(cli: Cli) -> Result<()> {
                 if let Some(shards) = shards {
                     cluster.set_shards(shards.into())?;
                 }
-                with_steal(|| rooms::round(cluster, visitors, connections))
+                with_steal(|| {
+                    rooms::round(cluster, visitors, connections).inspect_err(published::block)
+                })
             };
             let mut results = match publish {
                 true => Vec::from(PUBLISHED_ROOM_SHARDS.map(|it| (Some(it), Vec::new()))),
                 false => vec![(cli.shards, Vec::new())],
             };
+            let mut repeats = Repeats::default();
             for _ in 0..cli.rounds {
                 for (shards, rounds) in &mut results {
-                    rounds.push(undisturbed(|| round(*shards))?);
+                    rounds.push(repeats.undisturbed(|| round(*shards))?);
                 }
             }
             let table = format!(
-                "{}\nVisitors: {}. Connections: {connections}. Rounds: {}. \
-                 Measured at commit {}:\n{machine}.\n",
+                "{}\nVisitors: {visitors}. Connections: {connections}.\n{}",
                 rooms::table(&results),
-                format_number(visitors.into()),
-                cli.rounds,
-                commit()
+                published::stamp(cli.rounds, &repeats, &machine)
             );
             println!("\n{table}");
             if publish {
@@ -126,23 +135,50 @@ fn run(cli: Cli) -> Result<()> {
     }
 }
 
-fn throughput(cli: Throughput, server: &Path, rounds: u32, shards: Option<u16>) -> Result<()> {
+fn throughput(
+    cli: Throughput,
+    server: &Path,
+    rounds: u32,
+    shards: Option<u16>,
+    machine: &str,
+) -> Result<()> {
     let baseline = cli.baseline.or(cli.credentials.map(|_| server.to_owned()));
     let window = Duration::from_secs(cli.seconds);
-    let mut trials = Vec::new();
+    let credentials = cli.credentials.unwrap_or(0);
+    let mut subjects = vec![Subject::with_credentials(server, shards, credentials)?];
+    match &baseline {
+        Some(binary) => subjects.push(Subject::cluster(binary, shards)?),
+        None => subjects.extend(Subject::responders()?),
+    }
+    eprintln!("warming up each server for {} s", cli.warm_up);
+    for subject in &mut subjects {
+        subject.measure(Load::Shallow, Duration::from_secs(cli.warm_up))?;
+    }
+    let (mut trials, mut repeats) = (Vec::new(), Repeats::default());
     for number in 1..=rounds {
-        let own = Subject::with_credentials(server, shards, cli.credentials.unwrap_or(0))?;
-        let references = match &baseline {
-            Some(binary) => vec![Subject::cluster(binary, shards)?],
-            None => Subject::responders()?,
-        };
-        trials.extend(round(number, own, references, &cli.loads, window)?);
+        trials.extend(round(
+            number,
+            &mut subjects,
+            &cli.loads,
+            window,
+            &mut repeats,
+        )?);
     }
     let names: &[&str] = baseline
         .as_ref()
         .map_or(&Subject::RESPONDERS, |_| &["baseline"]);
     let (rates, costs) = (rate_table(&trials, names), cost_table(&trials, |it| it.own));
     println!("\n{rates}\nThe leader's CPU time:\n\n{costs}");
+    if cli.publish {
+        let stamp = published::stamp(rounds, &repeats, machine);
+        published::replace(published::PAGE, "throughput", &format!("{rates}\n{stamp}"))?;
+        published::replace(published::PAGE, "cpu", &costs)?;
+        let rate = format_number(median_of(&trials, Load::Pipelined, |it| it.own.pairs_per_s));
+        let sentence = format!(
+            "With a minimal client that keeps 4,096 requests in flight, three nodes serve {rate} locks a second.\n"
+        );
+        return published::replace("README.md", "pipelined", &sentence);
+    }
     let mut regressions = Vec::new();
     if baseline.is_some() {
         let costs = cost_table(&trials, |it| it.references[0]);

@@ -1,6 +1,11 @@
 //! Updates the published tables, and compares new ratios with them.
 
+use std::fmt::Display;
+use std::io::Write as _;
+use std::path::PathBuf;
+
 use crate::Result;
+use crate::machine::{Repeats, commit};
 
 /// The benchmark page, relative to the repository's root.
 pub const PAGE: &str = "docs/reference/benchmarks.md";
@@ -16,17 +21,55 @@ pub fn split<'a>(text: &'a str, name: &str) -> Result<[&'a str; 3]> {
     Ok([before, inside, after])
 }
 
-/// Replaces the generated section `name` of a file.
+/// Records a failure of Ticketing, so that a later run cannot hide it.
+pub fn block(cause: &impl Display) {
+    let (path, cause) = (failures_path(), cause.to_string());
+    let line = format!(
+        "commit {}: {}\n",
+        commit(),
+        cause.lines().next().unwrap_or_default()
+    );
+    let file = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(&path);
+    if let Err(error) = file.and_then(|mut it| it.write_all(line.as_bytes())) {
+        eprintln!("cannot record the failure in {}: {error}", path.display());
+    }
+}
+
+/// Fails if any benchmark has called [`block`], until its record is deleted.
+pub fn check_unblocked() -> Result<()> {
+    let path = failures_path();
+    match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        failures => Err(format!("cannot publish, because Ticketing has failed in a benchmark:\n{}fix the cause, and then delete {}", failures?, path.display()).into()),
+    }
+}
+
+/// Replaces the generated section `name` of a file, unless publishing is blocked.
 pub fn replace(path: &str, name: &str, content: &str) -> Result<()> {
+    check_unblocked()?;
     let text = std::fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
     let [before, _, after] = split(&text, name).map_err(|error| format!("{path}: {error}"))?;
     Ok(std::fs::write(path, [before, content, after].concat())?)
+}
+
+/// The lines under a table that say how it was measured.
+pub fn stamp(rounds: u32, repeats: &Repeats, machine: &str) -> String {
+    let commit = commit();
+    format!("Rounds: {rounds}. {repeats} Measured at commit {commit}:\n{machine}.\n")
 }
 
 /// Describes each ratio in `table` that regresses from the page's table `name`.
 pub fn regressions(name: &str, table: &str) -> Result<Vec<String>> {
     let page = std::fs::read_to_string(PAGE).map_err(|error| format!("{PAGE}: {error}"))?;
     Ok(compare(split(&page, name)?[1], table))
+}
+
+fn failures_path() -> PathBuf {
+    let target = std::env::var_os("TARGET_DIR").unwrap_or("target".into());
+    PathBuf::from(target).join("bench-failures.txt")
 }
 
 fn compare(published: &str, table: &str) -> Vec<String> {

@@ -5,26 +5,22 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
 use ticketing_harness::admin::metric;
 use ticketing_harness::process::{stdout_of, temp_dir};
 use ticketing_harness::{Cluster, RawClient};
 
-use crate::machine::{thread_cpu_time, undisturbed, with_steal};
-use crate::measure::Workload;
+use crate::machine::{Repeats, thread_cpu_time, with_steal};
+use crate::measure::{RAMP_UP, Workload};
 use crate::raw_client::Driver;
-use crate::{Result, format_number, median, spread};
+use crate::{Result, format_number, median, published, spread};
 
-/// Idle time after startup, during which the nodes preallocate log segments.
-pub const SETTLE: Duration = Duration::from_secs(6);
-const WARM_UP: Duration = Duration::from_secs(1);
 /// How long each grant of [`Load::HotKey`] is held.
 pub const HOT_KEY_HOLD: Duration = Duration::from_millis(2);
 /// The requests that [`Load::Pipelined`] keeps in flight.
 pub const PIPELINED_TASKS: u32 = 4 * 1_024;
 
 /// A closed-loop load. Each task has its own key unless stated otherwise.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Load {
     /// 4 connections, 1,024 tasks each
     Pipelined,
@@ -47,7 +43,7 @@ impl Load {
             .unwrap_or_default()
     }
 
-    /// Connects and runs the warm-up.
+    /// Connects and runs the ramp-up.
     fn start(self, connect: impl Fn(usize) -> Result<RawClient>) -> Result<Driver> {
         let own_keys = |keys: u32| Workload {
             tasks: keys as usize,
@@ -63,13 +59,13 @@ impl Load {
         };
         let clients = (0..connections).map(connect).collect::<Result<_>>()?;
         let mut driver = Driver::new(clients, workload, hold)?;
-        driver.run_for(WARM_UP, workload.warm_up_pairs)?;
+        driver.run_for(RAMP_UP, workload.ramp_up_pairs)?;
         Ok(driver)
     }
 }
 
 /// One measurement. The responder has no CPU times or batches.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Sample {
     /// Counts only pairs whose acquire and release both succeeded.
     pub pairs_per_s: f64,
@@ -84,7 +80,7 @@ pub struct Sample {
 }
 
 /// Consecutive measurements of one load.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub struct Trial {
     /// The load of all.
     pub load: Load,
@@ -142,7 +138,7 @@ impl Subject {
         Ok(Self::Cluster(cluster.into(), tokens))
     }
 
-    /// Warms up and measures for `window`. Fails if the leader changes or a node exits.
+    /// Ramps up and measures for `window`. Fails if the leader changes or a node exits.
     pub fn measure(&mut self, load: Load, window: Duration) -> Result<Sample> {
         match self {
             Self::Responder(address) => {
@@ -150,21 +146,21 @@ impl Subject {
                 sample(driver, window, || Ok([0.0; 3]))
             }
             Self::Cluster(cluster, tokens) => sample_leader(cluster, tokens, load, window)
+                .inspect_err(published::block)
                 .map_err(|error| format!("{load:?}: {error}{}", cluster.log_tails()).into()),
         }
     }
 }
 
-/// Measures each load on newly started services. Even rounds take them in reverse order.
+/// Measures each load on each subject, the first of which is the build under test. Even rounds take
+/// the subjects in reverse order.
 pub fn round(
     number: u32,
-    own: Subject,
-    references: Vec<Subject>,
+    subjects: &mut [Subject],
     loads: &[Load],
     window: Duration,
+    repeats: &mut Repeats,
 ) -> Result<Vec<Trial>> {
-    std::thread::sleep(SETTLE);
-    let mut subjects = Vec::from_iter([own].into_iter().chain(references));
     let trial = |&load: &Load| {
         let mut samples = vec![Sample::default(); subjects.len()];
         let mut order = Vec::from_iter(subjects.iter_mut().zip(&mut samples));
@@ -172,7 +168,7 @@ pub fn round(
             order.reverse();
         }
         for (subject, sample) in order {
-            *sample = undisturbed(|| with_steal(|| subject.measure(load, window)))?;
+            *sample = repeats.undisturbed(|| with_steal(|| subject.measure(load, window)))?;
         }
         let rates = Vec::from_iter(samples.iter().map(|it| format_number(it.pairs_per_s)));
         eprintln!(
@@ -213,8 +209,9 @@ pub fn rate_table(trials: &[Trial], references: &[&str]) -> String {
         for index in 0..references.len() {
             let theirs = |it: &Trial| it.references[index].pairs_per_s;
             let rounds = trials.iter().filter(|it| it.load == load);
-            let [low, ratio, high] = spread(rounds.map(|it| it.own.pairs_per_s / theirs(it)));
-            table += &format!(" {} | {ratio:.2} | {low:.2} to {high:.2} |", of(&theirs));
+            let ratios = spread(rounds.map(|it| it.own.pairs_per_s / theirs(it)));
+            let [low, ratio, high] = ratios.map(format_number);
+            table += &format!(" {} | {ratio} | {low} to {high} |", of(&theirs));
         }
         table += "\n";
     }

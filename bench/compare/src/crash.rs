@@ -5,58 +5,45 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use ticketing_bench::Result;
-use ticketing_bench::measure::LEASE;
+use ticketing_bench::measure::{LEASE, Violation};
 use ticketing_loadgen::engine::{LockClient, Params};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::{self, Job};
 use crate::launch::Service;
-use crate::systems::System;
 
 /// The first client holds this many locks, and has released as many others.
 pub const LOCKS: u32 = 20;
 /// How long the second client still waits for the held locks once it has all the released ones.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-#[derive(Serialize, Deserialize)]
-pub struct Crash {
-    pub system: System,
-    /// The held locks that a second client acquired after the restart.
-    pub taken: usize,
-}
-
-pub async fn run(service: &mut Service) -> Result<Crash> {
+/// Returns how many held locks a second client acquires after the restart.
+pub async fn run(service: &Service) -> Result<usize> {
     // The control has its own keys, because its abandoned waiters may stay queued.
-    if let taken @ 1.. = trial(service, 0, |_| Ok(())).await? {
-        return Err(format!("a second client took {taken} held locks without a crash").into());
+    if let taken @ 1.. = trial(service, 0, &[]).await? {
+        let message = format!("a second client took {taken} held locks without a crash");
+        return Err(Violation(message).into());
     }
-    let taken = trial(service, 2 * LOCKS, Service::crash_and_restart).await?;
-    if taken > 0 && service.system.is_ticketing() {
-        return Err(format!("{taken} locks were lost in the crash").into());
+    let nodes = Vec::from_iter(0..service.pids().len());
+    let taken = trial(service, 2 * LOCKS, &nodes).await?;
+    if taken > 0 && service.spec.server.is_ticketing() {
+        return Err(Violation(format!("{taken} locks were lost in the crash")).into());
     }
-    Ok(Crash {
-        system: service.system,
-        taken,
-    })
+    Ok(taken)
 }
 
-/// Returns how many held locks a second client takes after `fault`.
-async fn trial(
-    service: &mut Service,
-    first_key: u32,
-    fault: fn(&mut Service) -> Result<()>,
-) -> Result<usize> {
+/// Returns how many held locks a second client takes after a crash of `nodes`.
+async fn trial(service: &Service, first_key: u32, nodes: &[usize]) -> Result<usize> {
     let keys = Keys {
         released: first_key..first_key + LOCKS,
         held: first_key + LOCKS..first_key + 2 * LOCKS,
     };
     let start = Instant::now();
-    let _holder = clients::run(service, None, Hold(keys.clone())).await?;
-    fault(service)?;
-    let taken = clients::run(service, None, Take(keys)).await?;
+    let _holder = clients::run(service.spec.server, service, None, Hold(keys.clone())).await?;
+    service.kill_and_restart(nodes)?;
+    let taken = clients::run(service.spec.server, service, None, Take(keys)).await?;
     match start.elapsed() < LEASE {
         true => Ok(taken),
         false => Err("the leases ended before the check did; use a quieter machine".into()),

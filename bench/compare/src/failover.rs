@@ -5,23 +5,23 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use ticketing_bench::Result;
-use ticketing_bench::measure::LEASE;
+use ticketing_bench::measure::{LEASE, RAMP_UP, Violation};
 use ticketing_loadgen::chaos::{self, Chaos};
 use ticketing_loadgen::checker::{ExclusionChecker, QueueChecker, QueueSummary};
 use ticketing_loadgen::clock::now_ns;
-use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Queued};
-use tokio::time::{sleep, timeout};
+use ticketing_loadgen::engine::{
+    Engine, LockClient, Observer, Op, Outcome, Params, Queued, Release,
+};
+use tokio::sync::SetOnce;
+use tokio::time::sleep;
 
-use crate::clients::{etcd::Etcd, zookeeper::ZooKeeper};
+use crate::clients::{self, Job};
 use crate::launch::Service;
-use crate::systems::System;
 
 /// One holder and 256 waiters.
 const TASKS: usize = 257;
-/// A multiple of the node count, so that a third of the sessions are on the leader.
 const CLIENTS: usize = 9;
 const HOLD: Duration = Duration::from_millis(2);
-const WARM_UP: Duration = Duration::from_secs(6);
 const WAIT: Duration = Duration::from_secs(120);
 /// etcd does not confirm that a request is queued, so for every system a waiter counts as queued
 /// this long after it was sent.
@@ -46,102 +46,96 @@ impl From<Fault> for chaos::Fault {
     }
 }
 
-/// The result of one fault.
-#[derive(Serialize, Deserialize)]
-pub struct Failover {
-    pub round: u32,
-    pub system: System,
-    pub fault: Fault,
-    pub queues: QueueSummary,
-    /// Grants that violated mutual exclusion or token order.
-    pub violations: u64,
+/// Injects `fault` under load, and finally brings the old leader back.
+pub async fn run(service: &Service, fault: Fault) -> Result<QueueSummary> {
+    let job = Failover { service, fault };
+    let (summary, node) = clients::run(service.spec.server, service, Some(CLIENTS), job).await?;
+    service.kill_and_restart((fault == Fault::Kill).then_some(node).as_slice())?;
+    Ok(summary)
 }
 
-pub async fn run(round: u32, system: System, fault: Fault, service: &Service) -> Result<Failover> {
-    let (target, addrs) = (&service.target, &service.target.addresses);
-    match system {
-        System::Etcd => {
-            let clients = Etcd::pinned(target, CLIENTS, TASKS).await?;
-            measure(clients, round, system, fault, service).await
-        }
-        System::Zookeeper => {
-            let clients = ZooKeeper::with_failover(target, CLIENTS, TASKS).await?;
-            measure(clients, round, system, fault, service).await
-        }
-        _ => {
-            let clients = target.connect(&[addrs.len(); CLIENTS]).await?;
-            let result = measure(clients, round, system, fault, service).await?;
-            match result.violations {
-                0 => Ok(result),
-                count => Err(format!("{count} safety violations").into()),
+struct Failover<'a> {
+    service: &'a Service,
+    fault: Fault,
+}
+
+impl Job for Failover<'_> {
+    /// The result, and the old leader.
+    type Output = (QueueSummary, usize);
+
+    const FAILS_OVER: bool = true;
+
+    fn tasks(&self) -> usize {
+        TASKS
+    }
+
+    async fn run(self, clients: Vec<impl LockClient>) -> Result<Self::Output> {
+        let params = Params {
+            prefix: "failover".to_owned(),
+            wait: WAIT,
+            lease: LEASE,
+            hold: HOLD,
+            retry_delay: Duration::from_millis(100),
+            ..Params::default()
+        };
+        let recorder = Recorder::new(self.service.spec.server.is_ticketing());
+        let engine = Engine::new(clients, params, recorder);
+        let recorder = &engine.observer;
+        let running = engine.closed_loop(TASKS, |_, _| Some(vec![0]));
+        let measure = async {
+            sleep(RAMP_UP).await;
+            let leader = self.service.leader()?;
+            // Finding the leader blocks this thread, so replace the waiters that it delayed.
+            recorder.turnover().await;
+
+            let mut chaos = Chaos::new(self.fault.into(), &self.service.pids(), None)?;
+            if self.fault == Fault::Kill {
+                self.service.expect_exit(leader)?;
             }
+            let fault_ns = chaos.inject(leader).await?;
+            recorder.fault_ns.store(fault_ns, Relaxed);
+            recorder.queues.measure_stalls_from(fault_ns);
+            recorder.turnover().await;
+            engine.stop();
+            running.join_all().await;
+            Ok((recorder.queues.summary(), leader))
+        };
+        tokio::select! {
+            biased;
+            violation = recorder.violation.wait() => Err(violation.clone().into()),
+            result = measure => result,
         }
     }
-}
-
-async fn measure(
-    clients: Vec<impl LockClient>,
-    round: u32,
-    system: System,
-    fault: Fault,
-    service: &Service,
-) -> Result<Failover> {
-    let params = Params {
-        prefix: "failover".to_owned(),
-        wait: WAIT,
-        lease: LEASE,
-        hold: HOLD,
-        retry_delay: Duration::from_millis(100),
-        ..Params::default()
-    };
-    let recorder = Recorder {
-        queues: QueueChecker::new(WAIT),
-        exclusion: ExclusionChecker::new(1),
-        violations: 0.into(),
-        fault_ns: u64::MAX.into(),
-        latest_sent_ns: 0.into(),
-    };
-    let engine = Engine::new(clients, params, recorder);
-    let recorder = &engine.observer;
-    let mut running = engine.closed_loop(TASKS, |_, _| Some(vec![0]));
-    sleep(WARM_UP + system.extra_warm_up()).await;
-    let leader = service.leader().ok_or("no leader")?;
-    // Finding the leader blocks this thread, so replace the waiters that it delayed.
-    recorder.turnover().await;
-
-    let mut chaos = Chaos::new(fault.into(), &service.pids, None)?;
-    let fault_ns = chaos.inject(leader).await?;
-    recorder.fault_ns.store(fault_ns, Relaxed);
-    recorder.queues.measure_stalls_from(fault_ns);
-    let drain = async {
-        recorder.turnover().await;
-        engine.stop();
-        while running.join_next().await.is_some() {}
-    };
-    let _ = timeout(WAIT, drain).await;
-    let unserved = running.len() as u64;
-    running.shutdown().await;
-    let mut queues = recorder.queues.summary();
-    queues.failed_calls += unserved;
-    Ok(Failover {
-        round,
-        system,
-        fault,
-        queues,
-        violations: recorder.violations.load(Relaxed),
-    })
 }
 
 struct Recorder {
     queues: QueueChecker,
     exclusion: ExclusionChecker,
-    violations: AtomicU64,
+    /// Whether an overtaken waiter is a violation, or is only counted.
+    is_fifo: bool,
+    violation: SetOnce<Violation>,
     fault_ns: AtomicU64,
     /// The latest send time of any granted acquire.
     latest_sent_ns: AtomicU64,
 }
 
 impl Recorder {
+    fn new(is_fifo: bool) -> Self {
+        Self {
+            queues: QueueChecker::new(WAIT),
+            exclusion: ExclusionChecker::new(1),
+            is_fifo,
+            violation: SetOnce::new(),
+            fault_ns: u64::MAX.into(),
+            latest_sent_ns: 0.into(),
+        }
+    }
+
+    /// Keeps the first violation.
+    fn violated(&self, message: impl ToString) {
+        let _ = self.violation.set(Violation(message.to_string()));
+    }
+
     /// Waits until an acquire that is sent after this call is granted.
     async fn turnover(&self) {
         let since_ns = now_ns();
@@ -179,9 +173,12 @@ impl Observer for Recorder {
         );
         if op.outcome == Outcome::Granted {
             self.latest_sent_ns.fetch_max(op.sent_ns, Relaxed);
-            if self.exclusion.granted(&op.keys, op.token).is_err() {
-                self.violations.fetch_add(1, Relaxed);
+            if let Err(violation) = self.exclusion.granted(&op.keys, op.token) {
+                self.violated(violation);
             }
+        }
+        if self.is_fifo && self.queues.summary().overtaken > 0 {
+            self.violated("wrong order: a waiter was overtaken in the failover");
         }
     }
 
@@ -192,5 +189,36 @@ impl Observer for Recorder {
 
     fn finished(&self, op: &Op) {
         self.queues.finished(op);
+        if op.release == Release::NotCurrent {
+            self.violated("the lock was lost before its release");
+        }
     }
+}
+
+#[test]
+fn two_holders_and_a_wrong_order_are_violations() {
+    const SECOND_NS: u64 = 1_000_000_000;
+    // Two acquires wait through a fault, and are granted in the order of `sent_s`.
+    let violation = |sent_s: [u64; 2], releases: bool| {
+        let recorder = Recorder::new(true);
+        recorder.fault_ns.store(3 * SECOND_NS, Relaxed);
+        let ops = [0, 1].map(|turn| Op {
+            keys: vec![0],
+            sent_ns: sent_s[turn] * SECOND_NS,
+            replied_ns: (4 + turn as u64) * SECOND_NS,
+            valid_until_ns: u64::MAX,
+            outcome: Outcome::Granted,
+            ..Op::default()
+        });
+        for (pending, op) in ops.map(|op| (recorder.requested(&op), op)) {
+            recorder.replied(pending, &op);
+            if releases {
+                recorder.releasing(&op);
+            }
+        }
+        recorder.violation.into_inner().map(|it| it.0)
+    };
+    assert_eq!(violation([1, 2], true), None);
+    assert!(violation([2, 1], true).unwrap().starts_with("wrong order"));
+    assert!(violation([1, 2], false).unwrap().starts_with("overlap"));
 }

@@ -4,8 +4,10 @@ mod clients;
 mod crash;
 mod failover;
 mod launch;
+mod plan;
 mod publish;
 mod report;
+mod rivals;
 mod run;
 mod systems;
 
@@ -13,14 +15,15 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, ValueEnum, value_parser};
+use clap::{Parser, value_parser};
 use ticketing_bench::machine::{Awake, commit, describe};
-use ticketing_bench::throughput::{Subject, rate_table};
+use ticketing_bench::measure::WARM_UP;
 use ticketing_bench::{Result, published};
 use ticketing_harness::usage::raise_open_files;
 
+use plan::Plan;
 use report::{Report, Setup};
-use systems::{Load, System};
+use systems::Group;
 
 /// Compare Ticketing with Redis, PostgreSQL, etcd and ZooKeeper. Exits with code 1 if a measurement
 /// fails or, without --publish, a ratio regresses from the published one.
@@ -30,10 +33,13 @@ struct Cli {
     /// The `ticketing` binary.
     #[arg(long)]
     server: PathBuf,
-    /// The file in which results are saved after each measurement.
+    /// The directory in which `make compare` has installed the other systems.
+    #[arg(long)]
+    rivals: PathBuf,
+    /// The file in which every attempt is saved.
     #[arg(long)]
     json: PathBuf,
-    /// Also run the throughput suite, and update the README and the benchmark page.
+    /// Update the README and the benchmark page. Refused after a violation or a dead node in Ticketing.
     #[arg(long)]
     publish: bool,
     /// Keep the saved results, and measure only the missing ones.
@@ -42,26 +48,15 @@ struct Cli {
     /// Use the saved results, and measure nothing.
     #[arg(long, conflicts_with = "resume")]
     render: bool,
-    /// Check the setup with one round and short warm-ups. The figures are not valid.
+    /// Check the setup with one short round. The figures are not valid.
     #[arg(long)]
     quick: bool,
-    /// Systems to compare with, comma-separated.
-    #[arg(long, value_delimiter = ',', value_enum, default_values_t = System::value_variants().to_vec())]
-    only: Vec<System>,
-    /// Workloads to run, comma-separated. Give no value to run none.
-    #[arg(long, num_args = 0.., value_delimiter = ',')]
-    #[arg(value_enum, default_values_t = Load::value_variants().to_vec())]
-    loads: Vec<Load>,
-    /// Leader faults to inject, comma-separated. Give no value to inject none.
-    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "kill,freeze")]
-    faults: Vec<failover::Fault>,
-    /// Skip the check of whether locks survive a crash.
-    #[arg(long)]
-    no_crash: bool,
-    /// Number of rounds.
-    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"))]
-    #[arg(value_parser = value_parser!(u32).range(1..=100))]
-    rounds: u32,
+    /// Seconds of load that each server gets before its first measurement.
+    #[arg(long, default_value_t = WARM_UP.as_secs(), default_value_if("quick", "true", "0"))]
+    #[arg(value_parser = value_parser!(u64).range(..=600))]
+    warm_up: u64,
+    #[command(flatten)]
+    plan: Plan,
 }
 
 fn main() -> ExitCode {
@@ -75,41 +70,39 @@ fn main() -> ExitCode {
 }
 
 fn compare(cli: &Cli) -> Result<()> {
-    let (report, mut problems) = match cli.render {
-        true => (Report::load(&cli.json)?, Vec::new()),
+    let report = match cli.render {
+        true => Report::load(&cli.json)?,
         false => measure(cli)?,
     };
     println!("{}{}", report.stamp(), report.conditions());
     let mut regressions = Vec::new();
     for (name, table) in report.tables() {
         println!("{table}");
-        regressions.extend(published::regressions(name, &table)?);
-    }
-    let rates = rate_table(&report.trials(), &Subject::RESPONDERS);
-    regressions.extend(published::regressions("throughput", &rates)?);
-    if !report.throughput.is_empty() {
-        println!("{rates}");
+        // Only these tables have ratios.
+        if Group::ALL.map(Group::section).contains(&name) {
+            regressions.extend(published::regressions(name, &table)?);
+        }
     }
     if cli.publish {
-        publish::write(&report)?;
         // The new ratios replace the old ones, which may be from another machine.
         regressions.iter().for_each(|it| eprintln!("note: {it}"));
-    } else {
-        problems.extend(regressions);
+        return publish::write(&report);
     }
-    match problems.is_empty() {
+    report.check()?;
+    match report.setup.is_quick || regressions.is_empty() {
         true => Ok(()),
-        false => Err(problems.join("\n").into()),
+        false => Err(regressions.join("\n").into()),
     }
 }
 
-/// Returns the results, and a message for each measurement that failed.
-fn measure(cli: &Cli) -> Result<(Report, Vec<String>)> {
+fn measure(cli: &Cli) -> Result<Report> {
     raise_open_files();
     let awake = Awake::keep();
     let server =
         std::fs::read(&cli.server).map_err(|error| format!("{}: {error}", cli.server.display()))?;
-    let mut versions: Vec<_> = Result::from_iter(cli.only.iter().copied().map(launch::version))?;
+    let others = cli.plan.only.iter().filter(|it| !it.is_ticketing());
+    let mut versions: Vec<_> =
+        Result::from_iter(others.map(|&it| rivals::version(&cli.rivals, it)))?;
     versions.sort();
     versions.dedup();
     let setup = Setup {
@@ -118,18 +111,27 @@ fn measure(cli: &Cli) -> Result<(Report, Vec<String>)> {
         server_hash: BuildHasherDefault::<DefaultHasher>::new().hash_one(server),
         is_root: rustix::process::geteuid().is_root(),
         is_quick: cli.quick,
+        warm_up_s: cli.warm_up,
     };
-    let mut report = match cli.resume {
-        true => Report::load(&cli.json)?,
-        false => Report {
-            commit: commit(),
-            setup: setup.clone(),
-            ..Report::default()
-        },
+    let mut report = Report {
+        commit: commit(),
+        setup,
+        ..Report::default()
     };
-    if report.setup != setup {
-        return Err(format!("cannot resume {:?} with {setup:?}", report.setup).into());
+    if cli.resume {
+        let saved = Report::load(&cli.json)?;
+        if saved.setup != report.setup {
+            return Err(format!("cannot resume {:?} with {:?}", saved.setup, report.setup).into());
+        }
+        report = saved;
     }
-    let problems = run::rounds(cli, &mut report)?;
-    Ok((report, problems))
+    if cli.publish {
+        published::check_unblocked()?;
+        publish::check(&report, Some(&cli.plan))?;
+    }
+    if !cli.resume {
+        Report::archive(&cli.json)?;
+    }
+    run::stages(cli, &mut report)?;
+    Ok(report)
 }

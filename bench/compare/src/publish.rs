@@ -1,71 +1,69 @@
 //! Writes the results into the documentation. Paths are relative to the repository's root.
 
+use ticketing_bench::Result;
+use ticketing_bench::measure::WARM_UP;
 use ticketing_bench::published::{PAGE, replace};
-use ticketing_bench::throughput::{self, Subject, cost_table, rate_table};
-use ticketing_bench::{Result, format_number, median};
 
 use crate::failover::Fault;
+use crate::plan::{Plan, Test};
 use crate::report::{Report, cell};
-use crate::systems::{Load, System};
+use crate::systems::{Load, System, Timeouts};
+
+/// Fails unless `report` can be published once the steps of `pending` have been added to it.
+pub fn check(report: &Report, pending: Option<&Plan>) -> Result<()> {
+    report.check()?;
+    if report.setup.is_quick || report.setup.warm_up_s != WARM_UP.as_secs() {
+        return Err("a run with --quick or --warm-up cannot be published; start another".into());
+    }
+    let pending = pending.map(Plan::stages).unwrap_or_default().concat();
+    let mut steps = Plan::complete().stages().into_iter().flatten();
+    match steps.find(|it| !report.has(*it) && !pending.contains(it)) {
+        Some(step) => Err(format!(
+            "cannot publish without {step}; use --publish alone, or with --resume"
+        )
+        .into()),
+        None => Ok(()),
+    }
+}
 
 pub fn write(report: &Report) -> Result<()> {
-    let (trials, stamp) = (report.trials(), report.stamp());
-    if trials.is_empty() {
-        return Err("there are no throughput results to publish; use --publish --resume".into());
-    }
-    let rounds = format!("\nRounds: {}.\n", report.throughput.len());
+    check(report, None)?;
     replace(PAGE, "stamp", &(report.stamp() + &report.conditions()))?;
-    replace(
-        PAGE,
-        "throughput",
-        &(rate_table(&trials, &Subject::RESPONDERS) + &rounds),
-    )?;
-    replace(PAGE, "cpu", &cost_table(&trials, |it| it.own))?;
     for (name, table) in report.tables() {
         replace(PAGE, name, &table)?;
     }
-    replace("README.md", "summary", &(summary(report) + "\n" + &stamp))?;
-    let headline =
-        headline(report).ok_or("the README needs all results; use --publish --resume")?;
-    replace("README.md", "headline", &headline)
+    replace(
+        "README.md",
+        "summary",
+        &(summary(report) + "\n" + &report.stamp()),
+    )?;
+    replace("README.md", "headline", &headline(report))
 }
 
-/// The cluster's throughput and failover, or `None` if a measurement is missing.
-fn headline(report: &Report) -> Option<String> {
-    let trials = report.trials().into_iter();
-    let pipelined = trials.filter(|it| it.load == throughput::Load::Pipelined);
-    let rate = |system| report.median(system, Load::Uncontended, |it| it.pairs_per_s);
-    let stall_ms = |system, fault| Some(report.stalls_ms(system, fault)?[1]);
-    let [own, zookeeper, etcd] = System::CLUSTERS.map(|it| rate(it).map(format_number));
-    let [killed, zookeeper_killed, etcd_killed] =
-        System::CLUSTERS.map(|it| stall_ms(it, Fault::Kill).map(format_number));
-    let failovers = report
-        .failovers
-        .iter()
-        .filter(|it| it.system.is_ticketing());
-    let disturbed: u64 = failovers
-        .map(|it| it.queues.failed_calls + it.queues.overtaken)
-        .sum();
-    Some(format!(
+/// The clusters' throughput and failover.
+fn headline(report: &Report) -> String {
+    let rate = |system| cell(report.median(system, Load::Uncontended, |it| it.pairs_per_s));
+    let [own, zookeeper, etcd] = System::CLUSTERS.map(rate);
+    let stalls = |fault| System::CLUSTERS.map(|it| matched_stall_ms(report, it, fault));
+    let [killed, zookeeper_killed, etcd_killed] = stalls(Fault::Kill);
+    let [frozen, zookeeper_frozen, etcd_frozen] = stalls(Fault::Freeze);
+    format!(
         "- **Throughput.** Three nodes on one small machine sync every grant to disk, and serve 64 workers \
-         **{} locks a\n  second**. ZooKeeper serves {}, and etcd {}. With 4,096 requests in flight, Ticketing \
-         serves **{}**.\n\
-         - **Failover.** When the leader is killed, grants stall for **{} ms**, against {} ms in ZooKeeper and {} ms \
-         in\n  etcd. When it freezes, they stall for {} ms.{}\n",
-        own?,
-        zookeeper?,
-        etcd?,
-        format_number(median(pipelined.map(|it| it.own.pairs_per_s))),
-        killed?,
-        zookeeper_killed?,
-        etcd_killed?,
-        format_number(stall_ms(System::Ticketing, Fault::Freeze)?),
-        if disturbed == 0 {
-            " Waiters keep their turn, and see no error."
-        } else {
-            ""
-        },
-    ))
+         **{own} locks a\n  second**. ZooKeeper serves {zookeeper}, and etcd {etcd}.\n\
+         - **Failover.** When the leader is killed, grants stall for **{killed} ms**. With the same timeouts, \
+         ZooKeeper stalls for\n  {zookeeper_killed} ms and etcd for {etcd_killed} ms. A frozen leader costs \
+         Ticketing {frozen} ms, ZooKeeper {zookeeper_frozen} ms and etcd {etcd_frozen} ms.\n"
+    )
+}
+
+/// The median stall with Ticketing's timeouts.
+fn matched_stall_ms(report: &Report, system: System, fault: Fault) -> String {
+    let timeouts = match system.is_ticketing() {
+        true => Timeouts::Default,
+        false => Timeouts::Matched,
+    };
+    let stalls = report.stalls_ms(system, Test::Failover(fault, timeouts));
+    cell(stalls.map(|[_, p50, _]| p50))
 }
 
 /// One row for each server, by group.
@@ -99,9 +97,44 @@ fn summary(report: &Report) -> String {
             wait(Load::HotKey),
             rate(Load::HeldKey),
             wait(Load::HeldKey),
-            cell(report.stalls_ms(server, Fault::Kill).map(|[_, p50, _]| p50)),
+            matched_stall_ms(report, server, Fault::Kill),
         ];
         table += &format!("| {} |\n", cells.join(" | "));
     }
     table
+}
+
+#[test]
+fn a_complete_run_is_refused_after_any_failure_of_ticketing() {
+    use crate::report::{Attempt, Outcome};
+
+    let attempt = |step, outcome| Attempt {
+        step,
+        outcome,
+        steal_percent: 0.0,
+    };
+    let (mut report, steps) = (Report::default(), Plan::complete().stages().concat());
+    report.setup.warm_up_s = WARM_UP.as_secs();
+    report
+        .attempts
+        .extend(steps.iter().map(|&it| attempt(it, Outcome::Passed)));
+    check(&report, None).unwrap();
+    for step in steps {
+        for outcome in [Outcome::Violation, Outcome::Failed] {
+            // Steal time is no excuse.
+            report.attempts.insert(
+                0,
+                Attempt {
+                    steal_percent: 50.0,
+                    ..attempt(step, outcome("injected".to_owned()))
+                },
+            );
+            assert_eq!(
+                check(&report, None).is_err(),
+                step.system.is_ticketing(),
+                "{step}"
+            );
+            report.attempts.remove(0);
+        }
+    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use ticketing_bench::measure::{Pace, Workload};
-use ticketing_bench::throughput::{HOT_KEY_HOLD, SETTLE};
+use ticketing_bench::throughput::HOT_KEY_HOLD;
 
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -49,16 +49,7 @@ impl Load {
         }
     }
 
-    /// The measurement time, which is longer if each task gets few turns.
-    pub fn window(self) -> Duration {
-        Duration::from_secs(match self {
-            Load::HeldKey => 10,
-            Load::Skewed => 6,
-            _ => 2,
-        })
-    }
-
-    pub fn workload(self, seed: u64) -> Workload {
+    pub fn workload(self, system: System, seed: u64) -> Workload {
         let workload = match self {
             Load::Skewed => Workload::skewed(seed),
             Load::Contended => Workload::contended(seed),
@@ -73,7 +64,27 @@ impl Load {
         Workload {
             prefix: self.name(),
             errors_max: 100,
+            // Ticketing's client sends in order, but resends an acquire after Busy. One key causes no overload.
+            is_fifo: system == system.server() && system.is_ticketing() && workload.keys == 1,
             ..workload
+        }
+    }
+}
+
+/// How soon a cluster gives up on a silent leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Timeouts {
+    Default,
+    /// Set to Ticketing's default election timeout.
+    Matched,
+}
+
+impl Timeouts {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::Matched => "matched",
         }
     }
 }
@@ -114,23 +125,23 @@ impl Group {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum System {
-    #[value(skip)]
+    /// Three nodes.
     Ticketing,
     /// Three nodes.
-    Etcd,
-    /// Three nodes.
     Zookeeper,
-    #[value(skip)]
+    /// Three nodes.
+    Etcd,
+    /// Three nodes behind `ticketing gateway`.
     TicketingHttp,
-    /// Three nodes through their HTTP gateways, against `ticketing gateway`.
+    /// Three nodes through the leader's HTTP gateway.
     EtcdHttp,
-    #[value(skip)]
+    /// One node.
     TicketingSingle,
     /// One server with `appendfsync always`.
     RedisFsync,
     /// The same, with clients that retry every 100 ms.
     RedisFsyncSlowRetry,
-    #[value(skip)]
+    /// One node with `memory` durability.
     TicketingMemory,
     /// One server with its default persistence.
     Redis,
@@ -218,9 +229,9 @@ impl System {
             Self::Ticketing | Self::Etcd | Self::Zookeeper => true,
             Self::TicketingHttp => matches!(load, Load::Lone | Load::Contended),
             Self::EtcdHttp => load == Load::Contended,
-            // Without contention there are no retries.
+            // A slow retry pays only when there are many waiters.
             Self::RedisSlowRetry | Self::RedisFsyncSlowRetry => {
-                matches!(load, Load::Contended | Load::HotKey | Load::HeldKey)
+                matches!(load, Load::HotKey | Load::HeldKey)
             }
             _ => load != Load::Skewed,
         }
@@ -233,22 +244,6 @@ impl System {
             (_, Group::Replicated) => Self::Ticketing,
             (_, Group::Synced) => Self::TicketingSingle,
             (_, Group::Unsynced) => Self::TicketingMemory,
-        }
-    }
-
-    /// Idle time after startup. Only Ticketing prepares its log in the background.
-    pub fn settle(self) -> Duration {
-        match self.is_ticketing() {
-            true => SETTLE,
-            false => Duration::from_secs(1),
-        }
-    }
-
-    /// Extra warm-up, so that the JVM's JIT compiler can finish.
-    pub fn extra_warm_up(self) -> Duration {
-        match self {
-            Self::Zookeeper => Duration::from_secs(14),
-            _ => Duration::ZERO,
         }
     }
 }

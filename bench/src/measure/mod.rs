@@ -14,14 +14,20 @@ use ticketing_loadgen::latency::Latencies;
 use ticketing_loadgen::sale::Zipf;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking, yield_now};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::machine::{cpu_time, steal_time};
 use crate::{Result, format_number};
 
 /// The lease and wait timeout of every acquire.
 pub const LEASE: Duration = Duration::from_secs(30);
-const WARM_UP_TIMEOUT: Duration = Duration::from_secs(450);
+/// How long a new server is under load before its first measurement. In this time, ZooKeeper's JIT
+/// compiler finishes, and Ticketing starts to recycle its log segments instead of zero-filling new ones.
+pub const WARM_UP: Duration = Duration::from_secs(90);
+/// How long a load runs before each measurement, so that its wait queues form.
+pub const RAMP_UP: Duration = Duration::from_secs(1);
+/// The length of a measurement.
+pub const WINDOW: Duration = Duration::from_secs(10);
 /// A run loops over a precomputed key sequence. Each key appears in it this many times.
 const SCHEDULE_PER_KEY: usize = 500;
 /// With many keys, each appears less often, so that the sequence stays within this length.
@@ -43,13 +49,10 @@ pub enum KeyOrder {
 /// When a run ends.
 #[derive(Clone, Copy, Debug)]
 pub struct Length {
-    /// The minimum warm-up time. Warm-up continues until every task has acquired and released a
-    /// lock once, but lasts at most four times this long.
-    pub warm_up: Duration,
+    /// The minimum time before the measurement; see also [`Workload::ramp_up_pairs`].
+    pub ramp_up: Duration,
     /// The measurement time.
     pub window: Duration,
-    /// The window ends early after this many pairs.
-    pub pairs_max: u64,
 }
 
 /// The time that a task spends between its requests. Tokio's timer adds up to 1 ms to each delay.
@@ -64,7 +67,7 @@ pub struct Pace {
 /// The time from sending an acquire to its reply. Ordered by length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wait {
-    /// Includes any part that fell in the warm-up.
+    /// Includes any part that fell in the ramp-up.
     pub ns: u64,
     /// The acquire failed or was still waiting when the run ended, so `ns` is a lower bound.
     pub is_unserved: bool,
@@ -89,10 +92,24 @@ pub struct Workload {
     pub keys: u32,
     /// How tasks choose keys.
     pub order: KeyOrder,
-    /// The warm-up lasts for at least this many pairs.
-    pub warm_up_pairs: u64,
+    /// The ramp-up lasts for at least this many pairs.
+    pub ramp_up_pairs: u64,
     /// Failed requests tolerated before the run is aborted.
     pub errors_max: u64,
+    /// Whether a key must be granted in the order in which its acquires were sent.
+    pub is_fifo: bool,
+}
+
+/// The error of a run in which the service broke a guarantee. Repeating the run does not excuse it.
+#[derive(Clone, Debug)]
+pub struct Violation(pub String);
+
+impl std::error::Error for Violation {}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
 }
 
 /// The result of a run.
@@ -114,9 +131,7 @@ pub struct Measured {
     pub server_cpu_us: f64,
     /// The share of the machine's CPU time that the hypervisor took during the measurement.
     pub steal_percent: f64,
-    /// The number of acquires overtaken by a later acquire of the same key.
-    pub overtaken: u64,
-    /// Failed requests, including those during warm-up.
+    /// Failed requests, including those during ramp-up.
     pub errors: u64,
     /// The first failure.
     pub first_error: Option<String>,
@@ -151,8 +166,9 @@ impl Workload {
             tasks: 64,
             keys: 32,
             order: KeyOrder::Shuffled(seed),
-            warm_up_pairs: 0,
+            ramp_up_pairs: 0,
             errors_max: 0,
+            is_fifo: false,
         }
     }
 
@@ -164,7 +180,7 @@ impl Workload {
             order: KeyOrder::Skewed(seed),
             // Throughput falls until the queues of the popular keys have formed. That takes at
             // least `tasks` / 8% pairs, however fast the system is.
-            warm_up_pairs: 25_000,
+            ramp_up_pairs: 25_000,
             ..Self::contended(0)
         }
     }
@@ -183,16 +199,18 @@ impl Workload {
         Self {
             tasks: 257,
             keys: 1,
+            // The first acquires all arrive at once.
+            ramp_up_pairs: 257,
             ..Self::contended(0)
         }
     }
 
-    /// Runs the workload, charging the CPU time of `server_pids` to the server. It abandons the
-    /// requests in flight at the end, so each run needs a new server.
+    /// Runs the workload, charging the CPU time of `server_pids` to the server. At the end, every
+    /// task finishes its pair, which leaves all keys free for the next run.
     ///
     /// # Errors
     ///
-    /// Fails on a safety violation, too many failed requests, or a hang.
+    /// Fails at once on a [`Violation`] or on too many failed requests. The caller must detect a hang.
     pub async fn run(
         self,
         clients: Vec<impl LockClient>,
@@ -209,17 +227,10 @@ impl Workload {
             yields: true,
             ..Params::default()
         };
-        let engine = Engine::new(clients, params, Recorder::new(self, length));
+        let engine = Engine::new(clients, params, Recorder::new(self));
         let recorder = &engine.observer;
-        let server_pids = server_pids.to_vec();
-        let cpu_times = move || {
-            // A server's helper process may exit at any time.
-            let servers = server_pids.iter().flat_map(|&pid| cpu_time(pid)).sum();
-            cpu_time(std::process::id()).map(|client| [client, servers])
-        };
-
-        let (next_key, start) = (Arc::new(self.key_source()), Instant::now());
-        let _running = JoinSet::from_iter((0..self.tasks).map(|task| {
+        let next_key = Arc::new(self.key_source());
+        let running = JoinSet::from_iter((0..self.tasks).map(|task| {
             let (engine, next_key) = (Arc::clone(&engine), Arc::clone(&next_key));
             async move {
                 while !engine.is_stopping() {
@@ -232,41 +243,24 @@ impl Workload {
                 }
             }
         }));
-        sleep(length.warm_up).await;
-        let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
-        let has_pairs = || recorder.completed.load(Relaxed) >= self.warm_up_pairs;
-        while (!all_warm() && start.elapsed() < 4 * length.warm_up)
-            || (!has_pairs() && recorder.fatal.get().is_none())
-        {
-            if start.elapsed() >= WARM_UP_TIMEOUT {
-                recorder.abort("the warm-up timed out".to_owned());
-            }
-            sleep(Duration::from_millis(10)).await;
+        let measure = async {
+            let measured = recorder.measure(length, server_pids).await?;
+            engine.stop();
+            running.join_all().await;
+            Ok(Measured {
+                errors: recorder.errors.load(Relaxed),
+                first_error: recorder.first_error.get().cloned(),
+                ..measured
+            })
+        };
+        let result = tokio::select! {
+            result = measure => result,
+            () = recorder.aborted.notified() => Err(recorder.cause().into()),
+        };
+        match recorder.violation.get() {
+            Some(violation) => Err(violation.clone().into()),
+            None => result,
         }
-
-        // Reading hundreds of processes on this thread would lengthen the waits in flight.
-        let cpu_before = spawn_blocking(cpu_times.clone()).await??;
-        let (steal_before, start) = (steal_time()?, Instant::now());
-        recorder.measuring.store(true, Relaxed);
-        let _ = timeout(length.window, recorder.done.notified()).await;
-        let longest_wait = recorder.longest_wait();
-        recorder.measuring.store(false, Relaxed);
-        engine.stop();
-        let (elapsed, cpu_after, steal_after) = (start.elapsed(), cpu_times()?, steal_time()?);
-
-        let measured = recorder.summarize(elapsed)?;
-        let [client_cpu_us, server_cpu_us] = [0, 1].map(|side| {
-            let used = cpu_after[side].saturating_sub(cpu_before[side]);
-            used.as_secs_f64() * 1e6 / measured.pairs as f64
-        });
-        let stolen = steal_after.saturating_sub(steal_before);
-        Ok(Measured {
-            longest_wait,
-            client_cpu_us,
-            server_cpu_us,
-            steal_percent: 100.0 * stolen.div_duration_f64(elapsed),
-            ..measured
-        })
     }
 
     /// The sequence of keys that the tasks take turns to consume.
@@ -293,21 +287,21 @@ impl Workload {
     }
 }
 
-/// Records the measurements. State is split per task and per key to avoid mutex contention.
+/// Records the measurements.
 struct Recorder {
+    workload: Workload,
     checker: ExclusionChecker,
     tasks: Vec<Mutex<Task>>,
     /// For each key, the latest send time of any granted acquire.
     latest_sent_ns: Vec<AtomicU64>,
     measuring: AtomicBool,
-    /// Pairs completed, including those of the warm-up.
+    /// Pairs completed, including those of the ramp-up.
     completed: AtomicU64,
-    pairs_left: AtomicU64,
+    latencies: Mutex<Latencies>,
     errors: AtomicU64,
-    errors_max: u64,
     first_error: OnceLock<String>,
-    fatal: OnceLock<String>,
-    done: Notify,
+    violation: OnceLock<Violation>,
+    aborted: Notify,
 }
 
 #[derive(Default)]
@@ -317,26 +311,23 @@ struct Task {
     is_warm: bool,
     waiting_since_ns: Option<u64>,
     longest_wait: Wait,
-    overtaken_by_ns: u64,
-    /// The latency and `overtaken_by_ns` of each measured pair.
-    samples_ns: Vec<(u64, u64)>,
 }
 
 impl Recorder {
-    fn new(workload: Workload, length: Length) -> Self {
+    fn new(workload: Workload) -> Self {
         let keys = workload.keys as usize;
         Self {
+            workload,
             checker: ExclusionChecker::new(keys),
             tasks: (0..workload.tasks).map(|_| Mutex::default()).collect(),
             latest_sent_ns: (0..keys).map(|_| 0.into()).collect(),
             measuring: false.into(),
             completed: 0.into(),
-            pairs_left: length.pairs_max.into(),
+            latencies: Mutex::default(),
             errors: 0.into(),
-            errors_max: workload.errors_max,
             first_error: OnceLock::new(),
-            fatal: OnceLock::new(),
-            done: Notify::new(),
+            violation: OnceLock::new(),
+            aborted: Notify::new(),
         }
     }
 
@@ -345,9 +336,18 @@ impl Recorder {
         task.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn abort(&self, error: String) {
-        self.fatal.get_or_init(|| error);
-        self.done.notify_one();
+    fn latencies(&self) -> MutexGuard<'_, Latencies> {
+        let latencies = self.latencies.lock();
+        latencies.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn violated(&self, message: String) {
+        self.violation.get_or_init(|| Violation(message));
+        self.aborted.notify_one();
+    }
+
+    fn cause(&self) -> &str {
+        self.first_error.get().map_or("no errors", String::as_str)
     }
 
     /// Includes the acquires in flight: a starved task completes nothing, so no sample shows it.
@@ -364,31 +364,46 @@ impl Recorder {
         waits.max().unwrap_or_default()
     }
 
-    fn summarize(&self, elapsed: Duration) -> Result<Measured> {
-        if let Some(error) = self.fatal.get() {
-            return Err(error.as_str().into());
+    async fn measure(&self, length: Length, server_pids: &[u32]) -> Result<Measured> {
+        sleep(length.ramp_up).await;
+        while self.completed.load(Relaxed) < self.workload.ramp_up_pairs {
+            sleep(Duration::from_millis(10)).await;
         }
-        let (mut latency, mut measured) = (Latencies::default(), Measured::default());
-        for task in 0..self.tasks.len() {
-            for &(latency_ns, overtaken_by_ns) in &self.task(task).samples_ns {
-                latency.add(latency_ns);
-                measured.overtaken += u64::from(overtaken_by_ns > 0);
-            }
+        let server_pids = server_pids.to_vec();
+        let cpu_times = move || {
+            // A server's helper process may exit at any time.
+            let servers = server_pids.iter().flat_map(|&pid| cpu_time(pid)).sum();
+            cpu_time(std::process::id()).map(|client| [client, servers])
+        };
+        // Reading hundreds of processes on this thread would lengthen the waits in flight.
+        let cpu_before = spawn_blocking(cpu_times.clone()).await??;
+        let (steal_before, start) = (steal_time()?, Instant::now());
+        self.measuring.store(true, Relaxed);
+        sleep(length.window).await;
+        let longest_wait = self.longest_wait();
+        self.measuring.store(false, Relaxed);
+        let (elapsed, cpu_after, steal_after) = (start.elapsed(), cpu_times()?, steal_time()?);
+
+        let latencies = self.latencies();
+        let pairs = latencies.count();
+        if pairs == 0 {
+            return Err(format!("no pair completed in {elapsed:?} ({})", self.cause()).into());
         }
-        if latency.count() == 0 {
-            let cause = self.first_error.get().map_or("no errors", String::as_str);
-            return Err(
-                format!("no acquire-release pair completed in {elapsed:?} ({cause})").into(),
-            );
-        }
+        let [client_cpu_us, server_cpu_us] = [0, 1].map(|side| {
+            let used = cpu_after[side].saturating_sub(cpu_before[side]);
+            used.as_secs_f64() * 1e6 / pairs as f64
+        });
+        let stolen = steal_after.saturating_sub(steal_before);
         Ok(Measured {
-            pairs: latency.count(),
-            pairs_per_s: latency.count() as f64 / elapsed.as_secs_f64(),
-            p50_ms: latency.percentile_ms(50.0),
-            p99_ms: latency.percentile_ms(99.0),
-            errors: self.errors.load(Relaxed),
-            first_error: self.first_error.get().cloned(),
-            ..measured
+            pairs,
+            pairs_per_s: pairs as f64 / elapsed.as_secs_f64(),
+            p50_ms: latencies.percentile_ms(50.0),
+            p99_ms: latencies.percentile_ms(99.0),
+            longest_wait,
+            client_cpu_us,
+            server_cpu_us,
+            steal_percent: 100.0 * stolen.div_duration_f64(elapsed),
+            ..Measured::default()
         })
     }
 }
@@ -411,11 +426,14 @@ impl Observer for Recorder {
         }
         if op.outcome == Outcome::Granted {
             if let Err(violation) = self.checker.granted(&op.keys, op.token) {
-                self.abort(violation.to_string());
+                self.violated(violation.to_string());
             }
             let latest_ns = self.latest_sent_ns[op.keys[0] as usize].fetch_max(op.sent_ns, Relaxed);
-            if task.is_warm {
-                task.overtaken_by_ns = latest_ns.saturating_sub(op.sent_ns);
+            if self.workload.is_fifo && task.is_warm && latest_ns > op.sent_ns {
+                self.violated(format!(
+                    "wrong order: a waiter for key {} was overtaken",
+                    op.keys[0]
+                ));
             }
         }
     }
@@ -430,25 +448,20 @@ impl Observer for Recorder {
             Release::None => format!("acquire of key {key} failed: {}", op.error),
             Release::Failed(_) => format!("release of key {key} failed: {}", op.error),
             Release::NotCurrent => {
-                format!("the lock on key {key} was no longer held when the client released it")
+                return self.violated(format!("the lock on key {key} was lost before its release"));
             }
             Release::Released => {
                 self.completed.fetch_add(1, Relaxed);
-                let mut task = self.task(op.task);
-                task.is_warm = true;
+                self.task(op.task).is_warm = true;
                 if self.measuring.load(Relaxed) {
-                    let sample = (op.done_ns - op.sent_ns, task.overtaken_by_ns);
-                    task.samples_ns.push(sample);
-                    if self.pairs_left.fetch_sub(1, Relaxed) == 1 {
-                        self.done.notify_one();
-                    }
+                    self.latencies().add(op.done_ns - op.sent_ns);
                 }
                 return;
             }
         };
-        self.first_error.get_or_init(|| error.clone());
-        if self.errors.fetch_add(1, Relaxed) >= self.errors_max {
-            self.abort(error);
+        self.first_error.get_or_init(|| error);
+        if self.errors.fetch_add(1, Relaxed) >= self.workload.errors_max {
+            self.aborted.notify_one();
         }
     }
 }

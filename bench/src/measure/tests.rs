@@ -3,75 +3,101 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::*;
 
+const STEP: Duration = Duration::from_millis(1);
+const LENGTH: Length = Length {
+    ramp_up: Duration::from_millis(20),
+    window: Duration::from_millis(600),
+};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Bug {
+    TwoHolders,
+    Refuses,
+    Reorders,
+    LosesLocks,
+    Starves,
+}
+
 /// Fair in-process locks, one semaphore per key.
-struct Semaphores(Vec<Arc<Semaphore>>);
+struct Semaphores {
+    keys: Vec<Arc<Semaphore>>,
+    bug: Option<Bug>,
+    acquires: AtomicU64,
+    held: Arc<AtomicU64>,
+}
 
 impl LockClient for Semaphores {
     type Lock = OwnedSemaphorePermit;
 
     async fn acquire(&self, keys: &[u32], _: &Params) -> Result<Grant<Self::Lock>, Failure> {
-        let semaphore = Arc::clone(&self.0[keys[0] as usize]);
-        Ok(Grant::unfenced(semaphore.acquire_owned().await?))
+        let semaphore = Arc::clone(&self.keys[keys[0] as usize]);
+        match (self.bug, self.acquires.fetch_add(1, Relaxed)) {
+            (Some(Bug::TwoHolders), 0) => semaphore.add_permits(1),
+            (Some(Bug::Refuses), 0) => semaphore.close(),
+            (Some(Bug::Reorders), 300) => sleep(5 * STEP).await,
+            (Some(Bug::Starves), 0) => sleep(2 * LENGTH.window).await,
+            _ => {}
+        }
+        let permit = semaphore.acquire_owned().await?;
+        self.held.fetch_add(1, Relaxed);
+        Ok(Grant::unfenced(permit))
     }
 
-    async fn release(&self, permit: Self::Lock) -> Result<bool, Failure> {
-        drop(permit);
-        tokio::task::yield_now().await;
-        Ok(true)
+    async fn release(&self, _permit: Self::Lock) -> Result<bool, Failure> {
+        sleep(STEP).await;
+        self.held.fetch_sub(1, Relaxed);
+        Ok(self.bug != Some(Bug::LosesLocks))
     }
 }
 
-async fn run(workload: Workload, permits: usize) -> Result<Measured> {
-    let client = Semaphores((0..64).map(|_| Semaphore::new(permits).into()).collect());
-    if permits == 0 {
-        client.0.iter().for_each(|semaphore| semaphore.close());
-    }
-    run_on(client, workload).await
-}
-
-async fn run_on(client: Semaphores, workload: Workload) -> Result<Measured> {
-    let length = Length {
-        warm_up: Duration::from_millis(20),
-        window: Duration::from_secs(60),
-        pairs_max: 500,
+async fn run(workload: Workload, bug: Option<Bug>) -> Result<Measured> {
+    let held = Arc::<AtomicU64>::default();
+    let client = Semaphores {
+        keys: (0..64).map(|_| Semaphore::new(1).into()).collect(),
+        bug,
+        acquires: 0.into(),
+        held: Arc::clone(&held),
     };
-    workload
-        .run(vec![client], Pace::default(), length, &[])
-        .await
+    let workload = Workload {
+        is_fifo: true,
+        ..workload
+    };
+    let measured = workload
+        .run(vec![client], Pace::default(), LENGTH, &[])
+        .await?;
+    assert_eq!(held.load(Relaxed), 0, "the run left keys held");
+    Ok(measured)
 }
 
-#[tokio::test]
-async fn fair_locks_run_in_order_until_pair_limit() {
+#[tokio::test(start_paused = true)]
+async fn fair_locks_run_in_order() {
     for workload in [
         Workload::contended(1),
         Workload::uncontended(),
         Workload::hot_key(),
     ] {
-        let measured = run(workload, 1).await.unwrap();
-        assert!((500..650).contains(&measured.pairs), "{measured:?}");
-        assert_eq!((measured.overtaken, measured.errors), (0, 0));
+        assert_eq!(run(workload, None).await.unwrap().errors, 0);
     }
 }
 
-#[tokio::test]
-async fn longest_wait_includes_a_task_that_is_never_served() {
-    let client = Semaphores(
-        (0..64)
-            .map(|key| Semaphore::new(key.min(1)).into())
-            .collect(),
-    );
-    let wait = run_on(client, Workload::uncontended())
-        .await
-        .unwrap()
-        .longest_wait;
+#[tokio::test(start_paused = true)]
+async fn longest_wait_includes_a_task_that_is_still_waiting() {
+    let measured = run(Workload::uncontended(), Some(Bug::Starves)).await;
+    let wait = measured.unwrap().longest_wait;
     assert!(wait.is_unserved && wait.ns > 0, "{wait:?}");
 }
 
-#[tokio::test]
-async fn overlaps_and_errors_abort_the_run() {
-    for (permits, expected) in [(2, "overlap: key 0"), (0, "acquire of key 0 failed")] {
-        let error = run(Workload::hot_key(), permits).await.unwrap_err();
+#[tokio::test(start_paused = true)]
+async fn violations_and_errors_abort_the_run() {
+    for (bug, expected) in [
+        (Bug::TwoHolders, "overlap: key 0"),
+        (Bug::Reorders, "wrong order"),
+        (Bug::LosesLocks, "the lock on key 0 was lost"),
+        (Bug::Refuses, "acquire of key 0 failed"),
+    ] {
+        let error = run(Workload::hot_key(), Some(bug)).await.unwrap_err();
         assert!(error.to_string().starts_with(expected), "{error}");
+        assert_eq!(error.is::<Violation>(), bug != Bug::Refuses, "{error}");
     }
 }
 

@@ -21,10 +21,10 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Spreads the tasks over `addresses`.
-    pub async fn connect(system: System, addresses: &[String], tasks: usize) -> Result<Vec<Self>> {
+    /// Opens a connection for each task.
+    pub async fn connect(system: System, address: &str, tasks: usize) -> Result<Vec<Self>> {
         let mut callers = Vec::new();
-        for address in addresses.iter().cycle().take(tasks) {
+        for _ in 0..tasks {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             let (sender, driver) = handshake(TokioIo::new(stream)).await?;

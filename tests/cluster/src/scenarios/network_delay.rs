@@ -4,8 +4,9 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ticketing_bench::machine::{Awake, commit, describe, undisturbed, with_steal};
-use ticketing_bench::throughput::{self, HOT_KEY_HOLD, PIPELINED_TASKS, SETTLE, sample_leader};
+use ticketing_bench::machine::{Awake, Repeats, describe, with_steal};
+use ticketing_bench::measure::WINDOW;
+use ticketing_bench::throughput::{self, HOT_KEY_HOLD, PIPELINED_TASKS, sample_leader};
 use ticketing_bench::{Result, format_number, median, published};
 use ticketing_harness::{RawClient, TIMEOUT, raw, secs};
 use ticketing_protocol::Reply;
@@ -19,7 +20,8 @@ const ROUND_TRIPS_MS: [u16; 4] = [0, 1, 5, 20];
 /// without a delay. Below it, the machine's noise dominates.
 const BOUNDED_FROM_MS: u16 = 5;
 const ROUND_TRIPS_MAX: f64 = 1.3;
-const WINDOW: Duration = secs(3);
+/// Idle time after startup, during which the nodes preallocate log segments.
+const SETTLE: Duration = secs(6);
 /// Operations per latency measurement.
 const SAMPLES: usize = 100;
 
@@ -78,14 +80,15 @@ const ROWS: [Row; 9] = [
 
 /// Fails on an unplanned election, a failed call, or a needless round trip.
 pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result<()> {
-    let awake = Awake::keep();
+    let (awake, mut repeats) = (Awake::keep(), Repeats::default());
     let mut results = ROUND_TRIPS_MS.map(|_| Vec::new());
     for round in 1..=args.rounds {
         for (round_trip_ms, results) in ROUND_TRIPS_MS.into_iter().zip(&mut results) {
             let _delay = Delay::start(round_trip_ms)?;
-            let figures = undisturbed(|| {
+            let figures = repeats.undisturbed(|| {
                 let mut cluster = Cluster::start(binary, nodes)?;
-                with_steal(|| measure(&mut cluster, round)).inspect_err(|_| cluster.print_logs())
+                with_steal(|| measure(&mut cluster, round).inspect_err(published::block))
+                    .inspect_err(|_| cluster.print_logs())
             })?;
             println!(
                 "round {round}, {round_trip_ms} ms: {}",
@@ -119,12 +122,8 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result<()> {
         }
         table += "\n";
     }
-    table += &format!(
-        "\nRounds: {}. Measured at commit {}:\n{}.\n",
-        args.rounds,
-        commit(),
-        describe(&awake)?
-    );
+    table += "\n";
+    table += &published::stamp(args.rounds, &repeats, &describe(&awake)?);
     println!("\n{table}");
     if args.publish {
         published::replace(published::PAGE, "delay", &table)?;
