@@ -43,7 +43,13 @@ pub fn check_unblocked() -> Result<()> {
     let path = failures_path();
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        failures => Err(format!("cannot publish, because Ticketing has failed in a benchmark:\n{}fix the cause, and then delete {}", failures?, path.display()).into()),
+        failures => Err(format!(
+            "cannot publish, because Ticketing has failed in a benchmark:\n{}\
+             fix the cause, and then delete {}",
+            failures?,
+            path.display()
+        )
+        .into()),
     }
 }
 

@@ -116,11 +116,12 @@ impl Runner<'_> {
     }
 
     fn measure(&mut self, step: Step) -> Result<()> {
-        for repeats in 0..ATTEMPTS_MAX as u32 {
+        let mut steal_repeats = 0_u32;
+        for _ in 0..ATTEMPTS_MAX {
             let service = self.take_service(step)?;
             self.begin(step)?;
             let pause = async {
-                sleep(REPEAT_PAUSE * repeats.saturating_sub(1)).await;
+                sleep(REPEAT_PAUSE * steal_repeats.saturating_sub(1)).await;
                 Ok(())
             };
             let result = self
@@ -129,6 +130,7 @@ impl Runner<'_> {
             // A failed attempt may leave keys held or a node down, so the next one gets new servers.
             if self.end(result, Some(&service))? {
                 self.services.push(service);
+                steal_repeats += 1;
             }
             if self.report.has(step) {
                 return Ok(());
@@ -244,7 +246,6 @@ impl Runner<'_> {
             Err(_) if is_interrupted && !is_violation => {}
             Err(error) => {
                 let text = format!("{error}{}", service.map(Service::logs).unwrap_or_default());
-
                 attempt.outcome = match is_violation {
                     true => Outcome::Violation(text),
                     false => Outcome::Failed(text),
