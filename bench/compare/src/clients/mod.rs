@@ -13,7 +13,7 @@ use ticketing_bench::Result;
 use ticketing_bench::measure::LEASE;
 use ticketing_loadgen::engine::LockClient;
 
-use self::redis::{FAST_RETRY, SLOW_RETRY};
+use self::redis::{FAST_RETRY_US, SLOW_RETRY_US};
 use crate::launch::Service;
 use crate::systems::System;
 
@@ -72,11 +72,11 @@ pub async fn run<J: Job>(
             job.run(clients).await
         }
         System::Redis | System::RedisFsync => {
-            let clients = redis::Redis::connect(&addrs[0], connections, tasks, FAST_RETRY);
+            let clients = redis::Redis::connect(&addrs[0], connections, tasks, FAST_RETRY_US);
             job.run(clients.await?).await
         }
         System::RedisSlowRetry | System::RedisFsyncSlowRetry => {
-            let clients = redis::Redis::connect(&addrs[0], connections, tasks, SLOW_RETRY);
+            let clients = redis::Redis::connect(&addrs[0], connections, tasks, SLOW_RETRY_US);
             job.run(clients.await?).await
         }
         System::Postgres => {

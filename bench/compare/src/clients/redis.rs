@@ -20,30 +20,18 @@ use super::LEASE;
 
 const READ_BYTES: usize = 16 << 10;
 
+/// The retries before the first delay. One of them often shares a round trip with the holder's release.
+const IMMEDIATE_RETRIES: u32 = 8;
 /// Notices a free lock soon. The delay is about one hold time.
-pub const FAST_RETRY: Retry = Retry {
-    immediate: 8,
-    delay_us: 1_000..5_000,
-};
+pub const FAST_RETRY_US: Range<u64> = 1_000..5_000;
 /// redis-py's default of 100 ms, with jitter. The polls then take little CPU time from the holder.
-pub const SLOW_RETRY: Retry = Retry {
-    immediate: 0,
-    delay_us: 50_000..150_000,
-};
-
-/// How a task polls a lock that is taken.
-#[derive(Clone)]
-pub struct Retry {
-    /// The number of retries before the first delay.
-    immediate: u32,
-    delay_us: Range<u64>,
-}
+pub const SLOW_RETRY_US: Range<u64> = 50_000..150_000;
 
 /// One task's client. Several tasks share each connection.
 pub struct Redis {
     /// Holds at most one request of each task.
     requests: mpsc::UnboundedSender<Request>,
-    retry: Retry,
+    retry_delay_us: Range<u64>,
     /// A task holds one lock at a time, so one secret is enough.
     secret: String,
     lease_ms: String,
@@ -62,7 +50,7 @@ impl Redis {
         addr: &str,
         connections: usize,
         tasks: usize,
-        retry: Retry,
+        retry_delay_us: Range<u64>,
     ) -> Result<Vec<Self>> {
         let mut opened = Vec::new();
         for _ in 0..connections {
@@ -74,7 +62,7 @@ impl Redis {
         }
         let all = opened.into_iter().cycle().take(tasks).map(|requests| Self {
             requests,
-            retry: retry.clone(),
+            retry_delay_us: retry_delay_us.clone(),
             secret: format!("{:x}", fastrand::u64(..)),
             lease_ms: LEASE.as_millis().to_string(),
         });
@@ -102,10 +90,10 @@ impl LockClient for Redis {
     type Lock = String;
 
     async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<String>, Failure> {
-        let (key, mut retries) = (params.key_name(keys[0]), self.retry.immediate);
+        let (key, mut retries) = (params.key_name(keys[0]), IMMEDIATE_RETRIES);
         let set = ["SET", &key, &self.secret, "NX", "PX", &self.lease_ms];
         while !self.call(&set, std::mem::take(&mut retries)).await? {
-            let delay_us = fastrand::u64(self.retry.delay_us.clone());
+            let delay_us = fastrand::u64(self.retry_delay_us.clone());
             sleep(Duration::from_micros(delay_us)).await;
         }
         Ok(Grant::unfenced(key))
