@@ -6,7 +6,7 @@
 cargo llvm-cov clean --workspace
 cargo llvm-cov --no-report run --locked --package ticketing-sim -- --count 200 --from 100000
 for module in shard replica; do
-	others=$(find crates/core/src -mindepth 1 -maxdepth 1 ! -name "$module" | paste -sd '|')
+	others=$(find src/core/src -mindepth 1 -maxdepth 1 ! -name "$module" | paste -sd '|')
 	cargo llvm-cov report --package ticketing-core --package ticketing-sim \
 		--ignore-filename-regex "tests/sim|$others" --fail-under-lines 85
 done

@@ -92,7 +92,7 @@ stage_binary() {
 stage_shared() {
 	local docs=$1/doc/ticketing
 	cp -r deploy/{Makefile,*.sh,*.service,example.inventory,lib,remote,grafana,proxies,debian/*.toml} \
-		crates/gateway/src/rooms/page.html "$1/ticketing"
+		src/gateway/src/rooms/page.html "$1/ticketing"
 	install -D -t "$1/ticketing/alerts" deploy/alerts/ticketing.yml -m 644
 	ln -s ../../ticketing "$docs/deploy"
 	cp -r --parents -t "$docs" LICENSE-* {README,CONTRIBUTING,SECURITY}.md docs examples/shop/{*.py,*.txt,static} \
@@ -100,8 +100,8 @@ stage_shared() {
 	cp CHANGELOG.md "$docs/NEWS.md"
 	# Only contributors need the targets of the links that the last expression removes.
 	find "$docs" -name '*.md' -exec sed -i -E -e 's|(\]\([./]*)CHANGELOG\.md|\1NEWS.md|g' \
-		-e 's|/crates/gateway/src/rooms/page\.html\)|/deploy/page.html)|g' \
-		-e 's#\[([^][]*)\]\([./]*(crates|tests|checker|drivers)/[^)]*\)#\1 (in the source)#g' {} +
+		-e 's|/src/gateway/src/rooms/page\.html\)|/deploy/page.html)|g' \
+		-e 's#\[([^][]*)\]\([./]*(tests|checker|drivers)/[^)]*\)#\1 (in the source)#g' {} +
 	third_party_licenses >"$docs/THIRD-PARTY"
 }
 
@@ -157,7 +157,7 @@ third_party_licenses() {
 			fi
 			xargs -r tail --verbose --lines +1 <<<"$files"
 		done
-	printf '\n==== uPlot: MIT\n\n' | cat - crates/node/src/admin/uplot/LICENSE
+	printf '\n==== uPlot: MIT\n\n' | cat - src/node/src/admin/uplot/LICENSE
 }
 
 pack() {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs each fuzz target from its corpus. Failing inputs are saved in fuzz/artifacts.
+# Runs each fuzz target from its corpus. Failing inputs are saved in tests/fuzz/artifacts.
 . scripts/common.sh
 
 # These LLVM flags give libFuzzer its coverage feedback on stable Rust. An explicit --target keeps
@@ -9,7 +9,7 @@ for flag in level=4 inline-8bit-counters pc-table; do
 	RUSTFLAGS+=" -Cllvm-args=-sanitizer-coverage-$flag"
 done
 host=$(rustc --print host-tuple)
-cd fuzz || exit
+cd tests/fuzz || exit
 cargo build --release --locked --target "$host" --target-dir "$target/fuzz"
 
 for name in cookie frames log peer snapshot; do

@@ -463,7 +463,7 @@ source "$DEPLOY_DIR/../scripts/dist-checks.sh"
 CASE_COUNT=$((CASE_COUNT + 2))
 echo '[a](bin/ticketing#x) [b](https://example.com) [c](#top) [d](gone.md#x) [e](../notes)' > release/page.md
 [[ $(dead_links release | sed 's/.* //' | LC_ALL=C sort | xargs) == '../notes gone.md' ]] || fail "dead links: $(dead_links release)"
-for path in /src/crates/harness /out/release/build /home/a/.cargo/registry; do
+for path in /src/src/node /src/tests/harness /out/release/build /home/a/.cargo/registry; do
 	printf '\0text%s\0' "$path" > binary
 	builder_paths binary /src /out > /dev/null || fail "$path was not found in a binary"
 done

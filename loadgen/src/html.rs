@@ -12,11 +12,11 @@ const HEAD: &str = include_str!("report.html");
 /// The dashboard's chart library, with the notice that its license requires in every copy.
 const UPLOT: &str = concat!(
     "<style>",
-    include_str!("../../crates/node/src/admin/uplot/uPlot.min.css"),
+    include_str!("../../src/node/src/admin/uplot/uPlot.min.css"),
     "</style>\n<script>/*\n",
-    include_str!("../../crates/node/src/admin/uplot/LICENSE"),
+    include_str!("../../src/node/src/admin/uplot/LICENSE"),
     "*/\n",
-    include_str!("../../crates/node/src/admin/uplot/uPlot.iife.min.js"),
+    include_str!("../../src/node/src/admin/uplot/uPlot.iife.min.js"),
     "</script>\n"
 );
 

@@ -5,7 +5,7 @@ use ticketing_console::args::Servers;
 use ticketing_core::auth::token::{AuthToken, CLIENT_TOKEN_VARIABLE};
 use ticketing_node::config::read_token;
 
-use crate::cli::Failure;
+use crate::Failure;
 
 pub(super) fn builder(servers: &Servers) -> Result<Builder, Failure> {
     let settings = servers.settings().map_err(Failure::bad_usage)?;

@@ -79,11 +79,11 @@ fn mentions_matches_whole_identifiers() {
 #[test]
 fn executor_state_uses_no_locks() {
     for path in [
-        "crates/core/src/locks",
-        "crates/core/src/rooms",
-        "crates/core/src/shard",
-        "crates/core/src/replica",
-        "crates/core/src/channels",
+        "src/core/src/locks",
+        "src/core/src/rooms",
+        "src/core/src/shard",
+        "src/core/src/replica",
+        "src/core/src/channels",
     ] {
         forbid(
             path,
@@ -111,9 +111,9 @@ fn pure_modules_are_deterministic() {
         "println",
     ];
     for path in [
-        "crates/core/src/locks",
-        "crates/core/src/rooms",
-        "crates/core/src/shard",
+        "src/core/src/locks",
+        "src/core/src/rooms",
+        "src/core/src/shard",
         "raftlog/src/raft",
         "raftlog/src/wal/batch.rs",
         "raftlog/src/format.rs",
@@ -125,7 +125,7 @@ fn pure_modules_are_deterministic() {
     ] {
         forbid(path, IMPURE, "this module must be deterministic");
     }
-    for path in ["crates/core/src/replica", "crates/core/src/peers"] {
+    for path in ["src/core/src/replica", "src/core/src/peers"] {
         let words = [
             "Instant",
             "SystemTime",
@@ -142,7 +142,7 @@ fn pure_modules_are_deterministic() {
         );
     }
     forbid(
-        "crates/protocol/src",
+        "src/protocol/src",
         &[
             "Instant",
             "SystemTime",
@@ -161,7 +161,7 @@ fn pure_modules_are_deterministic() {
 fn modules_import_only_lower_layers() {
     let core = "address.rs locks limits.rs fatal.rs disk.rs metrics rooms channels auth peers replica shard";
     let node = "limits.rs runtime security config admin server";
-    for (dir, layers) in [("crates/core/src", core), ("crates/node/src", node)] {
+    for (dir, layers) in [("src/core/src", core), ("src/node/src", node)] {
         let layers: Vec<&str> = layers.split(' ').collect();
         for (index, layer) in layers.iter().enumerate() {
             for higher in &layers[index + 1..] {
@@ -175,12 +175,12 @@ fn modules_import_only_lower_layers() {
         }
     }
     forbid(
-        "crates/core/src/locks",
+        "src/core/src/locks",
         &["LogIndex", "ticketing_raftlog::raft"],
         "the lock table knows only how the log encodes a command",
     );
     forbid(
-        "crates/core/src/shard",
+        "src/core/src/shard",
         &["crate::replica"],
         "use a channel message instead",
     );
@@ -188,7 +188,7 @@ fn modules_import_only_lower_layers() {
 
 #[test]
 fn replica_components_do_not_import_the_list_of_disk_operations() {
-    for (file, code) in code_of("crates/core/src/replica") {
+    for (file, code) in code_of("src/core/src/replica") {
         let routes_events = file.ends_with("mod.rs") || file.ends_with("raft.rs");
         let imports = mentions(&code, "storage::disk") || mentions(&code, "super::disk");
         assert!(
@@ -203,7 +203,7 @@ fn replica_components_do_not_import_the_list_of_disk_operations() {
 fn lock_table_directories_import_only_lower_ones() {
     let layers = ["collections", "types", "rules", "parts", "table"];
     for (index, layer) in layers.iter().enumerate().take(4) {
-        let path = format!("crates/core/src/locks/{layer}");
+        let path = format!("src/core/src/locks/{layer}");
         forbid(&path, &["LockTable"], "the table coordinates the others");
         for higher in &layers[index + 1..] {
             for root in ["locks", "super"] {
@@ -219,7 +219,7 @@ fn lock_table_directories_import_only_lower_ones() {
 
 #[test]
 fn lock_table_parts_keep_to_themselves() {
-    let parts = "crates/core/src/locks/parts";
+    let parts = "src/core/src/locks/parts";
     forbid(
         parts,
         &["parts", "super::super"],
@@ -255,25 +255,14 @@ fn lock_table_parts_keep_to_themselves() {
 #[test]
 fn glommio_tokio_and_unsafe_are_confined() {
     for (word, allowed) in [
-        ("glommio", &["crates/node/src/runtime"][..]),
-        (
-            "tokio",
-            &[
-                "crates/node/src/admin",
-                "crates/gateway",
-                "crates/harness",
-                "src",
-            ],
-        ),
+        ("glommio", &["src/node/src/runtime"][..]),
+        ("tokio", &["src/node/src/admin", "src/gateway", "src/cli"]),
         (
             "unsafe",
-            &["crates/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],
+            &["src/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],
         ),
     ] {
-        for (file, code) in ["crates", "raftlog/src", "src"]
-            .into_iter()
-            .flat_map(code_of)
-        {
+        for (file, code) in ["raftlog/src", "src"].into_iter().flat_map(code_of) {
             let name = file
                 .strip_prefix(env!("CARGO_MANIFEST_DIR"))
                 .expect("below the root");
@@ -288,7 +277,7 @@ fn glommio_tokio_and_unsafe_are_confined() {
 
 #[test]
 fn no_file_has_a_thousand_lines() {
-    for path in ["src", "crates", "raftlog/src", "bench/src", "tests"] {
+    for path in ["src", "raftlog/src", "bench/src", "tests"] {
         let mut files = Vec::new();
         collect(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join(path),
@@ -310,7 +299,7 @@ fn string_continuations_use_one_backslash() {
     // inserts a backslash and a newline into it.
     for part in [
         "src",
-        "crates",
+        "tests/harness",
         "raftlog/src",
         "loadgen/src",
         "clients/rust/src",

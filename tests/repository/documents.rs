@@ -94,7 +94,7 @@ fn architecture_page_names_existing_code() {
     let spans = Vec::from_iter(page.split('`'));
     let mut functions = 0;
     for span in spans.windows(3).filter(|it| it[2].ends_with(".rs")) {
-        let source = document(&format!("crates/core/src/{}", span[2]));
+        let source = document(&format!("src/core/src/{}", span[2]));
         if span[1] == " in " {
             assert!(source.contains(&format!("fn {}(", span[0])), "{span:?}");
             functions += 1;

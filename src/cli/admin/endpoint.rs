@@ -11,7 +11,7 @@ use ureq::RequestBuilder;
 use ureq::http::{Response, StatusCode};
 
 use super::agent;
-use crate::cli::Failure;
+use crate::Failure;
 
 /// How often a read is tried if its connection is closed. A flood from the same source address, as
 /// on loopback, can evict a connection before its first byte.
@@ -23,7 +23,7 @@ const HOST: &str = "localhost";
 
 /// A node's admin server, reached directly or through one of its peers.
 #[derive(Clone)]
-pub(in crate::cli) struct Endpoint {
+pub(crate) struct Endpoint {
     access: AdminAccess,
     /// The cluster that the node must belong to, if known.
     cluster_id: Option<String>,
@@ -46,18 +46,18 @@ impl Endpoint {
     }
 
     /// The endpoint of another member, reached through this admin address.
-    pub(in crate::cli) fn peer(&self, member: &MemberStatus) -> Self {
+    pub(crate) fn peer(&self, member: &MemberStatus) -> Self {
         Self {
             prefix: format!("/peers/{}", member.node_id),
             ..self.clone()
         }
     }
 
-    pub(in crate::cli) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         format!("{}{}", self.access.address, self.prefix)
     }
 
-    pub(in crate::cli) fn status(&self) -> Result<NodeStatus, Failure> {
+    pub(crate) fn status(&self) -> Result<NodeStatus, Failure> {
         let status: NodeStatus = self.get("/status", &[])?;
         let found = status.cluster.as_ref().map(|it| &it.cluster_id);
         if let Some(expected) = &self.cluster_id
@@ -71,7 +71,7 @@ impl Endpoint {
         Ok(status)
     }
 
-    pub(in crate::cli) fn get<T: DeserializeOwned>(
+    pub(crate) fn get<T: DeserializeOwned>(
         &self,
         path: &str,
         query: &[(&str, &str)],

@@ -9,9 +9,9 @@ use ticketing_core::channels::admin::AdminResult;
 use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus};
 
 use super::{Endpoint, Nodes, leader_or_any};
-use crate::cli::Failure;
+use crate::Failure;
 
-pub(in crate::cli) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 /// How long to wait for an accepted command to take effect before resending it. The leader may have
 /// crashed, or a leadership transfer may have elected the wrong node.
@@ -38,7 +38,7 @@ const MEMBERSHIP_TIMEOUTS: Timeouts = Timeouts {
 
 /// The confirmed results of the commands that have any.
 #[derive(Default)]
-pub(in crate::cli) struct Outcome {
+pub(crate) struct Outcome {
     /// The grants that a `ForceReleaseAll` has released.
     pub released: u64,
     /// The visitor and the token of each new invitation.
@@ -46,7 +46,7 @@ pub(in crate::cli) struct Outcome {
 }
 
 /// Sends `command` until it is accepted and a node's status satisfies `is_done`.
-pub(in crate::cli) fn execute(
+pub(crate) fn execute(
     nodes: &Nodes,
     command: &CommandBody,
     is_done: impl Fn(&NodeStatus) -> bool,
@@ -225,7 +225,7 @@ fn obstacle(command: &CommandBody, status: &NodeStatus) -> Option<String> {
 }
 
 /// Why the leader does not hear from `target`.
-pub(in crate::cli) fn unreachability(target: &MemberStatus) -> Option<String> {
+pub(crate) fn unreachability(target: &MemberStatus) -> Option<String> {
     if let Some(error) = &target.last_error {
         return Some(format!("{} is unreachable at {error}", target.name()));
     }

@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 
 use ticketing_core::fatal::Fatal;
 
-use crate::cli::{BAD_USAGE, Failure};
+use crate::{BAD_USAGE, Failure};
 
 pub(super) const UNIT: &str = "ticketing.service";
 const RUNTIME_UNITS: &str = "/run/systemd/system";

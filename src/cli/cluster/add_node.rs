@@ -20,7 +20,7 @@ use super::node_dir::{
 use super::origin::{self, Origin};
 use super::template::Template;
 use super::{new_member, random_id};
-use crate::cli::{Failure, node_config, slot};
+use crate::{Failure, node_config, slot};
 
 const PASS_FROM: &str = "pass --from with the ticketing.toml in a current member's directory, or in \
                          a copy of that directory without its data";
@@ -29,7 +29,7 @@ const PASS_FROM: &str = "pass --from with the ticketing.toml in a current member
 ///
 /// The node gets the settings, tokens and credentials of a current member.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct AddNode {
+pub(crate) struct AddNode {
     /// The directory created by `cluster init`.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,

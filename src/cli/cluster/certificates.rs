@@ -14,7 +14,7 @@ use ticketing_security::files;
 
 use super::node_dir::{lock, make_secret_dir, write_file};
 use super::{client_dir, origin, random_id};
-use crate::cli::Failure;
+use crate::Failure;
 
 pub(super) const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
@@ -46,7 +46,7 @@ mutual = true
 /// Afterwards, run `make deploy`, or copy each node's node.pem to its host. A node
 /// keeps its private key; delete node.key first to get a new one.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Renew {
+pub(crate) struct Renew {
     /// The directory created by `cluster init`.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,

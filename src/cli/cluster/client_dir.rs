@@ -7,7 +7,7 @@ use ticketing_security::certificate::CertificateFile;
 use ticketing_security::files;
 
 use super::node_dir::{make_secret_dir, write_file};
-use crate::cli::Failure;
+use crate::Failure;
 
 /// The subdirectory of a cluster's directory for the clients that use the client token.
 pub(super) const DEFAULT: &str = "client";

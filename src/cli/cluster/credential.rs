@@ -14,7 +14,7 @@ use toml_edit::DocumentMut;
 
 use super::node_dir::{CONFIG_FILE, lock, parent, read, write_file};
 use super::{client_dir, new_token, origin};
-use crate::cli::{Failure, node_config};
+use crate::{Failure, node_config};
 
 pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
@@ -22,7 +22,7 @@ const CLIENT_TEMPLATE: &str = "client/client.toml";
 
 /// Manage named client credentials.
 #[derive(Debug, clap::Subcommand)]
-pub(in crate::cli) enum Command {
+pub(crate) enum Command {
     Add(Add),
     Remove(Remove),
     Import(Import),
@@ -30,7 +30,7 @@ pub(in crate::cli) enum Command {
 
 /// Create a credential that may use only some keys, and a `client-NAME` directory for its clients.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Add {
+pub(crate) struct Add {
     /// The name shown in lock listings and metrics.
     #[arg(value_name = "NAME")]
     name: String,
@@ -52,7 +52,7 @@ pub(in crate::cli) struct Add {
 
 /// Revoke a credential, and delete its tokens and its `client-NAME` directory.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Remove {
+pub(crate) struct Remove {
     /// The credential's name.
     #[arg(value_name = "NAME")]
     name: String,
@@ -62,7 +62,7 @@ pub(in crate::cli) struct Remove {
 
 /// Create the credentials of another cluster, with the same names and rights but new tokens.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Import {
+pub(crate) struct Import {
     /// The credentials.toml in the directory of one of the other cluster's nodes.
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -101,7 +101,7 @@ struct Change {
     mode: u32,
 }
 
-pub(in crate::cli) fn run(command: &Command) -> Result<(), Failure> {
+pub(crate) fn run(command: &Command) -> Result<(), Failure> {
     let nodes = match command {
         Command::Add(Add { target, .. }) | Command::Import(Import { target, .. }) => &target.nodes,
         Command::Remove(Remove { nodes, .. }) => nodes,

@@ -15,11 +15,11 @@ use super::file::{CLUSTER_FILE, ClusterFile, PENDING_FILE};
 use super::inherited::Inherited;
 use super::node_dir::{ignore_in_git, lock, make_empty};
 use super::{Addresses, Init, new_cluster, write_nodes};
-use crate::cli::Failure;
+use crate::Failure;
 
 /// Fail if a fresh cluster member would drop a single node's rooms or live leases. `make deploy` runs this.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct CheckReplaceable {
+pub(crate) struct CheckReplaceable {
     /// The single node's data directory.
     dir: PathBuf,
     /// The ID of the member's cluster, if that exists.

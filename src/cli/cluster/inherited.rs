@@ -8,7 +8,7 @@ use ticketing_security::files;
 use toml::{Table, Value};
 
 use super::node_dir::{parent, read};
-use crate::cli::{Failure, node_config};
+use crate::{Failure, node_config};
 
 /// The sections that mean the same on every node of a cluster.
 const SECTIONS: [&str; 3] = ["limits", "log", "raft"];

@@ -8,7 +8,7 @@ use ticketing_raftlog::{INCARNATION_FILE, RETIRED_FILE};
 use super::file::{ClusterFile, Node};
 use super::node_dir::CONFIG_FILE;
 use super::template::Template;
-use crate::cli::admin::{endpoints_in, leader_or_any};
+use crate::admin::{endpoints_in, leader_or_any};
 
 /// A node's membership status. `add-node` prefers to copy settings from the earlier variants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

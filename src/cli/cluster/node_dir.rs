@@ -14,7 +14,7 @@ use super::certificates::{Authority, TLS_SETTINGS};
 use super::credential::CREDENTIALS_FILE;
 use super::inherited::Inherited;
 use super::origin::Origin;
-use crate::cli::Failure;
+use crate::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";
 pub(super) const TOKENS: [&str; 4] = ["client.token", "peer.token", "admin.token", "read.token"];

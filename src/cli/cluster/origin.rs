@@ -9,7 +9,7 @@ use ticketing_raftlog::{ClusterId, DataDir, NodeId};
 use super::client_dir;
 use super::file::{CLUSTER_FILE, ClusterFile};
 use super::node_dir::{CONFIG_FILE, parent, read};
-use crate::cli::Failure;
+use crate::Failure;
 
 /// The node for which a config was written. A comment in the config names it, because the data directory is usually
 /// on another host. `make deploy` writes the same comment.

@@ -10,7 +10,7 @@ use ticketing_security::files;
 use toml_edit::DocumentMut;
 
 use super::node_dir::{parent, read, write_file};
-use crate::cli::Failure;
+use crate::Failure;
 
 /// The settings that may differ between the members of a healthy cluster.
 const PER_NODE: [&str; 13] = [

@@ -14,7 +14,7 @@ use rustix::process::{
 use rustix::time::{ClockId, clock_gettime};
 
 use super::BY_SIGNAL;
-use crate::cli::Failure;
+use crate::Failure;
 
 /// How long `ticketing lock` waits at least for processes to exit after SIGKILL.
 const LOCK_KILL_TIMEOUT: Duration = Duration::from_secs(5);

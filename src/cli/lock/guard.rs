@@ -14,14 +14,14 @@ use rustix::process::{
 use super::descendants::{Descendants, Lease, exit_code, now_ms};
 use super::signals::Signals;
 use super::{CANNOT_RUN, NOT_FOUND, lease_ends};
-use crate::cli::Failure;
+use crate::Failure;
 
 /// The environment variable that carries the fencing token.
 const TOKEN_VARIABLE: &str = "TICKETING_TOKEN";
 
 /// Used internally by `ticketing lock`.
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Args {
+pub(crate) struct Args {
     /// The process that holds the lock.
     wrapper_pid: u32,
     #[command(flatten)]
@@ -75,7 +75,7 @@ impl Args {
 }
 
 /// Runs the command, and returns its exit code once all its descendants have exited too.
-pub(in crate::cli) fn run(args: &Args) -> Result<u8, Failure> {
+pub(crate) fn run(args: &Args) -> Result<u8, Failure> {
     // If /proc is mounted with `hidepid`, the wrapper can see only dumpable processes.
     set_dumpable_behavior(DumpableBehavior::Dumpable).map_err(Failure::failed)?;
     let descendants = Descendants::adopt()?;

@@ -11,13 +11,13 @@ use ticketing_node::admin::CommandBody;
 
 use super::Room;
 use super::settings::duration_s;
-use crate::cli::admin::execute;
-use crate::cli::{Failure, runtime};
+use crate::admin::execute;
+use crate::{Failure, runtime};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
-pub(in crate::cli) struct Invite {
+pub(crate) struct Invite {
     #[command(flatten)]
     room: Room,
     /// The page that the links open, which must be behind the room.

@@ -7,9 +7,9 @@ use ticketing_core::rooms::limits::{NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_
 use ticketing_core::rooms::{Activity, HealthStatus, Refusals, RoomStatus};
 use ticketing_node::admin::{Rooms, unknown_room};
 
-use crate::cli::admin::{Nodes, leader_or_any};
-use crate::cli::output::Output;
-use crate::cli::{Failure, write_stdout};
+use crate::admin::{Nodes, leader_or_any};
+use crate::output::Output;
+use crate::{Failure, write_stdout};
 
 pub(super) fn show(
     nodes: &Nodes,

@@ -1,5 +1,5 @@
 //! Admin commands with a missing or wrong token, replayed ones, and connection floods. The unit
-//! tests in `crates/node/src/admin` cover read access.
+//! tests in `src/node/src/admin` cover read access.
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};

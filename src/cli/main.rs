@@ -7,5 +7,5 @@ fn main() -> ExitCode {
     if let Some(commit) = option_env!("TICKETING_COMMIT").filter(|it| !it.is_empty()) {
         ticketing_console::version::set_commit(commit);
     }
-    ticketing::cli::run()
+    ticketing::run()
 }

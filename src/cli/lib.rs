@@ -1,9 +1,15 @@
-//! The command line, one file per subcommand.
+//! The command line of Ticketing, with one module for each subcommand.
+//! `ticketing serve` runs [`ticketing_node`], and `ticketing gateway` runs [`ticketing_gateway`].
+
+// `eprintln!` can block or panic; use `ticketing_console`.
+#![deny(clippy::print_stderr)]
+// `println!` panics if the write fails; use `write_stdout`.
+#![cfg_attr(not(test), deny(clippy::print_stdout))]
 
 /// Like `println!`, but uses [`write_stdout`].
 macro_rules! outln {
     ($($arg:tt)+) => {
-        $crate::cli::write_stdout(format_args!("{}\n", format_args!($($arg)+)))
+        $crate::write_stdout(format_args!("{}\n", format_args!($($arg)+)))
     };
 }
 

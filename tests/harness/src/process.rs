@@ -23,7 +23,7 @@ pub const EXIT_DATA_MISSING: i32 = 21;
 /// Exit code of a node that has been replaced by another.
 pub const EXIT_REPLACED: i32 = 18;
 
-/// Lets config files override the constants in `crates/node/src/config/sections.rs`. Commands
+/// Lets config files override the constants in `src/node/src/config/sections.rs`. Commands
 /// without a config file take `name = value` lines from its value.
 pub const OVERRIDES_VARIABLE: &str = "TICKETING_TEST_OVERRIDES";
 
