@@ -4,21 +4,21 @@
 
 use libfuzzer_sys::fuzz_target;
 use ticketing_core::rooms::Network;
-use ticketing_gateway::rooms::cookie::{Expired, Scope, Signer, Visitor};
+use ticketing_gateway::rooms::cookie::{Scope, Signer};
+use ticketing_gateway::rooms::visitor::{Bearer, Pass, Visitor};
 use ticketing_protocol::extension::SigningKey;
 
 /// The only visitor whose signature is in the corpus.
-const GENUINE: Visitor = Visitor {
-    number: 7,
-    home: Network(0xc000_0201_0000_0020),
+const GENUINE: Visitor = Visitor::Admitted(Pass {
+    bearer: Bearer::Called {
+        number: 7,
+        home: Network(0xc000_0201_0000_0020),
+    },
     issued_s: 10,
-    position: 3,
-    position_max: 9,
     ends_s: 100,
     first_ends_s: 90,
     generation: 2,
-    expired: Some(Expired::Session),
-};
+});
 
 fuzz_target!(|bytes: &[u8]| {
     let signer = Signer::new("shop/a:b", &SigningKey([1; 32]));

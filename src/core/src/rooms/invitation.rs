@@ -25,9 +25,9 @@ impl Invitation {
     /// Exceeds every number of the queue. Invited visitors follow it, and are still exact in JavaScript.
     pub const VISITOR_BASE: u64 = 1_000_000_000_000_000;
 
-    /// The value of `Ticketing-Visitor`.
-    pub fn visitor(self) -> u64 {
-        Self::VISITOR_BASE.saturating_add(self.serial)
+    /// The value of `Ticketing-Visitor` for the invitation with this serial number.
+    pub fn visitor_id(serial: u64) -> u64 {
+        Self::VISITOR_BASE.saturating_add(serial)
     }
 
     pub fn sign(self, key: &SigningKey) -> String {

@@ -12,15 +12,16 @@ use ticketing_protocol::extension::{RoomReply, RoomRequest, RoomState};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cookie::{Expired, Visitor};
+use super::cookie::Scope;
 use super::delays::{Delays, Limit};
 use super::directory::{Directory, Entry};
 use super::limits::{DECISION_TIMEOUT, POLL_MIN_MS, waiting_max};
-use super::notice::{Notice, State, position_to_show};
+use super::notice::{Notice, State};
 use super::passes::PassLimiter;
 use super::polls::RecentPolls;
 use super::request::Visit;
 use super::room::Room;
+use super::visitor::{Bearer, Pass, Place, Visitor};
 use crate::{Capacity, Phase};
 
 pub(super) struct Admission {
@@ -36,7 +37,7 @@ pub(super) struct Admission {
 
 pub(super) enum Decision {
     Enter {
-        number: u64,
+        bearer: Bearer,
         set_cookie: Option<String>,
         is_first: bool,
     },
@@ -57,14 +58,21 @@ pub(super) enum Decision {
     Misconfigured(String),
 }
 
+/// One request, and the copy of the room by which it is decided.
+struct Context<'a> {
+    room: &'a Room,
+    visit: &'a Visit<'a>,
+    scope: Scope<'a>,
+    /// When to stop waiting for the leader.
+    deadline: Instant,
+}
+
 /// The result of a poll or a join.
 enum Standing {
-    Queued {
-        visitor: Visitor,
-        is_new: bool,
-    },
+    Joined(Place),
+    Waiting(Place),
     Called {
-        visitor: Visitor,
+        pass: Pass,
         delay_ms: u32,
     },
     Refused(State),
@@ -98,7 +106,13 @@ impl Admission {
             let entry = entries.borrow_and_update().clone();
             match entry {
                 Entry::Found(room) => {
-                    if let Some(decision) = self.decide_in(&room, visit, deadline).await {
+                    let context = Context {
+                        room: &room,
+                        visit,
+                        scope: visit.cookie_scope(&room.info),
+                        deadline,
+                    };
+                    if let Some(decision) = self.decide_in(&context).await {
                         return decision;
                     }
                 }
@@ -112,123 +126,121 @@ impl Admission {
         }
     }
 
-    /// Returns `None` if `room` is out of date.
-    async fn decide_in(
-        &self,
-        room: &Room,
-        visit: &Visit<'_>,
-        deadline: Instant,
-    ) -> Option<Decision> {
-        let (scope, unsent) = (visit.cookie_scope(&room.info), visit.unsent_cookie());
-        let mut known = room.cookies.read(visit.cookies().chain(unsent), scope);
-        let write =
-            |visitor| (!visit.may_hide_cookie(scope)).then(|| room.cookies.write(visitor, scope));
+    /// Tries an invitation, then the passes, and then the queue. Only the queue needs the leader.
+    /// Returns `None` if the copy of the room turns out to be stale.
+    async fn decide_in(&self, context: &Context<'_>) -> Option<Decision> {
+        let (room, visit) = (context.room, context.visit);
         if let Some((token, location)) = visit.invitation() {
-            let unix_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-            // A link that was shared too widely must not replace a number by a useless pass.
-            let pass = room
-                .redeem(token, unix_s)
-                .filter(|&it| self.try_use_pass(room, visit, it));
-            let set_cookie = pass.and_then(write);
-            return Some(Decision::Redirect {
-                location,
-                set_cookie,
-            });
+            return Some(self.redeem(context, token, location));
         }
-        let mut has_pass = false;
-        for visitor in known.extract_if(.., |it| room.accepts_pass(it)) {
-            if self.try_use_pass(room, visit, visitor) {
-                return Some(Decision::Enter {
-                    number: visitor.number,
-                    set_cookie: room
-                        .renew(visitor)
-                        .or(unsent.and(Some(visitor)))
-                        .and_then(write),
-                    is_first: false,
-                });
+        let unsent = visit.unsent_cookie();
+        let (mut others, mut has_limited_pass) = (Vec::new(), false);
+        for visitor in room
+            .cookies
+            .read(visit.cookies().chain(unsent), context.scope)
+        {
+            match visitor {
+                Visitor::Admitted(pass) if room.accepts_pass(&pass) => {
+                    if self.try_use_pass(context, pass) {
+                        let to_send = room.renew(pass).or(unsent.and(Some(pass)));
+                        return Some(Decision::Enter {
+                            bearer: pass.bearer,
+                            set_cookie: to_send.and_then(|it| context.set_pass(it)),
+                            is_first: false,
+                        });
+                    }
+                    has_limited_pass = true;
+                }
+                Visitor::Admitted(_) | Visitor::Waiting(_) => others.push(visitor),
             }
-            has_pass = true;
         }
-        if known.is_empty() {
-            visit.warn_of_missing_cookie_domain(scope);
+        if others.is_empty() {
+            visit.warn_of_missing_cookie_domain(context.scope);
         }
-        // This applies if the leader knows none of the numbers.
-        let expired = known
-            .last()
-            .filter(|_| !has_pass)
-            .map(|it| match it.ends_s {
-                0 => Expired::Number,
-                _ if it.is_invited() => Expired::InvitedSession,
-                _ => Expired::Session,
-            });
-        known.retain(|it| !it.is_invited() && !it.is_health_check());
-        let standing = self.standing(room, visit, &known, has_pass, deadline).await;
-        let (notice, set_cookie) = match standing {
-            Some(Standing::Called { visitor, delay_ms })
-                if self.delay(room, visitor, delay_ms).await =>
-            {
-                let is_void = delay_ms > 0 && self.was_voided(room, visit, visitor);
+        self.queue(context, &others, has_limited_pass).await
+    }
+
+    fn redeem(&self, context: &Context<'_>, token: &str, location: String) -> Decision {
+        let unix_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let set_cookie = context
+            .room
+            .redeem(token, unix_s)
+            // A widely shared link yields a pass that is already over its limit. Setting that pass would
+            // only overwrite the visitor's number.
+            .filter(|&pass| self.try_use_pass(context, pass))
+            .and_then(|pass| context.set_pass(pass));
+        Decision::Redirect {
+            location,
+            set_cookie,
+        }
+    }
+
+    /// Decides on a request without a usable pass. `cookies` are its numbers and its ended or voided passes.
+    /// Returns `None` if the copy of the room is stale.
+    async fn queue(
+        &self,
+        context: &Context<'_>,
+        cookies: &[Visitor],
+        has_limited_pass: bool,
+    ) -> Option<Decision> {
+        let room = context.room;
+        let expired = cookies.last().map(|it| it.expiry_reason());
+        let (notice, place) = match self.standing(context, cookies, has_limited_pass).await {
+            Some(Standing::Called { pass, delay_ms }) if self.delay(room, pass, delay_ms).await => {
+                let is_void = delay_ms > 0 && self.was_voided(context, pass);
                 return (!is_void).then(|| Decision::Enter {
-                    number: visitor.number,
-                    set_cookie: write(room.renew(visitor).unwrap_or(visitor)),
+                    bearer: pass.bearer,
+                    set_cookie: context.set_pass(room.renew(pass).unwrap_or(pass)),
                     is_first: true,
                 });
             }
-            Some(Standing::Queued {
-                mut visitor,
-                is_new,
-            }) => {
-                if is_new {
-                    visitor.expired = expired;
-                }
-                let mut notice = Notice::queued(room, visitor);
-                if is_new {
-                    notice.retry_after_ms = *POLL_MIN_MS;
-                }
-                (notice, write(visitor))
+            Some(Standing::Joined(place)) => {
+                let place = Place { expired, ..place };
+                let mut notice = Notice::queued(room, place);
+                notice.retry_after_ms = *POLL_MIN_MS;
+                (notice, Some(place))
             }
+            Some(Standing::Waiting(place)) => (Notice::queued(room, place), Some(place)),
             Some(Standing::Refused(state)) => {
-                let expired = expired.filter(|_| state != State::PassLimited);
-                (
-                    Notice {
-                        expired,
-                        ..Notice::new(state, Some(room))
-                    },
-                    None,
-                )
+                let mut notice = Notice::new(state, Some(room));
+                notice.expired = expired.filter(|_| state != State::PassLimited);
+                (notice, None)
             }
             Some(Standing::Subresource) => return Some(Decision::Subresource),
             Some(Standing::RoomChanged) => return None,
             Some(Standing::Called { .. }) | None => {
-                (Notice::unavailable(room, known.first().copied()), None)
+                (Notice::unavailable(room, cookies.first().copied()), None)
             }
         };
+        let set_cookie = place.and_then(|it| context.set_cookie(Visitor::Waiting(it)));
         Some(Decision::Wait { notice, set_cookie })
     }
 
-    /// Polls the best of the `known` numbers. Without one, takes a new number, unless that would replace
-    /// a pass that is at its limit. Returns `None` if the leader does not reply.
+    /// Polls the numbers in `cookies`, lowest first, until one is still valid. If none is, takes a new number.
+    /// Returns `None` if the leader does not reply.
     async fn standing(
         &self,
-        room: &Room,
-        visit: &Visit<'_>,
-        known: &[Visitor],
-        mut has_pass: bool,
-        deadline: Instant,
+        context: &Context<'_>,
+        cookies: &[Visitor],
+        mut has_limited_pass: bool,
     ) -> Option<Standing> {
-        // A pass that seems to have ended is polled too, because the room clock stops in an outage.
-        for &visitor in known {
-            match self.poll(room, visit, visitor, deadline).await? {
-                RoomReply::Expired => {}
-                RoomReply::Called { generation, .. } if generation < room.info.generation => {}
-                // A copy of a called number is as good as a copy of its pass.
-                RoomReply::Called { .. } if !self.try_use_pass(room, visit, visitor) => {
-                    has_pass = true
+        let (room, visit) = (context.room, context.visit);
+        for place in cookies.iter().filter_map(|it| it.place()) {
+            let reply = self.poll(context, place).await?;
+            if reply == RoomReply::Expired {
+                continue;
+            }
+            match Standing::new(&reply, context, Some(place)) {
+                Standing::Called { pass, .. } if pass.generation < room.info.generation => {}
+                // Apply the pass limit here too, or copies of the waiting cookie would evade it.
+                Standing::Called { pass, .. } if !self.try_use_pass(context, pass) => {
+                    has_limited_pass = true
                 }
-                reply => return Some(Standing::new(&reply, room, visit, Some(visitor))),
+                standing => return Some(standing),
             }
         }
-        Some(if has_pass {
+        Some(if has_limited_pass {
+            // A new number would overwrite a pass that works again once its requests slow down.
             Standing::Refused(State::PassLimited)
         } else if visit.is_subresource() {
             Standing::Subresource
@@ -237,65 +249,58 @@ impl Admission {
         } else if visit.is_from_script() && !visit.keeps_cookies() {
             Standing::Refused(State::NoCookies)
         } else {
-            Standing::new(&self.join(room, visit, deadline).await?, room, visit, None)
+            Standing::new(&self.join(context).await?, context, None)
         })
     }
 
-    async fn poll(
-        &self,
-        room: &Room,
-        visit: &Visit<'_>,
-        Visitor {
-            number, issued_s, ..
-        }: Visitor,
-        deadline: Instant,
-    ) -> Option<RoomReply> {
-        let key @ (room_id, _) = (room.info.id, number);
+    async fn poll(&self, context: &Context<'_>, place: Place) -> Option<RoomReply> {
+        let key @ (room_id, number) = (context.room.info.id, place.number);
         if let Break(last) = self.polls.borrow_mut().start(Instant::now(), key) {
             return last;
         }
         let request = RoomRequest::Poll {
             room_id,
             number,
-            issued_s,
+            issued_s: place.issued_s,
         };
-        let reply = self.call(room, visit, request, deadline).await?;
+        let reply = self.send(context, request).await?;
         self.polls.borrow_mut().finish(Instant::now(), key, &reply);
         Some(reply)
     }
 
-    async fn join(&self, room: &Room, visit: &Visit<'_>, deadline: Instant) -> Option<RoomReply> {
+    async fn join(&self, context: &Context<'_>) -> Option<RoomReply> {
+        let (room, visit) = (context.room, context.visit);
         let (room_id, address) = (room.info.id, visit.address);
         if let Some(refusal) = room.refusals.borrow_mut().repeat(address.into()) {
             return Some(refusal);
         }
         let request = RoomRequest::Join { room_id, address };
-        let reply = self.call(room, visit, request, deadline).await?;
+        let reply = self.send(context, request).await?;
         room.refusals.borrow_mut().remember(address.into(), &reply);
         Some(reply)
     }
 
-    async fn call(
-        &self,
-        room: &Room,
-        visit: &Visit<'_>,
-        request: RoomRequest,
-        deadline: Instant,
-    ) -> Option<RoomReply> {
-        if room.is_leader_silent() {
+    /// Sends a request to the leader. Returns `None` if the leader is unavailable.
+    async fn send(&self, context: &Context<'_>, request: RoomRequest) -> Option<RoomReply> {
+        if context.room.is_leader_silent() {
             return None;
         }
-        self.wait(deadline, self.client.room(visit.room, request))
-            .await?
-            .ok()
+        let reply = self.client.room(context.visit.room, request);
+        self.wait(context.deadline, reply).await?.ok()
     }
 
-    fn try_use_pass(&self, room: &Room, visit: &Visit<'_>, visitor: Visitor) -> bool {
-        let (key, limit_per_min) = ((room.info.id, visitor.number), room.info.pass_limit_per_min);
-        let roaming = Some(visit.address.into()).filter(|&it| it != visitor.home);
+    /// Counts the request toward the pass limit, and returns whether it is within that limit.
+    fn try_use_pass(&self, context: &Context<'_>, pass: Pass) -> bool {
+        let (room, network) = (context.room, context.visit.address.into());
+        let roaming = match pass.bearer {
+            Bearer::Called { home, .. } => Some(network).filter(|&it| it != home),
+            // An invitation has no home network. Otherwise everyone who opened a shared link would be at home.
+            Bearer::Invited { .. } => Some(network),
+            Bearer::HealthCheck => return true,
+        };
+        let key = (room.info.id, pass.bearer.id());
         let mut passes = self.passes.borrow_mut();
-        let is_allowed = visitor.is_health_check()
-            || passes.try_use(Instant::now(), key, roaming, limit_per_min);
+        let is_allowed = passes.try_use(Instant::now(), key, roaming, room.info.pass_limit_per_min);
         if !is_allowed {
             room.refusals.borrow_mut().count_pass();
         }
@@ -303,7 +308,8 @@ impl Admission {
     }
 
     /// Whether a heartbeat after that of `room` has voided the pass.
-    fn was_voided(&self, room: &Room, visit: &Visit<'_>, pass: Visitor) -> bool {
+    fn was_voided(&self, context: &Context<'_>, pass: Pass) -> bool {
+        let (room, visit) = (context.room, context.visit);
         match self
             .directory
             .watch(visit.room)
@@ -323,11 +329,11 @@ impl Admission {
     }
 
     /// Delays a first entry. Returns false for a replay whose pass several delayed responses will deliver.
-    async fn delay(&self, room: &Room, visitor: Visitor, delay_ms: u32) -> bool {
+    async fn delay(&self, room: &Room, pass: Pass, delay_ms: u32) -> bool {
         if delay_ms == 0 {
             return true;
         }
-        match self.delays.try_take((room.info.id, visitor.number)) {
+        match self.delays.try_take((room.info.id, pass.bearer.id())) {
             Ok(_delay) => {
                 let mut phase = self.phase.clone();
                 let stopping = phase.wait_for(|it| *it == Phase::Canceling);
@@ -341,41 +347,39 @@ impl Admission {
     }
 }
 
+impl Context<'_> {
+    /// The value for `Set-Cookie`, or `None` if it could overwrite a cookie that the browser has withheld.
+    fn set_cookie(&self, visitor: Visitor) -> Option<String> {
+        let is_safe = !self.visit.may_hide_cookie(self.scope);
+        is_safe.then(|| self.room.cookies.write(visitor, self.scope))
+    }
+
+    fn set_pass(&self, pass: Pass) -> Option<String> {
+        self.set_cookie(Visitor::Admitted(pass))
+    }
+}
+
 impl Standing {
     /// `polled` is `None` for the reply to a join.
-    fn new(reply: &RoomReply, room: &Room, visit: &Visit<'_>, polled: Option<Visitor>) -> Self {
-        let visitor = |number, ahead| Visitor {
-            number,
-            home: polled.map_or_else(|| visit.address.into(), |it| it.home),
-            issued_s: polled.map_or_else(|| room.clock_s(), |it| it.issued_s),
-            position: polled.map_or(ahead, |it| position_to_show(it.position, ahead)),
-            position_max: polled.map_or(ahead, |it| {
-                it.position_max.max(position_to_show(it.position, ahead))
-            }),
-            expired: polled.and_then(|it| it.expired),
-            ..Visitor::default()
-        };
+    fn new(reply: &RoomReply, context: &Context<'_>, polled: Option<Place>) -> Self {
+        let (room, visit) = (context.room, context.visit);
+        let joined =
+            |number, ahead| Place::new(number, visit.address.into(), room.clock_s(), ahead);
         match *reply {
-            RoomReply::Waiting { number, ahead } => Self::Queued {
-                visitor: visitor(number, ahead),
-                is_new: polled.is_none(),
+            RoomReply::Waiting { number, ahead } => match polled {
+                Some(place) => Self::Waiting(place.moved_to(ahead)),
+                None => Self::Joined(joined(number, ahead)),
             },
             RoomReply::Called {
                 number,
                 ends_s,
                 generation,
                 delay_ms,
-            } => Self::Called {
-                visitor: Visitor {
-                    ends_s,
-                    first_ends_s: ends_s,
-                    generation,
-                    position_max: 0,
-                    expired: None,
-                    ..visitor(number, 0)
-                },
-                delay_ms,
-            },
+            } => {
+                let place = polled.unwrap_or_else(|| joined(number, 0));
+                let pass = place.into_pass(ends_s, generation);
+                Self::Called { pass, delay_ms }
+            }
             RoomReply::Limited => Self::Refused(State::Limited),
             RoomReply::Full => Self::Refused(State::Full),
             RoomReply::Closed | RoomReply::NotFound => Self::RoomChanged,

@@ -5,10 +5,19 @@
 //! | bytes | field |
 //! |---|---|
 //! | 1 | the version, 1 |
-//! | 8 each | `number`, `home` |
+//! | 8 each | `id`, `home` |
 //! | 4 each | `issued_s`, `position`, `position_max`, `ends_s`, `first_ends_s`, `generation` |
 //! | 1 | `expired`, or 0 |
 //! | 24 | the first bytes of the HMAC-SHA256 of the above, with the room's key |
+//!
+//! Two of the fields encode the kind of [`Visitor`]. The fields that a kind lacks are 0.
+//!
+//! | visitor | `id` | `ends_s` |
+//! |---|---|---|
+//! | waiting | its number | 0 |
+//! | called | its number | above 0 |
+//! | health check | [`Invitation::VISITOR_BASE`] | above 0 |
+//! | invited | that base plus the invitation's serial number | above 0 |
 
 use std::cmp::Reverse;
 
@@ -18,10 +27,11 @@ use bytes::{Buf as _, BufMut as _};
 use cookie::{Cookie, SameSite, time};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
-use ticketing_core::rooms::Network;
+use ticketing_core::rooms::{Invitation, Network};
 use ticketing_protocol::extension::SigningKey;
 
 use super::limits::{COOKIE_LIFETIME_DAYS, COOKIES_VERIFIED_MAX};
+use super::visitor::{Bearer, Expired, Pass, Place, Visitor};
 
 /// The start of a cookie's plain name, and the whole name of the [`probe`].
 const PREFIX: &str = "ticketing";
@@ -31,41 +41,6 @@ const VERSION: u8 = 1;
 const FIELD_BYTES: usize = 42;
 const VALUE_BYTES: usize = FIELD_BYTES + 24;
 const VALUE_CHARS: usize = VALUE_BYTES / 3 * 4;
-
-/// Times are on the room clock.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Visitor {
-    pub number: u64,
-    /// The network that took the number. An invitation has none.
-    pub home: Network,
-    pub issued_s: u32,
-    /// The position that the visitor was last shown.
-    pub position: u32,
-    /// The start of the progress bar.
-    pub position_max: u32,
-    /// The end of the session, or 0 before the call.
-    pub ends_s: u32,
-    /// `ends_s` before any renewal.
-    pub first_ends_s: u32,
-    /// The room's generation of passes at the call.
-    pub generation: u32,
-    /// Why a waiting visitor needed this number.
-    pub expired: Option<Expired>,
-}
-
-/// The end of a visitor's previous cookie.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Expired {
-    Session = 1,
-    /// The call was not collected, or the room gave up the absent number.
-    Number,
-    InvitedSession,
-}
-
-impl Expired {
-    pub(super) const ALL: [Self; 3] = [Self::Session, Self::Number, Self::InvitedSession];
-}
 
 /// Where a browser sends a cookie.
 #[derive(Clone, Copy, Debug, Default)]
@@ -81,6 +56,20 @@ pub struct Scope<'a> {
 pub struct Signer {
     name: String,
     mac: Hmac<Sha256>,
+}
+
+/// A [`Visitor`] in the flat layout of the cookie.
+#[derive(Default)]
+struct Fields {
+    id: u64,
+    home: Network,
+    issued_s: u32,
+    position: u32,
+    position_max: u32,
+    ends_s: u32,
+    first_ends_s: u32,
+    generation: u32,
+    expired: Option<Expired>,
 }
 
 impl Scope<'_> {
@@ -127,26 +116,28 @@ impl Signer {
             }
         }
         let verified = |(value, until_s)| self.verify(value).filter(|it| it.issued_s < until_s);
-        let mut visitors = Vec::from_iter(candidates.into_iter().filter_map(verified));
-        visitors.sort_by_key(|it| (it.number, Reverse((it.generation, it.ends_s)), it.position));
-        visitors.dedup_by_key(|it| it.number);
-        visitors
+        let mut found = Vec::from_iter(candidates.into_iter().filter_map(verified));
+        // Keep only the newest of several cookies with the same ID.
+        found.sort_by_key(|it| (it.id, Reverse((it.generation, it.ends_s)), it.position));
+        found.dedup_by_key(|it| it.id);
+        found.into_iter().map(Visitor::from).collect()
     }
 
     /// Returns the value of a `Set-Cookie` header.
     #[must_use]
     pub fn write(&self, visitor: Visitor, scope: Scope<'_>) -> String {
+        let fields = Fields::from(visitor);
         let mut bytes = Vec::with_capacity(VALUE_BYTES);
         bytes.put_u8(VERSION);
-        bytes.put_u64(visitor.number);
-        bytes.put_u64(visitor.home.0);
-        bytes.put_u32(visitor.issued_s);
-        bytes.put_u32(visitor.position);
-        bytes.put_u32(visitor.position_max);
-        bytes.put_u32(visitor.ends_s);
-        bytes.put_u32(visitor.first_ends_s);
-        bytes.put_u32(visitor.generation);
-        bytes.put_u8(visitor.expired.map_or(0, |it| it as u8));
+        bytes.put_u64(fields.id);
+        bytes.put_u64(fields.home.0);
+        bytes.put_u32(fields.issued_s);
+        bytes.put_u32(fields.position);
+        bytes.put_u32(fields.position_max);
+        bytes.put_u32(fields.ends_s);
+        bytes.put_u32(fields.first_ends_s);
+        bytes.put_u32(fields.generation);
+        bytes.put_u8(fields.expired.map_or(0, |it| it as u8));
         let tag = self.mac.clone().chain_update(&bytes).finalize();
         bytes.put_slice(&tag.into_bytes()[..VALUE_BYTES - FIELD_BYTES]);
         let prefix = if scope.needs_host_prefix() {
@@ -161,26 +152,82 @@ impl Signer {
         )
     }
 
-    fn verify(&self, value: &[u8]) -> Option<Visitor> {
+    fn verify(&self, value: &[u8]) -> Option<Fields> {
         let bytes: [u8; VALUE_BYTES] =
             BASE64_URL_SAFE_NO_PAD.decode(value).ok()?.try_into().ok()?;
-        let (mut fields, tag) = bytes.split_at(FIELD_BYTES);
-        let mac = self.mac.clone().chain_update(fields);
+        let (mut input, tag) = bytes.split_at(FIELD_BYTES);
+        let mac = self.mac.clone().chain_update(input);
         mac.verify_truncated_left(tag).ok()?;
-        let version = fields.get_u8();
-        let visitor = Visitor {
-            number: fields.get_u64(),
-            home: Network(fields.get_u64()),
-            issued_s: fields.get_u32(),
-            position: fields.get_u32(),
-            position_max: fields.get_u32(),
-            ends_s: fields.get_u32(),
-            first_ends_s: fields.get_u32(),
-            generation: fields.get_u32(),
-            expired: Expired::ALL.into_iter().find(|&it| fields == [it as u8]),
+        let version = input.get_u8();
+        let fields = Fields {
+            id: input.get_u64(),
+            home: Network(input.get_u64()),
+            issued_s: input.get_u32(),
+            position: input.get_u32(),
+            position_max: input.get_u32(),
+            ends_s: input.get_u32(),
+            first_ends_s: input.get_u32(),
+            generation: input.get_u32(),
+            expired: Expired::ALL.into_iter().find(|&it| input == [it as u8]),
         };
         // The leader would close the connection that polls number 0.
-        (version == VERSION && visitor.number != 0).then_some(visitor)
+        (version == VERSION && fields.id != 0).then_some(fields)
+    }
+}
+
+impl From<Fields> for Visitor {
+    fn from(fields: Fields) -> Self {
+        let (number, home, issued_s) = (fields.id, fields.home, fields.issued_s);
+        let bearer = match fields.id.checked_sub(Invitation::VISITOR_BASE) {
+            None if fields.ends_s == 0 => {
+                return Self::Waiting(Place {
+                    number,
+                    home,
+                    issued_s,
+                    position: fields.position,
+                    position_max: fields.position_max,
+                    expired: fields.expired,
+                });
+            }
+            None => Bearer::Called { number, home },
+            Some(0) => Bearer::HealthCheck,
+            Some(serial) => Bearer::Invited { serial },
+        };
+        Self::Admitted(Pass {
+            bearer,
+            issued_s,
+            ends_s: fields.ends_s,
+            first_ends_s: fields.first_ends_s,
+            generation: fields.generation,
+        })
+    }
+}
+
+impl From<Visitor> for Fields {
+    fn from(visitor: Visitor) -> Self {
+        match visitor {
+            Visitor::Waiting(place) => Self {
+                id: place.number,
+                home: place.home,
+                issued_s: place.issued_s,
+                position: place.position,
+                position_max: place.position_max,
+                expired: place.expired,
+                ..Self::default()
+            },
+            Visitor::Admitted(pass) => Self {
+                id: pass.bearer.id(),
+                home: match pass.bearer {
+                    Bearer::Called { home, .. } => home,
+                    Bearer::Invited { .. } | Bearer::HealthCheck => Network::default(),
+                },
+                issued_s: pass.issued_s,
+                ends_s: pass.ends_s,
+                first_ends_s: pass.first_ends_s,
+                generation: pass.generation,
+                ..Self::default()
+            },
+        }
     }
 }
 
@@ -230,18 +277,8 @@ fn set_cookie(name: &str, value: &str, scope: Scope<'_>) -> String {
 mod tests {
     use super::*;
 
-    const PASS: Visitor = Visitor {
-        number: 7,
-        home: Network(0xc000_0201_0000_0020),
-        issued_s: 10,
-        position: 3,
-        position_max: 9,
-        ends_s: 100,
-        first_ends_s: 90,
-        generation: 2,
-        expired: Some(Expired::Session),
-    };
-    /// Computed from the table above with Python's `hmac`.
+    const HOME: Network = Network(0xc000_0201_0000_0020);
+    /// Every field is set. Like the other expected values, it was computed with Python's `hmac`.
     const RECORDED: &str = "ticketing-shop~a!b=AQAAAAAAAAAHwAACAQAAACAAAAAKAAAAAwAAAAkAAABkAAAAWgAAAAIBAeZW7DNZzmgfOfVPfTJTmD4sqLh_YKhh";
     const HTTPS: Scope<'_> = Scope {
         is_https: true,
@@ -257,13 +294,52 @@ mod tests {
         signer().read([header], Scope::default())
     }
 
+    fn admitted(bearer: Bearer) -> Visitor {
+        Visitor::Admitted(Pass {
+            bearer,
+            issued_s: 10,
+            ends_s: 100,
+            first_ends_s: 90,
+            generation: 2,
+        })
+    }
+
+    fn called(number: u64) -> Visitor {
+        admitted(Bearer::Called { number, home: HOME })
+    }
+
     #[test]
     fn the_format_is_stable() {
-        assert_eq!(read(RECORDED.as_bytes()), [PASS]);
-        assert_eq!(PASS.home, std::net::IpAddr::from([192, 0, 2, 1]).into());
-        let expected =
-            format!("__Host-{RECORDED}; HttpOnly; SameSite=Lax; Secure; Path=/; Max-Age=604800");
-        assert_eq!(signer().write(PASS, HTTPS), expected);
+        assert_eq!(read(RECORDED.as_bytes()), [called(7)]);
+        assert_eq!(HOME, std::net::IpAddr::from([192, 0, 2, 1]).into());
+        let place = Place {
+            position_max: 9,
+            expired: Some(Expired::Session),
+            ..Place::new(7, HOME, 10, 3)
+        };
+        for (visitor, value) in [
+            (
+                Visitor::Waiting(place),
+                "AQAAAAAAAAAHwAACAQAAACAAAAAKAAAAAwAAAAkAAAAAAAAAAAAAAAABV18Ki0VCH58KYacuxC4Aa4PVFRgoEZ2K",
+            ),
+            (
+                called(999_999_999_999_999),
+                "AQADjX6kxn__wAACAQAAACAAAAAKAAAAAAAAAAAAAABkAAAAWgAAAAIAtGTl2d6hvU10uB37nRReDB1rLhTgjlSl",
+            ),
+            (
+                admitted(Bearer::HealthCheck),
+                "AQADjX6kxoAAAAAAAAAAAAAAAAAKAAAAAAAAAAAAAABkAAAAWgAAAAIANC4sUsqOc7CtuRMyAgOK5VgxX4gpaUev",
+            ),
+            (
+                admitted(Bearer::Invited { serial: 1 }),
+                "AQADjX6kxoABAAAAAAAAAAAAAAAKAAAAAAAAAAAAAABkAAAAWgAAAAIAfGIXfwHvDw3NvBZnzGu6v_CagXNUvPqI",
+            ),
+        ] {
+            let pair = format!("__Host-ticketing-shop~a!b={value}");
+            assert_eq!(read(pair.as_bytes()), [visitor]);
+            let expected = pair + "; HttpOnly; SameSite=Lax; Secure; Path=/; Max-Age=604800";
+            assert_eq!(signer().write(visitor, HTTPS), expected);
+        }
     }
 
     #[test]
@@ -282,12 +358,15 @@ mod tests {
 
     #[test]
     fn few_cookies_are_verified_and_planted_ones_hide_none() {
-        let write = |number| signer().write(Visitor { number, ..PASS }, Scope::default()) + ";";
+        let write = |number| signer().write(called(number), Scope::default()) + ";";
         let planted = String::from_iter((8..100).map(write)).into_bytes();
         let own = [b"a=\xff\"; ;=; ticketing-shop~a!b=x;", RECORDED.as_bytes()].concat();
         for headers in [[&*own, &planted], [&planted, &own]] {
             let visitors = signer().read(headers, Scope::default());
-            assert_eq!((visitors[0], visitors.len()), (PASS, COOKIES_VERIFIED_MAX));
+            assert_eq!(
+                (visitors[0], visitors.len()),
+                (called(7), COOKIES_VERIFIED_MAX)
+            );
         }
     }
 

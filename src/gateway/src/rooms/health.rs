@@ -22,6 +22,7 @@ use super::cookie::Scope;
 use super::fetch::{Failure, Fetcher};
 use super::limits::HEALTH_INTERVAL;
 use super::room::Room;
+use super::visitor::Visitor;
 
 pub(super) struct HealthChecks {
     client: Client,
@@ -115,7 +116,7 @@ async fn check(fetcher: &mut Fetcher, room: &Room) -> Result<(), Failure> {
     let url = parse_url(url).map_err(|error| (Error, format!("the URL {error}")))?;
     // A gateway accepts the name for HTTPS in every scope.
     let set_cookie = room.cookies.write(
-        room.health_check_pass(),
+        Visitor::Admitted(room.health_check_pass()),
         Scope {
             is_https: true,
             ..Scope::default()

@@ -247,7 +247,7 @@ impl Listener {
     fn respond(&self, visit: &Visit<'_>, decision: Decision) -> Response {
         match decision {
             Decision::Enter {
-                number,
+                bearer,
                 set_cookie,
                 is_first,
             } => {
@@ -264,7 +264,7 @@ impl Listener {
                     )
                 } else {
                     let mut response = Response::default();
-                    response.headers_mut().insert(VISITOR, number.into());
+                    response.headers_mut().insert(VISITOR, bearer.id().into());
                     if set_cookie.is_some() {
                         response
                             .headers_mut()

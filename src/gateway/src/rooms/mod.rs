@@ -19,6 +19,7 @@ mod polls;
 mod refusals;
 mod request;
 mod room;
+pub mod visitor;
 
 use std::io;
 use std::net::TcpListener;

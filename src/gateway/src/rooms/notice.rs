@@ -3,9 +3,9 @@
 use serde::{Serialize, Serializer};
 use ticketing_protocol::extension::{HealthFailure, RoomState};
 
-use super::cookie::{Expired, Visitor};
 use super::limits::{POLL_MAX_MS, POLL_MIN_MS, SETTLED_AGE_S};
 use super::room::Room;
+use super::visitor::{Expired, Place, Visitor};
 
 /// The advised time after a failed poll or a refused join, unless the room is closed.
 const RETRY_MS: u64 = 6_000;
@@ -109,9 +109,9 @@ impl Notice {
     }
 
     /// The estimate follows the position, so that the two never contradict each other.
-    pub fn queued(room: &Room, visitor: Visitor) -> Self {
+    pub fn queued(room: &Room, place: Place) -> Self {
         let opens_in_ms = room.opens_in_ms();
-        let queue_ms = u64::from(visitor.position) * 60_000 / u64::from(room.info.rate_per_min);
+        let queue_ms = u64::from(place.position) * 60_000 / u64::from(room.info.rate_per_min);
         let state = match room.info.state {
             RoomState::Open if opens_in_ms > 0 => State::Scheduled,
             RoomState::Open if room.info.suspension.is_some() => State::Suspended,
@@ -128,16 +128,16 @@ impl Notice {
             && reason.is_none_or(|it| it == HealthFailure::Timeout && calling_per_mille > 0);
         let wait_ms = opens_in_ms
             + queue_ms * 1_000 / u64::from(calling_per_mille.max(CALLING_PER_MILLE_MIN));
-        let passed = visitor.position_max.saturating_sub(visitor.position);
+        let passed = place.position_max.saturating_sub(place.position);
         Self {
             state,
             reason: reason.map(HealthFailure::name),
-            expired: visitor.expired,
-            number: Some(visitor.number),
-            position: Some(visitor.position),
+            expired: place.expired,
+            number: Some(place.number),
+            position: Some(place.position),
             progress_percent: Some(
                 (100 * u64::from(passed))
-                    .checked_div(visitor.position_max.into())
+                    .checked_div(place.position_max.into())
                     .unwrap_or(100),
             ),
             estimated_wait_s: has_estimate.then(|| wait_ms.div_ceil(1_000)),
@@ -145,7 +145,7 @@ impl Notice {
             // The full rate can return at any time.
             retry_after_ms: next_poll_ms(
                 opens_in_ms + queue_ms,
-                room.clock_s().saturating_sub(visitor.issued_s),
+                room.clock_s().saturating_sub(place.issued_s),
             ),
             title: room.info.title.clone(),
             message: room.info.message.clone(),
@@ -155,25 +155,17 @@ impl Notice {
     /// A waiting visitor sees the last position. If only this gateway is cut off, the visitor must reach
     /// another one before the number is absent.
     pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
-        match visitor.filter(|it| it.ends_s == 0) {
-            Some(visitor) => Self {
+        match visitor {
+            Some(Visitor::Waiting(place)) => Self {
                 state: State::Unavailable,
                 reason: None,
                 estimated_wait_s: None,
                 opens_in_s: None,
                 retry_after_ms: poll_interval_ms(RETRY_MS),
-                ..Self::queued(room, visitor)
+                ..Self::queued(room, place)
             },
-            None => Self::new(State::Unavailable, Some(room)),
+            Some(Visitor::Admitted(_)) | None => Self::new(State::Unavailable, Some(room)),
         }
-    }
-}
-
-/// Hides a rise of up to a tenth, or of two, since some absent visitors always return.
-pub(super) fn position_to_show(shown: u32, ahead: u32) -> u32 {
-    match ahead.checked_sub(shown) {
-        Some(rise) if rise <= (shown / 10).max(2) => shown,
-        _ => ahead,
     }
 }
 
@@ -202,11 +194,7 @@ mod tests {
     #[test]
     fn the_estimate_follows_the_real_rate() {
         use HealthFailure::{TextMissing, Timeout};
-        let visitor = Visitor {
-            position: 100,
-            position_max: 400,
-            ..Visitor::default()
-        };
+        let place = Place::new(1, Default::default(), 0, 400).moved_to(100);
         for (health, wait_s) in [
             ((None, 1_000), Some(100)),
             ((None, 250), Some(400)),
@@ -217,7 +205,7 @@ mod tests {
         ] {
             let notice = Notice::queued(
                 &room(|it| (it.suspension, it.calling_per_mille) = health),
-                visitor,
+                place,
             );
             assert_eq!(
                 (notice.estimated_wait_s, notice.progress_percent),
@@ -230,15 +218,6 @@ mod tests {
     fn a_new_number_polls_once_the_one_shot_clients_ahead_are_absent() {
         assert_eq!(next_poll_ms(500_000, 2), 11_000);
         assert!(next_poll_ms(500_000, 13) >= 24_000 && next_poll_ms(0, 2) <= 2_400);
-    }
-
-    #[test]
-    fn only_a_small_rise_is_hidden() {
-        assert_eq!([2, 3].map(|it| position_to_show(0, it)), [0, 3]);
-        assert_eq!(
-            [499, 550, 551].map(|it| position_to_show(500, it)),
-            [499, 500, 551]
-        );
     }
 
     #[test]

@@ -10,10 +10,10 @@ use ticketing_protocol::extension::HealthFailure;
 use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_TITLE_MAX_BYTES};
 use ticketing_security::files;
 
-use super::cookie::Expired;
 use super::limits::{PAGE_BYTES_MAX, REFRESH_URL_BYTES_MAX};
 use super::notice::{Notice, State};
 use super::request::{is_language, last_segment};
+use super::visitor::Expired;
 
 /// The extension turns on HTML escaping.
 const NAME: &str = "page.html";

@@ -8,9 +8,10 @@ use ticketing_core::rooms::limits::RENEWED_SESSIONS_MAX;
 use ticketing_protocol::extension::{RoomInfo, RoomState};
 use tokio::time::Instant;
 
-use super::cookie::{Signer, Visitor};
+use super::cookie::Signer;
 use super::limits::{HEALTH_PASS_MARGIN_S, LEADER_SILENCE_MAX, RENEWALS_PER_SESSION};
 use super::refusals::RecentRefusals;
+use super::visitor::{Bearer, Pass};
 
 /// The reply to a heartbeat.
 pub(super) struct Room {
@@ -18,16 +19,6 @@ pub(super) struct Room {
     pub cookies: Signer,
     pub refusals: Rc<RefCell<RecentRefusals>>,
     received_at: Instant,
-}
-
-impl Visitor {
-    pub(super) fn is_invited(&self) -> bool {
-        self.number > Invitation::VISITOR_BASE
-    }
-
-    pub(super) fn is_health_check(&self) -> bool {
-        self.number == Invitation::VISITOR_BASE
-    }
 }
 
 impl Room {
@@ -52,23 +43,28 @@ impl Room {
         self.received_at.elapsed() > LEADER_SILENCE_MAX
     }
 
-    pub fn accepts_pass(&self, pass: &Visitor) -> bool {
-        let generation_min = if pass.is_health_check() {
-            0
-        } else if pass.is_invited() {
-            self.info.invited_generation
-        } else {
-            // Passes end at the opening time even if no leader is there to say so.
-            let has_opened = self.info.opens_in_ms > 0 && self.opens_in_ms() == 0;
-            self.info.generation.saturating_add(has_opened.into())
+    pub fn accepts_pass(&self, pass: &Pass) -> bool {
+        let generation_min = match pass.bearer {
+            Bearer::Called { .. } => {
+                // The opening starts a new generation. Apply it on time, even if the leader is unreachable.
+                let has_opened = self.info.opens_in_ms > 0 && self.opens_in_ms() == 0;
+                self.info.generation.saturating_add(has_opened.into())
+            }
+            Bearer::Invited { .. } => self.info.invited_generation,
+            Bearer::HealthCheck => 0,
         };
         pass.generation >= generation_min && self.clock_s() < pass.ends_s
     }
 
     /// Extends an accepted pass to one session from now. Returns `None` if that is not allowed, or not
     /// worth a cookie yet.
-    pub fn renew(&self, pass: Visitor) -> Option<Visitor> {
-        if pass.is_health_check() || self.info.opens_in_ms > 0 && !pass.is_invited() {
+    pub fn renew(&self, pass: Pass) -> Option<Pass> {
+        let is_renewable = match pass.bearer {
+            Bearer::Called { .. } => self.info.opens_in_ms == 0,
+            Bearer::Invited { .. } => true,
+            Bearer::HealthCheck => false,
+        };
+        if !is_renewable {
             return None;
         }
         let session_s = self.info.session_s;
@@ -78,37 +74,38 @@ impl Room {
         let wanted_s = self.end_after(session_s);
         let ends_s = wanted_s.min(limit_s);
         (ends_s > pass.ends_s && wanted_s - pass.ends_s >= session_s / RENEWALS_PER_SESSION)
-            .then_some(Visitor { ends_s, ..pass })
+            .then_some(Pass { ends_s, ..pass })
     }
 
     /// The pass for an invitation's token. Returns `None` if it is damaged, expired or void, or if the
     /// room is closed.
-    pub fn redeem(&self, token: &str, unix_s: u64) -> Option<Visitor> {
-        let invitation = Invitation::verify(token, &self.info.key)?;
+    pub fn redeem(&self, token: &str, unix_s: u64) -> Option<Pass> {
+        let Invitation {
+            serial,
+            expires_unix_s,
+        } = Invitation::verify(token, &self.info.key)?;
         // It may be newer than the last heartbeat, so the end of the range does not count.
-        let is_valid = invitation.serial >= self.info.invitations.start
-            && unix_s < invitation.expires_unix_s.into()
+        let is_valid = serial >= self.info.invitations.start
+            && unix_s < expires_unix_s.into()
             && self.info.state != RoomState::Closed;
-        is_valid.then(|| self.new_pass(invitation.visitor(), self.info.session_s))
+        is_valid.then(|| self.new_pass(Bearer::Invited { serial }, self.info.session_s))
     }
 
-    pub fn health_check_pass(&self) -> Visitor {
+    pub fn health_check_pass(&self) -> Pass {
         self.new_pass(
-            Invitation::VISITOR_BASE,
+            Bearer::HealthCheck,
             self.info.health_check.timeout_ms / 1_000 + HEALTH_PASS_MARGIN_S,
         )
     }
 
-    /// It has no home network, or each copy of a link would bring its own.
-    fn new_pass(&self, number: u64, duration_s: u32) -> Visitor {
+    fn new_pass(&self, bearer: Bearer, duration_s: u32) -> Pass {
         let ends_s = self.end_after(duration_s);
-        Visitor {
-            number,
+        Pass {
+            bearer,
             issued_s: self.clock_s(),
             ends_s,
             first_ends_s: ends_s,
             generation: self.info.generation,
-            ..Visitor::default()
         }
     }
 
@@ -126,7 +123,7 @@ impl Room {
 pub(super) mod tests {
     use std::time::Duration;
 
-    use ticketing_core::rooms::Settings;
+    use ticketing_core::rooms::{Network, Settings};
     use ticketing_protocol::extension::SigningKey;
     use tokio::time::sleep;
 
@@ -134,6 +131,10 @@ pub(super) mod tests {
 
     /// Serial number 5 until the time 1,000, computed with Python's `hmac`.
     const TOKEN: &str = "0000000000000005000003e8d07d41f54905b1fd42e604f8179231d2";
+    const CALLED: Bearer = Bearer::Called {
+        number: 1,
+        home: Network(1),
+    };
 
     pub fn room(edit: impl FnOnce(&mut RoomInfo)) -> Room {
         let mut info = RoomInfo {
@@ -162,7 +163,7 @@ pub(super) mod tests {
     }
 
     /// Makes a request each `interval_s`. Returns the time of the last accepted one, and the renewals.
-    async fn shop(room: &Room, mut pass: Visitor, interval_s: u64) -> (u32, u32) {
+    async fn shop(room: &Room, mut pass: Pass, interval_s: u64) -> (u32, u32) {
         let (mut last_s, mut renewals) = (0, 0);
         while room.accepts_pass(&pass) {
             last_s = room.clock_s();
@@ -179,7 +180,7 @@ pub(super) mod tests {
         for (interval_s, expected) in [(10, (7_200, 90)), (1_800, (7_200, 3)), (1_801, (0, 0))] {
             let room = room(|it| it.state = RoomState::Closed);
             assert_eq!(
-                shop(&room, room.new_pass(1, 1_800), interval_s).await,
+                shop(&room, room.new_pass(CALLED, 1_800), interval_s).await,
                 expected
             );
         }
@@ -189,7 +190,10 @@ pub(super) mod tests {
     async fn a_changed_session_never_shortens_a_pass() {
         for (session_s, last_s) in [(60, 1_980), (3_600, 12_600)] {
             let room = room(|it| it.session_s = session_s);
-            assert_eq!(shop(&room, room.new_pass(1, 1_800), 30).await.0, last_s);
+            assert_eq!(
+                shop(&room, room.new_pass(CALLED, 1_800), 30).await.0,
+                last_s
+            );
         }
     }
 
@@ -198,10 +202,13 @@ pub(super) mod tests {
         for (opens_in_ms, last_s) in [(100_000, 90), (5_000_000, 1_800)] {
             let scheduled = || room(|it| it.opens_in_ms = opens_in_ms);
             let room = scheduled();
-            assert_eq!(shop(&room, room.new_pass(1, 1_800), 10).await, (last_s, 0));
-            assert!(room.accepts_pass(&Visitor {
+            assert_eq!(
+                shop(&room, room.new_pass(CALLED, 1_800), 10).await,
+                (last_s, 0)
+            );
+            assert!(room.accepts_pass(&Pass {
                 generation: 4,
-                ..room.new_pass(1, 1)
+                ..room.new_pass(CALLED, 1)
             }));
             let room = scheduled();
             assert_eq!(
@@ -222,7 +229,7 @@ pub(super) mod tests {
     fn a_damaged_expired_void_or_foreign_link_gives_no_pass() {
         let paused = room(|it| it.state = RoomState::Paused);
         assert_eq!(
-            paused.redeem(TOKEN, 999).unwrap().number,
+            paused.redeem(TOKEN, 999).unwrap().bearer.id(),
             1_000_000_000_000_005
         );
         assert_eq!(paused.redeem(TOKEN, 1_000), None);

@@ -84,7 +84,7 @@ pub(super) fn invitations(info: &RoomInfo, valid_for_s: u32) -> AdminResult {
         expires_unix_s,
     };
     AdminResult::Invited {
-        first_visitor: invitation(info.invitations.start).visitor(),
+        first_visitor: Invitation::visitor_id(info.invitations.start),
         tokens: info
             .invitations
             .clone()
