@@ -17,7 +17,7 @@ use super::Failure;
 use super::admin::{Nodes, execute};
 use super::output::Format;
 
-/// A real browser can exceed a lower pass limit with one page and its assets.
+/// A lower pass limit causes a warning, because one page with its assets can exceed it.
 const PASS_LIMIT_SAFE_PER_MIN: u32 = 120;
 /// A gateway learns of a new health check within this time.
 const HEALTH_START_MAX: Duration = Duration::from_secs(3);
@@ -155,7 +155,7 @@ fn changes_health_check(change: &Change) -> bool {
         || change.health_timeout_ms.is_some()
 }
 
-/// Refuses settings that would seem to protect the shop, and do nothing.
+/// Refuses health check settings for a room without a health URL, where they would have no effect.
 fn require_health_url(room: &Room, change: &Change, is_new: bool) -> Result<(), Failure> {
     if change.health_timeout_ms.is_none()
         && change.health_expect.as_ref().is_none_or(String::is_empty)
@@ -178,7 +178,7 @@ fn require_health_url(room: &Room, change: &Change, is_new: bool) -> Result<(), 
     })
 }
 
-/// Returns at the first success, once every serving gateway has failed, or when the results are overdue.
+/// Waits until one gateway's check has succeeded, all have failed, or the results are overdue.
 fn wait_for_health_check(room: &Room) {
     let began = Instant::now();
     let is_pending = |it: &RoomStatus| {

@@ -59,7 +59,7 @@ pub(super) fn run(
     {
         report(format_args!("ticketing: warning: {warning}"));
     }
-    // Do not wait for a DNS lookup.
+    // Dropping the runtime would wait for any DNS lookup that is still running.
     runtime.shutdown_background();
     Ok(())
 }
@@ -75,7 +75,7 @@ async fn probe(url: &str, token: &str) -> Result<(), String> {
             format!("this host cannot test the links, so try one in a browser: {cause}")
         })
     };
-    // The real token is sent only once a room is known to keep it from the shop.
+    // Try a dummy token first. If no room protects the URL, a real token would leak to the shop.
     let response = open("probe").await?;
     if response
         .headers()

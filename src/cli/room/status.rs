@@ -31,7 +31,7 @@ pub(super) fn show(
     Ok(found.rooms)
 }
 
-/// With a `name`, the result has exactly that room.
+/// Fetches the status of all rooms, or only of the room `name`.
 pub(super) fn fetch(nodes: &Nodes, name: Option<&str>) -> Result<Rooms, Failure> {
     let (node, status) = leader_or_any(&nodes.endpoints()?)?;
     let mut found: Rooms = node.get("/rooms", &[])?;
@@ -96,7 +96,7 @@ fn table(rooms: &[RoomStatus]) -> String {
     text
 }
 
-/// The settings outside the table that differ from a new room's.
+/// Describes the settings that differ from the defaults and have no column in the table.
 fn setting_notes(room: &RoomStatus) -> Vec<String> {
     let mut notes = Vec::new();
     match (&room.opens_at, room.state.as_str()) {

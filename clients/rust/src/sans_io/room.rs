@@ -1,4 +1,5 @@
-//! Requests for waiting rooms. They are retried like releases, and sent after them like acquires.
+//! Requests for waiting rooms. They are safe to repeat, so they are retried like releases. Pending releases are
+//! sent first.
 
 use ticketing_protocol::extension::{RoomReply, RoomRequest, is_valid_room_message};
 
@@ -41,7 +42,8 @@ impl Core {
         reply: RoomReply,
     ) -> Result<(), Fault> {
         let request = self.take_request(index, request_id, |it| matches!(it, Sent::Room))?;
-        // An earlier attempt went to a former leader, whose settings may be out of date.
+        // Ignore the reply to an earlier attempt. It comes from a former leader, whose settings may be out of
+        // date.
         if self
             .calls
             .get(&request.call)

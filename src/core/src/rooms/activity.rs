@@ -6,23 +6,24 @@ use serde::{Deserialize, Serialize};
 
 const WINDOW_S: u64 = 60;
 
-/// The figures per minute cover the last 60 s, or less after a leader change.
+/// The statistics that only the leader has. The figures per minute cover the last 60 s, or less after a leader
+/// change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
     /// Uncalled numbers that are present.
     pub waiting: u64,
     /// Uncalled numbers that are skipped until their next poll.
     pub absent: u64,
-    /// Absent numbers that the full room has given up since the last leader change.
+    /// Absent numbers that were evicted to free memory, since the last leader change.
     pub evicted: u64,
     /// Visitors that have collected their pass since the last leader change.
     pub entered: u64,
     /// The gateways that serve the room. Without one, no number is called.
     pub gateways: usize,
     pub called_per_min: u64,
-    /// Visitors that collected their pass.
+    /// Visitors that collected their pass in the last minute.
     pub entered_per_min: u64,
-    /// The mean time from number to entry, of the visitors in `entered_per_min`.
+    /// The mean time from joining to entering, for the visitors who entered in the last minute.
     pub wait_s: Option<u64>,
 }
 
@@ -50,7 +51,7 @@ impl LastMinute {
         &mut self.0[0]
     }
 
-    /// Fills in only the figures of the last minute.
+    /// Returns the figures of the last minute. The other fields are 0.
     pub fn activity(&self, now_ms: u64) -> Activity {
         let seconds = self
             .0

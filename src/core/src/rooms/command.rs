@@ -14,9 +14,9 @@ use super::limits::{
 use super::ranges::Ranges;
 use super::settings::Settings;
 
-/// The first byte of a payload. Those of the lock table's commands differ.
+/// The first byte of every room command, which distinguishes it from the lock table's commands.
 const TAG: u8 = 7;
-/// Bounds all but a command's lists.
+/// An upper bound on the size of a command without its lists.
 const FIXED_BYTES_MAX: usize = 2_048;
 const _: () = assert!(
     FIXED_BYTES_MAX + 18 * EXEMPT_NETWORKS_MAX + 5 * 10 * LIST_RANGES_MAX <= MAX_PAYLOAD_BYTES
@@ -38,51 +38,55 @@ pub enum RoomOperation {
     Create(Box<Header>),
     Update(Box<Update>),
     Delete,
-    /// Only in a snapshot, after its room's `Create`.
+    /// Restores one page of numbers. It occurs only in a snapshot, after its room's `Create`.
     Page {
         state: NumberState,
-        /// Consecutive numbers, and the time in seconds that their state describes.
+        /// Ranges of numbers, each with the time that they share. [`NumberState`] says what the time means.
         runs: Vec<(Range<u64>, u32)>,
     },
 }
 
-/// Each number in a record has a state, and a time on the room clock.
+/// The state of a number. The record also stores a time for each number, in seconds on the room clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NumberState {
-    /// The time is 0, because only the leader knows the polls.
+    /// The visitor is waiting. The stored time is 0, because polls are not replicated.
     Present,
-    /// Has polled, and is absent since the time.
+    /// The visitor has stopped polling. The stored time is when the number became absent.
     Absent,
-    /// Has never polled, and is absent since the time.
+    /// Like `Absent`, but the visitor never polled. A full room evicts these numbers first.
     Abandoned,
-    /// The session ends at the time.
+    /// The stored time is the end of the number's session.
     Called,
 }
 
-/// All of a record but its pages.
+/// A room's replicated state, apart from the states of its numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     pub id: u64,
     pub key: SigningKey,
     pub settings: Settings,
-    /// The count of issued numbers, and so the highest one.
+    /// How many numbers were issued. They start at 1, so this is also the highest number.
     pub issued: u64,
     /// The count of called numbers.
     pub called: u64,
     pub highest_called: u64,
     /// Rises whenever all sessions end. Passes of earlier generations are void.
     pub generation: u32,
-    /// The latest generation that an operator has started. It applies to invited visitors.
+    /// Invited visitors' passes of earlier generations are void. `room end-sessions` raises this value, but the
+    /// opening does not.
     pub invited_generation: u32,
     /// The serial numbers of the invitations that are not void.
     pub invitations: Range<u64>,
-    /// The latest end of a call's first session in this generation, or 0.
+    /// When the last session of this generation ends, without renewals. It is 0 before the generation's first
+    /// call.
     pub last_session_end_s: u32,
-    /// Numbers issued before this time on the room clock may be in a cookie for a former cookie domain.
+    /// Until this time on the room clock, gateways may have set cookies for a cookie domain that has since been
+    /// removed. They keep accepting those cookies.
     pub former_domain_until_s: u32,
 }
 
-/// The fields take effect in order. An empty update only advances the room clock.
+/// A batch of changes to a room, which are applied in the order of the fields. An empty update only advances
+/// the room clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Update {
     pub settings: Option<Settings>,
@@ -90,7 +94,7 @@ pub struct Update {
     pub ends_sessions: Option<Voids>,
     /// How many further invitations are issued.
     pub invitations: u32,
-    /// The numbers that have expired, or that a full room gives up.
+    /// The numbers to remove, because they have expired or are evicted.
     pub retired: Ranges,
     /// The numbers that become [`NumberState::Present`] again.
     pub returned: Ranges,
@@ -104,17 +108,18 @@ pub struct Update {
     pub calls: Ranges,
 }
 
-/// The reach of an end of sessions. Each includes the ones before it.
+/// What becomes void when a room ends its sessions. Each variant includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Voids {
-    /// The passes of visitors from the queue, as at the opening.
+    /// The passes of visitors who came through the queue. A scheduled opening voids these.
     CalledPasses = 1,
-    /// An invited visitor gets a new one from the same link.
+    /// Also the passes of invited visitors, who can open their link again for a new pass.
     AllPasses,
+    /// Also the invitations' links.
     Invitations,
 }
 
-/// Names the part of a payload that is not canonical.
+/// A payload cannot be decoded. The text names the invalid part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("room command has an invalid {0}")]
 pub struct InvalidRoomCommand(pub(super) &'static str);
@@ -166,7 +171,8 @@ impl Update {
 }
 
 impl RoomCommand {
-    /// The name that selects the payload's shard. `None` unless it is a room's command.
+    /// Reads only the room's name, by which a payload is routed to its shard. Returns `None` if the payload is
+    /// not a room command.
     #[inline]
     pub fn name_in(payload: &[u8]) -> Option<&[u8]> {
         match payload {
@@ -227,7 +233,7 @@ impl RoomCommand {
         }
     }
 
-    /// Never panics.
+    /// Decodes a payload. No input makes it panic.
     ///
     /// # Errors
     /// The payload is not the encoding of a command.
@@ -395,7 +401,7 @@ fn get_list<T>(input: &mut &[u8], get: impl Fn(&mut &[u8]) -> Decoded<T>) -> Dec
     (0..input.try_get_u16_le()?).map(|_| get(input)).collect()
 }
 
-/// A value that no room can reach is refused, so that arithmetic on it cannot overflow.
+/// Reads a count, and refuses an impossibly large one, so that later arithmetic cannot overflow.
 fn get_count(input: &mut &[u8]) -> Decoded<u64> {
     let count = input.try_get_u64_le()?;
     require(count < 1 << 52, "count").map(|()| count)

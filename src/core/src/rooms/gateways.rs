@@ -1,7 +1,7 @@
-//! Detects outages: times at which no gateway could have passed on a visitor's poll.
+//! Detects outages: periods in which no gateway could have forwarded a visitor's poll.
 //!
-//! Each connection vouches for the time between its first and its last request. A new connection
-//! says nothing about the time before it, so even a quick restart of all gateways is an outage.
+//! A gateway is known to have worked between the first and the last request on its connection. Any gap between
+//! these periods is an outage, even a quick restart of all gateways.
 
 use super::limits::{GATEWAY_SILENCE_MS, GATEWAYS_TRACKED};
 
@@ -20,8 +20,8 @@ struct Connection {
 }
 
 impl Gateways {
-    /// Visitors could poll from the end of the last outage until this time. Only that counts toward
-    /// their absence.
+    /// The latest time until which visitors are known to have been able to poll. Deadlines of presence are
+    /// compared with this time instead of the current one, so no number becomes absent during an outage.
     pub fn served_until_ms(&self) -> u64 {
         self.served_until_ms.unwrap_or(0)
     }

@@ -9,9 +9,10 @@ use ticketing_protocol::extension::{HealthCheck, HealthFailure};
 use super::limits::{GATEWAY_SILENCE_MS, GATEWAYS_TRACKED, HEALTH_FAILURES, HEALTH_INTERVAL_MS};
 use crate::bug;
 
-/// The best of the gateways' latest results.
+/// A summary of the gateways' latest health checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthStatus {
+    /// The duration of a successful check or, without one, of the check that got furthest.
     pub duration_ms: u32,
     /// The gateways whose latest check has succeeded.
     pub passing: usize,
@@ -23,17 +24,17 @@ pub struct HealthStatus {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     checkers: Vec<Checker>,
-    /// Kept only once, to bound a room's memory.
+    /// The message of the failed check that got furthest. One message per gateway would take too much memory.
     error: String,
 }
 
-/// A gateway's connection.
+/// A gateway that runs the health check, identified by its connection.
 #[derive(Debug)]
 struct Checker {
     connection: u64,
     serves_visitors: bool,
     heard_ms: u64,
-    /// The time of `latest`, or since when the first result is awaited.
+    /// When `latest` arrived. Before the first result, when the leader began to wait for it.
     reported_ms: u64,
     latest: Option<Outcome>,
     failures_in_a_row: u32,
@@ -47,7 +48,8 @@ pub(super) struct Outcome {
 }
 
 impl Health {
-    /// Records a gateway that runs the check if there is one. A suspension waits for its results.
+    /// Records that a gateway is connected. Calls are not suspended until this gateway's checks have failed
+    /// too, or are overdue.
     pub fn register(&mut self, now_ms: u64, connection: u64, serves_visitors: bool) {
         self.checkers.retain(|it| it.is_connected(now_ms));
         if let Some(checker) = self.checker(connection) {
@@ -92,7 +94,8 @@ impl Health {
         }
     }
 
-    /// The suspension that should follow `current`, which stands while the results are inconclusive.
+    /// Returns the failure for which calls should be suspended, or `None` if they should run. Returns `current`
+    /// while the results are inconclusive.
     pub fn suspension(
         &self,
         now_ms: u64,
@@ -120,7 +123,8 @@ impl Health {
         }
     }
 
-    /// Whether no gateway with visitors can reach the shop, so that the other gateways should try.
+    /// Whether other gateways should run the check too, because none of those that serve this room can reach
+    /// the shop.
     pub fn needs_assistance(&self, now_ms: u64) -> bool {
         self.connected(now_ms)
             .all(|it| !it.serves_visitors || it.failure() == Some(HealthFailure::Unreachable))

@@ -1,7 +1,8 @@
 //! The token in an invitation's link, which a node signs and any gateway verifies.
 //!
-//! It is lower-case hex, because mail clients drop punctuation from the end of a link. The bytes are the
-//! big-endian fields, and the first 16 of their HMAC-SHA256. Later releases must keep reading it.
+//! The token is lower-case hex, because mail clients drop punctuation from the end of a link. It encodes the
+//! fields of [`Invitation`] in big-endian order, and then the first 16 bytes of their HMAC-SHA256. Later
+//! releases must keep reading this format.
 
 use bytes::Buf as _;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -13,16 +14,18 @@ const TAG_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Invitation {
-    /// Counts a room's invitations from 1.
+    /// A room numbers its invitations from 1.
     pub serial: u64,
-    /// On the wall clock, because a restart sets back the clock of an idle room.
+    /// The link's expiry. It uses the wall clock, because the room clock of an idle room loses time in a
+    /// restart.
     pub expires_unix_s: u32,
 }
 
 impl Invitation {
     /// The query parameter that has the token.
     pub const PARAMETER: &str = "ticketing_invite";
-    /// Exceeds every number of the queue. Invited visitors follow it, and are still exact in JavaScript.
+    /// An invited visitor's ID is this base plus the invitation's serial number. The base is so high that no
+    /// number in the queue reaches it. It is well below 2^53, so JavaScript represents the IDs exactly.
     pub const VISITOR_BASE: u64 = 1_000_000_000_000_000;
 
     /// The value of `Ticketing-Visitor` for the invitation with this serial number.
@@ -40,7 +43,7 @@ impl Invitation {
         hex::encode([&fields, &tag[..TAG_BYTES]].concat())
     }
 
-    /// Checks only the signature.
+    /// Decodes a token if its signature is valid. The caller must check whether it has expired or is void.
     pub fn verify(token: &str, key: &SigningKey) -> Option<Self> {
         let mut bytes = [0; FIELD_BYTES + TAG_BYTES];
         hex::decode_to_slice(token, &mut bytes).ok()?;
@@ -53,7 +56,7 @@ impl Invitation {
     }
 }
 
-/// The prefix separates these signatures from those of cookies.
+/// Cookies are signed with the same key. The prefix "invitation" keeps a signature from being valid for both.
 fn mac(key: &SigningKey, fields: &[u8]) -> Hmac<Sha256> {
     let mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC takes a key of any length");
     mac.chain_update("invitation").chain_update(fields)

@@ -10,6 +10,22 @@
 //!   flight, which batches all that arrived during the previous one.
 //!
 //! Every reply is read from the record, so a visitor learns only what has committed.
+//!
+//! # The life of a number
+//!
+//! - A visitor *joins*, and the room *issues* the next number.
+//! - The number is *present* while its visitor keeps polling. Otherwise it is *absent*, and is skipped.
+//! - The leader *calls* the lowest present numbers, at the room's rate. A call starts the number's *session*.
+//! - The next poll collects a *pass*, the cookie that opens the shop. This is the visitor's *first entry*.
+//! - The number is *retired*, which removes it from the record, after its session or a long absence. A full
+//!   room *evicts* absent numbers: it retires them early.
+//!
+//! A periodic *sweep* finds the numbers that have become absent, have returned, or can be retired.
+//!
+//! # Clocks
+//!
+//! `now_ms` is the process's monotonic clock. The record uses the *room clock*, which counts from the room's
+//! creation. Each command carries a reading of it, so that all nodes agree.
 
 mod activity;
 mod command;

@@ -9,13 +9,13 @@ const NETWORK_BITS: u8 = 56;
 /// The largest prefix that one customer commonly gets.
 const SITE_BITS: u8 = 48;
 
-/// An IPv4 address or an IPv6 prefix. The high bits are the prefix, and the low byte is its length.
-/// The default is the network of no address.
+/// An IPv4 address or an IPv6 prefix. The high bits are the prefix, and the low byte is its length. The default
+/// value matches no address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Network(pub u64);
 
 impl Network {
-    /// The lowest address.
+    /// The lowest address in the network.
     pub fn address(self) -> IpAddr {
         match self.0 as u8 {
             IPV4_BITS => Ipv4Addr::from_bits((self.0 >> 32) as u32).into(),
@@ -33,7 +33,7 @@ impl Network {
     }
 }
 
-/// The IPv4 address, also if it is mapped to IPv6, or else the /56.
+/// An IPv4 address is a network by itself, even in IPv6-mapped form. An IPv6 address belongs to its /56.
 impl From<IpAddr> for Network {
     fn from(address: IpAddr) -> Self {
         match address.to_canonical() {

@@ -1,4 +1,5 @@
-//! An ordered map from numbers to times, whose memory follows its length however sparse it is.
+//! An ordered map from numbers to times. Its memory is proportional to its length, even if the numbers are far
+//! apart.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,21 +8,22 @@ use std::sync::Arc;
 
 use super::limits::PAGE_NUMBERS;
 
-/// A clone shares the pages until they change, so a snapshot or a new leader starts without copying them.
+/// The pages are copy-on-write, so that a snapshot or a new leader can clone the map cheaply.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NumberMap {
-    /// Sorted, and none is empty.
+    /// Sorted by `start`. No page is empty.
     pages: Vec<Page>,
-    /// The pages' lengths. They are adjacent, so a rank among a million numbers is the sum of 2 KiB.
+    /// The length of each page, in a separate array to make [`Self::rank`] fast: for a million numbers, it
+    /// reads only 2 KiB.
     lengths: Vec<u16>,
     len: u64,
 }
 
-/// The members among the [`PAGE_NUMBERS`] numbers from `start` on.
+/// The map's entries for the [`PAGE_NUMBERS`] consecutive numbers that begin at `start`.
 #[derive(Clone, Debug)]
 struct Page {
     start: u64,
-    /// No value is lower. It is exact unless a value has been overwritten since the last removal.
+    /// A lower bound on the page's values, which lets searches skip the page. Each removal recomputes it.
     value_min: u32,
     entries: Arc<Vec<Entry>>,
 }
@@ -47,7 +49,7 @@ impl NumberMap {
         Some(page.entries[page.find(number).ok()?].value)
     }
 
-    /// How many members are below `number`.
+    /// How many numbers in the map are lower than `number`.
     pub fn rank(&self, number: u64) -> u32 {
         let (at, in_page) = match self.find(number) {
             Ok(at) => (at, self.pages[at].find(number).unwrap_or_else(|it| it)),
@@ -57,7 +59,7 @@ impl NumberMap {
         earlier + in_page as u32
     }
 
-    /// Returns whether the number is new. Otherwise its value is overwritten.
+    /// Inserts or overwrites the number's value. Returns whether the number is new.
     pub fn insert(&mut self, number: u64, value: u32) -> bool {
         let at = self.find(number).unwrap_or_else(|at| {
             let page = Page {
@@ -87,7 +89,7 @@ impl NumberMap {
         found.is_err()
     }
 
-    /// Passes each member in the range, and its value, to `removed`.
+    /// Removes the numbers in `range`, and calls `removed` with each number and its value.
     pub fn remove(&mut self, range: &Range<u64>, mut removed: impl FnMut(u64, u32)) {
         for start in (page_start(range.start)..range.end).step_by(PAGE_NUMBERS as usize) {
             let Ok(at) = self.find(start) else { continue };
@@ -103,19 +105,20 @@ impl NumberMap {
         }
     }
 
-    /// The start of the first page at or after `from` that may have a value of at most `value_max`.
+    /// Finds the first page at or after `from` that may have a value up to `value_max`, and returns its start.
     pub fn next_page(&self, from: u64, value_max: u32) -> Option<u64> {
         let later = &self.pages[self.pages.partition_point(|it| it.start < from)..];
         Some(later.iter().find(|it| it.value_min <= value_max)?.start)
     }
 
-    /// The members of one page and their values, in ascending order.
+    /// The numbers of one page with their values, lowest number first.
     pub fn page(&self, start: u64) -> impl Iterator<Item = (u64, u32)> {
         let at = self.find(start).into_iter();
         at.flat_map(|at| self.pages[at].members())
     }
 
-    /// Replaces each value of at most `value_max` in one page. `None` removes the member.
+    /// Calls `revise` for each number in one page whose value is at most `value_max`. It returns the new value,
+    /// or `None` to remove the number.
     pub fn revise_page(
         &mut self,
         start: u64,
@@ -135,7 +138,7 @@ impl NumberMap {
         }
     }
 
-    /// Removes the first page, and returns its members.
+    /// Removes the first page, and returns its numbers with their values.
     pub fn pop_page(&mut self) -> Option<Vec<(u64, u32)>> {
         let members = Vec::from_iter(self.pages.first()?.members());
         self.pages[0].entries = Arc::default();
@@ -143,7 +146,7 @@ impl NumberMap {
         Some(members)
     }
 
-    /// The members whose value is less than `limit`, in ascending order.
+    /// The numbers whose value is less than `limit`, in ascending order.
     pub fn with_value_below(&self, limit: u32) -> impl Iterator<Item = u64> {
         let pages = self.pages.iter().filter(move |it| it.value_min < limit);
         pages
@@ -151,7 +154,7 @@ impl NumberMap {
             .filter_map(move |(number, value)| (value < limit).then_some(number))
     }
 
-    /// All members, sorted by value and then by number.
+    /// All numbers, sorted by their value. Those with equal values are in ascending order.
     pub fn by_value(&self) -> impl Iterator<Item = u64> {
         let pages = self.pages.iter().enumerate();
         let mut heap = BinaryHeap::from_iter(pages.map(|(at, it)| Reverse((it.value_min, at))));
@@ -171,7 +174,7 @@ impl NumberMap {
             .binary_search_by_key(&page_start(number), |it| it.start)
     }
 
-    /// Restores the invariants after removals from a page.
+    /// Updates the lengths and `value_min` after removals from a page, and frees unused memory.
     fn shrink(&mut self, at: usize) {
         let page = &mut self.pages[at];
         let entries = Arc::make_mut(&mut page.entries);
@@ -197,7 +200,7 @@ impl Page {
     fn find(&self, number: u64) -> Result<usize, usize> {
         let offset = (number - self.start) as u16;
         match self.entries.get(usize::from(offset)) {
-            // Most pages of a crowd have no gap.
+            // Most pages have no gaps, so the offset is usually the index.
             Some(entry) if entry.offset == offset => Ok(offset.into()),
             _ => self.entries.binary_search_by_key(&offset, |it| it.offset),
         }
@@ -219,7 +222,8 @@ fn page_start(number: u64) -> u64 {
     number - number % PAGE_NUMBERS
 }
 
-/// The unused capacity that a page of this length may have. Doubling would exceed the memory budget.
+/// The unused capacity that a page of this length may have. A `Vec`'s usual doubling would exceed the memory
+/// budget.
 fn spare_max(len: usize) -> usize {
     (len / 8 + 4).min(PAGE_NUMBERS as usize - len)
 }

@@ -1,32 +1,36 @@
 //! The leader's memory of which numbers are present, and until when.
 //!
-//! A poll changes only this memory. The log gets the changes between present and absent, in batches.
-//! A number stays in the counts after its time, until a command has space to record its absence.
+//! A poll only moves a deadline here, and writes nothing to the log. Sweeps log the numbers that have become
+//! absent or have returned, in batches. A number counts as present until a sweep finds it overdue.
 
 use super::command::Update;
 use super::limits::SWEEP_PAGES;
 use super::number_map::NumberMap;
 use crate::bug;
 
-/// The unit of the stored times, with which 31 bits last for 6 years of leadership.
+/// Times are stored as ticks of this length. 31 bits of ticks last for 6 years of leadership.
 const TICK_MS: u64 = 100;
 /// Marks a number that has not polled since this leader issued it.
 const UNPOLLED: u32 = 1;
 
 #[derive(Debug)]
 pub(super) struct Presence {
+    /// The time of tick 0.
     began_ms: u64,
-    /// Twice the tick at which presence ends, plus [`UNPOLLED`]. Has only uncalled numbers.
+    /// The present numbers that wait for a call. In each value, bit 0 is the [`UNPOLLED`] flag, and the other
+    /// bits are the number's deadline in ticks.
     present: NumberMap,
-    /// Present again, which the log does not say yet.
+    /// The numbers that have polled again, but that the record still lists as absent.
     returned: Vec<u64>,
-    /// The tick at which each called number entered or will enter, once it has polled.
+    /// The tick of each called number's first entry, which is scheduled at its first poll after the call.
     entries: NumberMap,
     grace: Grace,
+    /// The number at which the next sweep continues.
     sweep_from: u64,
 }
 
-/// The time that an outage gives to the numbers that were present when it began. Sweeps apply it.
+/// Extra time to poll after an outage. A number up to `number_max` whose deadline is `from_tick` or later stays
+/// present until `until_tick`. Sweeps move these deadlines as they reach them.
 #[derive(Clone, Copy, Debug, Default)]
 struct Grace {
     number_max: u64,
@@ -35,7 +39,8 @@ struct Grace {
 }
 
 impl Presence {
-    /// `present` comes from the record, so its values are 0. [`Self::grant_grace`] must follow.
+    /// `present` is the record's set, which has no deadlines. Call [`Self::grant_grace`] next, or the first
+    /// sweep will find all of its numbers overdue.
     pub fn new(now_ms: u64, present: NumberMap) -> Self {
         Self {
             began_ms: now_ms,
@@ -55,18 +60,20 @@ impl Presence {
         self.present.get(number).is_some()
     }
 
-    /// The present numbers below `number`.
+    /// How many present numbers are lower than `number`.
     pub fn ahead(&self, number: u64) -> u32 {
         self.present.rank(number)
     }
 
-    /// Keeps the numbers up to `issued` that were present at `from_ms` present until `until_ms`.
+    /// Makes up for an outage that began at `from_ms`: the numbers that were present then stay present until
+    /// `until_ms`. `issued` is the highest number so far.
     pub fn grant_grace(&mut self, from_ms: u64, until_ms: u64, issued: u64) {
         if bug::OutageMakesAbsent.injected() {
             return;
         }
         let from_tick = self.tick_before(from_ms);
-        // Otherwise the previous grace was still running, and covers numbers with earlier ticks.
+        // If this outage began during the previous grace, keep the earlier start, so that the same numbers stay
+        // covered.
         if from_tick >= self.grace.until_tick {
             self.grace.from_tick = from_tick;
         }
@@ -82,7 +89,8 @@ impl Presence {
         }
     }
 
-    /// Follows a committed update, after which `issued` is the highest number.
+    /// Adds the numbers that a committed update has issued, and removes those that it has called or retired.
+    /// The new numbers end with `issued`, and are present until `new_until_ms`.
     pub fn committed(&mut self, update: &Update, issued: u64, new_until_ms: u64) {
         let value = 2 * self.tick_after(new_until_ms) + UNPOLLED;
         for number in issued + 1 - u64::from(update.joins)..=issued {
@@ -102,8 +110,8 @@ impl Presence {
         }
     }
 
-    /// Makes `update` call up to `count` of the lowest numbers that are present at `at_ms`. Returns
-    /// `false` if it has run out of space.
+    /// Adds the lowest `count` numbers that are present at `at_ms` to the update's calls. Returns `false` if
+    /// the update became full first.
     pub fn call_lowest(&mut self, at_ms: u64, count: u64, update: &mut Update) -> bool {
         let mut from = 0;
         while update.calls.len() < count
@@ -120,8 +128,8 @@ impl Presence {
         true
     }
 
-    /// When a called number enters, which `schedule` decides the first time. So a reload neither
-    /// shortens its delay nor lengthens that of others.
+    /// Returns the time of a called number's first entry. `schedule` runs only once for each number, so a
+    /// visitor cannot get another time by reloading the page.
     pub fn entry_ms(&mut self, number: u64, schedule: impl FnOnce() -> u64) -> u64 {
         let tick = self.entries.get(number).unwrap_or_else(|| {
             let tick = self.tick_before(schedule());
@@ -131,7 +139,8 @@ impl Presence {
         self.began_ms + u64::from(tick) * TICK_MS
     }
 
-    /// Adds the changes of presence up to `at_ms` to `update`, as far as they fit.
+    /// Adds to `update` the numbers that have returned, and those that are overdue at `at_ms`. Numbers that do
+    /// not fit are left for the next sweep.
     pub fn sweep(&mut self, at_ms: u64, update: &mut Update) {
         self.returned.sort_by(|a, b| b.cmp(a));
         let returned = std::iter::from_fn(|| self.returned.pop());
@@ -150,7 +159,7 @@ impl Presence {
         }
     }
 
-    /// Returns whether all numbers that remain in the page are present.
+    /// Moves the overdue numbers of one page into `update`. Returns `false` if they did not all fit.
     fn sweep_page(&mut self, start: u64, at_ms: u64, update: &mut Update) -> bool {
         if bug::CallsAbsent.injected() {
             return true;

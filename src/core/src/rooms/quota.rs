@@ -1,5 +1,7 @@
-//! Counts the rooms and their memory on all shards. A room lives on one shard, so a limit per shard
-//! would leave most of the memory unused. The unit is the memory of one number.
+//! Limits the count and the memory of a node's rooms. Memory is measured in units of one number.
+//!
+//! The limits cover all shards together. A room lives on one shard, so a limit per shard would let a big sale
+//! use only a fraction of the memory.
 
 use std::sync::Arc;
 
@@ -10,13 +12,13 @@ use crate::metrics::counters::Counter;
 #[derive(Debug, Default)]
 pub struct Quota {
     rooms: Counter,
-    /// Excludes each room's overhead.
+    /// The memory in use, without the fixed overhead of each room.
     numbers: Counter,
-    /// 0 until a voter has reported its capacity.
+    /// The capacity of the voter with the least memory, or 0 until one has reported it.
     cluster_numbers_max: Counter,
 }
 
-/// One room's part of the [`Quota`], which it returns when dropped.
+/// One room's part of the [`Quota`]. Dropping it frees that part.
 #[derive(Debug)]
 pub(super) struct Reservation {
     quota: Arc<Quota>,
@@ -32,7 +34,7 @@ impl Quota {
 }
 
 impl Reservation {
-    /// Ignores the limits, as applying a command must.
+    /// Counts a room without checking the limits, because a committed command cannot be refused.
     pub fn new(quota: &Arc<Quota>, node_numbers_max: u64) -> Self {
         quota.rooms.add(1);
         Self {
@@ -55,10 +57,10 @@ impl Reservation {
         fits
     }
 
-    /// How many absent numbers the room should give up now.
+    /// How many absent numbers the room should evict now.
     ///
-    /// A newcomer can displace only the absent numbers of its own room. So the rooms that are larger
-    /// than the average also keep a sixteenth of the memory free for the others.
+    /// A join can evict numbers only in its own room, so a large room could starve the others. To prevent that,
+    /// rooms with more than an equal part start to evict when less than a sixteenth of the memory is free.
     pub fn excess(&self) -> u64 {
         let (own_max, total_max) = self.limits();
         let watermark = total_max - total_max / 16;
@@ -68,14 +70,14 @@ impl Reservation {
         for_others.max(self.numbers.saturating_sub(own_max))
     }
 
-    /// Ignores the limits.
+    /// Records the room's actual memory, even if it exceeds the limits.
     pub fn set_numbers(&mut self, numbers: u64) {
-        // One wrapping addition, so that no other shard sees the numbers counted twice.
+        // Add the difference in one atomic step, so that other shards never see an intermediate total.
         self.quota.numbers.add(numbers.wrapping_sub(self.numbers));
         self.numbers = numbers;
     }
 
-    /// For this room, whose crowd must leave memory for the others, and for all rooms together.
+    /// Returns the limit for this room, and the limit for all rooms together.
     fn limits(&self) -> (u64, u64) {
         let numbers = match self.quota.cluster_numbers_max.get() {
             0 => self.node_numbers_max,

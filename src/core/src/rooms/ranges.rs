@@ -12,7 +12,7 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// `None` beyond the bounds.
+    /// Returns `None` if there are too many ranges or numbers.
     pub fn new(ranges: Vec<Range<u64>>) -> Option<Self> {
         let len = ranges.iter().map(|it| it.end - it.start).sum();
         (ranges.len() <= LIST_RANGES_MAX && len <= LIST_NUMBERS_MAX).then_some(Self { ranges, len })
@@ -26,7 +26,7 @@ impl Ranges {
         self.ranges.iter().cloned().flatten()
     }
 
-    /// Counts the numbers.
+    /// How many numbers all ranges have together.
     pub fn len(&self) -> u64 {
         self.len
     }
@@ -40,7 +40,7 @@ impl Ranges {
         self.ranges.len() == LIST_RANGES_MAX || self.len == LIST_NUMBERS_MAX
     }
 
-    /// Takes numbers until the list is full, and returns how many.
+    /// Appends numbers until the list is full, and returns how many it appended.
     pub(super) fn fill(&mut self, numbers: impl IntoIterator<Item = u64>) -> u64 {
         let (mut numbers, before) = (numbers.into_iter(), self.len);
         while !self.is_full()

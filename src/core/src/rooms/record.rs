@@ -32,7 +32,7 @@ pub(super) struct Record {
 #[derive(Clone, Debug, Default)]
 struct Numbers {
     times_s: NumberMap,
-    /// The sum of the members' hashes.
+    /// The sum of the hashes of all entries in `times_s`.
     hash: u64,
 }
 
@@ -63,12 +63,13 @@ impl Record {
         (self.clock_ms(now_ms) / 1_000) as u32
     }
 
-    /// Follows the leader's clock, so that drift does not add up until the next leader change.
+    /// Sets a follower's room clock from a command, so that it does not drift away from the leader's.
     pub fn set_clock(&mut self, now_ms: u64, clock_ms: u64) {
         self.clock_offset_ms = clock_ms.cast_signed() - now_ms.cast_signed();
     }
 
-    /// How much longer a session would last if this node restarted now.
+    /// How far the room clock has run since the last command. A restart would lose this time, and so lengthen
+    /// the sessions. Returns 0 if all passes had already ended at that command.
     pub fn unrecorded_session_ms(&self, now_ms: u64) -> u64 {
         match self.committed_clock_ms / 1_000 < self.passes_end_s().into() {
             true => self
@@ -78,7 +79,7 @@ impl Record {
         }
     }
 
-    /// When the last pass from the queue ends, if gateways renew it for as long as they may.
+    /// The latest time at which a called visitor can still have a valid pass, given all possible renewals.
     pub fn passes_end_s(&self) -> u32 {
         match self.header.last_session_end_s {
             0 => 0,
@@ -142,7 +143,7 @@ impl Record {
             .sum()
     }
 
-    /// `None` unless the number's session is running.
+    /// When the number's session ends, or `None` if it has no running session.
     pub fn session_end_s(&self, now_ms: u64, number: u64) -> Option<u32> {
         let ends_s = self.numbers(Called).get(number)?;
         (ends_s > self.clock_s(now_ms)).then_some(ends_s)
@@ -160,7 +161,7 @@ impl Record {
         states.flat_map(move |it| self.numbers(it).with_value_below(limit_s))
     }
 
-    /// The absent numbers, in the order in which a full room gives them up.
+    /// The absent numbers, in the order of eviction: first those that never polled, then the longest absent.
     pub fn eviction_order(&self) -> impl Iterator<Item = u64> {
         let states: &[_] = match () {
             () if bug::EvictsPolledFirst.injected() => &[Absent, Abandoned],
@@ -221,12 +222,13 @@ impl Record {
         }
     }
 
-    /// The command that restores the record without its pages.
+    /// The snapshot command that restores everything but the record's numbers.
     pub fn header_command(&self) -> RoomCommand {
         self.command(RoomOperation::Create(self.header.clone().into()))
     }
 
-    /// Consumes the first page of a snapshot's clone.
+    /// Removes one page of numbers, and returns the command that restores it. Call this only on a snapshot's
+    /// copy of the record.
     pub fn take_page_command(&mut self) -> Option<RoomCommand> {
         let (state, members) = NumberState::ALL
             .into_iter()

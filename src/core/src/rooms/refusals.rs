@@ -10,15 +10,16 @@ use ticketing_protocol::extension::RoomRefusal;
 use super::network::Network;
 use super::settings::Settings;
 
-/// A network is certain to be tracked if it has more than one in this many of the refusals.
+/// How many networks have a counter. Any network with over 1/64 of the refusals is certain to have one.
 const NETWORKS_TRACKED: usize = 64;
 const NETWORKS_SHOWN: usize = 5;
-/// The dominant network is sought among this many of the latest joins.
+/// How many of the latest joins are examined for [`Refusals::dominant_network`].
 const JOINS_SAMPLED: usize = 128;
-/// An operator's own few requests make no network dominant.
+/// A dominant network needs this many joins, so that an operator's few test requests cause no warning.
 const DOMINANT_JOINS_MIN: usize = 20;
 
-/// Counts requests since the last leader change, including those that gateways refused by themselves.
+/// Counts the refused requests since the last leader change, including those that gateways refused without
+/// asking the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusals {
     /// Joins beyond their network's share.
@@ -27,9 +28,10 @@ pub struct Refusals {
     pub full: u64,
     /// Requests with a pass that is used too often, or from too many networks.
     pub pass_limit: u64,
-    /// The largest parts of `network_share`, in descending order.
+    /// The networks that were refused most often for exceeding their share, highest count first.
     pub networks: Vec<NetworkRefusals>,
-    /// The network of most of the latest joins, unless it is exempt.
+    /// The network from which over half of the latest joins came, unless it is exempt. This usually means that
+    /// the proxy reports a CDN's address instead of the visitor's.
     pub dominant_network: Option<String>,
 }
 
@@ -37,14 +39,15 @@ pub struct Refusals {
 pub struct NetworkRefusals {
     /// An IPv4 address, or an IPv6 prefix in CIDR notation.
     pub network: String,
-    /// May be too low if very many networks are refused.
+    /// A lower bound. It is exact unless more networks were refused than the leader tracks.
     pub refused: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RefusalCounters {
     totals: [u64; RoomRefusal::ALL.len()],
-    /// The Space-Saving algorithm (Metwally et al., 2005, section 3.1).
+    /// The most refused networks, found in fixed memory by the Space-Saving algorithm (Metwally et al., 2005,
+    /// section 3.1). When the list is full, a new network replaces the one with the lowest total.
     networks: Vec<Tracked>,
     joins: VecDeque<IpAddr>,
 }
@@ -53,7 +56,8 @@ pub(super) struct RefusalCounters {
 struct Tracked {
     network: Network,
     count: u64,
-    /// The total of the networks that this one has displaced.
+    /// The total of the network that this one replaced in the list. It counts only when choosing the next
+    /// network to replace.
     inherited: u64,
 }
 
@@ -64,7 +68,7 @@ impl RefusalCounters {
         self.joins.push_front(address);
     }
 
-    /// An unspecified address adds only to the total.
+    /// Counts `count` refusals. If `address` is unspecified (`::`), they are not attributed to any network.
     pub fn add(&mut self, reason: RoomRefusal, address: IpAddr, count: u32) {
         let (network, count) = (address.into(), u64::from(count));
         self.totals[reason as usize] += count;

@@ -23,25 +23,27 @@ use crate::fencing::PLAUSIBLE_UNIX_MS;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub rate_per_min: u32,
-    /// Applies to later calls and renewals.
+    /// The length of a session. A change affects only later calls and renewals.
     pub session_s: u32,
-    /// Compared with the leader's wall clock; 0 for none.
+    /// The opening time, by the leader's wall clock, or 0 if there is none.
     pub opens_at_unix_ms: u64,
-    /// True until a leader commits the opening, so that a later leader's clock cannot undo it.
+    /// Whether the room still waits for its opening. This is stored, so that a new leader with a slow clock
+    /// cannot undo the opening.
     pub is_scheduled: bool,
     /// Separate from `is_closed`, so that a shop cannot end a pause by closing and reopening.
     pub is_paused: bool,
     pub is_closed: bool,
-    /// Only the leader changes this, by the results of `health_check`.
+    /// The failure of the health check for which calls are suspended. The leader sets this; operators cannot.
     pub suspension: Option<HealthFailure>,
     pub health_check: HealthCheck,
     /// The numbers that a network earns for each 1,000 that the room issues or calls; 0 for no limit.
     pub network_share_per_mille: u32,
     /// The addresses to which the share does not apply.
     pub exempt_networks: Vec<IpNet>,
-    /// The requests of one pass at each gateway. 0 also lifts the limit on its networks.
+    /// The most requests a minute that one pass may make at each gateway. 0 turns off this limit, and also the
+    /// limit on the networks that a pass is used from.
     pub pass_limit_per_min: u32,
-    /// Empty for a cookie that only its own host receives.
+    /// The cookie's `Domain` attribute. If it is empty, only the host that set the cookie receives it.
     pub cookie_domain: String,
     pub title: String,
     pub message: String,
@@ -70,7 +72,7 @@ pub struct Change {
     pub pass_limit_per_min: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cookie_domain: Option<String>,
-    /// An empty one removes the check, with its expected text.
+    /// An empty URL removes the health check and its expected text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_url: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -79,7 +81,7 @@ pub struct Change {
     pub health_timeout_ms: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// Without one, a change of state clears the message, which described the old state.
+    /// If this is `None`, then pausing, closing or resuming the room clears the old message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -137,15 +139,16 @@ impl Settings {
         self.state() == RoomState::Open && !self.is_scheduled && self.suspension.is_some()
     }
 
-    /// Whether `address` may take any share of the numbers. Gateways repeat a refusal for a whole
-    /// [`Network`], so exempting a part of one exempts all of it.
+    /// Whether `address` is exempt from the network share. Exempting a part of a [`Network`] exempts all of it,
+    /// because gateways cache refusals by network.
     pub fn exempts(&self, address: IpAddr) -> bool {
         let network = Network::from(address);
         let covers = |it: &IpNet| it.contains(&network.address()) || network == it.addr().into();
         self.network_share_per_mille == 0 || self.exempt_networks.iter().any(covers)
     }
 
-    /// Only a new opening time after `unix_ms` schedules a room that has opened.
+    /// Returns the settings after `change`. `unix_ms` is the current time. The room becomes scheduled if the
+    /// change has a different opening time that is in the future.
     #[must_use]
     pub fn with(&self, change: &Change, unix_ms: u64) -> Self {
         let schedules = |it| it > unix_ms && it != self.opens_at_unix_ms;
@@ -254,7 +257,8 @@ impl Change {
     /// # Errors
     /// As for [`Settings::check`].
     pub fn check(&self) -> Result<(), String> {
-        // The log's decoder does not repeat this, so a stricter parser cannot make a log unreadable.
+        // The URL is checked here and not in `Settings::check`, which also runs when the log is read. Otherwise
+        // a stricter URL parser in a later release could make an old log unreadable.
         if let Some(url) = self.health_url.as_ref().filter(|it| !it.is_empty()) {
             parse_url(url).map_err(|error| format!("the health URL {error}"))?;
         }
@@ -262,13 +266,13 @@ impl Change {
     }
 }
 
-/// Browsers drop a cookie for a public suffix. This finds the likely mistake of `co.uk` for `shop.co.uk`.
+/// Whether `domain` looks like a public suffix such as `co.uk`, for which browsers refuse cookies.
 fn is_common_suffix(domain: &str) -> bool {
     let (first, rest) = domain.split_once('.').unwrap_or_default();
     rest.len() == 2 && ["ac", "co", "com", "edu", "gov", "ne", "net", "or", "org"].contains(&first)
 }
 
-/// Refuses a network that would match other addresses than it seems to.
+/// Refuses a network in a misleading notation: IPv4 mapped to IPv6, or with host bits set.
 fn check_network(network: &IpNet) -> Result<(), String> {
     let (address, whole) = (network.addr(), network.trunc());
     if address.to_canonical() != address {

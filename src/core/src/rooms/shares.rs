@@ -1,11 +1,13 @@
 //! Limits each network to its share of the numbers.
 //!
-//! A network has a token bucket whose clock is the queue's movement: the numbers issued plus those
-//! called. Coming early or asking often therefore gains nothing. A second bucket runs on real time, and
-//! only stops floods. Each is stored as the time at which it will be full again.
+//! Each network has a token bucket, which refills as the queue moves instead of with time. With a share of 1%,
+//! the network earns one number for every 100 that the room issues or calls. So a script gains nothing by
+//! coming early or asking often.
 //!
-//! A quiet room's numbers are free, so they do not move the clock. Otherwise a script could refill its
-//! bucket with them, and hoard absent numbers for the next sale.
+//! A second bucket refills with time, and only stops floods.
+//!
+//! A room is *quiet* while a newcomer hardly has to wait. Its numbers are then free: they neither drain nor
+//! refill the first bucket. If they refilled it, a script could earn credits just by taking free numbers.
 
 use std::collections::BTreeMap;
 
@@ -13,24 +15,28 @@ use super::limits::{FLOOD_JOINS_PER_MIN, NETWORK_BURST, SITE_SHARES};
 use super::network::Network;
 use crate::bug;
 
-/// A number's cost. Each movement earns every network its share per mille.
+/// The credits that one number costs. Whenever the room issues or calls a number, every network earns
+/// `share_per_mille` credits.
 const NUMBER_CREDITS: u64 = 1_000;
 const MINUTE_US: u64 = 60_000_000;
-/// Fewer buckets are not worth pruning.
+/// Full buckets are not removed until there are this many buckets.
 const PRUNE_LEN_MIN: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Shares {
-    /// The credits that each network has earned under this leader.
+    /// The total credits that every network has earned under this leader. The buckets use it as their clock, so
+    /// one addition refills them all.
     clock: u64,
-    /// How many further calls move the clock: one for each number that was not free.
+    /// How many future calls will earn credits. Only the calls of numbers that were not free do so.
     calls_owed: u64,
-    /// Full buckets are pruned whenever the length has doubled. Each charge refills all buckets, so
-    /// only the networks of the last [`NETWORK_BURST`] / share charges can remain.
+    /// A network without a bucket here has a full one. The map stays small, because a crowd moves the queue,
+    /// which soon refills the buckets of the earlier visitors.
     buckets: BTreeMap<Network, Bucket>,
+    /// The length of `buckets` at which the full ones are next removed.
     prune_at_len: usize,
 }
 
+/// A network's two token buckets. Each is stored as the reading of its clock at which it will be full again.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
     full_at_clock: u64,
@@ -57,7 +63,7 @@ impl Shares {
         self.clock += counted * u64::from(share_per_mille);
     }
 
-    /// In a room that `is_quiet`, only a flood is refused.
+    /// Whether the network may take a number now. In a quiet room, only the limit on floods applies.
     pub fn allows(&self, now_ms: u64, network: Network, is_quiet: bool) -> bool {
         levels(network).all(|level| {
             let bucket = self.charged(now_ms, level, is_quiet);
@@ -66,7 +72,7 @@ impl Shares {
         }) || bug::IgnoresNetworkShare.injected()
     }
 
-    /// Records that the network has got a number.
+    /// Takes the cost of one number from the network's buckets.
     pub fn charge(&mut self, now_ms: u64, network: Network, is_quiet: bool) {
         if self.buckets.len() >= self.prune_at_len {
             self.buckets
@@ -90,7 +96,8 @@ impl Shares {
     }
 }
 
-/// The prefixes that pay for a network's number, and how many shares each has.
+/// The address prefixes that are charged when `network` takes a number: the network itself and, for IPv6, its
+/// /48. Each comes with the count of shares that it gets.
 fn levels(network: Network) -> impl Iterator<Item = (Network, u64)> {
     std::iter::once((network, 1)).chain(network.site().map(|it| (it, SITE_SHARES)))
 }

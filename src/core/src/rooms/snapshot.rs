@@ -1,4 +1,4 @@
-//! Rooms in a snapshot. Each chunk has commands that rebuild one room, or continue to do so.
+//! Stores rooms in a snapshot, as the commands that rebuild them. Each room takes one or more chunks.
 
 use bytes::Buf as _;
 
@@ -7,14 +7,14 @@ use super::record::Record;
 
 /// Starts a room's chunk. A chunk of locks starts with a fencing token, which is never 0.
 const MARKER: [u8; 8] = [0; 8];
-/// Bounds a chunk to 114 KiB, and the time that a shard spends on it.
+/// Keeps a chunk within 114 KiB, so that encoding it occupies the shard only briefly.
 const COMMANDS_PER_CHUNK: u32 = 8;
 
-/// A shard's rooms at one log index, which remain to be written.
+/// A copy of a shard's rooms at one log index. It shrinks as its chunks are written.
 #[derive(Debug, Default)]
 pub struct RoomCapture {
     records: Vec<Record>,
-    /// Whether the header of the last record is written.
+    /// Whether a chunk of the current room, which is the last in `records`, has been written.
     has_begun: bool,
 }
 

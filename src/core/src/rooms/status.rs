@@ -1,4 +1,4 @@
-//! A room in `room status`, the metrics and the dashboard.
+//! The description of a room for `room status`, the metrics and the dashboard.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -22,7 +22,7 @@ pub struct RoomStatus {
     pub session_s: u32,
     /// In the format of RFC 3339.
     pub opens_at: Option<String>,
-    /// 0 if it is off, like `pass_limit_per_min`.
+    /// 0 if the limit is off.
     pub network_share_per_mille: u32,
     pub exempt_networks: Vec<IpNet>,
     pub pass_limit_per_min: u32,
@@ -30,7 +30,8 @@ pub struct RoomStatus {
     pub health_url: Option<String>,
     pub health_expect: Option<String>,
     pub health_timeout_ms: u32,
-    /// `unreachable`, `error`, `timeout` or `text_missing`. A paused room can have one too.
+    /// Why the health check prevents calls: `unreachable`, `error`, `timeout` or `text_missing`. It can be set
+    /// in a paused room too.
     pub suspension: Option<String>,
     pub title: String,
     pub message: String,
@@ -39,11 +40,12 @@ pub struct RoomStatus {
     /// Numbers called since the room was created.
     pub called: u64,
     pub highest_called: u64,
-    /// Called numbers whose first session has not ended.
+    /// Running sessions, not counting those that continue only through renewals.
     pub sessions: u64,
-    /// How much longer an active visitor from the queue may have a pass. Only gateways see renewals.
+    /// For how much longer a called visitor may still have a valid pass. This is an upper bound, because
+    /// gateways renew passes without the leader.
     pub renewable_for_s: u32,
-    /// Those that are not void, including expired ones.
+    /// How many invitations have not been voided, including expired ones.
     pub invitations: u64,
     /// Only the leader knows this and the following fields.
     pub health: Option<HealthStatus>,

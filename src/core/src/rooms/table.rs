@@ -20,18 +20,19 @@ use crate::bug;
 /// How far operators' commands may exceed [`RoomLimits::queued_requests`], so that no crowd locks them out.
 const OPERATOR_RESERVE: usize = 64;
 
-/// After any inputs, call [`Self::advance`] if [`Self::next_deadline_ms`] has come. `R` identifies the
-/// sender of a request.
+/// A shard's rooms. After each batch of requests and commits, the shard must call [`Self::advance`] if
+/// [`Self::next_deadline_ms`] has come. `R` identifies the sender of a request.
 #[derive(Debug)]
 pub struct RoomTable<R> {
     limits: RoomLimits,
     quota: Arc<Quota>,
     rooms: BTreeMap<Box<[u8]>, Room<R>>,
-    /// The creations in flight, by name.
+    /// The rooms whose Create is proposed but not yet applied, by name.
     creating: BTreeMap<String, (R, Reservation)>,
     is_leader: bool,
-    /// The weight of the schedulers' requests that have no reply yet.
+    /// The total [weight](Queued::weight) of the requests that wait for a commit, in all rooms.
     backlog: usize,
+    /// Whether some scheduler is ready to propose.
     has_work: bool,
     sweep_at_ms: u64,
 }
@@ -40,7 +41,7 @@ pub struct RoomTable<R> {
 struct Room<R> {
     record: Record,
     reservation: Reservation,
-    /// Present exactly on the leader.
+    /// `Some` while this node is the leader.
     scheduler: Option<Box<Scheduler<R>>>,
 }
 
@@ -59,7 +60,7 @@ impl<R> RoomTable<R> {
         }
     }
 
-    /// Starts to serve. All commands of earlier terms must be applied.
+    /// Starts to serve as the leader. All commands of earlier terms must have been applied.
     pub fn lead(&mut self, now_ms: u64) {
         assert!(!self.is_leader, "the previous term has not ended");
         self.is_leader = true;
@@ -83,7 +84,8 @@ impl<R> RoomTable<R> {
         }
     }
 
-    /// Handles a gateway's request, other than `Discover`. `connection` differs between connections.
+    /// Handles a gateway's request, other than `Discover`. `connection` is a unique ID of the gateway's
+    /// connection.
     pub fn request(
         &mut self,
         now: Now,
@@ -101,7 +103,7 @@ impl<R> RoomTable<R> {
         else {
             return out.replies.push((sender, self.not_served()));
         };
-        // The other requests do not show that visitors can reach the gateway.
+        // Only joins, polls and heartbeats show that this gateway serves the room's visitors.
         let is_visit = matches!(request, RoomRequest::Join { .. } | RoomRequest::Poll { .. });
         if is_visit || request == RoomRequest::Heartbeat {
             scheduler.heard(now.ms, record, connection, is_visit);
@@ -174,7 +176,7 @@ impl<R> RoomTable<R> {
         self.enqueue(name, queued, backlog_max, sender, out);
     }
 
-    /// The name and the settings must be valid.
+    /// Proposes a new room. The caller must have validated the name and the settings.
     pub fn create(&mut self, name: &str, header: Header, sender: R, out: &mut RoomOutputs<R>) {
         let rejection = if !self.is_leader {
             Rejection::NotLeader
@@ -196,17 +198,18 @@ impl<R> RoomTable<R> {
         out.replies.push((sender, Err(rejection)));
     }
 
-    /// The change must be [valid](Change::check).
+    /// Changes a room's settings. The caller must have run [`Change::check`].
     pub fn change(&mut self, name: &str, change: Change, sender: R, out: &mut RoomOutputs<R>) {
         self.operate(name, Queued::Change(change.into()), sender, out);
     }
 
-    /// Also voids the calls that have not been collected.
+    /// Ends all sessions, including those of called visitors who have not collected their pass yet.
     pub fn end_sessions(&mut self, name: &str, voids: Voids, sender: R, out: &mut RoomOutputs<R>) {
         self.operate(name, Queued::EndSessions(voids), sender, out);
     }
 
-    /// `count` must be within [`super::limits::INVITATION_COUNT`]. The reply's `invitations` are the new ones.
+    /// Issues `count` invitations, which must be within [`super::limits::INVITATION_COUNT`]. The reply has
+    /// their serial numbers in `invitations`.
     pub fn invite(&mut self, name: &str, count: u32, sender: R, out: &mut RoomOutputs<R>) {
         self.operate(name, Queued::Invite(count), sender, out);
     }
@@ -215,7 +218,8 @@ impl<R> RoomTable<R> {
         self.operate(name, Queued::Delete, sender, out);
     }
 
-    /// One of the rooms whose health check needs another gateway, by its `index` among them.
+    /// Lists the rooms that need another gateway to run their health check. Returns the name at `index` in that
+    /// list, or `None` after its end.
     ///
     /// # Errors
     /// This node is not the leader.
@@ -231,7 +235,7 @@ impl<R> RoomTable<R> {
             .map(|_| rooms.nth(index).map(|it| it.record.name()))
     }
 
-    /// May be in the past.
+    /// When [`Self::advance`] should next run. The time may be in the past.
     #[inline]
     pub fn next_deadline_ms(&self) -> Option<u64> {
         (self.is_leader && !self.rooms.is_empty()).then_some(if self.has_work {
@@ -241,7 +245,7 @@ impl<R> RoomTable<R> {
         })
     }
 
-    /// Proposes the commands that are due. Unless the log `has_space`, no number is issued or called.
+    /// Proposes the commands that are due. If the log has no space, no number is issued or called.
     pub fn advance(&mut self, now: Now, has_space: bool, out: &mut RoomOutputs<R>) {
         let is_sweep_due = now.ms >= self.sweep_at_ms;
         if is_sweep_due {
@@ -322,7 +326,8 @@ impl<R> RoomTable<R> {
         RoomCapture::new(self.rooms.values().map(|it| it.record.clone()).collect())
     }
 
-    /// The rooms' part of the state hash, which does not depend on how they are sharded.
+    /// The sum of the records' hashes, for the state hash that nodes compare. A sum does not depend on how the
+    /// rooms are sharded.
     pub fn state_sum(&self) -> u128 {
         self.rooms
             .values()
@@ -337,7 +342,7 @@ impl<R> RoomTable<R> {
             .filter_map(|it| it.scheduler.as_ref()?.in_flight())
     }
 
-    /// Sorted by name.
+    /// The status of each room, sorted by name.
     pub fn status(&self, now: Now) -> Vec<RoomStatus> {
         self.rooms
             .values()

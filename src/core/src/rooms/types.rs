@@ -8,7 +8,7 @@ use super::command::RoomCommand;
 pub struct Now {
     /// The process's monotonic clock.
     pub ms: u64,
-    /// Decides only whether the opening time has come.
+    /// The wall clock, which is used only for a room's opening time.
     pub unix_ms: u64,
 }
 
@@ -21,18 +21,18 @@ pub enum Rejection {
     NotLeader,
     /// Leadership ended while the request's command was in flight.
     Unknown,
-    /// Too many requests wait for a commit, or the log takes no new numbers.
+    /// Too many requests wait for a commit, or the log is full or stalled.
     Busy,
     /// A room with this name exists.
     Exists,
-    /// The limit on rooms, or on the numbers of all rooms, leaves no space for another room.
+    /// The cluster has reached its limit on rooms, or on their memory.
     NoCapacity,
 }
 
-/// `R` identifies the sender of a request, and is opaque to the table.
+/// The replies and commands that the shard must send for the table. `R` identifies the sender of a request.
 #[derive(Debug)]
 pub struct RoomOutputs<R> {
-    /// Exactly one for each request.
+    /// Each request gets exactly one reply.
     pub replies: Vec<(R, RoomResult)>,
     /// To be appended to the log.
     pub commands: Vec<RoomCommand>,

@@ -5,7 +5,8 @@ use http::Uri;
 /// Parses an absolute HTTP or HTTPS URL, and drops its fragment.
 ///
 /// # Errors
-/// The end of a sentence about the URL, with the remedy.
+/// The rule that the URL breaks, such as "must not have a user name or a password". The caller puts the URL's
+/// name before it.
 pub fn parse_url(text: &str) -> Result<Uri, &'static str> {
     const FORM: &str = "must have a scheme and a host, like https://shop.example.com/tickets";
     if !text.bytes().all(|it| it.is_ascii_graphic()) {

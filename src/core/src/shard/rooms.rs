@@ -1,7 +1,7 @@
 //! Connects the room table to the gateways' connections, the admin server and the log.
 //!
-//! A room's requests share the flow control between shards with those for locks. They bypass load
-//! shedding and the credentials' limits, so that a crowd uses up neither.
+//! Between shards, room requests use the same flow control as lock requests. They do not count toward load
+//! shedding or a credential's limits, so a crowd cannot get a lock refused.
 
 use std::sync::mpsc::SyncSender;
 
@@ -15,10 +15,11 @@ use crate::channels::messages::RoomMessage;
 use crate::locks::{LockReply, Refusal, shard_of};
 use crate::rooms::{Now, Rejection, RoomCommand, RoomResult};
 
-/// The cursor of a discovery combines a shard with an index among its rooms.
+/// The cursor of a Discover request is `shard * CURSORS_PER_SHARD + index`, where `index` selects a room on
+/// that shard.
 const CURSORS_PER_SHARD: u32 = 1 << 16;
 
-/// The receiver of a room's reply.
+/// The sender of a room request, to which the reply is routed.
 #[derive(Debug)]
 pub(super) enum Sender {
     Gateway {
@@ -35,7 +36,7 @@ impl Shard {
         self.rooms.in_flight()
     }
 
-    /// Starts a gateway's request, on the shard that holds its connection.
+    /// Routes a request from one of this shard's connections to the shard that owns the room.
     pub(super) fn on_room_request(
         &mut self,
         connection: ConnectionId,
@@ -110,7 +111,7 @@ impl Shard {
             .apply(self.room_time(), command, &mut self.room_outputs);
     }
 
-    /// Ends the rooms' turn.
+    /// Lets the room table propose its commands, and routes its replies. Runs once in each turn of the shard.
     pub(super) fn advance_rooms(&mut self) {
         if self.setup.flags.shutdown_requested() {
             // The gateways repeat their requests at the next leader.

@@ -80,7 +80,7 @@ fn a_quiet_room_refuses_only_a_flood() {
         assert_eq!(take(&mut cluster, [ipv4(1); 5]).len(), 5);
         cluster.run(500);
     }
-    // The unused rate, five seconds of it, and the network's burst.
+    // The room stays quiet for its 20 saved calls and the 50 of the next 5 s. Then the network's burst applies.
     assert_eq!(take(&mut cluster, [ipv4(1); 200]).len(), 20 + 50 + 20);
 
     let mut cluster = Cluster::new(Settings::new(600_000));
@@ -177,7 +177,7 @@ fn a_slow_clock_does_not_undo_the_opening() {
     cluster.restart_follower_from_snapshot();
     cluster.fail_over();
     cluster.now.unix_ms -= 300_000;
-    // Nor does a repeated command, or a needless `--opens-at now`.
+    // Sessions also survive repeating the opening time, or `--opens-at now` in an open room.
     for unix_ms in [600_000, 0] {
         schedule(&mut cluster, unix_ms);
         cluster.run(1_000);

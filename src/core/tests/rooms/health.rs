@@ -28,7 +28,7 @@ fn result(check_id: u64, failure: Option<HealthFailure>) -> RoomRequest<&'static
 }
 
 impl Cluster {
-    /// Lets 2 s pass `rounds` times, after which each gateway reports its result. Returns the room's state.
+    /// In each round, 2 s elapse and each gateway reports its result. Returns the room's final state.
     fn check(&mut self, rounds: u64, results: &[Option<HealthFailure>]) -> String {
         for _ in 0..rounds {
             self.run(2_000);

@@ -59,7 +59,8 @@ fn numbers_that_keep_polling_pin_no_others() {
 
 #[test]
 fn a_full_room_gives_up_the_unpolled_and_then_the_longest_absent() {
-    // The groups are 1 to 2,000, which polls last, 2,001 to 4,000, and the rest, which never polls.
+    // There are three groups of absent numbers. 1 to 2,000 polled most recently, 2,001 to 4,000 polled before
+    // them, and the rest never polled.
     for (newcomers, expected) in [(1_500, [true, true, false]), (3_500, [true, false, false])] {
         let mut cluster = Cluster::with_limits(paused(60), EIGHT_PAGES);
         cluster.join(4_000);
@@ -70,7 +71,7 @@ fn a_full_room_gives_up_the_unpolled_and_then_the_longest_absent() {
         cluster.join(2_000);
         cluster.run(11_000);
         cluster.fail_over();
-        // The log does not have this return yet.
+        // This number is present again, although the record still lists it as absent.
         cluster.poll(4_001);
         assert_eq!(flood(&mut cluster, newcomers), newcomers);
         assert_eq!(cluster.poll(4_001), waiting(4_001, 0));
@@ -105,7 +106,7 @@ fn the_limits_cover_all_shards_and_the_smallest_voter() {
         let (quota, mut out) = (Arc::<Quota>::default(), RoomOutputs::default());
         quota.set_cluster_numbers_max(cluster_numbers);
         let mut shards = [(); 8].map(|()| RoomTable::new(RoomLimits::DEFAULT, Arc::clone(&quota)));
-        // Lost creations return their capacity.
+        // A Create that is lost in a leader change must free its part of the quota.
         for _term in 0..2 {
             shards.iter_mut().for_each(|it| it.lead(0));
             for room in 0..=rooms {

@@ -137,12 +137,12 @@ impl Cluster {
         });
     }
 
-    /// Lets time pass without a gateway.
+    /// Advances the time while no gateway is connected.
     fn skip(&mut self, ms: u64) {
         (self.now.ms, self.now.unix_ms) = (self.now.ms + ms, self.now.unix_ms + ms);
     }
 
-    /// Lets time pass with heartbeats.
+    /// Advances the time while a gateway sends heartbeats.
     fn run(&mut self, ms: u64) {
         for _ in 0..ms / ROOM_HEARTBEAT_MS {
             self.skip(ROOM_HEARTBEAT_MS);

@@ -227,7 +227,7 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
     match rng.u8(..200) {
         kind @ 0..2 => {
             let (ms, is_leader_change) = (500 * rng.u64(7..300), kind == 0);
-            // The log may lack only the latest changes of presence.
+            // Let a sweep log the latest changes of presence, which a failover would otherwise lose.
             cluster.run(500);
             model.pass(500);
             model.call();
@@ -239,7 +239,7 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
             model.outage(ms, is_leader_change);
         }
         2..12 => {
-            // The change that follows sets its clock.
+            // The restart sets the follower's room clock back, and the next command corrects it.
             cluster.restart_follower_from_snapshot();
             let change = Change {
                 rate_per_min: rng.choice([1, 25, 60, 700, 60_000]),

@@ -1,6 +1,7 @@
 //! Decides whether a request may reach the shop.
 //!
-//! A cookie is written only from the leader's reply for its number, so no failure takes a number away.
+//! A waiting visitor's cookie is replaced only after the leader has replied about its number. So no timeout or
+//! outage can cost a visitor that number.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow::Break;
@@ -26,7 +27,7 @@ use crate::{Capacity, Phase};
 
 pub(super) struct Admission {
     pub client: Client,
-    /// The requests that wait for the leader.
+    /// Limits how many requests wait for the leader.
     pub pending: Capacity,
     pub delays: Delays,
     pub directory: Rc<Directory>,
@@ -39,9 +40,10 @@ pub(super) enum Decision {
     Enter {
         bearer: Bearer,
         set_cookie: Option<String>,
+        /// Whether this request has collected the pass, instead of bringing one.
         is_first: bool,
     },
-    /// Removes an invitation's token from the URL, also if it is invalid.
+    /// Redirects an invitation's link to the same page without its token. Only a valid token gets a cookie.
     Redirect {
         location: String,
         set_cookie: Option<String>,
@@ -50,11 +52,12 @@ pub(super) enum Decision {
         notice: Notice,
         set_cookie: Option<String>,
     },
-    /// A preflight or a part of a page, which has no number and takes none.
+    /// Refuses a CORS preflight, an image or the like without giving it a number.
     Subresource,
-    /// This gateway has not been able to get the room's key. Another one may have it.
+    /// This gateway could not get the room's signing key, so it cannot read cookies. Another gateway may have
+    /// the key.
     NoKey,
-    /// The cause and the remedy.
+    /// The room does not exist, or the gateway may not use it. The text is for the operator's log.
     Misconfigured(String),
 }
 
@@ -307,7 +310,7 @@ impl Admission {
         is_allowed
     }
 
-    /// Whether a heartbeat after that of `room` has voided the pass.
+    /// Whether the pass was voided while its response was being delayed.
     fn was_voided(&self, context: &Context<'_>, pass: Pass) -> bool {
         let (room, visit) = (context.room, context.visit);
         match self
@@ -322,13 +325,14 @@ impl Admission {
         }
     }
 
-    /// Returns `None` at the deadline, or if too many requests wait.
+    /// Waits for `reply`. Returns `None` at the deadline, or at once if too many requests are already waiting.
     async fn wait<T>(&self, deadline: Instant, reply: impl Future<Output = T>) -> Option<T> {
         let _permit = self.pending.try_take()?;
         timeout_at(deadline, reply).await.ok()
     }
 
-    /// Delays a first entry. Returns false for a replay whose pass several delayed responses will deliver.
+    /// Delays a first entry, and returns whether the request may enter. It may not if too many requests with
+    /// the same number are already being delayed.
     async fn delay(&self, room: &Room, pass: Pass, delay_ms: u32) -> bool {
         if delay_ms == 0 {
             return true;
@@ -340,7 +344,8 @@ impl Admission {
                 let _ = timeout(Duration::from_millis(delay_ms.into()), stopping).await;
                 true
             }
-            // An early entry does less harm than asking a slow poller to poll again.
+            // No more responses can be delayed. Admit the visitor early, because its next poll might come after
+            // the session has ended.
             Err(Limit::Gateway) => true,
             Err(Limit::Number) => false,
         }
@@ -383,7 +388,7 @@ impl Standing {
             RoomReply::Limited => Self::Refused(State::Limited),
             RoomReply::Full => Self::Refused(State::Full),
             RoomReply::Closed | RoomReply::NotFound => Self::RoomChanged,
-            // A leader sends none of these here.
+            // No join gets these replies, and the caller has already handled a poll's Expired.
             RoomReply::Info(_) | RoomReply::Discovered { .. } | RoomReply::Expired => {
                 Self::Refused(State::Unavailable)
             }

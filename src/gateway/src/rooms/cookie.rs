@@ -33,7 +33,7 @@ use ticketing_protocol::extension::SigningKey;
 use super::limits::{COOKIE_LIFETIME_DAYS, COOKIES_VERIFIED_MAX};
 use super::visitor::{Bearer, Expired, Pass, Place, Visitor};
 
-/// The start of a cookie's plain name, and the whole name of the [`probe`].
+/// A room's cookie is named `ticketing-ROOM`, and the [`probe`] cookie just `ticketing`.
 const PREFIX: &str = "ticketing";
 /// A browser accepts a name with this prefix only from the host itself, over HTTPS (RFC 6265bis, 4.1.3.2).
 const HOST_PREFIX: &str = "__Host-";
@@ -46,9 +46,9 @@ const VALUE_CHARS: usize = VALUE_BYTES / 3 * 4;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scope<'a> {
     pub is_https: bool,
-    /// `None` for only the host that sets it.
+    /// The cookie's `Domain` attribute. Without one, only the host that set the cookie receives it.
     pub domain: Option<&'a str>,
-    /// Numbers issued before this time may be in a cookie for a former domain.
+    /// The room had a cookie domain until this time. Cookies issued earlier are accepted without `__Host-`.
     pub former_domain_until_s: u32,
 }
 
@@ -83,20 +83,23 @@ impl Signer {
     #[must_use]
     pub fn new(room: &str, key: &SigningKey) -> Self {
         Self {
-            // A cookie's name cannot contain these two, and a room's name cannot contain their substitutes.
+            // `/` and `:` are invalid in a cookie's name. No room's name has `~` or `!`, so the result is
+            // unique.
             name: format!("{PREFIX}-{}", room.replace('/', "~").replace(':', "!")),
             mac: Hmac::new_from_slice(&key.0).expect("HMAC takes a key of any length"),
         }
     }
 
-    /// Finds this room's cookies in the values of `Cookie` headers. The lowest number comes first, so that
-    /// a planted cookie cannot replace a better one.
+    /// Verifies and decodes this room's cookies in the values of `Cookie` headers.
+    ///
+    /// There can be several, if an attacker has planted some in the browser. The lowest number comes first, so
+    /// that a planted cookie cannot move the visitor back in the queue.
     pub fn read<'a>(
         &self,
         headers: impl IntoIterator<Item = &'a [u8]>,
         scope: Scope<'_>,
     ) -> Vec<Visitor> {
-        // A sibling domain can set a cookie that lacks the prefix.
+        // Distrust a cookie without `__Host-` where possible, because any sibling domain could have set it.
         let plain_until_s = match scope.needs_host_prefix() {
             true => scope.former_domain_until_s,
             false => u32::MAX,
@@ -108,7 +111,8 @@ impl Signer {
                 && value.len() == VALUE_CHARS
                 && until_s > 0
             {
-                // Keep both ends: a browser sends cookies with longer paths before ours, and newer ones after it.
+                // Too many cookies: drop one from the middle. A browser sorts cookies by path length and then
+                // by age, so a flood of planted ones usually leaves ours first or last.
                 if candidates.len() == COOKIES_VERIFIED_MAX {
                     candidates.remove(COOKIES_VERIFIED_MAX / 2);
                 }
@@ -170,7 +174,7 @@ impl Signer {
             generation: input.get_u32(),
             expired: Expired::ALL.into_iter().find(|&it| input == [it as u8]),
         };
-        // The leader would close the connection that polls number 0.
+        // Number 0 is invalid in the protocol. Polling it would make the leader close the gateway's connection.
         (version == VERSION && fields.id != 0).then_some(fields)
     }
 }
@@ -231,7 +235,8 @@ impl From<Visitor> for Fields {
     }
 }
 
-/// A `Set-Cookie` value for a page without a number. Its return shows that the browser keeps cookies.
+/// The `Set-Cookie` value of a test cookie, for a visitor who gets no number. If the next request has it, the
+/// browser keeps cookies.
 pub(super) fn probe(is_https: bool) -> String {
     set_cookie(
         PREFIX,
@@ -243,8 +248,8 @@ pub(super) fn probe(is_https: bool) -> String {
     )
 }
 
-/// Whether each cookie has the [`HOST_PREFIX`], and its `NAME=VALUE` without that. The shop's own cookies
-/// need not be UTF-8.
+/// Finds Ticketing's cookies, and yields `(has_host_prefix, "NAME=VALUE")` with that prefix removed. It works
+/// on bytes, because the shop's cookies in the same header need not be UTF-8.
 pub(super) fn own_cookies<'a>(
     headers: impl IntoIterator<Item = &'a [u8]>,
 ) -> impl Iterator<Item = (bool, &'a [u8])> {

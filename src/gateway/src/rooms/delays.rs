@@ -1,4 +1,4 @@
-//! Bounds the responses that are delayed to spread first entries.
+//! Limits how many responses the gateway delays at a time. It delays them to spread out first entries.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -8,7 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::limits::DELAYS_PER_NUMBER_MAX;
 use crate::Capacity;
 
-/// A room's id and a number.
+/// A room's ID, and a visitor's ID in that room.
 pub(super) type Key = (u64, u64);
 
 pub(super) struct Delays {
@@ -16,7 +16,7 @@ pub(super) struct Delays {
     counts: RefCell<HashMap<Key, usize>>,
 }
 
-/// Counts until it is dropped.
+/// One delayed response, which counts toward the limits until this guard is dropped.
 pub(super) struct Delay<'a> {
     delays: &'a Delays,
     key: Key,

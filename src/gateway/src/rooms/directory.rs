@@ -1,5 +1,5 @@
-//! The rooms that this gateway serves. The first request for a room starts its heartbeats, and their
-//! replies keep its settings, key and clock current until it is deleted.
+//! The rooms that this gateway serves. After the first request for a room, the gateway sends the leader
+//! heartbeats for it. Each reply has the room's current settings, signing key and clock.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -33,11 +33,11 @@ pub(super) struct Directory {
 pub(super) enum Entry {
     /// The first heartbeat is on its way.
     Pending,
-    /// Stays through an outage, so that passes can still be checked.
+    /// The latest copy of the room. It is kept during an outage, so that passes can still be verified.
     Found(Rc<Room>),
     /// No leader has replied yet.
     Unreachable,
-    /// The cause and the remedy.
+    /// The room does not exist, or the gateway may not use it. The text is for the operator's log.
     Refused(String),
 }
 
@@ -51,7 +51,8 @@ impl Directory {
         })
     }
 
-    /// Returns `None` if too many other names are being looked up.
+    /// Subscribes to a room's entry, and starts its heartbeats if it is new. Returns `None` if too many other
+    /// names are being looked up.
     pub fn watch(self: &Rc<Self>, name: &str) -> Option<watch::Receiver<Entry>> {
         if let Some(entry) = self.entries.borrow().get(name) {
             return Some(entry.clone());
@@ -70,7 +71,8 @@ impl Directory {
                 sender.send_replace(Entry::Found(room));
             };
             sender.send_replace(directory.send_heartbeats(&name, on_reply).await);
-            // Requests in this time cost the leader nothing.
+            // Keep the failed entry for a moment, so that further requests for this name do not reach the
+            // leader.
             sleep(HEARTBEAT).await;
             directory.entries.borrow_mut().remove(&name);
         });
@@ -85,9 +87,10 @@ impl Directory {
             .any(|it| matches!(*it.borrow(), Entry::Found(_)))
     }
 
-    /// Returns the reason for stopping.
+    /// Sends heartbeats until the leader refuses the room, or until one fails before any has succeeded. Returns
+    /// the entry that describes the failure.
     async fn send_heartbeats(&self, name: &Rc<str>, mut on_reply: impl FnMut(Room)) -> Entry {
-        // The client's timeout bounds the calls in flight.
+        // `calls` cannot grow without bound, because each call ends at the client's timeout.
         let (mut ticks, mut calls, mut newest) = (interval(HEARTBEAT), JoinSet::new(), None);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let refusals = Rc::<RefCell<RecentRefusals>>::default();
@@ -116,7 +119,8 @@ impl Directory {
                 Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => {
                     break forbidden_room(name);
                 }
-                // This includes a refused token, which the gateway logs. To visitors, it is an outage.
+                // This includes a refused access token, which is logged elsewhere. Visitors see it as an
+                // outage.
                 Err(_) if newest.is_none() => return Entry::Unreachable,
                 Err(_) => {}
             }

@@ -1,4 +1,5 @@
-//! Fetches a page of the shop, in bounded time and memory. No error quotes the response.
+//! Fetches a page of the shop, in bounded time and memory. Error messages never quote the response, which may
+//! be private.
 
 use std::cell::Cell;
 use std::error::Error as _;
@@ -26,16 +27,17 @@ use tokio_rustls::rustls::{self, CertificateError, ClientConfig, RootCertStore};
 use super::limits::{HEAD_BYTES_MAX, HEALTH_BODY_BYTES_MAX, HEALTH_BODY_CHUNKS_MAX};
 use super::request::CHECK_HEADER;
 
-/// Covers the sizes of the chunks, and the bytes that hyper reads ahead.
+/// The bytes allowed beyond the body's limit, for chunk headers and for hyper's read-ahead.
 const FRAMING_BYTES_MAX: usize = 2 << 20;
 
-/// The kind, and a message with the cause.
+/// The kind of a failure, and a message with its cause.
 pub type Failure = (HealthFailure, String);
 
-/// Opens a new connection each time, as a new visitor does. It follows no redirect.
+/// An HTTP client that opens a new connection for each request, as a new visitor does. It follows no redirect.
 #[derive(Default)]
 pub struct Fetcher {
-    /// Dropped after an unknown issuer, so that a new CA needs no restart.
+    /// Caches the system's CA certificates. They are reloaded after an "unknown issuer" error, so that adding a
+    /// CA needs no restart.
     tls: Option<TlsConnector>,
     stage: Stage,
 }
@@ -52,7 +54,7 @@ impl Fetcher {
     /// Returns the head, and whether the response is 2xx and contains `expect`. `cookie` may be empty.
     ///
     /// # Errors
-    /// There was no valid response within `timeout` and the limits on a body.
+    /// The connection failed, or the response was invalid, too large, or not complete within `timeout`.
     pub async fn get(
         &mut self,
         url: &Uri,
@@ -164,7 +166,8 @@ impl Fetcher {
     }
 }
 
-/// hyper skips any amount of 1xx responses and of padding in a chunk's size, which would occupy the thread.
+/// Limits the bytes read from the socket. hyper alone would read endless 1xx responses or chunk padding, and so
+/// keep the thread busy.
 struct BoundedReader<'a, R> {
     reader: R,
     bytes_left: &'a Cell<usize>,
@@ -187,7 +190,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for BoundedReader<'_, R> {
     }
 }
 
-/// Reads to the end, because a page that breaks off is a failure.
+/// Searches the body for `text`. It reads to the end even after a match, because a truncated page is a failure.
 async fn contains(mut body: Incoming, text: &str) -> Result<bool, Failure> {
     let (mut window, mut is_found, mut bytes, mut chunks) = (Vec::new(), text.is_empty(), 0, 0);
     while let Some(frame) = body.frame().await {
@@ -207,7 +210,7 @@ async fn contains(mut body: Incoming, text: &str) -> Result<bool, Failure> {
             window.extend_from_slice(&data);
             is_found = memchr::memmem::find(&window, text.as_bytes()).is_some();
         }
-        // One read can have thousands of chunks, and the visitors share this thread.
+        // Yield to the visitors' requests now and then, because one read can return thousands of chunks.
         tokio::task::coop::consume_budget().await;
     }
     Ok(is_found)

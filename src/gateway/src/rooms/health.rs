@@ -1,7 +1,7 @@
 //! Runs each room's health check, and reports the results to the leader, which decides on suspensions.
 //!
-//! A gateway checks the rooms that it serves. It also assists with those that no serving gateway can
-//! check, such as a room that has had no visitor yet.
+//! A gateway checks the rooms whose visitors it serves. It also *assists*: it checks any room that has no
+//! gateway of its own yet, or whose gateways cannot reach the shop.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -37,7 +37,8 @@ impl HealthChecks {
         })
     }
 
-    /// Keeps the room's check running, if it has one, until these calls stop.
+    /// Gives the room's health check a fresh copy of the room, and starts the check if necessary. The check
+    /// stops by itself when these updates stop.
     pub fn update(self: &Rc<Self>, name: &str, room: &Rc<Room>) {
         let mut running = self.running.borrow_mut();
         if let Some(sender) = running.get(name) {
@@ -49,7 +50,8 @@ impl HealthChecks {
         }
     }
 
-    /// Looks for rooms to assist with, forever.
+    /// Keeps asking the leader which rooms need another gateway for their health check, and starts those
+    /// checks.
     pub async fn discover(self: Rc<Self>) {
         let mut cursor = 0;
         loop {
@@ -68,7 +70,8 @@ impl HealthChecks {
                 }
             }
             if cursor == 0 {
-                // This is in time to prevent a suspension by another gateway's second failure.
+                // Ask twice per interval. After another gateway's first failure, this one can then step in
+                // before a second failure suspends the room.
                 sleep(*HEALTH_INTERVAL / 2).await;
             }
         }
@@ -92,7 +95,7 @@ impl HealthChecks {
                     }
                 }
                 logged.clone_from(&result);
-                // The next result replaces a lost one.
+                // Do not retry a lost report, because the next check sends a new one.
                 let _ = self
                     .client
                     .room(&name, report(check_id, result, began.elapsed()))
@@ -114,7 +117,7 @@ async fn check(fetcher: &mut Fetcher, room: &Room) -> Result<(), Failure> {
         timeout_ms,
     } = &room.info.health_check;
     let url = parse_url(url).map_err(|error| (Error, format!("the URL {error}")))?;
-    // A gateway accepts the name for HTTPS in every scope.
+    // Use the cookie's `__Host-` name, which gateways accept with any scheme and cookie domain.
     let set_cookie = room.cookies.write(
         Visitor::Admitted(room.health_check_pass()),
         Scope {

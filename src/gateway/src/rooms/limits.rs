@@ -10,71 +10,78 @@ use ticketing_core::rooms::limits::{HEALTH_INTERVAL_MS, RoomLimits};
 
 use crate::limits::CONNECTIONS_MAX;
 
-/// The request line and the headers, which include all of the shop's cookies. Also bounds the head of
-/// a health check's response.
+/// The largest HTTP head, which must fit all of the shop's cookies. It applies to the proxy's requests and to
+/// the responses to health checks.
 pub const HEAD_BYTES_MAX: usize = 128 << 10;
-/// A rendered page. nginx receives it in a header, so its `proxy_buffer_size` must be larger.
+/// The largest waiting page. nginx receives the page in a header, so its `proxy_buffer_size` must be larger.
 pub const PAGE_BYTES_MAX: usize = 40 << 10;
-/// The longest URL that a page names in its refresh, after escaping. Others refresh without naming it.
+/// The longest escaped URL in a page's `<meta http-equiv=refresh>`. A longer URL is omitted from that element.
 pub const REFRESH_URL_BYTES_MAX: usize = 4 << 10;
 
 /// The shortest advised time between polls, and the time until a new number's first poll.
 pub static POLL_MIN_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_min_ms", 2_000));
 /// The longest advised time between polls.
 pub static POLL_MAX_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_max_ms", 30_000));
-/// When a number is this old, the earlier ones that never polled are absent, despite any rounding.
+/// A new number's position is reliable after this long. By then, the numbers ahead of it that never polled have
+/// become absent. The extra 3 s allow for rounding.
 pub const SETTLED_AGE_S: u32 = (RoomLimits::DEFAULT.first_presence_ms / 1_000) as u32 + 3;
-/// From the last poll. It exceeds a day of absence followed by the longest session.
+/// The cookie's `Max-Age`, which each poll renews. It exceeds a day of absence followed by the longest session.
 pub const COOKIE_LIFETIME_DAYS: i64 = 7;
 
 /// After this long without a reply to a heartbeat, visitors get `unavailable` at once. Waiting for the
 /// leader would use up the proxy's connections, which the visitors in the shop need.
 pub const LEADER_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The longest time for which a request waits for the leader. With a delay of 20 s, a response takes less
-/// than the 30 s that Traefik allows.
+/// The longest time for which a request waits for the leader. Together with the longest delay of a first entry
+/// (20 s), it stays below Traefik's timeout of 30 s.
 pub const DECISION_TIMEOUT: Duration = Duration::from_secs(8);
-/// Names that are being looked up, or were just found not to exist. Each costs the leader two requests
-/// a second.
+/// The most room names that are being looked up, or were just found not to exist. Each costs the leader two
+/// requests a second.
 pub const UNKNOWN_NAMES_MAX: usize = 256;
-/// The delayed responses of one number. A browser opens up to six connections.
+/// The most responses that are delayed for one number at a time. It exceeds the six connections that a browser
+/// opens.
 pub const DELAYS_PER_NUMBER_MAX: usize = 8;
-/// The cookies with a room's name that are verified in one request.
+/// The most cookies whose signature is verified in one request.
 pub const COOKIES_VERIFIED_MAX: usize = 6;
-/// A number's polls that reach the leader in half of [`POLL_MIN_MS`]. The second is for another tab.
+/// How many polls of one number reach the leader in half of [`POLL_MIN_MS`]. Two allow for a second browser
+/// tab.
 pub const POLLS_PER_WINDOW: usize = 2;
-/// The most recently polled numbers whose last reply is kept, in about 2 MiB.
+/// How many numbers have their last reply cached. The cache takes about 2 MiB.
 pub const POLLS_TRACKED: NonZeroUsize = NonZeroUsize::new(14_000).unwrap();
-/// The most recently used passes whose requests are counted, in at most 8 MiB.
+/// How many passes have their requests counted. The counts take at most 8 MiB.
 pub const PASSES_TRACKED: NonZeroUsize = NonZeroUsize::new(28_000).unwrap();
-/// The networks from which a pass works at a time, besides the one that took its number.
+/// How many networks may use a pass at a time, besides the one from which its visitor joined.
 pub const PASS_NETWORKS_MAX: usize = 8;
-/// After this long without a request, a network no longer counts toward that limit.
+/// After this long without a request, a network no longer counts toward [`PASS_NETWORKS_MAX`].
 pub const PASS_NETWORK_IDLE: Duration = Duration::from_secs(300);
-/// The networks of a room whose refusal is repeated. Further ones ask the leader each time.
+/// How many networks per room have a refusal cached. Joins from further networks go to the leader each time.
 pub const REFUSED_NETWORKS_MAX: usize = 7_000;
-/// The networks whose refusals are reported by name after each heartbeat.
+/// How many of the most refused networks are named in a report to the leader. The rest are reported as one
+/// total.
 pub const NETWORKS_REPORTED: usize = 8;
 
-/// A pass is renewed at most this often per session, because no cache may store those responses.
+/// A pass is renewed at most this many times per session. Each renewal sets a cookie, which makes the shop's
+/// response uncacheable.
 pub const RENEWALS_PER_SESSION: u32 = 30;
 
-/// The body of a health check's response, which is never kept.
+/// The largest body that a health check reads. The body is searched as it arrives, and is not stored.
 pub const HEALTH_BODY_BYTES_MAX: usize = 4 << 20;
-/// The chunks of that body. Each takes time from the visitors' thread, however short it is.
+/// The most chunks in a health check's body. Even a tiny chunk costs time on the thread that serves the
+/// visitors.
 pub const HEALTH_BODY_CHUNKS_MAX: usize = 1 << 15;
-/// A check's pass outlasts its timeout by this, for the gateway that the proxy asks.
+/// A health check's pass is valid for the check's timeout plus this margin. Another gateway may verify the
+/// pass, and its room clock may be ahead.
 pub const HEALTH_PASS_MARGIN_S: u32 = 15;
 /// See [`HEALTH_INTERVAL_MS`].
 pub static HEALTH_INTERVAL: LazyLock<Duration> = LazyLock::new(|| {
     Duration::from_millis(overridable("room_health_interval_ms", HEALTH_INTERVAL_MS))
 });
 
-/// The most requests that wait for the leader, and also the most that are delayed. That leaves a fifth of
-/// the connections for visitors with a pass.
+/// The limit on requests that wait for the leader. Delayed responses have a separate limit of the same size.
+/// Each is two fifths of the connections, which leaves a fifth for visitors with a pass.
 #[must_use]
 pub const fn waiting_max(connections_max: usize) -> usize {
     connections_max * 2 / 5
 }
 
-// The client has capacity left for the heartbeats.
+// Visitors' requests must not use up the client's limit on calls, or heartbeats could not be sent.
 const _: () = assert!(2 * waiting_max(CONNECTIONS_MAX) < ROOM_CALLS_MAX);

@@ -64,7 +64,7 @@ struct Listener {
     metrics: RoomMetrics,
 }
 
-/// Returns after the last phase of the drain.
+/// Serves the proxies until the gateway has shut down.
 pub(super) async fn serve(
     rooms: Rooms,
     access: watch::Receiver<GatewayAuth>,
@@ -74,7 +74,8 @@ pub(super) async fn serve(
     let hangup = signal(SignalKind::hangup())?;
     let port = SockRef::from(&rooms.listener).try_clone()?;
     let client = rooms.client.connect().map_err(io::Error::other)?;
-    // The first visitors wait in the backlog, instead of seeing an outage.
+    // Connect to the leader before accepting. Early visitors then wait in the listen backlog, instead of
+    // getting an error page.
     let leader_seen_at = client
         .ready(STARTUP_WAIT)
         .await
@@ -184,14 +185,15 @@ impl Listener {
         });
         http1::Builder::new()
             .max_buf_size(HEAD_BYTES_MAX)
-            // nginx passes on a cookie with control characters, which must not cause an error page.
+            // nginx forwards cookies with control characters. Ignore such a header instead of failing the
+            // request.
             .ignore_invalid_headers(true)
             .serve_connection(TokioIo::new(stream), service)
             .await
             .map_err(io::Error::other)
     }
 
-    /// Ignores the method and the query, because some proxies pass on the visitor's.
+    /// Routes by the path alone, because some proxies forward the visitor's method and query.
     async fn route(&self, request: &hyper::Request<Incoming>, lacks_tls: bool) -> Response {
         let path = request.uri().path();
         let for_nginx = path.strip_prefix("/auth-request/");
@@ -207,17 +209,18 @@ impl Listener {
             Some(Ok(visit)) => match self.admission.decide(&visit).await {
                 Decision::NoKey if for_nginx.is_some() => {
                     self.metrics.states[State::Unavailable as usize].inc();
-                    // nginx tries the next gateway.
+                    // A 503 makes nginx try the next gateway.
                     return plain(StatusCode::SERVICE_UNAVAILABLE, "");
                 }
                 decision => self.respond(&visit, decision),
             },
             Some(Err(cause)) => self.error(StatusCode::INTERNAL_SERVER_ERROR, &cause),
-            // A 200 would admit the visitor of a proxy that lets this path be chosen.
+            // Never answer a visitor's request with the readiness. If a visitor could steer the proxy to this
+            // path, the proxy would take the 200 as permission to enter.
             None if path == "/readyz" && !request.headers().contains_key("x-forwarded-uri") => {
                 self.readiness()
             }
-            // Without a proxy's header, the reader is the operator.
+            // The request did not come through a proxy, so it is safe to show a message for the operator.
             None if !request.headers().contains_key("x-forwarded-for") => {
                 plain(StatusCode::NOT_FOUND, format!("{UNKNOWN_PATH}\n"))
             }
@@ -229,7 +232,8 @@ impl Listener {
         }
     }
 
-    /// Stays ready in an outage if it can still check passes.
+    /// The response to `/readyz`. Without a leader, the listener is still ready if it has a room's signing key,
+    /// because it can then admit visitors with a pass.
     fn readiness(&self) -> Response {
         let has_leader = self
             .leader_seen_at
@@ -343,7 +347,8 @@ impl Listener {
         with_cookie(response, set_cookie)
     }
 
-    /// Only the log gets the cause. The page polls until the mistake is corrected.
+    /// Logs a misconfiguration. The visitor sees only the `unavailable` page, which keeps polling until the
+    /// mistake is corrected.
     fn error(&self, status: StatusCode, cause: &str) -> Response {
         self.metrics.errors.inc();
         tracing::warn!("cannot serve a visitor: {cause}");
@@ -385,7 +390,8 @@ fn with_cookie(mut response: Response, set_cookie: Option<String>) -> Response {
     if let Some(cookie) = set_cookie {
         let value = cookie.try_into().expect("a cookie is printable ASCII");
         response.headers_mut().insert(SET_COOKIE, value);
-        // The proxy copies this to the shop's response, or a shared cache would give the cookie to others.
+        // The proxy copies this header to the shop's response. Without it, a shared cache could give the cookie
+        // to other visitors.
         response
             .headers_mut()
             .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -393,8 +399,10 @@ fn with_cookie(mut response: Response, set_cookie: Option<String>) -> Response {
     response
 }
 
-/// nginx's `auth_request` accepts only 401 and 403 as refusals, and discards a body along with its
-/// connection. With the body in a header, a poll needs neither a second request nor a new connection.
+/// Converts a refusal for nginx's `auth_request`, which accepts only 401 and 403.
+///
+/// The body moves into a header, from which nginx's configuration serves it. nginx would discard a real body,
+/// and close the connection.
 fn for_auth_request(mut response: Response) -> Response {
     let mut body = std::mem::take(response.body_mut()).into_bytes();
     for byte in &mut body {

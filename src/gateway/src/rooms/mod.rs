@@ -1,7 +1,11 @@
 //! The listener that a shop's reverse proxy asks about each visitor's request (`docs/guide/rooms.md`).
 //!
-//! It has its own thread, connection limit and client, so that a crowd takes nothing from the lock API.
-//! Visitors keep their state in a signed [`cookie`]. Start reading at `Admission::decide`.
+//! It has its own thread, connection limit and client, so that a crowd cannot slow down the lock API.
+//! [`ticketing_core::rooms`] defines the terms.
+//!
+//! `listener` receives a request, and `request` reads its headers. [`cookie`] decodes who the [`visitor`] is.
+//! `admission` then decides, and asks the leader if it must. A visitor who has to wait gets a `notice`, as JSON
+//! or as a `page`. Start reading at `Admission::decide`.
 
 mod admission;
 pub(crate) mod api;
@@ -45,9 +49,9 @@ pub struct RoomOptions {
     pub rooms_template: Option<PathBuf>,
 }
 
-/// The listener before it starts.
+/// Everything that the rooms listener needs to start.
 pub struct Rooms {
-    /// Non-blocking.
+    /// Must be in non-blocking mode.
     pub listener: TcpListener,
     pub client: Builder,
     pub page: WaitingPage,
@@ -57,7 +61,8 @@ pub struct Rooms {
 }
 
 impl Rooms {
-    /// Starts the thread. The future completes when it has failed, or has drained along with `gateway`.
+    /// Starts the listener's thread. The future completes when that thread ends, after an error or when
+    /// `gateway` shuts down.
     pub(crate) fn spawn(
         self,
         gateway: &Gateway,
@@ -70,7 +75,7 @@ impl Rooms {
                 .build()?;
             let result =
                 LocalSet::new().block_on(&runtime, listener::serve(self, access, phase, metrics));
-            // Do not wait for a DNS lookup.
+            // Dropping the runtime would wait for any DNS lookup that is still running.
             runtime.shutdown_background();
             result
         };

@@ -1,4 +1,4 @@
-//! The content of a 429, which becomes JSON or the variables of the page.
+//! The information for a visitor who may not enter yet. It is sent as JSON, or rendered into the waiting page.
 
 use serde::{Serialize, Serializer};
 use ticketing_protocol::extension::{HealthFailure, RoomState};
@@ -7,9 +7,10 @@ use super::limits::{POLL_MAX_MS, POLL_MIN_MS, SETTLED_AGE_S};
 use super::room::Room;
 use super::visitor::{Expired, Place, Visitor};
 
-/// The advised time after a failed poll or a refused join, unless the room is closed.
+/// How long a visitor should wait before retrying a failed poll or a refused join.
 const RETRY_MS: u64 = 6_000;
-/// Bounds the estimates right after a long suspension.
+/// Estimates assume that calls run for at least this part of the time. Otherwise they would be huge after a
+/// long suspension.
 const CALLING_PER_MILLE_MIN: u16 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +89,7 @@ impl Serialize for State {
 }
 
 impl Notice {
-    /// For a visitor without a number.
+    /// The notice for a visitor without a number.
     pub fn new(state: State, room: Option<&Room>) -> Self {
         Self {
             state,
@@ -108,7 +109,8 @@ impl Notice {
         }
     }
 
-    /// The estimate follows the position, so that the two never contradict each other.
+    /// The notice for a waiting visitor. The estimated wait is computed from the shown position, so that the
+    /// two agree.
     pub fn queued(room: &Room, place: Place) -> Self {
         let opens_in_ms = room.opens_in_ms();
         let queue_ms = u64::from(place.position) * 60_000 / u64::from(room.info.rate_per_min);
@@ -123,7 +125,8 @@ impl Notice {
             room.info.suspension.filter(|_| state == State::Suspended),
             room.info.calling_per_mille,
         );
-        // A busy shop alternates between calls and suspensions. The end of any other is unknown.
+        // A timeout means an overloaded shop, whose suspensions are short enough for an estimate. After any
+        // other failure, it is unknown when calls will resume.
         let has_estimate = room.info.state == RoomState::Open
             && reason.is_none_or(|it| it == HealthFailure::Timeout && calling_per_mille > 0);
         let wait_ms = opens_in_ms
@@ -142,7 +145,7 @@ impl Notice {
             ),
             estimated_wait_s: has_estimate.then(|| wait_ms.div_ceil(1_000)),
             opens_in_s: (state == State::Scheduled).then(|| opens_in_ms.div_ceil(1_000)),
-            // The full rate can return at any time.
+            // Ignore suspensions when timing the next poll, because the shop may recover at any moment.
             retry_after_ms: next_poll_ms(
                 opens_in_ms + queue_ms,
                 room.clock_s().saturating_sub(place.issued_s),
@@ -152,8 +155,8 @@ impl Notice {
         }
     }
 
-    /// A waiting visitor sees the last position. If only this gateway is cut off, the visitor must reach
-    /// another one before the number is absent.
+    /// The notice while the leader is unreachable. A waiting visitor sees the last known position. The next
+    /// poll comes soon, so that it can reach a working gateway before the number becomes absent.
     pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
         match visitor {
             Some(Visitor::Waiting(place)) => Self {
@@ -169,8 +172,10 @@ impl Notice {
     }
 }
 
-/// The first estimates include the clients just ahead that ask only once, and may be far too long. So
-/// one poll follows as soon as those are absent.
+/// The time until the next poll, which is about a quarter of the expected wait.
+///
+/// A new number also polls at [`SETTLED_AGE_S`]. Until then its position includes clients that joined and left
+/// at once, so its estimate may be far too long.
 fn next_poll_ms(wait_ms: u64, age_s: u32) -> u64 {
     let interval_ms = poll_interval_ms(wait_ms / 4);
     match u64::from(SETTLED_AGE_S.saturating_sub(age_s)) * 1_000 {
@@ -179,7 +184,8 @@ fn next_poll_ms(wait_ms: u64, age_s: u32) -> u64 {
     }
 }
 
-/// Clamps before adding jitter too, or a crowd at a limit would poll in step.
+/// Adds up to 20% of jitter, within the bounds on the interval. The wanted time is clamped first. Otherwise all
+/// visitors with a long wait would get exactly the maximum, and poll together.
 fn poll_interval_ms(wanted_ms: u64) -> u64 {
     let clamp = |ms: u64| ms.max(*POLL_MIN_MS).min(*POLL_MAX_MS);
     let middle_ms = clamp(wanted_ms);

@@ -15,7 +15,7 @@ use super::notice::{Notice, State};
 use super::request::{is_language, last_segment};
 use super::visitor::Expired;
 
-/// The extension turns on HTML escaping.
+/// The template's name. Its `.html` extension makes minijinja escape the variables.
 const NAME: &str = "page.html";
 const VARIABLES: [&str; 13] = [
     "polling",
@@ -118,7 +118,8 @@ impl Template {
             ));
         }
         let (room, uri) = ("a".repeat(KEY_MAX_BYTES), "a".repeat(REFRESH_URL_BYTES_MAX));
-        // A translation's branch runs only for its language, which is among the quoted strings.
+        // To cover the translations, render the template for each of its string literals that looks like a
+        // language code.
         let literals = template
             .source()
             .split(['"', '\''])
@@ -174,7 +175,8 @@ impl Template {
     }
 }
 
-/// The elements that make the page poll. The script opens the `noscript` element.
+/// The HTML that makes the page poll: a script, and a `<meta>` refresh for browsers without JavaScript. The
+/// script writes the opening `<noscript>` tag, which disables that refresh.
 fn polling(uri: Option<&str>, notice: &Notice) -> String {
     let (script, delay_ms) = (&*SCRIPT, notice.retry_after_ms);
     let refresh = match notice.state {
@@ -187,7 +189,8 @@ fn polling(uri: Option<&str>, notice: &Notice) -> String {
             )
         }
     };
-    // `Visit::is_refresh` needs the referrer, but the assets of a template must not pass on an invitation.
+    // `Visit::is_refresh` needs the `Referer` header. But if the URL has an invitation's token, that header
+    // would leak it in the requests for the page's images.
     let referrer = match uri.is_some_and(|it| it.contains(Invitation::PARAMETER)) {
         true => "no-referrer",
         false => "same-origin",
@@ -198,7 +201,8 @@ fn polling(uri: Option<&str>, notice: &Notice) -> String {
     )
 }
 
-/// A refresh without a target only scrolls if the URL has a fragment.
+/// The `url` part of the `<meta>` refresh. Without it, a browser whose URL has a `#fragment` would scroll
+/// instead of reloading.
 fn refresh_target(uri: &str) -> Option<String> {
     let url = HtmlEscape(last_segment(uri)).to_string();
     (url.len() <= REFRESH_URL_BYTES_MAX).then(|| format!(";url=./{url}"))
@@ -226,7 +230,8 @@ fn check_markup(page: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Each state with each combination of values that it can lack, and with the longest texts.
+/// The notices with which a template is tested: every state, with and without its optional values, and with the
+/// longest texts.
 fn examples() -> impl Iterator<Item = Notice> {
     use State::{
         Closed, Full, Limited, NoCookies, PassLimited, Paused, Scheduled, Suspended, Unavailable,

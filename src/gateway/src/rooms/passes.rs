@@ -1,4 +1,7 @@
-//! Makes all copies of a pass count as one visitor. Each gateway counts by itself.
+//! Limits the requests and the networks of each pass, so that copying a pass gains little. Each gateway counts
+//! separately.
+//!
+//! The *home network* of a pass is the one from which its visitor took the number.
 
 use std::time::Duration;
 
@@ -9,18 +12,20 @@ use tokio::time::Instant;
 use super::delays::Key;
 use super::limits::{PASS_NETWORK_IDLE, PASS_NETWORKS_MAX, PASSES_TRACKED};
 
-/// A pass may use this much of its budget at once.
+/// Each pass has a token bucket, which holds the requests allowed in this period.
 const BURST: Duration = Duration::from_secs(60);
-/// The last part of the burst is for the network that took the number, so that copies cannot starve it.
+/// This much of the bucket is reserved for the home network, so that copies elsewhere cannot lock out the
+/// owner.
 const HOME_RESERVE: Duration = Duration::from_secs(10);
 
-/// A refused request counts as a use for the cache, so a pass that keeps trying stays limited.
+/// The usage of the most recently seen passes. A refused request also refreshes its entry, so a busy pass
+/// cannot escape its limit by being evicted from the cache.
 pub(super) struct PassLimiter(LruCache<Key, Usage>);
 
 struct Usage {
     /// When the token bucket will be full again.
     full_at: Instant,
-    /// Each with its last request.
+    /// The networks other than home that use the pass, each with the time of its last request.
     networks: Vec<(Network, Instant)>,
 }
 
@@ -29,8 +34,8 @@ impl PassLimiter {
         Self(LruCache::new(PASSES_TRACKED))
     }
 
-    /// Counts a request, unless it must be refused. `roaming` is its network, or `None` for the one that
-    /// took the number, which no copy can displace.
+    /// Returns whether a request is allowed, and counts it if so. `roaming` is the request's network, or `None`
+    /// if that is the home network.
     pub fn try_use(
         &mut self,
         now: Instant,

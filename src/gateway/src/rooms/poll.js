@@ -1,7 +1,8 @@
 // Polls the page's own URL. It is sent as one line, so comments must be on lines of their own.
 (() => {
   let timer, isBusy, receivedAt = Date.now(), delayMs = +document.currentScript.dataset.retryMs;
-  // Disables the refresh that follows. Unlike a literal element, this leaves it on if a policy blocks scripts.
+  // Disables the <meta> refresh that follows. With a literal <noscript> tag, a Content Security Policy that
+  // blocks this script would leave the page with no way to poll.
   document.write('<noscript>');
   const content = page => page.querySelector('main') || page.body;
   // Changes only the nodes that differ, so that a screen reader keeps its position.
@@ -30,12 +31,14 @@
       const response = await fetch(location.origin + location.pathname + location.search,
         {headers: {'Ticketing-Poll': '1'}, cache: 'no-store', redirect: 'manual', signal: abort.signal});
       if (response.headers.get('Ticketing-Room') == 'called' || response.status != 429 && response.status < 500) {
-        // Makes the reload a GET. Repeating another site's POST from here would defeat the shop's SameSite cookies.
+        // Makes the reload a GET. If another site had posted to this URL, repeating that POST would now include
+        // the shop's SameSite cookies, and so allow request forgery.
         history.replaceState(null, '', location.href);
         return location.reload();
       }
       const page = new DOMParser().parseFromString(await response.text(), 'text/html');
-      // Throws for the proxy's own error page, so the last position stays.
+      // This line throws if the response is the proxy's error page, so the visitor keeps seeing the last
+      // position.
       delayMs = +page.querySelector('[data-retry-ms]').dataset.retryMs;
       const isFinal = !page.querySelector('[http-equiv=refresh]');
       document.title = page.title;
@@ -48,6 +51,6 @@
     timer = setTimeout(poll, delayMs);
   };
   timer = setTimeout(poll, delayMs);
-  // A phone stops the timers of a hidden tab.
+  // Poll when the tab becomes visible, because a phone stops the timers of a hidden tab.
   document.addEventListener('visibilitychange', () => document.hidden || poll());
 })();

@@ -1,6 +1,6 @@
-//! Keeps polls that come much too early from the leader. They get the number's last reply.
+//! Shields the leader from a visitor who polls too often, by repeating the last reply for that number.
 //!
-//! The time of the last poll cannot be in the cookie, because a script would replay an old one.
+//! The time of the last poll cannot be kept in the cookie, because a script could send an old cookie.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::limits::{DELAYS_PER_NUMBER_MAX, POLL_MIN_MS, POLLS_PER_WINDOW, POLLS_
 
 pub(super) struct RecentPolls(LruCache<Key, Window>);
 
-/// Lasts half of the shortest advised time between polls.
+/// One number's polls during a period of half of [`POLL_MIN_MS`].
 struct Window {
     ends_at: Instant,
     forwarded: usize,
@@ -26,7 +26,8 @@ impl RecentPolls {
         Self(LruCache::new(POLLS_TRACKED))
     }
 
-    /// Continues if the poll may go to the leader. Otherwise breaks with the last reply, if there is one.
+    /// Returns `Continue` if the poll may go to the leader. Otherwise returns `Break` with the last reply, if
+    /// there is one.
     pub fn start(&mut self, now: Instant, key: Key) -> ControlFlow<Option<RoomReply>> {
         let new = || Window {
             ends_at: now + Duration::from_millis(*POLL_MIN_MS / 2),
@@ -44,7 +45,8 @@ impl RecentPolls {
                 }
                 Break(Some(reply))
             }
-            // A browser's parallel requests all start before the first reply.
+            // There is no reply to repeat yet. Allow more polls in this case, because a browser sends several
+            // requests in parallel.
             None if window.forwarded >= DELAYS_PER_NUMBER_MAX => Break(None),
             _ => {
                 window.forwarded += 1;

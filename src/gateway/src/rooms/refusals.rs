@@ -1,4 +1,5 @@
-//! Repeats the leader's refusals until the room's next heartbeat, and then reports how often.
+//! Caches the leader's refusals of joins, so that a script's retries do not reach the leader. Each heartbeat
+//! clears the cache, and reports its counts for the room's statistics.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -14,13 +15,13 @@ use super::limits::{NETWORKS_REPORTED, REFUSED_NETWORKS_MAX};
 #[derive(Default)]
 pub(super) struct RecentRefusals {
     networks: HashMap<Network, u32>,
-    /// `None` unless the room is full.
+    /// How many joins were refused because the room is full. `None` until the leader says that it is full.
     full: Option<u32>,
     passes: u32,
 }
 
 impl RecentRefusals {
-    /// The refusal that a join from `network` gets again, if any.
+    /// Returns and counts the cached refusal for a join from `network`, if there is one.
     pub fn repeat(&mut self, network: Network) -> Option<RoomReply> {
         let (count, reply) = match self.networks.get_mut(&network) {
             Some(count) => (count, RoomReply::Limited),
@@ -30,7 +31,7 @@ impl RecentRefusals {
         Some(reply)
     }
 
-    /// Takes the leader's reply to a join.
+    /// Caches the leader's reply to a join, if it is a refusal.
     pub fn remember(&mut self, network: Network, reply: &RoomReply) {
         match reply {
             RoomReply::Limited if self.networks.len() < REFUSED_NETWORKS_MAX => {
@@ -41,6 +42,7 @@ impl RecentRefusals {
         }
     }
 
+    /// Counts a request that was refused by the pass limit.
     pub fn count_pass(&mut self) {
         self.passes = self.passes.saturating_add(1);
     }

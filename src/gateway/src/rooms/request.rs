@@ -1,5 +1,7 @@
-//! Reads the proxy's description of a visitor's request. A visitor controls every header except
-//! `X-Forwarded-For` and `X-Forwarded-Proto`, so the others affect only that visitor's own response.
+//! Reads the proxy's description of a visitor's request.
+//!
+//! Only `X-Forwarded-For` and `X-Forwarded-Proto` are trusted. A visitor can forge any other header, so those
+//! must affect only that visitor's own response.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -25,7 +27,7 @@ pub(super) struct Visit<'a> {
 }
 
 impl<'a> Visit<'a> {
-    /// The error is a mistake in the proxy's configuration, with its remedy.
+    /// Fails if the proxy is misconfigured. The error has the cause and the remedy.
     pub fn new(room: &'a str, headers: &'a HeaderMap) -> Result<Self, String> {
         if !is_valid_room_name(room) {
             return Err(format!(
@@ -47,8 +49,8 @@ impl<'a> Visit<'a> {
             .map(HeaderValue::as_bytes)
     }
 
-    /// The cookie that an earlier check of the same request set. nginx checks again after an internal
-    /// redirect, such as that of `try_files`.
+    /// A cookie that the gateway has already set for this request, but that has not reached the browser yet.
+    /// nginx asks the gateway a second time after an internal redirect, such as that of `try_files`.
     pub fn unsent_cookie(&self) -> Option<&'a [u8]> {
         self.headers
             .get("ticketing-set-cookie")
@@ -60,7 +62,8 @@ impl<'a> Visit<'a> {
         scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("wss")
     }
 
-    /// A host outside the room's cookie domain gets its own cookie, because browsers would drop the other.
+    /// The scope of this visitor's cookie. The room's cookie domain is used only if it covers the requested
+    /// host, because a browser would refuse the cookie otherwise.
     pub fn cookie_scope<'r>(&self, info: &'r RoomInfo) -> Scope<'r> {
         let covers_host = |domain: &&str| {
             let own = last_entry(self.headers, "x-forwarded-host").map_or(*domain, host);
@@ -91,10 +94,11 @@ impl<'a> Visit<'a> {
         }
         match self.text("sec-fetch-dest") {
             Some("document" | "iframe" | "frame") => false,
-            // An app's fetch can wait, unless it cannot read the response, as a beacon cannot.
+            // A script's `fetch()` can wait in the queue. A `no-cors` request cannot, because the script never
+            // sees the response.
             Some("empty") => self.text("sec-fetch-mode") == Some("no-cors"),
             Some(_) => true,
-            // Browsers send that header only over HTTPS.
+            // Browsers send `Sec-Fetch-Dest` only over HTTPS, so fall back on `Accept`.
             None => {
                 let accept = self.text(ACCEPT).unwrap_or_default();
                 let types = [
@@ -110,8 +114,8 @@ impl<'a> Visit<'a> {
         }
     }
 
-    /// Whether a header has a name that some frameworks read as `Ticketing-Visitor`, and that the proxy
-    /// would not overwrite.
+    /// Whether the request has a header such as `Ticketing_Visitor`. The proxy would not overwrite it, but some
+    /// frameworks would read it as `Ticketing-Visitor`.
     pub fn forges_visitor(&self) -> bool {
         self.headers.keys().any(|name| {
             let rest = name.as_str().strip_prefix("ticketing");
@@ -120,8 +124,8 @@ impl<'a> Visit<'a> {
         })
     }
 
-    /// Whether the waiting page's script sent the request. It must not reach the shop, which would then
-    /// serve the URL twice.
+    /// Whether this is a poll by the waiting page's script. Such a poll never enters the shop: the script
+    /// reloads the page instead, so that the shop serves the URL only once.
     pub fn is_from_script(&self) -> bool {
         self.headers.contains_key("ticketing-poll")
     }
@@ -130,13 +134,14 @@ impl<'a> Visit<'a> {
         self.quality("application/json") > self.quality("text/html")
     }
 
-    /// The path and the query.
+    /// The path and the query that the visitor requested.
     pub fn uri(&self) -> Option<&'a str> {
         self.text("x-forwarded-uri")
             .filter(|it| it.starts_with('/'))
     }
 
-    /// The token of an invitation's link, and a reference to the same page without it.
+    /// If the URL is an invitation's link, returns its token, and the relative URL of the same page without the
+    /// token.
     pub fn invitation(&self) -> Option<(&'a str, String)> {
         // A mail client may have changed the separators around the parameter, or appended punctuation.
         let has_token = |text: &str| text.contains(Invitation::PARAMETER);
@@ -163,7 +168,8 @@ impl<'a> Visit<'a> {
         best.0.to_ascii_lowercase()
     }
 
-    /// Logs a mistake that a quiet room hides: a page calls another host of its site without the pass.
+    /// Warns if a page requests another host of the same site, which needs a cookie domain to receive the pass.
+    /// Such requests work while the room is quiet, so the operator might not notice before the sale.
     pub fn warn_of_missing_cookie_domain(&self, scope: Scope<'_>) {
         if scope.domain.is_none()
             && self.text("sec-fetch-site") == Some("same-site")
@@ -196,11 +202,12 @@ impl<'a> Visit<'a> {
             && !self.headers.contains_key(ORIGIN)
     }
 
-    /// A browser omits a `SameSite=Lax` cookie from another site's POST, but lets the response replace it.
+    /// Whether the browser may have our cookie without having sent it. A browser omits a `SameSite=Lax` cookie
+    /// from a cross-site POST, but still lets the response overwrite it.
     pub fn may_hide_cookie(&self, scope: Scope<'_>) -> bool {
         let is_cross_site = |origin: &str| match self.text("sec-fetch-site") {
             Some(site) => site == "cross-site",
-            // Browsers send that header only over HTTPS.
+            // Browsers send `Sec-Fetch-Site` only over HTTPS, so fall back on comparing the hosts.
             None => {
                 self.text("x-forwarded-host")
                     .is_some_and(|own| host(own) != host(origin))
@@ -224,7 +231,8 @@ impl<'a> Visit<'a> {
     }
 }
 
-/// The last segment of the path, with the query. After `./` it cannot leave the site, whatever `uri` contains.
+/// The last segment of the path, with the query. Prefixed with `./`, it is a relative URL that cannot lead to
+/// another site.
 pub(super) fn last_segment(uri: &str) -> &str {
     let path = uri.split('?').next().unwrap_or_default();
     &uri[path.rfind('/').map_or(0, |at| at + 1)..]
@@ -234,7 +242,7 @@ pub(super) fn is_language(text: &str) -> bool {
     matches!(text.len(), 2 | 3) && text.bytes().all(|it| it.is_ascii_alphabetic())
 }
 
-/// The entries of a header such as `Accept` (RFC 9110, 12.4.2).
+/// The entries of a header such as `Accept`, each with its `q` weight (RFC 9110, 12.4.2).
 fn weights(list: &str) -> impl Iterator<Item = (&str, f32)> {
     list.split(',').filter_map(|entry| {
         let mut parts = entry.split(';').map(str::trim);
@@ -256,13 +264,14 @@ fn is_in_domain(host: &str, domain: &str) -> bool {
     })
 }
 
-/// A proxy appends to the list that the client sent.
+/// The last entry of a comma-separated header. The proxy appended that one, whereas the client may have forged
+/// the others.
 fn last_entry<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let list = headers.get_all(name).iter().next_back()?.as_bytes();
     str::from_utf8(list.rsplit(|&byte| byte == b',').next()?.trim_ascii()).ok()
 }
 
-/// Some proxies add a port or an IPv6 zone.
+/// Parses an IP address, ignoring the port or the IPv6 zone that some proxies add.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let plain = text.split('%').next()?.parse().ok();
     plain.or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))

@@ -13,7 +13,7 @@ use super::limits::{HEALTH_PASS_MARGIN_S, LEADER_SILENCE_MAX, RENEWALS_PER_SESSI
 use super::refusals::RecentRefusals;
 use super::visitor::{Bearer, Pass};
 
-/// The reply to a heartbeat.
+/// A room as the leader described it in the reply to one heartbeat.
 pub(super) struct Room {
     pub info: Box<RoomInfo>,
     pub cookies: Signer,
@@ -56,8 +56,8 @@ impl Room {
         pass.generation >= generation_min && self.clock_s() < pass.ends_s
     }
 
-    /// Extends an accepted pass to one session from now. Returns `None` if that is not allowed, or not
-    /// worth a cookie yet.
+    /// Extends an accepted pass to one session from now. Returns `None` if the pass cannot be renewed, or would
+    /// gain too little time to be worth a new cookie.
     pub fn renew(&self, pass: Pass) -> Option<Pass> {
         let is_renewable = match pass.bearer {
             Bearer::Called { .. } => self.info.opens_in_ms == 0,
@@ -77,14 +77,15 @@ impl Room {
             .then_some(Pass { ends_s, ..pass })
     }
 
-    /// The pass for an invitation's token. Returns `None` if it is damaged, expired or void, or if the
-    /// room is closed.
+    /// Exchanges an invitation's token for a pass. Returns `None` if the token is damaged, expired or void, or
+    /// if the room is closed.
     pub fn redeem(&self, token: &str, unix_s: u64) -> Option<Pass> {
         let Invitation {
             serial,
             expires_unix_s,
         } = Invitation::verify(token, &self.info.key)?;
-        // It may be newer than the last heartbeat, so the end of the range does not count.
+        // Check only the start of the valid range, because the invitation may have been issued after the last
+        // heartbeat.
         let is_valid = serial >= self.info.invitations.start
             && unix_s < expires_unix_s.into()
             && self.info.state != RoomState::Closed;
@@ -109,7 +110,7 @@ impl Room {
         }
     }
 
-    /// Rounds up.
+    /// The room clock `duration_s` from now, rounded up to a second.
     fn end_after(&self, duration_s: u32) -> u32 {
         self.clock_s().saturating_add(duration_s).saturating_add(1)
     }
@@ -129,7 +130,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Serial number 5 until the time 1,000, computed with Python's `hmac`.
+    /// An invitation with serial number 5 that expires at Unix time 1,000, computed with Python's `hmac`.
     const TOKEN: &str = "0000000000000005000003e8d07d41f54905b1fd42e604f8179231d2";
     const CALLED: Bearer = Bearer::Called {
         number: 1,
@@ -162,7 +163,8 @@ pub(super) mod tests {
         Room::new("sale", info.into(), Rc::default())
     }
 
-    /// Makes a request each `interval_s`. Returns the time of the last accepted one, and the renewals.
+    /// Makes a request every `interval_s` until the pass ends. Returns the time of the last accepted request,
+    /// and the count of renewals.
     async fn shop(room: &Room, mut pass: Pass, interval_s: u64) -> (u32, u32) {
         let (mut last_s, mut renewals) = (0, 0);
         while room.accepts_pass(&pass) {

@@ -56,7 +56,7 @@ function describeHealth({ health_url, health, gateways }) {
   return `The check of ${health_url} fails at ${health.failing} of ${health.failing + health.passing} gateways: ${health.error}.`;
 }
 
-// A room that was deleted and created again has issued fewer numbers.
+// The points of the room's latest sale. A drop in the issued numbers means that the room was created again.
 function latestSale(room) {
   const points = roomPoints.filter(({ name }) => name === room.name);
   const start = points.findLastIndex((point, at) => (
@@ -64,7 +64,8 @@ function latestSale(room) {
   return room.issued > 0 ? points.slice(start) : [];
 }
 
-// Averages over 10 s, or up to a minute in a long sale. A new leader counts the entries from 0.
+// Adds rates to the points, averaged over 10 s, or up to a minute in a long sale. The count of entries restarts
+// from 0 at a leader change.
 function withRates(points) {
   const count = Math.min(30, 5 + Math.floor(points.length / 100)), totals = [];
   return points.map((point, at) => {
@@ -83,7 +84,7 @@ function drawRoom(view) {
   show('why', why ? `Not calling: ${why}.` : room.waiting === 0 ? 'No visitor is waiting.' : 'Calling numbers.', why && 'warn');
   show('health', describeHealth(room), 'dim');
   show('period', points.length ? `visitors from ${clock(points[0].at_ms)} to ${clock(points.at(-1).at_ms)}` : 'no recent visitors', 'dim');
-  // A follower does not know the visitors.
+  // Only the leader has the statistics of the visitors.
   for (const field of ['waiting', 'entered_per_min', 'rate_per_min', 'called']) {
     show(field, room[field] === undefined ? '–' : integer.format(room[field]));
   }

@@ -14,12 +14,13 @@ use crate::limits::{
 use crate::request::check_key;
 
 pub(super) const OPCODE: u8 = b'w';
-/// The request id, the kind, the name with its length, and the longest fields.
+/// The size of a request's body: the request ID, the kind, the room's name with its length, and the kind's
+/// fields.
 pub(super) const REQUEST_BOUNDS: BodyBounds = BodyBounds {
     min: 8 + 1 + 2,
     max: 8 + 1 + 1 + KEY_MAX_BYTES + ROOM_MESSAGE_MAX_BYTES,
 };
-/// The request id, the kind, and the longest [`RoomInfo`].
+/// The size of a reply's body: the request ID, the kind, and at most a [`RoomInfo`].
 pub(super) const REPLY_BOUNDS: BodyBounds = BodyBounds {
     min: 8 + 1,
     max: 8 + 1 + RoomInfo::BYTES_MAX,
@@ -28,7 +29,8 @@ const _: () = assert!(REPLY_BOUNDS.max <= TOPOLOGY_BODY_MAX);
 
 /// An operation on a room. `M` is an owned or a borrowed string.
 ///
-/// All are safe to repeat: the number of a lost reply is absent after 10 s, and is then skipped.
+/// Every operation is safe to repeat. If the reply to a join is lost, its number never polls, and is skipped
+/// after 10 s.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoomRequest<M = String> {
     /// Gets [`RoomReply::Info`], and tells the leader that a gateway serves the room. A gateway sends
@@ -37,7 +39,7 @@ pub enum RoomRequest<M = String> {
     /// Takes a number. Gets `Waiting`, `Called`, `Closed`, `Full` or `Limited`.
     Join {
         room_id: u64,
-        /// The visitor's, as the proxy reports it.
+        /// The visitor's address, as the proxy reports it.
         address: IpAddr,
     },
     /// Keeps a number present. Gets `Waiting`, `Called` or `Expired`.
@@ -45,24 +47,25 @@ pub enum RoomRequest<M = String> {
         room_id: u64,
         /// Never 0.
         number: u64,
-        /// When the number was issued, for the statistics of the real wait.
+        /// When the number was issued. The leader uses it only to measure how long visitors wait.
         issued_s: u32,
     },
-    /// Gets `Info` once committed. See [`super::is_valid_room_message`].
+    /// Closes the room, and gets `Info` once committed. The message must satisfy
+    /// [`super::is_valid_room_message`].
     Close { message: M },
     /// Undoes a close, but not a pause. Gets `Info` once committed.
     Reopen,
-    /// Adds requests that a gateway has refused by itself to the statistics. Gets `Info`.
+    /// Reports requests that the gateway refused without asking the leader, for the statistics. Gets `Info`.
     Refused {
         reason: RoomRefusal,
-        /// Unspecified if the count is not that of one network.
+        /// The refused network, or `::` if the count is not for a single network.
         address: IpAddr,
         count: u32,
     },
-    /// Lists the rooms that need another gateway for their health check. It ignores the frame's name.
-    /// Gets `Discovered`.
+    /// Lists the rooms that need another gateway for their health check, one per request. The room name in the
+    /// frame is ignored. Gets `Discovered`.
     Discover {
-        /// 0 at first.
+        /// 0 in the first request, and then the cursor from the previous reply.
         cursor: u32,
     },
     /// Gets `Info`, and tells the leader that a gateway runs the health check without serving visitors.
@@ -93,13 +96,13 @@ impl RoomRefusal {
     pub const ALL: [Self; 3] = [Self::NetworkShare, Self::Full, Self::PassLimit];
 }
 
-/// The leader's reply to a [`RoomRequest`]. Other nodes reply with `M` or `E`.
+/// The leader's reply to a [`RoomRequest`]. Other nodes reply with a redirect (`M`) or an error (`E`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoomReply {
     Info(Box<RoomInfo>),
     Waiting {
         number: u64,
-        /// The present numbers below this one. It rises when absent visitors return.
+        /// How many present numbers are lower than this one. The count rises when absent visitors return.
         ahead: u32,
     },
     Called {
@@ -122,9 +125,9 @@ pub enum RoomReply {
     /// No number was issued, because the visitor's network has had its share.
     Limited,
     Discovered {
-        /// Empty if this step has found no room that the credential may use.
+        /// A room's name, or empty if this request found none that the gateway's credential may use.
         name: Box<str>,
-        /// For the next step, or 0 after the last.
+        /// The cursor for the next request, or 0 at the end of the list.
         cursor: u32,
     },
 }
@@ -229,7 +232,7 @@ impl<'a> RoomRequest<&'a str> {
         }
     }
 
-    /// Parses what follows the request id. Returns the room's name too.
+    /// Parses the fields after the request ID. Returns the room's name and the request.
     pub(super) fn parse(mut fields: Fields<'a>) -> Result<(&'a [u8], Self), Malformed> {
         let [kind, name_len] = fields.bytes()?;
         let split = fields.0.split_at_checked(name_len.into());
@@ -310,7 +313,7 @@ impl RoomReply {
         }
     }
 
-    /// Returns the request id too.
+    /// Parses a frame's body into its request ID and the reply.
     pub(super) fn parse(mut fields: Fields<'_>) -> Result<(u64, Self), Malformed> {
         let request_id = fields.request_id()?;
         let reply = match fields.u8()? {
@@ -349,7 +352,7 @@ impl<'a> Fields<'a> {
         Ok(IpAddr::from(self.bytes::<16>()?).to_canonical())
     }
 
-    /// Takes the rest of the frame.
+    /// Reads the rest of the frame as one line of text.
     fn message(&mut self, bytes_max: usize) -> Result<&'a str, Malformed> {
         let text = str::from_utf8(std::mem::take(&mut self.0)).ok();
         text.filter(|it| is_valid_line(it, bytes_max))

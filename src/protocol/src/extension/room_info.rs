@@ -21,7 +21,8 @@ pub struct RoomInfo {
     pub suspension: Option<HealthFailure>,
     /// Calls per minute; never 0.
     pub rate_per_min: u32,
-    /// The share of the last two minutes without a suspension, by which the real rate is lower.
+    /// The part of the last two minutes in which calls were not suspended. Gateways scale the rate by it to
+    /// estimate waits.
     pub calling_per_mille: u16,
     /// The length of new and renewed sessions.
     pub session_s: u32,
@@ -35,9 +36,10 @@ pub struct RoomInfo {
     pub invited_generation: u32,
     /// The serial numbers of the invitations that are not void.
     pub invitations: Range<u64>,
-    /// The requests of one pass at each gateway; 0 for no limit.
+    /// The most requests a minute that one pass may make at each gateway; 0 for no limit.
     pub pass_limit_per_min: u32,
-    /// Numbers issued before this time may be in a cookie for a former `cookie_domain`.
+    /// Until this time on the room clock, gateways may have set cookies for a `cookie_domain` that has since
+    /// been removed. They keep accepting those cookies.
     pub former_domain_until_s: u32,
     /// Changes with `health_check`, so that a late result does not count for another check.
     pub health_check_id: u64,
@@ -57,11 +59,11 @@ pub struct HealthCheck {
     pub url: String,
     /// Bytes that the body must contain. May be empty.
     pub expect: String,
-    /// From the DNS lookup to the end of the body.
+    /// The time limit for the whole check, from the DNS lookup to the end of the body.
     pub timeout_ms: u32,
 }
 
-/// Ordered by how far the check got.
+/// Why a health check failed. The variants are ordered by how far the check got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthFailure {
     /// No connection was established.
@@ -74,7 +76,7 @@ pub enum HealthFailure {
     TextMissing,
 }
 
-/// Running sessions continue in every state.
+/// Whether a room issues and calls numbers. Running sessions continue in every state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoomState {
     /// Issues numbers, and calls them from the opening time on.
@@ -133,7 +135,7 @@ impl HealthFailure {
         Self::TextMissing,
     ];
 
-    /// For JSON and templates.
+    /// The failure's name in JSON and in templates.
     pub fn name(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",
@@ -143,13 +145,13 @@ impl HealthFailure {
         }
     }
 
-    /// The byte in frames and in the log, where 0 is a success.
+    /// Encodes a check's result as one byte, for frames and the log. 0 is a success.
     pub fn encode(failure: Option<Self>) -> u8 {
         failure.map_or(0, |it| it as u8 + 1)
     }
 
     /// # Errors
-    /// [`Self::encode`] does not return this byte.
+    /// The byte is neither 0 nor the code of a failure.
     pub fn decode(byte: u8) -> Result<Option<Self>, Malformed> {
         let get = |at: u8| {
             Self::ALL
@@ -162,7 +164,7 @@ impl HealthFailure {
 }
 
 impl RoomInfo {
-    /// The fixed fields, and five texts with their lengths.
+    /// The largest encoding: the fixed-size fields, and five texts with their lengths.
     pub(super) const BYTES_MAX: usize = 112
         + 5 * 2
         + COOKIE_DOMAIN_MAX_BYTES

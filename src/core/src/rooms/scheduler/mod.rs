@@ -1,7 +1,9 @@
 //! The leader's decisions for one room: which numbers to issue and to call, and what to reply.
 //!
-//! At most one command is in flight, so each is decided on the record that it will be applied to.
-//! Only a gateway's request starts calls, so none are made while no gateway is connected.
+//! At most one command is in flight, so the record cannot change between deciding a command and applying it.
+//!
+//! Calls are triggered by the gateways' requests, and not by a timer. So no call is wasted while all gateways
+//! are down.
 
 mod suspension;
 mod update;
@@ -25,28 +27,47 @@ use super::shares::Shares;
 use super::types::{Now, Rejection, RoomOutputs};
 use crate::bug;
 
+/// A room's state on the leader. It is not replicated: each new leader builds its own from the record. `R`
+/// identifies the sender of a request.
 #[derive(Debug)]
 pub(super) struct Scheduler<R> {
+    /// Says how long a number stays present after a poll, and how long an absent one is kept.
     limits: RoomLimits,
+    /// The waiting numbers that have polled recently. Only these can be called.
     presence: Presence,
+    /// Detects the periods without a gateway, which must not make any visitor absent.
     gateways: Gateways,
+    /// Each gateway's latest health check of the shop. These results start and end a suspension.
     pub health: Health,
-    /// The time of the latest join or poll.
+    /// The time of the latest join or poll, which shows that the proxy was working then.
     visited_ms: u64,
-    /// The first entries since the last successful health check.
+    /// How many visitors have entered since the last successful health check. If the shop has failed, these
+    /// visitors got an error page, and will return when it recovers.
     unchecked_entries: u64,
+    /// Limits the calls to the room's rate, and spreads out the first entries.
     pacing: Pacing,
+    /// Limits how many numbers each network may take.
     shares: Shares,
+    /// The recent calls and entries, for `room status`.
     last_minute: LastMinute,
+    /// How many absent numbers this leader has evicted to free memory, for `room status`.
     evicted: u64,
+    /// How many visitors have collected their pass from this leader, for `room status`.
     entered: u64,
+    /// Counts the refused requests by reason and by network, for `room status`.
     pub refusals: RefusalCounters,
-    /// For the next command.
+    /// The requests that the next command will cover, in arrival order.
     queued: Vec<(R, Queued)>,
+    /// The command that is proposed but not yet applied. No other is proposed meanwhile.
     in_flight: Option<InFlight<R>>,
-    /// Whether a gateway's request has arrived since calls were last considered.
+    /// Whether the next proposal should try to call numbers. It is set by a gateway's request, and stays set if
+    /// the calls did not all fit into one command.
     may_call: bool,
+    /// Before this time, only a request that waits for a commit sets `may_call`. Otherwise a polling crowd
+    /// would cause a log entry for every single call.
     next_call_ms: u64,
+    /// Whether the next proposal should sweep. It is set by the table's timer and by a health report, and stays
+    /// set if the last sweep did not fit into one command.
     is_sweep_due: bool,
 }
 
@@ -58,7 +79,7 @@ pub(super) enum Queued {
     Poll(Poll),
     Change(Box<Change>),
     EndSessions(Voids),
-    /// The count of invitations. The reply lists only their serial numbers.
+    /// Issues this many invitations.
     Invite(u32),
     Delete,
 }
@@ -72,12 +93,15 @@ pub(super) struct Poll {
 #[derive(Debug)]
 struct InFlight<R> {
     command: RoomCommand,
+    /// How many numbers the command calls.
     calls: u64,
+    /// The requests that get their replies when the command is applied.
     requests: Vec<(R, Queued)>,
 }
 
 impl<R> Scheduler<R> {
-    /// Only a room that `is_new` starts with unused rate.
+    /// A room that was just created (`is_new`) may call a burst of numbers at once. After a failover it may
+    /// not, because the previous leader may have just called one.
     pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, is_new: bool) -> Self {
         let mut presence = Presence::new(now_ms, record.numbers(NumberState::Present).clone());
         presence.grant_grace(now_ms, now_ms + limits.presence_ms, record.header().issued);
@@ -107,7 +131,8 @@ impl<R> Scheduler<R> {
         }
     }
 
-    /// Must precede each heartbeat, join and poll.
+    /// Records that a gateway is alive. Call this before handling each heartbeat, join or poll. `is_visit` is
+    /// false for a heartbeat.
     pub fn heard(&mut self, now_ms: u64, record: &Record, connection: u64, is_visit: bool) {
         if is_visit {
             self.visited_ms = now_ms;
@@ -123,8 +148,10 @@ impl<R> Scheduler<R> {
         self.may_call |= now_ms >= self.next_call_ms;
     }
 
-    /// Keeps the number present. Returns whether it is about to be called, so that the reply is worth
-    /// delaying, and the reply as of now.
+    /// Keeps the number present, and returns `(is_next, reply)`.
+    ///
+    /// If `is_next`, the number is about to be called. The caller should then enqueue the poll instead of
+    /// replying, which saves the visitor another poll.
     pub fn poll(&mut self, now: Now, record: &Record, poll: Poll) -> (bool, RoomReply) {
         if self.presence.contains(poll.number)
             || record.is_uncalled(poll.number) && !bug::DropsAbsent.injected()
@@ -169,8 +196,10 @@ impl<R> Scheduler<R> {
         self.in_flight.is_none() && (self.may_call || self.is_sweep_due || !self.queued.is_empty())
     }
 
-    /// Decides the next command, if one is needed. Unless the log `has_space`, only the
-    /// operator's commands and the opening take effect.
+    /// Proposes a command for the queued requests, or replies to them at once if nothing needs to be logged.
+    ///
+    /// `has_space` is false while the log is full or stalled. Only operators' commands and a scheduled opening
+    /// take effect then.
     pub fn propose(
         &mut self,
         now: Now,
@@ -199,7 +228,9 @@ impl<R> Scheduler<R> {
             self.call(&mut draft);
         }
         let (issued, update) = (draft.issued(), draft.update);
-        // A later leader may have issued the number. A commit proves that there is none.
+        // A poll names a number that is higher than any in the record. This node may have been replaced by a
+        // leader that issued it. So before replying Expired, commit a command to prove that this node still
+        // leads.
         let needs_proof = requests
             .iter()
             .any(|it| matches!(it.1, Queued::Poll(it) if it.number > issued));
@@ -222,7 +253,7 @@ impl<R> Scheduler<R> {
         self.in_flight.as_ref().map(|it| &it.command)
     }
 
-    /// Applies and completes the update in flight.
+    /// Applies the update in flight to the record, and replies to the requests that waited for it.
     pub fn committed(
         &mut self,
         now: Now,
@@ -248,7 +279,7 @@ impl<R> Scheduler<R> {
         self.reply_to_all(now, record, in_flight.requests, out);
     }
 
-    /// Gives up the command in flight, and replies to all requests.
+    /// Rejects all pending requests, because this node is no longer the leader.
     pub fn abort(&mut self, out: &mut RoomOutputs<R>) {
         let proposed = self.in_flight.take().into_iter().flat_map(|it| it.requests);
         out.replies
@@ -337,6 +368,7 @@ impl<R> Scheduler<R> {
         }
     }
 
+    /// The reply to a poll. The first poll after the call also schedules the visitor's first entry.
     fn reply_to(
         &mut self,
         now_ms: u64,
@@ -353,7 +385,7 @@ impl<R> Scheduler<R> {
         };
         let entry_ms = self.presence.entry_ms(number, || {
             let clock_ms = record.clock_ms(now_ms);
-            // The pass must outlast its delay.
+            // Delay by at most half of the remaining session, so that the pass is still valid when it arrives.
             let delay_ms = self
                 .pacing
                 .schedule_entry(now_ms, tolerance_ms)
@@ -375,7 +407,8 @@ impl<R> Scheduler<R> {
 }
 
 impl Queued {
-    /// How much the request counts toward [`RoomLimits::queued_requests`]. A change may have a message.
+    /// How much the request counts toward [`RoomLimits::queued_requests`]. A change counts more, because its
+    /// texts take more memory.
     pub fn weight(&self) -> usize {
         match self {
             Self::Change(_) => 4,

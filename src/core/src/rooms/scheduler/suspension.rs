@@ -10,7 +10,7 @@ use crate::rooms::record::Record;
 use crate::rooms::settings::Settings;
 
 impl<R> Scheduler<R> {
-    /// Takes a gateway's result for the record's health check.
+    /// Records the result of a gateway's health check.
     pub fn checked(
         &mut self,
         now_ms: u64,
@@ -23,7 +23,8 @@ impl<R> Scheduler<R> {
         self.is_sweep_due = true;
         if outcome.failure.is_none() {
             let visitors = std::mem::take(&mut self.unchecked_entries);
-            // These visitors got an error page, and arrive again when they reload it.
+            // The visitors who entered while the shop was down got an error page, and will reload it now. Delay
+            // the new entries, so that both groups do not reach the shop together.
             if matches!(
                 record.header().settings.suspension,
                 Some(Unreachable | Error)
@@ -33,7 +34,7 @@ impl<R> Scheduler<R> {
         }
     }
 
-    /// Starts or ends a suspension.
+    /// Adds the start or the end of a suspension to the draft, if the health checks require one.
     pub(super) fn follow_health(&self, draft: &mut Draft<'_>) {
         let (settings, check) = (
             draft.settings(),
@@ -50,12 +51,12 @@ impl<R> Scheduler<R> {
         }
     }
 
-    /// Whether the proxy may be down, which is an outage although gateways are connected.
+    /// Whether the proxy seems to be down. Visitors then cannot poll, so they must not become absent.
     pub(super) fn are_visitors_cut_off(&self, now_ms: u64, record: &Record) -> bool {
         match record.header().settings.suspension {
             Some(Unreachable) => true,
-            // A frozen proxy causes these, and so does a CDN in front of a dead one. But so does a busy
-            // shop, throughout a sale in which departed visitors must still become absent.
+            // The cause is either a broken proxy or an overloaded shop. If visitors' requests still arrive, the
+            // proxy works.
             Some(Error | Timeout) => now_ms > self.visited_ms + GATEWAY_SILENCE_MS,
             Some(TextMissing) | None => false,
         }

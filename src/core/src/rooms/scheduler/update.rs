@@ -19,19 +19,21 @@ pub(super) struct Draft<'a> {
     pub now_ms: u64,
     pub record: &'a Record,
     pub update: Update,
-    /// Whether the sweep has retired numbers, which a join must not retire again.
+    /// Whether this update's sweep retires numbers. Joins then evict none, because they could pick the same
+    /// ones.
     frees_memory: bool,
 }
 
 enum Join {
     Issued,
-    /// The room is full, but may have space after this update.
+    /// The room is full, but this update frees memory. The join is tried again in the next update.
     Deferred,
     Refused(RoomResult),
 }
 
 impl<'a> Draft<'a> {
-    /// Starts with the operator's commands, and with the opening if its time has come.
+    /// Starts a draft with the operators' commands among `requests`. Also opens a scheduled room if its opening
+    /// time has come.
     pub fn new<R>(now: Now, record: &'a Record, requests: &[(R, Queued)]) -> Self {
         let mut draft = Self {
             now_ms: now.ms,
@@ -57,7 +59,8 @@ impl<'a> Draft<'a> {
                 is_scheduled,
                 ..settings.clone()
             });
-            // A scheduled room calls no number, so every session is from before it was scheduled.
+            // Any running session began before the sale was scheduled. End it, so that its visitor has to queue
+            // for the sale too.
             if !bug::OpeningKeepsSessions.injected() {
                 draft.end_sessions(Voids::CalledPasses);
             }
@@ -80,7 +83,8 @@ impl<'a> Draft<'a> {
 }
 
 impl<R> Scheduler<R> {
-    /// Logs the changes of presence. Retires the expired numbers, and then absent ones up to `excess` in all.
+    /// Adds the changes of presence to the draft, and retires the numbers that have expired. If fewer than
+    /// `excess` have expired, evicts absent numbers to make up the difference.
     pub(super) fn sweep(&mut self, draft: &mut Draft<'_>, excess: u64) {
         let (now_ms, record, update) = (draft.now_ms, draft.record, &mut draft.update);
         let long_absent = record.long_absent(now_ms, self.limits.absence_ms);
@@ -95,8 +99,8 @@ impl<R> Scheduler<R> {
         self.is_sweep_due = update.lists().iter().any(|it| it.1.is_full());
     }
 
-    /// Gives each join a number or refuses it, and returns the requests that wait for this update.
-    /// There is no `reservation` while the log has no space.
+    /// Gives each join a number or refuses it. Returns the requests whose replies must wait for this update to
+    /// commit. `reservation` is `None` while the log has no space, and joins then get Busy.
     pub(super) fn issue(
         &mut self,
         draft: &mut Draft<'_>,
@@ -128,7 +132,8 @@ impl<R> Scheduler<R> {
         waiting
     }
 
-    /// In a full room, the new number replaces the next one of `evictable`.
+    /// Issues one number, if the network's share allows it. A full room first retires the next number in
+    /// `evictable`.
     fn join(
         &mut self,
         draft: &mut Draft<'_>,
@@ -173,7 +178,8 @@ impl<R> Scheduler<R> {
         Join::Issued
     }
 
-    /// Calls the lowest present numbers that the rate allows. Those that are joining come last.
+    /// Calls as many of the lowest present numbers as the rate allows. If the rate allows more, also calls the
+    /// numbers that this same update issues.
     pub(super) fn call(&mut self, draft: &mut Draft<'_>) {
         let (now_ms, share_per_mille) = (draft.now_ms, draft.settings().network_share_per_mille);
         let joining = draft.record.header().issued + 1..draft.issued() + 1;
@@ -192,7 +198,7 @@ impl<R> Scheduler<R> {
     }
 }
 
-/// Leaves out the numbers whose return is not in the record yet.
+/// Filters out the numbers that have just polled again, although the record still lists them as absent.
 fn still_absent(
     presence: &Presence,
     numbers: impl Iterator<Item = u64>,

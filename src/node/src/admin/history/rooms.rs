@@ -1,4 +1,5 @@
-//! The waiting rooms' part of the history. It skips idle rooms, so a sale stays on the charts after its end.
+//! The history behind the dashboard's charts of waiting rooms. Idle rooms add no points, so a finished sale
+//! stays visible.
 
 use std::collections::VecDeque;
 
@@ -7,14 +8,14 @@ use ticketing_core::rooms::RoomStatus;
 
 use crate::limits::HISTORY_ROOM_POINTS;
 
-/// Only one in this many samples has the rooms.
+/// Rooms are recorded once for every this many samples of the node's history.
 pub(super) const SAMPLES_PER_POINT: u64 = 2;
 
-/// Some fields of a [`RoomStatus`].
+/// One point of a room's charts, taken from its [`RoomStatus`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RoomPoint {
-    /// Each node sets it, as for a sample.
+    /// The point's time, by the clock of the node that stores it.
     at_ms: u64,
     name: Box<str>,
     is_suspended: bool,
@@ -28,7 +29,7 @@ pub(super) struct RoomPoint {
     health_ms: Option<u32>,
 }
 
-/// Oldest first.
+/// The points of all rooms, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct RoomHistory(VecDeque<RoomPoint>);
 
@@ -56,7 +57,7 @@ impl RoomPoint {
 
 impl RoomHistory {
     pub fn record(&mut self, at_ms: u64, points: Vec<RoomPoint>) {
-        // The clock may have been set back.
+        // If the clock was set back, drop the points that now lie in the future.
         self.0
             .truncate(self.0.partition_point(|it| it.at_ms < at_ms));
         self.0
