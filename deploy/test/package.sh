@@ -65,7 +65,7 @@ expect_output 'Set-Cookie: ticketing-sale='
 
 begin_case "the guide's health check and invitation work in the gateway's sandbox"
 expect_exit 0 host "$(rooms_guide 'Add a health check' 1); curl -si \$($(rooms_guide 'Invite staff and guests' 1) | head -1)"
-expect_output 'the check passes'
+expect_output 'the check succeeds'
 expect_output '303 See Other'
 
 begin_case "the guide's rehearsal exempts its address, and removes the exemption"

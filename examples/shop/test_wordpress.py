@@ -121,7 +121,7 @@ class WordPressTest(unittest.TestCase):
                     "ordered by", self.shop.request("POST", JSON_HOOK, body, types).text
                 )
 
-    def test_invitations_and_the_health_check_pass_the_front_controller(self):
+    def test_invitations_and_the_health_check_get_through_the_front_controller(self):
         page = f"{self.shop.url}/wp-json/shop/order"
         (invitation,) = self.shop.room("invite", page)["invitations"]
         redirect = self.shop.request("GET", invitation["link"])

@@ -189,7 +189,7 @@ pub enum Bug {
     StaleLeaderExpiresNumber,
     /// The log does not say that a number has become absent, so a new leader calls it.
     ForgetsAbsences,
-    /// The log does not say that an absent number has returned, so a new leader passes it.
+    /// The log does not say that an absent number has returned, so a new leader skips it.
     ForgetsReturns,
     /// A network gets any share of the numbers.
     IgnoresNetworkShare,

@@ -187,7 +187,7 @@ fn wait_for_health_check(room: &Room) {
             && it
                 .health
                 .as_ref()
-                .is_none_or(|health| match health.passing {
+                .is_none_or(|health| match health.succeeding {
                     0 => health.failing < gateways,
                     _ => it.suspension.is_some(),
                 })
@@ -226,7 +226,7 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
              at least {PASS_LIMIT_SAFE_PER_MIN}/min for a real sale"
         ));
     }
-    if changes_health_check(change) && room.health.as_ref().is_some_and(|it| it.passing == 0) {
+    if changes_health_check(change) && room.health.as_ref().is_some_and(|it| it.succeeding == 0) {
         warnings.push(format!(
             "the room calls no number while its health check fails; correct the check, or remove it with \
              `ticketing room set {name} --health-url none`"
@@ -255,7 +255,7 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
         };
         let effect = match opens_at_unix_ms > ticketing_node::runtime::unix_ms() {
             true => "they are no longer renewed, and end at the opening at the latest",
-            false => "they continue, since the opening has passed",
+            false => "they continue, since the room has already opened",
         };
         warnings.push(format!(
             "{running}, and {effect}; to end them now, run \

@@ -101,7 +101,7 @@ fn url(text: &str) -> Result<Uri, &'static str> {
     let url: Uri = text.parse().map_err(|_| EXPECTED)?;
     match (url.scheme_str(), url.authority()) {
         (_, Some(it)) if it.as_str().contains('@') => {
-            Err("pass credentials with --header 'Authorization: Basic ...'")
+            Err("give credentials with --header 'Authorization: Basic ...'")
         }
         (_, Some(it)) if it.port().is_none() && it.as_str() != it.host() => {
             Err("the port must be a number up to 65535")

@@ -164,7 +164,7 @@ impl Origin {
                 let advice = match error.get_ref().and_then(|it| it.downcast_ref()) {
                     Some(rustls::Error::InvalidCertificate(
                         rustls::CertificateError::UnknownIssuer,
-                    )) => "; pass the site's CA with --tls-ca",
+                    )) => "; give the site's CA with --tls-ca",
                     _ => "",
                 };
                 Err(format!("the TLS handshake failed: {error}{advice}").into())
@@ -211,7 +211,7 @@ fn connector(tls_ca: Option<&Path>) -> Result<TlsConnector, String> {
     if roots.is_empty() {
         let source = tls_ca.map_or("this system".into(), Path::to_string_lossy);
         return Err(format!(
-            "{source} has no CA certificate; pass a PEM file with --tls-ca"
+            "{source} has no CA certificate; give a PEM file with --tls-ca"
         ));
     }
     let config = rustls::ClientConfig::builder_with_provider(

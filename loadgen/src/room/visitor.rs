@@ -132,7 +132,7 @@ impl<'a> Visitor<'a> {
                     .to_owned()
             }
             Ok(Page::Elsewhere(link)) => {
-                format!("it redirects to {link}; if that site is yours, pass its URL")
+                format!("it redirects to {link}; if that site is yours, use its URL")
             }
             Err(reason) => reason,
         };

@@ -155,7 +155,7 @@ fn opening_unix_ms(text: &str) -> Result<u64, &'static str> {
     })?;
     let unix_ms = u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
     match unix_ms + (OPENING_AGE_MAX.as_millis() as u64) < ticketing_node::runtime::unix_ms() {
-        true => Err("that time has passed; check the date and the time zone, or write `now`"),
+        true => Err("that time is in the past; check the date and the time zone, or write `now`"),
         false => Ok(unix_ms),
     }
 }

@@ -157,9 +157,9 @@ fn health_notes(room: &RoomStatus) -> Vec<String> {
     let result = match &room.health {
         None if room.activity.is_none() => return vec![setting],
         None => "no gateway has reported a result; it needs --rooms-listen, and a credential for this room".to_owned(),
-        Some(HealthStatus { error: None, duration_ms, .. }) => format!("the check passes in {duration_ms} ms"),
-        Some(HealthStatus { error: Some(error), passing: 0, .. }) => format!("the check fails: {error}"),
-        Some(HealthStatus { error: Some(error), passing, failing, .. }) => format!("the check passes, except at {failing} of {} gateways: {error}", passing + failing),
+        Some(HealthStatus { error: None, duration_ms, .. }) => format!("the check succeeds in {duration_ms} ms"),
+        Some(HealthStatus { error: Some(error), succeeding: 0, .. }) => format!("the check fails: {error}"),
+        Some(HealthStatus { error: Some(error), succeeding, failing, .. }) => format!("the check succeeds, except at {failing} of {} gateways: {error}", succeeding + failing),
     };
     vec![setting, result]
 }

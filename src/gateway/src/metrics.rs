@@ -30,7 +30,7 @@ pub(super) struct Metrics {
 /// The nodes report each room separately.
 #[derive(Clone)]
 pub(super) struct RoomMetrics {
-    pub(super) passed: Counter,
+    pub(super) had_pass: Counter,
     pub(super) entered: Counter,
     pub(super) invited: Counter,
     pub(super) invalid_invitations: Counter,
@@ -74,7 +74,7 @@ impl Metrics {
         );
         let outcome = |name: &'static str| requests.get_or_create(&[("outcome", name)]).clone();
         let rooms = RoomMetrics {
-            passed: outcome("passed"),
+            had_pass: outcome("passed"),
             entered: outcome("entered"),
             invited: outcome("invited"),
             invalid_invitations: outcome("invalid_invitation"),

@@ -217,7 +217,7 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
             "set a --rate 1/s --opens-at 2099-03-01T10:00:00",
             "time zone",
         ),
-        ("set a --opens-at 2001-03-01T10:00:00Z", "has passed"),
+        ("set a --opens-at 2001-03-01T10:00:00Z", "is in the past"),
         ("set a --opens-at 9999-03-01T10:00:00Z", "2100"),
         ("close a --message a\nb", "one line"),
         (

@@ -55,7 +55,7 @@ impl Crowd {
         status.is_none()
     }
 
-    /// Waits for the report of a run that must pass within `limit`.
+    /// Waits for the report of a run that must succeed within `limit`.
     fn finish(mut self, limit: Duration) -> Value {
         let began = Instant::now();
         while self.is_running() && began.elapsed() < limit {

@@ -57,7 +57,7 @@ impl RateChecker {
 
 #[test]
 fn excess_calls_are_detected() {
-    for (name, totals, passes) in [
+    for (name, totals, succeeds) in [
         ("at the limit", [0, 121, 221, 221, 342], true),
         ("slightly fast", [0, 111, 222, 222, 222], false),
         ("catching up", [0, 0, 122, 122, 122], false),
@@ -71,6 +71,6 @@ fn excess_calls_are_detected() {
         }
         let mut samples = [0.0, 10.0, 20.0, 30.0, 40.0].into_iter().zip(totals);
         let result = samples.try_for_each(|(now_s, total)| checker.sample(now_s..now_s, total));
-        assert_eq!(result.is_ok(), passes, "{name}");
+        assert_eq!(result.is_ok(), succeeds, "{name}");
     }
 }

@@ -15,7 +15,8 @@ pub struct HealthStatus {
     /// The duration of a successful check or, without one, of the check that got furthest.
     pub duration_ms: u32,
     /// The gateways whose latest check has succeeded.
-    pub passing: usize,
+    #[serde(rename = "passing")]
+    pub succeeding: usize,
     pub failing: usize,
     /// The cause and the remedy, from the failed check that got furthest.
     pub error: Option<String>,
@@ -114,7 +115,7 @@ impl Health {
             HEALTH_FAILURES
         };
         let current = current.filter(|_| !bug::FailoverEndsSuspension.injected());
-        if check.url.is_empty() || checkers().any(Checker::is_passing) {
+        if check.url.is_empty() || checkers().any(Checker::is_succeeding) {
             None
         } else if checkers().all(|it| it.failures_in_a_row >= failures_min) {
             checkers().filter_map(Checker::failure).max().or(current)
@@ -144,7 +145,7 @@ impl Health {
             duration_ms: outcomes()
                 .max_by_key(|it| (it.failure.is_none(), it.failure))?
                 .duration_ms,
-            passing: outcomes().count() - failing,
+            succeeding: outcomes().count() - failing,
             failing,
             error: (failing > 0).then(|| self.error.clone()),
         })
@@ -168,7 +169,7 @@ impl Checker {
         now_ms <= self.heard_ms + GATEWAY_SILENCE_MS
     }
 
-    fn is_passing(&self) -> bool {
+    fn is_succeeding(&self) -> bool {
         self.latest.is_some() && self.failures_in_a_row == 0
     }
 

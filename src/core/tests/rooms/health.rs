@@ -75,7 +75,7 @@ fn one_gateway_can_neither_suspend_the_room_nor_keep_it_open_after_its_death() {
         assert_eq!(cluster.check(1, &[blind, other]), "open");
     }
     let health = cluster.status().health.unwrap();
-    assert_eq!((health.passing, health.failing), (1, 1));
+    assert_eq!((health.succeeding, health.failing), (1, 1));
     cluster.check(2, &[blind, Some(TextMissing)]);
     assert_eq!(cluster.info().suspension, Some(TextMissing));
     assert_eq!(cluster.check(1, &[blind, None]), "open");

@@ -33,7 +33,7 @@ impl Model {
         (0..at).filter(|&it| self.is_present(it)).count()
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn elapse(&mut self, ms: u64) {
         let rate = u64::from(self.settings.rate_per_min);
         self.now_ms += ms;
         self.credit = (self.credit + ms * rate).min(2_000 * rate + 59_999);
@@ -91,7 +91,7 @@ impl Model {
             self.calls_owed = self.visitors.iter().filter(is_uncalled).count() as u64;
         }
         self.credit *= u64::from(!is_leader_change);
-        self.pass(ms);
+        self.elapse(ms);
         self.call();
     }
 
@@ -188,7 +188,7 @@ fn compare_sales(seeds: std::ops::Range<u64>) {
             disturb(&mut rng, &mut cluster, &mut model);
             for _ in 0..if rng.u8(..100) == 0 { 150 } else { 1 } {
                 cluster.run(500);
-                model.pass(500);
+                model.elapse(500);
                 model.call();
             }
             for _ in 0..rng.u8(..6) {
@@ -229,7 +229,7 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
             let (ms, is_leader_change) = (500 * rng.u64(7..300), kind == 0);
             // Let a sweep log the latest changes of presence, which a failover would otherwise lose.
             cluster.run(500);
-            model.pass(500);
+            model.elapse(500);
             model.call();
             if is_leader_change {
                 cluster.fail_over();
@@ -251,7 +251,7 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
                 exempt_networks: Some(Vec::from_iter((rng.u8(..6) == 0).then(|| SCRIPT.into()))),
                 ..Change::default()
             };
-            model.pass(0);
+            model.elapse(0);
             model.settings = model.settings.with(&change, model.now_ms);
             model.open_if_due();
             cluster.change(change);

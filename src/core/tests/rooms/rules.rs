@@ -76,7 +76,7 @@ fn an_outage_makes_no_number_absent_or_present() {
         cluster.run(60_000);
         cluster.set_paused(false);
         cluster.run(500);
-        // Number 5 has been passed, and returns.
+        // Number 5 has been skipped, and returns.
         cluster.set_paused(true);
         cluster.poll(5);
         cluster.run(500);

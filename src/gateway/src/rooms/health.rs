@@ -89,7 +89,7 @@ impl HealthChecks {
                 let result = check(&mut fetcher, &room).await;
                 match &result {
                     _ if result == logged => {}
-                    Ok(()) => tracing::info!(room = %name, "the health check passes again"),
+                    Ok(()) => tracing::info!(room = %name, "the health check succeeds again"),
                     Err((_, cause)) => {
                         tracing::warn!(room = %name, "the health check fails: {cause}")
                     }

@@ -257,7 +257,7 @@ impl Listener {
             } => {
                 match is_first {
                     true => self.metrics.entered.inc(),
-                    false => self.metrics.passed.inc(),
+                    false => self.metrics.had_pass.inc(),
                 };
                 let response = if visit.is_from_script() {
                     refusal(

@@ -131,7 +131,7 @@ impl Notice {
             && reason.is_none_or(|it| it == HealthFailure::Timeout && calling_per_mille > 0);
         let wait_ms = opens_in_ms
             + queue_ms * 1_000 / u64::from(calling_per_mille.max(CALLING_PER_MILLE_MIN));
-        let passed = place.position_max.saturating_sub(place.position);
+        let advanced = place.position_max.saturating_sub(place.position);
         Self {
             state,
             reason: reason.map(HealthFailure::name),
@@ -139,7 +139,7 @@ impl Notice {
             number: Some(place.number),
             position: Some(place.position),
             progress_percent: Some(
-                (100 * u64::from(passed))
+                (100 * u64::from(advanced))
                     .checked_div(place.position_max.into())
                     .unwrap_or(100),
             ),

@@ -52,7 +52,7 @@ function describeHealth({ health_url, health, gateways }) {
   if (!health_url) return 'The room has no health check.';
   if (gateways === undefined) return `Waiting for the leader's result for ${health_url}.`;
   if (!health) return `The check of ${health_url} has no result yet.`;
-  if (!health.error) return `The check of ${health_url} passes in ${span(health.duration_ms)}.`;
+  if (!health.error) return `The check of ${health_url} succeeds in ${span(health.duration_ms)}.`;
   return `The check of ${health_url} fails at ${health.failing} of ${health.failing + health.passing} gateways: ${health.error}.`;
 }
 

@@ -374,7 +374,7 @@ fn charts_a_room_during_and_after_its_sale() -> Result {
     holds(
         "roomViews.get('shop/sale').charts?.filter(({ plot }) => plot.data[1].some(Boolean)).length === 4",
     );
-    wait_for_text(&page, "passes in");
+    wait_for_text(&page, "succeeds in");
     save_screenshots(&page, "room-after");
     Ok(())
 }

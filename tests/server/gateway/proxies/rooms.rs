@@ -101,7 +101,7 @@ fn a_local_gateway_serves_checks_and_invitations(kind: ProxyKind) {
     let check = format!(
         "set --health-url={url} --health-expect=1000000000000000 --health-timeout=30s --pass-limit=2/min"
     );
-    assert!(site.room(&check).unwrap().contains("the check passes"));
+    assert!(site.room(&check).unwrap().contains("the check succeeds"));
     let mut checks = 0;
     wait_until("the checks have exceeded the pass limit", || {
         checks += shop.access_log().len();

@@ -80,7 +80,7 @@ fn a_bad_url_gets_its_cause_before_the_first_visitor_and_harms_nothing() {
     });
     let shop = start_shop(None);
     for (url, expected) in [
-        (format!("https://{trusted}"), "the check passes in"),
+        (format!("https://{trusted}"), "the check succeeds in"),
         (format!("https://{untrusted}"), "invalid peer certificate"),
         (format!("https://{shop}"), "that this port serves HTTPS"),
         ("http://127.0.0.1:1".to_owned(), "Connection refused"),

@@ -1,4 +1,4 @@
-//! Passes the waiting rooms' requests, replies and commands to their checkers.
+//! Forwards the waiting rooms' requests, replies and commands to their checkers.
 
 mod health;
 mod numbers;

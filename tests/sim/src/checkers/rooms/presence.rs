@@ -167,13 +167,13 @@ impl Presence {
             {
                 return Err(format!("number {called} was called although it is absent"));
             }
-            if let Some((passed, _)) = self
+            if let Some((skipped, _)) = self
                 .uncalled
                 .range(..called)
                 .find(|it| it.1.is_present(proposal))
             {
                 return Err(format!(
-                    "number {called} was called before {passed}, which is present"
+                    "number {called} was called before {skipped}, which is present"
                 ));
             }
         }
