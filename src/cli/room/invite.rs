@@ -78,17 +78,17 @@ async fn probe(url: &str, token: &str) -> Result<(), String> {
     // Try a dummy token first. If no room protects the URL, a real token would leak to the shop.
     let response = open("probe").await?;
     if response
-        .headers()
+        .headers
         .get("ticketing-room")
         .is_none_or(|it| it != "invitation")
     {
         return Err(format!(
             "the links will not work, because no waiting room has handled one (HTTP {}); use the final URL of a \
              protected page, and check the proxy",
-            response.status()
+            response.status
         ));
     }
-    match open(token).await?.headers().contains_key("set-cookie") {
+    match open(token).await?.headers.contains_key("set-cookie") {
         true => Ok(()),
         false => Err("a link was refused; the room is closed, the URL is behind another room, or the clocks of \
             the leader and the gateway differ".to_owned()),

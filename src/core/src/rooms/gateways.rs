@@ -27,7 +27,7 @@ impl Gateways {
     }
 
     /// Records a request, and returns whether it ends an outage.
-    pub fn heard(&mut self, now_ms: u64, id: u64) -> bool {
+    pub fn record_request(&mut self, now_ms: u64, id: u64) -> bool {
         let is_recent = |at_ms| now_ms <= at_ms + GATEWAY_SILENCE_MS;
         let ends_outage = !self.served_until_ms.is_some_and(is_recent);
         let mut vouches = ends_outage;

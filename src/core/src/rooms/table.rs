@@ -106,7 +106,7 @@ impl<R> RoomTable<R> {
         // Only joins, polls and heartbeats show that this gateway serves the room's visitors.
         let is_visit = matches!(request, RoomRequest::Join { .. } | RoomRequest::Poll { .. });
         if is_visit || request == RoomRequest::Heartbeat {
-            scheduler.heard(now.ms, record, connection, is_visit);
+            scheduler.record_request(now.ms, record, connection, is_visit);
             self.has_work |= scheduler.is_ready_to_propose();
         }
         let (header, backlog_max) = (record.header(), self.limits.queued_requests);
@@ -135,7 +135,7 @@ impl<R> RoomTable<R> {
                         failure,
                         duration_ms,
                     };
-                    scheduler.checked(now.ms, record, connection, outcome, detail);
+                    scheduler.record_check(now.ms, record, connection, outcome, detail);
                     self.has_work |= scheduler.is_ready_to_propose();
                 }
                 return out.replies.push((sender, Ok(scheduler.info(now, record))));

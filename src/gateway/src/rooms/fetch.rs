@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::http::header::{
     ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONNECTION, COOKIE, HOST, USER_AGENT,
 };
-use axum::http::{Request, Response, Uri};
+use axum::http::{HeaderMap, Request, StatusCode, Uri};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -33,6 +33,14 @@ const FRAMING_BYTES_MAX: usize = 2 << 20;
 /// The kind of a failure, and a message with its cause.
 pub type Failure = (HealthFailure, String);
 
+/// A response whose body was searched and then discarded.
+pub struct Fetched {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    /// Always false unless the status is 2xx, because other bodies are not read.
+    pub has_expected_text: bool,
+}
+
 /// An HTTP client that opens a new connection for each request, as a new visitor does. It follows no redirect.
 #[derive(Default)]
 pub struct Fetcher {
@@ -51,7 +59,7 @@ enum Stage {
 }
 
 impl Fetcher {
-    /// Returns the head, and whether the response is 2xx and contains `expect`. `cookie` may be empty.
+    /// Fetches `url`, and searches its body for `expect`. Both `cookie` and `expect` may be empty.
     ///
     /// # Errors
     /// The connection failed, or the response was invalid, too large, or not complete within `timeout`.
@@ -61,7 +69,7 @@ impl Fetcher {
         cookie: &str,
         expect: &str,
         timeout: Duration,
-    ) -> Result<Response<bool>, Failure> {
+    ) -> Result<Fetched, Failure> {
         let mut request = Request::get(
             url.path().to_owned() + &url.query().map(|it| format!("?{it}")).unwrap_or_default(),
         )
@@ -92,7 +100,7 @@ impl Fetcher {
         url: &Uri,
         request: Request<String>,
         expect: &str,
-    ) -> Result<Response<bool>, Failure> {
+    ) -> Result<Fetched, Failure> {
         let is_https = url.scheme_str() == Some("https");
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
@@ -120,7 +128,7 @@ impl Fetcher {
         stream: impl AsyncRead + AsyncWrite + Unpin,
         request: Request<String>,
         expect: &str,
-    ) -> Result<Response<bool>, Failure> {
+    ) -> Result<Fetched, Failure> {
         self.stage = Stage::Head;
         let ((reader, writer), bytes_left) = (tokio::io::split(stream), &Cell::new(HEAD_BYTES_MAX));
         let stream = tokio::io::join(BoundedReader { reader, bytes_left }, writer);
@@ -135,8 +143,12 @@ impl Fetcher {
                 .into_parts();
             self.stage = Stage::Body;
             bytes_left.set(HEALTH_BODY_BYTES_MAX + FRAMING_BYTES_MAX);
-            let is_found = head.status.is_success() && contains(body, expect).await?;
-            Ok(Response::from_parts(head, is_found))
+            let has_expected_text = head.status.is_success() && contains(body, expect).await?;
+            Ok(Fetched {
+                status: head.status,
+                headers: head.headers,
+                has_expected_text,
+            })
         };
         tokio::select! {
             biased;

@@ -134,9 +134,9 @@ async fn check(fetcher: &mut Fetcher, room: &Room) -> Result<(), Failure> {
             Duration::from_millis((*timeout_ms).into()),
         )
         .await?;
-    let (status, headers) = (response.status(), response.headers());
+    let (status, headers) = (response.status, &response.headers);
     let cause = match status.as_u16() {
-        _ if *response.body() => return Ok(()),
+        _ if response.has_expected_text => return Ok(()),
         200..300
             if headers
                 .get(CONTENT_ENCODING)

@@ -133,12 +133,20 @@ impl<R> Scheduler<R> {
 
     /// Records that a gateway is alive. Call this before handling each heartbeat, join or poll. `is_visit` is
     /// false for a heartbeat.
-    pub fn heard(&mut self, now_ms: u64, record: &Record, connection: u64, is_visit: bool) {
+    pub fn record_request(
+        &mut self,
+        now_ms: u64,
+        record: &Record,
+        connection: u64,
+        is_visit: bool,
+    ) {
         if is_visit {
             self.visited_ms = now_ms;
         }
         let served_until_ms = self.gateways.served_until_ms();
-        if !self.are_visitors_cut_off(now_ms, record) && self.gateways.heard(now_ms, connection) {
+        if !self.are_visitors_cut_off(now_ms, record)
+            && self.gateways.record_request(now_ms, connection)
+        {
             self.presence.grant_grace(
                 served_until_ms,
                 now_ms + self.limits.presence_ms,

@@ -11,7 +11,7 @@ use crate::rooms::settings::Settings;
 
 impl<R> Scheduler<R> {
     /// Records the result of a gateway's health check.
-    pub fn checked(
+    pub fn record_check(
         &mut self,
         now_ms: u64,
         record: &Record,
