@@ -12,12 +12,10 @@ pub mod messages;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::Thread;
-use std::time::Duration;
+use std::task::{Context, Poll};
 
 use atomic_waker::AtomicWaker;
-use crossbeam_channel::{TryRecvError, TrySendError};
+use crossbeam_channel::TrySendError;
 
 /// Wakes a thread's main loop from any other thread. Repeated calls coalesce into one wake-up.
 #[derive(Debug, Default)]
@@ -116,39 +114,10 @@ impl<T> Receiver<T> {
         self.queue.try_recv().ok()
     }
 
-    /// Blocks until the next item arrives, or returns `None` once all senders are dropped. Not for
-    /// async tasks. The thread sleeps at once, because spinning would take CPU from the senders.
-    #[must_use]
-    pub fn recv_blocking(&self, doorbell: &Doorbell) -> Option<T> {
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-        let mut cx = Context::from_waker(&waker);
-        loop {
-            match self.queue.try_recv() {
-                Ok(item) => return Some(item),
-                Err(TryRecvError::Disconnected) => return None,
-                Err(TryRecvError::Empty) => {}
-            }
-            if doorbell.poll_rung(&mut cx).is_pending() {
-                std::thread::park_timeout(PARK_TIMEOUT);
-            }
-        }
-    }
-
     /// The number of queued items.
     #[must_use]
     pub fn depth(&self) -> usize {
         self.queue.len()
-    }
-}
-
-/// How often a blocked receiver checks for disconnection. Dropping a sender does not wake it.
-const PARK_TIMEOUT: Duration = Duration::from_secs(1);
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }
 
@@ -169,6 +138,16 @@ pub fn channel<T>(capacity: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Rece
 mod tests {
     use super::*;
     use std::sync::atomic::AtomicUsize;
+    use std::task::{Wake, Waker};
+    use std::time::Duration;
+
+    struct SendingWaker(crossbeam_channel::Sender<()>);
+
+    impl Wake for SendingWaker {
+        fn wake(self: Arc<Self>) {
+            let _ = self.0.send(());
+        }
+    }
 
     #[derive(Default)]
     struct CountingWaker(AtomicUsize);
@@ -233,14 +212,20 @@ mod tests {
                 }
             }
         });
-        for next in 0..ITEMS {
-            assert_eq!(receiver.recv_blocking(&doorbell), Some(next));
+        let (wake, woken) = crossbeam_channel::unbounded();
+        let waker = Waker::from(Arc::new(SendingWaker(wake)));
+        let mut cx = Context::from_waker(&waker);
+        let mut next = 0;
+        while next < ITEMS {
+            if let Some(item) = receiver.try_recv() {
+                assert_eq!(item, next);
+                next += 1;
+            } else if doorbell.poll_rung(&mut cx).is_pending() {
+                woken
+                    .recv_timeout(Duration::from_secs(60))
+                    .expect("a send should wake the receiver");
+            }
         }
-        assert_eq!(
-            receiver.recv_blocking(&doorbell),
-            None,
-            "recv should return None once the sender is dropped"
-        );
         assert!(producer.join().is_ok());
     }
 

@@ -48,16 +48,16 @@ fn blocking_jobs_run_concurrently_and_tolerate_spurious_polls() {
 #[test]
 fn no_wake_up_from_another_thread_is_lost() {
     run(|| async {
-        let (there, back) = (Doorbell::new(), Doorbell::new());
-        let (request_tx, request_rx) = channel::<u32>(1, &there);
+        let back = Doorbell::new();
+        let (request_tx, request_rx) = mpsc::channel();
         let (reply_tx, reply_rx) = channel::<u32>(1, &back);
         std::thread::spawn(move || {
-            while let Some(number) = request_rx.recv_blocking(&there) {
+            for number in request_rx {
                 assert_eq!(reply_tx.try_send(number), Ok(()));
             }
         });
         for number in 0..20_000 {
-            assert_eq!(request_tx.try_send(number), Ok(()));
+            assert_eq!(request_tx.send(number), Ok(()));
             let received = timeout(Duration::from_secs(20), async {
                 loop {
                     poll_fn(|cx| back.poll_rung(cx)).await;
