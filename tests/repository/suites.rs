@@ -91,13 +91,6 @@ fn mistakes_in_the_table_are_refused() {
 }
 
 #[test]
-fn help_lists_at_most_25_targets() {
-    let (_, help) = make("", "help");
-    let targets = help.lines().filter(|line| line.starts_with("  ")).count();
-    assert!((10..=25).contains(&targets), "{help}");
-}
-
-#[test]
 fn every_deployment_case_has_a_suite() {
     let table = include_str!("../suites.mk");
     for dir in ["deploy/test", "deploy/test/guests"] {

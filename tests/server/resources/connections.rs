@@ -1,6 +1,5 @@
 //! Slow readers, request floods, TCP keepalive and IPv6.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ticketing_harness::process::{EXIT_LISTEN, run};
@@ -99,20 +98,18 @@ fn tcp_user_timeout_closes_a_version_3_connection_that_accepts_no_data() {
 fn enables_tcp_keepalive() {
     let server = Server::start(Options::shards(1));
     let client = RawClient::connect(server.address);
-    let timers = || {
-        Command::new("ss")
-            .args(["-tnoH", "state", "established", "sport", "="])
-            .arg(format!(":{}", server.address.port()))
-            .output()
-            .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-    };
-    // Skip the test if `ss` is not installed.
-    if timers().is_err() {
-        return;
-    }
-    // Poll, because `ss` shows the keepalive timer only after all sent data is acknowledged.
+    // The columns and their codes are in the kernel's Documentation/networking/proc_net_tcp.rst.
+    const ESTABLISHED: &str = "01";
+    const KEEPALIVE_TIMER: &str = "02:";
+    let port = format!(":{:04X}", server.address.port());
+    // Poll, because the keepalive timer shows only after all sent data is acknowledged.
     wait_until("the kernel's keep-alive timer runs", || {
-        timers().is_ok_and(|text| text.contains("timer:(keepalive,"))
+        let sockets = std::fs::read_to_string("/proc/net/tcp").expect("read the TCP sockets");
+        sockets.lines().any(|line| {
+            let columns = Vec::from_iter(line.split_whitespace());
+            let (local, state, timer) = (columns[1], columns[3], columns[5]);
+            local.ends_with(&port) && state == ESTABLISHED && timer.starts_with(KEEPALIVE_TIMER)
+        })
     });
     drop(client);
 }
