@@ -35,8 +35,9 @@ const NO_RESUME_DELAY_MS: u64 = 250;
 const STAGGER: Duration = Duration::from_millis(500);
 /// The bucket bound of `log_append_seconds` that is closest to a third of the tightest stall bound.
 const SLOW_WRITE_S: &str = "0.049152";
-/// How often a round may run. The last attempt counts even if a write was slow.
-const ROUND_ATTEMPTS: u32 = 3;
+/// The most rounds that one run repeats after a slow write. A write's time includes any time for which
+/// the consensus thread was blocked, so unlimited repeats could hide a bug in the server.
+const REPEATS_MAX: u32 = 5;
 
 #[derive(Parser)]
 pub struct Args {
@@ -139,7 +140,7 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
     let mut table = "| fault | stall p50 ms | worst ms | bounds | failed calls | waiters | late \
                      resumes | overtaken when late |\n|---|--:|--:|--:|--:|--:|--:|--:|\n"
         .to_owned();
-    let mut problems = Vec::new();
+    let (mut problems, mut repeats) = (Vec::new(), 0);
     for &fault in faults {
         let rounds = (1..=args.rounds).map(|number| Round {
             args,
@@ -150,7 +151,7 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
             Fault::DroppedFlow | Fault::Vanish => connection_faults::<Client>(&cluster, rounds),
             Fault::VanishV3 => connection_faults::<PublishedClient>(&cluster, rounds),
             _ => rounds
-                .map(|round| round.undisturbed_leader_fault(&mut cluster))
+                .map(|round| undisturbed(args, &mut repeats, || round.leader_fault(&mut cluster)))
                 .collect(),
         };
         let results = results.inspect_err(|_| cluster.print_logs())?;
@@ -178,7 +179,7 @@ pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
         ..
     } = args;
     println!(
-        "\n{nodes} nodes, {waiters} waiters, lease {lease} s, resume = {}, {rounds} rounds\n{table}",
+        "\n{nodes} nodes, {waiters} waiters, lease {lease} s, resume = {}, {rounds} rounds, {repeats} repeated\n{table}",
         !no_resume
     );
     match problems.is_empty() {
@@ -199,6 +200,27 @@ pub fn stall_ms(cluster: &mut Cluster, fault: Fault, number: u32) -> Result<f64>
     result
         .problem
         .map_or(Ok(result.queues.longest_stall_ms), Err)
+}
+
+/// Runs a round, and repeats it if a disk paused, whatever its stall. Such a pause stops the queue even
+/// without a fault. Once the run's `repeats` reach [`REPEATS_MAX`], every round counts.
+fn undisturbed(
+    args: &Args,
+    repeats: &mut u32,
+    mut round: impl FnMut() -> Result<RoundResult>,
+) -> Result<RoundResult> {
+    loop {
+        let result = round()?;
+        if result.slow_writes == 0 || result.problem.is_some() || args.no_bounds {
+            return Ok(result);
+        }
+        if *repeats == REPEATS_MAX {
+            println!("a log write took over {SLOW_WRITE_S} s, but the run has no repeats left");
+            return Ok(result);
+        }
+        *repeats += 1;
+        println!("repeating the round: a log write took over {SLOW_WRITE_S} s");
+    }
 }
 
 /// The rounds overlap, because they leave the cluster intact and mostly wait for a timeout.
@@ -238,19 +260,6 @@ struct RoundResult {
 }
 
 impl<'a> Round<'a> {
-    /// Repeats a round in which a disk paused, whatever its stall. Such a pause stops the queue
-    /// even without a fault, so it says nothing about the failover.
-    fn undisturbed_leader_fault(self, cluster: &mut Cluster) -> Result<RoundResult> {
-        for _ in 1..ROUND_ATTEMPTS {
-            let result = self.leader_fault(cluster)?;
-            if result.slow_writes == 0 || result.problem.is_some() || self.args.no_bounds {
-                return Ok(result);
-            }
-            println!("repeating the round: a log write took over {SLOW_WRITE_S} s");
-        }
-        self.leader_fault(cluster)
-    }
-
     fn leader_fault(self, cluster: &mut Cluster) -> Result<RoundResult> {
         wait_healthy(cluster)?;
         let mut load = Load::start(&self.workload(cluster))?;
@@ -413,4 +422,22 @@ fn wait_healthy(cluster: &Cluster) -> Result {
             committed(slot) >= highest && (0..slot).all(|peer| cluster.is_connected(slot, peer))
         })
     })
+}
+
+#[test]
+fn all_rounds_of_a_run_share_the_repeats() {
+    let (args, mut repeats, mut attempts) = (Args::parse_from(["failover"]), 0, 0);
+    for _ in 0..50 {
+        let slow_round = || {
+            attempts += 1;
+            Ok(RoundResult {
+                queues: QueueSummary::default(),
+                late_resumes: 0,
+                slow_writes: 1,
+                problem: None,
+            })
+        };
+        assert!(undisturbed(&args, &mut repeats, slow_round).is_ok());
+    }
+    assert_eq!(attempts, 50 + REPEATS_MAX);
 }
