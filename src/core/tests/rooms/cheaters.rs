@@ -177,7 +177,7 @@ fn a_slow_clock_does_not_undo_the_opening() {
     cluster.restart_follower_from_snapshot();
     cluster.fail_over();
     cluster.now.unix_ms -= 300_000;
-    // Sessions also survive repeating the opening time, or `--opens-at now` in an open room.
+    // The room also stays open if the operator repeats the opening time, or sets `--opens-at now`.
     for unix_ms in [600_000, 0] {
         schedule(&mut cluster, unix_ms);
         cluster.run(1_000);
