@@ -101,7 +101,7 @@ stage_shared() {
 	# Only contributors need the targets of the links that the last expression removes.
 	find "$docs" -name '*.md' -exec sed -i -E -e 's|(\]\([./]*)CHANGELOG\.md|\1NEWS.md|g' \
 		-e 's|/src/gateway/src/rooms/page\.html\)|/deploy/page.html)|g' \
-		-e 's#\[([^][]*)\]\([./]*(tests|checker|drivers)/[^)]*\)#\1 (in the source)#g' {} +
+		-e 's#\[([^][]*)\]\([./]*(src/README|tests/|checker/|drivers/)[^)]*\)#\1 (in the source)#g' {} +
 	third_party_licenses >"$docs/THIRD-PARTY"
 }
 

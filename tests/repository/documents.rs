@@ -94,8 +94,10 @@ fn architecture_page_names_existing_code() {
     let spans = Vec::from_iter(page.split('`'));
     let mut functions = 0;
     for span in spans.windows(3).filter(|it| it[2].ends_with(".rs")) {
-        let source = document(&format!("src/core/src/{}", span[2]));
-        if span[1] == " in " {
+        let is_from_root = span[2].starts_with("src/") || span[2].starts_with("clients/");
+        let base = if is_from_root { "" } else { "src/core/src/" };
+        let source = document(&[base, span[2]].concat());
+        if span[1].trim() == "in" {
             assert!(source.contains(&format!("fn {}(", span[0])), "{span:?}");
             functions += 1;
         }
