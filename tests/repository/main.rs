@@ -2,5 +2,6 @@
 
 mod architecture;
 mod documents;
+mod paths;
 mod quick_start;
 mod suites;
