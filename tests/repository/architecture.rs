@@ -18,14 +18,26 @@ fn code_of(path: &str) -> Vec<(PathBuf, String)> {
         .filter(|file| !file.ends_with("tests.rs"))
         .map(|file| {
             let text = fs::read_to_string(&file).expect("readable source");
-            let text = text.split("#[cfg(test)]").next().unwrap_or_default();
-            let code: Vec<&str> = text
-                .lines()
-                .map(|line| line.split("//").next().unwrap_or_default())
-                .collect();
-            (file, code.join("\n"))
+            (file, production_code(&text))
         })
         .collect()
+}
+
+/// Removes the comments, and each item that has `#[cfg(test)]`. It relies on rustfmt's indentation.
+fn production_code(text: &str) -> String {
+    let mut lines = text
+        .lines()
+        .map(|line| line.split("//").next().unwrap_or_default().trim_end());
+    let mut code = Vec::new();
+    while let Some(line) = lines.next() {
+        let Some(indent) = line.strip_suffix("#[cfg(test)]") else {
+            code.push(line);
+            continue;
+        };
+        let ends_item = |it: &str| !it.starts_with(' ') && it.ends_with([';', ',', '}']);
+        lines.find(|it| it.strip_prefix(indent).is_some_and(ends_item));
+    }
+    code.join("\n")
 }
 
 fn collect(path: &Path, files: &mut Vec<PathBuf>) {
@@ -39,7 +51,11 @@ fn collect(path: &Path, files: &mut Vec<PathBuf>) {
         .collect();
     entries.sort();
     for entry in entries {
-        if entry.is_dir() && entry.file_name().is_some_and(|name| name != "tests") {
+        if entry.is_dir()
+            && entry
+                .file_name()
+                .is_some_and(|name| name != "tests" && name != "target")
+        {
             collect(&entry, files);
         } else if entry.extension().is_some_and(|extension| extension == "rs") {
             files.push(entry);
@@ -74,6 +90,12 @@ fn mentions_matches_whole_identifiers() {
     assert!(mentions("use std::sync::Mutex;", "Mutex"));
     assert!(!mentions("use our::MutexLike;", "Mutex"));
     assert!(!mentions("a_tokio_b", "tokio"));
+}
+
+#[test]
+fn code_after_a_test_item_is_checked() {
+    let text = "#[cfg(test)]\nmod a;\nuse b;\n#[cfg(test)]\nmod c {\n    use d;\n}\nuse e; // f";
+    assert_eq!(production_code(text), "use b;\nuse e;");
 }
 
 #[test]
@@ -256,13 +278,24 @@ fn lock_table_parts_keep_to_themselves() {
 fn glommio_tokio_and_unsafe_are_confined() {
     for (word, allowed) in [
         ("glommio", &["src/node/src/runtime"][..]),
-        ("tokio", &["src/node/src/admin", "src/gateway", "src/cli"]),
+        (
+            "tokio",
+            &[
+                "src/node/src/admin",
+                "src/gateway",
+                "src/cli",
+                "tests/harness",
+            ],
+        ),
         (
             "unsafe",
             &["src/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],
         ),
     ] {
-        for (file, code) in ["raftlog/src", "src"].into_iter().flat_map(code_of) {
+        for (file, code) in ["raftlog/src", "src", "tests/harness"]
+            .into_iter()
+            .flat_map(code_of)
+        {
             let name = file
                 .strip_prefix(env!("CARGO_MANIFEST_DIR"))
                 .expect("below the root");
