@@ -25,9 +25,7 @@ fn code_of(path: &str) -> Vec<(PathBuf, String)> {
 
 /// Removes the comments, and each item that has `#[cfg(test)]`. It relies on rustfmt's indentation.
 fn production_code(text: &str) -> String {
-    let mut lines = text
-        .lines()
-        .map(|line| line.split("//").next().unwrap_or_default().trim_end());
+    let mut lines = text.lines().map(|line| without_comment(line).trim_end());
     let mut code = Vec::new();
     while let Some(line) = lines.next() {
         let Some(indent) = line.strip_suffix("#[cfg(test)]") else {
@@ -38,6 +36,12 @@ fn production_code(text: &str) -> String {
         lines.find(|it| it.strip_prefix(indent).is_some_and(ends_item));
     }
     code.join("\n")
+}
+
+fn without_comment(line: &str) -> &str {
+    let mut starts = line.match_indices("//").map(|(at, _)| &line[..at]);
+    // The slashes of a URL follow a colon.
+    starts.find(|it| !it.ends_with(':')).unwrap_or(line)
 }
 
 fn collect(path: &Path, files: &mut Vec<PathBuf>) {
@@ -73,11 +77,20 @@ fn mentions(code: &str, word: &str) -> bool {
     })
 }
 
+/// Whether `code` imports the path `a::b` in a group, as `use a::{b, c};` does.
+fn imports_in_group(code: &str, path: &str) -> bool {
+    path.split_once("::").is_some_and(|(parent, name)| {
+        code.split(&format!("{parent}::{{"))
+            .skip(1)
+            .any(|rest| mentions(rest.split(';').next().unwrap_or_default(), name))
+    })
+}
+
 fn forbid(path: &str, words: &[&str], reason: &str) {
     for (file, code) in code_of(path) {
         for word in words {
             assert!(
-                !mentions(&code, word),
+                !mentions(&code, word) && !imports_in_group(&code, word),
                 "{} mentions `{word}`: {reason}",
                 file.display()
             );
@@ -90,12 +103,15 @@ fn mentions_matches_whole_identifiers() {
     assert!(mentions("use std::sync::Mutex;", "Mutex"));
     assert!(!mentions("use our::MutexLike;", "Mutex"));
     assert!(!mentions("a_tokio_b", "tokio"));
+    assert!(imports_in_group("use std::{fmt, net::A};", "std::net"));
+    assert!(!imports_in_group("use std::{fmt, io}; net", "std::net"));
 }
 
 #[test]
 fn code_after_a_test_item_is_checked() {
-    let text = "#[cfg(test)]\nmod a;\nuse b;\n#[cfg(test)]\nmod c {\n    use d;\n}\nuse e; // f";
-    assert_eq!(production_code(text), "use b;\nuse e;");
+    let text =
+        "#[cfg(test)]\nmod a;\nb(http://);\n#[cfg(test)]\nmod c {\n    use d;\n}\nuse e; // f";
+    assert_eq!(production_code(text), "b(http://);\nuse e;");
 }
 
 #[test]
@@ -106,6 +122,7 @@ fn executor_state_uses_no_locks() {
         "src/core/src/shard",
         "src/core/src/replica",
         "src/core/src/channels",
+        "src/core/src/peers",
     ] {
         forbid(
             path,
@@ -131,6 +148,12 @@ fn pure_modules_are_deterministic() {
         "tracing",
         "unsafe",
         "println",
+        "eprintln",
+        "UNIX_EPOCH.elapsed",
+        "RandomState",
+        "fastrand",
+        "getrandom",
+        "env",
     ];
     for path in [
         "src/core/src/locks",
@@ -155,6 +178,9 @@ fn pure_modules_are_deterministic() {
             "thread",
             "async",
             "std::fs",
+            "HashSet",
+            "TcpStream",
+            "UNIX_EPOCH.elapsed",
             "process::exit",
         ];
         forbid(

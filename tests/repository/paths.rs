@@ -14,10 +14,11 @@ const GENERATED: &str =
     ".git .venv __pycache__ artifacts build corpus-new node_modules target vendor";
 const SOURCE_EXTENSIONS: &str = "c caddy cfg conf go java js md mk patch php py rs sh ts yml";
 /// The starts of words that look like source paths, but name keys, the reader's files or other projects' files.
-const NOT_SOURCE: &str = "../rustdoc/ ./report.sh BuyASeat.java LockMetrics.java Node.js ShopTest.java \
+const NOT_SOURCE: &str = "\
+    ../rustdoc/ ./report.sh BuyASeat.java LockMetrics.java Node.js ShopTest.java asynctask.js \
     bin/ticketing buy_test.go cluster/client cluster/gateway- cluster/slot- log/NNN log/slog metrics.go \
-    package/dist/ seat/ shop.test.js shop/sale shop/seat/ snapshots/NNN snapshots/received snapshots/reserve \
-    static/a ticketing/cluster/ wp-cron.php www. zoo_sample.cfg";
+    package/dist/ seat/ shop.test.js shop/sale shop/seat/ snapshots/NNN snapshots/received \
+    snapshots/reserve static/a ticketing-0. ticketing/cluster/ wp- www. zoo_sample.cfg";
 
 /// The repository's contents, relative to its root.
 #[derive(Default)]
@@ -42,7 +43,10 @@ impl Tree {
                     continue;
                 }
                 let path = dir.join(&name);
-                let suffixes = (0..path.iter().count()).map(|it| path.iter().skip(it).collect());
+                // Without "tests", the path of a test crate would seem to start at the top level.
+                let suffixes = (0..path.iter().count())
+                    .filter(|&it| it != 1 || !path.starts_with("tests"))
+                    .map(|it| path.iter().skip(it).collect());
                 tree.suffixes.extend(suffixes);
                 if entry.file_type().expect("file type").is_dir() {
                     tree.dir_names.insert(name);
@@ -63,6 +67,7 @@ impl Tree {
             .filter(|word| !word.contains(":/"))
             .filter_map(|word| word.split(':').next())
             .map(|word| word.trim_end_matches(['.', '*']).trim_start_matches("**"))
+            .map(|word| word.trim_start_matches("$PWD/"))
             .filter(|word| self.is_source_path(word) && !self.exists(file, word))
             .collect()
     }
@@ -118,16 +123,17 @@ fn documents_and_comments_name_existing_paths() {
             .and_then(|it| it.to_str())
         {
             Some("md") => "",
-            Some("rs") => "//",
-            Some("Makefile" | "mk" | "sh" | "toml") => "# ",
+            Some("go" | "java" | "js" | "php" | "rs" | "ts") => "//",
+            Some("Makefile" | "mk" | "py" | "sh" | "toml" | "yml") => "# ",
             _ => continue,
         };
         let text = fs::read_to_string(Path::new(ROOT).join(file)).expect("readable text");
         for (line, number) in text.lines().zip(1..) {
-            let prose = line
-                .trim_start()
-                .strip_prefix(prose_start)
-                .unwrap_or_default();
+            let (code, prose) = line.split_once(prose_start).unwrap_or_default();
+            // In a string, the characters that start a comment may be part of a URL.
+            if code.contains(['"', '\'', ':', '/']) {
+                continue;
+            }
             for path in tree.missing(file, prose) {
                 problems.push(format!("{}:{number}: {path}", file.display()));
             }
@@ -151,9 +157,17 @@ fn stale_paths_are_found_in_any_notation() {
         ("crates/core", "src/core"),
         ("src/lib.rs", "src/cli/lib.rs"),
         ("../fuzz/Cargo.toml", "../tests/fuzz/Cargo.toml"),
+        ("fuzz/corpus", "tests/fuzz/corpus"),
         ("script/*.sh", "scripts/*.sh"),
     ] {
-        for form in ["`@`", "See @.", "[a](@#b)", "`@:12`", "**@**", "cat '@'"] {
+        for form in [
+            "`@`",
+            "See @.",
+            "[a](@#b)",
+            "`@:12`",
+            "**@**",
+            "cat '$PWD/@'",
+        ] {
             assert_eq!(tree.missing(page, &form.replace('@', stale)), [stale]);
             assert_eq!(tree.missing(page, &form.replace('@', current)), [""; 0]);
         }
