@@ -41,7 +41,7 @@ pub enum RoomOperation {
     /// Restores one page of numbers. It occurs only in a snapshot, after its room's `Create`.
     Page {
         state: NumberState,
-        /// Ranges of numbers, each with the time that they share. [`NumberState`] says what the time means.
+        /// Runs of consecutive numbers that have the same stored time, which [`NumberState`] explains.
         runs: Vec<(Range<u64>, u32)>,
     },
 }
@@ -80,8 +80,8 @@ pub struct Header {
     /// When the last session of this generation ends, without renewals. It is 0 before the generation's first
     /// call.
     pub last_session_end_s: u32,
-    /// Until this time on the room clock, gateways may have set cookies for a cookie domain that has since been
-    /// removed. They keep accepting those cookies.
+    /// Lets visitors keep their numbers when the cookie domain is removed. For numbers issued before this time
+    /// on the room clock, gateways still accept a cookie that was set for that domain.
     pub former_domain_until_s: u32,
 }
 

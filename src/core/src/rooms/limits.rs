@@ -16,9 +16,9 @@ pub const NUMBER_BYTES: u64 = 24;
 pub const NUMBERS_PER_QUEUED_REQUEST: u64 = 64;
 /// Numbers are stored in pages, each of which covers this many consecutive numbers.
 pub const PAGE_NUMBERS: u64 = 1_024;
-/// The fixed memory of a page, in units of one number.
+/// The fixed memory of a page, as a multiple of [`NUMBER_BYTES`].
 pub const PAGE_OVERHEAD_NUMBERS: u64 = 16;
-/// The memory of a room's settings, statistics and token buckets, in units of one number.
+/// The memory of a room's settings, statistics and token buckets, as a multiple of [`NUMBER_BYTES`].
 pub const ROOM_OVERHEAD_NUMBERS: u64 = 1_024;
 
 pub const RATE_PER_MIN: RangeInclusive<u32> = 1..=600_000;
@@ -68,8 +68,8 @@ pub const DELAY_MS_MAX: u64 = 20_000;
 pub const ENTRY_TOLERANCE_MS: u64 = 200;
 /// After this long without a request, a gateway counts as disconnected.
 pub const GATEWAY_SILENCE_MS: u64 = 3_000;
-/// While sessions run, the room clock is written to the log at least this often. A restart resumes the clock
-/// from its last logged value, so this bounds the time that the clock loses.
+/// While sessions run, the room clock is written to the log at least this often. After a restart the clock
+/// continues from its last logged value, so an older value would extend the sessions.
 pub const CLOCK_ENTRY_INTERVAL_MS: u64 = 10_000;
 /// Calls are batched for at least this long, unless a request is waiting for one.
 pub const CALL_INTERVAL_MS: u64 = 100;

@@ -9,7 +9,7 @@
 //!   health, and decides which numbers to issue, to call and to retire. It has at most one command in
 //!   flight, which batches all that arrived during the previous one.
 //!
-//! Every reply is read from the record, so a visitor learns only what has committed.
+//! A visitor learns of its number or its call only after that has committed.
 //!
 //! # The life of a number
 //!
@@ -20,7 +20,14 @@
 //! - The number is *retired*, which removes it from the record, after its session or a long absence. A full
 //!   room *evicts* absent numbers: it retires them early.
 //!
-//! A periodic *sweep* finds the numbers that have become absent, have returned, or can be retired.
+//! # Other terms
+//!
+//! - A periodic *sweep* finds the numbers that have become absent, have returned, or can be retired.
+//! - An *abandoned* number became absent without ever polling.
+//! - A gateway sends a *heartbeat* twice a second for each room that it serves, and gets the room's settings.
+//! - A room is *suspended*, and calls no number, while the gateways' health checks of the shop fail.
+//! - An *invitation* is a link that gives a pass without waiting.
+//! - Each pass records the room's *generation*. Raising the generation voids the existing passes.
 //!
 //! # Clocks
 //!

@@ -12,8 +12,9 @@
 //! even steady calls can reach the shop in a burst. The gateway therefore delays each first entry by a time
 //! that is computed here.
 //!
-//! GCRA (ITU-T I.371, annex A) stores one value: the time at which the next entry is due. Each entry takes that
-//! time, and moves it on by a fixed interval. An entry may be early by a tolerance, and is delayed by the rest.
+//! GCRA (ITU-T I.371, annex A) stores one value: the time at which the next entry is due. Each visitor is given
+//! that time, which then advances by a fixed interval. The visitor waits until its due time minus a tolerance.
+//!
 //! At 600 calls a minute the interval is 67 ms. With a tolerance of 200 ms, four of 100 simultaneous visitors
 //! enter at once, and the last after 6.4 s.
 
@@ -23,8 +24,9 @@ use crate::bug;
 /// The cost of a call. It equals the milliseconds in a minute, so each millisecond earns exactly `rate_per_min`
 /// credits, and nothing is lost to rounding.
 const CREDITS_PER_CALL: u64 = 60_000;
-/// The highest rate of first entries, as a percentage of the room's rate. This is a compromise, not a derived
-/// value: at 100% the delays after a burst would never shrink, and the shop must absorb anything above that.
+/// The highest rate of first entries, as a percentage of the room's rate. It must exceed 100, or the delays
+/// after a burst would never shrink. The value is our own compromise between short delays and the load on the
+/// shop.
 const ENTRY_RATE_PERCENT: u64 = 150;
 const MINUTE_US: u64 = 60_000_000;
 

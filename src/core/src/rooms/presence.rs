@@ -22,18 +22,20 @@ pub(super) struct Presence {
     present: NumberMap,
     /// The numbers that have polled again, but that the record still lists as absent.
     returned: Vec<u64>,
-    /// The tick of each called number's first entry, which is scheduled at its first poll after the call.
+    /// When each called visitor may enter the shop, in ticks. The time is chosen when the visitor collects its
+    /// pass.
     entries: NumberMap,
     grace: Grace,
     /// The number at which the next sweep continues.
     sweep_from: u64,
 }
 
-/// Extra time to poll after an outage. A number up to `number_max` whose deadline is `from_tick` or later stays
-/// present until `until_tick`. Sweeps move these deadlines as they reach them.
+/// Extra time to poll: the numbers that were present when an outage began stay present until `until_tick`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Grace {
+    /// Higher numbers were issued after the outage, and get no extra time.
     number_max: u64,
+    /// When the outage began.
     from_tick: u32,
     until_tick: u32,
 }

@@ -1,4 +1,5 @@
-//! Limits the count and the memory of a node's rooms. Memory is measured in units of one number.
+//! Limits how many rooms a node has, and how much memory they use. Memory is counted in multiples of
+//! [`super::limits::NUMBER_BYTES`], the size of one number.
 //!
 //! The limits cover all shards together. A room lives on one shard, so a limit per shard would let a big sale
 //! use only a fraction of the memory.

@@ -171,7 +171,7 @@ impl Record {
         states.iter().flat_map(|&it| self.numbers(it).by_value())
     }
 
-    /// The memory of the numbers and their pages, in units of one number.
+    /// The memory of the numbers and their pages, as a multiple of [`super::limits::NUMBER_BYTES`].
     pub fn memory_numbers(&self) -> u64 {
         let maps = self.states.iter().map(|it| &it.times_s);
         maps.map(|it| it.len() + it.page_count() * PAGE_OVERHEAD_NUMBERS)

@@ -27,7 +27,7 @@ pub(super) struct Shares {
     /// The total credits that every network has earned under this leader. The buckets use it as their clock, so
     /// one addition refills them all.
     clock: u64,
-    /// How many future calls will earn credits. Only the calls of numbers that were not free do so.
+    /// How many of the waiting numbers were issued while the room was busy. Calling one of these earns credits.
     calls_owed: u64,
     /// A network without a bucket here has a full one. The map stays small, because a crowd moves the queue,
     /// which soon refills the buckets of the earlier visitors.
@@ -51,7 +51,7 @@ impl Shares {
         }
     }
 
-    /// Records a number that the room has issued while it was not quiet.
+    /// Gives every network its credits for one issued number. Do not call this for a quiet room's free numbers.
     pub fn issued(&mut self, share_per_mille: u32) {
         self.clock += u64::from(share_per_mille);
         self.calls_owed += 1;

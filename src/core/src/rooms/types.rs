@@ -21,7 +21,7 @@ pub enum Rejection {
     NotLeader,
     /// Leadership ended while the request's command was in flight.
     Unknown,
-    /// Too many requests wait for a commit, or the log is full or stalled.
+    /// Too many requests wait for a commit, the log is full or stalled, or the room is already being created.
     Busy,
     /// A room with this name exists.
     Exists,

@@ -1,7 +1,7 @@
 //! Decides whether a request may reach the shop.
 //!
-//! A waiting visitor's cookie is replaced only after the leader has replied about its number. So no timeout or
-//! outage can cost a visitor that number.
+//! If the leader does not reply, a waiting visitor's cookie is left unchanged. So no outage can cost a visitor
+//! its number.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow::Break;
@@ -168,8 +168,8 @@ impl Admission {
         let set_cookie = context
             .room
             .redeem(token, unix_s)
-            // A widely shared link yields a pass that is already over its limit. Setting that pass would
-            // only overwrite the visitor's number.
+            // If too many people use this link, its pass is over the limit and would not work. Keep the
+            // visitor's old cookie then, which may hold a place in the queue.
             .filter(|&pass| self.try_use_pass(context, pass))
             .and_then(|pass| context.set_pass(pass));
         Decision::Redirect {
@@ -220,7 +220,7 @@ impl Admission {
     }
 
     /// Polls the numbers in `cookies`, lowest first, until one is still valid. If none is, takes a new number.
-    /// Returns `None` if the leader does not reply.
+    /// Returns `None` if an outage or an overload prevents a reply.
     async fn standing(
         &self,
         context: &Context<'_>,
@@ -283,7 +283,8 @@ impl Admission {
         Some(reply)
     }
 
-    /// Sends a request to the leader. Returns `None` if the leader is unavailable.
+    /// Sends a request to the leader. Returns `None` if the leader is unavailable, or too many requests wait
+    /// for it.
     async fn send(&self, context: &Context<'_>, request: RoomRequest) -> Option<RoomReply> {
         if context.room.is_leader_silent() {
             return None;
@@ -292,7 +293,7 @@ impl Admission {
         self.wait(context.deadline, reply).await?.ok()
     }
 
-    /// Counts the request toward the pass limit, and returns whether it is within that limit.
+    /// Returns whether the request is within the pass limit, and counts it if so.
     fn try_use_pass(&self, context: &Context<'_>, pass: Pass) -> bool {
         let (room, network) = (context.room, context.visit.address.into());
         let roaming = match pass.bearer {

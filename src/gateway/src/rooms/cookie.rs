@@ -48,7 +48,8 @@ pub struct Scope<'a> {
     pub is_https: bool,
     /// The cookie's `Domain` attribute. Without one, only the host that set the cookie receives it.
     pub domain: Option<&'a str>,
-    /// The room had a cookie domain until this time. Cookies issued earlier are accepted without `__Host-`.
+    /// The room had a cookie domain until this time. So a number that was issued earlier is accepted in a
+    /// cookie without the `__Host-` prefix.
     pub former_domain_until_s: u32,
 }
 
@@ -121,7 +122,7 @@ impl Signer {
         }
         let verified = |(value, until_s)| self.verify(value).filter(|it| it.issued_s < until_s);
         let mut found = Vec::from_iter(candidates.into_iter().filter_map(verified));
-        // Keep only the newest of several cookies with the same ID.
+        // Of several cookies with the same ID, keep the latest pass, or else the lowest position.
         found.sort_by_key(|it| (it.id, Reverse((it.generation, it.ends_s)), it.position));
         found.dedup_by_key(|it| it.id);
         found.into_iter().map(Visitor::from).collect()

@@ -90,16 +90,16 @@ impl Directory {
     /// Sends heartbeats until the leader refuses the room, or until one fails before any has succeeded. Returns
     /// the entry that describes the failure.
     async fn send_heartbeats(&self, name: &Rc<str>, mut on_reply: impl FnMut(Room)) -> Entry {
-        // `calls` cannot grow without bound, because each call ends at the client's timeout.
-        let (mut ticks, mut calls, mut newest) = (interval(HEARTBEAT), JoinSet::new(), None);
+        // Unanswered heartbeats cannot pile up, because each ends at the client's timeout.
+        let (mut ticks, mut in_flight, mut newest) = (interval(HEARTBEAT), JoinSet::new(), None);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let refusals = Rc::<RefCell<RecentRefusals>>::default();
         let cause = loop {
             let (sent_at, reply) = tokio::select! {
-                Some(Ok(call)) = calls.join_next() => call,
+                Some(Ok(done)) = in_flight.join_next() => done,
                 now = ticks.tick() => {
                     let (client, name) = (self.client.clone(), Rc::clone(name));
-                    calls.spawn_local(async move { (now, client.room(&name, RoomRequest::Heartbeat).await) });
+                    in_flight.spawn_local(async move { (now, client.room(&name, RoomRequest::Heartbeat).await) });
                     continue;
                 }
             };

@@ -59,8 +59,8 @@ pub const REFUSED_NETWORKS_MAX: usize = 7_000;
 /// total.
 pub const NETWORKS_REPORTED: usize = 8;
 
-/// A pass is renewed at most this many times per session. Each renewal sets a cookie, which makes the shop's
-/// response uncacheable.
+/// A pass is renewed only if it gains about 1/30 of a session. Renewals must be rare, because each sets a
+/// cookie, which makes the shop's response uncacheable.
 pub const RENEWALS_PER_SESSION: u32 = 30;
 
 /// The largest body that a health check reads. The body is searched as it arrives, and is not stored.
@@ -83,5 +83,5 @@ pub const fn waiting_max(connections_max: usize) -> usize {
     connections_max * 2 / 5
 }
 
-// Visitors' requests must not use up the client's limit on calls, or heartbeats could not be sent.
+// The client limits its pending requests. Visitors must not reach that limit, or heartbeats could not be sent.
 const _: () = assert!(2 * waiting_max(CONNECTIONS_MAX) < ROOM_CALLS_MAX);

@@ -155,7 +155,7 @@ impl Notice {
         }
     }
 
-    /// The notice while the leader is unreachable. A waiting visitor sees the last known position. The next
+    /// The notice during an outage or an overload. A waiting visitor sees the last known position. The next
     /// poll comes soon, so that it can reach a working gateway before the number becomes absent.
     pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
         match visitor {
@@ -184,8 +184,8 @@ fn next_poll_ms(wait_ms: u64, age_s: u32) -> u64 {
     }
 }
 
-/// Adds up to 20% of jitter, within the bounds on the interval. The wanted time is clamped first. Otherwise all
-/// visitors with a long wait would get exactly the maximum, and poll together.
+/// Varies the time by up to 20% either way, so that a crowd does not poll in step. The time is clamped before
+/// that too, or all long waits would get exactly the maximum.
 fn poll_interval_ms(wanted_ms: u64) -> u64 {
     let clamp = |ms: u64| ms.max(*POLL_MIN_MS).min(*POLL_MAX_MS);
     let middle_ms = clamp(wanted_ms);

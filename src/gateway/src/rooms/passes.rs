@@ -14,8 +14,8 @@ use super::limits::{PASS_NETWORK_IDLE, PASS_NETWORKS_MAX, PASSES_TRACKED};
 
 /// Each pass has a token bucket, which holds the requests allowed in this period.
 const BURST: Duration = Duration::from_secs(60);
-/// This much of the bucket is reserved for the home network, so that copies elsewhere cannot lock out the
-/// owner.
+/// The bucket's last 10 seconds' worth of requests are reserved for the home network. Copies of the pass
+/// elsewhere thus cannot lock out its owner.
 const HOME_RESERVE: Duration = Duration::from_secs(10);
 
 /// The usage of the most recently seen passes. A refused request also refreshes its entry, so a busy pass

@@ -168,8 +168,8 @@ impl<'a> Visit<'a> {
         best.0.to_ascii_lowercase()
     }
 
-    /// Warns if a page requests another host of the same site, which needs a cookie domain to receive the pass.
-    /// Such requests work while the room is quiet, so the operator might not notice before the sale.
+    /// Warns if, say, a page on `www.example.com` calls `api.example.com` and the room has no cookie domain.
+    /// The second host then receives no pass. That goes unnoticed in an empty room, but fails in a sale.
     pub fn warn_of_missing_cookie_domain(&self, scope: Scope<'_>) {
         if scope.domain.is_none()
             && self.text("sec-fetch-site") == Some("same-site")

@@ -104,8 +104,8 @@ impl Place {
 
     /// Updates the position after a poll has found `ahead` present numbers before this one.
     ///
-    /// The count rises whenever an absent visitor returns. So that the queue does not seem to run backward,
-    /// a rise is hidden unless it exceeds both a tenth and two positions.
+    /// The count rises whenever an absent visitor returns. Small rises are hidden, so that the queue does not
+    /// seem to run backward: up to 10% or 2 positions, whichever is more.
     pub(super) fn moved_to(self, ahead: u32) -> Self {
         let position = match ahead.checked_sub(self.position) {
             Some(rise) if rise <= (self.position / 10).max(2) => self.position,

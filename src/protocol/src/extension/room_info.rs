@@ -38,8 +38,8 @@ pub struct RoomInfo {
     pub invitations: Range<u64>,
     /// The most requests a minute that one pass may make at each gateway; 0 for no limit.
     pub pass_limit_per_min: u32,
-    /// Until this time on the room clock, gateways may have set cookies for a `cookie_domain` that has since
-    /// been removed. They keep accepting those cookies.
+    /// Lets visitors keep their numbers when `cookie_domain` is removed. For numbers issued before this time on
+    /// the room clock, gateways still accept a cookie that was set for that domain.
     pub former_domain_until_s: u32,
     /// Changes with `health_check`, so that a late result does not count for another check.
     pub health_check_id: u64,

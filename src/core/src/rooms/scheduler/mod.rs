@@ -60,11 +60,11 @@ pub(super) struct Scheduler<R> {
     queued: Vec<(R, Queued)>,
     /// The command that is proposed but not yet applied. No other is proposed meanwhile.
     in_flight: Option<InFlight<R>>,
-    /// Whether the next proposal should try to call numbers. It is set by a gateway's request, and stays set if
-    /// the calls did not all fit into one command.
+    /// Whether the next proposal should try to call numbers. A gateway's request sets it. It stays set while
+    /// calls or joins are left over for another command.
     may_call: bool,
-    /// Before this time, only a request that waits for a commit sets `may_call`. Otherwise a polling crowd
-    /// would cause a log entry for every single call.
+    /// Batches the calls: until this time, only a queued join or poll sets `may_call`. Otherwise a polling
+    /// crowd would cause a log entry for every single call.
     next_call_ms: u64,
     /// Whether the next proposal should sweep. It is set by the table's timer and by a health report, and stays
     /// set if the last sweep did not fit into one command.
@@ -206,8 +206,8 @@ impl<R> Scheduler<R> {
 
     /// Proposes a command for the queued requests, or replies to them at once if nothing needs to be logged.
     ///
-    /// `has_space` is false while the log is full or stalled. Only operators' commands and a scheduled opening
-    /// take effect then.
+    /// `has_space` is false while the log is full or stalled. No number is issued, called or swept then, but
+    /// settings can still change.
     pub fn propose(
         &mut self,
         now: Now,

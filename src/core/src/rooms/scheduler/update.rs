@@ -32,8 +32,8 @@ enum Join {
 }
 
 impl<'a> Draft<'a> {
-    /// Starts a draft with the operators' commands among `requests`. Also opens a scheduled room if its opening
-    /// time has come.
+    /// Starts a draft with the operators' and shops' commands among `requests`. Also opens a scheduled room if
+    /// its opening time has come.
     pub fn new<R>(now: Now, record: &'a Record, requests: &[(R, Queued)]) -> Self {
         let mut draft = Self {
             now_ms: now.ms,
