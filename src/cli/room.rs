@@ -34,7 +34,7 @@ pub(super) enum Command {
     /// Change some of a room's settings.
     #[command(mut_group("Settings", |it| it.required(true)))]
     Set(WithSettings),
-    /// Stop calling numbers. Newcomers take one, also if the room was closed.
+    /// Stop calling numbers. Newcomers still get a number. A closed room becomes paused.
     Pause(WithMessage),
     /// Open a paused or closed room again, and clear its message.
     Resume(Room),
@@ -66,7 +66,7 @@ pub(super) enum Command {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Room {
-    /// The room's name. Like a key, it must start with a prefix of the gateways' credential.
+    /// The room's name. It must start with one of the key prefixes that the gateways' credential allows.
     #[arg(value_parser = room_name)]
     name: String,
     #[command(flatten)]

@@ -13,10 +13,10 @@ use ticketing_core::rooms::{Change, parse_url};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// An opening time that is further in the past is probably a wrong date or time zone.
+/// An opening time more than this far in the past is refused, because its date or time zone is probably wrong.
 const OPENING_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// A value of `--exempt-network`, or `None` for `none`.
+/// One value of `--exempt-network`. The word `none` is parsed as `None`.
 type Exemption = Option<IpNet>;
 
 #[derive(Debug, clap::Args)]
@@ -24,22 +24,23 @@ pub(super) struct Settings {
     /// How many visitors to let in, such as 600/min or 10/s.
     #[arg(long, value_parser = rate_per_min)]
     rate: Option<u32>,
-    /// How long a pass lasts without a request, up to 24h. Requests renew it, for four sessions in all. A
-    /// new room has 30m.
+    /// How long a pass lasts without a request, up to 24h. Requests renew it, up to four times this duration in
+    /// total. A new room has 30m.
     #[arg(long, value_name = "DURATION", value_parser = session_s)]
     session: Option<u32>,
     /// When to start calling numbers: a time like 2030-03-01T10:00:00+01:00, or `now`. When a
     /// scheduled room opens, all sessions end, except those of invited visitors.
     #[arg(long, value_name = "TIME", value_parser = opening_unix_ms)]
     opens_at: Option<u64>,
-    /// A page of the shop that the gateways fetch every 2s, or `none`, which removes --health-expect too. After
+    /// A page of the shop that the gateways fetch every 2s. `none` removes the check and --health-expect. After
     /// two failures in a row at every gateway, the room calls no number until a check succeeds.
     #[arg(long, value_name = "URL", value_parser = health_url)]
     health_url: Option<String>,
-    /// Text that the source of that page has only while tickets are on sale. An empty one removes it.
+    /// Text that the HTML of --health-url must contain. Choose text that appears only while tickets are on
+    /// sale. An empty value removes it.
     #[arg(long, value_name = "TEXT")]
     health_expect: Option<String>,
-    /// How long that page may take, up to 30s. A new room has 2s.
+    /// How long the page at --health-url may take, up to 30s. A new room has 2s.
     #[arg(long, value_name = "DURATION", value_parser = health_timeout_ms)]
     health_timeout: Option<u32>,
     /// The name of the sale on the waiting page. An empty one removes it.
@@ -56,8 +57,8 @@ pub(super) struct Settings {
     /// name all of them, because it replaces the room's list.
     #[arg(long, value_name = "CIDR", value_parser = exemption, value_delimiter = ',')]
     exempt_network: Vec<Exemption>,
-    /// The requests that all copies of a pass may make at each gateway. `off` also lets a pass work from
-    /// any number of networks. A new room has 1200/min.
+    /// How many requests one pass may make at each gateway, however many browsers share it. A pass also works
+    /// from only a few networks at a time. `off` removes both limits. A new room has 1200/min.
     #[arg(long, value_name = "N/min", value_parser = pass_limit_per_min, allow_hyphen_values = true)]
     pass_limit: Option<u32>,
     /// Share numbers and passes among all hosts of this domain, such as example.com, or `none`.
@@ -95,7 +96,7 @@ impl TryFrom<Settings> for Change {
     }
 }
 
-/// The unit is required, because a guess could be 60 times too high.
+/// Parses a rate. The unit is required, because mistaking /min for /s would admit 60 times too many visitors.
 fn rate_per_min(text: &str) -> Result<u32, String> {
     let rate = match text
         .split_once('/')
@@ -119,7 +120,7 @@ fn rate_per_min(text: &str) -> Result<u32, String> {
     }
 }
 
-/// An empty value is probably an unset shell variable, and must not remove the check.
+/// Parses `--health-url`. An empty value is refused, so that an unset shell variable cannot remove the check.
 fn health_url(text: &str) -> Result<String, &'static str> {
     match text {
         "none" | "off" => Ok(String::new()),
@@ -137,7 +138,7 @@ fn session_s(text: &str) -> Result<u32, String> {
     duration_s(text, &SESSION_S)
 }
 
-/// The unit is required, because 30 probably means minutes here.
+/// Parses a duration. The unit is required, because a bare 30 could mean seconds or minutes.
 pub(super) fn duration_s(text: &str, range_s: &RangeInclusive<u32>) -> Result<u32, String> {
     if text.parse::<f64>().is_ok() {
         return Err("write it with a unit, like 30m".to_owned());
@@ -201,7 +202,7 @@ fn pass_limit_per_min(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Browsers ignore the case and a leading dot.
+/// Parses `--cookie-domain`. Like a browser, it ignores upper case and a leading dot.
 fn cookie_domain(text: &str) -> String {
     match text.strip_prefix('.').filter(|it| !it.is_empty()) {
         _ if matches!(text, "none" | "off") => String::new(),

@@ -24,7 +24,7 @@ const _: () = assert!(
 const _: () = assert!(FIXED_BYTES_MAX + 14 * PAGE_NUMBERS as usize <= MAX_PAYLOAD_BYTES);
 const _: () = assert!(LIST_NUMBERS_MAX <= u16::MAX as u64);
 
-/// The payload of a log entry, or a record of a snapshot.
+/// One change to a room, as stored in the log or in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RoomCommand {
     pub name: String,
@@ -49,7 +49,7 @@ pub enum RoomOperation {
 /// The state of a number. The record also stores a time for each number, in seconds on the room clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NumberState {
-    /// The visitor is waiting. The stored time is 0, because polls are not replicated.
+    /// The visitor is waiting. This state needs no time, so the record stores 0.
     Present,
     /// The visitor has stopped polling. The stored time is when the number became absent.
     Absent,
@@ -70,18 +70,18 @@ pub struct Header {
     /// The count of called numbers.
     pub called: u64,
     pub highest_called: u64,
-    /// Rises whenever all sessions end. Passes of earlier generations are void.
+    /// Raised by a scheduled opening and by `room end-sessions`. Passes of earlier generations are void.
     pub generation: u32,
-    /// Invited visitors' passes of earlier generations are void. `room end-sessions` raises this value, but the
-    /// opening does not.
+    /// The lowest generation that is valid for an invited visitor's pass. `room end-sessions` raises this
+    /// value, but the opening does not.
     pub invited_generation: u32,
     /// The serial numbers of the invitations that are not void.
     pub invitations: Range<u64>,
     /// When the last session of this generation ends, without renewals. It is 0 before the generation's first
     /// call.
     pub last_session_end_s: u32,
-    /// Lets visitors keep their numbers when the cookie domain is removed. For numbers issued before this time
-    /// on the room clock, gateways still accept a cookie that was set for that domain.
+    /// Keeps the existing cookies valid when the cookie domain is removed; see
+    /// [`ticketing_protocol::extension::RoomInfo::former_domain_until_s`].
     pub former_domain_until_s: u32,
 }
 

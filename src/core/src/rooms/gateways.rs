@@ -8,7 +8,7 @@ use super::limits::{GATEWAY_SILENCE_MS, GATEWAYS_TRACKED};
 #[derive(Debug, Default)]
 pub(super) struct Gateways {
     connections: Vec<Connection>,
-    /// `None` until the first request.
+    /// The last time at which visitors could certainly poll. `None` until a gateway's first request.
     served_until_ms: Option<u64>,
 }
 
@@ -20,8 +20,8 @@ struct Connection {
 }
 
 impl Gateways {
-    /// The latest time until which visitors are known to have been able to poll. Deadlines of presence are
-    /// compared with this time instead of the current one, so no number becomes absent during an outage.
+    /// The last time at which visitors could certainly poll. Deadlines of presence are compared with this time
+    /// instead of the current one, so no number becomes absent during an outage.
     pub fn served_until_ms(&self) -> u64 {
         self.served_until_ms.unwrap_or(0)
     }

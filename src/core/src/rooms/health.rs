@@ -12,7 +12,8 @@ use crate::bug;
 /// A summary of the gateways' latest health checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthStatus {
-    /// The duration of a successful check or, without one, of the check that got furthest.
+    /// The duration of a successful check. If all have failed, the duration of the one that came closest to
+    /// succeeding.
     pub duration_ms: u32,
     /// The gateways whose latest check has succeeded.
     #[serde(rename = "passing")]
@@ -35,7 +36,7 @@ struct Checker {
     connection: u64,
     serves_visitors: bool,
     heard_ms: u64,
-    /// When `latest` arrived. Before the first result, when the leader began to wait for it.
+    /// When the last result arrived. Until there is one, when the leader began to wait for it.
     reported_ms: u64,
     latest: Option<Outcome>,
     failures_in_a_row: u32,

@@ -12,7 +12,7 @@ pub const NUMBERS_MAX: u64 = 1 << 24;
 /// The worst-case memory of a number. It takes 6 bytes in each of three maps: the record, a snapshot in
 /// progress, and the leader's presence. The rest covers spare capacity and queued requests.
 pub const NUMBER_BYTES: u64 = 24;
-/// The memory budget allows one queued request for every this many numbers.
+/// The ratio of numbers to queued requests in the memory budget.
 pub const NUMBERS_PER_QUEUED_REQUEST: u64 = 64;
 /// Numbers are stored in pages, each of which covers this many consecutive numbers.
 pub const PAGE_NUMBERS: u64 = 1_024;
@@ -59,7 +59,7 @@ pub const FLOOD_JOINS_PER_MIN: u64 = 30_000;
 /// For this long after the cookie domain is removed, a gateway may still issue cookies for it.
 pub const COOKIE_DOMAIN_LAG_S: u32 = 15;
 
-/// A room can save up the unused calls of this period, rounded up to a whole call.
+/// Unused calls accumulate for at most this long. The resulting burst is rounded up to a whole call.
 pub const BURST_MS: u64 = 2_000;
 /// The longest time for which a first entry is delayed.
 pub const DELAY_MS_MAX: u64 = 20_000;
@@ -89,7 +89,8 @@ const _: () = assert!(ROOM_HEARTBEAT_MS < BURST_MS && 4 * ROOM_HEARTBEAT_MS < GA
 /// The values that tests shorten, or that depend on a node's memory.
 #[derive(Clone, Copy, Debug)]
 pub struct RoomLimits {
-    /// How long a number is present after a poll, or after an outage.
+    /// How long a number stays present after a poll. Present numbers get this long again after a leader change,
+    /// or after a period in which no gateway could forward polls.
     pub presence_ms: u64,
     /// How long a new number stays present without a first poll.
     pub first_presence_ms: u64,

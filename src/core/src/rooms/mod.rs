@@ -7,7 +7,7 @@
 //!   settings, and says which numbers are present, absent or called.
 //! - The *scheduler* exists only on the leader. It tracks the polls, the networks' shares and the shop's
 //!   health, and decides which numbers to issue, to call and to retire. It has at most one command in
-//!   flight, which batches all that arrived during the previous one.
+//!   flight. Requests that arrive meanwhile are batched into the next.
 //!
 //! A visitor learns of its number or its call only after that has committed.
 //!
@@ -22,12 +22,19 @@
 //!
 //! # Other terms
 //!
+//! - The *shop* is the site that the room protects.
+//! - A *network* is an IPv4 address or an IPv6 /56. Its *share* limits how many numbers it may take.
+//! - A room is *quiet* while a newcomer hardly has to wait. Shares do not apply then.
+//! - An *outage* is a period in which visitors cannot poll, because the leader, the gateways or the proxy are down.
 //! - A periodic *sweep* finds the numbers that have become absent, have returned, or can be retired.
 //! - An *abandoned* number became absent without ever polling.
 //! - A gateway sends a *heartbeat* twice a second for each room that it serves, and gets the room's settings.
 //! - A room is *suspended*, and calls no number, while the gateways' health checks of the shop fail.
 //! - An *invitation* is a link that gives a pass without waiting.
+//! - Gateways *renew* a pass while its visitor is active. The *pass limit* caps the requests made with one pass.
 //! - Each pass records the room's *generation*. Raising the generation voids the existing passes.
+//! - A *scheduled* room calls no number until its *opening*. The opening raises the generation, but spares the
+//!   passes of invited visitors.
 //!
 //! # Clocks
 //!

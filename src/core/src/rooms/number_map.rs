@@ -117,8 +117,8 @@ impl NumberMap {
         at.flat_map(|at| self.pages[at].members())
     }
 
-    /// Calls `revise` for each number in one page whose value is at most `value_max`. It returns the new value,
-    /// or `None` to remove the number.
+    /// Calls `revise` for each number in one page whose value is at most `value_max`. `revise` returns the new
+    /// value, or `None` to remove the number.
     pub fn revise_page(
         &mut self,
         start: u64,

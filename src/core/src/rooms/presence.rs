@@ -74,8 +74,8 @@ impl Presence {
             return;
         }
         let from_tick = self.tick_before(from_ms);
-        // If this outage began during the previous grace, keep the earlier start, so that the same numbers stay
-        // covered.
+        // Move the start only if the previous outage's extra time had run out. Otherwise the numbers that still
+        // rely on that time would become absent.
         if from_tick >= self.grace.until_tick {
             self.grace.from_tick = from_tick;
         }
@@ -92,7 +92,7 @@ impl Presence {
     }
 
     /// Adds the numbers that a committed update has issued, and removes those that it has called or retired.
-    /// The new numbers end with `issued`, and are present until `new_until_ms`.
+    /// `issued` is the highest new number. The new numbers stay present until `new_until_ms`.
     pub fn committed(&mut self, update: &Update, issued: u64, new_until_ms: u64) {
         let value = 2 * self.tick_after(new_until_ms) + UNPOLLED;
         for number in issued + 1 - u64::from(update.joins)..=issued {

@@ -60,8 +60,8 @@ impl Reservation {
 
     /// How many absent numbers the room should evict now.
     ///
-    /// A join can evict numbers only in its own room, so a large room could starve the others. To prevent that,
-    /// rooms with more than an equal part start to evict when less than a sixteenth of the memory is free.
+    /// A join can evict numbers only in its own room, so a large room could starve the others. So when less
+    /// than 1/16 of the memory is free, a room evicts if it uses more than an even split would give it.
     pub fn excess(&self) -> u64 {
         let (own_max, total_max) = self.limits();
         let watermark = total_max - total_max / 16;

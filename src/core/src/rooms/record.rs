@@ -79,7 +79,7 @@ impl Record {
         }
     }
 
-    /// The latest time at which a called visitor can still have a valid pass, given all possible renewals.
+    /// When the last called visitor's pass ends, if it is fully renewed at the current session length.
     pub fn passes_end_s(&self) -> u32 {
         match self.header.last_session_end_s {
             0 => 0,

@@ -39,7 +39,7 @@ pub struct Refusals {
 pub struct NetworkRefusals {
     /// An IPv4 address, or an IPv6 prefix in CIDR notation.
     pub network: String,
-    /// A lower bound. It is exact unless more networks were refused than the leader tracks.
+    /// A lower bound, because only the most refused networks are tracked.
     pub refused: u64,
 }
 

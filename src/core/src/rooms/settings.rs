@@ -27,13 +27,13 @@ pub struct Settings {
     pub session_s: u32,
     /// The opening time, by the leader's wall clock, or 0 if there is none.
     pub opens_at_unix_ms: u64,
-    /// Whether the room still waits for its opening. This is stored, so that a new leader with a slow clock
-    /// cannot undo the opening.
+    /// Whether the scheduled opening is still to come. If this were computed from the time, a new leader with a
+    /// slow clock could undo the opening.
     pub is_scheduled: bool,
     /// Separate from `is_closed`, so that a shop cannot end a pause by closing and reopening.
     pub is_paused: bool,
     pub is_closed: bool,
-    /// The failure of the health check for which calls are suspended. The leader sets this; operators cannot.
+    /// Why the health check has suspended the calls, if it has. The leader sets this; operators cannot.
     pub suspension: Option<HealthFailure>,
     pub health_check: HealthCheck,
     /// The numbers that a network earns for each 1,000 that the room issues or calls; 0 for no limit.

@@ -24,8 +24,9 @@ const PRUNE_LEN_MIN: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Shares {
-    /// The total credits that every network has earned under this leader. The buckets use it as their clock, so
-    /// one addition refills them all.
+    /// The credits that each network has earned under this leader, which are the same for all networks. A
+    /// bucket stores the value of this counter at which it is full again, so raising the counter refills all
+    /// buckets.
     clock: u64,
     /// How many of the waiting numbers were issued while the room was busy. Calling one of these earns credits.
     calls_owed: u64,
@@ -36,7 +37,8 @@ pub(super) struct Shares {
     prune_at_len: usize,
 }
 
-/// A network's two token buckets. Each is stored as the reading of its clock at which it will be full again.
+/// A network's two token buckets, each stored as the moment when it is full again. The bucket for the share
+/// uses [`Shares::clock`], and the one for floods uses real time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
     full_at_clock: u64,
@@ -51,7 +53,8 @@ impl Shares {
         }
     }
 
-    /// Gives every network its credits for one issued number. Do not call this for a quiet room's free numbers.
+    /// Adds credits to every network's bucket, because the room has issued a number. Do not call this while the
+    /// room is quiet.
     pub fn issued(&mut self, share_per_mille: u32) {
         self.clock += u64::from(share_per_mille);
         self.calls_owed += 1;
@@ -63,7 +66,8 @@ impl Shares {
         self.clock += counted * u64::from(share_per_mille);
     }
 
-    /// Whether the network may take a number now. In a quiet room, only the limit on floods applies.
+    /// Whether the network may take a number now, within both its share and [`FLOOD_JOINS_PER_MIN`]. If
+    /// `is_quiet`, a newcomer hardly has to wait, and the share does not apply.
     pub fn allows(&self, now_ms: u64, network: Network, is_quiet: bool) -> bool {
         levels(network).all(|level| {
             let bucket = self.charged(now_ms, level, is_quiet);
@@ -97,7 +101,7 @@ impl Shares {
 }
 
 /// The address prefixes that are charged when `network` takes a number: the network itself and, for IPv6, its
-/// /48. Each comes with the count of shares that it gets.
+/// /48. Each comes with a factor by which its limits are multiplied.
 fn levels(network: Network) -> impl Iterator<Item = (Network, u64)> {
     std::iter::once((network, 1)).chain(network.site().map(|it| (it, SITE_SHARES)))
 }

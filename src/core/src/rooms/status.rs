@@ -42,8 +42,8 @@ pub struct RoomStatus {
     pub highest_called: u64,
     /// Running sessions, not counting those that continue only through renewals.
     pub sessions: u64,
-    /// For how much longer a called visitor may still have a valid pass. This is an upper bound, because
-    /// gateways renew passes without the leader.
+    /// For how much longer a called visitor may still have a valid pass. It assumes all possible renewals,
+    /// which the leader does not see. It can be too low after the session length is reduced.
     pub renewable_for_s: u32,
     /// How many invitations have not been voided, including expired ones.
     pub invitations: u64,

@@ -218,8 +218,7 @@ impl<R> RoomTable<R> {
         self.operate(name, Queued::Delete, sender, out);
     }
 
-    /// Lists the rooms that need another gateway to run their health check. Returns the name at `index` in that
-    /// list, or `None` after its end.
+    /// Returns the name of the `index`th room that needs another gateway for its health check, if there is one.
     ///
     /// # Errors
     /// This node is not the leader.

@@ -54,14 +54,14 @@ pub(super) enum Decision {
     },
     /// Refuses a CORS preflight, an image or the like without giving it a number.
     Subresource,
-    /// This gateway could not get the room's signing key, so it cannot read cookies. Another gateway may have
-    /// the key.
+    /// This gateway could not get a current copy of the room, with its signing key. Another gateway may have
+    /// one.
     NoKey,
     /// The room does not exist, or the gateway may not use it. The text is for the operator's log.
     Misconfigured(String),
 }
 
-/// One request, and the copy of the room by which it is decided.
+/// A visitor's request, and the gateway's copy of its room.
 struct Context<'a> {
     room: &'a Room,
     visit: &'a Visit<'a>,
@@ -243,7 +243,7 @@ impl Admission {
             }
         }
         Some(if has_limited_pass {
-            // A new number would overwrite a pass that works again once its requests slow down.
+            // Issue no number. Its cookie would overwrite the pass, which is only temporarily over its limit.
             Standing::Refused(State::PassLimited)
         } else if visit.is_subresource() {
             Standing::Subresource
@@ -298,7 +298,8 @@ impl Admission {
         let (room, network) = (context.room, context.visit.address.into());
         let roaming = match pass.bearer {
             Bearer::Called { home, .. } => Some(network).filter(|&it| it != home),
-            // An invitation has no home network. Otherwise everyone who opened a shared link would be at home.
+            // Count every network. If opening the link set a home network, everyone who shared the link would
+            // escape the limit on networks.
             Bearer::Invited { .. } => Some(network),
             Bearer::HealthCheck => return true,
         };

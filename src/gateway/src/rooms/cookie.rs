@@ -1,6 +1,7 @@
 //! A visitor's cookie, which holds a number and becomes a pass when the number is called.
 //!
-//! The value is unpadded base64url of these big-endian fields. Later releases must keep reading it.
+//! The value is unpadded base64url of these big-endian fields, which [`Place`] and [`Pass`] explain. Later
+//! releases must keep reading this format.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -48,8 +49,8 @@ pub struct Scope<'a> {
     pub is_https: bool,
     /// The cookie's `Domain` attribute. Without one, only the host that set the cookie receives it.
     pub domain: Option<&'a str>,
-    /// The room had a cookie domain until this time. So a number that was issued earlier is accepted in a
-    /// cookie without the `__Host-` prefix.
+    /// Numbers issued before this time need no `__Host-` prefix, because their cookie may date from a former
+    /// cookie domain.
     pub former_domain_until_s: u32,
 }
 

@@ -35,7 +35,7 @@ pub(super) enum Entry {
     Pending,
     /// The latest copy of the room. It is kept during an outage, so that passes can still be verified.
     Found(Rc<Room>),
-    /// No leader has replied yet.
+    /// A heartbeat failed before any had succeeded.
     Unreachable,
     /// The room does not exist, or the gateway may not use it. The text is for the operator's log.
     Refused(String),

@@ -42,8 +42,8 @@ pub const UNKNOWN_NAMES_MAX: usize = 256;
 pub const DELAYS_PER_NUMBER_MAX: usize = 8;
 /// The most cookies whose signature is verified in one request.
 pub const COOKIES_VERIFIED_MAX: usize = 6;
-/// How many polls of one number reach the leader in half of [`POLL_MIN_MS`]. Two allow for a second browser
-/// tab.
+/// After this many polls of one number in half of [`POLL_MIN_MS`], the gateway repeats the last reply. Two
+/// allow for a second browser tab.
 pub const POLLS_PER_WINDOW: usize = 2;
 /// How many numbers have their last reply cached. The cache takes about 2 MiB.
 pub const POLLS_TRACKED: NonZeroUsize = NonZeroUsize::new(14_000).unwrap();
@@ -59,8 +59,8 @@ pub const REFUSED_NETWORKS_MAX: usize = 7_000;
 /// total.
 pub const NETWORKS_REPORTED: usize = 8;
 
-/// A pass is renewed only if it gains about 1/30 of a session. Renewals must be rare, because each sets a
-/// cookie, which makes the shop's response uncacheable.
+/// An active visitor's pass is renewed about this many times per session length. Renewals must be rare, because
+/// each sets a cookie, which makes the shop's response uncacheable.
 pub const RENEWALS_PER_SESSION: u32 = 30;
 
 /// The largest body that a health check reads. The body is searched as it arrives, and is not stored.

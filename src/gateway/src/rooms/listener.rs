@@ -215,8 +215,8 @@ impl Listener {
                 decision => self.respond(&visit, decision),
             },
             Some(Err(cause)) => self.error(StatusCode::INTERNAL_SERVER_ERROR, &cause),
-            // Never answer a visitor's request with the readiness. If a visitor could steer the proxy to this
-            // path, the proxy would take the 200 as permission to enter.
+            // Do not serve `/readyz` for a visitor's request. If a visitor could steer the proxy to this path,
+            // the proxy would take the 200 as permission to enter.
             None if path == "/readyz" && !request.headers().contains_key("x-forwarded-uri") => {
                 self.readiness()
             }
@@ -323,7 +323,8 @@ impl Listener {
         } else {
             if !visit.keeps_cookies() {
                 set_cookie.get_or_insert_with(|| cookie::probe(visit.is_https()));
-                // Without JavaScript, each further refresh would take another number.
+                // This browser refreshed without a cookie, so every refresh would take a new number. Show a
+                // page that does not refresh.
                 if notice.number.is_some() && visit.is_refresh() {
                     notice = Notice {
                         retry_after_ms: notice.retry_after_ms,

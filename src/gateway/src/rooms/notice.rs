@@ -184,8 +184,8 @@ fn next_poll_ms(wait_ms: u64, age_s: u32) -> u64 {
     }
 }
 
-/// Varies the time by up to 20% either way, so that a crowd does not poll in step. The time is clamped before
-/// that too, or all long waits would get exactly the maximum.
+/// Varies the time by up to 20% either way, so that a crowd does not poll in step. It clamps before varying
+/// too, or all long waits would get exactly the maximum.
 fn poll_interval_ms(wanted_ms: u64) -> u64 {
     let clamp = |ms: u64| ms.max(*POLL_MIN_MS).min(*POLL_MAX_MS);
     let middle_ms = clamp(wanted_ms);

@@ -1,8 +1,8 @@
 // Polls the page's own URL. It is sent as one line, so comments must be on lines of their own.
 (() => {
   let timer, isBusy, receivedAt = Date.now(), delayMs = +document.currentScript.dataset.retryMs;
-  // Disables the <meta> refresh that follows. With a literal <noscript> tag, a Content Security Policy that
-  // blocks this script would leave the page with no way to poll.
+  // Disables the <meta> refresh that follows. The script writes this tag itself, so that the refresh still
+  // works if a Content Security Policy blocks the script.
   document.write('<noscript>');
   const content = page => page.querySelector('main') || page.body;
   // Changes only the nodes that differ, so that a screen reader keeps its position.

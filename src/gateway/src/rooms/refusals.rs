@@ -1,5 +1,5 @@
-//! Caches the leader's refusals of joins, so that a script's retries do not reach the leader. Each heartbeat
-//! clears the cache, and reports its counts for the room's statistics.
+//! Caches the leader's refusals of joins, so that a script's retries do not reach the leader. Each reply to a
+//! heartbeat clears the cache. The counts are then reported to the leader.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
 use super::limits::{NETWORKS_REPORTED, REFUSED_NETWORKS_MAX};
 
-/// Counts the refusals that the leader has not seen.
+/// The cached refusals, and counts of the requests that this gateway has refused without asking the leader.
 #[derive(Default)]
 pub(super) struct RecentRefusals {
     networks: HashMap<Network, u32>,

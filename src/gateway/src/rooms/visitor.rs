@@ -57,17 +57,18 @@ pub enum Bearer {
 pub enum Expired {
     /// The pass has ended, or was voided.
     Session = 1,
-    /// The visitor stopped polling, and either missed its whole session or lost its absent number.
+    /// The number was retired while its visitor was away: it was absent too long, was evicted, or its session
+    /// ended unused.
     Number,
-    /// Like `Session`, for an invited visitor.
+    /// An invited visitor's pass has ended, or was voided.
     InvitedSession,
 }
 
 impl Visitor {
     /// The number to poll for this visitor, or `None` if the visitor never took one.
     ///
-    /// A called visitor has one too. Its pass may only seem to have ended, because the leader's room clock
-    /// stops while the cluster is down, and the gateway's copy of that clock does not.
+    /// The number of an ended pass is polled too, because the leader may still accept it. The room clock stops
+    /// while the cluster is down, but the gateway's copy of that clock runs on.
     pub(super) fn place(self) -> Option<Place> {
         match self {
             Self::Waiting(place) => Some(place),

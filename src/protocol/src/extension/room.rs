@@ -29,8 +29,8 @@ const _: () = assert!(REPLY_BOUNDS.max <= TOPOLOGY_BODY_MAX);
 
 /// An operation on a room. `M` is an owned or a borrowed string.
 ///
-/// Every operation is safe to repeat. If the reply to a join is lost, its number never polls, and is skipped
-/// after 10 s.
+/// Every operation is safe to repeat. If the reply to a join is lost, its number is never polled, and soon
+/// becomes absent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoomRequest<M = String> {
     /// Gets [`RoomReply::Info`], and tells the leader that a gateway serves the room. A gateway sends
@@ -118,7 +118,7 @@ pub enum RoomReply {
     Expired,
     /// No number was issued, because the room is closed.
     Closed,
-    /// No number was issued, because the cluster is at its limit on numbers.
+    /// No number was issued, because the room or the cluster is at its limit on numbers.
     Full,
     /// No room has this name, or it has another id.
     NotFound,

@@ -17,7 +17,7 @@ pub struct RoomInfo {
     pub id: u64,
     pub key: SigningKey,
     pub state: RoomState,
-    /// The failure for which the health check has suspended the calls.
+    /// Why the health check has suspended the calls, if it has.
     pub suspension: Option<HealthFailure>,
     /// Calls per minute; never 0.
     pub rate_per_min: u32,
@@ -26,7 +26,7 @@ pub struct RoomInfo {
     pub calling_per_mille: u16,
     /// The length of new and renewed sessions.
     pub session_s: u32,
-    /// The time until the opening, or 0 once it has committed.
+    /// The time until a scheduled opening, or 0 if none is pending. It stays above 0 until the opening commits.
     pub opens_in_ms: u64,
     /// The room clock when the leader replied.
     pub clock_ms: u64,
@@ -34,12 +34,14 @@ pub struct RoomInfo {
     pub generation: u32,
     /// Replaces `generation` for invited visitors, whose passes outlast the opening.
     pub invited_generation: u32,
-    /// The serial numbers of the invitations that are not void.
+    /// The serial numbers of the invitations that are not void. The reply to `room invite` has only the new
+    /// ones.
     pub invitations: Range<u64>,
     /// The most requests a minute that one pass may make at each gateway; 0 for no limit.
     pub pass_limit_per_min: u32,
-    /// Lets visitors keep their numbers when `cookie_domain` is removed. For numbers issued before this time on
-    /// the room clock, gateways still accept a cookie that was set for that domain.
+    /// Over HTTPS, a room without a `cookie_domain` accepts only `__Host-` cookies, so removing the domain
+    /// would void the existing cookies. To prevent that, numbers issued before this time on the room clock need
+    /// no such prefix.
     pub former_domain_until_s: u32,
     /// Changes with `health_check`, so that a late result does not count for another check.
     pub health_check_id: u64,
@@ -79,7 +81,7 @@ pub enum HealthFailure {
 /// Whether a room issues and calls numbers. Running sessions continue in every state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoomState {
-    /// Issues numbers, and calls them from the opening time on.
+    /// Issues numbers, and calls them unless the room is scheduled or suspended.
     Open,
     /// Issues numbers, and calls none.
     Paused,

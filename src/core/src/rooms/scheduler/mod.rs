@@ -101,7 +101,7 @@ struct InFlight<R> {
 
 impl<R> Scheduler<R> {
     /// A room that was just created (`is_new`) may call a burst of numbers at once. After a failover it may
-    /// not, because the previous leader may have just called one.
+    /// not, because the previous leader may have just called a burst.
     pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, is_new: bool) -> Self {
         let mut presence = Presence::new(now_ms, record.numbers(NumberState::Present).clone());
         presence.grant_grace(now_ms, now_ms + limits.presence_ms, record.header().issued);

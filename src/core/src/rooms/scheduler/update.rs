@@ -19,8 +19,8 @@ pub(super) struct Draft<'a> {
     pub now_ms: u64,
     pub record: &'a Record,
     pub update: Update,
-    /// Whether this update's sweep retires numbers. Joins then evict none, because they could pick the same
-    /// ones.
+    /// Whether this update's sweep retires numbers. If so, joins must not evict, because they could pick a
+    /// number that the sweep already retires.
     frees_memory: bool,
 }
 
@@ -59,8 +59,8 @@ impl<'a> Draft<'a> {
                 is_scheduled,
                 ..settings.clone()
             });
-            // Any running session began before the sale was scheduled. End it, so that its visitor has to queue
-            // for the sale too.
+            // The room opens now. End the sessions from before it was scheduled, so that their visitors must
+            // queue too.
             if !bug::OpeningKeepsSessions.injected() {
                 draft.end_sessions(Voids::CalledPasses);
             }

@@ -8,7 +8,7 @@ use ticketing_core::rooms::RoomStatus;
 
 use crate::limits::HISTORY_ROOM_POINTS;
 
-/// Rooms are recorded once for every this many samples of the node's history.
+/// How many samples the node's history takes for each point of a room.
 pub(super) const SAMPLES_PER_POINT: u64 = 2;
 
 /// One point of a room's charts, taken from its [`RoomStatus`].
@@ -34,7 +34,7 @@ pub(super) struct RoomPoint {
 pub(super) struct RoomHistory(VecDeque<RoomPoint>);
 
 impl RoomPoint {
-    /// `None` for a room without visitors, and on a follower.
+    /// `None` on a follower, or if the room has no waiting visitor and no recent call or entry.
     pub fn new(room: RoomStatus) -> Option<Self> {
         let activity = room
             .activity
