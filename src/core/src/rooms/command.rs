@@ -108,7 +108,7 @@ pub struct Update {
     pub calls: Ranges,
 }
 
-/// What becomes void when a room ends its sessions. Each variant includes the ones before it.
+/// The passes and links that a room voids when it ends its sessions. Each variant includes the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Voids {
     /// The passes of visitors who came through the queue. A scheduled opening voids these.

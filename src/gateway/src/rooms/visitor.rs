@@ -1,4 +1,4 @@
-//! Who a visitor is, according to a verified cookie. [`super::cookie`] has the encoding.
+//! The kinds of visitor that a verified cookie can describe. [`super::cookie`] has the encoding.
 //!
 //! All times are on the room clock.
 
