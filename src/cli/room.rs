@@ -94,6 +94,10 @@ pub(super) struct WithSettings {
 
 pub(super) fn run(command: Command) -> Result<(), Failure> {
     let is_new = matches!(command, Command::Create(_));
+    let earlier_sessions = match &command {
+        Command::Resume(room) => resume_warning(room),
+        _ => None,
+    };
     let state = |is_paused, is_closed, message| Change {
         is_paused,
         is_closed: Some(is_closed),
@@ -124,7 +128,10 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
         false => CommandBody::ChangeRoom { name, settings },
     };
     if let Some(status) = submit(&room, &command)? {
-        for warning in warnings(&change, &status) {
+        for warning in warnings(&change, &status)
+            .into_iter()
+            .chain(earlier_sessions)
+        {
             report(format_args!("ticketing: warning: {warning}"));
         }
     }
@@ -201,15 +208,7 @@ fn wait_for_health_check(room: &Room) {
 
 /// The effects of a valid change that the operator may not expect.
 fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
-    let (
-        RoomStatus {
-            name,
-            state,
-            sessions,
-            ..
-        },
-        mut warnings,
-    ) = (room, Vec::new());
+    let (RoomStatus { name, state, .. }, mut warnings) = (room, Vec::new());
     let presence_ms = RoomLimits::DEFAULT.presence_ms;
     if change
         .session_s
@@ -248,21 +247,31 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
              delete the room and create it with --opens-at, which also erases its settings and invitations"
         ));
     }
-    if room.renewable_for_s > 0 {
-        let running = match sessions {
-            0 => "renewed sessions may be running".to_owned(),
-            _ => format!("sessions are running ({sessions})"),
-        };
-        let effect = match opens_at_unix_ms > ticketing_node::runtime::unix_ms() {
-            true => "they are no longer renewed, and end at the opening at the latest",
-            false => "they continue, since the room has already opened",
-        };
-        warnings.push(format!(
-            "{running}, and {effect}; to end them now, run \
-             `ticketing room end-sessions {name}`"
-        ));
-    }
+    let effect = match opens_at_unix_ms > ticketing_node::runtime::unix_ms() {
+        true => "they are no longer renewed, and end at the opening at the latest",
+        false => "they continue, since the room has already opened",
+    };
+    warnings.extend(sessions_warning(room, effect));
     warnings
+}
+
+/// Says that sessions are running and how to end them, or returns `None` if no called visitor can have a pass.
+fn sessions_warning(room: &RoomStatus, effect: &str) -> Option<String> {
+    let running = match room.sessions {
+        _ if room.renewable_for_s == 0 => return None,
+        0 => "renewed sessions may be running".to_owned(),
+        count => format!("sessions are running ({count})"),
+    };
+    Some(format!(
+        "{running}, and {effect}; to end all sessions now, run `ticketing room end-sessions {}`",
+        room.name
+    ))
+}
+
+/// Warns of the sessions from before a `resume`, since a script may have collected them while the room was quiet.
+fn resume_warning(room: &Room) -> Option<String> {
+    let before = fetch(&room.nodes, Some(&room.name)).ok()?.rooms.pop()?;
+    sessions_warning(&before, "their visitors are ahead of the queue")
 }
 
 fn end_sessions(room: &Room, invitations: bool) -> Result<(), Failure> {

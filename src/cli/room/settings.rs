@@ -49,8 +49,8 @@ pub(super) struct Settings {
     /// Text for the waiting page. An empty one removes it.
     #[arg(long, value_name = "TEXT")]
     message: Option<String>,
-    /// The share of a busy room's numbers that one IPv4 address or IPv6 /56 gets after its first 20, or
-    /// `off`. A new room has 1%.
+    /// How many numbers one IPv4 address or IPv6 /56 earns for each 100 that a busy room issues or calls, or
+    /// `off`. It also gets a burst of 5 to 20, which grows with the queue. A new room has 1%.
     #[arg(long, value_name = "PERCENT", value_parser = share_per_mille, allow_hyphen_values = true)]
     network_share: Option<u32>,
     /// Networks that may take any share, such as 192.0.2.0/24, or `none`. Repeat it or use commas to

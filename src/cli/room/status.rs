@@ -61,6 +61,7 @@ fn table(rooms: &[RoomStatus]) -> String {
         "session",
         "waiting",
         "absent",
+        "sessions",
         "called/min",
         "entered/min",
         "wait",
@@ -198,7 +199,7 @@ fn refusal_notes(refused: &Refusals) -> Vec<String> {
     notes
 }
 
-fn row(room: &RoomStatus) -> [String; 9] {
+fn row(room: &RoomStatus) -> [String; 10] {
     let count = |of: fn(Activity) -> u64| {
         room.activity
             .map_or("-".to_owned(), |it| of(it).to_string())
@@ -215,6 +216,7 @@ fn row(room: &RoomStatus) -> [String; 9] {
         duration(room.session_s.into()),
         count(|it| it.waiting),
         count(|it| it.absent),
+        room.sessions.to_string(),
         count(|it| it.called_per_min),
         count(|it| it.entered_per_min),
         room.activity

@@ -81,7 +81,7 @@ fn an_opening_time_that_needs_a_resume_says_so() -> Result {
 }
 
 #[test]
-fn an_opening_time_names_the_running_sessions_and_the_absent_numbers() -> Result {
+fn an_opening_time_and_a_resume_name_the_running_sessions_and_the_absent_numbers() -> Result {
     let server =
         Server::start(options().limits("room_presence_ms = 100\nroom_first_presence_ms = 100"));
     room(&server, "create a --rate 10/s")?;
@@ -104,6 +104,11 @@ fn an_opening_time_names_the_running_sessions_and_the_absent_numbers() -> Result
         );
         assert!(warnings.contains("absent numbers (1)"), "{warnings}");
         assert!(warnings.contains("erases its settings"), "{warnings}");
+        let resumed = room_command(&server, "resume a").output().unwrap();
+        let warnings = String::from_utf8(resumed.stderr).unwrap();
+        for text in ["sessions are running (1)", "room end-sessions a"] {
+            assert_eq!(warnings.contains(text), has_sessions, "{warnings}");
+        }
         room(&server, "end-sessions a")?;
     }
     Ok(())
@@ -189,8 +194,8 @@ fn each_command_changes_only_what_it_names() {
     }
     assert_eq!(
         room(&server, "status").unwrap(),
-        "room  state   rate  session  waiting  absent  called/min  entered/min  wait\n\
-         a/b   open   1/min     1day        0       0           0            0     -\n"
+        "room  state   rate  session  waiting  absent  sessions  called/min  entered/min  wait\n\
+         a/b   open   1/min     1day        0       0         0           0            0     -\n"
     );
     room(&server, "delete a/b").unwrap();
     assert_eq!(room_json(&server, "status"), json!({"rooms": []}));

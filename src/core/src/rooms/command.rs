@@ -78,7 +78,7 @@ pub struct Header {
     /// The serial numbers of the invitations that are not void.
     pub invitations: Range<u64>,
     /// When the last session of this generation ends, without renewals. It is 0 before the generation's first
-    /// call.
+    /// call. Reducing the session length can raise it, to cover the passes that were renewed before.
     pub last_session_end_s: u32,
     /// Keeps the existing cookies valid when the cookie domain is removed; see
     /// [`ticketing_protocol::extension::RoomInfo::former_domain_until_s`].

@@ -47,12 +47,19 @@ pub const HEALTH_FAILURES: u32 = 2;
 /// The most gateways per room that the leader tracks. It serves further ones, but ignores their health checks.
 pub const GATEWAYS_TRACKED: usize = 64;
 
-/// How many numbers a network may take at once.
-pub const NETWORK_BURST: u64 = 20;
+/// How many numbers a network may take at once. The burst grows with the queue, so that a few early scripts
+/// cannot fill its front.
+pub const NETWORK_BURST: RangeInclusive<u64> = 5..=20;
+/// The burst grows by one for this many present numbers.
+pub const PRESENT_NUMBERS_PER_BURST: u64 = 100;
 /// An IPv6 /48 gets the burst and the share of this many networks.
 pub const SITE_SHARES: u64 = 4;
 /// A room is quiet while it calls numbers, and a newcomer would wait less than this.
 pub const QUIET_WAIT_MS: u64 = 5_000;
+/// When a room becomes busy, the numbers that it issued in this last period count against their networks' bursts.
+pub const QUIET_JOINS_WINDOW_MS: u64 = 10_000;
+/// Only this many of those numbers count, the latest ones. That covers the whole period up to 3,000 joins a minute.
+pub const QUIET_JOINS_TRACKED: usize = 512;
 /// A limit on each network's joins that applies even in a quiet room. Without it, one network could fill the
 /// room's memory with sessions.
 pub const FLOOD_JOINS_PER_MIN: u64 = 30_000;

@@ -24,7 +24,7 @@
 //!
 //! - The *shop* is the site that the room protects.
 //! - A *network* is an IPv4 address or an IPv6 /56. Its *share* limits how many numbers it may take.
-//! - A room is *quiet* while a newcomer hardly has to wait. Shares do not apply then.
+//! - A room is *quiet* while a newcomer hardly has to wait, and otherwise *busy*. Shares apply only in a busy room.
 //! - An *outage* is a period in which visitors cannot poll, because the leader, the gateways or the proxy are down.
 //! - A periodic *sweep* finds the numbers that have become absent, have returned, or can be retired.
 //! - An *abandoned* number became absent without ever polling.

@@ -4,6 +4,8 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::fmt;
 
 const IPV4_BITS: u8 = 32;
+/// Carriers and relays rotate a visitor's address within a prefix of this length.
+const IPV4_POOL_BITS: u8 = 24;
 /// The prefix that a provider commonly assigns to one household (RFC 6177).
 const NETWORK_BITS: u8 = 56;
 /// The largest prefix that one customer commonly gets.
@@ -18,9 +20,15 @@ impl Network {
     /// The lowest address in the network.
     pub fn address(self) -> IpAddr {
         match self.0 as u8 {
-            IPV4_BITS => Ipv4Addr::from_bits((self.0 >> 32) as u32).into(),
+            ..=IPV4_BITS => Ipv4Addr::from_bits((self.0 >> 32) as u32).into(),
             _ => Ipv6Addr::from_bits(u128::from(self.0 >> 8) << 72).into(),
         }
+    }
+
+    /// The IPv4 /24 or IPv6 /48 around the network, within which one visitor's address may change at any time.
+    #[must_use]
+    pub fn pool(self) -> Self {
+        self.site().unwrap_or(Self::new(self.0, IPV4_POOL_BITS))
     }
 
     /// The /48 around an IPv6 network.

@@ -79,7 +79,7 @@ impl Record {
         }
     }
 
-    /// When the last called visitor's pass ends, if it is fully renewed at the current session length.
+    /// When the last called visitor's pass ends, if it is fully renewed.
     pub fn passes_end_s(&self) -> u32 {
         match self.header.last_session_end_s {
             0 => 0,
@@ -185,6 +185,11 @@ impl Record {
             if !self.header.settings.cookie_domain.is_empty() {
                 self.header.former_domain_until_s = clock_s.saturating_add(COOKIE_DOMAIN_LAG_S);
             }
+            // A shorter session does not shorten the passes that gateways have already renewed.
+            let end_s = self
+                .passes_end_s()
+                .saturating_sub(RENEWED_SESSIONS_MAX * settings.session_s);
+            self.header.last_session_end_s = self.header.last_session_end_s.max(end_s);
             self.header.settings = settings.clone();
         }
         if let Some(voids) = update.ends_sessions {

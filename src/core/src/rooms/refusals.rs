@@ -15,7 +15,7 @@ const NETWORKS_TRACKED: usize = 64;
 const NETWORKS_SHOWN: usize = 5;
 /// How many of the latest joins are examined for [`Refusals::dominant_network`].
 const JOINS_SAMPLED: usize = 128;
-/// A dominant network needs this many joins, so that an operator's few test requests cause no warning.
+/// A dominant network needs this many joins or refusals, so that an operator's few test requests cause no warning.
 const DOMINANT_JOINS_MIN: usize = 20;
 
 /// Counts the refused requests since the last leader change, including those that gateways refused without
@@ -101,8 +101,12 @@ impl RefusalCounters {
         for &address in self.joins.iter().filter(|it| !settings.exempts(**it)) {
             *joins.entry(address.into()).or_default() += 1;
         }
-        let majority = DOMINANT_JOINS_MIN.max(self.joins.len() / 2 + 1);
-        let dominant = joins.into_iter().find(|it| it.1 >= majority);
+        let dominant = joins.into_iter().find(|&(network, joins)| {
+            // Gateways repeat a refusal themselves, so few of a refused network's joins reach the leader.
+            let tracked = self.networks.iter().find(|it| it.network == network);
+            let refused = tracked.map_or(0, |it| it.count as usize);
+            joins > self.joins.len() / 2 && joins.max(refused) >= DOMINANT_JOINS_MIN
+        });
         let [network_share, full, pass_limit] = self.totals;
         Refusals {
             network_share,

@@ -8,19 +8,32 @@
 //!
 //! A room is *quiet* while a newcomer hardly has to wait. Its numbers are then free: they neither drain nor
 //! refill the first bucket. If they refilled it, a script could earn credits just by taking free numbers.
+//! Only the last numbers before a rush count against the burst, because they are the front of its queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::limits::{FLOOD_JOINS_PER_MIN, NETWORK_BURST, SITE_SHARES};
+use super::limits::{
+    FLOOD_JOINS_PER_MIN, NETWORK_BURST, PRESENT_NUMBERS_PER_BURST, QUIET_JOINS_TRACKED,
+    QUIET_JOINS_WINDOW_MS, SITE_SHARES,
+};
 use super::network::Network;
 use crate::bug;
 
 /// The credits that one number costs. Whenever the room issues or calls a number, every network earns
 /// `share_per_mille` credits.
 const NUMBER_CREDITS: u64 = 1_000;
+/// The capacity of a bucket at the largest burst.
+const BURST_CREDITS_MAX: u64 = *NETWORK_BURST.end() * NUMBER_CREDITS;
 const MINUTE_US: u64 = 60_000_000;
 /// Full buckets are not removed until there are this many buckets.
 const PRUNE_LEN_MIN: usize = 64;
+
+/// The state of the queue that a newcomer finds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    Quiet,
+    Busy { present_numbers: u64 },
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Shares {
@@ -35,6 +48,11 @@ pub(super) struct Shares {
     buckets: BTreeMap<Network, Bucket>,
     /// The length of `buckets` at which the full ones are next removed.
     prune_at_len: usize,
+    /// The time and the network of the latest numbers that were issued while the room was quiet, oldest first.
+    /// They do not expire while it is busy, or a script would get a second burst just by waiting.
+    quiet_joins: VecDeque<(u64, Network)>,
+    /// The value of `clock` when the room became busy, or `None` while it is quiet.
+    busy_since_clock: Option<u64>,
 }
 
 /// A network's two token buckets, each stored as the moment when it is full again. The bucket for the share
@@ -66,34 +84,68 @@ impl Shares {
         self.clock += counted * u64::from(share_per_mille);
     }
 
-    /// Whether the network may take a number now, within both its share and [`FLOOD_JOINS_PER_MIN`]. If
-    /// `is_quiet`, a newcomer hardly has to wait, and the share does not apply.
-    pub fn allows(&self, now_ms: u64, network: Network, is_quiet: bool) -> bool {
+    /// Records the load that a newcomer finds. Call this before [`Self::allows`].
+    pub fn observe(&mut self, now_ms: u64, load: Load) {
+        match (load, self.busy_since_clock) {
+            (Load::Quiet, _) => self.busy_since_clock = None,
+            (Load::Busy { .. }, None) => {
+                self.busy_since_clock = Some(self.clock);
+                self.quiet_joins
+                    .retain(|it| now_ms < it.0 + QUIET_JOINS_WINDOW_MS);
+            }
+            // The queue's movement has paid for all of the quiet numbers.
+            (_, Some(since)) if self.clock >= since + BURST_CREDITS_MAX => self.quiet_joins.clear(),
+            (_, Some(_)) => {}
+        }
+    }
+
+    /// Whether the network may take a number now, within both its share and [`FLOOD_JOINS_PER_MIN`].
+    pub fn allows(&self, now_ms: u64, network: Network, load: Load) -> bool {
+        let full_at_clock_max = match load {
+            Load::Quiet => u64::MAX,
+            Load::Busy { present_numbers } => {
+                let burst = NETWORK_BURST.start() + present_numbers / PRESENT_NUMBERS_PER_BURST;
+                self.clock + BURST_CREDITS_MAX.min(burst * NUMBER_CREDITS)
+            }
+        };
         levels(network).all(|level| {
-            let bucket = self.charged(now_ms, level, is_quiet);
-            bucket.full_at_clock <= self.clock + NETWORK_BURST * NUMBER_CREDITS
+            let bucket = self.charged(now_ms, level);
+            bucket.full_at_clock <= full_at_clock_max
                 && bucket.full_at_us <= now_ms * 1_000 + MINUTE_US
         }) || bug::IgnoresNetworkShare.injected()
     }
 
+    /// Remembers a number that was issued while the room was quiet, in case a rush follows.
+    pub fn record_quiet_join(&mut self, now_ms: u64, network: Network) {
+        if self.quiet_joins.len() == QUIET_JOINS_TRACKED {
+            self.quiet_joins.pop_front();
+        }
+        self.quiet_joins.push_back((now_ms, network));
+    }
+
     /// Takes the cost of one number from the network's buckets.
-    pub fn charge(&mut self, now_ms: u64, network: Network, is_quiet: bool) {
+    pub fn charge(&mut self, now_ms: u64, network: Network) {
         if self.buckets.len() >= self.prune_at_len {
             self.buckets
                 .retain(|_, it| it.full_at_clock > self.clock || it.full_at_us > now_ms * 1_000);
             self.prune_at_len = PRUNE_LEN_MIN.max(2 * self.buckets.len());
         }
         for level in levels(network) {
-            self.buckets
-                .insert(level.0, self.charged(now_ms, level, is_quiet));
+            self.buckets.insert(level.0, self.charged(now_ms, level));
         }
     }
 
-    fn charged(&self, now_ms: u64, (prefix, shares): (Network, u64), is_quiet: bool) -> Bucket {
+    fn charged(&self, now_ms: u64, (prefix, shares): (Network, u64)) -> Bucket {
         let old = self.buckets.get(&prefix).copied().unwrap_or_default();
-        let credits = if is_quiet { 0 } else { NUMBER_CREDITS };
+        let full_at_clock = self.busy_since_clock.map_or(old.full_at_clock, |since| {
+            let (cost, joins) = (NUMBER_CREDITS / shares, self.quiet_joins.iter());
+            let own = joins.filter(|it| it.1 == prefix || it.1.site() == Some(prefix));
+            // The bucket is at least as empty as if the network had taken its quiet numbers when the rush began.
+            let quiet_paid_at_clock = since + BURST_CREDITS_MAX.min(own.count() as u64 * cost);
+            old.full_at_clock.max(quiet_paid_at_clock).max(self.clock) + cost
+        });
         Bucket {
-            full_at_clock: old.full_at_clock.max(self.clock) + credits / shares,
+            full_at_clock,
             full_at_us: old.full_at_us.max(now_ms * 1_000)
                 + MINUTE_US / FLOOD_JOINS_PER_MIN / shares,
         }
@@ -111,11 +163,13 @@ fn a_crowd_neither_grows_the_table_nor_refills_a_bucket_early() {
     let network = |n: u64| Network::from(core::net::IpAddr::from((n as u32).to_be_bytes()));
     let (mut shares, mut taken) = (Shares::default(), 0);
     for n in 1..=10_000 {
-        while shares.allows(n, network(0), false) {
-            shares.charge(n, network(0), false);
+        let load = Load::Busy { present_numbers: n };
+        shares.observe(n, load);
+        while shares.allows(n, network(0), load) {
+            shares.charge(n, network(0));
             taken += 1;
         }
-        shares.charge(n, network(n), false);
+        shares.charge(n, network(n));
         shares.issued(10);
         assert!(shares.buckets.len() <= 210);
     }

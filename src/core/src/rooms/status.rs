@@ -43,7 +43,7 @@ pub struct RoomStatus {
     /// Running sessions, not counting those that continue only through renewals.
     pub sessions: u64,
     /// For how much longer a called visitor may still have a valid pass. It assumes all possible renewals,
-    /// which the leader does not see. It can be too low after the session length is reduced.
+    /// which the leader does not see.
     pub renewable_for_s: u32,
     /// How many invitations have not been voided, including expired ones.
     pub invitations: u64,

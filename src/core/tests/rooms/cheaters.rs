@@ -1,6 +1,6 @@
 //! Scripts, shared addresses, and passes from before the opening.
 
-use ticketing_core::rooms::limits::FLOOD_JOINS_PER_MIN;
+use ticketing_core::rooms::limits::{FLOOD_JOINS_PER_MIN, QUIET_JOINS_TRACKED};
 use ticketing_protocol::extension::RoomRefusal;
 
 use super::*;
@@ -42,35 +42,95 @@ fn schedule(cluster: &mut Cluster, unix_ms: u64) {
     });
 }
 
+/// Maps each of a script's 20 requests to its address.
+type Script = fn(u16) -> IpAddr;
+
+/// Lets 5,000 fans arrive, ten to an address, while the script keeps asking. Each group of ten takes `step_ms`.
+/// Returns how many of the first 100 and the first 1,000 numbers the script has, including those in `taken`.
+fn rush(cluster: &mut Cluster, script: Script, mut taken: Vec<u64>, step_ms: u64) -> [usize; 2] {
+    let mut fans = Vec::from_iter((0..5_000).map(|it| ipv4(it / 10)));
+    fastrand::Rng::with_seed(1).shuffle(&mut fans);
+    for fans in fans.chunks(10) {
+        taken.extend(take(cluster, (0..20).map(script)));
+        assert_eq!(take(cluster, fans.to_vec()).len(), fans.len());
+        cluster.skip(step_ms);
+    }
+    [100, 1_000].map(|first| taken.iter().filter(|&&it| it <= first).count())
+}
+
 /// The guide quotes these figures.
 #[test]
-fn scripts_get_their_share_of_the_first_thousand_and_no_fan_is_refused() {
-    type Script = fn(u16) -> IpAddr;
-    let cases: [(Script, bool, usize); 5] = [
-        (|_| ipv4(1_000), false, 29),
-        (|it| ipv6(0, 0, it), false, 29),
-        (|_| ipv4(1_000), true, 49),
-        (|it| ipv6(0, it, 0), false, 119),
-        (|it| ipv4(1_000 + u32::from(it)), false, 580),
+fn scripts_get_their_share_of_the_first_numbers_and_no_fan_is_refused() {
+    let cases: [(Script, _, _); 5] = [
+        (|_| ipv4(1_000), [5, 23], [7, 23]),
+        (|it| ipv6(0, 0, it), [5, 23], [7, 23]),
+        (|it| ipv6(0, it, 0), [23, 95], [23, 95]),
+        (|it| ipv4(1_000 + u32::from(it % 5)), [25, 115], [25, 115]),
+        (|it| ipv4(1_000 + u32::from(it)), [100, 460], [100, 460]),
     ];
-    for (script, fails_over, expected) in cases {
-        let (mut cluster, mut taken) = (Cluster::new(Settings::new(600)), Vec::new());
-        schedule(&mut cluster, 1_800_000);
-        for _minute in 0..29 {
-            taken.extend(take(&mut cluster, (0..20).map(script)));
-            cluster.run(60_000);
-        }
-        let mut fans = Vec::from_iter((0..5_000).map(|it| ipv4(it / 50)));
-        fastrand::Rng::with_seed(1).shuffle(&mut fans);
-        for (at, fans) in fans.chunks(10).enumerate() {
-            if fails_over && at == 50 {
-                cluster.fail_over();
+    for (script, scheduled, sudden) in cases {
+        let found = [true, false].map(|is_scheduled| {
+            let mut cluster = Cluster::new(Settings::new(60));
+            if is_scheduled {
+                schedule(&mut cluster, 1_800_000);
             }
-            assert_eq!(take(&mut cluster, fans.to_vec()).len(), fans.len());
-            taken.extend(take(&mut cluster, (0..20).map(script)));
-        }
-        assert_eq!(taken.iter().filter(|&&it| it <= 1_000).count(), expected);
+            let taken = take(&mut cluster, (0..200).map(|it| script(it % 20)));
+            if is_scheduled {
+                cluster.run(1_700_000);
+                taken.iter().for_each(|&it| drop(cluster.poll(it)));
+            }
+            rush(&mut cluster, script, taken, 20)
+        });
+        assert_eq!(found, [scheduled, sudden], "{}", script(19));
     }
+}
+
+#[test]
+fn the_burst_grows_with_the_present_numbers_and_a_new_leader_refills_it() {
+    for (present, burst) in [
+        (0, 5),
+        (94, 5),
+        (100, 6),
+        (1_400, 19),
+        (1_500, 20),
+        (3_000, 20),
+    ] {
+        let mut cluster = Cluster::new(paused(60));
+        cluster.join(present);
+        assert_eq!(take(&mut cluster, [ipv4(1); 30]).len(), burst);
+        cluster.run(15_000);
+        cluster.fail_over();
+        assert_eq!(take(&mut cluster, [ipv4(1); 30]).len(), 5, "all are absent");
+    }
+}
+
+#[test]
+fn the_last_numbers_of_a_quiet_room_count_for_the_whole_rush() {
+    for (age_ms, later_joins, left) in [
+        (9_500, 0, 2),
+        (10_000, 0, 5),
+        (0, QUIET_JOINS_TRACKED - 3, 2),
+        (0, QUIET_JOINS_TRACKED, 5),
+    ] {
+        let mut cluster = Cluster::new(Settings::new(60_000));
+        take(&mut cluster, [ipv4(1); 3]);
+        cluster.join(later_joins);
+        cluster.run(age_ms);
+        cluster.set_paused(true);
+        cluster.join(1);
+        cluster.run(60_000);
+        assert_eq!(take(&mut cluster, [ipv4(1); 30]).len(), left);
+    }
+}
+
+#[test]
+fn a_network_that_had_a_large_burst_is_not_refused_once_the_room_is_quiet() {
+    let mut cluster = Cluster::new(paused(600));
+    cluster.join(1_500);
+    take(&mut cluster, [ipv4(1); 30]);
+    cluster.run(15_000);
+    cluster.set_paused(false);
+    assert_eq!(take(&mut cluster, [ipv4(1); 30]).len(), 30);
 }
 
 #[test]
@@ -80,8 +140,8 @@ fn a_quiet_room_refuses_only_a_flood() {
         assert_eq!(take(&mut cluster, [ipv4(1); 5]).len(), 5);
         cluster.run(500);
     }
-    // The room stays quiet for its 20 saved calls and the 50 of the next 5 s. Then the network's burst applies.
-    assert_eq!(take(&mut cluster, [ipv4(1); 200]).len(), 20 + 50 + 20);
+    // The room stays quiet for its 20 saved calls and the 50 of the next 5 s. Those use up the burst.
+    assert_eq!(take(&mut cluster, [ipv4(1); 200]).len(), 20 + 50);
 
     let mut cluster = Cluster::new(Settings::new(600_000));
     let flood = vec![ipv4(1); FLOOD_JOINS_PER_MIN as usize + 1];
@@ -104,10 +164,7 @@ fn a_script_cannot_hoard_absent_numbers_while_the_room_is_quiet() {
     let Activity {
         waiting, absent, ..
     } = cluster.activity();
-    assert!(
-        (1..=20).contains(&(waiting + absent)),
-        "{waiting} and {absent}"
-    );
+    assert!(waiting + absent <= 5, "{waiting} and {absent}");
 }
 
 #[test]
@@ -132,8 +189,8 @@ fn an_exemption_covers_whole_networks_and_no_others() {
         ("::ffff:192.0.2.1", 30),
         ("2001:db8:0:ff::1", 30),
         ("2001:db8:1:ffff::1", 30),
-        ("2001:db8:0:100::5", 20),
-        ("192.0.3.0", 20),
+        ("2001:db8:0:100::5", 6),
+        ("192.0.3.0", 6),
         ("::ffff:192.0.3.0", 0),
     ] {
         let numbers = take(&mut cluster, [address.parse().unwrap(); 30]);
@@ -158,10 +215,10 @@ fn the_status_finds_the_most_refused_network_among_thousands() {
         );
     }
     let (before, script) = (refused(&cluster), "2001:db8:1:200::/56");
-    assert_eq!((before.network_share, before.networks.len()), (4_980, 5));
+    assert_eq!((before.network_share, before.networks.len()), (4_995, 5));
     assert_eq!(
         (&*before.networks[0].network, before.networks[0].refused),
-        (script, 980)
+        (script, 995)
     );
     assert_eq!(before.dominant_network.unwrap(), script);
     cluster.join(100);

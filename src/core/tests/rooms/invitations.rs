@@ -63,3 +63,20 @@ fn a_restart_revives_no_renewed_pass() {
     cluster.fail_over();
     assert!((400_000..=410_000).contains(&cluster.info().clock_ms));
 }
+
+#[test]
+fn a_shorter_session_does_not_hide_the_passes_that_were_renewed_before() {
+    let mut cluster = Cluster::new(Settings {
+        session_s: 100,
+        ..Settings::new(60)
+    });
+    cluster.join(1);
+    cluster.run(150_000);
+    for session_s in [10, 1] {
+        cluster.change(Change {
+            session_s: Some(session_s),
+            ..Change::default()
+        });
+        assert_eq!(cluster.status().renewable_for_s, 250);
+    }
+}

@@ -3,7 +3,6 @@
 use super::*;
 
 const SCRIPT: IpAddr = ipv4(1);
-const BURST_TOKENS: u64 = 20_000;
 
 #[derive(Clone, Copy)]
 enum Visitor {
@@ -17,8 +16,14 @@ struct Model {
     visitors: Vec<Visitor>,
     /// In 60,000ths of a call.
     credit: u64,
-    /// In thousandths of a number.
-    script_tokens: u64,
+    /// How much of its burst the script has used, in thousandths of a number.
+    script_debt: u64,
+    /// The time of each join of a quiet room that is not exempt, and whether it was the script's.
+    quiet_joins: Vec<(u64, bool)>,
+    /// While the room is busy, the debt for the script's last quiet joins.
+    quiet_debt: Option<u64>,
+    /// The tokens earned since the room became busy.
+    earned: u64,
     /// The calls that will earn tokens.
     calls_owed: u64,
     generation: u32,
@@ -41,7 +46,8 @@ impl Model {
 
     fn moved(&mut self, numbers: u64) {
         let earned = numbers * u64::from(self.settings.network_share_per_mille);
-        self.script_tokens = BURST_TOKENS.min(self.script_tokens + earned);
+        self.script_debt = self.script_debt.saturating_sub(earned);
+        self.earned += earned;
     }
 
     fn end_sessions(&mut self) {
@@ -86,7 +92,7 @@ impl Model {
             }
         }
         if is_leader_change {
-            self.script_tokens = BURST_TOKENS;
+            (self.script_debt, self.quiet_joins, self.quiet_debt) = Default::default();
             let is_uncalled = |it: &&Visitor| matches!(it, Visitor::Waiting { .. });
             self.calls_owed = self.visitors.iter().filter(is_uncalled).count() as u64;
         }
@@ -96,7 +102,7 @@ impl Model {
     }
 
     /// Returns the last visitor's reply.
-    fn join(&mut self, visitors: usize) -> RoomReply {
+    fn join(&mut self, visitors: usize, is_script: bool) -> RoomReply {
         if self.settings.is_closed {
             return RoomReply::Closed;
         }
@@ -104,11 +110,11 @@ impl Model {
             present_until_ms: self.now_ms + 10_000,
         };
         let ahead = self.present_before(self.visitors.len());
-        let busy = (ahead..ahead + visitors)
-            .filter(|&it| !self.is_quiet(it))
-            .count() as u64;
-        self.calls_owed += busy;
-        self.moved(busy);
+        for ahead in ahead..ahead + visitors {
+            if !self.takes_number(ahead, is_script) {
+                return RoomReply::Limited;
+            }
+        }
         self.visitors.extend(vec![visitor; visitors]);
         self.call();
         self.reply(self.visitors.len() - 1)
@@ -119,20 +125,34 @@ impl Model {
         self.settings.allows_calls() && lacking / u64::from(self.settings.rate_per_min) < 5_000
     }
 
-    fn join_as_script(&mut self) -> RoomReply {
-        let settings = &self.settings;
-        let is_free = settings.is_closed
-            || settings.network_share_per_mille == 0
-            || !settings.exempt_networks.is_empty()
-            || self.is_quiet(self.present_before(self.visitors.len()));
-        match self
-            .script_tokens
-            .checked_sub(if is_free { 0 } else { 1_000 })
-        {
-            Some(left) => self.script_tokens = left,
-            None => return RoomReply::Limited,
+    fn takes_number(&mut self, ahead: usize, is_script: bool) -> bool {
+        let is_exempt = self.settings.network_share_per_mille == 0
+            || is_script && !self.settings.exempt_networks.is_empty();
+        if self.is_quiet(ahead) {
+            self.quiet_debt = None;
+            self.quiet_joins
+                .extend((!is_exempt).then_some((self.now_ms, is_script)));
+            return true;
         }
-        self.join(1)
+        let quiet_debt = *self.quiet_debt.get_or_insert_with(|| {
+            self.earned = 0;
+            let latest = self.quiet_joins.iter().rev().take(512);
+            let own = latest.filter(|it| it.1 && self.now_ms - it.0 < 10_000);
+            1_000 * own.count().min(20) as u64
+        });
+        if self.earned >= 20_000 {
+            self.quiet_joins.clear();
+        }
+        if is_script && !is_exempt {
+            let debt = self.script_debt.max(quiet_debt.saturating_sub(self.earned)) + 1_000;
+            if debt > 1_000 * (5 + ahead as u64 / 100).min(20) {
+                return false;
+            }
+            self.script_debt = debt;
+        }
+        self.calls_owed += 1;
+        self.moved(1);
+        true
     }
 
     fn poll(&mut self, at: usize) -> RoomReply {
@@ -180,7 +200,10 @@ fn compare_sales(seeds: std::ops::Range<u64>) {
             settings: Settings::new(60),
             visitors: Vec::new(),
             credit: u32::MAX.into(),
-            script_tokens: BURST_TOKENS,
+            script_debt: 0,
+            quiet_joins: Vec::new(),
+            quiet_debt: None,
+            earned: 0,
             calls_owed: 0,
             generation: 0,
         };
@@ -200,10 +223,10 @@ fn compare_sales(seeds: std::ops::Range<u64>) {
                     };
                     (
                         cluster.join(visitors).pop().unwrap().unwrap(),
-                        model.join(visitors),
+                        model.join(visitors, false),
                     )
                 } else if rng.u8(..4) == 0 {
-                    (cluster.call(join_from(SCRIPT)), model.join_as_script())
+                    (cluster.call(join_from(SCRIPT)), model.join(1, true))
                 } else {
                     let at = rng.usize(..=model.visitors.len());
                     (cluster.poll(at as u64 + 1), model.poll(at))

@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ticketing_client::Client;
+use ticketing_core::rooms::Network;
 use ticketing_protocol::extension::{RoomReply, RoomRequest, RoomState};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -295,9 +296,9 @@ impl Admission {
 
     /// Returns whether the request is within the pass limit, and counts it if so.
     fn try_use_pass(&self, context: &Context<'_>, pass: Pass) -> bool {
-        let (room, network) = (context.room, context.visit.address.into());
+        let (room, network) = (context.room, Network::from(context.visit.address).pool());
         let roaming = match pass.bearer {
-            Bearer::Called { home, .. } => Some(network).filter(|&it| it != home),
+            Bearer::Called { home, .. } => Some(network).filter(|&it| it != home.pool()),
             // Count every network. If opening the link set a home network, everyone who shared the link would
             // escape the limit on networks.
             Bearer::Invited { .. } => Some(network),

@@ -1,7 +1,8 @@
 //! Limits the requests and the networks of each pass, so that copying a pass gains little. Each gateway counts
 //! separately.
 //!
-//! The *home network* of a pass is the one from which its visitor took the number.
+//! A network here is a whole [`Network::pool`]. The *home network* of a pass is the one from which its visitor
+//! took the number.
 
 use std::time::Duration;
 

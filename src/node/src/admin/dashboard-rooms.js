@@ -85,7 +85,7 @@ function drawRoom(view) {
   show('health', describeHealth(room), 'dim');
   show('period', points.length ? `visitors from ${clock(points[0].at_ms)} to ${clock(points.at(-1).at_ms)}` : 'no recent visitors', 'dim');
   // Only the leader has the statistics of the visitors.
-  for (const field of ['waiting', 'entered_per_min', 'rate_per_min', 'called']) {
+  for (const field of ['waiting', 'sessions', 'entered_per_min', 'rate_per_min', 'called']) {
     show(field, room[field] === undefined ? '–' : integer.format(room[field]));
   }
   show('wait', Number.isFinite(room.wait_s) ? seconds(room.wait_s) : '–');

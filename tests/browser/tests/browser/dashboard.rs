@@ -374,6 +374,7 @@ fn charts_a_room_during_and_after_its_sale() -> Result {
     holds(
         "roomViews.get('shop/sale').charts?.filter(({ plot }) => plot.data[1].some(Boolean)).length === 4",
     );
+    holds("document.querySelector('#rooms [data-field=sessions]').textContent === '250'");
     wait_for_text(&page, "succeeds in");
     save_screenshots(&page, "room-after");
     Ok(())

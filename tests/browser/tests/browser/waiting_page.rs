@@ -243,7 +243,7 @@ fn a_hurried_purchase_on_changing_networks_meets_no_limit() {
     let mut images = 0;
     for page in 1..=7 {
         if page > 1 {
-            let headers = json!({"headers": {"X-Forwarded-For": format!("10.0.0.{page}")}});
+            let headers = json!({"headers": {"X-Forwarded-For": format!("10.0.{page}.1")}});
             browser.devtools("Network.setExtraHTTPHeaders", headers);
             browser.run("document.forms[0].submit()");
         }

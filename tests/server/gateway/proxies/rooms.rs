@@ -223,7 +223,7 @@ fn a_forged_address_does_not_lift_the_limit(kind: ProxyKind) {
             format!("{JSON}X-Forwarded-For: 10.0.0.{host}\r\nX-Real-IP: 10.0.0.{host}\r\n");
         get(&proxy, "/", &forged).json()["state"] == "limited"
     };
-    assert!((0..40).filter(|&host| is_limited(host)).eq(20..40));
+    assert!((0..40).filter(|&host| is_limited(host)).eq(5..40));
 
     // The limit is for the visitor's address, and not for the proxy's.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();

@@ -27,13 +27,13 @@ fn all_gateways_together_give_a_network_one_share_until_it_is_exempt() {
         state_from(&gateways[n % 2], &Visitor::default(), &addresses)
     };
     for n in 0..100 {
-        assert_eq!(join(n), if n < 20 { "scheduled" } else { "limited" });
+        assert_eq!(join(n), if n < 5 { "scheduled" } else { "limited" });
     }
     wait_until("the gateways have reported their refusals", || {
-        room(&server, "status").contains("2001:db8::/56 (80)")
+        room(&server, "status").contains("2001:db8::/56 (95)")
     });
     assert!(room(&server, "status").contains("CDN"));
-    let metric = r#"ticketing_room_refusals_total{room="sale",reason="network_share"} 80"#;
+    let metric = r#"ticketing_room_refusals_total{room="sale",reason="network_share"} 95"#;
     assert!(server.metrics().contains(metric));
 
     assert!(!room(&server, "set sale --exempt-network=2001:db8::/32").contains("CDN"));
@@ -52,7 +52,7 @@ fn early_polls_and_repeated_refusals_need_no_leader() {
     );
     let gateway =
         Gateway::spawn(command, &[LISTEN, &format!("--connect={}", server.address)]).unwrap();
-    let [visitor, ..] = [(); 20].map(|()| Visitor::arrive(&gateway, "scheduled"));
+    let [visitor, ..] = [(); 5].map(|()| Visitor::arrive(&gateway, "scheduled"));
     let states = || {
         [&visitor, &visitor, &Visitor::default()].map(|it| state_from(&gateway, it, "192.0.2.1"))
     };
@@ -73,7 +73,7 @@ fn copies_of_a_pass_and_of_its_number_share_networks_and_a_budget() {
     let number = pass.clone();
     room(&server, "resume sale");
     pass.poll_until(&gateway, "entered");
-    let copy = |n: usize| state_from(&gateway, [&number, &pass][n % 2], &format!("10.0.0.{n}"));
+    let copy = |n: usize| state_from(&gateway, [&number, &pass][n % 2], &format!("10.0.{n}.1"));
     for n in 0..40 {
         assert_eq!(
             copy(n),
@@ -95,6 +95,21 @@ fn copies_of_a_pass_and_of_its_number_share_networks_and_a_budget() {
     room(&server, "set sale --pass-limit=off");
     wait_until("the limit is off", || (0..40).all(|n| copy(n) == "entered"));
     assert_eq!(status(&server)["issued"], 1);
+}
+
+#[test]
+fn a_buyer_whose_address_rotates_within_a_pool_meets_no_limit() {
+    let (_server, gateway) = start("--rate=100/s", &[]);
+    let buyer = Visitor::arrive(&gateway, "entered");
+    for n in 0..16 {
+        for address in [
+            format!("192.0.2.{n}"),
+            format!("10.0.0.{n}"),
+            format!("2001:db8:0:{n:x}00::1"),
+        ] {
+            assert_eq!(state_from(&gateway, &buyer, &address), "entered");
+        }
+    }
 }
 
 #[test]

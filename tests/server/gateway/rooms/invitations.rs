@@ -45,7 +45,7 @@ fn each_link_is_one_visitor_until_it_is_voided() {
         );
     }
     let enters_from = |host: &u8| {
-        let address = format!("x-forwarded-for: 10.0.0.{host}\r\n");
+        let address = format!("x-forwarded-for: 10.0.{host}.1\r\n");
         ask(
             &gateway,
             "/rooms/sale",
@@ -55,7 +55,7 @@ fn each_link_is_one_visitor_until_it_is_voided() {
             == 200
     };
     assert_eq!((0..20).filter(enters_from).count(), PASS_NETWORKS_MAX - 1);
-    let late = open(&gateway, links[1], "x-forwarded-for: 10.0.1.1\r\n");
+    let late = open(&gateway, links[1], "x-forwarded-for: 10.1.0.1\r\n");
     assert_eq!(late.cookie, "", "a useless pass would replace a number");
 
     let mut guest = open(&gateway, links[0], "");

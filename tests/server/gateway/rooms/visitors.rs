@@ -90,7 +90,7 @@ fn returning_visitors_raise_the_position_and_the_estimate_together() {
 
 #[test]
 fn ended_foreign_and_damaged_cookies_make_a_new_visitor() {
-    let (server, gateway) = start("--rate=100/s --session=1s", &[]);
+    let (server, gateway) = start("--rate=100/s --session=1s --network-share=off", &[]);
     let mut ended = Visitor::arrive(&gateway, "entered");
     room(&server, "pause sale");
     room(&server, "create other --rate=100/s");

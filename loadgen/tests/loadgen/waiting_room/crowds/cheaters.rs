@@ -23,11 +23,11 @@ impl Sale {
 #[test]
 #[ignore = "needs nginx: make waiting-room"]
 fn a_script_with_a_head_start_gets_only_its_share() -> Result {
-    for (kills_leader, entries_max) in [(false, 35), (true, 60)] {
+    for (kills_leader, entries_max) in [(false, 30), (true, 50)] {
         let mut sale = Sale::start()?;
         let opening = humantime::format_rfc3339(SystemTime::now() + secs(scaled(25) + 8));
         sale.operate(&format!("set --rate 50/s --opens-at {opening}"), 50.0)?;
-        let args = format!("--addresses 100 --scripts 1 --head-start {}", scaled(25));
+        let args = format!("--addresses 500 --scripts 1 --head-start {}", scaled(25));
         let crowd = sale.crowd(5_000, &args);
         if kills_leader {
             sale.watch_until("issued", 100)?;
@@ -37,7 +37,7 @@ fn a_script_with_a_head_start_gets_only_its_share() -> Result {
         let report = crowd.stop();
         assert!(count(&report["visitors"]["entered"]) >= 1_000);
         assert_eq!(report["visitors"]["limited"], 0);
-        assert!((20..=entries_max).contains(&count(&report["scripts"]["entered_early"])));
+        assert!((5..=entries_max).contains(&count(&report["scripts"]["entered_early"])));
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ use crate::rooms::presence::Presence;
 use crate::rooms::quota::Reservation;
 use crate::rooms::record::Record;
 use crate::rooms::settings::Settings;
+use crate::rooms::shares::Load;
 use crate::rooms::types::{Now, Rejection, RoomOutputs, RoomResult};
 
 /// An update that is being decided, and the record that it will be applied to.
@@ -143,10 +144,17 @@ impl<R> Scheduler<R> {
     ) -> Join {
         let (now_ms, settings, network) = (draft.now_ms, draft.settings(), address.into());
         let is_exempt = settings.exempts(address) && !bug::IgnoresExemption.injected();
-        let calls = self.presence.total() + u64::from(draft.update.joins) + 1;
-        let is_quiet =
-            settings.allows_calls() && self.pacing.allows_within(now_ms, calls, QUIET_WAIT_MS);
-        if !is_exempt && !self.shares.allows(now_ms, network, is_quiet) {
+        let present_numbers = self.presence.total() + u64::from(draft.update.joins);
+        let is_quiet = settings.allows_calls()
+            && self
+                .pacing
+                .allows_within(now_ms, present_numbers + 1, QUIET_WAIT_MS);
+        let load = match is_quiet {
+            true => Load::Quiet,
+            false => Load::Busy { present_numbers },
+        };
+        self.shares.observe(now_ms, load);
+        if !is_exempt && !self.shares.allows(now_ms, network, load) {
             self.refusals.add(RoomRefusal::NetworkShare, address, 1);
             return Join::Refused(Ok(RoomReply::Limited));
         }
@@ -169,10 +177,12 @@ impl<R> Scheduler<R> {
             }
         }
         if !is_exempt {
-            self.shares.charge(now_ms, network, is_quiet);
+            self.shares.charge(now_ms, network);
         }
         if !is_quiet {
             self.shares.issued(draft.settings().network_share_per_mille);
+        } else if !is_exempt {
+            self.shares.record_quiet_join(now_ms, network);
         }
         draft.update.joins += 1;
         Join::Issued

@@ -1,5 +1,5 @@
-//! Under one leader, a network gets 20 numbers, and then its share of the queue's movement. An exempt
-//! network is never refused.
+//! Under one leader, a network gets a burst of 5 to 20 numbers, and then its share of the queue's movement. An
+//! exempt network is never refused.
 //!
 //! Only the leader knows whether a calling room is quiet, so the numbers of such a room do not count.
 
@@ -60,8 +60,10 @@ impl Shares {
         };
         let taken = self.taken.entry((ready_us, network)).or_default();
         taken.insert(earned);
+        // Only lower numbers can have been present.
+        let burst = (5 + (number - 1) / 100).min(20);
         for (count, first) in (1..).zip(taken.range(..=earned).rev()) {
-            if count > 20 + (earned - first) / 1_000 {
+            if count > burst + (earned - first) / 1_000 {
                 return Err(format!(
                     "{network} exceeds its share with {count} numbers up to {number}"
                 ));
