@@ -104,7 +104,10 @@ impl<R> RoomTable<R> {
             return out.replies.push((sender, self.not_served()));
         };
         // Only joins, polls and heartbeats show that this gateway serves the room's visitors.
-        let is_visit = matches!(request, RoomRequest::Join { .. } | RoomRequest::Poll { .. });
+        let is_visit = matches!(
+            request,
+            RoomRequest::Join { .. } | RoomRequest::TryJoin { .. } | RoomRequest::Poll { .. }
+        );
         if is_visit || request == RoomRequest::Heartbeat {
             scheduler.record_request(now.ms, record, connection, is_visit);
             self.has_work |= scheduler.is_ready_to_propose();
@@ -141,15 +144,24 @@ impl<R> RoomTable<R> {
                 return out.replies.push((sender, Ok(scheduler.info(now, record))));
             }
             RoomRequest::Discover { .. } => unreachable!("it concerns no single room"),
-            RoomRequest::Join { room_id, .. } | RoomRequest::Poll { room_id, .. }
+            RoomRequest::Join { room_id, .. }
+            | RoomRequest::TryJoin { room_id, .. }
+            | RoomRequest::Poll { room_id, .. }
                 if room_id != header.id && !bug::IgnoresRoomId.injected() =>
             {
                 return out.replies.push((sender, Ok(RoomReply::NotFound)));
             }
             RoomRequest::Join { address, .. } => {
                 scheduler.refusals.sample_join(address);
-                Queued::Join(address)
+                Queued::Join {
+                    address,
+                    can_wait: true,
+                }
             }
+            RoomRequest::TryJoin { address, .. } => Queued::Join {
+                address,
+                can_wait: false,
+            },
             RoomRequest::Refused {
                 reason,
                 address,

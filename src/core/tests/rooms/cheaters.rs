@@ -134,6 +134,21 @@ fn a_network_that_had_a_large_burst_is_not_refused_once_the_room_is_quiet() {
 }
 
 #[test]
+fn a_request_that_cannot_wait_uses_only_spare_calls_and_none_of_the_share() {
+    let mut cluster = Cluster::new(Settings::new(600));
+    let (room_id, address) = (ROOM_ID, ipv4(1));
+    for (is_paused, expected) in [(true, 0), (false, 20)] {
+        cluster.set_paused(is_paused);
+        (0..100).for_each(|_| cluster.send(RoomRequest::TryJoin { room_id, address }));
+        cluster.commit();
+        let RoomStatus { issued, called, .. } = cluster.status();
+        assert_eq!([issued, called], [expected; 2]);
+    }
+    cluster.set_paused(true);
+    assert_eq!(take(&mut cluster, [address; 30]).len(), 5);
+}
+
+#[test]
 fn a_quiet_room_refuses_only_a_flood() {
     let mut cluster = Cluster::new(Settings::new(600));
     for _ in 0..200 {

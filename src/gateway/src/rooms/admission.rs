@@ -252,6 +252,8 @@ impl Admission {
             Standing::Refused(State::Closed)
         } else if visit.is_from_script() && !visit.keeps_cookies() {
             Standing::Refused(State::NoCookies)
+        } else if !visit.can_receive_cookie(context.scope) {
+            self.try_join(context).await?
         } else {
             Standing::new(&self.join(context).await?, context, None)
         })
@@ -282,6 +284,24 @@ impl Admission {
         let reply = self.send(context, request).await?;
         room.refusals.borrow_mut().remember(address.into(), &reply);
         Some(reply)
+    }
+
+    /// Lets a request enter if it need not wait. Otherwise it takes no number, and its page's first poll will show
+    /// whether the browser has one.
+    async fn try_join(&self, context: &Context<'_>) -> Option<Standing> {
+        let (room_id, address) = (context.room.info.id, context.visit.address);
+        if !context.room.refusals.borrow().has_queue {
+            match self
+                .send(context, RoomRequest::TryJoin { room_id, address })
+                .await?
+            {
+                RoomReply::Limited | RoomReply::Full => {
+                    context.room.refusals.borrow_mut().has_queue = true
+                }
+                reply => return Some(Standing::new(&reply, context, None)),
+            }
+        }
+        Some(Standing::Refused(State::Joining))
     }
 
     /// Sends a request to the leader. Returns `None` if the leader is unavailable, or too many requests wait

@@ -34,8 +34,10 @@ use ticketing_protocol::extension::SigningKey;
 use super::limits::{COOKIE_LIFETIME_DAYS, COOKIES_VERIFIED_MAX};
 use super::visitor::{Bearer, Expired, Pass, Place, Visitor};
 
-/// A room's cookie is named `ticketing-ROOM`, and the [`probe`] cookie just `ticketing`.
-const PREFIX: &str = "ticketing";
+/// A room's cookie is named `ticketing-ROOM`.
+const PREFIX: &str = "ticketing-";
+/// The name of the [`probe`] cookie. It is the name of no room's cookie, and unlikely to be one of the shop's.
+const PROBE: &str = "ticketing_room_probe";
 /// A browser accepts a name with this prefix only from the host itself, over HTTPS (RFC 6265bis, 4.1.3.2).
 const HOST_PREFIX: &str = "__Host-";
 const VERSION: u8 = 1;
@@ -85,9 +87,7 @@ impl Signer {
     #[must_use]
     pub fn new(room: &str, key: &SigningKey) -> Self {
         Self {
-            // `/` and `:` are invalid in a cookie's name. No room's name has `~` or `!`, so the result is
-            // unique.
-            name: format!("{PREFIX}-{}", room.replace('/', "~").replace(':', "!")),
+            name: name(room),
             mac: Hmac::new_from_slice(&key.0).expect("HMAC takes a key of any length"),
         }
     }
@@ -107,10 +107,9 @@ impl Signer {
             false => u32::MAX,
         };
         let mut candidates = Vec::new();
-        for (has_prefix, pair) in own_cookies(headers) {
+        for (has_prefix, pair) in pairs(headers) {
             let until_s = if has_prefix { u32::MAX } else { plain_until_s };
-            if let Some([b'=', value @ ..]) = pair.strip_prefix(self.name.as_bytes())
-                && value.len() == VALUE_CHARS
+            if let Some(value) = signed_value(pair, &self.name)
                 && until_s > 0
             {
                 // Too many cookies: drop one from the middle. A browser sorts cookies by path length and then
@@ -241,7 +240,7 @@ impl From<Visitor> for Fields {
 /// browser keeps cookies.
 pub(super) fn probe(is_https: bool) -> String {
     set_cookie(
-        PREFIX,
+        PROBE,
         "1",
         Scope {
             is_https,
@@ -250,21 +249,38 @@ pub(super) fn probe(is_https: bool) -> String {
     )
 }
 
-/// Finds Ticketing's cookies, and yields `(has_host_prefix, "NAME=VALUE")` with that prefix removed. It works
-/// on bytes, because the shop's cookies in the same header need not be UTF-8.
-pub(super) fn own_cookies<'a>(
+/// Whether the `Cookie` headers have the room's cookie or the [`probe`]. No signature is verified.
+pub(super) fn has_own<'a>(room: &str, headers: impl IntoIterator<Item = &'a [u8]>) -> bool {
+    let name = name(room);
+    pairs(headers).any(|(_, pair)| {
+        signed_value(pair, &name).is_some() || pair.strip_prefix(PROBE.as_bytes()) == Some(b"=1")
+    })
+}
+
+/// `/` and `:` are invalid in a cookie's name. No room's name has `~` or `!`, so the result is unique.
+fn name(room: &str) -> String {
+    PREFIX.to_owned() + &room.replace('/', "~").replace(':', "!")
+}
+
+/// The value of `NAME=VALUE`, if the name is exactly `name` and the value is as long as ours.
+fn signed_value<'a>(pair: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let value = pair.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?;
+    (value.len() == VALUE_CHARS).then_some(value)
+}
+
+/// Yields `(has_host_prefix, "NAME=VALUE")` for each cookie, with that prefix removed. It works on bytes, because
+/// the shop's cookies need not be UTF-8.
+fn pairs<'a>(
     headers: impl IntoIterator<Item = &'a [u8]>,
 ) -> impl Iterator<Item = (bool, &'a [u8])> {
     let pairs = headers.into_iter().flat_map(|header| {
         let (ends, mut start) = (memchr::memchr_iter(b';', header).chain([header.len()]), 0);
         ends.map(move |end| header[std::mem::replace(&mut start, end + 1)..end].trim_ascii())
     });
-    pairs
-        .map(|pair| match pair.strip_prefix(HOST_PREFIX.as_bytes()) {
-            Some(rest) => (true, rest),
-            None => (false, pair),
-        })
-        .filter(|it| it.1.starts_with(PREFIX.as_bytes()))
+    pairs.map(|pair| match pair.strip_prefix(HOST_PREFIX.as_bytes()) {
+        Some(rest) => (true, rest),
+        None => (false, pair),
+    })
 }
 
 fn set_cookie(name: &str, value: &str, scope: Scope<'_>) -> String {

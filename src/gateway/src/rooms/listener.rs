@@ -325,7 +325,8 @@ impl Listener {
                 set_cookie.get_or_insert_with(|| cookie::probe(visit.is_https()));
                 // This browser refreshed without a cookie, so every refresh would take a new number. Show a
                 // page that does not refresh.
-                if notice.number.is_some() && visit.is_refresh() {
+                if (notice.number.is_some() || notice.state == State::Joining) && visit.is_refresh()
+                {
                     notice = Notice {
                         retry_after_ms: notice.retry_after_ms,
                         title: notice.title,

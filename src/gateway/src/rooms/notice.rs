@@ -25,6 +25,7 @@ pub(crate) enum State {
     PassLimited,
     Unavailable,
     NoCookies,
+    Joining,
 }
 
 #[derive(Clone, Serialize)]
@@ -53,7 +54,7 @@ pub(super) struct Notice {
 
 impl State {
     /// In the order of the declaration.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Waiting,
         Self::Suspended,
         Self::Scheduled,
@@ -64,6 +65,7 @@ impl State {
         Self::PassLimited,
         Self::Unavailable,
         Self::NoCookies,
+        Self::Joining,
     ];
 
     pub fn name(self) -> &'static str {
@@ -78,6 +80,7 @@ impl State {
             Self::PassLimited => "pass_limited",
             Self::Unavailable => "unavailable",
             Self::NoCookies => "no_cookies",
+            Self::Joining => "joining",
         }
     }
 }
@@ -102,6 +105,7 @@ impl Notice {
             opens_in_s: None,
             retry_after_ms: poll_interval_ms(match state {
                 State::Closed => *POLL_MAX_MS,
+                State::Joining => *POLL_MIN_MS,
                 _ => RETRY_MS,
             }),
             title: room.map(|it| it.info.title.clone()).unwrap_or_default(),

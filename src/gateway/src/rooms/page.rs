@@ -234,12 +234,20 @@ fn check_markup(page: &str) -> Result<(), String> {
 /// longest texts.
 fn examples() -> impl Iterator<Item = Notice> {
     use State::{
-        Closed, Full, Limited, NoCookies, PassLimited, Paused, Scheduled, Suspended, Unavailable,
-        Waiting,
+        Closed, Full, Joining, Limited, NoCookies, PassLimited, Paused, Scheduled, Suspended,
+        Unavailable, Waiting,
     };
-    let mut notices = [Closed, Full, Limited, PassLimited, Unavailable, NoCookies]
-        .map(|it| Notice::new(it, None))
-        .to_vec();
+    let mut notices = [
+        Closed,
+        Full,
+        Limited,
+        PassLimited,
+        Unavailable,
+        NoCookies,
+        Joining,
+    ]
+    .map(|it| Notice::new(it, None))
+    .to_vec();
     let states = [Waiting, Scheduled, Paused, Closed, Unavailable].map(|it| (it, None));
     for (state, reason) in states
         .into_iter()

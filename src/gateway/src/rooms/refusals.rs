@@ -18,6 +18,8 @@ pub(super) struct RecentRefusals {
     /// How many joins were refused because the room is full. `None` until the leader says that it is full.
     full: Option<u32>,
     passes: u32,
+    /// Whether the leader has refused a [`RoomRequest::TryJoin`].
+    pub has_queue: bool,
 }
 
 impl RecentRefusals {

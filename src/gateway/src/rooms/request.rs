@@ -13,7 +13,7 @@ use ticketing_core::rooms::Invitation;
 use ticketing_protocol::extension::{RoomInfo, is_valid_room_name};
 
 use super::api::INVALID_NAME;
-use super::cookie::{Scope, own_cookies};
+use super::cookie::{self, Scope};
 
 /// Marks the requests of a [`super::fetch::Fetcher`], which take no number.
 pub(super) const CHECK_HEADER: &str = "ticketing-check";
@@ -66,7 +66,7 @@ impl<'a> Visit<'a> {
     /// host, because a browser would refuse the cookie otherwise.
     pub fn cookie_scope<'r>(&self, info: &'r RoomInfo) -> Scope<'r> {
         let covers_host = |domain: &&str| {
-            let own = last_entry(self.headers, "x-forwarded-host").map_or(*domain, host);
+            let own = self.host().unwrap_or(domain);
             let covers = is_in_domain(own, domain);
             if !covers {
                 tracing::warn!(
@@ -173,10 +173,7 @@ impl<'a> Visit<'a> {
     pub fn warn_of_missing_cookie_domain(&self, scope: Scope<'_>) {
         if scope.domain.is_none()
             && self.text("sec-fetch-site") == Some("same-site")
-            && let Some((page, own)) = self
-                .text(ORIGIN)
-                .map(host)
-                .zip(self.text("x-forwarded-host").map(host))
+            && let Some((page, own)) = self.text(ORIGIN).map(host).zip(self.host())
             && page != own
         {
             tracing::warn!(
@@ -188,7 +185,7 @@ impl<'a> Visit<'a> {
     }
 
     pub fn keeps_cookies(&self) -> bool {
-        own_cookies(self.cookies()).next().is_some()
+        cookie::has_own(self.room, self.cookies())
     }
 
     /// Whether the page at this URL requested itself without a click, as a refresh does.
@@ -205,18 +202,40 @@ impl<'a> Visit<'a> {
     /// Whether the browser may have our cookie without having sent it. A browser omits a `SameSite=Lax` cookie
     /// from a cross-site POST, but still lets the response overwrite it.
     pub fn may_hide_cookie(&self, scope: Scope<'_>) -> bool {
-        let is_cross_site = |origin: &str| match self.text("sec-fetch-site") {
-            Some(site) => site == "cross-site",
-            // Browsers send `Sec-Fetch-Site` only over HTTPS, so fall back on comparing the hosts.
-            None => {
-                self.text("x-forwarded-host")
-                    .is_some_and(|own| host(own) != host(origin))
-                    && scope
-                        .domain
-                        .is_none_or(|it| !is_in_domain(host(origin), it))
-            }
+        self.headers.contains_key(ORIGIN) && self.is_cross_site(scope) && !self.keeps_cookies()
+    }
+
+    /// Whether the response can give the browser a cookie. Another site's page can make any number of requests
+    /// whose responses cannot, so these must not use up the visitor's share.
+    pub fn can_receive_cookie(&self, scope: Scope<'_>) -> bool {
+        // A browser accepts a `SameSite=Lax` cookie from another site only when the whole tab navigates there.
+        let is_top_level = match self.text("sec-fetch-dest") {
+            Some(destination) => destination == "document",
+            // Without HTTPS, a frame looks like a top-level page.
+            None => self.quality("text/html") > 0.0,
         };
-        self.text(ORIGIN).is_some_and(is_cross_site) && !self.keeps_cookies()
+        // A refresh claims to be same-origin, even in another site's frame.
+        let is_framed_refresh =
+            self.text("sec-fetch-mode") == Some("navigate") && self.is_refresh();
+        let is_embedded = !is_top_level && (self.is_cross_site(scope) || is_framed_refresh);
+        // A browser may discard a prefetched response with its cookies.
+        let is_prefetch = self.headers.contains_key("sec-purpose");
+        !(is_embedded || is_prefetch || self.may_hide_cookie(scope)) || self.keeps_cookies()
+    }
+
+    fn is_cross_site(&self, scope: Scope<'_>) -> bool {
+        if let Some(site) = self.text("sec-fetch-site") {
+            return site == "cross-site";
+        }
+        // Browsers send `Sec-Fetch-Site` only over HTTPS, so fall back on comparing the hosts.
+        let page = self.text(ORIGIN).or(self.text(REFERER)).map(host);
+        page.zip(self.host()).is_some_and(|(page, own)| {
+            page != own && scope.domain.is_none_or(|it| !is_in_domain(page, it))
+        })
+    }
+
+    fn host(&self) -> Option<&'a str> {
+        last_entry(self.headers, "x-forwarded-host").map(host)
     }
 
     /// The weight that `Accept` gives to exactly this media type.
@@ -277,9 +296,10 @@ fn parse_address(text: &str) -> Option<IpAddr> {
     plain.or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
 }
 
-/// Removes the scheme and the port.
-fn host(origin: &str) -> &str {
-    let authority = origin.split_once("://").map_or(origin, |it| it.1);
+/// Removes the scheme, the port and the path.
+fn host(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |it| it.1);
+    let authority = rest.split('/').next().unwrap_or_default();
     let with_port = authority.rsplit_once(':').filter(|it| !it.1.ends_with(']'));
     with_port.map_or(authority, |it| it.0)
 }

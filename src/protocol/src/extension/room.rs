@@ -42,6 +42,9 @@ pub enum RoomRequest<M = String> {
         /// The visitor's address, as the proxy reports it.
         address: IpAddr,
     },
+    /// Like `Join`, but gets `Limited` unless the number can be called at once. It is for a request whose response
+    /// cannot set a cookie, and never uses the network's share.
+    TryJoin { room_id: u64, address: IpAddr },
     /// Keeps a number present. Gets `Waiting`, `Called` or `Expired`.
     Poll {
         room_id: u64,
@@ -122,7 +125,7 @@ pub enum RoomReply {
     Full,
     /// No room has this name, or it has another id.
     NotFound,
-    /// No number was issued, because the visitor's network has had its share.
+    /// No number was issued, because the visitor's network has had its share, or a `TryJoin` would have to wait.
     Limited,
     Discovered {
         /// A room's name, or empty if this request found none that the gateway's credential may use.
@@ -138,6 +141,7 @@ impl<M: AsRef<str>> RoomRequest<M> {
         match *self {
             Self::Heartbeat => RoomRequest::Heartbeat,
             Self::Join { room_id, address } => RoomRequest::Join { room_id, address },
+            Self::TryJoin { room_id, address } => RoomRequest::TryJoin { room_id, address },
             Self::Poll {
                 room_id,
                 number,
@@ -189,6 +193,9 @@ impl<'a> RoomRequest<&'a str> {
         match self {
             Self::Heartbeat => put(1, &[]),
             Self::Join { room_id, address } => put(2, &[&room_id.to_be_bytes(), &octets(address)]),
+            Self::TryJoin { room_id, address } => {
+                put(10, &[&room_id.to_be_bytes(), &octets(address)])
+            }
             Self::Poll {
                 room_id,
                 number,
@@ -271,6 +278,10 @@ impl<'a> RoomRequest<&'a str> {
                 failure: HealthFailure::decode(fields.u8()?)?,
                 duration_ms: fields.u32()?,
                 detail: fields.message(HEALTH_DETAIL_MAX_BYTES)?,
+            },
+            10 => Self::TryJoin {
+                room_id: fields.u64()?,
+                address: fields.ip_address()?,
             },
             _ => return Err(Malformed::InvalidField("kind")),
         };

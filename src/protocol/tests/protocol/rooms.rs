@@ -42,6 +42,10 @@ fn requests_round_trip() {
         RoomRequest::Reopen,
         RoomRequest::Discover { cursor: 5 },
         RoomRequest::Assist,
+        RoomRequest::TryJoin {
+            room_id: 2,
+            address: [192, 0, 2, 1].into(),
+        },
         RoomRequest::Checked {
             check_id: 6,
             failure: Some(HealthFailure::Timeout),

@@ -288,6 +288,9 @@ fn another_sites_form_keeps_the_number_and_is_not_repeated() {
     let number = visit.join();
     visit
         .browser
+        .run("document.cookie = 'ticketing_session=1; SameSite=None; Secure; Path=/'");
+    visit
+        .browser
         .open("data:text/html,<form method=post></form>");
     let url = visit.url();
     visit.browser.run(&format!(
@@ -296,6 +299,22 @@ fn another_sites_form_keeps_the_number_and_is_not_repeated() {
     // The POST lacks the cookie, but the first poll has it.
     wait_until("the number is back", || visit.number() == number);
     visit.enter(&number);
+}
+
+#[test]
+fn another_sites_frames_and_scripts_take_no_number() {
+    let visit = Visit::start(ProxyKind::Nginx, &[]);
+    let (port, url) = (visit.proxy.tls_address.port(), visit.url());
+    visit
+        .browser
+        .open(&format!("https://other.test:{port}/static/"));
+    visit.browser.run(&format!(
+        "const load = tag => new Promise(done => document.body.append(Object.assign(
+           document.createElement(tag), {{src: '{url}', onload: done, onerror: done}})));
+         return Promise.allSettled([...['iframe', 'img', 'script'].map(load),
+           ...['include', 'omit'].map(credentials => fetch('{url}', {{credentials}}))]).then(() => null)"
+    ));
+    assert_eq!(visit.join(), "1");
 }
 
 #[test]

@@ -195,6 +195,37 @@ fn preflights_and_subresources_take_no_number_and_need_a_pass() {
 }
 
 #[test]
+fn another_sites_page_cannot_use_up_the_share() {
+    let (server, gateway) = start("--rate=100/s", &[]);
+    let requests = [
+        "sec-fetch-site: cross-site\r\nsec-fetch-dest: document\r\norigin: null",
+        "sec-fetch-site: cross-site\r\nsec-fetch-dest: empty\r\norigin: https://other.test",
+        "sec-fetch-site: cross-site\r\nsec-fetch-dest: iframe",
+        "sec-fetch-site: cross-site\r\nsec-fetch-dest: frame",
+        "sec-fetch-mode: navigate\r\nsec-fetch-dest: iframe\r\nreferer: https://shop.test/",
+        "sec-fetch-site: none\r\nsec-fetch-dest: document\r\nsec-purpose: prefetch",
+        "origin: http://other.test",
+        "referer: http://other.test/a",
+    ];
+    let state = |headers| {
+        let url = "x-forwarded-host: shop.test\r\nx-forwarded-uri: /";
+        state_of(&ask(
+            &gateway,
+            "/rooms/sale",
+            &format!("{JSON}{url}\r\n{headers}\r\n"),
+        ))
+    };
+    assert_eq!(requests.map(state), ["entered"; 8]);
+    room(&server, "pause sale");
+    assert_eq!(requests.map(state), ["joining"; 8]);
+    assert_eq!(status(&server)["issued"], 8);
+    for _ in 0..5 {
+        state("referer: http://shop.test/a");
+    }
+    assert_eq!(status(&server)["issued"], 8 + 5);
+}
+
+#[test]
 fn a_planted_cookie_replaces_no_better_number() {
     let (server, gateway) = start("--rate=100/s", &[]);
     let ended = Visitor::arrive(&gateway, "entered").cookie;

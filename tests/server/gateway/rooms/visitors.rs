@@ -8,6 +8,10 @@ use ticketing_harness::{repeat_until, wait_until};
 
 use super::*;
 
+/// A browser sends these with another site's POST, if the shop has set them with `SameSite=None`.
+const SHOP_COOKIES: &str = "cookie: ticketing_session=a; ticketing-session=a; __Host-ticketing-id=a; \
+    ticketing=1; ticketing-sale2=a; ticketing-sale=a; ticketing_room_probes=1\r\n";
+
 #[test]
 fn a_visitor_waits_through_every_state_and_enters_at_another_gateway() {
     let (server, gateway) = start("--rate=1/min --opens-at=2099-01-01T00:00:00Z", &[]);
@@ -151,7 +155,7 @@ fn a_gateway_renews_a_pass_without_the_cluster() {
 
 #[test]
 fn a_request_that_hides_the_cookie_does_not_replace_it() {
-    let (server, gateway) = start("--rate=100/s", &[]);
+    let (server, gateway) = start("--rate=100/s --network-share=off", &[]);
     for command in ["status sale", "pause sale"] {
         room(&server, command);
         for (headers, sets_cookie) in [
@@ -168,9 +172,17 @@ fn a_request_that_hides_the_cookie_does_not_replace_it() {
                 true,
             ),
             ("origin: null\r\nsec-fetch-site: same-origin", true),
-            ("sec-fetch-site: cross-site", true),
+            (
+                "sec-fetch-site: cross-site\r\nsec-fetch-dest: document",
+                true,
+            ),
         ] {
-            let response = ask(&gateway, "/rooms/sale", &format!("{headers}\r\n"));
+            let response = ask(
+                &gateway,
+                "/rooms/sale",
+                &format!("{headers}\r\n{SHOP_COOKIES}"),
+            );
+            assert!(!response.head.contains("ticketing="), "it is the shop's");
             assert_eq!(
                 response.head.contains("ticketing-sale="),
                 sets_cookie,
@@ -191,7 +203,7 @@ fn a_browser_without_cookies_stops_polling() {
         let page = ask(
             &gateway,
             "/rooms/sale",
-            &format!("{headers}cookie: ticketing=1\r\n"),
+            &format!("{headers}cookie: ticketing_room_probe=1\r\n"),
         )
         .body;
         assert!(page.contains("Your number") && page.contains("<meta http-equiv"));

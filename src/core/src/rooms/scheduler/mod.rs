@@ -74,7 +74,11 @@ pub(super) struct Scheduler<R> {
 /// A request whose reply waits for a commit.
 #[derive(Debug)]
 pub(super) enum Queued {
-    Join(IpAddr),
+    Join {
+        address: IpAddr,
+        /// False if the visitor will not receive the cookie, and so can never poll.
+        can_wait: bool,
+    },
     /// A poll, or a join that has been given its number.
     Poll(Poll),
     Change(Box<Change>),
@@ -181,7 +185,7 @@ impl<R> Scheduler<R> {
     }
 
     pub fn enqueue(&mut self, sender: R, request: Queued) {
-        self.may_call |= matches!(request, Queued::Join(_) | Queued::Poll(_));
+        self.may_call |= matches!(request, Queued::Join { .. } | Queued::Poll(_));
         self.queued.push((sender, request));
     }
 

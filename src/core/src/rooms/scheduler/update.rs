@@ -112,14 +112,16 @@ impl<R> Scheduler<R> {
         let (now_ms, record, mut waiting) = (draft.now_ms, draft.record, Vec::new());
         let mut evictable = record.ended_sessions(now_ms).chain(record.eviction_order());
         for (sender, request) in requests {
-            let Queued::Join(address) = request else {
+            let Queued::Join { address, can_wait } = request else {
                 waiting.push((sender, request));
                 continue;
             };
             let outcome = match &mut reservation {
                 _ if draft.settings().is_closed => Join::Refused(Ok(RoomReply::Closed)),
                 None => Join::Refused(Err(Rejection::Busy)),
-                Some(reservation) => self.join(draft, address, reservation, &mut evictable),
+                Some(reservation) => {
+                    self.join(draft, address, can_wait, reservation, &mut evictable)
+                }
             };
             match outcome {
                 Join::Issued => {
@@ -139,6 +141,7 @@ impl<R> Scheduler<R> {
         &mut self,
         draft: &mut Draft<'_>,
         address: IpAddr,
+        can_wait: bool,
         reservation: &mut Reservation,
         evictable: impl Iterator<Item = u64>,
     ) -> Join {
@@ -149,6 +152,10 @@ impl<R> Scheduler<R> {
             && self
                 .pacing
                 .allows_within(now_ms, present_numbers + 1, QUIET_WAIT_MS);
+        let is_called_at_once = is_quiet && present_numbers < self.pacing.calls_allowed(now_ms);
+        if !can_wait && !is_called_at_once {
+            return Join::Refused(Ok(RoomReply::Limited));
+        }
         let load = match is_quiet {
             true => Load::Quiet,
             false => Load::Busy { present_numbers },
@@ -181,7 +188,7 @@ impl<R> Scheduler<R> {
         }
         if !is_quiet {
             self.shares.issued(draft.settings().network_share_per_mille);
-        } else if !is_exempt {
+        } else if !is_exempt && can_wait {
             self.shares.record_quiet_join(now_ms, network);
         }
         draft.update.joins += 1;
