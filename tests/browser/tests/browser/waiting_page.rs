@@ -8,7 +8,7 @@ use serde_json::json;
 use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::gateway::Caller;
 use ticketing_harness::room_proxy::{ProxyKind, RoomProxy, TRUST_CLAIMED_ADDRESS};
-use ticketing_harness::{millis, raw, secs, wait_until};
+use ticketing_harness::{Signal, millis, raw, secs, wait_until};
 
 use crate::browser::Browser;
 
@@ -263,6 +263,38 @@ fn a_hurried_purchase_on_changing_networks_meets_no_limit() {
     visit.shows("pass_limited");
     visit.room("set --pass-limit off");
     visit.sees("Ticketing-Visitor: 1\n");
+}
+
+#[test]
+fn warns_while_the_page_is_out_of_date() {
+    let mut visit = Visit::start(ProxyKind::Nginx, &[]);
+    let number = visit.join();
+    let warns = |expected| {
+        wait_until("the warning changes", || {
+            visit.browser.text().contains("out of date") == expected
+        });
+    };
+    visit.browser.devtools("Network.enable", json!({}));
+    for is_offline in [true, false] {
+        let network = json!({"offline": is_offline, "latency": 0, "downloadThroughput": -1, "uploadThroughput": -1});
+        visit
+            .browser
+            .devtools("Network.emulateNetworkConditions", network);
+        warns(is_offline);
+    }
+    for signal in [Signal::STOP, Signal::CONT] {
+        visit.proxy.process.signal(signal);
+        warns(signal == Signal::STOP);
+    }
+    visit.shop.site.gateways.clear();
+    warns(true);
+    visit.shows_as("paused", "offline");
+    visit
+        .browser
+        .run("offline.parentNode.dataset.offline = 'Veraltet'; offline.remove()");
+    visit.sees("Veraltet");
+    visit.shop.site.start_gateways().unwrap();
+    visit.enter(&number);
 }
 
 #[test]
