@@ -93,6 +93,7 @@ mod options;
 mod room;
 pub mod sans_io;
 mod stats;
+mod tcp;
 mod ticket;
 mod tls;
 
@@ -110,6 +111,7 @@ pub use room::RoomError;
 pub use rustls;
 pub use sans_io::QueuePosition;
 pub use stats::{LinkStatus, Stats};
+pub use tcp::connect_tcp;
 pub use ticket::{Released, Ticket, TicketSet};
 pub use ticketing_protocol::ErrorCode;
 pub use ticketing_protocol::extension::{MaxHolders, Sequence};

@@ -13,8 +13,8 @@ use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
+use ticketing_client::connect_tcp;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::locked;
@@ -149,7 +149,7 @@ impl Origin {
 
     async fn connect(&self) -> Result<Connection, Failure> {
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let stream = TcpStream::connect((host, port(&self.url))).await;
+        let stream = connect_tcp((host, port(&self.url))).await;
         let stream = stream.map_err(|error| format!("cannot connect: {error}"))?;
         stream.set_nodelay(true)?;
         let Some(tls) = &self.tls else {

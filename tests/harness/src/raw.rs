@@ -414,6 +414,13 @@ pub fn open_from(source: [u8; 4], address: SocketAddr) -> io::Result<TcpStream> 
     Ok(socket.into())
 }
 
+/// Makes connections to `address` hang until the result is dropped, by filling the backlog of a listener.
+pub fn black_hole(address: SocketAddr) -> impl Sized {
+    let listener = std::net::TcpListener::bind(address).expect("bind");
+    socket2::SockRef::from(&listener).listen(0).expect("listen");
+    (listener, open(address).expect("fill the backlog"))
+}
+
 pub fn read_hello(stream: &mut impl Read) -> io::Result<ServerHello> {
     let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes)?;

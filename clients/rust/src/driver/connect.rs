@@ -64,7 +64,7 @@ async fn attempt(settings: &Settings, endpoint: &Arc<str>) -> Connected {
     let server_name = settings
         .check_address(endpoint)
         .map_err(|it| io(std::io::Error::other(it)))?;
-    let tcp = TcpStream::connect(&**endpoint).await.map_err(io)?;
+    let tcp = crate::connect_tcp(&**endpoint).await.map_err(io)?;
     tcp.set_nodelay(true).map_err(io)?;
     set_keepalive(&tcp).map_err(io)?;
     let mut stream: Stream = match &settings.tls {

@@ -16,9 +16,9 @@ use axum::http::{HeaderMap, Request, StatusCode, Uri};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use ticketing_client::connect_tcp;
 use ticketing_protocol::extension::HealthFailure::{self, Error, Timeout, Unreachable};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -104,7 +104,7 @@ impl Fetcher {
         let is_https = url.scheme_str() == Some("https");
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-        let stream = TcpStream::connect((host, port)).await.map_err(|error| {
+        let stream = connect_tcp((host, port)).await.map_err(|error| {
             (Unreachable, format!("cannot connect: {error}; check the host and the port, and that the server is running"))
         })?;
         let _ = stream.set_nodelay(true);

@@ -143,3 +143,25 @@ fn visitors_wait_while_the_text_is_missing_and_buyers_continue() {
     room(&server, "set sale --health-expect=Buy");
     visitor.poll_until(&gateway, "entered");
 }
+
+#[test]
+#[ignore = "needs nss_wrapper and ::1: make slow-tests"]
+fn a_dead_ipv6_address_hides_neither_the_shop_nor_the_node() {
+    let server = Server::start(Options::shards(2).admin_token(ADMIN_TOKEN));
+    let ports @ [shop, node] = [start_shop(None).port(), server.address.port()];
+    let _holes = ports.map(|it| raw::black_hole((std::net::Ipv6Addr::LOCALHOST, it).into()));
+    let (hosts, mut command) = (tempfile::NamedTempFile::new().unwrap(), ticketing());
+    std::fs::write(&hosts, "::1 localhost\n127.0.0.1 localhost\n").unwrap();
+    command
+        .env("LD_PRELOAD", "libnss_wrapper.so")
+        .env("NSS_WRAPPER_HOSTS", hosts.path());
+    let _gateway =
+        Gateway::spawn(command, &[LISTEN, &format!("--connect=localhost:{node}")]).unwrap();
+    room(
+        &server,
+        &format!("create sale --rate=1/s --health-url=http://localhost:{shop}/"),
+    );
+    wait_until("the check succeeds", || {
+        room(&server, "status").contains("the check succeeds")
+    });
+}
