@@ -135,7 +135,7 @@ shop-browser: $(local_build)
 	$(call shop_test,browser)
 
 PROXIES ?= caddy haproxy nginx traefik
-$(call suite,proxies,ci,$(PROXIES)) := Gateways and rooms behind the shipped configurations; PROXIES='caddy nginx'
+$(call suite,proxies,ci,$(sort haproxy $(PROXIES))) := Gateways and rooms behind the shipped configurations; PROXIES='caddy nginx'
 proxies: build-debug
 	$(cargo_test) --test server -- --ignored --test-threads 3 $(PROXIES:%=::%)
 

@@ -90,6 +90,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
             listener,
             client: builder.clone(),
             page,
+            trusted_proxies: options.trusted_proxy,
             allows_cleartext: args.allow_cleartext || address.ip().is_loopback(),
             connections_max,
         });

@@ -2,8 +2,11 @@
 entryPoints:
   websecure:
     address: ":443"
+    # If a load balancer terminates TLS, remove the next line, and use the port that it connects to.
     http: { tls: {} }
     asDefault: true
+    # Behind a CDN or load balancer, add its networks:
+    #   forwardedHeaders: { trustedIPs: [10.1.0.0/24] }
   # ForwardAuth takes a single address, so Traefik balances the gateways behind this one. Keep it on loopback.
   ticketing:
     address: "127.0.0.1:8227"

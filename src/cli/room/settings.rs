@@ -1,6 +1,5 @@
 //! The flags of `room create` and `room set`.
 
-use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use ticketing_console::args::values::SECONDS;
 use ticketing_core::rooms::limits::{
     HEALTH_TIMEOUT_MS, NETWORK_SHARE_PER_MILLE, PASS_LIMIT_PER_MIN, RATE_PER_MIN, SESSION_S,
 };
-use ticketing_core::rooms::{Change, parse_url};
+use ticketing_core::rooms::{Change, parse_cidr, parse_url};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -178,16 +177,10 @@ fn share_per_mille(text: &str) -> Result<u32, &'static str> {
     }
 }
 
-fn exemption(text: &str) -> Result<Exemption, &'static str> {
+fn exemption(text: &str) -> Result<Exemption, String> {
     match text.trim() {
         "none" | "off" => Ok(None),
-        // `IpNet` alone would accept leading zeros, which other tools read as octal.
-        text => match text.split_once('/') {
-            Some((address, _)) => address.parse::<IpAddr>().ok().and(text.parse().ok()),
-            None => text.parse::<IpAddr>().ok().map(IpNet::from),
-        }
-        .map(Some)
-        .ok_or("write an address, a network like 192.0.2.0/24 or 2001:db8::/48, or `none`"),
+        text => parse_cidr(text).map(Some),
     }
 }
 

@@ -192,7 +192,7 @@ fn refusal_notes(refused: &Refusals) -> Vec<String> {
     if let Some(network) = &refused.dominant_network {
         notes.push(format!(
             "most joins come from {network}. Unless that is a script, the proxy may be reporting the address \
-             of a CDN or load balancer; make it report the visitor's (nginx: set_real_ip_from). For a campus \
+             of a CDN or load balancer; name its network in the gateways' --trusted-proxy. For a campus \
              or a rehearsal, use --exempt-network"
         ));
     }

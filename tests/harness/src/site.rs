@@ -12,6 +12,9 @@ use crate::{Certificate, Cluster, Gateway, Ports, Result, Signal, try_wait_for};
 /// The room of every [`Site`].
 pub const ROOM: &str = "shop/sale";
 
+/// The source address of a load balancer, which the gateways trust.
+pub const BALANCER: &str = "127.0.9.1";
+
 /// The gateways keep their ports across restarts.
 pub struct Site {
     /// Clear it to kill them.
@@ -118,6 +121,7 @@ impl Site {
         let mut flags = vec![
             format!("--config={}", self.client_config().display()),
             format!("--rooms-listen={}", self.listeners()[index]),
+            format!("--trusted-proxy=fd00::/8,{BALANCER}"),
             "--drain-delay=0".to_owned(),
         ];
         if let Some(it) = &self.options.certificate {

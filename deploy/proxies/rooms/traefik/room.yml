@@ -75,6 +75,8 @@ http:
           "Ticketing^Visitor": ""
           "Ticketing`Visitor": ""
           "Ticketing|Visitor": ""
+          # Behind a load balancer, ForwardAuth would believe a visitor's value.
+          X-Forwarded-Uri: ""
     ticketing-no-store:
       headers:
         customResponseHeaders:

@@ -29,7 +29,8 @@ http:
         # In the cookie's names, a room's "/" becomes "~", and ":" becomes "!".
         addAuthCookiesToResponse: [ticketing-sale, __Host-ticketing-sale]
         authResponseHeaders: [Ticketing-Visitor, Ticketing-Room]
-        trustForwardHeader: false
+        # The entry point has already removed the X-Forwarded headers of a client outside its `trustedIPs`.
+        trustForwardHeader: true
         # For the redirect of an invitation's link.
         preserveLocationHeader: true
     # If pages on another host call this one as their API, set the room's --cookie-domain, and list this middleware

@@ -75,7 +75,7 @@ pub use network::Network;
 pub use quota::Quota;
 pub use ranges::Ranges;
 pub use refusals::{NetworkRefusals, Refusals};
-pub use settings::{Change, Settings};
+pub use settings::{Change, Settings, parse_cidr};
 pub use snapshot::{RoomCapture, commands_in_chunk};
 pub use status::RoomStatus;
 pub use table::RoomTable;

@@ -272,6 +272,22 @@ fn is_common_suffix(domain: &str) -> bool {
     rest.len() == 2 && ["ac", "co", "com", "edu", "gov", "ne", "net", "or", "org"].contains(&first)
 }
 
+/// Parses a network in CIDR notation, or a single address.
+///
+/// # Errors
+/// The text is invalid or misleading. The message says what to write instead.
+pub fn parse_cidr(text: &str) -> Result<IpNet, String> {
+    let text = text.trim();
+    let network = match text.split_once('/') {
+        // `IpNet` alone would accept leading zeros, which other tools read as octal.
+        Some((address, _)) => address.parse::<IpAddr>().ok().and(text.parse().ok()),
+        None => text.parse::<IpAddr>().ok().map(IpNet::from),
+    };
+    let network =
+        network.ok_or("write an address, or a network like 192.0.2.0/24 or 2001:db8::/48")?;
+    check_network(&network).map(|()| network)
+}
+
 /// Refuses a network in a misleading notation: IPv4 mapped to IPv6, or with host bits set.
 fn check_network(network: &IpNet) -> Result<(), String> {
     let (address, whole) = (network.addr(), network.trunc());

@@ -276,20 +276,23 @@ impl Admission {
 
     async fn join(&self, context: &Context<'_>) -> Option<RoomReply> {
         let (room, visit) = (context.room, context.visit);
-        let (room_id, address) = (room.info.id, visit.address);
+        let (room_id, address) = (room.info.id, visit.source.address);
         if let Some(refusal) = room.refusals.borrow_mut().repeat(address.into()) {
             return Some(refusal);
         }
         let request = RoomRequest::Join { room_id, address };
         let reply = self.send(context, request).await?;
         room.refusals.borrow_mut().remember(address.into(), &reply);
+        if reply == RoomReply::Limited {
+            visit.source.warn_if_proxy();
+        }
         Some(reply)
     }
 
     /// Lets a request enter if it need not wait. Otherwise it takes no number, and its page's first poll will show
     /// whether the browser has one.
     async fn try_join(&self, context: &Context<'_>) -> Option<Standing> {
-        let (room_id, address) = (context.room.info.id, context.visit.address);
+        let (room_id, address) = (context.room.info.id, context.visit.source.address);
         if !context.room.refusals.borrow().has_queue {
             match self
                 .send(context, RoomRequest::TryJoin { room_id, address })
@@ -316,7 +319,10 @@ impl Admission {
 
     /// Returns whether the request is within the pass limit, and counts it if so.
     fn try_use_pass(&self, context: &Context<'_>, pass: Pass) -> bool {
-        let (room, network) = (context.room, Network::from(context.visit.address).pool());
+        let (room, network) = (
+            context.room,
+            Network::from(context.visit.source.address).pool(),
+        );
         let roaming = match pass.bearer {
             Bearer::Called { home, .. } => Some(network).filter(|&it| it != home.pool()),
             // Count every network. If opening the link set a home network, everyone who shared the link would
@@ -392,7 +398,7 @@ impl Standing {
     fn new(reply: &RoomReply, context: &Context<'_>, polled: Option<Place>) -> Self {
         let (room, visit) = (context.room, context.visit);
         let joined =
-            |number, ahead| Place::new(number, visit.address.into(), room.clock_s(), ahead);
+            |number, ahead| Place::new(number, visit.source.address.into(), room.clock_s(), ahead);
         match *reply {
             RoomReply::Waiting { number, ahead } => match polled {
                 Some(place) => Self::Waiting(place.moved_to(ahead)),

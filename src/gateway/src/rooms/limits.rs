@@ -13,6 +13,8 @@ use crate::limits::CONNECTIONS_MAX;
 /// The largest HTTP head, which must fit all of the shop's cookies. It applies to the proxy's requests and to
 /// the responses to health checks.
 pub const HEAD_BYTES_MAX: usize = 128 << 10;
+/// How many entries at the end of `X-Forwarded-For` are read.
+pub const FORWARDED_ADDRESSES_MAX: usize = 16;
 /// The largest waiting page. nginx receives the page in a header, so its `proxy_buffer_size` must be larger.
 pub const PAGE_BYTES_MAX: usize = 40 << 10;
 /// The longest escaped URL in a page's `<meta http-equiv=refresh>`. A longer URL is omitted from that element.

@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
 use socket2::SockRef;
 use ticketing_security::auth_log::{self, Port};
 use ticketing_security::tls::TLS_HANDSHAKE;
@@ -55,6 +56,7 @@ type Response = hyper::Response<String>;
 struct Listener {
     admission: Admission,
     page: RefCell<WaitingPage>,
+    trusted_proxies: Vec<IpNet>,
     allows_cleartext: bool,
     access: watch::Receiver<GatewayAuth>,
     phase: watch::Receiver<Phase>,
@@ -85,6 +87,7 @@ pub(super) async fn serve(
     let listener = Rc::new(Listener {
         admission: Admission::new(client, rooms.connections_max, phase.clone()),
         page: rooms.page.into(),
+        trusted_proxies: rooms.trusted_proxies,
         allows_cleartext: rooms.allows_cleartext,
         access,
         phase: phase.clone(),
@@ -198,7 +201,8 @@ impl Listener {
         let path = request.uri().path();
         let for_nginx = path.strip_prefix("/auth-request/");
         let room = for_nginx.or(path.strip_prefix("/rooms/"));
-        let response = match room.map(|it| Visit::new(it, request.headers())) {
+        let response = match room.map(|it| Visit::new(it, request.headers(), &self.trusted_proxies))
+        {
             _ if lacks_tls => self.error(StatusCode::INTERNAL_SERVER_ERROR, NEEDS_TLS),
             Some(Ok(visit)) if visit.forges_visitor() => refusal(
                 StatusCode::BAD_REQUEST,

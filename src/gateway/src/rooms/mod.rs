@@ -13,6 +13,7 @@ pub mod cookie;
 mod delays;
 mod directory;
 pub mod fetch;
+mod forwarded;
 mod health;
 pub mod limits;
 mod listener;
@@ -29,6 +30,7 @@ use std::io;
 use std::net::TcpListener;
 use std::path::PathBuf;
 
+use ipnet::IpNet;
 use ticketing_client::Builder;
 use ticketing_core::address::Address;
 use tokio::sync::oneshot;
@@ -47,6 +49,16 @@ pub struct RoomOptions {
     /// Replace the waiting page with this Jinja template.
     #[arg(long, value_name = "FILE", requires = "rooms_listen")]
     pub rooms_template: Option<PathBuf>,
+    /// A CDN or load balancer in front of the reverse proxy, such as 10.1.0.0/24. Repeat it or use commas. The
+    /// visitor is the last address in X-Forwarded-For that is outside these networks.
+    #[arg(
+        long,
+        value_name = "CIDR",
+        requires = "rooms_listen",
+        value_delimiter = ','
+    )]
+    #[arg(value_parser = forwarded::trusted_proxy)]
+    pub trusted_proxy: Vec<IpNet>,
 }
 
 /// Everything that the rooms listener needs to start.
@@ -55,6 +67,7 @@ pub struct Rooms {
     pub listener: TcpListener,
     pub client: Builder,
     pub page: WaitingPage,
+    pub trusted_proxies: Vec<IpNet>,
     /// Whether a proxy may connect without TLS.
     pub allows_cleartext: bool,
     pub connections_max: usize,

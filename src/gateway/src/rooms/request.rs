@@ -1,43 +1,46 @@
 //! Reads the proxy's description of a visitor's request.
 //!
-//! Only `X-Forwarded-For` and `X-Forwarded-Proto` are trusted. A visitor can forge any other header, so those
-//! must affect only that visitor's own response.
-
-use std::net::{IpAddr, SocketAddr};
+//! Only the end of `X-Forwarded-For` is trusted. A visitor can forge any other header, so those must affect only
+//! that visitor's own response.
 
 use axum::http::header::{
     ACCEPT, ACCEPT_LANGUAGE, ACCESS_CONTROL_REQUEST_METHOD, AsHeaderName, COOKIE, ORIGIN, REFERER,
 };
 use axum::http::{HeaderMap, HeaderValue};
+use ipnet::IpNet;
 use ticketing_core::rooms::Invitation;
 use ticketing_protocol::extension::{RoomInfo, is_valid_room_name};
 
 use super::api::INVALID_NAME;
 use super::cookie::{self, Scope};
+use super::forwarded::Source;
 
 /// Marks the requests of a [`super::fetch::Fetcher`], which take no number.
 pub(super) const CHECK_HEADER: &str = "ticketing-check";
 const NO_ADDRESS: &str = "the proxy sent no client address; make it end X-Forwarded-For with the \
-    visitor's IP address (nginx: proxy_set_header X-Forwarded-For $remote_addr)";
+    visitor's IP address (nginx: proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for)";
 
 pub(super) struct Visit<'a> {
     pub room: &'a str,
-    pub address: IpAddr,
+    pub source: Source,
     headers: &'a HeaderMap,
 }
 
 impl<'a> Visit<'a> {
     /// Fails if the proxy is misconfigured. The error has the cause and the remedy.
-    pub fn new(room: &'a str, headers: &'a HeaderMap) -> Result<Self, String> {
+    pub fn new(
+        room: &'a str,
+        headers: &'a HeaderMap,
+        trusted_proxies: &[IpNet],
+    ) -> Result<Self, String> {
         if !is_valid_room_name(room) {
             return Err(format!(
                 "{INVALID_NAME}; correct it in the proxy's configuration"
             ));
         }
-        let address = last_entry(headers, "x-forwarded-for").and_then(parse_address);
         Ok(Self {
             room,
-            address: address.ok_or(NO_ADDRESS)?,
+            source: Source::find(headers, trusted_proxies).ok_or(NO_ADDRESS)?,
             headers,
         })
     }
@@ -290,12 +293,6 @@ fn last_entry<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     str::from_utf8(list.rsplit(|&byte| byte == b',').next()?.trim_ascii()).ok()
 }
 
-/// Parses an IP address, ignoring the port or the IPv6 zone that some proxies add.
-fn parse_address(text: &str) -> Option<IpAddr> {
-    let plain = text.split('%').next()?.parse().ok();
-    plain.or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
-}
-
 /// Removes the scheme, the port and the path.
 fn host(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |it| it.1);
@@ -329,7 +326,7 @@ mod tests {
         ] {
             let headers = headers("x-forwarded-uri", uri);
             assert_eq!(
-                Visit::new("a", &headers).unwrap().invitation(),
+                Visit::new("a", &headers, &[]).unwrap().invitation(),
                 Some((token, location.to_owned()))
             );
         }
@@ -343,7 +340,7 @@ mod tests {
             ("<b>, de;q=0, fr;q=NaN", ""),
         ] {
             assert_eq!(
-                Visit::new("a", &headers("accept-language", list))
+                Visit::new("a", &headers("accept-language", list), &[])
                     .unwrap()
                     .language(),
                 language

@@ -1,5 +1,6 @@
 //! Rolling restarts behind the proxy configurations in `deploy/proxies`.
 
+mod balancer;
 mod rooms;
 
 use std::fs;

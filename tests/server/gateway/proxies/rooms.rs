@@ -1,6 +1,6 @@
 //! The waiting room behind each configuration in `deploy/proxies/rooms`.
 
-use std::io::{self, Write as _};
+use std::io::{self, Read, Write};
 
 use ticketing_harness::echo_shop::EchoShop;
 use ticketing_harness::gateway::Response;
@@ -10,7 +10,9 @@ use ticketing_harness::room_proxy::{RoomProxy, TRUST_CLAIMED_ADDRESS};
 use ticketing_harness::site::ROOM;
 use ticketing_harness::{raw, wait_for, wait_until};
 
-const JSON: &str = "Accept: application/json\r\n";
+use super::balancer::fans_keep_their_order_behind_a_load_balancer;
+
+pub(super) const JSON: &str = "Accept: application/json\r\n";
 
 macro_rules! for_each_proxy {
     ($($test:ident),*) => {$(
@@ -30,7 +32,7 @@ macro_rules! for_each_proxy {
 for_each_proxy!(
     an_open_room_is_invisible,
     no_forgery_reaches_the_shop,
-    a_forged_address_does_not_lift_the_limit,
+    fans_keep_their_order_behind_a_load_balancer,
     numbers_and_passes_outlast_the_gateways,
     each_route_has_its_own_room,
     a_local_gateway_serves_checks_and_invitations
@@ -170,7 +172,7 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
             "Sec-Fetch-Dest: image\r\n",
             "X-Forwarded-Uri: /static/a\r\nX-Original-URL: /static/a\r\nX-Forwarded-Prefix: /static\r\n",
             "X-Forwarded-For: junk\r\nX-Forwarded-Host: example.com\r\n",
-            "Connection: X-Forwarded-For, X-Forwarded-Uri, Cookie\r\n",
+            "Connection: Cookie\r\n",
             "Connection: Upgrade\r\nUpgrade: websocket\r\n",
             "Cookie: ticketing-shop~sale=\"é;;=\r\n",
         ]
@@ -211,28 +213,6 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
     shop.site.room("resume").unwrap();
     enter(&proxy, &number);
     assert_eq!(shop.access_log(), ["GET /buy"]);
-}
-
-fn a_forged_address_does_not_lift_the_limit(kind: ProxyKind) {
-    let shop = EchoShop::start();
-    let proxy = shop.proxy(kind, &[]);
-    shop.site.room("pause").unwrap();
-    shop.site.room("set --exempt-network=none").unwrap();
-    let is_limited = |host| {
-        let forged =
-            format!("{JSON}X-Forwarded-For: 10.0.0.{host}\r\nX-Real-IP: 10.0.0.{host}\r\n");
-        get(&proxy, "/", &forged).json()["state"] == "limited"
-    };
-    assert!((0..40).filter(|&host| is_limited(host)).eq(5..40));
-
-    // The limit is for the visitor's address, and not for the proxy's.
-    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
-    socket
-        .bind(&std::net::SocketAddr::from(([127, 0, 0, 2], 0)).into())
-        .unwrap();
-    socket.connect(&proxy.address.into()).unwrap();
-    let neighbor = exchange(socket.into(), "GET /", JSON, 0);
-    assert!(neighbor.json()["number"].is_u64(), "{neighbor:?}");
 }
 
 fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
@@ -412,8 +392,8 @@ fn send(proxy: &RoomProxy, request: &str, headers: &str, body_bytes: usize) -> R
 }
 
 /// An HTTP library would normalize the forgeries. With HTTP/1.0, no response is chunked.
-fn exchange(
-    mut stream: std::net::TcpStream,
+pub(super) fn exchange(
+    mut stream: impl Read + Write,
     request: &str,
     headers: &str,
     body_bytes: usize,
@@ -443,16 +423,16 @@ fn headers<'a>(response: &'a Response, name: &str) -> Vec<&'a str> {
 
 /// The request header that returns the room's cookie.
 #[track_caller]
-fn cookie(response: &Response) -> String {
+pub(super) fn cookie(response: &Response) -> String {
     let mut cookies = headers(response, "set-cookie");
-    cookies.retain(|it| it.starts_with("ticketing-"));
+    cookies.retain(|it| it.trim_start_matches("__Host-").starts_with("ticketing-"));
     assert_eq!(cookies.len(), 1, "{response:?}");
     format!("Cookie: {}\r\n", cookies[0].split(';').next().unwrap())
 }
 
 /// The number that the shop received.
 #[track_caller]
-fn visitor(response: &Response) -> Option<u64> {
+pub(super) fn visitor(response: &Response) -> Option<u64> {
     assert!(!response.body.contains("forged"), "{response:?}");
     let mut lines = response.body.lines();
     lines.find_map(|it| Some(it.strip_prefix("Ticketing-Visitor: ")?.parse().unwrap()))

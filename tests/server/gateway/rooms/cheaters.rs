@@ -43,6 +43,21 @@ fn all_gateways_together_give_a_network_one_share_until_it_is_exempt() {
 }
 
 #[test]
+fn the_log_says_why_a_load_balancer_is_refused() {
+    let (server, gateway) = start("--rate=100/s", &["--trusted-proxy=10.0.0.0/24"]);
+    room(&server, "pause sale");
+    for (addresses, remedy) in [
+        ("10.0.1.1", "to --trusted-proxy"),
+        ("unknown, 10.0.0.1", "send that header"),
+    ] {
+        wait_until(remedy, || {
+            state_from(&gateway, &Visitor::default(), addresses) == "limited"
+                && gateway.log().contains(remedy)
+        });
+    }
+}
+
+#[test]
 fn early_polls_and_repeated_refusals_need_no_leader() {
     let (server, _) = start("--rate=100/s --opens-at=2099-01-01T00:00:00Z", &[]);
     let mut command = ticketing();

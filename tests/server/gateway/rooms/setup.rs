@@ -94,6 +94,20 @@ fn bad_flags_are_refused() {
             &["--rooms-listen=192.0.2.1:0", "--allow-cleartext"],
             "check --rooms-listen",
         ),
+        (&["--trusted-proxy=10.0.0.0/8"], "--rooms-listen"),
+        (
+            &[LISTEN, "--trusted-proxy=10.0.0.0/33"],
+            "like 192.0.2.0/24",
+        ),
+        (
+            &[LISTEN, "--trusted-proxy=::1,lb.test"],
+            "like 192.0.2.0/24",
+        ),
+        (&[LISTEN, "--trusted-proxy=10.0.0.1/8"], "write 10.0.0.0/8"),
+        (
+            &[LISTEN, "--trusted-proxy=0.0.0.0/0"],
+            "name only the networks",
+        ),
         (&["--rooms-template=/dev/null"], "--rooms-listen"),
         (&[LISTEN, "--rooms-template=/dev/null"], "{{ polling }}"),
     ] {
