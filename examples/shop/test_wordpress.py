@@ -14,6 +14,13 @@ JSON, FORM = "application/json", "application/x-www-form-urlencoded"
 JSON_HOOK, FORM_HOOK = "/?wc-api=wc_stripe", "/wc-api/WC_Gateway_Paypal/"
 PROVIDER = "127.0.0.2"
 ORDER = "rest_route=/shop/order"
+CHALLENGE = "/.well-known/acme-challenge/a-B_1"
+EXEMPT_PAGES = [
+    "/checkout/order-received/7/?key=wc_order_aB1&utm_nooverride=1",
+    "/checkout/order-pay/7/?pay_for_order=true&key=wc_order_aB1",
+    "/my-account/view-order/7/",
+    "/robots.txt",
+]
 
 CONFIG = """<?php
 const DB_NAME = 'test', DB_USER = 'root', DB_PASSWORD = '', DB_HOST = 'localhost:{dir}/db.sock';
@@ -53,6 +60,8 @@ class WordPress(Services):
         shutil.copytree("/usr/share/wordpress", root, ignore_dangling_symlinks=True)
         (root / "wp-config.php").write_text(CONFIG.format(dir=self.dir, url=self.url))
         run(["php", "-r", INSTALL], cwd=root)
+        (root / CHALLENGE[1:]).parent.mkdir(parents=True)
+        (root / CHALLENGE[1:]).write_text("proof")
 
         self.start_room(binary, "100/s")
         site = self.room_config("nginx-wordpress.conf")
@@ -103,6 +112,15 @@ class WordPressTest(unittest.TestCase):
         self.assertTrue(self.shop.request("POST", FORM_HOOK, "a", [FORM], source=PROVIDER).ran_php)
         for path in ("/wp-admin/css/login.css", "/wp-content/themes/twentytwentythree/style.css"):
             self.assertEqual(self.shop.request("GET", path).status, 200)
+
+    def test_placed_orders_and_challenges_need_no_pass(self):
+        self.assertEqual(self.shop.request("GET", CHALLENGE).text, "proof")
+        for page in [*EXEMPT_PAGES, f"{CHALLENGE}2"]:
+            self.assertTrue(self.shop.request("GET", page).ran_php, page)
+            self.assertNotIn("ordered by", self.shop.request("GET", page, ORDER, [FORM]).text)
+            self.assertEqual(self.shop.request("POST", page, ORDER, [FORM]).status, 429, page)
+            for suffix in (f"?{ORDER}", f"&{ORDER}", "&add-to-cart=1", "&wc-ajax=checkout"):
+                self.assertEqual(self.shop.request("GET", page + suffix).status, 429, page)
 
     def test_no_exemption_opens_another_route(self):
         targets = [f"{JSON_HOOK}&{ORDER}", f"/?{ORDER}&wc-api=wc_stripe", FORM_HOOK]

@@ -21,8 +21,18 @@ http:
       rule: Host(`shop.example.com`) && PathPrefix(`/static/`) && !PathRegexp(`\.\.|%`)
       middlewares: [ticketing-headers]
       service: shop
+    # Crawlers, certificate authorities and Apple Pay fetch these files, and cannot wait.
+    shop-well-known:
+      rule: >-
+        Host(`shop.example.com`) && (Method(`GET`) || Method(`HEAD`)) &&
+        PathRegexp(`^/(robots\.txt|\.well-known/(acme-challenge/[\w-]+|apple-developer-merchantid-domain-association))$`)
+      middlewares: [ticketing-headers, no-query]
+      service: shop
 
   middlewares:
+    # A query could name another route.
+    no-query:
+      redirectRegex: { regex: '\?.*', replacement: "" }
     room-sale:
       forwardAuth:
         address: http://127.0.0.1:8227/rooms/sale

@@ -35,6 +35,7 @@ for_each_proxy!(
     fans_keep_their_order_behind_a_load_balancer,
     numbers_and_passes_outlast_the_gateways,
     each_route_has_its_own_room,
+    well_known_files_need_no_pass,
     a_local_gateway_serves_checks_and_invitations
 );
 
@@ -213,6 +214,25 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
     shop.site.room("resume").unwrap();
     enter(&proxy, &number);
     assert_eq!(shop.access_log(), ["GET /buy"]);
+}
+
+fn well_known_files_need_no_pass(kind: ProxyKind) {
+    let shop = EchoShop::start();
+    let proxy = shop.proxy(kind, &[]);
+    shop.site.room("pause").unwrap();
+    for path in [
+        "/.well-known/acme-challenge/a-B_1",
+        "/.well-known/apple-developer-merchantid-domain-association",
+        "/robots.txt",
+    ] {
+        let response = get(&proxy, path, &forged_visitors(kind));
+        assert_eq!((response.status, visitor(&response)), (200, None));
+        send(&proxy, &format!("POST {path}"), "", 5);
+        for suffix in ["?route=buy", "/buy", "%2fbuy", "/..;/buy", ".php"] {
+            get(&proxy, &format!("{path}{suffix}"), "");
+        }
+        assert_eq!(shop.access_log(), [format!("GET {path}")]);
+    }
 }
 
 fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
