@@ -218,6 +218,10 @@ powercut: build-faults
 	$(cargo_test) --bin ticketing-powercut
 	$(powercut) '$(DEBUG_DIR)'/ticketing
 
+$(call suite,hung-files,full,root fuse3) := One kind of call hangs on the files of a leader; CASE=name
+hung-files: build-faults
+	$(powercut) '$(DEBUG_DIR)'/ticketing hung-files '$(CASE)'
+
 $(call suite,powercut-nosync,full,root fuse3 patch) := powercut must fail after a power loss if the server does not sync
 powercut-nosync: build-faults
 	$(copy_workspace)

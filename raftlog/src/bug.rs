@@ -159,6 +159,20 @@ pub enum Bug {
     IgnoresStateFile,
     /// A node does not report that its disk is hung.
     HidesHungDisk,
+    /// Of the disk operations, only appends and checks of the directory have a deadline.
+    TimesOnlyAppends,
+    /// A leader does not transfer leadership while a disk operation hangs.
+    HungLeaderStays,
+    /// A leader with a hung disk transfers leadership although the election would need its vote.
+    YieldsWithoutMajority,
+    /// A leader that cannot commit does not step down.
+    StuckLeaderStays,
+    /// No segment is recycled while an older one is being read.
+    ReadStopsRecycling,
+    /// One failed term raises the election timeout to its maximum.
+    BackoffJumps,
+    /// A raised election timeout never returns to its setting.
+    BackoffStays,
     /// Entries are read from the disk without checking their checksum, so damage spreads to peers.
     ReadsUnverified,
     /// The consensus executor itself reads the entries that are no longer in memory.

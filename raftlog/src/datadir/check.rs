@@ -11,7 +11,7 @@ use super::peers_file::{PEERS_FILE, PeersFile};
 use super::retired::RETIRED_FILE;
 use super::{CREATING_FILE, DataDir, LOCK_FILE, LOG_DIR, make_dir, write_pid};
 use crate::error::OpenError;
-use crate::fs::{File, FileId, Lock, is_full};
+use crate::fs::{File, FileId, Lock, Space, is_full};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotScrub};
 use crate::types::{LogIndex, SegmentId};
 use crate::wal::log::Log;
@@ -51,6 +51,8 @@ pub struct DirReport {
     pub segments: Vec<(SegmentId, String)>,
     /// The index of a snapshot that cannot be opened, and the reason.
     pub snapshot: Option<(LogIndex, OpenError)>,
+    /// See [`DataDir::space`].
+    pub space: Option<Space>,
     state: Option<(Expected, Option<String>)>,
     peers: Option<(Expected, Option<String>)>,
     newest_segment: SegmentId,
@@ -85,6 +87,12 @@ impl DataDir {
             oldest_segment: *log.segment_ids().start(),
             snapshot: snapshot.map(|index| log.scrub_snapshot(index)),
         }
+    }
+
+    /// The capacity of the directory's file system, unless it cannot be measured. Blocks.
+    #[must_use]
+    pub fn space(&self) -> Option<Space> {
+        self.fs.space(&self.dir).ok()
     }
 
     /// Completes a check, and drops the findings that the log's own changes explain.
@@ -142,7 +150,10 @@ impl DirCheck {
     /// Runs the check. Blocks.
     #[must_use]
     pub fn run(self) -> DirReport {
-        let mut report = DirReport::default();
+        let mut report = DirReport {
+            space: self.data_dir.space(),
+            ..DirReport::default()
+        };
         report.failure = self.inspect(&mut report).err();
         report
     }

@@ -100,7 +100,7 @@ pub(super) fn check_creatable(dir: &Path, options: &OpenOptions) -> Result<(), O
         parent_of(dir)
     };
     fs.check_access(existing).map_err(failed)?;
-    if fs.free_bytes(existing).map_err(failed)? <= options.segment_bytes.into() {
+    if fs.space(existing).map_err(failed)?.free_bytes <= options.segment_bytes.into() {
         return Err(failed(io::ErrorKind::StorageFull.into()));
     }
     Ok(())

@@ -6,6 +6,7 @@
     reason = "each method fails like its system call"
 )]
 
+mod calls;
 mod mapping;
 mod memory;
 mod os;
@@ -16,6 +17,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use calls::{CallCounter, counted};
 pub(crate) use mapping::Mapping;
 pub use memory::{MemFs, PowerLossReport};
 
@@ -65,7 +67,7 @@ trait FileSystem: Debug + Send + Sync {
     fn stat(&self, path: &Path) -> io::Result<Stat>;
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove(&self, path: &Path) -> io::Result<()>;
-    fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
+    fn space(&self, dir: &Path) -> io::Result<Space>;
     fn check_access(&self, dir: &Path) -> io::Result<()>;
 }
 
@@ -111,6 +113,14 @@ pub(crate) struct Stat {
     pub size: u64,
     /// Less than `size` for a sparse file.
     pub allocated_bytes: u64,
+}
+
+/// The capacity of a file system.
+#[derive(Debug, Clone, Copy)]
+pub struct Space {
+    /// Excludes the blocks that are reserved for root.
+    pub free_bytes: u64,
+    pub size_bytes: u64,
 }
 
 impl Default for Fs {
@@ -195,9 +205,9 @@ impl Fs {
         }
     }
 
-    /// The space available for files in `dir`.
-    pub fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        self.0.free_bytes(dir)
+    /// Measures the file system that holds `dir`.
+    pub fn space(&self, dir: &Path) -> io::Result<Space> {
+        self.0.space(dir)
     }
 
     /// A file system in which paths below `dir` lead into the open directory `handle`, even after it

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 
-use super::{File, FileId, FileSystem, Lock, Mapping, OpenFile, OpenMode, Stat};
+use super::calls::{self, CountOnDrop};
+use super::{File, FileId, FileSystem, Lock, Mapping, OpenFile, OpenMode, Space, Stat};
 
 /// Owner-only, because the files contain the names of clients' locks.
 const FILE_MODE: u32 = 0o600;
@@ -26,8 +27,13 @@ struct Anchor {
     _descriptor: File,
 }
 
+/// Closing a file can block too. Fields are dropped in order, so the outer two count that call.
 #[derive(Debug)]
-struct OsFile(fs::File);
+struct OsFile {
+    _before: CountOnDrop,
+    file: fs::File,
+    _after: CountOnDrop,
+}
 
 impl OsFs {
     /// `None` if `handle` is not a file of the operating system.
@@ -51,6 +57,7 @@ impl OsFs {
 
 impl FileSystem for OsFs {
     fn open(&self, path: &Path, access: OpenMode) -> io::Result<File> {
+        let _call = calls::begin();
         let file = fs::OpenOptions::new()
             .read(true)
             .write(access >= OpenMode::Write)
@@ -58,28 +65,36 @@ impl FileSystem for OsFs {
             .truncate(access == OpenMode::Truncate)
             .mode(FILE_MODE)
             .open(self.resolve(path))?;
-        Ok(File(Arc::new(OsFile(file))))
+        Ok(File(Arc::new(OsFile {
+            _before: CountOnDrop,
+            file,
+            _after: CountOnDrop,
+        })))
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        let _call = calls::begin();
         fs::DirBuilder::new()
             .mode(DIR_MODE)
             .create(self.resolve(dir))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let _call = calls::begin();
         fs::File::open(self.resolve(dir))?
             .sync_all()
             .map_err(failed_sync)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        let _call = calls::begin();
         fs::read_dir(self.resolve(dir))?
             .map(|entry| Ok(dir.join(entry?.file_name())))
             .collect()
     }
 
     fn stat(&self, path: &Path) -> io::Result<Stat> {
+        let _call = calls::begin();
         self.resolve(path).metadata().map(|found| Stat {
             is_dir: found.is_dir(),
             size: found.len(),
@@ -88,20 +103,27 @@ impl FileSystem for OsFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let _call = calls::begin();
         fs::rename(self.resolve(from), self.resolve(to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
+        let _call = calls::begin();
         fs::remove_file(self.resolve(path))
     }
 
-    fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+    fn space(&self, dir: &Path) -> io::Result<Space> {
+        let _call = calls::begin();
         let disk = statvfs(self.resolve(dir))?;
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+        Ok(Space {
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+            size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+        })
     }
 
     fn check_access(&self, dir: &Path) -> io::Result<()> {
         use rustix::fs::{Access, access};
+        let _call = calls::begin();
         let needed = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
         Ok(access(self.resolve(dir), needed)?)
     }
@@ -109,57 +131,67 @@ impl FileSystem for OsFs {
 
 impl OpenFile for OsFile {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.0.read_exact_at(bytes, offset)
+        let _call = calls::begin();
+        self.file.read_exact_at(bytes, offset)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
+        let _call = calls::begin();
+        self.file.write_all_at(bytes, offset)
     }
 
     fn size(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        let _call = calls::begin();
+        Ok(self.file.metadata()?.len())
     }
 
     fn id(&self) -> io::Result<FileId> {
-        self.0.metadata().map(|found| FileId {
+        let _call = calls::begin();
+        self.file.metadata().map(|found| FileId {
             device: found.dev(),
             inode: found.ino(),
         })
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
-        self.0.set_len(size)
+        let _call = calls::begin();
+        self.file.set_len(size)
     }
 
     fn allocate(&self, size: u64) -> io::Result<()> {
-        match fallocate(&self.0, FallocateFlags::empty(), 0, size) {
+        let _call = calls::begin();
+        match fallocate(&self.file, FallocateFlags::empty(), 0, size) {
             Err(rustix::io::Errno::OPNOTSUPP) => Err(io::ErrorKind::Unsupported.into()),
             result => Ok(result?),
         }
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync_all().map_err(failed_sync)
+        let _call = calls::begin();
+        self.file.sync_all().map_err(failed_sync)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data().map_err(failed_sync)
+        let _call = calls::begin();
+        self.file.sync_data().map_err(failed_sync)
     }
 
     fn try_lock(&self, lock: Lock) -> io::Result<()> {
+        let _call = calls::begin();
         let operation = match lock {
             Lock::Shared => FlockOperation::NonBlockingLockShared,
             Lock::Exclusive => FlockOperation::NonBlockingLockExclusive,
         };
-        Ok(flock(&self.0, operation)?)
+        Ok(flock(&self.file, operation)?)
     }
 
     fn map(&self) -> io::Result<Mapping> {
-        Mapping::of_file(&self.0)
+        let _call = calls::begin();
+        Mapping::of_file(&self.file)
     }
 
     fn as_os(&self) -> Option<&fs::File> {
-        Some(&self.0)
+        Some(&self.file)
     }
 }
 

@@ -186,6 +186,11 @@ impl Core {
         cause: Option<ElectionFailure>,
         outputs: &mut Vec<Output>,
     ) {
+        let failed_terms = match cause {
+            Some(_) if bug::BackoffJumps.injected() => MAX_BACKOFF_DOUBLINGS + 1,
+            None if bug::BackoffStays.injected() => return,
+            _ => failed_terms,
+        };
         let before_ms = self.election_timeout_ms();
         self.backoff.failed_terms = failed_terms;
         let timeout_ms = self.election_timeout_ms();

@@ -176,6 +176,8 @@ impl Core {
             Input::ReadIndex { request } => self.read_index(request, outputs),
             Input::Transfer { to } => self.start_transfer(self.fit_successor(to), outputs),
             Input::TransferForShutdown => self.start_transfer(self.known_successor(), outputs),
+            Input::StepDown if self.role() == Role::Leader => self.step_down(outputs),
+            Input::StepDown => {}
             Input::Change(change) => self.change(change, outputs),
             Input::Compacted {
                 snapshot,

@@ -44,6 +44,6 @@ pub use self::message::{Ballot, Body, EntryId, Exclusion, Message, Report, Run, 
 pub use self::snapshot::Needed;
 pub use self::start::{Extent, ExtentKind, Start, StartError, Timing};
 pub use self::types::{
-    AppendKind, ElectionFailure, Epoch, Input, Output, PeerProgress, RefusalReason, Role, Source,
-    TransferResult,
+    AppendKind, ElectionFailure, Epoch, Input, Output, PeerDelay, PeerProgress, RefusalReason,
+    Role, Source, TransferResult,
 };

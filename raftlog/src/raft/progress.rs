@@ -10,6 +10,8 @@ pub(super) struct Progress {
     pub(super) id: NodeId,
     /// The highest index that the peer has persisted (`matchIndex`).
     pub(super) matched: LogIndex,
+    /// The highest index that the peer had received at its last heartbeat reply.
+    pub(super) received: LogIndex,
     /// The next index to send (`nextIndex`).
     pub(super) next: LogIndex,
     /// The index from which in-flight entries are counted until the peer's first acknowledgment. It
@@ -86,6 +88,7 @@ impl Progress {
         Self {
             id,
             matched: LogIndex(0),
+            received: LogIndex(0),
             next,
             streamed_from: None,
             state: State::Probe { waiting: false },
@@ -145,6 +148,15 @@ impl Progress {
         match self.streamed_from {
             Some(from) if self.matched == LogIndex(0) => from,
             _ => self.matched,
+        }
+    }
+
+    /// Whether the peer has received entries that it has yet to persist. Before its first acknowledgment,
+    /// that is known only for the entries of the term that began at `term_start`.
+    pub(super) fn is_writing(&self, term_start: LogIndex) -> bool {
+        match self.matched {
+            LogIndex(0) => self.received >= term_start,
+            matched => self.received > matched,
         }
     }
 

@@ -119,7 +119,7 @@ impl Core {
         let now_ms = self.now_ms;
         let stuck_ms = self.election_timeout_ms();
         let peer = self.state.peer_mut(pos);
-        peer.report = Some(report);
+        (peer.report, peer.received) = (Some(report), received);
         peer.acked_round = peer.acked_round.max(round);
         let checkpoint = peer.checkpoint;
         // A reply that took an election timeout measures a stall, not the distance.

@@ -7,7 +7,7 @@ use super::message::{Body, EntryId, Run};
 use super::progress::{Progress, State};
 use super::roles::{Leader, RoleState};
 use super::start::ExtentKind;
-use super::types::{AppendKind, Output, RefusalReason, Role, Source};
+use super::types::{AppendKind, Output, PeerDelay, RefusalReason, Role, Source};
 use crate::bug;
 use crate::limits::{
     LEARNER_APPEND_ENTRIES, LEARNER_WINDOW_ENTRIES, MAX_APPEND_ENTRIES, MAX_PROPOSAL_BYTES,
@@ -136,6 +136,23 @@ impl Core {
             if member != self.node_id && !known {
                 peers.push(Progress::new(member, next, now_ms));
             }
+        }
+    }
+
+    /// `None` if `node` does not hold up the next commit: it has the entry, or waits for this leader
+    /// to send it.
+    #[must_use]
+    pub fn delay_of(&self, node: NodeId) -> Option<PeerDelay> {
+        let peer = &self.state.peers()[self.peer_position(node)?];
+        // The checkpoint moves on only after a reply.
+        if self.now_ms - peer.checkpoint.sent_ms >= self.election_timeout_ms() {
+            Some(PeerDelay::Network)
+        } else if peer.matched > self.commit {
+            None
+        } else if !peer.has_space() || peer.is_writing(self.state.leader().term_start) {
+            Some(PeerDelay::Disk)
+        } else {
+            matches!(peer.state, State::Snapshot(_)).then_some(PeerDelay::Snapshot)
         }
     }
 

@@ -90,6 +90,8 @@ pub enum Input {
     /// Like [`Input::Transfer`], but since this node is shutting down, it may pick a voter that has
     /// not reported being ready to lead.
     TransferForShutdown,
+    /// Makes a leader step down without a successor. Unlike a transfer, this needs no peer to catch up.
+    StepDown,
     /// Starts a membership change. Results in [`Output::ChangeRefused`], or in
     /// [`Output::ConfigChanged`] and later [`Output::ConfigCommitted`].
     Change(Change),
@@ -155,6 +157,17 @@ pub struct PeerProgress {
     pub matched: LogIndex,
     /// When the peer last replied in this term, in milliseconds on the Raft core's clock.
     pub heard_ms: u64,
+}
+
+/// Why a peer has not persisted the leader's first uncommitted entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerDelay {
+    /// It has not replied to recent heartbeats, so it is down or entries are still in transit.
+    Network,
+    /// Its disk is full, or has yet to persist the entries that it has received.
+    Disk,
+    /// It is being sent a snapshot, which takes both nodes' disks.
+    Snapshot,
 }
 
 /// An action or notification for the caller. Outputs must be handled in order.

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use crate::bug;
 use crate::fs::Fs;
@@ -120,8 +120,9 @@ pub struct Log {
     // Shared with the thread that creates the next segment.
     pub(super) awaits_spare: Arc<AtomicBool>,
     pub(super) next_id: SegmentId,
-    // Compacted segments kept for reuse, oldest first. Even older ones are in `surplus`.
-    pub(super) retired: VecDeque<SegmentLayout>,
+    // Compacted segments kept for reuse, oldest first. Even older ones are in `surplus`. The
+    // reference is live while a read still has the file mapped.
+    pub(super) retired: VecDeque<(SegmentLayout, Weak<Segment>)>,
     pub(super) retired_max: usize,
     // Compacted segments to delete before the next segment is created, oldest first.
     pub(super) surplus: Vec<SegmentId>,

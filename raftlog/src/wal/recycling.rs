@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::log::Log;
 
+use crate::bug;
 use crate::limits::{MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
 use crate::raft::{ConfigEntry, EntryId};
 use crate::snapshot::{
@@ -50,11 +51,14 @@ impl Log {
 
     fn next_spare(&mut self) -> Option<SegmentSpec> {
         while self.retired.len() > self.retired_max
-            || self.retired.front().is_some_and(|oldest| {
-                oldest.segment_bytes != self.segment_bytes || oldest.segment_id <= self.damaged
+            || self.retired.front().is_some_and(|(oldest, readers)| {
+                // A mapped file must not be overwritten, and its read may never end. It can be deleted.
+                readers.strong_count() > 0
+                    || oldest.segment_bytes != self.segment_bytes
+                    || oldest.segment_id <= self.damaged
             })
         {
-            let oldest = self.retired.pop_front().map(|oldest| oldest.segment_id);
+            let oldest = self.retired.pop_front().map(|(it, _)| it.segment_id);
             self.surplus.extend(oldest);
         }
         // `surplus` segments do not count toward the segment limit, because they are deleted before
@@ -63,7 +67,7 @@ impl Log {
             return None;
         }
         self.spare_requested = true;
-        self.reusing = self.retired.pop_front().map(|oldest| oldest.segment_id);
+        self.reusing = self.retired.pop_front().map(|(it, _)| it.segment_id);
         Some(SegmentSpec {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
@@ -175,8 +179,7 @@ impl Log {
         self.segments.len() > 1
     }
 
-    /// Compacts the log up to a durable snapshot. Fully covered segments become reusable once they
-    /// have no readers.
+    /// Compacts the log up to a durable snapshot. Fully covered segments become reusable.
     ///
     /// # Panics
     /// If the snapshot is past the end of the log.
@@ -231,8 +234,8 @@ impl Log {
             + usize::from(self.spare_requested)
     }
 
-    /// Marks the oldest segments as reusable if they are fully compacted and have no readers. Does
-    /// nothing without a snapshot, because recovery then needs the log's first batch.
+    /// Marks the oldest segments as reusable if they are fully compacted. Does nothing without a
+    /// snapshot, because recovery then needs the log's first batch.
     fn retire(&mut self) {
         let Some(covered) = self.covered else {
             return;
@@ -240,12 +243,11 @@ impl Log {
         let needed_from = covered.min(self.index.base()).next();
         while let (Some(oldest), Some(next)) = (self.segments.front(), self.segments.get(1)) {
             if next.first_index().is_none_or(|first| first > needed_from)
-                || Arc::strong_count(oldest) > 1
+                || bug::ReadStopsRecycling.injected() && Arc::strong_count(oldest) > 1
             {
                 return;
             }
-            let retired = oldest.layout();
-            // Dropping the segment unmaps its file, which must happen before the file is reused.
+            let retired = (oldest.layout(), Arc::downgrade(oldest));
             self.segments.pop_front();
             self.retired.push_back(retired);
         }

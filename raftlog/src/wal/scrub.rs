@@ -200,7 +200,7 @@ impl Log {
         let all = self
             .retired
             .iter()
-            .map(|&layout| (layout, None))
+            .map(|&(layout, _)| (layout, None))
             .chain(open);
         all.filter(|(layout, _)| layout.segment_id > self.damaged)
             .map(|(layout, id)| {
@@ -222,7 +222,7 @@ impl Log {
             .chain(&self.spares);
         self.retired
             .iter()
-            .copied()
+            .map(|&(layout, _)| layout)
             .chain(open.map(|segment| segment.layout()))
     }
 }

@@ -159,24 +159,21 @@ fn keeps_configured_number_of_retired_segments() {
 }
 
 #[test]
-fn reader_delays_segment_recycling() {
+fn a_segment_that_is_being_read_is_deleted_and_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let last = fill(&mut opened.log, 12);
     let read = Arc::clone(opened.log.segments().next().unwrap());
-    let before = opened.log.segments().count();
+    let before = fs::read(read.path()).unwrap();
     snapshot(&mut opened.log, last);
-    assert_eq!(
-        opened.log.segments().count(),
-        before,
-        "no segment should be recycled while the oldest segment is being read"
-    );
-    assert!(read.batch(4096).padded_bytes() > 0);
-    drop(read);
-    // Recycling is retried when the log next needs a segment.
     fill(&mut opened.log, 6);
     blocking::ensure_spare(&mut opened.log).unwrap();
     assert!(opened.log.segments().count() <= 3);
+    assert!(!read.path().exists());
+    let mut after = vec![0; before.len()];
+    read.file().read_exact_at(&mut after, 0).unwrap();
+    assert!(after == before, "the file changed under its reader");
+    assert!(read.batch(4096).padded_bytes() > 0);
 }
 
 #[test]

@@ -53,6 +53,10 @@ pub const HISTORY_ROOM_POINTS: usize = 10_800;
 
 /// Size at which the audit log is rotated. One old file is kept.
 pub const AUDIT_LOG_BYTES: u64 = 16 << 20;
+/// How long a command waits for a line of the audit log, unless the disk timeout is longer.
+pub const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Lines of the audit log that wait for a hung disk. Further ones appear only in the node's log.
+pub const AUDIT_LINES_WAITING: usize = 64;
 /// The maximum length of the operator's reason for a forced release.
 pub const REASON_BYTES: usize = 1_024;
 
@@ -96,7 +100,7 @@ const _: () = assert!(
 /// Threads per executor: its own, and glommio's blocking thread.
 pub const THREADS_PER_EXECUTOR: usize = 2;
 /// Threads that a node needs besides its executors: blocking pools, io_uring workers, the admin
-/// server, the watchdog and the config check.
+/// server, its audit log, the watchdog and the config check.
 pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 
 /// Open files reserved for log segments, peers and the admin address.

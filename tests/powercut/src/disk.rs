@@ -90,6 +90,15 @@ impl Disk {
         }
     }
 
+    /// Empty for the root, and for a deleted file.
+    pub fn name_of(&self, ino: u64) -> &OsStr {
+        let name = self.nodes.values().find_map(|node| match node {
+            Node::Directory(dir) => dir.current.iter().find(|(_, it)| **it == ino),
+            Node::File(_) => None,
+        });
+        name.map_or(OsStr::new(""), |(name, _)| name)
+    }
+
     /// Adds `node` to a directory and returns its inode number, or `None` if `parent` does not
     /// exist.
     pub fn create(&mut self, parent: u64, name: &OsStr, node: Node) -> Option<u64> {

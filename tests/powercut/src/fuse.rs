@@ -18,8 +18,8 @@ use crate::disk::{Directory, Disk, File, Node};
 const TTL: Duration = Duration::from_secs(3600);
 /// Slows down syncs so that power losses often catch unsynced writes.
 const SYNC_LATENCY: Duration = Duration::from_millis(1);
-/// Several threads, so that a slow sync does not block reads.
-const THREADS: usize = 4;
+/// Several threads, so that slow and hung calls do not block the others.
+const THREADS: usize = 24;
 const BLOCK_BYTES: u32 = 4096;
 const FREE_BLOCKS: u64 = 1 << 20;
 
@@ -34,6 +34,23 @@ pub struct Device {
     pub sync_mode: SyncMode,
     /// The number of syncs that have hung or failed.
     pub faulted_syncs: usize,
+    /// This call blocks for the files whose names contain this text.
+    pub hang: Option<(Call, &'static str)>,
+    /// Whether any call has blocked for that reason.
+    pub has_hung: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Call {
+    Open,
+    Close,
+    Read,
+    Write,
+    Sync,
+    Rename,
+    Unlink,
+    List,
+    Statfs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +69,8 @@ impl Device {
             is_on: true,
             sync_mode: SyncMode::Work,
             faulted_syncs: 0,
+            hang: None,
+            has_hung: false,
         }
     }
 }
@@ -85,7 +104,23 @@ impl FuseDisk {
         f(&mut device.disk).ok_or(Errno::ENOENT)
     }
 
+    /// Blocks while [`Device::hang`] matches. Renames and deletions go by their directory's name.
+    fn enter(&self, call: Call, ino: INodeNo) {
+        let mut device = locked(&self.disk);
+        if let Some((hung, text)) = device.hang
+            && hung == call
+            && device.disk.name_of(ino.0).to_string_lossy().contains(text)
+        {
+            device.has_hung = true;
+            drop(device);
+            while locked(&self.disk).hang.is_some() {
+                std::thread::sleep(10 * SYNC_LATENCY);
+            }
+        }
+    }
+
     fn sync(&self, ino: INodeNo, reply: ReplyEmpty) {
+        self.enter(Call::Sync, ino);
         std::thread::sleep(SYNC_LATENCY);
         if self.may_sync() {
             reply_empty(self.with(|disk| disk.sync(ino.0)), reply);
@@ -200,6 +235,7 @@ impl Filesystem for FuseDisk {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.enter(Call::Unlink, parent);
         reply_empty(self.with(|disk| disk.remove(parent.0, name)), reply);
     }
 
@@ -213,6 +249,7 @@ impl Filesystem for FuseDisk {
         _flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
+        self.enter(Call::Rename, parent);
         if parent != newparent {
             reply.error(Errno::EXDEV);
             return;
@@ -223,8 +260,10 @@ impl Filesystem for FuseDisk {
         );
     }
 
-    fn open(&self, _: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        reply.opened(FileHandle(0), FopenFlags::empty());
+    fn open(&self, _: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        self.enter(Call::Open, ino);
+        // Like a local file system. Dropping the cache would also make the open wait for a hung read.
+        reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
     }
 
     fn read(
@@ -238,6 +277,7 @@ impl Filesystem for FuseDisk {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        self.enter(Call::Read, ino);
         let bytes = self.with(|disk| {
             let offset = usize::try_from(offset).ok()?;
             Some(disk.file(ino.0)?.read(offset, size as usize).to_vec())
@@ -260,6 +300,7 @@ impl Filesystem for FuseDisk {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        self.enter(Call::Write, ino);
         let written = self.with(|disk| {
             disk.file(ino.0)?.write(usize::try_from(offset).ok()?, data);
             u32::try_from(data.len()).ok()
@@ -270,7 +311,8 @@ impl Filesystem for FuseDisk {
         }
     }
 
-    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+    fn flush(&self, _: &Request, ino: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        self.enter(Call::Close, ino);
         reply.ok();
     }
 
@@ -297,6 +339,7 @@ impl Filesystem for FuseDisk {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
+        self.enter(Call::List, ino);
         let names = self.with(|disk| match disk.node(ino.0)? {
             Node::Directory(dir) => dir
                 .names()
@@ -319,7 +362,8 @@ impl Filesystem for FuseDisk {
         }
     }
 
-    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, _: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        self.enter(Call::Statfs, ino);
         let blocks = FREE_BLOCKS;
         reply.statfs(
             blocks,

@@ -3,11 +3,12 @@
 //! fencing tokens must never repeat. A second phase checks that a failed fsync stops the server.
 //!
 //! Usage: `[SEED=n] [ROUNDS=n] ticketing-powercut SERVER-BINARY`. Requires root, `/dev/fuse` and
-//! `unshare`.
+//! `unshare`. With the further arguments `hung-files [CASE]`, it runs [`hung_files`] instead.
 
 mod disk;
 mod failed_sync;
 mod fuse;
+mod hung_files;
 mod machine;
 mod trial;
 mod workload;
@@ -30,7 +31,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), String> {
     let binary = std::env::args_os().nth(1).map(PathBuf::from);
-    let binary = binary.ok_or("usage: ticketing-powercut SERVER-BINARY")?;
+    let binary = binary.ok_or("usage: ticketing-powercut SERVER-BINARY [hung-files [CASE]]")?;
     let binary = binary
         .canonicalize()
         .map_err(|error| format!("{}: {error}", binary.display()))?;
@@ -39,6 +40,13 @@ fn run() -> Result<(), String> {
     }
     if !std::path::Path::new("/dev/fuse").exists() {
         return Err("needs /dev/fuse: load the kernel module `fuse`".to_owned());
+    }
+    match std::env::args().nth(2).as_deref() {
+        Some("hung-files") => {
+            return hung_files::run(&binary, &std::env::args().nth(3).unwrap_or_default());
+        }
+        Some(other) => return Err(format!("unknown test {other}; expected hung-files")),
+        None => {}
     }
     let seed = env_number("SEED")?.unwrap_or(SEED_DEFAULT);
     let rounds = env_number("ROUNDS")?.unwrap_or(ROUNDS_DEFAULT);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use ticketing_core::limits::DISK_TIMEOUT_MS_DEFAULT;
 use ticketing_core::metrics::cluster_view::ClusterView;
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::peers::{self, Peers};
-use ticketing_core::replica::{self, ClusterSetup, DiskDone, Now, Replica};
+use ticketing_core::replica::{self, ClusterSetup, DiskDone, DiskOpKind, Now, Replica};
 use ticketing_core::shard::{self, Shard};
 use ticketing_raftlog::admission::{Incarnation, ProcessId};
 use ticketing_raftlog::fs::MemFs;
@@ -114,6 +115,8 @@ pub struct Host {
     pub process: Option<Process>,
     /// Disk operations do not run before this time.
     pub hung_until_us: Us,
+    /// The only kind of operation that hangs, if not all do.
+    pub hung_kind: Option<DiskOpKind>,
     /// When that hang began, or the process started if that was later.
     pub hung_since_us: Us,
     /// Whether an I/O error has been injected since the process started.
@@ -136,7 +139,14 @@ pub struct Process {
     pub to_shards: Vec<Sender<ToShard>>,
     pub peer_sockets: BTreeMap<peers::ConnectionId, SocketId>,
     /// The disk operations that have not run yet.
-    pub disk_ops: BTreeMap<u64, Box<dyn FnOnce() -> DiskDone>>,
+    pub disk_ops: BTreeMap<u64, PendingOp>,
+}
+
+pub struct PendingOp {
+    pub kind: DiskOpKind,
+    /// The time during which the operation hangs. Empty if it does not.
+    pub hung_us: Range<Us>,
+    pub run: Box<dyn FnOnce() -> DiskDone>,
 }
 
 /// The scheduling state of one core.
@@ -169,6 +179,15 @@ impl Process {
         self.replica.peers_mut().expect("a cluster node")
     }
 
+    /// The longest time for which an operation has been hanging.
+    pub fn hung_for_us(&self, now_us: Us) -> Us {
+        let hung = self
+            .disk_ops
+            .values()
+            .filter(|op| op.hung_us.contains(&now_us));
+        hung.map(|op| now_us - op.hung_us.start).max().unwrap_or(0)
+    }
+
     pub fn ring_all(&self) {
         self.executors
             .iter()
@@ -199,6 +218,7 @@ impl Host {
             boot_id: None,
             process: None,
             hung_until_us: 0,
+            hung_kind: None,
             hung_since_us: 0,
             disk_fails: false,
             has_run: false,

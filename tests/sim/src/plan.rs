@@ -85,6 +85,8 @@ pub enum Focus {
     Slowness,
     /// Stalled cores.
     Stalls,
+    /// One kind of disk operation hangs on the leader for good, while followers leave and return.
+    StuckLeader,
     /// Wiped, restored, cloned and foreign data directories.
     WrongDirs,
 }
@@ -118,6 +120,7 @@ pub enum Fault {
     Heal,
     /// A peer connection drops briefly.
     Reconnect,
+    /// All disk operations hang for a while, or those of one kind.
     DiskHang,
     /// Other programs' files use up almost all of a node's disk, or that space is freed again.
     Full,
@@ -421,6 +424,7 @@ impl Plan {
                 | Focus::Scenarios
                 | Focus::Slowness
                 | Focus::Stalls
+                | Focus::StuckLeader
         ) {
             // These need proposals in flight at a leader change, so keep many keys changing hands.
             (self.nodes, self.keys, self.think_us) =
@@ -452,7 +456,11 @@ impl Plan {
                 (self.sets_per_mille, self.misbehave_per_mille, self.keys) = (600, 300, 6);
                 &[CoreStall]
             }
-            Focus::Maintenance | Focus::Failover | Focus::LostMajority | Focus::Slowness => {
+            Focus::Maintenance
+            | Focus::Failover
+            | Focus::LostMajority
+            | Focus::Slowness
+            | Focus::StuckLeader => {
                 (
                     self.spares,
                     self.scenario_interval_us,
@@ -478,6 +486,13 @@ impl Plan {
                         // With tiny steps, most appends would wait for two more flushes.
                         self.sync_ceiling_step = SYNC_CEILING_STEP;
                         (self.slowness, self.heal_at_us) = (Some(*rng.pick(&kinds)), 45 * SECOND);
+                        &[]
+                    }
+                    Focus::StuckLeader => {
+                        (self.nodes, self.heal_at_us) = (*rng.pick(&[3, 5]), 25 * SECOND);
+                        self.think_us *= 2;
+                        self.snapshots.log_entries = *rng.pick(&[16, 200]);
+                        self.cache_bytes = self.cache_bytes.min(1 << 10);
                         &[]
                     }
                     _ => &[Kill, PowerLoss, Freeze, ClientDisconnect],

@@ -1,5 +1,6 @@
 //! Checks that sample simulation runs pass, are deterministic, and reach rare situations.
 
+use ticketing_core::replica::DiskOpKind;
 use ticketing_sim::{Focus, Keep, run};
 
 #[test]
@@ -60,6 +61,19 @@ fn loses_majorities_and_stays_slow() {
             "election timeouts raised",
             "election timeouts lowered",
         ],
+    );
+}
+
+#[test]
+#[ignore = "slow: make slow-tests"]
+fn hangs_each_kind_of_disk_operation() {
+    // The simulator has no admin server.
+    let kinds = DiskOpKind::ALL
+        .iter()
+        .filter(|it| **it != DiskOpKind::WriteAuditLog);
+    reaches(
+        Focus::StuckLeader,
+        &Vec::from_iter(kinds.map(|it| it.description())),
     );
 }
 

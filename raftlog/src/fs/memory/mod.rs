@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use self::inode::Inode;
 use super::mapping::Usage;
-use super::{File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, OpenMode, Stat};
+use super::{File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, OpenMode, Space, Stat};
 use crate::limits::BLOCK_BYTES;
 
 /// The unit of atomic writes.
@@ -268,8 +268,12 @@ impl FileSystem for MemFs {
             .map(|inode| disk.change_name(inode, path, false))
     }
 
-    fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
-        Ok(self.step()?.free_bytes())
+    fn space(&self, _dir: &Path) -> io::Result<Space> {
+        let disk = self.step()?;
+        Ok(Space {
+            free_bytes: disk.free_bytes(),
+            size_bytes: disk.capacity.unwrap_or(u64::MAX),
+        })
     }
 
     fn check_access(&self, dir: &Path) -> io::Result<()> {

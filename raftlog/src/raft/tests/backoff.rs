@@ -2,6 +2,7 @@
 
 use super::network::{Net, node_id};
 use crate::limits::{MAX_BACKOFF_DOUBLINGS, STABLE_LEADER_TIMEOUTS};
+use crate::raft::PeerDelay;
 use crate::raft::{Body, ElectionFailure, Input, Output, Role};
 
 fn started() -> Net {
@@ -136,6 +137,25 @@ fn leader_stays_if_its_disk_is_the_first_to_slow_down_and_the_last_to_recover() 
     assert_leads_after(&mut net, 2 * hung_ms, true);
     // However long the others took, a disk that stays hung soon costs the leadership.
     assert_leads_after(&mut net, 2 * hung_ms, false);
+}
+
+#[test]
+fn a_peer_delays_a_commit_only_by_its_own_disk_or_link() {
+    let mut net = started();
+    let delays = |net: &mut Net| {
+        net.run(2 * net.timing.election_ms);
+        [2, 3].map(|it| net.core(node_id(1)).delay_of(node_id(it)))
+    };
+    net.drop_if = |it| matches!(it.message.body, Body::Append { .. });
+    net.propose(node_id(1), 1);
+    assert_eq!(delays(&mut net), [None, None]);
+    net.partition(node_id(1), node_id(3));
+    stall(&mut net, &[2]);
+    net.drop_if = |_| false;
+    assert_eq!(
+        delays(&mut net),
+        [Some(PeerDelay::Disk), Some(PeerDelay::Network)]
+    );
 }
 
 #[test]

@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ticketing_raftlog::fs::{CallCounter, Space};
+
 use super::health::Health;
 use crate::locks::Refusal;
 
@@ -222,6 +224,13 @@ impl ShardCounters {
 pub struct ReplicaCounters {
     /// This node's problems.
     pub health: Health,
+    /// The file system calls of the consensus thread, which the watchdog times.
+    pub executor_calls: CallCounter,
+    /// The file system calls of the audit log, which the replica times.
+    pub audit_calls: CallCounter,
+    pub disk_free_bytes: Counter,
+    /// 0 if the data directory's file system could not be measured.
+    pub disk_size_bytes: Counter,
     pub term: Counter,
     /// Last log index appended.
     pub last_index: Counter,
@@ -274,6 +283,13 @@ pub struct ReplicaCounters {
 }
 
 impl ReplicaCounters {
+    pub(crate) fn set_disk_space(&self, space: Option<Space>) {
+        self.disk_size_bytes
+            .set(space.map_or(0, |it| it.size_bytes));
+        self.disk_free_bytes
+            .set(space.map_or(0, |it| it.free_bytes));
+    }
+
     /// Creates zeroed counters for a node with `shards` shards.
     #[must_use]
     pub fn new(shards: usize) -> Self {

@@ -46,7 +46,8 @@ problems! {
     ExecutorStalled = "executor_stalled",
         "an executor makes no progress; check for a hung file system, swapping or a busy core";
     DiskHung = "disk_hung",
-        "a disk read or write takes longer than raft.disk_timeout_ms; check the volume of its data_dir";
+        "a disk operation takes longer than raft.disk_timeout_ms; check its log, and the volume of \
+         its data_dir";
     DiskFull = "disk_full", "it has no space for its log; free space in its data_dir";
     StorageDamaged = "storage_damaged",
         "files in its data_dir are damaged or missing; do not restart it, and see its log";
@@ -139,7 +140,7 @@ impl Problems {
     }
 }
 
-/// This node's own problems. Any thread may set one, but each problem has a single source.
+/// This node's own problems. Any thread may set one.
 #[derive(Debug, Default)]
 pub struct Health(AtomicU32);
 
@@ -154,7 +155,10 @@ impl Health {
         if self.get().contains(problem) == is_present {
             return;
         }
-        self.0.fetch_xor(problem.bit(), Ordering::Relaxed);
+        match is_present {
+            true => self.0.fetch_or(problem.bit(), Ordering::Relaxed),
+            false => self.0.fetch_and(!problem.bit(), Ordering::Relaxed),
+        };
         match is_present {
             true => tracing::warn!("this node is unhealthy: {problem}"),
             false => tracing::warn!("this node has recovered from {}", problem.label()),

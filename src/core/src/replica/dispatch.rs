@@ -39,7 +39,7 @@ pub(super) struct Dispatcher {
     proposed: VecDeque<Proposed>,
     // Committed entries that were read from the disk, in log order.
     read: VecDeque<Entries>,
-    reading_since_ms: Option<u64>,
+    is_reading: bool,
     outcomes: PendingOutcomes,
     // The terms in which this process was leader, used to recognize entries that it proposed.
     led: Vec<Term>,
@@ -72,7 +72,7 @@ impl Dispatcher {
             barrier: None,
             proposed: VecDeque::new(),
             read: VecDeque::new(),
-            reading_since_ms: None,
+            is_reading: false,
             outcomes: PendingOutcomes::default(),
             led: Vec::new(),
             term: Term(0),
@@ -120,12 +120,7 @@ impl Dispatcher {
 
     /// Completes the read that [`Self::run`] started.
     pub(super) fn entries_read(&mut self, entries: Vec<Entries>) {
-        (self.read, self.reading_since_ms) = (entries.into(), None);
-    }
-
-    /// When the read that the shards are waiting for was started.
-    pub(super) fn reading_since_ms(&self) -> Option<u64> {
-        self.reading_since_ms
+        (self.read, self.is_reading) = (entries.into(), false);
     }
 
     /// The next entry to dispatch.
@@ -263,7 +258,7 @@ impl Dispatcher {
                 self.dispatch(run.records(), up_to, now_us);
                 debug_assert!(self.cursor > cursor, "the cached run starts at the cursor");
             } else {
-                return self.start_read(now_us / 1_000, up_to, log, tail, actions);
+                return self.start_read(up_to, log, tail, actions);
             }
             while self
                 .proposed
@@ -278,18 +273,17 @@ impl Dispatcher {
 
     fn start_read(
         &mut self,
-        now_ms: u64,
         up_to: LogIndex,
         log: &Log,
         tail: &Tail,
         actions: &mut impl Submit<ReadLog>,
     ) {
-        if self.reading_since_ms.is_some() {
+        if self.is_reading {
             return;
         }
         let read = ReadLog::new(Reader::Shards, self.cursor, up_to, log, tail);
         if !read.is_empty() {
-            self.reading_since_ms = Some(now_ms);
+            self.is_reading = true;
             actions.submit(read);
         }
     }

@@ -53,6 +53,7 @@ use storage::allocator::SegmentAllocator;
 use storage::dir_monitor::DirMonitor;
 pub use storage::disk::{Action, DiskDone, DiskOp};
 use storage::disk::{Actions, Done};
+pub use storage::in_flight::DiskOpKind;
 pub use storage::log_writer::Append;
 use storage::log_writer::LogWriter;
 use storage::restore::Restore;
@@ -77,7 +78,7 @@ pub struct Setup {
     pub snapshots: SnapshotPolicy,
     /// How often and how fast to verify the files.
     pub scrub: ScrubPolicy,
-    /// How long a write may take before the disk is reported as hung.
+    /// How long a file system call may take before the disk is reported as hung.
     pub disk_timeout_ms: u64,
     /// Rings when the replica needs another turn.
     pub doorbell: Arc<Doorbell>,
@@ -154,6 +155,7 @@ impl Replica {
     /// The recovered state is inconsistent, or the snapshot cannot be read.
     pub fn new(now: Now, setup: Setup) -> Result<Self, FatalError> {
         let opened = setup.opened;
+        setup.counters.set_disk_space(opened.data_dir.space());
         let (node_id, shards) = (opened.identity.node_id, setup.to_shards.len());
         let (last_index, last_term) = (opened.recovery.last_index, opened.recovery.last_term);
         let hash_every = setup.cluster.as_ref().map(|c| c.state_hash_every);
@@ -236,8 +238,12 @@ impl Replica {
     /// The node must exit. Do not call the replica again.
     pub fn turn(&mut self, now: Now) -> Result<(), FatalError> {
         self.now = now;
+        self.actions
+            .in_flight
+            .advance(now.ms(), &self.counters.audit_calls);
         self.step(Input::Tick { now_ms: now.ms() })?;
-        while let Some(DiskDone(done)) = self.completed.pop_front() {
+        while let Some(DiskDone(id, done)) = self.completed.pop_front() {
+            self.actions.in_flight.end(id);
             self.handle_disk_done(done)?;
         }
         while let Some(message) = self.next_message() {
@@ -484,8 +490,7 @@ impl Replica {
         if self.writer.is_closed() {
             self.dispatcher.end();
         } else if !self.restore.is_done() {
-            self.restore
-                .read_next(self.now.ms(), &self.dispatcher, &mut self.actions);
+            self.restore.read_next(&self.dispatcher, &mut self.actions);
         } else if self.leadership.term().is_some() || !self.dispatcher.may_defer(self.now.us) {
             // Committed entries are normally applied even before they reach the local disk, but
             // that keeps a snapshot from starting. So wait for the disk if a snapshot is due or

@@ -9,7 +9,7 @@ use ticketing_raftlog::raft::{
 use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RunRef, Term, bug};
 
 use super::leadership::leader_slot;
-use super::storage::disk::{DiskDone, Done, Op};
+use super::storage::disk::Op;
 use super::storage::log_reader::{LogRead, ReadLog, Reader};
 use super::storage::scrubber;
 use super::storage::tail::{Entries, offset_after};
@@ -203,10 +203,10 @@ impl Replica {
                 let (term, last) = (self.core.term(), first.plus(count.into()).previous());
                 let (log, tail) = (self.writer.log(), self.writer.tail());
                 let read = ReadLog::new(Reader::Peer { peer, term }, first, last, log, tail);
-                match bug::ReadsOnExecutor.injected() {
-                    true => self.disk_done(DiskDone(Done::ReadLog(Box::new(read.run())))),
-                    false => self.actions.start(Op::ReadLog(read)),
+                if bug::ReadsOnExecutor.injected() {
+                    read.clone().run();
                 }
+                self.actions.start(Op::ReadLog(read));
             }
             // `dispatch` and `propose` read these results from the core and the log.
             Output::Commit { .. } | Output::ProposalRefused { .. } => {}

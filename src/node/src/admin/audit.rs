@@ -4,28 +4,30 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
-use std::time::SystemTime;
+use std::path::Path;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use ticketing_console::escape;
 use ticketing_console::time::rfc3339_millis;
 use ticketing_core::channels::admin::AdminResult;
+use ticketing_raftlog::fs::{CallCounter, counted};
 
 use super::commands::Submission;
-use crate::limits::AUDIT_LOG_BYTES;
+use crate::limits::{AUDIT_LINES_WAITING, AUDIT_LOG_BYTES, AUDIT_TIMEOUT};
 
 /// File name of the audit log in the data directory.
 const AUDIT_FILE: &str = "audit.jsonl";
 /// File name after rotation.
 const ROTATED_FILE: &str = "audit.1.jsonl";
 
-/// An append-only file with one JSON object per line.
+/// An append-only file with one JSON object per line. A thread of its own writes it, so that a hung disk
+/// cannot block the admin server's helpers.
 #[derive(Debug)]
 pub struct AuditLog {
-    path: PathBuf,
-    file: Mutex<Option<File>>,
+    lines: SyncSender<(String, SyncSender<io::Result<()>>)>,
+    timeout: Duration,
 }
 
 /// Where a command came from.
@@ -57,25 +59,50 @@ struct Line<'a> {
 }
 
 impl AuditLog {
-    /// An audit log in `dir`. The file is opened on the first write.
-    #[must_use]
-    pub fn in_dir(dir: &Path) -> Self {
-        Self {
-            path: dir.join(AUDIT_FILE),
-            file: Mutex::new(None),
-        }
-    }
-
-    /// Appends a line and syncs it, rotating the file first if it is full.
+    /// Starts the writer of an audit log in `dir`. The file is opened on the first write.
     ///
     /// # Errors
-    /// Any I/O error.
+    /// The thread cannot be started.
+    pub fn start(dir: &Path, disk_timeout_ms: u64, calls: CallCounter) -> io::Result<Self> {
+        let (lines, queue) = sync_channel(AUDIT_LINES_WAITING);
+        let timeout = AUDIT_TIMEOUT.max(Duration::from_millis(disk_timeout_ms));
+        let (this, path) = (Self { lines, timeout }, dir.join(AUDIT_FILE));
+        std::thread::Builder::new()
+            .name("audit".into())
+            .spawn(move || {
+                calls.attach();
+                let mut file = None;
+                for (text, reply) in queue {
+                    // The command may have stopped waiting.
+                    let _ = reply.send(counted(|| append(&path, &mut file, &text)));
+                }
+            })?;
+        Ok(this)
+    }
+
+    /// Appends a line and syncs it.
+    ///
+    /// # Errors
+    /// Any I/O error, or `TimedOut` if the disk hangs. The line may then still be written later.
     pub(super) fn write(
         &self,
         submission: &Submission,
         origin: &Origin,
         done: Option<&AdminResult>,
     ) -> io::Result<()> {
+        let written = self
+            .enqueue(submission, origin, done)?
+            .recv_timeout(self.timeout);
+        written.map_err(|_| io::ErrorKind::TimedOut)?
+    }
+
+    /// Like [`Self::write`], but does not wait.
+    pub(super) fn enqueue(
+        &self,
+        submission: &Submission,
+        origin: &Origin,
+        done: Option<&AdminResult>,
+    ) -> io::Result<Receiver<io::Result<()>>> {
         let at = rfc3339_millis(SystemTime::now()).to_string();
         let json = escape(serde_json::to_string(&submission.command)?);
         let result = done.map(escape);
@@ -88,28 +115,35 @@ impl AuditLog {
         };
         let mut text = escape(serde_json::to_string(&line)?);
         text.push('\n');
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut open = match file.take() {
-            Some(open) if open.metadata()?.len() < AUDIT_LOG_BYTES => open,
-            Some(_) => {
-                fs::rename(&self.path, self.path.with_file_name(ROTATED_FILE))?;
-                self.open()?
-            }
-            None => self.open()?,
-        };
-        open.write_all(text.as_bytes())?;
-        open.sync_data()?;
-        *file = Some(open);
-        Ok(())
+        let (reply, written) = sync_channel(1);
+        self.lines
+            .try_send((text, reply))
+            .map_err(|_| io::ErrorKind::TimedOut)?;
+        Ok(written)
     }
+}
 
-    fn open(&self) -> io::Result<File> {
+/// Rotates the file first if it is full.
+fn append(path: &Path, file: &mut Option<File>, text: &str) -> io::Result<()> {
+    let reopen = || {
         OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
-            .open(&self.path)
-    }
+            .open(path)
+    };
+    let mut open = match file.take() {
+        Some(open) if open.metadata()?.len() < AUDIT_LOG_BYTES => open,
+        Some(_) => {
+            fs::rename(path, path.with_file_name(ROTATED_FILE))?;
+            reopen()?
+        }
+        None => reopen()?,
+    };
+    open.write_all(text.as_bytes())?;
+    open.sync_data()?;
+    *file = Some(open);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -117,10 +151,37 @@ mod tests {
     use super::*;
     use crate::admin::CommandBody;
 
+    fn start(dir: &Path) -> AuditLog {
+        AuditLog::start(dir, 60_000, CallCounter::default()).expect("started")
+    }
+
+    #[test]
+    fn a_hung_file_times_out_and_queues_a_bounded_number_of_lines() {
+        let dir = tempfile::tempdir().expect("temp dir");
+        // Opening a FIFO blocks until it has a reader.
+        rustix::fs::mkfifoat(rustix::fs::CWD, dir.path().join(AUDIT_FILE), 0o600.into())
+            .expect("created");
+        let audit = AuditLog {
+            timeout: Duration::ZERO,
+            ..start(dir.path())
+        };
+        let submission = Submission {
+            command: CommandBody::Drain,
+            by: String::new(),
+        };
+        let from = &Origin::from(SocketAddr::from(([127, 0, 0, 1], 9)));
+        let error = audit.write(&submission, from, None).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        let attempts = 0..2 * AUDIT_LINES_WAITING;
+        let queued = attempts.filter(|_| audit.enqueue(&submission, from, None).is_ok());
+        // The writer may or may not have taken the first line yet.
+        assert!((AUDIT_LINES_WAITING - 1..=AUDIT_LINES_WAITING).contains(&queued.count()));
+    }
+
     #[test]
     fn records_command_and_result() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let audit = AuditLog::in_dir(dir.path());
+        let audit = start(dir.path());
         let submission = Submission {
             command: CommandBody::ForceRelease {
                 key: "seat-1".to_owned(),
@@ -158,7 +219,7 @@ mod tests {
     #[test]
     fn rotates_when_full() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let audit = AuditLog::in_dir(dir.path());
+        let audit = start(dir.path());
         let submission = Submission {
             command: CommandBody::Drain,
             by: String::new(),

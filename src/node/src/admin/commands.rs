@@ -1,6 +1,7 @@
 //! Validates admin commands, writes them to the audit log, and forwards them to the replica
 //! or a shard.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
@@ -17,7 +18,6 @@ use ticketing_core::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use ticketing_core::channels::inspect::{ForceReleaseResult, GrantFilter, RoomEdit};
 use ticketing_core::channels::messages::ToReplica;
 use ticketing_core::locks::limits::RELEASE_REPLY_MS;
-use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::metrics::health::Problem;
 use ticketing_core::rooms::{Change, Voids};
 use ticketing_protocol::extension::RoomReply;
@@ -48,8 +48,6 @@ pub struct CommandHandler {
     pub tokens: Shared<AdminTokens>,
     /// Records every command.
     pub audit: AuditLog,
-    /// Shows whether the audit log's disk is hung.
-    pub counters: Arc<ReplicaCounters>,
 }
 
 /// An admin command in its JSON form.
@@ -311,11 +309,6 @@ impl CommandHandler {
                 leader_slot: state.leader_slot,
             };
         }
-        // The command would hold a helper thread, and then run whenever the disk recovers.
-        if self.counters.health.get().contains(Problem::DiskHung) {
-            let message = format!("cannot write the audit log: {}", Problem::DiskHung);
-            return AdminResult::Later { message };
-        }
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || this.audit_and_execute(&submission, &origin))
             .await
@@ -332,17 +325,36 @@ impl CommandHandler {
             return Err(DISABLED.to_owned());
         }
         let command = submission.command.parse()?;
-        self.audit
-            .write(submission, origin, None)
-            .map_err(|error| {
-                format!("cannot write the audit log ({error}); the command was not run")
-            })?;
-        let done = self.execute(command);
+        let is_hung = match self.audit.write(submission, origin, None) {
+            Ok(()) => false,
+            Err(error) if error.kind() == ErrorKind::TimedOut => true,
+            Err(error) => {
+                return Err(format!(
+                    "cannot write the audit log ({error}); the command was not run"
+                ));
+            }
+        };
+        // Moving leadership is the remedy for a hung disk, and the node's log records the command too.
+        let moves_leadership = matches!(
+            submission.command,
+            CommandBody::Transfer { .. } | CommandBody::Drain
+        );
+        let done = match is_hung && !moves_leadership {
+            true => AdminResult::Later {
+                message: format!("cannot write the audit log: {}", Problem::DiskHung),
+            },
+            false => self.execute(command),
+        };
         let without_secrets = match done {
             AdminResult::Invited { .. } => &AdminResult::Accepted,
             _ => &done,
         };
-        if let Err(error) = self.audit.write(submission, origin, Some(without_secrets)) {
+        let result = Some(without_secrets);
+        let written = match is_hung {
+            true => self.audit.enqueue(submission, origin, result).map(drop),
+            false => self.audit.write(submission, origin, result),
+        };
+        if let Err(error) = written {
             tracing::error!("cannot write the command's result to the audit log: {error}");
         }
         Ok(done)

@@ -338,12 +338,12 @@ impl Snapshot {
             ),
         ]);
         // If statvfs fails, omit the disk metrics instead of reporting wrong values.
-        if let Some((free_bytes, size_bytes)) = *view.disk_bytes.get() {
+        if let size_bytes @ 1.. = view.consensus.disk_size_bytes.get() {
             gauges.extend([
                 (
                     "disk_free_bytes",
                     "Free space on the data directory's file system",
-                    free_bytes,
+                    view.consensus.disk_free_bytes.get(),
                 ),
                 (
                     "disk_size_bytes",

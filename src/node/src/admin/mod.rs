@@ -34,7 +34,6 @@ pub use commands::{CommandBody, CommandHandler, Submission, node_id};
 use history::History;
 use relay::Relay;
 pub use rooms::{Rooms, room_name, unknown_room};
-use rustix::fs::StatVfs;
 use serde::{Deserialize, Serialize};
 pub use shards::Shards;
 use ticketing_core::auth::shared::Shared;
@@ -50,8 +49,8 @@ pub use view::{
 
 use crate::limits::{ADMIN_HELPERS, LISTEN_BACKLOG, LOCKS_LISTED_MAX};
 
-/// How long a scrape waits for the free disk space, and for the rooms.
-const SCRAPE_PART_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a scrape waits for the rooms.
+const SCRAPE_ROOMS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Effectively forever, so that the admin server's blocking pool is never empty. tokio panics if
 /// the pool is empty and spawning a thread fails.
 const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -288,19 +287,9 @@ async fn exposition(
     Extension(caller): Extension<Caller>,
 ) -> impl IntoResponse {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    if let Some(dir) = view.data_dir.clone()
-        && !view.health().get().contains(Problem::DiskHung)
-    {
-        // statvfs can hang on a bad disk. The scrape then reports the previous measurement.
-        let measure = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&dir));
-        if let Ok(Ok(disk)) = tokio::time::timeout(SCRAPE_PART_TIMEOUT, measure).await {
-            let bytes = |it: StatVfs| (it.f_bavail * it.f_frsize, it.f_blocks * it.f_frsize);
-            view.disk_bytes.set(disk.ok().map(bytes));
-        }
-    }
     // A stalled shard costs only the rooms' metrics.
-    let rooms = access.query(caller.role, move || shards.rooms(SCRAPE_PART_TIMEOUT));
-    let rooms = tokio::time::timeout(SCRAPE_PART_TIMEOUT, rooms).await;
+    let rooms = access.query(caller.role, move || shards.rooms(SCRAPE_ROOMS_TIMEOUT));
+    let rooms = tokio::time::timeout(SCRAPE_ROOMS_TIMEOUT, rooms).await;
     let reason = match metrics::encode(&view, rooms.ok().flatten().unwrap_or_default()) {
         Ok(text) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),
         Err(error) => error.to_string(),
@@ -360,8 +349,8 @@ mod tests {
             to_replica: channel(1, &Doorbell::new()).0,
             shards,
             tokens,
-            counters: Arc::default(),
-            audit: AuditLog::in_dir(std::path::Path::new("/nonexistent")),
+            audit: AuditLog::start("/nonexistent".as_ref(), 0, Default::default())
+                .expect("started"),
         };
         let bound = start(
             listen,

@@ -1,6 +1,5 @@
 //! Node status for the admin server.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -31,13 +30,10 @@ pub struct NodeView {
     phase: AtomicU8,
     pub(crate) stalls: Arc<StallCounters>,
     pub(crate) shards: Vec<Arc<ShardCounters>>,
-    pub(super) consensus: Arc<ReplicaCounters>,
+    pub(crate) consensus: Arc<ReplicaCounters>,
     pub(super) cluster: Option<Arc<ClusterView>>,
     pub(super) started_ms: u64,
     pub(super) channels: Option<Channels>,
-    pub(super) data_dir: Option<PathBuf>,
-    /// The free and total bytes of its file system, as last measured.
-    pub(super) disk_bytes: Shared<Option<(u64, u64)>>,
     secrets: Shared<SecretsStatus>,
     pub(super) credentials: Shared<Credentials>,
 }
@@ -258,19 +254,16 @@ impl NodeView {
             cluster,
             started_ms: runtime::unix_ms(),
             channels: None,
-            data_dir: None,
-            disk_bytes: Shared::new(None),
             secrets: Shared::new(SecretsStatus::default()),
             credentials: Shared::new(Credentials::default()),
         }
     }
 
-    /// Enables the channel depth, disk space and certificate metrics, and reports the placement.
+    /// Enables the channel depth and certificate metrics, and reports the placement.
     #[must_use]
     pub fn with(
         self,
         channels: Channels,
-        data_dir: PathBuf,
         secrets: Shared<SecretsStatus>,
         credentials: Shared<Credentials>,
         placement: Placement,
@@ -278,7 +271,6 @@ impl NodeView {
         Self {
             placement,
             channels: Some(channels),
-            data_dir: Some(data_dir),
             secrets,
             credentials,
             ..self

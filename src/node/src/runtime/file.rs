@@ -8,6 +8,7 @@ use std::pin::pin;
 
 use glommio::io::{DmaFile, OpenOptions};
 use rustix::fs::{FlockOperation, flock};
+use ticketing_raftlog::fs::counted;
 
 use super::executor::catch_panic;
 use super::fd;
@@ -34,10 +35,12 @@ impl DirectFile {
         options.write(true).custom_flags(libc::O_DSYNC);
         let mut open = pin!(options.dma_open(path));
         // Catch panics: glommio's open panics if `statfs` fails or the device's sysfs entry is
-        // unusual.
-        let file =
-            poll_fn(|cx| catch_panic(|| open.as_mut().poll(cx))?.map_err(io::Error::from)).await?;
-        flock(fd::of_file(&file), FlockOperation::NonBlockingLockShared)?;
+        // unusual. That `statfs` blocks the executor.
+        let file = poll_fn(|cx| {
+            catch_panic(|| counted(|| open.as_mut().poll(cx)))?.map_err(io::Error::from)
+        })
+        .await?;
+        counted(|| flock(fd::of_file(&file), FlockOperation::NonBlockingLockShared))?;
         Ok(Self(file))
     }
 

@@ -128,7 +128,7 @@ pub fn serve(config: &Config) {
         admin: admin.map(|_| to_admin),
     });
     let (running, probes) = wiring.start(config, recovered, transport, &placement);
-    watchdog::start(probes, Arc::clone(&view));
+    watchdog::start(probes, Arc::clone(&view), config.raft.disk_timeout_ms);
     config_monitor::start(config, secrets.clone(), Arc::clone(&view));
 
     let reload = || {

@@ -108,13 +108,41 @@ impl ExecutorProbe {
     }
 }
 
+/// Times the few file system calls that the consensus thread makes itself: opening and closing files, and
+/// appending under memory durability. A blocked replica cannot report them.
+#[derive(Default)]
+struct BlockedCall {
+    number: Option<u64>,
+    waited: Duration,
+}
+
+impl BlockedCall {
+    fn check(&mut self, counters: &ReplicaCounters, timeout: Duration) {
+        let number = counters.executor_calls.current();
+        if std::mem::replace(&mut self.number, number) != number || number.is_none() {
+            self.waited = Duration::ZERO;
+            return;
+        }
+        self.waited += WATCHDOG_INTERVAL;
+        if (timeout..timeout + WATCHDOG_INTERVAL).contains(&self.waited) {
+            let waited_ms = self.waited.as_millis();
+            tracing::warn!(
+                "a file operation on the consensus thread has made no progress for {waited_ms} ms"
+            );
+            // The replica's next turn clears the problem.
+            counters.health.set(Problem::DiskHung, true);
+        }
+    }
+}
+
 /// Starts a thread that checks each executor for stalls and reports refusals and dropped log
 /// lines.
-pub fn start(mut probes: Vec<ExecutorProbe>, view: Arc<NodeView>) {
+pub fn start(mut probes: Vec<ExecutorProbe>, view: Arc<NodeView>, disk_timeout_ms: u64) {
     std::thread::Builder::new()
         .name("watchdog".into())
         .spawn(move || {
             let mut lost_lines = LossReporter::default();
+            let mut call = BlockedCall::default();
             let mut refusals = RefusalReporter::new(view.shards.clone());
             loop {
                 for _ in 0..LOG_LOSS_REPORT_CHECKS {
@@ -124,6 +152,7 @@ pub fn start(mut probes: Vec<ExecutorProbe>, view: Arc<NodeView>) {
                         .for_each(|probe| probe.check(&view.stalls));
                     view.health()
                         .set(Problem::ExecutorStalled, view.stalls.current.get() > 0);
+                    call.check(&view.consensus, Duration::from_millis(disk_timeout_ms));
                     refusals.check();
                 }
                 lost_lines.report();

@@ -146,7 +146,6 @@ impl Wiring {
                 committed: self.commits.clone(),
                 to_replica: self.to_replica.clone(),
             },
-            config.data_dir.clone(),
             self.secrets.status.clone(),
             self.secrets.credentials.clone(),
             placement,
@@ -160,8 +159,12 @@ impl Wiring {
             to_replica: self.to_replica.clone(),
             shards: self.shards_handle(config),
             tokens: self.secrets.admin_tokens.clone(),
-            counters: Arc::clone(&self.replica_counters),
-            audit: AuditLog::in_dir(&config.data_dir),
+            audit: AuditLog::start(
+                &config.data_dir,
+                config.raft.disk_timeout_ms,
+                self.replica_counters.audit_calls.clone(),
+            )
+            .unwrap_or_else(|error| exit(Fatal::Executor, error)),
         }
     }
 
@@ -232,8 +235,10 @@ impl Wiring {
         let clock = self.clock;
         let replica = super::replica_driver::create(consensus, clock);
         let doorbell = Arc::clone(&self.replica_doorbell);
+        let calls = self.replica_counters.executor_calls.clone();
         let mut cpus = placement.executors.iter().map(|it| it.cpu);
         let consensus = executor(config, "consensus", cpus.next(), move || {
+            calls.attach();
             super::replica_driver::run(replica, doorbell, clock, transport)
         });
         let mut probes = vec![ExecutorProbe::new(

@@ -123,7 +123,12 @@ impl Cluster {
 
     /// Like [`Cluster::init`] with three small logs, for tests that only look at the files.
     pub fn init_files(args: &[&str]) -> Result<Self> {
-        Self::init_in(temp_dir(), binary(), 3, args, SMALL_LOG[0])
+        Self::init_small(binary(), 3, args)
+    }
+
+    /// Like [`Cluster::init`], with a small first segment.
+    pub fn init_small(binary: &Path, nodes: usize, args: &[&str]) -> Result<Self> {
+        Self::init_in(temp_dir(), binary, nodes, args, SMALL_LOG[0])
     }
 
     fn init_in(

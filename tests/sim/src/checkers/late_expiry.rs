@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Check;
 use super::history::Granted;
-use crate::plan::{Fault, MS, Plan, SECOND};
+use crate::plan::{Fault, Focus, MS, Plan, SECOND};
 use crate::world::events::Us;
 
 /// The longest that a healthy leader may take to commit an Expire after the lease ends.
@@ -24,7 +24,10 @@ pub struct LateExpiry {
 impl LateExpiry {
     pub fn new(plan: &Plan) -> Self {
         use Fault::*;
-        let has = |faults: &[Fault]| faults.iter().any(|fault| plan.faults.contains(fault));
+        let occurs = |fault: &Fault| {
+            plan.faults.contains(fault) || *fault == DiskHang && plan.focus == Focus::StuckLeader
+        };
+        let has = |faults: &[Fault]| faults.iter().any(occurs);
         Self {
             commits: BTreeMap::new(),
             loses_writes: has(&[DiskHang, DiskError, Full]),

@@ -19,8 +19,7 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// `election_timeout_ms` is the highest of any node. If failed elections have raised it, the next one
-    /// can take twice that long to start.
+    /// If failed elections have raised the timeout, the next one can take twice that long to start.
     pub fn faults_stopped(&mut self, now_us: Us, election_timeout_ms: u64) {
         self.allowed_us = READY_US.max(2 * election_timeout_ms * MS + SECOND);
         self.healed_us = Some(now_us);

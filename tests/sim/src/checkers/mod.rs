@@ -1,5 +1,6 @@
 //! Invariant checkers, one per file. [`Checkers`] routes the events of a run to them.
 
+mod backoff;
 mod blocked_head;
 mod corruption;
 mod deadlines;
@@ -128,6 +129,7 @@ pub struct Checkers {
     /// Incomplete state hashes by node and index: the number of shards so far, and their sum.
     state_sums: BTreeMap<(usize, u64), (usize, u128)>,
 
+    pub backoff: backoff::Backoff,
     pub corruption: corruption::Corruption,
     deadlines: deadlines::Deadlines,
     definite: definite_replies::DefiniteReplies,
@@ -165,6 +167,7 @@ impl Checkers {
             tiny_slices: plan.table_limits.waiters_per_slice == 1,
             heal_at_us: plan.heal_at_us,
             history: History::new(genesis(plan.nodes)),
+            backoff: backoff::Backoff::new(plan),
             busy: justified_busy::JustifiedBusy::new(plan.shard_limits),
             late_expiry: late_expiry::LateExpiry::new(plan),
             logs: (0..plan.nodes + plan.spares)
@@ -264,9 +267,10 @@ impl Checkers {
         self.commits_stall_until_us = self.commits_stall_until_us.max(until_us);
     }
 
+    /// The faults bound the time to recover. The nodes' highest `election_timeout_ms` can only tighten that.
     pub fn faults_stopped(&mut self, election_timeout_ms: u64) {
-        self.liveness
-            .faults_stopped(self.now_us, election_timeout_ms);
+        let timeout_ms = self.backoff.explained_ms().min(election_timeout_ms);
+        self.liveness.faults_stopped(self.now_us, timeout_ms);
     }
 
     /// Runs the final checks. `knows_removed` pairs each running node with the nodes that it knows
@@ -287,6 +291,7 @@ impl Checkers {
             .filter(|(node, _)| self.is_member(*node))
             .collect();
         self.check("liveness", self.liveness.finish(&members, unfinished));
+        self.check("backoff", self.backoff.finish(&members));
         self.check("deadlines", self.deadlines.finish());
         self.check("lost grants", lost_grants::finish(&members, &self.history));
     }

@@ -1,5 +1,5 @@
 //! A uniformly slow cluster keeps granting locks, also after losing its leader (Raft paper, section
-//! 5.6).
+//! 5.6). So does a cluster whose leader is stuck.
 
 use super::Check;
 use crate::plan::{MS, SECOND, Slowness};
@@ -8,6 +8,8 @@ use crate::world::events::Us;
 /// A grant is due after this time plus [`DELAYS_MAX`] slow operations: 10 s with 250 ms flushes.
 const BASE_US: Us = 4 * SECOND;
 const DELAYS_MAX: u64 = 24;
+/// The longest that a stuck leader may keep a healthy majority from granting, or stay in office.
+pub const STUCK_US: Us = 15 * SECOND;
 
 #[derive(Debug, Default)]
 pub struct Progress {

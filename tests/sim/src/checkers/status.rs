@@ -1,5 +1,5 @@
-//! `ticketing status` reports a node as serving only while it knows a leader, and reports a hung
-//! disk even if nothing is being written.
+//! `ticketing status` reports a node as serving only while it knows a leader, and reports every
+//! hung disk operation.
 
 use ticketing_core::limits::{DIR_CHECK_MS, DISK_TIMEOUT_MS_DEFAULT, HEALTH_CHECK_MS};
 use ticketing_core::metrics::health::Problem;
@@ -9,8 +9,8 @@ use crate::host::{Host, Process};
 use crate::plan::MS;
 use crate::world::events::Us;
 
-/// The time until the next test write, its timeout, and a margin.
-const HUNG_REPORTED_US: Us = (DIR_CHECK_MS + DISK_TIMEOUT_MS_DEFAULT + 2 * HEALTH_CHECK_MS) * MS;
+/// The timeout of an operation, and a margin.
+const HUNG_REPORTED_US: Us = (DISK_TIMEOUT_MS_DEFAULT + 2 * HEALTH_CHECK_MS) * MS;
 
 pub fn published(node: usize, process: &Process) -> Check {
     if process.view.get().phase() == "serving" && process.replica.core().leader().is_none() {
@@ -23,10 +23,16 @@ pub fn published(node: usize, process: &Process) -> Check {
 
 /// Call this after a turn of a replica that is never paused.
 pub fn hung_disk(node: usize, host: &Host, now_us: Us) -> Check {
-    let is_overdue = (host.hung_since_us + HUNG_REPORTED_US..host.hung_until_us).contains(&now_us);
+    // An idle node notices a hang of the whole disk at its next test write.
+    let due_us = host.hung_since_us + DIR_CHECK_MS * MS + HUNG_REPORTED_US;
+    let is_overdue = |process: &Process| {
+        process.hung_for_us(now_us) >= HUNG_REPORTED_US
+            || host.hung_kind.is_none() && (due_us..host.hung_until_us).contains(&now_us)
+    };
     match &host.process {
         Some(process)
-            if is_overdue && !process.counters.health.get().contains(Problem::DiskHung) =>
+            if is_overdue(process)
+                && !process.counters.health.get().contains(Problem::DiskHung) =>
         {
             Err(format!("node {node} does not report its hung disk"))
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ticketing_core::channels::admin::AdminCommand;
 use ticketing_core::channels::messages::ToReplica;
 use ticketing_core::locks::{Command, Proposals, key_hash, shard_of};
+use ticketing_core::replica::DiskOpKind;
 use ticketing_raftlog::format::BATCH_HEADER_BYTES;
 
 use super::sim::{Event, Sim};
@@ -48,6 +49,7 @@ impl Sim {
         let leader = self.fault_rng.chance(500).then(|| self.leader()).flatten();
         order.sort_by_key(|host| Some(*host) != leader);
         self.trace(|| format!("fault: {fault:?} on node {}", order[0]));
+        self.checkers.backoff.injected(fault);
         self.inject(fault, order[0], &order[1..]);
         self.schedule(order[0]);
     }
@@ -75,6 +77,7 @@ impl Sim {
                 // Operations that are already waiting still complete when the previous hang ends.
                 machine.hung_since_us = machine.hung_until_us.max(now_us);
                 machine.hung_until_us = until_us;
+                machine.hung_kind = rng.chance(500).then(|| *rng.pick(DiskOpKind::ALL));
                 self.checkers.commits_stall(until_us);
             }
             Fault::Full => {

@@ -13,6 +13,7 @@ mod scenarios;
 mod shard_driver;
 pub mod sim;
 mod slowness;
+mod stuck_leader;
 mod transport;
 mod visitors;
 mod wrong_dirs;

@@ -91,6 +91,7 @@ impl Sim {
     pub fn end_process(&mut self, host: usize, power_lost: bool) {
         if let Some(process) = self.hosts[host].process.take() {
             self.trace(|| format!("node {host} stops running"));
+            self.checkers.backoff.disrupted();
             for &socket in process
                 .executors
                 .iter()
@@ -110,7 +111,7 @@ impl Sim {
             for op in process.disk_ops.into_values() {
                 let steps_max = *self.rng.pick(&[2, 8, 40]);
                 disk.fail_after(Some(self.rng.range(0, steps_max)));
-                op();
+                (op.run)();
             }
             disk.fail_after(None);
             if self.wrong_dirs.kind_of(host).is_none() {

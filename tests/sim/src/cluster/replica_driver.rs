@@ -6,13 +6,13 @@ use ticketing_core::fatal::FatalError;
 use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
 use ticketing_core::peers::wire::{Body, Parsed, parse};
 use ticketing_core::peers::{self, ConnectionId};
-use ticketing_core::replica::{Action, DiskDone, RaftEvent};
+use ticketing_core::replica::{Action, DiskDone, DiskOpKind, RaftEvent};
 use ticketing_raftlog::raft::{self, Output, Role};
 
 use super::sim::{Event, Sim};
 use super::transport::{Endpoint, Packet};
 use crate::checkers::{identity, non_blocking, status};
-use crate::host::{SocketId, host_at};
+use crate::host::{PendingOp, SocketId, host_at};
 use crate::plan::{Fault, MS, SECOND};
 use crate::world::events::Us;
 use crate::world::network::Block;
@@ -74,15 +74,18 @@ impl Sim {
                 self.rng.range(self.plan.sync_us.0, self.plan.sync_us.1) + self.disk_delay_us();
             match action {
                 Action::Append(append) => {
-                    self.start_disk_op(host, if append.sync { delay_us } else { 1 }, || {
-                        append.run()
-                    });
+                    self.start_disk_op(
+                        host,
+                        DiskOpKind::WriteLog,
+                        if append.sync { delay_us } else { 1 },
+                        || append.run(),
+                    );
                 }
                 Action::Disk(op) => {
                     if self.rng.chance(100) {
                         delay_us += self.rng.below(50 * MS);
                     }
-                    self.start_disk_op(host, delay_us, || op.run());
+                    self.start_disk_op(host, op.kind(), delay_us, || op.run());
                 }
                 Action::CloseSegment => {}
             }
@@ -98,6 +101,10 @@ impl Sim {
         for event in events {
             self.trace(|| format!("node {host}: {:?}", event.output));
             match event.output {
+                Output::ElectionTimeoutChanged { timeout_ms, .. } => {
+                    let check = self.checkers.backoff.changed(host, timeout_ms);
+                    self.checkers.check("backoff", check);
+                }
                 Output::ReadEntries { .. } => self.checkers.reached("reads of the log for peers"),
                 Output::Send { message, .. }
                     if matches!(message.body, raft::Body::Exclusion(_)) =>
@@ -126,14 +133,19 @@ impl Sim {
     fn start_disk_op(
         &mut self,
         host: usize,
+        kind: DiskOpKind,
         delay_us: Us,
         op: impl FnOnce() -> DiskDone + 'static,
     ) {
-        let (id, begin_us) = (
-            self.rng.draw(),
-            self.now_us().max(self.hosts[host].hung_until_us),
-        );
-        self.process(host).disk_ops.insert(id, Box::new(op));
+        let (id, now_us, machine) = (self.rng.draw(), self.now_us(), &self.hosts[host]);
+        let begin_us = match machine.hung_kind {
+            Some(hung) if hung != kind => now_us,
+            _ => now_us.max(machine.hung_until_us),
+        };
+        let (hung_us, run) = (now_us..begin_us, Box::new(op));
+        self.process(host)
+            .disk_ops
+            .insert(id, PendingOp { kind, hung_us, run });
         self.events
             .at(begin_us + delay_us, Event::DiskOp { host, id });
     }
@@ -144,13 +156,13 @@ impl Sim {
             return;
         };
         let read_before = machine.disk.read_bytes();
-        let done = op();
+        let done = (op.run)();
         let read_bytes = machine.disk.read_bytes() - read_before;
         if let Some(rate) = self.plan.read_bytes_per_second
             && read_bytes > 0
             && !self.faults_stopped()
         {
-            return self.start_disk_op(host, read_bytes * SECOND / rate, || done);
+            return self.start_disk_op(host, op.kind, read_bytes * SECOND / rate, || done);
         }
         if let (Some(state), None) = (done.state(), self.wrong_dirs.kind_of(host)) {
             self.checkers.state_written(host, state);
@@ -285,6 +297,7 @@ impl Sim {
                 ordered.extend(bytes);
             } else if self.block_of(socket) != Some(Block::Frames)
                 && !self.scenario_drops(self.sockets[socket ^ 1].host, &frame)
+                && !self.loses_entries(host, &frame)
                 && !self.rng.chance(profile.lose_per_mille)
             {
                 match profile.reorders {

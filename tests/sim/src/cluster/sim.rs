@@ -12,6 +12,7 @@ use super::operator::Operator;
 use super::rollbacks::Backup;
 use super::scenarios::Scenario;
 use super::slowness::SlowCluster;
+use super::stuck_leader::StuckLeader;
 use super::transport::{Packet, Socket};
 use super::visitors::{RoomEvent, Visitors};
 use super::wrong_dirs::WrongDirs;
@@ -64,6 +65,7 @@ pub enum Event {
     /// A node's data directory is swapped for an invalid one, or swapped back.
     WrongDirs,
     Slowness,
+    StuckLeader,
     /// A host's process pauses for this long.
     Throttle(usize, Us),
     StopFaults,
@@ -102,6 +104,7 @@ pub(super) struct Sim {
     pub wrong_dirs: WrongDirs,
     pub lost_majority: Option<LostMajority>,
     pub slow: SlowCluster,
+    pub stuck: Option<StuckLeader>,
     pub tail_damage: Option<TailDamage>,
 }
 
@@ -164,6 +167,9 @@ impl Sim {
                 events.at(0, Event::Room(event));
             }
         }
+        if plan.focus == Focus::StuckLeader {
+            events.at(2 * SECOND, Event::StuckLeader);
+        }
         events.at(SECOND, Event::Inspect);
         events.at(SECOND, Event::Fault);
         events.at(2 * SECOND, Event::WrongDirs);
@@ -189,6 +195,7 @@ impl Sim {
             wrong_dirs: WrongDirs::default(),
             lost_majority: None,
             slow: SlowCluster::default(),
+            stuck: None,
             tail_damage: None,
             rng,
             plan,
@@ -277,6 +284,7 @@ impl Sim {
             Event::WrongDirs if self.plan.focus == Focus::LostMajority => self.step_lost_majority(),
             Event::WrongDirs => self.step_wrong_dirs(),
             Event::Slowness => self.step_slowness(),
+            Event::StuckLeader => self.step_stuck_leader(),
             Event::Throttle(host, pause_us) => self.throttle(host, pause_us),
         }
     }
@@ -284,7 +292,7 @@ impl Sim {
     fn stop_faults(&mut self) {
         self.trace(|| "faults stop".to_owned());
         self.restore_data_dir();
-        self.scenario = None;
+        (self.scenario, self.stuck) = (None, None);
         self.plan.profile = NetworkProfile::RELIABLE;
         self.plan.wake_delay_us = 100;
         self.heal();

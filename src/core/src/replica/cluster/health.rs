@@ -1,5 +1,5 @@
 //! Decides which members are unhealthy ([`crate::metrics::health`]), and ranks them as successors.
-//! Only leadership transfers depend on the result.
+//! Only leadership changes depend on the result.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::fatal::FatalError;
 use crate::limits::{DISK_RECOVERY_MS, HEALTH_CHECK_MS};
 use crate::metrics::health::{Health, Problem, Problems};
 use crate::peers::{OwnHealth, Peers, Quarantine};
-use crate::replica::Replica;
+use crate::replica::{DiskOpKind, Replica};
 
 /// How long a member may be disconnected before it is unhealthy. It allows for a reconnect.
 const MEMBER_ABSENT_MS: u64 = 1_000;
@@ -23,14 +23,11 @@ const MEMBER_LAGGING_MS: u64 = 3_000;
 const SUCCESSOR_LAGGING_MS: u64 = 500;
 /// A successor is slow if its commits would take this much longer than 1.5 times the fastest one's.
 const SUCCESSOR_SLOW_MS: u64 = 5;
-/// A leader waits for a read for this many disk timeouts before it gives up. A successor whose disk
-/// is just as slow has reported that by then.
-const READ_TIMEOUTS: u64 = 2;
 
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
     node_id: NodeId,
-    disk_timeout_ms: u64,
+    pub(super) disk_timeout_ms: u64,
     started_ms: u64,
     now_ms: u64,
     // When this node last resumed after a pause. Disks and peers are not blamed for earlier time.
@@ -63,15 +60,13 @@ struct Lag {
 impl Replica {
     /// Updates the problems of this node and of its peers.
     pub(in crate::replica) fn check_health(&mut self) -> Result<(), FatalError> {
-        let since_ms = [
-            self.writer.busy_since_ms(),
-            self.dir.busy_since_ms(),
-            self.reading_since_ms(),
-        ];
         let (monitor, health) = (&mut self.health, &self.counters.health);
         monitor.advance(self.now.ms());
         monitor.check_disk(
-            since_ms.into_iter().flatten().min(),
+            self.actions
+                .in_flight
+                .iter()
+                .min_by_key(|&(_, since_ms)| since_ms),
             self.space.is_full(),
             health,
         );
@@ -101,23 +96,10 @@ impl Replica {
         let numbers = cluster.settings.numbers_capacity(&self.core);
         self.flags.room_quota.set_cluster_numbers_max(numbers);
         let penalties = monitor.penalties(&self.core, &cluster.peers, &cluster.settings);
-        penalties.into_iter().try_for_each(|input| self.step(input))
-    }
-
-    /// Whether this node leads but cannot serve, because a read hangs, and its successor's disk is well.
-    /// Raft sees no fault, since heartbeats and writes continue.
-    pub(super) fn should_yield_to_readable_disk(&self) -> bool {
-        let monitor = &self.health;
-        let is_overdue =
-            |since_ms| monitor.waited_ms(since_ms) >= READ_TIMEOUTS * monitor.disk_timeout_ms;
-        let is_well = |node| !monitor.problems_of(node).contains(Problem::DiskHung);
-        self.core.role() == Role::Leader
-            && self.reading_since_ms().is_some_and(is_overdue)
-            && self.core.known_successor().is_some_and(is_well)
-    }
-
-    fn reading_since_ms(&self) -> Option<u64> {
-        (self.dispatcher.reading_since_ms()).or(self.restore.reading_since_ms())
+        penalties
+            .into_iter()
+            .try_for_each(|input| self.step(input))?;
+        self.yield_if_stuck()
     }
 }
 
@@ -147,6 +129,10 @@ impl HealthMonitor {
 
     pub(crate) fn is_leader_overdue(&self) -> bool {
         self.waited_ms(self.leader_known_ms) >= MEMBER_SILENT_MS
+    }
+
+    pub(super) fn is_disk_hung(&self) -> bool {
+        self.now_ms < self.hung_until_ms
     }
 
     pub(crate) fn uptime_ms(&self) -> u64 {
@@ -180,21 +166,26 @@ impl HealthMonitor {
         is_due
     }
 
-    fn waited_ms(&self, since_ms: u64) -> u64 {
+    pub(super) fn waited_ms(&self, since_ms: u64) -> u64 {
         self.now_ms
             .saturating_sub(since_ms.max(self.awake_since_ms))
     }
 
-    fn check_disk(&mut self, busy_since_ms: Option<u64>, is_full: bool, health: &Health) {
-        if busy_since_ms.is_some_and(|since_ms| self.waited_ms(since_ms) >= self.disk_timeout_ms)
+    fn check_disk(&mut self, oldest: Option<(DiskOpKind, u64)>, is_full: bool, health: &Health) {
+        if let Some((kind, since_ms)) = oldest
+            && self.waited_ms(since_ms) >= self.disk_timeout_ms
             && !bug::HidesHungDisk.injected()
         {
+            if !self.is_disk_hung() {
+                let (operation, waited_ms) = (kind.description(), self.waited_ms(since_ms));
+                tracing::warn!("{operation} has made no progress for {waited_ms} ms");
+            }
             self.hung_until_ms = self.now_ms + DISK_RECOVERY_MS;
         }
         if is_full {
             self.full_until_ms = self.now_ms + DISK_RECOVERY_MS;
         }
-        health.set(Problem::DiskHung, self.now_ms < self.hung_until_ms);
+        health.set(Problem::DiskHung, self.is_disk_hung());
         health.set(Problem::DiskFull, self.now_ms < self.full_until_ms);
     }
 
@@ -327,9 +318,9 @@ mod tests {
     #[test]
     fn a_disk_is_hung_from_its_timeout_until_it_has_stayed_well() {
         let (mut monitor, health) = (monitor(), Health::default());
-        let mut is_hung = |at_ms, busy_since_ms| {
+        let mut is_hung = |at_ms, since_ms: Option<u64>| {
             run_until(&mut monitor, at_ms);
-            monitor.check_disk(busy_since_ms, false, &health);
+            monitor.check_disk(Some(DiskOpKind::Scrub).zip(since_ms), false, &health);
             health.get().contains(Problem::DiskHung)
         };
         assert!(!is_hung(TIMEOUT_MS - 1, Some(0)));
@@ -342,7 +333,7 @@ mod tests {
     fn a_paused_process_does_not_blame_its_disk() {
         let (mut monitor, health) = (monitor(), Health::default());
         monitor.advance(60_000);
-        monitor.check_disk(Some(0), false, &health);
+        monitor.check_disk(Some((DiskOpKind::Scrub, 0)), false, &health);
         assert!(health.get().is_empty());
     }
 

@@ -3,6 +3,7 @@
 //!
 //! - Raft's extensions: [`read_index`], [`snapshot_transfer`] and this node's [`membership`].
 //! - Comparing the members: their state [`hashes`], [`settings`] and [`health`].
+//! - Giving up leadership: [`stuck_leader`].
 //! - For operators: [`admin`] commands, the published [`status`], and [`uncertain_tail`].
 
 mod admin;
@@ -13,6 +14,7 @@ mod read_index;
 mod settings;
 pub(super) mod snapshot_transfer;
 mod status;
+mod stuck_leader;
 mod uncertain_tail;
 
 use std::io;
@@ -32,6 +34,7 @@ use self::read_index::ReadIndex;
 use self::settings::Comparison;
 use self::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
 use self::status::StatusPublisher;
+use self::stuck_leader::StuckLeader;
 use super::raft::Payload;
 use super::storage::disk::Op;
 use super::storage::restore::Restore;
@@ -85,6 +88,7 @@ pub(super) struct Cluster {
     pub settings: Comparison,
     pub status: StatusPublisher,
     membership: Membership,
+    stuck: StuckLeader,
     node_id: NodeId,
     slot: u8,
 }
@@ -150,6 +154,7 @@ impl Cluster {
             snapshot_sender,
             snapshot_receiver: SnapshotReceiver::default(),
             admin: Admin::default(),
+            stuck: StuckLeader::default(),
             hashes: Hashes::default(),
             settings: Comparison::new(setup.settings_grace_ms),
             membership: Membership::new(
@@ -207,12 +212,11 @@ impl Replica {
                 self.doorbell.ring();
             }
         }
-        let cannot_read = self.should_yield_to_readable_disk();
         let (now_ms, cluster) = (self.now.ms(), of(&mut self.cluster));
         let fit =
             cluster.membership.is_fit_to_lead(now_ms) && cluster.is_willing_to_lead(&self.flags);
         let drains = self.leadership.is_ready() && cluster.admin.is_drained();
-        let transfers = (drains || cannot_read) && cluster.admin.should_transfer(now_ms);
+        let transfers = drains && cluster.admin.should_transfer(now_ms);
         let retry = cluster.snapshot_receiver.tick(now_ms);
         self.step(retry)?;
         self.step(Input::FitToLead { fit })?;

@@ -197,7 +197,7 @@ impl Allocate {
         spec.remove_surplus()?;
         let extra_needs_bytes = SPARES_AHEAD_FREE * u64::from(spec.segment_bytes);
         match purpose {
-            Purpose::Extra if spec.fs.free_bytes(&spec.dir)? < extra_needs_bytes => {
+            Purpose::Extra if spec.fs.space(&spec.dir)?.free_bytes < extra_needs_bytes => {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             Purpose::NextFromReserve => reserve.release()?,

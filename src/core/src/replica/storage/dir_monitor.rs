@@ -18,7 +18,7 @@ pub(crate) struct DirMonitor {
     // When to write to the disk, unless the log has been synced by then.
     probe_due_ms: u64,
     syncs_seen: u64,
-    busy_since_ms: Option<u64>,
+    is_busy: bool,
     // Whether the check that follows the closing of the log has started.
     is_last: bool,
     // The damage that the last check found, so that each finding is logged once.
@@ -52,7 +52,7 @@ impl DirMonitor {
             due_ms: now_ms + interval_ms,
             probe_due_ms: now_ms + DIR_CHECK_MS,
             syncs_seen: 0,
-            busy_since_ms: None,
+            is_busy: false,
             is_last: false,
             findings: Vec::new(),
             is_blocked: false,
@@ -61,16 +61,12 @@ impl DirMonitor {
     }
 
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
-        let is_waiting = self.busy_since_ms.is_none() && !self.is_last;
+        let is_waiting = !self.is_busy && !self.is_last;
         is_waiting.then_some(self.due_ms.min(self.probe_due_ms))
     }
 
-    pub(crate) fn busy_since_ms(&self) -> Option<u64> {
-        self.busy_since_ms
-    }
-
     pub(crate) fn is_finished(&self) -> bool {
-        self.is_last && self.busy_since_ms.is_none()
+        self.is_last && !self.is_busy
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
@@ -111,7 +107,7 @@ impl Replica {
         if is_probe {
             dir.probe_due_ms = now_ms + DIR_CHECK_MS;
         }
-        (dir.busy_since_ms, dir.is_last) = (Some(now_ms), is_last);
+        (dir.is_busy, dir.is_last) = (true, is_last);
         let check = dir.data_dir.check(
             self.writer.log(),
             self.scrubber.start_dir_check(self.writer.log()),
@@ -127,9 +123,10 @@ impl Replica {
         report: io::Result<DirReport>,
     ) -> Result<(), FatalError> {
         let now_ms = self.now.ms();
-        (self.dir.busy_since_ms, self.dir.due_ms) = (None, now_ms + self.dir.interval_ms);
+        (self.dir.is_busy, self.dir.due_ms) = (false, now_ms + self.dir.interval_ms);
         let mut report =
             report.map_err(|error| disk_error(&error, "a test write to the data directory"))?;
+        self.counters.set_disk_space(report.space);
         self.dir.data_dir.checked(&mut report, self.writer.log());
         if let Some(OpenError::Io { source, .. }) = &report.failure
             && is_transient(source)

@@ -6,12 +6,14 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
+use ticketing_raftlog::fs::CallCounter;
 use ticketing_raftlog::raft::Snapshot;
 use ticketing_raftlog::{DirReport, HardStateStore, NodeState, Reserve, Segment, SnapshotReader};
 
 use super::allocator::Allocate;
 use super::dir_monitor::CheckDir;
-use super::log_reader::{LogRead, ReadLog};
+use super::in_flight::{DiskOpKind, InFlight, OpId};
+use super::log_reader::{LogRead, ReadLog, Reader};
 use super::log_writer::{Append, LogOp, StateChange};
 use super::restore::Chunk;
 use super::scrubber::{Scrub, Scrubbed};
@@ -50,26 +52,34 @@ impl Append {
     /// Completes an append that the driver wrote itself.
     #[must_use]
     pub fn done(self, result: io::Result<()>) -> DiskDone {
-        DiskDone(Done::Append {
-            append: self,
-            result,
-        })
+        DiskDone(
+            OpId::Append,
+            Done::Append {
+                append: self,
+                result,
+            },
+        )
     }
 }
 
 /// A blocking disk operation other than an append.
 #[derive(Debug)]
-pub struct DiskOp(Box<Op>);
+pub struct DiskOp {
+    id: OpId,
+    calls: CallCounter,
+    op: Box<Op>,
+}
 
 /// The result of an [`Append`] or a [`DiskOp`].
 #[derive(Debug)]
-pub struct DiskDone(pub(crate) Done);
+pub struct DiskDone(pub(crate) OpId, pub(crate) Done);
 
 impl DiskOp {
     /// Performs the operation. Blocks.
     #[must_use]
     pub fn run(self) -> DiskDone {
-        DiskDone(match *self.0 {
+        self.calls.attach();
+        let done = match *self.op {
             Op::State { mut store, change } => {
                 let result = change.write(&mut store);
                 Done::State {
@@ -99,7 +109,30 @@ impl DiskOp {
             Op::CheckDir(check) => Done::CheckDir(Box::new(check.run())),
             Op::SaveCommitTimes(save) => Done::SaveCommitTimes(save.run()),
             Op::Peers(op) => Done::Peers(op.run()),
-        })
+        };
+        DiskDone(self.id, done)
+    }
+
+    #[must_use]
+    pub fn kind(&self) -> DiskOpKind {
+        match &*self.op {
+            Op::State { .. } => DiskOpKind::WriteState,
+            Op::SyncLog(_) => DiskOpKind::WriteLog,
+            Op::ReadLog(read) => match read.reader {
+                Reader::Shards => DiskOpKind::ReadLogForShards,
+                Reader::Peer { .. } => DiskOpKind::ReadLogForPeer,
+            },
+            Op::Allocate(_) | Op::RestoreReserve(_) => DiskOpKind::Allocate,
+            Op::Snapshot(_) => DiskOpKind::WriteSnapshot,
+            Op::Restore(_) => DiskOpKind::LoadSnapshot,
+            Op::ReadChunk(_) => DiskOpKind::ReadSnapshotForPeer,
+            Op::StoreChunk(_) => DiskOpKind::StoreSnapshot,
+            Op::Install(_) => DiskOpKind::InstallSnapshot,
+            Op::Scrub(_) => DiskOpKind::Scrub,
+            Op::CheckDir(_) => DiskOpKind::CheckDir,
+            Op::SaveCommitTimes(_) => DiskOpKind::SaveCommitTimes,
+            Op::Peers(_) => DiskOpKind::SavePeers,
+        }
     }
 }
 
@@ -107,7 +140,7 @@ impl DiskDone {
     /// The content of the state file, if the operation has made it durable.
     #[must_use]
     pub fn state(&self) -> Option<&NodeState> {
-        match &self.0 {
+        match &self.1 {
             Done::State {
                 store,
                 result: Ok(()),
@@ -168,25 +201,41 @@ pub(crate) enum Done {
     Peers(peers::DiskDone),
 }
 
-/// The actions that the driver has not taken yet.
 #[derive(Debug, Default)]
-pub(crate) struct Actions(VecDeque<Action>);
+pub(crate) struct Actions {
+    // The actions that the driver has not taken yet.
+    queue: VecDeque<Action>,
+    started: u64,
+    pub in_flight: InFlight,
+}
 
 impl Actions {
     pub(crate) fn start(&mut self, op: Op) {
-        self.0.push_back(Action::Disk(DiskOp(Box::new(op))));
+        self.started += 1;
+        let op = DiskOp {
+            id: OpId::Numbered(self.started),
+            calls: CallCounter::default(),
+            op: Box::new(op),
+        };
+        self.in_flight
+            .begin(op.id, op.kind(), Some(op.calls.clone()));
+        self.queue.push_back(Action::Disk(op));
     }
 
     pub(crate) fn pop(&mut self) -> Option<Action> {
-        self.0.pop_front()
+        self.queue.pop_front()
     }
 }
 
 impl Submit<LogOp> for Actions {
     fn submit(&mut self, op: LogOp) {
         match op {
-            LogOp::Append(append) => self.0.push_back(Action::Append(append)),
-            LogOp::CloseSegment => self.0.push_back(Action::CloseSegment),
+            LogOp::Append(append) => {
+                self.in_flight
+                    .begin(OpId::Append, DiskOpKind::WriteLog, None);
+                self.queue.push_back(Action::Append(append));
+            }
+            LogOp::CloseSegment => self.queue.push_back(Action::CloseSegment),
             LogOp::Sync(segments) => self.start(Op::SyncLog(segments)),
             LogOp::State { store, change } => self.start(Op::State { store, change }),
         }

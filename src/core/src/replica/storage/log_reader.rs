@@ -21,12 +21,12 @@ pub(crate) enum Reader {
 }
 
 /// The blocking part of a read.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ReadLog {
-    reader: Reader,
+    pub reader: Reader,
     first: LogIndex,
     last: LogIndex,
-    /// All in one segment, which they keep from being recycled.
+    /// All in one segment, which they keep from being overwritten.
     batches: Vec<Location>,
 }
 

@@ -46,8 +46,8 @@ pub(crate) struct LogWriter {
     idle_since_ms: u64,
     // When the last append or write of the state file was started.
     started_ms: u64,
-    // When the write of the state file that runs beside the appends was started.
-    beside_since_ms: Option<u64>,
+    // Whether a write of the state file runs beside the appends.
+    is_writing_beside: bool,
     write_us: RecentMin<16>,
     has_rewrite_failed: bool,
 }
@@ -181,7 +181,7 @@ impl LogWriter {
             buffer: Vec::new(),
             idle_since_ms: now.ms(),
             started_ms: now.ms(),
-            beside_since_ms: None,
+            is_writing_beside: false,
             write_us: RecentMin::default(),
             has_rewrite_failed: false,
         }
@@ -207,12 +207,6 @@ impl LogWriter {
     /// When the last entry was written.
     pub(crate) fn idle_since_ms(&self) -> u64 {
         self.idle_since_ms
-    }
-
-    /// When the oldest write that can hold up commits was started.
-    pub(crate) fn busy_since_ms(&self) -> Option<u64> {
-        let in_flight_ms = self.in_flight.as_ref().map(|_| self.started_ms);
-        in_flight_ms.into_iter().chain(self.beside_since_ms).min()
     }
 
     /// Whether an append is waiting for the disk itself.
@@ -344,7 +338,7 @@ impl LogWriter {
 
     /// Starts writing the next change that Raft has requested, unless a write is in progress.
     pub(crate) fn write_queued(&mut self, now: Now, actions: &mut impl Submit<LogOp>) {
-        self.write_state_beside_appends(now, actions);
+        self.write_state_beside_appends(actions);
         if self.in_flight.is_some() {
             return;
         }
@@ -472,7 +466,7 @@ impl LogWriter {
         }
         result.map_err(|error| disk_error(&error, change.description()))?;
         self.store = Some(store);
-        if self.beside_since_ms.take().is_none() {
+        if !std::mem::take(&mut self.is_writing_beside) {
             self.in_flight = None;
         }
         match change {
@@ -514,7 +508,7 @@ impl LogWriter {
     }
 
     /// Starts a change to the state file that appends need not wait for, unless a more urgent one is due.
-    fn write_state_beside_appends(&mut self, now: Now, actions: &mut impl Submit<LogOp>) {
+    fn write_state_beside_appends(&mut self, actions: &mut impl Submit<LogOp>) {
         let ceiling = self.log.ceiling_due(Some(self.highest.next()));
         let exclusion = self.exclusion_due.map(StateChange::Exclusion);
         if let Some(change) = exclusion.or(ceiling.map(StateChange::Ceiling))
@@ -522,7 +516,7 @@ impl LogWriter {
             && self.state_change_due().is_none()
             && let Some(store) = self.store.take()
         {
-            (self.exclusion_due, self.beside_since_ms) = (None, Some(now.ms()));
+            (self.exclusion_due, self.is_writing_beside) = (None, true);
             actions.submit(LogOp::State {
                 store: store.into(),
                 change,

@@ -1,4 +1,5 @@
 //! The replica's files. Components [`submit`] their I/O, and [`disk`] passes it to the driver.
+//! [`in_flight`] times it.
 //!
 //! - The log: entries wait in [`tail`] until [`log_writer`] puts them in an [`allocator`] segment.
 //!   [`log_reader`] reads them back once the tail has dropped them.
@@ -11,6 +12,7 @@
 pub(super) mod allocator;
 pub(super) mod dir_monitor;
 pub(super) mod disk;
+pub(super) mod in_flight;
 pub(super) mod log_reader;
 pub(super) mod log_writer;
 pub(super) mod restore;

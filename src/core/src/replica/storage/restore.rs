@@ -11,7 +11,6 @@ pub(crate) struct Restore {
     loading: Option<LogIndex>,
     // `None` while a chunk is being read.
     reader: Option<SnapshotReader>,
-    reading_since_ms: Option<u64>,
 }
 
 /// The result of reading the next part of a snapshot.
@@ -37,31 +36,20 @@ impl Chunk {
 impl Restore {
     pub(crate) fn new(reader: Option<SnapshotReader>) -> Self {
         let loading = reader.as_ref().map(|reader| reader.meta().index);
-        Self {
-            loading,
-            reader,
-            reading_since_ms: None,
-        }
+        Self { loading, reader }
     }
 
     pub(crate) fn is_done(&self) -> bool {
         self.loading.is_none()
     }
 
-    /// When the read that the shards are waiting for was started.
-    pub(crate) fn reading_since_ms(&self) -> Option<u64> {
-        self.reading_since_ms
-    }
-
     /// Starts reading the next chunk, unless a shard's channel is full.
     pub(crate) fn read_next(
         &mut self,
-        now_ms: u64,
         dispatcher: &Dispatcher,
         actions: &mut impl Submit<SnapshotReader>,
     ) {
         if let Some(reader) = self.reader.take_if(|_| !dispatcher.has_backlog()) {
-            self.reading_since_ms = Some(now_ms);
             actions.submit(reader);
         }
     }
