@@ -2,8 +2,7 @@
 
 use super::network::{Net, node_id};
 use crate::limits::{MAX_BACKOFF_DOUBLINGS, STABLE_LEADER_TIMEOUTS};
-use crate::raft::PeerDelay;
-use crate::raft::{Body, ElectionFailure, Input, Output, Role};
+use crate::raft::{Body, ElectionFailure, Input, Output, PeerDelay, Role};
 
 fn started() -> Net {
     let mut net = Net::new(3, 0);

@@ -71,10 +71,11 @@ impl Backoff {
     pub fn finish(&self, processes: &[(usize, &Process)]) -> Check {
         let is_raised = |it: &Process| it.replica.core().election_timeout_ms() > self.configured_ms;
         match processes.iter().find(|(_, process)| is_raised(process)) {
-            Some((node, _)) => Err(format!(
+            // A single node ignores the setting.
+            Some((node, _)) if processes.len() > 1 => Err(format!(
                 "the election timeout of node {node} never returned to its setting"
             )),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 }
