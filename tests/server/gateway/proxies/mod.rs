@@ -1,12 +1,14 @@
-//! Rolling restarts behind the proxy configurations in `deploy/proxies`.
+//! Rolling restarts and starved gateways behind the proxy configurations in `deploy/proxies`.
 
 mod balancer;
 mod rooms;
 
 use std::fs;
 use std::net::TcpStream;
+use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use ticketing_harness::process::{dying_with_parent, ticketing};
@@ -17,13 +19,15 @@ use ticketing_harness::{
 use ureq::tls::TlsConfig;
 
 const TOKEN: &str = "the-bearer-token-of-the-gateways";
+/// Outlasts one attempt to connect in the shipped configurations.
+const STARVATION: Duration = Duration::from_secs(6);
 const HAPROXY: &str = include_str!("../../../../deploy/proxies/haproxy.cfg");
 const NGINX: &str = include_str!("../../../../deploy/proxies/nginx.conf");
 
 #[test]
 #[ignore = "needs HAProxy: make proxies"]
 fn haproxy_with_checks() {
-    restart_both_gateways("haproxy -db -f", HAPROXY);
+    with_pool("haproxy -db -f", HAPROXY, restart_under_load);
 }
 
 #[test]
@@ -31,16 +35,44 @@ fn haproxy_with_checks() {
 fn haproxy_without_checks() {
     let config = HAPROXY.replace("default-server check", "default-server no-check");
     assert_ne!(config, HAPROXY);
-    restart_both_gateways("haproxy -db -f", &config);
+    with_pool("haproxy -db -f", &config, restart_under_load);
 }
 
 #[test]
 #[ignore = "needs nginx: make proxies"]
 fn nginx() {
-    restart_both_gateways("nginx -e stderr -p . -c", &nginx_config(NGINX));
+    with_pool(
+        "nginx -e stderr -p . -c",
+        &nginx_config(NGINX),
+        restart_under_load,
+    );
 }
 
-fn restart_both_gateways(proxy: &str, config: &str) {
+#[test]
+#[ignore = "needs HAProxy: make proxies"]
+fn haproxy_waits_for_starved_gateways() {
+    starve_both_gateways(
+        "haproxy -db -f",
+        HAPROXY,
+        &["gateways/first is DOWN", "gateways/second is DOWN"],
+    );
+}
+
+#[test]
+#[ignore = "needs nginx: make proxies"]
+fn nginx_waits_for_starved_gateways() {
+    starve_both_gateways("nginx -e stderr -p . -c", &nginx_config(NGINX), &[]);
+}
+
+/// Two gateways behind a proxy.
+struct Pool<'a> {
+    front: &'a str,
+    gateways: [Gateway; 2],
+    start: &'a (dyn Fn(&str) -> Gateway + Sync),
+    proxy_log: &'a Path,
+}
+
+fn with_pool(proxy: &str, config: &str, test: impl FnOnce(Pool<'_>)) {
     let (server, ports) = (Server::start(Options::in_memory()), Ports::reserve());
     let [front, first, second] = [0, 1, 2].map(|it| format!("127.0.0.1:{}", ports.first + it));
     let certificate = Certificate::new("gateway.internal");
@@ -64,15 +96,57 @@ fn restart_both_gateways(proxy: &str, config: &str) {
         let flags = [["--listen", listen], ["--connect", &connect], tls].concat();
         Gateway::spawn(command, &flags).unwrap()
     };
-    let mut gateways = [start(&first), start(&second)];
+    let gateways = [start(&first), start(&second)];
     let (program, flags) = proxy.split_once(' ').unwrap();
     let mut proxy = dying_with_parent(program);
+    let proxy_log = &dir.join("log");
+    proxy.stderr(fs::File::create(proxy_log).unwrap());
     let _proxy = Process::spawn(proxy.args(flags.split(' ')).arg("config").current_dir(dir));
     wait_until("the proxy listens", || TcpStream::connect(&front).is_ok());
+    test(Pool {
+        front: &front,
+        gateways,
+        start: &start,
+        proxy_log,
+    });
+}
 
+/// The calls begin once the proxy has logged `failed_checks`.
+fn starve_both_gateways(proxy: &str, config: &str, failed_checks: &[&str]) {
+    with_pool(proxy, config, |pool| {
+        let signal = |signal| {
+            pool.gateways
+                .iter()
+                .for_each(|it| it.process.signal(signal))
+        };
+        signal(Signal::STOP);
+        for line in failed_checks {
+            wait_until(line, || {
+                fs::read_to_string(pool.proxy_log).unwrap().contains(line)
+            });
+        }
+        std::thread::scope(|scope| {
+            for key in 0..60 {
+                let acquire = json!({"key": key.to_string(), "lease_s": 30});
+                scope.spawn(|| caller(pool.front)("acquire", acquire));
+            }
+            std::thread::sleep(STARVATION);
+            signal(Signal::CONT);
+        });
+    });
+}
+
+fn restart_under_load(
+    Pool {
+        front,
+        mut gateways,
+        start,
+        ..
+    }: Pool<'_>,
+) {
     let (is_done, pairs) = (AtomicBool::new(false), AtomicUsize::new(0));
     let keep_locking = |key: String| {
-        let call = caller(&front);
+        let call = caller(front);
         while !is_done.load(Relaxed) {
             let grant = call("acquire", json!({"key": key, "lease_s": 30, "wait_s": 30}));
             std::thread::sleep(millis(10));
