@@ -20,6 +20,8 @@ use super::{Failure, servers};
 ///
 /// The API is described at /openapi.json. SIGHUP reloads the bearer tokens, the certificate and the template.
 #[derive(Debug, clap::Args)]
+// The service and the Compose file append the operator's flags to their own.
+#[command(args_override_self = true)]
 pub(super) struct Args {
     /// HTTP address; requires a bearer token and TLS unless on loopback.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8225")]

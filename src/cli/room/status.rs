@@ -84,9 +84,9 @@ fn table(rooms: &[RoomStatus]) -> String {
     }
     for room in rooms {
         let refusals = room.refused.iter().flat_map(refusal_notes);
-        for note in setting_notes(room)
+        for note in gateway_note(room)
             .into_iter()
-            .chain(gateway_note(room))
+            .chain(setting_notes(room))
             .chain(health_notes(room))
             .chain(capacity_note(room))
             .chain(refusals)
@@ -135,11 +135,11 @@ fn setting_notes(room: &RoomStatus) -> Vec<String> {
 
 fn gateway_note(room: &RoomStatus) -> Option<String> {
     let activity = room.activity?;
-    (activity.gateways == 0 && activity.waiting + activity.absent > 0).then(|| {
-        "no gateway serves the room, so no number is called; see the gateways' logs. After a move to a \
-         cluster, they need its client.toml"
-            .to_owned()
-    })
+    let is_stalled = activity.gateways == 0 && activity.waiting + activity.absent > 0;
+    let stalled = "no gateway gets requests for the room, so no number is called; check the proxy";
+    room.unserved
+        .clone()
+        .or(is_stalled.then(|| stalled.to_owned()))
 }
 
 fn health_notes(room: &RoomStatus) -> Vec<String> {
@@ -156,11 +156,27 @@ fn health_notes(room: &RoomStatus) -> Vec<String> {
         expect.unwrap_or_default()
     );
     let result = match &room.health {
-        None if room.activity.is_none() => return vec![setting],
-        None => "no gateway has reported a result; it needs --rooms-listen, and a credential for this room".to_owned(),
-        Some(HealthStatus { error: None, duration_ms, .. }) => format!("the check succeeds in {duration_ms} ms"),
-        Some(HealthStatus { error: Some(error), succeeding: 0, .. }) => format!("the check fails: {error}"),
-        Some(HealthStatus { error: Some(error), succeeding, failing, .. }) => format!("the check succeeds, except at {failing} of {} gateways: {error}", succeeding + failing),
+        None if room.activity.is_none() || room.unserved.is_some() => return vec![setting],
+        None => "no gateway has reported a result yet".to_owned(),
+        Some(HealthStatus {
+            error: None,
+            duration_ms,
+            ..
+        }) => format!("the check succeeds in {duration_ms} ms"),
+        Some(HealthStatus {
+            error: Some(error),
+            succeeding: 0,
+            ..
+        }) => format!("the check fails: {error}"),
+        Some(HealthStatus {
+            error: Some(error),
+            succeeding,
+            failing,
+            ..
+        }) => format!(
+            "the check succeeds, except at {failing} of {} gateways: {error}",
+            succeeding + failing
+        ),
     };
     vec![setting, result]
 }
@@ -211,7 +227,10 @@ fn row(room: &RoomStatus) -> [String; 10] {
     };
     [
         room.name.clone(),
-        room.state.clone(),
+        match room.state.as_str() {
+            "open" if room.unserved.is_some() => "unserved".to_owned(),
+            state => state.to_owned(),
+        },
         format!("{}/min", room.rate_per_min),
         duration(room.session_s.into()),
         count(|it| it.waiting),

@@ -118,14 +118,17 @@ fn an_opening_time_and_a_resume_name_the_running_sessions_and_the_absent_numbers
 fn the_status_says_when_a_queue_has_no_gateway() -> Result {
     let mut server = Server::start(options());
     room(&server, "create a --rate 10/s")?;
-    assert!(!room(&server, "pause a")?.contains("no gateway"));
+    assert!(room(&server, "pause a")?.contains("no gateway with --rooms-listen"));
     let mut client = gateway(RawClient::connect(server.address));
     let (room_id, address) = (client.room_id("a"), [192, 0, 2, 1].into());
     client.room("a", RoomRequest::Join { room_id, address });
     server.kill();
     server.restart();
-    assert!(room(&server, "status")?.contains("no gateway serves the room"));
     let mut client = gateway(RawClient::connect(server.address));
+    wait_until("only the proxy is missing", || {
+        client.room("*", RoomRequest::Discover { cursor: 0 });
+        room(&server, "status").is_ok_and(|it| it.contains("check the proxy"))
+    });
     wait_until("the gateway counts", || {
         client.room("a", RoomRequest::Heartbeat);
         room(&server, "status").is_ok_and(|it| !it.contains("no gateway"))
@@ -192,11 +195,10 @@ fn each_command_changes_only_what_it_names() {
             "{args}"
         );
     }
-    assert_eq!(
-        room(&server, "status").unwrap(),
-        "room  state   rate  session  waiting  absent  sessions  called/min  entered/min  wait\n\
-         a/b   open   1/min     1day        0       0         0           0            0     -\n"
-    );
+    let status = room(&server, "status").unwrap();
+    let table = "room  state      rate  session  waiting  absent  sessions  called/min  entered/min  wait\n\
+                 a/b   unserved  1/min     1day        0       0         0           0            0     -\n";
+    assert!(status.starts_with(table), "{status}");
     room(&server, "delete a/b").unwrap();
     assert_eq!(room_json(&server, "status"), json!({"rooms": []}));
 }

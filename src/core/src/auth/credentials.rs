@@ -46,6 +46,8 @@ pub struct Usage {
     pub denied: Counter,
     /// Connections and acquires beyond the credential's limits.
     pub limited: Counter,
+    /// Until when a gateway's rooms listener with this credential counts as connected, on the monotonic clock.
+    pub serves_rooms_until_ms: AtomicU64,
 }
 
 impl Credential {
@@ -167,6 +169,11 @@ impl Login {
     #[must_use]
     pub fn named(&self) -> Option<&Credential> {
         (self.credential.id != UNNAMED).then_some(&self.credential)
+    }
+
+    #[must_use]
+    pub fn usage(&self) -> &Usage {
+        &self.credential.usage
     }
 
     /// Adopts reloaded settings. Returns `false` if the connection must close: its token is gone, or

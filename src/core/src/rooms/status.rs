@@ -49,6 +49,8 @@ pub struct RoomStatus {
     pub invitations: u64,
     /// Only the leader knows this and the following fields.
     pub health: Option<HealthStatus>,
+    /// The cause and the remedy, if no gateway can serve the room.
+    pub unserved: Option<String>,
     pub refused: Option<Refusals>,
     #[serde(flatten)]
     pub activity: Option<Activity>,
@@ -86,6 +88,8 @@ impl RoomStatus {
                 .end
                 .saturating_sub(header.invitations.start),
             health: scheduler.and_then(|it| it.health.status(now_ms)),
+            // The shard sets this, because it knows the credentials.
+            unserved: None,
             refused: scheduler.map(|it| it.refusals.summary(settings)),
             activity: scheduler.map(|it| it.activity(now_ms, record)),
         }

@@ -80,9 +80,7 @@ impl Shard {
             ShardQuery::Expiries { reply } => {
                 let _ = reply.try_send(self.inspection.expiries.iter().cloned().collect());
             }
-            ShardQuery::Rooms { reply } => {
-                drop(reply.try_send(self.rooms.status(self.room_time())))
-            }
+            ShardQuery::Rooms { reply } => drop(reply.try_send(self.room_status())),
             ShardQuery::EditRoom { name, edit, reply } => self.edit_room(&name, *edit, reply),
             ShardQuery::Release { wanted, reply } => self.force_release(wanted, reply),
         }

@@ -3,6 +3,7 @@
 //! Between shards, room requests use the same flow control as lock requests. They do not count toward load
 //! shedding or a credential's limits, so a crowd cannot get a lock refused.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::SyncSender;
 
 use ticketing_protocol::Reply;
@@ -10,10 +11,12 @@ use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
 use super::connection::{InFlight, ReplyFormat};
 use super::{ConnectionId, Shard};
+use crate::auth::credentials::Credentials;
 use crate::channels::inspect::RoomEdit;
 use crate::channels::messages::RoomMessage;
 use crate::locks::{LockReply, Refusal, shard_of};
-use crate::rooms::{Now, Rejection, RoomCommand, RoomResult};
+use crate::rooms::limits::GATEWAY_SILENCE_MS;
+use crate::rooms::{Now, Rejection, RoomCommand, RoomResult, RoomStatus};
 
 /// The cursor of a Discover request is `shard * CURSORS_PER_SHARD + index`, where `index` selects a room on
 /// that shard.
@@ -45,6 +48,12 @@ impl Shard {
         request: RoomRequest<&str>,
     ) {
         let shard = if let RoomRequest::Discover { cursor } = request {
+            // Every rooms listener sends this each second, even before its first visitor.
+            let until_ms = self.now_ms() + GATEWAY_SILENCE_MS;
+            if let Some(gateway) = self.connections.get(connection) {
+                let usage = gateway.login.usage();
+                usage.serves_rooms_until_ms.fetch_max(until_ms, Relaxed);
+            }
             // The cursor may come from a former leader with more shards.
             (cursor / CURSORS_PER_SHARD).min(self.to_shards.len() as u32 - 1) as u16
         } else if let Some(code) = self.denial(connection, |it| it.allows(name)) {
@@ -137,6 +146,17 @@ impl Shard {
         for (sender, result) in outputs.replies {
             self.route_from_room(sender, result);
         }
+    }
+
+    pub(super) fn room_status(&self) -> Vec<RoomStatus> {
+        let mut rooms = self.rooms.status(self.room_time());
+        for room in &mut rooms {
+            if room.activity.is_some_and(|it| it.gateways == 0) {
+                room.unserved =
+                    why_unserved(self.now_ms(), &self.inspection.credentials, &room.name);
+            }
+        }
+        rooms
     }
 
     pub(super) fn room_time(&self) -> Now {
@@ -236,5 +256,47 @@ impl Shard {
         self.connections.end_request(connection, request_id);
         self.connections
             .reply(connection, |out| reply.encode(request_id, out));
+    }
+}
+
+/// Returns `None` if some gateway would serve the room as soon as a visitor arrives.
+fn why_unserved(now_ms: u64, credentials: &Credentials, room: &str) -> Option<String> {
+    let all = credentials.0.iter();
+    let mut in_use = all.filter(|it| now_ms < it.usage.serves_rooms_until_ms.load(Relaxed));
+    if in_use.clone().any(|it| it.allows(room.as_bytes())) {
+        return None;
+    }
+    Some(match in_use.next() {
+        Some(it) => format!(
+            "no gateway's credential allows this name; add it to the prefixes in credentials.toml, or use an \
+             allowed name here and in the proxy. The credential {} allows {}",
+            it.name,
+            it.prefixes.join(", ")
+        ),
+        None => "no gateway with --rooms-listen is connected; start one, or see its log. After a move to a \
+                 cluster or a change of tokens, it needs the new client.toml"
+            .to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::credentials::Credential;
+    use crate::auth::token::{AuthToken, AuthTokens};
+
+    #[test]
+    fn a_room_needs_a_recent_gateway_whose_credential_allows_it() {
+        let credentials = [("bank", 20), ("shop", 10)].map(|(name, until_ms)| {
+            let mut it = Credential::new(name, AuthTokens::one(AuthToken::none()));
+            it.prefixes = vec![format!("{name}/")];
+            it.usage.serves_rooms_until_ms.store(until_ms, Relaxed);
+            it.into()
+        });
+        let credentials = Credentials(credentials.into());
+        let at = |now_ms| why_unserved(now_ms, &credentials, "shop/sale");
+        assert_eq!(at(9), None);
+        assert!(at(10).unwrap().ends_with("bank allows bank/"));
+        assert!(at(20).unwrap().contains("--rooms-listen"));
     }
 }

@@ -161,7 +161,7 @@ impl Fetcher {
         let remedy = match error.get_ref().and_then(|it| it.downcast_ref()) {
             Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 self.tls = None;
-                "add the site's CA to the system's certificates, or name it in SSL_CERT_FILE"
+                "install ca-certificates on the gateway's host; add a private CA to them, or to SSL_CERT_FILE"
             }
             Some(rustls::Error::InvalidCertificate(_)) => {
                 "check the host name and the site's certificate"

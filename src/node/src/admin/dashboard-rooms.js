@@ -45,6 +45,7 @@ function whyNotCalling(room) {
   if (room.state === 'paused') return 'an operator has paused the room';
   if (room.state === 'scheduled') return `the room opens at ${new Date(room.opens_at).toLocaleString([], { hourCycle: 'h23' })}`;
   if (room.state === 'suspended') return `${SUSPENSIONS[room.suspension]}. One successful check resumes the calls`;
+  if (room.unserved) return room.unserved;
   return room.gateways === 0 && room.waiting > 0 ? 'no gateway is connected' : '';
 }
 

@@ -32,6 +32,14 @@ fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
     );
     let gateway =
         Gateway::spawn(command, &[LISTEN, &format!("--connect={}", server.address)]).unwrap();
+    room(&server, "create shop/unvisited --rate=1/s");
+    wait_until("only the forbidden room is unserved", || {
+        let [forbidden, allowed] =
+            ["status sale", "status shop/unvisited"].map(|it| room(&server, it));
+        forbidden.contains(" unserved ")
+            && forbidden.contains("shop allows shop/")
+            && allowed.contains(" open ")
+    });
     for (name, status, code, remedy) in [
         ("sale", 403, "forbidden", "prefixes"),
         ("shop/typo", 404, "invalid", "room create shop/typo"),
@@ -74,6 +82,27 @@ fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
     ] {
         assert_eq!(connect(&gateway).call(&request).status, 404);
     }
+}
+
+#[test]
+fn a_room_is_unserved_until_a_gateway_has_a_rooms_listener() {
+    let server = Server::start(Options::shards(2).admin_token(ADMIN_TOKEN));
+    let _only_locks = Gateway::start(server.address, &[]);
+    let status = room(&server, "create sale --rate=1/s");
+    assert!(
+        status.contains(" unserved ") && status.contains("--rooms-listen"),
+        "{status}"
+    );
+    let _gateway = Gateway::start(server.address, &[LISTEN]);
+    wait_until("the room is open", || {
+        room(&server, "status").contains(" open ")
+    });
+}
+
+#[test]
+fn a_later_flag_replaces_that_of_the_service() {
+    let (_server, gateway) = start("--rate=1/s", &["--rooms-listen=127.0.0.2:0"]);
+    assert_eq!(gateway.rooms.unwrap().ip().to_string(), "127.0.0.2");
 }
 
 #[test]
