@@ -219,6 +219,31 @@ fn a_config_passes_on_its_tokens_credentials_and_limits() -> Result {
 }
 
 #[test]
+fn metrics_need_a_token_only_if_they_did_before() -> Result {
+    for (settings, needs_token) in [
+        ("admin = '127.0.0.1:7225'", false),
+        ("admin = '127.0.0.1:7225'\nrequire_read_token = true", true),
+        ("admin = '192.0.2.1:7225'", true),
+    ] {
+        let (root, mut server) = (temp_dir(), Server::start(Options::shards(1)));
+        server.kill();
+        let [config, dir] = ["ticketing.toml", "cluster"].map(|it| root.path().join(it));
+        let data = server.data_dir();
+        fs::write(
+            &config,
+            format!("mode = 'single'\ndata_dir = {data:?}\n{settings}"),
+        )
+        .unwrap();
+        let hosts = "--hosts=192.0.2.1,192.0.2.2,192.0.2.3,192.0.2.4,192.0.2.5";
+        let output = stdout_of(init(&config, &dir).arg(hosts))?;
+        let member = fs::read_to_string(dir.join("slot-0/ticketing.toml")).unwrap();
+        assert_eq!(member.contains("require_read_token"), needs_token);
+        assert_eq!(output.contains("needs read.token"), needs_token);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_service_takes_no_fresh_member_over_rooms_or_live_leases() -> Result {
     let root = temp_dir();
     let [record, data, copy] = ["last-start", "data", "copy"].map(|it| root.path().join(it));

@@ -79,6 +79,15 @@ pub(super) fn run(args: &Init, addresses: &Addresses, from: &Path) -> Result<Clu
         single.identity().cluster_id,
         file.identity_fingerprint
     );
+    outln!("if your database stores the domain, update it before you start the nodes");
+    outln!(
+        "slot 0 will serve /readyz and /metrics at http://{}, only to its own host{}",
+        addresses.admin[0],
+        match inherited.requires_read_token(&addresses.client[0]) {
+            true => "; /metrics needs read.token",
+            false => "",
+        }
+    );
     Ok(file)
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use ticketing_core::address::Address;
 use ticketing_node::config::CredentialsFile;
 use ticketing_security::files;
 use toml::{Table, Value};
@@ -13,7 +14,7 @@ use crate::{Failure, node_config};
 /// The sections that mean the same on every node of a cluster.
 const SECTIONS: [&str; 3] = ["limits", "log", "raft"];
 /// The settings that `cluster init` chooses anyway, and that nobody expects to keep.
-const REPLACED: [&str; 4] = ["mode", "allow_cleartext", "admin_tls", "require_read_token"];
+const REPLACED: [&str; 3] = ["mode", "allow_cleartext", "admin_tls"];
 /// The settings of the packaged node, whose loss needs no warning.
 const USUAL: [(&str, &str); 4] = [
     ("listen", "127.0.0.1:5225"),
@@ -29,6 +30,8 @@ pub(super) struct Inherited {
     pub(super) credentials: CredentialsFile,
     /// Tables for the end of a config.
     pub(super) sections: String,
+    /// Whether reads of the admin address needed a token. `None` without such an address.
+    requires_read_token: Option<bool>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -66,6 +69,11 @@ impl Inherited {
         if let Some(path) = take_path("credentials_file") {
             inherited.add_credentials(&path)?;
         }
+        let is_required = config.remove("require_read_token") == Some(true.into());
+        let admin = config
+            .get("admin")
+            .and_then(|it| it.as_str()?.parse::<Address>().ok());
+        inherited.requires_read_token = admin.map(|it| is_required || !it.host.is_loopback());
         let (sections, rest): (Table, Table) = config
             .into_iter()
             .partition(|(key, _)| SECTIONS.contains(&key.as_str()));
@@ -80,6 +88,12 @@ impl Inherited {
             format!("the setting `{key}` was not copied; if the nodes need it, set it in each ticketing.toml")
         }));
         Ok((data_dir, inherited))
+    }
+
+    /// The `require_read_token` of a node that serves clients at `listen`.
+    pub(super) fn requires_read_token(&self, listen: &Address) -> bool {
+        self.requires_read_token
+            .unwrap_or(!listen.host.is_loopback())
     }
 
     fn add_credentials(&mut self, path: &Path) -> Result<(), Failure> {

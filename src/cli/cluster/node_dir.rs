@@ -74,7 +74,7 @@ impl NodeDir<'_> {
             ),
             (self.authority.is_some(), "admin_tls = true\n"),
             (
-                !self.listen.host.is_loopback(),
+                self.inherited.requires_read_token(&self.listen),
                 "require_read_token = true\n",
             ),
             (

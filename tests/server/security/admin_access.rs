@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write};
 
-use ticketing_harness::cluster::extend_config;
+use ticketing_harness::cluster::{edit_config, extend_config};
 use ticketing_harness::process::{stdout_of, ticketing};
 use ticketing_harness::raw::{open, open_from, read_until_closed};
 use ticketing_harness::{Certificate, Cluster, Result, Signal};
@@ -113,12 +113,20 @@ fn a_session_is_read_only_and_ends_with_the_process_or_the_token() -> Result {
 }
 
 #[test]
-fn tls_excludes_cleartext_and_reloads_its_certificate() -> Result {
+fn tls_excludes_cleartext_off_loopback_and_reloads_its_certificate() -> Result {
     let (mut cluster, certificate) = (Cluster::create()?, Certificate::loopback());
     cluster.add_settings("admin_tls = true")?;
     extend_config(&cluster.node_dir(0), &certificate.client_section())?;
     cluster.start_node(0)?;
     let token = cluster.token("read");
+    assert_eq!(code(&cluster, "GET /metrics", &token), Some(200));
+    cluster.kill(0)?;
+    edit_config(
+        &cluster.node_dir(0),
+        &[("admin = \"127.0.0.1", "admin = \"0.0.0.0")],
+    )?;
+    cluster.spawn(0)?;
+    cluster.wait_until("the node listens", || open(cluster.admin(0)).is_ok())?;
     assert_eq!(code(&cluster, "GET /metrics", &token), Some(426));
     let scrapes = || {
         let (tls, mut sent) = (client_config(&certificate, None), Vec::new());

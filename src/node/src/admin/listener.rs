@@ -161,9 +161,10 @@ impl Connection {
     async fn serve(&self, mut stream: TcpStream) {
         let mut first = [0; TLS_PROBE.len()];
         if stream.peek(&mut first).await.is_err() || first[0] != TLS_HANDSHAKE {
-            return self
-                .serve_http(stream, self.access.listen.tls.is_some())
-                .await;
+            // Local probes and scrapers must keep working when a single node becomes a cluster with TLS.
+            let listen = &self.access.listen;
+            let lacks_tls = listen.tls.is_some() && !listen.address.ip().is_loopback();
+            return self.serve_http(stream, lacks_tls).await;
         }
         // The usual alert would make a client conclude that this is a client port with TLS.
         if first == TLS_PROBE {

@@ -39,8 +39,6 @@ struct FileAdmin {
     read_token_file: Option<PathBuf>,
     #[serde(default)]
     require_read_token: bool,
-    #[serde(default)]
-    admin_tls: bool,
 }
 
 impl AdminTokens {
@@ -66,7 +64,6 @@ impl Config {
         for (applies, setting) in [
             (!admin.host.is_loopback(), "a non-loopback address"),
             (tokens.is_required, "require_read_token"),
-            (self.admin_tls, "admin_tls"),
         ] {
             let has_token = !tokens.admin.is_none() || !tokens.read.is_none();
             if applies && !has_token && !self.deleted.is_revocation() {
@@ -109,7 +106,7 @@ impl AdminAccess {
         })?;
         let base = path.parent().unwrap_or(Path::new("."));
         // A user who may not read the tokens can still read the status of a node that requires none.
-        let is_open = address.host.is_loopback() && !parsed.require_read_token && !parsed.admin_tls;
+        let is_open = address.host.is_loopback() && !parsed.require_read_token;
         let is_usable =
             |file: &PathBuf| !is_open || access(file, Access::READ_OK) != Err(Errno::ACCESS);
         let files = [parsed.admin_token_file, parsed.read_token_file];

@@ -179,7 +179,8 @@ fn top() -> Section {
             optional(
                 "admin_tls",
                 false,
-                "Whether the admin address requires HTTPS, with the certificate in [tls].",
+                "Whether the admin address serves HTTPS, with the certificate in [tls]. \
+                 Off loopback, it then refuses HTTP.",
             ),
             optional(
                 "allow_cleartext",
