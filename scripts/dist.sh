@@ -8,6 +8,8 @@
 GLIBC_MAX=2.34
 # Docker's default seccomp profile.
 SECCOMP_MODULE=github.com/moby/profiles/seccomp@v0.3.0
+# For the rooms' health checks in the image. The bundle in /etc/ssl would include the builder's private CAs.
+PUBLIC_CAS=/usr/share/ca-certificates/mozilla
 # The Java library's README links to it.
 JAVA_EXAMPLE=src/test/java/example/SeatService.java
 
@@ -26,7 +28,7 @@ needs_of() {
 	archive | deb | image) echo cargo:rustup objcopy:binutils ;;&
 	archive) ;;
 	deb) echo dh:debhelper ;;
-	image) echo "$engine:podman" go:golang ;;
+	image) echo "$engine:podman" go:golang dash:dash ;;
 	go) echo zip:zip ;;
 	java) echo mvn:maven javac:default-jdk-headless ;;
 	php) echo composer:composer ;;
@@ -196,9 +198,13 @@ build_image() {
 	cp -r "$work/$name/bin" root/usr
 	cp -r "$work/$name/share/"{doc,ticketing} root/usr/share
 	check_links root
+	# podman-compose runs every health check through a shell.
+	install -D "$(command -v dash)" root/bin/sh
+	mkdir -p root/etc/ssl/certs
+	awk 1 "$PUBLIC_CAS"/*.crt >root/etc/ssl/certs/ca-certificates.crt
 	# Use the libraries that the binary was linked against, so that the image needs no base.
-	ldd root/usr/bin/* | grep -oP '\s\K/\S*' | sort -u | xargs cp --parents --dereference -t root
-	find /usr/share/doc/{libc6,libgcc-s1}/copyright -exec cp --parents -t root {} + || true
+	ldd root/{,usr/}bin/* | grep -oP '\s\K/\S*' | sort -u | xargs cp --parents --dereference -t root
+	find /usr/share/doc/{ca-certificates,dash,libc6,libgcc-s1}/copyright -exec cp --parents -t root {} + || true
 	"$engine" build --quiet --tag "localhost/ticketing:$version" --file "$source/deploy/container/Dockerfile" \
 		--label "org.opencontainers.image.version=$(root/usr/bin/ticketing --version | cut -d ' ' -f 2)" \
 		${repository:+--label "org.opencontainers.image.source=$repository"} .
@@ -307,6 +313,8 @@ for arch in "${architectures[@]}"; do
 done
 [[ ${parts[*]} != *image* || ${architectures[*]} == *$native* ]] ||
 	fail "the image is not cross-built; add $native to ARCH, or set ONLY='archive deb'"
+[[ ${parts[*]} != *image* || -d $PUBLIC_CAS ]] ||
+	fail "the image needs $PUBLIC_CAS; install Debian's ca-certificates, or set ONLY='archive deb'"
 mkdir -p "$dist"
 [[ -z $(ls -A "$dist") || $(grep -cvsE '^\w{64}  (ticketing[-_][^/ ]*|compose.yaml|seccomp.json)$' "$dist/SHA256SUMS") == 0 ]] ||
 	fail "$dist has other files; set DIST to an empty directory"

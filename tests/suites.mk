@@ -310,7 +310,7 @@ dist := DIST="$$(realpath -m '$(or $(DIST),$(TARGET_DIR)/dist-test)')"
 build_dist = $(if $(DIST),,$(dist) ONLY='$1' ARCH='$2' scripts/dist.sh)
 
 $(call suite,deploy-lifecycle,manual,$(hosts_needs)) := Deploys, restarts and replaces under load, with host names and TLS
-$(call suite,deploy-gateways,manual,$(hosts_needs)) := Gateways through every operation
+$(call suite,deploy-gateways,manual,$(hosts_needs) nginx) := Gateways through every operation
 $(call suite,deploy-tls,manual,$(hosts_needs)) := Five nodes, IPv6, the operator's CA and token rotation
 $(call suite,deploy-recovery,manual,$(hosts_needs)) := Interrupted operations and failed hosts
 $(call suite,deploy-runbook,manual,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
@@ -323,11 +323,11 @@ $(call suite,deploy-unit,ci,git jq) := The deployment's logic, without hosts
 deploy-unit:
 	deploy/test/unit.sh
 
-$(call suite,dist-package,manual,$(hosts_needs) debhelper lintian mmdebstrap) := The Debian package and the archive on clean hosts
+$(call suite,dist-package,manual,$(hosts_needs) debhelper lintian mmdebstrap sqlite3) := The Debian package and the archive on clean hosts
 dist-package:
 	$(call build_dist,archive deb)
 	. deploy/test/images.sh; root=$$(mktemp -d -p /var/tmp); trap 'rm -rf --one-file-system "$$root"' EXIT; \
-		debian_root $(or $(DEBIAN),bookworm) "$$root" --include nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
+		debian_root $(or $(DEBIAN),bookworm) "$$root" --include ca-certificates,nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
 
 $(call suite,dist-upgrade,manual,$(hosts_needs) debhelper) := Upgrades from OLDER=FILE or the debug build, and rolls back
 dist-upgrade: $(if $(OLDER),,build-debug)
@@ -347,7 +347,7 @@ dist-libraries:
 		'cargo test --quiet --workspace && cargo run --quiet'
 	$(example) typescript js buy.mjs 'echo {} >package.json' 'node buy.mjs'
 
-container_needs := aardvark-dns golang iptables netavark podman podman-compose runc
+container_needs := aardvark-dns golang iptables netavark nginx openssl podman podman-compose prometheus runc
 $(call suite,dist-container,manual,$(dist_needs) $(container_needs)) := The image and the Compose file
 dist-container:
 	$(call build_dist,archive image)

@@ -4,15 +4,16 @@ x-ticketing: &ticketing
   image: localhost/ticketing:@VERSION@
   read_only: true
   cap_drop: [ALL]
-  environment:
-    TICKETING_CLIENT_TOKEN: ${TICKETING_CLIENT_TOKEN:-development-client-token}
-    TICKETING_ADMIN_TOKEN: ${TICKETING_ADMIN_TOKEN:-development-admin-token}
-    TICKETING_GATEWAY_TOKEN: ${TICKETING_GATEWAY_TOKEN:-development-gateway-token}
+  restart: on-failure
 
 services:
   node:
     <<: *ticketing
     command: serve --listen 0.0.0.0:5225 --admin 0.0.0.0:7225 --data-dir /var/lib/ticketing/data --allow-cleartext
+    environment:
+      TICKETING_CLIENT_TOKEN: &client-token ${TICKETING_CLIENT_TOKEN:-development-client-token}
+      TICKETING_ADMIN_TOKEN: ${TICKETING_ADMIN_TOKEN:-development-admin-token}
+      TICKETING_READ_TOKEN: ${TICKETING_READ_TOKEN:-development-read-token}
     # The default profile blocks io_uring.
     security_opt: [seccomp=seccomp.json]
     ulimits:
@@ -20,7 +21,6 @@ services:
       memlock: 8388608
     ports: ["127.0.0.1:5225:5225", "127.0.0.1:7225:7225"]
     volumes: ["data:/var/lib/ticketing", "state:/etc/ticketing-state"]
-    restart: on-failure
     healthcheck:
       test: [CMD, ticketing, status]
       interval: 2s
@@ -29,9 +29,21 @@ services:
   gateway:
     <<: *ticketing
     # The drain must end within the 10 s that the engine waits before SIGKILL.
-    command: gateway --listen 0.0.0.0:8225 --connect node:5225 --allow-cleartext --drain-timeout 3s
+    # To add or override flags, set GATEWAY_OPTIONS in the file .env, and put the files that they name in ./gateway.
+    # The default is a space, because podman-compose 1.0 cannot parse an empty one.
+    command: >-
+      gateway --listen 0.0.0.0:8225 --rooms-listen 0.0.0.0:8226 --connect node:5225 --allow-cleartext
+      --drain-timeout 3s ${GATEWAY_OPTIONS:- }
+    environment:
+      TICKETING_CLIENT_TOKEN: *client-token
+      TICKETING_GATEWAY_TOKEN: ${TICKETING_GATEWAY_TOKEN:-development-gateway-token}
+      # A room's health check also trusts the CA certificates in ./gateway.
+      SSL_CERT_DIR: /etc/ssl/certs:/etc/ticketing-gateway
+    working_dir: /etc/ticketing-gateway
+    volumes: ["./gateway:/etc/ticketing-gateway:ro,z"]
     depends_on: [node]
-    ports: ["127.0.0.1:8225:8225"]
+    # Only the shop's proxy may reach the rooms on port 8226, which takes no token.
+    ports: ["127.0.0.1:8225:8225", "127.0.0.1:8226:8226"]
 
 volumes:
   data:

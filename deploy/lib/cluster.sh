@@ -105,7 +105,7 @@ node_config() {
 	[[ ! -f $STATE/$dir/credentials.toml ]] || default_setting credentials_file '"credentials.toml"'
 	# Pin the executors by default, because a deployed node has its host to itself.
 	default_setting cores '"pinned"'
-	default_setting require_read_token true
+	has_inherited_open_reads "$dir" || default_setting require_read_token true
 	[[ $TLS == on ]] || default_setting allow_cleartext true
 	! has_client_tls || default_setting admin_tls true
 	# Top-level keys in the settings file must precede every table, including [peers].
@@ -130,6 +130,12 @@ node_config() {
 		authority_file = "ca.pem"
 		mutual = true
 	END
+}
+
+# has_inherited_open_reads DIR: true if the cluster grew from a node whose local scrapers needed no token.
+has_inherited_open_reads() {
+	local config=$STATE/$1/ticketing.toml
+	[[ -f $config && -n $(cluster_field '.grown_from // ""') ]] && ! grep -q '^require_read_token *= *true' "$config"
 }
 
 # default_setting KEY VALUE: prints the setting, unless the operator's settings have it.

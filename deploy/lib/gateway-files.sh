@@ -3,6 +3,8 @@
 # and no secret of a node.
 
 GATEWAY_ETC=/etc/ticketing-gateway
+# Stays on the host once it is unpacked, and so shows which files are installed.
+SHARED_ARCHIVE=/opt/ticketing/shared.tar
 # The name that the shipped proxy configs expect in every gateway's certificate.
 GATEWAY_NAME=gateway.internal
 LOOPBACK_HOSTS='127\.[0-9.]+|::1|localhost'
@@ -29,6 +31,7 @@ prepare_gateways() {
 	! lacks_tls_ca || { echo "the gateways need the CA; add tls_ca = \"FILE\" to $STATE/client/client.toml" >&2; return 1; }
 	protect_state
 	write_client_config
+	pack_shared_files
 	for at in "${GATEWAYS[@]}"; do [[ -z ${PREFIXES[at]} ]] || has_revoked_credential "$at" || provide_credential "$at"; done
 	for at in "${GATEWAYS[@]}"; do
 		! has_revoked_credential "$at" || continue
@@ -39,6 +42,14 @@ prepare_gateways() {
 			echo "$(name_of "$at"): correct its line in the inventory, or its files in client-${CREDENTIAL[at]} and" \
 				"$(gateway_dir "$at") of the state directory; no host was changed" >&2; return 1; }
 	done
+}
+
+# Packs the files that the guides expect in /usr/share/ticketing. The same contents always give the same checksum.
+pack_shared_files() {
+	local page_dir=$DEPLOY_DIR
+	[[ -f $page_dir/page.html ]] || page_dir+=/../src/gateway/src/rooms
+	tar --create --format gnu --sort name --mtime @0 --owner 0 --group 0 --numeric-owner --mode u=rwX,go=rX \
+		--file "$WORK/shared.tar" -C "$DEPLOY_DIR" proxies grafana alerts/ticketing.yml -C "$page_dir" page.html
 }
 
 # Creates the gateway's credential, or checks that the existing one has the inventory's prefixes.
@@ -94,8 +105,8 @@ gateway_files() {
 	for file in "${files[@]}"; do [[ ! -f $file ]] || install -m 600 "$file" "$dest"; done
 	[[ -z ${TEMPLATE[$1]} ]] || cp "${TEMPLATE[$1]}" "$dest/page.html"
 	for file in "$dest"/*; do echo "$file $GATEWAY_ETC/${file##*/} 600 ticketing-gateway"; done
-	sed -e '/libexec/d; /^Environment="OPTIONS=/d; s|^# To change.*|# Written by make deploy: change the inventory, not this.|' \
-		-e "s|=/usr/bin/|=/opt/ticketing/gateway/|; s|\$OPTIONS|$(gateway_flags "$1")|" \
+	sed -e '/libexec/d; /^Environment=OPTIONS=/d; s|^# To change.*|# Written by make deploy: change the inventory, not this.|' \
+		-e "s|=/usr/bin/|=/opt/ticketing/gateway/|; s|--rooms-listen .*|$(gateway_flags "$1")|" \
 		"$DEPLOY_DIR/ticketing-gateway.service" > "$dest.service"
 	echo "$dest.service /etc/systemd/system/ticketing-gateway.service 644 root"
 }

@@ -153,6 +153,10 @@ sync_gateways() {
 gateway_step() {
 	case $2 in
 		binary) if [[ $3 == "$VERSION" ]]; then copy_binary "$1" "$3" "$BINARY"; else copy_from_peer "$1" "$3" > /dev/null; fi ;;
+		share)
+			put "$1" "$WORK/shared.tar" "$SHARED_ARCHIVE.incoming" 644 root
+			run_remote "$1" "$SSH_TIMEOUT_S" host share "$SHARED_ARCHIVE"
+			;;
 		restart) restart_gateway "$1" ;;
 		reread)
 			as_root "$1" "$SSH_TIMEOUT_S" systemctl reload ticketing-gateway.service

@@ -91,8 +91,8 @@ read_gateway() {
 			credential=*) CREDENTIAL[at]=${word#*=} ;;
 			prefix=?*) PREFIXES[at]+=${PREFIXES[at]:+ }${word#*=} ;;
 			template=?*) TEMPLATE[at]=$(resolve_path "$1" "${word#*=}"); is_readable "${TEMPLATE[at]}" || return 1 ;;
-			max-connections=* | drain-delay=* | drain-timeout=* | log-format=*)
-				[[ ${word#*=} =~ ^[a-z0-9./]+$ ]] || { PARSE_ERROR="invalid value: $word"; return 1; }
+			trusted-proxy=* | max-connections=* | drain-delay=* | drain-timeout=* | log-format=*)
+				[[ ${word#*=} =~ ^[A-Za-z0-9./:,]+$ ]] || { PARSE_ERROR="invalid value: $word"; return 1; }
 				FLAGS[at]+=" --$word"
 				;;
 			*) PARSE_ERROR="unknown or empty setting: $word"; return 1 ;;

@@ -101,6 +101,7 @@ plan_gateway() {
 		echo "use $2 gateway"
 	fi
 	[[ -n $(fact "$at" command)$(fact "$at" other_command) ]] || echo 'link gateway'
+	has_file "$at" "$WORK/shared.tar" "$SHARED_ARCHIVE" 644 root || echo 'share'
 	while read -r file path mode owner; do
 		wanted+="$path "
 		has_file "$at" "$file" "$path" "$mode" "$owner" && continue
@@ -119,6 +120,7 @@ describe() {
 		binary) echo "copy the binary $2" ;;
 		use) echo "use the binary $2" ;;
 		link) echo 'put the ticketing command on the PATH' ;;
+		share) echo 'install the proxy configs, the waiting page and the monitoring files' ;;
 		file) echo "write $3" ;;
 		remove) echo "remove $2" ;;
 		reload) echo 'reload the systemd unit' ;;

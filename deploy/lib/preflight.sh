@@ -61,6 +61,9 @@ preflight() {
 preflight_gateway() {
 	[[ $(fact "$1" systemd) == yes ]] || echo 'systemd is not running; it is needed to manage the gateway'
 	[[ -n $(fact "$1" curl) ]] || echo 'curl is missing; install it, because it checks that the gateway is ready'
+	[[ -n $(fact "$1" tar) ]] || echo 'tar is missing; install it, because it unpacks the proxy configs'
+	[[ -z $(fact "$1" options_file) ]] || echo "a deployed gateway ignores the OPTIONS in $(fact "$1" options_file);" \
+		'move those flags to its line in the inventory, as in example.inventory'
 	(($(fact "$1" binary_free_mib) >= BINARY_MIN_MIB)) \
 		|| echo "/opt has only $(fact "$1" binary_free_mib) MiB free; binaries need $BINARY_MIN_MIB; free some"
 	[[ $(fact "$1" package) =~ ^(not-installed)?$ ]] || echo 'the Debian package manages this host; run apt-get purge ticketing'

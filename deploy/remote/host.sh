@@ -17,6 +17,13 @@ case $1 in
 		# A node's binary takes precedence over a gateway's.
 		[[ ${2-} == gateway && -e $dir/ticketing ]] || ln -sfn "/opt/ticketing/${2-current}/ticketing" "$dir/ticketing"
 		;;
+	share)
+		if [[ -w /usr/share ]]; then dir=/usr/share/ticketing; else dir=/usr/local/share/ticketing; fi
+		umask 022
+		mkdir -p "$dir"
+		tar --extract --touch --file "$2.incoming" -C "$dir"
+		mv -T "$2.incoming" "$2"
+		;;
 	set_previous)
 		# Records the target of `make rollback`. An empty version clears it.
 		if [[ -z ${2-} ]]; then

@@ -90,12 +90,14 @@ other=''
 for file in /usr/{,local/}bin/ticketing; do [[ ! -e $file || $(readlink "$file") == /opt/ticketing/* ]] || other=$file; done
 echo "other_command=$other"
 echo "curl=$(command -v curl || true)"
+echo "tar=$(command -v tar || true)"
+echo "options_file=$(grep -lsE '^[^#;]*\bOPTIONS=' "/etc/systemd/system/$service.service.d"/*.conf | head -n 1 || true)"
 echo "identity=$(sed -n 's/^identity = "\(.*\)"/\1/p' "/etc/$service/client.toml" 2> /dev/null || true)"
 echo "previous=$(readlink /opt/ticketing/previous || true)"
 
 echo "package=$(dpkg-query --show --showformat '${db:Status-Status}' ticketing 2> /dev/null || true)"
 if id "$service" > /dev/null 2>&1; then echo user=yes; else echo user=no; fi
-for file in "/etc/$service"/* "/etc/systemd/system/$service.service" /opt/ticketing/versions/*/ticketing; do
+for file in "/etc/$service"/* "/etc/systemd/system/$service.service" /opt/ticketing/{shared.tar,versions/*/ticketing}; do
 	[[ -f $file ]] || continue
 	sum=$(sha256sum "$file")
 	echo "file $file=${sum%% *} $(stat -c '%a %U' "$file")"

@@ -21,7 +21,7 @@ ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 
 # The data directory needs a real file system, not the overlay.
-rm -rf "$root/opt/ticketing" "$root"/etc/ticketing{,-state,-gateway} "$root"/usr/{,local/}bin/ticketing "$root/var/lib/ticketing"
+rm -rf "$root"/{opt,usr/share}/ticketing "$root"/etc/ticketing* "$root"/usr/{,local/}bin/ticketing "$root/var/lib/ticketing"
 mkdir -p "$root/var/lib/ticketing"
 mount --bind "$dir/disk" "$root/var/lib/ticketing"
 

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Tests the release files in $DIST as a user would. Usage: dist.sh library ARGS... | container
 . scripts/common.sh
+# shellcheck source=helpers.sh
+. deploy/test/helpers.sh
 
 # In its own namespaces, the test can hide the clone or use the default ports, and its processes end with it.
 if [[ -z ${INNER_DIR:-} ]]; then
@@ -48,6 +50,37 @@ acquire() {
 		--json '{"key": "seat/A-12", "lease_s": 250}'
 }
 
+# host COMMANDS: runs commands of the rooms guide, changed as it says for Compose.
+host() {
+	local commands=${1//sudo ticketing/podman-compose exec -T node ticketing}
+	timeout 120 bash -ec "${commands//sudo /}" </dev/null
+}
+
+# This machine is the proxy's host, and overlays keep its files unchanged.
+shop() {
+	local dir
+	TEST_DIR=$INNER_DIR DEPLOY=/usr/share/ticketing DOCS=$PWD/share/doc/ticketing/docs
+	for dir in /etc /usr/share /var/{lib,log}/nginx; do
+		mkdir -p "$INNER_DIR"/{upper,work}"$dir"
+		mount -t overlay overlay -o "lowerdir=$dir,upperdir=$INNER_DIR/upper$dir,workdir=$INNER_DIR/work$dir" "$dir"
+	done
+	ip address add 192.0.2.1 dev lo
+	host "nginx; $(rooms_guide 'Other installations' 1 | sed "s/x86_64/$(uname -m)/")"
+	protect_shop 192.0.2.1
+	branded_page >gateway/page.html
+	guide_block gateway 'Set its flags' 3 >.env
+	podman-compose down
+	podman-compose up --detach
+	acquire
+	expect_branded_page
+	podman cp dist_gateway_1:/etc/ssl/certs/ca-certificates.crt .
+	openssl verify -trusted ca-certificates.crt /usr/share/ca-certificates/mozilla/ISRG_Root_X1.crt
+	expect_https_check 'cp /etc/nginx/ca.crt gateway'
+	echo development-read-token >read.token
+	echo development-gateway-token >bearer.token
+	expect_scrapes 1 1 "$ON_LOOPBACK" {read,bearer}.token
+}
+
 # Runs a Podman with its own storage and network.
 container() {
 	cd "$TICKETING_DIST"
@@ -74,7 +107,7 @@ container() {
 	echo '-- the node and the gateway grant a lock, as a user other than root'
 	podman-compose up --detach
 	acquire | jq -ne input.token
-	podman exec dist_node_1 ticketing status
+	podman healthcheck run dist_node_1
 	podman exec dist_node_1 ticketing-loadgen uncontended --seconds 1 --connect 127.0.0.1:5225
 	podman top dist_node_1 user seccomp | grep '^65532 *filter'
 	tar -xf ticketing-*-"$(uname -m)"-linux.tar.gz --strip-components 1
@@ -86,6 +119,9 @@ container() {
 	podman-compose down
 	podman-compose up --detach
 	acquire | jq -ne 'input.code == "held"'
+
+	echo '-- the guides lead to a protected shop, with a branded page, an HTTPS health check and metrics'
+	shop
 
 	echo '-- a node whose data volume is missing does not start empty'
 	refused 'is missing or empty' --security-opt seccomp=seccomp.json --volume dist_state:/etc/ticketing-state

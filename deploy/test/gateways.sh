@@ -75,6 +75,10 @@ grep -q Branded "$TEST_DIR/page" || fail 'the template is not used'
 on_host "$TEST_DIR" 4 'cat /etc/ticketing*/*' > "$TEST_DIR/installed"
 ! grep -Ff <(cat "$STATE"/slot-0/{client,peer,admin,read,credential-billing}.token) "$TEST_DIR/installed" || fail 'it has other tokens'
 ! openssl verify -purpose sslclient -CAfile "$STATE"/{ca,gateway-host-4.test/gateway}.pem || fail 'its certificate could join the peers'
+expect_exit 0 on_host "$TEST_DIR" 2 'sudo ticketing room create billing/sale --rate 600/min'
+expect_output unserved
+expect_output 'The credential shop allows shop/'
+expect_scrapes 0 1 '' "$STATE"/{ca.pem,slot-0/read.token,client-shop/bearer.token}
 
 begin_case 'neither a second run nor a mistake changes anything'
 state_of_hosts > "$TEST_DIR/before"
@@ -155,3 +159,23 @@ sed -i '2s/$/ listen=127.0.0.1:8227/' "$INVENTORY"
 deploy 0
 expect_output 'create client-shop/bearer.token'
 [[ $(acquire 10.99.0.10 shop/a) == granted ]] || fail 'the new credential is refused'
+
+begin_case "the guides lead to a protected shop, with a branded page, an HTTPS health check and metrics"
+wipe_hosts
+host() { on_host "$TEST_DIR" 2 "set -e; $1"; }
+INVENTORY=$TEST_DIR/shop.inventory
+cat > "$INVENTORY" <<END
+$(guide_block deploying 'Add gateways' 1 | sed 's/web-0.example.com/host-2.test/; q')
+$(for slot in 0 1 2; do echo "node host-$slot.test admin=10.99.0.1$slot:7225"; done)
+settings gateways.toml
+ssh_config ssh.conf
+END
+operate deploy
+host 'systemctl start nginx'
+protect_shop 127.0.0.1
+branded_page > "$TEST_DIR/page.html"
+sed -i "1s|\$| $(guide_block gateway 'Set its flags' 2)|" "$INVENTORY"
+operate deploy
+expect_branded_page
+expect_https_check "$ADD_SYSTEM_CA"
+SCRAPER=2 expect_scrapes 3 1 "/lock-gateway/,\$ { $ON_LOOPBACK; }" "$INVENTORY.cluster"/{ca.pem,slot-0/read.token,client-shop/bearer.token}

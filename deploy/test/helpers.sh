@@ -37,7 +37,7 @@ kill_on_output() {
 
 # guide_block PAGE HEADING N: prints the Nth code block after a heading of a shipped guide.
 guide_block() {
-	sed "1,/^#.* $2\$/d" "$DOCS/guide/$1.md" | awk -v n="$3" '/^```/ { fences++; next } fences == 2 * n - 1' | grep .
+	sed "0,/^#.* $2\$/d" "$DOCS/guide/$1.md" | awk -v n="$3" '/^```/ { fences++; next } fences == 2 * n - 1' | grep .
 }
 
 wipe_hosts() {
@@ -72,26 +72,75 @@ lock_as() {
 	"$BINARY" lock "$2" --wait 10 --config "$TEST_DIR/copy/client.toml" -- true
 }
 
-# Runs Prometheus with the documented config until it has scraped hosts 0 to 2.
+# expect_scrapes NODES GATEWAYS SED FILE...: runs Prometheus with the documented config, edited by SED, until it has
+# scraped that many targets. The FILEs are its tokens and CA. It runs in the network of host SCRAPER, if that is set.
 expect_scrapes() {
-	local pid deadline=$((SECONDS + 60))
-	mkdir -p "$TEST_DIR/prometheus/ticketing"
-	cp "$INVENTORY.cluster/slot-0/"{ca.pem,read.token} "$TEST_DIR/prometheus/ticketing/"
-	cp "$DEPLOY/alerts/ticketing.yml" "$TEST_DIR/prometheus/"
-	sed '1,/^```yaml/d; /^```/,$d; s/10.0.0.1/10.99.0.10/; s/10.0.0.2/10.99.0.11/; s/10.0.0.3/10.99.0.12/' \
-		"$DOCS/reference/metrics.md" > "$TEST_DIR/prometheus/config.yml"
-	prometheus --config.file "$TEST_DIR/prometheus/config.yml" --storage.tsdb.path "$TEST_DIR/prometheus/data" \
+	local pid dir enter=() deadline=$((SECONDS + 60))
+	local query="(count(ticketing_locks_held) or vector(0)) == $1 and (sum(ticketing_gateway_ready) or vector(0)) == $2"
+	[[ -z ${SCRAPER-} ]] || enter=(nsenter --net --target "$(< "$TEST_DIR/host-$SCRAPER/pid")")
+	dir=$(mktemp -d -p "$TEST_DIR")
+	(($# == 3)) || install -D -t "$dir/ticketing" "${@:4}"
+	cp "$DEPLOY/alerts/ticketing.yml" "$dir"
+	guide_block ../reference/metrics 'Metrics and alerts' 1 \
+		| sed "s/10.0.0.1/10.99.0.10/; s/10.0.0.2/10.99.0.11/; s/10.0.0.3/10.99.0.12/; s/10.0.0.5/10.99.0.14/; $3" > "$dir/config.yml"
+	"${enter[@]}" prometheus --config.file "$dir/config.yml" --storage.tsdb.path "$dir/data" \
 		--web.listen-address 127.0.0.1:9090 --log.level warn &
 	pid=$!
-	until [[ $(promtool query instant http://127.0.0.1:9090 'count(ticketing_locks_held)' 2>&1) == '{} => 3 '* ]]; do
-		((SECONDS < deadline)) || fail 'Prometheus did not scrape all three nodes'
+	until [[ $("${enter[@]}" promtool query instant http://127.0.0.1:9090 "$query" 2>&1) == '{} => '* ]]; do
+		((SECONDS < deadline)) || fail "Prometheus did not scrape $1 nodes and $2 gateways"
 		sleep 2
 	done
 	kill "$pid"
+	wait "$pid"
+}
+# The documented edit for targets on loopback.
+ON_LOOPBACK='/scheme:\|tls_config:/d; s/\["10.*:/["127.0.0.1:/'
+
+# The next functions follow the rooms guide. The caller defines `host COMMANDS`, which runs them on the proxy's host.
+
+# rooms_guide HEADING N: the commands of a block, without any output that it shows.
+rooms_guide() { guide_block rooms "$@" | awk 'sub(/^\$ /, "") { is_console = 1; print } !is_console'; }
+
+# protect_shop ADDRESS: creates the room, and puts it in front of a shop. HTTPS uses the private CA /etc/nginx/ca.crt.
+protect_shop() {
+	local issue='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+	host "$(rooms_guide 'Create a room' 1 | tail -n 1)
+		echo $1 shop.example.com >> /etc/hosts; cd /etc/nginx
+		echo 'server { listen 8000; return 200 \$http_host; }' > sites-enabled/application
+		$issue -subj /CN=CA -keyout ca.key -out ca.crt
+		$issue -subj /CN=shop -keyout shop.key -out shop.crt -CA ca.crt -CAkey ca.key \
+			-addext subjectAltName=DNS:shop.example.com -addext basicConstraints=CA:false
+		$(rooms_guide 'Configure nginx' 1)
+		sed -i 's/listen 80;/& listen 443 ssl; ssl_certificate shop.crt; ssl_certificate_key shop.key;/' /etc/ticketing-proxy/nginx.conf
+		$(rooms_guide 'Configure nginx' 2)
+		grep 'worker_connections 16000' nginx.conf
+		until curl -s shop.example.com/static/ | grep -x shop.example.com; do sleep 0.5; done"
+	expect_exit 0 host "$(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
+	expect_output '{"state":"paused","number":1,'
+	expect_output '200 OK'
+	expect_output 'Set-Cookie: ticketing-sale='
 }
 
+branded_page() { guide_block rooms 'Brand or translate the page' 1; }
+
+# A closed room issues no number, so this leaves the queue as it is.
+expect_branded_page() {
+	host 'sudo ticketing room close sale
+		until curl -s -H "Accept-Language: de" shop.example.com | grep Geschlossen; do sleep 0.5; done
+		sudo ticketing room resume sale' || fail 'the page is not branded'
+}
+
+# expect_https_check COMMANDS: the health check succeeds only after COMMANDS, which add the shop's CA.
+expect_https_check() {
+	host "$(rooms_guide 'Add a health check' 1 | sed s/http:/https:/)
+		until sudo ticketing room status sale | grep UnknownIssuer; do sleep 0.5; done
+		$1
+		until sudo ticketing room status sale | grep 'the check succeeds'; do sleep 0.5; done" || fail 'no health check over HTTPS'
+}
+ADD_SYSTEM_CA='cp /etc/nginx/ca.crt /usr/local/share/ca-certificates; update-ca-certificates'
+
 LOAD_ADDRESSES='host-0.test:5225,host-1.test:5225,locks-2.test:5225'
-LOAD_ARGS=(--tls-ca "$INVENTORY.cluster/ca.pem")
+LOAD_ARGS=(--tls-ca "${INVENTORY-}.cluster/ca.pem")
 
 # under_load COMMAND...: runs COMMAND during a loadgen run. Every acquire must be granted, and the history checker
 # must pass.

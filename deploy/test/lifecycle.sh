@@ -61,7 +61,7 @@ lock_as billing billing/invoice
 ! lock_as shop billing/invoice || fail "a credential locked another's key"
 
 begin_case 'Prometheus scrapes over TLS with the documented config and the read-only token'
-expect_scrapes
+expect_scrapes 3 0 '/lock-gateway/,$d' "$INVENTORY.cluster"/slot-0/{ca.pem,read.token}
 expect_exit 1 "$BINARY" status --admin 10.99.0.10:7225
 expect_output 'this address requires TLS'
 TICKETING_READ_TOKEN=$(< "$TEST_DIR/prometheus/ticketing/read.token") expect_exit 1 "$BINARY" drain --admin 10.99.0.10:7225

@@ -48,25 +48,27 @@ host 'sudo -u deployer ticketing status'
 expect_exit 2 host 'sudo -u deployer ticketing room create sale --rate 600/min'
 expect_output 'use sudo'
 
-# rooms_guide HEADING N: the commands of a block, without any output that it shows.
-rooms_guide() { guide_block rooms "$@" | awk 'sub(/^\$ /, "") { is_console = 1; print } !is_console'; }
-
 begin_case "the guide's commands put a room in front of a shop"
-host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1)
-	echo 127.0.0.1 shop.example.com >> /etc/hosts
-	echo 'server { listen 8000; return 200 \$http_host; }' > /etc/nginx/sites-enabled/application
-	$(rooms_guide 'Configure nginx' 1); $(rooms_guide 'Configure nginx' 2)
-	grep 'worker_connections 16000' /etc/nginx/nginx.conf
-	until curl -s shop.example.com/static/ | grep -x shop.example.com; do sleep 0.5; done"
-expect_exit 0 host "$(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
-expect_output '{"state":"paused","number":1,'
-expect_output '200 OK'
-expect_output 'Set-Cookie: ticketing-sale='
+host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1 | sed '$d')"
+protect_shop 127.0.0.1
 
-begin_case "the guide's health check and invitation work in the gateway's sandbox"
-expect_exit 0 host "$(rooms_guide 'Add a health check' 1); curl -si \$($(rooms_guide 'Invite staff and guests' 1) | head -1)"
-expect_output 'the check succeeds'
+brand_gateway() {
+	host "mkdir -p /etc/systemd/system/ticketing-gateway.service.d
+		echo '$(guide_block gateway 'Set its flags' 1)' > /etc/systemd/system/ticketing-gateway.service.d/override.conf
+		echo $(printf %q "$(branded_page)") > /etc/ticketing-gateway/page.html; systemctl daemon-reload"
+}
+expect_local_scrapes() { SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; /authorization:/d"; host 'curl -sSf 127.0.0.1:7225/readyz'; }
+
+begin_case "further flags keep the rooms listener, and the page, the health check and an invitation work in the sandbox"
+brand_gateway
+# With two signals, the gateway does not wait for the seat's holder.
+host 'systemctl kill ticketing-gateway; systemctl restart ticketing-gateway'
+expect_branded_page
+[[ $(dpkg-deb --field "$package" Depends) == *ca-certificates* ]] || fail 'a minimal host would trust no CA'
+expect_https_check "$ADD_SYSTEM_CA"
+expect_exit 0 host "curl -si \$($(rooms_guide 'Invite staff and guests' 1) | head -1)"
 expect_output '303 See Other'
+expect_local_scrapes
 
 begin_case "the guide's rehearsal exempts its address, and removes the exemption"
 crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 50/s
@@ -87,6 +89,7 @@ host 'sed -i s/shardz/shards/ /etc/ticketing/ticketing.toml; dpkg --configure ti
 [[ ! $(main_pid ticketing) =~ ^(0|$node)$ && ! $(main_pid ticketing-gateway) =~ ^(0|$gateway)$ ]] || fail 'a service was not restarted'
 expect_seat_held
 host 'ticketing status | grep "2 shards"'
+expect_branded_page
 
 for removal in remove purge; do
 	begin_case "$removal stops the services and keeps the data, which the older package can use"
@@ -180,9 +183,9 @@ begin_case "the guide's commands form a cluster with a gateway, whatever the fil
 on 1 'chown -R deployer: cluster; chmod -R a+rX cluster; cp -aT cluster/slot-1 /etc/ticketing'
 for slot in 0 1 2; do on "$slot" "systemctl disable ticketing; $(route 2 "slot-$slot"); systemctl is-enabled ticketing"; done
 expect_healthy
-on 1 "$(route 3); $(route 4); ! sudo -u deployer cat /etc/ticketing/peer.token"
+on 1 "$(route 3); $(rooms_guide 'Create a room' 1 | tail -n 1); ! sudo -u deployer cat /etc/ticketing/peer.token"
 token=$(on 1 "${HTTP_ACQUIRE/seat/shop/seat}" | jq -ner input.token)
-on 1 'curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/shop/sale' | grep 'ticketing-visitor: 1'
+on 1 'curl -sSfi --retry 5 -H "X-Forwarded-For: 192.0.2.1" 127.0.0.1:8226/rooms/sale' | grep 'ticketing-visitor: 1'
 for slot in 1 2; do
 	expect_exit 2 on "$slot" 'sudo -u deployer ticketing status'
 	expect_output 'use sudo'
@@ -234,7 +237,7 @@ expect_log 2 'move /var/lib/ticketing/cluster aside'
 on 2 'mv /var/lib/ticketing/{cluster,old}; systemctl restart ticketing'
 host "$(sed -n '/^ticketing member/s/ --config.*//p' "$TEST_DIR/added")"
 expect_healthy
-on 2 'sudo ticketing room status shop/sale'
+on 2 'sudo ticketing room status sale'
 
 # visit STATE COUNT: new visitors call host 0's gateway, which must reply with STATE. Their cookies go to the file STATE.
 visit() {
@@ -261,7 +264,9 @@ start_sale() {
 			dpkg --purge ticketing; rm -rf cluster /etc/ticketing* /var/lib/ticketing/* /etc/systemd/system/ticketing*.d
 			dpkg --install ticketing_*.deb; hash -r; $TAKE_LOCK"
 	done
-	token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -ner input.token)
+	brand_gateway
+	host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" > "$TEST_DIR/grant"
+	token=$(jq -ner input.token "$TEST_DIR/grant")
 	host 'ticketing room create sale --rate 600/min'
 	visit entered 1
 	host 'ticketing room pause sale'
@@ -274,7 +279,24 @@ expect_sale_kept() {
 	[[ $(revisit waiting) == "$(seq 2 1001)" ]] || fail 'a number was lost'
 	host "${HTTP_ACQUIRE/-sSf/-sS}" | jq -ne 'input.code == "held"' || fail 'the key was granted again'
 	host "curl -sSf 127.0.0.1:8225/v1/release --json '{\"key\": \"seat\", \"token\": $token}'" | jq -ne input.released
-	(($(host "$HTTP_ACQUIRE" | jq -ner input.token) > token)) || fail 'the fencing tokens went backwards'
+	host "$HTTP_ACQUIRE" > "$TEST_DIR/grant"
+	[[ $(with_grant "$(guide_block fencing 'Fence a write' 2) SELECT changes()") == 1 ]] || fail 'a fenced write was rejected'
+	expect_branded_page
+}
+
+# with_grant SQL: runs it with the latest grant as the fencing guide's parameters.
+with_grant() {
+	sqlite3 "$TEST_DIR/shop.db" "$(sed "s/\$[14]/'a'/g; s/\$2/'$(jq -r .domain "$TEST_DIR/grant")'/
+		s/\$3/$(jq -r .token "$TEST_DIR/grant")/" <<< "$1")"
+}
+
+# The guide's steps before any node starts.
+retire_node() {
+	local old new
+	with_grant "DROP TABLE IF EXISTS seats; $(guide_block fencing 'Fence a write' 1) INSERT INTO seats VALUES (\$1, NULL, \$2, \$3)"
+	expect_exit 0 host "$(growing 1)"
+	read -r old _ new < <(grep -o 'single:.* becomes .*' "$TEST_DIR/output")
+	with_grant "$(growing 2 | sed "s/OLD_DOMAIN/$old/; s/NEW_DOMAIN/$new/")"
 }
 
 begin_case 'neither the package nor make deploy puts a fresh member over a sale'
@@ -287,7 +309,7 @@ expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
 expect_output 'cluster init --from /var/lib/ticketing/data'
 
 begin_case "the guide's commands grow the node into a cluster, which keeps its lock, its numbers and its pass"
-host "$(growing 1)"
+retire_node
 expect_log 0 'this single node is retired'
 [[ $(revisit entered) == 'ticketing-visitor: 1' ]] || fail 'the pass does not work during the move'
 for slot in 1 2; do bring "$slot" "slot-$slot"; done
@@ -298,12 +320,21 @@ for slot in 0 1 2; do
 done
 expect_healthy
 host "$had_leader"
-host "$(growing 2)"
+host "$(growing 3)"
 expect_sale_kept
+expect_local_scrapes
+
+begin_case 'another host scrapes the grown cluster'
+for slot in 0 1 2; do
+	on "$slot" "sed -i '/^admin =/s/127.0.0.1/host-$slot.test/' /etc/ticketing/ticketing.toml; systemctl restart ticketing"
+done
+expect_healthy
+host 'tar -c -C cluster/slot-0 ca.pem read.token' | tar -x -C "$TEST_DIR"
+expect_scrapes 3 0 's/10.99.0.1\(.\)/host-\1.test/g; /lock-gateway/,$d' "$TEST_DIR"/{ca.pem,read.token}
 
 begin_case 'make deploy installs a cluster that has grown from the node, and no other'
 start_sale
-host "$(growing 1)"
+retire_node
 for slot in 0 1 2; do on "$slot" 'dpkg --purge ticketing'; done
 printf 'settings settings.toml\n' >> "$INVENTORY"
 printf 'cores = "any"\nshards = 1\n' > "$TEST_DIR/settings.toml"
@@ -311,7 +342,13 @@ expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
 expect_output 'has moved its locks and rooms to another cluster'
 host 'tar -c cluster' | tar -x -C "$TEST_DIR"
 mv "$TEST_DIR/cluster" "$INVENTORY.cluster"
+echo "gateway 10.99.0.10 credential=shop prefix=seat prefix=sale $(guide_block gateway 'Set its flags' 2)" >> "$INVENTORY"
+branded_page > "$TEST_DIR/page.html"
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_output 'a deployed gateway ignores the OPTIONS'
+host 'rm -r /etc/systemd/system/ticketing-gateway.service.d'
 operate deploy BINARY="$package"
-ssh -F "$TEST_DIR/ssh.conf" root@10.99.0.10 'cat > cluster/client/client.toml' < "$INVENTORY.cluster/client/client.toml"
-host 'setsid --fork ticketing gateway --config cluster/client/client.toml --rooms-listen 127.0.0.1:8226 &> gateway.log'
+bearer=$INVENTORY.cluster/client-shop/bearer.token
+host "echo 'oauth2-bearer = $(< "$bearer")' > .curlrc"
 expect_sale_kept
+SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; /read.token/d" "$bearer"

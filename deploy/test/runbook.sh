@@ -29,7 +29,7 @@ move_to_new_cluster() {
 	(($(token_with "$STATE/client-shop") > LAST_TOKEN)) || fail 'the fencing tokens went backwards'
 	! token_with "$old/client-shop" || fail 'a client of the old cluster got a lock from the new one'
 	[[ ! -e $STATE/client-leaked ]] || fail 'a revoked credential came back'
-	expect_scrapes
+	expect_scrapes 3 0 '/lock-gateway/,$d' "$INVENTORY.cluster"/slot-0/{ca.pem,read.token}
 }
 
 begin_case 'a node whose disk is late starts by itself'
@@ -111,7 +111,7 @@ expect_output 'the CA has expired'
 "$BINARY" cluster renew-certs --dir "$STATE" --new-ca
 deploy 0
 lock_as shop shop/seat
-expect_scrapes
+expect_scrapes 3 0 '/lock-gateway/,$d' "$INVENTORY.cluster"/slot-0/{ca.pem,read.token}
 
 begin_case 'a CA is replaced before it expires'
 "$BINARY" cluster renew-certs --dir "$STATE" --new-ca

@@ -53,7 +53,8 @@ form_cluster() {
 	each_guest join_cluster
 	guest 0 "$(cluster_steps 3)"
 	await_cluster
-	guest 0 "$(cluster_steps 4); ticketing room pause shop/sale; journalctl -u ticketing | grep 'ready: .*cluster.*TLS'"
+	guest 0 "ticketing room create shop/sale --rate 600/min; ticketing room pause shop/sale
+		journalctl -u ticketing | grep 'ready: .*cluster.*TLS'"
 	# Only the installation is synced. From here on, the nodes must sync for themselves.
 	each_guest guest sync
 	LAST_TOKEN=0 LAST_NUMBER=0
