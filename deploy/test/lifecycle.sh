@@ -64,7 +64,7 @@ begin_case 'Prometheus scrapes over TLS with the documented config and the read-
 expect_scrapes 3 0 '/lock-gateway/,$d' "$INVENTORY.cluster"/slot-0/{ca.pem,read.token}
 expect_exit 1 "$BINARY" status --admin 10.99.0.10:7225
 expect_output 'this address requires TLS'
-TICKETING_READ_TOKEN=$(< "$TEST_DIR/prometheus/ticketing/read.token") expect_exit 1 "$BINARY" drain --admin 10.99.0.10:7225
+TICKETING_READ_TOKEN=$(< "$INVENTORY.cluster/slot-0/read.token") expect_exit 1 "$BINARY" drain --admin 10.99.0.10:7225
 expect_output 'the token is read-only'
 
 begin_case 'admin commands work on every host'
