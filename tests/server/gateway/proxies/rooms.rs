@@ -34,6 +34,7 @@ for_each_proxy!(
     no_forgery_reaches_the_shop,
     fans_keep_their_order_behind_a_load_balancer,
     numbers_and_passes_outlast_the_gateways,
+    buyers_wait_for_starved_gateways,
     each_route_has_its_own_room,
     well_known_files_need_no_pass,
     a_local_gateway_serves_checks_and_invitations
@@ -285,6 +286,28 @@ fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
     shop.site.room("resume").unwrap();
     let entry = enter(&proxy, &cookie(&waiting));
     assert_eq!(visitor(&entry), waiting.json()["number"].as_u64());
+}
+
+fn buyers_wait_for_starved_gateways(kind: ProxyKind) {
+    let mut shop = EchoShop::start();
+    shop.gateways_used = 1;
+    let proxy = shop.proxy(kind, &[]);
+    let pass = cookie(&enter(&proxy, ""));
+    let signal = |signal| {
+        shop.site
+            .gateways
+            .iter()
+            .for_each(|it| it.process.signal(signal))
+    };
+    signal(super::Signal::STOP);
+    std::thread::scope(|scope| {
+        // Some requests arrive before a quick health check would fail, and some after.
+        for _ in 0..8 {
+            scope.spawn(|| assert_eq!(send(&proxy, "POST /buy", &pass, 5).status, 200));
+            std::thread::sleep(super::STARVATION / 4);
+        }
+        signal(super::Signal::CONT);
+    });
 }
 
 fn each_route_has_its_own_room(kind: ProxyKind) {
