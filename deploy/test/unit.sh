@@ -44,9 +44,9 @@ GATEWAY=$'\ngateway 10.0.0.1 credential=shop'
 inventory "$GATEWAY prefix=a/ prefix=b/ rooms=off"$'\n'"$THREE" || fail "$(cat "$WORK/output")"
 [[ "${HOST[1]} $(listeners_of "${GATEWAYS[0]}") ${PREFIXES[FIRST_GATEWAY]}" == '10.0.0.2 listen=127.0.0.1:8225 a/ b/' ]] \
 	|| fail 'wrong gateway options'
-inventory "$THREE$GATEWAY rooms=off trusted-proxy=10.0.0.0/8 trusted-proxy=2001:DB8::/32,::1" || fail "$(cat "$WORK/output")"
+inventory "$THREE$GATEWAY trusted-proxy=10.0.0.0/8 trusted-proxy=2001:DB8::/32,::1" || fail "$(cat "$WORK/output")"
 gateway_files "$FIRST_GATEWAY" > /dev/null
-grep -q 'client.toml --listen 127.0.0.1:8225 --trusted-proxy=10.0.0.0/8 --trusted-proxy=2001:DB8::/32,::1$' \
+grep -q '127.0.0.1:8226 --trusted-proxy=10.0.0.0/8 --trusted-proxy=2001:DB8::/32,::1$' \
 	"$WORK/$FIRST_GATEWAY.service" || fail 'wrong flags in the unit'
 # The suites with hosts deploy from the release files, which have another layout.
 pack_shared_files
