@@ -382,9 +382,10 @@ impl Admission {
 }
 
 impl Context<'_> {
-    /// The value for `Set-Cookie`, or `None` if it could overwrite a cookie that the browser has withheld.
+    /// The value for `Set-Cookie`, or `None` if a browser could not receive it. Such a request uses none of its
+    /// network's share, so a script that imitates it must get no pass either.
     fn set_cookie(&self, visitor: Visitor) -> Option<String> {
-        let is_safe = !self.visit.may_hide_cookie(self.scope);
+        let is_safe = self.visit.can_receive_cookie(self.scope);
         is_safe.then(|| self.room.cookies.write(visitor, self.scope))
     }
 

@@ -87,11 +87,12 @@ impl<'a> Visit<'a> {
         }
     }
 
-    /// Whether the request is a CORS preflight or a health check, or loads a part of a page. None of these
-    /// can wait in the queue.
+    /// Whether the request is a CORS preflight, a health check or a prefetch, or loads a part of a page. None of
+    /// these can wait in the queue.
     pub fn is_subresource(&self) -> bool {
         if self.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
             || self.headers.contains_key(CHECK_HEADER)
+            || self.headers.contains_key("sec-purpose")
         {
             return true;
         }
@@ -202,12 +203,6 @@ impl<'a> Visit<'a> {
             && !self.headers.contains_key(ORIGIN)
     }
 
-    /// Whether the browser may have our cookie without having sent it. A browser omits a `SameSite=Lax` cookie
-    /// from a cross-site POST, but still lets the response overwrite it.
-    pub fn may_hide_cookie(&self, scope: Scope<'_>) -> bool {
-        self.headers.contains_key(ORIGIN) && self.is_cross_site(scope) && !self.keeps_cookies()
-    }
-
     /// Whether the response can give the browser a cookie. Another site's page can make any number of requests
     /// whose responses cannot, so these must not use up the visitor's share.
     pub fn can_receive_cookie(&self, scope: Scope<'_>) -> bool {
@@ -215,15 +210,15 @@ impl<'a> Visit<'a> {
         let is_top_level = match self.text("sec-fetch-dest") {
             Some(destination) => destination == "document",
             // Without HTTPS, a frame looks like a top-level page.
-            None => self.quality("text/html") > 0.0,
+            None => self.headers.contains_key("sec-fetch-site") || self.quality("text/html") > 0.0,
         };
         // A refresh claims to be same-origin, even in another site's frame.
         let is_framed_refresh =
             self.text("sec-fetch-mode") == Some("navigate") && self.is_refresh();
         let is_embedded = !is_top_level && (self.is_cross_site(scope) || is_framed_refresh);
-        // A browser may discard a prefetched response with its cookies.
-        let is_prefetch = self.headers.contains_key("sec-purpose");
-        !(is_embedded || is_prefetch || self.may_hide_cookie(scope)) || self.keeps_cookies()
+        // A browser omits our cookie from a cross-site POST, but would still let the response overwrite it.
+        let may_hide_cookie = self.headers.contains_key(ORIGIN) && self.is_cross_site(scope);
+        !(is_embedded || may_hide_cookie) || self.keeps_cookies()
     }
 
     fn is_cross_site(&self, scope: Scope<'_>) -> bool {

@@ -174,6 +174,7 @@ fn preflights_and_subresources_take_no_number_and_need_a_pass() {
     for header in [
         "access-control-request-method: POST",
         "sec-fetch-dest: script",
+        "sec-fetch-dest: document\r\nsec-purpose: prefetch",
         "sec-fetch-dest: empty\r\nsec-fetch-mode: no-cors",
         "accept: image/avif,image/webp,*/*;q=0.8",
         "accept: text/css,*/*;q=0.1",
@@ -218,7 +219,6 @@ fn another_sites_page_cannot_use_up_the_share() {
         "sec-fetch-site: cross-site\r\nsec-fetch-dest: iframe",
         "sec-fetch-site: cross-site\r\nsec-fetch-dest: frame",
         "sec-fetch-mode: navigate\r\nsec-fetch-dest: iframe\r\nreferer: https://shop.test/",
-        "sec-fetch-site: none\r\nsec-fetch-dest: document\r\nsec-purpose: prefetch",
         "origin: http://other.test",
         "referer: http://other.test/a",
     ];
@@ -230,14 +230,14 @@ fn another_sites_page_cannot_use_up_the_share() {
             &format!("{JSON}{url}\r\n{headers}\r\n"),
         ))
     };
-    assert_eq!(requests.map(state), ["entered"; 8]);
+    assert_eq!(requests.map(state), ["entered"; 7]);
     room(&server, "pause sale");
-    assert_eq!(requests.map(state), ["joining"; 8]);
-    assert_eq!(status(&server)["issued"], 8);
+    assert_eq!(requests.map(state), ["joining"; 7]);
+    assert_eq!(status(&server)["issued"], 7);
     for _ in 0..5 {
         state("referer: http://shop.test/a");
     }
-    assert_eq!(status(&server)["issued"], 8 + 5);
+    assert_eq!(status(&server)["issued"], 7 + 5);
 }
 
 #[test]

@@ -171,6 +171,10 @@ fn a_request_that_hides_the_cookie_does_not_replace_it() {
                 "origin: http://shop.test:81\r\nx-forwarded-host: shop.test",
                 true,
             ),
+            (
+                "sec-fetch-site: cross-site\r\nsec-fetch-dest: iframe",
+                false,
+            ),
             ("origin: null\r\nsec-fetch-site: same-origin", true),
             (
                 "sec-fetch-site: cross-site\r\nsec-fetch-dest: document",
