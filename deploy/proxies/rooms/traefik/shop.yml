@@ -25,14 +25,14 @@ http:
     shop-well-known:
       rule: >-
         Host(`shop.example.com`) && (Method(`GET`) || Method(`HEAD`)) &&
-        PathRegexp(`^/(robots\.txt|\.well-known/(acme-challenge/[\w-]+|apple-developer-merchantid-domain-association))$`)
+        PathRegexp(`^/(robots\.txt|\.well-known/(acme-challenge/[\w-]+|apple-developer-merchantid-domain-association(\.txt)?))$`)
       middlewares: [ticketing-headers, no-query]
       service: shop
 
   middlewares:
     # A query could name another route.
     no-query:
-      redirectRegex: { regex: '\?.*', replacement: "" }
+      redirectRegex: { regex: '^\w+://[^/]*([^?]*)\?.*', replacement: "${1}" }
     room-sale:
       forwardAuth:
         address: http://127.0.0.1:8227/rooms/sale

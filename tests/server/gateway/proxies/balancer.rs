@@ -58,7 +58,7 @@ pub(super) fn fans_keep_their_order_behind_a_load_balancer(kind: ProxyKind) {
         let joined = balancer.get(source(fan), "");
         assert_eq!(joined.json()["number"], earlier + fan, "{joined:?}");
         assert!(cookie(&joined).contains("__Host-"), "{joined:?}");
-        cookie(&joined)
+        cookie(&joined) + "X-Forwarded-Host: forged\r\n"
     }));
     shop.site.room("resume").unwrap();
     for (fan, cookie) in (1..).zip(cookies) {
@@ -97,6 +97,7 @@ impl Balancer {
                 bind {address} ssl crt shop.pem
                 option forwardfor
                 http-request set-header X-Forwarded-Proto https
+                http-request del-header X-Forwarded-Host
                 server proxy {backend} source {BALANCER}\n"
         );
         fs::write(dir.join("config"), config).unwrap();

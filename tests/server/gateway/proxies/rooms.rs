@@ -224,6 +224,7 @@ fn well_known_files_need_no_pass(kind: ProxyKind) {
     for path in [
         "/.well-known/acme-challenge/a-B_1",
         "/.well-known/apple-developer-merchantid-domain-association",
+        "/.well-known/apple-developer-merchantid-domain-association.txt",
         "/robots.txt",
     ] {
         let response = get(&proxy, path, &forged_visitors(kind));
