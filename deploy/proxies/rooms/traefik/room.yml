@@ -27,10 +27,10 @@ http:
         # For gateways on other hosts, replace the line above with:
         #   servers: [url: "https://10.0.0.1:8226", url: "https://10.0.0.2:8226"]
         serversTransport: ticketing
-        # Avoids a gateway that has stopped replying.
-        strategy: p2c
-        # Gateways that are short of CPU would fail a quicker check together, and every buyer would get 503.
+        # A gateway that is short of CPU would fail a quicker check, and every buyer would get 503.
         healthCheck: { path: /readyz, interval: 3s, timeout: 20s }
+        # For gateways on other hosts, replace the line above with this, which soon avoids a frozen one:
+        #   healthCheck: { path: /readyz, interval: 3s, timeout: 2s }
     # While every gateway is down, no request reaches the shop, and visitors keep their numbers and passes.
     # They get a 503 that reloads itself.
     ticketing-down:
