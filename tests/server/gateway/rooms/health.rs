@@ -67,6 +67,13 @@ fn start_checking(certificate: &Certificate) -> (Server, Gateway) {
     (server, gateway.unwrap())
 }
 
+/// Polls the metrics, because each new visitor would take a number from the network's share.
+#[track_caller]
+fn wait_suspended(server: &Server, expected: bool) {
+    let metric = format!("room_suspended{{room=\"sale\"}} {}", u8::from(expected));
+    wait_until(&metric, || server.metrics().contains(&metric));
+}
+
 #[test]
 fn a_bad_url_gets_its_cause_before_the_first_visitor_and_harms_nothing() {
     let certificates = [Certificate::loopback(), Certificate::loopback()];
@@ -112,14 +119,18 @@ fn a_bad_url_gets_its_cause_before_the_first_visitor_and_harms_nothing() {
     ] {
         room(
             &server,
+            &format!("set sale --health-url=http://{shop} --health-timeout=30s"),
+        );
+        wait_suspended(&server, false);
+        room(
+            &server,
             &format!("set sale --health-url=http://{shop}/{path} --health-timeout=100ms"),
         );
         wait_until(expected, || room(&server, "status").contains(expected));
         gateway.hold(path);
+        wait_suspended(&server, true);
     }
-    wait_until("newcomers wait", || {
-        state_of(&Visitor::default().poll(&gateway)) == "suspended"
-    });
+    Visitor::arrive(&gateway, "suspended");
     assert!(!gateway.log().contains("secret"));
 }
 
@@ -134,9 +145,7 @@ fn visitors_wait_while_the_text_is_missing_and_buyers_continue() {
             start_shop(None)
         ),
     );
-    wait_until("the room is suspended", || {
-        server.metrics().contains("room_suspended{room=\"sale\"} 1")
-    });
+    wait_suspended(&server, true);
     let mut visitor = Visitor::arrive(&gateway, "suspended");
     assert_eq!(visitor.poll(&gateway).json()["reason"], "text_missing");
     assert_eq!(buyer.poll(&gateway).status, 200);
