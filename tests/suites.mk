@@ -32,7 +32,7 @@ lint-scripts:
 		deploy/debian/*.p* deploy/service/*
 	actionlint .github/workflows/*.yml
 
-$(call suite,slow-tests,ci,e2fsprogs libnss-wrapper) := Every ignored Rust test that no other suite runs, including the Raft mutants
+$(call suite,slow-tests,ci,e2fsprogs gdb libnss-wrapper) := Every ignored Rust test that no other suite runs, including the Raft mutants
 slow-tests:
 	$(cargo_test) --tests -- --ignored $(skip_other_suites)
 

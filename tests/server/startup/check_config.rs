@@ -168,3 +168,36 @@ fn checks_the_data_of_a_cluster_node() -> ticketing_harness::Result {
     assert_both_refuse(":", &config, Fatal::DataDir);
     Ok(())
 }
+
+/// The debugger acts as a busy machine: it pauses the executor for longer than glommio's preemption interval,
+/// just before it runs its tasks. No watchdog runs at that time, in `check-config` or in a starting node.
+#[test]
+#[ignore = "needs gdb: make slow-tests"]
+fn a_descheduled_executor_still_starts_and_stops() {
+    let (_memlock, dir) = (Memlock::reserve(2), temp_dir());
+    let config = single(dir.path(), ANY, ANY, "data");
+    for earlier_runs in [0, 1] {
+        let script = [
+            "rbreak LocalExecutor::run_task_queues::h",
+            &format!("ignore 1 {earlier_runs}"),
+            "run",
+            "shell sleep 0.2",
+            "delete",
+            "continue",
+        ];
+        let mut gdb = clean_command("gdb");
+        gdb.args(["--batch", "--nx", "--readnever"]);
+        gdb.args(script.map(|it| format!("--eval-command={it}")));
+        let output = run_to_exit(
+            gdb.arg("--args")
+                .arg(binary())
+                .arg("check-config")
+                .arg(&config),
+        );
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            stdout.contains("hit Breakpoint") && stdout.contains("exited normally"),
+            "{output:?}"
+        );
+    }
+}

@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::{Arc, Once};
 use std::task::{Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
 use rustix::process::{Resource, getrlimit};
 use rustix::thread::{CapabilitySet, MembarrierCommand, capabilities, membarrier};
 
-use super::cores;
+use super::{cores, fd};
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 /// Memory that each executor registers with io_uring for I/O buffers. This is the least that
@@ -25,6 +26,8 @@ const IO_BUFFER_BYTES: usize = 64 << 10;
 const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
 /// How often startup retries while it waits for the kernel to free locked memory.
 const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a thread that waits for an executor to start or stop unparks it.
+const UNPARK_INTERVAL: Duration = Duration::from_secs(1);
 
 thread_local! {
     static CATCHING_PANIC: Cell<bool> = const { Cell::new(false) };
@@ -35,6 +38,8 @@ thread_local! {
 pub struct Executor {
     thread: JoinHandle<()>,
     waker: Waker,
+    /// Has delivered `waker`, and disconnects when the main future completes.
+    running: Receiver<Waker>,
 }
 
 impl Executor {
@@ -76,24 +81,35 @@ impl Executor {
             cpu.map_or(Ok(()), cores::pin)?;
             retry_memlock(|| build(depth))
         };
-        let (started, wait) = mpsc::sync_channel(1);
+        let (built, build_result) = mpsc::sync_channel(1);
+        let (started, running) = mpsc::sync_channel(1);
         // Spawn the thread by hand: `LocalExecutorBuilder::spawn` reports a failed start only on
         // `join`.
         let thread = thread::Builder::new().name(name.to_owned());
-        let thread = thread.spawn(move || match start() {
-            Ok(executor) => executor.run(async move {
+        let thread = thread.spawn(move || {
+            let executor = match start() {
+                Ok(executor) => executor,
+                Err(error) => return drop(built.send(Err(error))),
+            };
+            let _ = built.send(Ok(()));
+            executor.run(async move {
                 cores::unpin_workers().await;
                 let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-                let _ = started.send(Ok(waker));
+                let _ = started.send(waker);
                 main().await;
                 // Let glommio's reactor close the dropped files, which releases their file locks.
                 // Use a new task, because a pending wake-up of this task would end the yield early.
                 spawn_local(yield_to_reactor()).await;
-            }),
-            Err(error) => drop(started.send(Err(error))),
+            });
         })?;
-        let waker = wait.recv().map_err(io::Error::other)??;
-        Ok(Self { thread, waker })
+        // Send no signal yet: it could fail a system call that sets up the rings.
+        build_result.recv().map_err(io::Error::other)??;
+        let waker = recv_unparking(&running, &thread).ok_or_else(thread_panicked)?;
+        Ok(Self {
+            thread,
+            waker,
+            running,
+        })
     }
 
     /// A waker that unparks the executor from any thread.
@@ -107,9 +123,8 @@ impl Executor {
     /// # Errors
     /// The thread panicked.
     pub fn join(self) -> io::Result<()> {
-        self.thread
-            .join()
-            .map_err(|_| io::Error::other("an executor's thread panicked"))
+        recv_unparking(&self.running, &self.thread);
+        self.thread.join().map_err(|_| thread_panicked())
     }
 }
 
@@ -192,6 +207,29 @@ pub async fn yield_to_reactor() {
         Poll::Pending
     })
     .await;
+}
+
+/// Waits for a message from an executor's thread. Returns `None` once the channel is disconnected.
+///
+/// glommio can park with runnable tasks (`docs/adr/0015-glommio.md`), even before it has polled the first one. No
+/// waker exists then, so this interrupts the sleep with SIGURG, which has no other use in this process.
+fn recv_unparking<T>(receiver: &Receiver<T>, thread: &JoinHandle<()>) -> Option<T> {
+    static HANDLER: Once = Once::new();
+    loop {
+        match receiver.recv_timeout(UNPARK_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {
+                // Without a handler, the kernel discards the signal.
+                HANDLER
+                    .call_once(|| drop(signal_hook::flag::register(libc::SIGURG, Arc::default())));
+                fd::signal_thread(thread, libc::SIGURG);
+            }
+            result => return result.ok(),
+        }
+    }
+}
+
+fn thread_panicked() -> io::Error {
+    io::Error::other("an executor's thread panicked")
 }
 
 fn build(ring_depth: usize) -> io::Result<LocalExecutor> {

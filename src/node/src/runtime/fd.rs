@@ -4,6 +4,8 @@
 
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd, IntoRawFd as _, OwnedFd};
+use std::os::unix::thread::JoinHandleExt as _;
+use std::thread::JoinHandle;
 
 use glommio::io::DmaFile;
 use glommio::net::TcpStream;
@@ -62,6 +64,12 @@ pub(super) fn set_worker_affinity(ring: &io_uring::IoUring, mask: &[u64]) -> io:
     );
     // SAFETY: the call reads at most the given number of bytes.
     checked(unsafe { libc::syscall(call, fd, IORING_REGISTER_IOWQ_AFF, mask.as_ptr(), bytes) })
+}
+
+/// Sends `signal` to one thread. Does nothing if the thread has exited.
+pub(super) fn signal_thread(thread: &JoinHandle<()>, signal: libc::c_int) {
+    // SAFETY: the ID is valid until the thread is joined or detached, which the borrow prevents.
+    unsafe { libc::pthread_kill(thread.as_pthread_t() as libc::pthread_t, signal) };
 }
 
 fn checked(result: impl Into<i64>) -> io::Result<()> {
