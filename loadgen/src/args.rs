@@ -315,14 +315,14 @@ pub struct Output {
 
 /// Options common to all scenarios.
 #[derive(Clone, Debug, Args)]
-#[command(mut_arg("connect", |arg| arg.required_unless_present("local_cluster").help(
+#[command(mut_arg("connect", |arg| arg.help(
     "The server's address, or all of the cluster's: --connections, --chaos and the report count them"
 )))]
 pub struct Common {
     #[command(flatten)]
     pub servers: Servers,
     /// Run against a temporary local 3-node cluster, started from this `ticketing` binary.
-    #[arg(long, value_name = "BINARY", conflicts_with_all = ["config", "connect", "identity", "tls_ca", "token_file"])]
+    #[arg(long, value_name = "BINARY", group = "service", conflicts_with_all = ["identity", "tls_ca", "token_file"])]
     pub local_cluster: Option<PathBuf>,
     /// Total connections; for a cluster, rounded down to a multiple of the node count. Defaults to
     /// one per node, or two for a single node.

@@ -20,18 +20,19 @@ const NEXT_PROBLEM: &str = "\nticketing: ";
 /// the exit code of `serve`. A config in the directory of ticketing.service is checked with that
 /// service's user, limits and sandbox, which needs root.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("subject").args(["file", "config", "reference"]).required(true))]
 pub(super) struct Args {
     /// A config file: a node's ticketing.toml, or a client.toml.
-    #[arg(value_name = "FILE", required_unless_present_any = ["config", "reference"])]
+    #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// The same as FILE.
-    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Skip the checks of this host, for the config of another one.
     #[arg(long)]
     file_only: bool,
     /// Print a template with every setting of a node, its default and its range.
-    #[arg(long, conflicts_with_all = ["file", "config", "file_only"])]
+    #[arg(long, conflicts_with = "file_only")]
     reference: bool,
 }
 

@@ -16,15 +16,16 @@ use super::{Failure, node_config};
 
 /// Run a node until SIGTERM or SIGINT; prints one line when ready.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("node").args(["config", "data_dir"]).required(true))]
 pub(super) struct Args {
     /// A config file: the node's ticketing.toml, with all settings.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin", "require_read_token", "allow_cleartext"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "shards", "durability", "admin", "require_read_token", "allow_cleartext"])]
     config: Option<PathBuf>,
     /// Client address; requires TICKETING_CLIENT_TOKEN unless on loopback.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:5225")]
     listen: Address,
     /// The data directory; created if missing.
-    #[arg(long, value_name = "DIR", required_unless_present = "config")]
+    #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Executors that serve connections and keys [default: physical cores minus one, from 1 to 8;
     /// at most 4 with under 128 MiB of lockable memory].

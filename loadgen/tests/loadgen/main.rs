@@ -65,13 +65,24 @@ fn send(child: &Child, signal: Signal) {
 }
 
 #[test]
-fn man_pages_have_the_installed_name() {
+fn man_pages_have_the_installed_name_and_the_required_arguments() {
     let dir = tempfile::tempdir().unwrap();
     let man = |args| loadgen(args).current_dir(&dir).output().unwrap();
     assert_stderr(&man("man --dir man1"), 0, "");
-    let read = |page| std::fs::read_to_string(dir.path().join("man1").join(page)).unwrap();
+    let read = |page: &str| std::fs::read_to_string(dir.path().join("man1").join(page)).unwrap();
     assert!(read("ticketing-loadgen.1").contains(r"ticketing\-loadgen\-sale(1)"));
     assert!(read("ticketing-loadgen-sale.1").contains(r"\-\-buyers"));
+    let service = "<--config <FILE>|--connect <HOST:PORT>|--local-cluster <BINARY>>";
+    for (command, arguments) in [
+        ("sale", format!("[OPTIONS] {service}")),
+        ("capacity", format!("[OPTIONS] --p99 <DURATION> {service}")),
+        ("merge", "[OPTIONS] <RESULT.json> <RESULT.json>...".into()),
+        ("man", "--dir <DIR>".into()),
+    ] {
+        let page = read(&format!("ticketing-loadgen-{command}.1")).replace(r"\-", "-");
+        let synopsis = format!("SYNOPSIS\n\\fBticketing-loadgen {command}\\fR {arguments}\n");
+        assert!(page.contains(&synopsis), "{page}");
+    }
     let output = man("man --dir man1/ticketing-loadgen.1");
     assert_stderr(&output, 1, "man1/ticketing-loadgen.1: File exists");
 }

@@ -72,12 +72,13 @@ pub(crate) struct Import {
 
 /// The nodes whose files a command changes.
 #[derive(Debug, clap::Args)]
+#[group(required = true, multiple = false)]
 struct Nodes {
     /// The directory created by `cluster init` or `make deploy`.
-    #[arg(long, value_name = "DIR", required_unless_present = "config")]
+    #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// A config file: a single node's ticketing.toml.
-    #[arg(long, value_name = "FILE", conflicts_with = "dir")]
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 

@@ -36,6 +36,14 @@ fn help_works_at_every_level() {
         ("cluster help", "ticketing cluster <COMMAND>"),
         ("member help replace", "ticketing member replace "),
         ("status help", "ticketing status "),
+        (
+            "help serve",
+            "ticketing serve [OPTIONS] <--config <FILE>|--data-dir <DIR>>",
+        ),
+        (
+            "help gateway",
+            "ticketing gateway [OPTIONS] <--config <FILE>|--connect <HOST:PORT>>",
+        ),
     ] {
         let help = run(Path::new("."), args).expect(args);
         assert!(help.contains(&format!("Usage: {usage}")), "{args}: {help}");

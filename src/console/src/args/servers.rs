@@ -15,17 +15,13 @@ use toml::{Table, Value};
 
 /// Flags that select the servers.
 #[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("service").args(["config", "connect"]).required(true))]
 pub struct Servers {
     /// A config file: a node's ticketing.toml, or a client.toml.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["connect", "identity"])]
+    #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     config: Option<PathBuf>,
     /// The server's address, or any of the cluster's addresses.
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        value_delimiter = ',',
-        required_unless_present = "config"
-    )]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     connect: Vec<String>,
     /// The cluster's fingerprint (`ticketing cluster fingerprint`); omit for a single node.
     #[arg(long, value_name = "HEX")]
