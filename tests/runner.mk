@@ -63,7 +63,7 @@ test-deps: ## Install the suites' packages from Debian and conda-forge; TIER= ON
 # $(call run,NAME): sets `result` and `note`.
 # - Without the sync, the writeback of an earlier suite's files would stall the nodes.
 # - Ctrl-C does not reach the process group of `timeout`, so the kernel signals it when this shell ends.
-# - A test that finds the machine unsuitable prints `skipped: REASON` and passes.
+# - A test that finds the machine unsuitable prints `skipped: REASON` and passes; see `skip` in the harness.
 run = sync --file-system '$(logs)'; unset ONLY SKIP TIER MAKEFLAGS MAKEOVERRIDES LANGUAGE; \
 	setpriv --pdeathsig TERM timeout --verbose --kill-after 10 $(SUITE_TIMEOUT) \
 		env LC_MESSAGES=C make --no-print-directory $1 >'$(logs)/$1.log' 2>&1 </dev/null & \

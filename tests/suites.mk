@@ -164,7 +164,7 @@ demo-stall: build
 	'$(RELEASE)'/loadgen $(DEMO_SPIKE) --stall-at-most 1s --local-cluster '$(RELEASE)'/ticketing
 
 $(call suite,bounds,full,root open-files e2fsprogs git) := Time limits, and the tests named bounds_*, one at a time
-bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle|"skipped: ' tests/server loadgen/tests)
+bounds: modules = $(shell grep -rlE 'time_limit|strict_timing|assert_idle' tests/server loadgen/tests)
 bounds: export STRICT_TIMING = 1
 bounds: export TEST_SERVER_BINARY = $(RELEASE)/ticketing
 bounds: build

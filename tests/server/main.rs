@@ -11,6 +11,7 @@ mod durability;
 mod fixtures;
 mod gateway;
 mod growing;
+mod harness;
 mod health;
 mod history;
 mod learners;

@@ -7,11 +7,13 @@
 //! - [`FakeServer`] replies according to a script, for testing clients.
 //!
 //! Tests must pass on a heavily loaded machine. Wait for a condition with [`wait_until`] instead of
-//! sleeping, and wrap every upper bound on elapsed time in [`time_limit`].
+//! sleeping, and wrap every upper bound on elapsed time in [`time_limit`]. A test that this machine cannot
+//! run calls [`skip`].
 
 pub mod admin;
 mod certificate;
 pub mod cluster;
+mod crashes;
 pub mod echo_shop;
 pub mod fake;
 pub mod gateway;
@@ -24,6 +26,7 @@ pub mod raw;
 pub mod room_proxy;
 mod server;
 pub mod site;
+mod skip;
 mod time;
 pub mod usage;
 
@@ -37,6 +40,7 @@ pub use process::{Process, Signal};
 pub use proxy::{FaultProxy, NetworkFault};
 pub use raw::RawClient;
 pub use server::{Options, Server};
+pub use skip::{skip, skips_ipv6};
 pub use time::{
     SLACK, TIMEOUT, eventually, millis, repeat_until, secs, strict_timing, time_limit,
     try_wait_for, wait_for, wait_until,

@@ -1,17 +1,20 @@
 //! Admits test servers against the memlock limit, which all processes of a user share.
 //!
-//! Cargo runs one test binary at a time, so the accounting covers only this process.
+//! Cargo runs one test binary at a time, so the accounting covers only this process, and the user's
+//! processes that were running before it.
 
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard};
 use std::thread::{self, ThreadId};
 
-use rustix::process::{Resource, getrlimit};
+use rustix::process::{Resource, getrlimit, getuid};
 
 use crate::TIMEOUT;
 
 /// An executor locks 240 KiB. The rest allows for dead processes, whose rings the kernel frees in
 /// the background.
 const EXECUTOR_BYTES: u64 = 256 << 10;
+/// The part of that which the kernel reports as `VmPin`: the registered buffers, but not the rings.
+const EXECUTOR_PINNED_KIB: u64 = 192;
 /// Keeps a high memlock limit from overloading a small machine.
 const EXECUTORS_PER_CORE_MAX: usize = 16;
 /// Executors that only running tests may take, so that a test can start a second server.
@@ -23,7 +26,8 @@ static BUDGET: LazyLock<usize> = LazyLock::new(|| {
     // The server raises its soft limit to the hard one.
     let limit = getrlimit(Resource::Memlock).maximum.unwrap_or(u64::MAX);
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    (limit / EXECUTOR_BYTES).min((cores * EXECUTORS_PER_CORE_MAX) as u64) as usize
+    let free = (limit / EXECUTOR_BYTES).saturating_sub(foreign_executors());
+    free.min((cores * EXECUTORS_PER_CORE_MAX) as u64) as usize
 });
 /// The owner of each reserved executor.
 static OWNERS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
@@ -88,4 +92,14 @@ impl Drop for Memlock {
 
 fn owners() -> MutexGuard<'static, Vec<ThreadId>> {
     OWNERS.lock().expect("not poisoned")
+}
+
+/// The locked memory, in executors, that this user's other processes hold, such as `make cluster-up`'s.
+fn foreign_executors() -> u64 {
+    let processes = procfs::process::all_processes().into_iter().flatten();
+    let own = processes
+        .flat_map(|it| it?.status())
+        .filter(|it| it.ruid == getuid().as_raw());
+    let pinned_kib: u64 = own.filter_map(|it| it.vmpin).sum();
+    pinned_kib.div_ceil(EXECUTOR_PINNED_KIB)
 }

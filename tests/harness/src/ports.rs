@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::ops::Range;
 
 /// Ports for test servers. They lie below the ephemeral range, so outgoing connections never use
-/// them.
-const RANGE: Range<u16> = 8_200..10_000;
+/// them, and above the default ports.
+const RANGE: Range<u16> = 8_230..10_000;
 const BLOCK_LEN: u16 = 10;
 
 /// Nine consecutive free ports on 127.0.0.1.

@@ -11,7 +11,8 @@ pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use tempfile::TempDir;
 
-use crate::{Result, try_wait_for};
+use crate::time::poll_until_timeout;
+use crate::{Result, crashes};
 
 /// Exit code for invalid arguments or an invalid config.
 pub const EXIT_USAGE: i32 = 2;
@@ -22,6 +23,10 @@ pub const EXIT_DATA_DIR: i32 = 12;
 pub const EXIT_DATA_MISSING: i32 = 21;
 /// Exit code of a node that has been replaced by another.
 pub const EXIT_REPLACED: i32 = 18;
+/// Exit code of a node whose peers have rejected its data directory.
+pub const EXIT_REJECTED: i32 = 19;
+/// Exit code of a node whose lock table differs from its peers'.
+pub const EXIT_DIVERGED: i32 = 20;
 
 /// Lets config files override the constants in `src/node/src/config/sections.rs`. Commands
 /// without a config file take `name = value` lines from its value.
@@ -51,17 +56,19 @@ impl Process {
 
     /// The exit status, or `None` while the process is running.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.0.try_wait().expect("poll child process")
+        let status = self.0.try_wait().expect("poll child process");
+        status.inspect(|_| crashes::forget(self))
     }
 
     /// Waits for the process to exit. Fails after [`TIMEOUT`](crate::TIMEOUT).
     pub fn wait(&mut self) -> Result<ExitStatus> {
-        try_wait_for("the process exits", || self.exit_status())
+        poll_until_timeout("the process exits", || self.exit_status())
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
+        crashes::forget(self);
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

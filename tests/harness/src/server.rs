@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::admin::{http_get, metric};
 use crate::ports::Ports;
 use crate::process::{clean_command, stdout_of, temp_dir, ticketing};
-use crate::{Memlock, Process, Result, Signal, try_wait_for};
+use crate::{Memlock, Process, Result, Signal, crashes, try_wait_for};
 
 /// By default, an idle server zero-fills over 300 MiB of segments, and its scrubber rereads them.
 pub(crate) const SMALL_LOG: [&str; 2] = ["segment_bytes = 1048576", "retired_segments_max = 2"];
@@ -189,9 +189,9 @@ impl Server {
     pub fn spawn(&mut self) {
         assert!(self.process.is_none(), "the server is already running");
         let file = |name| File::create(self.dir.path().join(name)).expect("create output file");
-        self.process = Some(Process::spawn(
-            self.command().stdout(file("stdout")).stderr(file("stderr")),
-        ));
+        let process = Process::spawn(self.command().stdout(file("stdout")).stderr(file("stderr")));
+        crashes::watch(&process, self.dir.path().join("stderr"));
+        self.process = Some(process);
     }
 
     /// The `serve` command for this server. Writes the config file if one is needed.

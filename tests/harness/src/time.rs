@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::Result;
+use crate::{Result, crashes};
 
 /// How long to wait before declaring that an operation hangs.
 pub const TIMEOUT: Duration = secs(30);
@@ -41,8 +41,26 @@ pub fn time_limit(expected: Duration) -> Duration {
     }
 }
 
-/// Calls `poll` until it returns a value. Fails after [`TIMEOUT`], quoting `condition`.
+/// Calls `poll` until it returns a value. Fails after [`TIMEOUT`], or as soon as a node that this
+/// thread started has crashed. The error quotes `condition`.
 pub fn try_wait_for<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
+    poll_until_timeout(condition, || {
+        poll_unless_crashed(condition, &mut poll).transpose()
+    })?
+}
+
+fn poll_unless_crashed<T>(condition: &str, poll: impl FnOnce() -> Option<T>) -> Result<Option<T>> {
+    // Check first, so that `poll` sees everything that the node did before its crash.
+    match (crashes::find(), poll()) {
+        (Some(crash), None) => Err(format!("stopped waiting until {condition}: {crash}")),
+        (_, value) => Ok(value),
+    }
+}
+
+pub(crate) fn poll_until_timeout<T>(
+    condition: &str,
+    mut poll: impl FnMut() -> Option<T>,
+) -> Result<T> {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
         if let Some(value) = poll() {
@@ -53,7 +71,7 @@ pub fn try_wait_for<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> 
     Err(format!("timed out waiting until {condition}"))
 }
 
-/// Like [`try_wait_for`], but panics on timeout.
+/// Like [`try_wait_for`], but panics on failure.
 #[track_caller]
 pub fn wait_for<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
     match try_wait_for(condition, poll) {
@@ -62,7 +80,7 @@ pub fn wait_for<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Calls `poll` until it returns true. Panics after [`TIMEOUT`].
+/// Like [`wait_for`], until `poll` returns true.
 #[track_caller]
 pub fn wait_until(condition: &str, mut poll: impl FnMut() -> bool) {
     wait_for(condition, || poll().then_some(()));
@@ -72,7 +90,7 @@ pub fn wait_until(condition: &str, mut poll: impl FnMut() -> bool) {
 #[track_caller]
 pub fn repeat_until(condition: &str, mut step: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !step() {
+    while !holds(condition, &mut step) {
         assert!(started.elapsed() < TIMEOUT, "timed out before {condition}");
     }
 }
@@ -80,11 +98,19 @@ pub fn repeat_until(condition: &str, mut step: impl FnMut() -> bool) {
 /// The async version of [`wait_until`].
 pub async fn eventually(condition: &str, mut poll: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !poll() {
+    while !holds(condition, &mut poll) {
         assert!(
             started.elapsed() < TIMEOUT,
             "timed out waiting until {condition}"
         );
         tokio::time::sleep(poll_interval(started.elapsed())).await;
+    }
+}
+
+#[track_caller]
+fn holds(condition: &str, poll: impl FnOnce() -> bool) -> bool {
+    match poll_unless_crashed(condition, || poll().then_some(())) {
+        Ok(value) => value.is_some(),
+        Err(error) => panic!("{error}"),
     }
 }

@@ -217,7 +217,7 @@ fn ignore_a_time_namespace() {
         .arg("true")
         .output();
     if !probe.is_ok_and(|output| output.status.success()) {
-        return println!("skipped: this system does not allow time namespaces");
+        return ticketing_harness::skip("this system does not allow time namespaces");
     }
     let mut server = Server::start(Options::shards(2));
     let grant = hold(&server);

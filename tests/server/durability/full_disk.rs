@@ -82,7 +82,7 @@ fn server_on_small_disk(mib: u64, log: &'static str) -> Option<(Server, SmallDis
     server.kill();
     let disk = SmallDisk::ext4(&server.data_dir(), mib);
     if disk.is_none() {
-        println!("skipped: only root can mount a small disk");
+        ticketing_harness::skip("only root can mount a small disk");
         return None;
     }
     server.restart();

@@ -274,6 +274,7 @@ fn mistakes_stop_the_start() {
         let mut command = clean_command("prlimit");
         command.arg("--nofile=512").arg(binary());
         command.args(["gateway", flag, "--connect", &server.address.to_string()]);
+        command.args((!flag.starts_with("--listen")).then_some("--listen=127.0.0.1:0"));
         let output = run_to_exit(command.envs(token.map(|it| ("TICKETING_GATEWAY_TOKEN", it))));
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(

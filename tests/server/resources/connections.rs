@@ -116,6 +116,9 @@ fn enables_tcp_keepalive() {
 
 #[test]
 fn listens_on_ipv6() {
+    if ticketing_harness::skips_ipv6() {
+        return;
+    }
     let server = Server::start(Options::shards(2).listen("[::1]:0"));
     assert!(server.address.is_ipv6());
     let mut client = RawClient::connect(server.address);

@@ -17,7 +17,7 @@ fn affinity(thread: &Status) -> Vec<usize> {
 #[test]
 fn every_thread_runs_where_status_says() {
     let [.., low, high] = allowed_cpus()[..] else {
-        return println!("skipped: pinning needs two CPUs");
+        return ticketing_harness::skip("pinning needs two CPUs");
     };
     let list = format!("[{low}, {high}]");
     for cores in ["'any'", "'pinned'", &list] {
@@ -61,7 +61,7 @@ fn every_thread_runs_where_status_says() {
 #[test]
 fn status_follows_a_change_of_affinity() {
     let [.., low, high] = allowed_cpus()[..] else {
-        return println!("skipped: pinning needs two CPUs");
+        return ticketing_harness::skip("pinning needs two CPUs");
     };
     let server = Server::start(Options::shards(1).settings(&format!("cores = [{low}, {high}]")));
     let status_after_moving_to = |cpus: &[usize]| {

@@ -79,7 +79,7 @@ fn tokens_are_not_in_output_or_core_dumps() {
     if abort_control_process(&server.data_dir()).core_dumped() {
         assert!(!status.core_dumped(), "the server dumped core");
     } else {
-        eprintln!("skipped: core dumps are disabled on this machine");
+        ticketing_harness::skip("core dumps are disabled on this machine");
     }
     for secret in [CLIENT_TOKEN, ADMIN_TOKEN] {
         assert!(!captured.contains(secret), "a token leaked:\n{captured}");

@@ -21,7 +21,7 @@ fn git_adds_nothing_from_the_directory_or_a_copied_part() -> Result {
         )
     };
     if git(&["--version"]).is_err() {
-        eprintln!("skipped: git is not installed");
+        ticketing_harness::skip("git is not installed");
         return Ok(());
     }
     for part in ["client", "slot-0"] {

@@ -1,15 +1,15 @@
 //! By default, nodes listen only on loopback.
 
 use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
 use std::process::Stdio;
-use std::time::Instant;
 
 use procfs::net::TcpState;
 use procfs::process::FDTarget;
-use ticketing_harness::process::{EXIT_LISTEN, ticketing};
+use ticketing_harness::process::{stdout_of, temp_dir, ticketing};
 use ticketing_harness::usage::inspect;
-use ticketing_harness::{Cluster, Memlock, Process, Result, TIMEOUT, wait_until};
+use ticketing_harness::{Cluster, Memlock, Ports, Process, Result, wait_until};
 
 use crate::sandbox::inspectable;
 
@@ -37,36 +37,25 @@ fn listen_addresses(pid: u32) -> BTreeSet<SocketAddr> {
         .collect()
 }
 
+/// Does not use the default port, on which the user may be running a server.
 #[test]
-fn single_server_defaults_to_one_loopback_port() {
-    let _memlock = Memlock::reserve(2);
-    let dir = tempfile::tempdir().expect("create directory");
-    let data = dir.path().join("data");
-    let started = Instant::now();
-    let found = loop {
-        let mut command = ticketing();
-        command
-            .args(["serve", "--shards=1", "--data-dir"])
-            .arg(&data)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let mut child = Process(inspectable(|| command.spawn()).expect("spawn"));
-        let (mut exited, mut found) = (None, BTreeSet::new());
-        wait_until("the server listens or exits", || {
-            exited = child.0.try_wait().expect("poll child process");
-            if exited.is_none() {
-                found = listen_addresses(child.0.id());
-            }
-            exited.is_some() || !found.is_empty()
-        });
-        let Some(exited) = exited else {
-            break found;
-        };
-        // Another test may be using the default port; retry.
-        assert_eq!(exited.code(), Some(EXIT_LISTEN));
-        assert!(started.elapsed() < TIMEOUT, "port 5225 is taken");
-    };
-    assert_eq!(found, BTreeSet::from([([127, 0, 0, 1], 5225).into()]));
+fn single_server_defaults_to_one_loopback_port() -> Result {
+    let help = stdout_of(ticketing().args(["serve", "-h"]))?;
+    let listen = help.lines().find(|it| it.contains("--listen <ADDR>"));
+    let is_default = |line: &str| line.ends_with("[default: 127.0.0.1:5225]");
+    assert!(listen.is_some_and(is_default), "{help}");
+
+    let (_memlock, dir, ports) = (Memlock::reserve(2), temp_dir(), Ports::reserve());
+    let address = SocketAddr::from(([127, 0, 0, 1], ports.first));
+    let mut command = ticketing();
+    command.args(["serve", "--shards=1", &format!("--listen={address}")]);
+    command.arg("--data-dir").arg(dir.path().join("data"));
+    command.stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut node = inspectable(|| Process::spawn(&mut command));
+    let stdout = BufReader::new(node.0.stdout.take().expect("piped"));
+    assert!(stdout.lines().next().is_some(), "the server did not start");
+    assert_eq!(listen_addresses(node.pid()), BTreeSet::from([address]));
+    Ok(())
 }
 
 #[test]

@@ -256,7 +256,7 @@ fn rejects_read_only_mount() {
         .status()
         .is_ok_and(|status| status.success())
     {
-        println!("skipped: cannot create a mount namespace");
+        ticketing_harness::skip("cannot create a mount namespace");
         return;
     }
     let mut server = Server::start(Options::shards(1));

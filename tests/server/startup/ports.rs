@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 
 use ticketing_core::address::Host;
 use ticketing_harness::process::{EXIT_LISTEN, OVERRIDES_VARIABLE, run_to_exit, ticketing};
-use ticketing_harness::{Memlock, Options, Ports, Process, RawClient, Server, TIMEOUT, wait_until};
+use ticketing_harness::{
+    Memlock, Options, Ports, Process, RawClient, Server, TIMEOUT, skips_ipv6, wait_until,
+};
 use ticketing_node::security::port::claim_within;
 
 const TOKEN: &str = "a-token-of-many-bytes";
@@ -21,6 +23,12 @@ fn serve(listen: &str, port: u16, data_dir: &Path) -> Command {
         .arg(data_dir)
         .env("TICKETING_CLIENT_TOKEN", TOKEN);
     command
+}
+
+/// Returns a filter that passes the hosts on which this machine can listen.
+fn usable_hosts() -> impl Fn(&str) -> bool {
+    let has_ipv6 = !skips_ipv6();
+    move |host| has_ipv6 || !host.starts_with('[')
 }
 
 fn assert_refused(listen: &str, port: u16) {
@@ -49,15 +57,19 @@ fn assert_refused(listen: &str, port: u16) {
 
 #[test]
 fn rejects_overlap_with_a_running_server() {
+    let is_usable = usable_hosts();
     for (first, others) in [
         ("127.0.0.1", &["0.0.0.0", "[::]"]),
         ("0.0.0.0", &["127.0.0.1", "[::]"]),
         ("[::]", &["0.0.0.0", "[::ffff:127.0.0.1]"]),
     ] {
+        if !is_usable(first) {
+            continue;
+        }
         let options = Options::shards(2).listen(&format!("{first}:0"));
         let server = Server::start(options.token(TOKEN).settings("allow_cleartext = true"));
         let port = server.address.port();
-        for other in others {
+        for other in others.iter().filter(|it| is_usable(it)) {
             assert_refused(other, port);
         }
         let address = SocketAddr::from(([127, 0, 0, 1], port));
@@ -69,12 +81,16 @@ fn rejects_overlap_with_a_running_server() {
 /// be refused an overlapping address during that window.
 #[test]
 fn rejects_overlap_with_a_starting_server() {
+    let is_usable = usable_hosts();
     for (first, other) in [
         ("127.0.0.1", "0.0.0.0"),
         ("0.0.0.0", "127.0.0.1"),
         ("127.0.0.1", "[::]"),
         ("[::]", "[::1]"),
     ] {
+        if !is_usable(first) || !is_usable(other) {
+            continue;
+        }
         let address: SocketAddr = format!("{first}:0").parse().expect("socket address");
         let first = claim_within(address, TIMEOUT).expect("free port");
         assert_refused(other, first.address().port());
@@ -114,9 +130,10 @@ fn only_one_concurrent_start_gets_the_port() {
     let _memlock = Memlock::reserve(2);
     let dir = tempfile::tempdir().expect("create directory");
     let ports = Ports::reserve();
-    let port = ports.first;
+    let (port, is_usable) = (ports.first, usable_hosts());
     let mut running: Vec<Process> = ["0.0.0.0", "127.0.0.1", "[::]", "0.0.0.0"]
         .iter()
+        .filter(|it| is_usable(it))
         .enumerate()
         .map(|(number, listen)| {
             let child = serve(listen, port, &dir.path().join(number.to_string()))

@@ -134,7 +134,7 @@ mod tests {
     //! A test that claims a port twice reserves it. An assigned port is free only on the address
     //! that asked for it, and only while it stays bound.
 
-    use ticketing_harness::Ports;
+    use ticketing_harness::{Ports, skips_ipv6};
 
     use super::*;
 
@@ -184,7 +184,12 @@ mod tests {
             ("::ffff:127.0.0.1", "127.0.0.1"),
             ("::ffff:0.0.0.0", "127.0.0.2"),
         ];
-        for (one, other) in clash {
+        let has_ipv6 = !skips_ipv6();
+        let is_usable = |ip: &&str| has_ipv6 || !ip.contains(':');
+        for (one, other) in clash
+            .into_iter()
+            .filter(|it| is_usable(&it.0) && is_usable(&it.1))
+        {
             for (first, second) in [(one, other), (other, one)] {
                 let first = claim_free(at(first, port));
                 let taken = claim(at(second, port)).expect_err(second);
@@ -193,7 +198,10 @@ mod tests {
                 claim_free(at(second, port));
             }
         }
-        let _distinct = ["127.0.0.1", "127.0.0.2", "::1"].map(|ip| claim_free(at(ip, port)));
+        let distinct = ["127.0.0.1", "127.0.0.2", "::1"]
+            .into_iter()
+            .filter(is_usable);
+        let _claims = Vec::from_iter(distinct.map(|ip| claim_free(at(ip, port))));
     }
 
     #[test]

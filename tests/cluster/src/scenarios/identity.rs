@@ -6,13 +6,10 @@ use std::time::Duration;
 
 use ticketing_harness::TIMEOUT;
 use ticketing_harness::cluster::edit_config;
-use ticketing_harness::process::{EXIT_DATA_DIR, EXIT_DATA_MISSING};
+use ticketing_harness::process::{EXIT_DATA_DIR, EXIT_DATA_MISSING, EXIT_REJECTED};
 
 use crate::load::Load;
 use crate::nodes::{Cluster, copy_dir};
-
-/// The exit code of a node after a majority of the voters has rejected its identity.
-const EXIT_REJECTED: i32 = 19;
 
 /// Runs each case on a new cluster.
 pub fn run(binary: &Path) -> Result<(), String> {

@@ -19,7 +19,8 @@ use crate::admin::{http_get, http_get_within};
 use crate::ports::Ports;
 use crate::process::{OVERRIDES_VARIABLE, binary, clean_command, stdout_of, temp_dir};
 use crate::server::{SMALL_LOG, TOLERANT, key_of};
-use crate::{Memlock, Process, RawClient, Result, Signal, millis, try_wait_for};
+use crate::usage::is_alive;
+use crate::{Memlock, Process, RawClient, Result, Signal, crashes, millis, try_wait_for};
 
 const LOG_TAIL_LINES: usize = 40;
 
@@ -121,9 +122,10 @@ impl Cluster {
         Self::init_in(temp_dir(), binary, nodes, args, "")
     }
 
-    /// Like [`Cluster::init`] with three small logs, for tests that only look at the files.
+    /// Three nodes with small logs, for tests that only look at the files. Their ports are reserved, because
+    /// commands such as `add-node` contact the members.
     pub fn init_files(args: &[&str]) -> Result<Self> {
-        Self::init_small(binary(), 3, args)
+        Self::on_reserved_ports(temp_dir(), binary(), args, SMALL_LOG[0])
     }
 
     /// Like [`Cluster::init`], with a small first segment.
@@ -285,14 +287,16 @@ impl Cluster {
     /// Starts one node and waits for its admin and peer ports, which open without a quorum.
     pub fn start_node(&mut self, slot: usize) -> Result {
         self.spawn(slot)?;
-        self.wait_until(&format!("slot {slot} accepts peers"), || {
+        self.wait_for_node(slot, "accepts peers", || {
             self.status(slot).is_some() && TcpStream::connect(self.peer(slot)).is_ok()
         })
     }
 
     /// Starts one node without waiting.
     pub fn spawn(&mut self, slot: usize) -> Result {
-        self.nodes[slot].process = Some(self.spawn_in(&self.node_dir(slot))?);
+        let process = self.spawn_in(&self.node_dir(slot))?;
+        crashes::watch(&process, self.node_dir(slot).join("log.txt"));
+        self.nodes[slot].process = Some(process);
         Ok(())
     }
 
@@ -437,12 +441,16 @@ impl Cluster {
         .is_some()
     }
 
-    /// Waits for a leader and returns its slot.
+    /// Waits for a leader and returns its slot. Fails at once if no majority is running.
     pub fn leader(&self) -> Result<usize> {
-        try_wait_for("a leader is elected", || {
-            (0..self.slots()).find(|&slot| self.is_leader(slot))
-        })
-        .inspect_err(|_| self.print_logs())
+        let elected = try_wait_for("a leader is elected", || {
+            let leader = (0..self.slots()).find(|&slot| self.is_leader(slot));
+            let alive = (0..self.slots()).filter(|&slot| self.is_alive(slot));
+            let is_hopeless = 2 * alive.count() <= self.slots();
+            let error = || Err("no leader can be elected: most nodes have exited".to_owned());
+            leader.map(Ok).or_else(|| is_hopeless.then(error))
+        });
+        elected.flatten().inspect_err(|_| self.print_logs())
     }
 
     /// Waits until a node accepts client connections.
@@ -454,7 +462,7 @@ impl Cluster {
             stream.shutdown(std::net::Shutdown::Write)?;
             stream.peek(&mut [0])
         };
-        self.wait_until(&format!("slot {slot} accepts clients"), || probe().is_ok())
+        self.wait_for_node(slot, "accepts clients", || probe().is_ok())
     }
 
     /// Waits until a node's commit index is close to the cluster's highest. Under load they may
@@ -462,15 +470,33 @@ impl Cluster {
     pub fn wait_caught_up(&self, slot: usize) -> Result {
         const LAG_MAX: u64 = 2_000;
         let committed = |slot| self.status_field(slot, "commit_index");
-        self.wait_until(&format!("slot {slot} has caught up"), || {
+        self.wait_for_node(slot, "has caught up", || {
             let highest = (0..self.slots()).filter_map(committed).max();
             committed(slot).is_some_and(|index| index + LAG_MAX >= highest.unwrap_or(u64::MAX))
         })
     }
 
-    /// Calls `poll` until it returns true. On timeout, prints the logs and fails.
+    /// Calls `poll` until it returns true. If [`try_wait_for`] fails, prints the logs.
     pub fn wait_until(&self, condition: &str, mut poll: impl FnMut() -> bool) -> Result {
         try_wait_for(condition, || poll().then_some(())).inspect_err(|_| self.print_logs())
+    }
+
+    /// Like [`Cluster::wait_until`], but also fails if the node has exited in an orderly way.
+    fn wait_for_node(&self, slot: usize, state: &str, mut poll: impl FnMut() -> bool) -> Result {
+        let result = try_wait_for(&format!("slot {slot} {state}"), || {
+            match (poll(), self.is_alive(slot)) {
+                (true, _) => Some(Ok(())),
+                (false, true) => None,
+                (false, false) => Some(Err(not_running(slot) + &log_tail(&self.node_dir(slot)))),
+            }
+        });
+        result.inspect_err(|_| self.print_logs()).flatten()
+    }
+
+    /// Like [`Cluster::is_running`], but leaves an exited node unreaped.
+    fn is_alive(&self, slot: usize) -> bool {
+        let process = self.nodes[slot].process.as_ref();
+        process.is_some_and(|it| is_alive(it.pid()))
     }
 
     /// A node's stdout and stderr, across restarts.
