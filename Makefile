@@ -4,6 +4,14 @@ SHELL := bash
 .SHELLFLAGS := -e -o pipefail -c
 
 export TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
+
+# Check the machine before a build that takes minutes. A build for other hosts does not have to run here.
+runs_nodes := $(filter demo test verify cluster-up $(if $(BINARY),,shop),$(MAKECMDGOALS))
+compiles := $(runs_nodes) $(filter build $(if $(BINARY),,deploy upgrade),$(MAKECMDGOALS))
+lacks := $(if $(strip $(compiles)),\
+	$(shell TARGET_DIR='$(TARGET_DIR)' bash scripts/check-machine.sh $(if $(runs_nodes),run,build)))
+$(if $(strip $(lacks)),$(error $(strip $(lacks))))
+
 DEBUG_DIR := $(TARGET_DIR)/debug
 RELEASE := $(TARGET_DIR)/release
 # Always select the whole workspace: a subset changes features and rebuilds the dependencies.
@@ -56,7 +64,7 @@ demo: ## Run a ticket sale on three local nodes and kill the leader in it; BINAR
 shop: $(local_build) ## Run the example web shop (needs Python, nginx and PostgreSQL); PORT=8000 BINARY=PATH
 	@exec scripts/python.sh examples/shop/launch.py $(LOCAL_BINARY) $(PORT:%=--port %)
 
-test: ## Run the quick tests, which need neither root nor extra packages
+test: ## Run the quick tests, which need only what the README lists
 	cargo test $(WORKSPACE) --no-fail-fast
 
 build: ## Build optimized ticketing and loadgen binaries

@@ -3,5 +3,6 @@
 mod arguments;
 mod check_config;
 mod files;
+mod machine_check;
 mod ports;
 mod preflight;
