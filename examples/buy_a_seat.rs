@@ -1,6 +1,6 @@
 //! Locks one seat, as a booking service would before selling it.
 //!
-//! Start a server first: `ticketing serve --data-dir DIR`.
+//! Start a server first: `ticketing serve --data-dir DIR`. If it has another address, pass that as the argument.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use ticketing_client::{AcquireOptions, Client};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let secs = Duration::from_secs;
-    let client = Client::single("127.0.0.1:5225").resume(true).connect()?;
+    let address = std::env::args().nth(1).unwrap_or("127.0.0.1:5225".into());
+    let client = Client::single(address).resume(true).connect()?;
     if let Err(error) = client.ready(secs(5)).await {
         eprintln!("{error}\nStart a server with: ticketing serve --data-dir DIR");
         std::process::exit(1);

@@ -2,11 +2,13 @@
 
 import argparse
 import asyncio
+import math
 import os
 import platform
 import re
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
@@ -15,7 +17,7 @@ from statistics import median_high
 from sale import ABANDONED_CARTS, REHEARSAL_ORDERS, Result, Sale, rehearse, sell
 from stack import Pretix, Proxy
 
-ROOT = Path(__file__).resolve().parents[2]
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/benchmarks.md"
 ALONE, LIMITED, ROOM = SETUPS = ("alone", "nginx", "room")
 TITLES = {ALONE: "pretix alone", LIMITED: "nginx's limit", ROOM: "waiting room"}
 # Too high a rate does harm only once buyers pile up in the shop, so that sale has more tickets. Its
@@ -26,34 +28,45 @@ SALES = {
 }
 # Buyers who are already in the shop race for each expired cart, and for the last few tickets.
 OUT_OF_TURN_SHARE_MAX = 0.02
+# As in bench/src/machine.rs.
+STEAL_PERCENT_MAX = 10
+ATTEMPTS_MAX = 5
 
-# Each field's label and decimals.
+# Each field's label.
 ROWS = {
-    "sold": ("tickets sold", 0),
-    "sold_out_s": ("sold out after, s", 0),
-    "earliest_percent": ("orders from the first buyers in line, %", 0),
-    "sold_to_script": ("tickets sold to the script", 0),
-    "buyers_with_error": ("buyers who saw an error", 0),
-    "buyers_refused": ("buyers who were refused, and had to reload", 0),
-    "gave_up": ("buyers who gave up before the sale ended", 0),
-    "lost_cart": ("buyers whose cart expired during the checkout", 0),
-    "order_p50_s": ("from arrival to order p50, s", 0),
-    "latency_p50_s": ("response time in the shop p50, s", 1),
-    "latency_p99_s": ("response time in the shop p99, s", 1),
-    "other_event_p50_s": ("another event's page p50, s", 1),
+    "sold": "tickets sold",
+    "sold_out_s": "sold out after, s",
+    "earliest_percent": "orders from the first buyers in line, %",
+    "sold_to_script": "tickets sold to the script",
+    "buyers_with_error": "buyers who saw an error",
+    "buyers_refused": "buyers who were refused, and had to reload",
+    "gave_up": "buyers who gave up before the sale ended",
+    "lost_cart": "buyers whose cart expired during the checkout",
+    "order_p50_s": "from arrival to order p50, s",
+    "latency_p50_s": "response time in the shop p50, s",
+    "latency_p99_s": "response time in the shop p99, s",
+    "other_event_p50_s": "another event's page p50, s",
 }
-README_ROWS = (
-    "sold",
-    "sold_out_s",
-    "earliest_percent",
-    "sold_to_script",
-    "buyers_with_error",
-    "buyers_refused",
-    "latency_p50_s",
-)
 
 # The rounds of each setup in each sale.
 Results = dict[Sale, dict[str, list[Result]]]
+
+
+class Repeats:
+    """Counts the measurements that were repeated because of steal time."""
+
+    count = 0
+
+    def undisturbed(self, measurement, *inputs):
+        for _ in range(ATTEMPTS_MAX):
+            stolen_s, began = steal_time_s(), time.monotonic()
+            result = measurement(*inputs)
+            percent = 100 * (steal_time_s() - stolen_s) / (time.monotonic() - began)
+            print(f"  {percent:.0f}% steal time: {result}", flush=True)
+            if percent <= STEAL_PERCENT_MAX:
+                return result
+            self.count += 1
+        sys.exit(f"error: steal time stays above {STEAL_PERCENT_MAX}%; use a quieter machine")
 
 
 def main():
@@ -65,28 +78,26 @@ def main():
     }
     if not results:
         sys.exit("error: --sales and --only select nothing; only the sale `right` runs `alone`")
-    rates = []
+    rates, repeats = [], Repeats()
     with ExitStack() as cleanup:
         print("Starting pretix. Its database migrations take a few minutes.", flush=True)
         pretix = Pretix(cleanup)
         # The first requests of each worker load modules and templates.
         find_rate(pretix)
         for seed in range(arguments.rounds):
-            rates.append(arguments.rate or find_rate(pretix))
+            rates.append(arguments.rate or repeats.undisturbed(find_rate, pretix))
             for sale, columns in results.items():
                 # pretix's database grows, so no setup should always run last.
                 setups, first = list(columns), seed % len(columns)
                 for setup in setups[first:] + setups[:first]:
                     print(f"round {seed + 1}, {rates[-1]}/min, {sale.title}, {setup}", flush=True)
-                    result = measure(arguments.binary, pretix, sale, setup, rates[-1], seed)
-                    print(f"  {result}", flush=True)
-                    columns[setup].append(result)
+                    inputs = (arguments.binary, pretix, sale, setup, rates[-1], seed)
+                    columns[setup].append(repeats.undisturbed(measure, *inputs))
 
-    report = "\n".join([*(table(*it) for it in results.items()), stamp(rates)])
+    report = "\n".join([*(table(*it) for it in results.items()), stamp(rates, repeats)])
     print(report)
     if arguments.publish:
-        publish("docs/reference/benchmarks.md", report)
-        publish("README.md", summary(results))
+        publish(report)
     for sale, columns in results.items():
         out_of_turn_max = len(ABANDONED_CARTS) + OUT_OF_TURN_SHARE_MAX * sale.tickets
         for it in columns.get(ROOM, []):
@@ -107,7 +118,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--sales", nargs="+", choices=SALES, default=list(SALES), help="run only these rates")
     add("--only", nargs="+", choices=SETUPS, default=SETUPS, help="run only these setups")
     add("--rate", **number, help="pretix's orders per minute; by default, a rehearsal finds it")
-    add("--publish", action="store_true", help="update the benchmark page and the README")
+    add("--publish", action="store_true", help="update the benchmark page")
     arguments = parser.parse_args()
     for name in ("rounds", "sales", "only", "rate"):
         if arguments.publish and getattr(arguments, name) != parser.get_default(name):
@@ -138,54 +149,52 @@ def measure(binary: str, pretix: Pretix, sale: Sale, setup: str, capacity_per_mi
 
 def table(sale: Sale, columns: dict[str, list[Result]]) -> str:
     corner = f"{sale.title}: {sale.buyers:,} buyers, {sale.tickets} tickets"
-    return markdown([corner, *map(TITLES.get, columns)], list(columns.values()), ROWS, cell)
+    lines = [[corner, *map(TITLES.get, columns)]]
+    for field, label in ROWS.items():
+        cells = (cell([getattr(it, field) for it in rounds]) for rounds in columns.values())
+        lines.append([label, *cells])
+    header, *rows = (f"| {' | '.join(it)} |\n" for it in lines)
+    return "".join([header, "|---|" + "--:|" * len(columns) + "\n", *rows])
 
 
-def summary(results: Results) -> str:
-    """Put the medians of all sales side by side."""
-    titles = [
-        TITLES[setup] + (f", {sale.title}" if sale.rate_factor > 1 else "")
-        for sale, columns in results.items()
-        for setup in columns
-    ]
-    rounds = [it for columns in results.values() for it in columns.values()]
-    return markdown(
-        ["", *titles], rounds, README_ROWS, lambda it, decimals: cell([median_high(it)], decimals)
-    )
-
-
-def markdown(titles: list[str], columns: list[list[Result]], fields, format_cell) -> str:
-    lines = [f"| {' | '.join(titles)} |", "|---|" + "--:|" * len(columns)]
-    for field in fields:
-        label, decimals = ROWS[field]
-        cells = (format_cell([getattr(it, field) for it in rounds], decimals) for rounds in columns)
-        lines.append(f"| {label} | {' | '.join(cells)} |")
-    return "\n".join(lines) + "\n"
-
-
-def cell(values: list[float], decimals=0) -> str:
+def cell(values: list[float]) -> str:
     """Format the median, and the range if there is one."""
-    low, middle, high = (
-        f"{pick(values):,.{decimals}f}".replace("inf", "-") for pick in (min, median_high, max)
-    )
+    low, middle, high = (figure(pick(values)) for pick in (min, median_high, max))
     return middle if low == high else f"{middle} ({low} to {high})"
 
 
-def stamp(rates: list[int]) -> str:
+def figure(value: float) -> str:
+    """Keep a count exact, and round anything else to two significant digits."""
+    if isinstance(value, int):
+        return f"{value:,}"
+    if value in (0, math.inf):
+        return "-" if value else "0"
+    rounded = float(f"{value:.2g}")
+    return f"{rounded:,.{max(0, 1 - math.floor(math.log10(rounded)))}f}"
+
+
+def steal_time_s() -> float:
+    """The time since boot for which the hypervisor withheld a core, averaged over the cores."""
+    ticks = int(Path("/proc/stat").read_text().split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+
+
+def stamp(rates: list[int], repeats: Repeats) -> str:
     cpu = re.search("model name.*: (.*)|$", Path("/proc/cpuinfo").read_text())[1]
     return (
-        f"Rounds: {len(rates)}. pretix {version('pretix')} could take {cell(rates)} orders a"
-        f" minute.\nMeasured at commit {os.environ.get('COMMIT') or 'unknown'}:"
+        f"Rounds: {len(rates)}. Repeats because of steal time: {repeats.count}."
+        f" pretix {version('pretix')} could take {cell(rates)} orders a minute.\n"
+        f"Measured at commit {os.environ.get('COMMIT') or 'unknown'}:"
         f" {os.cpu_count()} cores, {cpu or platform.machine()}, Linux {platform.release()}.\n"
     )
 
 
-def publish(page: str, content: str):
+def publish(content: str):
     section = "(?s)(?<=<!-- generated: pretix -->\n).*?(?=<!-- end -->)"
-    text, found = re.subn(section, lambda _: content, (ROOT / page).read_text())
+    text, found = re.subn(section, lambda _: content, PAGE.read_text())
     if not found:
-        sys.exit(f"error: {page} lacks the section `<!-- generated: pretix -->`")
-    (ROOT / page).write_text(text)
+        sys.exit(f"error: {PAGE} lacks the section `<!-- generated: pretix -->`")
+    PAGE.write_text(text)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use ticketing_bench::machine::{Awake, Repeats, describe, with_steal};
 use ticketing_bench::measure::{WARM_UP, WINDOW};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
-use ticketing_bench::{Result, format_number, published, rooms};
+use ticketing_bench::{Result, published, rooms};
 use ticketing_harness::Cluster;
 use ticketing_harness::process::temp_dir;
 use ticketing_harness::usage::raise_open_files;
@@ -70,7 +70,7 @@ struct Throughput {
     /// Seconds of load that each server gets before the first round.
     #[arg(long, default_value_t = WARM_UP.as_secs(), value_parser = value_parser!(u64).range(..=600))]
     warm_up: u64,
-    /// Update the benchmark page and the README.
+    /// Update the benchmark page.
     #[arg(long, conflicts_with_all = ["baseline", "credentials", "loads", "seconds", "warm_up", "shards", "rounds"])]
     publish: bool,
     /// Report a regression without failing.
@@ -172,12 +172,7 @@ fn throughput(
     if cli.publish {
         let stamp = published::stamp(rounds, &repeats, machine);
         published::replace(published::PAGE, "throughput", &format!("{rates}\n{stamp}"))?;
-        published::replace(published::PAGE, "cpu", &costs)?;
-        let rate = format_number(median_of(&trials, Load::Pipelined, |it| it.own.pairs_per_s));
-        let sentence = format!(
-            "With a minimal client that keeps 4,096 requests in flight, three nodes serve {rate} locks a second.\n"
-        );
-        return published::replace("README.md", "pipelined", &sentence);
+        return published::replace(published::PAGE, "cpu", &costs);
     }
     let mut regressions = Vec::new();
     if baseline.is_some() {

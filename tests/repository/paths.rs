@@ -17,7 +17,7 @@ const SOURCE_EXTENSIONS: &str = "c caddy cfg conf go java js md mk patch php py 
 const NOT_SOURCE: &str = "\
     ../rustdoc/ ./report.sh BuyASeat.java LockMetrics.java Node.js ShopTest.java asynctask.js \
     bin/ticketing buy_test.go cluster/client cluster/gateway- cluster/slot- log/NNN log/slog metrics.go \
-    package/dist/ seat/ shop.test.js shop/sale shop/seat/ snapshots/NNN snapshots/received \
+    package/dist/ prod.inventory seat/ shop.test.js shop/sale shop/seat/ snapshots/NNN snapshots/received \
     snapshots/reserve static/a ticketing-0. ticketing/cluster/ wp- www. zoo_sample.cfg";
 
 /// The repository's contents, relative to its root.

@@ -32,28 +32,7 @@ pub fn write(report: &Report) -> Result<()> {
     for (name, table) in report.tables() {
         replace(PAGE, name, &table)?;
     }
-    replace(
-        "README.md",
-        "summary",
-        &(summary(report) + "\n" + &report.stamp()),
-    )?;
-    replace("README.md", "headline", &headline(report))
-}
-
-/// The clusters' throughput and failover.
-fn headline(report: &Report) -> String {
-    let rate = |system| cell(report.median(system, Load::Uncontended, |it| it.pairs_per_s));
-    let [own, zookeeper, etcd] = System::CLUSTERS.map(rate);
-    let stalls = |fault| System::CLUSTERS.map(|it| matched_stall_ms(report, it, fault));
-    let [killed, zookeeper_killed, etcd_killed] = stalls(Fault::Kill);
-    let [frozen, zookeeper_frozen, etcd_frozen] = stalls(Fault::Freeze);
-    format!(
-        "- **Throughput.** Three nodes on one small machine sync every grant to disk, and serve 64 workers \
-         **{own} locks a\n  second**. ZooKeeper serves {zookeeper}, and etcd {etcd}.\n\
-         - **Failover.** When the leader is killed, grants stall for **{killed} ms**. With the same timeouts, \
-         ZooKeeper stalls for\n  {zookeeper_killed} ms and etcd for {etcd_killed} ms. A frozen leader costs \
-         Ticketing {frozen} ms, ZooKeeper {zookeeper_frozen} ms and etcd {etcd_frozen} ms.\n"
-    )
+    replace("README.md", "summary", &summary(report))
 }
 
 /// The median stall with Ticketing's timeouts.
@@ -66,40 +45,18 @@ fn matched_stall_ms(report: &Report, system: System, fault: Fault) -> String {
     cell(stalls.map(|[_, p50, _]| p50))
 }
 
-/// One row for each server, by group.
+/// One row for each system whose locks survive the loss of a machine.
 fn summary(report: &Report) -> String {
-    let mut table = "| a lock survives | system | 1 worker, locks/s | 64 workers, locks/s \
-                     | hot key, locks/s | its longest wait, ms | hot key held 2 ms, locks/s \
-                     | its longest wait, ms | leader killed, stall in ms |\n\
-                     |---|---|--:|--:|--:|--:|--:|--:|--:|\n"
+    let mut table = "| three nodes | 1 worker, locks/s | 64 workers, locks/s | leader killed, stall \
+                     | leader frozen, stall |\n|---|--:|--:|--:|--:|\n"
         .to_owned();
-    for server in System::SERVERS {
-        // Each cell shows a server with the client that does best in it, such as Redis's better retry.
-        let variants = || System::ALL.into_iter().filter(|it| it.server() == server);
-        let rate = |load| {
-            let rates = variants().filter_map(|it| report.median(it, load, |it| it.pairs_per_s));
-            cell(rates.reduce(f64::max))
-        };
-        let wait = |load| {
-            let waits = variants().filter_map(|it| report.longest_wait(it, load));
-            waits.min().map_or(cell(None), |it| it.to_string())
-        };
-        let [group, name] = match server.is_ticketing() {
-            true => [server.group().survives(), server.name()].map(|it| format!("**{it}**")),
-            false => [String::new(), server.name().to_owned()],
-        };
-        let cells = [
-            group,
-            name,
-            rate(Load::Lone),
-            rate(Load::Uncontended),
-            rate(Load::HotKey),
-            wait(Load::HotKey),
-            rate(Load::HeldKey),
-            wait(Load::HeldKey),
-            matched_stall_ms(report, server, Fault::Kill),
-        ];
-        table += &format!("| {} |\n", cells.join(" | "));
+    for system in System::CLUSTERS {
+        let name = system.name().split(',').next().unwrap_or_default();
+        let [lone, uncontended] = [Load::Lone, Load::Uncontended]
+            .map(|load| cell(report.median(system, load, |it| it.pairs_per_s)));
+        let [killed, frozen] =
+            [Fault::Kill, Fault::Freeze].map(|fault| matched_stall_ms(report, system, fault));
+        table += &format!("| {name} | {lone} | {uncontended} | {killed} ms | {frozen} ms |\n");
     }
     table
 }

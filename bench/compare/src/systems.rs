@@ -111,14 +111,6 @@ impl Group {
             Self::Unsynced => "unsynced",
         }
     }
-
-    pub fn survives(self) -> &'static str {
-        match self {
-            Self::Replicated => "the loss of a machine",
-            Self::Synced => "a power loss",
-            Self::Unsynced => "neither of these",
-        }
-    }
 }
 
 /// A lock service with its settings and its client.

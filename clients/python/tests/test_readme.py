@@ -1,4 +1,6 @@
 import os
+import re
+from pathlib import Path
 
 from prometheus_client import REGISTRY
 from readme import run_example
@@ -7,6 +9,13 @@ from services import poll
 
 def test_example_for_tests_needs_no_server():
     run_example("Testing without a server")["test_sell"]()
+
+
+def test_the_servers_readme(config, capsys):
+    text = (Path(__file__).parents[3] / "README.md").read_text()
+    example = re.search("```python\n(.*?)```", text, re.DOTALL)[1]
+    exec(example.replace("127.0.0.1:5225", config.addresses[0]), {})
+    assert int(capsys.readouterr().out) > 0
 
 
 def test_metrics(config, key, monkeypatch):
