@@ -36,8 +36,9 @@ limit_req_status 429;
 limit_req_zone $is_newcomer zone=newcomers:1m rate={rate_per_min}r/m;
 limit_req_zone $newcomer_address zone=addresses:1m rate={share_per_min}r/m;
 """
-# An address gets the same share as in a room: 20 admissions at once, and then 1% of the rate.
-LIMITS = "limit_req zone=addresses burst=19 nodelay; limit_req zone=newcomers burst={burst};"
+# An address gets the share with which a room starts: 5 admissions at once, and then 1% of the rate.
+# nginx's `burst` does not count the first request, and cannot grow with the queue as a room's does.
+LIMITS = "limit_req zone=addresses burst=4 nodelay; limit_req zone=newcomers burst={burst};"
 # `limit_req` delays as many newcomers as pretix can take before their requests time out.
 BURST_S = 25
 
