@@ -7,10 +7,11 @@ export TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 # Check the machine before a build that takes minutes. A build for other hosts does not have to run here.
 runs_nodes := $(filter demo test verify cluster-up $(if $(BINARY),,shop),$(MAKECMDGOALS))
-compiles := $(runs_nodes) $(filter build $(if $(BINARY),,deploy upgrade),$(MAKECMDGOALS))
+compiles := $(runs_nodes) $(filter build $(if $(BINARY),,deploy upgrade $(if $(ONLY),,dist)),$(MAKECMDGOALS))
 lacks := $(if $(strip $(compiles)),\
 	$(shell TARGET_DIR='$(TARGET_DIR)' bash scripts/check-machine.sh $(if $(runs_nodes),run,build)))
-$(if $(strip $(lacks)),$(error $(strip $(lacks))))
+# make appends its own full stop.
+$(if $(strip $(lacks)),$(error $(subst .@,,$(strip $(lacks))@)))
 
 DEBUG_DIR := $(TARGET_DIR)/debug
 RELEASE := $(TARGET_DIR)/release

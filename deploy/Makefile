@@ -8,9 +8,6 @@ default_binary ?= $(shell realpath -m '$(deploy_dir)/../../bin/ticketing')
 deploy_binary = '$(or $(BINARY),$(default_binary))'
 inventory = '$(or $(INVENTORY),$(error INVENTORY is not set; see `make help`))'
 
-# Check this before building anything.
-$(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(inventory),))
-
 # An ignored DRY_RUN=1 or SLOT=1 would change more than the operator intends, so these targets refuse other variables.
 takes.deploy := INVENTORY BINARY DRY_RUN HEALTHY_S MAJORITY_S COMMIT
 takes.upgrade := $(filter-out DRY_RUN,$(takes.deploy))
@@ -20,6 +17,12 @@ takes.replace-node := $(takes.rollback) SLOT HOST
 given := $(if $(DRY_RUN),DRY_RUN) $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $(name))),$(name)))
 $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(foreach name,$(filter-out $(takes.$(goal)) CARGO_%,$(given)),\
 	$(error make $(goal) does not take $(name), only $(takes.$(goal)); nothing was changed))))
+
+# The scripts would report these only after the build.
+$(if $(filter deploy upgrade,$(MAKECMDGOALS)),\
+	$(if $(shell test -r $(inventory) || echo no),\
+		$(error cannot read the inventory $(INVENTORY); see $(deploy_dir)/example.inventory for an example))\
+	$(if $(shell type jq >/dev/null 2>&1 || echo no),$(error jq is missing on this machine; install the package jq)))
 
 .PHONY: help deploy cluster-status rolling-restart upgrade rollback replace-node
 

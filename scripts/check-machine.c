@@ -14,8 +14,9 @@
 
 // IORING_FEAT_NATIVE_WORKERS, the newest feature that a node needs. Older headers lack its name.
 #define NATIVE_WORKERS (1U << 9)
-// The most executors that the demo or one test runs at a time.
-#define EXECUTORS_MAX 18
+// The demo and the largest tests run three nodes of four shards. The usual limit of 8 MiB fits that twice, which
+// leaves enough for `make cluster-up`.
+#define EXECUTORS_MAX (3 * (4 + 1))
 // As in src/node/src/limits.rs.
 #define EXECUTOR_BYTES ((220 << 10) + 9 * (size_t)getpagesize())
 #define MEMLOCK_MIN_BYTES (512 << 10)
@@ -85,7 +86,8 @@ static void explain_io_uring(int error) {
 }
 
 static void explain_memlock(size_t limit_bytes, size_t needed_bytes) {
-    printf("Local nodes need %zu KiB of locked memory, but the limit is %zu KiB", needed_bytes >> 10, limit_bytes >> 10);
-    if (limit_bytes >= needed_bytes) printf(", and this user's other processes use too much of it");
-    puts("; raise it with sudo prlimit --pid $$ --memlock=unlimited. In Docker, pass --ulimit memlock=-1.");
+    printf("Local nodes need %zu KiB of locked memory, but the limit is %zu KiB",
+           needed_bytes >> 10, limit_bytes >> 10);
+    printf(limit_bytes < needed_bytes ? "; " : ", and this user's other processes use too much of it; stop them, or ");
+    puts("raise the limit with sudo prlimit --pid $$ --memlock=unlimited. In Docker, pass --ulimit memlock=-1.");
 }

@@ -4,7 +4,7 @@
 # It must also work in macOS's bash 3.2.
 
 if [[ $(uname -s) != Linux ]]; then
-	echo "Ticketing needs Linux, and this is $(uname -s); use a Linux virtual machine, or a container that allows io_uring."
+	echo "Ticketing needs Linux, and this is $(uname -s); use a virtual machine, or a container with io_uring."
 	exit
 fi
 
@@ -15,6 +15,12 @@ elif ! found=$("${RUSTC:-rustc}" --version 2>/dev/null | cut -d ' ' -f 2) || [[ 
 	echo "rustc does not run; with rustup, install a toolchain: rustup default stable."
 elif ! printf '%s\n' "$needed" "$found" | sort --check=quiet --version-sort; then
 	echo "Rust $found is too old; install $needed or later from https://rustup.rs, or run: rustup update."
+fi
+
+# The nodes and the tests raise their soft limit. This hard one is the kernel's default.
+if [[ $1 == run ]] && (($(ulimit -Hn) < 4096)); then
+	echo "Local nodes need 4096 open files, but the limit is $(ulimit -Hn); raise it with" \
+		"sudo prlimit --pid \$\$ --nofile=4096. In Docker, pass --ulimit nofile=4096."
 fi
 
 # /tmp may forbid running programs.

@@ -12,9 +12,9 @@ use ticketing_harness::process::{clean_command, run_to_exit, stdout_of, temp_dir
 use crate::sandbox::denying;
 
 const RUNS_NODES: [&str; 2] = ["demo", "test"];
-const BUILDS_FOR_HOSTS: [&str; 2] = ["build", "deploy INVENTORY=hosts"];
+const BUILDS_FOR_HOSTS: [&str; 3] = ["build", "dist", "deploy INVENTORY=deploy/example.inventory"];
 /// The probe locks this much for a moment.
-const PROBED_EXECUTORS: usize = 18;
+const PROBED_EXECUTORS: usize = 15;
 
 /// A `PATH` with only the commands that the check needs. `make --dry-run` makes the check, and builds nothing.
 struct Machine(TempDir);
@@ -31,7 +31,9 @@ impl Machine {
                 symlink(command, machine.0.path().join(name)).unwrap();
             }
         }
-        machine.set("cargo", "");
+        ["cargo", "jq"]
+            .iter()
+            .for_each(|name| machine.set(name, ""));
         machine.set("rustc", "echo rustc 1.100.0");
         machine
     }
@@ -106,10 +108,15 @@ fn names_the_remedy_for_io_uring_and_still_builds_for_other_hosts() {
 }
 
 #[test]
-fn names_the_remedy_for_locked_memory() {
+fn names_the_remedy_for_a_low_limit() {
     let (machine, remedy) = (Machine::new(), "--ulimit memlock=-1");
     machine.assert_refuses("ulimit -l 64", &RUNS_NODES, remedy);
     machine.assert_accepts("ulimit -l 64", &BUILDS_FOR_HOSTS);
+    machine.assert_refuses(
+        "ulimit -l 64; ulimit -n 1024",
+        &RUNS_NODES,
+        "--ulimit nofile=",
+    );
     denying(libc::SYS_io_uring_register, libc::ENOMEM, || {
         machine.assert_refuses(":", &["demo"], remedy);
     });
@@ -136,8 +143,18 @@ fn names_a_missing_or_unsuitable_tool() {
 }
 
 #[test]
-fn deploys_a_given_binary_without_a_compiler() {
-    let machine = Machine::new();
+fn a_deployment_is_checked_before_its_build() {
+    let (machine, deploy) = (Machine::new(), BUILDS_FOR_HOSTS[2]);
+    machine.assert_refuses(
+        ":",
+        &["deploy INVENTORY=typo"],
+        "cannot read the inventory typo",
+    );
     machine.remove("cc");
-    machine.assert_accepts(":", &["deploy INVENTORY=hosts BINARY=ticketing"]);
+    machine.assert_refuses(":", &[deploy], "install gcc");
+    machine.assert_accepts(":", &[&format!("{deploy} BINARY=ticketing")]);
+
+    let machine = Machine::new();
+    machine.remove("jq");
+    machine.assert_refuses(":", &[deploy], "jq is missing");
 }
