@@ -5,6 +5,15 @@ MAJORITY_DOWN='See docs/guide/runbook.md#the-majority-is-down'
 
 now_ms() { date +%s%3N; }
 
+# ssh_remedy SLOT: the remedy for the error in $WORK/stderr, if it is a usual one for a new host.
+ssh_remedy() {
+	local login="-p ${SSH_PORT[$1]} ${SSH_USER[$1]}@${HOST[$1]}"
+	case $(< "$WORK/stderr") in
+	*'Host key verification failed'*) echo "; check and accept the host's key with ssh $login" ;;
+	*'Permission denied ('*) echo "; install your key with ssh-copy-id $login" ;;
+	esac
+}
+
 # probe SLOT DIR: records the host's facts, or prints the error and returns 1. DIR is empty if the node has not
 # been created yet.
 probe() {
@@ -13,7 +22,9 @@ probe() {
 	read -ra listeners <<< "$(listeners_of "$slot")"
 	# Connect first, so that the ssh handshake does not blur the clock measurement.
 	as_root "$slot" "$SSH_TIMEOUT_S" true 2> "$WORK/stderr" || {
-		echo "cannot run commands as root over ssh: $(tail -n 1 "$WORK/stderr")"; return 1; }
+		echo "cannot run commands as root over ssh: $(tail -n 1 "$WORK/stderr" | sed 's/[.\r]*$//')$(ssh_remedy "$slot")"
+		return 1
+	}
 	before=$(now_ms)
 	run_remote "$slot" "$SSH_TIMEOUT_S" probe "$(service_of "$slot")" "${DATA[slot]-/}" "$name" "${listeners[@]}" \
 		> "$WORK/facts" 2> "$WORK/stderr" || { echo "probe failed: $(tail -n 1 "$WORK/stderr")"; return 1; }

@@ -444,6 +444,19 @@ refused_variable SLOT make rolling-restart SLOT=1
 refused_variable BINARY make rollback BINARY=old.deb
 refused_variable INVENTORY make cluster-down
 
+# ssh_fails ERROR REMEDY
+ssh_fails() {
+	CASE_COUNT=$((CASE_COUNT + 1))
+	local error=$1 output
+	read_inventory "$DEPLOY_DIR/example.inventory"
+	# shellcheck disable=SC2317
+	output=$(as_root() { printf '%s\r\n' "$error" >&2; false; }; ! probe 2 '')
+	[[ $output == *"${1%.}; "*"$2 -p 2222 admin@node-2.example.com" ]] || fail "$output"
+}
+
+ssh_fails 'Host key verification failed.' ssh
+ssh_fails 'Permission denied (publickey).' ssh-copy-id
+
 cd "$WORK"
 mkdir -p release/bin
 printf '#!/bin/sh\necho ticketing 1.0.0\n' > release/bin/ticketing
