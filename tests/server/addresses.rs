@@ -3,10 +3,13 @@
 use std::fs;
 
 use ticketing_harness::cluster::{edit_config, extend_config};
-use ticketing_harness::{Certificate, Cluster, Result};
+use ticketing_harness::{Certificate, Cluster, Result, skips_without};
 
 #[test]
 fn peers_are_verified_and_remembered_by_name() -> Result {
+    if skips_without("localhost") || skips_without("::ffff:127.0.0.1") {
+        return Ok(());
+    }
     let certificate = Certificate::new("localhost");
     let mut cluster = Cluster::create()?;
     cluster.add_settings("allow_cleartext = true")?;
@@ -38,6 +41,9 @@ fn peers_are_verified_and_remembered_by_name() -> Result {
 
 #[test]
 fn unreachable_peer_shows_its_last_error() -> Result {
+    if skips_without("localhost") {
+        return Ok(());
+    }
     let certificate = Certificate::loopback();
     let mut cluster = Cluster::create()?;
     let (ip, name) = (

@@ -40,7 +40,7 @@ pub use process::{Process, Signal};
 pub use proxy::{FaultProxy, NetworkFault};
 pub use raw::RawClient;
 pub use server::{Options, Server};
-pub use skip::{skip, skips_ipv6};
+pub use skip::{skip, skips_without};
 pub use time::{
     SLACK, TIMEOUT, eventually, millis, repeat_until, secs, strict_timing, time_limit,
     try_wait_for, wait_for, wait_until,

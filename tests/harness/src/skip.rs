@@ -1,7 +1,7 @@
 //! Reports the tests that this machine cannot run.
 
 use std::io::Write as _;
-use std::net::{Ipv6Addr, TcpListener};
+use std::net::TcpListener;
 
 /// Reports that the current test, or a part of it, did not run. The test still passes, but
 /// `make test-all` fails its suite, so CI cannot skip it.
@@ -12,11 +12,11 @@ pub fn skip(reason: &str) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Whether the loopback interface lacks IPv6. If so, this calls [`skip`].
+/// Whether this machine cannot listen on `host`, in which case this calls [`skip`]. A container may
+/// lack `::1`, and a minimal system may have no `/etc/hosts` to resolve `localhost`.
 #[must_use]
-pub fn skips_ipv6() -> bool {
-    let bound = TcpListener::bind((Ipv6Addr::LOCALHOST, 0));
-    bound
-        .inspect_err(|error| skip(&format!("its IPv6 cases need ::1: {error}")))
-        .is_err()
+pub fn skips_without(host: &str) -> bool {
+    let bound = TcpListener::bind((host, 0));
+    let report = |error: &_| skip(&format!("some or all of it needs {host}: {error}"));
+    bound.inspect_err(report).is_err()
 }

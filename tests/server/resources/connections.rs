@@ -116,7 +116,7 @@ fn enables_tcp_keepalive() {
 
 #[test]
 fn listens_on_ipv6() {
-    if ticketing_harness::skips_ipv6() {
+    if ticketing_harness::skips_without("::1") {
         return;
     }
     let server = Server::start(Options::shards(2).listen("[::1]:0"));

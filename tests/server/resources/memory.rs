@@ -10,12 +10,12 @@ const SLACK_KIB: u64 = 8 * 1024;
 const BATCH: usize = 8_192;
 
 fn server() -> Server {
-    warmed_up(Options::shards(2).default_log())
+    warmed_up(Options::shards(2).default_log(), "")
 }
 
-fn warmed_up(options: Options) -> Server {
-    let limits = "connections = 19000\nclient_silence_ms = 60000";
-    let server = Server::start(options.durability("memory").limits(limits));
+fn warmed_up(options: Options, limits: &str) -> Server {
+    let limits = format!("client_silence_ms = 60000\n{limits}");
+    let server = Server::start(options.durability("memory").limits(&limits));
     let mut client = RawClient::connect(server.address);
     let keys = numbered("warm", 0, BATCH);
     let tokens = client.hold_all(&keys, 250);
@@ -45,7 +45,7 @@ fn idle_connections(count: usize, bound_kib: u64) {
         "the open file limit is too low; raise `ulimit -n`"
     );
     // With small log segments, preallocation is soon over.
-    let server = warmed_up(Options::shards(2));
+    let server = warmed_up(Options::shards(2), "connections = 19000");
     let before = anonymous_kib(server.pid());
     let clients: Vec<RawClient> = (0..count)
         .map(|_| RawClient::connect(server.address))

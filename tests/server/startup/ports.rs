@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use ticketing_core::address::Host;
 use ticketing_harness::process::{EXIT_LISTEN, OVERRIDES_VARIABLE, run_to_exit, ticketing};
 use ticketing_harness::{
-    Memlock, Options, Ports, Process, RawClient, Server, TIMEOUT, skips_ipv6, wait_until,
+    Memlock, Options, Ports, Process, RawClient, Server, TIMEOUT, skips_without, wait_until,
 };
 use ticketing_node::security::port::claim_within;
 
@@ -27,7 +27,7 @@ fn serve(listen: &str, port: u16, data_dir: &Path) -> Command {
 
 /// Returns a filter that passes the hosts on which this machine can listen.
 fn usable_hosts() -> impl Fn(&str) -> bool {
-    let has_ipv6 = !skips_ipv6();
+    let has_ipv6 = !skips_without("::1");
     move |host| has_ipv6 || !host.starts_with('[')
 }
 

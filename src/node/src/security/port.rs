@@ -134,7 +134,7 @@ mod tests {
     //! A test that claims a port twice reserves it. An assigned port is free only on the address
     //! that asked for it, and only while it stays bound.
 
-    use ticketing_harness::{Ports, skips_ipv6};
+    use ticketing_harness::{Ports, skips_without};
 
     use super::*;
 
@@ -184,7 +184,7 @@ mod tests {
             ("::ffff:127.0.0.1", "127.0.0.1"),
             ("::ffff:0.0.0.0", "127.0.0.2"),
         ];
-        let has_ipv6 = !skips_ipv6();
+        let has_ipv6 = !skips_without("::1");
         let is_usable = |ip: &&str| has_ipv6 || !ip.contains(':');
         for (one, other) in clash
             .into_iter()
