@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median_high
@@ -57,13 +58,14 @@ class Repeats:
 
     count = 0
 
-    def undisturbed(self, measurement, *inputs):
+    def undisturbed(self, measurement, *inputs, is_final=lambda result: False):
+        """Return the first result with little steal time, or one that `is_final` accepts."""
         for _ in range(ATTEMPTS_MAX):
             stolen_s, began = steal_time_s(), time.monotonic()
             result = measurement(*inputs)
             percent = 100 * (steal_time_s() - stolen_s) / (time.monotonic() - began)
             print(f"  {percent:.0f}% steal time: {result}", flush=True)
-            if percent <= STEAL_PERCENT_MAX:
+            if percent <= STEAL_PERCENT_MAX or is_final(result):
                 return result
             self.count += 1
         sys.exit(f"error: steal time stays above {STEAL_PERCENT_MAX}%; use a quieter machine")
@@ -92,17 +94,24 @@ def main():
                 for setup in setups[first:] + setups[:first]:
                     print(f"round {seed + 1}, {rates[-1]}/min, {sale.title}, {setup}", flush=True)
                     inputs = (arguments.binary, pretix, sale, setup, rates[-1], seed)
-                    columns[setup].append(repeats.undisturbed(measure, *inputs))
+                    # Steal time must not hide a failure of the room.
+                    is_final = partial(has_failed, sale, setup)
+                    columns[setup].append(repeats.undisturbed(measure, *inputs, is_final=is_final))
 
     report = "\n".join([*(table(*it) for it in results.items()), stamp(rates, repeats)])
     print(report)
     if arguments.publish:
         publish(report)
     for sale, columns in results.items():
-        out_of_turn_max = len(ABANDONED_CARTS) + OUT_OF_TURN_SHARE_MAX * sale.tickets
         for it in columns.get(ROOM, []):
-            if it.sold < sale.tickets or it.errors or it.sold_out_of_turn > out_of_turn_max:
+            if has_failed(sale, ROOM, it):
                 sys.exit(f"error: a sale with a room was incomplete, unfair or had errors: {it}")
+
+
+def has_failed(sale: Sale, setup: str, it: Result) -> bool:
+    """Whether this is a sale with a room that was incomplete, unfair or had errors."""
+    is_unfair = it.sold_out_of_turn > len(ABANDONED_CARTS) + OUT_OF_TURN_SHARE_MAX * sale.tickets
+    return setup == ROOM and (it.sold < sale.tickets or bool(it.errors) or is_unfair)
 
 
 def parse_arguments() -> argparse.Namespace:

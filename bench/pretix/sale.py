@@ -103,7 +103,8 @@ async def sell(proxy: Proxy, sale: Sale, seed: int) -> Result:
         sold=len(orders),
         sold_out_s=orders[-1][1] - began_at if len(orders) == sale.tickets else math.inf,
         sold_to_script=sum(it.email in ordered_at for it in script),
-        earliest_percent=100 * len(earliest) / len(winners) if winners else math.inf,
+        # Rounded down, so that 100 means all.
+        earliest_percent=100 * len(earliest) // len(winners) if winners else math.inf,
         sold_out_of_turn=len(winners - earliest),
         buyers_with_error=sum(bool(set(it.errors) - {REFUSED}) for it in buyers),
         buyers_refused=sum(REFUSED in it.errors for it in buyers),
