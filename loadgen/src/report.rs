@@ -269,7 +269,7 @@ impl Report {
         figures.extend(
             self.sale
                 .iter()
-                .map(|it| ("locks on a sold seat", it.taken.to_string())),
+                .map(|it| ("grants too late to buy", it.taken.to_string())),
         );
         figures
     }
@@ -300,6 +300,13 @@ impl Report {
                 it.waiting
             )
         }));
+        // The figure "waiters overtaken" includes these, which would seem to contradict "No violations".
+        if self.queues.late > 0 {
+            story.push(format!(
+                "Waiters overtaken because they resumed after the grace period, which is no violation: {}.",
+                self.queues.late
+            ));
+        }
         story
     }
 
@@ -354,4 +361,12 @@ pub(crate) fn text_table<const N: usize>(
         Vec::from_iter(cells).join("  ") + "\n"
     };
     rows.iter().map(line).collect()
+}
+
+#[test]
+fn the_story_explains_overtaken_waiters_that_are_no_violation() {
+    let mut report = Report::default();
+    assert_eq!(report.story(), [""; 0]);
+    report.queues.late = 2;
+    assert!(report.story()[0].ends_with("no violation: 2."));
 }
