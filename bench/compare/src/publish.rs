@@ -47,16 +47,16 @@ fn matched_stall_ms(report: &Report, system: System, fault: Fault) -> String {
 
 /// One row for each system whose locks survive the loss of a machine.
 fn summary(report: &Report) -> String {
-    let mut table = "| three nodes | 1 worker, locks/s | 64 workers, locks/s | leader killed, stall \
-                     | leader frozen, stall |\n|---|--:|--:|--:|--:|\n"
+    let mut table = "| three nodes | locks/s: 1 worker | 64 workers, 64 keys | 257 workers, 1 key \
+                     | grants pause: leader killed | leader frozen |\n|---|--:|--:|--:|--:|--:|\n"
         .to_owned();
     for system in System::CLUSTERS {
         let name = system.name().split(',').next().unwrap_or_default();
-        let [lone, uncontended] = [Load::Lone, Load::Uncontended]
+        let [lone, uncontended, hot] = [Load::Lone, Load::Uncontended, Load::HotKey]
             .map(|load| cell(report.median(system, load, |it| it.pairs_per_s)));
         let [killed, frozen] =
             [Fault::Kill, Fault::Freeze].map(|fault| matched_stall_ms(report, system, fault));
-        table += &format!("| {name} | {lone} | {uncontended} | {killed} ms | {frozen} ms |\n");
+        table += &format!("| {name} | {lone} | {uncontended} | {hot} | {killed} ms | {frozen} ms |\n");
     }
     table
 }
