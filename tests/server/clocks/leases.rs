@@ -203,15 +203,11 @@ fn ignore_the_wall_clock_and_start_over_after_a_reboot() {
 
 #[test]
 fn ignore_a_time_namespace() {
-    let unshare = [
-        "unshare",
-        "--map-root-user",
-        "--time",
-        "--boottime",
-        "100",
-        "--monotonic",
-        "100",
-    ];
+    let mut unshare = vec!["unshare", "--time", "--boottime=100", "--monotonic=100"];
+    // In a user namespace, root could not reach a binary in another user's home directory.
+    if !rustix::process::geteuid().is_root() {
+        unshare.push("--map-root-user");
+    }
     let probe = Command::new(unshare[0])
         .args(&unshare[1..])
         .arg("true")
@@ -223,7 +219,7 @@ fn ignore_a_time_namespace() {
     let grant = hold(&server);
     server.kill();
     grant.let_age();
-    let mut launcher: Vec<OsString> = unshare.map(OsString::from).into();
+    let mut launcher = Vec::from_iter(unshare.into_iter().map(OsString::from));
     launcher.push(binary().into());
     let shifted = Server::start(
         Options::shards(2)
