@@ -56,7 +56,8 @@ fn summary(report: &Report) -> String {
             .map(|load| cell(report.median(system, load, |it| it.pairs_per_s)));
         let [killed, frozen] =
             [Fault::Kill, Fault::Freeze].map(|fault| matched_stall_ms(report, system, fault));
-        table += &format!("| {name} | {lone} | {uncontended} | {hot} | {killed} ms | {frozen} ms |\n");
+        table +=
+            &format!("| {name} | {lone} | {uncontended} | {hot} | {killed} ms | {frozen} ms |\n");
     }
     table
 }
