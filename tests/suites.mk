@@ -22,9 +22,10 @@ lint: rustdoc
 	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 	cargo clippy $(WORKSPACE) --test scenarios -- -D warnings
 
-$(call suite,lint-dependencies,ci,cargo-deny) := The licenses and sources of the dependencies
+$(call suite,lint-dependencies,ci,cargo-deny) := The licenses and sources of the dependencies, and the lock files
 lint-dependencies:
 	cargo deny $(WORKSPACE) check licenses sources bans
+	for workspace in bench/compare tests/fuzz; do cargo tree --locked --depth 0 --manifest-path $$workspace/Cargo.toml; done
 
 $(call suite,lint-scripts,ci,actionlint shellcheck) := The shell scripts and the GitHub workflows
 lint-scripts:
