@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use ticketing_bench::machine::{STEAL_PERCENT_MAX, with_steal};
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
@@ -137,12 +138,25 @@ enum Scenario {
 }
 
 fn main() -> ExitCode {
-    match run().and_then(|()| nodes::check_no_stalls()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("cluster-tests: FAILED: {error}");
-            ExitCode::FAILURE
-        }
+    let outcome = with_steal(|| Ok(run().and_then(|()| nodes::check_no_stalls())));
+    let error = match outcome {
+        Ok((Ok(()), _)) => return ExitCode::SUCCESS,
+        Ok((Err(error), steal_percent)) => blame(error, steal_percent),
+        Err(error) => format!("cannot read the steal time: {error}"),
+    };
+    eprintln!("cluster-tests: FAILED: {error}");
+    ExitCode::FAILURE
+}
+
+/// Adds a high steal time to `error`. The scenario still fails, because a slow machine excuses only
+/// a missed time limit.
+fn blame(error: String, steal_percent: f64) -> String {
+    match steal_percent > STEAL_PERCENT_MAX {
+        true => format!(
+            "{error}\nsteal time was {steal_percent:.0}% during this scenario; if it missed a \
+             limit on time or throughput, repeat it on a quieter machine"
+        ),
+        false => error,
     }
 }
 
@@ -194,6 +208,12 @@ fn run() -> Result<(), String> {
 fn absolute(path: PathBuf) -> Result<PathBuf, String> {
     path.canonicalize()
         .map_err(|error| format!("{}: {error}", path.display()))
+}
+
+#[test]
+fn a_failure_names_a_high_steal_time() {
+    assert_eq!(blame("too slow".into(), STEAL_PERCENT_MAX), "too slow");
+    assert!(blame("too slow".into(), 48.0).starts_with("too slow\nsteal time was 48%"));
 }
 
 #[test]
