@@ -328,7 +328,7 @@ $(call suite,dist-package,manual,$(hosts_needs) debhelper lintian mmdebstrap sql
 dist-package:
 	$(call build_dist,archive deb)
 	. deploy/test/images.sh; root=$$(mktemp -d -p /var/tmp); trap 'rm -rf --one-file-system "$$root"' EXIT; \
-		debian_root $(or $(DEBIAN),bookworm) "$$root" --include ca-certificates,nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
+		debian_root $(or $(DEBIAN),bookworm) "$$root" --include nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
 
 $(call suite,dist-upgrade,manual,$(hosts_needs) debhelper) := Upgrades from OLDER=FILE or the debug build, and rolls back
 dist-upgrade: $(if $(OLDER),,build-debug)

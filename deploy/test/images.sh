@@ -12,8 +12,11 @@ declare -A KERNEL_SOURCES=(
 # The modules that a guest needs to mount its root, and the directory with the other modules.
 BOOT_MODULES=(virtio_pci virtio_blk virtio_net virtio_rng crc32c_generic ext4 9pnet_virtio 9p)
 
-# debian_root RELEASE DIR [OPTION...]: a minimal Debian with systemd and sshd.
-debian_root() { mmdebstrap --quiet --variant apt --include systemd,openssh-server,sudo,curl "${@:3}" "$1" "$2"; }
+# debian_root RELEASE DIR [OPTION...]: a minimal Debian with systemd and sshd. It also has the package's dependencies,
+# because the hosts cannot download them.
+debian_root() {
+	mmdebstrap --quiet --variant apt --include systemd,openssh-server,sudo,curl,ca-certificates "${@:3}" "$1" "$2"
+}
 
 # cached NAME COMMAND...: runs COMMAND in an empty directory, which becomes IMAGES/NAME.
 cached() {
