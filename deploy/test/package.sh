@@ -194,7 +194,8 @@ done
 begin_case 'the installed loadgen measures the cluster, and the installed deployment runs'
 host 'ticketing-loadgen steady --rate 50 --seconds 1 --warm-up 0 --wait 20 --config cluster/client/client.toml
 	ticketing-loadgen hot-key --seconds 1 --warm-up 0 --local-cluster ticketing'
-MAKEFLAGS='' make --dry-run -f "$TEST_DIR/next/usr/share/ticketing/Makefile" deploy INVENTORY=hosts | grep -F next/usr/bin/ticketing
+MAKEFLAGS='' make --dry-run -f "$TEST_DIR/next/usr/share/ticketing/Makefile" deploy INVENTORY="$INVENTORY" \
+	| grep -F next/usr/bin/ticketing
 
 begin_case 'repeating the copies and upgrading the package keep the locks, and a reload finds new files'
 for slot in 0 1 2; do on "$slot" "$(route 2 "slot-$slot")"; done
