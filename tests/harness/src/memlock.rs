@@ -26,8 +26,7 @@ static BUDGET: LazyLock<usize> = LazyLock::new(|| {
     // The server raises its soft limit to the hard one.
     let limit = getrlimit(Resource::Memlock).maximum.unwrap_or(u64::MAX);
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let free = (limit / EXECUTOR_BYTES).saturating_sub(foreign_executors());
-    free.min((cores * EXECUTORS_PER_CORE_MAX) as u64) as usize
+    budget(limit, foreign_pinned_kib(), cores)
 });
 /// The owner of each reserved executor.
 static OWNERS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
@@ -60,18 +59,12 @@ impl Memlock {
             return;
         }
         let owners = owners();
+        let is_full = |owners: &mut Vec<ThreadId>| must_wait(owners, self.owner, extra, *BUDGET);
         let mut owners = if owners.contains(&self.owner) {
             // If every running test waits here, going over the budget is the only way forward.
-            let is_full = |owners: &mut Vec<ThreadId>| {
-                owners.len() + extra > *BUDGET && owners.iter().any(|&it| it != self.owner)
-            };
             let waited = FREED.wait_timeout_while(owners, TIMEOUT, is_full);
             waited.expect("not poisoned").0
         } else {
-            // A test that exceeds the budget runs alone.
-            let is_full = |owners: &mut Vec<ThreadId>| {
-                owners.len() + extra + HEADROOM > *BUDGET && !owners.is_empty()
-            };
             FREED.wait_while(owners, is_full).expect("not poisoned")
         };
         owners.extend(std::iter::repeat_n(self.owner, extra));
@@ -94,12 +87,70 @@ fn owners() -> MutexGuard<'static, Vec<ThreadId>> {
     OWNERS.lock().expect("not poisoned")
 }
 
-/// The locked memory, in executors, that this user's other processes hold, such as `make cluster-up`'s.
-fn foreign_executors() -> u64 {
+/// How many executors this process's tests may run at once.
+fn budget(limit_bytes: u64, foreign_pinned_kib: u64, cores: usize) -> usize {
+    let foreign = foreign_pinned_kib.div_ceil(EXECUTOR_PINNED_KIB);
+    let free = (limit_bytes / EXECUTOR_BYTES).saturating_sub(foreign);
+    free.min((cores * EXECUTORS_PER_CORE_MAX) as u64) as usize
+}
+
+/// Whether `test` must wait for `extra` executors. A test that exceeds the budget runs alone.
+fn must_wait(owners: &[ThreadId], test: ThreadId, extra: usize, budget: usize) -> bool {
+    let headroom = if owners.contains(&test) { 0 } else { HEADROOM };
+    owners.len() + extra + headroom > budget && owners.iter().any(|&it| it != test)
+}
+
+/// The memory that this user's other processes have pinned, such as `make cluster-up`'s.
+fn foreign_pinned_kib() -> u64 {
     let processes = procfs::process::all_processes().into_iter().flatten();
     let own = processes
         .flat_map(|it| it?.status())
         .filter(|it| it.ruid == getuid().as_raw());
-    let pinned_kib: u64 = own.filter_map(|it| it.vmpin).sum();
-    pinned_kib.div_ceil(EXECUTOR_PINNED_KIB)
+    own.filter_map(|it| it.vmpin).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const USUAL_LIMIT_BYTES: u64 = 8 << 20;
+
+    fn two_tests() -> [ThreadId; 2] {
+        [(); 2].map(|()| thread::spawn(|| ()).thread().id())
+    }
+
+    #[test]
+    fn budget_leaves_locked_memory_to_running_servers() {
+        let beside = |pinned_kib| budget(USUAL_LIMIT_BYTES, pinned_kib, 64);
+        assert_eq!(beside(0), 32);
+        assert_eq!(beside(1), 31);
+        assert_eq!(beside(9 * EXECUTOR_PINNED_KIB), 23);
+        assert_eq!(beside(40 * EXECUTOR_PINNED_KIB), 0);
+    }
+
+    #[test]
+    fn cores_bound_the_budget_without_a_limit() {
+        assert_eq!(budget(u64::MAX, 0, 2), 2 * EXECUTORS_PER_CORE_MAX);
+    }
+
+    #[test]
+    fn only_running_tests_take_the_headroom() {
+        let [running, new] = two_tests();
+        let (owners, budget) = ([running; 3], 5 + HEADROOM);
+        assert!(!must_wait(&owners, new, 2, budget));
+        assert!(must_wait(&owners, new, 3, budget));
+
+        let owners = [running, running, running, new, new];
+        assert!(!must_wait(&owners, running, HEADROOM, budget));
+        assert!(must_wait(&owners, running, HEADROOM + 1, budget));
+    }
+
+    #[test]
+    fn test_that_exceeds_the_budget_runs_alone() {
+        let [large, other] = two_tests();
+        assert!(must_wait(&[other], large, 27, 8));
+        assert!(!must_wait(&[], large, 27, 8));
+        assert!(!must_wait(&[large; 27], large, 9, 8));
+        assert!(must_wait(&[large; 27], other, 2, 8));
+    }
 }
