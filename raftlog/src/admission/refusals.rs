@@ -149,7 +149,7 @@ impl RefusalTracker {
             Consequence::RetryForAWhile => {
                 refusal.last_ms - refusal.since_ms >= DUPLICATE_PROCESS_RETRY_MS
             }
-            // Either side of a fork may have grants that the other lacks.
+            // Either side of a fork may have committed entries that the other lacks.
             Consequence::Exit => refusal.reason != Reason::Forked,
         };
         (is_final && refusal.is_trusted).then_some(refusal.reason)

@@ -24,7 +24,7 @@ use crate::types::{BootId, ClusterId, LogIndex, Mode, Position, Term};
 /// The exit code of a node that was replaced.
 const EXIT_REPLACED: u8 = 18;
 /// Precedes the cluster's id in the `retired` file.
-const MOVED_TO: &str = "its locks and rooms have moved to cluster ";
+const MOVED_TO: &str = "moved to cluster ";
 
 /// The contents of a cluster's first snapshot, apart from the membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -149,7 +149,10 @@ impl StoppedSingle {
         if let Some((_, moved)) = DataDir::successor(fs, dir)?.filter(|it| it.0 != cluster_id) {
             return Err(moved);
         }
-        let reason = format!("{MOVED_TO}{cluster_id} (created in {})", location.display());
+        let reason = format!(
+            "its data has {MOVED_TO}{cluster_id} (created in {})",
+            location.display()
+        );
         retired::retire(fs, dir, EXIT_REPLACED, &reason)
             // An interrupted attempt may have written the marker without syncing its name.
             .and_then(|()| fs.sync_dir(dir))
@@ -194,7 +197,7 @@ impl DataDir {
             return Ok(None);
         };
         if let OpenError::Moved { reason, .. } = &error
-            && let Some(rest) = reason.strip_prefix(MOVED_TO)
+            && let Some((_, rest)) = reason.split_once(MOVED_TO)
             && let Some(id) = rest.split(' ').next().and_then(ClusterId::parse)
         {
             return Ok(Some((id, error)));

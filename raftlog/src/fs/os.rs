@@ -12,7 +12,7 @@ use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 use super::calls::{self, CountOnDrop};
 use super::{File, FileId, FileSystem, Lock, Mapping, OpenFile, OpenMode, Space, Stat};
 
-/// Owner-only, because the files contain the names of clients' locks.
+/// Owner-only, because the files contain clients' data.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 

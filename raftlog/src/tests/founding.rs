@@ -16,7 +16,7 @@ const OTHER: ClusterId = ClusterId([8; 16]);
 fn state() -> InitialState {
     InitialState {
         token_offset: 77,
-        chunks: vec![(2, b"rooms".into()), (3, b"locks".into())],
+        chunks: vec![(2, b"first".into()), (3, b"other".into())],
     }
 }
 

@@ -375,7 +375,7 @@ pub(super) fn receive(opened: &OpenedMember, last: EntryId, config: ConfigEntry)
         config,
     })
     .unwrap();
-    writer.chunk(1, b"some locks").unwrap();
+    writer.chunk(1, b"some state").unwrap();
     writer.finish().unwrap();
     let reader = SnapshotReader::open(&sender.fs, &sender, CLUSTER, last.index).unwrap();
     let bytes = sender.fs.read(reader.path()).unwrap();

@@ -69,7 +69,7 @@ pub(super) struct SegmentLayout {
     pub salt: u32,
 }
 
-// `Segment` must be `Send + Sync`, because shards on other cores read records from it.
+// `Segment` must be `Send + Sync`, because other threads read records from it.
 const fn is_send_and_sync<T: Send + Sync>() {}
 const _: () = is_send_and_sync::<Segment>();
 

@@ -10,6 +10,7 @@
 
 pub mod address;
 pub mod auth;
+pub mod bug;
 pub mod channels;
 mod disk;
 pub mod fatal;
@@ -21,6 +22,3 @@ pub mod peers;
 pub mod replica;
 pub mod rooms;
 pub mod shard;
-
-// Lets the lock table use the switch without importing the log.
-use ticketing_raftlog::bug;

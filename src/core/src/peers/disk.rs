@@ -7,10 +7,11 @@ use ticketing_raftlog::admission::{PeerHistory, PeerRegistry, RefusalTracker};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::PEERS_SAVE_MS;
 use ticketing_raftlog::raft::Config;
-use ticketing_raftlog::{NodeId, PeersFile, Reserve, bug};
+use ticketing_raftlog::{NodeId, PeersFile, Reserve};
 
 use super::Peers;
 use super::connection::{CloseReason, State};
+use crate::bug;
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted, with_reserve};
 use crate::fatal::FatalError;
 use crate::limits::PEERS_SAVE_MAX_MS;

@@ -38,12 +38,13 @@ use ticketing_raftlog::admission::{
 };
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{Config, EntryId};
-use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
+use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 use wire::{Body, Frame};
 
 use crate::address::Address;
 use crate::auth::shared::Shared;
 use crate::auth::token::AuthTokens;
+use crate::bug;
 use crate::channels::Doorbell;
 use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES};
 

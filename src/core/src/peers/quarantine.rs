@@ -5,9 +5,11 @@
 //! refusal stands, also after a restart and after that peer has gone.
 
 use ticketing_raftlog::admission::{AdmissionError, Outcome, PeerIdentity, Reason};
-use ticketing_raftlog::{NodeId, Term, bug};
+use ticketing_raftlog::bug::MajorityBootstraps;
+use ticketing_raftlog::{NodeId, Term};
 
 use super::{Event, Peers};
+use crate::bug;
 
 /// Why this node neither votes nor accepts entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +35,7 @@ impl Peers {
         }
         // By the first election, every voter has thus recorded every other voter's incarnation, and
         // can detect a later copy of the same unused directory.
-        let is_unused = self.raft.term == Term(0) && !bug::MajorityBootstraps.injected();
+        let is_unused = self.raft.term == Term(0) && !MajorityBootstraps.injected();
         (is_unused && self.absent_voters().next().is_some()).then_some(Quarantine::Unused)
     }
 

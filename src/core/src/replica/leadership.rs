@@ -1,9 +1,10 @@
 //! Tracks whether this node may serve clients, and keeps the shards informed of the leader.
 
 use ticketing_raftlog::raft::Core;
-use ticketing_raftlog::{LogIndex, NodeId, Term, bug};
+use ticketing_raftlog::{LogIndex, NodeId, Term};
 
 use super::dispatch::Dispatcher;
+use crate::bug;
 use crate::channels::messages::{FromReplica, LeaderState};
 
 #[derive(Debug)]

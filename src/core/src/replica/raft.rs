@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ticketing_raftlog::raft::{
     AppendKind, Body, Config, EntryId, Input, Message, Output, Role, Source, TransferResult,
 };
-use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RunRef, Term, bug};
+use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RunRef, Term};
 
 use super::leadership::leader_slot;
 use super::storage::disk::Op;
@@ -14,6 +14,7 @@ use super::storage::log_reader::{LogRead, ReadLog, Reader};
 use super::storage::scrubber;
 use super::storage::tail::{Entries, offset_after};
 use super::{Replica, cluster};
+use crate::bug;
 use crate::channels::messages::FromReplica;
 use crate::fatal::FatalError;
 use crate::metrics::counters::between_us;

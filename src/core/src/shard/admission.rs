@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ticketing_raftlog::bug;
-
 use super::{ConnectionId, Shard};
 use crate::auth::credentials::Credential;
+use crate::bug;
 use crate::locks::limits::LEASE_MS_MAX;
 use crate::locks::{Owner, Refusal, Request, Waiter};
 

@@ -10,9 +10,8 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::bug;
-
 use super::{ConnectionId, Shard};
+use crate::bug;
 
 #[derive(Default)]
 pub(super) struct Intake {

@@ -4,8 +4,9 @@
 
 use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::reply::{ErrorCode, Reply};
-use ticketing_raftlog::{Term, bug};
+use ticketing_raftlog::Term;
 
+use crate::bug;
 use crate::channels::messages::{LeaderState, ToReplica};
 use crate::limits::PARKED_MS;
 use crate::locks::{

@@ -37,9 +37,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use setup::{Setup, ShardLimits, Start};
-use ticketing_raftlog::bug;
 
 use crate::auth::credentials::{Credentials, Login};
+use crate::bug;
 use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
 pub use crate::locks::ConnectionId;

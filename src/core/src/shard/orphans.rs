@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::{NodeId, bug};
+use ticketing_raftlog::NodeId;
 
+use crate::bug;
 use crate::locks::Orphan;
 
 /// How often a former leader requests the new one to release a lock that no client received.

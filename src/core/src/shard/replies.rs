@@ -2,10 +2,10 @@
 
 use ticketing_protocol::extension::ExtReply;
 use ticketing_protocol::reply::{ErrorCode, Reply};
-use ticketing_raftlog::bug;
 
 use super::connection::ReplyFormat;
 use super::{ConnectionId, Shard};
+use crate::bug;
 use crate::channels::messages::{LeaderState, Routed, ToReplica};
 use crate::locks::{LockReply, Origin, Refusal};
 use crate::metrics::counters::between_us;

@@ -10,8 +10,9 @@ use std::io;
 
 pub(crate) use file::{CommitTimesFile, Save};
 use ticketing_raftlog::raft::EntryId;
-use ticketing_raftlog::{BootTime, NodeId, Opened, Term, bug};
+use ticketing_raftlog::{BootTime, NodeId, Opened, Term};
 
+use crate::bug;
 use crate::fencing::TokenOffsets;
 use crate::limits::COMMIT_ALLOWANCE_MS;
 use crate::locks::limits::{COMMIT_AGE_MS_MAX, COMMIT_MARKS_MAX, LEASE_STRETCH_PER_MILLE};

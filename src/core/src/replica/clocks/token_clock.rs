@@ -1,8 +1,9 @@
 //! Raises the fencing tokens to the wall clock at the start of a term, and warns while the clock
 //! could not keep them rising after a rollback.
 
-use ticketing_raftlog::{LogIndex, bug};
+use ticketing_raftlog::LogIndex;
 
+use crate::bug;
 use crate::fencing::{Noop, PLAUSIBLE_UNIX_MS, TOKENS_PER_SECOND, token_at};
 use crate::replica::Now;
 

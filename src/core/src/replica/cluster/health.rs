@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 
 use ticketing_raftlog::raft::{Config, Core, Input, Role};
-use ticketing_raftlog::{LogIndex, NodeId, bug};
+use ticketing_raftlog::{LogIndex, NodeId};
 
 use super::settings::Comparison;
+use crate::bug;
 use crate::fatal::FatalError;
 use crate::limits::{DISK_RECOVERY_MS, HEALTH_CHECK_MS};
 use crate::metrics::health::{Health, Problem, Problems};

@@ -3,11 +3,12 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
+use ticketing_raftlog::NodeId;
 use ticketing_raftlog::admission::{Outcome, Reason};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{Config, Core};
-use ticketing_raftlog::{NodeId, bug};
 
+use crate::bug;
 use crate::channels::flags::NodeFlags;
 use crate::fatal::{Fatal, FatalError};
 use crate::peers::Peers;

@@ -6,9 +6,10 @@
 //!   up to date.
 
 use ticketing_raftlog::raft::{Input, PeerDelay, Role};
-use ticketing_raftlog::{LogIndex, NodeId, Term, bug};
+use ticketing_raftlog::{LogIndex, NodeId, Term};
 
 use super::of;
+use crate::bug;
 use crate::fatal::FatalError;
 use crate::limits::DIR_CHECK_MS;
 use crate::metrics::health::Problem;

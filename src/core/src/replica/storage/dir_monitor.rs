@@ -3,9 +3,10 @@
 
 use std::io;
 
-use ticketing_raftlog::{DataDir, DirCheck, DirReport, OpenError, bug, is_transient};
+use ticketing_raftlog::{DataDir, DirCheck, DirReport, OpenError, is_transient};
 
 use super::submit::Submit;
+use crate::bug;
 use crate::disk::{disk_error, without_remedy};
 use crate::fatal::FatalError;
 use crate::limits::{DIR_CHECK_MS, REPAIR_POLL_MS};

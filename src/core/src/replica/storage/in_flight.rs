@@ -1,7 +1,8 @@
 //! Times the disk operations in flight. Every operation passes through here, so all have one deadline.
 
-use ticketing_raftlog::bug;
 use ticketing_raftlog::fs::CallCounter;
+
+use crate::bug;
 
 macro_rules! kinds {
     ($($variant:ident = $description:literal,)*) => {

@@ -7,12 +7,13 @@ use std::fmt::Display;
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::snapshot::SnapshotScrub;
 use ticketing_raftlog::{
-    DirReport, Location, Log, LogIndex, OpenError, SegmentId, SegmentScrub, SnapshotMeta, bug,
+    DirReport, Location, Log, LogIndex, OpenError, SegmentId, SegmentScrub, SnapshotMeta,
     is_transient,
 };
 
 use super::dir_monitor::DirMonitor;
 use super::submit::Submit;
+use crate::bug;
 use crate::disk::without_remedy;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::{REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND, SCRUB_INTERVAL_MS};

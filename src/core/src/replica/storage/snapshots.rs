@@ -8,9 +8,10 @@ use std::io;
 use ticketing_raftlog::fs::File;
 use ticketing_raftlog::raft::{Core, EntryId, Snapshot};
 use ticketing_raftlog::snapshot::SNAPSHOT_TRAILER_BYTES;
-use ticketing_raftlog::{Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter, bug};
+use ticketing_raftlog::{Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::bug;
 use crate::channels::Receiver;
 use crate::channels::messages::{FromReplica, SnapshotChunk};
 use crate::disk::{disk_error, is_full, restore_reserve, was_deleted};
