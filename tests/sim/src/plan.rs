@@ -407,6 +407,7 @@ impl Plan {
                 locks_total: 64,
                 duplicate_releases: 16,
                 waiters_per_slice: if rng.chance(250) { 1 } else { 1_000 },
+                checks_invariants: true,
                 ..TableLimits::default()
             },
         }

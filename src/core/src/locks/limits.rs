@@ -113,6 +113,9 @@ pub struct TableLimits {
     pub wait_margin_ms: u64,
     /// Hash seed of the request index. It should be secret, because clients choose request IDs.
     pub origin_seed: u64,
+    /// Whether a debug build checks the table's invariants after each call, which takes O(n). For the
+    /// simulator and the tests. A release build contains no such checks.
+    pub checks_invariants: bool,
 }
 
 impl Default for TableLimits {
@@ -126,6 +129,7 @@ impl Default for TableLimits {
             dismissals: DISMISSALS_MAX,
             wait_margin_ms: WAIT_MARGIN_MS_DEFAULT,
             origin_seed: 0,
+            checks_invariants: false,
         }
     }
 }

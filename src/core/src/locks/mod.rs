@@ -46,3 +46,15 @@ pub use rules::cancel::{GrantToRelease, parked_targets};
 pub use rules::deadlines::parked_timeout_reply;
 pub use table::LockTable;
 pub use types::*;
+
+/// Asserts that `check` accepts `state`, and that it reports `invariant` after `corrupt`.
+#[cfg(test)]
+#[track_caller]
+fn assert_violates<T>(mut state: T, check: fn(&T), invariant: &str, corrupt: impl FnOnce(&mut T)) {
+    check(&state);
+    corrupt(&mut state);
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check(&state)));
+    let panic = result.expect_err(invariant);
+    let message = panic.downcast_ref::<&str>().expect("a failed assertion");
+    assert!(message.contains(&format!(".{invariant}(")), "{message}");
+}

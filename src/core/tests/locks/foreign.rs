@@ -105,7 +105,7 @@ fn abandoned_grant_with_stale_removal_in_flight_is_released() {
 
 #[test]
 fn ignores_replayed_and_invalid_entries() {
-    let mut table = LockTable::new(TableLimits::default(), 0);
+    let mut table = crate::checked_table(TableLimits::default());
     let mut out = Outputs::default();
     let hash = key_hash(0, b"k");
     let mut apply = |index, command| table.apply(0, index, hash, command, false, &mut out);
@@ -170,7 +170,7 @@ fn ignores_replayed_and_invalid_entries() {
 
 #[test]
 fn counts_unexpected_own_commands() {
-    let mut table = LockTable::new(TableLimits::default(), 0);
+    let mut table = crate::checked_table(TableLimits::default());
     let mut out = Outputs::default();
     table.set_ready(0);
     let hash = key_hash(0, b"k");
@@ -214,7 +214,7 @@ fn counts_unexpected_own_commands() {
 
 #[test]
 fn matches_own_removals_by_token() {
-    let mut table = LockTable::new(TableLimits::default(), 0);
+    let mut table = crate::checked_table(TableLimits::default());
     let mut out = Outputs::default();
     table.set_ready(0);
     let hash = key_hash(0, b"k");
@@ -396,7 +396,7 @@ proptest! {
     #[test]
     fn survives_any_interleaving(steps in prop::collection::vec(step(), 1..120)) {
         let mut mixed = Mixed {
-            table: LockTable::new(TableLimits { locks_total: 8, ..TableLimits::default() }, 0),
+            table: crate::checked_table(TableLimits { locks_total: 8, ..TableLimits::default() }),
             out: Outputs::default(),
             now_ms: 10_000,
             index: 0,

@@ -93,6 +93,7 @@ fn accepts_maximum_limits() {
         duplicate_releases: COUNT_MAX,
         wait_margin_ms: WAIT_MARGIN_MS_MAX,
         origin_seed: u64::MAX,
+        checks_invariants: false,
     };
     LockTable::new(largest, 0);
 }

@@ -17,9 +17,20 @@ mod snapshot;
 mod step_down;
 
 use ticketing_core::locks::{
-    Attempt, ClientId, ConnectionId, Dismissal, MaxHolders, Operation, Origin, Owner, Reason,
-    Request, Sharing, Waiter,
+    Attempt, ClientId, ConnectionId, Dismissal, LockTable, MaxHolders, Operation, Origin, Owner,
+    Reason, Request, Sharing, TableLimits, Waiter,
 };
+
+/// An empty table that checks its invariants after each call.
+fn checked_table(limits: TableLimits) -> LockTable {
+    LockTable::new(
+        TableLimits {
+            checks_invariants: true,
+            ..limits
+        },
+        0,
+    )
+}
 
 fn attempt(acquire_id: u64, number: u32) -> Attempt {
     let client = ClientId([0xc1; 16]);
@@ -110,7 +121,7 @@ fn handoffs(proposals: &ticketing_core::locks::Proposals) -> Vec<Vec<&[u8]>> {
 
 /// Does what the shard does with the replies to clients that have disconnected.
 fn return_undelivered(
-    table: &mut ticketing_core::locks::LockTable,
+    table: &mut LockTable,
     out: &mut ticketing_core::locks::Outputs,
     is_gone: impl Fn(Origin) -> bool,
 ) {

@@ -192,7 +192,7 @@ type Held = (Key, u64, u32, u64);
 
 impl World {
     fn new(limits: TableLimits) -> Self {
-        let mut table = LockTable::new(limits.clone(), 0);
+        let mut table = crate::checked_table(limits.clone());
         table.set_ready(READY_MS);
         Self {
             table,
@@ -384,7 +384,7 @@ impl World {
             .captured
             .take()
             .expect("a capture should be in progress");
-        let mut restored = LockTable::new(TableLimits::default(), 0);
+        let mut restored = crate::checked_table(TableLimits::default());
         let mut written: Vec<Held> = held_locks(&self.written)
             .map(|lock| {
                 let lock = lock.expect("the captured lock should decode");

@@ -2,9 +2,7 @@
 //! undeliverable grants.
 
 use ticketing_core::locks::limits::{FRESH_LEADER_MS, RELEASE_REPLY_MS, TRY_REPLY_MS};
-use ticketing_core::locks::{
-    Command, LockReply, LockTable, Outputs, Refusal, TableLimits, key_hash,
-};
+use ticketing_core::locks::{Command, LockReply, Outputs, Refusal, TableLimits, key_hash};
 
 use crate::origin;
 use crate::script::{Runner, START_MS, run};
@@ -98,7 +96,7 @@ fn waits_are_normal_after_the_new_leader_period() {
 
 #[test]
 fn overdue_request_is_not_proposed() {
-    let mut table = LockTable::new(TableLimits::default(), 0);
+    let mut table = crate::checked_table(TableLimits::default());
     let mut out = Outputs::default();
     table.set_ready(0);
     let hash = key_hash(0, b"k");

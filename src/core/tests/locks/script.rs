@@ -55,7 +55,7 @@ impl Runner {
     /// Creates a runner whose lock table is not yet serving as leader.
     pub fn not_ready(limits: TableLimits) -> Self {
         Self {
-            table: LockTable::new(limits, 0),
+            table: crate::checked_table(limits),
             now_ms: START_MS,
             next_index: 1,
             log: VecDeque::new(),

@@ -21,7 +21,7 @@ struct Node {
 impl Node {
     fn new(shards: usize) -> Self {
         let table = |shard| {
-            LockTable::new(TableLimits::default(), 0).of(Sharding {
+            crate::checked_table(TableLimits::default()).of(Sharding {
                 shard,
                 shards,
                 key_seed: SEED,

@@ -16,7 +16,7 @@ struct Table {
 
 impl Table {
     fn serving() -> Self {
-        let mut table = LockTable::new(TableLimits::default(), 0);
+        let mut table = crate::checked_table(TableLimits::default());
         table.set_ready(0);
         Self {
             table,

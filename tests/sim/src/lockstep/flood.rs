@@ -72,6 +72,7 @@ pub fn run(seed: u64, keep: Keep) -> Outcome {
     let mut cluster = Lockstep::start(shards, &mut rng, |plan| {
         let table = &mut plan.table_limits;
         (table.locks_total, table.waiters_total) = (RECORDS, RECORDS);
+        table.checks_invariants = true;
         plan.shard_limits.scale(table, RECORDS, window_keys);
         plan.shard_limits.silence_ms = u32::MAX;
         plan.channel_capacity = (channel_messages, channel_messages);

@@ -25,6 +25,10 @@ impl HashIndex {
         }
     }
 
+    pub fn len(&self) -> usize {
+        self.small.len() + self.large.len()
+    }
+
     /// The ID with this `hash` that `is_match` accepts.
     pub fn find(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<u32> {
         let find_in = |tier: &HashTable<u32>| tier.find(hash, |&id| is_match(id)).copied();

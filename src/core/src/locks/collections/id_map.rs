@@ -17,6 +17,12 @@ impl<T: Copy> IdMap<T> {
         self.0.get_mut(id as usize)?.as_mut()
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = (u32, T)> {
+        (0..)
+            .zip(&self.0)
+            .filter_map(|(id, value)| Some((id, (*value)?)))
+    }
+
     pub fn insert(&mut self, id: u32, value: T) {
         if id as usize >= self.0.len() {
             self.0.resize(id as usize + 1, None);

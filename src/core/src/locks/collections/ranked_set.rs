@@ -33,6 +33,10 @@ impl<T: Copy + Ord> RankedSet<T> {
         }
     }
 
+    pub fn len(&self) -> usize {
+        self.size(self.root) as usize
+    }
+
     /// Adds a value that is not in the set.
     pub fn insert(&mut self, value: T) {
         self.seed = self.seed.wrapping_add(1);

@@ -1,9 +1,9 @@
 //! The leader's memory of lasting dismissals. Forgetting one is harmless: the
-//! next acquire gets the lock, finds no stock, and dismisses again.
+//! next acquire gets the lock, finds no stock, and dismisses again. At the limit, the oldest is forgotten first.
 //!
 //! # Invariants
-//! - Both maps have the same keys, and never more than the limit. The oldest is forgotten first.
-//! - A later dismissal of a key never ends sooner than the one that it replaces.
+//! - Both maps have the same keys.
+//! - They never have more than the limit.
 
 use std::collections::BTreeMap;
 
@@ -66,4 +66,34 @@ impl Dismissals {
         let record = self.by_key.get(key)?;
         (now_ms < record.until_ms).then_some(record.reason)
     }
+}
+
+/// Invariants.
+impl Dismissals {
+    pub fn check_invariants(&self, limit: usize) {
+        assert!(self.maps_have_the_same_keys());
+        assert!(self.is_within(limit));
+    }
+
+    fn maps_have_the_same_keys(&self) -> bool {
+        let mut records = self.by_key.iter();
+        self.by_key.len() == self.by_age.len()
+            && records.all(|(key, record)| self.by_age.get(&record.number) == Some(key))
+    }
+
+    fn is_within(&self, limit: usize) -> bool {
+        self.by_key.len() <= limit
+    }
+}
+
+#[test]
+fn each_invariant_can_fail() {
+    let add = |all: &mut Dismissals, key| all.add(2, 0, key, 9, Reason::new("sold out").unwrap());
+    let violates = |invariant, corrupt: &dyn Fn(&mut Dismissals)| {
+        let mut all = Dismissals::default();
+        add(&mut all, b"a");
+        crate::locks::assert_violates(all, |all| all.check_invariants(1), invariant, corrupt);
+    };
+    violates("maps_have_the_same_keys", &|all| all.by_age.clear());
+    violates("is_within", &|all| add(all, b"b"));
 }

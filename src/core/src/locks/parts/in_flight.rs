@@ -1,11 +1,12 @@
 //! The commands that this table has proposed, and the requests that wait for them.
 //!
+//! A holder has at most one *requester*, which caused its command. Further releases of its grant are *duplicates*,
+//! in order of arrival. A key set's command is *complete* once every shard that owns one of its keys has applied
+//! it. Their reports can arrive in any order.
+//!
 //! # Invariants
-//! - Every [`InFlight::begin`] is matched by one [`InFlight::end`], when the command is applied or dropped.
-//! - A holder has at most one *requester*, which caused its command. Further releases of its grant are
-//!   *duplicates*, in order of arrival.
-//! - A key set's command is *complete* once every shard that owns one of its keys has applied it. Their
-//!   reports can arrive in any order, and exactly one returns the [`Completion`].
+//! - The duplicates are counted, and a holder without any has no list.
+//! - Only an incomplete command has reports, so exactly one report returns the [`Completion`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -65,7 +66,7 @@ impl InFlight {
         self.commands() + self.duplicate_count == 0 && !self.reports.values().any(is_awaited)
     }
 
-    /// Counts a proposed command. `lock` is `None` for a key set.
+    /// Counts a proposed command, until it is applied or dropped. `lock` is `None` for a key set.
     #[inline]
     pub fn begin(&mut self, lock: Option<LockId>) {
         match lock {
@@ -164,4 +165,64 @@ impl InFlight {
     pub fn forget_reports_up_to(&mut self, entry_token: u64) {
         self.reports.retain(|token, _| *token > entry_token);
     }
+}
+
+/// Invariants, and the views that those of the table need.
+impl InFlight {
+    pub fn check_invariants(&self) {
+        assert!(self.duplicates_are_counted());
+        assert!(self.only_incomplete_commands_have_reports());
+    }
+
+    pub fn set_commands(&self) -> usize {
+        self.set_commands
+    }
+
+    pub fn requesters(&self) -> impl Iterator<Item = (HolderId, PendingId)> {
+        self.requesters
+            .iter()
+            .map(|(holder, request)| (HolderId(holder), request))
+    }
+
+    pub fn duplicates(&self) -> impl Iterator<Item = (HolderId, PendingId)> {
+        let lists = self.duplicates.iter();
+        lists.flat_map(|(&holder, list)| list.iter().map(move |&request| (holder, request)))
+    }
+
+    /// The work that waits for the reports of other shards.
+    pub fn completions(&self) -> impl Iterator<Item = Completion> {
+        self.reports
+            .values()
+            .filter_map(|reports| Some(reports.expected?.0))
+    }
+
+    fn duplicates_are_counted(&self) -> bool {
+        self.duplicates.values().map(VecDeque::len).sum::<usize>() == self.duplicate_count
+            && !self.duplicates.values().any(VecDeque::is_empty)
+    }
+
+    fn only_incomplete_commands_have_reports(&self) -> bool {
+        let mut all = self.reports.values();
+        all.all(|reports| {
+            reports
+                .expected
+                .is_none_or(|(_, shards)| reports.received < shards)
+        })
+    }
+}
+
+#[test]
+fn each_invariant_can_fail() {
+    let violates = |invariant, corrupt: fn(&mut InFlight)| {
+        let mut in_flight = InFlight::with_capacity(1);
+        in_flight.add_duplicate(HolderId(0), PendingId(0));
+        in_flight.report(7, false, 6);
+        crate::locks::assert_violates(in_flight, InFlight::check_invariants, invariant, corrupt);
+    };
+    violates("duplicates_are_counted", |in_flight| {
+        in_flight.duplicates.clear()
+    });
+    violates("only_incomplete_commands_have_reports", |in_flight| {
+        in_flight.expect_reports(7, Completion::Grant(SetId(1)), 1);
+    });
 }

@@ -1,9 +1,8 @@
 //! The key set messages that this table has yet to send or handle. A table sends messages to itself too, so
-//! that serving one wait queue never recurses into another.
+//! that serving one wait queue never recurses into another. Messages keep their order, also when they are deferred.
 //!
 //! # Invariants
-//! - The messages for one shard leave in the order in which they were sent.
-//! - Deferred messages keep their order, and a withdrawn reservation is not among them.
+//! - Exactly the deferred reservations are indexed, so that a withdrawn one is not among the deferred messages.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -63,4 +62,45 @@ impl Mailbox {
         let deferred = std::mem::take(&mut self.deferred).into_values();
         self.queued.extend(deferred.map(|it| (own_shard, it)));
     }
+}
+
+/// Invariants.
+impl Mailbox {
+    pub fn check_invariants(&self) {
+        assert!(self.deferred_reservations_are_indexed());
+    }
+
+    fn deferred_reservations_are_indexed(&self) -> bool {
+        let mut reserves = self
+            .deferred
+            .iter()
+            .filter_map(|(arrival, message)| match message {
+                SetMessage::Reserve { reservation, .. } => Some((reservation, arrival)),
+                _ => None,
+            });
+        reserves.clone().count() == self.arrivals.len()
+            && reserves
+                .all(|(reservation, arrival)| self.arrivals.get(reservation) == Some(arrival))
+    }
+}
+
+#[test]
+fn each_invariant_can_fail() {
+    let mut mailbox = Mailbox::default();
+    mailbox.defer(SetMessage::Reserve {
+        reservation: Reservation {
+            home: 0,
+            set: Default::default(),
+            key_index: 1,
+        },
+        key: [1].into(),
+        claim: Default::default(),
+    });
+    let (check, invariant) = (
+        Mailbox::check_invariants,
+        "deferred_reservations_are_indexed",
+    );
+    crate::locks::assert_violates(mailbox, check, invariant, |mailbox| {
+        mailbox.arrivals.clear()
+    });
 }

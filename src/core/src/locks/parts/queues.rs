@@ -1,13 +1,14 @@
 //! The wait queues: the order of each key's waiters, and their positions.
 //!
 //! A handoff or a dismissal can affect a whole queue, so the table does that work in slices. A queue with
-//! work left is in the *backlog*.
+//! work left is in the *backlog*. A queue exists from its first waiter until its lock is deleted, so that it
+//! remembers its grant rate.
 //!
 //! # Invariants
-//! - A queue is a linked list sorted by [`SortKey`], except that the latest waiter at [`FRONT`] comes first.
+//! - A queue is a doubly linked list of known length.
+//! - It is sorted by [`SortKey`], except that the latest waiter at [`FRONT`] comes first.
 //! - No waiter has a sequence number that is yet to be issued.
 //! - `by_sequence` has exactly the waiters of all lists, and finds a position in O(log n).
-//! - A queue exists from its first waiter until its lock is deleted, so that it remembers its grant rate.
 //! - A queue is in the backlog at most once.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -273,6 +274,66 @@ impl WaitQueues {
     }
 }
 
+/// Invariants, and the view that those of the table need.
+impl WaitQueues {
+    pub fn check_invariants(&self) {
+        assert!(self.lists_are_linked_both_ways());
+        assert!(self.lists_are_sorted());
+        assert!(self.sequence_numbers_are_issued());
+        assert!(self.index_has_exactly_the_waiters());
+        assert!(self.backlog_has_each_queue_once());
+    }
+
+    /// The locks that have a queue, which may be empty.
+    pub fn locks(&self) -> impl Iterator<Item = LockId> {
+        self.by_lock.iter().map(|(lock, _)| LockId(lock))
+    }
+
+    fn sort_keys(&self, lock: LockId) -> impl Iterator<Item = SortKey> {
+        self.iter(lock)
+            .map(move |waiter| (lock, self.sequence(waiter), waiter.0))
+    }
+
+    fn lists_are_linked_both_ways(&self) -> bool {
+        self.by_lock.iter().all(|(lock, index)| {
+            let (queue, mut last, mut len) = (&self.queues[index as usize], None, 0);
+            let is_linked = self.iter(LockId(lock)).all(|waiter| {
+                len += 1;
+                self.links
+                    .get(waiter.0)
+                    .is_some_and(|link| link.prev == last.replace(waiter))
+            });
+            is_linked && (queue.tail, queue.len) == (last, len)
+        })
+    }
+
+    fn lists_are_sorted(&self) -> bool {
+        let is_ordered = |ahead: &SortKey, next: &SortKey| ahead.1 == FRONT || ahead < next;
+        self.locks()
+            .all(|lock| self.sort_keys(lock).is_sorted_by(is_ordered))
+    }
+
+    fn sequence_numbers_are_issued(&self) -> bool {
+        let mut tails = self.queues.iter().filter_map(|(_, queue)| queue.tail);
+        tails.all(|tail| self.sequence(tail) <= self.last_issued)
+    }
+
+    fn index_has_exactly_the_waiters(&self) -> bool {
+        let listed: usize = self.queues.iter().map(|(_, queue)| queue.len).sum();
+        let mut keys = self.locks().flat_map(|lock| self.sort_keys(lock));
+        (self.waiters, self.by_sequence.len()) == (listed, listed)
+            && keys.all(|key| self.by_sequence.seek(key).1 == Some(key))
+    }
+
+    fn backlog_has_each_queue_once(&self) -> bool {
+        self.round_robin.len() == self.backlog.len()
+            && self
+                .backlog
+                .keys()
+                .all(|lock| self.round_robin.contains(lock))
+    }
+}
+
 /// How fast a queue has moved while it had waiters.
 #[derive(Clone, Copy, Default)]
 struct GrantRate {
@@ -304,6 +365,35 @@ impl GrantRate {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_invariant_can_fail() {
+        const LOCK: LockId = LockId(0);
+        let violates = |invariant, corrupt: fn(&mut WaitQueues)| {
+            let mut queues = WaitQueues::new(1, 2, 0);
+            (0..2).for_each(|id| queues.insert(0, LOCK, PendingId(id), None));
+            queues.add_to_backlog(LOCK, None);
+            crate::locks::assert_violates(queues, WaitQueues::check_invariants, invariant, corrupt);
+        };
+        violates("lists_are_linked_both_ways", |queues| {
+            queues.links.get_mut(1).unwrap().prev = None
+        });
+        violates("lists_are_linked_both_ways", |queues| {
+            queues.queue_mut(LOCK).len += 1
+        });
+        violates("lists_are_sorted", |queues| {
+            queues.links.get_mut(1).unwrap().sequence = FRONT
+        });
+        violates("sequence_numbers_are_issued", |queues| {
+            queues.last_issued.arrival -= 1
+        });
+        violates("index_has_exactly_the_waiters", |queues| {
+            queues.by_sequence.insert((LOCK, FRONT, 9))
+        });
+        violates("backlog_has_each_queue_once", |queues| {
+            queues.round_robin.push_back(LOCK)
+        });
+    }
 
     #[test]
     fn repeated_sequence_numbers_keep_the_order_and_the_positions() {

@@ -2,14 +2,13 @@
 //!
 //! A *regrant* replaces a grant whose reply may have been lost, and has a full lease. An owner's *window* for
 //! regrants opens with its first grant, and closes once one lease has passed and it has had a regrant. After that,
-//! a resume that finds other waiters is queued behind them, and its next grant opens a new window.
+//! a resume that finds other waiters is queued behind them, and its next grant opens a new window. The grant of one
+//! attempt counts at most once.
 //!
 //! Followers track windows too, so that a leader change does not reopen them. Windows affect only the order of a
 //! queue, so they are not part of the replicated state.
 //!
 //! # Invariants
-//! - The grant of one attempt is counted at most once.
-//! - An owner never waits ahead of the sequence number with which it last joined the tail, except for a regrant.
 //! - At most twice the capacity is remembered. Forgetting a window only gives its owner a new one.
 
 use std::collections::BTreeMap;
@@ -89,6 +88,11 @@ impl RegrantWindows {
         }
     }
 
+    /// The sequence number with which the owner last joined the tail, if it has a window.
+    pub fn joined(&self, key_hash: u64, owner: Owner) -> Option<Sequence> {
+        Some(self.get(window_id(key_hash, owner))?.joined)
+    }
+
     pub fn count_grant(&mut self, key_hash: u64, attempt: Attempt, lease_end_ms: i64) {
         let id = window_id(key_hash, attempt.owner);
         let mut window = self.get(id).unwrap_or(Window::new(FRONT, 0));
@@ -118,10 +122,35 @@ impl RegrantWindows {
     }
 }
 
+/// Invariants.
+impl RegrantWindows {
+    /// `capacity` is at least the highest that [`RegrantWindows::trim`] has been given.
+    pub fn check_invariants(&self, capacity: usize) {
+        assert!(self.is_within_twice(capacity));
+    }
+
+    fn is_within_twice(&self, capacity: usize) -> bool {
+        self.recent.len() < capacity && self.older.len() <= capacity
+    }
+}
+
 /// `key_hash` has a secret seed, so clients cannot choose colliding owners.
 fn window_id(key_hash: u64, owner: Owner) -> u64 {
     xxh3_64_with_seed(
         &owner.acquire_id.to_le_bytes(),
         xxh3_64_with_seed(&owner.client.0, key_hash),
     )
+}
+
+#[test]
+fn each_invariant_can_fail() {
+    let check = |windows: &RegrantWindows| windows.check_invariants(1);
+    crate::locks::assert_violates(
+        RegrantWindows::default(),
+        check,
+        "is_within_twice",
+        |windows| {
+            windows.recent.insert(0, Window::new(FRONT, 0));
+        },
+    );
 }

@@ -1,10 +1,11 @@
 //! The key set requests that this shard coordinates, because it owns their first key
-//! (`docs/adr/0012-key-sets.md`).
+//! (`docs/adr/0012-key-sets.md`). An acquire lasts until it fails or its GrantSet is complete.
 //!
 //! # Invariants
-//! - An acquire requests its keys one at a time in ascending order, so that two sets cannot deadlock.
-//! - It lasts until it fails or its GrantSet is complete. Once the GrantSet is proposed, it can outlive its request.
-//! - An ID is not reused while messages about it may be on their way, even after a reset.
+//! - An acquire requests its keys in ascending order, so that two sets cannot deadlock.
+//! - Its GrantSet is proposed only after it has requested them all. Only then can it outlive its request.
+//! - No acquire and token check have the same ID.
+//! - The index by owner and the counts of keys match the acquires and the checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,7 +82,7 @@ impl SetRequests {
         self.check_keys
     }
 
-    /// Returns an empty part that continues this one's IDs.
+    /// Returns an empty part that continues this one's IDs, because messages about them may be on their way.
     pub fn successor(&self) -> Self {
         Self {
             last_id: self.last_id,
@@ -172,4 +173,100 @@ impl SetRequests {
         self.check_keys -= check.keys.as_set().len();
         Some(check)
     }
+}
+
+/// Invariants, and the views that those of the table need.
+impl SetRequests {
+    pub fn check_invariants(&self) {
+        assert!(self.keys_are_requested_in_ascending_order());
+        assert!(self.stages_follow_the_reservations());
+        assert!(self.ids_are_unique());
+        assert!(self.index_and_counts_match());
+    }
+
+    pub fn acquires(&self) -> impl Iterator<Item = (SetId, &SetAcquire)> {
+        self.acquires.iter().map(|(&id, set)| (id, &**set))
+    }
+
+    pub fn checks(&self) -> impl Iterator<Item = (SetId, &TokenCheck)> {
+        self.checks.iter().map(|(&id, check)| (id, check))
+    }
+
+    fn keys_are_requested_in_ascending_order(&self) -> bool {
+        self.acquires().all(|(id, set)| {
+            let keys = set
+                .keys_in_order(id)
+                .take(set.requested)
+                .map(|(_, key)| key);
+            keys.is_sorted_by(|earlier, later| earlier < later)
+        })
+    }
+
+    fn stages_follow_the_reservations(&self) -> bool {
+        self.acquires.values().all(|set| match set.stage {
+            SetStage::Reserving => {
+                set.request.is_some() && (1..=set.keys.as_set().len()).contains(&set.requested)
+            }
+            SetStage::Granting | SetStage::Applying => set.requested == set.keys.as_set().len(),
+        })
+    }
+
+    fn ids_are_unique(&self) -> bool {
+        !self.checks.keys().any(|id| self.acquires.contains_key(id))
+    }
+
+    fn index_and_counts_match(&self) -> bool {
+        let owned = || {
+            self.acquires()
+                .filter_map(|(id, set)| Some((set.claim.owner()?, id)))
+        };
+        let bytes = self
+            .acquires
+            .values()
+            .map(|set| set.keys.as_set().as_bytes().len());
+        let keys = self.checks.values().map(|check| check.keys.as_set().len());
+        owned().count() == self.by_owner.len()
+            && owned().all(|entry| self.by_owner.contains(&entry))
+            && (bytes.sum(), keys.sum()) == (self.acquire_key_bytes, self.check_keys)
+    }
+}
+
+#[test]
+fn each_invariant_can_fail() {
+    use crate::locks::types::{FRONT, KeySet};
+
+    const ID: SetId = SetId(1);
+    let keys = || KeySet::known(b"\x03\x01a\x01b\x01c").into();
+    let violates = |invariant, corrupt: &dyn Fn(&mut SetRequests)| {
+        let mut sets = SetRequests::default();
+        let set = SetAcquire {
+            keys: keys(),
+            modes: Modes::default(),
+            claim: Claim::default(),
+            sequence: FRONT,
+            stage: SetStage::Reserving,
+            requested: 2,
+            request: Some(PendingId(0)),
+        };
+        sets.insert(ID, set);
+        crate::locks::assert_violates(sets, SetRequests::check_invariants, invariant, corrupt);
+    };
+    violates("stages_follow_the_reservations", &|sets| sets.detach(ID));
+    violates("stages_follow_the_reservations", &|sets| {
+        sets.set_stage(ID, SetStage::Granting);
+    });
+    violates("ids_are_unique", &|sets| {
+        let check = TokenCheck {
+            request: PendingId(1),
+            keys: keys(),
+            continues_with: None,
+            left: 2,
+            is_current: false,
+        };
+        sets.insert_check(ID, check);
+    });
+    violates("index_and_counts_match", &|sets| sets.acquires.clear());
+    violates("keys_are_requested_in_ascending_order", &|_| {
+        bug::ReservesOutOfOrder.inject()
+    });
 }

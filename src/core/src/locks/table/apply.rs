@@ -32,10 +32,12 @@ impl LockTable {
     ) -> Applied {
         self.observe(now_ms);
         if entry_token <= self.applied_token {
+            self.end_call();
             return Applied::Noop;
         }
         self.applied_token = entry_token;
         if !(1..=KEY_BYTES_MAX).contains(&command.key().len()) {
+            self.end_call();
             return Applied::Noop;
         }
         let grant = |lease_ms: u32, max_holders| Grant {
@@ -73,6 +75,7 @@ impl LockTable {
             }
         };
         self.flush_mailbox(out);
+        self.end_call_with(out);
         applied
     }
 

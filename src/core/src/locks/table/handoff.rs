@@ -108,7 +108,7 @@ impl LockTable {
     }
 
     /// The head of the queue, unless it is blocked.
-    fn next_waiter(&self, lock: LockId) -> Option<PendingId> {
+    pub(super) fn next_waiter(&self, lock: LockId) -> Option<PendingId> {
         let head = self.queues.head(lock)?;
         self.is_admissible(lock, &self.requests.get(head).requester)
             .then_some(head)

@@ -12,6 +12,7 @@ impl LockTable {
     /// Sets the term of the sequence numbers issued from now on.
     pub fn set_term(&mut self, term: u64) {
         self.queues.set_term(term);
+        self.end_call();
     }
 
     /// Starts or resumes accepting requests. The next [`LockTable::advance`] expires overdue leases.
@@ -19,6 +20,7 @@ impl LockTable {
         self.observe(now_ms);
         (self.role, self.ready_ms) = (Role::Serving, self.now_ms);
         self.mailbox.requeue_deferred(self.sharding.shard);
+        self.end_call();
     }
 
     /// Keeps key sets from reserving any but their first key until [`LockTable::end_grace`], so
@@ -32,6 +34,7 @@ impl LockTable {
         self.flush_mailbox(out);
         self.mailbox.requeue_deferred(self.sharding.shard);
         self.flush_mailbox(out);
+        self.end_call_with(out);
     }
 
     /// Begins a graceful shutdown. Waiters and new acquires get NotActive, and leases stop
@@ -44,6 +47,7 @@ impl LockTable {
             self.redirect_waiters(out);
             self.flush_mailbox(out);
         }
+        self.end_call_with(out);
     }
 
     /// Stops accepting requests after a loss of leadership. Does nothing on a follower.
@@ -112,6 +116,7 @@ impl LockTable {
         }
         self.settle_all(lock.as_slice(), out);
         self.flush_mailbox(out);
+        self.end_call_with(out);
     }
 
     fn become_follower(&mut self, now_ms: u64, planned: bool, out: &mut Outputs) {
@@ -157,6 +162,7 @@ impl LockTable {
             }
         }
         self.flush_mailbox(out);
+        self.end_call_with(out);
     }
 
     fn step_down_request(&mut self, request: PendingId, planned: bool, out: &mut Outputs) {

@@ -12,18 +12,14 @@
 //! | `timers.rs` | a lease expires, or a request times out |
 //! | `leadership.rs` | the node starts or stops serving |
 //! | `inspect.rs` | read-only views |
-//!
-//! # Invariants across parts
-//! - A pending request and its [`Parent`] refer to each other. [`LockTable::unlink`] removes both references.
-//! - Between calls, every lock is *settled* or in the backlog: it has a holder, and its first waiter is blocked.
-//! - A single key's holder has a command in flight exactly in the stages `Granting`, `Removing` and `Removed`.
-//! - A method that takes [`Outputs`] leaves the mailbox empty.
+//! | `invariants.rs` | the invariants across parts, which the simulator checks after each call |
 
 mod acquire;
 mod apply;
 mod bugs;
 mod handoff;
 mod inspect;
+mod invariants;
 mod leadership;
 mod release;
 mod resume;
@@ -131,6 +127,7 @@ impl LockTable {
     /// Sets the quota of each named credential, by its ID.
     pub fn set_quotas(&mut self, quotas: BTreeMap<u32, Quota>) {
         self.holders.replace_quotas(quotas);
+        self.end_call();
     }
 
     /// Replaces [`TableLimits::locks_total`]. Locks beyond a lower limit stay held.
@@ -156,6 +153,7 @@ impl LockTable {
             self.reply(request.origin, reply, out);
         }
         self.flush_mailbox(out);
+        self.end_call_with(out);
     }
 
     /// Removes a waiter whose client has disconnected, without a reply, and returns whether there was one. A
@@ -169,6 +167,7 @@ impl LockTable {
         if !bug::StallsAfterHeadLeaves.injected() {
             vacated.into_iter().for_each(|it| self.settle_later(it));
         }
+        self.end_call();
         true
     }
 }
@@ -182,6 +181,7 @@ impl LockTable {
     pub fn begin_snapshot(&mut self, now_ms: u64) {
         self.observe(now_ms);
         self.holders.begin_snapshot(self.now_ms);
+        self.end_call();
     }
 
     /// Continues the snapshot in progress, if any: scans about `max_locks` locks and appends those
@@ -215,13 +215,16 @@ impl LockTable {
     /// Returns `false` if the snapshot is invalid: the lock is a duplicate or breaks the holder rule.
     pub fn restore_lock(&mut self, now_ms: u64, key_hash: u64, held: &HeldLock<'_>) -> bool {
         self.observe(now_ms);
-        self.holders.restore(self.now_ms, key_hash, held).is_some()
+        let holder = self.holders.restore(self.now_ms, key_hash, held);
+        self.end_call();
+        holder.is_some()
     }
 
     /// Records that the restored snapshot covers the log up to the entry with `token`.
     pub fn restored_up_to(&mut self, token: u64) {
         self.applied_token = self.applied_token.max(token);
         self.in_flight.forget_reports_up_to(token);
+        self.end_call();
     }
 }
 

@@ -20,6 +20,7 @@ impl LockTable {
         self.observe(now_ms);
         self.release_abandoned(grant, out);
         self.flush_mailbox(out);
+        self.end_call_with(out);
     }
 
     /// Starts the release of a key or key set, or returns the reply if it has nothing to wait for.

@@ -163,6 +163,7 @@ impl LockTable {
             self.finish(request, LockReply::Stale, out);
         }
         self.flush_mailbox(out);
+        self.end_call_with(out);
         grant
     }
 

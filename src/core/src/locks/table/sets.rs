@@ -213,6 +213,7 @@ impl LockTable {
         self.flush_mailbox(out);
         self.on_set_message(message, out);
         self.flush_mailbox(out);
+        self.end_call_with(out);
     }
 
     /// Handles the queued messages that are addressed to this shard, and moves the rest to `out`.

@@ -23,6 +23,7 @@ impl LockTable {
         if self.role == Role::Serving {
             self.expire_leases(out);
         }
+        self.end_call_with(out);
     }
 
     /// When to call [`LockTable::advance`] next, or `None` if no timer is set.
@@ -48,6 +49,7 @@ impl LockTable {
     /// does after a restart. [`LockTable::advance`] continues the work in a large table.
     pub fn backdate_leases(&mut self, times: CommitTimes) {
         self.holders.backdate(times);
+        self.end_call();
     }
 
     #[inline]

@@ -72,7 +72,7 @@ impl Node {
     /// A leader with all shards ready.
     pub fn serving(shards: usize, limits: &TableLimits) -> Self {
         let table = |shard| {
-            LockTable::new(limits.clone(), 0).of(Sharding {
+            crate::checked_table(limits.clone()).of(Sharding {
                 shard,
                 shards,
                 key_seed: SEED,

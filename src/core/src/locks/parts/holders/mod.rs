@@ -3,17 +3,20 @@
 //! A held key set is one *member* holder per key, on that key's shard, and one holder for the whole set, on
 //! the shard of its first key. The set's holder has the lease, and is released and expired like any other.
 //!
+//! Only [`Holders::grant`] and [`Holders::revoke`] change the applied state. They preserve the records that a running
+//! snapshot needs.
+//!
 //! # Invariants
 //! - The applied holders of a key obey the *holder rule*: their number is within each one's limit
 //!   (`docs/adr/0024-sharing.md`).
-//! - Only [`Holders::grant`] and [`Holders::revoke`] change the applied state. They update the [`Totals`], and
-//!   preserve the records that a running snapshot needs.
+//! - The [`Totals`] match the holders.
 //! - Only [`Stage::Held`] single keys and whole sets have a lease timer. It is due at [`Holder::lease_end_ms`].
 //! - A holder counts toward its credential's quota exactly while it is [active](Holder::is_active).
 
 mod capture;
 mod holder;
 mod holder_set;
+mod invariants;
 mod leases;
 mod quotas;
 mod snapshot;

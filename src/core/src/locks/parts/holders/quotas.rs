@@ -51,6 +51,13 @@ impl Quotas {
         }
     }
 
+    /// Each credential's holders in this table.
+    pub fn counts(&self) -> impl Iterator<Item = (u32, u64)> {
+        self.local
+            .iter()
+            .map(|(&credential, &holders)| (credential, holders))
+    }
+
     /// Moves this table's holders from the present quotas, which it returns, to `new`.
     pub fn replace(&mut self, new: BTreeMap<u32, Quota>) -> BTreeMap<u32, Quota> {
         for (credential, &holders) in &self.local {

@@ -5,9 +5,11 @@
 //!
 //! # Invariants
 //! - A request's timer is set to the deadline of its phase. A reservation has none: its set times out.
-//! - Exactly the [`Phase::Waiting`] requests can be found by their origin, and only they are watched.
+//! - Exactly the [`Phase::Waiting`] requests can be found by their origin.
+//! - Only they are watched.
 //! - An owner has at most one single-key waiter per lock, which is indexed by lock and owner.
 
+mod invariants;
 mod watchers;
 
 use slab::Slab;
@@ -110,6 +112,11 @@ impl PendingRequests {
 
     pub fn get(&self, id: PendingId) -> &Pending {
         &self.requests[id.0 as usize]
+    }
+
+    /// Like `get`, for an `id` that may be stale.
+    pub fn lookup(&self, id: PendingId) -> Option<&Pending> {
+        self.requests.get(id.0 as usize)
     }
 
     pub fn origins(&self) -> impl Iterator<Item = Origin> {

@@ -29,6 +29,10 @@ impl Watchers {
         }
     }
 
+    pub fn origins(&self) -> impl Iterator<Item = Origin> {
+        self.by_due_ms.iter().map(|&(_, origin)| origin)
+    }
+
     pub fn suspend(&mut self, is_suspended: bool) {
         self.is_suspended = is_suspended;
     }
