@@ -19,8 +19,9 @@ use crate::sale::{Inventory, Seating};
 ///
 /// A DURATION is written like 30s, 5ms or 1m30s.
 ///
-/// Exit code: 0 on success, 1 on a violation or error, 2 on bad usage. SIGINT or SIGTERM ends the
-/// run with a partial report; a second signal exits immediately.
+/// Exit code: 0 on success, 1 on a violation or error, 2 on bad usage, 3 if loadgen itself limited
+/// a capacity search. SIGINT or SIGTERM ends the run with a partial report; a second signal exits
+/// immediately.
 #[derive(Debug, Parser)]
 #[command(name = "loadgen", version)]
 pub struct Cli {
@@ -97,6 +98,8 @@ pub enum Scenario {
     ///
     /// Each step offers one rate for `--warm-up` plus `--seconds`. An acquire that is refused,
     /// fails or cannot be sent counts as missing the target.
+    ///
+    /// If loadgen is short of CPU, the result is "at least" or "unknown", and the exit code is 3.
     #[command(
         mut_arg("seconds", |arg| arg.default_value("3s")),
         mut_arg("warm_up", |arg| arg.default_value("1s")),

@@ -4,7 +4,8 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::saturation::{Bottleneck, Load};
+use crate::saturation::{Bottleneck, IDLE_LAG_MS, Load};
+use crate::scheduling::REMEDY;
 
 /// The rate of the first step, if the range of rates allows it.
 const FIRST_RATE: u64 = 1_000;
@@ -14,7 +15,7 @@ const ATTEMPTS: usize = 2;
 const PRECISION_PERCENT: u64 = 5;
 
 /// The headings of [`Step::cells`].
-pub const COLUMNS: [&str; 10] = [
+pub const COLUMNS: [&str; 11] = [
     "offered/s",
     "goodput/s",
     "p50 ms",
@@ -24,6 +25,7 @@ pub const COLUMNS: [&str; 10] = [
     "unsent",
     "lag p99 ms",
     "own CPU",
+    "CPU wait",
     "result",
 ];
 
@@ -57,9 +59,10 @@ pub struct Capacity {
     pub target_p99_ms: f64,
     /// The rates that the search may try.
     pub rates: RangeInclusive<u64>,
-    /// The goodput at the highest rate that passed; 0 if none did.
-    pub pairs_per_s: f64,
-    /// The side that made the lowest rate above that one miss, if any was tried.
+    /// The goodput at the highest rate that passed, or 0 if the service missed the lowest rate. `None` if unknown.
+    /// It is only a lower bound, unless the search was `limited_by` the service.
+    pub pairs_per_s: Option<f64>,
+    /// The side that ended the search. `None` if it did not finish, or if the highest rate passed.
     pub limited_by: Option<Bottleneck>,
     /// The completed steps, in the order in which they ran.
     pub steps: Vec<Step>,
@@ -85,7 +88,7 @@ impl Capacity {
         Self {
             target_p99_ms,
             rates,
-            pairs_per_s: 0.0,
+            pairs_per_s: None,
             limited_by: None,
             steps: Vec::new(),
         }
@@ -109,14 +112,30 @@ impl Capacity {
         });
         // The goodput exceeds the rate if the step caught up on a backlog from its warm-up.
         let sustained = |step: &Step| step.load.goodput_per_s.min(step.rate() as f64);
-        self.pairs_per_s = self.best().map_or(0.0, sustained);
-        let lowest_miss = self.by_rate().into_iter().find(|it| !it.passed);
-        // Blame loadgen only if every attempt at that rate does, because one can be noise.
-        self.limited_by = lowest_miss.and_then(|miss| {
-            let attempts = self.steps.iter().filter(|it| it.rate() == miss.rate());
-            attempts.map(|it| it.slower_side).min()
-        });
+        self.limited_by = self.limit();
+        let none_passed = (self.limited_by == Some(Bottleneck::Service)).then_some(0.0);
+        self.pairs_per_s = self.best().map(sustained).or(none_passed);
         &self.steps[self.steps.len() - 1]
+    }
+
+    /// Blames the service only if loadgen kept up in every attempt at the lowest rate that was ruled out, and in
+    /// most other misses. On a busy machine, a few steps can seem undisturbed by chance.
+    fn limit(&self) -> Option<Bottleneck> {
+        let ruled_out = self.by_rate().into_iter().find(|step| !step.passed);
+        let deciding_rate = ruled_out.filter(|_| self.next_rate().is_none())?.rate();
+        let misses = self.steps.iter().filter(|step| !step.passed).count();
+        let is_loadgen = self.own_misses().any(|step| step.rate() == deciding_rate)
+            || 2 * self.own_misses().count() >= misses;
+        Some(match is_loadgen {
+            true => Bottleneck::Loadgen,
+            false => Bottleneck::Service,
+        })
+    }
+
+    /// The steps that missed while loadgen did not keep up.
+    fn own_misses(&self) -> impl Iterator<Item = &Step> {
+        let misses = self.steps.iter().filter(|step| !step.passed);
+        misses.filter(|step| step.slower_side == Bottleneck::Loadgen)
     }
 
     /// The step with the highest rate that passed.
@@ -137,29 +156,45 @@ impl Capacity {
 
     /// The result in one line.
     #[must_use]
-    pub fn answer(&self) -> String {
+    pub fn summary(&self) -> String {
         let target = format!("a p99 of at most {} ms", self.target_p99_ms);
-        let found = format!("{:.0} pairs/s with {target}", self.pairs_per_s);
-        let is_over = self.next_rate().is_none();
-        match (self.best(), is_over, self.limited_by) {
-            (None, false, _) => "Capacity: unknown. The search did not finish.".to_owned(),
-            (Some(_), false, _) => {
-                format!("Capacity: at least {found}. The search did not finish.")
+        let found = self.best().and(self.pairs_per_s);
+        let found = found.map(|pairs_per_s| format!("{pairs_per_s:.0} pairs/s with {target}"));
+        let reason = match (self.limited_by, &found) {
+            (Some(Bottleneck::Service), Some(found)) => return format!("Capacity: {found}."),
+            (Some(Bottleneck::Service), None) => {
+                return format!(
+                    "Capacity: none. Even the lowest rate, {}/s, missed {target}; the limit was the service.",
+                    self.rates.start()
+                );
             }
-            (None, true, side) => format!(
-                "Capacity: none. Even the lowest rate, {}/s, missed {target}; the limit was {}.",
-                self.rates.start(),
-                side.unwrap_or(Bottleneck::Service)
-            ),
-            (Some(_), true, None) => {
-                format!("Capacity: at least {found}. The search reached --max-rate.")
-            }
-            (Some(_), true, Some(Bottleneck::Loadgen)) => format!(
-                "Capacity: at least {found}. The limit was loadgen, not the service; give it more \
-                 cores or its own machine."
-            ),
-            (Some(_), true, Some(Bottleneck::Service)) => format!("Capacity: {found}."),
+            (Some(Bottleneck::Loadgen), _) => "The limit was loadgen",
+            (None, _) if self.next_rate().is_none() => "The search reached --max-rate",
+            (None, _) => "The search did not finish",
+        };
+        match found {
+            Some(found) => format!("Capacity: at least {found}. {reason}."),
+            None => format!("Capacity: unknown. {reason}."),
         }
+    }
+
+    /// The cause and the remedy, if loadgen ended the search before it found the service's limit.
+    #[must_use]
+    pub fn why_inconclusive(&self) -> Option<String> {
+        self.limited_by
+            .filter(|&side| side == Bottleneck::Loadgen)?;
+        let step = self.own_misses().min_by_key(|step| step.rate())?;
+        let remedy = match self.target_p99_ms < IDLE_LAG_MS {
+            true => &format!("Its timers are too coarse for a --p99 below {IDLE_LAG_MS}ms."),
+            false => REMEDY,
+        };
+        Some(format!(
+            "the service's limit is unknown, because loadgen did not keep up. At {}/s, its own p99 lag was \
+             {:.1} ms; {}. {remedy}",
+            step.rate(),
+            step.load.lag_ms(),
+            step.load.scheduling
+        ))
     }
 }
 
@@ -191,8 +226,9 @@ impl Step {
             load.overloaded.to_string(),
             (load.held + load.failed).to_string(),
             (load.unsent + load.overdue).to_string(),
-            format!("{:.1}", load.send_lag.percentile_ms(99.0)),
-            format!("{:.0}%", load.cpu_share * 100.0),
+            format!("{:.1}", load.lag_ms()),
+            format!("{:.0}%", load.scheduling.cpu_share * 100.0),
+            format!("{:.0}%", load.scheduling.cpu_wait_share * 100.0),
             self.result(),
         ]
     }
@@ -228,54 +264,120 @@ mod tests {
         }
     }
 
-    /// Runs at most `steps` steps from 500/s to 2,000/s. Above `capacity`, an acquire takes 9 ms,
-    /// which it spends on the side `slow`.
-    fn answer(capacity: u64, slow: Bottleneck, steps: usize) -> String {
-        let mut search = Capacity::new(5.0, 500..=2_000);
+    /// Runs at most `steps` steps from 500/s to 2,000/s. Above `capacity`, an acquire takes 900 ms. `lag_ms` maps
+    /// a step's number and rate to loadgen's part of that.
+    fn run(capacity: u64, steps: usize, lag_ms: impl Fn(usize, u64) -> u64) -> Capacity {
+        let mut search = Capacity::new(20.0, 500..=2_000);
         while let Some(rate) = search.next_rate().filter(|_| search.steps.len() < steps) {
             let mut load = Load {
                 offered_per_s: rate,
                 goodput_per_s: rate as f64,
                 ..Load::default()
             };
-            let ns = if rate > capacity { 9_000_000 } else { 1_000 };
-            load.acquire.add(ns);
-            match slow {
-                Bottleneck::Loadgen => load.send_lag.add(ns),
-                Bottleneck::Service => load.response.add(ns),
-            }
+            load.acquire
+                .add(if rate > capacity { 900_000_000 } else { 1_000 });
+            load.response.merge(&load.acquire);
+            load.send_lag
+                .add(lag_ms(search.steps.len(), rate) * 1_000_000);
             search.add(load);
         }
-        search.answer()
+        search
     }
 
     #[test]
-    fn answer_names_the_limit() {
-        use Bottleneck::{Loadgen, Service};
-        for (capacity, slow, steps, parts) in [
-            (1_500, Service, 99, ["Capacity: 1500 pairs/s", "5 ms."]),
-            (1_500, Loadgen, 99, ["at least 1500", "limit was loadgen"]),
-            (2_000, Service, 99, ["at least 2000", "--max-rate"]),
-            (499, Service, 99, ["lowest rate, 500/s", "was the service"]),
-            (1_500, Service, 2, ["at least 1000", "not finish"]),
-            (1_500, Service, 0, ["unknown", "not finish"]),
+    fn summary_claims_only_what_was_measured() {
+        for (capacity, lag_ms, steps, pairs_per_s, parts) in [
+            (
+                1_500,
+                2,
+                99,
+                Some(1_500.0),
+                ["Capacity: 1500 pairs/s", "20 ms."],
+            ),
+            (
+                1_500,
+                75,
+                99,
+                Some(1_500.0),
+                ["at least 1500", "limit was loadgen"],
+            ),
+            (
+                2_000,
+                75,
+                99,
+                Some(2_000.0),
+                ["at least 2000", "--max-rate"],
+            ),
+            (
+                499,
+                2,
+                99,
+                Some(0.0),
+                ["lowest rate, 500/s", "was the service"],
+            ),
+            (
+                499,
+                75,
+                99,
+                None,
+                ["Capacity: unknown", "limit was loadgen"],
+            ),
+            (1_500, 75, 2, Some(1_000.0), ["at least 1000", "not finish"]),
+            (499, 2, 3, None, ["unknown", "not finish"]),
         ] {
-            let answer = answer(capacity, slow, steps);
-            assert!(parts.iter().all(|it| answer.contains(it)), "{answer}");
+            let search = run(capacity, steps, |_, _| lag_ms);
+            let summary = search.summary();
+            assert!(parts.iter().all(|part| summary.contains(part)), "{summary}");
+            assert_eq!(search.pairs_per_s, pairs_per_s, "{summary}");
+            let has_remedy = search.why_inconclusive().map(|why| why.ends_with(REMEDY));
+            assert_eq!(
+                has_remedy,
+                summary.contains("loadgen").then_some(true),
+                "{summary}"
+            );
         }
     }
 
     #[test]
-    fn one_attempt_does_not_blame_loadgen() {
-        let mut search = Capacity::new(5.0, RATES);
-        for side in [Bottleneck::Service, Bottleneck::Loadgen] {
-            search.add(Load {
-                saturated: true,
-                bottleneck: Some(side),
-                ..Load::default()
-            });
+    fn service_is_not_blamed_if_loadgen_lagged_in_a_deciding_step() {
+        for capacity in [499, 1_500] {
+            let steps = run(capacity, 99, |_, _| 0).steps;
+            for lagging in [steps.len() - 2, steps.len() - 1] {
+                let search = run(capacity, 99, |step, _| if step == lagging { 75 } else { 0 });
+                assert_eq!(
+                    search.limited_by,
+                    Some(Bottleneck::Loadgen),
+                    "{capacity} {lagging}"
+                );
+            }
         }
-        assert_eq!(search.limited_by, Some(Bottleneck::Service));
+    }
+
+    #[test]
+    fn lag_at_higher_rates_counts_only_if_it_spoils_half_of_the_misses() {
+        // The misses are at 2,000, 1,750, 1,625 and 1,562 per second.
+        for (lags_from, side) in [(2_000, Bottleneck::Service), (1_750, Bottleneck::Loadgen)] {
+            let search = run(1_500, 99, |_, rate| if rate >= lags_from { 75 } else { 0 });
+            assert_eq!(search.limited_by, Some(side));
+        }
+    }
+
+    #[test]
+    fn a_target_below_the_idle_lag_is_not_the_fault_of_the_service_or_the_machine() {
+        let mut load = Load {
+            offered_per_s: 1,
+            ..Load::default()
+        };
+        load.acquire.add(1_500_000);
+        load.send_lag.add(1_200_000);
+        let mut search = Capacity::new(1.0, 1..=1);
+        (0..ATTEMPTS).for_each(|_| _ = search.add(load.clone()));
+        assert!(
+            search
+                .why_inconclusive()
+                .unwrap()
+                .ends_with("--p99 below 2ms.")
+        );
     }
 
     #[test]

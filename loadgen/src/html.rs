@@ -6,7 +6,8 @@ use crate::capacity::{self, Capacity, Step};
 use crate::latency::Latencies;
 use crate::report::{LATENCY_COLUMNS, Report};
 use crate::room::{self, Rehearsal};
-use crate::verdict::{Measurements, Verdict};
+use crate::saturation::Bottleneck;
+use crate::verdict::{Measurements, Status, Verdict};
 
 const HEAD: &str = include_str!("report.html");
 /// The dashboard's chart library, with the notice that its license requires in every copy.
@@ -31,9 +32,10 @@ pub fn page(verdict: &Verdict) -> String {
         None => Default::default(),
     };
     let title = format!("Ticketing under load{scenario}");
-    let (prefix, class) = match verdict.passed() {
-        true => ("", "passed"),
-        false => ("FAILED: ", "failed"),
+    let (prefix, class) = match verdict.status() {
+        Status::Passed => ("", "passed"),
+        Status::Inconclusive => ("INCONCLUSIVE: ", "warning"),
+        Status::Failed | Status::BadUsage => ("FAILED: ", "failed"),
     };
     let mut page = format!("{HEAD}<title>{prefix}{title}</title>\n<h1>{title}</h1>\n");
     page += &banner(class, &verdict.headline());
@@ -44,7 +46,7 @@ fn results(report: &Report) -> String {
     let mut html = introduction(&report.warnings(), &report.story());
     let (charts, table) = match &report.capacity {
         Some(capacity) => {
-            html += &format!("<p><b>{}</b></p>\n", escaped(&capacity.answer()));
+            html += &format!("<p><b>{}</b></p>\n", escaped(&capacity.summary()));
             let rows = capacity.steps.iter().map(Step::cells);
             (capacity_charts(capacity), table(capacity::COLUMNS, rows))
         }
@@ -174,11 +176,11 @@ fn capacity_charts(capacity: &Capacity) -> Vec<Value> {
     let loads = || steps.iter().map(|step| &step.load);
     let rates = Vec::from_iter(loads().map(|it| it.offered_per_s));
     let offered = json!({ "label": "offered acquires/s", "values": rates });
-    let marks = Vec::from_iter(
-        capacity
-            .best()
-            .map(|it| (it.load.offered_per_s, "capacity")),
-    );
+    let label = match capacity.limited_by {
+        Some(Bottleneck::Service) => "capacity",
+        _ => "at least",
+    };
+    let marks = Vec::from_iter(capacity.best().map(|step| (step.load.offered_per_s, label)));
     let latency = |percentile| Vec::from_iter(loads().map(|it| it.percentile_ms(percentile)));
     let target = vec![capacity.target_p99_ms; steps.len()];
     vec![

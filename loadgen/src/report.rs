@@ -13,11 +13,11 @@ use crate::clock::{millis, seconds};
 use crate::latency::Latencies;
 use crate::sale::SaleResult;
 use crate::saturation::Load;
-use crate::scheduling::Scheduling;
+use crate::scheduling::{REMEDY, Scheduling};
 use crate::stats::{Timeline, Totals};
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 10;
+pub const VERSION: u32 = 11;
 
 pub(crate) const LATENCY_COLUMNS: [&str; 7] = [
     "call", "count", "p50 ms", "p90 ms", "p99 ms", "p99.9 ms", "max ms",
@@ -241,7 +241,7 @@ impl Report {
     pub(crate) fn conclusion(&self) -> String {
         let figures = self.key_figures().into_iter();
         let lines = figures.map(figure_line);
-        let lines = lines.chain(self.capacity.as_ref().map(Capacity::answer));
+        let lines = lines.chain(self.capacity.as_ref().map(Capacity::summary));
         lines
             .chain(self.warnings())
             .map(|line| line + "\n")
@@ -328,8 +328,8 @@ pub(crate) fn warnings(interrupted: bool, scheduling: &Scheduling) -> Vec<String
     }
     if scheduling.slow_machine {
         warnings.push(format!(
-            "Slow machine: {scheduling}.\nThe latencies and stalls include these delays. The safety \
-             checks hold at any speed."
+            "Slow machine: {scheduling}.\nThe latencies and stalls include these delays, and the \
+             service may be faster than the rates show. The safety checks hold at any speed.\n{REMEDY}"
         ));
     }
     warnings

@@ -236,7 +236,8 @@ pub async fn run(
         _ = async { tokio::join!(stop, poll, display) } => unreachable!("polling never ends"),
     };
     progress.clear();
-    let scheduling = probe.finish();
+    let mut scheduling = probe.finish();
+    scheduling.slow_machine |= load.as_ref().is_some_and(|load| load.short_of_cpu);
     let history_error = monitor.finish(&clients).await.err();
 
     let sale = inventory.map(|inventory| inventory.result());
@@ -315,9 +316,10 @@ async fn offer(
     let Monitor { meter, stats, .. } = &engine.observer;
     let [warm_up, duration] = [common.warm_up, common.seconds];
     let schedule = Schedule::new(rate, start_ns, warm_up, duration);
+    let probe = Probe::start();
     let running = workloads::steady(engine, meter, schedule, keys).await?;
     drain(running, signals, stats).await?;
-    Ok(meter.load(common.hold))
+    Ok(meter.load(common.hold, probe.finish()))
 }
 
 /// Waits for all tasks, aborting them shortly after an interrupt.

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{cpu_ns, now_ns, seconds};
+use crate::clock::seconds;
 use crate::engine::{Op, Outcome, Release};
 use crate::latency::Latencies;
+use crate::scheduling::Scheduling;
 use crate::workloads::IN_FLIGHT_MAX;
 
 /// A run is saturated if more than this share of its acquires was refused, failed or not sent.
@@ -19,11 +20,12 @@ const SHORTFALL_SHARE_MAX: f64 = 0.02;
 /// The acquires of this many seconds may always be outstanding, so that one slow disk sync at the
 /// end of a short run does not count as saturation.
 const BACKLOG_ALLOWANCE_S: f64 = 0.1;
-/// If more than this share of the acquires that were sent is not granted, the service is the
-/// bottleneck even if loadgen fell behind too.
-const UNGRANTED_SHARE_MAX: f64 = 0.1;
-/// Above this share of its cores, loadgen reads replies too late to judge the service.
-const CPU_SHARE_MAX: f64 = 0.9;
+/// With a longer p99 lag, loadgen sends in bursts and reads replies late, so it cannot judge the service.
+const LAG_MAX_MS: f64 = 50.0;
+/// The same holds if its lag takes more than this share of a latency target, beyond [`IDLE_LAG_MS`].
+const LAG_SHARE_MAX: f64 = 0.25;
+/// The p99 lag on an idle machine, because loadgen's timers fire only once per millisecond.
+pub(crate) const IDLE_LAG_MS: f64 = 2.0;
 
 /// When the acquires of a fixed-rate run are due, in monotonic time. They are numbered from 0.
 #[derive(Clone, Copy, Debug, Default)]
@@ -73,9 +75,9 @@ impl Schedule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Bottleneck {
-    /// The service replied late or refused acquires.
+    /// The service replied late or refused acquires, while loadgen kept up.
     Service,
-    /// Loadgen sent late or ran out of CPU.
+    /// Loadgen sent late or was short of CPU, so the run does not show whether the service could keep up.
     Loadgen,
 }
 
@@ -107,10 +109,11 @@ pub struct Load {
     pub overdue: u64,
     /// Whether the goodput fell short of the offered rate.
     pub saturated: bool,
-    /// Where the backlog of a saturated run formed.
+    /// The side that limited a saturated run.
     pub bottleneck: Option<Bottleneck>,
-    /// Loadgen's CPU use as a share of its cores, from 0 to 1. Merging keeps the highest.
-    pub cpu_share: f64,
+    /// Whether loadgen's own delays distort the figures.
+    pub short_of_cpu: bool,
+    pub scheduling: Scheduling,
     /// From the scheduled time to the grant.
     pub acquire: Latencies,
     /// From the scheduled time to the call of the client library.
@@ -129,18 +132,20 @@ impl Load {
         (among_granted <= 100.0).then(|| self.acquire.percentile_ms(among_granted))
     }
 
-    /// The side that caused the backlog or, if there was none, made the p99 miss `target_ms`.
+    /// The side to blame if the run is saturated or its p99 misses `target_ms`.
     #[must_use]
     pub fn slower_side(&self, target_ms: f64) -> Bottleneck {
-        let lag_ms = self.send_lag.percentile_ms(99.0);
-        // Replies wait in the same run queue as unsent acquires, so they include the lag too.
-        let service_ms = self.response.percentile_ms(99.0) - lag_ms;
-        let is_lagging = lag_ms > service_ms && service_ms <= target_ms;
-        match self.bottleneck {
-            Some(bottleneck) => bottleneck,
-            None if is_lagging || self.cpu_share > CPU_SHARE_MAX => Bottleneck::Loadgen,
-            None => Bottleneck::Service,
+        let lag_max_ms = target_ms.min(IDLE_LAG_MS + target_ms * LAG_SHARE_MAX);
+        match self.short_of_cpu || self.lag_ms() > lag_max_ms {
+            true => Bottleneck::Loadgen,
+            false => self.bottleneck.unwrap_or(Bottleneck::Service),
         }
+    }
+
+    /// The p99 of [`Load::send_lag`].
+    #[must_use]
+    pub fn lag_ms(&self) -> f64 {
+        self.send_lag.percentile_ms(99.0)
     }
 
     /// Adds the results of a concurrent run.
@@ -153,9 +158,13 @@ impl Load {
         self.unsent += other.unsent;
         self.overdue += other.overdue;
         self.saturated |= other.saturated;
-        // If any process fell behind, the service was not offered the full rate.
-        self.bottleneck = self.bottleneck.max(other.bottleneck);
-        self.cpu_share = self.cpu_share.max(other.cpu_share);
+        self.short_of_cpu |= other.short_of_cpu;
+        // If any process fell behind, the service was not offered the planned load.
+        self.bottleneck = match self.saturated && self.short_of_cpu {
+            true => Some(Bottleneck::Loadgen),
+            false => self.bottleneck.max(other.bottleneck),
+        };
+        self.scheduling.merge(&other.scheduling);
         self.acquire.merge(&other.acquire);
         self.send_lag.merge(&other.send_lag);
         self.response.merge(&other.response);
@@ -179,14 +188,19 @@ impl Load {
             ),
             format!(
                 "delay: p99 {:.1} ms in loadgen before sending, p99 {:.1} ms from there to the \
-                 reply; loadgen used {:.0}% of its cores",
-                self.send_lag.percentile_ms(99.0),
+                 reply",
+                self.lag_ms(),
                 self.response.percentile_ms(99.0),
-                self.cpu_share * 100.0
             ),
             match self.bottleneck {
                 _ if lost_service => "saturated: unknown".to_owned(),
-                Some(side) => format!("saturated: yes, the backlog formed in {side}"),
+                Some(Bottleneck::Service) => {
+                    "saturated: yes, the backlog formed in the service".to_owned()
+                }
+                Some(Bottleneck::Loadgen) => {
+                    "saturated: yes, but loadgen fell behind, so the service's limit is unknown"
+                        .to_owned()
+                }
                 None => "saturated: no".to_owned(),
             },
         ]
@@ -209,14 +223,12 @@ struct Counts {
     sent: u64,
     /// Grants received during the measurement, whenever they were due.
     granted: u64,
-    cpu_at_start_ns: u64,
 }
 
 impl Meter {
     pub fn start(&self, schedule: Schedule) {
         *self.counts() = Counts {
             schedule,
-            cpu_at_start_ns: cpu_ns(),
             ..Counts::default()
         };
     }
@@ -236,9 +248,6 @@ impl Meter {
     pub fn stopped_at(&self, next: u64) {
         let mut counts = self.counts();
         counts.load.overdue = counts.schedule.count_measured(next..u64::MAX);
-        let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-        let available_ns = (now_ns() - counts.schedule.start_ns).max(1) * cores;
-        counts.load.cpu_share = (cpu_ns() - counts.cpu_at_start_ns) as f64 / available_ns as f64;
     }
 
     pub fn requested(&self, op: &Op) {
@@ -282,7 +291,7 @@ impl Meter {
     }
 
     /// The result, once all operations have ended. Each lock was held for `hold`.
-    pub fn load(&self, hold: Duration) -> Load {
+    pub fn load(&self, hold: Duration, scheduling: Scheduling) -> Load {
         let counts = self.counts();
         let (schedule, load) = (&counts.schedule, &counts.load);
         let (rate, offered) = (schedule.rate as f64, schedule.count_measured(0..u64::MAX));
@@ -296,19 +305,19 @@ impl Meter {
             false => 0,
         };
         let behind = offered.saturating_sub(counts.sent + unsent_for_service);
-        let is_behind = 2 * behind > shortfall.max(load.missed()) || load.cpu_share > CPU_SHARE_MAX;
-        // A large backlog in the service also slows loadgen down, so it takes precedence.
-        let ungranted = counts.sent.saturating_sub(counts.granted) as f64;
-        let is_overloaded = ungranted > allowance.max(counts.sent as f64 * UNGRANTED_SHARE_MAX);
+        let is_behind = 2 * behind > shortfall.max(load.missed());
+        let short_of_cpu = scheduling.slow_machine || load.lag_ms() > LAG_MAX_MS;
         let measured_s = seconds(schedule.until_ns.saturating_sub(schedule.from_ns));
         Load {
             offered_per_s: schedule.rate,
             goodput_per_s: counts.granted as f64 / measured_s.max(1e-9),
             saturated,
-            bottleneck: saturated.then_some(match is_behind && !is_overloaded {
+            bottleneck: saturated.then_some(match is_behind || short_of_cpu {
                 true => Bottleneck::Loadgen,
                 false => Bottleneck::Service,
             }),
+            short_of_cpu,
+            scheduling,
             ..load.clone()
         }
     }
@@ -350,7 +359,7 @@ mod tests {
 
     fn delayed(run_s: u64, lag_ms: u64, response_ms: u64) -> Load {
         let script = |ms| Some((ms + lag_ms, ms + lag_ms + response_ms, Outcome::Granted));
-        offer(run_s, script).load(Duration::ZERO)
+        offer(run_s, script).load(Duration::ZERO, Scheduling::default())
     }
 
     #[test]
@@ -360,13 +369,12 @@ mod tests {
             (1, 0, 101, Some(Service), Service),
             (10, 0, 200, None, Service),
             (10, 0, 201, Some(Service), Service),
-            (10, 20, 39, None, Loadgen),
-            (10, 20, 41, None, Service),
-            (10, 60, 115, None, Service),
+            (10, 14, 60, None, Service),
+            (10, 15, 60, None, Loadgen),
+            (10, 49, 900, Some(Service), Loadgen),
+            (10, 51, 900, Some(Loadgen), Loadgen),
             (10, 900, 500, Some(Loadgen), Loadgen),
-            (10, 500, 900, Some(Service), Service),
-            (10, 5_000, 500, Some(Loadgen), Loadgen),
-            (10, 5_000, 501, Some(Service), Service),
+            (10, 5_000, 5_000, Some(Loadgen), Loadgen),
         ] {
             let load = delayed(run_s, lag_ms, response_ms);
             assert_eq!(
@@ -389,7 +397,7 @@ mod tests {
                     true => outcome.map(|outcome| (ms, ms, outcome)),
                     false => Some((ms, ms + 1, Outcome::Granted)),
                 };
-                let load = offer(1, script).load(Duration::ZERO);
+                let load = offer(1, script).load(Duration::ZERO, Scheduling::default());
                 assert_eq!(load.held > 0, outcome == Some(Outcome::Held));
                 assert_eq!(load.bottleneck, is_saturated.then_some(Service));
                 assert_eq!(load.percentile_ms(99.0), (!is_saturated).then_some(1.0));
@@ -403,10 +411,16 @@ mod tests {
     fn blames_loadgen_for_its_cpu_and_for_long_holds() {
         let meter = offer(1, |ms| (ms < 500).then_some((ms, ms, Outcome::Granted)));
         let filling = Duration::from_millis(IN_FLIGHT_MAX as u64);
-        assert_eq!(meter.load(filling).bottleneck, Some(Loadgen));
-        for (cpu_share, side) in [(CPU_SHARE_MAX, Service), (CPU_SHARE_MAX + 0.01, Loadgen)] {
-            meter.counts().load.cpu_share = cpu_share;
-            assert_eq!(meter.load(Duration::ZERO).bottleneck, Some(side));
+        for (hold, slow_machine, side) in [
+            (Duration::ZERO, false, Service),
+            (Duration::ZERO, true, Loadgen),
+            (filling, false, Loadgen),
+        ] {
+            let scheduling = Scheduling {
+                slow_machine,
+                ..Scheduling::default()
+            };
+            assert_eq!(meter.load(hold, scheduling).bottleneck, Some(side));
         }
     }
 
@@ -415,8 +429,9 @@ mod tests {
         let mut all = delayed(1, 0, 0);
         all.merge(&delayed(1, 0, 500));
         assert_eq!((all.saturated, all.bottleneck), (true, Some(Service)));
-        all.merge(&delayed(1, 500, 0));
+        // This run is short of CPU, but not saturated.
+        all.merge(&delayed(1, 80, 0));
         assert_eq!(all.bottleneck, Some(Loadgen));
-        assert_eq!((all.offered_per_s, all.goodput_per_s), (3_000, 2_000.0));
+        assert_eq!((all.offered_per_s, all.goodput_per_s), (3_000, 2_420.0));
     }
 }

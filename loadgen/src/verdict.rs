@@ -7,12 +7,27 @@ use std::process::ExitCode;
 use serde::Serialize;
 use ticketing_console::{escape, report_fatal};
 
+use crate::capacity::Capacity;
 use crate::html;
 use crate::report::Report;
 use crate::room::Rehearsal;
 
-const FAILED: u8 = 1;
-const BAD_USAGE: u8 = 2;
+/// The exit codes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "u8")]
+pub(crate) enum Status {
+    Passed = 0,
+    Failed = 1,
+    BadUsage = 2,
+    /// Nothing failed, but loadgen could not take the requested measurement.
+    Inconclusive = 3,
+}
+
+impl From<Status> for u8 {
+    fn from(status: Status) -> Self {
+        status as Self
+    }
+}
 
 /// Where a verdict goes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,7 +42,7 @@ pub struct Outputs<'a> {
 #[derive(Debug, Serialize)]
 pub struct Verdict {
     passed: bool,
-    exit_code: u8,
+    exit_code: Status,
     failures: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     story: Vec<String>,
@@ -43,11 +58,19 @@ pub(crate) enum Measurements {
 }
 
 impl Verdict {
-    /// Fails a run that had a violation or lost the service.
+    /// Fails a run that had a violation or lost the service. A search that loadgen limited is inconclusive.
     #[must_use]
     pub fn judge(report: Report) -> Self {
         let (violations, lost_service) = (report.violations, report.lost_service);
+        let inconclusive = report
+            .capacity
+            .as_ref()
+            .and_then(Capacity::why_inconclusive);
         let mut verdict = Self::new(Some(Measurements::Locks(report.into())));
+        if let Some(reason) = inconclusive {
+            verdict.fail(reason);
+            verdict.exit_code = Status::Inconclusive;
+        }
         if violations > 0 {
             verdict.fail(format!("{violations} violations"));
         }
@@ -68,7 +91,7 @@ impl Verdict {
     #[must_use]
     pub fn bad_usage(reason: String) -> Self {
         Self {
-            exit_code: BAD_USAGE,
+            exit_code: Status::BadUsage,
             ..Self::error(reason)
         }
     }
@@ -76,7 +99,7 @@ impl Verdict {
     pub(crate) fn new(report: Option<Measurements>) -> Self {
         Self {
             passed: true,
-            exit_code: 0,
+            exit_code: Status::Passed,
             failures: Vec::new(),
             story: match &report {
                 Some(Measurements::Locks(it)) => it.story(),
@@ -88,14 +111,21 @@ impl Verdict {
     }
 
     pub fn fail(&mut self, reason: String) {
-        (self.passed, self.exit_code) = (false, self.exit_code.max(FAILED));
+        self.passed = false;
+        if self.exit_code != Status::BadUsage {
+            self.exit_code = Status::Failed;
+        }
         self.failures.push(reason);
     }
 
     /// Fails if `count` of `what` exceeds `max`, the value of `flag`.
     pub(crate) fn limit(&mut self, count: u64, what: &str, flag: &str, max: Option<u64>) {
         if let Some(max) = max.filter(|&max| count > max) {
-            self.fail(format!("{count} {what}, but {flag} is {max}"));
+            let doubt = match self.is_machine_slow() {
+                true => "; loadgen was short of CPU, so the service may not be at fault",
+                false => "",
+            };
+            self.fail(format!("{count} {what}, but {flag} is {max}{doubt}"));
         }
     }
 
@@ -104,16 +134,28 @@ impl Verdict {
         self.passed
     }
 
+    pub(crate) fn status(&self) -> Status {
+        self.exit_code
+    }
+
+    fn is_machine_slow(&self) -> bool {
+        self.report.as_ref().is_some_and(|report| match report {
+            Measurements::Locks(locks) => locks.scheduling.slow_machine,
+            Measurements::Room(room) => room.scheduling.slow_machine,
+        })
+    }
+
     pub(crate) fn report(&self) -> Option<&Measurements> {
         self.report.as_ref()
     }
 
-    /// One line if the invocation passed, and otherwise one for each failure.
+    /// The last lines of the text report, with one for each failure.
     pub(crate) fn headline(&self) -> String {
         let failures = self.failures.iter().map(|it| format!("FAILED: {it}"));
-        match self.passed {
-            true => "No violations.".to_owned(),
-            false => Vec::from_iter(failures).join("\n"),
+        match self.exit_code {
+            Status::Passed => "No violations.".to_owned(),
+            Status::Inconclusive => format!("No violations.\nINCONCLUSIVE: {}", self.failures[0]),
+            Status::Failed | Status::BadUsage => Vec::from_iter(failures).join("\n"),
         }
     }
 
@@ -154,7 +196,7 @@ impl Verdict {
                 self.failures.join("\nloadgen: ")
             ));
         }
-        ExitCode::from(self.exit_code)
+        ExitCode::from(u8::from(self.exit_code))
     }
 
     /// Removes the files that cannot be written from `outputs`.
@@ -199,5 +241,45 @@ impl Verdict {
             text += &format!("\n{}\n", self.story.join("\n"));
         }
         escape(format!("{text}{conclusion}{}\n", self.headline()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::saturation::Load;
+
+    #[test]
+    fn a_failure_outranks_an_inconclusive_search() {
+        let mut search = Capacity::new(20.0, 1..=1);
+        while let Some(offered_per_s) = search.next_rate() {
+            search.add(Load {
+                offered_per_s,
+                short_of_cpu: true,
+                ..Load::default()
+            });
+        }
+        for (violations, status) in [(0, Status::Inconclusive), (1, Status::Failed)] {
+            let capacity = Some(search.clone());
+            let mut verdict = Verdict::judge(Report {
+                capacity,
+                violations,
+                ..Report::default()
+            });
+            assert_eq!((verdict.passed(), verdict.status()), (false, status));
+            verdict.fail("cannot write".to_owned());
+            assert_eq!(verdict.status(), Status::Failed);
+        }
+    }
+
+    #[test]
+    fn a_limit_that_a_slow_machine_exceeds_does_not_blame_the_service() {
+        for slow_machine in [false, true] {
+            let mut report = Report::default();
+            report.scheduling.slow_machine = slow_machine;
+            let mut verdict = Verdict::judge(report);
+            verdict.limit(1, "calls failed", "--failed-at-most", Some(0));
+            assert_eq!(verdict.headline().contains("short of CPU"), slow_machine);
+        }
     }
 }

@@ -356,7 +356,7 @@ mod tests {
         let (engine, meter, mut keys) = (engine(None), Meter::default(), Keys::new(1, 0.0));
         let schedule = Schedule::new(1_000_000, now_ns(), Duration::ZERO, 3_600 * SECOND);
         let stop = async {
-            while meter.load(Duration::ZERO).unsent == 0 {
+            while meter.load(Duration::ZERO, Default::default()).unsent == 0 {
                 sleep(SECOND / 100).await;
             }
             engine.stop();
@@ -373,7 +373,10 @@ mod tests {
         let rate = 1_000_000_000_000;
         let schedule = Schedule::new(rate, now_ns(), Duration::ZERO, SECOND);
         let running = steady(&engine, &meter, schedule, &mut Keys::new(1, 0.0)).await;
-        let (load, sent) = (meter.load(Duration::ZERO), engine.observer.load(Relaxed));
+        let (load, sent) = (
+            meter.load(Duration::ZERO, Default::default()),
+            engine.observer.load(Relaxed),
+        );
         let unstarted = running.unwrap().len();
         assert!(unstarted < SPAWN_BATCH, "{unstarted}");
         assert_eq!(load.overdue, rate - (sent + unstarted) as u64);

@@ -356,9 +356,12 @@ impl Rehearsal {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = warnings(self.interrupted, &self.scheduling);
         if self.lag.percentile_ms(99.0) > LAG_WARNING_MS {
+            let remedy = match self.scheduling.slow_machine {
+                true => "",
+                false => " They waited for a connection; raise --connections or --seconds.",
+            };
             warnings.push(format!(
-                "Requests waited up to {:.0} s for a connection, so the load was lighter than planned. \
-                 Raise --connections or --seconds.",
+                "Requests were sent up to {:.0} s late, so the load was lighter than planned.{remedy}",
                 self.lag.max_ms() / 1e3
             ));
         }
@@ -411,7 +414,16 @@ mod tests {
                 .map(|it| it.waiting)
                 .eq([3, 3, 2, 1, 1])
         );
-        assert!(report.conclusion().contains("Raise --connections"));
+    }
+
+    #[test]
+    fn lag_is_blamed_on_the_connections_only_if_loadgen_had_cpu() {
+        let mut report = Rehearsal::default();
+        report.arrive(0.0, 3_000_000_000);
+        assert!(report.conclusion().contains("raise --connections"));
+        report.scheduling.slow_machine = true;
+        let conclusion = report.conclusion();
+        assert!(conclusion.contains("more cores") && !conclusion.contains("--connections"));
     }
 
     #[test]

@@ -37,7 +37,8 @@ async fn steady_and_merge_report_a_saturated_service() {
     assert_eq!(load["offered_per_s"], 200, "{load}");
     assert_eq!(load["goodput_per_s"], 0.0, "{load}");
     assert_eq!(load["saturated"], true, "{load}");
-    assert_eq!(load["bottleneck"], "service", "{load}");
+    let is_service = load["bottleneck"] == "service";
+    assert_eq!(load["short_of_cpu"], !is_service, "{load}");
     assert!(load["overloaded"].as_u64() > Some(0), "{load}");
 }
 
@@ -61,6 +62,7 @@ async fn steady_reports_its_own_backlog() {
     tokio::time::sleep(millis(2_500)).await;
     send(&child, Signal::CONT);
     let load = &parse(&child.wait_with_output().unwrap(), 0)["load"];
+    assert_eq!(load["short_of_cpu"], true, "{load}");
     assert_eq!(load["bottleneck"], "loadgen", "{load}");
     assert!(load["overdue"].as_u64() > Some(0), "{load}");
 }
@@ -108,18 +110,46 @@ async fn bounds_capacity_finds_the_rate_limit_of_a_server() {
 #[tokio::test(flavor = "multi_thread")]
 async fn capacity_says_when_the_lowest_rate_misses() {
     let server = shedding(|_| false).await;
-    let args = "capacity --p99 50 --max-rate 100 --seconds 1 --warm-up 0 --connect";
+    let args = "capacity --p99 500 --max-rate 100 --seconds 1 --warm-up 0 --connect";
     let output = loadgen(&format!("{args} {}", server.address))
         .output()
         .unwrap();
     let table = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{output:?}");
     assert_eq!(server.accepted().len(), 2, "steps share their connections");
     assert_eq!(table.matches("saturated (").count(), 2, "{table}");
-    assert!(
-        table.contains("Even the lowest rate, 100/s, missed"),
-        "{table}"
-    );
+    // The machine that runs this test may be busy.
+    let (exit_code, summary) = match table.contains("saturated (loadgen)") {
+        true => (3, "Capacity: unknown"),
+        false => (0, "Even the lowest rate, 100/s, missed"),
+    };
+    assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
+    assert!(table.contains(summary), "{table}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn capacity_is_unknown_if_loadgen_was_paused_in_a_deciding_step() {
+    let (server, dir) = (shedding(|_| false).await, tempfile::tempdir().unwrap());
+    let args = "capacity --p99 500 --max-rate 100 --seconds 1 --warm-up 0 --html page --json json";
+    let mut command = loadgen(&format!("{args} --connect {}", server.address));
+    let child = command.current_dir(&dir).spawn().unwrap();
+    server.wait_received(RequestKind::Acquire, 1).await;
+    send(&child, Signal::STOP);
+    tokio::time::sleep(millis(400)).await;
+    send(&child, Signal::CONT);
+    let output = child.wait_with_output().unwrap();
+    assert_stderr(&output, 3, "100 acquires/s: saturated (loadgen)");
+
+    let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
+    for text in [&read("page"), str::from_utf8(&output.stdout).unwrap()] {
+        for expected in ["Capacity: unknown", "INCONCLUSIVE", "more cores"] {
+            assert!(text.contains(expected), "no {expected:?} in {text}");
+        }
+        assert!(!text.contains("was the service"), "{text}");
+    }
+    let json: serde_json::Value = read("json").parse().unwrap();
+    assert!(json["passed"] == false && json["exit_code"] == 3, "{json}");
+    assert_eq!(json["capacity"]["limited_by"], "loadgen", "{json}");
+    assert!(json["capacity"]["pairs_per_s"].is_null(), "{json}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

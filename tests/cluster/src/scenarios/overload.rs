@@ -10,7 +10,6 @@ use serde_json::Value;
 use ticketing_client::{Client, ConfigFile};
 use ticketing_harness::admin::metric;
 use ticketing_harness::process::dying_with_parent;
-use ticketing_harness::process::stdout_of;
 use ticketing_harness::usage::{anonymous_kib, cpu_time};
 use ticketing_harness::{Result, millis, secs};
 use ticketing_loadgen::connect::raise_file_limit;
@@ -259,8 +258,14 @@ fn loadgen(cluster: &Cluster, args: &str) -> Result<Value> {
     command
         .args(args.split(' '))
         .args(["--json", "-", "--config"]);
-    let json = stdout_of(command.arg(cluster.root().join("client/client.toml")))?;
-    serde_json::from_str(&json).map_err(|error| format!("loadgen {args}: {error}"))
+    command.arg(cluster.root().join("client/client.toml"));
+    let failed = |error: &dyn std::fmt::Display| format!("loadgen {args}: {error}");
+    let output = command.output().map_err(|error| failed(&error))?;
+    // Code 3 gives a lower bound of the capacity. That will do, as long as the flood then saturates the leader.
+    if !matches!(output.status.code(), Some(0 | 3)) {
+        return Err(failed(&String::from_utf8_lossy(&output.stderr)));
+    }
+    serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))
 }
 
 /// The latencies of the grants between two Unix times.
