@@ -10,6 +10,7 @@
 //! - A call that takes [`Outputs`] and changes the table leaves the mailbox empty.
 
 use super::LockTable;
+use crate::bug;
 use crate::locks::limits::REGRANT_WINDOWS_MIN;
 use crate::locks::parts::holders::{Stage, Target};
 use crate::locks::parts::in_flight::Completion;
@@ -17,6 +18,14 @@ use crate::locks::parts::requests::Parent;
 use crate::locks::parts::sets::SetStage;
 use crate::locks::rules::deadlines::Phase;
 use crate::locks::types::{FRONT, LockId, Outputs, PendingId};
+
+/// These injected bugs must get as far as the simulator's checkers, to prove that those can fail.
+const BUGS_FOR_CHECKERS: [bug::Bug; 4] = [
+    bug::KeepsWatchers,
+    bug::ReleasesPartOfSet,
+    bug::ReservesOutOfOrder,
+    bug::StallsAfterHeadLeaves,
+];
 
 impl LockTable {
     /// Ends each public method that changes a record.
@@ -39,7 +48,9 @@ impl LockTable {
     /// Cargo gives the simulator and the debug server the same features, so a feature cannot tell them apart.
     #[inline(always)]
     fn checks_invariants(&self) -> bool {
-        cfg!(debug_assertions) && self.limits.checks_invariants
+        cfg!(debug_assertions)
+            && self.limits.checks_invariants
+            && !BUGS_FOR_CHECKERS.into_iter().any(bug::Bug::injected)
     }
 
     fn check_invariants(&self) {
