@@ -52,17 +52,19 @@ mod tests {
     use super::Clock;
 
     #[test]
-    fn drifts_and_stays_monotonic() {
+    fn drifts_and_jumps_forward() {
         let mut clock = Clock::new(5_000_000, 500);
         assert_eq!(clock.local_us(1_000_000), 6_000_500);
         let when = clock.when_us(1_000_000, 7_000);
         assert!((7_000_000..7_000_010).contains(&clock.local_us(when)));
-        let mut last = clock.local_us(1_000_000);
-        for (step, rate) in [(1, -400), (2, 900), (3, 0)] {
-            clock.set_rate(1_000_000 + step, rate);
-            assert!(clock.local_us(1_000_000 + step) >= last);
+        for (now_us, rate_ppm) in [(2_000_000, -400), (3_000_000, 900), (4_000_000, 0)] {
+            let before_us = clock.local_us(now_us);
+            clock.set_rate(now_us, rate_ppm);
+            assert_eq!(clock.local_us(now_us), before_us);
             clock.jump(10);
-            last = clock.local_us(1_000_000 + step);
+            assert_eq!(clock.local_us(now_us), before_us + 10);
+            let second_us = clock.local_us(now_us + 1_000_000) - clock.local_us(now_us);
+            assert_eq!(second_us as i64, 1_000_000 + rate_ppm);
         }
     }
 }
