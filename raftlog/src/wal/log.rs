@@ -306,8 +306,10 @@ impl Log {
         self.planner.ceiling()
     }
 
-    /// Returns a higher [`Log::ceiling`] if the log is getting close to the current one. `needed` is the
-    /// index that follows the entries, or the installed snapshot, that have yet to be written.
+    /// Returns a higher [`Log::ceiling`] if the log's next index is close to the current one.
+    ///
+    /// If entries or an installed snapshot are still waiting to be written, pass the index after them as `needed`.
+    /// It then counts as the next index.
     ///
     /// Persist the result with [`crate::HardStateStore::raise_ceiling`], then call
     /// [`Log::ceiling_raised`].

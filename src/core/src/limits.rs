@@ -49,8 +49,8 @@ pub const PEER_ACCEPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// `TCP_USER_TIMEOUT` for peer connections. Without it, TCP's retransmission backoff could keep a
 /// connection stalled for up to two minutes after a partition heals.
 pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(1);
-/// That timeout doubles whenever it breaks a connection to a live peer. It applies to the connections
-/// made within this time.
+/// [`PEER_TCP_USER_TIMEOUT`] doubles each time that it breaks a connection to a live peer. New connections get the
+/// longer timeout until this long after the last such break.
 pub const PEER_SEND_BACKOFF_MS: u64 = 600_000;
 
 /// How often peers send each other keepalive frames. A peer that is silent for
@@ -58,7 +58,7 @@ pub const PEER_SEND_BACKOFF_MS: u64 = 600_000;
 /// connect under the same node ID.
 pub const PEER_ALIVE_MS: u64 = 100;
 
-/// Upper bound of that delay.
+/// The longest delay between two saves of the peers' progress, however slow the disk is.
 pub const PEERS_SAVE_MAX_MS: u64 = 30_000;
 
 /// Maximum delay before redialing a peer.

@@ -142,10 +142,10 @@ impl Health {
     pub fn status(&self, now_ms: u64) -> Option<HealthStatus> {
         let outcomes = || self.connected(now_ms).filter_map(|it| it.latest);
         let failing = outcomes().filter(|it| it.failure.is_some()).count();
+        // A success outranks every failure, and `HealthFailure` is ordered by how far the check got.
+        let progress = |outcome: &Outcome| (outcome.failure.is_none(), outcome.failure);
         Some(HealthStatus {
-            duration_ms: outcomes()
-                .max_by_key(|it| (it.failure.is_none(), it.failure))?
-                .duration_ms,
+            duration_ms: outcomes().max_by_key(progress)?.duration_ms,
             succeeding: outcomes().count() - failing,
             failing,
             error: (failing > 0).then(|| self.error.clone()),

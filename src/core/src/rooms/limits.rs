@@ -52,13 +52,16 @@ pub const GATEWAYS_TRACKED: usize = 64;
 pub const NETWORK_BURST: RangeInclusive<u64> = 5..=20;
 /// The burst grows by one for this many present numbers.
 pub const PRESENT_NUMBERS_PER_BURST: u64 = 100;
-/// An IPv6 /48 gets the burst and the share of this many networks.
+/// A *site* is an IPv6 /48, which contains many networks. Together they may take this many times the burst and the
+/// share of one network.
 pub const SITE_SHARES: u64 = 4;
-/// A room is quiet while it calls numbers, and a newcomer would wait less than this.
+/// A room is *quiet* if it is calling numbers and a newcomer would wait less than this. Otherwise it is *busy*.
 pub const QUIET_WAIT_MS: u64 = 5_000;
-/// When a room becomes busy, the numbers that it issued in this last period count against their networks' bursts.
+/// When a quiet room becomes busy, each number that it issued up to this long before counts against its network's
+/// burst. Those numbers are the front of the new queue.
 pub const QUIET_JOINS_WINDOW_MS: u64 = 10_000;
-/// Only this many of those numbers count, the latest ones. That covers the whole period up to 3,000 joins a minute.
+/// A quiet room remembers this many of its latest joins. That covers [`QUIET_JOINS_WINDOW_MS`] at up to 3,000 joins
+/// a minute.
 pub const QUIET_JOINS_TRACKED: usize = 512;
 /// A limit on each network's joins that applies even in a quiet room. Without it, one network could fill the
 /// room's memory with sessions.

@@ -12,8 +12,8 @@ use crate::locks::{Owner, Refusal, Request, Waiter};
 /// sequence number or an attempt, so a claim counts only as far as real events could have caused it.
 #[derive(Default)]
 pub(super) struct Exemptions {
-    /// Waiters that a leader change or a closed connection has displaced, and that may still resume, by the
-    /// second in which that ends.
+    /// How many waiters may still resume after a leader change or a closed connection has displaced them. The key
+    /// is the second at which their exemptions expire.
     displaced: BTreeMap<u64, usize>,
     /// Known owners that have had an exemption. Each resume of a holder writes to the log again.
     owners: BTreeSet<Owner>,

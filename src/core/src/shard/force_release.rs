@@ -22,7 +22,7 @@ pub(super) struct ForceReleases {
 
 struct ForceRelease {
     wanted: GrantFilter,
-    /// The holder index at which the search continues.
+    /// The holder index at which the search continues, or `None` if there is nothing left to search.
     next: Option<u32>,
     /// Later grants are left alone.
     token_max: u64,
@@ -49,15 +49,16 @@ impl Shard {
         if all.commands.len() >= PENDING_QUERIES_MAX {
             return;
         }
-        let named = match &wanted {
-            GrantFilter::One { key, token } => Some((key.clone(), *token)),
-            GrantFilter::All { .. } => None,
+        // One grant is released by its key, without a search. All others are searched for from the first holder.
+        let (named, next) = match &wanted {
+            GrantFilter::One { key, token } => (Some((key.clone(), *token)), None),
+            GrantFilter::All { .. } => (None, Some(0)),
         };
         all.last_number = all.last_number.wrapping_add(1);
         let number = all.last_number;
         let command = ForceRelease {
             wanted,
-            next: named.is_none().then_some(0),
+            next,
             token_max: self.table.applied_token(),
             search_ends_ms: now_ms + FORCE_RELEASE_SEARCH_MS,
             in_flight: 0,

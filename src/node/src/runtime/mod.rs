@@ -1,5 +1,6 @@
-//! The server's interface to glommio: executors, timers, sockets and direct writes. The
-//! workarounds for glommio's pitfalls live here (`docs/adr/0015-glommio.md`).
+//! The server's interface to glommio: executors, timers, sockets and direct writes. It has most of the
+//! workarounds for glommio's pitfalls (`docs/adr/0015-glommio.md`). The watchdog, the shard's driver and the
+//! peers' transport, all in `server`, have the others.
 //!
 //! Sockets, files and timers belong to one executor and never leave its thread.
 

@@ -22,7 +22,8 @@ use crate::limits::{
     CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
 };
 
-/// On a slow link, that timeout is instead this many round trips, as measured when connecting.
+/// A peer connection's `TCP_USER_TIMEOUT` is at least this many round trips, as measured when connecting, so that
+/// it does not break a slow link.
 const PEER_TCP_USER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 
 /// A listening socket of this executor. Several executors may listen on one
