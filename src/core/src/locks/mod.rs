@@ -19,7 +19,7 @@
 //! // The proposal commits as the log entry with token 41.
 //! let payload = out.proposals.payloads().next().unwrap().to_vec();
 //! let command = Command::decode(&payload).unwrap();
-//! table.apply(1, 41, hash, command, true, &mut out);
+//! table.apply(1, 41, hash, command, Proposer::Own, &mut out);
 //! assert!(matches!(out.replies[0], (_, LockReply::Acquired { token: 41, .. })));
 //! ```
 //!

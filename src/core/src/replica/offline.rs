@@ -14,7 +14,7 @@ use crate::fatal::{Fatal, FatalError};
 use crate::fencing::{OFFSET_MAX, TokenOffsets};
 use crate::limits::SNAPSHOT_LOCKS_PER_CHUNK;
 use crate::locks::{
-    Command, CommitTimes, LockTable, Outputs, Shape, TableLimits, held_locks, key_hash,
+    Command, CommitTimes, LockTable, Outputs, Proposer, Shape, TableLimits, held_locks, key_hash,
 };
 use crate::rooms::{Now, RoomCommand, RoomLimits, RoomOutputs, RoomTable, commands_in_chunk};
 
@@ -161,7 +161,16 @@ impl Tables {
         }
         let (locks, out) = (&mut self.locks, &mut self.outputs);
         Command::decode(payload)
-            .map(|it| locks.apply(NOW.ms, token, key_hash(0, it.key()), it, false, out))
+            .map(|it| {
+                locks.apply(
+                    NOW.ms,
+                    token,
+                    key_hash(0, it.key()),
+                    it,
+                    Proposer::Foreign,
+                    out,
+                )
+            })
             .is_ok()
     }
 

@@ -42,6 +42,15 @@ struct Checker {
     failures_in_a_row: u32,
 }
 
+/// Why a gateway runs a room's health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum GatewayRole {
+    /// It serves the room's visitors.
+    Serving,
+    /// It only assists the gateways that cannot reach the shop.
+    Assisting,
+}
+
 /// The result of one check.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outcome {
@@ -52,7 +61,8 @@ pub(super) struct Outcome {
 impl Health {
     /// Records that a gateway is connected. Calls are not suspended until this gateway's checks have failed
     /// too, or are overdue.
-    pub fn register(&mut self, now_ms: u64, connection: u64, serves_visitors: bool) {
+    pub fn register(&mut self, now_ms: u64, connection: u64, role: GatewayRole) {
+        let serves_visitors = role == GatewayRole::Serving;
         self.checkers.retain(|it| it.is_connected(now_ms));
         if let Some(checker) = self.checker(connection) {
             checker.heard_ms = now_ms;
@@ -70,7 +80,7 @@ impl Health {
     }
 
     pub fn report(&mut self, now_ms: u64, connection: u64, outcome: Outcome, detail: &str) {
-        self.register(now_ms, connection, false);
+        self.register(now_ms, connection, GatewayRole::Assisting);
         let Some(checker) = self.checker(connection) else {
             return;
         };

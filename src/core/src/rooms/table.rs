@@ -6,11 +6,11 @@ use std::sync::Arc;
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
 use super::command::{Header, RoomCommand, RoomOperation, Voids};
-use super::health::Outcome;
+use super::health::{GatewayRole, Outcome};
 use super::limits::{RoomLimits, SWEEP_INTERVAL_MS};
 use super::quota::{Quota, Reservation};
 use super::record::Record;
-use super::scheduler::{Poll, Queued, Scheduler};
+use super::scheduler::{Poll, Queued, Scheduler, Start};
 use super::settings::Change;
 use super::snapshot::RoomCapture;
 use super::status::RoomStatus;
@@ -65,7 +65,8 @@ impl<R> RoomTable<R> {
         assert!(!self.is_leader, "the previous term has not ended");
         self.is_leader = true;
         for room in self.rooms.values_mut() {
-            room.scheduler = Some(Scheduler::new(now_ms, &room.record, self.limits, false).into());
+            room.scheduler =
+                Some(Scheduler::new(now_ms, &room.record, self.limits, Start::Failover).into());
         }
     }
 
@@ -122,9 +123,11 @@ impl<R> RoomTable<R> {
         };
         let queued = match request {
             RoomRequest::Heartbeat | RoomRequest::Assist => {
-                scheduler
-                    .health
-                    .register(now.ms, connection, request == RoomRequest::Heartbeat);
+                let role = match request {
+                    RoomRequest::Heartbeat => GatewayRole::Serving,
+                    _ => GatewayRole::Assisting,
+                };
+                scheduler.health.register(now.ms, connection, role);
                 return out.replies.push((sender, Ok(scheduler.info(now, record))));
             }
             RoomRequest::Checked {
@@ -373,7 +376,7 @@ impl<R> RoomTable<R> {
         reservation.set_numbers(0);
         let scheduler = self
             .is_leader
-            .then(|| Scheduler::new(now.ms, &record, self.limits, true).into());
+            .then(|| Scheduler::new(now.ms, &record, self.limits, Start::NewRoom).into());
         self.rooms.insert(
             record.name().as_bytes().into(),
             Room {

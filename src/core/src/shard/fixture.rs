@@ -9,7 +9,7 @@ use super::*;
 use crate::channels::messages::LeaderState::Ready;
 use crate::channels::messages::{Committed, IndexedCommands, ToReplica};
 use crate::channels::{Doorbell, Receiver, channel};
-use crate::locks::{Command, TableLimits};
+use crate::locks::{Command, Proposer, TableLimits};
 
 /// The only shard of a cluster's leader. `a` is held with token 1, and `b` with token 2.
 pub(super) struct Fixture {
@@ -51,8 +51,8 @@ impl Fixture {
             now_ms: 0,
             replica,
         };
-        f.commit(&encode(grant(b"a")), false);
-        f.commit(&encode(grant(b"b")), false);
+        f.commit(&encode(grant(b"a")), Proposer::Foreign);
+        f.commit(&encode(grant(b"b")), Proposer::Foreign);
         f.lead(Ready(Term(1)));
         f
     }
@@ -69,13 +69,13 @@ impl Fixture {
         self.send(FromReplica::LeaderState(state));
     }
 
-    pub(super) fn commit(&mut self, payload: &[u8], own: bool) {
+    pub(super) fn commit(&mut self, payload: &[u8], proposer: Proposer) {
         let index = LogIndex(self.shard.table().applied_token() + 1);
         let mut commands = IndexedCommands::default();
         commands.push(index, payload);
         self.send(FromReplica::Committed(Committed {
             commands,
-            own,
+            own: proposer == Proposer::Own,
             token_offset: 0,
             since_us: 0,
         }));
@@ -109,7 +109,7 @@ pub fn about_to_grant() -> (Shard, ConnectionId, Receiver<ToReplica>) {
     let mut f = Fixture::with(|limits| limits.output_bytes = 1);
     f.request(acquire(7, b"c"));
     let grant = f.proposal();
-    f.commit(&grant, true);
+    f.commit(&grant, Proposer::Own);
     (f.shard, f.client, f.replica)
 }
 

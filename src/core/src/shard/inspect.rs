@@ -27,11 +27,19 @@ struct Scan {
     next: u32,
     limit: usize,
     prefix: Box<[u8]>,
-    needs_waiters: bool,
+    scanned: Scanned,
     // The most contended locks so far, sorted by (waiters, time held, slab index). When over
     // `limit`, the first (least contended) entry is dropped.
     hottest: BTreeMap<(u32, u64, u32), LockStatus>,
     reply: SyncSender<Vec<LockStatus>>,
+}
+
+/// The locks that a scan visits.
+#[derive(Clone, Copy, Debug)]
+enum Scanned {
+    All,
+    /// Those that have waiters.
+    Contended,
 }
 
 impl Shard {
@@ -66,13 +74,15 @@ impl Shard {
             ShardQuery::Locks {
                 wanted: LockFilter::Hottest { limit, prefix },
                 reply,
-            } => self.inspection.begin_scan(limit, prefix, false, reply),
+            } => self
+                .inspection
+                .begin_scan(limit, prefix, Scanned::All, reply),
             ShardQuery::Locks {
                 wanted: LockFilter::Contended(limit),
                 reply,
             } => self
                 .inspection
-                .begin_scan(limit, Box::default(), true, reply),
+                .begin_scan(limit, Box::default(), Scanned::Contended, reply),
             ShardQuery::Clients { ids, reply } => {
                 let known = ids.into_iter().filter_map(|id| self.clients.status(id));
                 let _ = reply.try_send(known.collect());
@@ -92,7 +102,7 @@ impl Inspection {
         &mut self,
         limit: usize,
         prefix: Box<[u8]>,
-        needs_waiters: bool,
+        scanned: Scanned,
         reply: SyncSender<Vec<LockStatus>>,
     ) {
         if self.scans.len() < PENDING_QUERIES_MAX {
@@ -100,7 +110,7 @@ impl Inspection {
                 next: 0,
                 limit,
                 prefix,
-                needs_waiters,
+                scanned,
                 hottest: BTreeMap::new(),
                 reply,
             });
@@ -128,9 +138,9 @@ impl Inspection {
         let Some(scan) = self.scans.front_mut() else {
             return false;
         };
-        let next = |from| match scan.needs_waiters {
-            true => table.next_contended(from).unwrap_or(u32::MAX),
-            false => from,
+        let next = |from| match scan.scanned {
+            Scanned::Contended => table.next_contended(from).unwrap_or(u32::MAX),
+            Scanned::All => from,
         };
         for _ in 0..locks {
             let index = next(scan.next);

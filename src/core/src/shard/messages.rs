@@ -7,7 +7,7 @@ use ticketing_raftlog::LogIndex;
 
 use crate::channels::messages::{Committed, FromReplica, Restored, Routed, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
-use crate::locks::{Applied, Command, Origin, SetMessage, held_locks};
+use crate::locks::{Applied, Command, Origin, Proposer, SetMessage, held_locks};
 use crate::metrics::counters::between_us;
 use crate::rooms::{RoomCommand, commands_in_chunk};
 
@@ -149,8 +149,12 @@ impl Shard {
     }
 
     fn apply(&mut self, committed: &Committed) -> Result<(), FatalError> {
-        let (now_ms, own) = (self.now_ms(), committed.own);
-        if own {
+        let now_ms = self.now_ms();
+        let proposer = match committed.own {
+            true => Proposer::Own,
+            false => Proposer::Foreign,
+        };
+        if committed.own {
             self.shutdown.had_work();
             let elapsed_us = between_us(committed.since_us, self.now_us as u32);
             self.setup.counters.apply_us.record(elapsed_us);
@@ -168,7 +172,9 @@ impl Shard {
             let command = Command::decode(payload).map_err(|it| undecodable(index, it))?;
             let (hash, out) = (self.hash(command.key()), &mut self.outputs);
             let token = index + committed.token_offset;
-            let applied = self.table.apply(now_ms, token, hash, command, own, out);
+            let applied = self
+                .table
+                .apply(now_ms, token, hash, command, proposer, out);
             if let Some(attempt) = command.attempt() {
                 self.continue_cancels(attempt.owner, hash);
             }

@@ -11,7 +11,9 @@ use super::*;
 use crate::channels::messages::LeaderState::{Elected, Follower, Ready};
 use crate::channels::messages::{Forwarded, Routed, ToReplica};
 use crate::limits::{PARKED_MS, SHUTDOWN_TIMEOUT, STALLED_WRITE};
-use crate::locks::{self, Command, KeySet, LockReply, Operation, Origin, ProposalOutcome, Scope};
+use crate::locks::{
+    self, Command, KeySet, LockReply, Operation, Origin, ProposalOutcome, Proposer, Scope,
+};
 
 /// An encoded key set.
 const SET: &[u8] = b"\x02\x01x\x01y";
@@ -69,7 +71,7 @@ fn error(request_id: u64, code: ErrorCode) -> Reply {
 fn lease_starts_when_its_message_is_received() {
     let mut f = Fixture::new();
     f.now_ms = 40;
-    f.commit(&encode(grant(b"c")), false);
+    f.commit(&encode(grant(b"c")), Proposer::Foreign);
     let held = f.shard.table().locks(50).map(|lock| lock.held_for_ms);
     assert_eq!(Vec::from_iter(held), [50, 50, 10]);
 }
@@ -146,7 +148,7 @@ fn handoffs_are_sent_before_other_grants_and_releases() {
     f.tick();
     let (key, token) = (b"a", 1);
     for command in [grant(b"c"), Command::Release { key, token }, grant(key)] {
-        f.commit(&encode(command), true);
+        f.commit(&encode(command), Proposer::Own);
     }
     let acquired = |request_id, token| Reply::Acquired { request_id, token };
     let released = Reply::Released { request_id: 9 };
@@ -159,7 +161,7 @@ fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
     for (request_id, key) in [(7, b"c"), (8, b"d")] {
         f.request(acquire(request_id, key));
         f.proposal();
-        f.commit(&encode(grant(key)), true);
+        f.commit(&encode(grant(key)), Proposer::Own);
     }
     f.tick();
     assert_eq!(f.actions(), [Action::Write(f.client); 2]);
@@ -199,7 +201,7 @@ fn congestion_pauses_all_reading_and_resumes_it_in_order() {
     assert!(!f.shard.may_read(second) && !f.shard.may_read(first));
     let proposal = f.proposal();
     assert_eq!(f.actions(), [], "the duplicate release is still waiting");
-    f.commit(&proposal, true);
+    f.commit(&proposal, Proposer::Own);
     f.tick();
     assert_eq!(f.actions()[1..], [first, second].map(Action::ResumeReading));
 }
@@ -239,7 +241,7 @@ fn undeliverable_reply_on_a_follower_schedules_a_release() {
     f.request(acquire(7, b"c"));
     let grant = f.proposal();
     f.lead(Follower(Some(1)));
-    f.commit(&grant, true);
+    f.commit(&grant, Proposer::Own);
     f.handle(Event::Closed(f.client));
     f.tick();
     assert_eq!(f.shard.next_deadline_ms(), Some(0));
@@ -272,7 +274,7 @@ fn parked_requests_time_out_in_arrival_order() {
 #[test]
 fn releases_get_definite_replies_after_a_transfer() {
     let mut f = Fixture::new();
-    f.commit(&encode(grant(b"c")), false);
+    f.commit(&encode(grant(b"c")), Proposer::Foreign);
     f.request(release(6, b"a", 1));
     let appended = f.proposal();
     f.request(release(7, b"b", 2));
@@ -284,7 +286,7 @@ fn releases_get_definite_replies_after_a_transfer() {
     f.lead(Follower(Some(1)));
     f.expect(&[moved(8), moved(9)]);
     f.send(FromReplica::Dropped { commands, outcome });
-    f.commit(&appended, true);
+    f.commit(&appended, Proposer::Own);
     f.expect(&[moved(7), Reply::Released { request_id: 6 }]);
     assert_eq!(f.shard.next_deadline_ms(), None, "no grant is orphaned");
     // The next step-down is unplanned.
@@ -307,7 +309,7 @@ fn set_release_is_redirected_after_a_transfer() {
             modes: Default::default(),
             credential: 0,
         }),
-        false,
+        Proposer::Foreign,
     );
     let (arrived_ms, token) = (0, 3);
     f.forward_release(arrived_ms, SET, Scope::Set, token);
@@ -332,7 +334,7 @@ fn shutdown_proposes_releases_only_between_transfer_attempts() {
     // Draining waits for the release in flight, but not for this new one.
     f.request(release(8, b"b", 2));
     f.expect(&[]);
-    f.commit(&proposal, true);
+    f.commit(&proposal, Proposer::Own);
     assert!(f.drained());
     f.expect(&[Reply::Released { request_id: 7 }]);
     // The transfer's target has started its election but has not won yet.

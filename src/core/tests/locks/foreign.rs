@@ -3,7 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use proptest::prelude::*;
-use ticketing_core::locks::{Applied, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
+use ticketing_core::locks::{
+    Applied, Command, LockTable, Origin, Outputs, Proposer, TableLimits, key_hash,
+};
 
 use crate::origin;
 use crate::script::run;
@@ -108,7 +110,8 @@ fn ignores_replayed_and_invalid_entries() {
     let mut table = crate::checked_table(TableLimits::default());
     let mut out = Outputs::default();
     let hash = key_hash(0, b"k");
-    let mut apply = |index, command| table.apply(0, index, hash, command, false, &mut out);
+    let mut apply =
+        |index, command| table.apply(0, index, hash, command, Proposer::Foreign, &mut out);
     let grant = Command::Grant {
         key: b"k",
         lease_ms: 5,
@@ -174,7 +177,7 @@ fn counts_unexpected_own_commands() {
     let mut out = Outputs::default();
     table.set_ready(0);
     let hash = key_hash(0, b"k");
-    let mut apply = |index, command| table.apply(0, index, hash, command, true, &mut out);
+    let mut apply = |index, command| table.apply(0, index, hash, command, Proposer::Own, &mut out);
     assert_eq!(
         apply(
             1,
@@ -230,19 +233,19 @@ fn matches_own_removals_by_token() {
             max_holders: Default::default(),
             credential: 0,
         },
-        false,
+        Proposer::Foreign,
         &mut out,
     );
     let request = crate::release(origin(1), 0, hash, b"k", 5);
     table.execute(0, &request, &mut out);
     assert_eq!(
-        table.apply(0, 6, hash, release(4), true, &mut out),
+        table.apply(0, 6, hash, release(4), Proposer::Own, &mut out),
         Applied::NotFound
     );
     assert_eq!((table.stats().unexpected, table.stats().in_flight), (1, 1));
     assert!(out.replies.is_empty());
     assert_eq!(
-        table.apply(0, 7, hash, release(5), true, &mut out),
+        table.apply(0, 7, hash, release(5), Proposer::Own, &mut out),
         Applied::Released
     );
     assert_eq!(
@@ -275,7 +278,7 @@ enum Step {
         kind: u8,
         key: u8,
         back: u64,
-        own: bool,
+        proposer: Proposer,
     },
     Advance {
         ms: u64,
@@ -287,16 +290,18 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let key = || 0..2_u8;
     prop_oneof![
-        6 => (key(), 0..4_u8).prop_map(|(key, wait_s)| Step::Acquire { key, wait_s }),
-        6 => (key(), 0..4_u64).prop_map(|(key, back)| Step::Release { key, back }),
-        2 => (0..4_u64).prop_map(|back| Step::Disconnect { back }),
-        8 => Just(Step::ApplyOwn),
-        6 => (0..3_u8, key(), 0..4_u64, prop::bool::weighted(0.2))
-            .prop_map(|(kind, key, back, own)| Step::Foreign { kind, key, back, own }),
-        3 => (0..1_500_u64).prop_map(|ms| Step::Advance { ms }),
-        1 => Just(Step::Stop),
-        2 => Just(Step::Ready),
-    ]
+           6 => (key(), 0..4_u8).prop_map(|(key, wait_s)| Step::Acquire { key, wait_s }),
+           6 => (key(), 0..4_u64).prop_map(|(key, back)| Step::Release { key, back }),
+           2 => (0..4_u64).prop_map(|back| Step::Disconnect { back }),
+           8 => Just(Step::ApplyOwn),
+           6 => (0..3_u8, key(), 0..4_u64, prop::bool::weighted(0.2))
+               .prop_map(|(kind, key, back, is_own)| {
+    let proposer = if is_own { Proposer::Own } else { Proposer::Foreign };
+    Step::Foreign { kind, key, back, proposer } }),
+           3 => (0..1_500_u64).prop_map(|ms| Step::Advance { ms }),
+           1 => Just(Step::Stop),
+           2 => Just(Step::Ready),
+       ]
 }
 
 /// A table whose log also contains other leaders' commands.
@@ -339,7 +344,7 @@ impl Mixed {
                 if let Some(payload) = self.log.pop_front() {
                     self.apply(
                         Command::decode(&payload).expect("the proposal should decode"),
-                        true,
+                        Proposer::Own,
                     );
                 }
             }
@@ -347,7 +352,7 @@ impl Mixed {
                 kind,
                 key,
                 back,
-                own,
+                proposer,
             } => {
                 let (key, token) = ([key], self.index.saturating_sub(back).max(1));
                 let command = match kind {
@@ -361,7 +366,7 @@ impl Mixed {
                     1 => Command::Release { key: &key, token },
                     _ => Command::Expire { key: &key, token },
                 };
-                self.apply(command, own);
+                self.apply(command, proposer);
             }
             Step::Advance { ms } => {
                 self.now_ms += ms;
@@ -381,11 +386,17 @@ impl Mixed {
         self.out.clear();
     }
 
-    fn apply(&mut self, command: Command<'_>, own: bool) {
+    fn apply(&mut self, command: Command<'_>, proposer: Proposer) {
         self.index += 1;
         let hash = key_hash(0, command.key());
-        self.table
-            .apply(self.now_ms, self.index, hash, command, own, &mut self.out);
+        self.table.apply(
+            self.now_ms,
+            self.index,
+            hash,
+            command,
+            proposer,
+            &mut self.out,
+        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests each limit of the lock table, both exactly at the limit and just over it.
 
 use ticketing_core::locks::limits::{ADVANCE_BUDGET, COUNT_MAX, LEASE_MS_MAX, WAIT_MARGIN_MS_MAX};
-use ticketing_core::locks::{Command, LockTable, Outputs, TableLimits, key_hash};
+use ticketing_core::locks::{Command, LockTable, Outputs, Proposer, TableLimits, key_hash};
 
 use crate::script::Runner;
 
@@ -140,7 +140,7 @@ fn expires_a_burst_in_bounded_steps() {
                 max_holders: Default::default(),
                 credential: 0,
             },
-            false,
+            Proposer::Foreign,
             &mut out,
         );
     }
@@ -181,7 +181,7 @@ fn clamps_excessive_lease_on_apply() {
                 max_holders: Default::default(),
                 credential: 0,
             },
-            false,
+            Proposer::Foreign,
             &mut out,
         );
         let view = table.lock(0, hash, key).expect("the lock should be held");

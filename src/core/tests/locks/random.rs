@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use proptest::prelude::*;
 use ticketing_core::locks::{
     Applied, Attempt, ClientId, Command, Dismissal, GrantRef, LockReply, LockState, LockTable,
-    Operation, Origin, Outputs, Owner, Reason, Refusal, Request, Sequence, Sharing, TableLimits,
-    Waiter, held_locks, key_hash,
+    Operation, Origin, Outputs, Owner, Proposer, Reason, Refusal, Request, Sequence, Sharing,
+    TableLimits, Waiter, held_locks, key_hash,
 };
 
 use crate::model::{Change, Key, Model, Reply};
@@ -439,9 +439,14 @@ impl World {
         let key = number(command.key());
         self.index += gap;
         let (now, index) = (self.now_ms, self.index);
-        let applied = self
-            .table
-            .apply(now, index, name(key).1, command, true, &mut self.out);
+        let applied = self.table.apply(
+            now,
+            index,
+            name(key).1,
+            command,
+            Proposer::Own,
+            &mut self.out,
+        );
         self.model.apply(now, index);
         // The table proposes no command that fails.
         match (command, applied) {

@@ -2,7 +2,9 @@
 //! undeliverable grants.
 
 use ticketing_core::locks::limits::{FRESH_LEADER_MS, RELEASE_REPLY_MS, TRY_REPLY_MS};
-use ticketing_core::locks::{Command, LockReply, Outputs, Refusal, TableLimits, key_hash};
+use ticketing_core::locks::{
+    Command, LockReply, Outputs, Proposer, Refusal, TableLimits, key_hash,
+};
 
 use crate::origin;
 use crate::script::{Runner, START_MS, run};
@@ -128,14 +130,21 @@ fn overdue_request_is_not_proposed() {
                 max_holders: Default::default(),
                 credential: 0,
             },
-            true,
+            Proposer::Own,
             &mut out,
         );
         let removal = Command::Expire {
             key: b"k",
             token: request_id * 10,
         };
-        table.apply(now_ms, request_id * 10 + 1, hash, removal, false, &mut out);
+        table.apply(
+            now_ms,
+            request_id * 10 + 1,
+            hash,
+            removal,
+            Proposer::Foreign,
+            &mut out,
+        );
         out.clear();
     }
 }

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ticketing_core::locks::{
     Applied, ClientId, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs,
-    Sequence, TableLimits, Waiter, key_hash,
+    Proposer, Sequence, TableLimits, Waiter, key_hash,
 };
 
 /// The table's clock reading when a script starts. It is long after the table became leader.
@@ -129,7 +129,7 @@ impl Runner {
                     .pop_front()
                     .expect("`apply` needs a pending proposal");
                 let command = Command::decode(&payload).expect("the proposal should decode");
-                self.apply(command, true);
+                self.apply(command, Proposer::Own);
             }
             ["foreign", "grant"] => {
                 applied = self.foreign(Command::Grant {
@@ -204,16 +204,16 @@ impl Runner {
         self.table.execute(now_ms, &request, out);
     }
 
-    fn apply(&mut self, command: Command<'_>, own: bool) -> Applied {
+    fn apply(&mut self, command: Command<'_>, proposer: Proposer) -> Applied {
         let hash = hash(command.key());
         let index = self.next_index;
         self.next_index += 1;
         self.table
-            .apply(self.now_ms, index, hash, command, own, &mut self.out)
+            .apply(self.now_ms, index, hash, command, proposer, &mut self.out)
     }
 
     fn foreign(&mut self, command: Command<'_>) -> String {
-        format!("{:?}", self.apply(command, false))
+        format!("{:?}", self.apply(command, Proposer::Foreign))
     }
 
     /// Parses `NAME[@KEY]` into an origin and a key.

@@ -1,7 +1,7 @@
 //! Tests that committed key set commands have the same effect with any number of shards.
 
 use ticketing_core::locks::{
-    Applied, Command, HeldLock, KeySet, LockTable, Outputs, Shape, Sharding, TableLimits,
+    Applied, Command, HeldLock, KeySet, LockTable, Outputs, Proposer, Shape, Sharding, TableLimits,
     held_locks, key_hash,
 };
 
@@ -41,7 +41,12 @@ impl Node {
     }
 
     /// Applies the next entry on every shard that owns one of its keys.
-    fn apply(&mut self, now_ms: u64, command: Command<'_>, own: bool) -> (u64, Vec<Applied>) {
+    fn apply(
+        &mut self,
+        now_ms: u64,
+        command: Command<'_>,
+        proposer: Proposer,
+    ) -> (u64, Vec<Applied>) {
         let index = self.next_index;
         self.next_index += 1;
         let hash = key_hash(SEED, command.key());
@@ -55,7 +60,14 @@ impl Node {
         involved.sort_unstable();
         involved.dedup();
         let applied = involved.iter().map(|&shard| {
-            self.tables[usize::from(shard)].apply(now_ms, index, hash, command, own, &mut self.out)
+            self.tables[usize::from(shard)].apply(
+                now_ms,
+                index,
+                hash,
+                command,
+                proposer,
+                &mut self.out,
+            )
         });
         (index, applied.collect())
     }
@@ -129,7 +141,7 @@ fn grants_and_releases_all_keys() {
     for shards in [1, 2, 3, 7] {
         let mut node = Node::new(shards);
         let grant = grant_set(keys);
-        let (token, applied) = node.apply(5, grant, false);
+        let (token, applied) = node.apply(5, grant, Proposer::Foreign);
         assert!(applied.iter().all(|a| *a == Applied::Granted { token }));
         assert!(KEYS.iter().all(|key| node.token_of(key) == Some(token)));
         sums.push(node.sum());
@@ -142,12 +154,12 @@ fn grants_and_releases_all_keys() {
                 keys,
                 token: token_before,
             },
-            false,
+            Proposer::Foreign,
         );
         assert!(applied.iter().all(|a| *a == Applied::NotFound));
         assert!(KEYS.iter().all(|key| node.token_of(key) == Some(token)));
 
-        let (_, applied) = node.apply(7, Command::ReleaseSet { keys, token }, false);
+        let (_, applied) = node.apply(7, Command::ReleaseSet { keys, token }, Proposer::Foreign);
         assert!(applied.iter().all(|a| *a == Applied::Released));
         assert!(KEYS.iter().all(|key| node.token_of(key).is_none()));
         assert_eq!(node.sum(), 0);
@@ -172,13 +184,13 @@ fn held_key_keeps_its_holder() {
             max_holders: Default::default(),
             credential: 0,
         };
-        let (holder, _) = node.apply(1, single, false);
+        let (holder, _) = node.apply(1, single, Proposer::Foreign);
         let grant = grant_set(keys);
-        let (token, applied) = node.apply(2, grant, false);
+        let (token, applied) = node.apply(2, grant, Proposer::Foreign);
         assert!(applied.contains(&Applied::GrantRejected));
         assert_eq!(node.token_of("c"), Some(holder));
         assert_eq!(node.token_of("a"), Some(token));
-        let (_, applied) = node.apply(3, Command::ReleaseSet { keys, token }, false);
+        let (_, applied) = node.apply(3, Command::ReleaseSet { keys, token }, Proposer::Foreign);
         assert!(applied.contains(&Applied::Released));
         assert_eq!(node.token_of("c"), Some(holder));
         assert_eq!(node.token_of("a"), None);
@@ -192,7 +204,7 @@ fn home_shard_expires_the_set_once() {
     for shards in [1, 4] {
         let mut node = Node::new(shards);
         let grant = grant_set(keys);
-        let (token, _) = node.apply(0, grant, false);
+        let (token, _) = node.apply(0, grant, Proposer::Foreign);
         let timers: u64 = node.tables.iter().map(|t| t.stats().timers).sum();
         assert_eq!(timers, 1);
         for table in &mut node.tables {
@@ -229,7 +241,7 @@ fn home_shard_expires_the_set_once() {
         }
         assert_eq!(node.proposed().len(), 1);
 
-        let (_, applied) = node.apply(LEASE_END_MS + 2, expire, true);
+        let (_, applied) = node.apply(LEASE_END_MS + 2, expire, Proposer::Own);
         assert!(
             applied
                 .iter()
@@ -249,15 +261,15 @@ fn snapshot_keeps_a_set_released_during_capture() {
     for (shards, more_shards) in [(1, 3), (3, 1), (2, 5)] {
         let mut node = Node::new(shards);
         let grant = grant_set(keys);
-        let (token, _) = node.apply(0, grant, false);
+        let (token, _) = node.apply(0, grant, Proposer::Foreign);
         let sum = node.sum();
         for table in &mut node.tables {
             table.begin_snapshot(500);
         }
         // Release and re-grant the set before the snapshot has copied it. The snapshot must still
         // contain the original grant.
-        node.apply(600, Command::ReleaseSet { keys, token }, false);
-        node.apply(700, grant, false);
+        node.apply(600, Command::ReleaseSet { keys, token }, Proposer::Foreign);
+        node.apply(700, grant, Proposer::Foreign);
         let mut written = Vec::new();
         for table in &mut node.tables {
             while table.snapshot_chunk(1, &mut written).more {}

@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 use ticketing_core::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use ticketing_core::locks::{
-    CaptureChunk, Command, HELD_LOCK_BYTES_MAX, HeldLock, HeldLockError, LockTable, Outputs, Shape,
-    TableLimits, held_locks, key_hash,
+    CaptureChunk, Command, HELD_LOCK_BYTES_MAX, HeldLock, HeldLockError, LockTable, Outputs,
+    Proposer, Shape, TableLimits, held_locks, key_hash,
 };
 
 /// The most time a lease can have left: 250 s, plus 250 ms for clock drift and 20 ms of grace.
@@ -155,7 +155,14 @@ fn table_of(count: u32) -> LockTable {
             max_holders: Default::default(),
             credential: 0,
         };
-        table.apply(7, u64::from(key) + 1, hash, grant, false, &mut out);
+        table.apply(
+            7,
+            u64::from(key) + 1,
+            hash,
+            grant,
+            Proposer::Foreign,
+            &mut out,
+        );
     }
     table
 }
@@ -214,7 +221,7 @@ fn capture_ignores_concurrent_changes() {
             },
         ] {
             index += 1;
-            table.apply(8, index, hash, command, false, &mut out);
+            table.apply(8, index, hash, command, Proposer::Foreign, &mut out);
         }
         locks += table.snapshot_chunk(1, &mut written).locks;
     }
@@ -281,7 +288,7 @@ fn restored_lease_resumes_its_remaining_time() {
             key: &name,
             token: 9,
         };
-        table.apply(due_ms, 12, hash, release, false, &mut out);
+        table.apply(due_ms, 12, hash, release, Proposer::Foreign, &mut out);
         assert_eq!(table.stats().held, 1);
         due_ms - 1_000
     };
@@ -314,7 +321,7 @@ fn snapshot_and_state_hash_include_the_attempt() {
                 max_holders: Default::default(),
                 credential: 0,
             },
-            false,
+            Proposer::Foreign,
             &mut Outputs::default(),
         );
         let mut bytes = Vec::new();

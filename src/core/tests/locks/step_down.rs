@@ -1,7 +1,8 @@
 //! Tests for replies and in-flight commands at step-down.
 
 use ticketing_core::locks::{
-    Command, KeySet, LockReply, LockTable, Outputs, ProposalOutcome, TableLimits, key_hash,
+    Command, KeySet, LockReply, LockTable, Outputs, ProposalOutcome, Proposer, TableLimits,
+    key_hash,
 };
 
 use crate::origin;
@@ -38,7 +39,7 @@ impl Table {
     }
 
     /// Commits and applies all proposals. `own` informs the table whether this node proposed them.
-    fn commit(&mut self, own: bool) {
+    fn commit(&mut self, proposer: Proposer) {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
         for payload in payloads {
@@ -46,7 +47,7 @@ impl Table {
             let command = Command::decode(&payload).expect("the proposal should decode");
             let hash = key_hash(0, KEY);
             self.table
-                .apply(1, self.index, hash, command, own, &mut self.out);
+                .apply(1, self.index, hash, command, proposer, &mut self.out);
         }
     }
 
@@ -81,7 +82,7 @@ impl Table {
 fn fails_waiters_and_releases() {
     let mut table = Table::serving();
     table.acquire(1);
-    table.commit(true);
+    table.commit(Proposer::Own);
     table.acquire(2);
     table.release(3, 101);
     table.release(4, 101);
@@ -100,7 +101,7 @@ fn fails_waiters_and_releases() {
     );
     table.acquire(6);
     assert_eq!(table.replies(), [(6, LockReply::NotActive)]);
-    table.commit(true);
+    table.commit(Proposer::Own);
     assert!(matches!(
         table.replies()[..],
         [(2, LockReply::Acquired { token: 103, .. })]
@@ -131,7 +132,7 @@ fn reply_reflects_proposal_outcome() {
 fn reset_replies_to_pending_requests() {
     let mut table = Table::serving();
     table.acquire(1);
-    table.commit(true);
+    table.commit(Proposer::Own);
     table.release(2, 101);
     table.acquire(3);
     table.replies();
@@ -152,7 +153,7 @@ fn unwanted_grants_become_orphans() {
     let mut table = Table::serving();
     table.acquire(1);
     table.table.step_down(0, &mut table.out);
-    table.commit(true);
+    table.commit(Proposer::Own);
     let [(1, LockReply::Acquired { grant, .. })] = table.replies()[..] else {
         panic!("expected a grant");
     };
@@ -163,7 +164,7 @@ fn unwanted_grants_become_orphans() {
     // to release the lock.
     let mut table = Table::serving();
     table.acquire(1);
-    table.commit(true);
+    table.commit(Proposer::Own);
     table.release(2, 101);
     table.table.step_down(0, &mut table.out);
     table.drop_all(ProposalOutcome::Dropped);
@@ -174,7 +175,7 @@ fn unwanted_grants_become_orphans() {
 fn dropped_expire_keeps_the_lease_deadline() {
     let mut table = Table::serving();
     table.acquire(1);
-    table.commit(true);
+    table.commit(Proposer::Own);
     table.table.advance(20_100, &mut table.out);
     assert_eq!(table.out.proposals.len(), 1);
     table.table.step_down(20_100, &mut table.out);
@@ -190,12 +191,12 @@ fn dropped_expire_keeps_the_lease_deadline() {
 fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
     let mut table = Table::serving();
     table.acquire(1);
-    table.commit(true);
+    table.commit(Proposer::Own);
     let (key, token) = (KEY, table.index);
     table.release(2, token);
     table.table.step_down(1, &mut table.out);
     // The next leader commits the same Release, then uses the key in a set.
-    table.commit(false);
+    table.commit(Proposer::Foreign);
     let encoded = crate::key_set(["gate", "seat"]);
     let keys = KeySet::parse(&encoded).expect("a valid set");
     table.out.proposals.push(&[
@@ -211,7 +212,7 @@ fn removal_stays_in_flight_while_the_next_leader_grants_and_frees_a_set() {
             token: table.index + 1,
         },
     ]);
-    table.commit(false);
+    table.commit(Proposer::Foreign);
     let (release, outcome) = (Command::Release { key, token }, ProposalOutcome::Dropped);
     table
         .table

@@ -21,6 +21,14 @@ pub enum Phase {
     Duplicate,
 }
 
+/// How a leader steps down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StepDown {
+    /// By a leadership transfer. The new leader is reachable, and will soon settle every proposal.
+    Planned,
+    Unplanned,
+}
+
 impl Phase {
     /// The reply at the deadline. Wait 0 never gets TimedOut.
     pub fn timeout_reply(self, try_once: bool) -> LockReply {
@@ -33,11 +41,12 @@ impl Phase {
 
     /// The reply when the leader steps down, or `None` to wait for the outcome of the command in flight.
     ///
-    /// After a `planned` step-down the new leader is reachable, and will soon settle every proposal.
-    /// Otherwise a release does not wait, because retrying it is harmless.
-    pub fn step_down_reply(self, planned: bool) -> Option<LockReply> {
+    /// A release does not wait after an unplanned step-down, because retrying it is harmless.
+    pub fn step_down_reply(self, step_down: StepDown) -> Option<LockReply> {
         match self {
-            Self::Releasing | Self::Duplicate if !planned => Some(LockReply::Indeterminate),
+            Self::Releasing | Self::Duplicate if step_down == StepDown::Unplanned => {
+                Some(LockReply::Indeterminate)
+            }
             Self::Waiting | Self::Checking | Self::Duplicate => Some(LockReply::NotActive),
             Self::Granting { .. } | Self::Releasing => None,
         }
@@ -48,7 +57,7 @@ impl Phase {
 pub fn parked_timeout_reply(request: &Request<'_>) -> LockReply {
     match request.waiter() {
         Some(waiter) => Phase::Waiting.timeout_reply(waiter.tries_once()),
-        None => Phase::Releasing.timeout_reply(false),
+        None => LockReply::Indeterminate,
     }
 }
 

@@ -12,25 +12,25 @@ use crate::locks::parts::sets::SetStage;
 use crate::locks::rules::deadlines::Phase;
 use crate::locks::types::{
     Applied, Attempt, Command, FRONT, GrantRef, HolderId, KeySet, LockId, LockReply, MaxHolders,
-    Modes, Outputs, PendingId, Refusal, SetId, SetMessage,
+    Modes, Outputs, PendingId, Proposer, Refusal, SetId, SetMessage,
 };
 
 impl LockTable {
     /// Applies a committed entry. Never fails. The table identifies every entry by its token, which
     /// rises with the log index, and a grant gets the token of its entry.
     ///
-    /// Set `own` if this node proposed the command, so that it completes the in-flight proposal. Entries
-    /// must arrive in log order. Those at or below [`LockTable::applied_token`] are ignored.
+    /// Entries must arrive in log order. Those at or below [`LockTable::applied_token`] are ignored.
     pub fn apply(
         &mut self,
         now_ms: u64,
         entry_token: u64,
         key_hash: u64,
         command: Command<'_>,
-        own: bool,
+        proposer: Proposer,
         out: &mut Outputs,
     ) -> Applied {
         self.observe(now_ms);
+        let own = proposer == Proposer::Own;
         if entry_token <= self.applied_token {
             self.end_call();
             return Applied::Noop;
@@ -265,7 +265,8 @@ impl LockTable {
                 && let Some(lock) = self.holders.find_lock(hash, key)
                 && let Some(member) = self.holders.by_token(lock, token)
             {
-                any_held |= self.revoke(member, false, out);
+                let is_proposed = false;
+                any_held |= self.revoke(member, is_proposed, out);
                 self.settle(lock, out);
             }
         }
@@ -277,7 +278,8 @@ impl LockTable {
             any_held |= was_held;
         }
         if own {
-            self.report_applied(keys, completion, false, out);
+            let is_rejected = false;
+            self.report_applied(keys, completion, is_rejected, out);
         }
         self.count_removal(kind, any_held)
     }

@@ -227,7 +227,7 @@ mod tests {
             credential: 0,
             max_holders: MaxHolders::EXCLUSIVE,
         };
-        table.apply(0, 1, 0, grant, false, &mut out);
+        table.apply(0, 1, 0, grant, Proposer::Foreign, &mut out);
         let waiter = Waiter::Owned {
             attempt: RESUME,
             wait_ms: 9_000,

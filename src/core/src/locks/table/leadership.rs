@@ -3,9 +3,9 @@
 use super::{LockTable, Role};
 use crate::bug;
 use crate::locks::parts::holders::{Removal, Stage, Target};
-use crate::locks::rules::deadlines::Phase;
+use crate::locks::rules::deadlines::{Phase, StepDown};
 use crate::locks::types::{
-    Command, HolderId, LockId, LockReply, Outputs, PendingId, ProposalOutcome,
+    Command, HolderId, LockId, LockReply, Outputs, PendingId, ProposalOutcome, Proposer,
 };
 
 impl LockTable {
@@ -56,13 +56,13 @@ impl LockTable {
     /// harmless. An acquire whose Grant is in flight keeps waiting for [`LockTable::apply`],
     /// [`LockTable::dropped`] or its deadline.
     pub fn step_down(&mut self, now_ms: u64, out: &mut Outputs) {
-        self.become_follower(now_ms, false, out);
+        self.become_follower(now_ms, StepDown::Unplanned, out);
     }
 
     /// Like [`LockTable::step_down`], but for a leadership transfer. The new leader is reachable
     /// and will soon settle every proposal, so in-flight releases wait for their outcome too.
     pub fn step_down_planned(&mut self, now_ms: u64, out: &mut Outputs) {
-        self.become_follower(now_ms, true, out);
+        self.become_follower(now_ms, StepDown::Planned, out);
     }
 
     /// Reports that `command`, proposed by this table, will never be applied here.
@@ -79,7 +79,14 @@ impl LockTable {
     ) {
         self.observe(now_ms);
         if bug::AcquiredFromSnapshot.injected() && outcome == ProposalOutcome::Unknown {
-            self.apply(now_ms, self.applied_token + 1, key_hash, command, true, out);
+            self.apply(
+                now_ms,
+                self.applied_token + 1,
+                key_hash,
+                command,
+                Proposer::Own,
+                out,
+            );
             return;
         }
         let reply = match outcome {
@@ -119,7 +126,7 @@ impl LockTable {
         self.end_call_with(out);
     }
 
-    fn become_follower(&mut self, now_ms: u64, planned: bool, out: &mut Outputs) {
+    fn become_follower(&mut self, now_ms: u64, step_down: StepDown, out: &mut Outputs) {
         self.observe(now_ms);
         if self.role == Role::Following {
             return;
@@ -131,7 +138,7 @@ impl LockTable {
             self.dismissals = Default::default();
         }
         for request in self.sets.requests() {
-            self.step_down_request(request, planned, out);
+            self.step_down_request(request, step_down, out);
         }
         for id in (0..self.holders.totals().holder_bound).map(HolderId) {
             match self.holders.lookup(id).map(|it| (it.stage, it.target)) {
@@ -153,9 +160,9 @@ impl LockTable {
                 }
                 Some(_) => {
                     if let Some(request) = self.in_flight.requester(id) {
-                        self.step_down_request(request, planned, out);
+                        self.step_down_request(request, step_down, out);
                     }
-                    if let Some(reply) = Phase::Duplicate.step_down_reply(planned) {
+                    if let Some(reply) = Phase::Duplicate.step_down_reply(step_down) {
                         self.finish_duplicates(id, reply, out);
                     }
                 }
@@ -165,8 +172,8 @@ impl LockTable {
         self.end_call_with(out);
     }
 
-    fn step_down_request(&mut self, request: PendingId, planned: bool, out: &mut Outputs) {
-        if let Some(reply) = self.requests.get(request).phase.step_down_reply(planned) {
+    fn step_down_request(&mut self, request: PendingId, step_down: StepDown, out: &mut Outputs) {
+        if let Some(reply) = self.requests.get(request).phase.step_down_reply(step_down) {
             self.finish(request, reply, out);
         }
     }

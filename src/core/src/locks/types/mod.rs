@@ -27,7 +27,7 @@ pub use key_set::{KEY_SET_BYTES_MAX, KeySet};
 pub use outputs::{Applied, Orphan, Outputs};
 pub(super) use owner::{ATTEMPT_BYTES_MAX, CREDENTIAL_BYTES, FRONT};
 pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
-pub use proposals::{ProposalBatch, ProposalOutcome, Proposals};
+pub use proposals::{ProposalBatch, ProposalOutcome, Proposals, Proposer};
 pub use refusal::Refusal;
 pub use reply::{GrantRef, LockReply};
 pub use request::{Claim, ConnectionId, Operation, Origin, Request, Scope};

@@ -27,6 +27,15 @@ pub struct ProposalBatch {
     pub has_sets: bool,
 }
 
+/// The source of a committed command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Proposer {
+    /// Another leader, or this node before it restarted.
+    Foreign,
+    /// This node, so the command completes a proposal that is in flight.
+    Own,
+}
+
 /// The outcome of a proposal that this table will never apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalOutcome {

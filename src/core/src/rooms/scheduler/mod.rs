@@ -27,6 +27,15 @@ use super::shares::Shares;
 use super::types::{Now, Rejection, RoomOutputs};
 use crate::bug;
 
+/// Why the leader begins to schedule a room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    /// The room may call a burst of numbers at once.
+    NewRoom,
+    /// The room may not call a burst, because the previous leader may have just called one.
+    Failover,
+}
+
 /// A room's state on the leader. It is not replicated: each new leader builds its own from the record. `R`
 /// identifies the sender of a request.
 #[derive(Debug)]
@@ -104,13 +113,11 @@ struct InFlight<R> {
 }
 
 impl<R> Scheduler<R> {
-    /// A room that was just created (`is_new`) may call a burst of numbers at once. After a failover it may
-    /// not, because the previous leader may have just called a burst.
-    pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, is_new: bool) -> Self {
+    pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, start: Start) -> Self {
         let mut presence = Presence::new(now_ms, record.numbers(NumberState::Present).clone());
         presence.grant_grace(now_ms, now_ms + limits.presence_ms, record.header().issued);
         let mut pacing = Pacing::new(now_ms, record.header().settings.rate_per_min);
-        if is_new || bug::FailoverAddsRate.injected() {
+        if start == Start::NewRoom || bug::FailoverAddsRate.injected() {
             pacing.fill();
         }
         pacing.set_suspended(now_ms, record.header().settings.is_suspended());

@@ -8,6 +8,7 @@ use ticketing_protocol::extension::{
 
 use super::*;
 use crate::limits::{LOST_STATE_MS, PROPOSALS_BLOCKED_MS};
+use crate::locks::Proposer;
 
 impl Fixture {
     /// Sends Hello after the first grace period.
@@ -63,7 +64,7 @@ impl Fixture {
             if let ToReplica::Proposals { proposals, .. } = message {
                 proposals
                     .payloads()
-                    .for_each(|payload| self.commit(payload, true));
+                    .for_each(|payload| self.commit(payload, Proposer::Own));
             }
         }
     }
@@ -271,13 +272,13 @@ fn cancel_waits_for_read_index_and_the_release() {
         f.attempt(b"c", 1, 1, None);
         let grant = f.proposal();
         if !in_flight {
-            f.commit(&grant, true);
+            f.commit(&grant, Proposer::Own);
         }
         f.cancel(b"c", 1);
         f.read_index(true);
         if in_flight {
             f.expect(&[]);
-            f.commit(&grant, true);
+            f.commit(&grant, Proposer::Own);
         }
         let release = f.proposal();
         assert_eq!(
@@ -288,7 +289,7 @@ fn cancel_waits_for_read_index_and_the_release() {
             })
         );
         f.expect(&[]);
-        f.commit(&release, true);
+        f.commit(&release, Proposer::Own);
         assert_eq!(f.replies(), [Cancelled { request_id: 9 }]);
         f.cancel(b"c", 1);
         f.read_index(false);

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ticketing_core::locks::{
     Command, ConnectionId, Dismissal, GrantRef, GrantToRelease, LockReply, LockTable, MaxHolders,
-    Origin, Orphan, Outputs, ProposalOutcome, Scope, Sequence, SetMessage, Sharding, Sharing,
-    TableLimits, Waiter, key_hash, shard_of,
+    Origin, Orphan, Outputs, ProposalOutcome, Proposer, Scope, Sequence, SetMessage, Sharding,
+    Sharing, TableLimits, Waiter, key_hash, shard_of,
 };
 
 use crate::{attempt, key_set};
@@ -372,7 +372,14 @@ impl Node {
             FromReplica::Apply(index, payload) => {
                 let command = Command::decode(&payload).expect("the proposal should decode");
                 let hash = key_hash(SEED, command.key());
-                table.apply(self.now_ms, index, hash, command, true, &mut self.out);
+                table.apply(
+                    self.now_ms,
+                    index,
+                    hash,
+                    command,
+                    Proposer::Own,
+                    &mut self.out,
+                );
             }
             FromReplica::Dropped(payload, outcome) => {
                 let command = Command::decode(&payload).expect("the proposal should decode");
