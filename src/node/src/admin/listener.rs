@@ -63,6 +63,13 @@ struct Connection {
     last_active: Cell<Instant>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Allowed,
+    /// Plain HTTP on a port that requires TLS. Every request is refused.
+    LacksTls,
+}
+
 type Open = Vec<(Rc<Connection>, JoinHandle<()>)>;
 
 /// Serves forever. Must run in a `LocalSet`.
@@ -163,8 +170,11 @@ impl Connection {
         if stream.peek(&mut first).await.is_err() || first[0] != TLS_HANDSHAKE {
             // Local probes and scrapers must keep working when a single node becomes a cluster with TLS.
             let listen = &self.access.listen;
-            let lacks_tls = listen.tls.is_some() && !listen.address.ip().is_loopback();
-            return self.serve_http(stream, lacks_tls).await;
+            let transport = match listen.tls.is_some() && !listen.address.ip().is_loopback() {
+                true => Transport::LacksTls,
+                false => Transport::Allowed,
+            };
+            return self.serve_http(stream, transport).await;
         }
         // The usual alert would make a client conclude that this is a client port with TLS.
         if first == TLS_PROBE {
@@ -174,7 +184,7 @@ impl Connection {
             return;
         }
         let error = match self.accept_tls(&mut stream).await {
-            Ok(stream) => return self.serve_http(stream, false).await,
+            Ok(stream) => return self.serve_http(stream, Transport::Allowed).await,
             Err(error) => error,
         };
         // A command that queries several nodes hangs up on the rest once the leader has replied.
@@ -214,14 +224,14 @@ impl Connection {
         start.into_stream(config).await
     }
 
-    async fn serve_http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, lacks_tls: bool) {
+    async fn serve_http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, transport: Transport) {
         let service = service_fn(|request: Request<Incoming>| async move {
             let role = self.access.role(request.headers());
             if role != Role::Anonymous {
                 self.role.set(role);
             }
             self.access.pace(role).await;
-            if lacks_tls {
+            if transport == Transport::LacksTls {
                 auth_log::failed(Port::Admin, self.from, "the caller does not use TLS");
                 return Ok((StatusCode::UPGRADE_REQUIRED, TLS_REQUIRED).into_response());
             }

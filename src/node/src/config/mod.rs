@@ -190,14 +190,15 @@ impl Config {
         let (mut problems, mut deleted) = (Vec::new(), Deleted::default());
         let client_token = token(None, CLIENT_TOKEN_VARIABLE, &mut problems);
         let admin_tokens = AdminTokens::load([None, None], flags.require_read_token, &mut problems);
+        let has_tls = false;
         let shards = shards(
             flags.shards.map(i64::from),
             &CoreChoice::default(),
             Limits::default(),
-            false,
+            has_tls,
             &mut problems,
         );
-        let memory = MemoryBudget::new(Limits::default(), shards, false);
+        let memory = MemoryBudget::new(Limits::default(), shards, has_tls);
         let config = Self {
             listen: flags.listen,
             advertise: None,

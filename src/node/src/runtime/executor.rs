@@ -56,7 +56,8 @@ impl Executor {
     where
         F: Future<Output = ()> + 'static,
     {
-        Self::with_rings(true, name, cpu, main)
+        let may_be_deep = true;
+        Self::with_rings(may_be_deep, name, cpu, main)
     }
 
     /// Like [`Self::spawn`], but uses shallow rings unless `may_be_deep` is set.
