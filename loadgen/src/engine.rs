@@ -313,7 +313,7 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                     && let Some(keys) = next_keys(task, iteration)
                 {
                     if engine.pair(task, keys, None).await != Outcome::Granted {
-                        pause(engine.params.retry_delay, true).await;
+                        pause(engine.params.retry_delay).await;
                     }
                     iteration += 1;
                 }
@@ -329,7 +329,9 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
             terms.modes = vec![self.params.max_holders; keys.len()];
         }
         let work = async |_, _| {
-            pause(self.params.hold, self.params.yields).await;
+            if self.params.yields || !self.params.hold.is_zero() {
+                pause(self.params.hold).await;
+            }
             false
         };
         self.pair_with(task, keys, terms, scheduled_ns, work).await
@@ -395,10 +397,10 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
     }
 }
 
-pub(crate) async fn pause(duration: Duration, yields: bool) {
-    if !duration.is_zero() {
-        sleep(duration).await;
-    } else if yields {
-        yield_now().await;
+/// Yields to other tasks even if `duration` is zero.
+pub(crate) async fn pause(duration: Duration) {
+    match duration.is_zero() {
+        true => yield_now().await,
+        false => sleep(duration).await,
     }
 }

@@ -31,7 +31,7 @@ async fn run(engine: Arc<Engine<impl LockClient, impl Observer>>, task: usize) {
         };
         let dismisses = terms.mode(keys.len() - 1).is_exclusive() && rng.u8(..4) == 0;
         let work = async |_, _| {
-            pause(engine.params.hold, true).await;
+            pause(engine.params.hold).await;
             dismisses
         };
         engine.pair_with(task, keys, terms, None, work).await;
