@@ -8,7 +8,6 @@ mod disks;
 mod leaks;
 mod load;
 mod locks;
-mod network;
 mod nodes;
 mod published_client;
 mod scenarios;
@@ -19,6 +18,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use ticketing_bench::machine::{STEAL_PERCENT_MAX, with_steal};
+use ticketing_harness::network;
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,

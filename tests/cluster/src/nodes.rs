@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+pub use ticketing_harness::network::host;
 pub use ticketing_harness::process::copy_dir;
 use ticketing_harness::{RawClient, Signal};
 use ticketing_loadgen::connect::Target;
@@ -150,9 +151,4 @@ impl Drop for Cluster {
             }
         }
     }
-}
-
-/// The IP address of a slot's node.
-pub fn host(slot: usize) -> String {
-    format!("127.0.1.{}", slot + 1)
 }

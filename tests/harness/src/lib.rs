@@ -19,6 +19,7 @@ pub mod fake;
 pub mod gateway;
 pub mod history;
 mod memlock;
+pub mod network;
 mod ports;
 pub mod process;
 mod proxy;

@@ -9,8 +9,8 @@ use ticketing_harness::TIMEOUT;
 
 use crate::leaks::Usage;
 use crate::load::{Load, Workload};
-use crate::network;
 use crate::nodes::Cluster;
+use ticketing_harness::network;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {

@@ -18,9 +18,9 @@ use ticketing_loadgen::clock::now_ns;
 use ticketing_loadgen::connect::raise_file_limit;
 
 use crate::load::{Library, Load, Workload};
-use crate::network;
 use crate::nodes::Cluster;
 use crate::published_client::PublishedClient;
+use ticketing_harness::network;
 
 const CLIENTS: usize = 8;
 const WAITERS: usize = 256;

@@ -6,9 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use ticketing_harness::process::stdout_of;
-
-use crate::nodes::host;
+use crate::process::stdout_of;
 
 const INSIDE: &str = "TICKETING_TEST_NETWORK";
 
@@ -42,6 +40,11 @@ pub fn enter() -> Result<(), String> {
         "nft",
         &["add", "chain", "inet", "partitions", "input", chain],
     )
+}
+
+/// The IP address of a slot's node.
+pub fn host(slot: usize) -> String {
+    format!("127.0.1.{}", slot + 1)
 }
 
 /// Drops every packet that node `from` sends to node `to`.
