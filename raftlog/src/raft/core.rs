@@ -7,7 +7,7 @@ use super::fast_failover::FastFailover;
 use super::install::Incoming;
 use super::jitter::Jitter;
 use super::message::{Body, EntryId, Exclusion, Message, Snapshot};
-use super::progress::Progress;
+use super::progress::{Progress, State};
 use super::roles::{Follower, RoleState};
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};
@@ -174,7 +174,10 @@ impl Core {
             Input::PeerLost { peer } => self.peer_lost(peer, outputs),
             Input::PeerRefused { peer } => self.peer_refused(peer, outputs),
             Input::ReadIndex { request } => self.read_index(request, outputs),
-            Input::Transfer { to } => self.start_transfer(self.fit_successor(to), outputs),
+            Input::Transfer { to } => {
+                let successor = self.fit_successor(|node| to.is_none_or(|to| to == node));
+                self.start_transfer(successor, outputs);
+            }
             Input::TransferForShutdown => self.start_transfer(self.known_successor(), outputs),
             Input::StepDown if self.role() == Role::Leader => self.step_down(outputs),
             Input::StepDown => {}
@@ -194,6 +197,7 @@ impl Core {
             Input::DiskSpace { has_space } => self.has_space = has_space,
             Input::FitToLead { fit } => self.fit_to_lead = fit,
             Input::Penalty { peer, penalty } => self.set_penalty(peer, penalty),
+            Input::Replaceable { is_replaceable } => self.set_replaceable(is_replaceable),
             Input::Quarantine { active } => self.set_quarantined(active, outputs),
             Input::AcceptDataLoss => self.end_uncertainty(outputs),
         }
@@ -259,6 +263,11 @@ impl Core {
             node: peer.id,
             matched: peer.matched,
             heard_ms: peer.heard_ms,
+            snapshot_offset: match peer.state {
+                State::Snapshot(sending) => sending.offset,
+                _ => 0,
+            },
+            keeps_up: self.keeps_up(peer),
         })
     }
 

@@ -2,6 +2,8 @@
 //!
 //! That helps only if the other voters' disks are faster, and their past writes cannot show that:
 //! all disks may have just become slow. So the leader *probes* its peers, which each time one write.
+//!
+//! They must also be able to elect a successor without this leader, which may never persist a vote.
 
 use super::core::Core;
 use super::message::Body;
@@ -48,9 +50,9 @@ impl Core {
         if !self.write_is_stalled(interval_ms) {
             return false;
         }
-        let is_hung = self.disk_is_hung();
+        let may_yield = self.disk_is_hung() && !self.state.leader().is_irreplaceable;
         let prober = &mut self.state.leader_mut().prober;
-        if is_hung
+        if may_yield
             && prober.judged_stall == self.writing_since_ms
             && self.now_ms >= prober.tolerated_until_ms
         {
@@ -65,6 +67,12 @@ impl Core {
             }
         }
         false
+    }
+
+    pub(super) fn set_replaceable(&mut self, is_replaceable: bool) {
+        if let RoleState::Leader(leader) = &mut self.state {
+            leader.is_irreplaceable = !is_replaceable;
+        }
     }
 
     /// Sends the outstanding probe, unless the peer has replied to it.

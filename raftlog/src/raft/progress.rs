@@ -31,6 +31,7 @@ pub(super) struct Progress {
     /// How many entries the leader appended during the peer's last round trip. Even a peer that keeps up
     /// lags by that much.
     pub(super) entries_per_round_trip: u64,
+    pub(super) lag: Lag,
     pub(super) report: Option<Report>,
     /// How long the peer's write for the latest disk probe took.
     pub(super) probe_write_ms: Option<u64>,
@@ -53,6 +54,17 @@ pub(super) struct Checkpoint {
     pub(super) next: LogIndex,
     /// The end of the leader's log.
     pub(super) last: LogIndex,
+}
+
+/// How long a peer takes to persist the end of the leader's log. A transfer to it would hold up proposals
+/// for that long.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lag {
+    /// The end of the leader's log at `since_ms`.
+    target: LogIndex,
+    since_ms: u64,
+    /// How long the peer took to reach the previous target.
+    previous_ms: u64,
 }
 
 /// The replication mode for a peer.
@@ -98,6 +110,11 @@ impl Progress {
             acked_round: 0,
             checkpoint: Checkpoint::default(),
             entries_per_round_trip: 0,
+            lag: Lag {
+                target: next.previous(),
+                since_ms: now_ms,
+                previous_ms: 0,
+            },
             report: None,
             probe_write_ms: None,
             penalty: 0,
@@ -158,6 +175,22 @@ impl Progress {
             LogIndex(0) => self.received >= term_start,
             matched => self.received > matched,
         }
+    }
+
+    /// Starts the next measurement of the lag, if the peer has completed the current one.
+    pub(super) fn measure_lag(&mut self, now_ms: u64, last: LogIndex) {
+        if self.matched >= self.lag.target {
+            self.lag = Lag {
+                target: last,
+                since_ms: now_ms,
+                previous_ms: now_ms - self.lag.since_ms,
+            };
+        }
+    }
+
+    /// Rounded up to whole heartbeat intervals.
+    pub(super) fn lag_ms(&self, now_ms: u64) -> u64 {
+        self.lag.previous_ms.max(now_ms - self.lag.since_ms)
     }
 
     /// Assumes free disk space until the peer reports otherwise.

@@ -73,6 +73,7 @@ impl Core {
         let rank = self.rank_of(pos);
         let (round, last) = (self.state.leader().round, self.last().index);
         let peer = self.state.peer_mut(pos);
+        peer.measure_lag(self.now_ms, last);
         if peer.acked_round >= peer.checkpoint.round {
             peer.checkpoint = Checkpoint {
                 round,

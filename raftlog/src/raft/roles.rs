@@ -62,6 +62,8 @@ pub(super) struct Leader {
     pub(super) transfer: Option<Transfer>,
     pub(super) snapshot_wanted: bool,
     pub(super) prober: Prober,
+    /// See [`super::Input::Replaceable`].
+    pub(super) is_irreplaceable: bool,
 }
 
 impl RoleState {

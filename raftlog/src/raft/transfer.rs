@@ -61,11 +61,18 @@ impl Core {
         self.advance_transfer(outputs);
     }
 
-    /// The best successor, or `wanted` if given, provided that it reports it can accept leadership.
-    /// A voter with a higher penalty is no substitute: waiting costs less than a bad leader.
-    pub(super) fn fit_successor(&self, wanted: Option<NodeId>) -> Option<NodeId> {
-        let best = self.best_successor(|peer| wanted.is_none_or(|wanted| wanted == peer.id))?;
-        best.is_fit().then_some(best.id)
+    /// The best of the `eligible` voters as a successor, provided that it keeps up and reports that it can
+    /// accept leadership. A voter with a higher penalty is no substitute: waiting costs less than a bad leader.
+    #[must_use]
+    pub fn fit_successor(&self, eligible: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+        let best = self.best_successor(|peer| eligible(peer.id))?;
+        (best.is_fit() && self.keeps_up(best)).then_some(best.id)
+    }
+
+    /// Whether `peer` would catch up before a transfer times out. Otherwise each attempt would only hold up
+    /// proposals.
+    pub(super) fn keeps_up(&self, peer: &Progress) -> bool {
+        peer.matched == self.last().index || peer.lag_ms(self.now_ms) < self.transfer_timeout_ms()
     }
 
     /// The best successor, even if it is not ready to lead. A voter that has not replied to a
@@ -86,7 +93,7 @@ impl Core {
             (
                 has_space,
                 Reverse(peer.penalty),
-                peer.is_fit(),
+                peer.is_fit() && self.keeps_up(peer),
                 peer.matched,
             )
         })
@@ -138,7 +145,7 @@ impl Core {
         if self.has_space || self.now_ms < self.disk_full_transfer_at_ms {
             return;
         }
-        if let Some(to) = self.fit_successor(None) {
+        if let Some(to) = self.fit_successor(|_| true) {
             self.disk_full_transfer_at_ms =
                 self.now_ms.saturating_add(2 * self.transfer_timeout_ms());
             self.begin_transfer(to, false, outputs);

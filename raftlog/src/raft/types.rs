@@ -139,6 +139,12 @@ pub enum Input {
         /// fit to lead, so give a high penalty to one that never will.
         penalty: u8,
     },
+    /// Updates what this leader knows about the links between its peers.
+    Replaceable {
+        /// Whether the other voters could elect a leader without this one. If not, a stalled write does not
+        /// make it step down. Every term starts with true.
+        is_replaceable: bool,
+    },
     /// Starts or ends quarantine. A quarantined node does not lead, campaign, vote or accept entries.
     Quarantine {
         /// Whether this node may have lost state. Initially false.
@@ -157,6 +163,10 @@ pub struct PeerProgress {
     pub matched: LogIndex,
     /// When the peer last replied in this term, in milliseconds on the Raft core's clock.
     pub heard_ms: u64,
+    /// How many bytes the peer has stored of the snapshot that it is being sent, or 0.
+    pub snapshot_offset: u64,
+    /// Whether the peer persists new entries soon enough for a leadership transfer to succeed.
+    pub keeps_up: bool,
 }
 
 /// Why a peer has not persisted the leader's first uncommitted entry.
@@ -389,6 +399,6 @@ pub enum TransferResult {
     NotLeader,
     /// Another transfer is in progress.
     Busy,
-    /// There is no eligible voter: one that responds, has free disk space and is ready to lead.
+    /// There is no eligible voter: one that responds, keeps up, has free disk space and is ready to lead.
     NoTarget,
 }

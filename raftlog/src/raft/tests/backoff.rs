@@ -185,6 +185,19 @@ fn hung_leader_yields_despite_lost_probes_and_a_peer_that_it_cannot_reach() {
 }
 
 #[test]
+fn hung_leader_stays_while_its_peers_cannot_elect_another() {
+    let mut net = started();
+    let timing = net.timing;
+    let replaceable = |is_replaceable| Input::Replaceable { is_replaceable };
+    net.step(node_id(1), replaceable(false));
+    stall(&mut net, &[1]);
+    net.propose(node_id(1), 1);
+    assert_leads_after(&mut net, 10 * timing.disk_hung_ms, true);
+    net.step(node_id(1), replaceable(true));
+    assert_leads_after(&mut net, timing.heartbeat_ms, false);
+}
+
+#[test]
 fn a_lost_timeout_now_is_repeated_while_the_timeout_is_raised() {
     let mut net = started();
     let configured_ms = net.timing.election_ms;

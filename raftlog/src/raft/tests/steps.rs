@@ -157,6 +157,8 @@ fn leader_reports_peer_progress() {
         node: node_id(node),
         matched: LogIndex(matched),
         heard_ms,
+        snapshot_offset: 0,
+        keeps_up: true,
     };
     let peers: Vec<PeerProgress> = core.peers().collect();
     assert_eq!(peers[0], peer(2, 1, 1_020));
