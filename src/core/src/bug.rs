@@ -178,6 +178,18 @@ ticketing_raftlog::injected_bugs! {
     HungLeaderStays,
     /// A leader with a hung disk transfers leadership although the election would need its vote.
     YieldsWithoutMajority,
+    /// A leader transfers leadership because of its state file, although it can still commit.
+    YieldsWithoutStateFile,
+    /// A leader assumes that its peers reach each other.
+    AssumesPeersLinked,
+    /// A leader gives way although its peers' disks have been just as slow.
+    IgnoresPeerDisks,
+    /// A follower does not time its state file when the leader's disk hangs.
+    SkipsTestVote,
+    /// Any hung disk operation makes a node unready.
+    UnreadyWhileDiskHangs,
+    /// A node stays ready although its hung disk keeps it from applying entries.
+    ReadyWhileLogStalls,
     /// A leader that cannot commit does not step down.
     StuckLeaderStays,
     /// The consensus executor itself reads the entries that are no longer in memory.

@@ -13,7 +13,6 @@ use ticketing_core::channels::flags::NodeFlags;
 use ticketing_core::channels::messages::{ToReplica, ToShard};
 use ticketing_core::channels::{Doorbell, Sender, channel};
 use ticketing_core::fatal::FatalError;
-use ticketing_core::limits::DISK_TIMEOUT_MS_DEFAULT;
 use ticketing_core::metrics::cluster_view::ClusterView;
 use ticketing_core::metrics::counters::ReplicaCounters;
 use ticketing_core::peers::{self, Peers};
@@ -115,8 +114,12 @@ pub struct Host {
     pub process: Option<Process>,
     /// Disk operations do not run before this time.
     pub hung_until_us: Us,
-    /// The only kind of operation that hangs, if not all do.
-    pub hung_kind: Option<DiskOpKind>,
+    /// The kinds of operation that hang.
+    pub hung_kinds: Vec<DiskOpKind>,
+    /// The longest that one of them hangs.
+    pub hang_max_us: Us,
+    /// Appends do not run before this time, whatever else hangs.
+    pub appends_from_us: Us,
     /// When that hang began, or the process started if that was later.
     pub hung_since_us: Us,
     /// Whether an I/O error has been injected since the process started.
@@ -218,7 +221,9 @@ impl Host {
             boot_id: None,
             process: None,
             hung_until_us: 0,
-            hung_kind: None,
+            hung_kinds: Vec::new(),
+            hang_max_us: Us::MAX,
+            appends_from_us: 0,
             hung_since_us: 0,
             disk_fails: false,
             has_run: false,
@@ -356,7 +361,7 @@ impl Host {
             cache_bytes: plan.cache_bytes,
             snapshots: plan.snapshots,
             scrub: plan.scrub,
-            disk_timeout_ms: DISK_TIMEOUT_MS_DEFAULT,
+            disk_timeout_ms: plan.disk_timeout_ms,
             doorbell: Arc::clone(doorbell),
             from_shards: proposals,
             snapshot_chunks,

@@ -36,6 +36,8 @@ const SERVER_TIMING: Timing = Timing {
     disk_hung_ms: DISK_TIMEOUT_MS_DEFAULT,
 };
 
+const NEVER_MS: u64 = 1 << 40;
+
 /// Maximum number of hosts available to replace voters.
 const SPARES_MAX: usize = 2;
 /// Maximum clock drift in either direction.
@@ -83,6 +85,9 @@ pub enum Focus {
     Scenarios,
     /// The disks, links or CPUs of all nodes stay slow, and leaders are killed.
     Slowness,
+    /// Some disk operations take seconds on every node, or hang on a leader whose followers are cut off from
+    /// each other. A leader that gives way must not make that worse.
+    SlowDisks,
     /// Stalled cores.
     Stalls,
     /// One kind of disk operation hangs on the leader for good, while followers leave and return.
@@ -236,6 +241,7 @@ pub struct Plan {
     pub snapshots: SnapshotPolicy,
     pub scrub: ScrubPolicy,
     pub timing: Timing,
+    pub disk_timeout_ms: u64,
     pub faults: Vec<Fault>,
     /// Mean time between faults.
     pub fault_interval_us: Us,
@@ -325,6 +331,16 @@ impl Plan {
         plan
     }
 
+    /// The same run, but no node ever judges its disk.
+    pub fn without_disk_timeouts(mut self) -> Self {
+        (self.disk_timeout_ms, self.timing.disk_hung_ms) = (NEVER_MS, NEVER_MS);
+        self
+    }
+
+    pub fn has_disk_timeouts(&self) -> bool {
+        self.disk_timeout_ms != NEVER_MS
+    }
+
     pub fn draw_drift_ppm(rng: &mut Rng) -> i64 {
         rng.range(0, 2 * DRIFT_PPM_MAX) as i64 - DRIFT_PPM_MAX as i64
     }
@@ -378,6 +394,7 @@ impl Plan {
                 bytes_per_second: rng.range(2, 16) << 20,
             },
             timing: *rng.pick(&[Timing::default(), SERVER_TIMING]),
+            disk_timeout_ms: DISK_TIMEOUT_MS_DEFAULT,
             fault_interval_us: rng.range(150, 3_000) * MS,
             heal_at_us: rng.range(8, 30) * SECOND,
             think_us: rng.range(5, 400) * MS,
@@ -423,6 +440,7 @@ impl Plan {
                 | Focus::Maintenance
                 | Focus::Partitions
                 | Focus::Scenarios
+                | Focus::SlowDisks
                 | Focus::Slowness
                 | Focus::Stalls
                 | Focus::StuckLeader
@@ -460,6 +478,7 @@ impl Plan {
             Focus::Maintenance
             | Focus::Failover
             | Focus::LostMajority
+            | Focus::SlowDisks
             | Focus::Slowness
             | Focus::StuckLeader => {
                 (
@@ -489,9 +508,17 @@ impl Plan {
                         (self.slowness, self.heal_at_us) = (Some(*rng.pick(&kinds)), 45 * SECOND);
                         &[]
                     }
-                    Focus::StuckLeader => {
-                        (self.nodes, self.heal_at_us) = (*rng.pick(&[3, 5]), 25 * SECOND);
-                        self.think_us *= 2;
+                    Focus::SlowDisks | Focus::StuckLeader => {
+                        let (seconds, calm) = match self.focus {
+                            Focus::SlowDisks => (120, 8),
+                            _ => (25, 2),
+                        };
+                        (self.nodes, self.heal_at_us) = (*rng.pick(&[3, 5]), seconds * SECOND);
+                        self.think_us *= calm;
+                        // With tiny steps, a slow state file soon stops every commit.
+                        if self.focus == Focus::SlowDisks && rng.chance(800) {
+                            self.sync_ceiling_step = SYNC_CEILING_STEP;
+                        }
                         self.snapshots.log_entries = *rng.pick(&[16, 200]);
                         self.cache_bytes = self.cache_bytes.min(1 << 10);
                         &[]

@@ -78,6 +78,18 @@ fn hangs_each_kind_of_disk_operation() {
 }
 
 #[test]
+#[ignore = "slow: make slow-tests"]
+fn judging_slow_disks_makes_no_outage_worse() {
+    reaches(
+        Focus::SlowDisks,
+        &[
+            "long outages because of slow disks",
+            "hung state files with a broken link",
+        ],
+    );
+}
+
+#[test]
 fn floods_stay_within_the_memory_budget() {
     reaches(
         Focus::Floods,

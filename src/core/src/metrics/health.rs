@@ -5,7 +5,7 @@
 //! [`Health::set`] on the node that has it. Its peers learn of it from its keepalives.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 macro_rules! problems {
     ($($variant:ident = $label:literal, $description:literal;)*) => {
@@ -73,19 +73,23 @@ problems! {
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);
 
 impl Problem {
-    /// Whether the problem concerns only the member's next start, or ends once it leads.
+    /// Whether the problem concerns only the member's next start or a restore, or ends once it leads.
     #[must_use]
     pub const fn allows_leading(self) -> bool {
-        self.allows_serving() || matches!(self, Self::NoLeader)
+        self.is_latent() || matches!(self, Self::NoLeader)
     }
 
     const fn bit(self) -> u32 {
         1 << self as u32
     }
 
-    /// Whether the problem concerns only the member's next start or a restore, so that it stays ready.
-    #[must_use]
-    pub const fn allows_serving(self) -> bool {
+    /// Most disk operations delay no request, and all nodes perform them at about the same time. So a hung
+    /// disk counts only once it has stalled the log.
+    const fn allows_serving(self) -> bool {
+        self.is_latent() || matches!(self, Self::DiskHung)
+    }
+
+    const fn is_latent(self) -> bool {
         matches!(
             self,
             Self::StorageDamaged | Self::DataDirMoved | Self::ConfigInvalid | Self::TokensAhead
@@ -142,12 +146,34 @@ impl Problems {
 
 /// This node's own problems. Any thread may set one.
 #[derive(Debug, Default)]
-pub struct Health(AtomicU32);
+pub struct Health {
+    problems: AtomicU32,
+    is_log_stalled: AtomicBool,
+}
 
 impl Health {
     #[must_use]
     pub fn get(&self) -> Problems {
-        Problems(self.0.load(Ordering::Relaxed))
+        Problems(self.problems.load(Ordering::Relaxed))
+    }
+
+    /// Whether this node's problems leave it ready for clients.
+    #[must_use]
+    pub fn allows_serving(&self) -> bool {
+        !self.is_log_stalled.load(Ordering::Relaxed)
+            && self.get().iter().all(Problem::allows_serving)
+    }
+
+    /// Records whether a hung disk has long kept this node from writing or applying its log. Logs a change.
+    pub(crate) fn set_log_stalled(&self, is_stalled: bool) {
+        if self.is_log_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled {
+            match is_stalled {
+                true => tracing::warn!(
+                    "the log makes no progress while the disk hangs; failing /readyz"
+                ),
+                false => tracing::warn!("the log is no longer stalled"),
+            }
+        }
     }
 
     /// Adds or removes a problem, and logs a change. Cheap if nothing changes.
@@ -156,8 +182,8 @@ impl Health {
             return;
         }
         match is_present {
-            true => self.0.fetch_or(problem.bit(), Ordering::Relaxed),
-            false => self.0.fetch_and(!problem.bit(), Ordering::Relaxed),
+            true => self.problems.fetch_or(problem.bit(), Ordering::Relaxed),
+            false => self.problems.fetch_and(!problem.bit(), Ordering::Relaxed),
         };
         match is_present {
             true => tracing::warn!("this node is unhealthy: {problem}"),

@@ -1,4 +1,4 @@
-//! Exchanges the members' health, round-trip times and settings.
+//! Exchanges the members' health, links, round-trip times and settings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,10 +7,13 @@ use serde::{Deserialize, Serialize};
 use ticketing_raftlog::NodeId;
 
 use super::{ConnectionId, Peers};
-use crate::limits::PEER_OUTPUT_BYTES;
+use crate::limits::{PEER_ALIVE_MS, PEER_OUTPUT_BYTES};
 use crate::metrics::counters::RecentMin;
 use crate::metrics::health::Problems;
 use crate::peers::wire::{Body, Keepalive};
+
+/// A link counts as broken after this long without a byte. A false alarm only delays a leadership change.
+const LINK_SILENT_MS: u64 = 4 * PEER_ALIVE_MS;
 
 /// Describes a node to its peers. It is sent on every connection, and again after a reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +99,8 @@ pub struct OwnHealth {
     pub is_willing: bool,
     /// How long a write to the log takes.
     pub write_ms: u64,
+    /// See [`Keepalive::disk_wait_ms`].
+    pub disk_wait_ms: u64,
 }
 
 /// One connection's part of the exchange.
@@ -123,6 +128,20 @@ impl Peers {
         Some((heard_ms, self.exchange_with(node)?.keepalive))
     }
 
+    /// Whether two voters exchange messages. At least one must report so, and neither may deny it.
+    #[must_use]
+    pub fn are_linked(&self, a: NodeId, b: NodeId) -> bool {
+        let hears = |listener, speaker| {
+            let slots = match listener == self.setup.node_id {
+                true => self.heard_slots(),
+                false => self.fresh_report_of(listener)?.heard_slots,
+            };
+            Some(slots & self.slot_bit(speaker) != 0)
+        };
+        let reports = [hears(a, b), hears(b, a)];
+        reports.contains(&Some(true)) && !reports.contains(&Some(false))
+    }
+
     /// The profile of this node or of a connected peer.
     #[must_use]
     pub fn profile_of(&self, node: NodeId) -> Option<&Arc<Profile>> {
@@ -141,6 +160,8 @@ impl Peers {
             durable_commit: self.raft.durable_commit,
             is_willing: self.health.is_willing,
             commit_ms: self.commit_ms().unwrap_or(u64::MAX),
+            disk_wait_ms: self.health.disk_wait_ms,
+            heard_slots: self.heard_slots(),
             sent_ms: now_ms,
             echo_ms: match exchange.keepalive.sent_ms {
                 0 => 0,
@@ -200,6 +221,22 @@ impl Peers {
             }));
         round_trips_ms.sort_unstable();
         Some(round_trips_ms.get(config.voters().len() / 2)? + self.health.write_ms)
+    }
+
+    fn fresh_report_of(&self, node: NodeId) -> Option<Keepalive> {
+        let (heard_ms, report) = self.report_of(node)?;
+        (self.now_ms.saturating_sub(heard_ms) < LINK_SILENT_MS).then_some(report)
+    }
+
+    fn heard_slots(&self) -> u8 {
+        let members = self.raft.config.members();
+        let heard = members.filter(|&node| self.fresh_report_of(node).is_some());
+        heard.fold(0, |slots, node| slots | self.slot_bit(node))
+    }
+
+    /// 0 for a node that is not a voter.
+    fn slot_bit(&self, node: NodeId) -> u8 {
+        self.raft.config.slot_of(node).map_or(0, |slot| 1 << slot.0)
     }
 
     /// Of the connections to `node`, the one with the latest keepalive.

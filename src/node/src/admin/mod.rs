@@ -40,7 +40,6 @@ use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::admin::RelayChannel;
 use ticketing_core::channels::inspect::{Expiry, LockFilter, LockStatus};
 use ticketing_core::metrics::cluster_view::LeaderChange;
-use ticketing_core::metrics::health::Problem;
 use ticketing_security::tls::Acceptor;
 use tokio::task::LocalSet;
 pub use view::{
@@ -267,7 +266,7 @@ async fn health(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
 /// Fails only if this node cannot serve now: taking working nodes out of service would turn a loss of
 /// redundancy into an outage. The body lists the problems of all members.
 async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
-    let can_serve = view.health().get().iter().all(Problem::allows_serving);
+    let can_serve = view.health().allows_serving();
     let problems = view.status().problems;
     let (code, summary) = match view.is_serving() {
         _ if view.stalls.current.get() > 0 => STALLED,

@@ -111,8 +111,8 @@ fn single_node_hangs(disk: &Disk) -> Result<(), String> {
             readyz(server.admin).filter(|it| it.0 == code && it.1.contains(text))
         })
     };
-    let frozen = disk.freeze_for(HANG_DURATION / 2)?;
-    let reported = wait_for(503, "disk_hung");
+    let frozen = disk.freeze_for(2 * HANG_DURATION)?;
+    let reported = wait_for(200, "disk_hung").and_then(|_| wait_for(503, "disk_hung"));
     frozen.wait()?;
     reported?;
     wait_for(200, "serving")?;

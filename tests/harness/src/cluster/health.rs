@@ -30,14 +30,19 @@ impl Cluster {
                 try_wait_for(&condition, || shows().then_some(()))
             };
             let serves = ["config_invalid", "data_dir_moved", "storage_damaged"].contains(&reason);
-            let code = if is_self && !serves { 503 } else { 200 };
+            let codes: &[u16] = match reason {
+                _ if serves || !is_self => &[200],
+                // It depends on the operation that hangs.
+                "disk_hung" => &[200, 503],
+                _ => &[503],
+            };
             let (logged_as, series) = match is_self {
                 true => ("this node", "unhealthy{".to_owned()),
                 false => (&*name, format!("member_unhealthy{{slot=\"{slot}\",")),
             };
             let series = format!("ticketing_{series}reason=\"{reason}\"}} 1");
             wait("/readyz", &|| {
-                readyz(admin).is_some_and(|it| it.0 == code && has_line(&it.1, &name))
+                readyz(admin).is_some_and(|it| codes.contains(&it.0) && has_line(&it.1, &name))
             })?;
             wait("/metrics", &|| {
                 http_get(admin, "/metrics").is_ok_and(|text| text.contains(&series))

@@ -48,6 +48,11 @@ impl Backoff {
         self.disruptions += 1;
     }
 
+    /// From now on, any number of terms can fail.
+    pub fn destabilize(&mut self) {
+        self.disruptions = DOUBLINGS_MAX;
+    }
+
     /// The longest election timeout that the faults so far explain.
     pub fn explained_ms(&self) -> u64 {
         match self.slow_ms {

@@ -77,7 +77,10 @@ impl Sim {
                 // Operations that are already waiting still complete when the previous hang ends.
                 machine.hung_since_us = machine.hung_until_us.max(now_us);
                 machine.hung_until_us = until_us;
-                machine.hung_kind = rng.chance(500).then(|| *rng.pick(DiskOpKind::ALL));
+                machine.hung_kinds = match rng.chance(500) {
+                    true => vec![*rng.pick(DiskOpKind::ALL)],
+                    false => DiskOpKind::ALL.to_vec(),
+                };
                 self.checkers.commits_stall(until_us);
             }
             Fault::Full => {

@@ -12,6 +12,7 @@ mod rollbacks;
 mod scenarios;
 mod shard_driver;
 pub mod sim;
+mod slow_disks;
 mod slowness;
 mod stuck_leader;
 mod transport;

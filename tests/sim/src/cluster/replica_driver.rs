@@ -39,6 +39,7 @@ impl Sim {
         // A node does not blame its disk for the time that it was paused itself.
         let pauses = [Fault::Freeze, Fault::CoreStall, Fault::ClockJump];
         if self.plan.scenario_interval_us.is_none()
+            && self.plan.has_disk_timeouts()
             && !pauses.iter().any(|it| self.plan.faults.contains(it))
         {
             let check = status::hung_disk(host, &self.hosts[host], self.now_us());
@@ -138,9 +139,12 @@ impl Sim {
         op: impl FnOnce() -> DiskDone + 'static,
     ) {
         let (id, now_us, machine) = (self.rng.draw(), self.now_us(), &self.hosts[host]);
-        let begin_us = match machine.hung_kind {
-            Some(hung) if hung != kind => now_us,
-            _ => now_us.max(machine.hung_until_us),
+        let begin_us = match machine.hung_kinds.contains(&kind) {
+            true => {
+                (machine.hung_until_us).clamp(now_us, now_us.saturating_add(machine.hang_max_us))
+            }
+            false if kind == DiskOpKind::WriteLog => now_us.max(machine.appends_from_us),
+            false => now_us,
         };
         let (hung_us, run) = (now_us..begin_us, Box::new(op));
         self.process(host)

@@ -11,6 +11,7 @@ use super::lost_majority::LostMajority;
 use super::operator::Operator;
 use super::rollbacks::Backup;
 use super::scenarios::Scenario;
+use super::slow_disks::SlowDisks;
 use super::slowness::SlowCluster;
 use super::stuck_leader::StuckLeader;
 use super::transport::{Packet, Socket};
@@ -64,6 +65,7 @@ pub enum Event {
     Scenario,
     /// A node's data directory is swapped for an invalid one, or swapped back.
     WrongDirs,
+    SlowDisks,
     Slowness,
     StuckLeader,
     /// A host's process pauses for this long.
@@ -104,6 +106,7 @@ pub(super) struct Sim {
     pub wrong_dirs: WrongDirs,
     pub lost_majority: Option<LostMajority>,
     pub slow: SlowCluster,
+    pub slow_disks: Option<SlowDisks>,
     pub stuck: Option<StuckLeader>,
     pub tail_damage: Option<TailDamage>,
 }
@@ -111,12 +114,18 @@ pub(super) struct Sim {
 /// Runs `seed` until all work has finished or an invariant is violated.
 #[must_use]
 pub fn run(seed: u64, focus: Focus, keep: Keep) -> Outcome {
-    let mut sim = Sim::new(seed, focus, keep);
+    let mut sim = Sim::new(seed, focus, keep, |plan| plan);
     // Catch panics in the code under test, so that the remaining seeds still run.
     let result = catch_unwind(AssertUnwindSafe(|| match sim.plan.focus {
         Focus::Floods => Some(crate::lockstep::flood::run(seed, keep)),
         _ => {
             sim.run();
+            sim.compare_with_no_disk_timeouts(|| {
+                let mut baseline =
+                    Sim::new(seed, focus, Keep::Nothing, Plan::without_disk_timeouts);
+                baseline.run_until(baseline.plan.heal_at_us);
+                baseline
+            });
             None
         }
     }));
@@ -137,9 +146,9 @@ pub fn run(seed: u64, focus: Focus, keep: Keep) -> Outcome {
 }
 
 impl Sim {
-    fn new(seed: u64, focus: Focus, keep: Keep) -> Self {
+    fn new(seed: u64, focus: Focus, keep: Keep, adjust: fn(Plan) -> Plan) -> Self {
         let mut rng = Rng::new(seed);
-        let plan = Plan::draw(&mut rng.fork(1), focus);
+        let plan = adjust(Plan::draw(&mut rng.fork(1), focus));
         let spares = plan.nodes..plan.nodes + plan.spares;
         // The last host runs impostors, on a cloned data directory or another cluster's.
         let host_count = spares.end + usize::from(plan.wrong_dir_interval_us.is_some());
@@ -167,8 +176,10 @@ impl Sim {
                 events.at(0, Event::Room(event));
             }
         }
-        if plan.focus == Focus::StuckLeader {
-            events.at(2 * SECOND, Event::StuckLeader);
+        match plan.focus {
+            Focus::SlowDisks => events.at(2 * SECOND, Event::SlowDisks),
+            Focus::StuckLeader => events.at(2 * SECOND, Event::StuckLeader),
+            _ => {}
         }
         events.at(SECOND, Event::Inspect);
         events.at(SECOND, Event::Fault);
@@ -195,6 +206,7 @@ impl Sim {
             wrong_dirs: WrongDirs::default(),
             lost_majority: None,
             slow: SlowCluster::default(),
+            slow_disks: None,
             stuck: None,
             tail_damage: None,
             rng,
@@ -243,19 +255,26 @@ impl Sim {
         self.trace(|| format!("{:?}", self.plan));
         let (mut until_us, mut was_idle) = (self.plan.heal_at_us + LAST_REQUEST_US, false);
         loop {
-            while let Some(event) = self.events.next(until_us) {
-                self.checkers.set_time(self.now_us());
-                self.event_log.record(self.now_us());
-                self.handle(event);
-                if self.checkers.has_failed() {
-                    return;
-                }
+            self.run_until(until_us);
+            if self.checkers.has_failed() {
+                return;
             }
             let is_idle = self.unfinished_tasks() == 0 && self.checkers.history().held().is_empty();
             if was_idle && is_idle || until_us >= self.plan.heal_at_us + RECOVERY_US {
                 return self.finish();
             }
             (until_us, was_idle) = (until_us + SETTLE_US, is_idle);
+        }
+    }
+
+    /// Stops early at a violation.
+    fn run_until(&mut self, until_us: Us) {
+        while !self.checkers.has_failed()
+            && let Some(event) = self.events.next(until_us)
+        {
+            self.checkers.set_time(self.now_us());
+            self.event_log.record(self.now_us());
+            self.handle(event);
         }
     }
 
@@ -283,6 +302,7 @@ impl Sim {
             Event::Scenario => self.step_scenario(),
             Event::WrongDirs if self.plan.focus == Focus::LostMajority => self.step_lost_majority(),
             Event::WrongDirs => self.step_wrong_dirs(),
+            Event::SlowDisks => self.step_slow_disks(),
             Event::Slowness => self.step_slowness(),
             Event::StuckLeader => self.step_stuck_leader(),
             Event::Throttle(host, pause_us) => self.throttle(host, pause_us),

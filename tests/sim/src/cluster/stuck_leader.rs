@@ -35,7 +35,7 @@ impl Sim {
         };
         if let Some(kind) = stuck.kind {
             let machine = &mut self.hosts[stuck.host];
-            (machine.hung_kind, machine.hung_until_us) = (Some(kind), self.plan.heal_at_us);
+            (machine.hung_kinds, machine.hung_until_us) = (vec![kind], self.plan.heal_at_us);
         }
         if let Some((host, _)) = stuck.leaver.take_if(|(_, at_us)| now_us >= *at_us) {
             self.end_process(host, false);
@@ -129,8 +129,10 @@ impl Sim {
             return Ok(());
         };
         self.checkers.reached(fault);
-        // A leader that cannot record the returning peers cannot admit them, and so sees no majority.
-        if is_replaceable && self.leader() == Some(host) && kind != Some(DiskOpKind::SavePeers) {
+        // A leader that cannot record the returning peers cannot admit them, and so sees no majority. One
+        // without a state file stays while it can commit.
+        let may_stay = matches!(kind, Some(DiskOpKind::SavePeers | DiskOpKind::WriteState));
+        if is_replaceable && self.leader() == Some(host) && !may_stay {
             return Err(format!("node {host} still leads, although {fault} hangs"));
         }
         let log = process.replica.log();

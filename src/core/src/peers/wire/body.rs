@@ -98,6 +98,10 @@ pub struct Keepalive {
     pub is_willing: bool,
     /// About how long a commit would take if the sender led.
     pub commit_ms: u64,
+    /// How long the sender's slowest recent disk operation has taken, or 0 if none has timed out.
+    pub disk_wait_ms: u64,
+    /// Bit `n` is set if the sender has just heard from a voter of slot `n`.
+    pub heard_slots: u8,
     /// The sender's clock.
     pub sent_ms: u64,
     /// The receiver's last `sent_ms` plus the time since it arrived, or 0. The receiver's clock
@@ -136,6 +140,8 @@ impl<'a> Body<'a> {
                 put_entry_id(out, it.durable_commit);
                 out.push(it.is_willing.into());
                 put_u64(out, it.commit_ms);
+                put_u64(out, it.disk_wait_ms);
+                out.push(it.heard_slots);
                 put_u64(out, it.sent_ms);
                 put_u64(out, it.echo_ms);
                 kind::ALIVE
@@ -194,6 +200,8 @@ impl<'a> Body<'a> {
                 durable_commit: reader.entry_id()?,
                 is_willing: reader.bool()?,
                 commit_ms: reader.u64()?,
+                disk_wait_ms: reader.u64()?,
+                heard_slots: reader.u8()?,
                 sent_ms: reader.u64()?,
                 echo_ms: reader.u64()?,
             }),

@@ -1,5 +1,5 @@
 //! Decides which members are unhealthy ([`crate::metrics::health`]), and ranks them as successors.
-//! Only leadership changes depend on the result.
+//! Only leadership changes and readiness depend on the result.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,7 @@ use ticketing_raftlog::raft::{Config, Core, Input, Role};
 use ticketing_raftlog::{LogIndex, NodeId};
 
 use super::settings::Comparison;
+use super::stuck_leader::can_win_without_leader;
 use crate::bug;
 use crate::fatal::FatalError;
 use crate::limits::{DISK_RECOVERY_MS, HEALTH_CHECK_MS};
@@ -20,10 +21,13 @@ const MEMBER_ABSENT_MS: u64 = 1_000;
 const MEMBER_SILENT_MS: u64 = 2_000;
 /// How long a member may take to persist a committed entry before it is unhealthy.
 const MEMBER_LAGGING_MS: u64 = 3_000;
-/// A successor that takes longer to persist a committed entry would delay the transfer.
-const SUCCESSOR_LAGGING_MS: u64 = 500;
 /// A successor is slow if its commits would take this much longer than 1.5 times the fastest one's.
 const SUCCESSOR_SLOW_MS: u64 = 5;
+/// A node stops being ready once its log has stalled for this many disk timeouts. Until then it is just slow,
+/// as the other nodes may be too.
+const LOG_STALLED_TIMEOUTS: u64 = 10;
+/// How long a node reports its slowest disk operation. Some, such as reads for peers, occur only on a leader.
+const DISK_WAIT_MEMORY_MS: u64 = 300_000;
 
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
@@ -36,6 +40,10 @@ pub(crate) struct HealthMonitor {
     due_ms: u64,
     hung_until_ms: u64,
     full_until_ms: u64,
+    // The longest wait for a hung operation, and when to forget it.
+    disk_wait: (u64, u64),
+    // While the disk hangs: the next entry to apply, and since when work has been waiting for it.
+    unapplied: Option<(LogIndex, u64)>,
     leader_known_ms: u64,
     members: BTreeMap<NodeId, Member>,
 }
@@ -63,6 +71,7 @@ impl Replica {
     pub(in crate::replica) fn check_health(&mut self) -> Result<(), FatalError> {
         let (monitor, health) = (&mut self.health, &self.counters.health);
         monitor.advance(self.now.ms());
+        let was_hung = monitor.is_disk_hung();
         monitor.check_disk(
             self.actions
                 .in_flight
@@ -73,8 +82,31 @@ impl Replica {
         );
         health.set(Problem::StorageDamaged, self.scrubber.is_repairing());
         health.set(Problem::DataDirMoved, self.dir.is_moved());
-        let is_due = monitor.take_due() && self.writer.is_open();
-        let Some(cluster) = self.cluster.as_mut().filter(|_| is_due) else {
+        if monitor.is_disk_hung() && !was_hung {
+            self.writer.test_append();
+        }
+        if !monitor.take_due() || !self.writer.is_open() {
+            return Ok(());
+        }
+        self.check_log_progress();
+        self.review_cluster()
+    }
+
+    /// Fails readiness if a hung disk keeps this node from writing or applying its log.
+    fn check_log_progress(&mut self) {
+        let next = self.dispatcher.next();
+        let has_work = next <= self.core.last_index() || !self.proposals.is_empty();
+        let writing_since_ms = self.actions.in_flight.since_ms(DiskOpKind::WriteLog);
+        let monitor = &mut self.health;
+        let is_stalled = monitor.is_log_stalled(has_work.then_some(next), writing_since_ms)
+            && !bug::ReadyWhileLogStalls.injected()
+            || bug::UnreadyWhileDiskHangs.injected() && monitor.is_disk_hung();
+        self.counters.health.set_log_stalled(is_stalled);
+    }
+
+    fn review_cluster(&mut self) -> Result<(), FatalError> {
+        let (monitor, health) = (&mut self.health, &self.counters.health);
+        let Some(cluster) = &mut self.cluster else {
             return Ok(());
         };
         health.set(Problem::Diverged, cluster.hashes.has_diverged());
@@ -82,12 +114,19 @@ impl Replica {
         health.set(Problem::Refused, is_refused);
         health.set(Problem::TailUncertain, self.core.is_tail_uncertain());
         monitor.check_leader(&self.core, &cluster.peers, health);
+        let was_leader_hung = monitor.is_leader_hung(&self.core);
         let lagging = monitor.check_members(&self.core, &cluster.peers);
+        if monitor.is_leader_hung(&self.core) && !was_leader_hung && !bug::SkipsTestVote.injected()
+        {
+            // The leader may give way, unless it learns that an election would be slow.
+            self.writer.test_vote();
+        }
         cluster.peers.set_health(OwnHealth {
             problems: health.get(),
             lagging,
             is_willing: cluster.is_willing_to_lead(&self.flags),
             write_ms: self.writer.write_ms(),
+            disk_wait_ms: monitor.disk_wait_ms(),
         });
         cluster
             .settings
@@ -115,6 +154,8 @@ impl HealthMonitor {
             due_ms: now_ms,
             hung_until_ms: 0,
             full_until_ms: 0,
+            disk_wait: (0, 0),
+            unapplied: None,
             leader_known_ms: now_ms,
             members: BTreeMap::new(),
         }
@@ -151,6 +192,11 @@ impl HealthMonitor {
         member.map(|member| member.problems).unwrap_or_default()
     }
 
+    fn is_leader_hung(&self, core: &Core) -> bool {
+        let problems = core.leader().map(|leader| self.problems_of(leader));
+        problems.is_some_and(|problems| problems.contains(Problem::DiskHung))
+    }
+
     fn advance(&mut self, now_ms: u64) {
         if now_ms > self.now_ms + MEMBER_ABSENT_MS {
             self.awake_since_ms = now_ms;
@@ -177,9 +223,14 @@ impl HealthMonitor {
             && self.waited_ms(since_ms) >= self.disk_timeout_ms
             && !bug::HidesHungDisk.injected()
         {
+            let (operation, waited_ms) = (kind.description(), self.waited_ms(since_ms));
             if !self.is_disk_hung() {
-                let (operation, waited_ms) = (kind.description(), self.waited_ms(since_ms));
                 tracing::warn!("{operation} has made no progress for {waited_ms} ms");
+            }
+            // A wait of the same order renews the memory. Much shorter ones must let it expire.
+            if 2 * waited_ms >= self.disk_wait_ms() {
+                let longest_ms = waited_ms.max(self.disk_wait_ms());
+                self.disk_wait = (longest_ms, self.now_ms + DISK_WAIT_MEMORY_MS);
             }
             self.hung_until_ms = self.now_ms + DISK_RECOVERY_MS;
         }
@@ -188,6 +239,30 @@ impl HealthMonitor {
         }
         health.set(Problem::DiskHung, self.is_disk_hung());
         health.set(Problem::DiskFull, self.now_ms < self.full_until_ms);
+    }
+
+    /// See [`crate::peers::wire::Keepalive::disk_wait_ms`].
+    fn disk_wait_ms(&self) -> u64 {
+        let (wait_ms, until_ms) = self.disk_wait;
+        if self.now_ms < until_ms { wait_ms } else { 0 }
+    }
+
+    /// `unapplied` is the next entry to apply, if any entry or proposal is waiting.
+    fn is_log_stalled(
+        &mut self,
+        unapplied: Option<LogIndex>,
+        writing_since_ms: Option<u64>,
+    ) -> bool {
+        let unchanged = self.unapplied.filter(|(next, _)| Some(*next) == unapplied);
+        let unapplied = unapplied.filter(|_| self.is_disk_hung());
+        self.unapplied = unapplied.map(|next| unchanged.unwrap_or((next, self.now_ms)));
+        let waits = [
+            self.unapplied.map(|(_, since_ms)| since_ms),
+            writing_since_ms,
+        ];
+        let limit_ms = LOG_STALLED_TIMEOUTS * self.disk_timeout_ms;
+        let mut waits = waits.into_iter().flatten();
+        waits.any(|since_ms| self.waited_ms(since_ms) >= limit_ms)
     }
 
     fn check_leader(&mut self, core: &Core, peers: &Peers, health: &Health) {
@@ -247,12 +322,12 @@ impl HealthMonitor {
         let config = core.config().config.settled();
         let voters = Vec::from_iter(config.voters().iter().filter_map(|&node| {
             let member = self.members.get(&node)?;
-            let lag = member.lag.as_ref()?;
+            let progress = core.peers().find(|peer| peer.node == node)?;
             let (_, report) = peers.report_of(node).unwrap_or_default();
             let drawbacks = [
                 !report.is_willing,
-                self.waited_ms(lag.since_ms) >= SUCCESSOR_LAGGING_MS
-                    || !member.problems.iter().all(Problem::allows_leading),
+                !progress.keeps_up || !member.problems.iter().all(Problem::allows_leading),
+                !can_win_without_leader(core, peers, node, |_| true),
                 settings.differs(node),
             ];
             let class = drawbacks
@@ -328,6 +403,42 @@ mod tests {
         assert!(is_hung(TIMEOUT_MS, Some(0)));
         assert!(is_hung(TIMEOUT_MS + DISK_RECOVERY_MS - 1, None));
         assert!(!is_hung(TIMEOUT_MS + DISK_RECOVERY_MS, None));
+    }
+
+    #[test]
+    fn reports_its_longest_wait_until_the_disk_has_long_been_faster() {
+        let (mut monitor, health) = (monitor(), Health::default());
+        let mut wait_ms = |at_ms: u64, waited_ms| {
+            run_until(&mut monitor, at_ms);
+            monitor.check_disk(Some((DiskOpKind::Scrub, at_ms - waited_ms)), false, &health);
+            monitor.disk_wait_ms()
+        };
+        assert_eq!(wait_ms(10_000, TIMEOUT_MS - 1), 0);
+        assert_eq!(wait_ms(20_000, 9_000), 9_000);
+        assert_eq!(wait_ms(30_000, 8_000), 9_000);
+        assert_eq!(wait_ms(30_000 + DISK_WAIT_MEMORY_MS - 1, 2_000), 9_000);
+        assert_eq!(wait_ms(30_000 + DISK_WAIT_MEMORY_MS, 2_000), 2_000);
+        assert_eq!(wait_ms(30_000 + 2 * DISK_WAIT_MEMORY_MS, 0), 0);
+    }
+
+    #[test]
+    fn the_log_is_stalled_only_by_a_long_write_or_by_work_that_makes_no_progress() {
+        const LIMIT_MS: u64 = LOG_STALLED_TIMEOUTS * TIMEOUT_MS;
+        let (mut monitor, health) = (monitor(), Health::default());
+        let mut is_stalled = |at_ms, unapplied: Option<u64>, writing_since_ms| {
+            run_until(&mut monitor, at_ms);
+            monitor.check_disk(Some((DiskOpKind::Scrub, 0)), false, &health);
+            monitor.is_log_stalled(unapplied.map(LogIndex), writing_since_ms)
+        };
+        assert!(!is_stalled(LIMIT_MS, None, None), "it is idle");
+        assert!(!is_stalled(LIMIT_MS, Some(1), Some(1)));
+        assert!(
+            !is_stalled(2 * LIMIT_MS, Some(2), None),
+            "it applies entries"
+        );
+        assert!(!is_stalled(3 * LIMIT_MS - 1, Some(2), None));
+        assert!(is_stalled(3 * LIMIT_MS, Some(2), None));
+        assert!(is_stalled(3 * LIMIT_MS, None, Some(2 * LIMIT_MS)));
     }
 
     #[test]

@@ -34,7 +34,7 @@ use self::read_index::ReadIndex;
 use self::settings::Comparison;
 use self::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
 use self::status::StatusPublisher;
-use self::stuck_leader::StuckLeader;
+use self::stuck_leader::{StuckLeader, is_transfer_risky};
 use super::raft::Payload;
 use super::storage::disk::Op;
 use super::storage::restore::Restore;
@@ -215,7 +215,9 @@ impl Replica {
         let (now_ms, cluster) = (self.now.ms(), of(&mut self.cluster));
         let fit =
             cluster.membership.is_fit_to_lead(now_ms) && cluster.is_willing_to_lead(&self.flags);
-        let drains = self.leadership.is_ready() && cluster.admin.is_drained();
+        let drains = self.leadership.is_ready()
+            && cluster.admin.is_drained()
+            && !is_transfer_risky(&self.core, &cluster.peers, &self.health, None);
         let transfers = drains && cluster.admin.should_transfer(now_ms);
         let retry = cluster.snapshot_receiver.tick(now_ms);
         self.step(retry)?;

@@ -1,37 +1,34 @@
 //! Makes a leader give way when the other voters would do better without it. Raft itself notices only
 //! a lost majority and a stalled append.
 //!
-//! - If any disk operation hangs, the leader transfers leadership, usually before clients are affected.
+//! - If a disk operation hangs, the leader transfers leadership, usually before clients are affected.
 //! - If it cannot commit, for any reason, it steps down. That also works if it cannot bring a successor
 //!   up to date.
+//!
+//! Giving way can do more harm than the fault. So the other voters must form a majority that reaches a
+//! successor, and whose disks have been much faster (ADR 0020).
 
-use ticketing_raftlog::raft::{Input, PeerDelay, Role};
+use ticketing_raftlog::raft::{Core, Input, PeerDelay, Role};
 use ticketing_raftlog::{LogIndex, NodeId, Term};
 
+use super::health::HealthMonitor;
 use super::of;
 use crate::bug;
 use crate::fatal::FatalError;
 use crate::limits::DIR_CHECK_MS;
 use crate::metrics::health::Problem;
+use crate::peers::Peers;
 use crate::replica::{DiskOpKind, Replica};
 
-/// A transfer starts after this many disk timeouts plus [`DIR_CHECK_MS`]. By then even an idle peer has
-/// reported a disk that is just as slow.
-const TRANSFER_TIMEOUTS: u64 = 2;
 /// A leader steps down after this many disk timeouts or election timeouts, whichever are longer.
 const STEP_DOWN_TIMEOUTS: u64 = 6;
-/// Both waits are this many times longer if there are signs that the other nodes are no better.
-const PATIENCE_FACTOR: u64 = 3;
-/// Leading again this soon after giving way is such a sign. Only a leader reads for peers, for example,
-/// so a follower cannot report that those reads are slow.
-const RETURNED_MS: u64 = 60_000;
+/// A peer's disk is faster once the leader has waited this many times as long as that disk ever did recently.
+const FASTER_FACTOR: u64 = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct StuckLeader {
     // The state of replication, and since when this leader has been failing to advance it.
     stalled: Option<(Replicated, u64)>,
-    // The term and the time of the last attempt to transfer leadership.
-    yielded: Option<(Term, u64)>,
 }
 
 /// Changes with every step toward the next commit.
@@ -39,20 +36,44 @@ pub(super) struct StuckLeader {
 struct Replicated {
     term: Term,
     commit: LogIndex,
-    // The committed entries that the peers lack, in total.
+    // The entries that the peers lack for that commit, in total.
     missing: u64,
+    // The parts of snapshots that the peers have stored, in total.
+    snapshot_bytes: u64,
 }
 
-impl StuckLeader {
-    fn transfer_after_ms(&self, now_ms: u64, term: Term, disk_timeout_ms: u64) -> u64 {
-        let limit_ms = TRANSFER_TIMEOUTS * disk_timeout_ms + DIR_CHECK_MS;
-        match self.yielded {
-            Some((led, at_ms)) if led < term && now_ms < at_ms + RETURNED_MS => {
-                PATIENCE_FACTOR * limit_ms
-            }
-            _ => limit_ms,
-        }
-    }
+/// Whether `candidate` reaches a majority of voters that `can_vote`, not counting the leader. A leader whose
+/// disk hangs may be unable to persist its vote.
+pub(super) fn can_win_without_leader(
+    core: &Core,
+    peers: &Peers,
+    candidate: NodeId,
+    can_vote: impl Fn(NodeId) -> bool,
+) -> bool {
+    let counts = |voter| Some(voter) != core.leader() && can_vote(voter);
+    counts(candidate) && can_win(core, peers, candidate, counts)
+}
+
+/// Whether a transfer to `wanted`, or else to the best successor, could leave the cluster without a leader.
+pub(super) fn is_transfer_risky(
+    core: &Core,
+    peers: &Peers,
+    health: &HealthMonitor,
+    wanted: Option<NodeId>,
+) -> bool {
+    let successor = wanted.or_else(|| core.known_successor());
+    let can_win = |successor| can_win_without_leader(core, peers, successor, |_| true);
+    core.role() == Role::Leader && health.is_disk_hung() && !successor.is_some_and(can_win)
+}
+
+fn can_win(
+    core: &Core,
+    peers: &Peers,
+    candidate: NodeId,
+    can_vote: impl Fn(NodeId) -> bool,
+) -> bool {
+    let reaches = |voter| peers.are_linked(candidate, voter) || bug::AssumesPeersLinked.injected();
+    core.is_quorum(|voter| can_vote(voter) && (voter == candidate || reaches(voter)))
 }
 
 impl Replica {
@@ -61,7 +82,10 @@ impl Replica {
         if self.core.role() != Role::Leader {
             return Ok(());
         }
-        if let Some(waited_ms) = self.overdue_commit_ms()
+        let is_replaceable = self.may_yield_for_stalled_write();
+        self.step(Input::Replaceable { is_replaceable })?;
+        if let Some(waited_ms) = self.time_stalled_commit()
+            && self.should_step_down(waited_ms)
             && !bug::StuckLeaderStays.injected()
         {
             tracing::warn!(
@@ -70,95 +94,140 @@ impl Replica {
             );
             return self.step(Input::StepDown);
         }
-        if let Some(kind) = self.reason_to_transfer()
+        if let Some((kind, successor)) = self.reason_to_transfer()
             && !bug::HungLeaderStays.injected()
             && of(&mut self.cluster).admin.should_transfer(self.now.ms())
         {
-            tracing::warn!(
-                "transferring leadership, because {} hangs",
-                kind.description()
-            );
-            of(&mut self.cluster).stuck.yielded = Some((self.core.term(), self.now.ms()));
-            return self.step(Input::Transfer { to: None });
+            let operation = kind.description();
+            tracing::warn!("transferring leadership, because {operation} hangs");
+            let to = Some(successor);
+            return self.step(Input::Transfer { to });
         }
         Ok(())
     }
 
-    /// How long this leader has held up the next commit, if that is too long.
-    fn overdue_commit_ms(&mut self) -> Option<u64> {
-        let (core, health) = (&self.core, &self.health);
-        let (term, commit) = (core.term(), core.commit());
-        let is_waiting = |node| match core.delay_of(node) {
-            None => node != health.node_id(),
-            Some(PeerDelay::Snapshot) => health.is_disk_hung(),
-            Some(PeerDelay::Network | PeerDelay::Disk) => false,
-        };
+    /// How long this leader has held up the next commit, if it does.
+    fn time_stalled_commit(&mut self) -> Option<u64> {
+        let (core, commit) = (&self.core, self.core.commit());
         let has_work = core.last_index() > commit || !self.proposals.is_empty();
-        let is_at_fault = has_work && !self.has_diverged() && core.is_quorum(is_waiting);
-        let mut limit_ms =
-            STEP_DOWN_TIMEOUTS * health.disk_timeout_ms.max(core.election_timeout_ms());
-        if !core.is_quorum(|node| self.is_healthy_peer(node)) {
-            limit_ms *= PATIENCE_FACTOR;
-        }
-        let lags = core.peers().map(|it| commit.0.saturating_sub(it.matched.0));
-        let missing = lags.fold(0, u64::wrapping_add);
+        let is_at_fault =
+            has_work && !self.has_diverged() && core.is_quorum(|node| self.is_waiting(node));
+        let needed = commit.next().max(core.term_start()?);
+        let lags = core
+            .peers()
+            .map(|peer| needed.0.saturating_sub(peer.matched.0));
+        let offsets = core.peers().map(|peer| peer.snapshot_offset);
         let state = Replicated {
-            term,
+            term: core.term(),
             commit,
-            missing,
+            missing: lags.fold(0, u64::wrapping_add),
+            snapshot_bytes: offsets.fold(0, u64::wrapping_add),
         };
         let stalled = &mut of(&mut self.cluster).stuck.stalled;
         let unchanged = stalled.filter(|(before, _)| *before == state);
         *stalled = is_at_fault.then(|| unchanged.unwrap_or((state, self.now.ms())));
-        Some(health.waited_ms((*stalled)?.1)).filter(|waited_ms| *waited_ms >= limit_ms)
+        Some(self.health.waited_ms((*stalled)?.1))
     }
 
-    /// An operation that has hung for too long, if a healthy successor can be elected.
-    fn reason_to_transfer(&self) -> Option<DiskOpKind> {
-        let (core, health) = (&self.core, &self.health);
-        let stuck = &self.cluster.as_ref()?.stuck;
-        let limit_ms = stuck.transfer_after_ms(self.now.ms(), core.term(), health.disk_timeout_ms);
-        // This node may be unable to persist its vote. So it risks an election that needs that vote only
-        // if it cannot serve anyway.
-        let may_elect = |kind| {
-            matches!(
-                kind,
-                DiskOpKind::ReadLogForShards | DiskOpKind::LoadSnapshot
-            ) || core.is_quorum(|node| self.is_healthy_peer(node))
-                || bug::YieldsWithoutMajority.injected()
-        };
-        let mut ops = self.actions.in_flight.iter();
-        let (kind, _) = ops
-            .find(|&(kind, since_ms)| health.waited_ms(since_ms) >= limit_ms && may_elect(kind))?;
-        self.is_healthy_peer(core.known_successor()?)
-            .then_some(kind)
+    /// Whether `node` is a peer that waits for this leader.
+    fn is_waiting(&self, node: NodeId) -> bool {
+        match self.core.delay_of(node) {
+            None => node != self.health.node_id(),
+            Some(PeerDelay::Snapshot) => self.health.is_disk_hung(),
+            Some(PeerDelay::Network | PeerDelay::Disk) => false,
+        }
+    }
+
+    /// Raft's probe times only the peers' appends. If it is the state file that holds up this leader's, the
+    /// election would wait for the peers' state files, so those must prove faster too.
+    fn may_yield_for_stalled_write(&self) -> bool {
+        let in_flight = &self.actions.in_flight;
+        let state_wait_ms = in_flight
+            .since_ms(DiskOpKind::WriteState)
+            .filter(|_| in_flight.since_ms(DiskOpKind::WriteLog).is_none())
+            .map(|since_ms| self.health.waited_ms(since_ms));
+        self.is_replaceable(|node| {
+            state_wait_ms.is_none_or(|waited_ms| {
+                waited_ms >= self.peer_report_ms() && self.may_do_better(node, waited_ms)
+            })
+        })
+    }
+
+    fn should_step_down(&self, waited_ms: u64) -> bool {
+        let timeout_ms = self
+            .health
+            .disk_timeout_ms
+            .max(self.core.election_timeout_ms());
+        waited_ms >= STEP_DOWN_TIMEOUTS * timeout_ms
+            && self
+                .is_replaceable(|node| self.is_waiting(node) && self.may_do_better(node, waited_ms))
+    }
+
+    /// Whether the voters that `can_vote` could elect one of them without this leader.
+    fn is_replaceable(&self, can_vote: impl Fn(NodeId) -> bool) -> bool {
+        let (core, config) = (&self.core, self.core.config().config);
+        let mut candidates = config.members().filter(|&node| config.is_voter(node));
+        self.peers().is_some_and(|peers| {
+            candidates.any(|candidate| can_win_without_leader(core, peers, candidate, &can_vote))
+        })
+    }
+
+    /// Whether the disk of `node` is worth a try, now that clients have waited for `waited_ms`.
+    fn may_do_better(&self, node: NodeId, waited_ms: u64) -> bool {
+        // A leader that has served and then gets stuck has a new fault, so a disk that has recovered deserves
+        // another try. One that has never served may just have the fault of its predecessor.
+        let has_recovered = !self.health.problems_of(node).contains(Problem::DiskHung);
+        self.is_ready() && has_recovered || self.has_faster_disk(node, waited_ms)
+    }
+
+    /// How long an operation must hang until even an idle peer has reported a disk that is just as slow.
+    fn peer_report_ms(&self) -> u64 {
+        2 * self.health.disk_timeout_ms + DIR_CHECK_MS
+    }
+
+    /// An operation that has hung for too long, and the voter to transfer leadership to.
+    fn reason_to_transfer(&self) -> Option<(DiskOpKind, NodeId)> {
+        self.actions.in_flight.iter().find_map(|(kind, since_ms)| {
+            let successor = self.successor_for(kind, self.health.waited_ms(since_ms))?;
+            Some((kind, successor))
+        })
+    }
+
+    /// The voter that should lead instead, given that an operation of `kind` has hung for `waited_ms`.
+    fn successor_for(&self, kind: DiskOpKind, waited_ms: u64) -> Option<NodeId> {
+        let (core, peers) = (&self.core, self.peers()?);
+        // Without its state file, this node can go on leading for a while, but could not even follow.
+        if kind == DiskOpKind::WriteState && !bug::YieldsWithoutStateFile.injected()
+            || waited_ms < self.peer_report_ms()
+        {
+            return None;
+        }
+        let is_better = |node| self.is_healthy_peer(node) && self.has_faster_disk(node, waited_ms);
+        // A leader that cannot serve anyway loses nothing by an election that needs its vote.
+        let may_count_on_all = matches!(
+            kind,
+            DiskOpKind::ReadLogForShards | DiskOpKind::LoadSnapshot
+        );
+        core.fit_successor(|candidate| match may_count_on_all {
+            _ if bug::YieldsWithoutMajority.injected() => is_better(candidate),
+            true => is_better(candidate) && can_win(core, peers, candidate, |_| true),
+            false => can_win_without_leader(core, peers, candidate, is_better),
+        })
+    }
+
+    fn has_faster_disk(&self, node: NodeId, waited_ms: u64) -> bool {
+        let report = self.peers().and_then(|peers| peers.report_of(node));
+        report.is_some_and(|(_, report)| report.disk_wait_ms <= waited_ms / FASTER_FACTOR)
+            || bug::IgnoresPeerDisks.injected()
     }
 
     /// Lag does not count, because this leader may be its cause.
     fn is_healthy_peer(&self, node: NodeId) -> bool {
         let mut problems = self.health.problems_of(node).iter();
-        self.cluster
-            .as_ref()
-            .is_some_and(|it| it.peers.is_connected(node))
-            && problems.all(|it| it.allows_leading() || it == Problem::Lagging)
+        problems.all(|problem| problem.allows_leading() || problem == Problem::Lagging)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_leader_that_has_just_returned_waits_longer() {
-        let stuck = StuckLeader {
-            stalled: None,
-            yielded: Some((Term(1), 0)),
-        };
-        assert_eq!(stuck.transfer_after_ms(0, Term(1), 700), 2_400);
-        assert_eq!(
-            stuck.transfer_after_ms(RETURNED_MS - 1, Term(3), 700),
-            7_200
-        );
-        assert_eq!(stuck.transfer_after_ms(RETURNED_MS, Term(3), 700), 2_400);
+    fn peers(&self) -> Option<&Peers> {
+        self.cluster.as_ref().map(|cluster| &cluster.peers)
     }
 }

@@ -108,6 +108,12 @@ impl InFlight {
         self.ops.retain(|op| op.id != id);
     }
 
+    /// When the first operation of `kind` started or last completed a call.
+    pub(crate) fn since_ms(&self, kind: DiskOpKind) -> Option<u64> {
+        let op = self.ops.iter().find(|op| op.kind == kind)?;
+        Some(op.progress_ms)
+    }
+
     /// Each operation, with the time at which it started or last completed a call.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (DiskOpKind, u64)> {
         self.ops.iter().map(|op| (op.kind, op.progress_ms))

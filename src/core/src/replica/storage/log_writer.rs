@@ -39,6 +39,8 @@ pub(crate) struct LogWriter {
     exclusion_due: Option<Option<Exclusion>>,
     // Whether Raft is waiting for the duration of a synced write.
     is_probing: bool,
+    is_test_append_due: bool,
+    is_test_vote_due: bool,
     in_flight: Option<InFlight>,
     stalled: Option<Stalled>,
     phase: Phase,
@@ -118,6 +120,8 @@ pub(crate) enum StateChange {
     Exclusion(Option<Exclusion>),
     /// The same state again. It times the disk under memory durability, where appends do not.
     Probe,
+    /// Like `Probe`, but appends do not wait for it.
+    TestVote,
     CleanStop,
     /// A new file with the same state, in place of a damaged one. Appends do not wait for it.
     Rewrite,
@@ -131,7 +135,7 @@ impl StateChange {
             Self::TokenOffset(offset) => store.raise_token_offset(offset),
             Self::TailCertain => store.record_tail_certain(),
             Self::Exclusion(exclusion) => store.record_exclusion(exclusion),
-            Self::Probe => {
+            Self::Probe | Self::TestVote => {
                 let hard = store.state().hard;
                 store.write(&hard)
             }
@@ -147,7 +151,7 @@ impl StateChange {
             Self::TokenOffset(_) => "persisting the token offset",
             Self::TailCertain => "recording that the log is complete",
             Self::Exclusion(_) => "recording the absent voters",
-            Self::Probe => "timing a write",
+            Self::Probe | Self::TestVote => "timing a write",
             Self::CleanStop => "recording the clean shutdown",
             Self::Rewrite => "repairing the state file",
         }
@@ -175,6 +179,8 @@ impl LogWriter {
             tail_certain_due: false,
             exclusion_due: None,
             is_probing: false,
+            is_test_append_due: false,
+            is_test_vote_due: false,
             in_flight: None,
             stalled: None,
             phase: Phase::Open,
@@ -270,9 +276,20 @@ impl LogWriter {
     /// When to record how far the log is synced, if no other write comes first.
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         let is_ready = self.is_open() && self.is_idle() && self.stalled.is_none();
-        let delay_ms = if self.is_probing { 0 } else { IDLE_MARK_MS };
-        (is_ready && (self.is_probing || self.log.needs_mark()))
-            .then_some(self.idle_since_ms + delay_ms)
+        let is_urgent = self.is_probing || self.is_test_append_due;
+        let delay_ms = if is_urgent { 0 } else { IDLE_MARK_MS };
+        (is_ready && (is_urgent || self.log.needs_mark())).then_some(self.idle_since_ms + delay_ms)
+    }
+
+    /// Makes an idle log append a sync mark, which shows whether appends work. Without syncs it would show
+    /// nothing, and could block the consensus thread.
+    pub(crate) fn test_append(&mut self) {
+        self.is_test_append_due = self.durability == Durability::Sync && self.is_idle();
+    }
+
+    /// Writes the state file without a change, which shows how long a vote would take.
+    pub(crate) fn test_vote(&mut self) {
+        self.is_test_vote_due = true;
     }
 
     /// Times the append in progress or the next one. An idle log appends a sync mark.
@@ -475,6 +492,7 @@ impl LogWriter {
             StateChange::TokenOffset(_) => self.token_offset_due = None,
             StateChange::TailCertain => self.tail_certain_due = false,
             StateChange::Probe => return Ok(self.take_probe_result(now)),
+            StateChange::TestVote => self.is_test_vote_due = false,
             StateChange::Exclusion(None) => return Ok(Some(Input::ExclusionLifted)),
             StateChange::Exclusion(Some(_)) | StateChange::CleanStop | StateChange::Rewrite => {}
         }
@@ -511,7 +529,8 @@ impl LogWriter {
     fn write_state_beside_appends(&mut self, actions: &mut impl Submit<LogOp>) {
         let ceiling = self.log.ceiling_due(Some(self.highest.next()));
         let exclusion = self.exclusion_due.map(StateChange::Exclusion);
-        if let Some(change) = exclusion.or(ceiling.map(StateChange::Ceiling))
+        let test = self.is_test_vote_due.then_some(StateChange::TestVote);
+        if let Some(change) = exclusion.or(ceiling.map(StateChange::Ceiling)).or(test)
             && self.phase <= Phase::Flushing
             && self.state_change_due().is_none()
             && let Some(store) = self.store.take()
@@ -544,6 +563,7 @@ impl LogWriter {
         durability: Durability,
         actions: &mut impl Submit<LogOp>,
     ) {
+        self.is_test_append_due = false;
         match sealed {
             Ok(mut write) => {
                 actions.submit(LogOp::Append(Append {
