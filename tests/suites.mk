@@ -219,7 +219,7 @@ powercut: build-faults
 	$(cargo_test) --bin ticketing-powercut
 	$(powercut) '$(DEBUG_DIR)'/ticketing
 
-$(call suite,hung-files,full,root fuse3) := One kind of call hangs on the files of a leader; CASE=name
+$(call suite,hung-files,full,root fuse3 iproute2 nftables) := One kind of call hangs on a leader, or is slow everywhere; CASE=name
 hung-files: build-faults
 	$(powercut) '$(DEBUG_DIR)'/ticketing hung-files '$(CASE)'
 

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use fuser::{
     BackgroundSession, BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
@@ -34,8 +34,10 @@ pub struct Device {
     pub sync_mode: SyncMode,
     /// The number of syncs that have hung or failed.
     pub faulted_syncs: usize,
-    /// This call blocks for the files whose names contain this text.
-    pub hang: Option<(Call, &'static str)>,
+    /// Each of these calls blocks for the files whose names contain its text.
+    pub hangs: Vec<(Call, &'static str)>,
+    /// The longest that a call blocks.
+    pub hang_max: Duration,
     /// Whether any call has blocked for that reason.
     pub has_hung: bool,
 }
@@ -69,7 +71,8 @@ impl Device {
             is_on: true,
             sync_mode: SyncMode::Work,
             faulted_syncs: 0,
-            hang: None,
+            hangs: Vec::new(),
+            hang_max: Duration::MAX,
             has_hung: false,
         }
     }
@@ -104,18 +107,20 @@ impl FuseDisk {
         f(&mut device.disk).ok_or(Errno::ENOENT)
     }
 
-    /// Blocks while [`Device::hang`] matches. Renames and deletions go by their directory's name.
+    /// Blocks while one of [`Device::hangs`] matches. Renames and deletions go by their directory's name.
     fn enter(&self, call: Call, ino: INodeNo) {
         let mut device = locked(&self.disk);
-        if let Some((hung, text)) = device.hang
-            && hung == call
-            && device.disk.name_of(ino.0).to_string_lossy().contains(text)
-        {
+        if device.hangs.is_empty() {
+            return;
+        }
+        let name = device.disk.name_of(ino.0).to_string_lossy().into_owned();
+        let matches = |&(hung, text): &(Call, &str)| hung == call && name.contains(text);
+        let since = Instant::now();
+        while device.hangs.iter().any(matches) && since.elapsed() < device.hang_max {
             device.has_hung = true;
             drop(device);
-            while locked(&self.disk).hang.is_some() {
-                std::thread::sleep(10 * SYNC_LATENCY);
-            }
+            std::thread::sleep(10 * SYNC_LATENCY);
+            device = locked(&self.disk);
         }
     }
 
