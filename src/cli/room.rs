@@ -98,12 +98,6 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
         Command::Resume(room) => resume_warning(room),
         _ => None,
     };
-    let state = |is_paused, is_closed, message| Change {
-        is_paused,
-        is_closed: Some(is_closed),
-        message,
-        ..Change::default()
-    };
     let (room, settings) = match command {
         Command::Status {
             name,
@@ -116,9 +110,31 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
         Command::Create(it) | Command::Set(it) => {
             (it.room, it.settings.try_into().map_err(Failure::bad_usage)?)
         }
-        Command::Pause(it) => (it.room, state(Some(true), false, it.message)),
-        Command::Resume(room) => (room, state(Some(false), false, None)),
-        Command::Close(it) => (it.room, state(None, true, it.message)),
+        Command::Pause(it) => (
+            it.room,
+            Change {
+                is_paused: Some(true),
+                is_closed: Some(false),
+                message: it.message,
+                ..Change::default()
+            },
+        ),
+        Command::Resume(room) => (
+            room,
+            Change {
+                is_paused: Some(false),
+                is_closed: Some(false),
+                ..Change::default()
+            },
+        ),
+        Command::Close(it) => (
+            it.room,
+            Change {
+                is_closed: Some(true),
+                message: it.message,
+                ..Change::default()
+            },
+        ),
     };
     settings.check().map_err(Failure::bad_usage)?;
     require_health_url(&room, &settings, is_new)?;

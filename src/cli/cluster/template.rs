@@ -42,6 +42,14 @@ pub(super) struct Template {
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
+/// Whether a file that a config names must exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Required,
+    /// A token that may have been revoked by deleting its file.
+    Revocable,
+}
+
 impl Template {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let text = String::from_utf8_lossy(&read(path)?).into_owned();
@@ -60,12 +68,16 @@ impl Template {
         let named =
             named.filter_map(|(name, it)| Some((name.clone(), PathBuf::from(it.as_str()?))));
         for (name, file) in Vec::from_iter(named) {
-            let is_copied = template.add_file(&file, name.contains("previous_"))?;
+            let presence = match name.contains("previous_") {
+                true => Presence::Revocable,
+                false => Presence::Required,
+            };
+            let is_copied = template.add_file(&file, presence)?;
             if is_copied && name == "credentials_file" {
                 let all = CredentialsFile::load(&parent(path).join(&file));
                 let all = all.map_err(Failure::failed)?;
                 for token in all.0.values().flat_map(|it| it.token_files()) {
-                    template.add_file(&file.with_file_name("").join(token), true)?;
+                    template.add_file(&file.with_file_name("").join(token), Presence::Revocable)?;
                 }
             }
         }
@@ -115,13 +127,13 @@ impl Template {
         self.files.get(file).map(|it| it.trim_ascii_end())
     }
 
-    /// Returns whether the file will be copied. A revocable token may have been deleted.
-    fn add_file(&mut self, file: &Path, is_revocable: bool) -> Result<bool, Failure> {
+    /// Returns whether the file will be copied.
+    fn add_file(&mut self, file: &Path, presence: Presence) -> Result<bool, Failure> {
         let path = parent(&self.path).join(file);
         let is_inside = |it| matches!(it, Component::Normal(_) | Component::CurDir);
         if !file.components().all(is_inside) {
             self.external.push(file.to_owned());
-        } else if !(is_revocable && files::is_deleted(&path)) {
+        } else if !(presence == Presence::Revocable && files::is_deleted(&path)) {
             self.files.insert(file.to_owned(), read(&path)?);
         }
         Ok(self.files.contains_key(file))

@@ -29,6 +29,14 @@ pub struct AccessFiles {
     tls_key: Option<PathBuf>,
 }
 
+/// Whether a connection meets its listener's requirement for TLS.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Transport {
+    /// TLS, or cleartext where the listener allows it.
+    Allowed,
+    LacksTls,
+}
+
 /// The accepted bearer tokens and the gateway's certificate.
 pub struct GatewayAuth {
     files: AccessFiles,
@@ -78,6 +86,12 @@ impl GatewayAuth {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether callers must send a bearer token, and cannot encrypt it.
+    #[must_use]
+    pub fn exposes_token(&self) -> bool {
+        !self.tokens.is_empty() && self.tls.is_none()
     }
 
     /// The URL scheme that callers must use.

@@ -29,8 +29,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use super::access::Transport;
 use super::access::{Authorization, is_proxied};
-use super::idle::IdleTimer;
+use super::idle::{IdleTimer, Trust};
 use super::limits::{
     BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,
 };
@@ -63,8 +64,8 @@ struct Connection<'a> {
     socket: Socket,
     idle_timer: IdleTimer<'a>,
     next_acquire: Cell<Option<Acquire>>,
-    /// Whether any request was authorized. A proxy sends those of all callers on one connection.
-    is_authorized: Cell<bool>,
+    /// Stays authorized after an unauthorized request, because a proxy sends those of all callers on one connection.
+    trust: Cell<Trust>,
     /// When the last unauthorized request was served.
     unauthorized_at: Cell<Option<Instant>>,
 }
@@ -76,7 +77,7 @@ pub(super) async fn serve(gateway: &Gateway, stream: TcpStream, from: SocketAddr
         socket: Socket::new(stream),
         idle_timer: gateway.idle.track(from.ip()),
         next_acquire: Cell::default(),
-        is_authorized: Cell::new(false),
+        trust: Cell::new(Trust::Anonymous),
         unauthorized_at: Cell::default(),
     };
     tokio::select! {
@@ -104,10 +105,11 @@ impl Connection<'_> {
             Some(config) if self.socket.peek().await? == TLS_HANDSHAKE => {
                 Box::pin(self.serve_tls(config.into())).await?
             }
-            _ => self.serve_http(&self.socket, tls.is_some()).await?,
+            Some(_) => self.serve_http(&self.socket, Transport::LacksTls).await?,
+            None => self.serve_http(&self.socket, Transport::Allowed).await?,
         }
         // Closing with unread input would reset the connection, and the caller could miss a response.
-        self.idle_timer.set_idle(false);
+        self.idle_timer.set_idle(Trust::Anonymous);
         timeout(
             *READ_TIMEOUT,
             tokio::io::copy(&mut &self.socket, &mut tokio::io::sink()),
@@ -126,15 +128,15 @@ impl Connection<'_> {
                     auth_log::failed(Port::Gateway, self.from, error);
                 }
             })?;
-        self.serve_http(stream, false).await
+        self.serve_http(stream, Transport::Allowed).await
     }
 
     async fn serve_http(
         &self,
         mut stream: impl AsyncRead + AsyncWrite + Unpin,
-        lacks_tls: bool,
+        transport: Transport,
     ) -> io::Result<()> {
-        while let Some(mut acquire) = self.serve_until_acquire(&mut stream, lacks_tls).await {
+        while let Some(mut acquire) = self.serve_until_acquire(&mut stream, transport).await {
             let (began, is_late) = (Instant::now(), self.gateway.phase() >= Phase::Refusing);
             self.gateway.last_acquire_at.set(began);
             self.idle_timer.set_busy();
@@ -146,7 +148,7 @@ impl Connection<'_> {
                 }
                 outcome = self.acquire(acquire.request, acquire.bearer_token.as_ref()) => outcome,
             };
-            self.idle_timer.set_idle(true);
+            self.idle_timer.set_idle(Trust::Authorized);
             // A holder may be unable to open another connection for its release. A proxy would use
             // this one for other callers, and so might the caller of a late acquire.
             let awaits_release =
@@ -182,9 +184,9 @@ impl Connection<'_> {
     async fn serve_until_acquire(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        lacks_tls: bool,
+        transport: Transport,
     ) -> Option<Acquire> {
-        let service = service_fn(|request| self.respond(request, lacks_tls));
+        let service = service_fn(|request| self.respond(request, transport));
         let mut http = http1::Builder::new()
             .max_buf_size(HEAD_BYTES_MAX)
             // A release must proceed after a disconnect.
@@ -206,12 +208,14 @@ impl Connection<'_> {
         Some(acquire)
     }
 
-    async fn respond(&self, request: Request, lacks_tls: bool) -> io::Result<Response> {
+    async fn respond(&self, request: Request, transport: Transport) -> io::Result<Response> {
         let (began, is_post) = (Instant::now(), request.method() == Method::POST);
         let access = self.gateway.access.borrow().authorize(request.headers());
-        let is_authorized = access.is_ok() && !lacks_tls;
-        self.is_authorized.update(|it| it || is_authorized);
-        self.idle_timer.set_idle(self.is_authorized.get());
+        let is_authorized = access.is_ok() && transport == Transport::Allowed;
+        if is_authorized {
+            self.trust.set(Trust::Authorized);
+        }
+        self.idle_timer.set_idle(self.trust.get());
         if !is_authorized {
             if let Some(last) = self.unauthorized_at.get() {
                 sleep_until((last + *UNAUTHORIZED_INTERVAL).into()).await;
@@ -219,7 +223,7 @@ impl Connection<'_> {
             self.unauthorized_at.set(Some(Instant::now()));
         }
         let (operation, outcome) = match request.uri().path() {
-            _ if lacks_tls => (
+            _ if transport == Transport::LacksTls => (
                 "other",
                 Err(Code::Invalid.because("this gateway requires TLS; use https://")),
             ),
@@ -236,7 +240,7 @@ impl Connection<'_> {
             ),
             _ => ("other", self.get(&request, access)),
         };
-        self.idle_timer.set_idle(self.is_authorized.get());
+        self.idle_timer.set_idle(self.trust.get());
         let mut response = self.finish(operation, outcome, began);
         if self.gateway.phase() != Phase::Serving {
             response

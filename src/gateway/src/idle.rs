@@ -27,6 +27,13 @@ pub(super) struct IdleSet {
     last_id: Cell<u64>,
 }
 
+/// Whether a connection has sent an authorized request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Trust {
+    Anonymous,
+    Authorized,
+}
+
 #[derive(Default)]
 struct Group {
     by_source: BySource<u64>,
@@ -65,7 +72,7 @@ impl IdleSet {
             place: Cell::new((&self.anonymous, 0)),
             deadline: Cell::default(),
         };
-        idle_timer.set_idle(false);
+        idle_timer.set_idle(Trust::Anonymous);
         idle_timer
     }
 
@@ -97,17 +104,17 @@ impl<'a> IdleTimer<'a> {
         self.deadline.set(None);
     }
 
-    /// Restarts the timeout.
-    pub(super) fn set_idle(&self, is_authorized: bool) {
+    /// Marks the connection as idle, and restarts its timeout.
+    pub(super) fn set_idle(&self, trust: Trust) {
         let set = self.set;
-        let (group, timeout) = match is_authorized {
-            true => (&set.authorized, IDLE_TIMEOUT),
-            false => (&set.anonymous, *READ_TIMEOUT),
+        let (group, timeout) = match trust {
+            Trust::Authorized => (&set.authorized, IDLE_TIMEOUT),
+            Trust::Anonymous => (&set.anonymous, *READ_TIMEOUT),
         };
         // This connection must not be the victim.
         self.set_busy();
         let count = set.busy.borrow().members.len() + set.authorized.borrow().members.len();
-        if is_authorized && count > set.authorized_max {
+        if trust == Trust::Authorized && count > set.authorized_max {
             set.evict(&mut set.authorized.borrow_mut());
         }
         self.move_to(group);
@@ -153,14 +160,17 @@ mod tests {
     async fn only_idle_connections_time_out() {
         let set = IdleSet::new(1, Counter::default());
         let idle_timer = set.track([10, 0, 0, 1].into());
-        for (is_authorized, timeout) in [(false, *READ_TIMEOUT), (true, IDLE_TIMEOUT)] {
+        for (trust, timeout) in [
+            (Trust::Anonymous, *READ_TIMEOUT),
+            (Trust::Authorized, IDLE_TIMEOUT),
+        ] {
             let began = Instant::now();
-            idle_timer.set_idle(is_authorized);
+            idle_timer.set_idle(trust);
             idle_timer.ended().await;
             assert_eq!(began.elapsed().as_secs(), timeout.as_secs());
         }
         idle_timer.set_busy();
-        set.track([10, 0, 0, 1].into()).set_idle(true);
+        set.track([10, 0, 0, 1].into()).set_idle(Trust::Authorized);
         assert!(
             tokio::time::timeout(3 * IDLE_TIMEOUT, idle_timer.ended())
                 .await

@@ -325,8 +325,8 @@ impl Admission {
         );
         let roaming = match pass.bearer {
             Bearer::Called { home, .. } => Some(network).filter(|&it| it != home.pool()),
-            // Count every network. If opening the link set a home network, everyone who shared the link would
-            // escape the limit on networks.
+            // An invitation has no home network, so every network counts toward its limit. The network that opens
+            // the link cannot be the home: each recipient of a shared link would get a home of their own.
             Bearer::Invited { .. } => Some(network),
             Bearer::HealthCheck => return true,
         };

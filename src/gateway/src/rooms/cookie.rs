@@ -238,15 +238,8 @@ impl From<Visitor> for Fields {
 
 /// The `Set-Cookie` value of a test cookie, for a visitor who gets no number. If the next request has it, the
 /// browser keeps cookies.
-pub(super) fn probe(is_https: bool) -> String {
-    set_cookie(
-        PROBE,
-        "1",
-        Scope {
-            is_https,
-            ..Scope::default()
-        },
-    )
+pub(super) fn probe(scope: Scope<'_>) -> String {
+    set_cookie(PROBE, "1", scope)
 }
 
 /// Whether the `Cookie` headers have the room's cookie or the [`probe`]. No signature is verified.

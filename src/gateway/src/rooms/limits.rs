@@ -44,8 +44,8 @@ pub const UNKNOWN_NAMES_MAX: usize = 256;
 pub const DELAYS_PER_NUMBER_MAX: usize = 8;
 /// The most cookies whose signature is verified in one request.
 pub const COOKIES_VERIFIED_MAX: usize = 6;
-/// After this many polls of one number in half of [`POLL_MIN_MS`], the gateway repeats the last reply. Two
-/// allow for a second browser tab.
+/// How many polls of one number reach the leader in each window, which is half of [`POLL_MIN_MS`] long. Further
+/// polls get a copy of the last reply. The limit is 2 so that a visitor can have two browser tabs open.
 pub const POLLS_PER_WINDOW: usize = 2;
 /// How many numbers have their last reply cached. The cache takes about 2 MiB.
 pub const POLLS_TRACKED: NonZeroUsize = NonZeroUsize::new(14_000).unwrap();

@@ -28,13 +28,15 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
 use super::admission::{Admission, Decision};
+use super::cookie::Scope;
 use super::limits::{DECISION_TIMEOUT, HEAD_BYTES_MAX};
 use super::notice::{Notice, State};
 use super::page::PageRequest;
 use super::request::Visit;
 use super::{Rooms, WaitingPage, cookie};
+use crate::access::Transport;
 use crate::drain::{refuse_connections, wait_until};
-use crate::idle::{IdleSet, IdleTimer};
+use crate::idle::{IdleSet, IdleTimer, Trust};
 use crate::limits::{ELECTION_MAX, OUTAGE_CHECK_INTERVAL, STARTUP_WAIT, sockets_max};
 use crate::metrics::RoomMetrics;
 use crate::{Capacity, GatewayAuth, Phase, accept};
@@ -57,7 +59,8 @@ struct Listener {
     admission: Admission,
     page: RefCell<WaitingPage>,
     trusted_proxies: Vec<IpNet>,
-    allows_cleartext: bool,
+    /// How a connection without TLS counts.
+    cleartext: Transport,
     access: watch::Receiver<GatewayAuth>,
     phase: watch::Receiver<Phase>,
     leader_seen_at: Cell<Option<Instant>>,
@@ -88,7 +91,10 @@ pub(super) async fn serve(
         admission: Admission::new(client, rooms.connections_max, phase.clone()),
         page: rooms.page.into(),
         trusted_proxies: rooms.trusted_proxies,
-        allows_cleartext: rooms.allows_cleartext,
+        cleartext: match rooms.allows_cleartext {
+            true => Transport::Allowed,
+            false => Transport::LacksTls,
+        },
         access,
         phase: phase.clone(),
         leader_seen_at,
@@ -160,12 +166,10 @@ impl Listener {
                         auth_log::failed(Port::Gateway, from, error);
                     }
                 })?;
-                self.serve_http(stream, idle_timer, false).await
-            }
-            _ => {
-                self.serve_http(stream, idle_timer, !self.allows_cleartext)
+                self.serve_http(stream, idle_timer, Transport::Allowed)
                     .await
             }
+            _ => self.serve_http(stream, idle_timer, self.cleartext).await,
         }
     }
 
@@ -173,12 +177,12 @@ impl Listener {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         idle_timer: &IdleTimer<'_>,
-        lacks_tls: bool,
+        transport: Transport,
     ) -> io::Result<()> {
         let service = service_fn(|request| async move {
             idle_timer.set_busy();
-            let mut response = self.route(&request, lacks_tls).await;
-            idle_timer.set_idle(true);
+            let mut response = self.route(&request, transport).await;
+            idle_timer.set_idle(Trust::Authorized);
             if *self.phase.borrow() >= Phase::Refusing {
                 response
                     .headers_mut()
@@ -197,13 +201,15 @@ impl Listener {
     }
 
     /// Routes by the path alone, because some proxies forward the visitor's method and query.
-    async fn route(&self, request: &hyper::Request<Incoming>, lacks_tls: bool) -> Response {
+    async fn route(&self, request: &hyper::Request<Incoming>, transport: Transport) -> Response {
         let path = request.uri().path();
         let for_nginx = path.strip_prefix("/auth-request/");
         let room = for_nginx.or(path.strip_prefix("/rooms/"));
         let response = match room.map(|it| Visit::new(it, request.headers(), &self.trusted_proxies))
         {
-            _ if lacks_tls => self.error(StatusCode::INTERNAL_SERVER_ERROR, NEEDS_TLS),
+            _ if transport == Transport::LacksTls => {
+                self.error(StatusCode::INTERNAL_SERVER_ERROR, NEEDS_TLS)
+            }
             Some(Ok(visit)) if visit.forges_visitor() => refusal(
                 StatusCode::BAD_REQUEST,
                 "invalid",
@@ -326,7 +332,12 @@ impl Listener {
             ("application/json", json + "\n")
         } else {
             if !visit.keeps_cookies() {
-                set_cookie.get_or_insert_with(|| cookie::probe(visit.is_https()));
+                set_cookie.get_or_insert_with(|| {
+                    cookie::probe(Scope {
+                        is_https: visit.is_https(),
+                        ..Scope::default()
+                    })
+                });
                 // This browser refreshed without a cookie, so every refresh would take a new number. Show a
                 // page that does not refresh.
                 if (notice.number.is_some() || notice.state == State::Joining) && visit.is_refresh()
@@ -362,7 +373,7 @@ impl Listener {
         let page = self.page.borrow().render(PageRequest::default(), &notice);
         with_cookie(
             refusal(status, "error", HTML, page),
-            Some(cookie::probe(false)),
+            Some(cookie::probe(Scope::default())),
         )
     }
 }
