@@ -47,6 +47,15 @@ groups:
           summary: "No gateway of {{ $labels.job }} is ready"
           runbook: "docs/reference/metrics.md#ticketingnogateway"
 
+      - alert: TicketingGatewayDown
+        # The gateway is unreachable, not ready, or has left service discovery. The delay outlasts a restart.
+        expr: (group by (job, instance) (up == 0 or last_over_time(ticketing_gateway_ready[30m])) unless on (job, instance) ticketing_gateway_ready == 1) and on (job) ticketing_gateway_ready == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: "The gateway {{ $labels.instance }} of {{ $labels.job }} is down or not ready"
+          runbook: "docs/reference/metrics.md#ticketinggatewaydown"
+
       - alert: TicketingRoomStalled
         # Long enough for visitors that have left to become absent, and for the lowest rate.
         expr: max by (job, room) (ticketing_room_waiting > 0 and ticketing_room_open == 1 and ticketing_room_entered_per_minute == 0)

@@ -194,6 +194,42 @@ tests:
               summary: "No gateway of lost is ready"
               runbook: "docs/reference/metrics.md#ticketingnogateway"
 
+  - name: in one pool, gateways die, lose the cluster, leave service discovery and restart
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_gateway_ready{job="pool", instance="healthy"}', values: "1x500" }
+      - { series: 'ticketing_gateway_ready{job="pool", instance="dead"}', values: "1x11 stale" }
+      - { series: 'up{job="pool", instance="dead"}', values: "1x11 0x488" }
+      - { series: 'ticketing_gateway_ready{job="pool", instance="isolated"}', values: "1x11 0x60 1x427" }
+      - { series: 'ticketing_gateway_ready{job="pool", instance="unlisted"}', values: "1x11 stale" }
+      - { series: 'ticketing_gateway_ready{job="pool", instance="restarted"}', values: "1x17 0x5 stale 1x475" }
+      # Other alerts cover a node, and a pool with no ready gateway.
+      - { series: 'up{job="ticketing", instance="node"}', values: "0x500" }
+      - { series: 'ticketing_gateway_ready{job="lost", instance="last"}', values: "1x11 0x488" }
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TicketingGatewayDown
+        exp_alerts:
+          - exp_labels: { severity: page, job: pool, instance: dead }
+            exp_annotations:
+              summary: "The gateway dead of pool is down or not ready"
+              runbook: "docs/reference/metrics.md#ticketinggatewaydown"
+          - exp_labels: { severity: page, job: pool, instance: isolated }
+            exp_annotations:
+              summary: "The gateway isolated of pool is down or not ready"
+              runbook: "docs/reference/metrics.md#ticketinggatewaydown"
+          - exp_labels: { severity: page, job: pool, instance: unlisted }
+            exp_annotations:
+              summary: "The gateway unlisted of pool is down or not ready"
+              runbook: "docs/reference/metrics.md#ticketinggatewaydown"
+      - eval_time: 40m
+        alertname: TicketingGatewayDown
+        exp_alerts:
+          - exp_labels: { severity: page, job: pool, instance: dead }
+            exp_annotations:
+              summary: "The gateway dead of pool is down or not ready"
+              runbook: "docs/reference/metrics.md#ticketinggatewaydown"
+
   - name: slow grants, lasting errors and a credential at its limit
     interval: 5s
     input_series:

@@ -5,38 +5,11 @@ use std::path::Path;
 use std::time::Instant;
 
 use serde_json::Value;
-use ticketing_harness::process::clean_command;
-use ticketing_harness::{Gateway, Result};
 
-use super::prometheus::{GATEWAY_ADDRESS, GATEWAY_JOB, JOB, Prometheus, SCRAPE_INTERVAL};
-use crate::nodes::Cluster;
+use super::prometheus::{GATEWAY_JOB, JOB, Prometheus};
 
 /// Grafana's minimum for `$__rate_interval`: four scrapes.
 const RATE_INTERVAL: &str = "4s";
-
-/// Takes locks through a gateway for long enough that its metrics have rates.
-pub fn use_gateway(cluster: &Cluster) -> Result {
-    let mut command = clean_command(&cluster.binary);
-    command.env("TICKETING_CLIENT_TOKEN", cluster.token("client"));
-    let (connect, identity) = (
-        cluster.client_addresses().join(","),
-        cluster.fingerprint_hex(),
-    );
-    let flags = [
-        "--listen",
-        GATEWAY_ADDRESS,
-        "--connect",
-        &connect,
-        "--identity",
-        identity,
-    ];
-    let gateway = Gateway::spawn(command, &flags)?;
-    for _ in 0..5 {
-        gateway.release_held("gateway", gateway.hold("gateway"));
-        std::thread::sleep(SCRAPE_INTERVAL);
-    }
-    Ok(())
-}
 
 /// Checks that every query returns data since `began`. Returns the panel and query counts.
 pub fn check_queries(

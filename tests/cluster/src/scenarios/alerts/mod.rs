@@ -4,6 +4,7 @@
 //! ten minutes to fire.
 
 mod certificates;
+mod gateways;
 mod grafana;
 mod prometheus;
 
@@ -64,8 +65,7 @@ const BETWEEN_RESTARTS: Duration = Duration::from_millis(2_200);
 const HANG_DURATION: Duration = Duration::from_secs(8);
 /// `deploy/alerts/ticketing_test.yml` triggers these. This scenario checks only that they are quiet
 /// on a healthy cluster.
-const NOT_INJECTED: [&str; 7] = [
-    "TicketingNoGateway",
+const NOT_INJECTED: [&str; 6] = [
     "TicketingNoMetrics",
     "TicketingAcquiresTimingOut",
     "TicketingMembersDiffer",
@@ -128,7 +128,7 @@ fn trigger_all(
         ..cluster.workload()
     })?;
     watch.stays_quiet()?;
-    grafana::use_gateway(cluster)?;
+    gateways::use_and_kill(cluster, &mut watch)?;
     stall_a_room(cluster, &mut watch)?;
     fill_a_room(cluster, &mut watch)?;
     certificates::expire(cluster, certificate, &mut watch)?;

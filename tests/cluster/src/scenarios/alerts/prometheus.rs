@@ -14,7 +14,7 @@ use ticketing_harness::Process;
 pub const JOB: &str = "ticketing";
 pub const GATEWAY_JOB: &str = "lock-gateway";
 /// The test has its own network namespace.
-pub const GATEWAY_ADDRESS: &str = "127.0.0.1:8225";
+pub const GATEWAY_ADDRESSES: [&str; 2] = ["127.0.0.1:8225", "127.0.0.2:8225"];
 pub const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ impl Prometheus {
             "global: {{ scrape_interval: {interval}s, scrape_timeout: {interval}s, evaluation_interval: {interval}s }}\n\
              rule_files: [rules.yml]\n\
              scrape_configs:\n  - job_name: {JOB}\n    static_configs:\n      - targets: {targets:?}\n  \
-             - job_name: {GATEWAY_JOB}\n    static_configs:\n      - targets: [{GATEWAY_ADDRESS:?}]\n"
+             - job_name: {GATEWAY_JOB}\n    static_configs:\n      - targets: {GATEWAY_ADDRESSES:?}\n"
         );
         let file = |name: &str| dir.path().join(name);
         fs::write(file("prometheus.yml"), config).map_err(text)?;
