@@ -77,6 +77,12 @@ async fn serve(args: Args) -> Result<(), Failure> {
         &args.listen,
         access.check_exposure(args.allow_cleartext),
     )?;
+    if access.exposes_token() && !args.allow_cleartext {
+        tracing::warn!(
+            "callers send the bearer token without TLS, so any process that takes this port while the gateway is \
+             stopped would receive it; pass --tls-cert and --tls-key"
+        );
+    }
     let listeners = 1 + usize::from(options.rooms_listen.is_some());
     let connections_max = reserve_connections(args.max_connections, listeners)?;
     let builder = servers::builder(&args.servers)?.max_pending(acquires_max(connections_max));

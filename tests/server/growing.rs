@@ -239,6 +239,7 @@ fn metrics_need_a_token_only_if_they_did_before() -> Result {
         let member = fs::read_to_string(dir.join("slot-0/ticketing.toml")).unwrap();
         assert_eq!(member.contains("require_read_token"), needs_token);
         assert_eq!(output.contains("needs read.token"), needs_token);
+        assert!(output.contains("/metrics at https://"), "{output}");
     }
     Ok(())
 }

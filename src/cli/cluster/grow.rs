@@ -11,6 +11,7 @@ use ticketing_node::server;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::{ClusterId, DataDir, GROWING, OpenError, StoppedSingle};
 
+use super::certificates::CA_FILE;
 use super::file::{CLUSTER_FILE, ClusterFile, PENDING_FILE};
 use super::inherited::Inherited;
 use super::node_dir::{ignore_in_git, lock, make_empty};
@@ -80,8 +81,12 @@ pub(super) fn run(args: &Init, addresses: &Addresses, from: &Path) -> Result<Clu
         file.identity_fingerprint
     );
     outln!("if your database stores the domain, update it before you start the nodes");
+    let scheme = match args.dir.join(CA_FILE).exists() {
+        true => "https",
+        false => "http",
+    };
     outln!(
-        "slot 0 will serve /readyz and /metrics at http://{}, only to its own host{}",
+        "slot 0 will serve /readyz and /metrics at {scheme}://{}, only to its own host{}",
         addresses.admin[0],
         match inherited.requires_read_token(&addresses.client[0]) {
             true => "; /metrics needs read.token",

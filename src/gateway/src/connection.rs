@@ -29,8 +29,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep_until, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use super::access::Transport;
-use super::access::{Authorization, is_proxied};
+use super::access::{Authorization, Transport, is_proxied};
 use super::idle::{IdleTimer, Trust};
 use super::limits::{
     BODY_BYTES_MAX, DRAIN_LINGER, HEAD_BYTES_MAX, READ_TIMEOUT, UNAUTHORIZED_INTERVAL,

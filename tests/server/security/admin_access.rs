@@ -120,6 +120,11 @@ fn tls_excludes_cleartext_off_loopback_and_reloads_its_certificate() -> Result {
     cluster.start_node(0)?;
     let token = cluster.token("read");
     assert_eq!(code(&cluster, "GET /metrics", &token), Some(200));
+    cluster.wait_until("the node warns of the exposed token", || {
+        cluster
+            .log(0)
+            .contains("sent a token to the admin address without TLS")
+    })?;
     cluster.kill(0)?;
     edit_config(
         &cluster.node_dir(0),

@@ -2,7 +2,7 @@
 
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{stdout_of, ticketing};
-use ticketing_harness::{Cluster, Result};
+use ticketing_harness::{Cluster, Gateway, Options, Result, Server, wait_until};
 
 fn check_config(cluster: &Cluster, dir: &str) -> Result<String> {
     let file = cluster.root().join(dir).join("ticketing.toml");
@@ -73,4 +73,16 @@ fn a_loopback_cluster_does_not_dial_a_remote_learner() -> Result {
             .logs()
             .any(|(_, log)| log.contains("requires [peers.tls]"))
     })
+}
+
+#[test]
+fn a_gateway_warns_of_a_bearer_token_without_tls_on_loopback() -> Result {
+    let server = Server::start(Options::in_memory());
+    let mut command = ticketing();
+    command.env("TICKETING_GATEWAY_TOKEN", "the-bearer-token-of-the-gateway");
+    let gateway = Gateway::spawn(command, &[&format!("--connect={}", server.address)])?;
+    wait_until("the gateway warns", || {
+        gateway.log().contains("bearer token without TLS")
+    });
+    Ok(())
 }

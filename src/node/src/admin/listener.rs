@@ -46,6 +46,14 @@ const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const COMMAND_HELLO_BYTES: usize = 512;
 const TLS_REQUIRED: &str = "this address requires TLS; use https://, or give a command --config FILE, \
                             TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN\n";
+const TOKEN_EXPOSED: &str = "a caller sent a token to the admin address without TLS, so any process that takes this \
+                             port while the node is stopped would receive it; make the caller use https:// and ca.pem";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Cleartext,
+    Tls,
+}
 
 struct Connection {
     from: SocketAddr,
@@ -61,13 +69,6 @@ struct Connection {
     /// because the client controls how long they take.
     is_busy: Cell<bool>,
     last_active: Cell<Instant>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Transport {
-    Allowed,
-    /// Plain HTTP on a port that requires TLS. Every request is refused.
-    LacksTls,
 }
 
 type Open = Vec<(Rc<Connection>, JoinHandle<()>)>;
@@ -168,13 +169,7 @@ impl Connection {
     async fn serve(&self, mut stream: TcpStream) {
         let mut first = [0; TLS_PROBE.len()];
         if stream.peek(&mut first).await.is_err() || first[0] != TLS_HANDSHAKE {
-            // Local probes and scrapers must keep working when a single node becomes a cluster with TLS.
-            let listen = &self.access.listen;
-            let transport = match listen.tls.is_some() && !listen.address.ip().is_loopback() {
-                true => Transport::LacksTls,
-                false => Transport::Allowed,
-            };
-            return self.serve_http(stream, transport).await;
+            return self.serve_http(stream, Transport::Cleartext).await;
         }
         // The usual alert would make a client conclude that this is a client port with TLS.
         if first == TLS_PROBE {
@@ -184,7 +179,7 @@ impl Connection {
             return;
         }
         let error = match self.accept_tls(&mut stream).await {
-            Ok(stream) => return self.serve_http(stream, Transport::Allowed).await,
+            Ok(stream) => return self.serve_http(stream, Transport::Tls).await,
             Err(error) => error,
         };
         // A command that queries several nodes hangs up on the rest once the leader has replied.
@@ -225,13 +220,16 @@ impl Connection {
     }
 
     async fn serve_http(&self, stream: impl AsyncRead + AsyncWrite + Unpin, transport: Transport) {
+        let listen = &self.access.listen;
+        let skips_tls = transport == Transport::Cleartext && listen.tls.is_some();
         let service = service_fn(|request: Request<Incoming>| async move {
             let role = self.access.role(request.headers());
-            if role != Role::Anonymous {
-                self.role.set(role);
+            if role != Role::Anonymous && self.role.replace(role) != role && skips_tls {
+                tracing::warn!(from = %self.from, "{TOKEN_EXPOSED}");
             }
             self.access.pace(role).await;
-            if transport == Transport::LacksTls {
+            // Local probes and scrapers must keep working when a single node becomes a cluster with TLS.
+            if skips_tls && !listen.address.ip().is_loopback() {
                 auth_log::failed(Port::Admin, self.from, "the caller does not use TLS");
                 return Ok((StatusCode::UPGRADE_REQUIRED, TLS_REQUIRED).into_response());
             }
