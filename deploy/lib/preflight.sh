@@ -4,6 +4,8 @@
 # The facts of all hosts, keyed by SLOT.NAME.
 declare -gA FACT=()
 
+PURGE_ADVICE='run apt-get purge ticketing, which stops its services and deletes their configs and admin.token, but not the data'
+
 # With default settings, the log, snapshots and disk reserve take up to about 900 MiB.
 DATA_MIN_MIB=2048
 BINARY_MIN_MIB=256
@@ -66,7 +68,7 @@ preflight_gateway() {
 		'move those flags to its line in the inventory, as in example.inventory'
 	(($(fact "$1" binary_free_mib) >= BINARY_MIN_MIB)) \
 		|| echo "/opt has only $(fact "$1" binary_free_mib) MiB free; binaries need $BINARY_MIN_MIB; free some"
-	[[ $(fact "$1" package) =~ ^(not-installed)?$ ]] || echo 'the Debian package manages this host; run apt-get purge ticketing'
+	[[ $(fact "$1" package) =~ ^(not-installed)?$ ]] || echo "the Debian package manages this host; $PURGE_ADVICE"
 	[[ $(fact "$1" identity) =~ ^($2)?$ ]] || echo 'the host has a gateway of another cluster;' \
 		'run systemctl disable --now ticketing-gateway and move /etc/ticketing-gateway aside'
 	preflight_listeners "$1"
@@ -96,7 +98,7 @@ preflight_data() {
 		return
 	fi
 	if [[ ! $(fact "$slot" package) =~ ^(not-installed)?$ ]]; then
-		echo 'the Debian package manages the node on this host; run apt-get purge ticketing'
+		echo "the Debian package manages the node on this host; $PURGE_ADVICE"
 		return
 	fi
 	[[ -z $(fact "$slot" other_command) ]] \

@@ -42,7 +42,8 @@ pub(super) enum Command {
     Close(WithMessage),
     /// Print links that enter the shop at once, also before the opening and during a pause.
     Invite(invite::Invite),
-    /// Void all passes, and keep the queue. Visitors in the shop must take a new number.
+    /// Void all passes, and keep the queue. Visitors in the shop must take a new number, including buyers who
+    /// are paying.
     EndSessions {
         /// Also void the links of all invitations. Otherwise a link gives its visitor a new pass.
         #[arg(long)]
@@ -50,7 +51,8 @@ pub(super) enum Command {
         #[command(flatten)]
         room: Room,
     },
-    /// Remove a room, which voids its numbers and passes.
+    /// Remove a room and its settings, which voids its numbers, passes and invitations. Its pages fail until it is
+    /// created again, or removed from the proxy.
     Delete(Room),
     /// Show one room, or all.
     Status {
@@ -260,7 +262,8 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
     if absent > 0 && room.called > 0 {
         warnings.push(format!(
             "absent numbers ({absent}) can return ahead of later visitors; if they are from an earlier sale, \
-             delete the room and create it with --opens-at, which also erases its settings and invitations"
+             delete the room and create it with --opens-at, which erases its settings and voids every number, pass \
+             and invitation"
         ));
     }
     let effect = match opens_at_unix_ms > ticketing_node::runtime::unix_ms() {
@@ -279,7 +282,8 @@ fn sessions_warning(room: &RoomStatus, effect: &str) -> Option<String> {
         count => format!("sessions are running ({count})"),
     };
     Some(format!(
-        "{running}, and {effect}; to end all sessions now, run `ticketing room end-sessions {}`",
+        "{running}, and {effect}; `ticketing room end-sessions {}` would end them all, but sends every visitor in \
+         the shop to the back of the queue, including buyers who are paying",
         room.name
     ))
 }
@@ -295,8 +299,8 @@ fn end_sessions(room: &Room, invitations: bool) -> Result<(), Failure> {
     let status = submit(room, &CommandBody::EndRoomSessions { name, invitations })?;
     if let Some(count @ 1..) = status.map(|it| it.invitations) {
         report(format_args!(
-            "ticketing: warning: the links of invitations ({count}) work until they expire; to void them, add \
-             --invitations"
+            "ticketing: warning: the links of invitations ({count}) work until they expire; adding \
+             --invitations voids them, and ends all sessions again"
         ));
     }
     Ok(())

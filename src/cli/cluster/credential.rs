@@ -296,7 +296,8 @@ impl Target {
         let token_path = parent(&path).join(&entry.token_file);
         if file.0.insert(name.to_owned(), entry.clone()).is_some() {
             return Err(Failure::bad_usage(format!(
-                "{} already has a credential {name:?}; edit it there, or remove it first",
+                "{} already has a credential {name:?}; edit it there, or remove it first, which revokes its token \
+                 and disconnects its clients",
                 path.display()
             )));
         }

@@ -106,7 +106,11 @@ fn an_opening_time_and_a_resume_name_the_running_sessions_and_the_absent_numbers
         assert!(warnings.contains("erases its settings"), "{warnings}");
         let resumed = room_command(&server, "resume a").output().unwrap();
         let warnings = String::from_utf8(resumed.stderr).unwrap();
-        for text in ["sessions are running (1)", "room end-sessions a"] {
+        for text in [
+            "sessions are running (1)",
+            "room end-sessions a",
+            "buyers who are paying",
+        ] {
             assert_eq!(warnings.contains(text), has_sessions, "{warnings}");
         }
         room(&server, "end-sessions a")?;

@@ -114,8 +114,8 @@ pub(super) fn admin_result(
             "the room \"{name}\" exists already; change it with `ticketing room set`"
         )),
         Err(Rejection::NoCapacity) => refused(format!(
-            "the cluster has {ROOMS_MAX} rooms, or its memory for rooms is used up; remove a room \
-             with `ticketing room delete`"
+            "the cluster has {ROOMS_MAX} rooms, or its memory for rooms is used up; remove an unused room \
+             with `ticketing room delete`, which voids its numbers, passes and invitations"
         )),
     }
 }

@@ -22,7 +22,11 @@ fn main() -> ExitCode {
 /// Starts a cluster in a temporary directory, to which `link` then points.
 fn up(link: &Path, binary: &Path) -> Result<(), Box<dyn Error>> {
     if link.is_symlink() {
-        return Err(format!("{} exists; run make cluster-down first", link.display()).into());
+        return Err(format!(
+            "{} exists; run make cluster-down first, which deletes that cluster's data",
+            link.display()
+        )
+        .into());
     }
     let mut cluster = Cluster::init(binary, 3, &[])?;
     cluster.start_all()?;
