@@ -80,13 +80,10 @@ pub(super) async fn serve(
     let port = SockRef::from(&rooms.listener).try_clone()?;
     let client = rooms.client.connect().map_err(io::Error::other)?;
     // Connect to the leader before accepting. Early visitors then wait in the listen backlog, instead of
-    // getting an error page.
-    let leader_seen_at = client
-        .ready(STARTUP_WAIT)
-        .await
-        .is_ok()
-        .then(Instant::now)
-        .into();
+    // getting an error page. `Client::ready` would already return with a connection to a follower.
+    let has_leader = || client.leader_problem().is_none();
+    wait_until(Instant::now() + STARTUP_WAIT, has_leader).await;
+    let leader_seen_at = has_leader().then(Instant::now).into();
     let listener = Rc::new(Listener {
         admission: Admission::new(client, rooms.connections_max, phase.clone()),
         page: rooms.page.into(),
