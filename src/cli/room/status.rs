@@ -5,6 +5,7 @@ use std::time::Duration;
 use ticketing_console::report;
 use ticketing_core::rooms::limits::{NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_PER_MIN_DEFAULT};
 use ticketing_core::rooms::{Activity, HealthStatus, Refusals, RoomStatus};
+use ticketing_gateway::rooms::WHOM_TO_TRUST;
 use ticketing_node::admin::{Rooms, unknown_room};
 
 use crate::admin::{Nodes, leader_or_any};
@@ -208,9 +209,9 @@ fn refusal_notes(refused: &Refusals) -> Vec<String> {
     if let Some(network) = &refused.dominant_network {
         notes.push(format!(
             "most joins come from {network}. Unless that is a script, the proxy may be reporting the address \
-             of a CDN or load balancer; name its network in the gateways' --trusted-proxy. For a campus \
-             or a rehearsal, use --exempt-network"
+             of a CDN or load balancer. For a campus or a rehearsal, use --exempt-network"
         ));
+        notes.push(WHOM_TO_TRUST.to_owned());
     }
     notes
 }

@@ -19,6 +19,7 @@ use super::delays::{Delays, Limit};
 use super::directory::{Directory, Entry};
 use super::limits::{DECISION_TIMEOUT, POLL_MIN_MS, waiting_max};
 use super::notice::{Notice, State};
+use super::origins::OriginCheck;
 use super::passes::PassLimiter;
 use super::polls::RecentPolls;
 use super::request::Visit;
@@ -32,6 +33,7 @@ pub(super) struct Admission {
     pub pending: Capacity,
     pub delays: Delays,
     pub directory: Rc<Directory>,
+    origins: OriginCheck,
     passes: RefCell<PassLimiter>,
     polls: RefCell<RecentPolls>,
     phase: watch::Receiver<Phase>,
@@ -92,6 +94,7 @@ impl Admission {
             client,
             pending: Capacity::new(waiting_max(connections_max)),
             delays: Delays::new(waiting_max(connections_max)),
+            origins: OriginCheck::default(),
             passes: PassLimiter::new().into(),
             polls: RecentPolls::new().into(),
             phase,
@@ -160,6 +163,8 @@ impl Admission {
         }
         if others.is_empty() {
             visit.warn_of_missing_cookie_domain(context.scope);
+            self.origins
+                .observe_newcomer(visit, room.info.id, context.scope);
         }
         self.queue(context, &others, has_limited_pass).await
     }
@@ -283,9 +288,7 @@ impl Admission {
         let request = RoomRequest::Join { room_id, address };
         let reply = self.send(context, request).await?;
         room.refusals.borrow_mut().remember(address.into(), &reply);
-        if reply == RoomReply::Limited {
-            visit.source.warn_if_proxy();
-        }
+        visit.source.warn_if_proxy(&reply);
         Some(reply)
     }
 

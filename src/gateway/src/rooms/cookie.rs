@@ -77,7 +77,7 @@ struct Fields {
 }
 
 impl Scope<'_> {
-    fn needs_host_prefix(self) -> bool {
+    pub(super) fn needs_host_prefix(self) -> bool {
         self.is_https && self.domain.is_none()
     }
 }
@@ -248,6 +248,12 @@ pub(super) fn has_own<'a>(room: &str, headers: impl IntoIterator<Item = &'a [u8]
     pairs(headers).any(|(_, pair)| {
         signed_value(pair, &name).is_some() || pair.strip_prefix(PROBE.as_bytes()) == Some(b"=1")
     })
+}
+
+/// Whether the `Cookie` headers have the room's cookie without [`HOST_PREFIX`]. No signature is verified.
+pub(super) fn has_unprefixed<'a>(room: &str, headers: impl IntoIterator<Item = &'a [u8]>) -> bool {
+    let name = name(room);
+    pairs(headers).any(|(has_prefix, pair)| !has_prefix && signed_value(pair, &name).is_some())
 }
 
 /// `/` and `:` are invalid in a cookie's name. No room's name has `~` or `!`, so the result is unique.

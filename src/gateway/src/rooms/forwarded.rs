@@ -8,8 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use axum::http::HeaderMap;
 use ipnet::IpNet;
 use ticketing_core::rooms::parse_cidr;
+use ticketing_protocol::extension::RoomReply;
 
 use super::limits::FORWARDED_ADDRESSES_MAX;
+
+/// Accompanies every suggestion of `--trusted-proxy`.
+pub const WHOM_TO_TRUST: &str = "Add a load balancer or CDN to --trusted-proxy only if it appends its client's address \
+    to X-Forwarded-For, and the proxy refuses the CDN's other customers; otherwise visitors can forge their addresses. \
+    If a balancer forwards only TCP, use the PROXY protocol instead";
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,19 +60,19 @@ impl Source {
         Some(Self { address, doubt })
     }
 
-    /// Call this when the address is refused a number. `room status` cannot detect a CDN with many addresses.
-    pub fn warn_if_proxy(self) {
+    /// Call this with the reply to a join. `room status` cannot detect a CDN with many addresses.
+    pub fn warn_if_proxy(self, reply: &RoomReply) {
         let address = self.address;
         match self.doubt {
-            Some(Doubt::Untrusted) => tracing::warn!(
-                "{address} was refused a number, and claims to be a proxy; only if it is your CDN or load \
-                 balancer, add its network to --trusted-proxy"
+            Some(Doubt::Untrusted) if *reply == RoomReply::Limited => tracing::warn!(
+                "{address} was refused a number, and claims to be a proxy, as any script can. {WHOM_TO_TRUST}"
             ),
             Some(Doubt::NoVisitor) => tracing::warn!(
-                "the trusted proxy {address} was refused a number, because no visitor's address precedes it in \
-                 X-Forwarded-For; make it send that header, and make the shop's proxy keep it (Traefik: trustedIPs)"
+                "no visitor's address precedes the trusted proxy {address} in X-Forwarded-For. If it forwards only \
+                 TCP, visitors can forge their addresses: remove it from --trusted-proxy, and use the PROXY protocol. \
+                 Otherwise make it append to that header, and make the shop's proxy keep it (Traefik: trustedIPs)"
             ),
-            None => {}
+            _ => {}
         }
     }
 }
@@ -75,8 +81,9 @@ impl Source {
 pub(super) fn trusted_proxy(text: &str) -> Result<IpNet, String> {
     let network = parse_cidr(text)?;
     if network.prefix_len() == 0 {
-        return Err("that would let every visitor forge its address; name only the networks of your CDN or \
-            load balancer".to_owned());
+        return Err(format!(
+            "that would trust every visitor; name only the networks of your own proxies. {WHOM_TO_TRUST}"
+        ));
     }
     Ok(network)
 }

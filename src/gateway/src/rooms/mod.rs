@@ -18,6 +18,7 @@ mod health;
 pub mod limits;
 mod listener;
 mod notice;
+mod origins;
 mod page;
 mod passes;
 mod polls;
@@ -36,6 +37,7 @@ use ticketing_core::address::Address;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
+pub use self::forwarded::WHOM_TO_TRUST;
 pub(crate) use self::notice::State;
 pub use self::page::WaitingPage;
 use crate::Gateway;
@@ -50,7 +52,9 @@ pub struct RoomOptions {
     #[arg(long, value_name = "FILE", requires = "rooms_listen")]
     pub rooms_template: Option<PathBuf>,
     /// A CDN or load balancer in front of the reverse proxy, such as 10.1.0.0/24. Repeat it or use commas. The
-    /// visitor is the last address in X-Forwarded-For that is outside these networks.
+    /// visitor is the last address in X-Forwarded-For that is outside these networks. Everything in them must append its
+    /// client's address to that header, or visitors can forge theirs. So never name a balancer that forwards only TCP;
+    /// use the PROXY protocol. Name a CDN only if the proxy refuses the CDN's other customers.
     #[arg(
         long,
         value_name = "CIDR",

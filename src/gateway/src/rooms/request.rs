@@ -232,7 +232,7 @@ impl<'a> Visit<'a> {
         })
     }
 
-    fn host(&self) -> Option<&'a str> {
+    pub fn host(&self) -> Option<&'a str> {
         last_entry(self.headers, "x-forwarded-host").map(host)
     }
 

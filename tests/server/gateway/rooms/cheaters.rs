@@ -32,7 +32,15 @@ fn all_gateways_together_give_a_network_one_share_until_it_is_exempt() {
     wait_until("the gateways have reported their refusals", || {
         room(&server, "status").contains("2001:db8::/56 (95)")
     });
-    assert!(room(&server, "status").contains("CDN"));
+    let status = room(&server, "status");
+    for text in [
+        "address of a CDN",
+        "only if it appends",
+        "other customers",
+        "PROXY protocol",
+    ] {
+        assert!(status.contains(text), "{status}");
+    }
     let metric = r#"ticketing_room_refusals_total{room="sale",reason="network_share"} 95"#;
     assert!(server.metrics().contains(metric));
 
@@ -46,14 +54,23 @@ fn all_gateways_together_give_a_network_one_share_until_it_is_exempt() {
 fn the_log_says_why_a_load_balancer_is_refused() {
     let (server, gateway) = start("--rate=100/s", &["--trusted-proxy=10.0.0.0/24"]);
     room(&server, "pause sale");
-    for (addresses, remedy) in [
-        ("10.0.1.1", "to --trusted-proxy"),
-        ("unknown, 10.0.0.1", "send that header"),
+    // The first visitor reveals a trusted balancer that does not append its client's address.
+    for (addresses, state, remedy) in [
+        (
+            "unknown, 10.0.0.1",
+            "paused",
+            "remove it from --trusted-proxy",
+        ),
+        (
+            "10.0.1.1",
+            "limited",
+            "to --trusted-proxy only if it appends",
+        ),
     ] {
-        wait_until(remedy, || {
-            state_from(&gateway, &Visitor::default(), addresses) == "limited"
-                && gateway.log().contains(remedy)
+        wait_until(state, || {
+            state_from(&gateway, &Visitor::default(), addresses) == state
         });
+        wait_until(remedy, || gateway.log().contains(remedy));
     }
 }
 

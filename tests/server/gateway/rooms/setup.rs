@@ -100,6 +100,38 @@ fn a_room_is_unserved_until_a_gateway_has_a_rooms_listener() {
 }
 
 #[test]
+fn the_log_warns_of_a_scheme_or_a_host_that_voids_numbers() {
+    let (server, gateway) = start("--rate=100/s", &[]);
+    room(&server, "pause sale");
+    let visit = |scheme, host, visitor: &Visitor| {
+        let origin = format!("x-forwarded-proto: {scheme}\r\nx-forwarded-host: {host}\r\n");
+        ask(&gateway, "/rooms/sale", &(origin + &visitor.headers()));
+    };
+    let (from_http, newcomer) = (Visitor::arrive(&gateway, "paused"), Visitor::default());
+    visit("http", "127.0.0.1:8000", &newcomer);
+    visit("https", "shop.test", &newcomer);
+    for (scheme, host, visitor, warning) in [
+        ("http", "shop.test", &newcomer, "serves shop.test over HTTP"),
+        ("https", "shop.test", &from_http, "was issued over HTTP"),
+        (
+            "https",
+            "www.shop.test",
+            &newcomer,
+            "both shop.test and www.shop.test",
+        ),
+    ] {
+        visit(scheme, host, visitor);
+        wait_until(warning, || gateway.log().contains(warning));
+    }
+    assert_eq!(
+        gateway.log().matches("the room sale").count(),
+        3,
+        "{}",
+        gateway.log()
+    );
+}
+
+#[test]
 fn a_later_flag_replaces_that_of_the_service() {
     let (_server, gateway) = start("--rate=1/s", &["--rooms-listen=127.0.0.2:0"]);
     assert_eq!(gateway.rooms.unwrap().ip().to_string(), "127.0.0.2");
