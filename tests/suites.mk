@@ -187,7 +187,7 @@ bench-compare: $(local_build)
 
 # One crowd runs at a time, because its TLS handshakes occupy a core in loadgen and one in nginx.
 long_crowds := slow_pollers visitors_who_leave estimates_are_accurate
-$(call suite,waiting-room,full,nginx) := Crowds behind nginx, with changes and faults; FULL_SIZE=1
+$(call suite,waiting-room,full,caddy nginx traefik) := Crowds behind a proxy, with changes and faults; FULL_SIZE=1
 $(call suite,waiting-room-soak,release,nginx) := Long sales: slow visitors, those who leave, and estimates; FULL_SIZE=1
 waiting-room: crowds := waiting_room::crowds $(long_crowds:%=--skip %)
 waiting-room-soak: crowds := $(long_crowds:%=crowds::%)

@@ -78,7 +78,7 @@ shop() {
 	expect_https_check 'cp /etc/nginx/ca.crt gateway'
 	echo development-read-token >read.token
 	echo development-gateway-token >bearer.token
-	expect_scrapes 1 1 "$ON_LOOPBACK" {read,bearer}.token
+	expect_scrapes 1 1 "$ON_LOOPBACK; $WITHOUT_TLS" {read,bearer}.token
 }
 
 # Runs a Podman with its own storage and network.

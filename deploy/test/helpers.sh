@@ -93,8 +93,9 @@ expect_scrapes() {
 	kill "$pid"
 	wait "$pid"
 }
-# The documented edit for targets on loopback.
-ON_LOOPBACK='/scheme:\|tls_config:/d; s/\["10.*:/["127.0.0.1:/'
+# The documented edits for targets on loopback, and for those without TLS.
+WITHOUT_TLS='/scheme:\|tls_config:/d'
+ON_LOOPBACK='s/\["10.*:/["127.0.0.1:/'
 
 # The next functions follow the rooms guide. The caller defines `host COMMANDS`, which runs them on the proxy's host.
 
@@ -111,14 +112,14 @@ protect_shop() {
 		$issue -subj /CN=shop -keyout shop.key -out shop.crt -CA ca.crt -CAkey ca.key \
 			-addext subjectAltName=DNS:shop.example.com -addext basicConstraints=CA:false
 		$(rooms_guide 'Configure nginx' 1)
-		sed -i 's/listen 80;/& listen 443 ssl; ssl_certificate shop.crt; ssl_certificate_key shop.key;/' /etc/ticketing-proxy/nginx.conf
+		cat shop.crt shop.key > /etc/ticketing-proxy/shop.pem
 		$(rooms_guide 'Configure nginx' 2)
 		grep 'worker_connections 16000' nginx.conf
 		until curl -s shop.example.com/static/ | grep -x shop.example.com; do sleep 0.5; done"
-	expect_exit 0 host "$(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
+	expect_exit 0 host "export CURL_CA_BUNDLE=/etc/nginx/ca.crt; $(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
 	expect_output '{"state":"paused","number":1,'
 	expect_output '200 OK'
-	expect_output 'Set-Cookie: ticketing-sale='
+	expect_output 'Set-Cookie: __Host-ticketing-sale='
 }
 
 branded_page() { guide_block rooms 'Brand or translate the page' 1; }
@@ -126,13 +127,13 @@ branded_page() { guide_block rooms 'Brand or translate the page' 1; }
 # A closed room issues no number, so this leaves the queue as it is.
 expect_branded_page() {
 	host 'sudo ticketing room close sale
-		until curl -s -H "Accept-Language: de" shop.example.com | grep Geschlossen; do sleep 0.5; done
+		until curl -sk -H "Accept-Language: de" https://shop.example.com | grep Geschlossen; do sleep 0.5; done
 		sudo ticketing room resume sale' || fail 'the page is not branded'
 }
 
 # expect_https_check COMMANDS: the health check succeeds only after COMMANDS, which add the shop's CA.
 expect_https_check() {
-	host "$(rooms_guide 'Add a health check' 1 | sed s/http:/https:/)
+	host "$(rooms_guide 'Add a health check' 1)
 		until sudo ticketing room status sale | grep UnknownIssuer; do sleep 0.5; done
 		$1
 		until sudo ticketing room status sale | grep 'the check succeeds'; do sleep 0.5; done" || fail 'no health check over HTTPS'

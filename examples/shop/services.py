@@ -5,6 +5,7 @@ import glob
 import json
 import os
 import random
+import re
 import resource
 import shutil
 import signal
@@ -112,7 +113,10 @@ class Services:
             (self.dir / file.name).write_text(
                 file.read_text().replace(":8226", f":{self.rooms_port}")
             )
-        return (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))
+        site = (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))
+        # These shops listen only on loopback, and have no certificate. A real one keeps HTTPS.
+        site = re.sub(r"(listen 443|ssl_certificate).*", "", site)
+        return site.replace("nginx-room.conf;", 'nginx-room.conf; set $ticketing_needs_https "";')
 
     def start_nginx(self, site: str):
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)

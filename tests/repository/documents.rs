@@ -167,3 +167,30 @@ fn raft_page_names_existing_code() {
         "expected the page to list over 100 names and 15 tests, but found {names} and {tests}"
     );
 }
+
+/// Each rule is a piece of advice, and the caveat that the same paragraph or table must have.
+#[test]
+fn risky_advice_comes_with_its_caveat() {
+    let rules = [
+        ("end-sessions", "buyer"),
+        ("credentials_file: ", "scheme: https"),
+        ("omit `scheme`", "Keep TLS"),
+        ("enter the contents of `read.token`", "https://127.0.0.1"),
+    ];
+    for dir in ["docs/guide", "docs/reference"] {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
+        for entry in fs::read_dir(dir).expect("list directory") {
+            let path = entry.expect("directory entry").path();
+            let page = fs::read_to_string(&path).expect("read the page");
+            for paragraph in page.split("\n\n").map(|text| text.replace('\n', " ")) {
+                for (advice, caveat) in rules {
+                    assert!(
+                        !paragraph.contains(advice) || paragraph.contains(caveat),
+                        "{}: {advice:?} without {caveat:?} in: {paragraph}",
+                        path.display()
+                    );
+                }
+            }
+        }
+    }
+}

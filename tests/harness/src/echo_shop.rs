@@ -51,8 +51,13 @@ impl EchoShop {
         }
     }
 
-    /// See [`Routes::edits`]. This clears the access log.
+    /// Like [`Self::redirecting_proxy`], but it serves the room over plain HTTP too.
     pub fn proxy(&self, kind: ProxyKind, edits: &[(&str, &str)]) -> RoomProxy {
+        self.redirecting_proxy(kind, &[edits, &[kind.without_redirect()]].concat())
+    }
+
+    /// See [`Routes::edits`]. This clears the access log.
+    pub fn redirecting_proxy(&self, kind: ProxyKind, edits: &[(&str, &str)]) -> RoomProxy {
         let routes = Routes {
             room: ROOM,
             shop: self.address,

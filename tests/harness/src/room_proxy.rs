@@ -20,6 +20,17 @@ pub enum ProxyKind {
     Traefik,
 }
 
+impl ProxyKind {
+    /// An [edit](Routes::edits) with which the room is served over plain HTTP too.
+    pub fn without_redirect(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Nginx => ("set $ticketing_needs_https 1;", ""),
+            Self::Caddy => ("redir @ticketing_http", "#"),
+            Self::Traefik => ("Header(`X-Forwarded-Proto`, `http`)", "Method(`NONE`)"),
+        }
+    }
+}
+
 /// An [edit](Routes::edits) with which nginx believes a client's `X-Forwarded-For`.
 pub const TRUST_CLAIMED_ADDRESS: (&str, &str) = (
     "listen 80;",
@@ -55,8 +66,10 @@ impl RoomProxy {
         let addresses = [0, 1, 2].map(|it| SocketAddr::from(([127, 0, 0, 1], ports.first + it)));
         let path = |name: &str| dir.path().join(name);
         fs::create_dir(path("traefik")).expect("create directory");
-        fs::copy(&routes.certificate.file, path("ca.pem")).expect("copy the certificate");
-        fs::copy(&routes.certificate.key_file, path("key.pem")).expect("copy the key");
+        let pem = [&routes.certificate.file, &routes.certificate.key_file]
+            .map(|file| fs::read(file).expect("read the certificate"));
+        fs::write(path("ca.pem"), &pem[0]).expect("copy the certificate");
+        fs::write(path("shop.pem"), pem.concat()).expect("copy the certificate and its key");
         std::os::unix::fs::symlink(format!("{SHIPPED}/plugins-local"), path("plugins-local"))
             .expect("link the plugin");
         let (program, flags, files): (_, _, &[_]) = match kind {
@@ -174,26 +187,29 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
         .replace("127.0.0.1:8227", &internal.to_string())
         .replace("/etc/ticketing-proxy", ".");
     match file {
-        "nginx.conf" => {
-            let tls = "ssl_certificate ca.pem; ssl_certificate_key key.pem;";
-            let listen = format!("listen {http} backlog=4096; listen {https} ssl; {tls}");
-            nginx_config(&text.replace("listen 80;", &listen))
-        }
+        "nginx.conf" => nginx_config(
+            &text
+                .replace("listen 80", &format!("listen {http} backlog=4096"))
+                .replace("listen 443", &format!("listen {https} backlog=4096")),
+        ),
         "Caddyfile" => {
             let (head, site) = text.split_once("shop.example.com {").expect("a site");
             let options = "admin off\n auto_https off\n default_bind 127.0.0.1\n default_sni gateway.internal\n order";
             let head = head.replace("order", options);
             format!(
-                "{head}http://{http} {{{site}https://:{} {{\n tls ca.pem key.pem{site}",
+                "{head}http://{http} {{{site}https://:{} {{\n tls shop.pem shop.pem{site}",
                 https.port()
             )
         }
         "traefik.yml" => {
-            let web = format!("web: {{ address: '{http}', asDefault: true }}\n  websecure:");
-            text.replace(":443", &https.to_string())
-                .replace("websecure:", &web)
+            text.replace("\":80\"", &format!("'{http}'"))
+                .replace("\":443\"", &format!("'{https}'"))
                 + "global: { checkNewVersion: false }\n"
         }
-        _ => text.replace("Host(`shop.example.com`)", "HostRegexp(`.`)"),
+        "traefik/shop.yml" => {
+            text.replace("Host(`shop.example.com`)", "HostRegexp(`.`)")
+                + "tls: { stores: { default: { defaultCertificate: { certFile: shop.pem, keyFile: shop.pem } } } }\n"
+        }
+        _ => text,
     }
 }

@@ -68,6 +68,14 @@ impl Site {
         Ok(())
     }
 
+    /// Stops one gateway with `signal`, and returns once its successor is ready.
+    pub fn restart_gateway(&mut self, index: usize, signal: Signal) -> Result {
+        self.gateways[index].process.signal(signal);
+        self.gateways[index].process.wait()?;
+        self.gateways[index] = self.start_gateway(index)?;
+        Ok(())
+    }
+
     /// Runs `ticketing room ARGS` on the room, and returns its stdout.
     pub fn room(&self, args: &str) -> Result<String> {
         let dir = format!("--dir={}", self.cluster.root().display());
@@ -96,9 +104,7 @@ impl Site {
         fs::write(self.cluster.root().join("client-shop/client.token"), token)
             .expect("write the token");
         for index in 0..self.gateways.len() {
-            self.gateways[index].process.signal(Signal::TERM);
-            self.gateways[index].process.wait()?;
-            self.gateways[index] = self.start_gateway(index)?;
+            self.restart_gateway(index, Signal::TERM)?;
         }
         self.reload_credentials(|text| text.replace(PREVIOUS, ""))
     }

@@ -28,9 +28,9 @@ http:
         #   servers: [url: "https://10.0.0.1:8226", url: "https://10.0.0.2:8226"]
         serversTransport: ticketing
         # A gateway that is short of CPU would fail a quicker check, and every buyer would get 503.
-        healthCheck: { path: /readyz, interval: 3s, timeout: 20s }
+        healthCheck: { path: /readyz, interval: 3s, unhealthyInterval: 500ms, timeout: 20s }
         # For gateways on other hosts, replace the line above with this, which soon avoids a frozen one:
-        #   healthCheck: { path: /readyz, interval: 3s, timeout: 2s }
+        #   healthCheck: { path: /readyz, interval: 3s, unhealthyInterval: 500ms, timeout: 2s }
     # While every gateway is down, no request reaches the shop, and visitors keep their numbers and passes.
     # They get a 503 that reloads itself.
     ticketing-down:
@@ -48,7 +48,9 @@ http:
 
   middlewares:
     ticketing-retry:
-      retry: { attempts: 4, status: ["502-504"] }
+      # Any attempt may go to a gateway that has just died. Together they last about 2 s, so that the health check can
+      # notice a restarted gateway.
+      retry: { attempts: 30, initialInterval: 50ms, status: ["502-504"] }
     ticketing-page:
       plugin:
         unavailable:

@@ -2,6 +2,13 @@
 # that router in both `parentRefs`.
 http:
   routers:
+    # Numbers and passes from HTTP are void over HTTPS, so redirect first. Behind a load balancer that terminates TLS,
+    # this loops until traefik.yml has the balancer's networks.
+    shop-http:
+      rule: Host(`shop.example.com`) && Header(`X-Forwarded-Proto`, `http`)
+      priority: 10000
+      middlewares: [to-https]
+      service: noop@internal
     shop:
       rule: Host(`shop.example.com`)
       # To let everybody in, remove room-sale from this list.
@@ -30,6 +37,8 @@ http:
       service: shop
 
   middlewares:
+    to-https:
+      redirectScheme: { scheme: https }
     # A query could name another route.
     no-query:
       redirectRegex: { regex: '^\w+://[^/]*([^?]*)\?.*', replacement: "${1}" }

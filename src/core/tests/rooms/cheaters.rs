@@ -85,6 +85,26 @@ fn scripts_get_their_share_of_the_first_numbers_and_no_fan_is_refused() {
     }
 }
 
+/// The guide states both of these limits.
+#[test]
+fn scripts_exceed_their_share_in_a_sudden_rush_and_with_over_100_addresses() {
+    let script: Script = |_| ipv4(1_000);
+    let mut cluster = Cluster::new(Settings::new(600));
+    let taken = take(&mut cluster, (0..200).map(script));
+    assert_eq!(rush(&mut cluster, script, taken, 20)[0], 70);
+
+    let before_the_opening = |addresses: u32| {
+        let mut cluster = Cluster::new(Settings::new(600));
+        schedule(&mut cluster, 1_800_000);
+        let rounds = (0..100).map(|_| {
+            cluster.skip(1_000);
+            take(&mut cluster, (0..addresses).map(ipv4)).len()
+        });
+        rounds.reduce(|_, latest| latest)
+    };
+    assert_eq!([60, 110].map(before_the_opening), [Some(0), Some(110)]);
+}
+
 #[test]
 fn the_burst_grows_with_the_present_numbers_and_a_new_leader_refills_it() {
     for (present, burst) in [

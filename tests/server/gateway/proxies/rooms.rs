@@ -31,6 +31,7 @@ macro_rules! for_each_proxy {
 
 for_each_proxy!(
     an_open_room_is_invisible,
+    http_is_redirected_before_the_room,
     no_forgery_reaches_the_shop,
     fans_keep_their_order_behind_a_load_balancer,
     numbers_and_passes_outlast_the_gateways,
@@ -92,6 +93,26 @@ fn an_open_room_is_invisible(kind: ProxyKind) {
             number
         );
     }
+}
+
+/// A number or a pass from HTTP would be void over HTTPS.
+fn http_is_redirected_before_the_room(kind: ProxyKind) {
+    let shop = EchoShop::start();
+    let proxy = shop.redirecting_proxy(kind, &[]);
+    for command in ["resume", "pause"] {
+        shop.site.room(command).unwrap();
+        for (method, statuses) in [("GET", &[302, 307][..]), ("POST", &[307])] {
+            let response = send(&proxy, &format!("{method} /buy?a=%2f"), "", 0);
+            assert!(statuses.contains(&response.status), "{response:?}");
+            assert_eq!(
+                headers(&response, "location"),
+                ["https://127.0.0.1/buy?a=%2f"]
+            );
+            assert_eq!(headers(&response, "set-cookie"), [""; 0]);
+        }
+    }
+    assert_eq!(shop.site.status().unwrap()["issued"], 0);
+    assert_eq!(shop.access_log(), [""; 0]);
 }
 
 fn a_local_gateway_serves_checks_and_invitations(kind: ProxyKind) {

@@ -1,4 +1,4 @@
-//! Crowds behind nginx, with two gateways and three nodes of four shards. Each test prints its figures.
+//! Crowds behind a proxy, with two gateways and three nodes of four shards. Each test prints its figures.
 //!
 //! Unless `FULL_SIZE` is set, the times and sizes that [`scaled`] marks are a fifth of the real ones.
 
@@ -54,8 +54,13 @@ impl Sale {
         Self::with_settings("")
     }
 
-    /// `settings` are the nodes'. Visitors that claim no other address are exempt from the network share.
     fn with_settings(settings: &str) -> Result<Self> {
+        let edits = [TRUST_CLAIMED_ADDRESS, ProxyKind::Nginx.without_redirect()];
+        Self::behind(ProxyKind::Nginx, &edits, settings)
+    }
+
+    /// `settings` are the nodes'. Visitors that claim no other address are exempt from the network share.
+    fn behind(kind: ProxyKind, edits: &[(&str, &str)], settings: &str) -> Result<Self> {
         raise_open_files();
         let mut cluster = Cluster::with_defaults(temp_dir(), binary(), &["--tls"])?;
         cluster.set_shards(4)?;
@@ -82,15 +87,12 @@ impl Sale {
             shop: shop.local_addr().unwrap(),
             gateways: &site.listeners(),
             certificate: site.options.certificate.as_ref().unwrap(),
-            edits: &[TRUST_CLAIMED_ADDRESS],
+            edits,
         };
         let is_shop_down = Arc::default();
         let (recorded, is_down) = (Arc::clone(&entries), Arc::clone(&is_shop_down));
         std::thread::spawn(move || serve_shop(&shop, &recorded, &is_down));
-        let (proxy, mut rate) = (
-            RoomProxy::start(ProxyKind::Nginx, &routes),
-            RateChecker::default(),
-        );
+        let (proxy, mut rate) = (RoomProxy::start(kind, &routes), RateChecker::default());
         rate.set_limit(0.0, RATE_PER_S as f64);
         Ok(Self {
             site,

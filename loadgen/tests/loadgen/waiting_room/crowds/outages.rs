@@ -1,4 +1,4 @@
-//! A shop and a proxy that fail during a sale.
+//! A shop, a proxy and gateways that fail during a sale.
 
 use ticketing_harness::Signal;
 
@@ -65,5 +65,45 @@ fn the_health_check_carries_the_queue_through_outages() -> Result {
     sale.operate("set --rate 100/s", 100.0)?;
     crowd.finish(2 * TIMEOUT);
     assert_eq!(sale.check_calls()?, visitors);
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs nginx: make waiting-room"]
+fn nginx_hides_the_loss_of_one_gateway() -> Result {
+    lose_one_gateway_at_a_time(ProxyKind::Nginx)
+}
+
+#[test]
+#[ignore = "needs Caddy: make waiting-room"]
+fn caddy_hides_the_loss_of_one_gateway() -> Result {
+    lose_one_gateway_at_a_time(ProxyKind::Caddy)
+}
+
+#[test]
+#[ignore = "needs Traefik: make waiting-room"]
+fn traefik_hides_the_loss_of_one_gateway() -> Result {
+    lose_one_gateway_at_a_time(ProxyKind::Traefik)
+}
+
+/// The layout that the guide recommends, with the shipped files. Visitors arrive, wait, enter and shop throughout.
+fn lose_one_gateway_at_a_time(kind: ProxyKind) -> Result {
+    let (mut sale, visitors) = (Sale::behind(kind, &[], "")?, 60 * RATE_PER_S);
+    let args =
+        "--seconds 30 --think 0.5 --page=/a --page=/b --page=/c --page=/d --failed-at-most 0";
+    let mut crowd = sale.crowd(visitors, args);
+    for signal in [Signal::TERM, Signal::KILL, Signal::TERM, Signal::KILL] {
+        sale.watch(&mut crowd, 4)?;
+        // Like `make upgrade`, continue as soon as a gateway is ready, which the proxy may not have noticed yet.
+        for index in 0..2 {
+            sale.site.restart_gateway(index, signal)?;
+        }
+    }
+    sale.watch(&mut crowd, 4)?;
+    sale.site.gateways.pop();
+    sale.watch(&mut crowd, 8)?;
+    assert!(crowd.is_running());
+    sale.operate("set --rate 50/s", 50.0)?;
+    assert_eq!(crowd.finish(3 * TIMEOUT)["visitors"]["entered"], visitors);
     Ok(())
 }
