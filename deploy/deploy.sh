@@ -53,7 +53,7 @@ main() {
 	[[ $CHANGED -eq 1 ]] || echo 'nothing to change'
 	show_cluster
 	[[ $CHANGED -eq 0 ]] || echo "clients: $STATE/client/client.toml"
-	[[ $CHANGED -eq 0 || ${#GATEWAYS[@]} -eq 0 ]] || echo "callers of a gateway: $STATE/client-CREDENTIAL/bearer.token"
+	[[ $CHANGED -eq 0 || ${#GATEWAYS[@]} -eq 0 ]] || echo "callers of a gateway: $STATE/client-CREDENTIAL/bearer.token, and its ca.pem for HTTPS"
 	! lacks_tls_ca || echo "TLS is enabled; add tls_ca = \"FILE\" to $STATE/client/client.toml, naming the CA certificate"
 	[[ $RESTART_NEEDED -eq 0 ]] || echo "the new settings need a restart; run make rolling-restart INVENTORY=$1"
 	for slot in $(active_slots; active_gateways); do

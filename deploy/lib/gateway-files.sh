@@ -14,10 +14,8 @@ gateway_dir() { if [[ ${SSH_PORT[$1]} == 22 ]]; then echo "gateway-${HOST[$1]}";
 
 listen_hosts() { host_of "${LISTEN[$1]}"; host_of "${ROOMS[$1]:-${LISTEN[$1]}}"; }
 
-# TLS applies to both listeners, or to neither.
-gateway_has_tls() { [[ $TLS == on ]] && grep -qvxE "$LOOPBACK_HOSTS" <<< "$(listen_hosts "$1")"; }
-
-gateway_scheme() { if gateway_has_tls "$1"; then echo https; else echo http; fi; }
+# Also on loopback, where another account could take a stopped gateway's port and receive the bearer token.
+gateways_have_tls() { [[ $TLS == on ]]; }
 
 # `credential remove` leaves no trace, so this list tells a revoked credential from one that prefix= has yet to create.
 has_used_credential() { grep -qsxF -- "${CREDENTIAL[$1]}" "$STATE/used-credentials"; }
@@ -77,7 +75,7 @@ provide_secrets() {
 	fi
 	has_used_credential "$1" || echo "${CREDENTIAL[$1]}" >> "$STATE/used-credentials"
 	mkdir -p "$dir"
-	gateway_has_tls "$1" || return 0
+	gateways_have_tls || return 0
 	# The operator's own certificate has no list of hosts.
 	[[ ! -f $dir/gateway.pem || -f $dir/certified-hosts ]] || return 0
 	manages_tls || { echo "$(name_of "$1"): put its gateway.pem and gateway.key in $dir; no host was changed" >&2; return 1; }
@@ -92,7 +90,7 @@ gateway_flags() {
 	for file in "$STATE/client-${CREDENTIAL[$1]}"/bearer{,-previous}.token; do
 		[[ ! -f $file ]] || flags+=" --bearer-token-file ${file##*/}"
 	done
-	! gateway_has_tls "$1" || flags+=' --tls-cert gateway.pem --tls-key gateway.key'
+	! gateways_have_tls || flags+=' --tls-cert gateway.pem --tls-key gateway.key'
 	[[ $TLS == on ]] || flags+=' --allow-cleartext'
 	echo "$flags${TEMPLATE[$1]:+ --rooms-template page.html}${FLAGS[$1]}"
 }
@@ -101,7 +99,7 @@ gateway_flags() {
 gateway_files() {
 	local dest=$WORK/$1 file files=("$STATE/client-${CREDENTIAL[$1]}"/{client.toml,*.token,*.pem})
 	mkdir -p "$dest"
-	! gateway_has_tls "$1" || files+=("$STATE/$(gateway_dir "$1")"/gateway.{pem,key})
+	! gateways_have_tls || files+=("$STATE/$(gateway_dir "$1")"/gateway.{pem,key})
 	for file in "${files[@]}"; do [[ ! -f $file ]] || install -m 600 "$file" "$dest"; done
 	[[ -z ${TEMPLATE[$1]} ]] || cp "${TEMPLATE[$1]}" "$dest/page.html"
 	for file in "$dest"/*; do echo "$file $GATEWAY_ETC/${file##*/} 600 ticketing-gateway"; done

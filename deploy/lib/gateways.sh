@@ -99,6 +99,8 @@ gateways_in_order() {
 require_spare_gateway() {
 	local listener at problem problems
 	[[ -z $(gateway_problem "$1") ]] || return 0
+	[[ -z $(running_flag "$1" rooms-listen) ]] || serves_other_hosts "$1" rooms-listen || echo "warning: $(name_of "$1")" \
+		'serves rooms only on loopback, so any visitors get 503 while it restarts; give each proxy two gateways with rooms=' >&2
 	for listener in listen rooms-listen; do
 		serves_other_hosts "$1" "$listener" || continue
 		problems=''
@@ -177,10 +179,11 @@ update_gateway_addresses() {
 }
 
 show_gateways() {
-	local at state version scheme
+	local at state version scheme=http
+	! gateways_have_tls || scheme=https
 	for at in "${GATEWAYS[@]}"; do
 		[[ -z ${SKIPPED_GATEWAYS[at]-} ]] || { echo "$(name_of "$at"): skipped"; continue; }
-		state=$(gateway_problem "$at") scheme=$(gateway_scheme "$at")
+		state=$(gateway_problem "$at")
 		version=$(as_root "$at" "$SSH_TIMEOUT_S" readlink /opt/ticketing/gateway 2> /dev/null) || version='unknown'
 		echo "$(name_of "$at"): ${state:+not }ready, binary ${version##*/}," \
 			"$scheme://${LISTEN[at]}${ROOMS[at]:+, rooms on $scheme://${ROOMS[at]}}"

@@ -165,7 +165,7 @@ wipe_hosts
 host() { on_host "$TEST_DIR" 2 "set -e; $1"; }
 INVENTORY=$TEST_DIR/shop.inventory
 cat > "$INVENTORY" <<END
-$(guide_block deploying 'Add gateways' 1 | sed 's/web-0.example.com/host-2.test/; q')
+$(guide_block deploying 'Add gateways' 1 | sed 's/10.0.0.4/host-2.test/; s/ listen=.*:8226//; q')
 $(for slot in 0 1 2; do echo "node host-$slot.test admin=10.99.0.1$slot:7225"; done)
 settings gateways.toml
 ssh_config ssh.conf

@@ -57,7 +57,7 @@ brand_gateway() {
 		echo '$(guide_block gateway 'Set its flags' 1)' > /etc/systemd/system/ticketing-gateway.service.d/override.conf
 		echo $(printf %q "$(branded_page)") > /etc/ticketing-gateway/page.html; systemctl daemon-reload"
 }
-expect_local_scrapes() { SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; /authorization:/d"; host 'curl -sSf 127.0.0.1:7225/readyz'; }
+expect_local_scrapes() { SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; $WITHOUT_TLS; /authorization:/d"; host 'curl -sSf 127.0.0.1:7225/readyz'; }
 
 begin_case "further flags keep the rooms listener, and the page, the health check and an invitation work in the sandbox"
 brand_gateway
@@ -72,7 +72,7 @@ expect_local_scrapes
 
 begin_case "the guide's rehearsal exempts its address, and removes the exemption"
 crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 50/s
-	ticketing-loadgen waiting-room http://shop.example.com/ --visitors 800 --seconds 0 --think 0'
+	ticketing-loadgen waiting-room https://shop.example.com/ --visitors 800 --seconds 0 --think 0'
 host "$(rooms_guide 'by a rehearsal' 1); $crowd"
 expect_exit 1 host "$(rooms_guide 'by a rehearsal' 3); $crowd"
 expect_output '--exempt-network'
@@ -350,6 +350,6 @@ expect_output 'a deployed gateway ignores the OPTIONS'
 host 'rm -r /etc/systemd/system/ticketing-gateway.service.d'
 operate deploy BINARY="$package"
 bearer=$INVENTORY.cluster/client-shop/bearer.token
-host "echo 'oauth2-bearer = $(< "$bearer")' > .curlrc"
+host "printf '%s\n' 'oauth2-bearer = $(< "$bearer")' 'proto-default = https' 'cacert = /etc/ticketing-gateway/ca.pem' > .curlrc"
 expect_sale_kept
-SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; /read.token/d" "$bearer"
+SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; /read.token/d" "$bearer" "$INVENTORY.cluster/ca.pem"

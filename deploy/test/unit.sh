@@ -46,7 +46,7 @@ inventory "$GATEWAY prefix=a/ prefix=b/ rooms=off"$'\n'"$THREE" || fail "$(cat "
 	|| fail 'wrong gateway options'
 inventory "$THREE$GATEWAY trusted-proxy=10.0.0.0/8 trusted-proxy=2001:DB8::/32,::1" || fail "$(cat "$WORK/output")"
 gateway_files "$FIRST_GATEWAY" > /dev/null
-grep -q '127.0.0.1:8226 --trusted-proxy=10.0.0.0/8 --trusted-proxy=2001:DB8::/32,::1$' \
+grep -q '127.0.0.1:8226 --tls-cert gateway.pem --tls-key gateway.key --trusted-proxy=10.0.0.0/8 --trusted-proxy=2001:DB8::/32,::1$' \
 	"$WORK/$FIRST_GATEWAY.service" || fail 'wrong flags in the unit'
 # The suites with hosts deploy from the release files, which have another layout.
 pack_shared_files
@@ -417,6 +417,7 @@ restart_of_first allowed "$PUBLIC" "$PUBLIC user=down" "$PUBLIC"
 restart_of_first refused "$PUBLIC" "$PUBLIC user=down" ''
 restart_of_first allowed "$PUBLIC" user=down
 restart_of_first allowed 'listen=[::1]:8225' user=down "$PUBLIC user=down"
+grep -q 'visitors get 503' "$WORK/output" || fail 'no warning of rooms on loopback'
 restart_of_first refused rooms=0.0.0.0:8226 'rooms=0.0.0.0:8226 user=down' "$PUBLIC rooms=off"
 RUNNING=10.0.0.5:9000 restart_of_first refused "$PUBLIC" "$PUBLIC user=down"
 RUNNING=10.0.0.5:9000 restart_of_first refused '' "$PUBLIC user=down"
