@@ -97,10 +97,8 @@ gateways_in_order() {
 # Exits if the gateway is the last ready one of several that serve its credential's locks, or rooms, to other hosts.
 # The callers of a loopback listener cannot fail over, so it neither needs a spare nor is one.
 require_spare_gateway() {
-	local listener at problem problems
+	local listener at problem problems has_spare=''
 	[[ -z $(gateway_problem "$1") ]] || return 0
-	[[ -z $(running_flag "$1" rooms-listen) ]] || serves_other_hosts "$1" rooms-listen || echo "warning: $(name_of "$1")" \
-		'serves rooms only on loopback, so any visitors get 503 while it restarts; give each proxy two gateways with rooms=' >&2
 	for listener in listen rooms-listen; do
 		serves_other_hosts "$1" "$listener" || continue
 		problems=''
@@ -108,12 +106,14 @@ require_spare_gateway() {
 			[[ $at != "$1" && ${CREDENTIAL[at]} == "${CREDENTIAL[$1]}" ]] || continue
 			serves_other_hosts "$at" "$listener" || continue
 			problem=$(gateway_problem "$at")
-			[[ -n $problem ]] || continue 2
+			[[ -n $problem ]] || { has_spare=$listener; continue 2; }
 			problems+=$problem$'\n'
 		done
 		[[ -z $problems ]] || { echo "${problems}stopped: $(name_of "$1") was not changed because no other gateway would" \
 			'serve its callers; repair those above, or remove them from the inventory' >&2; exit 1; }
 	done
+	[[ $has_spare == rooms-listen || -z $(running_flag "$1" rooms-listen) ]] || echo "warning: any visitors of $(name_of "$1")" \
+		'get 503 while it restarts; give each proxy two gateways whose rooms= is not on loopback, or set rooms=off' >&2
 }
 
 restart_gateway() {

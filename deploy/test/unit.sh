@@ -417,7 +417,9 @@ restart_of_first allowed "$PUBLIC" "$PUBLIC user=down" "$PUBLIC"
 restart_of_first refused "$PUBLIC" "$PUBLIC user=down" ''
 restart_of_first allowed "$PUBLIC" user=down
 restart_of_first allowed 'listen=[::1]:8225' user=down "$PUBLIC user=down"
-grep -q 'visitors get 503' "$WORK/output" || fail 'no warning of rooms on loopback'
+grep -q 'get 503' "$WORK/output" || fail 'no warning of rooms on loopback'
+restart_of_first allowed rooms=0.0.0.0:8226 rooms=0.0.0.0:8226
+[[ ! -s $WORK/output ]] || fail "$(cat "$WORK/output")"
 restart_of_first refused rooms=0.0.0.0:8226 'rooms=0.0.0.0:8226 user=down' "$PUBLIC rooms=off"
 RUNNING=10.0.0.5:9000 restart_of_first refused "$PUBLIC" "$PUBLIC user=down"
 RUNNING=10.0.0.5:9000 restart_of_first refused '' "$PUBLIC user=down"
