@@ -71,7 +71,8 @@ pub struct Options {
     #[arg(long, value_name = "DURATION", default_value = "0s", requires = "scripts", value_parser = duration(0.0..=86_400.0, SECONDS))]
     head_start: Duration,
     /// Spread the visitors over this many addresses in X-Forwarded-For, which the proxy must trust from
-    /// this host [default: 100000 with --scripts, and otherwise no such header].
+    /// this host. Undo that trust afterwards, because it lets this host forge any address [default: 100000 with
+    /// --scripts, and otherwise no such header].
     #[arg(long, value_name = "N", value_parser = number(1..=ADDRESSES_MAX))]
     addresses: Option<u32>,
     /// A page to load after entering, relative to URL; repeat it for more. Defaults to URL itself.

@@ -368,7 +368,8 @@ impl Rehearsal {
         if let limited @ 1.. = self.visitors.limited {
             warnings.push(format!(
                 "{limited} visitors were refused at first, because their network had had its share. If \
-                 `ticketing room status` names this host, make the proxy trust its X-Forwarded-For header."
+                 `ticketing room status` names this host, make the proxy trust its X-Forwarded-For header, only \
+                 for the rehearsal: this host can then forge any address."
             ));
         }
         warnings

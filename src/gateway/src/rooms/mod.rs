@@ -52,9 +52,9 @@ pub struct RoomOptions {
     #[arg(long, value_name = "FILE", requires = "rooms_listen")]
     pub rooms_template: Option<PathBuf>,
     /// A CDN or load balancer in front of the reverse proxy, such as 10.1.0.0/24. Repeat it or use commas. The
-    /// visitor is the last address in X-Forwarded-For that is outside these networks. Everything in them must append its
-    /// client's address to that header, or visitors can forge theirs. So never name a balancer that forwards only TCP;
-    /// use the PROXY protocol. Name a CDN only if the proxy refuses the CDN's other customers.
+    /// visitor is the last address in X-Forwarded-For that is outside these networks. Everything in them must append
+    /// its client's address to that header, or visitors can forge theirs. So never name a balancer that forwards only
+    /// TCP; use the PROXY protocol. Name a CDN only if the proxy refuses the CDN's other customers.
     #[arg(
         long,
         value_name = "CIDR",
