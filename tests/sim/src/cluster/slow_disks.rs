@@ -152,7 +152,7 @@ impl Sim {
                 0 => vec![ReadLogForPeer, ReadSnapshotForPeer],
                 1 => vec![*rng.pick(&BACKGROUND)],
                 2 => vec![*rng.pick(DiskOpKind::ALL)],
-                3 => vec![*rng.pick(&[WriteState, WriteState, WriteLog, Allocate])],
+                3 => vec![*rng.pick(&[WriteState, WriteState, WriteState, WriteLog, Allocate])],
                 _ => rng.pick(&[&[ReadLogForPeer], DiskOpKind::ALL]).to_vec(),
             };
             let delay_us = rng.range(1_000, 20_000) * MS;
