@@ -184,6 +184,8 @@ ticketing_raftlog::injected_bugs! {
     AssumesPeersLinked,
     /// A leader gives way although its peers' disks have been just as slow.
     IgnoresPeerDisks,
+    /// A leader that cannot commit stays because of an unrelated operation that hangs on a peer.
+    ComparesEveryDiskOp,
     /// A follower does not time its state file when the leader's disk hangs.
     SkipsTestVote,
     /// Any hung disk operation makes a node unready.

@@ -143,6 +143,7 @@ mutants! {
         YieldsWithoutStateFile => SlowDisks,
         AssumesPeersLinked => SlowDisks,
         IgnoresPeerDisks => SlowDisks,
+        ComparesEveryDiskOp => StuckLeader,
         SkipsTestVote => SlowDisks,
         UnreadyWhileDiskHangs => SlowDisks,
         ReadyWhileLogStalls => SlowDisks,

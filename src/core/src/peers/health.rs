@@ -10,7 +10,7 @@ use super::{ConnectionId, Peers};
 use crate::limits::{PEER_ALIVE_MS, PEER_OUTPUT_BYTES};
 use crate::metrics::counters::RecentMin;
 use crate::metrics::health::Problems;
-use crate::peers::wire::{Body, Keepalive};
+use crate::peers::wire::{Body, DiskWaits, Keepalive};
 
 /// A link counts as broken after this long without a byte. A false alarm only delays a leadership change.
 const LINK_SILENT_MS: u64 = 4 * PEER_ALIVE_MS;
@@ -99,8 +99,7 @@ pub struct OwnHealth {
     pub is_willing: bool,
     /// How long a write to the log takes.
     pub write_ms: u64,
-    /// See [`Keepalive::disk_wait_ms`].
-    pub disk_wait_ms: u64,
+    pub disk_waits_ms: DiskWaits,
 }
 
 /// One connection's part of the exchange.
@@ -160,7 +159,7 @@ impl Peers {
             durable_commit: self.raft.durable_commit,
             is_willing: self.health.is_willing,
             commit_ms: self.commit_ms().unwrap_or(u64::MAX),
-            disk_wait_ms: self.health.disk_wait_ms,
+            disk_waits_ms: self.health.disk_waits_ms,
             heard_slots: self.heard_slots(),
             sent_ms: now_ms,
             echo_ms: match exchange.keepalive.sent_ms {

@@ -22,7 +22,7 @@ pub struct StuckLeader {
     since_us: Us,
     /// A follower that stops for good at that time or soon after.
     leaver: Option<(usize, Us)>,
-    /// Whether a majority runs without the leader.
+    /// Whether a majority of healthy nodes runs without the leader.
     is_replaceable: bool,
 }
 
@@ -89,12 +89,19 @@ impl Sim {
         let since_us = self.now_us() + delay_us;
         let leaver = (nodes == 5 || !is_replaceable)
             .then(|| (followers[nodes - 2], since_us + rng.range(MS, SECOND)));
+        // A harmless hang on a follower rules out a transfer, but must not keep a useless leader in office.
+        let has_bystander =
+            matches!(kind, None | Some(WriteState | ReadLogForPeer)) && rng.chance(300);
+        if has_bystander {
+            let machine = &mut self.hosts[followers[0]];
+            (machine.hung_kinds, machine.hung_until_us) = (vec![CheckDir], self.plan.heal_at_us);
+        }
         self.stuck = Some(StuckLeader {
             host,
             kind,
             since_us,
             leaver,
-            is_replaceable,
+            is_replaceable: is_replaceable && !has_bystander,
         });
         self.trace(|| format!("{:?}", self.stuck));
         self.checkers.commits_stall(self.plan.heal_at_us);

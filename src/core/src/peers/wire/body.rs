@@ -85,6 +85,10 @@ pub enum Body<'a> {
     Profile(&'a [u8]),
 }
 
+/// For each kind of disk operation, how long a node's slowest recent one has taken, in milliseconds. 0 if none
+/// has timed out.
+pub type DiskWaits = [u32; 16];
+
 /// The sender's health and progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Keepalive {
@@ -98,8 +102,7 @@ pub struct Keepalive {
     pub is_willing: bool,
     /// About how long a commit would take if the sender led.
     pub commit_ms: u64,
-    /// How long the sender's slowest recent disk operation has taken, or 0 if none has timed out.
-    pub disk_wait_ms: u64,
+    pub disk_waits_ms: DiskWaits,
     /// Bit `n` is set if the sender has just heard from a voter of slot `n`.
     pub heard_slots: u8,
     /// The sender's clock.
@@ -140,7 +143,9 @@ impl<'a> Body<'a> {
                 put_entry_id(out, it.durable_commit);
                 out.push(it.is_willing.into());
                 put_u64(out, it.commit_ms);
-                put_u64(out, it.disk_wait_ms);
+                for wait_ms in it.disk_waits_ms {
+                    put_u32(out, wait_ms);
+                }
                 out.push(it.heard_slots);
                 put_u64(out, it.sent_ms);
                 put_u64(out, it.echo_ms);
@@ -200,7 +205,13 @@ impl<'a> Body<'a> {
                 durable_commit: reader.entry_id()?,
                 is_willing: reader.bool()?,
                 commit_ms: reader.u64()?,
-                disk_wait_ms: reader.u64()?,
+                disk_waits_ms: {
+                    let mut waits = DiskWaits::default();
+                    for wait_ms in &mut waits {
+                        *wait_ms = reader.u32()?;
+                    }
+                    waits
+                },
                 heard_slots: reader.u8()?,
                 sent_ms: reader.u64()?,
                 echo_ms: reader.u64()?,

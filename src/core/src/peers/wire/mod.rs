@@ -14,7 +14,7 @@ mod raft;
 mod tests;
 
 pub use addresses::{Addresses, AddressesBuffer};
-pub use body::{Body, Keepalive};
+pub use body::{Body, DiskWaits, Keepalive};
 pub use commit_ages::{CommitAge, CommitAges};
 pub use frame::{Frame, HEADER_BYTES, Malformed, Parsed, parse};
 pub use hello::{Hello, HelloError, Verdict, Versions};

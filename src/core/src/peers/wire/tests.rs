@@ -185,7 +185,7 @@ fn bodies() -> Vec<Body<'static>> {
             durable_commit: last,
             is_willing: true,
             commit_ms: 10,
-            disk_wait_ms: 13,
+            disk_waits_ms: std::array::from_fn(|kind| 700 + kind as u32),
             heard_slots: 0b101,
             sent_ms: 11,
             echo_ms: 12,

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use ticketing_raftlog::raft::{Config, Core, Input, Role};
 use ticketing_raftlog::{LogIndex, NodeId};
 
+use super::disk_history::DiskHistory;
 use super::settings::Comparison;
 use super::stuck_leader::can_win_without_leader;
 use crate::bug;
@@ -26,8 +27,6 @@ const SUCCESSOR_SLOW_MS: u64 = 5;
 /// A node stops being ready once its log has stalled for this many disk timeouts. Until then it is just slow,
 /// as the other nodes may be too.
 const LOG_STALLED_TIMEOUTS: u64 = 10;
-/// How long a node reports its slowest disk operation. Some, such as reads for peers, occur only on a leader.
-const DISK_WAIT_MEMORY_MS: u64 = 300_000;
 
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
@@ -40,8 +39,7 @@ pub(crate) struct HealthMonitor {
     due_ms: u64,
     hung_until_ms: u64,
     full_until_ms: u64,
-    // The longest wait for a hung operation, and when to forget it.
-    disk_wait: (u64, u64),
+    disk_history: DiskHistory,
     // While the disk hangs: the next entry to apply, and since when work has been waiting for it.
     unapplied: Option<(LogIndex, u64)>,
     leader_known_ms: u64,
@@ -114,6 +112,12 @@ impl Replica {
         health.set(Problem::Refused, is_refused);
         health.set(Problem::TailUncertain, self.core.is_tail_uncertain());
         monitor.check_leader(&self.core, &cluster.peers, health);
+        for (kind, since_ms) in self.actions.in_flight.iter() {
+            let waited_ms = monitor.waited_ms(since_ms);
+            if waited_ms >= monitor.disk_timeout_ms {
+                monitor.disk_history.record(monitor.now_ms, kind, waited_ms);
+            }
+        }
         let was_leader_hung = monitor.is_leader_hung(&self.core);
         let lagging = monitor.check_members(&self.core, &cluster.peers);
         if monitor.is_leader_hung(&self.core) && !was_leader_hung && !bug::SkipsTestVote.injected()
@@ -126,7 +130,7 @@ impl Replica {
             lagging,
             is_willing: cluster.is_willing_to_lead(&self.flags),
             write_ms: self.writer.write_ms(),
-            disk_wait_ms: monitor.disk_wait_ms(),
+            disk_waits_ms: monitor.disk_history.waits_ms(monitor.now_ms),
         });
         cluster
             .settings
@@ -154,7 +158,7 @@ impl HealthMonitor {
             due_ms: now_ms,
             hung_until_ms: 0,
             full_until_ms: 0,
-            disk_wait: (0, 0),
+            disk_history: DiskHistory::default(),
             unapplied: None,
             leader_known_ms: now_ms,
             members: BTreeMap::new(),
@@ -223,14 +227,9 @@ impl HealthMonitor {
             && self.waited_ms(since_ms) >= self.disk_timeout_ms
             && !bug::HidesHungDisk.injected()
         {
-            let (operation, waited_ms) = (kind.description(), self.waited_ms(since_ms));
             if !self.is_disk_hung() {
+                let (operation, waited_ms) = (kind.description(), self.waited_ms(since_ms));
                 tracing::warn!("{operation} has made no progress for {waited_ms} ms");
-            }
-            // A wait of the same order renews the memory. Much shorter ones must let it expire.
-            if 2 * waited_ms >= self.disk_wait_ms() {
-                let longest_ms = waited_ms.max(self.disk_wait_ms());
-                self.disk_wait = (longest_ms, self.now_ms + DISK_WAIT_MEMORY_MS);
             }
             self.hung_until_ms = self.now_ms + DISK_RECOVERY_MS;
         }
@@ -239,12 +238,6 @@ impl HealthMonitor {
         }
         health.set(Problem::DiskHung, self.is_disk_hung());
         health.set(Problem::DiskFull, self.now_ms < self.full_until_ms);
-    }
-
-    /// See [`crate::peers::wire::Keepalive::disk_wait_ms`].
-    fn disk_wait_ms(&self) -> u64 {
-        let (wait_ms, until_ms) = self.disk_wait;
-        if self.now_ms < until_ms { wait_ms } else { 0 }
     }
 
     /// `unapplied` is the next entry to apply, if any entry or proposal is waiting.
@@ -403,22 +396,6 @@ mod tests {
         assert!(is_hung(TIMEOUT_MS, Some(0)));
         assert!(is_hung(TIMEOUT_MS + DISK_RECOVERY_MS - 1, None));
         assert!(!is_hung(TIMEOUT_MS + DISK_RECOVERY_MS, None));
-    }
-
-    #[test]
-    fn reports_its_longest_wait_until_the_disk_has_long_been_faster() {
-        let (mut monitor, health) = (monitor(), Health::default());
-        let mut wait_ms = |at_ms: u64, waited_ms| {
-            run_until(&mut monitor, at_ms);
-            monitor.check_disk(Some((DiskOpKind::Scrub, at_ms - waited_ms)), false, &health);
-            monitor.disk_wait_ms()
-        };
-        assert_eq!(wait_ms(10_000, TIMEOUT_MS - 1), 0);
-        assert_eq!(wait_ms(20_000, 9_000), 9_000);
-        assert_eq!(wait_ms(30_000, 8_000), 9_000);
-        assert_eq!(wait_ms(30_000 + DISK_WAIT_MEMORY_MS - 1, 2_000), 9_000);
-        assert_eq!(wait_ms(30_000 + DISK_WAIT_MEMORY_MS, 2_000), 2_000);
-        assert_eq!(wait_ms(30_000 + 2 * DISK_WAIT_MEMORY_MS, 0), 0);
     }
 
     #[test]

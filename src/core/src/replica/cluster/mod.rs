@@ -3,10 +3,11 @@
 //!
 //! - Raft's extensions: [`read_index`], [`snapshot_transfer`] and this node's [`membership`].
 //! - Comparing the members: their state [`hashes`], [`settings`] and [`health`].
-//! - Giving up leadership: [`stuck_leader`].
+//! - Giving up leadership: [`stuck_leader`], which compares the members' [`disk_history`].
 //! - For operators: [`admin`] commands, the published [`status`], and [`uncertain_tail`].
 
 mod admin;
+mod disk_history;
 mod hashes;
 pub(super) mod health;
 mod membership;

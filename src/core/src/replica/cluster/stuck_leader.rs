@@ -215,10 +215,22 @@ impl Replica {
         })
     }
 
+    /// Compares the operations that hang on this node, and those that an election and a commit wait for. Another
+    /// one may hang on `node` for good, and do no harm.
     fn has_faster_disk(&self, node: NodeId, waited_ms: u64) -> bool {
-        let report = self.peers().and_then(|peers| peers.report_of(node));
-        report.is_some_and(|(_, report)| report.disk_wait_ms <= waited_ms / FASTER_FACTOR)
-            || bug::IgnoresPeerDisks.injected()
+        let Some((_, report)) = self.peers().and_then(|peers| peers.report_of(node)) else {
+            return false;
+        };
+        let hangs = |since_ms| self.health.waited_ms(since_ms) >= self.health.disk_timeout_ms;
+        let matters = |kind: &&DiskOpKind| {
+            matches!(kind, DiskOpKind::WriteLog | DiskOpKind::WriteState)
+                || self.actions.in_flight.since_ms(**kind).is_some_and(hangs)
+                || bug::ComparesEveryDiskOp.injected()
+        };
+        let mut kinds = DiskOpKind::ALL.iter().filter(matters);
+        kinds.all(|&kind| {
+            u64::from(report.disk_waits_ms[kind as usize]) * FASTER_FACTOR <= waited_ms
+        }) || bug::IgnoresPeerDisks.injected()
     }
 
     /// Lag does not count, because this leader may be its cause.

@@ -6,7 +6,7 @@ use crate::bug;
 
 macro_rules! kinds {
     ($($variant:ident = $description:literal,)*) => {
-        /// The purpose of a disk operation.
+        /// The purpose of a disk operation. The order is part of the peer protocol.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum DiskOpKind {
             $(#[doc = $description] $variant,)*
