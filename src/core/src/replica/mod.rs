@@ -334,6 +334,12 @@ impl Replica {
         self.writer.log()
     }
 
+    /// The memory of the cache of recent entries, at most [`Setup::cache_bytes`].
+    #[must_use]
+    pub fn cached_bytes(&self) -> usize {
+        self.writer.tail().cached_bytes()
+    }
+
     /// Whether this node is the leader and serves clients.
     #[must_use]
     pub fn is_ready(&self) -> bool {

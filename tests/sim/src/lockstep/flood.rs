@@ -76,7 +76,6 @@ pub fn run(seed: u64, keep: Keep) -> Outcome {
         plan.shard_limits.scale(table, RECORDS, window_keys);
         plan.shard_limits.silence_ms = u32::MAX;
         plan.channel_capacity = (channel_messages, channel_messages);
-        // Without the cache of recent entries, whose fixed size would dwarf the rest.
         (plan.durability, plan.segment_bytes) = (Durability::Memory, 1 << 20);
     });
     let key_seed = cluster.process(cluster.leader.expect("a leader")).key_seed;
@@ -97,9 +96,12 @@ pub fn run(seed: u64, keep: Keep) -> Outcome {
     let violation = loop {
         (turn, cluster.now_us) = (turn + 1, cluster.now_us + TURN_US);
         let is_stalled = |executor| executor == stalled && STALL_TURNS.contains(&turn);
+        // The cache of recent entries has its own limit, which would dwarf this budget.
+        let leader = cluster.process(cluster.leader.expect("a leader"));
+        let cached = leader.replica.cached_bytes() as i64;
         let mut meter = |work: &mut dyn FnMut()| {
             let counted = allocation_counter::measure(work);
-            peak = peak.max(used + counted.bytes_max as i64);
+            peak = peak.max(used - cached + counted.bytes_max as i64);
             used += counted.bytes_current;
         };
         for node in 0..NODES {

@@ -287,6 +287,11 @@ impl Tail {
         self.writing_epoch
     }
 
+    /// The size that is charged against the cache's limit.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.recent_bytes
+    }
+
     /// Removes the entries starting at `from` from the cache.
     fn drop_recent(&mut self, from: LogIndex) {
         self.evicted = self.evicted.min(from.previous());
