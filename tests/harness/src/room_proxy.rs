@@ -26,7 +26,10 @@ impl ProxyKind {
         match self {
             Self::Nginx => ("set $ticketing_needs_https 1;", ""),
             Self::Caddy => ("redir @ticketing_http", "#"),
-            Self::Traefik => ("Header(`X-Forwarded-Proto`, `http`)", "Method(`NONE`)"),
+            Self::Traefik => (
+                "HeaderRegexp(`X-Forwarded-Proto`, `^(http|ws)$`)",
+                "Method(`NONE`)",
+            ),
         }
     }
 }

@@ -48,8 +48,7 @@ http:
 
   middlewares:
     ticketing-retry:
-      # Any attempt may go to a gateway that has just died. Together they last about 2 s, so that the health check can
-      # notice a restarted gateway.
+      # A retry may pick a dead gateway again. So retry for about 2 s, until a health check has found a live one.
       retry: { attempts: 30, initialInterval: 50ms, status: ["502-504"] }
     ticketing-page:
       plugin:

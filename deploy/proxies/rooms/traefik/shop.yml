@@ -5,7 +5,7 @@ http:
     # Numbers and passes from HTTP are void over HTTPS, so redirect first. Behind a load balancer that terminates TLS,
     # this loops until traefik.yml has the balancer's networks.
     shop-http:
-      rule: Host(`shop.example.com`) && Header(`X-Forwarded-Proto`, `http`)
+      rule: Host(`shop.example.com`) && HeaderRegexp(`X-Forwarded-Proto`, `^(http|ws)$`)
       priority: 10000
       middlewares: [to-https]
       service: noop@internal

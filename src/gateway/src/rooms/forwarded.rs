@@ -14,8 +14,8 @@ use super::limits::FORWARDED_ADDRESSES_MAX;
 
 /// Accompanies every suggestion of `--trusted-proxy`.
 pub const WHOM_TO_TRUST: &str = "Add a load balancer or CDN to --trusted-proxy only if it appends its client's address \
-    to X-Forwarded-For, and the proxy refuses the CDN's other customers; otherwise visitors can forge their addresses. \
-    If a balancer forwards only TCP, use the PROXY protocol instead";
+    to X-Forwarded-For; otherwise visitors can forge their addresses. Your reverse proxy must also refuse a CDN's \
+    other customers. If a balancer forwards only TCP, use the PROXY protocol instead";
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

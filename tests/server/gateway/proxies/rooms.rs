@@ -110,6 +110,9 @@ fn http_is_redirected_before_the_room(kind: ProxyKind) {
             );
             assert_eq!(headers(&response, "set-cookie"), [""; 0]);
         }
+        let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n";
+        let response = send(&proxy, "GET /buy", upgrade, 0);
+        assert!([302, 307].contains(&response.status), "{response:?}");
     }
     assert_eq!(shop.site.status().unwrap()["issued"], 0);
     assert_eq!(shop.access_log(), [""; 0]);

@@ -6,7 +6,6 @@ use ticketing_raftlog::raft::{
 use ticketing_raftlog::{FIXED_SIZE, NodeId};
 
 use super::health::HealthMonitor;
-use super::stuck_leader::is_transfer_risky;
 use super::uncertain_tail;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use crate::metrics::health::Problem;
@@ -19,8 +18,6 @@ const TRANSFER_RETRY_MS: u64 = 2_000;
 pub(super) const SINGLE_MODE: &str =
     "this command requires a cluster, but the node runs in single mode";
 const CHANGING: &str = "another membership change is in progress";
-const NO_MAJORITY: &str = "the leader's disk hangs, and the successor reaches too few other voters to be \
-                           elected without it; first start the missing voters, or repair their links";
 const TRANSFERRING: &str = "a leadership transfer is in progress";
 
 /// The admin commands in progress.
@@ -88,27 +85,23 @@ impl Admin {
         health: &HealthMonitor,
     ) -> Result<Input, AdminResult> {
         let config = core.config().config;
-        let voter_of = |slot: u8| config.voters().get(usize::from(slot)).copied();
-        let is_risky = |successor| is_transfer_risky(core, peers, health, successor);
+        let can_vote =
+            |node| peers.is_connected(node) && !health.problems_of(node).contains(Problem::Silent);
         match *command {
             // Record the new node's address even on a follower, because this node may have become
             // the leader by the time the command is retried.
             AdminCommand::AddLearner { node, ref address } if config.slot_of(node).is_none() => {
                 peers.note_address(node, address.clone());
             }
-            AdminCommand::Transfer(Some(slot))
-                if voter_of(slot)
-                    .is_some_and(|to| Some(to) != core.leader() && is_risky(Some(to))) =>
+            AdminCommand::Transfer(_) | AdminCommand::Drain
+                if core.role() == Role::Leader
+                    && health.is_disk_hung()
+                    && !core.is_quorum(can_vote) =>
             {
-                return Err(later(NO_MAJORITY));
-            }
-            AdminCommand::Transfer(None) | AdminCommand::Drain if is_risky(None) => {
-                return Err(later(NO_MAJORITY));
-            }
-            AdminCommand::Replace { slot, .. }
-                if voter_of(slot) == core.leader() && is_risky(None) =>
-            {
-                return Err(later(NO_MAJORITY));
+                return Err(later(
+                    "the leader's disk hangs, and too few other voters are reachable to elect a \
+                     successor without it; start the missing voters first",
+                ));
             }
             AdminCommand::Drain => self.drained = true,
             AdminCommand::AcceptDataLoss { longest_lease_s } => {
@@ -131,7 +124,8 @@ impl Admin {
         }
         let voter = |slot: u8| {
             let slots = config.voters().len();
-            voter_of(slot).ok_or_else(|| {
+            let voter = config.voters().get(usize::from(slot)).copied();
+            voter.ok_or_else(|| {
                 refused(format!(
                     "no such slot: this cluster has {slots} slots, numbered from 0; {FIXED_SIZE}"
                 ))
@@ -166,8 +160,8 @@ impl Admin {
             // The transfer in progress reports its own result later.
             TransferResult::Busy => return,
             TransferResult::NoTarget => later(
-                "the successor is not ready: it must be reachable, not drained, keep up with \
-                 the log, have free disk space, and have accepted clients for 4 s",
+                "the successor is not ready: it must be reachable, not drained, have free disk \
+                 space, and have accepted clients for 4 s",
             ),
         };
         tracing::info!("leadership transfer: {result}");
