@@ -186,6 +186,8 @@ ticketing_raftlog::injected_bugs! {
     IgnoresPeerDisks,
     /// A leader that cannot commit stays because of an unrelated operation that hangs on a peer.
     ComparesEveryDiskOp,
+    /// A leader that cannot commit stays if its successor would need its vote.
+    NeverCountsOwnVote,
     /// A follower does not time its state file when the leader's disk hangs.
     SkipsTestVote,
     /// Any hung disk operation makes a node unready.

@@ -73,6 +73,7 @@ pub fn run(binary: &Path, only: &str) -> Result {
         let name = format!("broken link, {}", files.join(" and "));
         case(&name, 3, "", &|trial| broken_link(trial, files))?;
     }
+    case("broken link, drain", 3, "", &drain_over_a_broken_link)?;
     for (call, dir) in [(Call::Unlink, "log"), (Call::Sync, "snapshots")] {
         let name = format!("slow everywhere, {call:?} *{dir}*");
         case(&name, 3, SNAPSHOTS, &|trial| {
@@ -191,6 +192,19 @@ fn broken_link(trial: &mut Trial, files: &[&'static str]) -> Result<Duration> {
         return Err(format!("the transfer was not refused: {output}"));
     }
     Ok(took)
+}
+
+/// A steady leader does not write its state file, so nothing has shown that it could not vote.
+fn drain_over_a_broken_link(trial: &mut Trial) -> Result<Duration> {
+    network::drop_packets(1, 2)?;
+    trial.hang(Call::Sync, "state");
+    trial.longest_outage(|_| Ok(()))?;
+    let admin = trial.cluster.admin(HUNG).to_string();
+    match trial.cluster.command(&["drain", "--admin", &admin]) {
+        Err(error) if error.contains("too few other voters") => {}
+        other => return Err(format!("the drain was not refused: {other:?}")),
+    }
+    check_recovery(trial.longest_outage(|_| Ok(()))?, OBSERVATION / 2)
 }
 
 /// No grant waits for these calls. Every node must report them, and stay ready.

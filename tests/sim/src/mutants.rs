@@ -144,6 +144,7 @@ mutants! {
         AssumesPeersLinked => SlowDisks,
         IgnoresPeerDisks => SlowDisks,
         ComparesEveryDiskOp => StuckLeader,
+        NeverCountsOwnVote => StuckLeader,
         SkipsTestVote => SlowDisks,
         UnreadyWhileDiskHangs => SlowDisks,
         ReadyWhileLogStalls => SlowDisks,

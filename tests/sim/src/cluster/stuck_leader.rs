@@ -10,6 +10,7 @@ use crate::checkers::Check;
 use crate::checkers::progress::STUCK_US;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
+use crate::world::network::Block;
 
 const POLL_US: Us = 200 * MS;
 
@@ -96,12 +97,18 @@ impl Sim {
             let machine = &mut self.hosts[followers[0]];
             (machine.hung_kinds, machine.hung_until_us) = (vec![CheckDir], self.plan.heal_at_us);
         }
+        // The only other node with the whole log then needs the leader's vote.
+        let has_broken_link =
+            nodes == 5 && kind == Some(ReadLogForPeer) && absent.len() == 2 && rng.chance(500);
+        if has_broken_link {
+            self.partition(&[followers[0]], &followers[1..3], Block::Packets);
+        }
         self.stuck = Some(StuckLeader {
             host,
             kind,
             since_us,
             leaver,
-            is_replaceable: is_replaceable && !has_bystander,
+            is_replaceable: is_replaceable && !has_bystander && !has_broken_link,
         });
         self.trace(|| format!("{:?}", self.stuck));
         self.checkers.commits_stall(self.plan.heal_at_us);

@@ -85,23 +85,11 @@ impl Admin {
         health: &HealthMonitor,
     ) -> Result<Input, AdminResult> {
         let config = core.config().config;
-        let can_vote =
-            |node| peers.is_connected(node) && !health.problems_of(node).contains(Problem::Silent);
         match *command {
             // Record the new node's address even on a follower, because this node may have become
             // the leader by the time the command is retried.
             AdminCommand::AddLearner { node, ref address } if config.slot_of(node).is_none() => {
                 peers.note_address(node, address.clone());
-            }
-            AdminCommand::Transfer(_) | AdminCommand::Drain
-                if core.role() == Role::Leader
-                    && health.is_disk_hung()
-                    && !core.is_quorum(can_vote) =>
-            {
-                return Err(later(
-                    "the leader's disk hangs, and too few other voters are reachable to elect a \
-                     successor without it; start the missing voters first",
-                ));
             }
             AdminCommand::Drain => self.drained = true,
             AdminCommand::AcceptDataLoss { longest_lease_s } => {
@@ -160,8 +148,8 @@ impl Admin {
             // The transfer in progress reports its own result later.
             TransferResult::Busy => return,
             TransferResult::NoTarget => later(
-                "the successor is not ready: it must be reachable, not drained, have free disk \
-                 space, and have accepted clients for 4 s",
+                "the successor is not ready: it must be reachable, not drained, keep up with \
+                 the log, have free disk space, and have accepted clients for 4 s",
             ),
         };
         tracing::info!("leadership transfer: {result}");

@@ -23,7 +23,7 @@ impl DiskHistory {
     pub(super) fn record(&mut self, now_ms: u64, kind: DiskOpKind, waited_ms: u64) {
         let waited_ms = u32::try_from(waited_ms).unwrap_or(u32::MAX);
         let longest_ms = self.waits_ms(now_ms)[kind as usize].max(waited_ms);
-        // A wait of the same order renews the memory. Much shorter ones must let it expire.
+        // A wait of at least half the remembered one renews it. Shorter waits let it expire.
         if waited_ms >= longest_ms / 2 {
             let until_ms = now_ms + MEMORY_MS;
             self.0[kind as usize] = Wait {

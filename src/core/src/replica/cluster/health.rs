@@ -122,7 +122,7 @@ impl Replica {
         let lagging = monitor.check_members(&self.core, &cluster.peers);
         if monitor.is_leader_hung(&self.core) && !was_leader_hung && !bug::SkipsTestVote.injected()
         {
-            // The leader may give way, unless it learns that an election would be slow.
+            // The leader may give way, so show it whether this node could vote quickly.
             self.writer.test_vote();
         }
         cluster.peers.set_health(OwnHealth {

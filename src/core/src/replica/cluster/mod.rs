@@ -35,7 +35,7 @@ use self::read_index::ReadIndex;
 use self::settings::Comparison;
 use self::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender, Stored};
 use self::status::StatusPublisher;
-use self::stuck_leader::{StuckLeader, is_transfer_risky};
+use self::stuck_leader::StuckLeader;
 use super::raft::Payload;
 use super::storage::disk::Op;
 use super::storage::restore::Restore;
@@ -216,13 +216,12 @@ impl Replica {
         let (now_ms, cluster) = (self.now.ms(), of(&mut self.cluster));
         let fit =
             cluster.membership.is_fit_to_lead(now_ms) && cluster.is_willing_to_lead(&self.flags);
-        let drains = self.leadership.is_ready()
-            && cluster.admin.is_drained()
-            && !is_transfer_risky(&self.core, &cluster.peers, &self.health, None);
+        let drains = self.leadership.is_ready() && cluster.admin.is_drained();
         let transfers = drains && cluster.admin.should_transfer(now_ms);
         let retry = cluster.snapshot_receiver.tick(now_ms);
         self.step(retry)?;
         self.step(Input::FitToLead { fit })?;
+        let transfers = transfers && self.check_transfer(None).is_ok();
         self.step(transfers.then_some(Input::Transfer { to: None }))?;
         // Loop, because Raft can refuse a transfer immediately, and the shards must then be notified.
         while self.writer.is_open()
@@ -394,6 +393,10 @@ impl Replica {
     }
 
     pub(super) fn handle_admin(&mut self, request: AdminRequest) -> Result<(), FatalError> {
+        if let Err(reason) = self.check_transfer_by(&request.command) {
+            request.done(admin::later(reason));
+            return Ok(());
+        }
         match &mut self.cluster {
             None => request.done(admin::refused(admin::SINGLE_MODE)),
             Some(_) if !self.writer.is_open() => {

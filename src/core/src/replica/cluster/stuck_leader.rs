@@ -5,15 +5,15 @@
 //! - If it cannot commit, for any reason, it steps down. That also works if it cannot bring a successor
 //!   up to date.
 //!
-//! Giving way can do more harm than the fault. So the other voters must form a majority that reaches a
-//! successor, and whose disks have been much faster (ADR 0020).
+//! Giving way can do more harm than the fault. So a successor must reach a majority whose disks have been
+//! much faster (ADR 0020). A leader that still serves does not count itself, because it may be unable to vote.
 
-use ticketing_raftlog::raft::{Core, Input, PeerDelay, Role};
+use ticketing_raftlog::raft::{Core, Input, PeerDelay, PeerProgress, Role};
 use ticketing_raftlog::{LogIndex, NodeId, Term};
 
-use super::health::HealthMonitor;
 use super::of;
 use crate::bug;
+use crate::channels::admin::AdminCommand;
 use crate::fatal::FatalError;
 use crate::limits::DIR_CHECK_MS;
 use crate::metrics::health::Problem;
@@ -22,8 +22,10 @@ use crate::replica::{DiskOpKind, Replica};
 
 /// A leader steps down after this many disk timeouts or election timeouts, whichever are longer.
 const STEP_DOWN_TIMEOUTS: u64 = 6;
-/// A peer's disk is faster once the leader has waited this many times as long as that disk ever did recently.
+/// A peer's disk counts as faster if its longest recent wait, times this factor, is at most the leader's.
 const FASTER_FACTOR: u64 = 3;
+/// For this long after a write of its state file, a node counts on being able to persist a vote.
+const VOTE_TEST_VALID_MS: u64 = 5_000;
 
 #[derive(Debug, Default)]
 pub(super) struct StuckLeader {
@@ -52,18 +54,6 @@ pub(super) fn can_win_without_leader(
 ) -> bool {
     let counts = |voter| Some(voter) != core.leader() && can_vote(voter);
     counts(candidate) && can_win(core, peers, candidate, counts)
-}
-
-/// Whether a transfer to `wanted`, or else to the best successor, could leave the cluster without a leader.
-pub(super) fn is_transfer_risky(
-    core: &Core,
-    peers: &Peers,
-    health: &HealthMonitor,
-    wanted: Option<NodeId>,
-) -> bool {
-    let successor = wanted.or_else(|| core.known_successor());
-    let can_win = |successor| can_win_without_leader(core, peers, successor, |_| true);
-    core.role() == Role::Leader && health.is_disk_hung() && !successor.is_some_and(can_win)
 }
 
 fn can_win(
@@ -106,6 +96,47 @@ impl Replica {
         Ok(())
     }
 
+    /// Like [`Self::check_transfer`], for the transfer that `command` would start, if any.
+    pub(super) fn check_transfer_by(&mut self, command: &AdminCommand) -> Result<(), &'static str> {
+        let (config, own_id) = (self.core.config().config, self.health.node_id());
+        let voter = |slot: u8| config.voters().get(usize::from(slot)).copied();
+        match *command {
+            AdminCommand::Transfer(Some(slot)) => match voter(slot) {
+                Some(to) if to != own_id => self.check_transfer(Some(to)),
+                _ => Ok(()),
+            },
+            AdminCommand::Replace { slot, .. } if voter(slot) != Some(own_id) => Ok(()),
+            AdminCommand::Transfer(None) | AdminCommand::Drain | AdminCommand::Replace { .. } => {
+                self.check_transfer(None)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a transfer to `wanted`, or else to the best successor, could leave the cluster without a leader.
+    /// If the election needs this node's vote, that takes a test write, so the caller has to try again.
+    pub(super) fn check_transfer(&mut self, wanted: Option<NodeId>) -> Result<(), &'static str> {
+        let core = &self.core;
+        let successor = wanted.or_else(|| core.known_successor());
+        let needs_own_vote = (successor.zip(self.peers())).is_some_and(|(successor, peers)| {
+            !can_win_without_leader(core, peers, successor, |_| true)
+        });
+        let written_ms = self.writer.state_written_ms();
+        if core.role() != Role::Leader || !needs_own_vote {
+            Ok(())
+        } else if self.health.is_disk_hung() {
+            Err(
+                "the leader's disk hangs, and the successor reaches too few other voters to be elected \
+                 without it; first start the missing voters, or repair their links",
+            )
+        } else if self.now.ms() < written_ms + VOTE_TEST_VALID_MS {
+            Ok(())
+        } else {
+            self.writer.test_vote();
+            Err("the election needs the leader's vote, so the leader is testing its disk")
+        }
+    }
+
     /// How long this leader has held up the next commit, if it does.
     fn time_stalled_commit(&mut self) -> Option<u64> {
         let (core, commit) = (&self.core, self.core.commit());
@@ -129,17 +160,25 @@ impl Replica {
         Some(self.health.waited_ms((*stalled)?.1))
     }
 
-    /// Whether `node` is a peer that waits for this leader.
+    /// Whether `node` could vote, and would not hold up a successor's first commit.
     fn is_waiting(&self, node: NodeId) -> bool {
         match self.core.delay_of(node) {
-            None => node != self.health.node_id(),
+            None if node == self.health.node_id() => {
+                self.core.persisted() == self.core.last_index()
+                    && self
+                        .actions
+                        .in_flight
+                        .since_ms(DiskOpKind::WriteState)
+                        .is_none()
+            }
+            None => true,
             Some(PeerDelay::Snapshot) => self.health.is_disk_hung(),
             Some(PeerDelay::Network | PeerDelay::Disk) => false,
         }
     }
 
-    /// Raft's probe times only the peers' appends. If it is the state file that holds up this leader's, the
-    /// election would wait for the peers' state files, so those must prove faster too.
+    /// Raft's probe times only the peers' appends. If this leader's appends wait for its state file, the peers'
+    /// state files must be faster too, because an election writes them.
     fn may_yield_for_stalled_write(&self) -> bool {
         let in_flight = &self.actions.in_flight;
         let state_wait_ms = in_flight
@@ -154,13 +193,24 @@ impl Replica {
     }
 
     fn should_step_down(&self, waited_ms: u64) -> bool {
-        let timeout_ms = self
-            .health
-            .disk_timeout_ms
-            .max(self.core.election_timeout_ms());
+        let core = &self.core;
+        let timeout_ms = self.health.disk_timeout_ms.max(core.election_timeout_ms());
+        let is_better = |node| self.is_waiting(node) && self.may_do_better(node, waited_ms);
+        let counts = |node| match node == self.health.node_id() {
+            true => self.is_waiting(node) && !bug::NeverCountsOwnVote.injected(),
+            false => is_better(node),
+        };
+        // This node votes only for a candidate that has its whole log.
+        let wins_with_own_vote = |peer: PeerProgress| {
+            peer.matched == core.last_index()
+                && core.config().config.is_voter(peer.node)
+                && is_better(peer.node)
+                && self
+                    .peers()
+                    .is_some_and(|peers| can_win(core, peers, peer.node, counts))
+        };
         waited_ms >= STEP_DOWN_TIMEOUTS * timeout_ms
-            && self
-                .is_replaceable(|node| self.is_waiting(node) && self.may_do_better(node, waited_ms))
+            && (self.is_replaceable(is_better) || core.peers().any(wins_with_own_vote))
     }
 
     /// Whether the voters that `can_vote` could elect one of them without this leader.
@@ -215,15 +265,16 @@ impl Replica {
         })
     }
 
-    /// Compares the operations that hang on this node, and those that an election and a commit wait for. Another
-    /// one may hang on `node` for good, and do no harm.
+    /// Compares the operations that hang on this node. If the disk of `node` hangs now, also compares the writes that
+    /// an election and a commit wait for. Any other operation may hang there for good, and do no harm.
     fn has_faster_disk(&self, node: NodeId, waited_ms: u64) -> bool {
         let Some((_, report)) = self.peers().and_then(|peers| peers.report_of(node)) else {
             return false;
         };
+        let is_hung = self.health.problems_of(node).contains(Problem::DiskHung);
         let hangs = |since_ms| self.health.waited_ms(since_ms) >= self.health.disk_timeout_ms;
         let matters = |kind: &&DiskOpKind| {
-            matches!(kind, DiskOpKind::WriteLog | DiskOpKind::WriteState)
+            is_hung && matches!(kind, DiskOpKind::WriteLog | DiskOpKind::WriteState)
                 || self.actions.in_flight.since_ms(**kind).is_some_and(hangs)
                 || bug::ComparesEveryDiskOp.injected()
         };

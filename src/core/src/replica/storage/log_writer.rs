@@ -48,6 +48,7 @@ pub(crate) struct LogWriter {
     idle_since_ms: u64,
     // When the last append or write of the state file was started.
     started_ms: u64,
+    state_written_ms: u64,
     // Whether a write of the state file runs beside the appends.
     is_writing_beside: bool,
     write_us: RecentMin<16>,
@@ -187,6 +188,7 @@ impl LogWriter {
             buffer: Vec::new(),
             idle_since_ms: now.ms(),
             started_ms: now.ms(),
+            state_written_ms: now.ms(),
             is_writing_beside: false,
             write_us: RecentMin::default(),
             has_rewrite_failed: false,
@@ -213,6 +215,11 @@ impl LogWriter {
     /// When the last entry was written.
     pub(crate) fn idle_since_ms(&self) -> u64 {
         self.idle_since_ms
+    }
+
+    /// When the state file was last written, which includes the start of the process.
+    pub(crate) fn state_written_ms(&self) -> u64 {
+        self.state_written_ms
     }
 
     /// Whether an append is waiting for the disk itself.
@@ -482,7 +489,7 @@ impl LogWriter {
             return Ok(None);
         }
         result.map_err(|error| disk_error(&error, change.description()))?;
-        self.store = Some(store);
+        (self.store, self.state_written_ms) = (Some(store), now.ms());
         if !std::mem::take(&mut self.is_writing_beside) {
             self.in_flight = None;
         }
