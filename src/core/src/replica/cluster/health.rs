@@ -120,9 +120,13 @@ impl Replica {
         }
         let was_leader_hung = monitor.is_leader_hung(&self.core);
         let lagging = monitor.check_members(&self.core, &cluster.peers);
-        if monitor.is_leader_hung(&self.core) && !was_leader_hung && !bug::SkipsTestVote.injected()
+        if monitor.is_leader_hung(&self.core)
+            && !was_leader_hung
+            && !monitor.is_disk_hung()
+            && !bug::SkipsTestVote.injected()
         {
-            // The leader may give way, so show it whether this node could vote quickly.
+            // The leader may give way, so show it whether this node could vote quickly. A disk that already
+            // hangs needs no test, and a further sync would only slow it down.
             self.writer.test_vote();
         }
         cluster.peers.set_health(OwnHealth {
