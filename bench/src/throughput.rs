@@ -14,8 +14,8 @@ use crate::measure::{RAMP_UP, Workload};
 use crate::raw_client::Driver;
 use crate::{Result, format_number, median, published, spread};
 
-/// How long each grant of [`Load::HotKey`] is held.
-pub const HOT_KEY_HOLD: Duration = Duration::from_millis(2);
+/// How long each grant of [`Load::HeldKey`] is held.
+pub const HELD_KEY_HOLD: Duration = Duration::from_millis(2);
 /// The requests that [`Load::Pipelined`] keeps in flight.
 pub const PIPELINED_TASKS: u32 = 4 * 1_024;
 
@@ -31,7 +31,7 @@ pub enum Load {
     /// 1,000 connections, Zipf 0.99
     Zipf,
     /// one key, 256 waiters, 2 ms hold
-    HotKey,
+    HeldKey,
 }
 
 impl Load {
@@ -55,7 +55,11 @@ impl Load {
             Self::Shallow => (16, own_keys(16 * 32), Duration::ZERO),
             Self::Connections => (1_000, own_keys(1_000), Duration::ZERO),
             Self::Zipf => (1_000, Workload::skewed(1), Duration::ZERO),
-            Self::HotKey => (Workload::hot_key().tasks, Workload::hot_key(), HOT_KEY_HOLD),
+            Self::HeldKey => (
+                Workload::hot_key().tasks,
+                Workload::hot_key(),
+                HELD_KEY_HOLD,
+            ),
         };
         let clients = (0..connections).map(connect).collect::<Result<_>>()?;
         let mut driver = Driver::new(clients, workload, hold)?;

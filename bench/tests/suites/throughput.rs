@@ -12,7 +12,7 @@ use ticketing_harness::{Options, RawClient, Server, millis, secs};
 #[ignore = "slow: make slow-tests"]
 fn responders_serve_pipelines_and_wait_queues() {
     for mut responder in Subject::responders().unwrap() {
-        for load in [Load::Pipelined, Load::HotKey] {
+        for load in [Load::Pipelined, Load::HeldKey] {
             let sample = responder.measure(load, millis(50)).unwrap();
             assert_eq!(sample.busy_per_s, 0.0);
         }

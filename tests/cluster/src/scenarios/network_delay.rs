@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use ticketing_bench::machine::{Awake, Repeats, describe, with_steal};
 use ticketing_bench::measure::WINDOW;
-use ticketing_bench::throughput::{self, HOT_KEY_HOLD, PIPELINED_TASKS, sample_leader};
+use ticketing_bench::throughput::{self, HELD_KEY_HOLD, PIPELINED_TASKS, sample_leader};
 use ticketing_bench::{Result, format_number, median, published};
 use ticketing_harness::{RawClient, TIMEOUT, raw, secs};
 use ticketing_protocol::Reply;
@@ -68,7 +68,7 @@ const ROWS: [Row; 9] = [
     Row::one_commit("handoff, ms"),
     Row::one_commit("handoff of a set of 4 keys, ms"),
     Row::new("hot key with a 2 ms hold, pairs/s", |ms| {
-        1e3 / (HOT_KEY_HOLD.as_secs_f64() * 1e3 + ms)
+        1e3 / (HELD_KEY_HOLD.as_secs_f64() * 1e3 + ms)
     }),
     Row::new("pipelined, pairs/s", |ms| {
         f64::from(PIPELINED_TASKS) * 1e3 / (2.0 * ms)
@@ -140,7 +140,7 @@ fn measure(cluster: &mut Cluster, round: u32) -> Result<[f64; ROWS.len()]> {
     let ping = ping_ms()?;
     let [acquire, release, handoff] = latencies_ms(cluster, &["a"])?;
     let [_, _, set_handoff] = latencies_ms(cluster, &["a", "b", "c", "d"])?;
-    let hot_key = sample_leader(cluster, &tokens, throughput::Load::HotKey, WINDOW)?;
+    let hot_key = sample_leader(cluster, &tokens, throughput::Load::HeldKey, WINDOW)?;
     let pipelined = sample_leader(cluster, &tokens, throughput::Load::Pipelined, WINDOW)?;
     if cluster.terms() != terms {
         return Err("there was an election without a fault".into());
