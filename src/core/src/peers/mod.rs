@@ -12,6 +12,8 @@ mod admission;
 mod connection;
 mod dialer;
 mod disk;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fixture;
 mod handshake;
 mod health;
 mod network;
