@@ -315,7 +315,11 @@ fn glommio_tokio_and_unsafe_are_confined() {
         ),
         (
             "unsafe",
-            &["src/node/src/runtime/fd.rs", "raftlog/src/fs/mapping.rs"],
+            &[
+                "src/node/src/runtime/fd.rs",
+                "src/node/src/runtime/ring.rs",
+                "raftlog/src/fs/mapping.rs",
+            ],
         ),
     ] {
         for (file, code) in ["raftlog/src", "src", "tests/harness"]
@@ -331,6 +335,27 @@ fn glommio_tokio_and_unsafe_are_confined() {
                 name.display()
             );
         }
+    }
+}
+
+#[test]
+fn the_consensus_thread_uses_no_futures() {
+    for file in [
+        "runtime/helpers.rs",
+        "runtime/peer_socket.rs",
+        "runtime/ring.rs",
+        "security/tls_session.rs",
+        "server/appender.rs",
+        "server/dial.rs",
+        "server/peer_transport.rs",
+        "server/replica_driver.rs",
+        "server/resolver.rs",
+    ] {
+        forbid(
+            &format!("src/node/src/{file}"),
+            &["async", "await", "Future", "futures_lite", "glommio"],
+            "the consensus thread is one plain loop",
+        );
     }
 }
 

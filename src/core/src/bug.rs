@@ -196,6 +196,6 @@ ticketing_raftlog::injected_bugs! {
     ReadyWhileLogStalls,
     /// A leader that cannot commit does not step down.
     StuckLeaderStays,
-    /// The consensus executor itself reads the entries that are no longer in memory.
+    /// The consensus thread itself reads the entries that are no longer in memory.
     ReadsOnExecutor,
 }

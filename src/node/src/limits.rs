@@ -66,12 +66,12 @@ pub const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 /// How long the admin server waits for the replica to accept a command.
 pub const ADMIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Submission queue entries in each of an executor's three io_uring instances. Further requests
-/// wait in glommio's own queue.
+/// Submission queue entries of each io_uring instance. A shard has three, and the consensus thread one.
+/// Further requests wait in user space.
 pub const RING_DEPTH: usize = 128;
 
-/// The ring depth if the memlock limit is at least [`MEMLOCK_LARGE_BYTES`] or does not apply; it
-/// takes 1.5 MiB per executor. Deeper rings get a larger kernel hash table of pending polls. That
+/// A shard's ring depth if the memlock limit is at least [`MEMLOCK_LARGE_BYTES`] or does not apply; it
+/// takes 1.5 MiB per shard. Deeper rings get a larger kernel hash table of pending polls. That
 /// table is searched on every wake-up, and a small one is slow with thousands of connections.
 pub const RING_DEPTH_LARGE: usize = 4_096;
 /// With a memlock limit at least this high, io_uring rings use [`RING_DEPTH_LARGE`]. This limit
@@ -80,6 +80,7 @@ pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 
 /// Locked memory per executor: three rings of 16 KiB, and `IO_BUFFER_BYTES` once per ring. The kernel
 /// charges whole pages, of up to 64 KiB on aarch64, for each ring's two mappings and for the buffer.
+/// The consensus thread needs less, but is counted like a shard.
 #[must_use]
 pub const fn memlock_per_executor_bytes(page_bytes: u64) -> u64 {
     (220 << 10) + 3 * 3 * page_bytes
@@ -97,7 +98,7 @@ const _: () = assert!(
         <= MEMLOCK_USUAL_BYTES
 );
 
-/// Threads per executor: its own, and glommio's blocking thread.
+/// Threads per executor, at most: its own, and glommio's blocking thread.
 pub const THREADS_PER_EXECUTOR: usize = 2;
 /// Threads that a node needs besides its executors: blocking pools, io_uring workers, the admin
 /// server, its audit log, the watchdog and the config check.
@@ -106,7 +107,7 @@ pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 /// Open files reserved for log segments, peers and the admin address.
 pub const OPEN_FILES_RESERVE: u64 = 336;
 
-/// Open files per executor: three rings, an eventfd and a listener.
+/// Open files per executor, at most: three rings, an eventfd and a listener.
 pub const OPEN_FILES_PER_EXECUTOR: u64 = 5;
 
 /// The client connections that an open-files limit allows.
@@ -172,9 +173,13 @@ pub const CREDENTIAL_LOCKS_DEFAULT: u32 = 1 << 20;
 const _: () = assert!(CREDENTIAL_ACQUIRES_DEFAULT < WAITERS_PER_KEY_DEFAULT);
 const _: () = assert!(WAITERS_PER_KEY_DEFAULT <= IN_FLIGHT_MAX);
 
-/// The time that a shard spends on new connections before it serves the established ones again.
+/// The time that a thread spends on new connections before it serves the established ones again.
 /// Thousands of TLS handshakes in a row would delay their replies by seconds.
 pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);
+
+/// Bytes read from one peer between two waits of the consensus thread, so that a flood cannot delay
+/// its timers or the other peers. The read that reaches the limit may exceed it.
+pub const PEER_READ_BYTES_PER_WAIT: usize = 256 << 10;
 
 /// Listen backlog per shard. The kernel caps it at `net.core.somaxconn`.
 pub const LISTEN_BACKLOG: i32 = 16_384;

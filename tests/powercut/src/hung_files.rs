@@ -88,6 +88,10 @@ pub fn run(binary: &Path, only: &str) -> Result {
         println!("without verdicts on the disks, no grant for {baseline:.1?}");
         check_recovery(took, RECOVERY_MAX.max(2 * baseline))
     })?;
+    for (call, file) in [(Call::Write, ".seg"), (Call::Statfs, "")] {
+        let name = format!("consensus runs on, {call:?} *{file}*");
+        case(&name, 3, "", &|trial| consensus_runs_on(trial, call, file))?;
+    }
     case("appends everywhere", 3, "", &appends_everywhere)?;
     for &(call, file, settings) in ROUTINE {
         case(
@@ -251,6 +255,26 @@ fn slow_reads(trial: &mut Trial) -> Result<Duration> {
         true => Err("leadership went round".to_owned()),
         false => Ok(since.elapsed()),
     }
+}
+
+/// A disk that gets slower and slower must not block the consensus thread, also when a segment fills up.
+fn consensus_runs_on(trial: &mut Trial, call: Call, file: &'static str) -> Result<Duration> {
+    let (cluster, terms) = (&trial.cluster, trial.cluster.terms());
+    for (delay, length) in [(millis(50), secs(2)), (secs(3), OBSERVATION)] {
+        trial.delay_everywhere(call, file, delay);
+        let began = Instant::now();
+        while began.elapsed() < length {
+            trial.grants(HUNG);
+        }
+    }
+    trial.delay_everywhere(call, file, Duration::ZERO);
+    let since = Instant::now();
+    if (0..3).any(|slot| cluster.log(slot).contains("executor stalled")) || cluster.terms() != terms
+    {
+        return Err("the disk blocked a consensus thread".to_owned());
+    }
+    cluster.wait_until("the leader grants", || trial.grants(HUNG))?;
+    Ok(since.elapsed())
 }
 
 /// No node can serve, so none may stay ready.

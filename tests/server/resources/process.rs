@@ -45,8 +45,8 @@ fn executors_have_own_rings_and_segments_are_mapped() {
         );
         assert_eq!(
             rings,
-            3 * executors,
-            "each executor should have three io_uring instances"
+            3 * usize::from(shards) + 1,
+            "each shard should have three io_uring instances, and consensus one"
         );
 
         let maps = inspect(pid).maps().expect("read /proc");

@@ -5,7 +5,6 @@ use std::process::{Command, Output};
 use ticketing_core::fatal::Fatal;
 use ticketing_harness::process::{binary, run_to_exit};
 use ticketing_harness::{Options, RawClient, Server};
-use ticketing_node::runtime::{DirectFile, Executor};
 
 use crate::sandbox::denying;
 
@@ -102,19 +101,4 @@ fn reports_thread_limit() {
         );
         assert_refused(&serve(&setup), "TasksMax");
     }
-}
-
-#[test]
-fn glommio_panic_on_open_becomes_an_error() {
-    let reopen = || async {
-        let file = tempfile::NamedTempFile::new().expect("file");
-        let error = DirectFile::reopen(file.as_file())
-            .await
-            .expect_err("reopen should fail when statfs is denied");
-        assert!(error.to_string().contains("EACCES"), "{error}");
-    };
-    let executor = denying(libc::SYS_statfs, libc::EACCES, || {
-        Executor::spawn("test", None, reopen)
-    });
-    executor.expect("spawn").join().expect("join task");
 }

@@ -115,15 +115,15 @@ pub struct RelayChannel {
 }
 
 impl RelayChannel {
-    /// Creates both ends.
+    /// Creates both ends, each with the doorbell that its incoming messages ring.
     #[must_use]
-    pub fn pair() -> (Self, Self) {
-        let [mut one, mut other] = [Doorbell::new(), Doorbell::new()].map(|doorbell| {
-            let (sender, receiver) = channel(ADMIN_RELAY_MESSAGES, &doorbell);
+    pub fn pair(first: &Arc<Doorbell>, second: &Arc<Doorbell>) -> (Self, Self) {
+        let [mut one, mut other] = [first, second].map(|doorbell| {
+            let (sender, receiver) = channel(ADMIN_RELAY_MESSAGES, doorbell);
             Self {
                 sender,
                 receiver,
-                doorbell,
+                doorbell: Arc::clone(doorbell),
             }
         });
         std::mem::swap(&mut one.sender, &mut other.sender);
@@ -138,10 +138,16 @@ impl RelayChannel {
         }
     }
 
-    /// Waits for the next message. Only one task may call this.
+    /// Returns the next message without blocking.
+    #[must_use]
+    pub fn try_recv(&self) -> Option<(NodeId, Vec<u8>)> {
+        self.receiver.try_recv()
+    }
+
+    /// Waits for the next message. No other task may wait for this end's doorbell.
     pub async fn recv(&self) -> (NodeId, Vec<u8>) {
         loop {
-            if let Some(message) = self.receiver.try_recv() {
+            if let Some(message) = self.try_recv() {
                 return message;
             }
             std::future::poll_fn(|cx| self.doorbell.poll_rung(cx)).await;

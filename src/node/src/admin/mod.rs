@@ -355,7 +355,7 @@ mod tests {
             listen,
             Arc::new(view),
             command_handler,
-            RelayChannel::pair().0,
+            RelayChannel::pair(&Arc::default(), &Arc::default()).0,
         )
         .expect("served");
         ([127, 0, 0, 1], bound.port()).into()

@@ -49,7 +49,7 @@ pub(super) fn pin(cpu: usize) -> io::Result<()> {
     fd::set_affinity(0, &mask_of(&[cpu]))
 }
 
-/// Drops the affinity that a blocking thread inherits from the pinned executor that started it.
+/// Drops the affinity that a helper thread inherits from the pinned thread that started it.
 pub(super) fn unpin() {
     if let Some(mask) = HELPERS.get() {
         // Ignore errors: the thread then shares the executor's core, which is slower but correct.
@@ -59,16 +59,27 @@ pub(super) fn unpin() {
 
 /// Moves the calling executor's io_uring workers and its glommio thread to the helpers' CPUs.
 pub(super) async fn unpin_workers() {
-    let Some(mask) = HELPERS.get() else { return };
-    // glommio hides its rings, but all rings of a thread share their workers. Ignore errors: before
-    // Linux 5.14, the workers cannot be moved.
-    let _ = io_uring::IoUring::new(1).and_then(|it| fd::set_worker_affinity(&it, mask));
+    if HELPERS.get().is_none() {
+        return;
+    }
+    // glommio hides its rings, but all rings of a thread share their workers.
+    if let Ok(ring) = io_uring::IoUring::new(1) {
+        unpin_ring_workers(&ring);
+    }
     let moved = glommio::executor().spawn_blocking(|| {
         // It also inherits the executor's name.
         let _ = rustix::thread::set_name(c"glommio-helper");
         unpin();
     });
     moved.await;
+}
+
+/// Moves the io_uring workers of the calling thread, which has created `ring`, to the helpers' CPUs.
+pub(super) fn unpin_ring_workers(ring: &io_uring::IoUring) {
+    if let Some(mask) = HELPERS.get() {
+        // Ignore errors: before Linux 5.14, the workers cannot be moved.
+        let _ = fd::set_worker_affinity(ring, mask);
+    }
 }
 
 fn threads() -> impl Iterator<Item = libc::pid_t> {

@@ -19,8 +19,8 @@ use rustix::thread::{CapabilitySet, MembarrierCommand, capabilities, membarrier}
 use super::{cores, fd};
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
-/// Memory that each executor registers with io_uring for I/O buffers. This is the least that
-/// glommio allows; larger log writes use heap buffers.
+/// Memory that each executor registers with io_uring for file I/O. Shards do none, and this is the
+/// least that glommio allows.
 const IO_BUFFER_BYTES: usize = 64 << 10;
 /// How long startup waits for the kernel to free the locked memory of a process that has exited.
 const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
@@ -98,9 +98,6 @@ impl Executor {
                 let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
                 let _ = started.send(waker);
                 main().await;
-                // Let glommio's reactor close the dropped files, which releases their file locks.
-                // Use a new task, because a pending wake-up of this task would end the yield early.
-                spawn_local(yield_to_reactor()).await;
             });
         })?;
         // Send no signal yet: it could fail a system call that sets up the rings.
@@ -162,7 +159,7 @@ pub fn is_catching_panic() -> bool {
 }
 
 /// Runs `call` and converts a panic into an error, because glommio panics on some OS failures.
-pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
+fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
     CATCHING_PANIC.set(true);
     let result = catch_unwind(AssertUnwindSafe(call));
     CATCHING_PANIC.set(false);

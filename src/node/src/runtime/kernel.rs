@@ -54,6 +54,7 @@ pub fn probe_io_uring() -> io::Result<Vec<&'static str>> {
     let features = [
         (params.is_feature_nodrop(), "IORING_FEAT_NODROP"),
         (params.is_feature_fast_poll(), "IORING_FEAT_FAST_POLL"),
+        (params.is_feature_ext_arg(), "IORING_FEAT_EXT_ARG"),
         (
             params.is_feature_native_workers(),
             "IORING_FEAT_NATIVE_WORKERS",

@@ -1,16 +1,20 @@
-//! The server's interface to glommio: executors, timers, sockets and direct writes. It has most of the
-//! workarounds for glommio's pitfalls (`docs/adr/0015-glommio.md`). The watchdog, the shard's driver and the
-//! peers' transport, all in `server`, have the others.
+//! The server's interface to the kernel and to glommio.
 //!
-//! Sockets, files and timers belong to one executor and never leave its thread.
+//! - The shards use glommio's executors, timers and sockets. This module has most of the workarounds for its
+//!   pitfalls (`docs/adr/0015-glommio.md`). The watchdog and the shard's driver, in `server`, have the others.
+//! - The consensus thread uses a [`Ring`], its [`PeerSocket`]s and [`Helpers`].
+//!
+//! Sockets and timers never leave their thread.
 
 mod cores;
 mod executor;
 mod fd;
-mod file;
+mod helpers;
 mod kernel;
 pub mod logging;
 mod net;
+mod peer_socket;
+mod ring;
 mod throttle;
 
 use std::io;
@@ -26,10 +30,12 @@ pub use executor::{
     Executor, is_catching_panic, is_memlock_exempt, memlock_bytes, register_membarrier,
     spawn_local, yield_to_reactor,
 };
-pub use file::DirectFile;
 pub use glommio::timer::sleep;
+pub use helpers::Helpers;
 pub use kernel::{probe_io_uring, probe_membarrier};
-pub use net::{Listener, Socket, ThreadedListener};
+pub use net::{Listener, Socket};
+pub use peer_socket::PeerSocket;
+pub use ring::{Completion, Ring, Start};
 pub use throttle::Throttle;
 
 /// The process clock: monotonic time since a start shared by all executors.
@@ -71,17 +77,6 @@ pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| {
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-    })
-}
-
-/// Starts `work` on an unpinned thread from a pool that grows on demand. With glommio's fixed-size
-/// pool, persisting a vote could have to wait for a snapshot write.
-pub fn blocking<R: Send + 'static>(
-    work: impl FnOnce() -> R + Send + 'static,
-) -> impl Future<Output = R> + Unpin {
-    blocking::unblock(|| {
-        cores::unpin();
-        work()
     })
 }
 

@@ -1,13 +1,11 @@
-//! TCP sockets on glommio. They are created with `socket2` and then handed to glommio, whose own
-//! API can neither set the listen backlog nor bind before connecting.
+//! The shards' TCP sockets. A listener is created with `socket2` and then handed to glommio, whose own
+//! API cannot set the listen backlog.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -21,10 +19,6 @@ use super::fd;
 use crate::limits::{
     CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
 };
-
-/// A peer connection's `TCP_USER_TIMEOUT` is at least this many round trips, as measured when connecting, so that
-/// it does not break a slow link.
-const PEER_TCP_USER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 
 /// A listening socket of this executor. Several executors may listen on one
 /// address; the kernel spreads the connections over them.
@@ -48,14 +42,12 @@ impl Listener {
     /// # Errors
     /// The address cannot be bound.
     pub fn with_buffers(address: SocketAddr, buffer_bytes: Option<usize>) -> io::Result<Self> {
-        let domain = Domain::for_address(address);
-        let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+        let socket = new_socket(address)?;
         socket.set_reuse_port(true)?;
         if let Some(bytes) = buffer_bytes {
             socket.set_recv_buffer_size(bytes)?;
             socket.set_send_buffer_size(bytes)?;
         }
-        prepare(socket.as_fd())?;
         socket.bind(&address.into())?;
         // Use a large backlog. On overflow the kernel drops connections that the client considers
         // established.
@@ -82,40 +74,6 @@ impl Listener {
     }
 }
 
-/// A listener that accepts on a blocking thread, so that its socket closes as soon as the process
-/// dies. io_uring would keep it open for about 200 ms, which delays the peers' failure detection.
-#[derive(Debug)]
-pub struct ThreadedListener {
-    socket: Arc<socket2::Socket>,
-}
-
-impl ThreadedListener {
-    /// Listens exclusively on `address`.
-    ///
-    /// # Errors
-    /// The address cannot be bound.
-    pub fn bind(address: SocketAddr) -> io::Result<Self> {
-        let domain = Domain::for_address(address);
-        let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
-        prepare(socket.as_fd())?;
-        socket.bind(&address.into())?;
-        socket.listen(LISTEN_BACKLOG)?;
-        Ok(Self {
-            socket: Arc::new(socket),
-        })
-    }
-
-    /// Accepts a connection.
-    ///
-    /// # Errors
-    /// Usually a lack of file descriptors.
-    pub async fn accept(&self) -> io::Result<Socket> {
-        let socket = Arc::clone(&self.socket);
-        let (stream, _) = super::blocking(move || socket.accept()).await?;
-        Ok(Socket::new(fd::adopt(stream)))
-    }
-}
-
 /// A connected socket. It may be polled for reading by one task and written to
 /// by another of the same executor.
 #[derive(Debug)]
@@ -124,32 +82,6 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Connects to `address`, using `from` as the source IP if that address can reach it.
-    ///
-    /// # Errors
-    /// The OS error, such as `ConnectionRefused`.
-    pub async fn connect(from: IpAddr, address: SocketAddr) -> io::Result<Self> {
-        let domain = Domain::for_address(address);
-        let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
-        socket.set_nonblocking(true)?;
-        prepare(socket.as_fd())?;
-        let can_reach = from.is_ipv4() == address.is_ipv4()
-            && (address.ip().is_loopback() || !from.is_loopback());
-        if can_reach && !from.is_unspecified() {
-            socket.bind(&SocketAddr::new(from, 0).into())?;
-        }
-        match socket.connect(&address.into()) {
-            Err(error)
-                if error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {}
-            done => done?,
-        }
-        let socket = Self::new(fd::adopt(socket));
-        // Wait for the connection with an empty write, which completes once connecting succeeds or
-        // fails.
-        poll_fn(|cx| socket.poll_write(cx, &[])).await?;
-        Ok(socket)
-    }
-
     fn new(stream: TcpStream) -> Self {
         Self {
             stream: RefCell::new(stream),
@@ -212,21 +144,6 @@ impl Socket {
         set_user_timeout(fd, timeout)
     }
 
-    /// Makes the connection fail once the remote host has accepted no data for `timeout`, or for
-    /// several round trips if that is longer.
-    ///
-    /// # Errors
-    /// `getsockopt` or `setsockopt` failed.
-    pub fn fail_if_stalled(&self, timeout: Duration) -> io::Result<()> {
-        let stream = self.stream.borrow();
-        let fd = fd::of_stream(&stream);
-        let round_trip = Duration::from_micros(fd::tcp_info(fd)?.tcpi_rtt.into());
-        set_user_timeout(
-            fd,
-            timeout.max(round_trip * PEER_TCP_USER_TIMEOUT_ROUND_TRIPS),
-        )
-    }
-
     /// Shuts down both directions, which wakes a pending read.
     pub fn close(&self) {
         // Fails only if the connection is already closed.
@@ -250,9 +167,12 @@ impl Socket {
     }
 }
 
-/// Sets the socket options. Accepted sockets inherit them from their listener.
-fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
+/// Creates a TCP socket in the family of `address`. Accepted sockets inherit their listener's options.
+pub(super) fn new_socket(address: SocketAddr) -> io::Result<socket2::Socket> {
     use rustix::net::sockopt;
+    let domain = Domain::for_address(address);
+    let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+    let fd = socket.as_fd();
     // Lets a restarted server bind while old connections are in TIME_WAIT.
     sockopt::set_socket_reuseaddr(fd, true)?;
     sockopt::set_tcp_nodelay(fd, true)?;
@@ -260,10 +180,10 @@ fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     sockopt::set_tcp_keepidle(fd, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(fd, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(fd, KEEPALIVE_PROBES)?;
-    Ok(())
+    Ok(socket)
 }
 
-fn set_user_timeout(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
+pub(super) fn set_user_timeout(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
     let ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     rustix::net::sockopt::set_tcp_user_timeout(fd, ms)?;
     Ok(())

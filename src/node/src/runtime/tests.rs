@@ -5,6 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::rc::Rc;
 use std::sync::mpsc;
 
+use blocking::unblock;
 use ticketing_core::channels::{Doorbell, channel};
 
 use super::*;
@@ -25,24 +26,6 @@ async fn read(socket: &Socket, buffer: &mut [u8]) -> usize {
     poll_fn(|cx| socket.poll_read(cx, buffer))
         .await
         .expect("readable")
-}
-
-#[test]
-fn blocking_jobs_run_concurrently_and_tolerate_spurious_polls() {
-    run(|| async {
-        let (proceed, wait) = mpsc::channel();
-        let mut first = std::pin::pin!(blocking(move || wait.recv()));
-        for _ in 0..1_000 {
-            poll_fn(|cx| {
-                assert!(first.as_mut().poll(cx).is_pending());
-                Poll::Ready(())
-            })
-            .await;
-        }
-        let second = blocking(move || proceed.send(7)).await;
-        assert_eq!(second, Ok(()));
-        assert_eq!(first.await, Ok(7));
-    });
 }
 
 #[test]
@@ -80,7 +63,7 @@ fn serves_more_sockets_than_the_ring_depth() {
     let sockets = 3 * RING_DEPTH;
     run(move || async move {
         let (listener, address) = listen();
-        let clients = blocking(move || {
+        let clients = unblock(move || {
             let connect = |_| TcpStream::connect(address).expect("connected");
             (0..sockets).map(connect).collect::<Vec<_>>()
         });
@@ -100,7 +83,7 @@ fn serves_more_sockets_than_the_ring_depth() {
             });
         }
         let mut clients = clients.await;
-        blocking(move || {
+        unblock(move || {
             for (number, client) in clients.iter_mut().enumerate() {
                 client.write_all(&[number as u8]).expect("sent");
             }
@@ -124,7 +107,7 @@ fn serves_more_sockets_than_the_ring_depth() {
 fn sees_eof_that_arrives_with_the_last_bytes() {
     run(|| async {
         let (listener, address) = listen();
-        let client = blocking(move || {
+        let client = unblock(move || {
             let mut client = TcpStream::connect(address).expect("connected");
             client.write_all(b"last").expect("sent");
             client.shutdown(Shutdown::Write).expect("ended");
@@ -152,7 +135,7 @@ fn reads_past_urgent_data() {
     use rustix::net::{SendFlags, send};
     run(|| async {
         let (listener, address) = listen();
-        let client = blocking(move || TcpStream::connect(address).expect("connected"));
+        let client = unblock(move || TcpStream::connect(address).expect("connected"));
         let socket = listener.accept().await.expect("accepted");
         let mut client = client.await;
         let mut buffer = [0; 64];
@@ -217,7 +200,7 @@ fn writer_survives_backpressure() {
         .await;
         assert!(waited > 0, "32 MiB must fill the socket buffer");
         socket.finish();
-        let read = blocking(move || reader.join().expect("the reader should not panic")).await;
+        let read = unblock(move || reader.join().expect("the reader should not panic")).await;
         let sum = bytes.iter().map(|&byte| u64::from(byte)).sum();
         assert_eq!(read, (sum, BYTES));
     });
@@ -227,7 +210,7 @@ fn writer_survives_backpressure() {
 fn dropping_a_polled_socket_closes_it() {
     run(|| async {
         let (listener, address) = listen();
-        let client = blocking(move || TcpStream::connect(address).expect("connected"));
+        let client = unblock(move || TcpStream::connect(address).expect("connected"));
         let socket = listener.accept().await.expect("accepted");
         let mut client = client.await;
         let mut byte = [0];
@@ -237,7 +220,7 @@ fn dropping_a_polled_socket_closes_it() {
             "the read should time out: nothing was sent"
         );
         drop(socket);
-        let end = blocking(move || {
+        let end = unblock(move || {
             let limit = Duration::from_secs(20);
             client.set_read_timeout(Some(limit)).expect("set");
             client
@@ -252,7 +235,7 @@ fn dropping_a_polled_socket_closes_it() {
 fn dropping_a_socket_with_a_pending_event_closes_it() {
     run(|| async {
         let (listener, address) = listen();
-        let client = blocking(move || TcpStream::connect(address).expect("connected"));
+        let client = unblock(move || TcpStream::connect(address).expect("connected"));
         let socket = listener.accept().await.expect("accepted");
         let mut client = client.await;
         let mut byte = [0];
@@ -264,7 +247,7 @@ fn dropping_a_socket_with_a_pending_event_closes_it() {
         // Make the socket readable, then drop it before the event loop can handle that event.
         client.write_all(&byte).expect("sent");
         drop(socket);
-        let refused = blocking(move || {
+        let refused = unblock(move || {
             let limit = Duration::from_secs(20);
             client.set_write_timeout(Some(limit)).expect("set");
             let part = [7; 1 << 16];
@@ -370,58 +353,6 @@ fn a_busy_loop_that_yields_to_the_reactor_does_not_starve_sockets() {
         }
         assert_eq!(future::poll_once(reader).await, Some(Some(1)));
     });
-}
-
-#[test]
-fn connect_binds_the_source_address_and_reports_a_refusal() {
-    run(|| async {
-        let from = [127, 0, 0, 9].into();
-        let (listener, mut address) = listen();
-        let _client = Socket::connect(from, address).await.expect("connected");
-        assert_eq!(
-            listener
-                .accept()
-                .await
-                .expect("accepted")
-                .peer_addr()
-                .map(|it| it.ip()),
-            Some(from)
-        );
-        address.set_ip(from);
-        let refused = Socket::connect(from, address)
-            .await
-            .expect_err("connecting should fail without a listener");
-        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
-    });
-}
-
-#[test]
-fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    let recovery = file.reopen().expect("opened");
-    run(|| async move {
-        let direct = DirectFile::reopen(file.as_file()).await.expect("reopened");
-        assert!(
-            file.as_file().try_lock().is_err(),
-            "the file should be locked while it is open for direct writes"
-        );
-        // Test both a small write and one too large for io_uring's registered buffers.
-        for bytes in [vec![1; 4_096], vec![2; 1 << 20]] {
-            assert_eq!(direct.write_at(&bytes, 0).await.ok(), Some(bytes.len()));
-            assert!(std::fs::read(file.path()).expect("readable") == bytes);
-        }
-        // A wake-up that is still pending at exit must not keep the file from being closed.
-        let waker = poll_fn(|cx| std::task::Poll::Ready(cx.waker().clone())).await;
-        waker.wake();
-    });
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while recovery.try_lock().is_err() {
-        assert!(
-            Instant::now() < deadline,
-            "the file is still locked; the executor should have closed it"
-        );
-        std::thread::yield_now();
-    }
 }
 
 #[test]

@@ -1,14 +1,12 @@
-//! Runs rustls over the executor's sockets.
+//! A client's connection, with or without TLS.
 
 use std::cell::RefCell;
-use std::io::{self, Read, Write};
-use std::task::{Context, Poll, ready};
+use std::io;
+use std::task::{Context, Poll};
 
-use rustls::{ClientConnection, Connection, ServerConnection};
-use ticketing_core::address::Host;
-use ticketing_security::tls::{Acceptor, PeerTls};
+use ticketing_security::tls::Acceptor;
 
-use crate::limits::TLS_RECORD_BYTES;
+use super::tls_session::TlsSession;
 use crate::runtime::Socket;
 
 /// A plaintext or TLS connection.
@@ -22,32 +20,10 @@ impl ClientStream {
     /// Wraps an accepted socket. The TLS handshake runs during the first read.
     ///
     /// # Errors
-    /// rustls cannot create a session, which should not happen with a valid config.
+    /// As [`TlsSession::accept`].
     pub fn accept(tls: &Acceptor, socket: Socket) -> io::Result<Self> {
-        let session = ServerConnection::new(tls.config()).map_err(io::Error::other)?;
-        Ok(Self::under_tls(socket, Connection::Server(session)))
-    }
-
-    /// Wraps an outbound connection. The peer's certificate must be valid for `host`.
-    ///
-    /// # Errors
-    /// As [`Self::accept`].
-    pub fn connect(tls: &PeerTls, socket: Socket, host: &Host) -> io::Result<Self> {
-        let session =
-            ClientConnection::new(tls.outbound(), host.server_name()?).map_err(io::Error::other)?;
-        Ok(Self::under_tls(socket, Connection::Client(session)))
-    }
-
-    fn under_tls(socket: Socket, session: Connection) -> Self {
-        Self::Tls(Box::new(TlsSocket {
-            socket,
-            state: RefCell::new(State {
-                session,
-                outgoing: Vec::new(),
-                sent: 0,
-                taken: 0,
-            }),
-        }))
+        let session = RefCell::new(TlsSession::accept(tls)?);
+        Ok(Self::Tls(Box::new(TlsSocket { socket, session })))
     }
 
     /// Reads into `buffer`. Returns 0 at the end of the stream.
@@ -131,93 +107,50 @@ impl ClientStream {
 #[derive(Debug)]
 pub struct TlsSocket {
     socket: Socket,
-    state: RefCell<State>,
-}
-
-#[derive(Debug)]
-struct State {
-    session: Connection,
-    /// Buffered ciphertext, of which `sent` bytes are written.
-    outgoing: Vec<u8>,
-    sent: usize,
-    /// How many bytes of the current write have already been encrypted into `outgoing`.
-    taken: usize,
-}
-
-/// Adapts a socket to the non-blocking reader that rustls expects.
-struct Ciphertext<'a, 'b>(&'a Socket, &'a mut Context<'b>);
-
-impl io::Read for Ciphertext<'_, '_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.poll_read(self.1, buffer) {
-            Poll::Ready(result) => result,
-            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
-        }
-    }
+    session: RefCell<TlsSession>,
 }
 
 impl TlsSocket {
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let state = &mut *self.state.borrow_mut();
-        loop {
-            // First send any TLS handshake data that did not fit in the socket's send buffer
-            // earlier.
-            if let Poll::Ready(Err(error)) = state.flush_control(&self.socket, cx) {
-                return Poll::Ready(Err(error));
-            }
-            match state.session.reader().read(buffer) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => return Poll::Ready(done),
-            }
-            // Read from the socket only once before consuming plaintext again. rustls rejects input
-            // while its plaintext buffer is full, or after `close_notify`.
-            match state.session.read_tls(&mut Ciphertext(&self.socket, cx)) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Poll::Pending,
-                Ok(1..) => {}
-                ended => return Poll::Ready(ended),
-            }
-            if let Err(error) = state.session.process_new_packets() {
-                // Try to send the TLS alert.
-                let _ = state.flush_control(&self.socket, cx);
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
-            }
-        }
+        let socket = &mut NonBlocking(&self.socket, cx);
+        to_poll(self.session.borrow_mut().read(socket, buffer))
     }
 
     fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let state = &mut *self.state.borrow_mut();
-        if state.taken == 0 {
-            let some = &bytes[..bytes.len().min(TLS_RECORD_BYTES)];
-            state.taken = state.session.writer().write(some)?;
-        }
-        ready!(state.flush(&self.socket, cx))?;
-        Poll::Ready(Ok(std::mem::take(&mut state.taken)))
+        let socket = &mut NonBlocking(&self.socket, cx);
+        to_poll(self.session.borrow_mut().write(socket, bytes))
     }
 }
 
-impl State {
-    /// Flushes on behalf of a read, unless a write is blocked. Completing that write here would
-    /// deliver a grant that the shard still considers unwritten, and may release.
-    fn flush_control(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.taken {
-            0 => self.flush(socket, cx),
-            _ => Poll::Pending,
-        }
+/// Adapts a socket to [`TlsSession`], which expects `WouldBlock` in place of `Pending`.
+struct NonBlocking<'a, 'b>(&'a Socket, &'a mut Context<'b>);
+
+impl io::Read for NonBlocking<'_, '_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        from_poll(self.0.poll_read(self.1, buffer))
+    }
+}
+
+impl io::Write for NonBlocking<'_, '_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        from_poll(self.0.poll_write(self.1, bytes))
     }
 
-    /// Writes buffered ciphertext. Ready once all of it is written.
-    fn flush(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.session.wants_write() {
-            self.session.write_tls(&mut self.outgoing)?;
-        }
-        while self.sent < self.outgoing.len() {
-            match ready!(socket.poll_write(cx, &self.outgoing[self.sent..]))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.sent += count,
-            }
-        }
-        self.outgoing.clear();
-        self.sent = 0;
-        Poll::Ready(Ok(()))
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn from_poll(poll: Poll<io::Result<usize>>) -> io::Result<usize> {
+    match poll {
+        Poll::Ready(result) => result,
+        Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+    }
+}
+
+fn to_poll(result: io::Result<usize>) -> Poll<io::Result<usize>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+        result => Poll::Ready(result),
     }
 }

@@ -1,151 +1,164 @@
-//! Writes log appends to their segment.
+//! Writes durable appends to their segment, without blocking the consensus thread.
 //!
-//! A durable append is one direct write through io_uring (`docs/adr/0011-direct-writes.md`), or a
-//! write and sync on a helper thread where direct I/O is unavailable. Neither blocks the executor.
+//! An append is one direct write through the ring (`docs/adr/0011-direct-writes.md`), or a write and
+//! sync on a helper thread where direct I/O is unavailable.
 
+use std::fs::{File, OpenOptions};
 use std::io;
-use std::task::{Context, Poll, ready};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use futures_lite::future::{BoxedLocal, FutureExt as _};
+use rustix::fs::{FlockOperation, flock};
+use ticketing_core::channels::Doorbell;
 use ticketing_core::replica::{Append, DiskDone};
 use ticketing_raftlog::{Segment, SegmentId};
 
-use crate::runtime::{self, DirectFile};
+use crate::runtime::{Helpers, Ring, Start};
 
-/// Runs one durable append at a time.
-#[derive(Default)]
+/// After a write this slow, the next one starts on a kernel worker. The worker's wake-up would cost a fast
+/// disk about 5% of its commits, but a slow disk could block the consensus thread for seconds.
+const SLOW_WRITE: Duration = Duration::from_millis(2);
+
+/// Runs one append at a time.
 pub(super) struct Appender {
     target: Option<Target>,
-    writing: Option<BoxedLocal<(Target, DiskDone)>>,
+    /// The append that the ring is writing, and since when.
+    writing: Option<(Append, Instant)>,
+    next_start: Start,
+    helpers: Helpers<HelperResult>,
 }
 
-/// The segment that durable appends currently go to.
+/// The segment that appends currently go to.
 struct Target {
     segment_id: SegmentId,
     /// `None` if direct I/O is unavailable for this segment.
-    direct: Option<DirectFile>,
+    direct: Option<Arc<File>>,
+}
+
+enum HelperResult {
+    /// The segment of this append is open.
+    Opened(Target, Append),
+    Appended(Box<DiskDone>),
+    Closed,
 }
 
 impl Appender {
-    /// Starts an append, which [`Appender::poll`] then drives.
-    pub(super) fn start(&mut self, append: Append) {
+    pub(super) fn new(doorbell: &Arc<Doorbell>) -> Self {
+        Self {
+            target: None,
+            writing: None,
+            next_start: Start::OnWorker,
+            helpers: Helpers::new(doorbell),
+        }
+    }
+
+    /// Starts an append. Its result comes from [`Self::written`] or [`Self::poll_helpers`].
+    pub(super) fn start(&mut self, append: Append, ring: &mut Ring) {
         assert!(self.writing.is_none(), "another append is in progress");
-        self.writing = Some(write_durably(self.target.take(), append).boxed_local());
+        let target = self.target.as_ref();
+        match target.filter(|target| target.segment_id == append.segment.segment_id()) {
+            Some(Target {
+                direct: Some(file), ..
+            }) => {
+                ring.write_at(file, &append.bytes, append.offset, self.next_start);
+                self.writing = Some((append, Instant::now()));
+            }
+            Some(_) => self
+                .helpers
+                .start(|| HelperResult::Appended(append.run().into())),
+            None => {
+                self.close_segment();
+                self.helpers
+                    .start(|| HelperResult::Opened(Target::open(&append.segment), append));
+            }
+        }
+    }
+
+    /// Handles the completion of the ring's write. Returns `None` if the write is being repeated.
+    pub(super) fn written(
+        &mut self,
+        result: io::Result<usize>,
+        ring: &mut Ring,
+    ) -> Option<DiskDone> {
+        let (append, began) = self.writing.take().expect("an append is in progress");
+        self.next_start = match began.elapsed() < SLOW_WRITE {
+            true => Start::Inline,
+            false => Start::OnWorker,
+        };
+        match result.as_ref().map_err(io::Error::kind) {
+            Err(io::ErrorKind::Interrupted) => {}
+            Err(io::ErrorKind::InvalidInput) => self.stop_direct_writes(&append.segment),
+            Ok(&count) if count < append.bytes.len() => self.stop_direct_writes(&append.segment),
+            _ => return Some(append.done(result.map(drop))),
+        }
+        self.start(append, ring);
+        None
+    }
+
+    /// Call this whenever the doorbell has rung.
+    pub(super) fn poll_helpers(&mut self, ring: &mut Ring) -> Option<DiskDone> {
+        let mut appended = None;
+        while let Some(result) = self.helpers.next_result() {
+            match result {
+                HelperResult::Opened(target, append) => {
+                    self.target = Some(target);
+                    self.start(append, ring);
+                }
+                HelperResult::Appended(done) => appended = Some(*done),
+                HelperResult::Closed => {}
+            }
+        }
+        appended
     }
 
     pub(super) fn close_segment(&mut self) {
-        self.target = None;
+        if let Some(file) = self.target.take().and_then(|target| target.direct) {
+            self.helpers.start(|| {
+                drop(file);
+                HelperResult::Closed
+            });
+        }
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<DiskDone> {
-        let Some(writing) = &mut self.writing else {
-            return Poll::Pending;
-        };
-        let (target, done) = ready!(writing.poll(cx));
-        self.writing = None;
-        self.target = Some(target);
-        Poll::Ready(done)
+    fn stop_direct_writes(&mut self, segment: &Segment) {
+        let path = segment.path().display();
+        tracing::warn!(%path, "a direct write was rejected or short; using write and fdatasync");
+        self.close_segment();
+        self.target = Some(Target {
+            segment_id: segment.segment_id(),
+            direct: None,
+        });
     }
 }
 
 impl Target {
-    async fn open(segment: &Segment) -> Self {
-        let direct = match segment.file().as_os() {
-            Some(file) => DirectFile::reopen(file).await,
-            None => Err(io::ErrorKind::Unsupported.into()),
-        };
-        if let Err(error) = &direct {
+    fn open(segment: &Segment) -> Self {
+        let direct = open_direct(segment).inspect_err(|error| {
             let path = segment.path().display();
             tracing::warn!(%path, %error, "direct I/O is unavailable; using write and fdatasync");
-        }
+        });
         Self {
             segment_id: segment.segment_id(),
-            direct: direct.ok(),
+            direct: direct.ok().map(Arc::new),
         }
     }
 }
 
-async fn write_durably(target: Option<Target>, append: Append) -> (Target, DiskDone) {
-    let mut target = match target {
-        Some(target) if target.segment_id == append.segment.segment_id() => target,
-        _ => Target::open(&append.segment).await,
-    };
-    if let Some(direct) = &target.direct {
-        let result = direct.write_at(&append.bytes, append.offset).await;
-        if !is_refused_or_short(&result, append.bytes.len()) {
-            return (target, append.done(result.map(drop)));
-        }
-        let path = append.segment.path().display();
-        tracing::warn!(%path, "a direct write was rejected or short; using write and fdatasync");
-        target.direct = None;
-    }
-    (target, runtime::blocking(|| append.run()).await)
-}
-
-fn is_refused_or_short(result: &io::Result<usize>, wanted: usize) -> bool {
-    match result {
-        Ok(written) => *written < wanted,
-        Err(error) => error.kind() == io::ErrorKind::InvalidInput,
-    }
+/// Opens the segment a second time, such that a completed write is on stable storage.
+fn open_direct(segment: &Segment) -> io::Result<File> {
+    let file = segment.file().as_os().ok_or(io::ErrorKind::Unsupported)?;
+    // This path refers to the same file even if it has been renamed.
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let direct = OpenOptions::new()
+        .write(true)
+        .custom_flags(libc::O_DIRECT | libc::O_DSYNC)
+        .open(path)?;
+    // An io_uring write can outlive a killed process. It keeps this lock held, so recovery can wait for it.
+    flock(&direct, FlockOperation::NonBlockingLockShared)?;
+    Ok(direct)
 }
 
 #[cfg(test)]
-mod tests {
-    use std::future::poll_fn;
-    use std::sync::Arc;
-
-    use ticketing_raftlog::{ClusterId, SegmentSpec};
-
-    use super::*;
-
-    #[test]
-    fn direct_and_fallback_appends_reach_the_file() {
-        let dir = tempfile::tempdir().expect("temp dir");
-        let spec = SegmentSpec {
-            fs: ticketing_raftlog::fs::Fs::os(),
-            dir: dir.path().to_path_buf(),
-            cluster_id: ClusterId([1; 16]),
-            segment_id: SegmentId(1),
-            segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
-            salt: 0,
-            surplus: Vec::new(),
-            reuse: None,
-            is_awaited: Default::default(),
-        };
-        let segment = Arc::new(Segment::create(&spec).expect("a segment"));
-        let executor = runtime::Executor::spawn("test", None, move || async move {
-            let mut appender = Appender::default();
-            // 100 bytes are not block-aligned, so direct I/O fails and a buffered write is used.
-            for (at, length) in [(1, 8_192), (3, 4_096), (6, 100), (7, 4_096)] {
-                appender.start(Append {
-                    segment: Arc::clone(&segment),
-                    offset: at * 4_096,
-                    bytes: vec![at as u8; length],
-                    sync: true,
-                });
-                poll_fn(|cx| appender.poll(cx)).await;
-                let file = segment.file();
-                let mut read = vec![0; length];
-                file.read_exact_at(&mut read, at * 4_096).expect("readable");
-                assert_eq!(read, vec![at as u8; length]);
-            }
-        });
-        executor
-            .expect("the executor should start")
-            .join()
-            .expect("the executor should not panic");
-    }
-
-    #[test]
-    fn only_rejected_or_short_writes_fall_back() {
-        let refused = || Err(io::ErrorKind::InvalidInput.into());
-        assert!(is_refused_or_short(&refused(), 4_096));
-        assert!(is_refused_or_short(&Ok(4_095), 4_096));
-        assert!(!is_refused_or_short(&Ok(4_096), 4_096));
-        let failed = Err(io::Error::from_raw_os_error(5));
-        assert!(
-            !is_refused_or_short(&failed, 4_096),
-            "EIO must not be retried"
-        );
-    }
-}
+mod tests;

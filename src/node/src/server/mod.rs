@@ -23,6 +23,7 @@ mod appender;
 mod boot_clock;
 mod config_monitor;
 pub mod crash;
+mod dial;
 mod dry_run;
 mod exit;
 mod last_start;
@@ -31,7 +32,7 @@ mod peer_transport;
 mod preflight;
 mod random;
 mod refusals;
-pub mod replica_driver;
+mod replica_driver;
 mod resolver;
 mod secrets;
 mod shard_driver;
@@ -103,7 +104,7 @@ pub fn serve(config: &Config) {
     );
     let wiring = Wiring::new(config, listen, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened.identity, placement.clone()));
-    let (to_peers, to_admin) = RelayChannel::pair();
+    let (to_peers, to_admin) = RelayChannel::pair(&Doorbell::new(), wiring.replica_doorbell());
     let admin = admin.map(|address| {
         let listen = admin::Listen {
             address,
@@ -180,10 +181,8 @@ pub fn serve(config: &Config) {
         flags.request_shutdown();
     }
     ring(&doorbells);
-    for executor in running {
-        if let Err(error) = executor.join() {
-            exit(Fatal::Executor, error);
-        }
+    if let Err(error) = running.join() {
+        exit(Fatal::Executor, error);
     }
     tracing::info!("stopped");
 }

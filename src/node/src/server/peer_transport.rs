@@ -1,254 +1,296 @@
-//! The glommio driver of [`Peers`]: one task per connection moves bytes and does TLS.
+//! The driver of [`Peers`]: opens and closes its connections, and moves their bytes.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::io;
-use std::net::SocketAddr;
-use std::rc::{Rc, Weak};
-use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use futures_lite::future;
 use ticketing_core::address::Address;
 use ticketing_core::auth::shared::Shared;
+use ticketing_core::channels::Doorbell;
 use ticketing_core::channels::admin::RelayChannel;
+use ticketing_core::fatal::{Fatal, FatalError};
 use ticketing_core::peers::{Action, ConnectionId, Peers};
-use ticketing_core::replica::Replica;
 use ticketing_security::auth_log::{self, Port};
 use ticketing_security::tls::PeerTls;
 
+use super::dial::Dial;
 use super::resolver::Resolver;
 use crate::limits::{HANDSHAKE_SLICE, PEER_REDIAL_MAX_MS};
-use crate::runtime::{self, Clock, ThreadedListener, Throttle, spawn_local};
-use crate::security::stream::ClientStream;
-
-/// Bytes read from one peer before its task yields to the others.
-const PEER_YIELD_BYTES: usize = 1 << 20;
+use crate::runtime::{Clock, Helpers, PeerSocket, Ring};
+use crate::security::tls_session::TlsSession;
 
 /// The network settings of a cluster node.
 #[derive(Debug)]
-pub struct TransportSetup {
+pub(super) struct TransportSetup {
     pub(super) listen: SocketAddr,
     pub(super) tls: Option<Shared<PeerTls>>,
     pub(super) allow_cleartext: bool,
-    /// `None` if the node has no admin server.
+    /// `None` if the node has no admin server. Its messages ring the consensus thread's doorbell.
     pub(super) admin: Option<RelayChannel>,
 }
 
-/// The sockets of the replica's peer connections.
-pub(super) struct PeerTransport(Rc<Transport>);
-
-struct Transport {
-    // Weak, because glommio leaks detached tasks when the executor ends.
-    replica: Weak<RefCell<Replica>>,
+/// The sockets of the replica's peer connections. A socket's token in the ring is its connection's ID.
+pub(super) struct PeerTransport {
     setup: TransportSetup,
+    /// Has one `accept` running, and gets the listener back with its result.
+    acceptor: Helpers<(TcpListener, TcpStream, SocketAddr)>,
     resolver: Resolver,
-    /// Keeps the TLS handshakes of unauthenticated callers from delaying consensus.
-    throttle: Throttle,
+    dials: BTreeMap<ConnectionId, Dial>,
+    streams: BTreeMap<ConnectionId, Stream>,
+    /// The unauthenticated connections that are ready, in FIFO order. Their TLS handshakes are
+    /// expensive, and any host can ask for them.
+    handshakes: VecDeque<ConnectionId>,
+    doorbell: Arc<Doorbell>,
     clock: Clock,
-    tasks: RefCell<BTreeMap<ConnectionId, Task>>,
 }
 
-/// A connection's task. It exits when this entry is removed.
-#[derive(Default)]
-struct Task {
-    waker: Option<Waker>,
-    stream: Option<Rc<ClientStream>>,
+/// An established connection.
+struct Stream {
+    socket: PeerSocket,
+    tls: Option<TlsSession>,
 }
 
 impl PeerTransport {
     pub(super) fn start(
-        replica: Rc<RefCell<Replica>>,
         setup: TransportSetup,
+        doorbell: &Arc<Doorbell>,
         clock: Clock,
-    ) -> io::Result<Self> {
-        let listener = ThreadedListener::bind(setup.listen)?;
-        let transport = Rc::new(Transport {
-            replica: Rc::downgrade(&replica),
+    ) -> Result<Self, FatalError> {
+        let listen = setup.listen;
+        let listener = PeerSocket::listen(listen).map_err(|error| {
+            Fatal::Listen.error(format_args!(
+                "cannot listen for peers on {listen}: {error}; is another process using it?"
+            ))
+        })?;
+        let acceptor = Helpers::new(doorbell);
+        acceptor.start(|| accept(listener));
+        Ok(Self {
             setup,
-            resolver: Resolver::default(),
-            throttle: Throttle::new(HANDSHAKE_SLICE),
+            acceptor,
+            resolver: Resolver::new(doorbell),
+            dials: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            handshakes: VecDeque::new(),
+            doorbell: Arc::clone(doorbell),
             clock,
-            tasks: RefCell::default(),
-        });
-        spawn_local(Rc::clone(&transport).accept(listener));
-        spawn_local(Rc::clone(&transport).send_admin_messages());
-        Ok(Self(transport))
+        })
     }
 
-    /// Executes the pending actions. The replica must not be borrowed.
-    pub(super) fn flush(&self) {
-        self.0.with_peers(|_| ());
+    /// Reads and writes a connection, or queues it for [`Self::poll`] if it is unauthenticated.
+    pub(super) fn socket_ready(&mut self, id: ConnectionId, peers: &mut Peers, ring: &mut Ring) {
+        if !peers.is_unauthenticated(id) {
+            self.transfer(id, peers, ring, Stream::write_and_read);
+        } else if !self.handshakes.contains(&id) {
+            self.handshakes.push_back(id);
+        }
     }
-}
 
-impl Transport {
-    /// Calls `call`, then executes the pending actions. Returns `None` if the replica has stopped.
-    fn with_peers<T>(self: &Rc<Self>, call: impl FnOnce(&mut Peers) -> T) -> Option<T> {
-        let replica = self.replica.upgrade()?;
-        let mut replica = replica.borrow_mut();
-        let peers = replica.peers_mut()?;
-        let result = call(peers);
+    /// Continues the dials and the handshakes, and takes one new connection and one admin message.
+    /// Rings the doorbell if more work may be left.
+    pub(super) fn poll(&mut self, peers: &mut Peers, ring: &mut Ring) {
+        self.resolver.poll_helpers();
+        for (id, dial) in std::mem::take(&mut self.dials) {
+            self.continue_dial(id, dial, peers, ring);
+        }
+        if let Some((listener, stream, from)) = self.acceptor.next_result() {
+            self.acceptor.start(|| accept(listener));
+            let id = peers.accepted(self.clock.now_us(), from);
+            let opened = PeerSocket::new(stream).and_then(|socket| self.open(socket, None, peers));
+            self.add_stream(id, opened, peers, ring);
+        }
+        if let Some((to, message)) = self.setup.admin.as_ref().and_then(RelayChannel::try_recv) {
+            peers.send_admin_message(to, &message);
+            self.doorbell.ring();
+        }
+        let mut slice_began = None;
+        while let Some(id) = self.handshakes.pop_front() {
+            let began = *slice_began.get_or_insert_with(Instant::now);
+            self.transfer(id, peers, ring, Stream::write_and_read);
+            if began.elapsed() >= HANDSHAKE_SLICE {
+                break;
+            }
+        }
+    }
+
+    /// When to call [`Self::poll`] if nothing else happens.
+    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+        match self.handshakes.is_empty() {
+            true => self.dials.values().filter_map(Dial::deadline_ms).min(),
+            false => Some(0),
+        }
+    }
+
+    pub(super) fn start_actions(&mut self, peers: &mut Peers, ring: &mut Ring) {
         while let Some(action) = peers.poll_action() {
-            self.execute(action);
+            match action {
+                Action::Dial(id, address, timeout) => match self.dial(address, timeout) {
+                    Ok(dial) => self.continue_dial(id, dial, peers, ring),
+                    Err(error) => peers.closed(self.clock.now_us(), id, error),
+                },
+                Action::Write(id) => self.transfer(id, peers, ring, Stream::write),
+                Action::Read(id) => self.socket_ready(id, peers, ring),
+                Action::Finish(id) => {
+                    if let Some(stream) = self.streams.get(&id) {
+                        stream.socket.finish();
+                    }
+                }
+                Action::LogAuthFailure(_, from, reason) => {
+                    auth_log::failed(Port::Peer, from, reason);
+                }
+                Action::Close(id) => {
+                    self.dials.remove(&id);
+                    self.streams.remove(&id);
+                }
+            }
         }
         while let Some((from, message)) = peers.poll_admin_message() {
             if let Some(admin) = &self.setup.admin {
                 admin.send(from, message);
             }
         }
-        Some(result)
     }
 
-    fn execute(self: &Rc<Self>, action: Action) -> Option<()> {
-        let tasks = &self.tasks;
-        match action {
-            Action::Dial(id, address, timeout) => {
-                self.spawn(id, Rc::clone(self).dial(id, address, timeout))
-            }
-            Action::Read(id) | Action::Write(id) => {
-                tasks.borrow().get(&id)?.waker.as_ref()?.wake_by_ref()
-            }
-            Action::Finish(id) => tasks.borrow().get(&id)?.stream.as_ref()?.finish(),
-            Action::LogAuthFailure(_, from, reason) => auth_log::failed(Port::Peer, from, reason),
-            Action::Close(id) => {
-                let task = tasks.borrow_mut().remove(&id)?;
-                task.waker?.wake();
-                task.stream?.close();
-            }
-        }
-        Some(())
-    }
-
-    async fn send_admin_messages(self: Rc<Self>) -> Option<()> {
-        loop {
-            let (to, message) = self.setup.admin.as_ref()?.recv().await;
-            self.with_peers(|peers| peers.send_admin_message(to, &message))?;
-            runtime::yield_to_reactor().await;
-        }
-    }
-
-    async fn accept(self: Rc<Self>, listener: ThreadedListener) -> Option<()> {
-        loop {
-            let Ok(socket) = listener.accept().await else {
-                // File descriptors have probably run out.
-                runtime::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS)).await;
-                continue;
-            };
-            let Some(from) = socket.peer_addr() else {
-                continue;
-            };
-            self.with_peers(|peers| {
-                let id = peers.accepted(self.clock.now_us(), from);
-                let stream =
-                    socket.fail_if_stalled(peers.send_timeout()).and_then(|()| {
-                        match &self.setup.tls {
-                            None => Ok(ClientStream::Plain(socket)),
-                            Some(tls) => ClientStream::accept(tls.get().inbound(), socket),
-                        }
-                    });
-                let this = Rc::clone(&self);
-                self.spawn(id, async move { this.run(id, stream?).await });
-            })?;
-        }
-    }
-
-    async fn dial(
-        self: Rc<Self>,
-        id: ConnectionId,
-        address: Address,
-        timeout: Duration,
-    ) -> io::Result<()> {
+    fn dial(&mut self, address: Address, timeout_per_ip: Duration) -> io::Result<Dial> {
         // Addresses from admin commands and gossip have not passed the config's checks.
         if self.setup.tls.is_none() && !self.setup.allow_cleartext && !address.host.is_loopback() {
             return Err(io::Error::other(
                 "a non-loopback address requires [peers.tls], or allow_cleartext = true",
             ));
         }
-        let socket = self
-            .resolver
-            .connect(self.setup.listen, &address, timeout)
-            .await?;
-        self.with_peers(|peers| socket.fail_if_stalled(peers.send_timeout()))
-            .transpose()?;
-        let stream = match &self.setup.tls {
-            None => ClientStream::Plain(socket),
-            Some(tls) => ClientStream::connect(&tls.get(), socket, &address.host)?,
-        };
-        self.with_peers(|peers| peers.connected(self.clock.now_us(), id));
-        self.run(id, stream).await
+        Ok(Dial::new(self.setup.listen.ip(), address, timeout_per_ip))
     }
 
-    /// Runs `work` until it fails or the state machine closes the connection.
-    fn spawn(
-        self: &Rc<Self>,
+    fn continue_dial(
+        &mut self,
         id: ConnectionId,
-        work: impl Future<Output = io::Result<()>> + 'static,
-    ) {
-        self.tasks.borrow_mut().insert(id, Task::default());
-        let this = Rc::clone(self);
-        spawn_local(async move {
-            let closed = poll_fn(|cx| match this.tasks.borrow_mut().get_mut(&id) {
-                None => Poll::Ready(Ok(())),
-                Some(task) => {
-                    task.waker.get_or_insert_with(|| cx.waker().clone());
-                    Poll::Pending
-                }
-            });
-            if let Err(error) = future::or(closed, work).await {
-                this.with_peers(|peers| peers.closed(this.clock.now_us(), id, error));
-            }
-        });
-    }
-
-    async fn run(self: Rc<Self>, id: ConnectionId, stream: ClientStream) -> io::Result<()> {
-        let stream = Rc::new(stream);
-        if let Some(task) = self.tasks.borrow_mut().get_mut(&id) {
-            task.stream = Some(Rc::clone(&stream));
-        }
-        let transfer = || {
-            poll_fn(|cx| {
-                self.with_peers(|peers| self.poll_io(cx, peers, id, &stream))
-                    .unwrap_or_else(|| Poll::Ready(Err(io::ErrorKind::NotConnected.into())))
-            })
-        };
-        while self.with_peers(|peers| peers.is_unauthenticated(id)) == Some(true) {
-            self.throttle.run(transfer()).await?;
-        }
-        let mut bytes_since_yield = 0;
-        loop {
-            bytes_since_yield += transfer().await?;
-            if bytes_since_yield >= PEER_YIELD_BYTES {
-                bytes_since_yield = 0;
-                runtime::yield_to_reactor().await;
-            }
-        }
-    }
-
-    /// Writes as much as possible, then reads once. Returns the number of bytes read.
-    fn poll_io(
-        &self,
-        cx: &mut Context<'_>,
+        mut dial: Dial,
         peers: &mut Peers,
-        id: ConnectionId,
-        stream: &ClientStream,
-    ) -> Poll<io::Result<usize>> {
-        while let output @ [_, ..] = peers.output(id) {
-            match stream.poll_write(cx, output)? {
-                Poll::Pending => break,
-                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                Poll::Ready(count) => peers.written(id, count),
+        ring: &mut Ring,
+    ) {
+        let connected = dial.poll(self.clock.now_ms(), &mut self.resolver);
+        let Some(connected) = connected.transpose() else {
+            if let Some(socket) = dial.socket() {
+                ring.watch(socket, id.0);
             }
-        }
-        let Some(buffer) = peers.read_buffer(id) else {
-            return Poll::Pending;
+            self.dials.insert(id, dial);
+            return;
         };
-        let count = ready!(stream.poll_read(cx, buffer))?;
-        if count == 0 {
-            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        let opened = connected.and_then(|socket| self.open(socket, Some(dial.address()), peers));
+        if opened.is_ok() {
+            peers.connected(self.clock.now_us(), id);
         }
-        peers.received(self.clock.now_us(), id, count);
-        Poll::Ready(Ok(count))
+        self.add_stream(id, opened, peers, ring);
+    }
+
+    /// `dialed` is `None` for an inbound connection.
+    fn open(
+        &self,
+        socket: PeerSocket,
+        dialed: Option<&Address>,
+        peers: &Peers,
+    ) -> io::Result<Stream> {
+        socket.fail_if_stalled(peers.send_timeout())?;
+        let tls = self.setup.tls.as_ref().map(|tls| match dialed {
+            Some(address) => TlsSession::connect(&tls.get(), &address.host),
+            None => TlsSession::accept(tls.get().inbound()),
+        });
+        Ok(Stream {
+            socket,
+            tls: tls.transpose()?,
+        })
+    }
+
+    fn add_stream(
+        &mut self,
+        id: ConnectionId,
+        opened: io::Result<Stream>,
+        peers: &mut Peers,
+        ring: &mut Ring,
+    ) {
+        match opened {
+            Ok(stream) => {
+                self.streams.insert(id, stream);
+                self.socket_ready(id, peers, ring);
+            }
+            Err(error) => peers.closed(self.clock.now_us(), id, error),
+        }
+    }
+
+    /// Calls `call` on an established connection, and has the ring watch it if it would block.
+    fn transfer(
+        &mut self,
+        id: ConnectionId,
+        peers: &mut Peers,
+        ring: &mut Ring,
+        call: fn(&mut Stream, ConnectionId, &mut Peers, Clock) -> io::Result<()>,
+    ) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        match call(stream, id, peers, self.clock) {
+            Ok(()) => ring.watch(&stream.socket, id.0),
+            Err(error) => peers.closed(self.clock.now_us(), id, error),
+        }
     }
 }
+
+impl Stream {
+    /// Writes until the output is empty or the socket would block.
+    fn write(&mut self, id: ConnectionId, peers: &mut Peers, _: Clock) -> io::Result<()> {
+        while let output @ [_, ..] = peers.output(id) {
+            let result = match &mut self.tls {
+                Some(tls) => tls.write(&mut self.socket, output),
+                None => self.socket.write(output),
+            };
+            match result {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(count) => peers.written(id, count),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Also reads until [`Peers`] pauses the connection or the socket would block.
+    fn write_and_read(
+        &mut self,
+        id: ConnectionId,
+        peers: &mut Peers,
+        clock: Clock,
+    ) -> io::Result<()> {
+        self.write(id, peers, clock)?;
+        while let Some(buffer) = peers.read_buffer(id) {
+            let result = match &mut self.tls {
+                Some(tls) => tls.read(&mut self.socket, buffer),
+                None => self.socket.read(buffer),
+            };
+            match result {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(count) => peers.received(clock.now_us(), id, count),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Blocks until a connection arrives.
+fn accept(listener: TcpListener) -> (TcpListener, TcpStream, SocketAddr) {
+    loop {
+        match listener.accept() {
+            Ok((stream, from)) => {
+                let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+                return (listener, stream, from);
+            }
+            // File descriptors have probably run out.
+            Err(_) => std::thread::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

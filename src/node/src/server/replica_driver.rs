@@ -1,108 +1,147 @@
-//! Drives the [`Replica`] on a glommio executor.
+//! The consensus thread: one loop that drives the [`Replica`] from one [`Ring`].
+//!
+//! ```text
+//! peers' sockets, the append --> ring ------+
+//! shards, helper threads ------> doorbell --+--> wait --> turn --> sends, append, helper threads
+//! the replica's timers --------> deadline --+      ^                            |
+//!                                                  +----------------------------+
+//! ```
+//!
+//! The thread sleeps only in that wait, and every other step does a bounded amount of work, so that
+//! heartbeats go out on time. `docs/adr/0005-where-consensus-runs.md` lists the few calls that can block.
 
-use std::cell::RefCell;
-use std::future::poll_fn;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
 
-use futures_lite::future::{BoxedLocal, FutureExt as _};
 use ticketing_core::channels::Doorbell;
-use ticketing_core::fatal::Fatal;
+use ticketing_core::fatal::{Fatal, FatalError};
+use ticketing_core::peers::{ConnectionId, Peers};
 use ticketing_core::replica::{Action, DiskDone, Now, Replica, Setup};
 
 use super::appender::Appender;
 use super::boot_clock::BootClock;
-use super::exit::{exit, exit_with};
+use super::exit::exit_with;
 use super::peer_transport::{PeerTransport, TransportSetup};
-use crate::runtime::{self, Alarm, Clock};
+use crate::runtime::{self, Clock, Completion, Helpers, Ring};
 
-/// Creates the replica. That reads the log, so do not call this on an executor. A fatal error exits the
-/// process.
-pub fn create(setup: Setup, clock: Clock) -> Replica {
+struct Driver {
+    replica: Replica,
+    ring: Ring,
+    doorbell: Arc<Doorbell>,
+    appender: Appender,
+    disk_ops: Helpers<DiskDone>,
+    /// `None` on a single node.
+    transport: Option<PeerTransport>,
+    clock: Clock,
+    boot_clock: BootClock,
+}
+
+/// Creates the replica, which reads the whole log. A fatal error exits the process.
+pub(super) fn create(setup: Setup, clock: Clock) -> Replica {
     Replica::new(now(&BootClock::new(), clock), setup).unwrap_or_else(|error| exit_with(error))
 }
 
-/// Runs the replica until graceful shutdown completes. A fatal error exits the process.
-pub async fn run(
+/// Runs the replica until graceful shutdown completes.
+pub(super) fn run(
     replica: Replica,
+    ring: Ring,
     doorbell: Arc<Doorbell>,
     clock: Clock,
     transport: Option<TransportSetup>,
-) {
-    let boot_clock = BootClock::new();
-    let replica = Rc::new(RefCell::new(replica));
-    let transport = transport.map(|setup| {
-        let listen = setup.listen;
-        PeerTransport::start(Rc::clone(&replica), setup, clock).unwrap_or_else(|error| {
-            exit(
-                Fatal::Listen,
-                format_args!(
-                    "cannot listen for peers on {listen}: {error}; is another process using it?"
-                ),
-            )
-        })
-    });
-    // Runs one turn and its actions. Returns whether an append completed at once.
-    let turn = |appender: &mut Appender, disk_ops: &mut Vec<BoxedLocal<DiskDone>>| {
-        let mut state = replica.borrow_mut();
-        state
-            .turn(now(&boot_clock, clock))
-            .unwrap_or_else(|error| exit_with(error));
-        let mut has_appended = false;
-        while let Some(action) = state.poll_action() {
+) -> Result<(), FatalError> {
+    let transport = transport.map(|setup| PeerTransport::start(setup, &doorbell, clock));
+    let mut driver = Driver {
+        replica,
+        ring,
+        appender: Appender::new(&doorbell),
+        disk_ops: Helpers::new(&doorbell),
+        doorbell,
+        transport: transport.transpose()?,
+        clock,
+        boot_clock: BootClock::new(),
+    };
+    loop {
+        driver.take_completions();
+        // The next two steps handle everything for which the doorbell has rung so far.
+        driver.doorbell.clear();
+        driver.take_helper_results();
+        driver.replica.turn(now(&driver.boot_clock, clock))?;
+        driver.start_actions();
+        if driver.replica.is_stopped() {
+            return Ok(());
+        }
+        driver.wait()?;
+    }
+}
+
+impl Driver {
+    /// Reads the sockets that are ready, and completes the append.
+    fn take_completions(&mut self) {
+        while let Some(completion) = self.ring.next_completion() {
+            match completion {
+                Completion::Ready(token) => {
+                    self.with_transport(|transport, peers, ring| {
+                        transport.socket_ready(ConnectionId(token), peers, ring);
+                    });
+                }
+                Completion::Written(result) => {
+                    if let Some(done) = self.appender.written(result, &mut self.ring) {
+                        self.replica.disk_done(done);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Collects finished disk operations, new connections and resolved names.
+    fn take_helper_results(&mut self) {
+        while let Some(done) = self.disk_ops.next_result() {
+            self.replica.disk_done(done);
+        }
+        if let Some(done) = self.appender.poll_helpers(&mut self.ring) {
+            self.replica.disk_done(done);
+        }
+        self.with_transport(PeerTransport::poll);
+    }
+
+    /// Sends to the peers first, so that they write a batch while this node does.
+    fn start_actions(&mut self) {
+        self.with_transport(PeerTransport::start_actions);
+        while let Some(action) = self.replica.poll_action() {
             match action {
-                Action::Append(append) if append.sync => appender.start(append),
+                Action::Append(append) if append.sync => {
+                    self.appender.start(append, &mut self.ring);
+                }
                 // Without a sync, an append only copies into the page cache.
                 Action::Append(append) => {
-                    state.disk_done(append.run());
-                    has_appended = true;
+                    self.replica.disk_done(append.run());
+                    self.doorbell.ring();
                 }
-                Action::CloseSegment => appender.close_segment(),
-                Action::Disk(op) => disk_ops.push(runtime::blocking(|| op.run()).boxed_local()),
+                Action::CloseSegment => self.appender.close_segment(),
+                Action::Disk(op) => self.disk_ops.start(|| op.run()),
             }
         }
-        has_appended
-    };
-    let (mut appender, mut alarm) = (Appender::default(), Alarm::default());
-    // These are not tasks, because the executor leaks unfinished tasks when it exits. A leaked
-    // result could be a new segment, which would keep its file lock.
-    let mut disk_ops = Vec::new();
-    loop {
-        // An append without a sync completes within its turn. Run a second turn right away to
-        // commit it, but let the other tasks run before a third.
-        if turn(&mut appender, &mut disk_ops) && turn(&mut appender, &mut disk_ops) {
-            doorbell.ring();
-        }
-        if let Some(transport) = &transport {
-            transport.flush();
-        }
-        if replica.borrow().is_stopped() {
-            return;
-        }
-        let deadline_ms = replica.borrow().next_deadline_ms();
-        let mut has_waited = false;
-        poll_fn(|cx| {
-            let rung = doorbell.poll_rung(cx).is_ready();
-            let appended = appender
-                .poll(cx)
-                .map(|done| replica.borrow_mut().disk_done(done));
-            let due = alarm.poll_due(cx, &clock, deadline_ms).is_ready();
-            let running = disk_ops.len();
-            disk_ops.retain_mut(|op| {
-                let done = op.poll(cx).map(|done| replica.borrow_mut().disk_done(done));
-                done.is_pending()
-            });
-            if rung || appended.is_ready() || due || disk_ops.len() < running {
-                return Poll::Ready(());
-            }
-            has_waited = true;
-            Poll::Pending
+    }
+
+    /// Submits the append and the polls, and sleeps until there is work.
+    fn wait(&mut self) -> Result<(), FatalError> {
+        let deadlines_ms = [
+            self.replica.next_deadline_ms(),
+            self.transport
+                .as_ref()
+                .and_then(PeerTransport::next_deadline_ms),
+        ];
+        let deadline_ms = deadlines_ms.into_iter().flatten().min();
+        let timeout = deadline_ms.map(|at_ms| self.clock.until(at_ms));
+        self.ring.wait(&self.doorbell, timeout).map_err(|error| {
+            Fatal::Executor.error(format_args!(
+                "the consensus thread's io_uring has failed: {error}; restart the node"
+            ))
         })
-        .await;
-        if !has_waited {
-            // Without this yield, a busy loop would never submit its writes or read its sockets.
-            runtime::yield_to_reactor().await;
+    }
+
+    fn with_transport(&mut self, call: impl FnOnce(&mut PeerTransport, &mut Peers, &mut Ring)) {
+        if let (Some(transport), Some(peers)) = (&mut self.transport, self.replica.peers_mut()) {
+            call(transport, peers, &mut self.ring);
         }
     }
 }

@@ -1,19 +1,16 @@
 //! Resolves host names: those of peers at every dial, and those of listeners at startup.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_lite::FutureExt as _;
-use futures_lite::future::BoxedLocal;
 use ticketing_core::address::Address;
+use ticketing_core::channels::Doorbell;
 
 use crate::limits::PEER_ADDRESSES_MAX;
-use crate::runtime::{self, Socket};
+use crate::runtime::Helpers;
 
 /// How long a dial waits for a host name lookup. A slower lookup continues, and serves a later dial.
 const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,95 +18,79 @@ const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// because a refused dial is how followers detect that the leader has died.
 const PEER_LOOKUP_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Connects to peers without blocking the executor. Each address has at most one lookup running.
-#[derive(Default)]
-pub(super) struct Resolver(RefCell<BTreeMap<Address, Name>>);
+/// Looks up the peers' names on helper threads. Each name has at most one lookup running.
+pub(super) struct Resolver {
+    names: BTreeMap<Address, Name>,
+    helpers: Helpers<(Address, io::Result<Vec<SocketAddr>>)>,
+}
 
 #[derive(Default)]
 struct Name {
-    lookup: Option<BoxedLocal<io::Result<Vec<SocketAddr>>>>,
-    // The result of the last successful lookup.
+    is_looking_up: bool,
+    /// The result of the last successful lookup.
     known: Vec<SocketAddr>,
-    is_failing: bool,
+    /// Why the last lookup failed. Without known addresses, one dial takes it as its error.
+    error: Option<io::Error>,
 }
 
 impl Resolver {
-    /// Connects from the IP address of `from` to the first of `address`'s IP addresses that accepts.
-    pub(super) async fn connect(
-        &self,
-        from: SocketAddr,
-        address: &Address,
-        timeout_per_ip: Duration,
-    ) -> io::Result<Socket> {
-        if let Some(to) = address.numeric() {
-            return Socket::connect(from.ip(), to).await;
+    pub(super) fn new(doorbell: &Arc<Doorbell>) -> Self {
+        Self {
+            names: BTreeMap::new(),
+            helpers: Helpers::new(doorbell),
         }
-        let (mut kinds, mut causes) = (Vec::new(), Vec::new());
-        for to in self.resolve(address).await? {
-            let connect = Socket::connect(from.ip(), to);
-            match runtime::timeout(timeout_per_ip, connect).await.flatten() {
-                Ok(socket) => return Ok(socket),
-                Err(error) => {
-                    kinds.push(error.kind());
-                    causes.push(format!("{}: {error}", to.ip()));
-                }
-            }
-        }
-        // Prefer TimedOut: the peer may be alive at the address that did not reply.
-        let kind = [io::ErrorKind::TimedOut, io::ErrorKind::ConnectionRefused]
-            .into_iter()
-            .find(|kind| kinds.contains(kind));
-        // Only changed errors are logged, so the order must not depend on round-robin DNS.
-        causes.sort();
-        Err(io::Error::new(
-            kind.unwrap_or(io::ErrorKind::Other),
-            causes.join(", "),
-        ))
     }
 
-    /// Falls back on the previous result if the lookup fails or is slow. That is safe, because the
-    /// handshake verifies the peer's identity.
-    async fn resolve(&self, address: &Address) -> io::Result<Vec<SocketAddr>> {
-        let known = self.with_name(address, |name| name.known.clone());
-        let lookup = poll_fn(|cx| self.with_name(address, |name| name.poll_lookup(cx, address)));
-        if known.is_empty() {
-            let found = runtime::timeout(PEER_LOOKUP_TIMEOUT, lookup).await;
-            return found.map_err(|_| io::Error::other("the host name lookup timed out"))?;
-        }
-        let found = runtime::timeout(PEER_LOOKUP_REFRESH_TIMEOUT, lookup).await;
-        Ok(found.flatten().unwrap_or(known))
-    }
-
-    fn with_name<T>(&self, address: &Address, call: impl FnOnce(&mut Name) -> T) -> T {
-        let mut names = self.0.borrow_mut();
-        // The names of former members would otherwise accumulate.
-        if names.len() >= PEER_ADDRESSES_MAX && !names.contains_key(address) {
-            names.clear();
-        }
-        call(names.entry(address.clone()).or_default())
-    }
-}
-
-impl Name {
-    fn poll_lookup(
-        &mut self,
-        cx: &mut Context<'_>,
-        address: &Address,
-    ) -> Poll<io::Result<Vec<SocketAddr>>> {
-        let lookup = self.lookup.get_or_insert_with(|| {
+    /// Starts a lookup unless one is running, and returns how long to wait for it.
+    pub(super) fn look_up(&mut self, address: &Address) -> Duration {
+        let name = self.name(address);
+        let timeout = match name.known.is_empty() {
+            true => PEER_LOOKUP_TIMEOUT,
+            false => PEER_LOOKUP_REFRESH_TIMEOUT,
+        };
+        if !std::mem::replace(&mut name.is_looking_up, true) {
             let address = address.clone();
-            runtime::blocking(move || address.resolve()).boxed_local()
-        });
-        let result = ready!(lookup.poll(cx));
-        match &result {
-            Ok(found) => self.known.clone_from(found),
-            Err(error) if !self.is_failing && !self.known.is_empty() => {
+            self.helpers.start(|| {
+                let result = address.resolve();
+                (address, result)
+            });
+        }
+        timeout
+    }
+
+    /// Call this whenever the doorbell has rung.
+    pub(super) fn poll_helpers(&mut self) {
+        while let Some((address, result)) = self.helpers.next_result() {
+            let name = self.name(&address);
+            if let (Err(error), None, [_, ..]) = (&result, &name.error, &name.known[..]) {
                 tracing::warn!(%address, "{error}; using the peer's last known IP addresses");
             }
-            Err(_) => {}
+            name.error = result.map(|found| name.known = found).err();
+            name.is_looking_up = false;
         }
-        (self.lookup, self.is_failing) = (None, result.is_err());
-        Poll::Ready(result)
+    }
+
+    pub(super) fn is_looking_up(&mut self, address: &Address) -> bool {
+        self.name(address).is_looking_up
+    }
+
+    /// The result of the last successful lookup. An old one is safe to use, because the handshake
+    /// verifies the peer's identity.
+    pub(super) fn addresses(&mut self, address: &Address) -> io::Result<Vec<SocketAddr>> {
+        let name = self.name(address);
+        if name.known.is_empty() {
+            let timed_out = || io::Error::other("the host name lookup timed out");
+            return Err(name.error.take().unwrap_or_else(timed_out));
+        }
+        Ok(name.known.clone())
+    }
+
+    fn name(&mut self, address: &Address) -> &mut Name {
+        // The names of former members would otherwise accumulate.
+        if self.names.len() >= PEER_ADDRESSES_MAX && !self.names.contains_key(address) {
+            self.names.clear();
+        }
+        self.names.entry(address.clone()).or_default()
     }
 }
 
@@ -149,10 +130,10 @@ mod tests {
 
     #[test]
     fn remembers_a_bounded_number_of_names() {
-        let resolver = Resolver::default();
+        let mut resolver = Resolver::new(&Doorbell::new());
         for number in 0..=PEER_ADDRESSES_MAX {
-            resolver.with_name(&format!("node-{number}:1").parse().unwrap(), |_| ());
+            resolver.name(&format!("node-{number}:1").parse().unwrap());
         }
-        assert!(resolver.0.borrow().len() <= PEER_ADDRESSES_MAX);
+        assert!(resolver.names.len() <= PEER_ADDRESSES_MAX);
     }
 }

@@ -1,6 +1,6 @@
 //! A thread that wakes the executors periodically and detects those that make no progress.
 //!
-//! glommio can park an executor that has runnable tasks if its preemption timer fires at the wrong
+//! glommio can park a shard's executor that has runnable tasks if its preemption timer fires at the wrong
 //! moment (`docs/adr/0015-glommio.md`). The periodic wake-up bounds that delay. Any other stall,
 //! such as a blocked system call, is logged and fails the health probes.
 
@@ -56,8 +56,8 @@ pub struct ExecutorProbe {
 }
 
 impl ExecutorProbe {
-    /// Creates a stall detector for one event loop. `doorbell` wakes the loop's task, and
-    /// `executor` wakes the thread that runs it.
+    /// Creates a stall detector for one event loop. `doorbell` wakes the loop. If that is a
+    /// glommio task, `executor` wakes the thread that runs it.
     pub fn new(
         name: &str,
         executor: &Waker,
@@ -108,7 +108,7 @@ impl ExecutorProbe {
     }
 }
 
-/// Times the few file system calls that the consensus thread makes itself: opening and closing files, and
+/// Times the few file system calls that the consensus thread makes itself: closing files, and
 /// appending under memory durability. A blocked replica cannot report them.
 #[derive(Default)]
 struct BlockedCall {

@@ -1,7 +1,10 @@
 //! Connects a node's components and starts their executors.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Waker;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use ticketing_core::channels::flags::NodeFlags;
@@ -19,7 +22,7 @@ use ticketing_core::shard::{self, ShardLimits, Start};
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
 use ticketing_raftlog::{Identity, Opened};
 
-use super::exit::exit;
+use super::exit::{exit, exit_with};
 use super::open::{Member, Recovered};
 use super::peer_transport::TransportSetup;
 use super::random::{random_id, secret_seed};
@@ -30,7 +33,7 @@ use crate::limits::{
     RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE, SHARD_CHANNEL_MESSAGES,
     SNAPSHOT_CHUNKS_WAITING,
 };
-use crate::runtime::{self, Clock, Executor};
+use crate::runtime::{self, Clock, Executor, Ring};
 use crate::security::capacity::Capacity;
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
@@ -65,6 +68,21 @@ struct ShardWiring {
     from_shards: Receiver<ToShard>,
     from_replica: Receiver<FromReplica>,
     counters: Arc<ShardCounters>,
+}
+
+/// A node's running executors.
+pub(super) struct Running {
+    consensus: JoinHandle<()>,
+    shards: Vec<Executor>,
+}
+
+impl Running {
+    /// Waits until all have stopped. Fails if one has panicked.
+    pub(super) fn join(self) -> io::Result<()> {
+        let panicked = |_| io::Error::other("the consensus thread panicked");
+        self.consensus.join().map_err(panicked)?;
+        self.shards.into_iter().try_for_each(Executor::join)
+    }
 }
 
 impl Wiring {
@@ -179,6 +197,10 @@ impl Wiring {
         }
     }
 
+    pub(super) fn replica_doorbell(&self) -> &Arc<Doorbell> {
+        &self.replica_doorbell
+    }
+
     pub(super) fn doorbells(&self) -> Vec<Arc<Doorbell>> {
         self.shards
             .iter()
@@ -193,7 +215,7 @@ impl Wiring {
         recovered: Recovered,
         transport: Option<TransportSetup>,
         placement: &Placement,
-    ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
+    ) -> (Running, Vec<ExecutorProbe>) {
         let gate = gate(config, &self.secrets, &recovered.opened);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
 
@@ -237,17 +259,19 @@ impl Wiring {
         let doorbell = Arc::clone(&self.replica_doorbell);
         let calls = self.replica_counters.executor_calls.clone();
         let mut cpus = placement.executors.iter().map(|it| it.cpu);
-        let consensus = executor(config, "consensus", cpus.next(), move || {
+        let consensus = Ring::spawn("consensus", cpus.next(), move |ring| {
             calls.attach();
-            super::replica_driver::run(replica, doorbell, clock, transport)
+            super::replica_driver::run(replica, ring, doorbell, clock, transport)
+                .unwrap_or_else(|error| exit_with(error));
         });
+        let consensus = consensus.unwrap_or_else(|error| cannot_start(&error));
         let mut probes = vec![ExecutorProbe::new(
             "consensus",
-            consensus.waker(),
+            Waker::noop(),
             self.replica_doorbell,
             self.replica_counters,
         )];
-        let mut running = vec![consensus];
+        let mut shards = Vec::new();
         for (id, part) in self.shards.into_iter().enumerate() {
             let name = format!("shard-{id}");
             let (mut table, mut limits) = (table_limits(config), shard_limits(config));
@@ -271,18 +295,18 @@ impl Wiring {
                 flags: Arc::clone(&self.flags),
             };
             let (listen, gate, memory) = (self.listen, gate.clone(), config.memory);
-            let shard = executor(config, &name, cpus.next(), move || {
-                super::shard_driver::run(setup, clock, listen, gate, memory)
-            });
+            let main = move || super::shard_driver::run(setup, clock, listen, gate, memory);
+            let shard = Executor::with_rings(memory.allows_deep_rings(), &name, cpus.next(), main)
+                .unwrap_or_else(|error| cannot_start(&error));
             probes.push(ExecutorProbe::new(
                 &name,
                 shard.waker(),
                 part.doorbell,
                 part.counters,
             ));
-            running.push(shard);
+            shards.push(shard);
         }
-        (running, probes)
+        (Running { consensus, shards }, probes)
     }
 
     /// Builds the cluster settings for the replica; `None` for a standalone node.
@@ -347,22 +371,10 @@ fn gate(config: &Config, secrets: &Secrets, opened: &Opened) -> HandshakeConfig 
     }
 }
 
-fn executor<F>(
-    config: &Config,
-    name: &str,
-    cpu: Option<usize>,
-    main: impl FnOnce() -> F + Send + 'static,
-) -> Executor
-where
-    F: Future<Output = ()> + 'static,
-{
-    Executor::with_rings(config.memory.allows_deep_rings(), name, cpu, main).unwrap_or_else(
-        |error| {
-            exit(
-                Fatal::Environment,
-                preflight::explain_executor_failure(&error),
-            )
-        },
+fn cannot_start(error: &io::Error) -> ! {
+    exit(
+        Fatal::Environment,
+        preflight::explain_executor_failure(error),
     )
 }
 

@@ -1,4 +1,4 @@
-//! Disk operations as values. The driver runs them off the executor and returns their results.
+//! Disk operations as values. The driver runs them on other threads and returns their results.
 //!
 //! This module knows every component's operations, so the components use [`Submit`] instead of it.
 

@@ -3,11 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 
-use futures_lite::future;
-use ticketing_core::address::Host;
 use ticketing_core::shard::fixture::about_to_grant;
-use ticketing_harness::Certificate;
-use ticketing_security::tls::PeerTls;
 
 use super::*;
 use crate::runtime::Executor;
@@ -27,35 +23,6 @@ fn grant_is_not_written_if_a_close_follows_the_last_read() {
         poll(driver, id);
         let _ = driver.turn(|| {});
     });
-}
-
-/// Otherwise a client could hold a grant that the shard releases as unwritten.
-#[test]
-fn tls_read_does_not_complete_a_blocked_write() {
-    let own = Certificate::loopback();
-    let tls = PeerTls::from_files(&own.file, &own.key_file, &own.file, false).unwrap();
-    let main = move || async move {
-        let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let address = listener.local_addr().unwrap();
-        let socket = Socket::connect(address.ip(), address).await.unwrap();
-        let client = ClientStream::connect(&tls, socket, &Host::LOOPBACK).unwrap();
-        let server = ClientStream::accept(tls.inbound(), listener.accept().await.unwrap()).unwrap();
-        let handshake = async |stream: &ClientStream| {
-            stream.write_all(&[0]).await.unwrap();
-            stream.read_exact(&mut [0]).await.unwrap();
-        };
-        future::zip(handshake(&client), handshake(&server)).await;
-
-        let (cx, mut written) = (&mut Context::from_waker(Waker::noop()), 0);
-        while let Poll::Ready(count) = server.poll_write(cx, &[0; 4_096]) {
-            written += count.unwrap();
-        }
-        client.read_exact(&mut vec![0; written]).await.unwrap();
-        assert!(server.poll_read(cx, &mut [0]).is_pending());
-        server.finish();
-        assert!(client.read_exact(&mut [0]).await.is_err());
-    };
-    Executor::spawn("test", None, main).unwrap().join().unwrap();
 }
 
 /// Checks that `race` sends the grant to an open connection, and releases that of a closed one.

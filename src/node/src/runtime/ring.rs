@@ -1,0 +1,268 @@
+//! The consensus thread's io_uring instance (`docs/adr/0005-where-consensus-runs.md`).
+//!
+//! The kernel uses an operation's descriptor and buffer until it completes. So the ring owns both
+//! until then, which makes its methods safe for any caller.
+#![allow(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Wake, Waker};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use io_uring::types::{Fd, SubmitArgs, Timespec};
+use io_uring::{IoUring, opcode, squeue};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::Errno;
+use slab::Slab;
+use ticketing_core::channels::Doorbell;
+use ticketing_raftlog::limits::BLOCK_BYTES;
+
+use super::cores;
+use super::executor::retry_memlock;
+use super::peer_socket::{Direction, PeerSocket, SocketState};
+use crate::limits::RING_DEPTH;
+
+/// Receives the counter of every ring's eventfd. It is never read.
+static DISCARDED: AtomicU64 = AtomicU64::new(0);
+
+/// Waits for sockets, a file write, a doorbell and a timeout, all in one system call.
+pub struct Ring {
+    ring: IoUring,
+    /// The entries that the next wait submits.
+    queued: VecDeque<squeue::Entry>,
+    /// The operations that have not completed, by the `user_data` of their entry.
+    operations: Slab<Operation>,
+    wake_up: Arc<WakeUp>,
+    waker: Waker,
+    spare_buffer: Vec<u8>,
+}
+
+/// An operation that has completed.
+#[derive(Debug)]
+pub enum Completion {
+    /// The socket that [`Ring::watch`] got with this token can make progress.
+    Ready(u64),
+    /// The number of bytes that [`Ring::write_at`] has written.
+    Written(io::Result<usize>),
+}
+
+/// Where the kernel starts a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// Within [`Ring::wait`], which the file system may then block: ext4 can wait for its journal.
+    Inline,
+    /// On a kernel worker, which costs a wake-up.
+    OnWorker,
+}
+
+enum Operation {
+    WakeUp,
+    Poll(Rc<SocketState>, Direction, u64),
+    Write { _file: Arc<File>, buffer: Vec<u8> },
+}
+
+/// Ends a wait from another thread.
+struct WakeUp {
+    eventfd: OwnedFd,
+    /// Saves a system call while the thread is busy. The doorbell's own atomics order its accesses.
+    is_waiting: AtomicBool,
+}
+
+impl Ring {
+    /// Starts a thread called `name`, pinned to `cpu` if given, and calls `main` with its ring.
+    ///
+    /// # Errors
+    /// The thread or the ring cannot be created, or the CPU is unavailable.
+    pub fn spawn(
+        name: &str,
+        cpu: Option<usize>,
+        main: impl FnOnce(Self) + Send + 'static,
+    ) -> io::Result<JoinHandle<()>> {
+        let (started, start_result) = mpsc::sync_channel(1);
+        let thread = thread::Builder::new().name(name.to_owned());
+        let thread = thread.spawn(move || {
+            // Pin first, so that the ring is allocated on this CPU's NUMA node.
+            match cpu.map_or(Ok(()), cores::pin).and_then(|()| Self::new()) {
+                Ok(ring) => {
+                    let _ = started.send(Ok(()));
+                    main(ring);
+                }
+                Err(error) => drop(started.send(Err(error))),
+            }
+        })?;
+        start_result.recv().map_err(io::Error::other)??;
+        Ok(thread)
+    }
+
+    /// Creates a ring for the calling thread.
+    ///
+    /// # Errors
+    /// The kernel's error; `OutOfMemory` if the user's memlock limit is used up.
+    pub fn new() -> io::Result<Self> {
+        let mut deferring = IoUring::builder();
+        // With these flags of Linux 6.1, a completion does not interrupt the thread's other work.
+        deferring
+            .setup_single_issuer()
+            .setup_defer_taskrun()
+            .setup_taskrun_flag();
+        let ring = retry_memlock(|| match deferring.build(RING_DEPTH as u32) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                IoUring::new(RING_DEPTH as u32)
+            }
+            result => result,
+        })?;
+        cores::unpin_ring_workers(&ring);
+        let wake_up = Arc::new(WakeUp {
+            eventfd: eventfd(0, EventfdFlags::CLOEXEC)?,
+            is_waiting: AtomicBool::new(false),
+        });
+        let mut ring = Self {
+            ring,
+            queued: VecDeque::new(),
+            operations: Slab::new(),
+            waker: Arc::clone(&wake_up).into(),
+            wake_up,
+            spare_buffer: Vec::new(),
+        };
+        ring.read_eventfd();
+        Ok(ring)
+    }
+
+    /// Polls `socket` once for each direction in which it has returned `WouldBlock`.
+    pub fn watch(&mut self, socket: &PeerSocket, token: u64) {
+        let state = socket.state();
+        for (direction, events) in [
+            (Direction::Read, libc::POLLIN),
+            (Direction::Write, libc::POLLOUT),
+        ] {
+            if state.begin_poll(direction) {
+                let entry = opcode::PollAdd::new(Fd(state.stream.as_raw_fd()), events as u32);
+                let operation = Operation::Poll(Rc::clone(state), direction, token);
+                self.queue(entry.build(), operation);
+            }
+        }
+    }
+
+    /// Writes `bytes` at `offset_bytes`, from a copy that is aligned for direct I/O.
+    pub fn write_at(&mut self, file: &Arc<File>, bytes: &[u8], offset_bytes: u64, start: Start) {
+        let mut buffer = std::mem::take(&mut self.spare_buffer);
+        buffer.resize(buffer.len().max(bytes.len() + BLOCK_BYTES), 0);
+        let padding = buffer.as_ptr().align_offset(BLOCK_BYTES);
+        let aligned = &mut buffer[padding..][..bytes.len()];
+        aligned.copy_from_slice(bytes);
+        let length = u32::try_from(aligned.len()).unwrap_or(u32::MAX);
+        let entry = opcode::Write::new(Fd(file.as_raw_fd()), aligned.as_ptr(), length);
+        let flags = match start {
+            Start::Inline => squeue::Flags::empty(),
+            Start::OnWorker => squeue::Flags::ASYNC,
+        };
+        let entry = entry.offset(offset_bytes).build().flags(flags);
+        let _file = Arc::clone(file);
+        self.queue(entry, Operation::Write { _file, buffer });
+    }
+
+    /// Submits the queued operations. Then sleeps until one completes, `doorbell` rings or `timeout`
+    /// passes. It can return earlier.
+    ///
+    /// # Errors
+    /// The ring is unusable.
+    pub fn wait(&mut self, doorbell: &Doorbell, timeout: Option<Duration>) -> io::Result<()> {
+        let mut submission = self.ring.submission();
+        while let Some(entry) = self.queued.front()
+            // SAFETY: an entry refers only to `DISCARDED`, the eventfd, and what its `Operation`
+            // owns. That is dropped only after the completion, or else its buffer is leaked.
+            && unsafe { submission.push(entry) }.is_ok()
+        {
+            self.queued.pop_front();
+        }
+        drop(submission);
+
+        self.wake_up.is_waiting.store(true, Ordering::Relaxed);
+        let rung = doorbell.poll_rung(&mut Context::from_waker(&self.waker));
+        let may_sleep =
+            rung.is_pending() && self.queued.is_empty() && timeout != Some(Duration::ZERO);
+        let mut result = self.enter(may_sleep, timeout);
+        self.wake_up.is_waiting.store(false, Ordering::Relaxed);
+        // After SIGSTOP and SIGCONT, collect what has completed in between.
+        while result == Err(Errno::INTR) {
+            result = self.enter(false, None);
+        }
+        match result {
+            // With the last three, the kernel asks to take the completions and submit again.
+            Err(Errno::TIME | Errno::BUSY | Errno::AGAIN | Errno::NOMEM) => Ok(()),
+            result => Ok(result?),
+        }
+    }
+
+    /// Takes a completion without blocking. Take all of them before the next wait.
+    pub fn next_completion(&mut self) -> Option<Completion> {
+        loop {
+            let entry = self.ring.completion().next()?;
+            match self.operations.remove(entry.user_data() as usize) {
+                Operation::WakeUp => self.read_eventfd(),
+                // If the poll itself has failed, the caller tries the socket and polls again.
+                Operation::Poll(state, direction, token) => {
+                    state.end_poll(direction);
+                    return Some(Completion::Ready(token));
+                }
+                Operation::Write { buffer, .. } => {
+                    self.spare_buffer = buffer;
+                    let written = usize::try_from(entry.result())
+                        .map_err(|_| io::Error::from_raw_os_error(-entry.result()));
+                    return Some(Completion::Written(written));
+                }
+            }
+        }
+    }
+
+    fn read_eventfd(&mut self) {
+        let eventfd = Fd(self.wake_up.eventfd.as_raw_fd());
+        let entry = opcode::Read::new(eventfd, DISCARDED.as_ptr().cast(), u64::BITS / 8);
+        self.queue(entry.build(), Operation::WakeUp);
+    }
+
+    fn queue(&mut self, entry: squeue::Entry, operation: Operation) {
+        let key = self.operations.insert(operation);
+        self.queued.push_back(entry.user_data(key as u64));
+    }
+
+    fn enter(&self, may_sleep: bool, timeout: Option<Duration>) -> Result<(), Errno> {
+        let submitter = self.ring.submitter();
+        let result = match timeout.filter(|_| may_sleep).map(Timespec::from) {
+            Some(timeout) => submitter.submit_with_args(1, &SubmitArgs::new().timespec(&timeout)),
+            None => submitter.submit_and_wait(may_sleep.into()),
+        };
+        result
+            .map(drop)
+            .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
+    }
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        // Closing the ring does not wait for a write, which would then store freed memory in the log.
+        for operation in self.operations.drain() {
+            if let Operation::Write { buffer, .. } = operation {
+                buffer.leak();
+            }
+        }
+    }
+}
+
+impl Wake for WakeUp {
+    fn wake(self: Arc<Self>) {
+        if self.is_waiting.swap(false, Ordering::Relaxed) {
+            // This cannot fail or block, because the counter is far from its limit.
+            let _ = rustix::io::write(&self.eventfd, &1_u64.to_ne_bytes());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
