@@ -30,6 +30,10 @@ pub enum Load {
     Connections,
     /// 1,000 connections, Zipf 0.99
     Zipf,
+    /// one task
+    Lone,
+    /// one key, 256 waiters
+    HotKey,
     /// one key, 256 waiters, 2 ms hold
     HeldKey,
 }
@@ -55,6 +59,12 @@ impl Load {
             Self::Shallow => (16, own_keys(16 * 32), Duration::ZERO),
             Self::Connections => (1_000, own_keys(1_000), Duration::ZERO),
             Self::Zipf => (1_000, Workload::skewed(1), Duration::ZERO),
+            Self::Lone => (1, own_keys(1), Duration::ZERO),
+            Self::HotKey => (
+                Workload::hot_key().tasks,
+                Workload::hot_key(),
+                Duration::ZERO,
+            ),
             Self::HeldKey => (
                 Workload::hot_key().tasks,
                 Workload::hot_key(),
