@@ -346,7 +346,6 @@ fn the_consensus_thread_uses_no_futures() {
         "runtime/ring.rs",
         "security/tls_session.rs",
         "server/appender.rs",
-        "server/dial.rs",
         "server/peer_transport.rs",
         "server/replica_driver.rs",
         "server/resolver.rs",

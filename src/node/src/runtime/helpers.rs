@@ -6,10 +6,17 @@ use ticketing_core::channels::Doorbell;
 
 use super::cores;
 
-/// Starts calls on helper threads, and collects their results in the order of completion.
-///
-/// The threads are unpinned, and their pool grows on demand. With a fixed pool, persisting a vote
-/// could have to wait for a snapshot write. So the caller must bound its outstanding calls.
+/// Starts `call` on an unpinned thread. The pool grows on demand, so that persisting a vote never waits
+/// for a snapshot write. The caller must therefore bound its outstanding calls.
+pub fn spawn_blocking(call: impl FnOnce() + Send + 'static) {
+    let task = blocking::unblock(|| {
+        cores::unpin();
+        call();
+    });
+    task.detach();
+}
+
+/// Collects the results of calls on helper threads, in the order of completion.
 #[derive(Debug)]
 pub struct Helpers<T> {
     sender: mpsc::Sender<T>,
@@ -32,12 +39,10 @@ impl<T: Send + 'static> Helpers<T> {
     /// Starts `call`. If `self` is dropped, the call still runs, and its result is dropped.
     pub fn start(&self, call: impl FnOnce() -> T + Send + 'static) {
         let (sender, doorbell) = (self.sender.clone(), Arc::clone(&self.doorbell));
-        let task = blocking::unblock(move || {
-            cores::unpin();
+        spawn_blocking(move || {
             let _ = sender.send(call());
             doorbell.ring();
         });
-        task.detach();
     }
 
     /// Takes a result without blocking.

@@ -31,9 +31,9 @@ pub use executor::{
     spawn_local, yield_to_reactor,
 };
 pub use glommio::timer::sleep;
-pub use helpers::Helpers;
+pub use helpers::{Helpers, spawn_blocking};
 pub use kernel::{probe_io_uring, probe_membarrier};
-pub use net::{Listener, Socket};
+pub use net::{Listener, Socket, connect, listen};
 pub use peer_socket::PeerSocket;
 pub use ring::{Completion, Ring, Start};
 pub use throttle::Throttle;

@@ -1,9 +1,9 @@
-//! The shards' TCP sockets. A listener is created with `socket2` and then handed to glommio, whose own
-//! API cannot set the listen backlog.
+//! The shards' TCP sockets on glommio, and the blocking calls that establish the peers' connections.
+//! All are created with `socket2`, because glommio's own API cannot set the listen backlog.
 
 use std::cell::RefCell;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -167,8 +167,34 @@ impl Socket {
     }
 }
 
+/// Listens exclusively on `address`, for blocking accepts.
+///
+/// # Errors
+/// The address cannot be bound.
+pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let socket = new_socket(address)?;
+    socket.bind(&address.into())?;
+    socket.listen(LISTEN_BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// Connects to `to`, using `from` as the source IP if that address can reach it. Blocks.
+///
+/// # Errors
+/// `TimedOut`, or the OS error, such as `ConnectionRefused`.
+pub fn connect(from: IpAddr, to: SocketAddr, timeout: Duration) -> io::Result<std::net::TcpStream> {
+    let socket = new_socket(to)?;
+    let can_reach =
+        from.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !from.is_loopback());
+    if can_reach && !from.is_unspecified() {
+        socket.bind(&SocketAddr::new(from, 0).into())?;
+    }
+    socket.connect_timeout(&to.into(), timeout)?;
+    Ok(socket.into())
+}
+
 /// Creates a TCP socket in the family of `address`. Accepted sockets inherit their listener's options.
-pub(super) fn new_socket(address: SocketAddr) -> io::Result<socket2::Socket> {
+fn new_socket(address: SocketAddr) -> io::Result<socket2::Socket> {
     use rustix::net::sockopt;
     let domain = Domain::for_address(address);
     let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;

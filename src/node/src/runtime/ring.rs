@@ -9,14 +9,13 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake, Waker};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use io_uring::types::{Fd, SubmitArgs, Timespec};
-use io_uring::{IoUring, opcode, squeue};
+use io_uring::types::{Fd, SubmitArgs};
+use io_uring::{EnterFlags, IoUring, opcode, squeue};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 use slab::Slab;
@@ -25,8 +24,10 @@ use ticketing_raftlog::limits::BLOCK_BYTES;
 
 use super::cores;
 use super::executor::retry_memlock;
-use super::peer_socket::{Direction, PeerSocket, SocketState};
+use super::peer_socket::{Direction, SocketState};
 use crate::limits::RING_DEPTH;
+
+const NO_SLEEP: Option<Duration> = Some(Duration::ZERO);
 
 /// Receives the counter of every ring's eventfd. It is never read.
 static DISCARDED: AtomicU64 = AtomicU64::new(0);
@@ -46,7 +47,7 @@ pub struct Ring {
 /// An operation that has completed.
 #[derive(Debug)]
 pub enum Completion {
-    /// The socket that [`Ring::watch`] got with this token can make progress.
+    /// The [`super::PeerSocket`] with this token can make progress.
     Ready(u64),
     /// The number of bytes that [`Ring::write_at`] has written.
     Written(io::Result<usize>),
@@ -63,7 +64,7 @@ pub enum Start {
 
 enum Operation {
     WakeUp,
-    Poll(Rc<SocketState>, Direction, u64),
+    Poll(Rc<SocketState>, Direction),
     Write { _file: Arc<File>, buffer: Vec<u8> },
 }
 
@@ -75,42 +76,16 @@ struct WakeUp {
 }
 
 impl Ring {
-    /// Starts a thread called `name`, pinned to `cpu` if given, and calls `main` with its ring.
-    ///
-    /// # Errors
-    /// The thread or the ring cannot be created, or the CPU is unavailable.
-    pub fn spawn(
-        name: &str,
-        cpu: Option<usize>,
-        main: impl FnOnce(Self) + Send + 'static,
-    ) -> io::Result<JoinHandle<()>> {
-        let (started, start_result) = mpsc::sync_channel(1);
-        let thread = thread::Builder::new().name(name.to_owned());
-        let thread = thread.spawn(move || {
-            // Pin first, so that the ring is allocated on this CPU's NUMA node.
-            match cpu.map_or(Ok(()), cores::pin).and_then(|()| Self::new()) {
-                Ok(ring) => {
-                    let _ = started.send(Ok(()));
-                    main(ring);
-                }
-                Err(error) => drop(started.send(Err(error))),
-            }
-        })?;
-        start_result.recv().map_err(io::Error::other)??;
-        Ok(thread)
-    }
-
-    /// Creates a ring for the calling thread.
+    /// Pins the calling thread to `cpu` if given, and creates that thread's ring.
     ///
     /// # Errors
     /// The kernel's error; `OutOfMemory` if the user's memlock limit is used up.
-    pub fn new() -> io::Result<Self> {
+    pub fn new(cpu: Option<usize>) -> io::Result<Self> {
+        // Pin first, so that the ring is allocated on this CPU's NUMA node.
+        cpu.map_or(Ok(()), cores::pin)?;
         let mut deferring = IoUring::builder();
         // With these flags of Linux 6.1, a completion does not interrupt the thread's other work.
-        deferring
-            .setup_single_issuer()
-            .setup_defer_taskrun()
-            .setup_taskrun_flag();
+        deferring.setup_single_issuer().setup_defer_taskrun();
         let ring = retry_memlock(|| match deferring.build(RING_DEPTH as u32) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                 IoUring::new(RING_DEPTH as u32)
@@ -132,21 +107,6 @@ impl Ring {
         };
         ring.read_eventfd();
         Ok(ring)
-    }
-
-    /// Polls `socket` once for each direction in which it has returned `WouldBlock`.
-    pub fn watch(&mut self, socket: &PeerSocket, token: u64) {
-        let state = socket.state();
-        for (direction, events) in [
-            (Direction::Read, libc::POLLIN),
-            (Direction::Write, libc::POLLOUT),
-        ] {
-            if state.begin_poll(direction) {
-                let entry = opcode::PollAdd::new(Fd(state.stream.as_raw_fd()), events as u32);
-                let operation = Operation::Poll(Rc::clone(state), direction, token);
-                self.queue(entry.build(), operation);
-            }
-        }
     }
 
     /// Writes `bytes` at `offset_bytes`, from a copy that is aligned for direct I/O.
@@ -185,18 +145,17 @@ impl Ring {
 
         self.wake_up.is_waiting.store(true, Ordering::Relaxed);
         let rung = doorbell.poll_rung(&mut Context::from_waker(&self.waker));
-        let may_sleep =
-            rung.is_pending() && self.queued.is_empty() && timeout != Some(Duration::ZERO);
-        let mut result = self.enter(may_sleep, timeout);
+        let is_idle = rung.is_pending() && self.queued.is_empty();
+        let mut result = self.enter(if is_idle { timeout } else { NO_SLEEP });
         self.wake_up.is_waiting.store(false, Ordering::Relaxed);
         // After SIGSTOP and SIGCONT, collect what has completed in between.
         while result == Err(Errno::INTR) {
-            result = self.enter(false, None);
+            result = self.enter(NO_SLEEP);
         }
         match result {
             // With the last three, the kernel asks to take the completions and submit again.
             Err(Errno::TIME | Errno::BUSY | Errno::AGAIN | Errno::NOMEM) => Ok(()),
-            result => Ok(result?),
+            result => Ok(result.map(drop)?),
         }
     }
 
@@ -207,9 +166,9 @@ impl Ring {
             match self.operations.remove(entry.user_data() as usize) {
                 Operation::WakeUp => self.read_eventfd(),
                 // If the poll itself has failed, the caller tries the socket and polls again.
-                Operation::Poll(state, direction, token) => {
+                Operation::Poll(state, direction) => {
                     state.end_poll(direction);
-                    return Some(Completion::Ready(token));
+                    return Some(Completion::Ready(state.token));
                 }
                 Operation::Write { buffer, .. } => {
                     self.spare_buffer = buffer;
@@ -219,6 +178,16 @@ impl Ring {
                 }
             }
         }
+    }
+
+    /// Polls once, not repeatedly: Linux 5.12 cannot, and a new poll costs no system call.
+    pub(super) fn poll(&mut self, socket: &Rc<SocketState>, direction: Direction) {
+        let events = match direction {
+            Direction::Read => libc::POLLIN,
+            Direction::Write => libc::POLLOUT,
+        };
+        let entry = opcode::PollAdd::new(Fd(socket.stream.as_raw_fd()), events as u32);
+        self.queue(entry.build(), Operation::Poll(Rc::clone(socket), direction));
     }
 
     fn read_eventfd(&mut self) {
@@ -232,15 +201,16 @@ impl Ring {
         self.queued.push_back(entry.user_data(key as u64));
     }
 
-    fn enter(&self, may_sleep: bool, timeout: Option<Duration>) -> Result<(), Errno> {
-        let submitter = self.ring.submitter();
-        let result = match timeout.filter(|_| may_sleep).map(Timespec::from) {
-            Some(timeout) => submitter.submit_with_args(1, &SubmitArgs::new().timespec(&timeout)),
-            None => submitter.submit_and_wait(may_sleep.into()),
+    fn enter(&mut self, timeout: Option<Duration>) -> Result<usize, Errno> {
+        let (count, flags) = (self.ring.submission().len(), EnterFlags::GETEVENTS.bits());
+        let ring = self.ring.submitter();
+        let result = match timeout {
+            // SAFETY: the call has no pointer argument. Unlike `submit`, it always collects completions.
+            NO_SLEEP => unsafe { ring.enter::<()>(count as u32, 0, flags, None) },
+            Some(limit) => ring.submit_with_args(1, &SubmitArgs::new().timespec(&limit.into())),
+            None => ring.submit_and_wait(1),
         };
-        result
-            .map(drop)
-            .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
+        result.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL))
     }
 }
 

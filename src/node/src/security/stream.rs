@@ -13,7 +13,7 @@ use crate::runtime::Socket;
 #[derive(Debug)]
 pub enum ClientStream {
     Plain(Socket),
-    Tls(Box<TlsSocket>),
+    Tls(Socket, Box<RefCell<TlsSession>>),
 }
 
 impl ClientStream {
@@ -22,8 +22,10 @@ impl ClientStream {
     /// # Errors
     /// As [`TlsSession::accept`].
     pub fn accept(tls: &Acceptor, socket: Socket) -> io::Result<Self> {
-        let session = RefCell::new(TlsSession::accept(tls)?);
-        Ok(Self::Tls(Box::new(TlsSocket { socket, session })))
+        Ok(Self::Tls(
+            socket,
+            RefCell::new(TlsSession::accept(tls)?).into(),
+        ))
     }
 
     /// Reads into `buffer`. Returns 0 at the end of the stream.
@@ -33,7 +35,9 @@ impl ClientStream {
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         match self {
             Self::Plain(socket) => socket.poll_read(cx, buffer),
-            Self::Tls(tls) => tls.poll_read(cx, buffer),
+            Self::Tls(socket, tls) => {
+                to_poll(tls.borrow_mut().read(&mut Polled(socket, cx), buffer))
+            }
         }
     }
 
@@ -45,7 +49,9 @@ impl ClientStream {
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self {
             Self::Plain(socket) => socket.poll_write(cx, bytes),
-            Self::Tls(tls) => tls.poll_write(cx, bytes),
+            Self::Tls(socket, tls) => {
+                to_poll(tls.borrow_mut().write(&mut Polled(socket, cx), bytes))
+            }
         }
     }
 
@@ -97,41 +103,21 @@ impl ClientStream {
     }
 
     pub(crate) fn socket(&self) -> &Socket {
-        match self {
-            Self::Plain(socket) => socket,
-            Self::Tls(tls) => &tls.socket,
-        }
-    }
-}
-
-#[derive(Debug)]
-pub struct TlsSocket {
-    socket: Socket,
-    session: RefCell<TlsSession>,
-}
-
-impl TlsSocket {
-    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let socket = &mut NonBlocking(&self.socket, cx);
-        to_poll(self.session.borrow_mut().read(socket, buffer))
-    }
-
-    fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let socket = &mut NonBlocking(&self.socket, cx);
-        to_poll(self.session.borrow_mut().write(socket, bytes))
+        let (Self::Plain(socket) | Self::Tls(socket, _)) = self;
+        socket
     }
 }
 
 /// Adapts a socket to [`TlsSession`], which expects `WouldBlock` in place of `Pending`.
-struct NonBlocking<'a, 'b>(&'a Socket, &'a mut Context<'b>);
+struct Polled<'a, 'b>(&'a Socket, &'a mut Context<'b>);
 
-impl io::Read for NonBlocking<'_, '_> {
+impl io::Read for Polled<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         from_poll(self.0.poll_read(self.1, buffer))
     }
 }
 
-impl io::Write for NonBlocking<'_, '_> {
+impl io::Write for Polled<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         from_poll(self.0.poll_write(self.1, bytes))
     }

@@ -15,7 +15,7 @@ use ticketing_core::channels::Doorbell;
 use ticketing_core::replica::{Append, DiskDone};
 use ticketing_raftlog::{Segment, SegmentId};
 
-use crate::runtime::{Helpers, Ring, Start};
+use crate::runtime::{self, Helpers, Ring, Start};
 
 /// After a write this slow, the next one starts on a kernel worker. The worker's wake-up would cost a fast
 /// disk about 5% of its commits, but a slow disk could block the consensus thread for seconds.
@@ -23,25 +23,18 @@ const SLOW_WRITE: Duration = Duration::from_millis(2);
 
 /// Runs one append at a time.
 pub(super) struct Appender {
-    target: Option<Target>,
+    /// The segment that appends currently go to, and its file for direct I/O if that is available.
+    target: Option<(SegmentId, Option<Arc<File>>)>,
     /// The append that the ring is writing, and since when.
     writing: Option<(Append, Instant)>,
     next_start: Start,
     helpers: Helpers<HelperResult>,
 }
 
-/// The segment that appends currently go to.
-struct Target {
-    segment_id: SegmentId,
-    /// `None` if direct I/O is unavailable for this segment.
-    direct: Option<Arc<File>>,
-}
-
 enum HelperResult {
-    /// The segment of this append is open.
-    Opened(Target, Append),
+    /// The append is the first to its segment, and has yet to be written.
+    Opened(io::Result<File>, Append),
     Appended(Box<DiskDone>),
-    Closed,
 }
 
 impl Appender {
@@ -57,21 +50,19 @@ impl Appender {
     /// Starts an append. Its result comes from [`Self::written`] or [`Self::poll_helpers`].
     pub(super) fn start(&mut self, append: Append, ring: &mut Ring) {
         assert!(self.writing.is_none(), "another append is in progress");
-        let target = self.target.as_ref();
-        match target.filter(|target| target.segment_id == append.segment.segment_id()) {
-            Some(Target {
-                direct: Some(file), ..
-            }) => {
+        match &self.target {
+            Some((id, Some(file))) if *id == append.segment.segment_id() => {
                 ring.write_at(file, &append.bytes, append.offset, self.next_start);
                 self.writing = Some((append, Instant::now()));
             }
-            Some(_) => self
-                .helpers
-                .start(|| HelperResult::Appended(append.run().into())),
-            None => {
+            Some((id, None)) if *id == append.segment.segment_id() => {
+                let write = || HelperResult::Appended(append.run().into());
+                self.helpers.start(write);
+            }
+            _ => {
                 self.close_segment();
-                self.helpers
-                    .start(|| HelperResult::Opened(Target::open(&append.segment), append));
+                let open = || HelperResult::Opened(open_direct(&append.segment), append);
+                self.helpers.start(open);
             }
         }
     }
@@ -99,26 +90,23 @@ impl Appender {
 
     /// Call this whenever the doorbell has rung.
     pub(super) fn poll_helpers(&mut self, ring: &mut Ring) -> Option<DiskDone> {
-        let mut appended = None;
-        while let Some(result) = self.helpers.next_result() {
-            match result {
-                HelperResult::Opened(target, append) => {
-                    self.target = Some(target);
-                    self.start(append, ring);
+        match self.helpers.next_result()? {
+            HelperResult::Opened(direct, append) => {
+                if let Err(error) = &direct {
+                    let path = append.segment.path().display();
+                    tracing::warn!(%path, %error, "direct I/O is unavailable; using write and fdatasync");
                 }
-                HelperResult::Appended(done) => appended = Some(*done),
-                HelperResult::Closed => {}
+                self.target = Some((append.segment.segment_id(), direct.ok().map(Arc::new)));
+                self.start(append, ring);
+                None
             }
+            HelperResult::Appended(done) => Some(*done),
         }
-        appended
     }
 
     pub(super) fn close_segment(&mut self) {
-        if let Some(file) = self.target.take().and_then(|target| target.direct) {
-            self.helpers.start(|| {
-                drop(file);
-                HelperResult::Closed
-            });
+        if let Some((_, Some(file))) = self.target.take() {
+            runtime::spawn_blocking(|| drop(file));
         }
     }
 
@@ -126,23 +114,7 @@ impl Appender {
         let path = segment.path().display();
         tracing::warn!(%path, "a direct write was rejected or short; using write and fdatasync");
         self.close_segment();
-        self.target = Some(Target {
-            segment_id: segment.segment_id(),
-            direct: None,
-        });
-    }
-}
-
-impl Target {
-    fn open(segment: &Segment) -> Self {
-        let direct = open_direct(segment).inspect_err(|error| {
-            let path = segment.path().display();
-            tracing::warn!(%path, %error, "direct I/O is unavailable; using write and fdatasync");
-        });
-        Self {
-            segment_id: segment.segment_id(),
-            direct: direct.ok().map(Arc::new),
-        }
+        self.target = Some((segment.segment_id(), None));
     }
 }
 

@@ -23,7 +23,6 @@ mod appender;
 mod boot_clock;
 mod config_monitor;
 pub mod crash;
-mod dial;
 mod dry_run;
 mod exit;
 mod last_start;
@@ -104,7 +103,7 @@ pub fn serve(config: &Config) {
     );
     let wiring = Wiring::new(config, listen, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened.identity, placement.clone()));
-    let (to_peers, to_admin) = RelayChannel::pair(&Doorbell::new(), wiring.replica_doorbell());
+    let (to_peers, to_admin) = RelayChannel::pair(&Doorbell::new(), &wiring.replica_doorbell);
     let admin = admin.map(|address| {
         let listen = admin::Listen {
             address,
@@ -128,7 +127,7 @@ pub fn serve(config: &Config) {
         allow_cleartext: config.allow_cleartext,
         admin: admin.map(|_| to_admin),
     });
-    let (running, probes) = wiring.start(config, recovered, transport, &placement);
+    let (consensus, shards, probes) = wiring.start(config, recovered, transport, &placement);
     watchdog::start(probes, Arc::clone(&view), config.raft.disk_timeout_ms);
     config_monitor::start(config, secrets.clone(), Arc::clone(&view));
 
@@ -181,7 +180,9 @@ pub fn serve(config: &Config) {
         flags.request_shutdown();
     }
     ring(&doorbells);
-    if let Err(error) = running.join() {
+    // A panic has already exited the process.
+    let _ = consensus.join();
+    if let Err(error) = shards.into_iter().try_for_each(runtime::Executor::join) {
         exit(Fatal::Executor, error);
     }
     tracing::info!("stopped");

@@ -92,7 +92,7 @@ impl Driver {
         }
     }
 
-    /// Collects finished disk operations, new connections and resolved names.
+    /// Collects finished disk operations and new connections, and continues the peers' handshakes.
     fn take_helper_results(&mut self) {
         while let Some(done) = self.disk_ops.next_result() {
             self.replica.disk_done(done);
@@ -124,13 +124,7 @@ impl Driver {
 
     /// Submits the append and the polls, and sleeps until there is work.
     fn wait(&mut self) -> Result<(), FatalError> {
-        let deadlines_ms = [
-            self.replica.next_deadline_ms(),
-            self.transport
-                .as_ref()
-                .and_then(PeerTransport::next_deadline_ms),
-        ];
-        let deadline_ms = deadlines_ms.into_iter().flatten().min();
+        let deadline_ms = self.replica.next_deadline_ms();
         let timeout = deadline_ms.map(|at_ms| self.clock.until(at_ms));
         self.ring.wait(&self.doorbell, timeout).map_err(|error| {
             Fatal::Executor.error(format_args!(

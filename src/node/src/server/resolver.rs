@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use ticketing_core::address::Address;
-use ticketing_core::channels::Doorbell;
 
 use crate::limits::PEER_ADDRESSES_MAX;
-use crate::runtime::Helpers;
+use crate::runtime;
 
 /// How long a dial waits for a host name lookup. A slower lookup continues, and serves a later dial.
 const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -18,80 +17,97 @@ const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// because a refused dial is how followers detect that the leader has died.
 const PEER_LOOKUP_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Looks up the peers' names on helper threads. Each name has at most one lookup running.
-pub(super) struct Resolver {
-    names: BTreeMap<Address, Name>,
-    helpers: Helpers<(Address, io::Result<Vec<SocketAddr>>)>,
-}
+/// Remembers the peers' names between dials. Each has at most one lookup running.
+#[derive(Default)]
+pub(super) struct Resolver(BTreeMap<Address, Arc<Mutex<Name>>>);
 
 #[derive(Default)]
 struct Name {
-    is_looking_up: bool,
-    /// The result of the last successful lookup.
+    lookup: Option<mpsc::Receiver<io::Result<Vec<SocketAddr>>>>,
+    // The result of the last successful lookup.
     known: Vec<SocketAddr>,
-    /// Why the last lookup failed. Without known addresses, one dial takes it as its error.
-    error: Option<io::Error>,
+    is_failing: bool,
 }
 
 impl Resolver {
-    pub(super) fn new(doorbell: &Arc<Doorbell>) -> Self {
-        Self {
-            names: BTreeMap::new(),
-            helpers: Helpers::new(doorbell),
+    /// Returns a blocking call, which connects from `from` to the first of `address`'s IP addresses that
+    /// accepts.
+    pub(super) fn dial(
+        &mut self,
+        from: IpAddr,
+        address: Address,
+        timeout_per_ip: Duration,
+    ) -> impl FnOnce() -> io::Result<TcpStream> + use<> {
+        // The names of former members would otherwise accumulate.
+        if self.0.len() >= PEER_ADDRESSES_MAX && !self.0.contains_key(&address) {
+            self.0.clear();
+        }
+        let name = Arc::clone(self.0.entry(address.clone()).or_default());
+        move || {
+            if let Some(to) = address.numeric() {
+                return runtime::connect(from, to, timeout_per_ip);
+            }
+            let found = name
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .resolve(&address)?;
+            connect_to_any(from, &found, timeout_per_ip)
         }
     }
+}
 
-    /// Starts a lookup unless one is running, and returns how long to wait for it.
-    pub(super) fn look_up(&mut self, address: &Address) -> Duration {
-        let name = self.name(address);
-        let timeout = match name.known.is_empty() {
+impl Name {
+    /// Falls back on the previous result if the lookup fails or is slow. That is safe, because the
+    /// handshake verifies the peer's identity.
+    fn resolve(&mut self, address: &Address) -> io::Result<Vec<SocketAddr>> {
+        let lookup = self.lookup.get_or_insert_with(|| {
+            let (address, (sender, result)) = (address.clone(), mpsc::channel());
+            runtime::spawn_blocking(move || drop(sender.send(address.resolve())));
+            result
+        });
+        let timeout = match self.known.is_empty() {
             true => PEER_LOOKUP_TIMEOUT,
             false => PEER_LOOKUP_REFRESH_TIMEOUT,
         };
-        if !std::mem::replace(&mut name.is_looking_up, true) {
-            let address = address.clone();
-            self.helpers.start(|| {
-                let result = address.resolve();
-                (address, result)
-            });
-        }
-        timeout
-    }
-
-    /// Call this whenever the doorbell has rung.
-    pub(super) fn poll_helpers(&mut self) {
-        while let Some((address, result)) = self.helpers.next_result() {
-            let name = self.name(&address);
-            if let (Err(error), None, [_, ..]) = (&result, &name.error, &name.known[..]) {
-                tracing::warn!(%address, "{error}; using the peer's last known IP addresses");
+        if let Ok(result) = lookup.recv_timeout(timeout) {
+            self.lookup = None;
+            let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
+            match result {
+                Ok(found) => self.known = found,
+                Err(error) if self.known.is_empty() => return Err(error),
+                Err(_) if was_failing => {}
+                Err(error) => {
+                    tracing::warn!(%address, "{error}; using the peer's last known IP addresses");
+                }
             }
-            name.error = result.map(|found| name.known = found).err();
-            name.is_looking_up = false;
+        }
+        Some(self.known.clone())
+            .filter(|known| !known.is_empty())
+            .ok_or_else(|| io::Error::other("the host name lookup timed out"))
+    }
+}
+
+fn connect_to_any(from: IpAddr, found: &[SocketAddr], timeout: Duration) -> io::Result<TcpStream> {
+    let (mut kinds, mut causes) = (Vec::new(), Vec::new());
+    for &to in found {
+        match runtime::connect(from, to, timeout) {
+            Ok(stream) => return Ok(stream),
+            Err(error) => {
+                kinds.push(error.kind());
+                causes.push(format!("{}: {error}", to.ip()));
+            }
         }
     }
-
-    pub(super) fn is_looking_up(&mut self, address: &Address) -> bool {
-        self.name(address).is_looking_up
-    }
-
-    /// The result of the last successful lookup. An old one is safe to use, because the handshake
-    /// verifies the peer's identity.
-    pub(super) fn addresses(&mut self, address: &Address) -> io::Result<Vec<SocketAddr>> {
-        let name = self.name(address);
-        if name.known.is_empty() {
-            let timed_out = || io::Error::other("the host name lookup timed out");
-            return Err(name.error.take().unwrap_or_else(timed_out));
-        }
-        Ok(name.known.clone())
-    }
-
-    fn name(&mut self, address: &Address) -> &mut Name {
-        // The names of former members would otherwise accumulate.
-        if self.names.len() >= PEER_ADDRESSES_MAX && !self.names.contains_key(address) {
-            self.names.clear();
-        }
-        self.names.entry(address.clone()).or_default()
-    }
+    // Prefer TimedOut: the peer may be alive at the address that did not reply.
+    let kind = [io::ErrorKind::TimedOut, io::ErrorKind::ConnectionRefused]
+        .into_iter()
+        .find(|kind| kinds.contains(kind));
+    // Only changed errors are logged, so the order must not depend on round-robin DNS.
+    causes.sort();
+    Err(io::Error::new(
+        kind.unwrap_or(io::ErrorKind::Other),
+        causes.join(", "),
+    ))
 }
 
 /// Chooses the socket address for a listener. Blocks if the host is a name.
@@ -128,12 +144,39 @@ fn names_this_machine(address: &Address) -> bool {
 mod tests {
     use super::*;
 
+    const FROM: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
+
     #[test]
     fn remembers_a_bounded_number_of_names() {
-        let mut resolver = Resolver::new(&Doorbell::new());
+        let mut resolver = Resolver::default();
         for number in 0..=PEER_ADDRESSES_MAX {
-            resolver.name(&format!("node-{number}:1").parse().unwrap());
+            let name = format!("node-{number}:1").parse().unwrap();
+            drop(resolver.dial(FROM, name, Duration::ZERO));
         }
-        assert!(resolver.names.len() <= PEER_ADDRESSES_MAX);
+        assert!(resolver.0.len() <= PEER_ADDRESSES_MAX);
+    }
+
+    #[test]
+    fn tries_each_address_and_reports_a_refusal_only_if_none_is_silent() {
+        let [open, full] =
+            [2, 3].map(|host| runtime::listen(([127, 0, 0, host], 0).into()).unwrap());
+        // A listener with a full backlog ignores connection attempts.
+        rustix::net::listen(&full, 0).unwrap();
+        let (closed, silent) = (([127, 0, 0, 4], 1).into(), full.local_addr().unwrap());
+        let _queued = TcpStream::connect(silent).unwrap();
+
+        let found = [closed, open.local_addr().unwrap()];
+        connect_to_any(FROM, &found, ticketing_harness::TIMEOUT).unwrap();
+        assert_eq!(open.accept().unwrap().1.ip(), FROM);
+        let refused = connect_to_any(FROM, &[closed], ticketing_harness::TIMEOUT).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        let error = connect_to_any(FROM, &[closed, silent], Duration::from_millis(5)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert!(
+            error
+                .to_string()
+                .starts_with("127.0.0.3: timed out, 127.0.0.4: "),
+            "{error}"
+        );
     }
 }

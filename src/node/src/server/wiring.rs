@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::Waker;
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use ticketing_core::channels::flags::NodeFlags;
@@ -51,7 +51,7 @@ pub(super) struct Wiring {
     shards: Vec<ShardWiring>,
     to_shards: Vec<Sender<ToShard>>,
     commits: Vec<Sender<FromReplica>>,
-    replica_doorbell: Arc<Doorbell>,
+    pub(super) replica_doorbell: Arc<Doorbell>,
     to_replica: Sender<ToReplica>,
     from_shards: Receiver<ToReplica>,
     to_snapshot: Sender<SnapshotChunk>,
@@ -68,21 +68,6 @@ struct ShardWiring {
     from_shards: Receiver<ToShard>,
     from_replica: Receiver<FromReplica>,
     counters: Arc<ShardCounters>,
-}
-
-/// A node's running executors.
-pub(super) struct Running {
-    consensus: JoinHandle<()>,
-    shards: Vec<Executor>,
-}
-
-impl Running {
-    /// Waits until all have stopped. Fails if one has panicked.
-    pub(super) fn join(self) -> io::Result<()> {
-        let panicked = |_| io::Error::other("the consensus thread panicked");
-        self.consensus.join().map_err(panicked)?;
-        self.shards.into_iter().try_for_each(Executor::join)
-    }
 }
 
 impl Wiring {
@@ -197,10 +182,6 @@ impl Wiring {
         }
     }
 
-    pub(super) fn replica_doorbell(&self) -> &Arc<Doorbell> {
-        &self.replica_doorbell
-    }
-
     pub(super) fn doorbells(&self) -> Vec<Arc<Doorbell>> {
         self.shards
             .iter()
@@ -215,7 +196,7 @@ impl Wiring {
         recovered: Recovered,
         transport: Option<TransportSetup>,
         placement: &Placement,
-    ) -> (Running, Vec<ExecutorProbe>) {
+    ) -> (JoinHandle<()>, Vec<Executor>, Vec<ExecutorProbe>) {
         let gate = gate(config, &self.secrets, &recovered.opened);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
 
@@ -259,8 +240,10 @@ impl Wiring {
         let doorbell = Arc::clone(&self.replica_doorbell);
         let calls = self.replica_counters.executor_calls.clone();
         let mut cpus = placement.executors.iter().map(|it| it.cpu);
-        let consensus = Ring::spawn("consensus", cpus.next(), move |ring| {
+        let (thread, cpu) = (thread::Builder::new().name("consensus".into()), cpus.next());
+        let consensus = thread.spawn(move || {
             calls.attach();
+            let ring = Ring::new(cpu).unwrap_or_else(|error| cannot_start(&error));
             super::replica_driver::run(replica, ring, doorbell, clock, transport)
                 .unwrap_or_else(|error| exit_with(error));
         });
@@ -306,7 +289,7 @@ impl Wiring {
             ));
             shards.push(shard);
         }
-        (Running { consensus, shards }, probes)
+        (consensus, shards, probes)
     }
 
     /// Builds the cluster settings for the replica; `None` for a standalone node.

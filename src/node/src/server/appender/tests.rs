@@ -31,7 +31,7 @@ impl Fixture {
         };
         Self {
             appender: Appender::new(&doorbell),
-            ring: Ring::new().unwrap(),
+            ring: Ring::new(None).unwrap(),
             doorbell,
             segment: Arc::new(Segment::create(&spec).unwrap()),
             _dir: dir,
@@ -70,7 +70,7 @@ impl Fixture {
     }
 
     fn is_direct(&self) -> bool {
-        self.appender.target.as_ref().unwrap().direct.is_some()
+        matches!(self.appender.target, Some((_, Some(_))))
     }
 }
 

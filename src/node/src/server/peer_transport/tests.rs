@@ -1,4 +1,5 @@
-use ticketing_core::address::Host;
+use std::task::{Context, Waker};
+
 use ticketing_core::peers::fixture::node;
 use ticketing_harness::{Certificate, wait_until};
 
@@ -20,7 +21,7 @@ fn a_burst_of_tls_handshakes_is_spread_over_several_turns() {
         allow_cleartext: false,
         admin: None,
     };
-    let (mut peers, mut ring, doorbell) = (node(0, 1), Ring::new().unwrap(), Doorbell::new());
+    let (mut peers, mut ring, doorbell) = (node(0, 1), Ring::new(None).unwrap(), Doorbell::new());
     let mut transport = PeerTransport::start(setup, &doorbell, Clock::start()).unwrap();
     let mut callers = [(); PEER_UNAUTHENTICATED_MAX].map(|()| TcpStream::connect(listen).unwrap());
     wait_until("all callers are accepted", || {
@@ -48,9 +49,13 @@ fn a_burst_of_tls_handshakes_is_spread_over_several_turns() {
     assert!(!callers.iter().any(has_reply));
 
     // No machine makes this many handshakes in one slice.
+    doorbell.clear();
     transport.poll(&mut peers, &mut ring);
     assert!(!callers.iter().all(has_reply));
-    while transport.next_deadline_ms() == Some(0) {
+    while doorbell
+        .poll_rung(&mut Context::from_waker(Waker::noop()))
+        .is_ready()
+    {
         transport.poll(&mut peers, &mut ring);
     }
     wait_until("all callers have a reply", || callers.iter().all(has_reply));
