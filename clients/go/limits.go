@@ -34,6 +34,7 @@ const (
 	maxInFlightForReleases = maxInFlight + 4_096
 
 	writeBatchBytes = 64 << 10
+	smallWriteBytes = 1_000
 	readBufferBytes = 32 << 10
 )
 

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"runtime"
 	"sync"
 	"time"
 )
@@ -201,6 +202,12 @@ func (c *Client) writeLoop(ctx context.Context, l *link, conn net.Conn) error {
 			return ctx.Err()
 		}
 		out = c.transmit(out[:0], l)
+		// The scheduler runs this goroutine right after the first caller that wakes it, so each request
+		// would get its own write. Let the other runnable callers add theirs, as gRPC does.
+		if len(out) > 0 && len(out) < smallWriteBytes {
+			runtime.Gosched()
+			out = c.transmit(out, l)
+		}
 	}
 }
 
