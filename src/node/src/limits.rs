@@ -177,8 +177,10 @@ const _: () = assert!(WAITERS_PER_KEY_DEFAULT <= IN_FLIGHT_MAX);
 /// Thousands of TLS handshakes in a row would delay their replies by seconds.
 pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);
 
-/// Bytes read from one peer between two waits of the consensus thread, so that a flood cannot delay
-/// its timers or the other peers. The read that reaches the limit may exceed it.
+/// Connections that the peer port admits in one turn. They must outnumber that turn's TLS handshakes: a
+/// flood then loses connections to eviction, instead of keeping the peers waiting in the listen backlog.
+pub const PEER_ACCEPTS_PER_TURN: usize = 16;
+/// Bytes after which reading a peer pauses until the next wait, so that its flood cannot delay the timers.
 pub const PEER_READ_BYTES_PER_WAIT: usize = 256 << 10;
 
 /// Listen backlog per shard. The kernel caps it at `net.core.somaxconn`.

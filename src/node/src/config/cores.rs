@@ -26,7 +26,7 @@ pub enum CoreChoice {
     Any,
     /// Pinned to a physical core each.
     Pinned,
-    /// Pinned to these CPUs, the consensus executor first.
+    /// Pinned to these CPUs, the consensus thread first.
     #[serde(untagged)]
     These(Vec<usize>),
 }

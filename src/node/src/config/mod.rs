@@ -361,7 +361,7 @@ impl Config {
             .collect()
     }
 
-    /// The number of executor threads: one per shard, plus the consensus executor.
+    /// The number of executor threads: one per shard, plus the consensus thread.
     #[must_use]
     pub fn executors(&self) -> usize {
         usize::from(self.shards) + 1

@@ -3,8 +3,6 @@
 //! - The shards use glommio's executors, timers and sockets. This module has most of the workarounds for its
 //!   pitfalls (`docs/adr/0015-glommio.md`). The watchdog and the shard's driver, in `server`, have the others.
 //! - The consensus thread uses a [`Ring`], its [`PeerSocket`]s and [`Helpers`].
-//!
-//! Sockets and timers never leave their thread.
 
 mod cores;
 mod executor;

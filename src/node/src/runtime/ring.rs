@@ -71,17 +71,16 @@ enum Operation {
 /// Ends a wait from another thread.
 struct WakeUp {
     eventfd: OwnedFd,
-    /// Saves a system call while the thread is busy. The doorbell's own atomics order its accesses.
+    /// Saves a system call while the thread is busy. It is set before the doorbell is checked.
     is_waiting: AtomicBool,
 }
 
 impl Ring {
-    /// Pins the calling thread to `cpu` if given, and creates that thread's ring.
+    /// Pins the calling thread to `cpu` if given, and creates its ring on that CPU's NUMA node.
     ///
     /// # Errors
     /// The kernel's error; `OutOfMemory` if the user's memlock limit is used up.
     pub fn new(cpu: Option<usize>) -> io::Result<Self> {
-        // Pin first, so that the ring is allocated on this CPU's NUMA node.
         cpu.map_or(Ok(()), cores::pin)?;
         let mut deferring = IoUring::builder();
         // With these flags of Linux 6.1, a completion does not interrupt the thread's other work.
@@ -136,7 +135,7 @@ impl Ring {
         let mut submission = self.ring.submission();
         while let Some(entry) = self.queued.front()
             // SAFETY: an entry refers only to `DISCARDED`, the eventfd, and what its `Operation`
-            // owns. That is dropped only after the completion, or else its buffer is leaked.
+            // owns. That is dropped only after the completion; `drop` leaks an unfinished write.
             && unsafe { submission.push(entry) }.is_ok()
         {
             self.queued.pop_front();
@@ -146,15 +145,12 @@ impl Ring {
         self.wake_up.is_waiting.store(true, Ordering::Relaxed);
         let rung = doorbell.poll_rung(&mut Context::from_waker(&self.waker));
         let is_idle = rung.is_pending() && self.queued.is_empty();
-        let mut result = self.enter(if is_idle { timeout } else { NO_SLEEP });
+        let result = self.enter(if is_idle { timeout } else { NO_SLEEP });
         self.wake_up.is_waiting.store(false, Ordering::Relaxed);
-        // After SIGSTOP and SIGCONT, collect what has completed in between.
-        while result == Err(Errno::INTR) {
-            result = self.enter(NO_SLEEP);
-        }
         match result {
-            // With the last three, the kernel asks to take the completions and submit again.
-            Err(Errno::TIME | Errno::BUSY | Errno::AGAIN | Errno::NOMEM) => Ok(()),
+            Err(Errno::TIME | Errno::INTR) => Ok(()),
+            // The kernel is short of space. The next wait submits the entries again.
+            Err(Errno::BUSY | Errno::AGAIN | Errno::NOMEM) => Ok(()),
             result => Ok(result.map(drop)?),
         }
     }
@@ -217,11 +213,9 @@ impl Ring {
 impl Drop for Ring {
     fn drop(&mut self) {
         // Closing the ring does not wait for a write, which would then store freed memory in the log.
-        for operation in self.operations.drain() {
-            if let Operation::Write { buffer, .. } = operation {
-                buffer.leak();
-            }
-        }
+        let operations = self.operations.drain();
+        let writes = operations.filter(|operation| matches!(operation, Operation::Write { .. }));
+        writes.for_each(std::mem::forget);
     }
 }
 

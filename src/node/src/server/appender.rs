@@ -1,4 +1,4 @@
-//! Writes durable appends to their segment, without blocking the consensus thread.
+//! Writes durable appends to their segment.
 //!
 //! An append is one direct write through the ring (`docs/adr/0011-direct-writes.md`), or a write and
 //! sync on a helper thread where direct I/O is unavailable.

@@ -6,17 +6,19 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crossbeam_channel::{Receiver, Sender};
 use ticketing_core::address::{Address, Host};
 use ticketing_core::auth::shared::Shared;
 use ticketing_core::channels::Doorbell;
 use ticketing_core::channels::admin::RelayChannel;
-use ticketing_core::fatal::{Fatal, FatalError};
+use ticketing_core::fatal::Fatal;
 use ticketing_core::peers::{Action, ConnectionId, Peers};
 use ticketing_security::auth_log::{self, Port};
 use ticketing_security::tls::PeerTls;
 
+use super::exit::exit;
 use super::resolver::Resolver;
-use crate::limits::{HANDSHAKE_SLICE, PEER_REDIAL_MAX_MS};
+use crate::limits::{HANDSHAKE_SLICE, PEER_ACCEPTS_PER_TURN, PEER_REDIAL_MAX_MS};
 use crate::runtime::{self, Clock, Helpers, PeerSocket, Ring};
 use crate::security::tls_session::TlsSession;
 
@@ -33,9 +35,7 @@ pub(super) struct TransportSetup {
 /// The sockets of the replica's peer connections. A socket's token in the ring is its connection's ID.
 pub(super) struct PeerTransport {
     setup: TransportSetup,
-    /// Has one `accept` running, and gets the listener back with its result. A poll in the ring would keep
-    /// the port open after the process has died, and the peers detect that death by a refused connection.
-    acceptor: Helpers<(TcpListener, TcpStream, SocketAddr)>,
+    accepted: Receiver<(TcpStream, SocketAddr)>,
     dialer: Helpers<(ConnectionId, io::Result<TcpStream>)>,
     resolver: Resolver,
     /// The hosts that `dialer` is connecting to, unless [`Peers`] has given up on them.
@@ -55,22 +55,21 @@ struct Stream {
 }
 
 impl PeerTransport {
-    pub(super) fn start(
-        setup: TransportSetup,
-        doorbell: &Arc<Doorbell>,
-        clock: Clock,
-    ) -> Result<Self, FatalError> {
+    pub(super) fn start(setup: TransportSetup, doorbell: &Arc<Doorbell>, clock: Clock) -> Self {
         let listen = setup.listen;
-        let listener = runtime::listen(listen).map_err(|error| {
-            Fatal::Listen.error(format_args!(
-                "cannot listen for peers on {listen}: {error}; is another process using it?"
-            ))
-        })?;
-        let acceptor = Helpers::new(doorbell);
-        acceptor.start(|| accept(listener));
-        Ok(Self {
+        let listener = runtime::listen(listen).unwrap_or_else(|error| {
+            let remedy = "is another process using it?";
+            exit(
+                Fatal::Listen,
+                format_args!("cannot listen for peers on {listen}: {error}; {remedy}"),
+            )
+        });
+        let (sender, accepted) = crossbeam_channel::bounded(PEER_ACCEPTS_PER_TURN);
+        let bell = Arc::clone(doorbell);
+        runtime::spawn_blocking(move || accept(&listener, &sender, &bell));
+        Self {
             setup,
-            acceptor,
+            accepted,
             dialer: Helpers::new(doorbell),
             resolver: Resolver::default(),
             dials: BTreeMap::new(),
@@ -78,7 +77,7 @@ impl PeerTransport {
             handshakes: VecDeque::new(),
             doorbell: Arc::clone(doorbell),
             clock,
-        })
+        }
     }
 
     /// Reads and writes a connection, or queues it for [`Self::poll`] if it is unauthenticated.
@@ -103,8 +102,7 @@ impl PeerTransport {
                 self.transfer(id, peers, ring);
             }
         }
-        if let Some((listener, stream, from)) = self.acceptor.next_result() {
-            self.acceptor.start(|| accept(listener));
+        for (stream, from) in Vec::from_iter(self.accepted.try_iter().take(PEER_ACCEPTS_PER_TURN)) {
             let id = peers.accepted(self.clock.now_us(), from);
             // This has queued the hello. Writing that also starts the reads.
             if let Err(error) = self.open(id, stream, None, peers) {
@@ -139,6 +137,7 @@ impl PeerTransport {
                 Action::Close(id) => {
                     self.dials.remove(&id);
                     self.streams.remove(&id);
+                    self.handshakes.retain(|&queued| queued != id);
                 }
             }
         }
@@ -225,14 +224,20 @@ impl Stream {
     }
 }
 
-/// Blocks until a connection arrives.
-fn accept(listener: TcpListener) -> (TcpListener, TcpStream, SocketAddr) {
-    loop {
-        match listener.accept() {
-            Ok((stream, from)) => {
-                let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-                return (listener, stream, from);
+/// Runs on a helper thread. A poll in the ring would keep the port open after the process has died, and
+/// the peers detect that death by a refused connection.
+fn accept(listener: &TcpListener, sender: &Sender<(TcpStream, SocketAddr)>, doorbell: &Doorbell) {
+    for accepted in listener.incoming() {
+        match accepted.map(|stream| (stream.peer_addr(), stream)) {
+            Ok((Ok(mut from), stream)) => {
+                from.set_ip(from.ip().to_canonical());
+                if sender.send((stream, from)).is_err() {
+                    return;
+                }
+                doorbell.ring();
             }
+            // The caller has already reset the connection.
+            Ok((Err(_), _)) => {}
             // File descriptors have probably run out.
             Err(_) => std::thread::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS)),
         }

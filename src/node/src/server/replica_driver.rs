@@ -7,19 +7,20 @@
 //!                                                  +----------------------------+
 //! ```
 //!
-//! The thread sleeps only in that wait, and every other step does a bounded amount of work, so that
-//! heartbeats go out on time. `docs/adr/0005-where-consensus-runs.md` lists the few calls that can block.
+//! A turn handles the shards' messages, the peers' frames, finished disk operations and the timers. Every
+//! step does a bounded amount of work, so that heartbeats go out on time. Calls that can block run on
+//! helper threads, with the exceptions in `docs/adr/0005-where-consensus-runs.md`.
 
 use std::sync::Arc;
 
 use ticketing_core::channels::Doorbell;
-use ticketing_core::fatal::{Fatal, FatalError};
+use ticketing_core::fatal::Fatal;
 use ticketing_core::peers::{ConnectionId, Peers};
 use ticketing_core::replica::{Action, DiskDone, Now, Replica, Setup};
 
 use super::appender::Appender;
 use super::boot_clock::BootClock;
-use super::exit::exit_with;
+use super::exit::{exit, exit_with};
 use super::peer_transport::{PeerTransport, TransportSetup};
 use crate::runtime::{self, Clock, Completion, Helpers, Ring};
 
@@ -40,14 +41,15 @@ pub(super) fn create(setup: Setup, clock: Clock) -> Replica {
     Replica::new(now(&BootClock::new(), clock), setup).unwrap_or_else(|error| exit_with(error))
 }
 
-/// Runs the replica until graceful shutdown completes.
+/// Runs the replica until graceful shutdown completes. A fatal error exits the process at once, while
+/// the data directory is still locked.
 pub(super) fn run(
     replica: Replica,
     ring: Ring,
     doorbell: Arc<Doorbell>,
     clock: Clock,
     transport: Option<TransportSetup>,
-) -> Result<(), FatalError> {
+) {
     let transport = transport.map(|setup| PeerTransport::start(setup, &doorbell, clock));
     let mut driver = Driver {
         replica,
@@ -55,7 +57,7 @@ pub(super) fn run(
         appender: Appender::new(&doorbell),
         disk_ops: Helpers::new(&doorbell),
         doorbell,
-        transport: transport.transpose()?,
+        transport,
         clock,
         boot_clock: BootClock::new(),
     };
@@ -63,18 +65,20 @@ pub(super) fn run(
         driver.take_completions();
         // The next two steps handle everything for which the doorbell has rung so far.
         driver.doorbell.clear();
-        driver.take_helper_results();
-        driver.replica.turn(now(&driver.boot_clock, clock))?;
+        driver.poll_queues();
+        if let Err(error) = driver.replica.turn(now(&driver.boot_clock, clock)) {
+            exit_with(error);
+        }
         driver.start_actions();
         if driver.replica.is_stopped() {
-            return Ok(());
+            return;
         }
-        driver.wait()?;
+        driver.wait();
     }
 }
 
 impl Driver {
-    /// Reads the sockets that are ready, and completes the append.
+    /// Serves the sockets that are ready, which queues their frames for the turn, and completes the append.
     fn take_completions(&mut self) {
         while let Some(completion) = self.ring.next_completion() {
             match completion {
@@ -92,8 +96,8 @@ impl Driver {
         }
     }
 
-    /// Collects finished disk operations and new connections, and continues the peers' handshakes.
-    fn take_helper_results(&mut self) {
+    /// Collects finished disk operations, new connections and admin messages, and continues TLS handshakes.
+    fn poll_queues(&mut self) {
         while let Some(done) = self.disk_ops.next_result() {
             self.replica.disk_done(done);
         }
@@ -111,7 +115,7 @@ impl Driver {
                 Action::Append(append) if append.sync => {
                     self.appender.start(append, &mut self.ring);
                 }
-                // Without a sync, an append only copies into the page cache.
+                // Without a sync, an append only copies into the page cache. The next turn commits it.
                 Action::Append(append) => {
                     self.replica.disk_done(append.run());
                     self.doorbell.ring();
@@ -123,14 +127,13 @@ impl Driver {
     }
 
     /// Submits the append and the polls, and sleeps until there is work.
-    fn wait(&mut self) -> Result<(), FatalError> {
+    fn wait(&mut self) {
         let deadline_ms = self.replica.next_deadline_ms();
         let timeout = deadline_ms.map(|at_ms| self.clock.until(at_ms));
-        self.ring.wait(&self.doorbell, timeout).map_err(|error| {
-            Fatal::Executor.error(format_args!(
-                "the consensus thread's io_uring has failed: {error}; restart the node"
-            ))
-        })
+        if let Err(error) = self.ring.wait(&self.doorbell, timeout) {
+            let cause = format!("the consensus thread's io_uring has failed: {error}");
+            exit(Fatal::Executor, format_args!("{cause}; restart the node"));
+        }
     }
 
     fn with_transport(&mut self, call: impl FnOnce(&mut PeerTransport, &mut Peers, &mut Ring)) {

@@ -22,7 +22,7 @@ use ticketing_core::shard::{self, ShardLimits, Start};
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
 use ticketing_raftlog::{Identity, Opened};
 
-use super::exit::{exit, exit_with};
+use super::exit::exit;
 use super::open::{Member, Recovered};
 use super::peer_transport::TransportSetup;
 use super::random::{random_id, secret_seed};
@@ -244,8 +244,7 @@ impl Wiring {
         let consensus = thread.spawn(move || {
             calls.attach();
             let ring = Ring::new(cpu).unwrap_or_else(|error| cannot_start(&error));
-            super::replica_driver::run(replica, ring, doorbell, clock, transport)
-                .unwrap_or_else(|error| exit_with(error));
+            super::replica_driver::run(replica, ring, doorbell, clock, transport);
         });
         let consensus = consensus.unwrap_or_else(|error| cannot_start(&error));
         let mut probes = vec![ExecutorProbe::new(

@@ -103,9 +103,7 @@ fn catch_up(
         (SMALL_BATCHES * BLOCK_BYTES) as u64,
     );
     match consensus_bytes() - consensus_before {
-        bytes if bytes > log_bytes / 100 => {
-            Err(format!("the consensus executor read {bytes} bytes"))
-        }
+        bytes if bytes > log_bytes / 100 => Err(format!("the consensus thread read {bytes} bytes")),
         _ if read < log_bytes / 2 => {
             Err(format!("inconclusive: the leader read only {read} bytes"))
         }

@@ -7,7 +7,7 @@ pub fn turn(node: usize, operations: u64) -> Check {
     match operations {
         0 => Ok(()),
         _ => Err(format!(
-            "node {node} used its disk {operations} times on its consensus executor"
+            "node {node} used its disk {operations} times on its consensus thread"
         )),
     }
 }

@@ -8,7 +8,7 @@ use crate::limits::PEER_UNAUTHENTICATED_MAX;
 use crate::runtime::Completion;
 
 #[test]
-fn a_burst_of_tls_handshakes_is_spread_over_several_turns() {
+fn a_burst_is_accepted_in_batches_and_its_tls_handshakes_take_several_turns() {
     let own = Certificate::loopback();
     let tls = || PeerTls::from_files(&own.file, &own.key_file, &own.file, false).unwrap();
     // No other test uses this address.
@@ -22,10 +22,13 @@ fn a_burst_of_tls_handshakes_is_spread_over_several_turns() {
         admin: None,
     };
     let (mut peers, mut ring, doorbell) = (node(0, 1), Ring::new(None).unwrap(), Doorbell::new());
-    let mut transport = PeerTransport::start(setup, &doorbell, Clock::start()).unwrap();
+    let mut transport = PeerTransport::start(setup, &doorbell, Clock::start());
     let mut callers = [(); PEER_UNAUTHENTICATED_MAX].map(|()| TcpStream::connect(listen).unwrap());
+    wait_until("callers are waiting", || transport.accepted.is_full());
+    transport.poll(&mut peers, &mut ring);
+    assert_eq!(transport.streams.len(), PEER_ACCEPTS_PER_TURN);
     wait_until("all callers are accepted", || {
-        (0..callers.len()).for_each(|_| transport.poll(&mut peers, &mut ring));
+        transport.poll(&mut peers, &mut ring);
         transport.start_actions(&mut peers, &mut ring);
         transport.streams.len() == callers.len() && transport.handshakes.is_empty()
     });
