@@ -218,12 +218,18 @@ fn slow_everywhere(trial: &mut Trial, call: Call, dir: &'static str) -> Result<D
     trial.write_log(HUNG, 5)?;
     trial.delay_everywhere(call, dir, secs(3));
     let (cluster, terms) = (&trial.cluster, trial.cluster.terms());
-    let took = trial.longest_outage(|slot| match readyz(cluster.admin(slot)) {
-        Some((200, _)) => Ok(()),
-        other => Err(format!("/readyz of slot {slot} says {other:?}")),
-    })?;
-    if !trial.disks.iter().all(|disk| locked(disk).has_hung) {
-        return Err("inconclusive: no such call was made".to_owned());
+    let (began, mut took) = (Instant::now(), Duration::ZERO);
+    // A node deletes segments only when its current one fills up, which can take two observations.
+    while took.is_zero() || !trial.disks.iter().all(|disk| locked(disk).has_hung) {
+        if began.elapsed() > 4 * OBSERVATION {
+            return Err("inconclusive: no such call was made".to_owned());
+        }
+        took = took.max(
+            trial.longest_outage(|slot| match readyz(cluster.admin(slot)) {
+                Some((200, _)) => Ok(()),
+                other => Err(format!("/readyz of slot {slot} says {other:?}")),
+            })?,
+        );
     }
     match cluster.terms() == terms {
         true => check_recovery(took, OBSERVATION / 2),
