@@ -298,7 +298,7 @@ $(call suite,failover,release,$(cluster_needs)) := Each fault ROUNDS=50 times; F
 failover: build-scenarios
 	$(scenario) failover --rounds $(or $(ROUNDS),50) $(FAULTS:%=--faults %) $(ARGS)
 
-$(call suite,soak,release,$(cluster_needs)) := Random faults under load; MINUTES=10 SEED=n SETS=1 SHARDS=n
+$(call suite,soak,release,$(cluster_needs)) := Random faults under load; MINUTES=10 SEED=n SETS=1 SHARDS=n ARGS=--tls
 soak: build-scenarios
 	$(scenario) chaos --seconds $$(($(or $(MINUTES),10) * 60)) --seed $(or $(SEED),$$(date +%s)) $(if $(SETS),--sets) $(ARGS)
 

@@ -124,17 +124,7 @@ enum Scenario {
         dashboard: PathBuf,
     },
     /// Inject random faults under load.
-    Chaos {
-        /// Duration of the run.
-        #[arg(long, default_value_t = 60)]
-        seconds: u64,
-        /// Seed for the fault sequence.
-        #[arg(long, default_value_t = 1)]
-        seed: u64,
-        /// Also acquire key sets.
-        #[arg(long)]
-        sets: bool,
-    },
+    Chaos(chaos::Args),
 }
 
 fn main() -> ExitCode {
@@ -197,11 +187,7 @@ fn run() -> Result<(), String> {
             upgrade::run(&server, older.map(absolute).transpose()?.as_deref())
         }
         Scenario::Alerts { rules, dashboard } => alerts::run(&server, &rules, &dashboard),
-        Scenario::Chaos {
-            seconds,
-            seed,
-            sets,
-        } => chaos::run(&server, cli.nodes, seconds, seed, sets),
+        Scenario::Chaos(args) => chaos::run(&server, cli.nodes, &args),
     }
 }
 

@@ -41,9 +41,9 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Like [`Cluster::start`], with three nodes that use TLS.
-    pub fn start_with_tls(binary: &Path) -> Result<Self, String> {
-        let mut cluster = Self::init(binary, (0..3).map(host), &["--tls"])?;
+    /// Like [`Cluster::start`], with TLS for clients and peers.
+    pub fn start_with_tls(binary: &Path, nodes: usize) -> Result<Self, String> {
+        let mut cluster = Self::init(binary, (0..nodes).map(host), &["--tls"])?;
         cluster.start_all()?;
         Ok(cluster)
     }

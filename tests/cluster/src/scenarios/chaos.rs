@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use rustix::process::Signal;
 use ticketing_harness::TIMEOUT;
+use ticketing_loadgen::connect::Target;
 
 use crate::leaks::Usage;
 use crate::load::{Load, Workload};
@@ -52,12 +53,37 @@ const PASSING_CLIENTS: usize = 50;
 /// After each fault ends, a free key and a contended key must each be granted within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs every kind of fault in random order, repeatedly, for `seconds`.
-pub fn run(binary: &Path, nodes: usize, seconds: u64, seed: u64, sets: bool) -> Result<(), String> {
-    let mut cluster = Cluster::start(binary, nodes)?;
+#[derive(clap::Args)]
+pub struct Args {
+    /// Duration of the run.
+    #[arg(long, default_value_t = 60)]
+    seconds: u64,
+    /// Seed for the fault sequence.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Also acquire key sets.
+    #[arg(long)]
+    sets: bool,
+    /// Use TLS for clients and peers.
+    #[arg(long)]
+    tls: bool,
+}
+
+/// Runs every kind of fault in random order, repeatedly.
+pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result<(), String> {
+    let &Args {
+        seconds,
+        seed,
+        sets,
+        tls,
+    } = args;
+    let mut cluster = match tls {
+        true => Cluster::start_with_tls(binary, nodes)?,
+        false => Cluster::start(binary, nodes)?,
+    };
     let load = Load::start(&Workload {
         sets,
-        ..cluster.workload()
+        ..workload(&cluster)?
     })?;
     let mut rng = Rng::with_seed(seed);
     let (length, mut usage) = (Duration::from_secs(seconds), Usage::default());
@@ -118,11 +144,7 @@ fn inject_faults(
             recovery.as_secs_f64() * 1e3,
             after.as_secs_f64() * 1e3
         );
-        // A connection may fail, because a node can still be rejoining after the fault.
-        let passing = (0..PASSING_CLIENTS).flat_map(|_| cluster.connect(SURVIVOR));
-        for mut client in Vec::from_iter(passing) {
-            passed |= client.send_acquire_unless_closed("passing", 1, 1).is_some();
-        }
+        passed |= pass_by(cluster)?;
         random_sleep(rng, 200, 1_500);
         usage.sample(
             cluster.pid(SURVIVOR),
@@ -133,6 +155,34 @@ fn inject_faults(
         true => Ok(faults),
         false => Err(format!("no client could connect to slot {SURVIVOR}")),
     }
+}
+
+fn workload(cluster: &Cluster) -> Result<Workload, String> {
+    let mut workload = cluster.workload();
+    workload.target.tls_ca = Target::from_cluster(cluster)?.tls_ca;
+    Ok(workload)
+}
+
+/// Returns whether any passing client could connect. A node can still be rejoining after the fault.
+fn pass_by(cluster: &Cluster) -> Result<bool, String> {
+    let workload = Workload {
+        clients: PASSING_CLIENTS,
+        prefix: "passing".to_owned(),
+        lease: Duration::from_secs(2),
+        ..workload(cluster)?
+    };
+    // The raw client has no TLS.
+    if workload.target.tls_ca.is_some() {
+        let load: Result<Load, _> = Load::start(&workload);
+        return Ok(load
+            .inspect_err(|error| println!("  passing clients: {error}"))
+            .is_ok());
+    }
+    let mut passed = false;
+    for mut client in Vec::from_iter((0..PASSING_CLIENTS).flat_map(|_| cluster.connect(SURVIVOR))) {
+        passed |= client.send_acquire_unless_closed("passing", 1, 1).is_some();
+    }
+    Ok(passed)
 }
 
 fn inject(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> Result<(), String> {

@@ -55,7 +55,7 @@ pub struct Args {
 /// Offers twice the capacity, while a polite client measures its own latency.
 pub fn flood(binary: &Path, args: &Args) -> Result {
     raise_file_limit(3 * args.clients)?;
-    let cluster = Cluster::start_with_tls(binary)?;
+    let cluster = Cluster::start_with_tls(binary, 3)?;
     // Let the nodes preallocate their log segments.
     thread::sleep(secs(6));
     let (leader, terms) = (cluster.leader()?, cluster.terms());
@@ -158,7 +158,7 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
 /// Connects `clients` TLS clients to all nodes at once during a steady load, transfers leadership,
 /// and disconnects them at once. Each step gives a node work for every connection.
 pub fn connection_storm(binary: &Path, clients: usize) -> Result {
-    let cluster = Cluster::start_with_tls(binary)?;
+    let cluster = Cluster::start_with_tls(binary, 3)?;
     let config = cluster.root().join("client/client.toml");
     let target = ConfigFile::load(&config).map_err(|error| error.to_string())?;
     let load = Load::start(&Workload {
