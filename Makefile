@@ -110,7 +110,7 @@ cluster-test: build-scenarios ## Run one fault SCENARIO=name (root), or list the
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=cost, throughput, rooms or pretix; ARGS=
+bench: ## Run SUITE=cost, throughput, libraries, rooms or pretix; ARGS=
 	@scripts/bench.sh $(or $(SUITE),cost) $(ARGS)
 
 compare: build ## Install Redis, PostgreSQL, etcd and ZooKeeper in target/, and compare with them; ARGS=--help

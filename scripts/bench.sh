@@ -32,6 +32,12 @@ throughput | rooms)
 	build_release --bin bench
 	"$release/bench" "$suite" "$@"
 	;;
+libraries)
+	build_release --bin bench --bin rust-driver
+	for language in go java python typescript; do make --no-print-directory -C "clients/$language" driver; done
+	make --no-print-directory -C clients/php vendor/autoload.php
+	"$release/bench" "$suite" "$@"
+	;;
 pretix)
 	[ -n "${BINARY:-}" ] || build_release
 	PYTHONPATH=examples/shop scripts/python.sh bench/pretix/main.py "${BINARY:-$release/ticketing}" "$@"
@@ -44,6 +50,6 @@ compare)
 		--server "$release/ticketing" --rivals "$out/rivals" --json "$out/compare.json" "$@"
 	;;
 *)
-	fail "unknown suite $suite; choose cost, throughput, rooms or pretix"
+	fail "unknown suite $suite; choose cost, throughput, libraries, rooms or pretix"
 	;;
 esac

@@ -3,6 +3,8 @@
 //! Absolute numbers depend on the machine, so the suites report ratios between interleaved runs.
 //! `docs/reference/benchmarks.md` has the method and the results.
 
+pub mod disk;
+pub mod libraries;
 pub mod machine;
 pub mod measure;
 pub mod published;

@@ -1,4 +1,4 @@
-//! `make bench SUITE=throughput` and `SUITE=rooms`.
+//! `make bench SUITE=throughput`, `SUITE=libraries` and `SUITE=rooms`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -8,7 +8,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use ticketing_bench::machine::{Awake, Repeats, describe, with_steal};
 use ticketing_bench::measure::{WARM_UP, WINDOW};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
-use ticketing_bench::{Result, published, rooms};
+use ticketing_bench::{Result, libraries, published, rooms};
 use ticketing_harness::Cluster;
 use ticketing_harness::process::temp_dir;
 use ticketing_harness::usage::raise_open_files;
@@ -39,6 +39,12 @@ enum Suite {
     /// Compare the throughput of locks with two minimal responders or another build.
     /// Exits with code 1 on a safety violation, an error, or a regression from the published ratios.
     Throughput(Throughput),
+    /// Measure the throughput of one process of each client library. Their drivers must be built.
+    Libraries {
+        /// Update the benchmark page.
+        #[arg(long, conflicts_with = "shards")]
+        publish: bool,
+    },
     /// Measure the rate and the CPU time of a waiting room's joins, polls and pass checks.
     Rooms {
         /// Waiting visitors, and so the requests of each kind.
@@ -96,6 +102,21 @@ fn run(cli: Cli) -> Result<()> {
     match cli.suite {
         Suite::Throughput(options) => {
             throughput(options, &server, cli.rounds, cli.shards, &machine)
+        }
+        Suite::Libraries { publish } => {
+            let mut cluster = Cluster::with_defaults(temp_dir(), &server, &[])?;
+            if let Some(shards) = cli.shards {
+                cluster.set_shards(shards.into())?;
+            }
+            let mut repeats = Repeats::default();
+            let table = libraries::measure(cluster, cli.rounds, &mut repeats)?;
+            let stamp = published::stamp(cli.rounds, &repeats, &machine);
+            let table = format!("{table}\n{stamp}");
+            println!("\n{table}");
+            if publish {
+                published::replace(published::PAGE, "libraries", &table)?;
+            }
+            Ok(())
         }
         Suite::Rooms {
             visitors,

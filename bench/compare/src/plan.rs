@@ -53,6 +53,8 @@ pub enum Test {
     /// Starts the servers for another step, and warms them up.
     Start,
     Load(Load),
+    /// The durable writes that three threads reach, while the servers are idle.
+    Disk,
     Failover(Fault, Timeouts),
     Crash,
     /// Checks that the servers have survived the time since their last measurement.
@@ -76,7 +78,10 @@ impl Plan {
     /// only once, and their measurements can be interleaved.
     pub fn stages(&self) -> Vec<Vec<Step>> {
         let loads = |group, tls| {
-            let tests = Vec::from_iter(self.loads.iter().copied().map(Test::Load));
+            let mut tests = Vec::from_iter(self.loads.iter().copied().map(Test::Load));
+            if let Some(at) = self.loads.iter().position(|&load| load == Load::HotKey) {
+                tests.insert(at, Test::Disk);
+            }
             let mut steps = self.steps(self.rounds, &tests);
             steps.retain(|it| it.system.group() == group && it.spec().tls == tls);
             steps
@@ -147,6 +152,7 @@ impl Step {
     fn applies(self) -> bool {
         match self.test {
             Test::Load(load) => self.system.runs(load),
+            Test::Disk => self.system == System::Ticketing,
             Test::Failover(_, Timeouts::Matched) if self.system.is_ticketing() => false,
             Test::Failover(..) => System::CLUSTERS.contains(&self.system),
             _ => System::SERVERS.contains(&self.system),
@@ -164,6 +170,7 @@ impl fmt::Display for Step {
                 let (fault, timeouts) = (chaos::Fault::from(fault).name(), timeouts.name());
                 write!(f, "{system} ({fault}, {timeouts} timeouts, round {round})")
             }
+            Test::Disk => write!(f, "the disk alone (round {round})"),
             Test::Crash => write!(f, "{system} (crash)"),
             Test::Stop => write!(f, "{system} (stop)"),
         }

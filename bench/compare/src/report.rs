@@ -50,6 +50,8 @@ pub enum Outcome {
     /// A step without figures succeeded.
     Passed,
     Load(Measured),
+    /// Durable writes per second, of each of three threads.
+    Disk(f64),
     Failover(QueueSummary),
     /// The held locks that a second client took.
     Crash(usize),
@@ -68,7 +70,9 @@ impl Attempt {
                 Some(text.lines().take(1).collect())
             }
             Outcome::Interrupted => Some("the run was interrupted".to_owned()),
-            Outcome::Load(_) | Outcome::Failover(_) if self.steal_percent > STEAL_PERCENT_MAX => {
+            Outcome::Load(_) | Outcome::Disk(_) | Outcome::Failover(_)
+                if self.steal_percent > STEAL_PERCENT_MAX =>
+            {
                 Some(format!("over {STEAL_PERCENT_MAX}% steal time"))
             }
             _ => None,
@@ -168,6 +172,7 @@ impl Report {
     /// The tables that compare the systems, each with the name of its section on the benchmark page.
     pub fn tables(&self) -> Vec<(&'static str, String)> {
         let mut tables = Vec::from(Group::ALL.map(|it| (it.section(), self.load_table(it))));
+        tables.push(("disk", self.disk_table()));
         tables.push(("crash", self.crash_table()));
         tables.push(("failover", self.failover_table()));
         tables.push(("attempts", self.attempts_table()));
@@ -252,6 +257,30 @@ impl Report {
                     of(|it| it.server_cpu_us),
                     ratios.as_deref().unwrap_or("|"),
                 );
+            }
+        }
+        table
+    }
+
+    /// The loads that make one commit at a time, against the durable writes of the same rounds.
+    fn disk_table(&self) -> String {
+        let mut table =
+            "| load | commits/pair | the disk's limit, pairs/s | Ticketing's share | range |\n\
+                         |---|--:|--:|--:|--:|\n"
+                .to_owned();
+        for (load, commits) in [(Load::Lone, 2.0), (Load::HotKey, 1.0)] {
+            let (mut limits, mut shares) = (Vec::new(), Vec::new());
+            for (round, measured) in self.runs(System::Ticketing, load) {
+                let mut results = self.results(System::Ticketing, Test::Disk);
+                if let Some((_, Outcome::Disk(writes))) = results.find(|result| result.0 == round) {
+                    limits.push(writes / commits);
+                    shares.push(measured.pairs_per_s * commits / writes);
+                }
+            }
+            if !limits.is_empty() {
+                let (name, limit) = (load.name(), format_number(median(limits)));
+                let [low, share, high] = spread(shares).map(format_number);
+                table += &format!("| {name} | {commits} | {limit} | {share} | {low} to {high} |\n");
             }
         }
         table

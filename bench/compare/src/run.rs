@@ -8,7 +8,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use ticketing_bench::machine::{ATTEMPTS_MAX, with_children, with_steal};
 use ticketing_bench::measure::{Length, Measured, Pace, RAMP_UP, Violation, WINDOW, Workload};
-use ticketing_bench::{Result, published};
+use ticketing_bench::{Result, disk, published};
 use ticketing_loadgen::engine::LockClient;
 use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
@@ -144,9 +144,14 @@ impl Runner<'_> {
 
     /// Returns the outcome and the percentage of steal time.
     fn attempt(&self, step: Step, service: &Service) -> Result<(Outcome, f64)> {
+        let window = if self.cli.quick { QUICK_WINDOW } else { WINDOW };
         match step.test {
+            Test::Disk => with_steal(|| {
+                let writes_per_s = disk::commit_limit(window)?;
+                eprintln!("{step}: {writes_per_s:.0} writes/s");
+                Ok(Outcome::Disk(writes_per_s))
+            }),
             Test::Load(load) => {
-                let window = if self.cli.quick { QUICK_WINDOW } else { WINDOW };
                 let length = Length {
                     ramp_up: RAMP_UP,
                     window,

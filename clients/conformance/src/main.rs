@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ticketing_client::{
     AcquireError, AcquireOptions, Client, ConfigError, ConfigFile, Dismiss, ErrorCode, Event, Fake,
@@ -10,6 +10,7 @@ use ticketing_client::{
     ReleaseError, Released, Ticket, TicketSet,
 };
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
 enum Held {
     Key(Ticket),
@@ -180,6 +181,13 @@ impl Driver {
                 self.client.close().await;
                 "closed".into()
             }
+            "pairs" => {
+                let end = Instant::now() + millis(&args[1]);
+                let tasks = (0..args[0].parse().expect("a number"))
+                    .map(|task| repeat_pairs(self.client.clone(), task, end));
+                let counts = JoinSet::from_iter(tasks).join_all().await;
+                format!("pairs\t{}", counts.into_iter().sum::<Result<u64, _>>()?)
+            }
             "fail_next" => {
                 self.fake.fail_next(match &*args[0] {
                     "held" => FakeFailure::Held,
@@ -249,6 +257,16 @@ impl Driver {
         let mut tickets = self.tickets.lock().expect("lock mutex");
         tickets.remove(id).expect("the ticket is held")
     }
+}
+
+async fn repeat_pairs(client: Client, task: u32, end: Instant) -> Result<u64, Failure> {
+    let (key, limit, mut pairs) = (format!("pairs/{task}"), Duration::from_secs(30), 0);
+    while Instant::now() < end {
+        let options = AcquireOptions::lease(limit).wait(limit);
+        client.acquire(&key, options).await?.release().await?;
+        pairs += 1;
+    }
+    Ok(pairs)
 }
 
 fn millis(field: &str) -> Duration {

@@ -6,7 +6,8 @@ import ctypes
 import os
 import sys
 import threading
-from concurrent.futures import Future
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from queue import SimpleQueue
@@ -132,6 +133,23 @@ def next_call():
     return None
 
 
+async def repeat_pairs_async(client, task, end):
+    pairs = 0
+    while time.monotonic() < end:
+        ticket = await client.acquire(f"pairs/{task}", lease=30, wait=30)
+        await ticket.release()
+        pairs += 1
+    return pairs
+
+
+def repeat_pairs(client, task, end):
+    pairs = 0
+    while time.monotonic() < end:
+        client.acquire(f"pairs/{task}", lease=30, wait=30).release()
+        pairs += 1
+    return pairs
+
+
 async def execute_async(client, id, command):
     with reporting(id):
         match command:
@@ -148,6 +166,10 @@ async def execute_async(client, id, command):
             case ["ending", target, margin]:
                 await tickets[target].ending(millis(margin))
                 emit(id, "ending", int(tickets[target].time_left() * 1000))
+            case ["pairs", tasks, ms]:
+                end = time.monotonic() + int(ms) / 1000
+                loops = (repeat_pairs_async(client, task, end) for task in range(int(tasks)))
+                emit(id, "pairs", sum(await asyncio.gather(*loops)))
             case ["close"]:
                 await client.aclose()
                 emit(id, "closed")
@@ -199,6 +221,13 @@ def execute_blocking(client, id, command, started):
             case ["ending", target, margin]:
                 tickets[target].ending(millis(margin))
                 emit(id, "ending", int(tickets[target].time_left() * 1000))
+            case ["pairs", tasks, ms]:
+                end = time.monotonic() + int(ms) / 1000
+                with ThreadPoolExecutor(int(tasks)) as pool:
+                    counts = pool.map(
+                        lambda task: repeat_pairs(client, task, end), range(int(tasks))
+                    )
+                    emit(id, "pairs", sum(counts))
             case ["close"]:
                 client.close()
                 emit(id, "closed")

@@ -106,6 +106,18 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
       if (!signal.aborted) await once(signal, "abort");
       return emit(id, "ending", ticket.timeLeftMs);
     }
+    case "pairs": {
+      const end = performance.now() + Number(args[1]);
+      let pairs = 0;
+      const repeat = async (_: unknown, task: number) => {
+        for (; performance.now() < end; pairs++) {
+          const held = await client.acquire(`pairs/${task}`, { leaseMs: 30_000, waitMs: 30_000 });
+          await held.release();
+        }
+      };
+      await Promise.all(Array.from({ length: Number(args[0]) }, repeat));
+      return emit(id, "pairs", pairs);
+    }
     case "close":
       await client.close();
       return emit(id, "closed");

@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"ticketing.local/ticketing"
@@ -120,11 +121,39 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 		defer cancel()
 		<-ctx.Done()
 		return fmt.Sprintf("ending\t%d", ticket.TimeLeft().Milliseconds())
+	case "pairs":
+		tasks, _ := strconv.Atoi(args[0])
+		return d.repeatPairs(ctx, tasks, time.Now().Add(millis(args[1])))
 	case "close":
 		d.client.Close()
 		return "closed"
 	}
 	panic("unknown command " + command)
+}
+
+func (d *driver) repeatPairs(ctx context.Context, tasks int, end time.Time) string {
+	var pairs atomic.Int64
+	errs := make(chan error, tasks)
+	for task := range tasks {
+		go func() {
+			key := fmt.Sprint("pairs/", task)
+			options := ticketing.Options{Lease: 30 * time.Second, Wait: 30 * time.Second}
+			var err error
+			for ; err == nil && time.Now().Before(end); pairs.Add(1) {
+				var ticket *ticketing.Ticket
+				if ticket, err = d.client.Acquire(ctx, key, options); err == nil {
+					_, err = ticket.Release()
+				}
+			}
+			errs <- err
+		}()
+	}
+	for range tasks {
+		if err := <-errs; err != nil {
+			return failure(err)
+		}
+	}
+	return fmt.Sprintf("pairs\t%d", pairs.Load())
 }
 
 func (d *driver) ticket(id string) *ticketing.Ticket {

@@ -31,6 +31,8 @@ final class ConformanceDriver {
   private static final PrintStream OUT = new PrintStream(System.out, true, UTF_8);
   private static final String HOOK = System.getenv().getOrDefault("DRIVER_HOOK", "");
   private static final RuntimeException WORK_FAILED = new RuntimeException("the work failed");
+  private static final AcquireOptions PAIR =
+      AcquireOptions.ofLease(Duration.ofSeconds(30)).withWait(Duration.ofSeconds(30));
 
   private final Map<String, Ticket> tickets = new ConcurrentHashMap<>();
   private final Map<String, Runnable> cancels = new HashMap<>();
@@ -113,6 +115,7 @@ final class ConformanceDriver {
               .ending(millis(fields[3]))
               .thenRun(() -> emit(id, "ending", ticket.timeLeft().toMillis()));
         }
+        case "pairs" -> pairs(id, Integer.parseInt(fields[2]), millis(fields[3]));
         case "close" ->
             spawn(id, Executors.callable(client::close)).thenRun(() -> emit(id, "closed"));
         default -> throw new IllegalArgumentException("unknown command " + fields[1]);
@@ -143,6 +146,46 @@ final class ConformanceDriver {
           call(id, () -> client.acquire(keys, options), () -> client.acquireAsync(keys, options)),
           ticket -> keep(id, ticket));
     }
+  }
+
+  private void pairs(String id, int tasks, Duration length) {
+    long end = System.nanoTime() + length.toNanos();
+    var total = CompletableFuture.completedFuture(0L);
+    for (int task = 0; task < tasks; task++) {
+      String key = "pairs/" + task;
+      var count =
+          isBlocking
+              ? spawn(id, () -> repeatPairs(key, end))
+              : repeatPairsAsync(key, end, 0, new CompletableFuture<>());
+      total = total.thenCombine(count, Long::sum);
+    }
+    report(id, total, pairs -> emit(id, "pairs", pairs));
+  }
+
+  private long repeatPairs(String key, long end) throws InterruptedException {
+    long pairs = 0;
+    for (; System.nanoTime() - end < 0; pairs++) {
+      client.acquire(key, PAIR).release();
+    }
+    return pairs;
+  }
+
+  private CompletableFuture<Long> repeatPairsAsync(
+      String key, long end, long pairs, CompletableFuture<Long> result) {
+    client
+        .acquireAsync(key, PAIR)
+        .thenCompose(Ticket::releaseAsync)
+        .whenComplete(
+            (wasCurrent, error) -> {
+              if (error != null) {
+                result.completeExceptionally(error);
+              } else if (System.nanoTime() - end < 0) {
+                repeatPairsAsync(key, end, pairs + 1, result);
+              } else {
+                result.complete(pairs + 1);
+              }
+            });
+    return result;
   }
 
   private void dismiss(
