@@ -2,10 +2,9 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{Mode, OFlags};
 use ticketing_harness::process::temp_dir;
 
 use crate::median;
@@ -29,10 +28,13 @@ impl DurableFile {
         let path = dir.path().join("log");
         std::fs::write(&path, vec![0; FILE_BYTES])?;
         File::open(&path)?.sync_all()?;
-        let open =
-            |more| rustix::fs::open(&path, OFlags::WRONLY | OFlags::DSYNC | more, Mode::empty());
+        // Not rustix's `OFlags::DSYNC`, which is `O_SYNC`, and would also sync the file's timestamps.
+        let open = |more| {
+            let flags = libc::O_DSYNC | more;
+            File::options().write(true).custom_flags(flags).open(&path)
+        };
         Ok(Self {
-            file: File::from(open(OFlags::DIRECT).or_else(|_| open(OFlags::empty()))?),
+            file: open(libc::O_DIRECT).or_else(|_| open(0))?,
             memory: vec![0; WRITE_BYTES_MAX + BLOCK_BYTES],
             offset: 0,
         })
@@ -77,4 +79,15 @@ pub fn commit_limit(window: Duration) -> io::Result<f64> {
         threads.map(|thread| thread.join().expect("the thread does not panic"))
     });
     Ok(median(rates.into_iter().collect::<io::Result<Vec<_>>>()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_syncs_its_data_but_no_timestamp() {
+        let flags = rustix::fs::fcntl_getfl(DurableFile::create().unwrap().file).unwrap();
+        assert_eq!(flags.bits().cast_signed() & libc::O_SYNC, libc::O_DSYNC);
+    }
 }
