@@ -15,7 +15,7 @@ use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::process::{binary, run, ticketing};
 use ticketing_harness::raw::open_from;
 use ticketing_harness::{Cluster, Options, Process, Result, Server, TIMEOUT, wait_until};
-use ticketing_node::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
+use ticketing_node::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND, RING_DEPTH};
 use ticketing_node::runtime::{self, Executor};
 use ticketing_node::server::crash::exit_on_panic;
 
@@ -235,7 +235,7 @@ fn child_panics_in_a_task() {
         return;
     }
     exit_on_panic();
-    let executor = Executor::spawn("test", None, || async {
+    let executor = Executor::spawn("test", None, RING_DEPTH, || async {
         runtime::spawn_local(async { panic!("a fault in one task") });
         loop {
             runtime::sleep(std::time::Duration::from_secs(1)).await;

@@ -19,8 +19,9 @@ use ticketing_raftlog::limits::{MAX_UNPERSISTED_BYTES, MAX_VOTERS};
 
 use super::Limits;
 use crate::limits::{
-    CONNECTIONS_DEFAULT, CONNECTIONS_MIN, LOCK_BYTES, LOCKS_PER_SHARD_DEFAULT, WAITER_BYTES,
-    WAITERS_PER_SHARD_DEFAULT, WINDOW_KEY_BYTES, WINDOW_KEYS, connections_within,
+    CONNECTIONS_DEFAULT, CONNECTIONS_MIN, LOCK_BYTES, LOCKS_PER_SHARD_DEFAULT, RING_DEPTH,
+    RING_DEPTH_LARGE, WAITER_BYTES, WAITERS_PER_SHARD_DEFAULT, WINDOW_KEY_BYTES, WINDOW_KEYS,
+    connections_within,
 };
 
 const MIB: u64 = 1 << 20;
@@ -209,10 +210,13 @@ impl MemoryBudget {
         shard.output_bytes_total = (self.share_bytes(OUTPUT_SHARE) / 3 / self.shards) as usize;
     }
 
-    /// Whether the executors can afford deep io_uring rings, which a cgroup is charged for.
+    /// The deepest io_uring rings that the shards can afford, in entries. A cgroup is charged for them.
     #[must_use]
-    pub fn allows_deep_rings(&self) -> bool {
-        self.limit_bytes >= DEEP_RINGS_BYTES_MIN * (self.shards + 1)
+    pub fn ring_depth_max(&self) -> usize {
+        match self.limit_bytes >= DEEP_RINGS_BYTES_MIN * (self.shards + 1) {
+            true => RING_DEPTH_LARGE,
+            false => RING_DEPTH,
+        }
     }
 
     /// Checks that clients cannot exhaust the memory.

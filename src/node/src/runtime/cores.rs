@@ -57,7 +57,7 @@ pub(super) fn unpin() {
     }
 }
 
-/// Moves the calling executor's io_uring workers and its glommio thread to the helpers' CPUs.
+/// Moves the calling shard's io_uring workers and its glommio thread to the helpers' CPUs.
 pub(super) async fn unpin_workers() {
     if HELPERS.get().is_none() {
         return;
@@ -112,6 +112,7 @@ fn cpus_in(mask: &Mask) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::RING_DEPTH;
     use crate::runtime::Executor;
 
     #[test]
@@ -122,6 +123,6 @@ mod tests {
 
     #[test]
     fn pinning_to_a_missing_cpu_fails() {
-        assert!(Executor::spawn("test", Some(CPUS_MAX - 1), || async {}).is_err());
+        assert!(Executor::spawn("test", Some(CPUS_MAX - 1), RING_DEPTH, || async {}).is_err());
     }
 }

@@ -19,8 +19,8 @@ use rustix::thread::{CapabilitySet, MembarrierCommand, capabilities, membarrier}
 use super::{cores, fd};
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
-/// Memory that each executor registers with io_uring for file I/O. Shards do none, and this is the
-/// least that glommio allows.
+/// Memory that each shard registers with io_uring for file I/O. Shards do no such I/O, and this
+/// is the least that glommio allows.
 const IO_BUFFER_BYTES: usize = 64 << 10;
 /// How long startup waits for the kernel to free the locked memory of a process that has exited.
 const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
@@ -45,38 +45,20 @@ pub struct Executor {
 impl Executor {
     /// Starts a thread called `name`, pinned to `cpu` if given, and runs `main` to completion.
     /// glommio leaks the tasks that are still pending then, so close sockets before returning.
+    /// A low memlock limit makes the rings shallower than `ring_depth_max` entries.
     ///
     /// # Errors
     /// The thread or its io_uring instances cannot be created, or the CPU is unavailable.
     pub fn spawn<F>(
         name: &str,
         cpu: Option<usize>,
+        ring_depth_max: usize,
         main: impl FnOnce() -> F + Send + 'static,
     ) -> io::Result<Self>
     where
         F: Future<Output = ()> + 'static,
     {
-        let may_be_deep = true;
-        Self::with_rings(may_be_deep, name, cpu, main)
-    }
-
-    /// Like [`Self::spawn`], but uses shallow rings unless `may_be_deep` is set.
-    ///
-    /// # Errors
-    /// As [`Self::spawn`].
-    pub fn with_rings<F>(
-        may_be_deep: bool,
-        name: &str,
-        cpu: Option<usize>,
-        main: impl FnOnce() -> F + Send + 'static,
-    ) -> io::Result<Self>
-    where
-        F: Future<Output = ()> + 'static,
-    {
-        let depth = match may_be_deep {
-            true => ring_depth(memlock_bytes()),
-            false => RING_DEPTH,
-        };
+        let depth = ring_depth(memlock_bytes()).min(ring_depth_max);
         let start = move || {
             // Pin first, so that the rings are allocated on this CPU's NUMA node.
             cpu.map_or(Ok(()), cores::pin)?;

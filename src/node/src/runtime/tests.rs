@@ -12,7 +12,8 @@ use super::*;
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 fn run<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {
-    let executor = Executor::spawn("test", None, main).expect("the executor should start");
+    let executor =
+        Executor::spawn("test", None, RING_DEPTH_LARGE, main).expect("the executor should start");
     executor.join().expect("the executor should not panic");
 }
 

@@ -55,14 +55,9 @@ fn check_machine(config: &Config, is_running: bool) -> Result<Placement, String>
     if is_running {
         return Ok(placement);
     }
-    Executor::with_rings(
-        config.memory.allows_deep_rings(),
-        "dry-run",
-        None,
-        || async {},
-    )
-    .and_then(Executor::join)
-    .map_err(|error| preflight::explain_executor_failure(&error))?;
+    Executor::spawn("dry-run", None, config.memory.ring_depth_max(), || async {})
+        .and_then(Executor::join)
+        .map_err(|error| preflight::explain_executor_failure(&error))?;
     Ok(placement)
 }
 

@@ -278,7 +278,7 @@ impl Wiring {
             };
             let (listen, gate, memory) = (self.listen, gate.clone(), config.memory);
             let main = move || super::shard_driver::run(setup, clock, listen, gate, memory);
-            let shard = Executor::with_rings(memory.allows_deep_rings(), &name, cpus.next(), main)
+            let shard = Executor::spawn(&name, cpus.next(), memory.ring_depth_max(), main)
                 .unwrap_or_else(|error| cannot_start(&error));
             probes.push(ExecutorProbe::new(
                 &name,

@@ -6,6 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use ticketing_core::shard::fixture::about_to_grant;
 
 use super::*;
+use crate::limits::RING_DEPTH;
 use crate::runtime::Executor;
 
 #[test]
@@ -56,7 +57,10 @@ fn check(race: fn(&mut Driver, ConnectionId)) {
             assert_eq!((is_sent, released), (!closes, closes.into()));
         }
     };
-    Executor::spawn("test", None, main).unwrap().join().unwrap();
+    Executor::spawn("test", None, RING_DEPTH, main)
+        .unwrap()
+        .join()
+        .unwrap();
 }
 
 fn poll(driver: &mut Driver, id: ConnectionId) {
