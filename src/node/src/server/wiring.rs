@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::Waker;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -241,12 +241,16 @@ impl Wiring {
         let calls = self.replica_counters.executor_calls.clone();
         let mut cpus = placement.executors.iter().map(|it| it.cpu);
         let (thread, cpu) = (thread::Builder::new().name("consensus".into()), cpus.next());
+        let (starting, started) = mpsc::channel::<()>();
         let consensus = thread.spawn(move || {
             calls.attach();
             let ring = Ring::new(cpu).unwrap_or_else(|error| cannot_start(&error));
+            drop(starting);
             super::replica_driver::run(replica, ring, doorbell, clock, transport);
         });
         let consensus = consensus.unwrap_or_else(|error| cannot_start(&error));
+        // Otherwise the watchdog would report a wait for locked memory as a stall.
+        let _ = started.recv();
         let mut probes = vec![ExecutorProbe::new(
             "consensus",
             Waker::noop(),
