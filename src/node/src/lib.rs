@@ -1,4 +1,4 @@
-//! A Ticketing node: runs the state machines of [`ticketing_core`] on glommio executors, and adds
+//! A Ticketing node: runs the state machines of [`ticketing_core`] on their own threads, and adds
 //! the configuration, TLS and the admin server.
 //!
 //! Start reading at [`server::serve`].

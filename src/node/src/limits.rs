@@ -177,8 +177,9 @@ const _: () = assert!(WAITERS_PER_KEY_DEFAULT <= IN_FLIGHT_MAX);
 /// Thousands of TLS handshakes in a row would delay their replies by seconds.
 pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);
 
-/// Connections that the peer port admits in one turn. They must outnumber that turn's TLS handshakes: a
-/// flood then loses connections to eviction, instead of keeping the peers waiting in the listen backlog.
+/// Connections that the peer port accepts in one turn. This exceeds the TLS handshakes that fit in a turn,
+/// so that a flood evicts its own connections instead of keeping the peers in the listen backlog. Closing each
+/// takes one completion, of which recent kernels may deliver only 20 per wait.
 pub const PEER_ACCEPTS_PER_TURN: usize = 16;
 /// Bytes after which reading a peer pauses until the next wait, so that its flood cannot delay the timers.
 pub const PEER_READ_BYTES_PER_WAIT: usize = 256 << 10;

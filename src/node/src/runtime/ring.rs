@@ -108,7 +108,7 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Writes `bytes` at `offset_bytes`, from a copy that is aligned for direct I/O.
+    /// Queues a write for the next wait to submit. It uses a copy of `bytes` that is aligned for direct I/O.
     pub fn write_at(&mut self, file: &Arc<File>, bytes: &[u8], offset_bytes: u64, start: Start) {
         let mut buffer = std::mem::take(&mut self.spare_buffer);
         buffer.resize(buffer.len().max(bytes.len() + BLOCK_BYTES), 0);
@@ -180,7 +180,7 @@ impl Ring {
         }
     }
 
-    /// Polls once, not repeatedly: Linux 5.12 cannot, and a new poll costs no system call.
+    /// Queues a one-shot poll. A multishot poll needs Linux 5.13, and would save no system call.
     pub(super) fn poll(&mut self, socket: &Rc<SocketState>, direction: Direction) {
         let events = match direction {
             Direction::Read => libc::POLLIN,
@@ -205,7 +205,8 @@ impl Ring {
         let (count, flags) = (self.ring.submission().len(), EnterFlags::GETEVENTS.bits());
         let ring = self.ring.submitter();
         let result = match timeout {
-            // SAFETY: the call has no pointer argument. Unlike `submit`, it always collects completions.
+            // `submit` would not collect deferred completions.
+            // SAFETY: the call has no pointer argument.
             NO_SLEEP => unsafe { ring.enter::<()>(count as u32, 0, flags, None) },
             Some(limit) => ring.submit_with_args(1, &SubmitArgs::new().timespec(&limit.into())),
             None => ring.submit_and_wait(1),
@@ -216,7 +217,7 @@ impl Ring {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // Closing the ring does not wait for a write, which would then store freed memory in the log.
+        // Closing the ring does not wait for a write, so leak its buffer: the kernel may still read it.
         let operations = self.operations.drain();
         let writes = operations.filter(|operation| matches!(operation, Operation::Write { .. }));
         writes.for_each(std::mem::forget);

@@ -17,8 +17,8 @@ use ticketing_raftlog::{Segment, SegmentId};
 
 use crate::runtime::{self, Helpers, Ring, Start};
 
-/// After a write this slow, the next one starts on a kernel worker. The worker's wake-up would cost a fast
-/// disk about 5% of its commits, but a slow disk could block the consensus thread for seconds.
+/// After a write this slow, the next one starts on a kernel worker, because an inline start could block this
+/// thread for seconds. Starting every write there would cost a fast disk about 5% of its commits.
 const SLOW_WRITE: Duration = Duration::from_millis(2);
 
 /// Runs one append at a time.

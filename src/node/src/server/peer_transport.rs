@@ -38,7 +38,7 @@ pub(super) struct PeerTransport {
     accepted: Receiver<(TcpStream, SocketAddr)>,
     dialer: Helpers<(ConnectionId, io::Result<TcpStream>)>,
     resolver: Resolver,
-    /// The hosts that `dialer` is connecting to, unless [`Peers`] has given up on them.
+    /// The host of each dial in progress. Closing a connection removes it, which discards the dial's result.
     dials: BTreeMap<ConnectionId, Host>,
     streams: BTreeMap<ConnectionId, Stream>,
     /// The unauthenticated connections that are ready, in FIFO order. Their TLS handshakes are
@@ -104,7 +104,7 @@ impl PeerTransport {
         }
         for (stream, from) in Vec::from_iter(self.accepted.try_iter().take(PEER_ACCEPTS_PER_TURN)) {
             let id = peers.accepted(self.clock.now_us(), from);
-            // This has queued the hello. Writing that also starts the reads.
+            // `accepted` has queued a write of the hello, which will also start the reads.
             if let Err(error) = self.open(id, stream, None, peers) {
                 peers.closed(self.clock.now_us(), id, error);
             }

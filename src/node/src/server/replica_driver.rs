@@ -7,8 +7,11 @@
 //!                                                  +----------------------------+
 //! ```
 //!
-//! A turn handles the shards' messages, the peers' frames, finished disk operations and the timers. Every
-//! step does a bounded amount of work, so that heartbeats go out on time. Calls that can block run on
+//! - A *turn* handles the shards' messages, the peers' frames, finished disk operations and the timers.
+//! - The [`Doorbell`] is a flag that ends the wait. The thread rings it itself if it has work left.
+//! - Sockets are read and written with ordinary system calls. One that would block queues a poll on the ring.
+//!
+//! Every step does a bounded amount of work, so that heartbeats go out on time. Calls that can block run on
 //! helper threads, with the exceptions in `docs/adr/0005-where-consensus-runs.md`.
 
 use std::sync::Arc;
@@ -63,7 +66,7 @@ pub(super) fn run(
     };
     loop {
         driver.take_completions();
-        // The next two steps handle everything for which the doorbell has rung so far.
+        // Received frames have rung the doorbell, but the turn below handles them without another wake-up.
         driver.doorbell.clear();
         driver.poll_queues();
         if let Err(error) = driver.replica.turn(now(&driver.boot_clock, clock)) {
@@ -107,7 +110,7 @@ impl Driver {
         self.with_transport(PeerTransport::poll);
     }
 
-    /// Sends to the peers first, so that they write a batch while this node does.
+    /// Sends to the peers first, so that their disks write a batch while this node's does.
     fn start_actions(&mut self) {
         self.with_transport(PeerTransport::start_actions);
         while let Some(action) = self.replica.poll_action() {
