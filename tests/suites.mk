@@ -324,6 +324,10 @@ $(call suite,deploy-unit,ci,git jq) := The deployment's logic, without hosts
 deploy-unit:
 	deploy/test/unit.sh
 
+$(call suite,dist-archive,ci,binutils jq) := Packs the debug build's archive, which checks the links of its pages
+dist-archive: build-debug
+	DIST='$(TARGET_DIR)'/$@ ONLY=archive BINARY='$(DEBUG_DIR)'/ticketing scripts/dist.sh
+
 $(call suite,dist-package,manual,$(hosts_needs) debhelper lintian mmdebstrap sqlite3) := The Debian package and the archive on clean hosts
 dist-package:
 	$(call build_dist,archive deb)
