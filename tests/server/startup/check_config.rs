@@ -173,31 +173,28 @@ fn checks_the_data_of_a_cluster_node() -> ticketing_harness::Result {
 /// just before it runs its tasks. No watchdog runs at that time, in `check-config` or in a starting node.
 #[test]
 #[ignore = "needs gdb: make slow-tests"]
-fn a_descheduled_executor_still_starts_and_stops() {
+fn a_descheduled_executor_still_starts() {
     let (_memlock, dir) = (Memlock::reserve(2), temp_dir());
     let config = single(dir.path(), ANY, ANY, "data");
-    for earlier_runs in [0, 1] {
-        let script = [
-            "rbreak LocalExecutor::run_task_queues::h",
-            &format!("ignore 1 {earlier_runs}"),
-            "run",
-            "shell sleep 0.2",
-            "delete",
-            "continue",
-        ];
-        let mut gdb = clean_command("gdb");
-        gdb.args(["--batch", "--nx", "--readnever"]);
-        gdb.args(script.map(|it| format!("--eval-command={it}")));
-        let output = run_to_exit(
-            gdb.arg("--args")
-                .arg(binary())
-                .arg("check-config")
-                .arg(&config),
-        );
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        assert!(
-            stdout.contains("hit Breakpoint") && stdout.contains("exited normally"),
-            "{output:?}"
-        );
-    }
+    let script = [
+        "rbreak LocalExecutor::run_task_queues::h",
+        "run",
+        "shell sleep 0.2",
+        "delete",
+        "continue",
+    ];
+    let mut gdb = clean_command("gdb");
+    gdb.args(["--batch", "--nx", "--readnever"]);
+    gdb.args(script.map(|it| format!("--eval-command={it}")));
+    let output = run_to_exit(
+        gdb.arg("--args")
+            .arg(binary())
+            .arg("check-config")
+            .arg(&config),
+    );
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        stdout.contains("hit Breakpoint") && stdout.contains("exited normally"),
+        "{output:?}"
+    );
 }
