@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use ticketing_bench::measure::{Pace, Workload};
-use ticketing_bench::throughput::HOT_KEY_HOLD;
+use ticketing_bench::throughput::HELD_KEY_HOLD;
 
 /// A workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -40,7 +40,7 @@ impl Load {
     pub fn pace(self) -> Pace {
         match self {
             Load::HeldKey => Pace {
-                hold: HOT_KEY_HOLD,
+                hold: HELD_KEY_HOLD,
                 // Otherwise the last holder would retake a polled lock at once, and starve the others
                 // more than independent buyers would.
                 pause: Duration::from_millis(10),
