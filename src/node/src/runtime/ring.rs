@@ -145,11 +145,7 @@ impl Ring {
         self.wake_up.is_waiting.store(true, Ordering::Relaxed);
         let rung = doorbell.poll_rung(&mut Context::from_waker(&self.waker));
         let is_idle = rung.is_pending() && self.queued.is_empty();
-        let mut result = self.enter(if is_idle { timeout } else { NO_SLEEP });
-        if result == Err(Errno::INTR) {
-            // After SIGSTOP, collect the heartbeats that arrived meanwhile before a timer can fire.
-            result = self.enter(NO_SLEEP);
-        }
+        let result = self.enter(if is_idle { timeout } else { NO_SLEEP });
         self.wake_up.is_waiting.store(false, Ordering::Relaxed);
         match result {
             Err(Errno::TIME | Errno::INTR) => Ok(()),

@@ -100,28 +100,6 @@ fn a_signal_is_no_error() {
 }
 
 #[test]
-fn an_interrupted_wait_reports_what_arrived_during_the_interruption() {
-    let (reader, writer) = io::pipe().unwrap();
-    // The signal's handler writes to the pipe.
-    signal_hook::low_level::pipe::register(libc::SIGWINCH, writer).unwrap();
-    let (polling, is_polling) = mpsc::channel();
-    let poll = opcode::PollAdd::new(Fd(reader.as_raw_fd()), libc::POLLIN as u32).build();
-    let waiter = thread::spawn(move || {
-        let mut ring = Ring::new(None).unwrap();
-        ring.queue(poll, Operation::WakeUp);
-        ring.wait(&Doorbell::new(), NO_SLEEP).unwrap();
-        polling.send(()).unwrap();
-        ring.wait(&Doorbell::new(), Some(HANG_LIMIT)).unwrap();
-        assert_eq!(ring.ring.completion().len(), 1);
-    });
-    is_polling.recv().unwrap();
-    // If the thread is not asleep by then, the test proves less, but still passes.
-    thread::sleep(Duration::from_millis(20));
-    fd::signal_thread(&waiter, libc::SIGWINCH);
-    waiter.join().unwrap();
-}
-
-#[test]
 fn helpers_run_concurrently_and_end_the_wait() {
     let (mut ring, doorbell) = (Ring::new(None).unwrap(), Doorbell::new());
     let (helpers, (proceed, blocked)) = (Helpers::new(&doorbell), mpsc::channel());
