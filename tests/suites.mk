@@ -40,7 +40,8 @@ slow-tests:
 $(call suite,local-cluster,ci) := make cluster-up, cluster-status and cluster-down
 local-cluster:
 	$(MAKE) cluster-up
-	trap 'MAKEFLAGS= $(MAKE) cluster-down' EXIT; $(MAKE) cluster-status
+	trap 'MAKEFLAGS= $(MAKE) cluster-down' EXIT; $(MAKE) cluster-status; \
+		{ ! '$(DEBUG_DIR)'/local-cluster up $(local_cluster)-2 $(LOCAL_BINARY) 2>&1; } | grep 'cannot listen on 127.0.0.1:5225'
 	! (: </dev/tcp/127.0.0.1/5225) 2>/dev/null
 
 $(call suite,fuzz,full,g++) := Fuzzes each parser for FUZZ_SECONDS=10

@@ -3,6 +3,7 @@
 
 use std::error::Error;
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -29,6 +30,12 @@ fn up(link: &Path, binary: &Path) -> Result<(), Box<dyn Error>> {
         .into());
     }
     let mut cluster = Cluster::init(binary, 3, &[])?;
+    // A node waits for a client port that is in use, and the other server would pass for it.
+    for address in cluster.client_addresses() {
+        TcpListener::bind(&address).map_err(|error| {
+            format!("cannot listen on {address}: {error}; stop the server that uses this port")
+        })?;
+    }
     cluster.start_all()?;
     // So that `make cluster-status` needs neither BINARY nor a build.
     fs::copy(binary, cluster.root().join("ticketing"))?;
