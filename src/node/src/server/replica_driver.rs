@@ -7,9 +7,9 @@
 //!                                                  +----------------------------+
 //! ```
 //!
-//! - A *turn* handles the shards' messages, the peers' frames, finished disk operations and the timers.
+//! - A *turn* handles the timers, finished disk operations, the shards' messages and the peers' frames.
 //! - The [`Doorbell`] is a flag that ends the wait. The thread rings it itself if it has work left.
-//! - Sockets are read and written with ordinary system calls. One that would block queues a poll on the ring.
+//! - Sockets are read and written with ordinary system calls. A call that would block queues a poll on the ring.
 //!
 //! Every step does a bounded amount of work, so that heartbeats go out on time. Calls that can block run on
 //! helper threads, with the exceptions in `docs/adr/0005-where-consensus-runs.md`.
@@ -44,8 +44,8 @@ pub(super) fn create(setup: Setup, clock: Clock) -> Replica {
     Replica::new(now(&BootClock::new(), clock), setup).unwrap_or_else(|error| exit_with(error))
 }
 
-/// Runs the replica until graceful shutdown completes. A fatal error exits the process at once, while
-/// the data directory is still locked.
+/// Runs the replica until graceful shutdown completes. A fatal error exits the process at once. Dropping the
+/// replica first would unlock the data directory while writes are in flight.
 pub(super) fn run(
     replica: Replica,
     ring: Ring,
@@ -66,7 +66,7 @@ pub(super) fn run(
     };
     loop {
         driver.take_completions();
-        // Received frames have rung the doorbell, but the turn below handles them without another wake-up.
+        // Clear the doorbell, which received frames have rung: the turn below handles them anyway.
         driver.doorbell.clear();
         driver.poll_queues();
         if let Err(error) = driver.replica.turn(now(&driver.boot_clock, clock)) {
@@ -81,7 +81,7 @@ pub(super) fn run(
 }
 
 impl Driver {
-    /// Serves the sockets that are ready, which queues their frames for the turn, and completes the append.
+    /// Handles the ring's completions: ready sockets, whose frames are queued for the turn, and the append.
     fn take_completions(&mut self) {
         while let Some(completion) = self.ring.next_completion() {
             match completion {
@@ -110,7 +110,7 @@ impl Driver {
         self.with_transport(PeerTransport::poll);
     }
 
-    /// Sends to the peers first, so that their disks write a batch while this node's does.
+    /// Sends to the peers first, so that their writes of a batch overlap with this node's.
     fn start_actions(&mut self) {
         self.with_transport(PeerTransport::start_actions);
         while let Some(action) = self.replica.poll_action() {
