@@ -96,7 +96,7 @@ impl Endpoint {
         let url = self.name() + "/commands";
         let submission = Submission {
             command: command.clone(),
-            by: operator(),
+            by: ticketing_console::operator(),
         };
         let body = serde_json::to_string(&submission).map_err(Failure::failed)?;
         let request = self.agent.post(self.url("/commands"));
@@ -194,16 +194,4 @@ fn parse<T: DeserializeOwned>(
             "unexpected response from {url}: {error}; check the address and the node's version"
         ))
     })
-}
-
-/// `user@host`, for the audit log.
-fn operator() -> String {
-    let account = ["SUDO_USER", "USER", "LOGNAME"]
-        .into_iter()
-        .find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
-    let machine = rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned();
-    format!("{}@{machine}", account.as_deref().unwrap_or("unknown"))
 }
