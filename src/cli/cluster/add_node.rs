@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use ticketing_console::args::values::number;
 use ticketing_core::address::{Address, Host};
-use ticketing_node::config::Config;
+use ticketing_node::config::{Config, Origin};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::{DataDir, FIXED_SIZE, INCARNATION_FILE, NodeId, RETIRED_FILE};
 use toml_edit::{Array, value};
@@ -17,9 +17,8 @@ use super::members::{self, Membership};
 use super::node_dir::{
     CONFIG_FILE, config_flag, lock, make_secret_dir, parent, print_start_commands, write_file,
 };
-use super::origin::{self, Origin};
 use super::template::Template;
-use super::{new_member, random_id};
+use super::{new_member, origin, random_id};
 use crate::{Failure, node_config, slot};
 
 const PASS_FROM: &str = "pass --from with the ticketing.toml in a current member's directory, or in \

@@ -28,19 +28,6 @@ const NODE_DAYS: u64 = 365;
 /// Certificates are valid from this long ago, so that hosts with slow clocks accept them.
 const BACKDATE: Duration = Duration::from_hours(1);
 
-/// The config sections that use the files above.
-pub(super) const TLS_SETTINGS: &str = r#"
-[tls]
-certificate_file = "node.pem"
-key_file = "node.key"
-
-[peers.tls]
-certificate_file = "node.pem"
-key_file = "node.key"
-authority_file = "ca.pem"
-mutual = true
-"#;
-
 /// Issue new node and gateway certificates from the CA that `cluster init` created.
 ///
 /// Afterwards, run `make deploy`, or copy each node's node.pem to its host. A node

@@ -28,8 +28,7 @@ pub(super) struct Inherited {
     /// The contents of token files, by their names in a node's directory.
     pub(super) tokens: BTreeMap<String, Vec<u8>>,
     pub(super) credentials: CredentialsFile,
-    /// Tables for the end of a config.
-    pub(super) sections: String,
+    pub(super) sections: Table,
     /// Whether reads of the admin address needed a token. `None` without such an address.
     requires_read_token: Option<bool>,
     pub(super) warnings: Vec<String>,
@@ -77,9 +76,7 @@ impl Inherited {
         let (sections, rest): (Table, Table) = config
             .into_iter()
             .partition(|(key, _)| SECTIONS.contains(&key.as_str()));
-        if !sections.is_empty() {
-            inherited.sections = format!("\n{sections}");
-        }
+        inherited.sections = sections;
         let dropped = rest.iter().filter(|(key, value)| {
             let is_usual = USUAL.contains(&(key, value.as_str().unwrap_or_default()));
             !REPLACED.contains(&key.as_str()) && !is_usual

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use ticketing_core::address::{Address, Host};
+use ticketing_node::config::{NodeConfig, Origin};
 use ticketing_raftlog::NewMember;
 use ticketing_security::files;
 
-use super::certificates::{Authority, TLS_SETTINGS};
+use super::certificates::Authority;
 use super::credential::CREDENTIALS_FILE;
 use super::inherited::Inherited;
-use super::origin::Origin;
 use crate::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";
@@ -44,63 +44,41 @@ impl NodeDir<'_> {
             let text = toml::to_string(&self.inherited.credentials).map_err(Failure::failed)?;
             write_file(&self.dir, CREDENTIALS_FILE, text, 0o644)?;
         }
-        let origin = Origin {
-            cluster_id: member.cluster_id,
-            node_id: member.node_id,
-        };
-        let mut config = origin.stamp(&self.config());
         if let Some(authority) = self.authority {
             authority.issue_first(&self.dir, &self.listen.host)?;
-            config += TLS_SETTINGS;
         }
-        write_file(
-            &self.dir,
-            CONFIG_FILE,
-            config + &self.inherited.sections,
-            0o644,
-        )
+        write_file(&self.dir, CONFIG_FILE, self.config(member), 0o644)
     }
 
-    fn config(&self) -> String {
-        let peers: Vec<String> = self
-            .peers
-            .iter()
-            .map(|peer| format!("\"{peer}\""))
-            .collect();
-        let options = [
-            (
-                self.allow_cleartext && self.authority.is_none(),
-                "allow_cleartext = true\n",
-            ),
-            (self.authority.is_some(), "admin_tls = true\n"),
-            (
-                self.inherited.requires_read_token(&self.listen),
-                "require_read_token = true\n",
-            ),
-            (
-                !self.inherited.credentials.0.is_empty(),
-                "credentials_file = \"credentials.toml\"\n",
-            ),
-        ];
-        let options = String::from_iter(
-            options
-                .into_iter()
-                .filter_map(|(is_on, line)| is_on.then_some(line)),
-        );
-        format!(
-            "# `ticketing check-config --reference` describes every setting.\nmode = \
-             \"cluster\"\n# This node's position in the clients' address list.\nslot = \
-             {}\nlisten = \"{}\"\ndata_dir = \"data\"\ndurability = \"sync\"\nadmin = \
-             \"{}\"\nclient_token_file = \"client.token\"\nadmin_token_file = \
-             \"admin.token\"\nread_token_file = \"read.token\"\n{options}\n\
-             [peers]\nlisten = \"{}\"\n# In slot order.\naddresses = \
-             [{}]\ntoken_file = \"peer.token\"\n",
-            self.slot,
-            self.listen,
-            self.admin,
-            self.peers[self.slot],
-            peers.join(", "),
-        )
+    fn config(&self, member: &NewMember) -> String {
+        let has_tls = self.authority.is_some();
+        let requires_read_token = self.inherited.requires_read_token(&self.listen);
+        let mut settings = self.inherited.sections.clone();
+        settings.insert("durability".to_owned(), "sync".into());
+        for (key, is_on) in [
+            ("allow_cleartext", self.allow_cleartext && !has_tls),
+            ("admin_tls", has_tls),
+            ("require_read_token", requires_read_token),
+        ] {
+            if is_on {
+                settings.insert(key.to_owned(), true.into());
+            }
+        }
+        let config = NodeConfig {
+            origin: Origin {
+                cluster_id: member.cluster_id,
+                node_id: member.node_id,
+            },
+            slot: self.slot,
+            listen: &self.listen,
+            admin: &self.admin,
+            peers: self.peers,
+            data_dir: "data",
+            has_file: &|name| self.dir.join(name).exists(),
+            uses_cluster_ca: has_tls,
+            settings,
+        };
+        config.to_string()
     }
 }
 
@@ -195,19 +173,6 @@ pub(super) fn write_file(
     bytes: impl AsRef<[u8]>,
     mode: u32,
 ) -> Result<(), Failure> {
-    let (path, temporary) = (dir.join(name), dir.join(format!("{name}.new")));
-    // An interrupted run may have left the temporary file behind.
-    let _ = fs::remove_file(&temporary);
-    let write = || {
-        let mut file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(bytes.as_ref())?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(|error| Failure::at(&path, error))
+    let path = dir.join(name);
+    files::write(&path, bytes.as_ref(), mode).map_err(|error| Failure::at(&path, error))
 }

@@ -3,43 +3,14 @@
 use std::path::Path;
 
 use ticketing_client::ConfigFile;
+use ticketing_node::config::Origin;
+use ticketing_raftlog::DataDir;
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::{ClusterId, DataDir, NodeId};
 
 use super::client_dir;
 use super::file::{CLUSTER_FILE, ClusterFile};
 use super::node_dir::{CONFIG_FILE, parent, read};
 use crate::Failure;
-
-/// The node for which a config was written. A comment in the config names it, because the data directory is usually
-/// on another host. `make deploy` writes the same comment.
-pub(super) struct Origin {
-    pub(super) cluster_id: ClusterId,
-    pub(super) node_id: NodeId,
-}
-
-impl Origin {
-    /// Returns `config` with this origin as its first line, in place of any other.
-    pub(super) fn stamp(&self, config: &str) -> String {
-        let rest = String::from_iter(
-            config
-                .split_inclusive('\n')
-                .filter(|it| Self::parse(it).is_none()),
-        );
-        format!(
-            "# Node {} of cluster {}.\n{rest}",
-            self.node_id, self.cluster_id
-        )
-    }
-
-    fn parse(line: &str) -> Option<Self> {
-        let (node, rest) = line.strip_prefix("# Node ")?.split_once(" of cluster ")?;
-        Some(Self {
-            cluster_id: ClusterId::parse(rest.split('.').next()?.trim())?,
-            node_id: NodeId::parse(node)?,
-        })
-    }
-}
 
 /// The ID of a config's node, if its data directory or its comment has it. Fails if either is another cluster's.
 pub(super) fn node_of(config: &Path, cluster: &ClusterFile) -> Result<Option<String>, Failure> {

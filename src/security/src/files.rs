@@ -1,8 +1,8 @@
-//! Reads the files that the configuration refers to. Each error says how to fix the problem.
+//! Reads and writes the files that the configuration refers to. A failed read says how to fix the problem.
 
-use std::fs;
-use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use ticketing_core::auth::token::AuthToken;
@@ -51,6 +51,26 @@ fn is_private(mode: u32, owner: u32) -> bool {
 pub fn read_token(path: &Path) -> Result<AuthToken, String> {
     let bytes = read_secret("token file", path)?;
     AuthToken::new(&bytes, &format!("file {}", path.display()))
+}
+
+/// Creates or replaces a file atomically and durably, with the permission bits `mode`.
+///
+/// # Errors
+/// The file has its old contents or the new ones, which may not be durable.
+pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let temporary = path.with_added_extension("new");
+    // An interrupted run may have left the temporary file behind.
+    let _ = fs::remove_file(&temporary);
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(&temporary, &path)?;
+    File::open(path.parent().unwrap_or(&path))?.sync_all()
 }
 
 /// Whether the file is known not to exist. An unreadable file is not deleted.

@@ -28,6 +28,7 @@ mod resources;
 mod sections;
 mod tokens;
 mod topology;
+mod writer;
 
 pub use admin::{AdminAccess, AdminTokens};
 pub use cluster::ClusterConfig;
@@ -42,6 +43,7 @@ use sections::Written;
 pub use sections::{Limits, LogConfig, RaftConfig};
 pub use tokens::read_token;
 use tokens::{Deleted, TokenFiles, token};
+pub use writer::{NodeConfig, Origin};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug)]
