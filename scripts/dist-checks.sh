@@ -24,7 +24,7 @@ check_links() {
 builder_paths() {
 	local dir patterns=(-e /.cargo/ -e /.rustup/)
 	# A source directory such as /src is too short to search for on its own.
-	for dir in "$2"/{clients,loadgen,raftlog,src/{cli,console,core,gateway,node,protocol,security},tests/harness} \
+	for dir in "$2"/{clients,loadgen,raftlog,src/{cli,console,core,deploy,gateway,node,protocol,security},tests/harness} \
 		"$3/" "${CARGO_HOME:-$HOME/.cargo}/registry"; do
 		# The replacements of cargo-release.sh.
 		[[ $dir =~ ^/(ticketing/[a-z/]+|target/|cargo/registry)$ ]] || patterns+=(-e "$dir")

@@ -10,6 +10,7 @@ use std::sync::mpsc;
 pub(super) use endpoint::Endpoint;
 pub(super) use execute::{POLL_INTERVAL, execute, unreachability};
 use ticketing_core::address::{Address, Host};
+use ticketing_deploy::STARTED_CONFIG;
 use ticketing_node::admin::NodeStatus;
 use ticketing_node::config::AdminAccess;
 use ticketing_security::files;
@@ -43,7 +44,9 @@ impl Nodes {
         if let Some(dir) = &self.dir {
             return endpoints_in(dir);
         }
-        let nodes = self.access(Path::new(DEPLOYED_CONFIG))?;
+        // Until its restart, a deployed node does not listen on a new admin address.
+        let started = Some(Path::new(STARTED_CONFIG)).filter(|path| path.exists());
+        let nodes = self.access(started.unwrap_or(Path::new(DEPLOYED_CONFIG)))?;
         Ok(nodes
             .into_iter()
             .map(|it| Endpoint::new(it, None))

@@ -88,6 +88,8 @@ enum Command {
     ClearRefusals(member::ClearRefusals),
     #[command(subcommand)]
     Log(log::Command),
+    #[command(hide = true)]
+    Deploy(ticketing_deploy::Args),
     Completions(help::Completions),
     Man(Man),
 }
@@ -196,7 +198,11 @@ pub fn run() -> ExitCode {
     let command = ticketing_console::args::parse::<Cli>().command;
     if !matches!(
         command,
-        Command::Serve(_) | Command::Gateway(_) | Command::Lock(_) | Command::LockGuard(_)
+        Command::Serve(_)
+            | Command::Gateway(_)
+            | Command::Deploy(_)
+            | Command::Lock(_)
+            | Command::LockGuard(_)
     ) {
         exit_on_sigpipe();
     }
@@ -216,6 +222,14 @@ pub fn run() -> ExitCode {
         Command::AcceptDataLoss(args) => member::accept_data_loss(&args),
         Command::ClearRefusals(args) => member::clear_refusals(&args),
         Command::Log(command) => log::run(&command),
+        Command::Deploy(args) => match ticketing_deploy::run(&args) {
+            Ok(()) => Ok(()),
+            // Each line names its own host, so none gets the binary's name.
+            Err(error) => {
+                report_fatal(ticketing_console::escape(error));
+                return ExitCode::from(FAILED);
+            }
+        },
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
         Command::Man(args) => args.write(Cli::command()).map_err(Failure::failed),
         Command::Lock(args) => return finish(lock::run(&args)),

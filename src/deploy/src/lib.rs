@@ -1,0 +1,111 @@
+//! Installs, upgrades and repairs a cluster over ssh. `deploy/Makefile` calls it as `ticketing deploy`.
+//!
+//! A run that may change the hosts first takes their lock. It then repeats three phases until nothing is left to do:
+//!
+//! 1. **Observe.** `ssh` collects each host's `facts`, in parallel.
+//! 2. **Plan.** `plan`, a pure function, compares them with the `inventory` and the `state` directory. It returns the
+//!    remaining `step`s, or a refusal. The rule for stopping a node is `may_stop` in `plan/safety.rs`.
+//! 3. **Act.** The `driver` runs the steps up to the first one that needs fresh facts.
+//!
+//! `tests` runs the same driver and planner against model hosts. ADR 0032 has the reasons for the design.
+
+mod bug;
+mod driver;
+mod facts;
+mod goal;
+mod inventory;
+mod layout;
+mod plan;
+mod ssh;
+mod state;
+mod step;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use goal::{Goal, Operation};
+use inventory::Inventory;
+pub use layout::STARTED_CONFIG;
+use ssh::local::{self, Local};
+
+/// An error is a message for the operator, with the cause and a remedy.
+type Result<T = (), E = String> = std::result::Result<T, E>;
+
+/// Returns the formatted error.
+macro_rules! bail {
+    ($($message:tt)+) => { return Err(format!($($message)+)) };
+}
+use bail;
+
+/// Run a deployment target of the Makefile.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// apply, status, restart, upgrade, rollback or replace.
+    operation: String,
+    inventory: PathBuf,
+    /// BINARY for apply and upgrade; SLOT and HOST for replace.
+    arguments: Vec<String>,
+    /// The directory of the Makefile and the units [default: that of this binary's release].
+    #[arg(long, value_name = "DIR")]
+    files: Option<PathBuf>,
+    /// Print the steps, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Deploy an older state directory, provided that the hosts have this serial.
+    #[arg(long, value_name = "SERIAL")]
+    restore: Option<u64>,
+    /// How many seconds a node or a gateway may take to become healthy.
+    #[arg(long, env = "HEALTHY_S", default_value_t = 120)]
+    healthy_s: u32,
+    /// How many seconds to wait for a working majority.
+    #[arg(long, env = "MAJORITY_S", default_value_t = 30)]
+    majority_s: u32,
+}
+
+/// Prints the steps as it takes them.
+///
+/// # Errors
+///
+/// Returns a message for the operator, with the cause and a remedy.
+pub fn run(args: &Args) -> Result {
+    let own_binary = std::env::current_exe().map_err(local::at("/proc/self/exe"))?;
+    let released = own_binary.with_file_name("../share/ticketing");
+    let files = args.files.as_ref().unwrap_or(&released);
+    let text = local::read_text(&args.inventory).map_err(|error| {
+        let files = files.display();
+        format!("cannot read the inventory {error}; see {files}/example.inventory for an example")
+    })?;
+    let (operator, nonce) = (ticketing_console::operator(), local::random_hex(4)?);
+    let now = ticketing_console::time::rfc3339_seconds(SystemTime::now());
+    let mut goal = Goal {
+        operation: Operation::Status,
+        inventory: Inventory::parse(&args.inventory, &text)?,
+        node_unit: local::read_text(&files.join("ticketing.service"))?,
+        gateway_unit: local::read_text(&files.join("ticketing-gateway.service"))?,
+        shared_files: local::pack_shared_files(files)?,
+        healthy_timeout: Duration::from_secs(args.healthy_s.into()),
+        majority_timeout: Duration::from_secs(args.majority_s.into()),
+        run_id: format!("{operator} at {now} ({nonce})").replace(char::is_control, "?"),
+        restore: args.restore,
+        is_dry_run: args.dry_run,
+    };
+    let local = Local::new(&goal.inventory.state_dir, goal.is_dry_run)?;
+    if matches!(&*args.operation, "apply" | "replace") {
+        local.check_own_files(&own_binary)?;
+    }
+    goal.operation = match (&*args.operation, &args.arguments[..]) {
+        ("apply", [binary]) => Operation::Deploy(local.unpack(binary.as_ref())?),
+        ("status", []) => Operation::Status,
+        ("restart", []) => Operation::Restart,
+        ("upgrade", [binary]) => Operation::Upgrade(local.unpack(binary.as_ref())?),
+        ("rollback", []) => Operation::Rollback,
+        ("replace", [slot, host @ ..]) => {
+            let state = goal.parse_state(local.read_state()?)?;
+            goal.replace(slot, &host.join(" "), &state)?
+        }
+        (operation, _) => bail!("invalid operation or arguments: {operation}; see make help"),
+    };
+    driver::run(&goal, &mut ssh::Ssh::connect(&goal, local))
+}

@@ -1,0 +1,159 @@
+//! Keeps an old copy of the state directory from undoing a deployment.
+//!
+//! Each run that changes the hosts' files first adds a serial to the state directory, and then records it on a majority
+//! of the nodes' hosts. Each later run reads the records of a majority, so it sees that serial. A directory that lacks
+//! a host's serial has missed a deployment. Terraform guards its state in the same way.
+
+use std::collections::BTreeSet;
+
+use super::Planner;
+use crate::facts::Record;
+use crate::goal::Target;
+use crate::layout::{self, HostFile, RECORD};
+use crate::state::SERIALS_FILE;
+use crate::step::Change;
+use crate::{Result, bug};
+
+/// The ID of an entry by which the operator has given up all deployments up to its serial.
+const RESTORED: &str = "restored";
+
+impl<'a> Planner<'a> {
+    /// Refuses a state directory that is older than the hosts' or has diverged, unless it is restored.
+    pub(super) fn check_serial(&mut self) -> Result {
+        let Self { goal, state, .. } = *self;
+        let is_missed = |record: &&Record| {
+            let knows = |(serial, id)| match id {
+                RESTORED => serial >= record.serial,
+                _ => serial == record.serial && id == record.id,
+            };
+            !state.serials().any(knows) && !bug::IgnoresSerial.injected()
+        };
+        let missed = self.records().filter(is_missed);
+        let Some(missed @ Record { serial, id, .. }) = missed.max_by_key(|own| own.serial) else {
+            return Ok(());
+        };
+        let consequences = Vec::from_iter(self.consequences(missed)).join("\n  ");
+        if goal.restore == Some(*serial) {
+            if self.progress.done.is_empty() {
+                self.warn(format!("warning: the restore will:\n  {consequences}"));
+            }
+            // The backup may still have the data of a node that has run since.
+            for (dir, login) in &missed.placements {
+                if state.files_in(dir).next().is_some() {
+                    self.save(format!("{dir}/placed"), format!("{login}\n"));
+                }
+            }
+            // This is noted only with the first change, so that a refused run permits no later one.
+            self.restored = goal.restore;
+            return Ok(());
+        }
+        let own = state.serials().last().map_or(0, |(own, _)| own);
+        let relation = match own < *serial {
+            true => "is older than",
+            false => "has diverged from",
+        };
+        let (dir, deploy) = (goal.inventory.state_dir.display(), goal.make("deploy"));
+        let message = format!(
+            "the state directory {dir} {relation} the one that was last deployed: it has serial \
+             {own}, and the hosts have serial {serial} from {id}. Deploying it would:\n  \
+             {consequences}\nUse a current copy, and make your changes there. Only if that is \
+             lost, restore this one with {deploy} RESTORE={serial}"
+        );
+        if !goal.is_status() {
+            return Err(message);
+        }
+        self.warn(format!("warning: {message}"));
+        Ok(())
+    }
+
+    /// Updates the hosts' records. Call it with `has_changes` before any step changes a host's files.
+    pub(super) fn record(&mut self, has_changes: bool) {
+        if self.has_recorded {
+            return;
+        }
+        self.has_recorded = has_changes;
+        let Self { goal, state, .. } = *self;
+        let last = state.serials().last();
+        let (serial, id) = last.unwrap_or_default();
+        let dirs = state.nodes.iter().map(|node| &node.dir);
+        let placed = dirs.filter_map(|dir| Some((dir.clone(), state.placement(dir)?)));
+        let mut record = Record {
+            cluster_id: state.slots[0].origin.cluster_id.to_string(),
+            serial,
+            id: id.to_owned(),
+            placements: placed.collect(),
+        };
+        let is_outdated = (self.records()).any(|found| found.serial == serial && *found != record);
+        let is_first = last.is_none() || self.restored.is_some();
+        if is_first || is_outdated || (has_changes && id != goal.run_id) {
+            let latest = self.records().map(|own| own.serial).fold(serial, u64::max);
+            (record.serial, record.id) = (latest + 1, goal.run_id.clone());
+            let mut lines = state.text(SERIALS_FILE).to_owned();
+            lines.extend(self.restored.map(|serial| format!("{serial} {RESTORED}\n")));
+            lines += &format!("{} {}\n", record.serial, record.id);
+            self.save(SERIALS_FILE.into(), lines);
+        }
+        let new_node = (goal.replaced_slot()).and_then(|slot| self.host(Target::Node(slot)));
+        for host in self.nodes().into_iter().chain(new_node) {
+            if host.record.as_ref() != Some(&record) {
+                let json = serde_json::to_vec_pretty(&record).expect("all keys are strings");
+                self.change(host, [Change::Write(HostFile::public(RECORD, json))]);
+            }
+        }
+    }
+
+    /// One line for each node that was skipped in the last deployment.
+    pub(super) fn outdated_nodes(&self) -> Vec<String> {
+        let latest = self.records().map(|record| record.serial).max();
+        let mut nodes = self.nodes();
+        nodes.retain(|node| node.record.iter().any(|own| Some(own.serial) < latest));
+        let problem = "has missed a deployment, and may accept revoked tokens; run make deploy";
+        Vec::from_iter(nodes.iter().map(|node| format!("{node} {problem}")))
+    }
+
+    fn records(&self) -> impl Iterator<Item = &'a Record> + use<'a> {
+        let own = self.state.cluster_id().map(|id| id.to_string());
+        let all = self.hosts.values().flatten().flat_map(|host| &host.record);
+        all.filter(move |record| Some(&record.cluster_id) == own.as_ref())
+    }
+
+    /// What deploying the state directory would do to the hosts that have the `missed` deployment.
+    fn consequences(&self, missed: &Record) -> BTreeSet<String> {
+        let (Self { goal, state, .. }, mut lines) = (self, BTreeSet::new());
+        let label = |path: &str| match path.strip_prefix("/etc/ticketing/credential-") {
+            Some(name) => format!("the credential {}", name.trim_end_matches(".token")),
+            None => path.to_owned(),
+        };
+        for host in self.active() {
+            let node = state
+                .node_of(host.origin())
+                .filter(|node| node.slot == host.index);
+            let wanted = match node.filter(|_| host.record.as_ref() == Some(missed)) {
+                Some(node) => layout::node_files(goal, &goal.inventory, state, node),
+                None if host.client_config.is_some() => self.gateway_files(host),
+                None => continue,
+            };
+            for HostFile { path, .. } in wanted.iter().filter(|file| !file.is_on(&host)) {
+                lines.insert(match host.files.contains_key(path) {
+                    true => format!("overwrite {}", label(path)),
+                    false => format!("add or revive {}", label(path)),
+                });
+            }
+            let revoked = layout::revoked_files(&host, &wanted);
+            lines.extend(revoked.iter().map(|path| format!("remove {}", label(path))));
+        }
+        for (dir, at) in &missed.placements {
+            if state.nodes.iter().all(|node| node.dir != *dir) {
+                let outcome = "which gets no more updates until you replace it again";
+                lines.insert(format!(
+                    "forget the replacement node {dir} on {}, {outcome}",
+                    at.host
+                ));
+            }
+        }
+        if lines.is_empty() {
+            lines.insert("change no file on the hosts that could be compared".to_owned());
+        }
+        lines
+    }
+}

@@ -1,0 +1,13 @@
+//! `simulation` runs every operation against the `model` hosts with every fault in turn, and `rules` checks single
+//! decisions and their messages there. The suites in `deploy/test` cover the real hosts.
+
+mod inputs;
+mod model;
+mod raft;
+mod rules;
+mod simulation;
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is missing from:\n{text}");
+}

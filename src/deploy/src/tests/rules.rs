@@ -1,0 +1,731 @@
+//! Single decisions of the planner, and what the operator reads.
+
+use super::assert_contains;
+use super::model::Command::{self, Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
+use super::model::{BROKEN, Fault, GATEWAYS, Host, Model, Span, THREE};
+use crate::facts::{Data, Machine};
+use crate::goal::Target;
+use crate::layout::{CONFIG, HostFile, PREVIOUS, Service};
+use crate::step::{Change, Step};
+
+const CHANGES: [Command; 5] = [Deploy, Restart, Upgrade("v3"), Rollback, Replace("1", "d")];
+
+impl Model {
+    #[track_caller]
+    fn assert_refuses(&mut self, command: Command, cause: &str) -> String {
+        let output = self.fail(command);
+        assert_contains(&output, cause);
+        assert_contains(&output, "refused: nothing was changed on any host");
+        output
+    }
+
+    fn restarts(&self) -> Vec<Target> {
+        let target = |step: &Step| match step {
+            Step::Change(target, Change::Restart { .. }) => Some(*target),
+            _ => None,
+        };
+        self.steps.iter().filter_map(target).collect()
+    }
+
+    fn versions(&self, link: &str) -> String {
+        let linked =
+            ["a", "b", "c"].map(|host| self.hosts[host].links.get(link).map_or("-", |to| &to[9..]));
+        linked.join(" ")
+    }
+
+    fn upgraded(inventory: &str) -> Self {
+        let mut model = Self::deployed(inventory);
+        model.succeed(Upgrade("v2"));
+        model
+    }
+}
+
+#[test]
+fn an_old_copy_is_refused_with_what_it_would_undo() {
+    let mut model = Model::upgraded(THREE);
+    model.add_credential("leaked", &[]);
+    model.succeed(Deploy);
+    let copy = model.state.clone();
+    model.remove_credential("leaked");
+    model.add_credential("shop", &[]);
+    model.succeed(Deploy);
+    let current = std::mem::replace(&mut model.state, copy);
+    // The host that a deployment skipped does not hide it.
+    model.host("a").is_reachable = false;
+    for command in CHANGES.into_iter().chain([Restore(2)]) {
+        let output = model.assert_refuses(command, "is older than");
+        for part in [
+            "revive the credential leaked",
+            "remove the credential shop",
+            "RESTORE=3",
+        ] {
+            assert_contains(&output, part);
+        }
+    }
+    model.host("a").is_reachable = true;
+    model.succeed(Status);
+    assert_contains(&model.output, "warning: the state directory");
+    // A refused restore does not permit a later deployment.
+    model.settings = "cores = [99]".parse().unwrap();
+    model.assert_refuses(Restore(3), "no CPU 99");
+    model.settings.clear();
+    model.assert_refuses(Deploy, "is older than");
+    model.succeed(Restore(3));
+    assert_contains(
+        &model.output,
+        "the restore will:\n  add or revive the credential leaked",
+    );
+    assert!(
+        model.hosts["c"]
+            .tokens(Service::NODE)
+            .contains_key("credential-leaked.token")
+    );
+    model.state = current;
+    model.assert_refuses(Deploy, "is older than");
+}
+
+#[test]
+fn a_copy_that_has_its_own_serials_has_diverged() {
+    let mut model = Model::deployed(THREE);
+    let mut copy = model.state.clone();
+    copy.get_mut("serials")
+        .unwrap()
+        .extend(b"2 killed\n3 killed\n");
+    model.add_credential("shop", &[]);
+    model.succeed(Deploy);
+    model.state = copy;
+    model.assert_refuses(Deploy, "has diverged from");
+}
+
+#[test]
+fn runs_that_change_no_file_leave_a_copy_current() {
+    let mut model = Model::deployed(THREE);
+    let copy = model.state.clone();
+    for command in [Deploy, Restart, Upgrade("v2"), Rollback] {
+        model.succeed(command);
+    }
+    assert!(model.state == copy);
+}
+
+#[test]
+fn a_restored_backup_never_starts_its_data_again() {
+    let mut model = Model::new(THREE);
+    model
+        .faults
+        .push(Fault::Kill(1, super::model::Effect::None));
+    model.fail(Deploy);
+    let backup = model.state.clone();
+    model.succeed(Deploy);
+    model.lose_disk("b");
+    model.state = backup;
+    assert_contains(
+        &model.fail(Restore(1)),
+        "the data directory is missing and must not be recreated",
+    );
+}
+
+#[test]
+fn a_backup_from_before_a_replacement_can_replace_that_slot_again() {
+    let mut model = Model::deployed(THREE);
+    let backup = model.state.clone();
+    model.succeed(Replace("1", "d"));
+    model.state = backup;
+    let output = model.assert_refuses(Deploy, "forget the replacement node slot-1-");
+    let serial = output.split("RESTORE=").nth(1).unwrap()[..1]
+        .parse()
+        .unwrap();
+    assert_contains(
+        &model.fail(Restore(serial)),
+        "has another node than the state directory names",
+    );
+    model.succeed(Replace("1", "d"));
+    model.succeed(Deploy);
+}
+
+#[test]
+fn new_addresses_are_applied_one_node_at_a_time() {
+    let mut model = Model::deployed(THREE);
+    model.inventory = "node a admin=a:7225\nnode b peer=b:6226\nnode c client=f:5225".to_owned();
+    model.succeed(Restart);
+    assert_contains(
+        &model.output,
+        "changes that the hosts lack; run make deploy",
+    );
+    for _ in 0..2 {
+        model.succeed(Deploy);
+        assert_contains(&model.output, "run make rolling-restart INVENTORY=prod");
+    }
+    // Clients use the old address until the restart.
+    assert_eq!(
+        model.hosts["c"].text("/etc/ticketing/node.pem"),
+        "127.0.0.1,c,f"
+    );
+    model.succeed(Restart);
+    assert_eq!(model.restarts(), [0, 2, 1].map(Target::Node));
+    model.succeed(Deploy);
+    assert!(model.output.starts_with("nothing to change") && !model.output.contains("restart"));
+}
+
+#[test]
+fn an_edit_that_cannot_be_applied_is_refused_with_its_cause() {
+    let deployed = Model::upgraded(THREE);
+    for (old, new, cause) in [
+        (
+            "node b",
+            "node b data=/srv",
+            "data=/srv was edited, but the node has its data in /var/lib/ticketing/node-",
+        ),
+        (
+            "node b",
+            "node d",
+            "was deployed to b (port 22), and this host does not have it",
+        ),
+        (
+            "node b",
+            "node f",
+            "connection timed out\nslot 1 (f): the slot's node was deployed to b (port 22); check",
+        ),
+        (
+            "node a\nnode b",
+            "node b\nnode a",
+            "already has the node of slot 1",
+        ),
+        ("node c", "node c\nnode d\nnode e", "cannot change its size"),
+        (
+            "node c",
+            "node c\ntls off",
+            "TLS cannot be turned on or off while nodes run",
+        ),
+        (
+            "a\nnode b",
+            "a client=a:1\nnode b client=b:1",
+            "the client addresses of 2 nodes would change at once",
+        ),
+    ] {
+        let mut model = deployed.clone();
+        model.host("f").is_reachable = false;
+        model.edit_inventory(old, new);
+        for command in [Deploy, Replace("2", "g")] {
+            assert!(!model.assert_refuses(command, cause).contains("missing"));
+        }
+        assert!(model.state == deployed.state);
+    }
+    let mut model = deployed.clone();
+    model.settings = "cores = [99]".parse().unwrap();
+    model.assert_refuses(Deploy, "no CPU 99");
+    model.add_credential("shop", &[]);
+    model.assert_refuses(Deploy, "no CPU 99");
+    model.is_dry_run = true;
+    model.succeed(Deploy);
+    assert_contains(&model.output, "a dry run cannot try the new settings");
+}
+
+#[test]
+fn a_host_under_another_name_is_recognized() {
+    let mut model = Model::new("node a\nnode b\nnode a.test");
+    model.assert_refuses(
+        Deploy,
+        "slot 2 (a.test) and slot 0 (a) are on the same host",
+    );
+    let mut model = Model::deployed(&format!("{THREE}{GATEWAYS}"));
+    model.edit_inventory("gateway g", "gateway g.test");
+    let output = model.assert_refuses(Deploy, "rename gateway-g to gateway-g.test");
+    assert!(!output.contains("disable"), "{output}");
+    let files = std::mem::take(&mut model.state).into_iter();
+    model
+        .state
+        .extend(files.map(|(path, bytes)| (path.replace("gateway-g/", "gateway-g.test/"), bytes)));
+    model.succeed(Deploy);
+    assert!(model.restarts().is_empty());
+}
+
+#[test]
+fn a_node_that_has_missed_a_deployment_is_reported() {
+    let mut model = Model::deployed(THREE);
+    model.add_credential("shop", &[]);
+    model.host("c").is_reachable = false;
+    model.fail(Deploy);
+    model.host("c").is_reachable = true;
+    assert_contains(&model.fail(Status), "slot 2 (c) has missed a deployment");
+    model.succeed(Restart);
+    assert_contains(&model.output, "slot 2 (c) has missed a deployment");
+    model.succeed(Deploy);
+    model.succeed(Status);
+}
+
+#[test]
+fn a_refused_upgrade_leaves_the_rollback_as_it_was() {
+    let mut model = Model::upgraded(THREE);
+    model.raft.extra_verdicts = ["0", "1"]
+        .map(|slot| format!("unrestartable {slot} damaged"))
+        .into();
+    model
+        .raft
+        .extra_verdicts
+        .push("unhealthy 0 damaged".to_owned());
+    model.fail(Upgrade("v3"));
+    assert_eq!(model.versions(PREVIOUS), "v1 v1 v1");
+    model.raft.extra_verdicts.clear();
+    model.succeed(Deploy);
+    assert_contains(&model.output, "v1 was not installed; only make upgrade");
+}
+
+#[test]
+fn a_leader_that_cannot_be_queried_can_be_replaced() {
+    let mut model = Model::deployed(THREE);
+    model
+        .faults
+        .push(Fault::Query(0, Target::OldNode, Span::Lasting));
+    model.succeed(Replace("0", "d"));
+}
+
+#[test]
+fn an_edited_data_option_does_not_make_a_node_look_lost() {
+    let mut model = Model::upgraded(THREE);
+    model.edit_inventory("node b", "node b data=/srv");
+    for command in [Status, Restart, Rollback] {
+        model.succeed(command);
+    }
+    // A copy is refused, because it may be stale. A move is not.
+    model.stop("b");
+    let old = model.hosts["b"].data.keys().next().unwrap().clone();
+    model
+        .host("b")
+        .data
+        .insert(old.replace("/var/lib/ticketing", "/srv"), Data::Present);
+    model.assert_refuses(Deploy, "data=/srv was edited");
+    model.host("b").data.remove(&old);
+    model.succeed(Deploy);
+}
+
+#[test]
+fn a_host_may_get_a_new_name_but_a_copy_of_it_is_not_started() {
+    let mut model = Model::deployed(THREE);
+    let copy = model.hosts["b"].clone();
+    model.hosts.insert("d".to_owned(), copy);
+    model.stop("d");
+    model.edit_inventory("node b", "node d");
+    assert_contains(&model.fail(Deploy), "look for a copy of the host");
+    model.fail(Restart);
+    model.stop("b");
+    model.succeed(Deploy);
+}
+
+#[test]
+fn tls_changes_once_the_nodes_are_stopped() {
+    let mut model = Model::deployed(&format!("{THREE}tls off"));
+    assert_contains(&model.hosts["a"].text(CONFIG), "allow_cleartext = true");
+    model.edit_inventory("tls off", "");
+    model.assert_refuses(Deploy, "this cluster has no CA");
+    model.state.insert("ca.pem".to_owned(), Vec::new());
+    model.assert_refuses(Deploy, "TLS cannot be turned on or off");
+    for host in ["a", "b", "c"] {
+        model.stop(host);
+    }
+    model.succeed(Deploy);
+}
+
+#[test]
+fn a_node_that_cannot_be_queried_permits_no_restart_and_is_not_reported_as_down() {
+    let upgraded = Model::upgraded(THREE);
+    for (leader, slots) in [(0, &[0][..]), (0, &[1]), (1, &[1]), (0, &[0, 1, 2])] {
+        for command in [Restart, Upgrade("v3"), Rollback, Status] {
+            let mut model = upgraded.clone();
+            model.raft.leader = Some(model.raft.voters[leader]);
+            model.faults.extend(
+                slots
+                    .iter()
+                    .map(|&slot| Fault::Query(0, Target::Node(slot), Span::Lasting)),
+            );
+            let output = model.fail(command);
+            assert_contains(&output, "cannot be queried: the check crashed");
+            assert!(
+                model.restarts().is_empty() && !output.contains("no leader"),
+                "{output}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_restart_waits_for_the_others_unless_it_may_be_the_repair() {
+    let mut model = Model::deployed(THREE);
+    model.raft.extra_verdicts = vec![
+        "unhealthy 2 slot 2 is slow".to_owned(),
+        "of-a-newer-release 0 text".to_owned(),
+    ];
+    assert_contains(&model.fail(Restart), "slot 2 (c) is slow");
+    assert_eq!(model.restarts(), [Target::Node(2)]);
+    model
+        .raft
+        .extra_verdicts
+        .push("unrestartable 2 slot 2 has damaged files".to_owned());
+    assert_contains(&model.fail(Restart), "it would not start again");
+    assert_eq!(model.restarts(), []);
+    model.raft.extra_verdicts = vec!["differs 1 slot 1 has other settings".to_owned()];
+    assert_contains(&model.fail(Status), "slot 1 (b) has other settings");
+    model.succeed(Restart);
+}
+
+#[test]
+fn only_a_rollback_stops_a_node_that_the_majority_needs() {
+    let mut model = Model::upgraded(THREE);
+    model.lose_disk("c");
+    assert_contains(&model.fail(Restart), "because the majority needs it");
+    model.assert_refuses(
+        Replace("1", "d"),
+        "no majority would be left without slot 1",
+    );
+    model.succeed(Rollback);
+    assert_eq!(model.versions(Service::NODE.link), "v1 v1 v2");
+    model.host("b").is_reachable = false;
+    model.assert_refuses(Rollback, "the-majority-is-down");
+}
+
+#[test]
+fn leadership_moves_away_from_a_host_that_ssh_cannot_reach() {
+    let mut model = Model::deployed(THREE);
+    model.host("a").is_reachable = false;
+    assert_contains(&model.fail(Upgrade("v2")), "incomplete: skipped slot 0");
+    assert_eq!(model.versions(Service::NODE.link), "v1 v2 v2");
+}
+
+#[test]
+fn the_rollback_target_is_the_last_version_that_all_nodes_ran() {
+    let mut model = Model::deployed(THREE);
+    model.assert_refuses(Rollback, "there is no previous version");
+    model.succeed(Upgrade("v1"));
+    assert_eq!(model.versions(PREVIOUS), "- - -");
+    assert_contains(
+        &model.fail(Upgrade(BROKEN)),
+        "was restarted, but was not healthy within 15 s",
+    );
+    assert_eq!(model.restarts().len(), 1);
+    for (version, previous) in [("v2", "v1 v1 v1"), ("v2", "v1 v1 v1"), ("v3", "v2 v2 v2")] {
+        model.succeed(Upgrade(version));
+        assert_eq!(model.versions(PREVIOUS), previous);
+    }
+    assert_eq!(Vec::from_iter(&model.hosts["b"].versions), ["v2", "v3"]);
+    model
+        .host("a")
+        .links
+        .insert(PREVIOUS.to_owned(), "versions/stale".to_owned());
+    model.host("a").versions.remove("v2");
+    model.succeed(Rollback);
+    assert_eq!(model.versions(Service::NODE.link), "v2 v2 v2");
+}
+
+#[test]
+fn every_change_has_a_dry_run_that_names_its_steps() {
+    let mut model = Model::upgraded(&format!("{THREE}{GATEWAYS}"));
+    model.add_credential("new", &[]);
+    for command in CHANGES {
+        let mut dry = model.clone();
+        dry.is_dry_run = true;
+        dry.succeed(command);
+        assert_contains(&dry.output, "dry run: nothing was changed");
+        model.succeed(command);
+        let is_step = |line: &&str| {
+            ["restart with", "write /", "copy the", "give slot"]
+                .iter()
+                .any(|verb| line.contains(verb))
+        };
+        for line in model.output.lines().filter(is_step) {
+            assert_contains(&dry.output, &line.replacen(": ", ": would ", 1));
+        }
+    }
+}
+
+#[test]
+fn a_host_that_misses_a_requirement_is_refused() {
+    type Defect = fn(&mut Machine);
+    let cases: [(Defect, &str); 13] = [
+        (
+            |machine| machine.has_io_uring = false,
+            "io_uring is disabled",
+        ),
+        (
+            |machine| machine.has_systemd = false,
+            "systemd is not running",
+        ),
+        (
+            |machine| machine.open_files -= 1,
+            "open file limit is 16383",
+        ),
+        (
+            |machine| machine.file_system = "btrfs".to_owned(),
+            "is on btrfs",
+        ),
+        (|machine| machine.data_free_mib -= 1, "has only 2047 MiB"),
+        (
+            |machine| machine.binary_free_mib -= 1,
+            "/opt has only 255 MiB",
+        ),
+        (
+            |machine| machine.clock_skew_ms = 1001,
+            "clock differs from this machine's by 1001 ms",
+        ),
+        (|machine| machine.clock_skew_ms = -1001, "by -1001 ms"),
+        (
+            |machine| machine.taken_addresses.push("b:5225".parse().unwrap()),
+            "client address b:5225 is in use",
+        ),
+        (
+            |machine| machine.foreign_addresses.push("b:6225".parse().unwrap()),
+            "b:6225 is not an address of this host",
+        ),
+        (
+            |machine| machine.other_command = Some("/usr/local/bin/ticketing".to_owned()),
+            "would hide the deployed binary",
+        ),
+        (
+            |machine| machine.has_package = true,
+            "run apt-get purge ticketing",
+        ),
+        (
+            |machine| (machine.has_package, machine.single_nodes) = (true, vec![String::new()]),
+            "the single node has 1 room",
+        ),
+    ];
+    for (defect, cause) in cases {
+        let mut model = Model::new(THREE);
+        defect(&mut model.host("b").machine);
+        assert_eq!(model.assert_refuses(Deploy, cause).lines().count(), 2);
+        assert!(model.state.is_empty());
+    }
+}
+
+#[test]
+fn a_host_with_another_node_is_refused() {
+    let mut model = Model::deployed(THREE);
+    model.state.clear();
+    model.assert_refuses(Deploy, "a node of another cluster");
+    model
+        .host("a")
+        .write(HostFile::public(CONFIG, "mode = 'single'"));
+    model.assert_refuses(Deploy, "a config that make deploy did not write");
+    model.assert_refuses(Restart, "no cluster in prod.cluster");
+    for text in ["", "{}", r#"{"node_ids": ["a", "b", "c"]"#] {
+        model.state.insert("cluster.json".to_owned(), text.into());
+        model.assert_refuses(Deploy, "has a damaged cluster.json");
+    }
+}
+
+#[test]
+fn a_lost_node_is_skipped_with_its_reason() {
+    let deployed = Model::deployed(THREE);
+    for (data, reason) in [
+        (None, "the data directory is missing"),
+        (Some(Data::Retired), "is retired"),
+        (Some(Data::NoIdentity), "has no identity file"),
+        (Some(Data::Damaged), "the data is damaged"),
+        (Some(Data::MemoryLost), "the log was in memory only"),
+    ] {
+        let mut model = deployed.clone();
+        let dirs = std::mem::take(&mut model.host("b").data);
+        model.host("b").data.extend(dirs.into_keys().zip(data));
+        model.add_credential("shop", &[]);
+        assert_contains(&model.fail(Status), reason);
+        let output = model.fail(Deploy);
+        assert_contains(&output, reason);
+        assert_contains(&output, "incomplete: skipped slot 1");
+        assert!(
+            model.hosts["c"].running["ticketing"]
+                .tokens
+                .contains_key("credential-shop.token")
+        );
+    }
+}
+
+#[test]
+fn secrets_are_written_before_the_config_and_need_no_restart() {
+    let mut model = Model::deployed(THREE);
+    model
+        .host("a")
+        .write(Service::NODE.private_file(("mine.pem", b"")));
+    model
+        .host("a")
+        .write(Service::NODE.private_file(("old.token", b"")));
+    model
+        .state
+        .insert("slot-0/client-previous.token".to_owned(), b"old".to_vec());
+    model.assert_refuses(
+        Deploy,
+        "client-previous.token differs between slot-0 and slot-1",
+    );
+    model.state.extend([1, 2].map(|slot| {
+        (
+            format!("slot-{slot}/client-previous.token"),
+            b"old".to_vec(),
+        )
+    }));
+    model.succeed(Deploy);
+    let steps = Vec::from_iter(
+        model
+            .output
+            .lines()
+            .filter_map(|line| line.strip_prefix("slot 0 (a): ")),
+    );
+    assert_eq!(
+        steps.join(", ").replace("/etc/ticketing/", ""),
+        "write deployed.json, write client-previous.token, write ticketing.toml, remove old.token, reload tokens and \
+         certificates, leader, binary v1"
+    );
+    assert!(!model.output.contains("rolling-restart"));
+}
+
+#[test]
+fn the_config_and_the_unit_follow_the_inventory() {
+    let mut model = Model::new("node a data=/srv/fast-disk\nnode b\nnode c");
+    model.succeed(Deploy);
+    let unit = model.hosts["a"].text(&Service::NODE.unit_path());
+    assert_contains(&unit, "\nWants=srv.mount srv-fast\\x2ddisk.mount\n");
+    assert_contains(&unit, "\nExecStart=/opt/ticketing/current/ticketing serve");
+    assert!(
+        !unit.contains("var/lib") && !unit.contains("ticketing-state") && !unit.contains("libexec"),
+        "{unit}"
+    );
+    let config = |model: &Model| {
+        model.hosts["a"]
+            .text(CONFIG)
+            .parse::<toml::Table>()
+            .unwrap()
+    };
+    let defaults = config(&model);
+    assert_eq!(defaults["cores"].as_str(), Some("pinned"));
+    assert!(
+        ["require_read_token", "admin_tls"]
+            .iter()
+            .all(|&key| defaults[key] == true.into())
+    );
+    assert!(defaults["peers"].get("tls").is_some() && !defaults.contains_key("allow_cleartext"));
+
+    model.settings = "cores = [3, 2]\nrequire_read_token = false\nlog.segment_bytes = 1"
+        .parse()
+        .unwrap();
+    model
+        .state
+        .get_mut("client/client.toml")
+        .unwrap()
+        .extend(b"# mine\nname = 'x'\n");
+    model.succeed(Deploy);
+    assert!(
+        model
+            .settings
+            .iter()
+            .all(|(key, value)| config(&model)[key] == *value)
+    );
+    assert_contains(
+        model.parsed_state().text("client/client.toml"),
+        "tls_ca = \"ca.pem\"\n# mine\nname = 'x'",
+    );
+}
+
+#[test]
+fn own_certificates_need_a_ca_for_the_clients() {
+    let mut model = Model::new(THREE);
+    model.settings = "tls.key_file = 'a.key'\npeers.tls.key_file = 'a.key'"
+        .parse()
+        .unwrap();
+    model.succeed(Deploy);
+    assert_contains(&model.output, "add tls_ca = \"FILE\"");
+    assert_eq!(
+        model.hosts["a"]
+            .text(CONFIG)
+            .parse::<toml::Table>()
+            .unwrap()["peers"]["tls"],
+        model.settings["tls"]
+    );
+    model.inventory += GATEWAYS;
+    model.assert_refuses(Deploy, "the gateways need the CA");
+}
+
+#[test]
+fn a_replacement_keeps_the_options_and_says_what_to_scrape() {
+    let mut model = Model::upgraded("node a\nnode b admin=b:7300 data=/srv # rack 2\nnode c");
+    let Host {
+        links, versions, ..
+    } = model.host("d");
+    links.extend(
+        [Service::NODE.link, PREVIOUS].map(|link| (link.to_owned(), "versions/old".to_owned())),
+    );
+    versions.insert("old".to_owned());
+    model.succeed(Replace("1", "d"));
+    assert_eq!(
+        model.inventory,
+        "node a\nnode d admin=d:7300 data=/srv # rack 2\nnode c"
+    );
+    assert_contains(&model.output, "Prometheus: scrape d:7300 instead of b");
+    assert_contains(&model.output, "b: the old node is stopped and disabled");
+    assert_eq!(model.hosts["d"].running["ticketing"].version, "v2");
+    assert_eq!(model.hosts["d"].links[PREVIOUS], "versions/v1");
+    // The operator edits the line first.
+    model.edit_inventory("node c", "node e");
+    model.succeed(Replace("2", "e"));
+    assert_contains(&model.output, "c: the old node is stopped and disabled");
+    assert_contains(
+        &model.output,
+        "only its own host can scrape the new node, at 127.0.0.1:7225",
+    );
+    model.succeed(Deploy);
+    assert!(
+        model.output.starts_with("nothing to change"),
+        "{}",
+        model.output
+    );
+}
+
+#[test]
+fn a_gateway_restarts_unless_it_is_the_last_one_for_its_callers() {
+    let (public, rooms) = ("listen=0.0.0.0:8225", "rooms=0.0.0.0:8226");
+    // The gateway on host e is unreachable, but may be serving.
+    for (lines, is_allowed) in [
+        ([public, public, public], true),
+        ([public, public, ""], false),
+        ([public, "", ""], true),
+        (["listen=[::1]:8225", public, ""], true),
+        ([rooms, rooms, rooms], true),
+        ([rooms, rooms, "listen=0.0.0.0:8225 rooms=off"], false),
+    ] {
+        let gateways = ["d", "e", "f"].iter().zip(lines);
+        let gateways = gateways
+            .map(|(host, options)| format!("gateway {host} credential=shop prefix=a {options}\n"));
+        let mut model = Model::deployed(&format!("{THREE}{}", String::from_iter(gateways)));
+        model.host("e").is_reachable = false;
+        // The rule goes by the running gateway's addresses.
+        model.edit_inventory(
+            &format!("d credential=shop prefix=a {}", lines[0]),
+            "d credential=shop drain-delay=1s",
+        );
+        let output = model.fail(Deploy);
+        assert_eq!(
+            model.restarts() == [Target::Gateway(0)],
+            is_allowed,
+            "{lines:?}: {output}"
+        );
+        assert_eq!(
+            output.contains("no other gateway would serve its callers"),
+            !is_allowed
+        );
+        assert_eq!(
+            output.contains("get 503"),
+            is_allowed && lines[0] != rooms,
+            "{lines:?}: {output}"
+        );
+        assert!(is_allowed || !model.steps.iter().any(Step::is_lasting));
+    }
+}
+
+#[test]
+fn a_revoked_credential_is_not_created_again_for_its_gateways() {
+    let mut model = Model::deployed(&format!("{THREE}{GATEWAYS}"));
+    model.edit_inventory("prefix=shop/", "prefix=other/");
+    model.assert_refuses(Deploy, "has the prefixes [\"shop/\"], not other/");
+    model.remove_credential("shop");
+    assert_contains(&model.fail(Deploy), "its credential shop was revoked");
+    assert!(
+        !model.hosts["a"]
+            .tokens(Service::NODE)
+            .contains_key("credential-shop.token")
+    );
+}

@@ -1,0 +1,382 @@
+//! Runs each scenario once for every fault that could hit it, and then checks that a rerun converges.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use super::assert_contains;
+use super::model::Command::{self, Deploy, Replace, Restart, Rollback, Upgrade};
+use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, Span, THREE};
+use crate::bug::{self, Bug};
+use crate::goal::Target;
+use crate::layout::Service;
+use crate::step::Step;
+
+const FIVE: &str = "node a\nnode b\nnode c\nnode d\nnode e\n";
+
+struct Scenario {
+    name: &'static str,
+    setup: fn() -> Model,
+    command: Command,
+    /// What the operator does between the run with the fault and the rerun. It gets the model from before the run.
+    between: fn(&mut Model, &Model),
+    /// The version that all nodes run in the end.
+    version: &'static str,
+}
+
+const fn scenario(name: &'static str, setup: fn() -> Model, command: Command) -> Scenario {
+    Scenario {
+        name,
+        setup,
+        command,
+        between: |_, _| {},
+        version: "v1",
+    }
+}
+
+fn with_gateways() -> Model {
+    Model::deployed(&format!("{THREE}{GATEWAYS}"))
+}
+
+/// A credential has leaked, and the operator has replaced it with another in the state directory.
+fn revoking() -> Model {
+    let mut model = Model::deployed(THREE);
+    model.add_credential("leaked", &[]);
+    model.succeed(Deploy);
+    model
+}
+
+const SCENARIOS: [Scenario; 14] = [
+    scenario(
+        "first deployment",
+        || Model::new(&format!("{THREE}{GATEWAYS}")),
+        Deploy,
+    ),
+    Scenario {
+        // The operator tries another host after the failure, and then the first one again.
+        between: |model, _| {
+            model.edit_inventory("node b", "node d");
+            let has_moved = model.run(Deploy).is_ok();
+            model.edit_inventory("node d", "node b");
+            if has_moved {
+                model.fail(Deploy);
+                model.edit_inventory("node b", "node d");
+            }
+        },
+        ..scenario("change of host", || Model::new(THREE), Deploy)
+    },
+    Scenario {
+        // A colleague deploys from a copy without the revocation.
+        between: |model, _| {
+            let current = std::mem::replace(&mut model.state, revoking().state);
+            let _ = model.run(Deploy);
+            model.state = current;
+        },
+        ..scenario(
+            "revocation",
+            || {
+                let mut model = revoking();
+                model.remove_credential("leaked");
+                model.add_credential("shop", &[]);
+                model
+            },
+            Deploy,
+        )
+    },
+    scenario(
+        "rotation of the bearer token",
+        || {
+            let mut model = with_gateways();
+            let token = model.state.remove("client-shop/bearer.token").unwrap();
+            model
+                .state
+                .insert("client-shop/bearer-previous.token".to_owned(), token);
+            model
+        },
+        Deploy,
+    ),
+    scenario(
+        "restart with new admin addresses",
+        || {
+            let mut model = Model::deployed(THREE);
+            model.inventory =
+                "node a admin=a:7225\nnode b admin=b:7225\nnode c admin=c:7225".to_owned();
+            model.succeed(Deploy);
+            model
+        },
+        Restart,
+    ),
+    scenario(
+        "restart with a stopped node",
+        || {
+            let mut model = Model::deployed(FIVE);
+            model.stop("d");
+            model
+        },
+        Restart,
+    ),
+    scenario(
+        "restart with a frozen node",
+        || {
+            let mut model = Model::deployed(THREE);
+            model.host("a").is_frozen = true;
+            model
+        },
+        Restart,
+    ),
+    Scenario {
+        version: "v2",
+        ..scenario("upgrade", with_gateways, Upgrade("v2"))
+    },
+    scenario(
+        "rollback",
+        || {
+            let mut model = with_gateways();
+            model.succeed(Upgrade("v2"));
+            model.fail(Upgrade(BROKEN));
+            model.succeed(Upgrade("v1"));
+            model.succeed(Upgrade("v2"));
+            model
+        },
+        Rollback,
+    ),
+    scenario(
+        "rollback without a majority",
+        || {
+            let mut model = Model::deployed(THREE);
+            model.fail(Upgrade(BROKEN));
+            model.stop("a");
+            model
+        },
+        Rollback,
+    ),
+    scenario(
+        "replacement of the leader",
+        with_gateways,
+        Replace("0", "d"),
+    ),
+    scenario(
+        "replacement in place",
+        || Model::deployed(THREE),
+        Replace("0", "a data=/srv"),
+    ),
+    scenario(
+        "replacement of a lost disk",
+        || {
+            let mut model = Model::deployed(THREE);
+            model.lose_disk("b");
+            model
+        },
+        Replace("1", "b"),
+    ),
+    Scenario {
+        // The operator tries another host first.
+        between: |model, _| drop(model.run(Replace("2", "e"))),
+        ..scenario(
+            "abandoned replacement",
+            || Model::deployed(THREE),
+            Replace("2", "d"),
+        )
+    },
+];
+
+/// Every fault that could hit a run with these steps and observations.
+fn faults(run: &Model) -> Vec<Fault> {
+    let mut faults = Vec::new();
+    for (index, step) in run
+        .steps
+        .iter()
+        .enumerate()
+        .filter(|(_, step)| !matches!(step, Step::Check(..)))
+    {
+        let is_divisible = matches!(step, Step::Change(_, change) if format!("{change:?}").starts_with(['S', 'R']));
+        let effects = [Effect::None, Effect::All]
+            .into_iter()
+            .chain(is_divisible.then_some(Effect::Part));
+        faults.extend(effects.map(|effect| Fault::Kill(index, effect)));
+    }
+    let count = |kind| run.inventory.matches(kind).count();
+    let nodes = Vec::from_iter((0..count("node ")).map(Target::Node));
+    let gateways = (0..count("gateway ")).map(Target::Gateway);
+    let targets = Vec::from_iter(
+        nodes
+            .iter()
+            .copied()
+            .chain(gateways)
+            .chain([Target::OldNode]),
+    );
+    for at in 0..run.observations {
+        faults.push(Fault::Election(at));
+        faults.extend(nodes.iter().map(|&node| Fault::Crash(at, node)));
+        for (&target, span) in targets
+            .iter()
+            .flat_map(|target| [(target, Span::Once), (target, Span::Lasting)])
+        {
+            if target != Target::OldNode || run.output.contains("a new node") {
+                faults.extend([
+                    Fault::Probe(at, target, span),
+                    Fault::Query(at, target, span),
+                ]);
+            }
+        }
+    }
+    faults
+}
+
+impl Scenario {
+    /// Tries one in `stride` of the faults, and returns the first violation.
+    fn explore(&self, stride: usize) -> Result<(), String> {
+        let attempt = |faults: &[Fault], run: &mut dyn FnMut()| {
+            catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+                let message = panic
+                    .downcast_ref::<String>()
+                    .map(String::as_str)
+                    .or(panic.downcast_ref().copied());
+                format!(
+                    "{} with {faults:?}: {}",
+                    self.name,
+                    message.unwrap_or_default()
+                )
+            })
+        };
+        let (mut start, mut clean) = (Model::default(), Model::default());
+        attempt(&[], &mut || {
+            start = (self.setup)();
+            clean = start.clone();
+            clean.succeed(self.command);
+            self.check_end(&mut clean.clone());
+        })?;
+        let all = faults(&clean);
+        let together = (0..clean.observations).map(|at| {
+            Vec::from_iter((0..3).map(|slot| Fault::Query(at, Target::Node(slot), Span::Lasting)))
+        });
+        for faults in all
+            .into_iter()
+            .map(|fault| vec![fault])
+            .chain(together)
+            .step_by(stride)
+        {
+            attempt(&faults, &mut || {
+                let mut model = start.clone();
+                model.faults = faults.clone();
+                let result = model.run(self.command);
+                model.advance(Duration::from_secs(5));
+                (self.between)(&mut model, &start);
+                // Only `make deploy` starts a crashed node that has no other reason to restart.
+                if matches!(faults[0], Fault::Crash(..)) {
+                    let _ = model.run(if self.command == Rollback {
+                        Rollback
+                    } else {
+                        Deploy
+                    });
+                }
+                if result.is_err()
+                    || !matches!(self.command, Replace(..))
+                    || self.name.starts_with("abandoned")
+                {
+                    model.succeed(self.command);
+                }
+                self.check_end(&mut model);
+            })?;
+        }
+        Ok(())
+    }
+
+    /// All nodes serve with the state directory's tokens, and the next deployment has nothing left to do.
+    fn check_end(&self, model: &mut Model) {
+        let state = model.parsed_state();
+        assert_eq!(
+            model.raft.voters,
+            Vec::from_iter(state.slots.iter().map(|node| node.origin.node_id))
+        );
+        assert_eq!(model.raft.learners, []);
+        for node in &state.slots {
+            let mut hosts = model
+                .hosts
+                .values()
+                .filter(|host| host.node_id() == Some(node.origin.node_id));
+            let running = hosts
+                .find_map(|host| host.process(Service::NODE))
+                .expect("every node runs");
+            let tokens = running
+                .tokens
+                .iter()
+                .map(|(name, bytes)| (name.as_str(), &bytes[..]));
+            assert!(
+                tokens.eq(state.tokens(node)),
+                "a node has not loaded its tokens"
+            );
+            assert_eq!(running.version, self.version);
+        }
+        for host in model.hosts.values() {
+            let running = host.process(Service::GATEWAY);
+            assert!(
+                running.is_none_or(|running| running.tokens == host.tokens(Service::GATEWAY)
+                    && running.version == self.version)
+            );
+        }
+        model.succeed(Deploy);
+        assert!(
+            !model.output.contains("rolling-restart"),
+            "a restart is still due"
+        );
+    }
+}
+
+fn explore_all(stride: usize) {
+    let failures = Vec::from_iter(
+        SCENARIOS
+            .iter()
+            .filter_map(|scenario| scenario.explore(stride).err()),
+    );
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
+#[test]
+fn a_sample_of_the_faults_breaks_no_invariant() {
+    explore_all(101);
+}
+
+#[test]
+#[ignore = "takes minutes; make slow-tests"]
+fn no_fault_breaks_an_invariant() {
+    explore_all(1);
+}
+
+#[test]
+fn every_injected_bug_is_caught() {
+    let bugs = [
+        bug::UnknownIsDown,
+        bug::IgnoresMajority,
+        bug::ElectionIsOutage,
+        bug::ActsOnStaleFacts,
+        bug::IgnoresSerial,
+        bug::RecordsLast,
+        bug::KeepsLocalData,
+        bug::IgnoresPlacement,
+        bug::ForgetsReload,
+    ];
+    for bug in bugs {
+        let (name, violation) = match bug {
+            Bug::UnknownIsDown | Bug::ElectionIsOutage | Bug::ActsOnStaleFacts => {
+                ("restart with new", "stopped ")
+            }
+            Bug::IgnoresMajority => ("restart with a frozen", "the majority needs"),
+            Bug::IgnoresSerial => ("revocation", "revived a revoked token"),
+            Bug::RecordsLast => ("revocation", "revive the credential shop"),
+            Bug::KeepsLocalData | Bug::IgnoresPlacement => ("change of host", "two copies"),
+            Bug::ForgetsReload => ("revocation", "has not loaded its tokens"),
+        };
+        bug.inject();
+        let scenario = SCENARIOS
+            .iter()
+            .find(|scenario| scenario.name.starts_with(name))
+            .unwrap();
+        assert_contains(
+            &scenario
+                .explore(1)
+                .err()
+                .unwrap_or(format!("{bug:?} survived")),
+            violation,
+        );
+    }
+}
