@@ -7,7 +7,7 @@ export TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 # Check the machine before a build that takes minutes. A build for other hosts does not have to run here.
 runs_nodes := $(filter demo test verify cluster-up $(if $(BINARY),,shop),$(MAKECMDGOALS))
-compiles := $(runs_nodes) $(filter build $(if $(BINARY),,deploy upgrade $(if $(ONLY),,dist)),$(MAKECMDGOALS))
+compiles := $(runs_nodes) $(filter build deploy upgrade $(if $(BINARY)$(ONLY),,dist),$(MAKECMDGOALS))
 lacks := $(if $(strip $(compiles)),\
 	$(shell TARGET_DIR='$(TARGET_DIR)' bash scripts/check-machine.sh $(if $(runs_nodes),run,build)))
 # make appends its own full stop.
@@ -40,14 +40,16 @@ $(if $(BINARY),$(if $(filter demo shop cluster-up,$(MAKECMDGOALS)),\
 	$(if $(filter ticketing,$(firstword $(shell '$(abspath $(BINARY))' --version 2>/dev/null))),,\
 		$(error BINARY=$(BINARY) does not run as ticketing; give the path of a ticketing binary for this machine))))
 
-default_binary := $(RELEASE)/ticketing
+own_binary := $(RELEASE)/ticketing
 local_cluster := '$(TARGET_DIR)'/cluster
 local_status := $(if $(INVENTORY),,test -e $(local_cluster) || { echo 'there is no local cluster; run make cluster-up'; exit 1; }; \
 	$(local_cluster)/ticketing status --dir $(local_cluster))
 takes.cluster-down := CARGO_TARGET_DIR
 include deploy/Makefile
 include tests/runner.mk
-deploy upgrade: $(if $(BINARY),,build)
+deploy upgrade: build
+# These may be urgent, so they use the binary of the last build.
+rolling-restart rollback replace-node $(if $(INVENTORY),cluster-status): $(if $(wildcard $(own_binary)),,build)
 
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 

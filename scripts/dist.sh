@@ -93,7 +93,7 @@ stage_binary() {
 # stage_shared DIR: the deployment, and the docs in the repository's layout, which keeps their links and paths valid.
 stage_shared() {
 	local docs=$1/doc/ticketing
-	cp -r deploy/{Makefile,*.sh,*.service,example.inventory,lib,remote,grafana,proxies,debian/*.toml} \
+	cp -r deploy/{Makefile,*.service,example.inventory,grafana,proxies,debian/*.toml} \
 		src/gateway/src/rooms/page.html "$1/ticketing"
 	install -D -t "$1/ticketing/alerts" deploy/alerts/ticketing.yml -m 644
 	ln -s ../../ticketing "$docs/deploy"

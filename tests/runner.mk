@@ -25,7 +25,6 @@ SUITE_TABLE ?= tests/suites.mk
 include $(SUITE_TABLE)
 .PHONY: suites test-deps test-all $(suites)
 
-quote = '$(subst ','\'',$1)'
 # $(call missing,SUITES): their unmet requirements.
 missing = $(shell PATH=$(call quote,$(PATH)); $(foreach need,$(sort $(foreach name,$1,$(needs.$(name)))),\
 	{ $(or $(probe.$(need)),type $(need)); } >/dev/null 2>&1 || echo $(need);))

@@ -29,7 +29,7 @@ lint-dependencies:
 
 $(call suite,lint-scripts,ci,actionlint shellcheck) := The shell scripts and the GitHub workflows
 lint-scripts:
-	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/{.,*,test/guests}/*.sh \
+	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/test/{.,guests}/*.sh \
 		deploy/debian/*.p* deploy/service/*
 	actionlint .github/workflows/*.yml
 
@@ -316,14 +316,11 @@ $(call suite,deploy-gateways,manual,$(hosts_needs) nginx) := Gateways through ev
 $(call suite,deploy-tls,manual,$(hosts_needs)) := Five nodes, IPv6, the operator's CA and token rotation
 $(call suite,deploy-recovery,manual,$(hosts_needs)) := Interrupted operations and failed hosts
 $(call suite,deploy-runbook,manual,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
+$(call suite,deploy-operators,manual,$(hosts_needs) procps) := Edits of a live inventory, old copies and pairs of operators
 deployments := $(filter deploy-%,$(suites))
 $(deployments): deploy-%:
 	$(call build_dist,archive)
 	$(dist) CASES=$* deploy/test/run.sh
-
-$(call suite,deploy-unit,ci,git jq) := The deployment's logic, without hosts
-deploy-unit:
-	deploy/test/unit.sh
 
 $(call suite,dist-archive,ci,binutils jq) := Packs the debug build's archive, which checks the links of its pages
 dist-archive: build-debug
@@ -443,6 +440,7 @@ probe.php-curl := ls /usr/lib/php/*/curl.so
 probe.php-fpm := ls /usr/sbin/php-fpm*
 probe.php-pgsql := ls /usr/lib/php/*/pdo_pgsql.so
 probe.postgresql := ls /usr/lib/postgresql/*/bin/initdb
+probe.procps := type pkill
 probe.protobuf-compiler := type protoc
 probe.python3-venv := python3 -c 'import ensurepip'
 probe.qemu-system-arm := type qemu-system-aarch64

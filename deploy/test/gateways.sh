@@ -17,7 +17,7 @@ END
 echo 'cores = "any"' > "$TEST_DIR/gateways.toml"
 sed 's/<title>/&Branded /' "$DEPLOY/page.html" > "$TEST_DIR/page.html"
 
-deploy() { expect_exit "$1" "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"; }
+deploy() { expect_exit "$1" "$BINARY" deploy apply "$INVENTORY" "$BINARY"; }
 # request ADDRESSES PORT PATH CURL_ARG...: like a proxy, tries the next address if one refuses the connection.
 request() { curl -sS --noproxy '*' --cacert "$STATE/ca.pem" --resolve "gateway.internal:$2:$1" "https://gateway.internal:$2$3" "${@:4}"; }
 # acquire ADDRESSES KEY [TOKEN_FILE]: prints `granted`, or the error's code.
@@ -104,7 +104,7 @@ gateway_pids | diff "$TEST_DIR/pids" - || fail 'a gateway was restarted'
 
 begin_case 'a killed rotation of the bearer token resumes'
 mv "$STATE"/client-shop/bearer{,-previous}.token
-kill_on_output 'ticketing-gateway.service' "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+kill_on_output 'ticketing-gateway.service' "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 deploy 0
 for file in "$STATE"/client-shop/bearer{,-previous}.token; do
 	[[ $(acquire 10.99.0.10 shop/a "$file") == granted ]] || fail "$file is refused"
@@ -123,7 +123,7 @@ expect_gateway_version "$BINARY"
 begin_case 'the status reports a stopped gateway, and a rolling restart starts with it'
 gateway_pids > "$TEST_DIR/pids"
 on_host "$TEST_DIR" 4 'systemctl stop ticketing-gateway'
-expect_exit 1 "$DEPLOY/status.sh" "$INVENTORY"
+expect_exit 1 "$BINARY" deploy status "$INVENTORY"
 expect_output 'gateway host-4.test is not ready'
 with_callers operate rolling-restart
 ! gateway_pids | grep -xFf "$TEST_DIR/pids" || fail 'a gateway was not restarted'

@@ -30,8 +30,6 @@ kill_on_output() {
 	done
 	kill -KILL -- "-$pid"
 	wait "$pid" || true
-	# An ssh command in flight has its own process group, and holds the lock until it ends.
-	flock --wait 60 "$INVENTORY.cluster/lock" true
 	cat "$TEST_DIR/output"
 }
 
@@ -60,11 +58,11 @@ state_of_hosts() {
 	done
 }
 
-# operate TARGET VARIABLE=VALUE...: runs a make target as the guide does. Make hides the scripts' exit codes, so cases
-# that expect a failure call the scripts directly.
+# operate TARGET VARIABLE=VALUE...: runs a make target as the guide does. Make hides its command's exit code, so most
+# cases that expect a failure call that command directly.
 operate() { MAKEFLAGS='' make --no-print-directory -C "$TEST_DIR" INVENTORY="$INVENTORY" "$@"; }
 
-leader() { { "$DEPLOY/status.sh" "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
+leader() { { "$BINARY" deploy status "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
 # lock_as CREDENTIAL KEY: takes a lock with a copy of the credential's client directory.
 lock_as() {
@@ -113,7 +111,7 @@ protect_shop() {
 			-addext subjectAltName=DNS:shop.example.com -addext basicConstraints=CA:false
 		$(rooms_guide 'Configure nginx' 1)
 		cat shop.crt shop.key > /etc/ticketing-proxy/shop.pem
-		$(rooms_guide 'Configure nginx' 2)
+		$(rooms_guide 'Configure nginx' 3)
 		grep 'worker_connections 16000' nginx.conf
 		until curl -s shop.example.com/static/ | grep -x shop.example.com; do sleep 0.5; done"
 	expect_exit 0 host "export CURL_CA_BUNDLE=/etc/nginx/ca.crt; $(rooms_guide 'Check it' 1); $(rooms_guide 'Check it' 2)"
@@ -170,6 +168,11 @@ expect_version() {
 		on_host "$TEST_DIR" "$host" 'readlink /proc/$(systemctl show --property MainPID --value ticketing.service)/exe' \
 			| grep -qF -- "$1" || fail "host $host does not run $1"
 	done
+}
+# write_broken_binary FILE: it passes the checks before a restart, and then fails.
+write_broken_binary() {
+	printf '#!/bin/sh\ncase $1 in --version) echo ticketing 9.9.9 ;; check-config) ;; *) exit 3 ;; esac\n' > "$1"
+	chmod +x "$1"
 }
 short_checksum() { sha256sum "$1" | cut -c 1-12; }
 

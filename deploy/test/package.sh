@@ -30,7 +30,7 @@ host 'systemctl is-enabled ticketing; ! systemctl is-active ticketing-gateway ||
 
 begin_case 'make deploy refuses a host that has the package'
 printf 'node 10.99.0.1%s\n' 0 1 2 | cat - <(echo 'ssh_config ssh.conf') > "$INVENTORY"
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$package"
 expect_output 'run apt-get purge ticketing'
 
 begin_case 'the gateway works once it is enabled, and everything names the commit'
@@ -306,7 +306,7 @@ start_sale
 host "cp -a /etc/ticketing single; $(route 1); cp -rT cluster/slot-0 /etc/ticketing"
 expect_log 0 'has 1 room and 1 live lease'
 host 'rm -r cluster /etc/ticketing; mv single /etc/ticketing; systemctl start ticketing'
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$package"
 expect_output 'cluster init --from /var/lib/ticketing/data'
 
 begin_case "the guide's commands grow the node into a cluster, which keeps its lock, its numbers and its pass"
@@ -339,13 +339,13 @@ retire_node
 for slot in 0 1 2; do on "$slot" 'dpkg --purge ticketing'; done
 printf 'settings settings.toml\n' >> "$INVENTORY"
 printf 'cores = "any"\nshards = 1\n' > "$TEST_DIR/settings.toml"
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$package"
 expect_output 'has moved its locks and rooms to another cluster'
 host 'tar -c cluster' | tar -x -C "$TEST_DIR"
 mv "$TEST_DIR/cluster" "$INVENTORY.cluster"
 echo "gateway 10.99.0.10 credential=shop prefix=seat prefix=sale $(guide_block gateway 'Set its flags' 2)" >> "$INVENTORY"
 branded_page > "$TEST_DIR/page.html"
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$package"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$package"
 expect_output 'a deployed gateway ignores the OPTIONS'
 host 'rm -r /etc/systemd/system/ticketing-gateway.service.d'
 operate deploy BINARY="$package"

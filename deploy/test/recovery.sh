@@ -7,8 +7,7 @@ printf 'node 10.99.0.1%s\n' 0 1 2 > "$INVENTORY"
 printf 'tls off\nsettings settings.toml\nssh_config ssh.conf\n' >> "$INVENTORY"
 echo 'cores = "any"' > "$TEST_DIR/settings.toml"
 { cat "$BINARY"; echo fixed; } > "$TEST_DIR/fixed"
-printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\nexit 3\n' > "$TEST_DIR/broken"
-chmod +x "$TEST_DIR/fixed" "$TEST_DIR/broken"
+write_broken_binary "$TEST_DIR/broken"
 
 # expect_version_on HOST VERSION: checks the running executable.
 expect_version_on() {
@@ -21,22 +20,22 @@ begin_case 'a new cluster waits for a node that starts a minute late'
 # While this condition is unmet, `systemctl start` succeeds without starting the node.
 on_host "$TEST_DIR" 2 'mkdir -p /run/systemd/system/ticketing.service.d
 	printf "[Unit]\nConditionPathExists=/nonexistent\n" > /run/systemd/system/ticketing.service.d/late.conf'
-HEALTHY_S=60 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+HEALTHY_S=60 expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'the first election of a new cluster needs every voter'
 PIDS=$(pid_on 0; pid_on 1)
 on_host "$TEST_DIR" 2 'rm -r /run/systemd/system/ticketing.service.d && systemctl daemon-reload'
-expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 0 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 [[ $(pid_on 0; pid_on 1) == "$PIDS" ]] || fail 'a waiting node was restarted'
 
 begin_case 'a broken upgrade followed by a fixed one'
-HEALTHY_S=10 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
-expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/fixed"
+HEALTHY_S=10 expect_exit 1 "$BINARY" deploy upgrade "$INVENTORY" "$TEST_DIR/broken"
+expect_exit 0 "$BINARY" deploy upgrade "$INVENTORY" "$TEST_DIR/fixed"
 
 begin_case 'a refused replacement does not transfer leadership'
 LEADER_SLOT=$(leader)
-expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT"
+expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT"
 expect_output 'missing or invalid host'
-expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13 peer=10.99.0.13:22
+expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13 peer=10.99.0.13:22
 expect_output 'nothing was changed'
 [[ $(leader) == "$LEADER_SLOT" ]] || fail 'the leader changed'
 
@@ -45,16 +44,16 @@ on_host "$TEST_DIR" 3 'mkdir -p /opt/ticketing/versions/old && printf "#!/bin/sh
 	chmod +x /opt/ticketing/versions/old/ticketing; ln -s versions/old /opt/ticketing/current; ln -s versions/old /opt/ticketing/previous'
 # Make the step after the membership change fail.
 mkdir "$INVENTORY.cluster/slot-$LEADER_SLOT.now"
-expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
+expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
 expect_output 'failed: record the new node of the slot'
 rmdir "$INVENTORY.cluster/slot-$LEADER_SLOT.now"
 PID=$(pid_on 3)
 # Pause the new node as soon as the inventory lists it.
 (until grep -q '^node 10.99.0.13' "$INVENTORY"; do sleep 0.1; done; on_host "$TEST_DIR" 3 "kill -STOP $PID") &
-HEALTHY_S=15 expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
+HEALTHY_S=15 expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
 expect_output 'not healthy within 15 s'
 on_host "$TEST_DIR" 3 "kill -CONT $PID"
-expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
+expect_exit 0 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
 expect_output 'resuming with node'
 expect_output "10.99.0.1$LEADER_SLOT: the old node is stopped and disabled"
 [[ $(pid_on 3) == "$PID" ]] || fail 'the new node was restarted or replaced'
@@ -69,11 +68,11 @@ on_host "$TEST_DIR" 3 'systemctl stop ticketing.service
 	journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$(systemctl show --property InvocationID --value ticketing.service)"' \
 	> "$TEST_DIR/output"
 expect_output ExecMainStatus=13
-# probe.sh reads the fatal error from the journal in the same way.
+# The deployment reads the fatal error from the journal in the same way.
 expect_output 'ticketing: '
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'must not be reused'
-MAJORITY_S=1 expect_exit 1 "$DEPLOY/roll.sh" restart "$INVENTORY"
+MAJORITY_S=1 expect_exit 1 "$BINARY" deploy restart "$INVENTORY"
 expect_output 'must not be reused'
 expect_output 'because the majority needs it'
 # Simulate a learner left by an abandoned replacement.
@@ -81,14 +80,14 @@ ABANDONED_ID=$("$BINARY" cluster add-node --dir "$INVENTORY.cluster" --slot "$LE
 	| sed -n 's/^ticketing member add-learner --node-id \([0-9a-f]*\) .*/\1/p')
 on_host "$TEST_DIR" "$(leader)" "/opt/ticketing/current/ticketing member add-learner --node-id $ABANDONED_ID \
 	--peer-addr 10.99.0.14:6225 --config /etc/ticketing/ticketing.toml"
-expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
+expect_exit 0 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
 expect_output 'is lost; creating another'
 expect_output "node $ABANDONED_ID was removed"
 [[ $(cat "$INVENTORY.cluster/slot-$LEADER_SLOT.now") != "$NODE_DIR" ]] || fail 'the damaged node still has the slot'
 
 begin_case 'deploy detects a token changed in the directory of a replaced node'
 for slot in 0 1 2; do echo another-token-of-clients > "$INVENTORY.cluster/slot-$slot/client.token"; done
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'client.token differs between'
 cp "$INVENTORY.cluster/$(cat "$INVENTORY.cluster/slot-$LEADER_SLOT.now")/client.token" "$TEST_DIR/right.token"
 for slot in 0 1 2; do cp "$TEST_DIR/right.token" "$INVENTORY.cluster/slot-$slot/client.token"; done
@@ -97,7 +96,7 @@ begin_case 'a rollback with one host unreachable'
 OTHERS=()
 for host in 0 1 2; do [[ $host == "$LEADER_SLOT" ]] || OTHERS+=("$host"); done
 ip link set "host-${OTHERS[0]}" down
-expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
+expect_exit 0 "$BINARY" deploy rollback "$INVENTORY"
 expect_output "(10.99.0.1${OTHERS[0]}) is skipped"
 expect_version_on 3 "$(short_checksum "$BINARY")"
 expect_version_on "${OTHERS[1]}" "$(short_checksum "$BINARY")"
@@ -105,15 +104,17 @@ expect_version_on "${OTHERS[1]}" "$(short_checksum "$BINARY")"
 begin_case 'a rollback with two of three nodes down'
 ip link set "host-${OTHERS[0]}" up
 for host in "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl stop ticketing.service'; done
-expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
+expect_exit 0 "$BINARY" deploy rollback "$INVENTORY"
 for host in 3 "${OTHERS[@]}"; do expect_version_on "$host" "$(short_checksum "$BINARY")"; done
-expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"
+expect_exit 0 "$BINARY" deploy status "$INVENTORY"
 
 begin_case 'TLS is turned on later, as in docs/reference/deployment.md'
 sed -i '/^tls off/d' "$INVENTORY"
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'this cluster has no CA'
 "$BINARY" cluster renew-certs --dir "$INVENTORY.cluster" --new-ca
-expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-for host in 3 "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl restart ticketing.service'; done
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
+expect_output 'TLS cannot be turned on or off while nodes run'
+for host in 3 "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl stop ticketing.service'; done
+expect_exit 0 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 "$BINARY" lock probe --wait 30 --config "$INVENTORY.cluster/client/client.toml" -- true

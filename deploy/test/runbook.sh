@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The procedures of the runbook and the maintenance guide, and the ways out of the scripts' refusals.
+# The procedures of the runbook and the maintenance guide, and the ways out of the deployment's refusals.
 
 wipe_hosts
 INVENTORY=$TEST_DIR/runbook.inventory
@@ -8,8 +8,8 @@ for host in 0 1 2 3 4; do echo "node 10.99.0.1$host admin=10.99.0.1$host:7225"; 
 printf 'settings settings.toml\nssh_config ssh.conf\n' >> "$INVENTORY"
 printf 'cores = "any"\nshards = 1\n' > "$TEST_DIR/settings.toml"
 
-deploy() { expect_exit "$1" "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"; }
-replace() { expect_exit "$1" "$DEPLOY/replace.sh" "$INVENTORY" "$2" "10.99.0.1$2" "admin=10.99.0.1$2:7225"; }
+deploy() { expect_exit "$1" "$BINARY" deploy apply "$INVENTORY" "$BINARY"; }
+replace() { expect_exit "$1" "$BINARY" deploy replace "$INVENTORY" "$2" "10.99.0.1$2" "admin=10.99.0.1$2:7225"; }
 lose_disk() { on_host "$TEST_DIR" "$1" 'systemctl kill --signal KILL ticketing; systemctl stop ticketing; rm -r /var/lib/ticketing/*; systemctl start ticketing'; }
 lead() { on_host "$TEST_DIR" "$1" "for try in 1 2 3; do sudo ticketing transfer-leader --to $1 && exit; done; exit 1"; }
 # token_with DIR: takes a lock with a client directory, and prints its fencing token.
@@ -75,7 +75,7 @@ begin_case 'an upgrade proceeds although the leader is unreachable over ssh'
 { cat "$BINARY"; echo next; } > "$TEST_DIR/next"
 chmod +x "$TEST_DIR/next"
 ip route add unreachable 10.99.0.13
-expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/next"
+expect_exit 1 "$BINARY" deploy upgrade "$INVENTORY" "$TEST_DIR/next"
 expect_output 'incomplete: skipped slot 3'
 ip route del unreachable 10.99.0.13
 expect_version "$(short_checksum "$TEST_DIR/next")"
@@ -83,7 +83,7 @@ expect_version "$(short_checksum "$TEST_DIR/next")"
 begin_case 'five nodes become three only by a move to a new cluster'
 sed 4,5d "$INVENTORY" > "$TEST_DIR/shrunk"
 echo "state $STATE" >> "$TEST_DIR/shrunk"
-expect_exit 1 "$DEPLOY/deploy.sh" "$TEST_DIR/shrunk" "$BINARY"
+expect_exit 1 "$BINARY" deploy apply "$TEST_DIR/shrunk" "$BINARY"
 expect_output 'cannot change its size'
 LAST_TOKEN=$(token_with "$STATE/client-shop")
 move_to_new_cluster three
@@ -98,7 +98,7 @@ mv "$TEST_DIR/own" "$STATE/slot-1"
 
 begin_case 'no node is restarted with a config that its binary rejects'
 on_host "$TEST_DIR" 1 "sed -i '2i unknown = 1' /etc/ticketing/ticketing.toml"
-HEALTHY_S=5 expect_exit 1 "$DEPLOY/roll.sh" restart "$INVENTORY"
+HEALTHY_S=5 expect_exit 1 "$BINARY" deploy restart "$INVENTORY"
 expect_output 'would not start again'
 
 begin_case 'the CA has expired, and one node has been restarted since'

@@ -33,11 +33,11 @@ change_tokens() {
 		(umask 077; echo "$new_client" > "$INVENTORY.cluster/slot-$slot/client.token"
 			echo "$new_peer" > "$INVENTORY.cluster/slot-$slot/peer.token")
 	done
-	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+	"$BINARY" deploy apply "$INVENTORY" "$BINARY"
 	accepts_token "$TEST_DIR/old.token"
 	accepts_token "$INVENTORY.cluster/client/client.token"
 	rm "$INVENTORY.cluster"/slot-*/peer-previous.token
-	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+	"$BINARY" deploy apply "$INVENTORY" "$BINARY"
 }
 
 # Follows docs/guide/runbook.md for leaked tokens: the old ones are revoked immediately.
@@ -71,13 +71,13 @@ key_file = "node.key"
 authority_file = "authority.pem"
 mutual = true
 END
-expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'node.pem'
 expect_output 'no node was changed'
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=authority -days 2 \
 	-keyout "$TEST_DIR/authority.key" -out "$TEST_DIR/authority.pem" 2> /dev/null
 for slot in 0 1 2 3 4; do issue_certificate "$slot"; done
-expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 0 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 [[ $(grep -cE '\): (leader|follower),' "$TEST_DIR/output") -eq 5 ]] || fail 'not all five nodes are serving'
 
 begin_case 'tokens are rotated under load without a restart'
@@ -90,7 +90,7 @@ under_load change_tokens
 expect_reloads 2
 # The load used the old client token, whose removal closes its connections.
 rm "$INVENTORY.cluster"/slot-*/client-previous.token
-expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 0 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 pids | diff "$TEST_DIR/before" - || fail 'a node was restarted'
 accepts_token "$INVENTORY.cluster/client/client.token" || fail 'the new token is rejected'
 ! accepts_token "$TEST_DIR/old.token" || fail 'the old token is still accepted'
@@ -99,6 +99,6 @@ on_host "$TEST_DIR" 0 'ls /etc/ticketing' > "$TEST_DIR/left"
 
 begin_case 'leaked tokens are replaced immediately, and the nodes reconnect with the new ones'
 replace_tokens
-expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_exit 0 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_reloads 1
-expect_exit 0 "$DEPLOY/roll.sh" restart "$INVENTORY"
+expect_exit 0 "$BINARY" deploy restart "$INVENTORY"

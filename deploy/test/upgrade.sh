@@ -18,7 +18,7 @@ older_version=$(reported_versions)
 
 begin_case 'a binary that runs only on this machine is refused before any restart'
 printf '#!/bin/sh\n[ "$(cat /etc/hostname)" != host-2 ] && echo ticketing 9.9.9\n' > "$TEST_DIR/foreign"
-expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/foreign"
+expect_exit 1 "$BINARY" deploy upgrade "$INVENTORY" "$TEST_DIR/foreign"
 expect_output 'slot 2 (host-2.test): the binary does not run on this host'
 expect_version "$older"
 
@@ -38,5 +38,5 @@ expect_output 'make deploy manages this host'
 begin_case 'a rollback under load'
 under_load operate rollback
 expect_version "$older"
-expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
+expect_exit 0 "$BINARY" deploy rollback "$INVENTORY"
 expect_output 'nothing to change'

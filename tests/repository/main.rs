@@ -1,6 +1,7 @@
 //! Checks on the repository itself, such as that the documentation matches the code.
 
 mod architecture;
+mod dist_checks;
 mod documents;
 mod paths;
 mod quick_start;

@@ -1,6 +1,6 @@
 //! `ticketing status --verdicts`: the health decisions behind a rolling restart.
 //!
-//! During an upgrade, `deploy/lib/health.sh` reads the verdicts of different releases. A verdict
+//! During an upgrade, `src/deploy` reads the verdicts of different releases. A verdict
 //! may be added, but those in `docs/reference/cli.md` must keep their meaning.
 
 use std::collections::BTreeMap;

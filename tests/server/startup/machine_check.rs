@@ -31,9 +31,7 @@ impl Machine {
                 symlink(command, machine.0.path().join(name)).unwrap();
             }
         }
-        ["cargo", "jq"]
-            .iter()
-            .for_each(|name| machine.set(name, ""));
+        machine.set("cargo", "");
         machine.set("rustc", "echo rustc 1.100.0");
         machine
     }
@@ -152,9 +150,40 @@ fn a_deployment_is_checked_before_its_build() {
     );
     machine.remove("cc");
     machine.assert_refuses(":", &[deploy], "install gcc");
-    machine.assert_accepts(":", &[&format!("{deploy} BINARY=ticketing")]);
+}
 
+#[test]
+fn a_deployment_refuses_a_variable_that_it_would_ignore() {
     let machine = Machine::new();
-    machine.remove("jq");
-    machine.assert_refuses(":", &[deploy], "jq is missing");
+    for (setup, goal, variable) in [
+        (":", "deploy DRYRUN=1", "DRYRUN"),
+        (":", "upgrade RESTORE=1", "RESTORE"),
+        (":", "rolling-restart SLOT=1", "SLOT"),
+        (":", "rollback BINARY=old.deb", "BINARY"),
+        (":", "cluster-down", "INVENTORY"),
+        ("export DRY_RUN=1", "cluster-down", "DRY_RUN"),
+    ] {
+        let goal = format!("{goal} INVENTORY=hosts");
+        machine.assert_refuses(setup, &[&goal], &format!("does not take {variable},"));
+    }
+}
+
+#[test]
+fn every_deployment_target_passes_on_a_dry_run_but_no_inherited_restore() {
+    let machine = Machine::new();
+    for target in [
+        "deploy",
+        "upgrade",
+        "rollback",
+        "rolling-restart",
+        "replace-node SLOT=1 HOST=d",
+    ] {
+        let goal = format!("{target} INVENTORY=deploy/example.inventory");
+        let output = machine.make("export DRY_RUN=1 RESTORE=1", &goal);
+        let commands = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            commands.contains("--dry-run") && !commands.contains("--restore"),
+            "{output:?}"
+        );
+    }
 }
