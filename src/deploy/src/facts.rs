@@ -1,4 +1,4 @@
-//! What one host reported.
+//! The observed state of one host.
 
 use std::collections::{BTreeMap, BTreeSet};
 

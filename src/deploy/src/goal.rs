@@ -1,4 +1,4 @@
-//! What the operator asked for.
+//! The requested operation and its inputs.
 
 use std::time::Duration;
 

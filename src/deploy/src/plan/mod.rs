@@ -32,7 +32,7 @@ const MAJORITY_DOWN: &str = "docs/guide/runbook.md#the-majority-is-down";
 /// Each target's facts, or the reason why there are none.
 pub(crate) type Hosts = BTreeMap<Target, Result<Facts>>;
 
-/// What the driver remembers of the run.
+/// The history of this run, which the hosts cannot report.
 #[derive(Default)]
 pub(crate) struct Progress {
     pub done: Vec<Step>,

@@ -117,7 +117,7 @@ impl<'a> Planner<'a> {
         all.filter(move |record| Some(&record.cluster_id) == own.as_ref())
     }
 
-    /// What deploying the state directory would do to the hosts that have the `missed` deployment.
+    /// The changes that this state directory would make on the hosts that have the `missed` deployment.
     fn consequences(&self, missed: &Record) -> BTreeSet<String> {
         let (Self { goal, state, .. }, mut lines) = (self, BTreeSet::new());
         let label = |path: &str| match path.strip_prefix("/etc/ticketing/credential-") {

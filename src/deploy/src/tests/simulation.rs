@@ -17,7 +17,7 @@ struct Scenario {
     name: &'static str,
     setup: fn() -> Model,
     command: Command,
-    /// What the operator does between the run with the fault and the rerun. It gets the model from before the run.
+    /// Runs between the faulty run and the rerun, as an operator would. It gets the model from before the run.
     between: fn(&mut Model, &Model),
     /// The version that all nodes run in the end.
     version: &'static str,
