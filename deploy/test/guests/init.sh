@@ -8,6 +8,8 @@ set -e
 mount -t devtmpfs devtmpfs /dev
 # A module for a feature that the CPU lacks fails to load.
 for module in /modules/*; do insmod "$module" || true; done
+# If the boot hangs, the console's log needs the kernel's stack trace.
+dmesg -n 7
 mount -t ext4 -o noinit_itable /dev/vda /root
 mkdir -p /root/usr/lib/modules /root/root/.ssh
 mount -t 9p -o ro,trans=virtio,msize=262144 modules /root/usr/lib/modules
