@@ -2,11 +2,11 @@
 
 use super::assert_contains;
 use super::model::Command::{self, Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
-use super::model::{BROKEN, Fault, GATEWAYS, Host, Model, Span, THREE};
+use super::model::{BROKEN, Effect, Fault, GATEWAYS, Host, Model, Span, THREE};
 use crate::facts::{Data, Machine};
 use crate::goal::Target;
 use crate::layout::{CONFIG, HostFile, PREVIOUS, Service};
-use crate::step::{Change, Step};
+use crate::step::{Admin, Change, Step};
 
 const CHANGES: [Command; 5] = [Deploy, Restart, Upgrade("v3"), Rollback, Replace("1", "d")];
 
@@ -277,6 +277,22 @@ fn a_leader_that_cannot_be_queried_can_be_replaced() {
         .faults
         .push(Fault::Query(0, Target::OldNode, Span::Lasting));
     model.succeed(Replace("0", "d"));
+}
+
+#[test]
+fn a_replacement_on_another_host_removes_the_abandoned_learner() {
+    let mut model = Model::deployed(THREE);
+    let mut trial = model.clone();
+    trial.succeed(Replace("1", "d"));
+    let adds = |step: &Step| matches!(step, Step::Change(_, Change::Admin(Admin::AddLearner(..))));
+    let index = trial.steps.iter().position(adds).unwrap();
+    model.faults = vec![Fault::Kill(index, Effect::All)];
+    model.fail(Replace("1", "d"));
+    assert_eq!(model.raft.learners.len(), 1);
+    model.faults.clear();
+    model.succeed(Replace("1", "b"));
+    assert_eq!(model.raft.learners, []);
+    assert_contains(&model.output, "warning: d has an abandoned node");
 }
 
 #[test]
