@@ -138,7 +138,7 @@ pair_case() {
 last_step_case() {
 	begin_case 'the last step of a killed operator holds up the next one, who is told so'
 	on_host "$TEST_DIR" 0 'setsid -f flock -s /run/ticketing-deploy/step sleep 99 &> /dev/null'
-	expect_exit 2 operate deploy
+	expect_exit 2 operate deploy MAJORITY_S=1
 	expect_output 'the last step of an interrupted run'
 	on_host "$TEST_DIR" 0 "pkill -xf 'sleep 99'"
 	expect_exit 0 operate deploy

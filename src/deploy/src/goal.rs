@@ -18,7 +18,8 @@ pub(crate) struct Goal {
     pub shared_files: Vec<u8>,
     /// How long a node or a gateway may take to become healthy.
     pub healthy_timeout: Duration,
-    /// How long to wait for a working majority, which allows for an election and a reconnect.
+    /// How long to wait for a working majority, which allows for an election and a reconnect, or for
+    /// the last step of an interrupted run.
     pub majority_timeout: Duration,
     /// Unique to this run, such as `ana@laptop at 2027-01-05T08:00:00Z (1a2b3c4d)`.
     pub run_id: String,

@@ -59,7 +59,7 @@ pub struct Args {
     /// How many seconds a node or a gateway may take to become healthy.
     #[arg(long, env = "HEALTHY_S", default_value_t = 120)]
     healthy_s: u32,
-    /// How many seconds to wait for a working majority.
+    /// How many seconds to wait for a working majority, or for the last step of an interrupted run.
     #[arg(long, env = "MAJORITY_S", default_value_t = 30)]
     majority_s: u32,
 }

@@ -17,8 +17,6 @@ pub(super) const TIMEOUT_S: u32 = 30;
 /// A host releases the lock this long after the operator's last heartbeat, or at once if the connection closes.
 const LEASE_S: u32 = 30;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a new run waits for a step that a killed run has left in progress.
-const LAST_STEP_WAIT_S: u32 = 30;
 const LOCK_DIR: &str = "/run/ticketing-deploy";
 const OPTIONS: &str = "-T -oBatchMode=yes -oConnectTimeout=10 -oServerAliveInterval=5 \
                        -oServerAliveCountMax=3 -oCompression=yes -oControlPersist=no \
@@ -51,22 +49,22 @@ impl Connection {
     }
 
     /// Takes the host's lock, and returns the ID of the run that has it afterwards. That is empty
-    /// while a run that has lost the lock is still in its last step.
+    /// if a run that has lost the lock is still in its last step after `wait_s` seconds.
     ///
     /// The lock is a lease with a fencing token. Its holder is a process that ends with the
     /// heartbeats. Each command checks that its run still has the lock, and keeps the owner from
     /// changing until it is done. So a run that was killed or suspended can have no effect after the
     /// next one has begun to observe.
-    pub fn lock(&mut self, run_id: &str) -> Result<String> {
+    pub fn lock(&mut self, run_id: &str, wait_s: u32) -> Result<String> {
         let id = quote(run_id);
         // Two targets can share a host. The short wait lets the last holder notice that its run is over.
         let take = format!(
             "mkdir -p -m 700 {LOCK_DIR}; cd {LOCK_DIR}; touch owner; exec 8>> lease 9>> step; \
              if [ \"$(< owner)\" != {id} ] && flock -w 2 8; then : > owner; \
-             ! flock -w {LAST_STEP_WAIT_S} 9 || echo {id} > owner; fi; \
+             ! flock -w {wait_s} 9 || echo {id} > owner; fi; \
              exec 9>&-; owner=$(< owner); [ \"$owner\" = {id} ] || exec 8>&-"
         );
-        let owner = self.hold("no", &take, LAST_STEP_WAIT_S + TIMEOUT_S)?;
+        let owner = self.hold("no", &take, wait_s.saturating_add(TIMEOUT_S))?;
         self.guard = format!(
             "if ! {{ exec 9>> {LOCK_DIR}/step && flock -s 9 && [ \"$(< {LOCK_DIR}/owner)\" = {id} ]; }} \
              || flock -sn {LOCK_DIR}/lease true; \

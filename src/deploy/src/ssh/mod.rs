@@ -263,9 +263,10 @@ impl<'a> Ssh<'a> {
 impl World for Ssh<'_> {
     /// Goes through the hosts in order, so that one of two simultaneous runs gets all locks.
     fn lock(&mut self) -> Result {
+        let wait_s = self.goal.majority_timeout.as_secs() as u32;
         for (&target, host) in &mut self.hosts {
             let Ok((connection, _)) = host else { continue };
-            match connection.lock(&self.goal.run_id) {
+            match connection.lock(&self.goal.run_id, wait_s) {
                 Ok(owner) if owner == self.goal.run_id => {}
                 Ok(owner) if owner.is_empty() => bail!(
                     "{}: the last step of an interrupted run, such as a gateway's drain, is still \
