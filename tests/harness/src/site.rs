@@ -86,9 +86,15 @@ impl Site {
 
     /// The output of `room status --json`, once there is a leader.
     pub fn status(&self) -> Result<Value> {
-        let status = || self.room("status --json");
-        let text = try_wait_for("the room has a status", || status().ok()).or_else(|_| status())?;
-        serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))
+        let status = || {
+            let text = self.room("status --json")?;
+            match serde_json::from_str::<Value>(&text) {
+                // During an election, the command shows a follower's counts, which may be behind.
+                Ok(status) if !status["waiting"].is_null() => Ok(status),
+                _ => Err(format!("not the leader's status: {text}")),
+            }
+        };
+        try_wait_for("the room has a status", || status().ok()).or_else(|_| status())
     }
 
     /// Gives the credential a new token, restarts the gateways one at a time, and revokes the old token.
