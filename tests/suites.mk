@@ -27,11 +27,12 @@ lint-dependencies:
 	cargo deny $(WORKSPACE) check licenses sources bans
 	for workspace in bench/compare tests/fuzz; do cargo tree --locked --depth 0 --manifest-path $$workspace/Cargo.toml; done
 
-$(call suite,lint-scripts,ci,actionlint shellcheck) := The shell scripts and the GitHub workflows
+$(call suite,lint-scripts,ci,actionlint patch shellcheck) := The shell scripts, the GitHub workflows and the patch of powercut-nosync
 lint-scripts:
 	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/test/{.,guests}/*.sh \
 		deploy/debian/*.p* deploy/service/*
 	actionlint .github/workflows/*.yml
+	patch --batch --forward --dry-run --strip 1 <tests/powercut/no-sync.patch
 
 $(call suite,slow-tests,ci,e2fsprogs gdb libnss-wrapper) := Every ignored Rust test that no other suite runs, including the Raft mutants
 slow-tests:
