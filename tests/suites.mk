@@ -34,7 +34,7 @@ lint-scripts:
 	actionlint .github/workflows/*.yml
 	patch --batch --forward --dry-run --strip 1 <tests/powercut/no-sync.patch
 
-$(call suite,slow-tests,ci,e2fsprogs gdb libnss-wrapper) := Every ignored Rust test that no other suite runs, including the Raft mutants
+$(call suite,slow-tests,ci,e2fsprogs gdb) := Every ignored Rust test that no other suite runs, including the Raft mutants
 slow-tests:
 	$(cargo_test) --tests -- --ignored $(skip_other_suites)
 
@@ -425,7 +425,6 @@ probe.golang := type go
 probe.iproute2 := type ip
 probe.libc6-dev-arm64-cross := ls /usr/aarch64-linux-gnu/lib/libc.so
 probe.libfaketime := ls /usr/lib/*/faketime
-probe.libnss-wrapper := ls /usr/lib/*/libnss_wrapper.so
 probe.libprotobuf-dev := ls /usr/include/google/protobuf/descriptor.proto
 probe.lychee := [[ $$(lychee --version) == *' $(basename $(conda.lychee)).'* ]]
 probe.mariadb-server := type mariadb-install-db

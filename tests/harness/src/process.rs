@@ -159,6 +159,30 @@ pub fn ticketing() -> Command {
     command
 }
 
+/// Like [`ticketing`], but in its own mount namespace, where the shell command `mount` runs first with
+/// `path` as `$1`. If this machine allows no such namespace, calls [`crate::skip`] and returns `None`.
+pub fn ticketing_with_mount(mount: &str, path: &Path) -> Option<Command> {
+    let unshare = || {
+        let mut command = clean_command("unshare");
+        if !rustix::process::geteuid().is_root() {
+            command.args(["--user", "--map-root-user"]);
+        }
+        command.arg("--mount");
+        command
+    };
+    if !unshare().arg("true").status().is_ok_and(|it| it.success()) {
+        crate::skip("cannot create a mount namespace");
+        return None;
+    }
+    let (mut command, script) = (unshare(), format!(r#"{mount} && shift && exec "$@""#));
+    command
+        .args(["sh", "-c", &script, "sh"])
+        .arg(path)
+        .arg(binary());
+    command.env(OVERRIDES_VARIABLE, crate::server::SMALL_LOG[0]);
+    Some(command)
+}
+
 /// Runs `ticketing ARGS` to completion.
 pub fn run(args: &[&str]) -> Output {
     run_to_exit(ticketing().args(args))

@@ -12,7 +12,7 @@ use rustix::process::geteuid;
 use tempfile::TempDir;
 use ticketing_harness::process::{
     EXIT_DATA_DIR, EXIT_DATA_MISSING, EXIT_USAGE, binary, clean_command, copy_dir, run_to_exit,
-    stdout_of, temp_dir, ticketing,
+    stdout_of, temp_dir, ticketing, ticketing_with_mount,
 };
 use ticketing_harness::{
     Certificate, Cluster, Memlock, Options, Process, RawClient, Server, wait_until,
@@ -20,9 +20,8 @@ use ticketing_harness::{
 
 /// The conventional UID and GID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
-/// Remounts the directory `$1` read-only and runs the remaining arguments.
-const READ_ONLY: &str =
-    "mount --bind \"$1\" \"$1\" && mount -o remount,bind,ro \"$1\" && shift && exec \"$@\"";
+/// Remounts the directory `$1` read-only.
+const READ_ONLY: &str = "mount --bind \"$1\" \"$1\" && mount -o remount,bind,ro \"$1\"";
 
 fn serve(data_dir: &Path) -> Command {
     let mut command = ticketing();
@@ -243,22 +242,6 @@ fn rejects_inaccessible_data_dir() {
 
 #[test]
 fn rejects_read_only_mount() {
-    let unshare = || {
-        let mut command = clean_command("unshare");
-        if !geteuid().is_root() {
-            command.args(["--user", "--map-root-user"]);
-        }
-        command.arg("--mount");
-        command
-    };
-    if !unshare()
-        .arg("true")
-        .status()
-        .is_ok_and(|status| status.success())
-    {
-        ticketing_harness::skip("cannot create a mount namespace");
-        return;
-    }
     let mut server = Server::start(Options::shards(1));
     RawClient::connect(server.address).hold("key", 60);
     server.terminate();
@@ -268,11 +251,9 @@ fn rejects_read_only_mount() {
     fs::create_dir(&empty).expect("create directory");
     for dir in [&data, &empty] {
         let before = entries(dir);
-        let mut command = unshare();
-        command
-            .args(["sh", "-c", READ_ONLY, "sh"])
-            .arg(dir)
-            .arg(binary());
+        let Some(mut command) = ticketing_with_mount(READ_ONLY, dir) else {
+            return;
+        };
         add_serve(&mut command, dir);
         let path_text = dir.display().to_string();
         assert_refused(

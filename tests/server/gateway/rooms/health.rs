@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
-use ticketing_harness::process::OVERRIDES_VARIABLE;
+use ticketing_harness::process::{OVERRIDES_VARIABLE, ticketing_with_mount};
 use ticketing_harness::{Certificate, wait_until};
 use ticketing_security::tls::Acceptor;
 
@@ -154,16 +154,18 @@ fn visitors_wait_while_the_text_is_missing_and_buyers_continue() {
 }
 
 #[test]
-#[ignore = "needs nss_wrapper and ::1: make slow-tests"]
+#[ignore = "needs a mount namespace and ::1: make slow-tests"]
 fn a_dead_ipv6_address_hides_neither_the_shop_nor_the_node() {
     let server = Server::start(Options::shards(2).admin_token(ADMIN_TOKEN));
     let ports @ [shop, node] = [start_shop(None).port(), server.address.port()];
     let _holes = ports.map(|it| raw::black_hole((std::net::Ipv6Addr::LOCALHOST, it).into()));
-    let (hosts, mut command) = (tempfile::NamedTempFile::new().unwrap(), ticketing());
+    let hosts = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&hosts, "::1 localhost\n127.0.0.1 localhost\n").unwrap();
-    command
-        .env("LD_PRELOAD", "libnss_wrapper.so")
-        .env("NSS_WRAPPER_HOSTS", hosts.path());
+    // nss_wrapper would need no namespace, but corrupts the heap when two threads resolve at once.
+    let Some(command) = ticketing_with_mount(r#"mount --bind "$1" /etc/hosts"#, hosts.path())
+    else {
+        return;
+    };
     let _gateway =
         Gateway::spawn(command, &[LISTEN, &format!("--connect=localhost:{node}")]).unwrap();
     room(
