@@ -22,6 +22,8 @@ expect_exit() {
 # kill_on_output TEXT COMMAND...: kills the command's process group as soon as it prints TEXT.
 kill_on_output() {
 	local pid
+	# The redirection below happens in the background, perhaps after the first grep.
+	: > "$TEST_DIR/output"
 	setsid "${@:2}" > "$TEST_DIR/output" 2>&1 &
 	pid=$!
 	until grep -qF -- "$1" "$TEST_DIR/output"; do

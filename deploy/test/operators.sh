@@ -116,6 +116,8 @@ pair_case() {
 	begin_case 'a second operator is refused, but not once the first has been killed or has lost the lock'
 	copy_for_colleague
 	for signal in KILL CONT; do
+		# The redirection below happens in the background, perhaps after the first grep.
+		: > "$TEST_DIR/first"
 		MAKEFLAGS='' setsid make -C "$TEST_DIR" rolling-restart INVENTORY="$INVENTORY" MAJORITY_S=1 > "$TEST_DIR/first" 2>&1 &
 		run=$!
 		until grep -qE 'restart(ed)? with' "$TEST_DIR/first"; do kill -0 "$run"; sleep 0.05; done
