@@ -74,7 +74,9 @@ begin_case "the guide's rehearsal exempts its address, and removes the exemption
 crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 50/s
 	ticketing-loadgen waiting-room https://shop.example.com/ --visitors 800 --seconds 0 --think 0'
 host "$(rooms_guide 'by a rehearsal' 1); $crowd"
-expect_exit 1 host "$(rooms_guide 'by a rehearsal' 3); $crowd"
+# A gateway that finds the room deleted asks for it again only a second later.
+host "$(rooms_guide 'by a rehearsal' 3); curl -sSfk --retry 9 https://shop.example.com/"
+expect_exit 1 host "$crowd"
 expect_output '--exempt-network'
 
 begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
