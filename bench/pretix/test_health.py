@@ -6,7 +6,7 @@ import time
 import unittest
 from collections import Counter
 from contextlib import ExitStack, asynccontextmanager
-from statistics import quantiles
+from statistics import mean, quantiles
 
 from buyer import Buyer
 from main import find_rate
@@ -17,6 +17,8 @@ from stack import Pretix, Proxy
 BUYERS = 1_000
 # Without the check, the shop takes several minutes to collapse.
 OVERLOAD_S = 450
+# On a virtual machine, consecutive rehearsals differ by up to a quarter.
+REHEARSALS = 3
 SALE_MAX_S = 1_200
 CALLS_STOP_MAX_S = 10
 
@@ -26,32 +28,52 @@ class HealthCheckTest(unittest.IsolatedAsyncioTestCase):
     def setUpClass(cls):
         cls.pretix = Pretix(cls.enterClassContext(ExitStack()))
         # The first rehearsal warms up the workers.
-        cls.capacity_per_min = [find_rate(cls.pretix) for _ in range(2)][1]
+        find_rate(cls.pretix)
+        cls.capacity_per_min = cls.rehearse()
+
+    @classmethod
+    def rehearse(cls) -> float:
+        rates_per_min = [find_rate(cls.pretix) for _ in range(REHEARSALS)]
+        print(f"rehearsals: {rates_per_min} orders/min")
+        return mean(rates_per_min)
 
     @asynccontextmanager
     async def sale(self, event: str, rate_share: float):
         asyncio.get_running_loop().set_debug(False)
-        proxy = Proxy(self.enterContext(ExitStack()), self.pretix, event)
-        rate_per_min = round(rate_share * self.capacity_per_min)
-        proxy.start_with_room(os.environ["TEST_SERVER_BINARY"], rate_per_min)
         buyers = [Buyer(it, seed=0, patience_s=(SALE_MAX_S,) * 2) for it in range(BUYERS)]
-        async with asyncio.TaskGroup() as group:
-            visits = group.create_task(arrive(proxy, buyers, ARRIVAL_PERIOD_S))
-            yield proxy, buyers
-            visits.cancel()
-        pages_s = quantiles([s for it in buyers for s in it.latencies_s], n=100)
-        print(f"capacity {self.capacity_per_min}/min, {len(self.pretix.orders(event))} orders")
-        print(f"pages: p50 {pages_s[49]:.1f} s, p99 {pages_s[98]:.1f} s; {proxy.room('status')}")
+        with ExitStack() as cleanup:
+            proxy = Proxy(cleanup, self.pretix, event)
+            rate_per_min = round(rate_share * self.capacity_per_min)
+            proxy.start_with_room(os.environ["TEST_SERVER_BINARY"], rate_per_min)
+            async with asyncio.TaskGroup() as group:
+                visits = group.create_task(arrive(proxy, buyers, ARRIVAL_PERIOD_S))
+                yield proxy, buyers
+                visits.cancel()
+            pages_s = quantiles([s for it in buyers for s in it.latencies_s], n=100)
+            print(f"pages: p50 {pages_s[49]:.1f} s, p99 {pages_s[98]:.1f} s")
+            print(proxy.room("status"))
         self.assertEqual(Counter(error for it in buyers for error in it.errors), {})
 
-    async def test_a_rate_of_three_times_the_capacity(self):
-        event = self.pretix.create_event(BUYERS)
+    async def overload(self, event: str) -> int:
         async with self.sale(event, 3) as (proxy, _):
             await asyncio.sleep(OVERLOAD_S / 2)
             proxy.nodes[await asyncio.to_thread(poll, proxy.leader)].kill()
             await asyncio.sleep(OVERLOAD_S / 2)
-            orders = len(self.pretix.orders(event))
-        self.assertGreaterEqual(orders, 0.8 * min(BUYERS, self.capacity_per_min * OVERLOAD_S / 60))
+            return len(self.pretix.orders(event))
+
+    def test_a_rate_of_three_times_the_capacity(self):
+        event = self.pretix.create_event(BUYERS)
+        before = os.times()
+        orders = asyncio.run(self.overload(event))
+        after = os.times()
+        # The buyers and the room take processor time that pretix has for itself in a rehearsal,
+        # and in production. Only children that have exited count, so pretix does not.
+        cpu_s = sum(after[:4]) - sum(before[:4])
+        shop_share = 1 - cpu_s / os.cpu_count() / (after.elapsed - before.elapsed)
+        # The machine's speed drifts, so the rehearsals surround the sale.
+        possible = mean([self.capacity_per_min, self.rehearse()]) * OVERLOAD_S / 60
+        print(f"{orders} of {possible:.0f} orders, with {shop_share:.0%} of the processor time")
+        self.assertGreaterEqual(orders, 0.8 * min(BUYERS, shop_share * possible))
 
     async def test_tickets_from_expired_carts_go_to_the_queue(self):
         tickets, sold, called, lag_s = 40, 0, 0, 0
