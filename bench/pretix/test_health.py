@@ -63,17 +63,11 @@ class HealthCheckTest(unittest.IsolatedAsyncioTestCase):
 
     def test_a_rate_of_three_times_the_capacity(self):
         event = self.pretix.create_event(BUYERS)
-        before = os.times()
         orders = asyncio.run(self.overload(event))
-        after = os.times()
-        # The buyers and the room take processor time that pretix has for itself in a rehearsal,
-        # and in production. Only children that have exited count, so pretix does not.
-        cpu_s = sum(after[:4]) - sum(before[:4])
-        shop_share = 1 - cpu_s / os.cpu_count() / (after.elapsed - before.elapsed)
         # The machine's speed drifts, so the rehearsals surround the sale.
         possible = mean([self.capacity_per_min, self.rehearse()]) * OVERLOAD_S / 60
-        print(f"{orders} of {possible:.0f} orders, with {shop_share:.0%} of the processor time")
-        self.assertGreaterEqual(orders, 0.8 * min(BUYERS, shop_share * possible))
+        print(f"{orders} of {possible:.0f} orders")
+        self.assertGreaterEqual(orders, 0.8 * min(BUYERS, possible))
 
     async def test_tickets_from_expired_carts_go_to_the_queue(self):
         tickets, sold, called, lag_s = 40, 0, 0, 0
