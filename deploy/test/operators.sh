@@ -50,6 +50,28 @@ old_copy_case() {
 	lock_with "$STATE/client-shop"
 }
 
+merged_copy_case() {
+	local token
+	begin_case 'a current copy that is made over an old one cannot revive a rotated token'
+	token=$(openssl rand -hex 32)
+	for slot in 0 1 2; do
+		cp -p "$STATE/slot-$slot"/client{,-previous}.token
+		echo "$token" > "$STATE/slot-$slot/client.token"
+	done
+	expect_exit 0 operate deploy
+	copy_for_colleague
+	rm "$STATE"/slot-*/client-previous.token
+	expect_exit 0 operate deploy
+	cp -aT "$STATE" "$COLLEAGUE.cluster"
+	remember_hosts
+	expect_exit 2 as_colleague deploy
+	expect_output 'slot-0/client-previous.token has a revoked token'
+	expect_same_hosts
+	rm "$COLLEAGUE.cluster"/slot-*/client-previous.token
+	expect_exit 0 as_colleague deploy
+	expect_output 'nothing to change'
+}
+
 metrics_case() {
 	begin_case 'metrics are turned on as the reference says, one node at a time'
 	sed -i 's/^node \(.*\)/& admin=\1:7225/' "$INVENTORY"
@@ -177,6 +199,6 @@ replacement_case() {
 
 expect_exit 0 operate deploy
 # ONLY_CASE=NAME runs one of them.
-for name in ${ONLY_CASE:-old_copy metrics edits unknown crashed_check pair last_step dry_run replacement}; do
+for name in ${ONLY_CASE:-old_copy merged_copy metrics edits unknown crashed_check pair last_step dry_run replacement}; do
 	"${name}_case"
 done

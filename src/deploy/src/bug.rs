@@ -11,6 +11,8 @@ ticketing_raftlog::injected_bugs! {
     ActsOnStaleFacts,
     /// An older copy of the state directory is deployed.
     IgnoresSerial,
+    /// A token file that is left from an older copy of the state directory is deployed.
+    IgnoresRevocation,
     /// The serial is recorded only after the hosts' files have changed.
     RecordsLast,
     /// The state directory keeps its copy of a data directory, and does not note where that went.

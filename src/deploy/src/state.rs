@@ -7,6 +7,7 @@
 //! | `slot-K.next` | an unfinished replacement: `NEW_DIR NEW_HOST OLD_HOST OLD_PORT OLD_USER` |
 //! | `slot-K*/placed`, `gateway-HOST/placed` | the login of the host that has the node's data, or the gateway |
 //! | `serials` | a line `SERIAL ID` for each deployment from this directory, or from the one that it is a copy of |
+//! | `revoked-tokens` | a line `SHA256 PATH` for each token that a deployment has removed from the hosts |
 //! | `used-credentials` | the credentials that gateways have had, because `credential remove` leaves no trace |
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use crate::inventory::Login;
 use crate::{Result, bail};
 
 pub(crate) const SERIALS_FILE: &str = "serials";
+pub(crate) const REVOKED_FILE: &str = "revoked-tokens";
 
 /// The contents of files by their relative paths. A data directory is one empty file.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;

@@ -32,6 +32,7 @@ impl<'a> Planner<'a> {
             self.edit(Edit::CreateCluster);
             return Ok(());
         }
+        self.check_revoked()?;
         self.check_same_tokens(&Vec::from_iter(&state.slots))?;
         for host in self.nodes() {
             self.certify_node(&state.slots[host.index], host);

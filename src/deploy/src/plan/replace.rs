@@ -28,6 +28,7 @@ impl<'a> Planner<'a> {
         }
         refuse_if_any([self.unmet(&[host]), self.unsafe_edits()].concat())?;
         let others = Vec::from_iter(state.slots.iter().filter(|node| node.slot != slot));
+        self.check_revoked()?;
         self.check_same_tokens(&others)?;
         let Some(node) = self.new_node(host, replacement, others[0])? else {
             return Ok(());

@@ -3,14 +3,17 @@
 //! Each run that changes the hosts' files first adds a serial to the state directory, and then records it on a majority
 //! of the nodes' hosts. Each later run reads the records of a majority, so it sees that serial. A directory that lacks
 //! a host's serial has missed a deployment. Terraform guards its state in the same way.
+//!
+//! A current directory that was copied over an old one has every serial, but also the token files that were deleted in
+//! between. So the directory lists the revoked tokens too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::Planner;
+use super::{Planner, refuse_if_any};
 use crate::facts::Record;
 use crate::goal::Target;
 use crate::layout::{self, HostFile, RECORD};
-use crate::state::SERIALS_FILE;
+use crate::state::{REVOKED_FILE, SERIALS_FILE};
 use crate::step::Change;
 use crate::{Result, bug};
 
@@ -66,12 +69,63 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Refuses a state directory that has a token which an earlier deployment revoked.
+    pub(super) fn check_revoked(&self) -> Result {
+        let (revoked, mut paths) = (self.state.text(REVOKED_FILE), self.valid_tokens());
+        paths.retain(|_, sum| revoked.contains(&**sum) && !bug::IgnoresRevocation.injected());
+        let dir = self.goal.inventory.state_dir.display();
+        let problem = |(path, sum)| format!("{dir}/{path} has a revoked token ({sum:.12})");
+        let mut problems = Vec::from_iter(paths.iter().map(problem));
+        problems.extend(problems.first().map(|_| {
+            format!(
+                "such files are left when a state directory is copied over an older one; delete or \
+                 replace them. To accept a token again, delete its line from {dir}/{REVOKED_FILE}"
+            )
+        }));
+        refuse_if_any(problems)
+    }
+
+    /// The checksums of the tokens that the nodes and the gateways should accept, by their paths.
+    fn valid_tokens(&self) -> BTreeMap<&'a str, String> {
+        let Self { goal, state, .. } = *self;
+        let is_valid = |path: &str| match path.split_once('/') {
+            Some((dir, name)) if dir.starts_with("client-") => name.starts_with("bearer"),
+            Some((dir, _)) => (state.slots.iter())
+                .any(|node| node.dir == dir && Some(node.slot) != goal.replaced_slot()),
+            None => false,
+        };
+        let tokens = state.files.iter();
+        let tokens = tokens.filter(|(path, _)| path.ends_with(".token") && is_valid(path));
+        BTreeMap::from_iter(tokens.map(|(path, bytes)| (&**path, layout::sha256(bytes))))
+    }
+
+    /// Lists the tokens that some host has, but the state directory no longer does.
+    fn record_revoked(&mut self) {
+        let (valid, old) = (self.valid_tokens(), self.state.text(REVOKED_FILE));
+        let mut lines = String::from_iter(old.lines().map(|line| format!("{line}\n")));
+        for (path, signature) in self.hosts.values().flatten().flat_map(|host| &host.files) {
+            if let Some((sum, _)) = signature.split_once(' ')
+                && path.ends_with(".token")
+                && valid.values().all(|own| own != sum)
+                && !lines.contains(sum)
+            {
+                lines += &format!("{sum} {path}\n");
+            }
+        }
+        if !lines.is_empty() {
+            self.save(REVOKED_FILE.into(), lines);
+        }
+    }
+
     /// Updates the hosts' records. Call it with `has_changes` before any step changes a host's files.
     pub(super) fn record(&mut self, has_changes: bool) {
         if self.has_recorded {
             return;
         }
         self.has_recorded = has_changes;
+        if has_changes {
+            self.record_revoked();
+        }
         let Self { goal, state, .. } = *self;
         let last = state.serials().last();
         let (serial, id) = last.unwrap_or_default();

@@ -19,6 +19,7 @@ use crate::state::{Files, State, is_token};
 use crate::step::{Admin, Change, Check, Edit, Step};
 
 pub const THREE: &str = "node a\nnode b\nnode c\n";
+pub const SLOTS: [&str; 3] = ["slot-0", "slot-1", "slot-2"];
 pub const GATEWAYS: &str = "gateway a credential=shop prefix=shop/ listen=a:8225 rooms=a:8226\n\
                             gateway g credential=shop listen=g:8225 rooms=g:8226\n";
 /// A version that passes every check, and then exits at once.
@@ -259,6 +260,25 @@ impl Model {
         });
     }
 
+    /// Starts to rotate the token in `DIR/NAME.token` for each of these directories.
+    pub fn rotate(&mut self, dirs: &[&str], name: &str) {
+        let new = self.new_id();
+        for dir in dirs {
+            let old = (self.state).insert(format!("{dir}/{name}.token"), new.clone().into());
+            (self.state).insert(format!("{dir}/{name}-previous.token"), old.unwrap());
+        }
+    }
+
+    pub fn delete_previous_tokens(&mut self) {
+        self.state
+            .retain(|path, _| !path.ends_with("-previous.token"));
+    }
+
+    /// Like `cp -r` of the state directory over an older copy.
+    pub fn copy_over(&mut self, old: &Files) {
+        self.state = old.clone().into_iter().chain(self.state.clone()).collect();
+    }
+
     fn new_id(&mut self) -> String {
         self.ids += 1;
         format!("{:032x}", self.ids << 96)
@@ -440,7 +460,7 @@ impl Model {
             Change::Remove(path) => {
                 let removed = host
                     .remove(path)
-                    .filter(|file| file.path.contains("credential-"));
+                    .filter(|file| file.path.ends_with(".token"));
                 self.revoked.extend(removed.map(|file| file.bytes));
                 host.links.remove(path);
             }

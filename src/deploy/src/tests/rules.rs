@@ -2,7 +2,7 @@
 
 use super::assert_contains;
 use super::model::Command::{self, Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
-use super::model::{BROKEN, Effect, Fault, GATEWAYS, Host, Model, Span, THREE};
+use super::model::{BROKEN, Effect, Fault, GATEWAYS, Host, Model, SLOTS, Span, THREE};
 use crate::facts::{Data, Machine};
 use crate::goal::Target;
 use crate::layout::{CONFIG, HostFile, PREVIOUS, Service};
@@ -82,6 +82,55 @@ fn an_old_copy_is_refused_with_what_it_would_undo() {
     );
     model.state = current;
     model.assert_refuses(Deploy, "is older than");
+}
+
+#[test]
+fn a_current_copy_over_an_old_one_revives_no_token() {
+    for (dirs, name) in [(&SLOTS[..], "client"), (&["client-shop"], "bearer")] {
+        let mut model = Model::deployed(&format!("{THREE}{GATEWAYS}"));
+        model.rotate(dirs, name);
+        model.succeed(Deploy);
+        let old = model.state.clone();
+        model.delete_previous_tokens();
+        model.succeed(Deploy);
+        model.copy_over(&old);
+        let cause = format!(
+            "prod.cluster/{}/{name}-previous.token has a revoked",
+            dirs[0]
+        );
+        for command in [Deploy, Replace("1", "d")] {
+            model.assert_refuses(command, &cause);
+        }
+        model.delete_previous_tokens();
+        model.succeed(Deploy);
+        assert_contains(&model.output, "nothing to change");
+    }
+}
+
+#[test]
+fn an_overwritten_token_is_accepted_again_only_on_request() {
+    let mut model = Model::deployed(THREE);
+    let old = model.state.clone();
+    model.rotate(&SLOTS, "client");
+    model.delete_previous_tokens();
+    // The replaced node's directory still has the old token, which must not count as valid.
+    (model.state).insert(
+        "slot-1/client.token".into(),
+        old["slot-1/client.token"].clone(),
+    );
+    model.succeed(Replace("1", "d"));
+    model.succeed(Deploy);
+    for node in model.parsed_state().slots {
+        (model.state).insert(
+            node.path("client.token"),
+            old["slot-0/client.token"].clone(),
+        );
+    }
+    model.assert_refuses(Deploy, "delete its line from prod.cluster/revoked-tokens");
+    model.state.insert("revoked-tokens".into(), Vec::new());
+    for _ in 0..2 {
+        model.succeed(Deploy);
+    }
 }
 
 #[test]
@@ -561,7 +610,7 @@ fn secrets_are_written_before_the_config_and_need_no_restart() {
         .write(Service::NODE.private_file(("mine.pem", b"")));
     model
         .host("a")
-        .write(Service::NODE.private_file(("old.token", b"")));
+        .write(Service::NODE.private_file(("old.token", b"older")));
     model
         .state
         .insert("slot-0/client-previous.token".to_owned(), b"old".to_vec());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::assert_contains;
 use super::model::Command::{self, Deploy, Replace, Restart, Rollback, Upgrade};
-use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, Span, THREE};
+use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, SLOTS, Span, THREE};
 use crate::bug::{self, Bug};
 use crate::goal::Target;
 use crate::layout::Service;
@@ -45,7 +45,15 @@ fn revoking() -> Model {
     model
 }
 
-const SCENARIOS: [Scenario; 14] = [
+/// The nodes accept the old client token and the new one.
+fn rotating() -> Model {
+    let mut model = Model::deployed(THREE);
+    model.rotate(&SLOTS, "client");
+    model.succeed(Deploy);
+    model
+}
+
+const SCENARIOS: [Scenario; 15] = [
     scenario(
         "first deployment",
         || Model::new(&format!("{THREE}{GATEWAYS}")),
@@ -77,6 +85,23 @@ const SCENARIOS: [Scenario; 14] = [
                 let mut model = revoking();
                 model.remove_credential("leaked");
                 model.add_credential("shop", &[]);
+                model
+            },
+            Deploy,
+        )
+    },
+    Scenario {
+        // A colleague copies the state directory over an older one, deploys, and ends the rotation.
+        between: |model, _| {
+            model.copy_over(&rotating().state);
+            let _ = model.run(Deploy);
+            model.delete_previous_tokens();
+        },
+        ..scenario(
+            "end of a rotation",
+            || {
+                let mut model = rotating();
+                model.delete_previous_tokens();
                 model
             },
             Deploy,
@@ -350,6 +375,7 @@ fn every_injected_bug_is_caught() {
         bug::ElectionIsOutage,
         bug::ActsOnStaleFacts,
         bug::IgnoresSerial,
+        bug::IgnoresRevocation,
         bug::RecordsLast,
         bug::KeepsLocalData,
         bug::IgnoresPlacement,
@@ -362,6 +388,7 @@ fn every_injected_bug_is_caught() {
             }
             Bug::IgnoresMajority => ("restart with a frozen", "the majority needs"),
             Bug::IgnoresSerial => ("revocation", "revived a revoked token"),
+            Bug::IgnoresRevocation => ("end of a rotation", "revived a revoked token"),
             Bug::RecordsLast => ("revocation", "revive the credential shop"),
             Bug::KeepsLocalData | Bug::IgnoresPlacement => ("change of host", "two copies"),
             Bug::ForgetsReload => ("revocation", "has not loaded its tokens"),
