@@ -23,6 +23,9 @@ on_command_line := $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $
 given := $(if $(DRY_RUN),DRY_RUN) $(on_command_line)
 $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(foreach name,$(filter-out $(takes.$(goal)) CARGO_%,$(given)),\
 	$(error make $(goal) does not take $(name), only $(takes.$(goal)); nothing was changed))))
+# DRY_RUN=0 would be a dry run too, and succeed without deploying.
+$(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(if $(filter-out 1,$(DRY_RUN)),\
+	$(error DRY_RUN=$(DRY_RUN) is invalid; set DRY_RUN=1 for a dry run, or else unset it; nothing was changed))))
 
 # The binary would report this only after its build.
 $(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(shell test -r $(inventory) || echo no),\

@@ -169,6 +169,15 @@ fn a_deployment_refuses_a_variable_that_it_would_ignore() {
 }
 
 #[test]
+fn a_deployment_refuses_a_dry_run_that_may_mean_off() {
+    let machine = Machine::new();
+    for (setup, goal) in [(":", "deploy DRY_RUN=0"), ("export DRY_RUN=no", "rollback")] {
+        let goal = format!("{goal} INVENTORY=deploy/example.inventory");
+        machine.assert_refuses(setup, &[&goal], "set DRY_RUN=1 for a dry run");
+    }
+}
+
+#[test]
 fn every_deployment_target_passes_on_a_dry_run_but_no_inherited_restore() {
     let machine = Machine::new();
     for target in [
