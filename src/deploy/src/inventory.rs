@@ -101,6 +101,9 @@ impl Inventory {
             [key, value] if seen.iter().any(|old| old[0] == key && old[1] != value) => {
                 bail!("an earlier line sets {key} too")
             }
+            ["state" | "settings" | "ssh_config", path] if path.starts_with(['~', '$']) => {
+                bail!("~ and variables are not expanded; write the full path")
+            }
             [key @ ("state" | "settings" | "ssh_config" | "tls"), value] => {
                 seen.push([key, value]);
                 let path = dir.join(value);

@@ -76,6 +76,8 @@ fn a_mistake_in_an_inventory_is_named() {
         ("node a\ntls no", "expected on or off"),
         ("node a\ntls on\ntls off", "an earlier line sets tls too"),
         ("node a\nstate my dir", "with one value"),
+        ("node a\nstate ~/cluster", "write the full path"),
+        ("node a\nssh_config $HOME/ssh.conf", "write the full path"),
         ("node a\nsettings missing.toml", "cannot read the file"),
         ("node a\nnodes 4", "line 2"),
         ("node a dta=/srv", "unknown setting: dta=/srv"),
