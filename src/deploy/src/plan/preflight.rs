@@ -249,9 +249,15 @@ impl Planner<'_> {
 
         let set_aside = "run systemctl disable --now ticketing and move /etc/ticketing aside";
         let found = host.origin().map(|origin| origin.cluster_id);
+        let dir = self.goal.inventory.state_dir.display();
         let occupant = match (found, &host.machine.other_command) {
             (_, Some(path)) => format!(
                 "{path} would hide the deployed binary; remove it, and any other file of the archive"
+            ),
+            (Some(id), _) if self.state.slots.is_empty() => format!(
+                "the host has a node of cluster {id}, but there is no state directory {dir}; get \
+                 its current copy, or name it in a state line of the inventory. Only to give up \
+                 that cluster, {set_aside}"
             ),
             (Some(id), _) if found != self.state.cluster_id() => format!(
                 "the host has a node of another cluster ({id}); restore that cluster's state \

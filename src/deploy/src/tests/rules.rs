@@ -564,7 +564,11 @@ fn a_host_that_misses_a_requirement_is_refused() {
 fn a_host_with_another_node_is_refused() {
     let mut model = Model::deployed(THREE);
     model.state.clear();
-    model.assert_refuses(Deploy, "a node of another cluster");
+    model.assert_refuses(Deploy, "there is no state directory prod.cluster");
+    let mut other = model.clone();
+    other.inventory = "node d\nnode e\nnode f".to_owned();
+    other.succeed(Deploy);
+    other.assert_refuses(Replace("1", "a"), "a node of another cluster");
     model
         .host("a")
         .write(HostFile::public(CONFIG, "mode = 'single'"));
