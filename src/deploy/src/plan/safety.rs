@@ -31,8 +31,8 @@ impl Planner<'_> {
             Status::Serving => {}
         }
 
-        // The other nodes must be healthy. Stopping an unhealthy node, or replacing one, may be the
-        // repair, so then the others may be unhealthy too. They may never be unknown.
+        // There must be a leader, and the other nodes must be healthy. A repair, which replaces this
+        // node or restarts an unhealthy one, requires only that no other node is unknown.
         let is_repair = is_replaced || !problems.is_empty();
         let matters = |&other: &Target| {
             other != node.target && (!is_repair || matches!(self.status(other), Status::Unknown(_)))
@@ -42,7 +42,7 @@ impl Planner<'_> {
         let reason = "another node is unhealthy, or its health is unknown";
         require(problems, timeout, refusal(reason))?;
 
-        // A bad binary is worse than the second or so for which a rollback may leave no majority.
+        // A rollback accepts about one second without a majority, because a bad binary is worse.
         if matches!(self.goal.operation, Operation::Rollback) {
             return Ok(());
         }
