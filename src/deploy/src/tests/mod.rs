@@ -4,7 +4,9 @@
 mod inputs;
 mod model;
 mod raft;
+mod replacements;
 mod rules;
+mod serials;
 mod simulation;
 
 #[track_caller]

@@ -1,25 +1,25 @@
 //! Single decisions of the planner, and what the operator reads.
 
 use super::assert_contains;
-use super::model::Command::{self, Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
-use super::model::{BROKEN, Effect, Fault, GATEWAYS, Host, Model, SLOTS, Span, THREE};
+use super::model::Command::{self, Deploy, Replace, Restart, Rollback, Status, Upgrade};
+use super::model::{BROKEN, Fault, GATEWAYS, Model, Span, THREE};
 use crate::facts::{Data, Machine};
 use crate::goal::Target;
 use crate::layout::{CONFIG, HostFile, PREVIOUS, Service};
-use crate::step::{Admin, Change, Step};
+use crate::step::{Change, Step};
 
-const CHANGES: [Command; 5] = [Deploy, Restart, Upgrade("v3"), Rollback, Replace("1", "d")];
+pub const CHANGES: [Command; 5] = [Deploy, Restart, Upgrade("v3"), Rollback, Replace("1", "d")];
 
 impl Model {
     #[track_caller]
-    fn assert_refuses(&mut self, command: Command, cause: &str) -> String {
+    pub fn assert_refuses(&mut self, command: Command, cause: &str) -> String {
         let output = self.fail(command);
         assert_contains(&output, cause);
         assert_contains(&output, "refused: nothing was changed on any host");
         output
     }
 
-    fn restarts(&self) -> Vec<Target> {
+    pub fn restarts(&self) -> Vec<Target> {
         let target = |step: &Step| match step {
             Step::Change(target, Change::Restart { .. }) => Some(*target),
             _ => None,
@@ -27,168 +27,17 @@ impl Model {
         self.steps.iter().filter_map(target).collect()
     }
 
-    fn versions(&self, link: &str) -> String {
+    pub fn versions(&self, link: &str) -> String {
         let linked =
             ["a", "b", "c"].map(|host| self.hosts[host].links.get(link).map_or("-", |to| &to[9..]));
         linked.join(" ")
     }
 
-    fn upgraded(inventory: &str) -> Self {
+    pub fn upgraded(inventory: &str) -> Self {
         let mut model = Self::deployed(inventory);
         model.succeed(Upgrade("v2"));
         model
     }
-}
-
-#[test]
-fn an_old_copy_is_refused_with_what_it_would_undo() {
-    let mut model = Model::upgraded(THREE);
-    model.add_credential("leaked", &[]);
-    model.succeed(Deploy);
-    let copy = model.state.clone();
-    model.remove_credential("leaked");
-    model.add_credential("shop", &[]);
-    model.succeed(Deploy);
-    let current = std::mem::replace(&mut model.state, copy);
-    // The host that a deployment skipped does not hide it.
-    model.host("a").is_reachable = false;
-    for command in CHANGES.into_iter().chain([Restore(2)]) {
-        let output = model.assert_refuses(command, "is older than");
-        for part in [
-            "revive the credential leaked",
-            "remove the credential shop",
-            "RESTORE=3",
-        ] {
-            assert_contains(&output, part);
-        }
-    }
-    model.host("a").is_reachable = true;
-    model.succeed(Status);
-    assert_contains(&model.output, "warning: the state directory");
-    // A refused restore does not permit a later deployment.
-    model.settings = "cores = [99]".parse().unwrap();
-    model.assert_refuses(Restore(3), "no CPU 99");
-    model.settings.clear();
-    model.assert_refuses(Deploy, "is older than");
-    model.succeed(Restore(3));
-    assert_contains(
-        &model.output,
-        "the restore will:\n  add or revive the credential leaked",
-    );
-    assert!(
-        model.hosts["c"]
-            .tokens(Service::NODE)
-            .contains_key("credential-leaked.token")
-    );
-    model.state = current;
-    model.assert_refuses(Deploy, "is older than");
-}
-
-#[test]
-fn a_current_copy_over_an_old_one_revives_no_token() {
-    for (dirs, name) in [(&SLOTS[..], "client"), (&["client-shop"], "bearer")] {
-        let mut model = Model::deployed(&format!("{THREE}{GATEWAYS}"));
-        model.rotate(dirs, name);
-        model.succeed(Deploy);
-        let old = model.state.clone();
-        model.delete_previous_tokens();
-        model.succeed(Deploy);
-        model.copy_over(&old);
-        let cause = format!(
-            "prod.cluster/{}/{name}-previous.token has a revoked",
-            dirs[0]
-        );
-        for command in [Deploy, Replace("1", "d")] {
-            model.assert_refuses(command, &cause);
-        }
-        model.delete_previous_tokens();
-        model.succeed(Deploy);
-        assert_contains(&model.output, "nothing to change");
-    }
-}
-
-#[test]
-fn an_overwritten_token_is_accepted_again_only_on_request() {
-    let mut model = Model::deployed(THREE);
-    let old = model.state.clone();
-    model.rotate(&SLOTS, "client");
-    model.delete_previous_tokens();
-    // The replaced node's directory still has the old token, which must not count as valid.
-    (model.state).insert(
-        "slot-1/client.token".into(),
-        old["slot-1/client.token"].clone(),
-    );
-    model.succeed(Replace("1", "d"));
-    model.succeed(Deploy);
-    for node in model.parsed_state().slots {
-        (model.state).insert(
-            node.path("client.token"),
-            old["slot-0/client.token"].clone(),
-        );
-    }
-    model.assert_refuses(Deploy, "delete its line from prod.cluster/revoked-tokens");
-    model.state.insert("revoked-tokens".into(), Vec::new());
-    for _ in 0..2 {
-        model.succeed(Deploy);
-    }
-}
-
-#[test]
-fn a_copy_that_has_its_own_serials_has_diverged() {
-    let mut model = Model::deployed(THREE);
-    let mut copy = model.state.clone();
-    copy.get_mut("serials")
-        .unwrap()
-        .extend(b"2 killed\n3 killed\n");
-    model.add_credential("shop", &[]);
-    model.succeed(Deploy);
-    model.state = copy;
-    model.assert_refuses(Deploy, "has diverged from");
-}
-
-#[test]
-fn runs_that_change_no_file_leave_a_copy_current() {
-    let mut model = Model::deployed(THREE);
-    let copy = model.state.clone();
-    for command in [Deploy, Restart, Upgrade("v2"), Rollback] {
-        model.succeed(command);
-    }
-    assert!(model.state == copy);
-}
-
-#[test]
-fn a_restored_backup_never_starts_its_data_again() {
-    let mut model = Model::new(THREE);
-    model
-        .faults
-        .push(Fault::Kill(1, super::model::Effect::None));
-    model.fail(Deploy);
-    let backup = model.state.clone();
-    model.succeed(Deploy);
-    model.lose_disk("b");
-    model.state = backup;
-    assert_contains(
-        &model.fail(Restore(1)),
-        "the data directory is missing and must not be recreated",
-    );
-}
-
-#[test]
-fn a_backup_from_before_a_replacement_can_replace_that_slot_again() {
-    let mut model = Model::deployed(THREE);
-    let backup = model.state.clone();
-    model.succeed(Replace("1", "d"));
-    model.state = backup;
-    let output = model.assert_refuses(Deploy, "forget the replacement node slot-1-");
-    let serial = output.split("RESTORE=").nth(1).unwrap()[..1]
-        .parse()
-        .unwrap();
-    assert_contains(
-        &model.fail(Restore(serial)),
-        "has another node than the state directory names",
-    );
-    model.succeed(Replace("1", "d"));
-    model.succeed(Deploy);
 }
 
 #[test]
@@ -289,20 +138,6 @@ fn a_host_under_another_name_is_recognized() {
 }
 
 #[test]
-fn a_node_that_has_missed_a_deployment_is_reported() {
-    let mut model = Model::deployed(THREE);
-    model.add_credential("shop", &[]);
-    model.host("c").is_reachable = false;
-    model.fail(Deploy);
-    model.host("c").is_reachable = true;
-    assert_contains(&model.fail(Status), "slot 2 (c) has missed a deployment");
-    model.succeed(Restart);
-    assert_contains(&model.output, "slot 2 (c) has missed a deployment");
-    model.succeed(Deploy);
-    model.succeed(Status);
-}
-
-#[test]
 fn a_refused_upgrade_leaves_the_rollback_as_it_was() {
     let mut model = Model::upgraded(THREE);
     model.raft.extra_verdicts = ["0", "1"]
@@ -317,31 +152,6 @@ fn a_refused_upgrade_leaves_the_rollback_as_it_was() {
     model.raft.extra_verdicts.clear();
     model.succeed(Deploy);
     assert_contains(&model.output, "v1 was not installed; only make upgrade");
-}
-
-#[test]
-fn a_leader_that_cannot_be_queried_can_be_replaced() {
-    let mut model = Model::deployed(THREE);
-    model
-        .faults
-        .push(Fault::Query(0, Target::OldNode, Span::Lasting));
-    model.succeed(Replace("0", "d"));
-}
-
-#[test]
-fn a_replacement_on_another_host_removes_the_abandoned_learner() {
-    let mut model = Model::deployed(THREE);
-    let mut trial = model.clone();
-    trial.succeed(Replace("1", "d"));
-    let adds = |step: &Step| matches!(step, Step::Change(_, Change::Admin(Admin::AddLearner(..))));
-    let index = trial.steps.iter().position(adds).unwrap();
-    model.faults = vec![Fault::Kill(index, Effect::All)];
-    model.fail(Replace("1", "d"));
-    assert_eq!(model.raft.learners.len(), 1);
-    model.faults.clear();
-    model.succeed(Replace("1", "b"));
-    assert_eq!(model.raft.learners, []);
-    assert_contains(&model.output, "warning: d has an abandoned node");
 }
 
 #[test]
@@ -707,41 +517,6 @@ fn own_certificates_need_a_ca_for_the_clients() {
     );
     model.inventory += GATEWAYS;
     model.assert_refuses(Deploy, "the gateways need the CA");
-}
-
-#[test]
-fn a_replacement_keeps_the_options_and_says_what_to_scrape() {
-    let mut model = Model::upgraded("node a\nnode b admin=b:7300 data=/srv # rack 2\nnode c");
-    let Host {
-        links, versions, ..
-    } = model.host("d");
-    links.extend(
-        [Service::NODE.link, PREVIOUS].map(|link| (link.to_owned(), "versions/old".to_owned())),
-    );
-    versions.insert("old".to_owned());
-    model.succeed(Replace("1", "d"));
-    assert_eq!(
-        model.inventory,
-        "node a\nnode d admin=d:7300 data=/srv # rack 2\nnode c"
-    );
-    assert_contains(&model.output, "Prometheus: scrape d:7300 instead of b");
-    assert_contains(&model.output, "b: the old node is stopped and disabled");
-    assert_eq!(model.hosts["d"].running["ticketing"].version, "v2");
-    assert_eq!(model.hosts["d"].links[PREVIOUS], "versions/v1");
-    // The operator edits the line first.
-    model.edit_inventory("node c", "node e");
-    model.succeed(Replace("2", "e"));
-    assert_contains(&model.output, "c: the old node is stopped and disabled");
-    assert_contains(
-        &model.output,
-        "only its own host can scrape the new node, at 127.0.0.1:7225",
-    );
-    model.succeed(Deploy);
-    assert!(
-        model.output.starts_with("nothing to change"),
-        "{}",
-        model.output
-    );
 }
 
 #[test]
