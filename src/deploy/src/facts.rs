@@ -134,7 +134,8 @@ pub(crate) enum Role {
 
 /// A voter or a learner, as another node sees it.
 pub(crate) struct Peer {
-    pub is_learner: bool,
+    /// `None` for a learner.
+    pub slot: Option<usize>,
     pub is_connected: bool,
 }
 
@@ -243,7 +244,7 @@ impl Verdicts {
         let (id, mut lines) = (id.to_string(), self.lines.iter());
         let &(_, slot, _) = lines.find(|line| line.0 == "member" && line.2 == id)?;
         Some(Peer {
-            is_learner: slot.is_none(),
+            slot,
             is_connected: lines.next().is_none_or(|line| line.0 != "disconnected"),
         })
     }

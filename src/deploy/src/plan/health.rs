@@ -83,6 +83,11 @@ impl<'a> Planner<'a> {
         is_alone.then_some(first)
     }
 
+    /// The slot in which the host's node votes, according to the leader.
+    pub(super) fn voting_slot(&self, host: Host<'_>) -> Option<usize> {
+        self.leader()?.1.peer(host.live_origin()?.node_id)?.slot
+    }
+
     /// The observers' messages about a slot.
     pub(super) fn verdicts_on(&self, kind: &str, slot: usize, observers: &[Target]) -> Vec<String> {
         let all = observers.iter().filter_map(|&own| self.verdicts(own));

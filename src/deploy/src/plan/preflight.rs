@@ -22,11 +22,14 @@ impl Planner<'_> {
             let (target, name) = (Target::Node(slot), goal.name(Target::Node(slot)));
             let found = self.host(target).and_then(|host| host.origin());
             let known = state.node_of(found);
-            if let Some(other) = known.filter(|&own| own != node && state.slots.contains(own)) {
+            let listed = known.filter(|own| state.slots.contains(own));
+            // The state directory may not know of a voter, after an interrupted replacement or a restore.
+            let voting = self.host(target).and_then(|host| self.voting_slot(host));
+            if let Some(other) = (voting.or(listed.map(|own| own.slot))).filter(|&own| own != slot)
+            {
                 problems.push(format!(
-                    "{name}: the host already has the node of slot {}; list the hosts in slot \
-                     order, one node per host",
-                    other.slot
+                    "{name}: the host already has the node of slot {other}; list the hosts in slot \
+                     order, one node per host"
                 ));
                 continue;
             } else if goal.replaced_slot() == Some(slot) {
@@ -113,7 +116,8 @@ impl Planner<'_> {
         }
         refuse_if_any(problems)?;
         // Two majorities share a host, whose lock and serial then keep two operators apart.
-        if 2 * self.nodes().len() <= goal.inventory.nodes.len() {
+        if 2 * (self.nodes().len() + usize::from(self.is_promoted())) <= goal.inventory.nodes.len()
+        {
             let remedy = format!("If most are lost, see {MAJORITY_DOWN}");
             match goal.replaced_slot() {
                 Some(slot) => bail!(

@@ -14,8 +14,7 @@ impl<'a> Planner<'a> {
     pub(super) fn replace(&mut self, replacement: &Replacement) -> Result {
         let (goal, state, slot) = (self.goal, self.state, replacement.slot);
         let host = (self.host(Target::Node(slot))).expect("an unreachable new host is refused");
-        let finished = Step::Edit(Edit::Delete(format!("slot-{slot}.next")));
-        if self.progress.done.contains(&finished) {
+        if self.progress.done.contains(&last_step(slot)) {
             self.advise_after_replacement(replacement);
             return Ok(());
         }
@@ -71,7 +70,7 @@ impl<'a> Planner<'a> {
             self.update(&self.installs(&goal.inventory), None)?;
         }
         self.finish(host);
-        self.step(finished);
+        self.step(last_step(slot));
         Ok(())
     }
 
@@ -97,10 +96,25 @@ impl<'a> Planner<'a> {
         None
     }
 
+    /// Whether the new node already serves in its slot, and so counts toward the majority.
+    pub(super) fn is_promoted(&self) -> bool {
+        self.goal.replaced_slot().is_some_and(|slot| {
+            let new = self.host(Target::Node(slot)).zip(self.state.pending(slot));
+            self.progress.done.contains(&last_step(slot))
+                || new.is_some_and(|(host, pending)| {
+                    host.runs(pending.node)
+                        && self.is_serving(host)
+                        && self.voting_slot(host) == Some(slot)
+                })
+        })
+    }
+
     fn await_majority(&mut self, slot: usize) {
         self.reach_leader();
-        let refusal = format!("no majority would be left without slot {slot}");
-        self.gate(self.can_spare(slot, &refusal));
+        if !self.is_promoted() {
+            let refusal = format!("no majority would be left without slot {slot}");
+            self.gate(self.can_spare(slot, &refusal));
+        }
     }
 
     /// Returns the new node, or else plans its creation from the directory of `model`.
@@ -210,7 +224,9 @@ impl<'a> Planner<'a> {
         let relay = relay.unwrap_or(host);
         // The number of learners is limited.
         for other in &self.state.nodes {
-            if other != node && other.slot == slot && peer(other).is_some_and(|own| own.is_learner)
+            if other != node
+                && other.slot == slot
+                && peer(other).is_some_and(|own| own.slot.is_none())
             {
                 let (abandoned, placed) = (other.origin.node_id, self.state.placement(&other.dir));
                 if let Some(Login { host, .. }) =
@@ -304,4 +320,8 @@ impl<'a> Planner<'a> {
             }
         }
     }
+}
+
+fn last_step(slot: usize) -> Step {
+    Step::Edit(Edit::Delete(format!("slot-{slot}.next")))
 }

@@ -1,11 +1,10 @@
 //! The decisions of `make replace-node`.
 
 use super::assert_contains;
-use super::model::Command::{Deploy, Replace};
-use super::model::{Effect, Fault, Host, Model, Span, THREE};
+use super::model::Command::{Deploy, Replace, Restore};
+use super::model::{Fault, Host, Model, Span, THREE};
 use crate::goal::Target;
 use crate::layout::{PREVIOUS, Service};
-use crate::step::{Admin, Change, Step};
 
 #[test]
 fn a_leader_that_cannot_be_queried_can_be_replaced() {
@@ -19,14 +18,8 @@ fn a_leader_that_cannot_be_queried_can_be_replaced() {
 #[test]
 fn a_replacement_on_another_host_removes_the_abandoned_learner() {
     let mut model = Model::deployed(THREE);
-    let mut trial = model.clone();
-    trial.succeed(Replace("1", "d"));
-    let adds = |step: &Step| matches!(step, Step::Change(_, Change::Admin(Admin::AddLearner(..))));
-    let index = trial.steps.iter().position(adds).unwrap();
-    model.faults = vec![Fault::Kill(index, Effect::All)];
-    model.fail(Replace("1", "d"));
+    model.kill_after(Replace("1", "d"), "AddLearner");
     assert_eq!(model.raft.learners.len(), 1);
-    model.faults.clear();
     model.succeed(Replace("1", "b"));
     assert_eq!(model.raft.learners, []);
     assert_contains(&model.output, "warning: d has an abandoned node");
@@ -65,4 +58,31 @@ fn a_replacement_keeps_the_options_and_says_what_to_scrape() {
         "{}",
         model.output
     );
+}
+
+#[test]
+fn a_voter_that_the_state_directory_does_not_list_keeps_its_host() {
+    let mut interrupted = Model::deployed(THREE);
+    let mut restored = interrupted.clone();
+    interrupted.kill_after(Replace("1", "d"), "Promote");
+    interrupted.assert_refuses(Replace("2", "d"), "already has the node of slot 1");
+
+    let backup = (restored.state.clone(), restored.inventory.clone());
+    restored.succeed(Replace("1", "d"));
+    let serial = restored.parsed_state().serials().last().unwrap().0;
+    (restored.state, restored.inventory) = backup;
+    restored.fail(Restore(serial));
+    restored.assert_refuses(Replace("2", "d"), "already has the node of slot 1");
+}
+
+#[test]
+fn a_promoted_node_counts_toward_the_majority_that_finishes_its_replacement() {
+    let mut model = Model::deployed(THREE);
+    model.lose_disk("b");
+    model.kill_after(Replace("1", "d"), "Promote");
+    model.advance(std::time::Duration::from_secs(5));
+    model.lose_disk("c");
+    model.succeed(Replace("1", "d"));
+    model.succeed(Replace("2", "e"));
+    model.succeed(Deploy);
 }

@@ -2,7 +2,7 @@
 
 use super::assert_contains;
 use super::model::Command::{self, Deploy, Replace, Restart, Rollback, Status, Upgrade};
-use super::model::{BROKEN, Fault, GATEWAYS, Model, Span, THREE};
+use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, Span, THREE};
 use crate::facts::{Data, Machine};
 use crate::goal::Target;
 use crate::layout::{CONFIG, HostFile, PREVIOUS, Service};
@@ -17,6 +17,16 @@ impl Model {
         assert_contains(&output, cause);
         assert_contains(&output, "refused: nothing was changed on any host");
         output
+    }
+
+    /// Runs `command` up to and including the first step whose `Debug` form contains `step`.
+    pub fn kill_after(&mut self, command: Command, step: &str) {
+        let mut trial = self.clone();
+        trial.succeed(command);
+        let is_last = |own: &Step| format!("{own:?}").contains(step);
+        let index = trial.steps.iter().position(is_last).unwrap();
+        self.faults = vec![Fault::Kill(index, Effect::All)];
+        self.fail(command);
     }
 
     pub fn restarts(&self) -> Vec<Target> {
