@@ -78,13 +78,17 @@ impl Goal {
             bail!("SLOT={slot}: this cluster has slots 0 to {last}");
         };
         let invalid = |error| format!("invalid HOST={entry}: {error}");
-        self.inventory = before.with_node(slot, entry).map_err(invalid)?;
+        let new_host = entry.split_whitespace().next();
         // The inventory may list the new host already, after an edit or an interrupted run.
-        let new_host = &self.inventory.nodes[slot].login.host;
         let recorded = match state.pending(slot) {
-            Some(pending) if pending.host == new_host => Some(pending.old_login),
+            Some(pending) if Some(pending.host) == new_host => {
+                let earlier = format!("{} {}", pending.host, pending.options);
+                self.inventory = before.with_node(slot, &earlier).map_err(invalid)?;
+                Some(pending.old_login)
+            }
             _ => (state.slots.get(slot)).and_then(|node| state.placement(&node.dir)),
         };
+        self.inventory = self.inventory.with_node(slot, entry).map_err(invalid)?;
         let mut old = before.nodes[slot].clone();
         if let Some(login) = recorded.filter(|login| !login.is_at(&old.login)) {
             old.login = login;

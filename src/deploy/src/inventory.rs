@@ -47,9 +47,9 @@ pub(crate) struct Node {
     pub client: Address,
     pub peer: Address,
     pub admin: Address,
-    /// The index of its line, and the `NAME=VALUE` words there.
+    /// The `NAME=VALUE` words of its line, and the index of that line.
+    pub options: Vec<String>,
     line: usize,
-    options: Vec<String>,
 }
 
 #[derive(Clone)]

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `cluster.json`, `ca.*`, `slot-K*/`, `client*/` | what `ticketing cluster` and `ticketing credential` write |
 //! | `slot-K.now` | the directory of the slot's node, once it has been replaced |
-//! | `slot-K.next` | an unfinished replacement: `NEW_DIR NEW_HOST OLD_HOST OLD_PORT OLD_USER` |
+//! | `slot-K.next` | an unfinished replacement: `NEW_DIR NEW_HOST OLD_HOST OLD_PORT OLD_USER`, then a line of options |
 //! | `slot-K*/placed`, `gateway-HOST/placed` | the login of the host that has the node's data, or the gateway |
 //! | `serials` | a line `SERIAL ID` for each deployment from this directory, or from the one that it is a copy of |
 //! | `revoked-tokens` | a line `SHA256 PATH` for each token that a deployment has removed from the hosts |
@@ -52,6 +52,8 @@ pub(crate) struct Pending<'a> {
     pub node: &'a Member,
     pub host: &'a str,
     pub old_login: Login,
+    /// The `NAME=VALUE` words of the new node's line.
+    pub options: &'a str,
 }
 
 #[derive(Deserialize)]
@@ -162,11 +164,13 @@ impl State {
     }
 
     pub fn pending(&self, slot: usize) -> Option<Pending<'_>> {
-        let mut words = self.text(&format!("slot-{slot}.next")).splitn(3, ' ');
+        let mut lines = self.text(&format!("slot-{slot}.next")).lines();
+        let mut words = lines.next()?.splitn(3, ' ');
         Some(Pending {
             node: self.node_in(slot, words.next()?)?,
             host: words.next()?,
             old_login: Login::parse(words.next()?)?,
+            options: lines.next().unwrap_or_default(),
         })
     }
 

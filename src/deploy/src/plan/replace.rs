@@ -132,10 +132,9 @@ impl<'a> Planner<'a> {
         let is_elsewhere = |dir| state.placement(dir).is_some_and(|at| !at.is_at(login));
         match (created, pending.map(|pending| pending.node)) {
             (Some(node), pending) if pending != Some(node) => {
-                self.save(
-                    path,
-                    format!("{} {} {}\n", node.dir, login.host, of.old.login),
-                );
+                let (host, old) = (&login.host, &of.old.login);
+                let options = self.goal.inventory.nodes[slot].options.join(" ");
+                self.save(path, format!("{} {host} {old}\n{options}\n", node.dir));
                 return Ok(None);
             }
             (Some(node), _) => match self.loss(node) {

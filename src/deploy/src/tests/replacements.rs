@@ -86,3 +86,13 @@ fn a_promoted_node_counts_toward_the_majority_that_finishes_its_replacement() {
     model.succeed(Replace("2", "e"));
     model.succeed(Deploy);
 }
+
+#[test]
+fn the_advised_command_resumes_with_the_options_of_the_interrupted_one() {
+    let mut model = Model::deployed(THREE);
+    model.kill_after(Replace("1", "d data=/srv peer=d:6300"), "AddLearner");
+    model.succeed(Deploy);
+    assert_contains(&model.output, "replace-node INVENTORY=prod SLOT=1 HOST=d\n");
+    model.succeed(Replace("1", "d"));
+    assert_contains(&model.inventory, "node d data=/srv peer=d:6300\n");
+}
