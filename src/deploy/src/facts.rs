@@ -113,6 +113,8 @@ pub(crate) struct Record {
     pub serial: u64,
     /// Names the run, which tells two deployments with the same serial apart.
     pub id: String,
+    /// A checksum of the tokens and the credentials, so that an edit during a run gets its own serial.
+    pub tokens: String,
     /// The host that has each node's data, by the node's subdirectory of the state directory.
     pub placements: BTreeMap<String, Login>,
 }

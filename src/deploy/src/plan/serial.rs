@@ -13,7 +13,7 @@ use super::{Planner, refuse_if_any};
 use crate::facts::Record;
 use crate::goal::Target;
 use crate::layout::{self, HostFile, RECORD};
-use crate::state::{REVOKED_FILE, SERIALS_FILE};
+use crate::state::{REVOKED_FILE, SERIALS_FILE, is_token};
 use crate::step::Change;
 use crate::{Result, bug};
 
@@ -95,7 +95,7 @@ impl<'a> Planner<'a> {
             None => false,
         };
         let tokens = state.files.iter();
-        let tokens = tokens.filter(|(path, _)| path.ends_with(".token") && is_valid(path));
+        let tokens = tokens.filter(|(path, _)| is_token(path) && is_valid(path));
         BTreeMap::from_iter(tokens.map(|(path, bytes)| (&**path, layout::sha256(bytes))))
     }
 
@@ -131,10 +131,12 @@ impl<'a> Planner<'a> {
         let (serial, id) = last.unwrap_or_default();
         let dirs = state.nodes.iter().map(|node| &node.dir);
         let placed = dirs.filter_map(|dir| Some((dir.clone(), state.placement(dir)?)));
+        let tokens = String::from_iter(BTreeSet::from_iter(self.valid_tokens().into_values()));
         let mut record = Record {
             cluster_id: state.slots[0].origin.cluster_id.to_string(),
             serial,
             id: id.to_owned(),
+            tokens: layout::sha256(tokens.as_bytes()),
             placements: placed.collect(),
         };
         let is_outdated = (self.records()).any(|found| found.serial == serial && *found != record);

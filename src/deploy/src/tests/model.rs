@@ -49,6 +49,8 @@ pub enum Fault {
     /// Just before this observation, a node crashes for good, or the leader loses its leadership.
     Crash(usize, Target),
     Election(usize),
+    /// Just before this observation, the operator removes a credential from the state directory.
+    Revocation(usize, &'static str),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -738,6 +740,9 @@ impl World for Run<'_> {
             match fault {
                 Fault::Crash(at, target) if at == model.observations => model.stop(name(target)),
                 Fault::Election(at) if at == model.observations => model.raft.leader = None,
+                Fault::Revocation(at, name) if at == model.observations => {
+                    model.remove_credential(name)
+                }
                 _ => {}
             }
         }

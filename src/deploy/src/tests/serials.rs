@@ -168,3 +168,15 @@ fn a_node_that_has_missed_a_deployment_is_reported() {
     model.succeed(Deploy);
     model.succeed(Status);
 }
+
+#[test]
+fn a_revocation_during_a_deployment_outdates_a_copy_from_that_deployment() {
+    let mut model = Model::deployed(THREE);
+    model.add_credential("leaked", &[]);
+    let mut earlier = model.clone();
+    earlier.succeed(Deploy);
+    model.faults = vec![Fault::Revocation(earlier.observations - 1, "leaked")];
+    model.succeed(Deploy);
+    model.state = earlier.state;
+    model.assert_refuses(Deploy, "revive the credential leaked");
+}
