@@ -147,6 +147,12 @@ impl Facts {
         self.links.get(link)?.strip_prefix("versions/")
     }
 
+    /// The path and the checksum of each token file.
+    pub fn tokens(&self) -> impl Iterator<Item = (&str, &str)> {
+        let files = (self.files.iter()).filter(|(path, _)| path.ends_with(".token"));
+        files.filter_map(|(path, signature)| Some((&**path, signature.split_once(' ')?.0)))
+    }
+
     pub fn running_version(&self) -> Option<&str> {
         self.process.as_ref()?.version.as_deref()
     }

@@ -55,6 +55,12 @@ impl<'a> Planner<'a> {
             (Some(Ok(_)), Some(true)) => Serving,
             (Some(Ok(_)), None) => Unknown("may be electing a leader".into()),
             (Some(Err(error)), _) if bug::UnknownIsDown.injected() => Down(error.clone()),
+            // The query uses the new token or certificate, which the process has yet to load.
+            (Some(Err(_)), _) if facts.files.contains_key(&target.service().reload_marker()) => {
+                Unknown(
+                    "cannot be queried, and has an unfinished deployment; run make deploy".into(),
+                )
+            }
             (Some(Err(error)), _) => Unknown(format!("cannot be queried: {error}")),
         }
     }
@@ -208,7 +214,7 @@ impl<'a> Planner<'a> {
             self.check(leader, Check::ShowStatus);
         }
         let targets = self.goal.targets();
-        let mut problems = [self.problems(&targets), self.outdated_nodes()].concat();
+        let mut problems = [self.problems(&targets), self.outdated_hosts()].concat();
         for node in &self.state.slots {
             let name = self.goal.name(Target::Node(node.slot));
             problems.extend(self.loss(node).map(|reason| format!("{name}: {reason}")));

@@ -54,7 +54,7 @@ impl<'a> Planner<'a> {
             self.link_fallback(fallback);
             self.remove_binaries([version, fallback]);
         }
-        self.plan.summary.extend(self.outdated_nodes());
+        self.plan.summary.extend(self.outdated_hosts());
         let is_edited = |own: &Install<'_>| own.has_other_settings(own.host.config.as_ref());
         if self.installs(&self.goal.inventory).iter().any(is_edited) {
             let remedy = format!("run {}", self.goal.make("deploy"));

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Planner, refuse_if_any};
-use crate::facts::Record;
+use super::{Host, Planner, refuse_if_any};
+use crate::facts::{Facts, Record};
 use crate::goal::Target;
 use crate::layout::{self, HostFile, RECORD};
 use crate::state::{REVOKED_FILE, SERIALS_FILE, is_token};
@@ -24,15 +24,7 @@ impl<'a> Planner<'a> {
     /// Refuses a state directory that is older than the hosts' or has diverged, unless it is restored.
     pub(super) fn check_serial(&mut self) -> Result {
         let Self { goal, state, .. } = *self;
-        let is_missed = |record: &&Record| {
-            let knows = |(serial, id)| match id {
-                RESTORED => serial >= record.serial,
-                _ => serial == record.serial && id == record.id,
-            };
-            !state.serials().any(knows) && !bug::IgnoresSerial.injected()
-        };
-        let missed = self.records().filter(is_missed);
-        let Some(missed @ Record { serial, id, .. }) = missed.max_by_key(|own| own.serial) else {
+        let Some(missed @ Record { serial, id, .. }) = self.missed() else {
             return Ok(());
         };
         let consequences = Vec::from_iter(self.consequences(missed)).join("\n  ");
@@ -103,12 +95,8 @@ impl<'a> Planner<'a> {
     fn record_revoked(&mut self) {
         let (valid, old) = (self.valid_tokens(), self.state.text(REVOKED_FILE));
         let mut lines = String::from_iter(old.lines().map(|line| format!("{line}\n")));
-        for (path, signature) in self.hosts.values().flatten().flat_map(|host| &host.files) {
-            if let Some((sum, _)) = signature.split_once(' ')
-                && path.ends_with(".token")
-                && valid.values().all(|own| own != sum)
-                && !lines.contains(sum)
-            {
+        for (path, sum) in self.hosts.values().flatten().flat_map(Facts::tokens) {
+            if valid.values().all(|own| own != sum) && !lines.contains(sum) {
                 lines += &format!("{sum} {path}\n");
             }
         }
@@ -158,13 +146,47 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// One line for each node that was skipped in the last deployment.
-    pub(super) fn outdated_nodes(&self) -> Vec<String> {
+    /// One line for each node or gateway that a revocation may not have reached.
+    pub(super) fn outdated_hosts(&self) -> Vec<String> {
         let latest = self.records().map(|record| record.serial).max();
-        let mut nodes = self.nodes();
-        nodes.retain(|node| node.record.iter().any(|own| Some(own.serial) < latest));
-        let problem = "has missed a deployment, and may accept revoked tokens; run make deploy";
-        Vec::from_iter(nodes.iter().map(|node| format!("{node} {problem}")))
+        let (valid, is_current) = (
+            self.valid_tokens(),
+            latest.is_some() && self.missed().is_none(),
+        );
+        let problem = |host: Host<'_>| {
+            if let Target::Gateway(index) = host.target
+                && let Some(reason) = self.revocation(&self.goal.inventory.gateways[index])
+            {
+                return Some(format!("{host}: {reason}"));
+            }
+            // A gateway presents its `client.token`, but accepts only its bearer tokens.
+            let is_revoked = |(path, sum): (&str, &str)| {
+                (!host.target.is_gateway() || path.contains("/bearer"))
+                    && valid.values().all(|own| own != sum)
+            };
+            let service = host.target.service();
+            let markers = [service.reload_marker(), service.restart_marker()];
+            let is_outdated = host.record.iter().any(|own| Some(own.serial) < latest)
+                || (is_current && host.tokens().any(is_revoked))
+                || markers.iter().any(|path| host.files.contains_key(path));
+            let problem = "has missed a deployment, and may accept revoked tokens; run make deploy";
+            is_outdated.then(|| format!("{host} {problem}"))
+        };
+        self.active().into_iter().filter_map(problem).collect()
+    }
+
+    /// The latest deployment that a host has, and the state directory does not.
+    fn missed(&self) -> Option<&'a Record> {
+        let is_missed = |record: &&Record| {
+            let knows = |(serial, id)| match id {
+                RESTORED => serial >= record.serial,
+                _ => serial == record.serial && id == record.id,
+            };
+            !self.state.serials().any(knows) && !bug::IgnoresSerial.injected()
+        };
+        self.records()
+            .filter(is_missed)
+            .max_by_key(|own| own.serial)
     }
 
     fn records(&self) -> impl Iterator<Item = &'a Record> + use<'a> {

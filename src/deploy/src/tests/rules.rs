@@ -576,7 +576,9 @@ fn a_revoked_credential_is_not_created_again_for_its_gateways() {
     model.edit_inventory("prefix=shop/", "prefix=other/");
     model.assert_refuses(Deploy, "has the prefixes [\"shop/\"], not other/");
     model.remove_credential("shop");
-    assert_contains(&model.fail(Deploy), "its credential shop was revoked");
+    for command in [Deploy, Status] {
+        assert_contains(&model.fail(command), "its credential shop was revoked");
+    }
     assert!(
         !model.hosts["a"]
             .tokens(Service::NODE)

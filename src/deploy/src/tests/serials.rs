@@ -2,8 +2,9 @@
 
 use super::assert_contains;
 use super::model::Command::{Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
-use super::model::{Effect, Fault, GATEWAYS, Model, SLOTS, THREE};
+use super::model::{Effect, Fault, GATEWAYS, Model, SLOTS, Span, THREE};
 use super::rules::CHANGES;
+use crate::goal::Target;
 use crate::layout::Service;
 
 #[test]
@@ -179,4 +180,44 @@ fn a_revocation_during_a_deployment_outdates_a_copy_from_that_deployment() {
     model.succeed(Deploy);
     model.state = earlier.state;
     model.assert_refuses(Deploy, "revive the credential leaked");
+}
+
+#[test]
+fn the_status_fails_until_a_revocation_is_in_effect() {
+    let mut start = Model::deployed(&format!("{THREE}{GATEWAYS}"));
+    start.add_credential("leaked", &[]);
+    start.succeed(Deploy);
+    let mut gateway = start.clone();
+    start.remove_credential("leaked");
+    for step in [
+        "Node(2), Write(HostFile { path: \"/etc/ticketing/deployed",
+        "Node(1), Reload",
+    ] {
+        let mut model = start.clone();
+        model.kill_after(Deploy, step);
+        assert_contains(&model.fail(Status), "slot 2 (c) has missed a deployment");
+        model.succeed(Deploy);
+        model.succeed(Status);
+    }
+
+    gateway.rotate(&["client-shop"], "bearer");
+    gateway.delete_previous_tokens();
+    gateway.host("g").is_reachable = false;
+    gateway.fail(Deploy);
+    gateway.host("g").is_reachable = true;
+    assert_contains(&gateway.fail(Status), "gateway g has missed a deployment");
+    gateway.succeed(Deploy);
+    gateway.succeed(Status);
+}
+
+#[test]
+fn a_node_that_has_yet_to_load_its_admin_token_needs_a_deployment() {
+    let mut model = Model::deployed(THREE);
+    (model.state).extend(SLOTS.map(|dir| (format!("{dir}/admin.token"), b"new".to_vec())));
+    model.kill_after(Deploy, "Reload");
+    model.faults = vec![Fault::Query(0, Target::Node(1), Span::Lasting)];
+    assert_contains(
+        &model.fail(Restart),
+        "slot 1 (b) cannot be queried, and has an unfinished deployment",
+    );
 }
