@@ -125,7 +125,8 @@ impl<'a> Planner<'a> {
                 self.record(true);
             }
             let needs_reload = |change: &Change| match change {
-                Change::Write(file) => layout::is_reloadable(&file.path),
+                // Any reload applies the paths of the certificates, so undoing that needs one too.
+                Change::Write(file) => layout::is_reloadable(&file.path) || file.path == CONFIG,
                 change => matches!(change, Change::Remove(_)),
             };
             let needs_reload = host.runs(node) && changes.iter().any(needs_reload);

@@ -325,6 +325,8 @@ impl Planner<'_> {
                            as in docs/reference/deployment.md#tls";
             problems.push(problem.into());
         }
+        let dirs = (state.files.keys()).filter_map(|path| path.strip_suffix("/client.toml"));
+        problems.extend(dirs.filter_map(|dir| self.wrong_client_ca(dir)));
         if changes_tls {
             let problem = "TLS cannot be turned on or off while nodes run, because they could not \
                            connect; undo the edit, or accept an outage: run systemctl stop \

@@ -90,6 +90,28 @@ impl Planner<'_> {
             .then(|| remedy + ", naming the CA certificate")
     }
 
+    /// Nodes present other certificates as soon as they reload, so the clients must trust those first.
+    pub(super) fn wrong_client_ca(&self, dir: &str) -> Option<String> {
+        let (state, inventory) = (self.state, &self.goal.inventory);
+        let config: toml::Table = state.text(&format!("{dir}/client.toml")).parse().ok()?;
+        let path = format!("{dir}/{}", config.get("tls_ca")?.as_str()?);
+        let (trusted, cluster_ca) = (state.text(&path), state.text("ca.pem"));
+        // During a rotation, the cluster has two CAs.
+        let mut cas = cluster_ca.trim().split_inclusive("END CERTIFICATE-----");
+        let needed = match inventory.settings.contains_key("tls") {
+            _ if trusted.is_empty() || cluster_ca.is_empty() => return None,
+            true if trusted == cluster_ca => "your own CA",
+            false if inventory.uses_cluster_ca() && !cas.any(|ca| trusted.contains(ca.trim())) => {
+                "the cluster's ca.pem"
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "clients would reject the nodes' certificates, because {path} in the state directory lacks \
+             {needed}; append that, and give the file to every client before you deploy these settings"
+        ))
+    }
+
     /// A gateway with a revoked credential can never be ready, and `prefix=` must not bring that back.
     pub(super) fn revocation(
         &self,

@@ -585,3 +585,34 @@ fn a_revoked_credential_is_not_created_again_for_its_gateways() {
             .contains_key("credential-shop.token")
     );
 }
+
+#[test]
+fn a_live_cluster_gets_other_certificates_only_once_its_clients_trust_them() {
+    let mut model = Model::deployed(THREE);
+    model.state.insert("ca.pem".to_owned(), b"cluster".to_vec());
+    // The second edit undoes the first, and changes only the config.
+    for (settings, trusted, needed) in [
+        (
+            "tls.key_file = 'a.key'\npeers.tls.key_file = 'a.key'",
+            "cluster",
+            "your own CA",
+        ),
+        ("", "own", "the cluster's ca.pem"),
+    ] {
+        model.settings = settings.parse().unwrap();
+        (model.state).insert("client/ca.pem".to_owned(), trusted.into());
+        model.assert_refuses(
+            Deploy,
+            &format!("client/ca.pem in the state directory lacks {needed}"),
+        );
+        (model.state).insert("client/ca.pem".to_owned(), b"cluster own".to_vec());
+        model.succeed(Deploy);
+        assert_eq!(
+            model
+                .output
+                .matches("reload tokens and certificates")
+                .count(),
+            3
+        );
+    }
+}
