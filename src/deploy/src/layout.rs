@@ -97,9 +97,9 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
 
-/// Whether a running node or gateway applies the file's new contents without a restart.
+/// Whether a running node applies the file's new contents without a restart.
 pub(crate) fn is_reloadable(path: &str) -> bool {
-    is_token(path) || matches!(path.rsplit_once('.'), Some((_, "pem" | "key" | "html")))
+    is_token(path) || matches!(path.rsplit_once('.'), Some((_, "pem" | "crt" | "key")))
 }
 
 /// The host's files that `wanted` revokes. Other files that the operator may have added are kept.
@@ -193,8 +193,9 @@ fn node_unit(packaged: &str, data: &str) -> String {
 /// A gateway gets its credential's client directory and its own certificate, and no node's secret.
 pub(crate) fn gateway_files(goal: &Goal, state: &State, gateway: &Gateway) -> Vec<HostFile> {
     let (service, has_tls) = (Service::GATEWAY, !goal.inventory.is_cleartext);
-    let client = (state.files_in(&format!("client-{}", gateway.credential)))
-        .filter(|(name, _)| *name == "client.toml" || is_token(name) || name.ends_with(".pem"));
+    let client = (state.files_in(&format!("client-{}", gateway.credential))).filter(|(name, _)| {
+        *name == "client.toml" || (is_reloadable(name) && !name.ends_with(".key"))
+    });
     let own = (state.files_in(&gateway.dir()))
         .filter(|(name, _)| has_tls && matches!(*name, "gateway.pem" | "gateway.key"));
     let page = gateway.template.as_deref().map(|page| ("page.html", page));

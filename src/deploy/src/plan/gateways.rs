@@ -128,7 +128,9 @@ impl<'a> Planner<'a> {
 
 /// A gateway reads its client's files only when it starts.
 fn is_reloadable(path: &str) -> bool {
-    layout::is_reloadable(path) && !path.contains("/client.") && !path.ends_with("/ca.pem")
+    ["/bearer", "/gateway.", "/page.html"]
+        .iter()
+        .any(|name| path.contains(name))
 }
 
 /// A running gateway discovers the nodes, and needs their addresses only for its next start.

@@ -121,7 +121,8 @@ impl<'a> Ssh<'a> {
                 }),
                 Err(error) => bail!(
                     "{name}: invalid config, so no node was changed; correct the inventory or the \
-                     files that it names, or put any missing file in {}:\n{error}",
+                     files that it names, or put any missing file in {}, named *.token, *.pem, *.crt \
+                     or *.key:\n{error}",
                     self.goal.inventory.state_dir.join(dir).display()
                 ),
             },

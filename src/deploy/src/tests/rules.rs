@@ -616,3 +616,18 @@ fn a_live_cluster_gets_other_certificates_only_once_its_clients_trust_them() {
         );
     }
 }
+
+#[test]
+fn a_crt_file_is_installed_and_a_gateway_restarts_for_its_new_ca() {
+    let mut model = Model::deployed(&format!("{THREE}{GATEWAYS}"));
+    for path in [
+        "slot-1/own.crt",
+        "client-shop/authority.pem",
+        "client-shop/authority.crt",
+    ] {
+        model.state.insert(path.to_owned(), b"own".to_vec());
+        model.succeed(Deploy);
+        assert_eq!(model.restarts().is_empty(), path.starts_with("slot"));
+    }
+    assert_eq!(model.hosts["b"].text("/etc/ticketing/own.crt"), "own");
+}
