@@ -1,9 +1,10 @@
 //! Installs and restarts the gateways, one at a time.
 
 use super::{Host, Planner, require};
-use crate::Result;
 use crate::layout::{self, CLIENT_CONFIG, HostFile, SHARED_ARCHIVE, Service};
+use crate::state::Member;
 use crate::step::{Change, Check};
+use crate::{Result, bail};
 
 impl<'a> Planner<'a> {
     /// Whether the host's gateway belongs to this cluster, or `None` if it has none that names one.
@@ -26,6 +27,27 @@ impl<'a> Planner<'a> {
             let dir = format!("client-{}", line.credential);
             self.check(host, Check::Files(self.gateway_files(host), dir, args));
         }
+    }
+
+    /// A replacement updates the secrets of the nodes, but not those with which the gateways connect.
+    pub(super) fn check_gateway_secrets(&self, node: &Member) -> Result {
+        for host in self.gateways() {
+            let name = &self.goal.inventory.gateways[host.index].credential;
+            let token = (self.state.files).get(&node.path(&format!("credential-{name}.token")));
+            let cas = self.state.files_in(&format!("client-{name}"));
+            let cas = cas.filter(|(file, _)| file.ends_with(".pem") || file.ends_with(".crt"));
+            for file in cas.chain(token.map(|token| ("client.token", &token[..]))) {
+                if host.client_config.is_some() && !Service::GATEWAY.private_file(file).is_on(&host)
+                {
+                    let (file, command) = (file.0, self.goal.make("deploy"));
+                    bail!(
+                        "{host} lacks the new {file} of its credential {name}; first run {command}, \
+                         or undo that change until the replacement is done"
+                    );
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Brings the gateways up to date. A new one gets `version`.

@@ -29,6 +29,7 @@ impl<'a> Planner<'a> {
         let others = Vec::from_iter(state.slots.iter().filter(|node| node.slot != slot));
         self.check_revoked()?;
         self.check_same_tokens(&others)?;
+        self.check_gateway_secrets(others[0])?;
         let Some(node) = self.new_node(host, replacement, others[0])? else {
             return Ok(());
         };

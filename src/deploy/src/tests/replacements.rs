@@ -2,7 +2,7 @@
 
 use super::assert_contains;
 use super::model::Command::{Deploy, Replace, Restore};
-use super::model::{Fault, Host, Model, Span, THREE};
+use super::model::{Fault, GATEWAYS, Host, Model, SLOTS, Span, THREE};
 use crate::goal::Target;
 use crate::layout::{PREVIOUS, Service};
 
@@ -95,4 +95,16 @@ fn the_advised_command_resumes_with_the_options_of_the_interrupted_one() {
     assert_contains(&model.output, "replace-node INVENTORY=prod SLOT=1 HOST=d\n");
     model.succeed(Replace("1", "d"));
     assert_contains(&model.inventory, "node d data=/srv peer=d:6300\n");
+}
+
+#[test]
+fn a_replacement_does_not_lock_the_gateways_out() {
+    let tokens = SLOTS.map(|dir| format!("{dir}/credential-shop.token"));
+    for paths in [&tokens[..], &["client-shop/own.crt".to_owned()]] {
+        let mut model = Model::deployed(&format!("{THREE}{GATEWAYS}"));
+        (model.state).extend(paths.iter().map(|path| (path.clone(), b"new".to_vec())));
+        model.assert_refuses(Replace("1", "d"), "first run make deploy");
+        model.succeed(Deploy);
+        model.succeed(Replace("1", "d"));
+    }
 }
