@@ -125,6 +125,47 @@ unknown_case() {
 	on_host "$TEST_DIR" 1 'cat /run/admin.token > /etc/ticketing/admin.token'
 }
 
+read_only_case() {
+	begin_case 'a host with a read-only disk does not hold up a revocation'
+	"$BINARY" credential add stolen --prefix shop/ --dir "$STATE"
+	expect_exit 0 operate deploy
+	cp -a "$STATE/client-stolen" "$TEST_DIR"
+	"$BINARY" credential remove stolen --dir "$STATE"
+	on_host "$TEST_DIR" 0 'mount --bind -o ro /etc /etc'
+	expect_exit 2 operate deploy
+	expect_output 'slot 0 (10.99.0.10) is skipped: /etc is read-only'
+	on_host "$TEST_DIR" 1 '! ls /etc/ticketing | grep stolen'
+	on_host "$TEST_DIR" 0 'umount --lazy /etc'
+	expect_exit 2 operate cluster-status
+	expect_output 'slot 0 (10.99.0.10) has missed a deployment'
+	expect_exit 0 operate deploy
+	! lock_with "$TEST_DIR/client-stolen" || fail 'the revoked credential works'
+}
+
+certificates_case() {
+	begin_case "a live cluster switches to the operator's certificates and back, as the reference says"
+	local issue=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 300) ca=$TEST_DIR/authority
+	"${issue[@]}" -subj /CN=CA -keyout "$ca.key" -out "$ca.crt"
+	for slot in 0 1 2; do
+		"${issue[@]}" -subj /CN=node -CA "$ca.crt" -CAkey "$ca.key" -addext basicConstraints=CA:false \
+			-addext "subjectAltName=IP:10.99.0.1$slot,IP:127.0.0.1" -keyout "$STATE/slot-$slot/own.key" -out "$STATE/slot-$slot/own.crt"
+		cp "$ca.crt" "$STATE/slot-$slot"
+	done
+	{
+		cat "$TEST_DIR/settings.toml"
+		printf '[%s]\ncertificate_file = "own.crt"\nkey_file = "own.key"\n' tls peers.tls
+		echo 'authority_file = "authority.crt"'
+	} > "$TEST_DIR/own.toml"
+	refused_edit s/settings.toml/own.toml/ 'lacks your own CA'
+	tee -a "$STATE"/client*/ca.pem < "$ca.crt" > /dev/null
+	for edit in s/settings.toml/own.toml/ s/own.toml/settings.toml/; do
+		sed -i "$edit" "$INVENTORY"
+		expect_exit 0 operate deploy
+		lock_with "$STATE/client"
+		expect_exit 0 operate rolling-restart HEALTHY_S=30
+	done
+}
+
 crashed_check_case() {
 	begin_case 'a check that crashes permits no restart'
 	printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\n[ "$1" != check-config ] || kill -SEGV $$\n' > "$TEST_DIR/crashing"
@@ -199,6 +240,7 @@ replacement_case() {
 
 expect_exit 0 operate deploy
 # ONLY_CASE=NAME runs one of them.
-for name in ${ONLY_CASE:-old_copy merged_copy metrics edits unknown crashed_check pair last_step dry_run replacement}; do
+for name in ${ONLY_CASE:-old_copy merged_copy metrics edits unknown read_only certificates crashed_check pair last_step \
+	dry_run replacement}; do
 	"${name}_case"
 done

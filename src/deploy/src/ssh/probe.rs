@@ -9,11 +9,11 @@ use ticketing_core::address::{Address, Host};
 use ticketing_core::fatal::Fatal;
 
 use super::connection::{Connection, TIMEOUT_S};
-use crate::Result;
 use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
 use crate::goal::{Goal, Target};
 use crate::inventory::Listener;
 use crate::layout::{CONFIG, RECORD, STARTED_CONFIG, VERSIONS};
+use crate::{Result, bail};
 
 /// Limits how stale the first reply can be when the last one arrives.
 const QUERY_TIMEOUT_S: u32 = 15;
@@ -39,6 +39,7 @@ data_space   space $data
 binary_space space /opt/ticketing
 package      dpkg-query -Wf '${db:Status-Status}' ticketing 2> /dev/null || :
 lacks        for tool in curl tar; do type -P $tool > /dev/null || echo $tool; done
+read_only    [ -w /etc ] || echo yes
 writable     only -w /usr/bin
 commands     only -e /usr/{,local/}bin/ticketing | xargs -r stat -c %N
 options      grep -lsE '^[^#;]*\bOPTIONS=' /etc/systemd/system/$name.service.d/*.conf || :
@@ -119,6 +120,10 @@ impl Sections {
 
     /// `during_ms` has this machine's times before and after the probe.
     pub fn machine(&self, listeners: &[Listener<'_>], during_ms: [i64; 2]) -> Result<Machine> {
+        // Such a host is skipped, or else its first step would keep a revocation from the others.
+        if self.get("read_only").is_some() {
+            bail!("/etc is read-only; see dmesg for disk errors, and remount it");
+        }
         let clock_ms: i64 = self.word("clock", 0)?;
         let dirs = (self.lines("data")).filter_map(|path| path.strip_suffix("/identity"));
         // Only a cluster node has a `peers` file.
