@@ -15,7 +15,7 @@ use crate::{Result, bail, bug};
 pub(super) struct Install<'a> {
     pub node: &'a Member,
     pub host: Host<'a>,
-    files: Vec<HostFile>,
+    pub files: Vec<HostFile>,
 }
 
 impl<'a> Planner<'a> {
@@ -253,7 +253,7 @@ impl Install<'_> {
         str::from_utf8(&file.expect("a node has a config").bytes).expect("a config is text")
     }
 
-    pub fn has_other_settings(&self, found: Option<&Config>) -> bool {
+    fn has_other_settings(&self, found: Option<&Config>) -> bool {
         let wanted = Config::restart_settings(self.config());
         found.is_some_and(|found| Config::restart_settings(&found.text) != wanted)
     }

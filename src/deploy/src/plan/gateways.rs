@@ -97,7 +97,7 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    fn gateway_changes(&self, host: Host<'_>, version: &str) -> Result<Vec<Change>> {
+    pub(super) fn gateway_changes(&self, host: Host<'_>, version: &str) -> Result<Vec<Change>> {
         let (link, command) = (Service::GATEWAY.link, &host.machine.command_path);
         let mut changes = Vec::from_iter((!host.has_user).then_some(Change::AddUser));
         changes.extend(self.link_binary(host, link, version)?);

@@ -48,18 +48,31 @@ impl<'a> Planner<'a> {
         if gateways_go_first {
             self.roll_nodes(version, fallback);
         }
-        self.gate(self.is_healthy(&self.nodes()));
+        // A rerun has no gateway left to restart, but must not pass while one is still failing.
+        let hosts = if is_rollback {
+            self.nodes()
+        } else {
+            self.active()
+        };
+        self.gate(self.is_healthy(&hosts));
 
         if let Operation::Upgrade(_) = self.goal.operation {
             self.link_fallback(fallback);
             self.remove_binaries([version, fallback]);
         }
         self.plan.summary.extend(self.outdated_hosts());
-        let is_edited = |own: &Install<'_>| own.has_other_settings(own.host.config.as_ref());
-        if self.installs(&self.goal.inventory).iter().any(is_edited) {
-            let remedy = format!("run {}", self.goal.make("deploy"));
+        let is_stale = |own: &Install<'_>| !own.host.file_changes(&own.files).is_empty();
+        let is_stale_gateway = |&host: &Host<'_>| {
+            let changes = self.gateway_changes(host, host.version().unwrap_or_default());
+            changes.is_ok_and(|changes| !changes.is_empty())
+        };
+        if self.installs(&self.goal.inventory).iter().any(is_stale)
+            || self.gateways().iter().any(is_stale_gateway)
+        {
+            let sources = "the inventory, the state directory or this release";
+            let command = self.goal.make("deploy");
             self.advise(format!(
-                "the inventory has changes that the hosts lack; {remedy}"
+                "{sources} has changes that the hosts lack; run {command}"
             ));
         }
         Ok(())

@@ -5,7 +5,7 @@ use super::model::Command::{self, Deploy, Replace, Restart, Rollback, Status, Up
 use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, Span, THREE};
 use crate::facts::{Data, Machine};
 use crate::goal::Target;
-use crate::layout::{CONFIG, HostFile, PREVIOUS, Service};
+use crate::layout::{CONFIG, HostFile, PREVIOUS, SHARED_ARCHIVE, Service};
 use crate::step::{Change, Step};
 
 pub const CHANGES: [Command; 5] = [Deploy, Restart, Upgrade("v3"), Rollback, Replace("1", "d")];
@@ -630,4 +630,27 @@ fn a_crt_file_is_installed_and_a_gateway_restarts_for_its_new_ca() {
         assert_eq!(model.restarts().is_empty(), path.starts_with("slot"));
     }
     assert_eq!(model.hosts["b"].text("/etc/ticketing/own.crt"), "own");
+}
+
+#[test]
+fn an_upgrade_reports_the_files_and_the_gateways_that_it_leaves_behind() {
+    let upgraded = Model::upgraded(&format!("{THREE}{GATEWAYS}"));
+    assert!(!upgraded.output.contains("make deploy"));
+    for (host, path) in [
+        ("b", Service::NODE.unit_path()),
+        ("g", SHARED_ARCHIVE.to_owned()),
+    ] {
+        let mut model = upgraded.clone();
+        model
+            .host(host)
+            .write(HostFile::public(path, "of the last release"));
+        model.succeed(Upgrade("v3"));
+        assert_contains(
+            &model.output,
+            "this release has changes that the hosts lack",
+        );
+    }
+    let mut model = upgraded;
+    model.faults = vec![Fault::Query(0, Target::Gateway(1), Span::Lasting)];
+    assert_contains(&model.fail(Upgrade("v2")), "gateway g cannot be queried");
 }
