@@ -88,7 +88,11 @@ impl State {
             let name = format!("slot-{slot}.now");
             if state.has(&name) {
                 let node = state.node_in(slot, state.text(&name).trim());
-                state.slots[slot] = node.ok_or(damaged(&name))?.clone();
+                let error = format!(
+                    "has a {name} that names no node of its cluster.json, as after unpacking a backup \
+                     over newer files; restore the backup into an empty directory"
+                );
+                state.slots[slot] = node.ok_or(error)?.clone();
             }
         }
         Ok(state)

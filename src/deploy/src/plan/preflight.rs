@@ -18,6 +18,8 @@ impl Planner<'_> {
     /// Refuses hosts that are not where the nodes are. Every later message would blame the wrong thing.
     pub(super) fn check_identities(&mut self) -> Result {
         let (goal, state, mut problems) = (self.goal, self.state, Vec::new());
+        let is_unstarted = self.nodes().iter().any(|host| host.record.is_some())
+            && self.nodes().iter().all(|host| host.started.is_none());
         for node @ &Member { slot, .. } in &state.slots {
             let (target, name) = (Target::Node(slot), goal.name(Target::Node(slot)));
             let found = self.host(target).and_then(|host| host.origin());
@@ -54,6 +56,11 @@ impl Planner<'_> {
                 let placed = format!("the slot's node was deployed to {host} (port {port})");
                 problems.push(match &self.hosts[&target] {
                     Err(error) => format!("{name}: {error}\n{name}: {placed}; check the edit"),
+                    Ok(_) if is_unstarted => format!(
+                        "{name}: {placed}, and no listed host has started a node; restore the line. If \
+                         the cluster never ran, you can instead start over: delete the state \
+                         directory here and /etc/ticketing on each host"
+                    ),
                     Ok(_) => format!(
                         "{name}: {placed}, and this host does not have it; an edit cannot move a \
                          node, so restore the line, and use make replace-node SLOT={slot} HOST=..."

@@ -654,3 +654,11 @@ fn an_upgrade_reports_the_files_and_the_gateways_that_it_leaves_behind() {
     model.faults = vec![Fault::Query(0, Target::Gateway(1), Span::Lasting)];
     assert_contains(&model.fail(Upgrade("v2")), "gateway g cannot be queried");
 }
+
+#[test]
+fn an_unfinished_first_deployment_can_start_over_with_another_host() {
+    let mut model = Model::new(THREE);
+    model.kill_after(Deploy, "Node(1), CommitData");
+    model.edit_inventory("node b", "node d");
+    model.assert_refuses(Deploy, "start over: delete the state directory");
+}

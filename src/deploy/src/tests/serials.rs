@@ -221,3 +221,12 @@ fn a_node_that_has_yet_to_load_its_admin_token_needs_a_deployment() {
         "slot 1 (b) cannot be queried, and has an unfinished deployment",
     );
 }
+
+#[test]
+fn a_backup_over_newer_files_is_named_as_the_cause() {
+    let mut model = Model::deployed(THREE);
+    let backup = model.state.clone();
+    model.succeed(Replace("1", "d"));
+    model.state.extend(backup);
+    model.assert_refuses(Deploy, "restore the backup into an empty directory");
+}
