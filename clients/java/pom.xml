@@ -4,7 +4,7 @@
 
   <groupId>io.ticketing</groupId>
   <artifactId>ticketing-client</artifactId>
-  <version>0.1.0</version>
+  <version>0.2.0</version>
   <name>Ticketing client</name>
   <description>Blocking and asynchronous client of the Ticketing distributed lock server</description>
   <licenses>
