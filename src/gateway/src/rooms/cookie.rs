@@ -40,7 +40,8 @@ const PREFIX: &str = "ticketing-";
 const PROBE: &str = "ticketing_room_probe";
 /// A browser accepts a name with this prefix only from the host itself, over HTTPS (RFC 6265bis, 4.1.3.2).
 const HOST_PREFIX: &str = "__Host-";
-const VERSION: u8 = 1;
+/// The first byte of a value.
+pub const VERSION: u8 = 1;
 const FIELD_BYTES: usize = 42;
 const VALUE_BYTES: usize = FIELD_BYTES + 24;
 const VALUE_CHARS: usize = VALUE_BYTES / 3 * 4;
