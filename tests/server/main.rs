@@ -14,6 +14,7 @@ mod growing;
 mod harness;
 mod health;
 mod history;
+mod incompatible;
 mod learners;
 mod lost_state;
 mod metrics;

@@ -68,6 +68,9 @@ problems! {
     TailUncertain = "tail_uncertain",
         "it found the end of its log torn or damaged, and may lack entries that it acknowledged; \
          keep the other nodes running until it has caught up with a leader";
+    Incompatible = "incompatible",
+        "it and the reporting node run builds that cannot decode each other's messages; return the \
+         minority to the majority's binary, or stop all nodes to change it";
 }
 
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);

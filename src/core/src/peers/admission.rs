@@ -72,6 +72,9 @@ impl Peers {
         };
         let (transcript, dialed) = (transcript.clone(), dialed.clone());
         let claim = transcript.claim();
+        if self.is_backing_off_from(&claim) {
+            return self.close(id, &CloseReason::BackingOff);
+        }
         let checked = self.register(&claim);
         let refusal = checked.and_then(|()| self.check_fork(&transcript)).err();
         if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
@@ -165,6 +168,7 @@ impl Peers {
             self.dialer.target(&address).admitted(node);
         }
         self.refused.remove(&node);
+        self.forget_other_process(&claim);
         self.admitted_by(node);
         self.check_started();
         self.send_addresses(id, node);

@@ -64,6 +64,8 @@ pub(super) enum CloseReason {
     TimedOut,
     #[error("evicted by a newer connection")]
     Evicted,
+    #[error("it is too early to retry an incompatible peer")]
+    BackingOff,
     #[error("this node is shutting down")]
     Shutdown,
 }

@@ -68,6 +68,11 @@ impl Dialer {
         self.0.get(address)?.last_error.as_deref()
     }
 
+    /// The node that was last admitted at this address.
+    pub(super) fn last_node(&self, address: &Address) -> Option<NodeId> {
+        self.0.get(address)?.last_node
+    }
+
     /// The state of an address that has an outbound connection.
     pub(super) fn target(&mut self, address: &Address) -> &mut Target {
         self.0.get_mut(address).expect("a dialed address")
@@ -101,11 +106,6 @@ impl Target {
         self.is_deferred = true;
     }
 
-    /// The node that was last admitted at this address.
-    pub(super) fn last_node(&self) -> Option<NodeId> {
-        self.last_node
-    }
-
     pub(super) fn admitted(&mut self, node: NodeId) {
         *self = Self {
             last_node: Some(node),
@@ -125,9 +125,10 @@ impl Target {
         self.failed(cause)
     }
 
-    pub(super) fn closed(&mut self, now_ms: u64) {
+    /// Schedules the next attempt after the backoff, and no earlier than `earliest_ms`.
+    pub(super) fn closed(&mut self, now_ms: u64, earliest_ms: Option<u64>) {
         self.is_tried = !std::mem::take(&mut self.is_deferred);
-        self.redial_ms = Some(now_ms + self.backoff_ms);
+        self.redial_ms = Some(now_ms + self.backoff_ms).max(earliest_ms);
         self.backoff_ms = (self.backoff_ms * 2).clamp(PEER_REDIAL_MIN_MS, PEER_REDIAL_MAX_MS);
     }
 }

@@ -7,7 +7,7 @@ use ticketing_raftlog::admission::{Incarnation, PeerIdentity, ProcessId, Reason,
 use ticketing_raftlog::{ClusterId, NodeId, Term};
 
 use super::connection::State;
-use super::wire::hello::{self, HELLO_LEN, Hello, PROOF_LEN, VERDICT_LEN, Verdict};
+use super::wire::hello::{self, HELLO_LEN, Hello, HelloError, PROOF_LEN, VERDICT_LEN, Verdict};
 use super::{ConnectionId, Peers};
 use crate::auth::token::AuthToken;
 
@@ -85,7 +85,11 @@ impl Peers {
         token: AuthToken,
         remote: &[u8; HELLO_LEN],
     ) -> Result<(), String> {
-        let remote = Hello::parse(remote).map_err(|error| error.to_string())?;
+        let remote = Hello::parse(remote);
+        if let Err(error @ (HelloError::Version(_) | HelloError::Field)) = remote {
+            self.on_undecodable_hello(id, error);
+        }
+        let remote = remote.map_err(|error| error.to_string())?;
         let own = self.own_hello(id);
         self.write(id, |out| {
             out.extend(own.encode());

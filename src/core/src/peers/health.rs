@@ -9,7 +9,7 @@ use ticketing_raftlog::NodeId;
 use super::{ConnectionId, Peers};
 use crate::limits::{PEER_ALIVE_MS, PEER_OUTPUT_BYTES};
 use crate::metrics::counters::RecentMin;
-use crate::metrics::health::Problems;
+use crate::metrics::health::{Problem, Problems};
 use crate::peers::wire::{Body, DiskWaits, Keepalive};
 
 /// A link counts as broken after this long without a byte. A false alarm only delays a leadership change.
@@ -150,11 +150,17 @@ impl Peers {
         }
     }
 
-    pub(super) fn send_keepalive(&mut self, id: ConnectionId, to: NodeId) {
+    /// Only the receiver is told of `link_problem`.
+    pub(super) fn send_keepalive(
+        &mut self,
+        id: ConnectionId,
+        to: NodeId,
+        link_problem: Option<Problem>,
+    ) {
         self.send_profile(id);
         let (now_ms, exchange) = (self.now_ms, &self.connections[&id].exchange);
         let body = Body::Alive(Keepalive {
-            problems: self.health.problems.bits(),
+            problems: self.health.problems.with(link_problem).bits(),
             receiver_lags: self.health.lagging.contains(&to),
             durable_commit: self.raft.durable_commit,
             is_willing: self.health.is_willing,

@@ -16,6 +16,7 @@ mod disk;
 pub mod fixture;
 mod handshake;
 mod health;
+mod incompatible;
 mod network;
 mod quarantine;
 mod received;
@@ -32,6 +33,7 @@ use dialer::Dialer;
 use disk::RegistryStore;
 pub use disk::{DiskDone, DiskOp};
 pub use health::{OwnHealth, Profile, Setting};
+use incompatible::Incompatibility;
 pub use network::{Action, ConnectionId};
 pub use quarantine::Quarantine;
 pub use received::Received;
@@ -134,6 +136,7 @@ pub struct Peers {
     refusals: RefusalTracker,
     // The members that this node has refused for lost state, and has not admitted since.
     refused: BTreeMap<NodeId, AdmissionError>,
+    incompatible: BTreeMap<NodeId, Incompatibility>,
     token_offsets: BTreeMap<Term, u64>,
     // Some address has not been tried since the process started.
     is_starting: bool,
@@ -172,6 +175,7 @@ impl Peers {
         let mut peers = Self {
             refusals: RefusalTracker::new(setup.node_id, file.registry()),
             refused: BTreeMap::new(),
+            incompatible: BTreeMap::new(),
             token_offsets: BTreeMap::new(),
             is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
@@ -222,7 +226,7 @@ impl Peers {
             }
             // Align the keepalives of all connections, so that they share one wake-up.
             self.connection(id).deadline_ms = (now_ms + 1).next_multiple_of(PEER_ALIVE_MS);
-            self.send_keepalive(id, node);
+            self.send_keepalive(id, node, None);
         }
         self.dial();
         let deadlines = self.connections.values().map(|c| c.deadline_ms);
@@ -280,13 +284,10 @@ impl Peers {
         if self.is_connected(node) {
             return None;
         }
-        let configured = || {
-            self.setup
-                .dial
-                .get(usize::from(self.raft.config.slot_of(node)?.0))
-        };
-        let address = self.addresses.of(node).or_else(configured)?;
-        Some(format!("{address}: {}", self.dialer.last_error(address)?))
+        let address = self.dial_address_of(node)?;
+        let cause = self.incompatibility(node);
+        let cause = cause.or_else(|| self.dialer.last_error(address))?;
+        Some(format!("{address}: {cause}"))
     }
 
     /// Records that `node` has acknowledged the log up to `up_to`, so that a later loss of those
@@ -361,6 +362,16 @@ impl Peers {
         }
         self.check_started();
         self.wake_at(self.dialer.next_deadline_ms());
+    }
+
+    /// The announced address of `node`, or else the configured one of its slot.
+    fn dial_address_of(&self, node: NodeId) -> Option<&Address> {
+        let configured = || {
+            self.setup
+                .dial
+                .get(usize::from(self.raft.config.slot_of(node)?.0))
+        };
+        self.addresses.of(node).or_else(configured)
     }
 
     fn record_progress(&mut self, node: NodeId, record: impl FnOnce(&mut PeerHistory)) {

@@ -16,8 +16,9 @@ use crate::auth::sources::BySource;
 use crate::limits::{
     PEER_ACCEPT_TIMEOUT, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
+use crate::metrics::health::{Problem, Problems};
 use crate::peers::wire::hello::DIALER_REPLY_LEN;
-use crate::peers::wire::{Body, Frame, Parsed, parse};
+use crate::peers::wire::{Body, Frame, Malformed, Parsed, parse};
 
 /// The initial size of a peer connection's read buffer, which grows to hold the largest frame.
 const PEER_READ_BYTES: usize = 64 << 10;
@@ -237,12 +238,15 @@ impl Peers {
             (State::Connecting, CloseReason::Io(error)) => {
                 self.dial_failed(dialed, &error.to_string());
                 if error.kind() == io::ErrorKind::ConnectionRefused
-                    && let Some(node) = dialed.and_then(|to| self.dialer.target(to).last_node())
+                    && let Some(node) = dialed.and_then(|to| self.dialer.last_node(to))
                     && !self.is_connected(node)
                 {
                     self.push(Event::Refused(node));
                 }
             }
+            // The peer is backing off too, and the cause is already logged.
+            (State::AwaitingVerdict(transcript), CloseReason::Io(_))
+                if self.incompatibility(transcript.claim().node_id).is_some() => {}
             (State::AwaitingVerdict(_), CloseReason::Io(_)) => self.handshake_failed(
                 dialed,
                 "the peer closed the connection without a reply; it has a different peer token or \
@@ -262,11 +266,12 @@ impl Peers {
             _ => tracing::debug!(?dialed, "peer handshake abandoned: {reason}"),
         }
         if let Some(address) = dialed {
+            let earliest_ms = self.incompatible_retry_ms(address);
             let target = self.dialer.target(address);
             if reason.is_timeout() {
                 target.timed_out();
             }
-            target.closed(self.now_ms);
+            target.closed(self.now_ms, earliest_ms);
             self.dial();
         }
     }
@@ -298,7 +303,7 @@ impl Peers {
 
     /// If frames to `node` used the connection `closed`, switches to another one, preferably
     /// outbound.
-    fn reroute(&mut self, node: NodeId, closed: ConnectionId) {
+    pub(super) fn reroute(&mut self, node: NodeId, closed: ConnectionId) {
         if self.routes.get(&node) != Some(&closed) {
             return;
         }
@@ -326,8 +331,8 @@ impl Peers {
         let Connection { state, input, .. } = self.connection(id);
         Some(match state {
             State::Admitted(claim) => {
-                let from = claim.node_id;
-                self.parse_frames(id, from)
+                let peer = *claim;
+                self.parse_frames(id, &peer)
             }
             State::AwaitingHello(token) => {
                 let (hello, token) = (input.take()?, token.clone());
@@ -349,19 +354,41 @@ impl Peers {
         })
     }
 
-    fn parse_frames(&mut self, id: ConnectionId, from: NodeId) -> Result<(), String> {
+    fn parse_frames(&mut self, id: ConnectionId, peer: &PeerIdentity) -> Result<(), String> {
+        let from = peer.node_id;
         let mut input = std::mem::take(&mut self.connection(id).input);
         let mut start = 0;
-        let need = loop {
+        let outcome = loop {
             let (frame, consumed) = match parse(&input.unread()[start..]) {
                 Parsed::Frame { frame, consumed } => (frame, consumed),
-                Parsed::Incomplete { need } => break need,
-                Parsed::Malformed(reason) => return Err(reason.to_string()),
+                Parsed::Incomplete { need } => break Ok(need),
+                // A reconnect may cure this.
+                Parsed::Malformed(error @ Malformed::Checksum { .. }) => {
+                    return Err(error.to_string());
+                }
+                Parsed::Malformed(error) => {
+                    break Err(format!(
+                        "this node cannot decode the peer's messages: {error}"
+                    ));
+                }
             };
+            if let Body::Alive(keepalive) = frame.body
+                && Problems::from_bits(keepalive.problems).contains(Problem::Incompatible)
+            {
+                break Err("the peer cannot decode this node's messages".to_owned());
+            }
             start += consumed;
             self.on_frame(id, from, frame);
         };
         input.consume(start);
+        let need = match outcome {
+            Ok(need) => need,
+            Err(cause) => {
+                self.connection(id).input = input;
+                self.on_undecodable_frame(peer, cause);
+                return Ok(());
+            }
+        };
         let now_ms = self.now_ms;
         let progress_ms = &mut self.connection(id).progress_ms;
         if need >= PEER_LARGE_FRAME_BYTES && now_ms >= *progress_ms + PEER_PROGRESS_MS {

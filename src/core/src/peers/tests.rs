@@ -1,3 +1,5 @@
+mod incompatible;
+
 use std::io::ErrorKind;
 
 use ticketing_raftlog::admission::{PeerIdentity, Reason};

@@ -145,8 +145,8 @@ pub struct ClusterStatus {
     /// Log index of the current membership configuration.
     pub config_index: u64,
     pub config_committed: bool,
-    /// Why the reporting node cannot take part in an election: a peer refuses it, or the first
-    /// election is waiting for a voter.
+    /// Why the reporting node cannot take part in an election: a peer refuses it, most voters
+    /// are incompatible with it, or the first election is waiting for a voter.
     pub blocked: Option<String>,
 }
 

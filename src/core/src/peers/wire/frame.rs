@@ -28,7 +28,7 @@ pub enum Malformed {
     /// The declared body length exceeds the maximum.
     #[error("frame declares a body of {0} bytes; the maximum is {PEER_BODY_MAX}")]
     TooLong(u32),
-    #[error("reserved header bytes are not zero; the peer may run an incompatible version")]
+    #[error("reserved header bytes are not zero")]
     Reserved,
     /// The checksum does not match.
     #[error("frame corrupted in transit: checksum is {found:08x}, computed {computed:08x}")]
@@ -38,7 +38,7 @@ pub enum Malformed {
         /// The checksum of the received bytes.
         computed: u32,
     },
-    #[error("unknown message kind {0}; the peer may run an incompatible version")]
+    #[error("unknown message kind {0}")]
     Kind(u8),
     #[error("invalid body for message kind {kind} ({bytes} bytes)")]
     Body { kind: u8, bytes: usize },

@@ -293,6 +293,7 @@ impl HealthMonitor {
             lagging.extend(is_lagging.then_some(node));
             let only = |problem| Problems::default().with(Some(problem));
             let problems = match peers.report_of(node) {
+                _ if peers.incompatibility(node).is_some() => only(Problem::Incompatible),
                 None if self.waited_ms(member.connected_ms) >= MEMBER_ABSENT_MS => {
                     only(Problem::Unreachable)
                 }

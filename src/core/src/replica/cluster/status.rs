@@ -136,6 +136,10 @@ impl StatusPublisher {
     /// Finds out why this node cannot take part in an election, and logs a change.
     fn update_blocked(&mut self, core: &Core, (peers, health, _): Members<'_>) {
         let name = |node| name_of(node, &core.config().config);
+        let config = core.config().config;
+        let voters = config.voters();
+        let mut incompatible = voters.to_vec();
+        incompatible.retain(|&node| peers.incompatibility(node).is_some());
         let blocked = match peers.quarantine() {
             Some(Quarantine::Refused(by, reason)) => Some(format!(
                 "this node neither votes nor serves, because {} refuses it (peer id {by}): {}",
@@ -148,7 +152,14 @@ impl StatusPublisher {
                 }
             )),
             Some(Quarantine::Starting) => None,
-            _ if !core.config().config.is_voter(self.node_id) => None,
+            _ if !config.is_voter(self.node_id) => None,
+            _ if core.leader().is_none() && 2 * incompatible.len() >= voters.len() => {
+                Some(format!(
+                    "this node cannot join a majority, because its build is incompatible with that \
+                     of {}; give all nodes the same binary",
+                    Vec::from_iter(incompatible.into_iter().map(name)).join(", ")
+                ))
+            }
             _ if core.is_bootstrapped() => uncertain_tail::blocked(core, peers, health),
             _ if peers.absent_voters().next().is_none() => None,
             _ => Some(format!(
