@@ -16,9 +16,9 @@ deployer = exec '$(own_binary)' deploy --files '$(deploy_dir)' $(if $(DRY_RUN),-
 # An ignored DRYRUN=1 or SLOT=1 would change more than the operator intends, so these targets refuse other variables.
 takes.rollback := INVENTORY DRY_RUN HEALTHY_S MAJORITY_S
 takes.rolling-restart := $(takes.rollback)
-takes.replace-node := $(takes.rollback) SLOT HOST
+takes.replace-node := $(takes.rollback) SLOT HOST CHANGE_ADDRESSES
 takes.upgrade := $(takes.rollback) BINARY COMMIT
-takes.deploy := $(takes.upgrade) RESTORE
+takes.deploy := $(takes.upgrade) RESTORE CHANGE_ADDRESSES
 on_command_line := $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $(name))),$(name)))
 given := $(if $(DRY_RUN),DRY_RUN) $(on_command_line)
 $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(foreach name,$(filter-out $(takes.$(goal)) CARGO_%,$(given)),\
@@ -26,6 +26,10 @@ $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(foreach name,$(filter-out
 # DRY_RUN=0 would be a dry run too, and succeed without deploying.
 $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(if $(filter-out 1,$(DRY_RUN)),\
 	$(error DRY_RUN=$(DRY_RUN) is invalid; set DRY_RUN=1 for a dry run, or else unset it; nothing was changed))))
+# Consent counts only on the command line, because the environment would give it to every later run too.
+consent := $(if $(filter CHANGE_ADDRESSES,$(on_command_line)),$(if $(filter-out 1,$(or $(CHANGE_ADDRESSES),0)),\
+	$(error CHANGE_ADDRESSES=$(CHANGE_ADDRESSES) is invalid; set it to 1, or else omit it; nothing was changed),\
+	--change-addresses))
 
 # The binary would report this only after its build.
 $(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(shell test -r $(inventory) || echo no),\
@@ -38,8 +42,8 @@ help:
 
 ## Deployment over ssh, each with INVENTORY=FILE; DRY_RUN=1 prints the steps (docs/guide/deploying.md)
 
-deploy: ## Install a cluster of 3 or 5 nodes, and its gateways; BINARY=ARCHIVE|PACKAGE|PATH RESTORE=SERIAL
-	@$(deployer) apply $(inventory) $(deploy_binary) $(if $(filter RESTORE,$(on_command_line)),--restore '$(RESTORE)')
+deploy: ## Install a cluster of 3 or 5 nodes, and its gateways; BINARY=ARCHIVE|PACKAGE|PATH RESTORE=SERIAL CHANGE_ADDRESSES=1
+	@$(deployer) apply $(consent) $(inventory) $(deploy_binary) $(if $(filter RESTORE,$(on_command_line)),--restore '$(RESTORE)')
 
 cluster-status: ## Show the nodes and the gateways
 	@$(or $(local_status),$(deployer) status $(inventory))
@@ -54,4 +58,4 @@ rollback: ## Return to the previous binary
 	@$(deployer) rollback $(inventory)
 
 replace-node: ## Replace the node in SLOT=k with one on HOST='10.0.0.4 user=admin'
-	@$(deployer) replace $(inventory) $(call required,SLOT) $(call required,HOST)
+	@$(deployer) replace $(consent) $(inventory) $(call required,SLOT) $(call required,HOST)

@@ -17,7 +17,7 @@ END
 echo 'cores = "any"' > "$TEST_DIR/gateways.toml"
 sed 's/<title>/&Branded /' "$DEPLOY/page.html" > "$TEST_DIR/page.html"
 
-deploy() { expect_exit "$1" "$BINARY" deploy apply "$INVENTORY" "$BINARY"; }
+deploy() { expect_exit "$1" "$BINARY" deploy apply "$INVENTORY" "$BINARY" "${@:2}"; }
 # request ADDRESSES PORT PATH CURL_ARG...: like a proxy, tries the next address if one refuses the connection.
 request() { curl -sS --noproxy '*' --cacert "$STATE/ca.pem" --resolve "gateway.internal:$2:$1" "https://gateway.internal:$2$3" "${@:4}"; }
 # acquire ADDRESSES KEY [TOKEN_FILE]: prints `granted`, or the error's code.
@@ -46,10 +46,10 @@ expect_gateway_version() {
 	on_host "$TEST_DIR" 0 'sudo ticketing status'
 }
 
-# refused_edit SED ERROR
+# refused_edit SED ERROR [FLAG]
 refused_edit() {
 	sed -i.saved "$1" "$INVENTORY"
-	deploy 1
+	deploy 1 "${@:3}"
 	expect_output "$2"
 	mv "$INVENTORY"{.saved,}
 }
@@ -134,7 +134,7 @@ ip route add unreachable 10.99.0.14
 deploy 1
 expect_output 'incomplete: skipped gateway host-4.test'
 state_of_hosts > "$TEST_DIR/before"
-refused_edit '1s/:8225/:8227/' 'no other gateway would serve its callers'
+refused_edit '1s/:8225/:8227/' 'no other gateway would serve its callers' --change-addresses
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 sed -i 2d "$INVENTORY"
 deploy 0
@@ -156,7 +156,7 @@ for name in shop billing; do
 done
 # A restarted gateway is checked at its new address.
 sed -i '2s/$/ listen=127.0.0.1:8227/' "$INVENTORY"
-deploy 0
+deploy 0 --change-addresses
 expect_output 'create client-shop/bearer.token'
 [[ $(acquire 10.99.0.10 shop/a) == granted ]] || fail 'the new credential is refused'
 

@@ -75,7 +75,7 @@ merged_copy_case() {
 metrics_case() {
 	begin_case 'metrics are turned on as the reference says, one node at a time'
 	sed -i 's/^node \(.*\)/& admin=\1:7225/' "$INVENTORY"
-	expect_exit 0 operate deploy HEALTHY_S=20
+	expect_exit 0 operate deploy HEALTHY_S=20 CHANGE_ADDRESSES=1
 	expect_output 'run make rolling-restart'
 	on_host "$TEST_DIR" 0 'sudo ticketing status'
 	under_load operate rolling-restart
@@ -109,7 +109,7 @@ edits_case() {
 
 	begin_case 'all peer ports and one client port change under load'
 	sed -i 's/^node \([^ ]*\).*/& peer=\1:6226/; 3s/$/ client=10.99.0.12:5226/' "$INVENTORY"
-	under_load operate deploy
+	under_load operate deploy CHANGE_ADDRESSES=1
 	under_load operate rolling-restart
 	lock_with "$STATE/client"
 }
@@ -168,7 +168,8 @@ certificates_case() {
 
 crashed_check_case() {
 	begin_case 'a check that crashes permits no restart'
-	printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\n[ "$1" != check-config ] || kill -SEGV $$\n' > "$TEST_DIR/crashing"
+	write_broken_binary "$TEST_DIR/crashing"
+	sed -i 's/check-config)/& kill -SEGV $$/' "$TEST_DIR/crashing"
 	expect_exit 2 operate upgrade BINARY="$TEST_DIR/crashing" HEALTHY_S=3
 	expect_version "$(short_checksum "$BINARY")"
 	expect_output 'because check-config failed'

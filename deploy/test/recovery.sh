@@ -116,5 +116,5 @@ expect_output 'this cluster has no CA'
 expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'TLS cannot be turned on or off while nodes run'
 for host in 3 "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl stop ticketing.service'; done
-expect_exit 0 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
+expect_exit 0 operate deploy CHANGE_ADDRESSES=1
 "$BINARY" lock probe --wait 30 --config "$INVENTORY.cluster/client/client.toml" -- true

@@ -16,6 +16,7 @@ macro_rules! outln {
 mod admin;
 mod check_config;
 mod cluster;
+mod formats;
 mod gateway;
 mod help;
 mod lock;
@@ -90,6 +91,9 @@ enum Command {
     Log(log::Command),
     #[command(hide = true)]
     Deploy(ticketing_deploy::Args),
+    /// Print the format versions that this binary supports, as JSON.
+    #[command(hide = true)]
+    Formats,
     Completions(help::Completions),
     Man(Man),
 }
@@ -230,6 +234,7 @@ pub fn run() -> ExitCode {
                 return ExitCode::from(FAILED);
             }
         },
+        Command::Formats => formats::run(),
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
         Command::Man(args) => args.write(Cli::command()).map_err(Failure::failed),
         Command::Lock(args) => return finish(lock::run(&args)),

@@ -7,6 +7,7 @@ use ticketing_core::address::Address;
 use ticketing_node::config::Origin;
 use ticketing_raftlog::NodeId;
 
+use crate::formats::Formats;
 use crate::inventory::Login;
 use crate::{Result, bail};
 
@@ -36,6 +37,8 @@ pub(crate) struct Facts {
     pub data: BTreeMap<String, Data>,
     /// The gateway's `client.toml`.
     pub client_config: Option<String>,
+    /// The words of `ExecStart` in the gateway's unit file. Empty if there is none.
+    pub unit_args: Vec<String>,
 }
 
 /// The properties of a host that no step changes. They are collected once.
@@ -64,6 +67,8 @@ pub(crate) struct Machine {
     pub options_file: Option<String>,
     /// The data directories of single nodes that have run here.
     pub single_nodes: Vec<String>,
+    /// For an upgrade or a rollback: what the binaries that were installed before it report, by version.
+    pub formats: BTreeMap<String, Formats>,
 }
 
 #[derive(Clone)]
@@ -104,6 +109,7 @@ pub(crate) struct Config {
     pub admin: Option<Address>,
     /// Whether the client port and the peer port use TLS.
     pub tls: Option<[bool; 2]>,
+    pub has_admin_tls: bool,
 }
 
 /// The last deployment that reached a host.
@@ -181,10 +187,15 @@ impl Facts {
 
     /// The value of a flag with which the process was started.
     pub fn flag(&self, name: &str) -> Option<&str> {
-        let mut args = self.process.as_ref()?.args.iter();
-        args.find(|arg| *arg == name)?;
-        Some(args.next()?)
+        flag_value(&self.process.as_ref()?.args, name)
     }
+}
+
+/// The argument that follows the flag `name`.
+pub(crate) fn flag_value<'a>(args: &'a [String], name: &str) -> Option<&'a str> {
+    let mut args = args.iter();
+    args.find(|arg| *arg == name)?;
+    Some(args.next()?)
 }
 
 impl Config {
@@ -206,6 +217,7 @@ impl Config {
             peer: address(peers("listen")),
             admin: address(top("admin")),
             tls: table.is_some().then_some(tls),
+            has_admin_tls: top("admin_tls") == Some(&true.into()),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::formats::Formats;
 use crate::inventory::{Inventory, Listener, Login, Node};
 use crate::layout::Service;
 use crate::state::{Files, State};
@@ -25,6 +26,8 @@ pub(crate) struct Goal {
     pub run_id: String,
     /// Permits an older state directory, provided that the hosts have this serial.
     pub restore: Option<u64>,
+    /// Permits a change of an address or a scheme that callers use.
+    pub may_change_addresses: bool,
     pub is_dry_run: bool,
 }
 
@@ -33,7 +36,8 @@ pub(crate) enum Operation {
     Deploy(String),
     Status,
     Restart,
-    Upgrade(String),
+    /// With the formats that the binary reports, if it does.
+    Upgrade(String, Option<Formats>),
     Rollback,
     Replace(Box<Replacement>),
 }

@@ -144,7 +144,7 @@ pub(crate) fn trial_files(files: &[HostFile]) -> Vec<HostFile> {
     copies
 }
 
-fn node_config(inventory: &Inventory, state: &State, node: &Member) -> String {
+pub(crate) fn node_config(inventory: &Inventory, state: &State, node: &Member) -> String {
     let (line, mut settings) = (&inventory.nodes[node.slot], inventory.settings.clone());
     // A cluster that grew from a single node keeps serving the local scrapers that had no token.
     let first = state.text(&node.path("ticketing.toml"));

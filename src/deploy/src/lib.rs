@@ -12,6 +12,7 @@
 mod bug;
 mod driver;
 mod facts;
+mod formats;
 mod goal;
 mod inventory;
 mod layout;
@@ -25,6 +26,7 @@ mod tests;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+pub use formats::{Formats, Supported};
 use goal::{Goal, Operation};
 use inventory::Inventory;
 pub use layout::STARTED_CONFIG;
@@ -56,6 +58,9 @@ pub struct Args {
     /// Deploy an older state directory, provided that the hosts have this serial.
     #[arg(long, value_name = "SERIAL")]
     restore: Option<u64>,
+    /// Consent to a change of an address or a scheme that callers use.
+    #[arg(long)]
+    change_addresses: bool,
     /// How many seconds a node or a gateway may take to become healthy.
     #[arg(long, env = "HEALTHY_S", default_value_t = 120)]
     healthy_s: u32,
@@ -89,6 +94,7 @@ pub fn run(args: &Args) -> Result {
         majority_timeout: Duration::from_secs(args.majority_s.into()),
         run_id: format!("{operator} at {now} ({nonce})").replace(char::is_control, "?"),
         restore: args.restore,
+        may_change_addresses: args.change_addresses,
         is_dry_run: args.dry_run,
     };
     let local = Local::new(&goal.inventory.state_dir, goal.is_dry_run)?;
@@ -99,7 +105,10 @@ pub fn run(args: &Args) -> Result {
         ("apply", [binary]) => Operation::Deploy(local.unpack(binary.as_ref())?),
         ("status", []) => Operation::Status,
         ("restart", []) => Operation::Restart,
-        ("upgrade", [binary]) => Operation::Upgrade(local.unpack(binary.as_ref())?),
+        ("upgrade", [binary]) => {
+            let version = local.unpack(binary.as_ref())?;
+            Operation::Upgrade(version, local.formats())
+        }
         ("rollback", []) => Operation::Rollback,
         ("replace", [slot, host @ ..]) => {
             let state = goal.parse_state(local.read_state()?)?;

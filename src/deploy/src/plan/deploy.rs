@@ -32,6 +32,7 @@ impl<'a> Planner<'a> {
             self.edit(Edit::CreateCluster);
             return Ok(());
         }
+        self.check_endpoints()?;
         self.check_revoked()?;
         self.check_same_tokens(&Vec::from_iter(&state.slots))?;
         for host in self.nodes() {
@@ -188,7 +189,7 @@ impl<'a> Planner<'a> {
         let source = others.find(|other| other.versions.contains(version));
         let from = match (&self.goal.operation, source) {
             _ if host.versions.contains(version) => return Ok(None),
-            (Operation::Deploy(own) | Operation::Upgrade(own), _) if own == version => None,
+            (Operation::Deploy(own) | Operation::Upgrade(own, _), _) if own == version => None,
             (_, Some(source)) => Some(source.target),
             (_, None) => bail!(
                 "no reachable host has the binary {version}; install it with make upgrade BINARY=PATH"

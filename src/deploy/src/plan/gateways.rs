@@ -140,9 +140,9 @@ impl<'a> Planner<'a> {
         let timeout = self.goal.healthy_timeout;
         let conclusion = format!(
             "a gateway was not ready within {} s of its restart; see journalctl -u \
-             ticketing-gateway on its host. After an upgrade, make rollback returns to the previous \
-             binary",
-            timeout.as_secs()
+             ticketing-gateway on its host. {}",
+            timeout.as_secs(),
+            self.remedy_after_restart()
         );
         self.gate(require(self.unready(&restarted), timeout, conclusion));
     }

@@ -4,7 +4,9 @@
 //! runs the steps up to a gate, observes again, and makes a new plan. So a rerun is no special case, and the steps
 //! after the next gate are only a forecast for a dry run.
 
+mod compatibility;
 mod deploy;
+mod endpoints;
 mod gateways;
 mod health;
 mod preflight;
@@ -145,7 +147,7 @@ impl<'a> Planner<'a> {
         match &goal.operation {
             Operation::Deploy(version) => self.deploy(version),
             Operation::Status => self.report_status(),
-            Operation::Restart | Operation::Upgrade(_) | Operation::Rollback => self.roll(),
+            Operation::Restart | Operation::Upgrade(..) | Operation::Rollback => self.roll(),
             Operation::Replace(replacement) => self.replace(replacement),
         }
     }

@@ -337,14 +337,14 @@ impl Planner<'_> {
         if changes_tls {
             let problem = "TLS cannot be turned on or off while nodes run, because they could not \
                            connect; undo the edit, or accept an outage: run systemctl stop \
-                           ticketing on every host, and deploy again";
+                           ticketing on every host, and deploy again with CHANGE_ADDRESSES=1";
             problems.push(problem.into());
         }
         if 2 * moved_clients > inventory.nodes.len() {
             problems.push(format!(
                 "the client addresses of {moved_clients} nodes would change at once, but clients \
                  find a moved node through the others; change client= (by default the host) of one \
-                 node, run make rolling-restart, and repeat"
+                 node, deploy with CHANGE_ADDRESSES=1, run make rolling-restart, and repeat"
             ));
         }
         problems

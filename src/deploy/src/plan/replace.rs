@@ -27,6 +27,7 @@ impl<'a> Planner<'a> {
         }
         refuse_if_any([self.unmet(&[host]), self.unsafe_edits()].concat())?;
         let others = Vec::from_iter(state.slots.iter().filter(|node| node.slot != slot));
+        self.check_endpoints()?;
         self.check_revoked()?;
         self.check_same_tokens(&others)?;
         self.check_gateway_secrets(others[0])?;

@@ -15,7 +15,7 @@ impl<'a> Planner<'a> {
         let is_rollback = matches!(self.goal.operation, Operation::Rollback);
         // Without a version, each target restarts with its own. A rollback would return to `fallback`.
         let (version, fallback) = match &self.goal.operation {
-            Operation::Upgrade(version) => {
+            Operation::Upgrade(version, _) => {
                 refuse_if_any(self.unmet(&self.active()))?;
                 (Some(version.as_str()), self.fallback(version))
             }
@@ -26,6 +26,9 @@ impl<'a> Planner<'a> {
             }
             _ => (None, None),
         };
+        if let Some(version) = version {
+            self.check_compatibility(version)?;
+        }
         for (host, version) in self.active().into_iter().zip(version.into_iter().cycle()) {
             // A gateway's host may just have got the binary for its node.
             self.observe();
@@ -56,7 +59,7 @@ impl<'a> Planner<'a> {
         };
         self.gate(self.is_healthy(&hosts));
 
-        if let Operation::Upgrade(_) = self.goal.operation {
+        if let Operation::Upgrade(..) = self.goal.operation {
             self.link_fallback(fallback);
             self.remove_binaries([version, fallback]);
         }
@@ -151,12 +154,24 @@ impl<'a> Planner<'a> {
             let (name, seconds) = (self.goal.name(target), timeout.as_secs());
             let conclusion = format!(
                 "{name} was restarted, but was not healthy within {seconds} s; see journalctl -u \
-                 ticketing on its host. Fix the cause and rerun the command, or after an upgrade \
-                 run make rollback"
+                 ticketing on its host. {}",
+                self.remedy_after_restart()
             );
             self.gate(require(self.problems(&[target]), timeout, conclusion));
         }
         self.observe();
+    }
+
+    /// What to do about a node or a gateway that fails after its restart.
+    pub(super) fn remedy_after_restart(&self) -> &'static str {
+        match self.goal.operation {
+            Operation::Upgrade(..) => "Fix the cause and rerun the command, or run make rollback",
+            Operation::Rollback => {
+                "Fix the cause and rerun the command, or install the newer binary again with make \
+                 upgrade"
+            }
+            _ => "Fix the cause and rerun the command",
+        }
     }
 
     fn remove_binaries(&mut self, kept: [Option<&str>; 2]) {

@@ -12,6 +12,7 @@ use signal_hook::iterator::Signals;
 use tempfile::TempDir;
 use ticketing_security::files;
 
+use crate::formats::Formats;
 use crate::goal::Goal;
 use crate::inventory::consists_of;
 use crate::layout::{HostFile, sha256};
@@ -110,6 +111,12 @@ impl Local {
                  hosts must have the architecture of the build, and at least its glibc version"
             ),
         }
+    }
+
+    /// Returns `None` if the binary for the hosts does not report its formats.
+    pub fn formats(&self) -> Option<Formats> {
+        let output = run(Command::new(&self.binary).arg("formats"), &[]).ok()?;
+        serde_json::from_slice(&output.stdout).ok()
     }
 
     pub fn read_state(&self) -> Result<Files> {

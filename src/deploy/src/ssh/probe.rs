@@ -10,7 +10,8 @@ use ticketing_core::fatal::Fatal;
 
 use super::connection::{Connection, TIMEOUT_S};
 use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
-use crate::goal::{Goal, Target};
+use crate::formats::Formats;
+use crate::goal::{Goal, Operation, Target};
 use crate::inventory::Listener;
 use crate::layout::{CONFIG, RECORD, STARTED_CONFIG, VERSIONS};
 use crate::{Result, bail};
@@ -49,6 +50,11 @@ uid          id -u $name 2> /dev/null || :
 sockets      only -e /proc/net/tcp{,6} | xargs -n 1 sed -n '1d; / 0A /!q; p'
 addresses    grep -B 1 '/32 host LOCAL' /proc/net/fib_trie"#;
 
+/// Prints a line for each binary, with its path and any formats that it reports. A broken one may hang.
+const FORMATS_PROBE: &str = r#"
+ask          ask() { echo "$1 $(timeout -k 1 5 "$1" formats < /dev/null 2> /dev/null)"; }
+formats      for path in $(only -f /opt/ticketing/versions/*/ticketing); do ask $path; done"#;
+
 /// The process may end at any time.
 const SERVICE_PROBE: &str = r#"
 properties   all=$(echo -p{MainPID,ActiveState,UnitFileState,NeedDaemonReload,InvocationID,ExecMain{PID,Code,Status}})
@@ -64,7 +70,8 @@ sums         printf %s "$files" | xargs -rd '\n' sha256sum
 modes        printf %s "$files" | xargs -rd '\n' stat -L -c '%a %U'"#;
 
 const GATEWAY_PROBE: &str = "
-client       text /etc/$name/client.toml";
+client       text /etc/$name/client.toml
+unit_file    text /etc/systemd/system/$name.service";
 
 /// 12 is [`Fatal::DataDir`].
 const NODE_PROBE: &str = r#"
@@ -146,6 +153,7 @@ impl Sections {
             other_command: other.map(|line| line.split(' ').take(1).collect()),
             options_file: self.lines("options").next().map(str::to_owned),
             single_nodes: singles.map(str::to_owned).collect(),
+            formats: self.lines("formats").filter_map(reported_formats).collect(),
             ..Machine::default()
         };
         for &(kind, address) in listeners {
@@ -197,7 +205,8 @@ impl Sections {
             && property("ExecMainCode") == "1"
             && self.has_line("last_pid", property("ExecMainPID"));
         let exit = (property("ExecMainStatus").parse().ok()).filter(|_| has_exited);
-        let version = |path: &str| Some(path.split_once(VERSIONS)?.1.split('/').nth(1)?.to_owned());
+        let command = (self.lines("unit_file")).find_map(|line| line.strip_prefix("ExecStart="));
+        let unit_args = command.unwrap_or_default().split_whitespace();
         let sums = self.lines("sums").filter_map(|line| line.split_once("  "));
         let files = sums.zip(self.lines("modes"));
         let files = files.map(|((sum, path), mode)| (path.to_owned(), format!("{sum} {mode}")));
@@ -212,11 +221,11 @@ impl Sections {
             is_active: !matches!(property("ActiveState"), "inactive" | "failed" | ""),
             needs_daemon_reload: property("NeedDaemonReload") == "yes",
             process: (pid != 0).then(|| Process {
-                version: self.get("exe").and_then(version),
+                version: self.get("exe").and_then(version_at),
                 args: self.lines("args").map(str::to_owned).collect(),
                 reply: Err("it has not been asked".to_owned()),
             }),
-            versions: self.lines("versions").filter_map(version).collect(),
+            versions: self.lines("versions").filter_map(version_at).collect(),
             links: links.map(|(path, to)| (path.into(), to.into())).collect(),
             files: files.collect(),
             started: self.get("started").map(Config::parse),
@@ -224,6 +233,7 @@ impl Sections {
             record: record.map_err(|error| format!("{RECORD} is damaged ({error}); delete it"))?,
             data: self.data(data_dir, exit.and_then(Fatal::from_code)),
             client_config: self.get("client").map(str::to_owned),
+            unit_args: unit_args.map(str::to_owned).collect(),
             config,
         })
     }
@@ -244,10 +254,24 @@ impl Sections {
     }
 }
 
+/// The version of the installed binary with this path.
+fn version_at(path: &str) -> Option<String> {
+    Some(path.split_once(VERSIONS)?.1.split('/').nth(1)?.to_owned())
+}
+
+/// Parses a line of [`FORMATS_PROBE`].
+fn reported_formats(line: &str) -> Option<(String, Formats)> {
+    let (path, json) = line.split_once(' ')?;
+    Some((version_at(path)?, serde_json::from_str(json).ok()?))
+}
+
 pub(super) fn machine(connection: &Connection, goal: &Goal, target: Target) -> Result<Machine> {
     let (listeners, mut probe) = (goal.listeners(target), MACHINE_PROBE.to_owned());
     for (kind, address) in &listeners {
         probe += &format!("\n{kind} getent ahosts {} || :", address.host);
+    }
+    if matches!(goal.operation, Operation::Upgrade(..) | Operation::Rollback) {
+        probe += FORMATS_PROBE;
     }
     let now_ms = || UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
     let before_ms = now_ms();

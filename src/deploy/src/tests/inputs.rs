@@ -252,6 +252,16 @@ fn output_that_cannot_be_read_gives_no_facts() {
 }
 
 #[test]
+fn a_gateways_flags_are_read_from_its_unit() {
+    let unit = "ExecStartPre=prepare --listen a:1\nExecStart=ticketing gateway --listen b:2\n";
+    let facts = sections(&[("unit", "MainPID=0"), ("unit_file", unit)]).facts(&Machine::default());
+    assert_eq!(
+        facts.unwrap().unit_args,
+        ["ticketing", "gateway", "--listen", "b:2"]
+    );
+}
+
+#[test]
 fn an_address_must_be_the_hosts_and_free() {
     let socket = |address, uid| {
         format!("0: {address} 00000000:0000 0A 00000000:00000000 00:00000000 00000000 {uid} 0 1\n")

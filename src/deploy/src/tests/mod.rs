@@ -1,6 +1,8 @@
 //! `simulation` runs every operation against the `model` hosts with every fault in turn, and `rules` checks single
 //! decisions and their messages there. The suites in `deploy/test` cover the real hosts.
 
+mod compatibility;
+mod endpoints;
 mod inputs;
 mod model;
 mod raft;

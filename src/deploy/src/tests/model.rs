@@ -11,6 +11,7 @@ use super::raft::Raft;
 use crate::Result;
 use crate::driver::{self, World};
 use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
+use crate::formats::Formats;
 use crate::goal::{Goal, Operation, Target};
 use crate::inventory::Inventory;
 use crate::layout::{CLIENT_CONFIG, CONFIG, HostFile, RECORD, SHARED_ARCHIVE, Service};
@@ -73,6 +74,9 @@ pub struct Model {
     pub state: Files,
     pub hosts: BTreeMap<String, Host>,
     pub raft: Raft,
+    /// What a binary reports instead of the [`usual_formats`], by its version.
+    pub formats: BTreeMap<&'static str, Option<Formats>>,
+    pub may_change_addresses: bool,
     pub is_dry_run: bool,
     pub faults: Vec<Fault>,
     /// The last run's output, without its error, and its steps and number of observations.
@@ -189,7 +193,9 @@ impl Model {
                 Command::Deploy | Command::Restore(_) => Operation::Deploy("v1".to_owned()),
                 Command::Status | Command::Replace(..) => Operation::Status,
                 Command::Restart => Operation::Restart,
-                Command::Upgrade(version) => Operation::Upgrade(version.to_owned()),
+                Command::Upgrade(version) => {
+                    Operation::Upgrade(version.to_owned(), self.formats_of(version))
+                }
                 Command::Rollback => Operation::Rollback,
             },
             inventory,
@@ -203,12 +209,20 @@ impl Model {
                 Command::Restore(serial) => Some(serial),
                 _ => None,
             },
+            may_change_addresses: self.may_change_addresses,
             is_dry_run: self.is_dry_run,
         };
         if let Command::Replace(slot, entry) = command {
             goal.operation = goal.replace(slot, entry, &self.parsed_state())?;
         }
         Ok(goal)
+    }
+
+    fn formats_of(&self, version: &str) -> Option<Formats> {
+        match self.formats.get(version) {
+            Some(formats) => formats.clone(),
+            None => Some(usual_formats()),
+        }
     }
 
     pub fn parsed_state(&self) -> State {
@@ -573,7 +587,7 @@ impl Model {
         if !host.is_reachable || has(Fault::Probe) {
             return Err("connection timed out".to_owned());
         }
-        let text = |path| {
+        let text = |path: &str| {
             host.files
                 .get(path)
                 .map(|file| String::from_utf8_lossy(&file.bytes).into_owned())
@@ -584,9 +598,12 @@ impl Model {
                 || path == SHARED_ARCHIVE
         };
         let of_node = Some(host).filter(|_| service == Service::NODE);
+        let reported = |version: &String| Some((version.clone(), self.formats_of(version)?));
+        let unit = text(&service.unit_path()).unwrap_or_default();
         Ok(Facts {
             machine: Machine {
                 id: name.to_owned(),
+                formats: host.versions.iter().filter_map(reported).collect(),
                 ..host.machine.clone()
             },
             has_user: host.users.contains(service.name),
@@ -616,9 +633,14 @@ impl Model {
                 .map(|json| serde_json::from_str(&json).unwrap()),
             data: of_node.map(|host| host.data.clone()).unwrap_or_default(),
             client_config: text(CLIENT_CONFIG).filter(|_| of_node.is_none()),
+            unit_args: unit.split_whitespace().map(str::to_owned).collect(),
             ..Facts::default()
         })
     }
+}
+
+pub fn usual_formats() -> Formats {
+    Formats::of_first_release("0.1.0-").unwrap()
 }
 
 /// `a.test` is another name of the host `a`.

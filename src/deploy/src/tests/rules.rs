@@ -54,6 +54,7 @@ impl Model {
 fn new_addresses_are_applied_one_node_at_a_time() {
     let mut model = Model::deployed(THREE);
     model.inventory = "node a admin=a:7225\nnode b peer=b:6226\nnode c client=f:5225".to_owned();
+    model.may_change_addresses = true;
     model.succeed(Restart);
     assert_contains(
         &model.output,
@@ -190,6 +191,7 @@ fn a_host_may_get_a_new_name_but_a_copy_of_it_is_not_started() {
     model.hosts.insert("d".to_owned(), copy);
     model.stop("d");
     model.edit_inventory("node b", "node d");
+    model.may_change_addresses = true;
     assert_contains(&model.fail(Deploy), "look for a copy of the host");
     model.fail(Restart);
     model.stop("b");
@@ -207,6 +209,7 @@ fn tls_changes_once_the_nodes_are_stopped() {
     for host in ["a", "b", "c"] {
         model.stop(host);
     }
+    model.may_change_addresses = true;
     model.succeed(Deploy);
 }
 
@@ -546,6 +549,7 @@ fn a_gateway_restarts_unless_it_is_the_last_one_for_its_callers() {
             .map(|(host, options)| format!("gateway {host} credential=shop prefix=a {options}\n"));
         let mut model = Model::deployed(&format!("{THREE}{}", String::from_iter(gateways)));
         model.host("e").is_reachable = false;
+        model.may_change_addresses = true;
         // The rule goes by the running gateway's addresses.
         model.edit_inventory(
             &format!("d credential=shop prefix=a {}", lines[0]),

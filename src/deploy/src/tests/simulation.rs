@@ -125,7 +125,9 @@ const SCENARIOS: [Scenario; 15] = [
             let mut model = Model::deployed(THREE);
             model.inventory =
                 "node a admin=a:7225\nnode b admin=b:7225\nnode c admin=c:7225".to_owned();
+            model.may_change_addresses = true;
             model.succeed(Deploy);
+            model.may_change_addresses = false;
             model
         },
         Restart,
