@@ -40,6 +40,8 @@ impl<'a> Planner<'a> {
             && self.leader().is_some()
             && (self.gateways().iter()).all(|&own| self.has_restarted(own) || self.is_serving(own))
             && self.restarts().all(|(target, _)| target.is_gateway());
+        // A binary that cannot read the nodes' data must be refused before a gateway stops too.
+        self.check_starts(version);
         if !gateways_go_first {
             self.roll_nodes(version, fallback);
         }
@@ -91,6 +93,18 @@ impl<'a> Planner<'a> {
         hosts.into_iter().filter_map(due).collect()
     }
 
+    /// Checks all remaining nodes before each restart, so that the run stops as early as it can.
+    fn check_starts(&mut self, version: Option<&'a str>) {
+        let is_restart = |step: &Step| matches!(step, Step::Change(_, Change::Restart { .. }));
+        let recent = self.progress.done.rsplit(is_restart).next();
+        for (node, version) in self.due(self.nodes(), version) {
+            let check = Step::Check(node.target, Check::Start(version.to_owned(), Vec::new()));
+            if !recent.unwrap_or_default().contains(&check) {
+                self.step(check);
+            }
+        }
+    }
+
     fn roll_nodes(&mut self, version: Option<&'a str>, fallback: Option<&str>) {
         let leader = self.leader().map(|(leader, _)| leader.target);
         let mut due = self.due(self.nodes(), version);
@@ -98,16 +112,6 @@ impl<'a> Planner<'a> {
             let is_healthy = self.problems(&[node.target]).is_empty();
             (!self.is_down(node), is_healthy, Some(node.target) == leader)
         });
-
-        // Check all remaining nodes before each restart, so that the run stops as early as it can.
-        let is_restart = |step: &Step| matches!(step, Step::Change(_, Change::Restart { .. }));
-        let recent = self.progress.done.rsplit(is_restart).next();
-        for &(node, version) in &due {
-            let check = Step::Check(node.target, Check::Start(version.to_owned(), Vec::new()));
-            if !recent.unwrap_or_default().contains(&check) {
-                self.step(check);
-            }
-        }
 
         self.reach_leader();
         for (node, version) in due {

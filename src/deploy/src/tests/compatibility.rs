@@ -98,6 +98,13 @@ fn a_binary_that_cannot_read_the_data_is_refused_without_advising_an_outage() {
 }
 
 #[test]
+fn a_rollback_after_a_new_format_is_in_use_stops_neither_a_node_nor_a_gateway() {
+    let mut model = Model::upgraded(&format!("{THREE}{GATEWAYS}"));
+    model.cannot_read_data = Some("v1");
+    model.assert_refuses(Rollback, "format version 6 is not supported");
+}
+
+#[test]
 fn of_the_binaries_that_report_no_formats_only_the_first_release_is_known() {
     let deployed = Model::deployed(THREE);
     for (version, is_known) in [

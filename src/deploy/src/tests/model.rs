@@ -76,6 +76,8 @@ pub struct Model {
     pub raft: Raft,
     /// What a binary reports instead of the [`usual_formats`], by its version.
     pub formats: BTreeMap<&'static str, Option<Formats>>,
+    /// The version whose `check-config` finds an unknown format in the data.
+    pub cannot_read_data: Option<&'static str>,
     pub may_change_addresses: bool,
     pub is_dry_run: bool,
     pub faults: Vec<Fault>,
@@ -816,6 +818,11 @@ impl World for Run<'_> {
                     .any(|file| String::from_utf8_lossy(&file.bytes).contains("cores = [99]")) =>
             {
                 Err("the host has no CPU 99".to_owned())
+            }
+            (Step::Check(_, Check::Start(version, _)), _)
+                if model.cannot_read_data == Some(version) =>
+            {
+                Err("format version 6 is not supported".to_owned())
             }
             (Step::Check(..), _) => Ok(()),
         };
