@@ -94,7 +94,7 @@ mod wal;
 pub use datadir::check::{DirCheck, DirReport};
 pub use datadir::founding::{InitialState, Retirement, SingleLog, StoppedSingle};
 pub use datadir::hardstate::{HardStateStore, NodeState};
-pub use datadir::identity::Identity;
+pub use datadir::identity::{Identity, decode as decode_identity, encode as encode_identity};
 pub use datadir::incarnation::INCARNATION_FILE;
 pub use datadir::peers_file::PeersFile;
 pub use datadir::retired::{RETIRED_FILE, retire};

@@ -192,12 +192,12 @@ impl HardStateStore {
         self.file.sync_data()
     }
 
-    pub(crate) fn create(fs: &Fs, dir: &Path, state: NodeState) -> io::Result<()> {
+    pub fn create(fs: &Fs, dir: &Path, state: NodeState) -> io::Result<()> {
         let block = encode(&state, 1);
         fs.write_synced(&dir.join(STATE_FILE), &[block.clone(), block].concat())
     }
 
-    pub(crate) fn open(fs: &Fs, dir: &Path) -> Result<Self, OpenError> {
+    pub fn open(fs: &Fs, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(STATE_FILE);
         let file = fs
             .open_for_writing(&path)

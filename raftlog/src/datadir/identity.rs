@@ -47,7 +47,7 @@ pub(crate) fn refuse_pending(fs: &Fs, dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
+pub fn encode(identity: &Identity) -> Vec<u8> {
     seal_block(&IdentityLayout {
         magic: IDENTITY.magic,
         version: IDENTITY.version,
@@ -64,7 +64,7 @@ pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
     })
 }
 
-pub(crate) fn decode(bytes: &[u8], path: &Path) -> Result<Identity, OpenError> {
+pub fn decode(bytes: &[u8], path: &Path) -> Result<Identity, OpenError> {
     let layout: IdentityLayout =
         open_block(bytes, &IDENTITY).map_err(|fault| OpenError::block(path, fault))?;
     let mode = match layout.mode {

@@ -19,7 +19,7 @@ pub struct BatchRef<'a> {
 
 impl<'a> BatchRef<'a> {
     /// Parses the batch at the start of `bytes` without verifying its checksum.
-    pub(crate) fn trusted(bytes: &'a [u8]) -> Option<Self> {
+    pub fn trusted(bytes: &'a [u8]) -> Option<Self> {
         let header: BatchHeader = read(bytes)?;
         let bytes = bytes.get(..padded_batch_bytes(header.body_bytes as usize))?;
         (header.magic == BATCH_MAGIC).then_some(Self { header, bytes })
@@ -86,7 +86,7 @@ impl<'a> BatchRef<'a> {
 
     /// Validates the batch's structure and returns its summary. `last_term` is the preceding
     /// entry's term.
-    pub(crate) fn summarize(&self, last_term: Term) -> Result<BatchSummary, &'static str> {
+    pub fn summarize(&self, last_term: Term) -> Result<BatchSummary, &'static str> {
         let header = &self.header;
         if header.flags & !(FLAG_MARK | FLAG_CLEAN_STOP) != 0 {
             return Err("batch has unknown flags");

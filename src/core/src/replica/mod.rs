@@ -37,6 +37,7 @@ use crate::locks::{ProposalOutcome, Refusal};
 use crate::metrics::counters::ReplicaCounters;
 use crate::peers::Peers;
 
+pub use clocks::lease_clock::CommitTimesFile;
 use clocks::lease_clock::LeaseClock;
 use clocks::token_clock::TokenClock;
 use cluster::Cluster;

@@ -8,7 +8,8 @@ mod file;
 
 use std::io;
 
-pub(crate) use file::{CommitTimesFile, Save};
+pub use file::CommitTimesFile;
+pub(crate) use file::Save;
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{BootTime, NodeId, Opened, Term};
 

@@ -19,7 +19,7 @@ const HEADER_WORDS: usize = 4;
 const _: () = assert!((HEADER_WORDS + 2 * COMMIT_MARKS_MAX) * 8 <= COPY_BYTES);
 
 #[derive(Clone, Debug)]
-pub(crate) struct CommitTimesFile {
+pub struct CommitTimesFile {
     fs: Fs,
     path: PathBuf,
     // Invalidates the file of another cluster.
@@ -34,7 +34,7 @@ pub(crate) struct Save {
 }
 
 impl CommitTimesFile {
-    pub(crate) fn at(fs: &Fs, dir: &Path, cluster_id: ClusterId) -> Self {
+    pub fn at(fs: &Fs, dir: &Path, cluster_id: ClusterId) -> Self {
         Self {
             fs: fs.clone(),
             path: dir.join(FILE_NAME),
@@ -47,7 +47,7 @@ impl CommitTimesFile {
     }
 
     /// Returns `None` if the file is missing or damaged, or its write time is not usable. Blocks.
-    pub(crate) fn load(&self, is_usable: impl Fn(BootTime) -> bool) -> Option<CommitTimes> {
+    pub fn load(&self, is_usable: impl Fn(BootTime) -> bool) -> Option<CommitTimes> {
         let bytes = self.fs.read(&self.path).ok()?;
         let (written, times) = bytes
             .chunks(COPY_BYTES)
@@ -56,7 +56,7 @@ impl CommitTimesFile {
     }
 
     /// Writes the file at its full size, so that later writes need no free space. Blocks.
-    pub(super) fn initialize(&self, now: BootTime, times: &CommitTimes) -> io::Result<()> {
+    pub fn initialize(&self, now: BootTime, times: &CommitTimes) -> io::Result<()> {
         let mut save = self.save(now, times);
         save.copy.resize(COPY_BYTES, 0);
         // The old content may describe entries that the log no longer has.
