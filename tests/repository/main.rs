@@ -3,6 +3,7 @@
 mod architecture;
 mod dist_checks;
 mod documents;
+mod formats;
 mod paths;
 mod quick_start;
 mod suites;
