@@ -10,6 +10,8 @@
 pub mod admin;
 pub mod config;
 pub mod limits;
+#[cfg(test)]
+mod released_json;
 pub mod runtime;
 pub mod security;
 pub mod server;

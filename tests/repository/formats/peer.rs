@@ -1,4 +1,4 @@
-//! The peer protocol. The JSON in some of its frames is in `tests/fixtures/json`.
+//! The peer protocol. The JSON in some of its frames is in `tests/fixtures/json-examples`.
 
 use ticketing_core::metrics::health::{Problem, Problems};
 use ticketing_core::peers::wire::hello::{

@@ -292,3 +292,11 @@ async fn command(
         Err(refusal) => refusal.into_response(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_messages_of_every_release_are_read_and_written() {
+        crate::released_json::check::<super::Message>("relay");
+    }
+}

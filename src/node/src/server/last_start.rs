@@ -314,3 +314,11 @@ impl LastStart {
         File::open(path.with_file_name(""))?.sync_all()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_records_of_every_release_are_read_and_written() {
+        crate::released_json::check::<super::Record>("last-start");
+    }
+}
