@@ -48,13 +48,16 @@ impl Machine {
 
     /// Sets the clock of later processes to the middle of `year`, or corrects it.
     pub fn set_year(&self, year: Option<i64>) {
+        self.set_time(year.map(|year| (year - 1970) * 31_556_952 + 15_000_000));
+    }
+
+    /// Sets the clock of later processes, or corrects it.
+    pub fn set_time(&self, unix_s: Option<i64>) {
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .expect("clock")
             .as_secs();
-        let shift_s = year.map_or(0, |year| {
-            (year - 1970) * 31_556_952 + 15_000_000 - now_s as i64
-        });
+        let shift_s = unix_s.map_or(0, |unix_s| unix_s - now_s as i64);
         fs::write(self.0.path().join("shift_s"), shift_s.to_string()).expect("write shift");
     }
 

@@ -6,6 +6,7 @@ mod endpoints;
 mod inputs;
 mod model;
 mod raft;
+mod releases;
 mod replacements;
 mod rules;
 mod serials;
