@@ -47,6 +47,12 @@ local_status := $(if $(INVENTORY),,test -e $(local_cluster) || { echo 'there is 
 takes.cluster-down := CARGO_TARGET_DIR
 include deploy/Makefile
 include tests/runner.mk
+# Check this before building anything.
+needs.fixtures := $(filter-out prometheus,$(hosts_needs))
+$(if $(filter fixtures,$(MAKECMDGOALS)),\
+	$(if $(filter $(VERSION),$(shell cut -d ' ' -f 1 tests/releases.txt)),\
+		$(error $(VERSION) is released and keeps its fixtures; raise the version))\
+	$(if $(call missing,fixtures),$(error fixtures $(call unmet,fixtures))))
 deploy upgrade: build
 # These may be urgent, so they use the binary of the last build.
 rolling-restart rollback replace-node $(if $(INVENTORY),cluster-status): $(if $(wildcard $(own_binary)),,build)
@@ -98,9 +104,11 @@ fix: ## Apply clippy's fixes, format, regenerate the config reference, then veri
 	@scripts/fix.sh
 	@$(MAKE) --no-print-directory verify
 
-fixtures: ## Record this version's data directories and peer traffic in tests/fixtures
-	$(if $(shell git tag --list v$(VERSION)),$(error $(VERSION) is released and keeps its fixtures; raise the version))
-	FIXTURE='$(CURDIR)'/tests/fixtures/$(VERSION).tar.gz cargo test $(WORKSPACE) --test server fixtures::record -- --ignored
+fixtures: $(local_build) format-fixtures ## Record this version's files in tests/fixtures (root); BINARY=PATH
+	scripts/fixtures.sh $(LOCAL_BINARY)
+
+format-fixtures: ## Pin the bytes of each format version that has no file in tests/fixtures/formats yet
+	RECORD_FORMATS=1 cargo test $(WORKSPACE) --test repository formats::
 
 screenshot: ## Regenerate the screenshots in docs/images from the browser suites
 	$(MAKE) dashboard waiting-page

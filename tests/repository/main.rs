@@ -6,4 +6,5 @@ mod documents;
 mod formats;
 mod paths;
 mod quick_start;
+mod released_fixtures;
 mod suites;
