@@ -280,8 +280,8 @@ build_rust() {
 
 build_typescript() {
 	stage_library typescript package{,-lock}.json tsconfig.json build-cjs.js src test/driver.ts
-	npm ci --silent --prefer-offline --no-audit --no-fund
-	npm pack --silent --pack-destination "$out"
+	# The prepare script installs the compiler, and builds the library.
+	npm pack --silent --prefer-offline --no-audit --no-fund --no-ignore-scripts --pack-destination "$out"
 }
 
 build_part() (
