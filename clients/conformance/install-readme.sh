@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
 # Usage: install-readme.sh README LANGUAGE FILE
-# Follows a README in the current directory: saves its LANGUAGE blocks as FILE, and runs its sh blocks.
-# FIRST_ONLY=1 saves one block. Without TICKETING_DIST, the library is first packaged into .dist.
+# Follows a README in the current directory: saves its first LANGUAGE block as FILE, and runs its sh blocks.
+# Of the blocks that install the library, it runs only the one that uses the variable named by $INSTALL_FROM.
 set -euo pipefail
 
-readme=$(realpath "$1")
+readme=$1
+# blocks LANGUAGE: prints each block, followed by a NUL.
 blocks() {
-	awk -v start="\`\`\`$1" -v first_only="${2-}" \
-		'/^```/ { if (inside && first_only) exit; inside = $0 == start; next } inside' "$readme"
+	sed -n "/^\`\`\`$1\$/,/^\`\`\`\$/p" "$readme" | sed -e "/^\`\`\`$1\$/d" -e 's/^```$/\x00/' | sed -z 's/^\n//'
 }
 
-if [[ -z ${TICKETING_DIST-} ]]; then
-	export TICKETING_DIST=$PWD/.dist
-	library=$(dirname "$readme")
-	make --no-print-directory -C "$library/../.." dist ONLY="${library##*/}" DIST="$TICKETING_DIST"
-fi
-blocks "$2" "${FIRST_ONLY-}" >"$3"
-bash -ec "$(blocks sh)"
-cp "$TEST_CLIENT_CONFIG" client.toml
+mapfile -d '' examples < <(blocks "$2")
+printf %s "${examples[0]}" >"$3"
+mapfile -d '' scripts < <(blocks sh)
+for script in "${scripts[@]}"; do
+	if [[ $script == *"\$$INSTALL_FROM"* || $script != *\$TICKETING_* ]]; then
+		bash -ec "${script//127.0.0.1:5225/$TEST_SERVER_ADDRESS}"
+	fi
+done

@@ -4,7 +4,6 @@
 QUICK := -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
 export MAVEN_OPTS += $(QUICK)
 MVN := mvn --batch-mode --no-transfer-progress
-PROJECT := target/project
 
 .PHONY: lint fix docs test package driver
 
@@ -20,16 +19,19 @@ docs:
 test:
 	$(MVN) test -DargLine='$(QUICK)'
 
-# Each example in the README starts with a comment that names its file.
+# A copy from an earlier run would hide a failed installation. Each example starts with a comment that names its file.
+package: PROJECT = '$(TEST_PROJECT)'
+package: JAR = $(shell grep -o '~/.m2/[^ ]*\.jar' README.md)
 package:
-	rm -rf $(PROJECT)
+	rm -f $(JAR)
+	cd $(PROJECT) && '$(CURDIR)'/../conformance/install-readme.sh '$(CURDIR)'/README.md java BuyASeat.java
+	cd $(PROJECT) && java -cp $(JAR) BuyASeat.java >output && grep 'A-12 with fencing token' output
 	mkdir -p $(PROJECT)/src/test/java
-	cd $(PROJECT) && ../../../conformance/install-readme.sh ../../README.md java examples
-	cd $(PROJECT) && awk '/^\/\/ .*\.java$$/ { file = "src/test/java/" $$2 } { print >file }' examples
+	sed -n '/^```java$$/,/^```$$/{/^```/!p}' README.md | \
+		awk -v dir=$(PROJECT)/src/test/java/ '/^\/\/ .*\.java$$/ { file = dir $$2 } { print >file }'
 	cp src/test/readme/*.java $(PROJECT)/src/test/java
 	sed -n '/<dependency>/,/<.dependency>/p' README.md | sed '/<dependencies>/r /dev/stdin' src/test/readme/pom.xml >$(PROJECT)/pom.xml
 	cd $(PROJECT) && $(MVN) --quiet test -DforkCount=0 -Dtest=ShopTest,LockMetricsTest
-	cd $(PROJECT) && java -cp 'target/test-classes:.dist/*' BuyASeat
 
 driver:
 	$(MVN) --quiet test-compile

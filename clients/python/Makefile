@@ -25,12 +25,12 @@ docs: $(INSTALLED)
 test: $(INSTALLED)
 	$(BIN)/pytest -q
 
-package: $(INSTALLED)
-	rm -rf build/project
-	$(PYTHON) -m venv --without-pip build/project/.venv
-	cd build/project && PATH="$(CURDIR)/$(BIN):$$PATH" PIP_PYTHON=.venv PIP_QUIET=1 \
-		../../../conformance/install-readme.sh ../../README.md python example.py
-	cd build/project && .venv/bin/python example.py
+package:
+	$(PYTHON) -m venv '$(TEST_PROJECT)'/.venv
+	cd '$(TEST_PROJECT)' && . .venv/bin/activate && PIP_QUIET=1 \
+		'$(CURDIR)'/../conformance/install-readme.sh '$(CURDIR)'/README.md python example.py
+	sed -n '/^```python$$/,/^```$$/{/^```/!p}' README.md >'$(TEST_PROJECT)'/example.py
+	cd '$(TEST_PROJECT)' && .venv/bin/python example.py >output && grep 'A-12 with fencing token' output
 
 driver: $(INSTALLED)
 

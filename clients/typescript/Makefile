@@ -16,12 +16,12 @@ lint: $(INSTALLED)
 test: driver
 	timeout 600 npm test --silent
 
-# The project is outside this directory, so that it cannot find our node_modules. The tools have
-# their own lock file, so that building the library does not install them.
+# The tools have their own lock file, so that building the library does not install them.
 package: $(INSTALLED) test/runtimes/$(INSTALLED)
-	dir=$$(mktemp -d) && trap 'rm -rf "$$dir"' EXIT && cd "$$dir" && echo {} >package.json && \
-	$(CURDIR)/../conformance/install-readme.sh $(CURDIR)/README.md js buy.mjs && \
-	timeout 600 node $(CURDIR)/test/runtimes/run.mjs
+	$(if $(filter TICKETING_CHECKOUT,$(INSTALL_FROM)),timeout 600 node test/runtimes/install.mjs)
+	cd '$(TEST_PROJECT)' && echo {} >package.json && \
+		'$(CURDIR)'/../conformance/install-readme.sh '$(CURDIR)'/README.md js buy.mjs
+	cd '$(TEST_PROJECT)' && timeout 600 node '$(CURDIR)'/test/runtimes/run.mjs
 
 driver: build/test/driver.js
 
@@ -30,7 +30,7 @@ build/test/driver.js: tsconfig.json $(wildcard src/*.ts test/*.ts) | $(INSTALLED
 	touch $@
 
 $(INSTALLED): package-lock.json
-	npm ci
+	npm ci --ignore-scripts
 
 test/runtimes/$(INSTALLED): test/runtimes/package-lock.json
 	npm ci --prefix test/runtimes --ignore-scripts

@@ -17,7 +17,7 @@ fi
 export TICKETING_DIST=$INNER_DIR/dist
 (cd "$TICKETING_DIST" && sha256sum --quiet --check SHA256SUMS)
 
-# library LANGUAGE FENCE FILE SETUP RUN: follows a library's README in a new project, and runs its first example.
+# library LANGUAGE FENCE FILE SETUP RUN: installs a release file as the README says, and runs the first example.
 library() {
 	local address url
 	cp --parents -t "$INNER_DIR" clients/conformance/install-readme.sh
@@ -26,13 +26,12 @@ library() {
 	tar -xf dist/ticketing-*-"$(uname -m)"-linux.tar.gz --strip-components 1
 	read -r _ _ _ _ address _ < <(bin/ticketing serve --data-dir data --listen 127.0.0.1:0 2>node.log)
 	read -r _ _ _ _ _ url < <(bin/ticketing gateway --connect "$address" --listen 127.0.0.1:0 2>gateway.log)
-	export TEST_CLIENT_CONFIG=$INNER_DIR/client.toml GOMODCACHE=$INNER_DIR/modules COMPOSER_ALLOW_SUPERUSER=1
-	echo "connect = [\"$address\"]" >"$TEST_CLIENT_CONFIG"
+	export TEST_SERVER_ADDRESS=$address INSTALL_FROM=TICKETING_DIST GOMODCACHE=$INNER_DIR/modules COMPOSER_ALLOW_SUPERUSER=1
 	# Maven would otherwise find a copy from an earlier run.
 	mkdir -p ~/.m2/repository/io/ticketing && mount -t tmpfs tmpfs ~/.m2/repository/io/ticketing
 	mkdir example && cd example
 	eval "$4"
-	FIRST_ONLY=1 ../clients/conformance/install-readme.sh "../share/doc/ticketing/clients/$1/README.md" "$2" "$3"
+	../clients/conformance/install-readme.sh "../share/doc/ticketing/clients/$1/README.md" "$2" "$3"
 	sed -i "s|http://127.0.0.1:8225|$url|" "$3"
 	eval "$5" | grep 'A-12 with fencing token [0-9]'
 }

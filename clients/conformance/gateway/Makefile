@@ -1,7 +1,7 @@
 # Tests `ticketing gateway` as its callers see it. `make test-clients CLIENT=gateway` in the repository root runs
 # these targets with a server.
 
-.PHONY: lint test package driver
+.PHONY: lint test driver
 
 lint: .venv/installed
 	.venv/bin/ruff format --no-cache --line-length 120 --check
@@ -11,7 +11,7 @@ test: .venv/installed
 	mkdir -p build
 	cd build && ../.venv/bin/pytest -qs -p no:cacheprovider ../test_api.py
 
-package driver:
+driver:
 
 .venv/installed: Makefile
 	python3 -m venv .venv

@@ -14,16 +14,20 @@ final class ReadmeTest extends TestCase
     public function testExamples(): void
     {
         $statsd = stream_socket_server('udp://127.0.0.1:0', flags: STREAM_SERVER_BIND);
-        $readme = strtr(file_get_contents(__DIR__ . '/../README.md'), [
-            'http://127.0.0.1:8225' => $this->gateway(),
+        $path = __DIR__ . '/../README.md';
+        $readme = str_replace('127.0.0.1:5225', getenv('TEST_SERVER_ADDRESS'), file_get_contents($path));
+        $this->assertSame(1, preg_match('/`ticketing (gateway .*?)`/', $readme, $command));
+        $gateway = $this->serve(getenv('TEST_SERVER_BINARY'), ...explode(' ', "$command[1] --listen 127.0.0.1:0"));
+        $readme = strtr($readme, [
+            'http://127.0.0.1:8225' => $gateway,
             '127.0.0.1:9125' => stream_socket_get_name($statsd, false),
         ]);
-        preg_match_all('/^```\w+\n(.*?)^```/ms', $readme, $blocks);
+        preg_match_all('/^```php\n(.*?)^```/ms', $readme, $blocks);
         // The recipe for transactions needs PostgreSQL, so the shop-php suite runs it.
-        [$install, $example, , $test, $metrics] = $blocks[1];
+        [$example, , $test, $metrics] = $blocks[1];
 
-        $root = escapeshellarg(dirname(__DIR__, 3));
-        $install = "TICKETING_DIST=\$PWD/dist; make -C $root dist ONLY=php DIST=\"\$TICKETING_DIST\"; $install";
+        $script = escapeshellarg(dirname(__DIR__, 2) . '/conformance/install-readme.sh');
+        $install = "$script " . escapeshellarg($path) . ' php example.php';
         $this->runWith('composer.json', '{"repositories": {"packagist.org": false}}', $install);
         $this->assertStringContainsString('selling A-12', $this->runWith('example.php', $example, 'php example.php'));
         $phpunit = 'phpunit --bootstrap vendor/autoload.php CheckoutTest.php';
@@ -37,8 +41,9 @@ final class ReadmeTest extends TestCase
 
     private function runWith(string $file, string $content, string $commands): string
     {
-        file_put_contents("$this->dir/$file", $content);
-        $dir = escapeshellarg($this->dir);
+        $project = getenv('TEST_PROJECT');
+        file_put_contents("$project/$file", $content);
+        $dir = escapeshellarg($project);
         exec("set -e; exec 2>&1; cd $dir; $commands", $lines, $status);
         $this->assertSame(0, $status, $output = implode("\n", $lines));
         return $output;

@@ -1,4 +1,4 @@
-// Tests the packaged library with real tools. `make package` runs this in a project that has
+// Tests the installed library with real tools. `make package` runs this in a project that has
 // followed the README.
 
 import assert from "node:assert/strict";
@@ -57,7 +57,9 @@ test("the README's examples pass the type checker and run", () => {
     `import { Client } from "ticketing-client";
     const client = Client.fromFile("client.toml");
     const sell = async (_token: number) => 0;
-    ${example("ts")}`,
+    ${example("ts")}
+    // The next project uses the same server.
+    await (await client.acquire("quota/7", { leaseMs: 10_000 })).releaseAndReopen();`,
   );
   save(
     "mixed.cts",
