@@ -279,9 +279,11 @@ build_rust() {
 }
 
 build_typescript() {
-	stage_library typescript package{,-lock}.json tsconfig.json build-cjs.js src test/driver.ts
-	# The prepare script installs the compiler, and builds the library.
-	npm pack --silent --prefer-offline --no-audit --no-fund --no-ignore-scripts --pack-destination "$out"
+	stage_library typescript package{,-lock}.json tsconfig.json {build-cjs,install-deps}.js src test/driver.ts
+	npm run --silent --prefer-offline --no-audit --no-fund prepare
+	# npm would warn the package's users about an install script.
+	npm pkg delete scripts
+	npm pack --silent --pack-destination "$out"
 }
 
 build_part() (

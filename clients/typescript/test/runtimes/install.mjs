@@ -26,7 +26,7 @@ for (const [name, flags, env] of [
     context.after(() => rmSync(cwd, { recursive: true }));
     context.after(removeBuild);
     const run = (command, ...args) =>
-      execFileSync(command, args, { cwd, env: { ...process.env, ...env }, encoding: "utf8" });
+      execFileSync(command, args, { cwd, env: { ...process.env, ...env }, stdio: "inherit" });
     // npm 12 runs only the scripts that a project allows.
     const manifest = { allowScripts: { [`file:${library}`]: true } };
     writeFileSync(join(cwd, "package.json"), JSON.stringify(manifest));
