@@ -108,11 +108,11 @@ enum Scenario {
     Identity,
     /// Rotate tokens and certificates under load.
     Rotation,
-    /// Upgrade, roll back and upgrade again under load.
+    /// Upgrade from the previous release, roll back and upgrade again under load.
     Upgrade {
-        /// The binary to start from and roll back to. Defaults to `--server`.
-        #[arg(long)]
-        older: Option<PathBuf>,
+        /// The previous release's binary, which `make build-previous` builds.
+        #[arg(long, default_value = "target/previous/files/bin/ticketing")]
+        previous: PathBuf,
     },
     /// Trigger every alert rule and run the Grafana queries. Requires Prometheus.
     Alerts {
@@ -183,9 +183,7 @@ fn run() -> Result<(), String> {
         Scenario::HostNames => host_names::run(&server),
         Scenario::Identity => identity::run(&server),
         Scenario::Rotation => rotation::run(&server),
-        Scenario::Upgrade { older } => {
-            upgrade::run(&server, older.map(absolute).transpose()?.as_deref())
-        }
+        Scenario::Upgrade { previous } => upgrade::run(&server, &absolute(previous)?),
         Scenario::Alerts { rules, dashboard } => alerts::run(&server, &rules, &dashboard),
         Scenario::Chaos(args) => chaos::run(&server, cli.nodes, &args),
     }

@@ -24,29 +24,27 @@ use crate::published_client::PublishedClient;
 /// The longest that grants may pause: enough for a leadership transfer and a client redirect.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
-/// Runs the scenario. `older` is the binary to start from and roll back to; it defaults to `binary`.
-pub fn run(binary: &Path, older: Option<&Path>) -> Result<(), String> {
-    let older = older.unwrap_or(binary);
-    let mut cluster = Cluster::create(older, 3)?;
+/// Runs the scenario. `previous` is the binary to start from and roll back to.
+pub fn run(binary: &Path, previous: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::create(previous, 3)?;
     cluster.start_all()?;
     let load = Load::start_with_library(&cluster.workload())?;
-    // Both client libraries share the wait queues, unless the older binary may lack the extension.
-    let extended = (older == binary).then(|| load.join::<Client>(&cluster.workload()));
-    let _extended = extended.transpose()?;
-    let result = upgrade_and_roll_back(&mut cluster, &load, older, binary);
+    // Both client libraries share the wait queues.
+    let _extended = load.join::<Client>(&cluster.workload())?;
+    let result = upgrade_and_roll_back(&mut cluster, &load, previous, binary);
     result.inspect_err(|_| cluster.print_logs())
 }
 
 fn upgrade_and_roll_back(
     cluster: &mut Cluster,
     load: &Load<PublishedClient>,
-    older: &Path,
+    previous: &Path,
     newest: &Path,
 ) -> Result<(), String> {
     let began = Instant::now();
     roll(cluster, load, newest)?;
     check_version_negotiation(cluster)?;
-    roll(cluster, load, older)?;
+    roll(cluster, load, previous)?;
     roll(cluster, load, newest)?;
 
     let gap = load.longest_gap(began);
