@@ -1,8 +1,10 @@
 //! Runs a real reverse proxy with the waiting room configuration from `deploy/proxies/rooms`.
 
+use std::env;
 use std::fs;
 use std::io::BufReader;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -11,7 +13,7 @@ use crate::gateway::Caller;
 use crate::process::{dying_with_parent, temp_dir};
 use crate::{Certificate, Ports, Process, raw, wait_until};
 
-const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/proxies/rooms");
+const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/proxies");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxyKind {
@@ -73,7 +75,7 @@ impl RoomProxy {
             .map(|file| fs::read(file).expect("read the certificate"));
         fs::write(path("ca.pem"), &pem[0]).expect("copy the certificate");
         fs::write(path("shop.pem"), pem.concat()).expect("copy the certificate and its key");
-        std::os::unix::fs::symlink(format!("{SHIPPED}/plugins-local"), path("plugins-local"))
+        std::os::unix::fs::symlink(shipped("rooms/plugins-local"), path("plugins-local"))
             .expect("link the plugin");
         let (program, flags, files): (_, _, &[_]) = match kind {
             ProxyKind::Nginx => (
@@ -95,7 +97,7 @@ impl RoomProxy {
         };
         let mut unused_edits = routes.edits.to_vec();
         for name in files {
-            let mut text = fs::read_to_string(format!("{SHIPPED}/{name}")).expect(name);
+            let mut text = read_shipped(&format!("rooms/{name}"));
             for (old, new) in unused_edits
                 .extract_if(.., |it| text.contains(it.0))
                 .collect::<Vec<_>>()
@@ -145,6 +147,15 @@ impl Drop for RoomProxy {
             eprintln!("the proxy's log begins:\n{log:.8000}");
         }
     }
+}
+
+/// Reads a file of `deploy/proxies`, or of the directory that `TEST_PROXY_FILES` names instead.
+pub fn read_shipped(name: &str) -> String {
+    fs::read_to_string(shipped(name)).expect(name)
+}
+
+fn shipped(name: &str) -> PathBuf {
+    PathBuf::from(env::var_os("TEST_PROXY_FILES").unwrap_or(SHIPPED.into())).join(name)
 }
 
 /// Makes `http` a whole configuration that needs no privileges and writes only to nginx's prefix.

@@ -6,13 +6,14 @@ mod rooms;
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use ticketing_harness::process::{dying_with_parent, ticketing};
-use ticketing_harness::room_proxy::nginx_config;
+use ticketing_harness::room_proxy::{nginx_config, read_shipped};
 use ticketing_harness::{
     Certificate, Gateway, Options, Ports, Process, Server, Signal, TIMEOUT, millis, wait_until,
 };
@@ -21,20 +22,20 @@ use ureq::tls::TlsConfig;
 const TOKEN: &str = "the-bearer-token-of-the-gateways";
 /// Outlasts one attempt to connect in the shipped configurations.
 const STARVATION: Duration = Duration::from_secs(6);
-const HAPROXY: &str = include_str!("../../../../deploy/proxies/haproxy.cfg");
-const NGINX: &str = include_str!("../../../../deploy/proxies/nginx.conf");
+static HAPROXY: LazyLock<String> = LazyLock::new(|| read_shipped("haproxy.cfg"));
+static NGINX: LazyLock<String> = LazyLock::new(|| read_shipped("nginx.conf"));
 
 #[test]
 #[ignore = "needs HAProxy: make proxies"]
 fn haproxy_with_checks() {
-    with_pool("haproxy -db -f", HAPROXY, restart_under_load);
+    with_pool("haproxy -db -f", &HAPROXY, restart_under_load);
 }
 
 #[test]
 #[ignore = "needs HAProxy: make proxies"]
 fn haproxy_without_checks() {
     let config = HAPROXY.replace("default-server check", "default-server no-check");
-    assert_ne!(config, HAPROXY);
+    assert_ne!(config, *HAPROXY);
     with_pool("haproxy -db -f", &config, restart_under_load);
 }
 
@@ -43,7 +44,7 @@ fn haproxy_without_checks() {
 fn nginx() {
     with_pool(
         "nginx -e stderr -p . -c",
-        &nginx_config(NGINX),
+        &nginx_config(&NGINX),
         restart_under_load,
     );
 }
@@ -53,7 +54,7 @@ fn nginx() {
 fn haproxy_waits_for_starved_gateways() {
     starve_both_gateways(
         "haproxy -db -f",
-        HAPROXY,
+        &HAPROXY,
         &["gateways/first is DOWN", "gateways/second is DOWN"],
     );
 }
@@ -61,7 +62,7 @@ fn haproxy_waits_for_starved_gateways() {
 #[test]
 #[ignore = "needs nginx: make proxies"]
 fn nginx_waits_for_starved_gateways() {
-    starve_both_gateways("nginx -e stderr -p . -c", &nginx_config(NGINX), &[]);
+    starve_both_gateways("nginx -e stderr -p . -c", &nginx_config(&NGINX), &[]);
 }
 
 /// Two gateways behind a proxy.
