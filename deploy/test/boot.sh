@@ -27,6 +27,8 @@ mount --bind "$dir/disk" "$root/var/lib/ticketing"
 
 # Disable the services inherited from this machine.
 rm -rf "$root"/etc/systemd/system/*.wants "$root"/etc/systemd/system/ticketing.service
+# A container's image has this file, which keeps packages from starting their services.
+rm -f "$root/usr/sbin/policy-rc.d"
 # Bash reads this for every ssh command, and a developer's version managers can take a second each time.
 rm -f "$root/root/.bashrc"
 sed -i '/^ticketing:/d' "$root"/etc/passwd "$root"/etc/group "$root"/etc/shadow "$root"/etc/gshadow

@@ -19,6 +19,16 @@ expect_exit() {
 	[[ $code -eq $1 ]] || fail "exit code $code instead of $1: ${*:2}"
 }
 
+# eventually COMMAND...: retries until COMMAND succeeds.
+eventually() {
+	local deadline=$((SECONDS + 200))
+	until "$@" > "$TEST_DIR/output" 2>&1; do
+		((SECONDS < deadline)) || fail "$*: $(cat "$TEST_DIR/output")"
+		sleep 1
+	done
+	cat "$TEST_DIR/output"
+}
+
 # kill_on_output TEXT COMMAND...: kills the command's process group as soon as it prints TEXT.
 kill_on_output() {
 	local pid

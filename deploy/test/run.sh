@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the file of cases that CASES names on simulated hosts; see the deploy-* suites in tests/suites.mk.
-# Usage: run.sh [DIR]. It uses only the release files in DIST.
+# Usage: run.sh [DIR]. It uses only the release files in DIST, and for upgrades those in PREVIOUS.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$$

@@ -1,42 +1,66 @@
 # shellcheck shell=bash
-# Upgrades and rollbacks between two different builds: from OLDER to the release files in DIST.
+# A cluster with TLS and two gateways that the previous release deployed is upgraded to the files in DIST, and back.
 
-printf '%s\n' 'node host-0.test' 'node host-1.test' 'node host-2.test client=locks-2.test:5225' \
-	'ssh_config ssh.conf' > "$INVENTORY"
-archive=$(echo "$DIST"/ticketing-*-"$(uname -m)"-linux.tar.gz)
+# shellcheck source=upgrades/sale.sh
+source "$TESTS/upgrades/sale.sh"
 package=$(echo "$DIST"/ticketing_*_"$(dpkg --print-architecture)".deb)
 
-# Prints the version that the nodes report.
-reported_versions() {
-	on_host "$TEST_DIR" 0 'sudo ticketing status --json' | jq -r '.members[].version // empty' | sort -u
+cat > "$INVENTORY" <<END
+node host-0.test
+node host-1.test
+node host-2.test
+gateway host-0.test credential=shop listen=10.99.0.10:8225 rooms=10.99.0.10:8226 prefix=shop/ prefix=sale
+gateway host-4.test credential=shop listen=10.99.0.14:8225 rooms=10.99.0.14:8226
+settings settings.toml
+ssh_config ssh.conf
+END
+printf '%s\n' 'cores = "any"' "$SETTINGS" > "$TEST_DIR/settings.toml"
+
+expect_deployed() {
+	expect_running "$1" ticketing 0 1 2
+	expect_running "$1" ticketing-gateway 0 4
+	[[ "ticketing $(admin status --json | jq -r '.members[].version' | sort -u)" == "$("$1" --version)" ]] \
+		|| fail 'the nodes report another version'
 }
 
-begin_case 'the older build is deployed'
-expect_exit 0 operate deploy BINARY="$OLDER"
-older=$(on_host "$TEST_DIR" 0 'readlink /opt/ticketing/current')
-older_version=$(reported_versions)
+begin_case 'the previous release deploys with its own Makefile'
+ln -sf "$PREVIOUS_RELEASE/share/ticketing/Makefile" "$TEST_DIR"
+expect_exit 0 operate deploy
+expect_deployed "$PREVIOUS_BINARY"
+cp -a "$INVENTORY.cluster/client-shop" "$CALLER"
+install_proxy 3
+use_gateways 0 4
+start_proxy
+create_room
+ln -sf "$DEPLOY/Makefile" "$TEST_DIR"
 
 begin_case 'a binary that runs only on this machine is refused before any restart'
-printf '#!/bin/sh\n[ "$(cat /etc/hostname)" != host-2 ] && echo ticketing 9.9.9\n' > "$TEST_DIR/foreign"
+printf '#!/bin/sh\n[ "$(cat /etc/hostname)" != host-2 ] && exec %q "$@"\n' "$BINARY" > "$TEST_DIR/foreign"
+chmod +x "$TEST_DIR/foreign"
 expect_exit 1 "$BINARY" deploy upgrade "$INVENTORY" "$TEST_DIR/foreign"
 expect_output 'slot 2 (host-2.test): the binary does not run on this host'
-expect_version "$older"
+expect_deployed "$PREVIOUS_BINARY"
 
-begin_case 'an upgrade to the archive under load'
-under_load operate upgrade BINARY="$archive"
-expect_version "$(short_checksum "$BINARY")"
-[[ $(reported_versions) != "$older_version" ]] || fail "both builds are $older_version; set OLDER to another one"
-[[ "ticketing $(reported_versions)" == "$("$BINARY" --version)" ]] || fail 'the nodes report another version'
+begin_case 'make upgrade and then make deploy, during a sale'
+upgrade_and_deploy() {
+	operate upgrade
+	operate deploy
+}
+during_a_sale upgrade_and_deploy
+expect_deployed "$BINARY"
+expect_exit 0 operate cluster-status
 
-begin_case 'the Debian package has the same binary, and cannot be installed over a deployment'
-expect_exit 0 operate upgrade BINARY="$package"
-expect_output 'nothing to change'
-scp -q -F "$TEST_DIR/ssh.conf" -O "$package" root@10.99.0.10:/tmp/ticketing.deb
-expect_exit 1 on_host "$TEST_DIR" 0 'dpkg --install /tmp/ticketing.deb'
+begin_case 'the archive and the Debian package have the same binary, and the package does not install over a deployment'
+for file in "$DIST"/ticketing-*-"$(uname -m)"-linux.tar.gz "$package"; do
+	expect_exit 0 operate upgrade BINARY="$file"
+	expect_output 'nothing to change'
+done
+upload_to 0 /tmp "$package"
+expect_exit 1 on 0 'dpkg --install /tmp/ticketing_*.deb'
 expect_output 'make deploy manages this host'
 
-begin_case 'a rollback under load'
-under_load operate rollback
-expect_version "$older"
-expect_exit 0 "$BINARY" deploy rollback "$INVENTORY"
+begin_case 'make rollback during a sale'
+during_a_sale operate rollback
+expect_deployed "$PREVIOUS_BINARY"
+expect_exit 0 operate rollback
 expect_output 'nothing to change'

@@ -11,16 +11,6 @@ each_guest() {
 	for pid in "${pids[@]}"; do wait "$pid" || fail "on a guest: $*"; done
 }
 
-# eventually COMMAND...: retries until COMMAND succeeds.
-eventually() {
-	local deadline=$((SECONDS + 200))
-	until "$@" > "$TEST_DIR/output" 2>&1; do
-		((SECONDS < deadline)) || fail "$*: $(cat "$TEST_DIR/output")"
-		sleep 2
-	done
-	cat "$TEST_DIR/output"
-}
-
 install_package() {
 	upload "$1" "$DIST"/ticketing_*_"$(guest "$1" 'dpkg --print-architecture')".deb
 	guest "$1" "dpkg --install ticketing_*.deb &> dpkg.log || { cat dpkg.log; exit 1; }
