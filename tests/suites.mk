@@ -10,6 +10,12 @@ cargo_test := cargo test $(WORKSPACE) --no-fail-fast
 skip_other_suites := $(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds)
 alone := --test-threads 1 --nocapture
 
+previous := $(TARGET_DIR)/previous
+previous_needs := binutils debhelper git jq
+.PHONY: build-previous
+build-previous:
+	scripts/previous-release.sh
+
 # Rust tests and lints. The Makefile has the rules of the first three.
 
 $(call suite,demo,ci) := The README's sale, in which the leader is killed
@@ -29,7 +35,7 @@ lint-dependencies:
 
 $(call suite,lint-scripts,ci,actionlint patch shellcheck) := The shell scripts, the GitHub workflows and the patch of powercut-nosync
 lint-scripts:
-	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/test/{.,guests}/*.sh \
+	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/test/{.,guests,upgrades}/*.sh \
 		deploy/debian/*.p* deploy/service/*
 	actionlint .github/workflows/*.yml
 	patch --batch --forward --dry-run --strip 1 <tests/powercut/no-sync.patch
@@ -286,11 +292,11 @@ cluster-network: build-scenarios
 	$(scenario) peer-port
 	$(scenario) host-names
 
-$(call suite,cluster-operations,full,$(cluster_needs)) := Node replacement, rotation of secrets and upgrades under load
-cluster-operations: build-scenarios
+$(call suite,cluster-operations,full,$(cluster_needs) $(previous_needs)) := Node replacement, rotation of secrets and upgrades under load
+cluster-operations: build-previous build-scenarios
 	$(scenario) replace-node
 	$(scenario) rotation
-	$(scenario) upgrade
+	$(scenario) upgrade --previous '$(previous)'/files/bin/ticketing
 
 $(call suite,cluster-alerts,full,$(cluster_needs) prometheus) := Triggers every alert, and runs the Grafana queries
 cluster-alerts: build-scenarios
@@ -333,10 +339,14 @@ dist-package:
 	. deploy/test/images.sh; root=$$(mktemp -d -p /var/tmp); trap 'rm -rf --one-file-system "$$root"' EXIT; \
 		debian_root $(or $(DEBIAN),bookworm) "$$root" --include nginx; $(dist) ROOT_FS=$$root CASES=package deploy/test/run.sh
 
-$(call suite,dist-upgrade,manual,$(hosts_needs) debhelper) := Upgrades from OLDER=FILE or the debug build, and rolls back
-dist-upgrade: $(if $(OLDER),,build-debug)
+upgrade_needs := $(filter-out prometheus,$(hosts_needs)) $(previous_needs) nginx
+$(call suite,dist-upgrade,manual,$(upgrade_needs)) := make upgrade from the previous release, and make rollback, during a sale
+$(call suite,dist-package-upgrade,manual,$(upgrade_needs)) := The same with the Debian package, in a cluster and on a single node
+dist_upgrades := dist-upgrade dist-package-upgrade
+# Their priority is raised, because an upgrade has to end within one lease even on a busy machine.
+$(dist_upgrades): dist-%: build-previous
 	$(call build_dist,archive deb)
-	older=$$(realpath -e '$(or $(OLDER),$(DEBUG_DIR)/ticketing)'); $(dist) OLDER=$$older CASES=upgrade deploy/test/run.sh
+	$(dist) PREVIOUS='$(previous)' CASES=$* nice -n -10 deploy/test/run.sh
 
 # Rust's example is a workspace member, where Cargo ignores settings such as [patch].
 $(call suite,dist-libraries,release,$(dist_needs) $(clients_needs)) := Installs each library without the source, and runs its example
@@ -358,12 +368,29 @@ dist-container:
 	$(dist) deploy/test/dist.sh container
 
 # They mostly wait for timers, and each has its own network.
-installations := dist-package $(deployments) dist-upgrade dist-container
+installations := dist-package $(deployments) $(dist_upgrades) dist-container
 installations_needs := $(foreach name,$(installations),$(needs.$(name)))
 $(call suite,test-deploy,full,$(installations_needs)) := The manual deploy-* and dist-* suites, three at a time
-test-deploy: $(if $(OLDER),,build-debug)
+test-deploy: build-previous
 	$(call build_dist,archive deb image)
 	$(MAKE) --jobs 3 --keep-going --output-sync $(dist) $(installations)
+
+# The previous release beside the debug build (docs/internals/testing.md)
+
+$(call suite,previous-upgrade,ci,$(upgrade_needs)) := dist-upgrade and dist-package-upgrade side by side, with the debug build
+previous-upgrade: build-previous build-debug
+	DIST='$(TARGET_DIR)'/$@ ONLY='archive deb' BINARY='$(DEBUG_DIR)'/ticketing DPKG_DEB_COMPRESSOR_TYPE=none scripts/dist.sh
+	$(sync_builds)
+	$(MAKE) --jobs 2 --keep-going --output-sync DIST='$(TARGET_DIR)'/$@ $(dist_upgrades)
+
+previous_proxies_needs := $(previous_needs) caddy haproxy nginx traefik
+$(call suite,previous-proxies,ci,$(previous_proxies_needs)) := The previous release's proxy files, with the current gateway
+previous-proxies: build-previous build-debug
+	scripts/test-previous.sh proxy-files
+
+$(call suite,previous-clients,full,$(previous_proxies_needs) $(clients_needs)) := Its libraries and its gateway; CLIENT='go gateway'
+previous-clients: build-previous build-debug
+	scripts/test-previous.sh $(clients:client-%=%)
 
 # Emulated machines
 

@@ -81,11 +81,11 @@ during_a_sale() {
 	issue_numbers
 	mark_peer_logs
 	start_callers
+	began=$SECONDS
 	hold_over_http
 	hold_and_queue
-	began=$SECONDS
 	under_load "$@"
-	echo "that took $((SECONDS - began)) s"
+	echo "the locks have been held for $((SECONDS - began)) s of their 250"
 	expect_locks_kept
 	expect_http_lock_kept
 	stop_callers
