@@ -92,12 +92,12 @@ sim-determinism:
 
 # Client libraries (clients/conformance/README.md)
 
-$(call suite,client-rust,manual,jq) := The Rust library and its fake; a part of test-clients, like each client-*
-$(call suite,client-go,manual,jq golang zip) := The Go library
-$(call suite,client-typescript,manual,jq nodejs npm) := The TypeScript library
-$(call suite,client-java,manual,jq default-jdk-headless maven) := The Java library
-$(call suite,client-python,manual,jq postgresql python3-venv) := The Python library
-$(call suite,client-php,manual,jq composer php-codesniffer php-curl phpunit) := The PHP library
+$(call suite,client-rust,manual,git jq) := The Rust library and its fake; a part of test-clients, like each client-*
+$(call suite,client-go,manual,git jq golang zip) := The Go library
+$(call suite,client-typescript,manual,git jq nodejs npm) := The TypeScript library
+$(call suite,client-java,manual,git jq default-jdk-headless maven) := The Java library
+$(call suite,client-python,manual,git jq postgresql python3-venv) := The Python library
+$(call suite,client-php,manual,git jq composer php-codesniffer php-curl phpunit) := The PHP library
 $(call suite,client-gateway,manual,jq curl python3-venv ruby) := The HTTP API
 all_clients := $(filter client-%,$(suites))
 clients := $(or $(CLIENT:%=client-%),$(all_clients))
@@ -324,6 +324,7 @@ $(call suite,deploy-tls,manual,$(hosts_needs)) := Five nodes, IPv6, the operator
 $(call suite,deploy-recovery,manual,$(hosts_needs)) := Interrupted operations and failed hosts
 $(call suite,deploy-runbook,manual,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
 $(call suite,deploy-operators,manual,$(hosts_needs) procps) := Edits of a live inventory, old copies and pairs of operators
+$(call suite,deploy-refusals,manual,$(hosts_needs)) := Incompatible binaries, and changes of the addresses that callers use
 deployments := $(filter deploy-%,$(suites))
 $(deployments): deploy-%:
 	$(call build_dist,archive)

@@ -181,9 +181,18 @@ expect_version() {
 			| grep -qF -- "$1" || fail "host $host does not run $1"
 	done
 }
-# write_broken_binary FILE: it passes the checks before a restart, and then fails.
+# write_broken_binary FILE [FILTER]: it passes the checks before a restart, and then fails. It reports the formats of
+# the real binary, edited by the jq FILTER.
 write_broken_binary() {
-	printf '#!/bin/sh\ncase $1 in --version) echo ticketing 9.9.9 ;; check-config) ;; *) exit 3 ;; esac\n' > "$1"
+	cat > "$1" <<-END
+		#!/bin/sh
+		case \$1 in
+		--version) echo ticketing 9.9.9 ;;
+		formats) echo '$("$BINARY" formats | jq -c "${2:-.}")' ;;
+		check-config) ;;
+		*) exit 3 ;;
+		esac
+	END
 	chmod +x "$1"
 }
 short_checksum() { sha256sum "$1" | cut -c 1-12; }
