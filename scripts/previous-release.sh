@@ -5,7 +5,7 @@
 #   $target/previous/files    the unpacked archive, with bin/ticketing
 . scripts/common.sh
 
-read -r previous_version commit < <(tail -n 1 tests/releases.txt)
+read -r previous_version commit _ < <(tail -n 1 tests/releases.txt)
 previous=$target/previous
 
 # Suites that run side by side share the build.
