@@ -342,8 +342,8 @@ dist-package:
 
 upgrade_needs := $(filter-out prometheus,$(hosts_needs)) $(previous_needs) nginx
 $(call suite,dist-upgrade,manual,$(upgrade_needs)) := make upgrade from the previous release, and make rollback, during a sale
-$(call suite,dist-package-upgrade,manual,$(upgrade_needs)) := The same with the Debian package, in a cluster and on a single node
-dist_upgrades := dist-upgrade dist-package-upgrade
+$(call suite,dist-deb-upgrade,manual,$(upgrade_needs)) := The same with the Debian package, in a cluster and on a single node
+dist_upgrades := dist-upgrade dist-deb-upgrade
 # Their priority is raised, because an upgrade has to end within one lease even on a busy machine.
 $(dist_upgrades): dist-%: build-previous
 	$(call build_dist,archive deb)
@@ -378,7 +378,7 @@ test-deploy: build-previous
 
 # The previous release beside the debug build (docs/internals/testing.md)
 
-$(call suite,previous-upgrade,ci,$(upgrade_needs)) := dist-upgrade and dist-package-upgrade side by side, with the debug build
+$(call suite,previous-upgrade,ci,$(upgrade_needs)) := dist-upgrade and dist-deb-upgrade side by side, with the debug build
 previous-upgrade: build-previous build-debug
 	DIST='$(TARGET_DIR)'/$@ ONLY='archive deb' BINARY='$(DEBUG_DIR)'/ticketing DPKG_DEB_COMPRESSOR_TYPE=none scripts/dist.sh
 	$(sync_builds)
