@@ -344,10 +344,9 @@ upgrade_needs := $(filter-out prometheus,$(hosts_needs)) $(previous_needs) nginx
 $(call suite,dist-upgrade,manual,$(upgrade_needs)) := make upgrade from the previous release, and make rollback, during a sale
 $(call suite,dist-deb-upgrade,manual,$(upgrade_needs)) := The same with the Debian package, in a cluster and on a single node
 dist_upgrades := dist-upgrade dist-deb-upgrade
-# Their priority is raised, because an upgrade has to end within one lease even on a busy machine.
 $(dist_upgrades): dist-%: build-previous
 	$(call build_dist,archive deb)
-	$(dist) PREVIOUS='$(previous)' CASES=$* nice -n -10 deploy/test/run.sh
+	$(dist) PREVIOUS='$(previous)' CASES=$* deploy/test/run.sh
 
 # Rust's example is a workspace member, where Cargo ignores settings such as [patch].
 $(call suite,dist-libraries,release,$(dist_needs) $(clients_needs)) := Installs each library without the source, and runs its example
