@@ -70,6 +70,7 @@ fn every_status_names_a_peer_whose_frames_cannot_be_decoded() -> Result {
         cluster.wait_until("status gives the error", || {
             let status = cluster.status_text(cluster.admin(leader));
             status.contains("this node cannot decode the peer's messages: reserved header bytes")
+                && status.contains(&format!("(reported by slot {leader})"))
         })
     })?;
 

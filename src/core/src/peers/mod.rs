@@ -278,10 +278,16 @@ impl Peers {
         self.routes.contains_key(&node)
     }
 
+    /// Whether `node` is connected, other than for another attempt after an incompatibility.
+    #[must_use]
+    pub fn has_working_link(&self, node: NodeId) -> bool {
+        self.is_connected(node) && self.incompatibility(node).is_none()
+    }
+
     /// The address of a disconnected member, and why the last attempt to reach it there failed.
     #[must_use]
     pub fn last_error(&self, node: NodeId) -> Option<String> {
-        if self.is_connected(node) {
+        if self.has_working_link(node) {
             return None;
         }
         let address = self.dial_address_of(node)?;

@@ -335,7 +335,14 @@ impl NodeView {
         });
         let others = members.flat_map(|member| {
             let problems = member.problems.iter();
-            problems.map(|problem| status(&member.node_id, member.slot, problem))
+            problems.map(|problem| {
+                let mut status = status(&member.node_id, member.slot, problem);
+                // Each side reports this of the other, and a deployment prints both.
+                if problem == Problem::Incompatible {
+                    status.message += &format!(" (reported by {})", member_name(own_slot, &own_id));
+                }
+                status
+            })
         });
         own.map(|problem| status(&own_id, own_slot, problem))
             .chain(others)

@@ -127,17 +127,13 @@ fn an_incompatible_process_has_to_wait_but_a_new_one_is_admitted_at_once() {
     let retry = authenticate(&mut same, peers);
     exchange_verdicts(&mut same, peers, retry);
     assert!(peers.is_connected(NODES[1]));
-    assert!(
-        peers.incompatibility(NODES[1]).is_some(),
-        "nothing proves a repair"
-    );
+    assert!(!peers.has_working_link(NODES[1]), "nothing proves a repair");
     inject(peers, retry, &longer_keepalive());
 
     let mut restarted = node(1, 2);
     let id = authenticate(&mut restarted, peers);
     exchange_verdicts(&mut restarted, peers, id);
-    assert!(peers.is_connected(NODES[1]));
-    assert_eq!(peers.incompatibility(NODES[1]), None);
+    assert!(peers.has_working_link(NODES[1]));
 }
 
 #[test]

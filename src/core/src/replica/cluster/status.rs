@@ -187,7 +187,7 @@ impl StatusPublisher {
         let (config, is_leader) = (core.config().config, core.role() == Role::Leader);
         let is_self = node == self.node_id;
         let progress = core.peers().find(|peer| peer.node == node);
-        let is_connected = is_self || peers.is_connected(node);
+        let is_connected = is_self || peers.has_working_link(node);
         let role = if config.learners().contains(&node) {
             "learner"
         } else if config.replacement().is_some_and(|r| r.new == node) {
