@@ -91,8 +91,7 @@ enum Command {
     Log(log::Command),
     #[command(hide = true)]
     Deploy(ticketing_deploy::Args),
-    /// Print the format versions that this binary supports, as JSON.
-    #[command(hide = true)]
+    /// Print the versions of the peer protocol and the stored formats that this binary supports, as JSON.
     Formats,
     Completions(help::Completions),
     Man(Man),

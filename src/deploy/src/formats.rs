@@ -7,6 +7,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+/// A shell script that asks the binary `$1` for its formats, and prints at most one line.
+///
+/// Release 0.1.0 has no such command, and its version number alone may be that of any earlier commit. All builds with
+/// that number that have the `deploy` command have its formats.
+pub(crate) const QUERY: &str = concat!(
+    r#""$1" formats || case $("$1" --version) in "ticketing 0.1.0" | "ticketing 0.1.0+"*) "#,
+    r#""$1" deploy --help > /dev/null && echo 0.1.0 ;; esac"#
+);
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Formats {
     /// Two nodes can share a cluster if they have a version in common.
@@ -23,12 +32,15 @@ pub struct Supported {
 }
 
 impl Formats {
-    /// Release 0.1.0 has no `formats` command, so it is known by `version`, a `RELEASE-CHECKSUM`. Builds of
-    /// earlier commits have the same release number, but other formats.
-    pub(crate) fn of_first_release(version: &str) -> Option<Self> {
-        if !version.starts_with("0.1.0+87ee4872") && !version.starts_with("0.1.0-") {
-            return None;
+    /// Reads the output of [`QUERY`].
+    pub(crate) fn parse(reply: &str) -> Option<Self> {
+        match reply.trim() {
+            "0.1.0" => Some(Self::of_first_release()),
+            json => serde_json::from_str(json).ok(),
         }
+    }
+
+    pub(crate) fn of_first_release() -> Self {
         let stored = [
             ("identity", 1),
             ("incarnation", 1),
@@ -38,12 +50,12 @@ impl Formats {
             ("snapshot", 1),
             ("state", 2),
         ];
-        Some(Self {
+        Self {
             peer_protocol: Supported::only(1),
             stored: (stored.into_iter())
                 .map(|(name, version)| (name.to_owned(), Supported::only(version)))
                 .collect(),
-        })
+        }
     }
 }
 

@@ -46,6 +46,8 @@ pub(crate) enum Check {
     SingleNode(String),
     /// The node would start with this version, once it has these files.
     Start(String, Vec<HostFile>),
+    /// The node would start with this version, which is the operator's binary. The host does not keep it.
+    Candidate(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]

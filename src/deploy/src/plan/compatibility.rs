@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{Planner, refuse_if_any};
-use crate::Result;
+use super::{Host, Planner, refuse_if_any};
 use crate::formats::Formats;
 use crate::goal::Operation;
+use crate::step::Check;
+use crate::{Result, bail};
 
 impl Planner<'_> {
-    /// Checks that the hosts can change to the version `new`.
-    pub(super) fn check_compatibility(&self, new: &str) -> Result {
+    /// Checks that the hosts can change to the version `new`. If this adds steps, the decision has to wait for them.
+    pub(super) fn check_compatibility(&mut self, new: &str) -> Result {
         // No order of restarts helps with the data, so that refusal comes first.
         self.check_stored_formats(new)?;
         self.check_peer_protocol(new)
@@ -31,8 +32,8 @@ impl Planner<'_> {
             let Some(old_formats) = self.formats_of(old) else {
                 continue;
             };
-            for (name, written) in old_formats.stored {
-                if let Some(&read) = new_formats.stored.get(&name)
+            for (name, &written) in &old_formats.stored {
+                if let Some(&read) = new_formats.stored.get(name)
                     && !read.overlaps(written)
                 {
                     problems.push(format!(
@@ -53,70 +54,76 @@ impl Planner<'_> {
         refuse_if_any(problems)
     }
 
-    /// Nodes that are down do not count: they restart first, and meet only the binaries of the others.
-    fn check_peer_protocol(&self, new: &str) -> Result {
+    /// Advises an outage only once every node is known to start with `new`, so that the outage can end.
+    fn check_peer_protocol(&mut self, new: &str) -> Result {
         let mut problems = BTreeSet::new();
+        // Nodes that are down restart first, and meet only the binaries of the others.
         for node in self.nodes() {
-            if node.process.is_none() || self.is_down(node) {
-                continue;
-            }
-            match node.running_version() {
-                Some(old) if old == new => {}
-                Some(old) => problems.extend(self.peer_protocol_problem(old, new)),
-                None => {
-                    problems.insert(format!(
-                        "cannot tell whether {new} can share a cluster with {node}, which does not \
-                         run an installed binary"
-                    ));
-                }
+            if node.process.is_some() && !self.is_down(node) {
+                problems.extend(self.peer_protocol_problem(node, new));
             }
         }
-        let mut problems = Vec::from_iter(problems);
-        if !problems.is_empty() {
-            problems.push(
-                "the nodes cannot change to this binary one at a time. If there are releases between \
-                 the two, install each in turn. Otherwise accept an outage, which keeps the locks and \
-                 the rooms: run systemctl stop ticketing on every host, and rerun this command"
-                    .to_owned(),
-            );
+        if problems.is_empty() {
+            return Ok(());
         }
-        refuse_if_any(problems)
+        for node in self.nodes() {
+            if node.versions.contains(new) {
+                self.check(node, Check::Start(new.to_owned(), Vec::new()));
+            } else if let Operation::Upgrade(..) = self.goal.operation {
+                self.check(node, Check::Candidate(new.to_owned()));
+            }
+        }
+        if self.has_steps() {
+            return Ok(());
+        }
+        bail!(
+            "{}\nto change to this binary anyway, accept an outage, which keeps the locks and the \
+             rooms: run systemctl stop ticketing on every host, and rerun this command",
+            Vec::from_iter(problems).join("\n")
+        );
     }
 
-    fn peer_protocol_problem(&self, old: &str, new: &str) -> Option<String> {
+    fn peer_protocol_problem(&self, node: Host<'_>, new: &str) -> Option<String> {
+        let Some(old) = node.running_version() else {
+            return Some(format!(
+                "cannot tell whether {new} can share a cluster with {node}, which does not run an \
+                 installed binary"
+            ));
+        };
+        if old == new {
+            return None;
+        }
         let unknown = |version: &str| {
             format!(
                 "cannot tell whether {new} can share a cluster with {old}, because {version} does not \
-                 report its formats; it is damaged, or older than release 0.1.0"
+                 report its formats; it may be older than release 0.1.0"
             )
         };
-        let Some(Formats { peer_protocol, .. }) = self.formats_of(new) else {
+        let Some(new_formats) = self.formats_of(new) else {
             return Some(unknown(new));
         };
         let Some(old_formats) = self.formats_of(old) else {
             return Some(unknown(old));
         };
-        if peer_protocol.overlaps(old_formats.peer_protocol) {
+        let (supported, running) = (new_formats.peer_protocol, old_formats.peer_protocol);
+        if supported.overlaps(running) {
             return None;
         }
         Some(format!(
-            "{new} cannot share a cluster with {old}: it supports {peer_protocol} of the peer \
-             protocol, and the running nodes support {}",
-            old_formats.peer_protocol
+            "{new} cannot share a cluster with {old}: it supports {supported} of the peer protocol, \
+             and the running nodes support {running}. If there are releases between the two, install \
+             each in turn"
         ))
     }
 
     /// A version's name has its checksum, so any copy of the binary speaks for all.
-    fn formats_of(&self, version: &str) -> Option<Formats> {
-        let reported = match &self.goal.operation {
+    fn formats_of(&self, version: &str) -> Option<&Formats> {
+        match &self.goal.operation {
             Operation::Upgrade(own, formats) if own == version => formats.as_ref(),
             _ => {
                 let mut hosts = self.hosts.values().flatten();
                 hosts.find_map(|host| host.machine.formats.get(version))
             }
-        };
-        reported
-            .cloned()
-            .or_else(|| Formats::of_first_release(version))
+        }
     }
 }

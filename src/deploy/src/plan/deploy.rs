@@ -51,14 +51,25 @@ impl<'a> Planner<'a> {
         self.check_gateways();
         installs.iter().for_each(|install| self.place(install));
         self.observe();
-        self.update(&installs, Some(version))?;
-        self.start(&installs, version);
+        let node_version = self.cluster_version().unwrap_or(version);
+        self.update(&installs, Some(node_version))?;
+        self.start(&installs, node_version);
         self.reach_leader();
         self.deploy_gateways(installs[0].host.version().unwrap_or(version))?;
         self.record(false);
         self.gate(self.is_healthy(&self.active()));
         self.advise_after_deploy(version);
         Ok(())
+    }
+
+    /// The binary for a node that has none. The operator's may be unable to share a cluster with the other nodes.
+    fn cluster_version(&self) -> Option<&'a str> {
+        let mut nodes = self.nodes();
+        // Without the node's data, a host's binary is another node's.
+        nodes.retain(|&host| self.has_slots_data(host));
+        nodes.sort_by_key(|&host| (!self.is_serving(host), host.process.is_none()));
+        let installed = |host: Host<'a>| host.version().filter(|&own| host.versions.contains(own));
+        nodes.into_iter().find_map(installed)
     }
 
     pub(super) fn install(

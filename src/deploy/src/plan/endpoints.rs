@@ -7,21 +7,24 @@ use std::collections::BTreeMap;
 
 use super::{Host, Planner, refuse_if_any};
 use crate::facts::{Config, flag_value};
+use crate::goal::{Replacement, Target};
+use crate::inventory::Inventory;
 use crate::{Result, layout};
 
 /// How callers reach a service, such as `https://10.0.0.4:8225`, by the option's name in the inventory.
 type Endpoints = BTreeMap<&'static str, String>;
 
 impl Planner<'_> {
-    /// Checks the hosts whose files the run may change. A replaced node is not among them, because the operator
-    /// has named its new address.
+    /// Checks the hosts whose files the run may change.
     pub(super) fn check_endpoints(&mut self) -> Result {
         let mut changes = Vec::new();
         for host in self.nodes() {
             changes.extend(self.node_endpoint_changes(host));
         }
-        // A replacement leaves the gateways' units as they are.
-        if self.goal.replacement().is_none() {
+        if let Some(replacement) = self.goal.replacement() {
+            // A replacement leaves the gateways' units as they are.
+            changes.extend(self.replaced_endpoint_changes(replacement));
+        } else {
             for host in self.gateways() {
                 changes.extend(self.gateway_endpoint_changes(host));
             }
@@ -44,17 +47,31 @@ impl Planner<'_> {
     }
 
     fn node_endpoint_changes(&self, host: Host<'_>) -> Vec<String> {
-        let (Some(node), Some(installed)) = (self.state.slots.get(host.index), &host.config) else {
-            return Vec::new();
-        };
-        let wanted = layout::node_config(&self.goal.inventory, self.state, node);
-        let live = host.live_config().unwrap_or(installed);
         describe_changes(
             host,
-            &node_endpoints(live),
-            &node_endpoints(installed),
-            &node_endpoints(&Config::parse(&wanted)),
+            &node_endpoints(host.live_config()),
+            &node_endpoints(host.config.as_ref()),
+            &self.planned_endpoints(&self.goal.inventory, host.index),
         )
+    }
+
+    /// The command itself is the consent to a move to another host, and to the addresses that `HOST=` names.
+    fn replaced_endpoint_changes(&self, replacement: &Replacement) -> Vec<String> {
+        let target = Target::Node(replacement.slot);
+        let stays = replacement.old.login.is_at(self.goal.login(target));
+        let Some(host) = self.host(target).filter(|_| stays) else {
+            return Vec::new();
+        };
+        let listed = self.planned_endpoints(&replacement.before, replacement.slot);
+        let wanted = self.planned_endpoints(&self.goal.inventory, replacement.slot);
+        let mut live = node_endpoints(host.live_config());
+        live.retain(|name, _| wanted.get(name) == listed.get(name));
+        describe_changes(host, &live, &node_endpoints(host.config.as_ref()), &wanted)
+    }
+
+    fn planned_endpoints(&self, inventory: &Inventory, slot: usize) -> Endpoints {
+        let config = layout::node_config(inventory, self.state, &self.state.slots[slot]);
+        node_endpoints(Some(&Config::parse(&config)))
     }
 
     fn gateway_endpoint_changes(&self, host: Host<'_>) -> Vec<String> {
@@ -95,8 +112,11 @@ fn describe_changes(
     changes
 }
 
-fn node_endpoints(config: &Config) -> Endpoints {
+fn node_endpoints(config: Option<&Config>) -> Endpoints {
     let mut endpoints = Endpoints::new();
+    let Some(config) = config else {
+        return endpoints;
+    };
     if let (Some(address), Some([has_tls, _])) = (&config.client, config.tls) {
         let security = if has_tls { "with" } else { "without" };
         endpoints.insert("client", format!("{address} {security} TLS"));

@@ -151,7 +151,7 @@ impl Planner<'_> {
         is_own && host.version().is_some()
     }
 
-    fn has_slots_data(&self, host: Host<'_>) -> bool {
+    pub(super) fn has_slots_data(&self, host: Host<'_>) -> bool {
         (self.state.slots.get(host.index)).is_some_and(|node| self.data(node, host).is_some())
     }
 

@@ -28,6 +28,9 @@ impl<'a> Planner<'a> {
         };
         if let Some(version) = version {
             self.check_compatibility(version)?;
+            if self.has_steps() {
+                return Ok(());
+            }
         }
         for (host, version) in self.active().into_iter().zip(version.into_iter().cycle()) {
             // A gateway's host may just have got the binary for its node.

@@ -12,7 +12,7 @@ use signal_hook::iterator::Signals;
 use tempfile::TempDir;
 use ticketing_security::files;
 
-use crate::formats::Formats;
+use crate::formats::{self, Formats};
 use crate::goal::Goal;
 use crate::inventory::consists_of;
 use crate::layout::{HostFile, sha256};
@@ -115,8 +115,9 @@ impl Local {
 
     /// Returns `None` if the binary for the hosts does not report its formats.
     pub fn formats(&self) -> Option<Formats> {
-        let output = run(Command::new(&self.binary).arg("formats"), &[]).ok()?;
-        serde_json::from_slice(&output.stdout).ok()
+        let mut shell = Command::new("sh");
+        shell.args(["-c", formats::QUERY, "sh"]).arg(&self.binary);
+        Formats::parse(&run(&mut shell, &[]).ok()?.text())
     }
 
     pub fn read_state(&self) -> Result<Files> {

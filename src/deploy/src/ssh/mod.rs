@@ -28,6 +28,9 @@ const COPY_TIMEOUT_S: u32 = 300;
 const COMMAND_TIMEOUT_S: u32 = 150;
 /// Exceeds `TimeoutStopSec` in both units.
 const RESTART_TIMEOUT_S: u32 = 560;
+/// Saves the input as `$file` until the script ends. `check-config` runs it again as the service's user.
+const RECEIVE_BINARY: &str =
+    "file=$(mktemp -p /opt); trap 'rm $file' EXIT; cat > $file; chmod 755 $file";
 
 pub(crate) struct Ssh<'a> {
     goal: &'a Goal,
@@ -130,13 +133,17 @@ impl<'a> Ssh<'a> {
             Check::SingleNode(dir) => {
                 let id = self.goal.parse_state(self.read_state()?)?.cluster_id();
                 let (dir, id) = (quote(dir), id.map(|id| id.to_string()).unwrap_or_default());
-                let script = format!(
-                    "file=$(mktemp -p /opt); trap 'rm $file' EXIT; cat > $file; chmod 700 $file; \
-                     $file cluster check-replaceable {dir} '{id}'"
-                );
+                let script =
+                    format!("{RECEIVE_BINARY}; $file cluster check-replaceable {dir} '{id}'");
                 self.exec(target, &script, &self.binary("", None)?, COPY_TIMEOUT_S)?;
             }
             Check::Start(version, files) => self.check_start(target, version, files)?,
+            Check::Candidate(version) => {
+                let script = format!("{RECEIVE_BINARY}; $file check-config {CONFIG}");
+                let binary = self.binary(version, None)?;
+                let result = self.exec(target, &script, &binary, COPY_TIMEOUT_S);
+                self.judge_start(target, version, result)?;
+            }
         }
         Ok(())
     }
@@ -151,10 +158,21 @@ impl<'a> Ssh<'a> {
             }
             script = format!("trap 'rm /etc/ticketing/*{TRIAL}' EXIT; {script}{TRIAL}");
         }
+        let result = self.exec(target, &script, &[], COMMAND_TIMEOUT_S);
+        self.judge_start(target, version, result)
+    }
+
+    /// Interprets the `result` of `check-config`.
+    fn judge_start(
+        &self,
+        target: Target,
+        version: &str,
+        result: Result<Output, Failure>,
+    ) -> Result {
         let name = self.goal.name(target);
         let is_verdict =
             |code| code == 2 || u8::try_from(code).ok().and_then(Fatal::from_code).is_some();
-        match self.exec(target, &script, &[], COMMAND_TIMEOUT_S) {
+        match result {
             Ok(_) => Ok(()),
             Err(Failure { code, message }) if code.is_some_and(is_verdict) => {
                 let message = message.replace(TRIAL, "");

@@ -8,9 +8,9 @@ use std::time::UNIX_EPOCH;
 use ticketing_core::address::{Address, Host};
 use ticketing_core::fatal::Fatal;
 
-use super::connection::{Connection, TIMEOUT_S};
+use super::connection::{Connection, TIMEOUT_S, quote};
 use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
-use crate::formats::Formats;
+use crate::formats::{self, Formats};
 use crate::goal::{Goal, Operation, Target};
 use crate::inventory::Listener;
 use crate::layout::{CONFIG, RECORD, STARTED_CONFIG, VERSIONS};
@@ -50,9 +50,9 @@ uid          id -u $name 2> /dev/null || :
 sockets      only -e /proc/net/tcp{,6} | xargs -n 1 sed -n '1d; / 0A /!q; p'
 addresses    grep -B 1 '/32 host LOCAL' /proc/net/fib_trie"#;
 
-/// Prints a line for each binary, with its path and any formats that it reports. A broken one may hang.
+/// Prints a line for each binary, with its path and its reply to the script in `$query`. A broken one may hang.
 const FORMATS_PROBE: &str = r#"
-ask          ask() { echo "$1 $(timeout -k 1 5 "$1" formats < /dev/null 2> /dev/null)"; }
+ask          ask() { echo "$1 $(timeout -k 1 5 sh -c "$query" sh "$1" < /dev/null 2> /dev/null)"; }
 formats      for path in $(only -f /opt/ticketing/versions/*/ticketing); do ask $path; done"#;
 
 /// The process may end at any time.
@@ -261,8 +261,8 @@ fn version_at(path: &str) -> Option<String> {
 
 /// Parses a line of [`FORMATS_PROBE`].
 fn reported_formats(line: &str) -> Option<(String, Formats)> {
-    let (path, json) = line.split_once(' ')?;
-    Some((version_at(path)?, serde_json::from_str(json).ok()?))
+    let (path, reply) = line.split_once(' ')?;
+    Some((version_at(path)?, Formats::parse(reply)?))
 }
 
 pub(super) fn machine(connection: &Connection, goal: &Goal, target: Target) -> Result<Machine> {
@@ -271,7 +271,7 @@ pub(super) fn machine(connection: &Connection, goal: &Goal, target: Target) -> R
         probe += &format!("\n{kind} getent ahosts {} || :", address.host);
     }
     if matches!(goal.operation, Operation::Upgrade(..) | Operation::Rollback) {
-        probe += FORMATS_PROBE;
+        probe += &format!("\nquery query={}{FORMATS_PROBE}", quote(formats::QUERY));
     }
     let now_ms = || UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
     let before_ms = now_ms();

@@ -1,17 +1,18 @@
 //! An upgrade or a rollback between builds that cannot share a cluster or its data is refused before any stop.
 
 use super::assert_contains;
-use super::model::Command::{Rollback, Upgrade};
-use super::model::{BROKEN, GATEWAYS, Model, THREE, usual_formats};
+use super::model::Command::{Deploy, Rollback, Upgrade};
+use super::model::{BROKEN, GATEWAYS, Model, THREE};
 use crate::formats::{Formats, Supported};
 use crate::layout::{PREVIOUS, Service};
+use crate::ssh::local::Local;
 
 const STOP_ALL: &str = "run systemctl stop ticketing on every host, and rerun this command";
 
 fn with_peer_protocol(oldest: u32, newest: u32) -> Option<Formats> {
     Some(Formats {
         peer_protocol: Supported { oldest, newest },
-        ..usual_formats()
+        ..Formats::of_first_release()
     })
 }
 
@@ -80,7 +81,7 @@ fn an_incompatible_node_that_is_cut_off_can_be_rolled_back() {
 #[test]
 fn a_binary_that_cannot_read_the_data_is_refused_without_advising_an_outage() {
     let deployed = Model::upgraded(THREE);
-    for name in usual_formats().stored.into_keys() {
+    for name in Formats::of_first_release().stored.into_keys() {
         let mut formats = with_peer_protocol(2, 2).unwrap();
         formats.stored.insert(name.clone(), Supported::only(9));
         for (version, command) in [("v3", Upgrade("v3")), ("v1", Rollback)] {
@@ -105,23 +106,64 @@ fn a_rollback_after_a_new_format_is_in_use_stops_neither_a_node_nor_a_gateway() 
 }
 
 #[test]
-fn of_the_binaries_that_report_no_formats_only_the_first_release_is_known() {
-    let deployed = Model::deployed(THREE);
-    for (version, is_known) in [
-        ("0.1.0+87ee4872b539-0123456789ab", true),
-        ("0.1.0-0123456789ab", true),
-        ("0.1.0+3ea3b86d0000-0123456789ab", false),
-        ("0.2.0-0123456789ab", false),
-    ] {
-        let mut model = deployed.clone();
+fn a_binary_that_reports_no_formats_needs_all_nodes_stopped() {
+    let mut model = Model::deployed(THREE);
+    model.formats.insert("v2", None);
+    for command in [Upgrade("v2"), Rollback] {
+        assert_contains(
+            &model.assert_refuses(command, "v2 does not report its formats"),
+            STOP_ALL,
+        );
+        stop_all(&mut model);
+        model.succeed(command);
+    }
+}
+
+#[test]
+fn no_outage_is_advised_for_a_binary_that_would_not_start_after_it() {
+    for (version, command) in [("v3", Upgrade("v3")), ("v1", Rollback)] {
+        let mut model = Model::upgraded(THREE);
         model.formats.insert(version, None);
-        for command in [Upgrade(version), Rollback] {
-            if !is_known {
-                model.assert_refuses(command, &format!("{version} does not report its formats"));
-                stop_all(&mut model);
-            }
-            model.succeed(command);
-        }
+        model.cannot_read_data = Some(version);
+        let output = model.assert_refuses(command, "format version 6 is not supported");
+        assert!(!output.contains(STOP_ALL), "{output}");
+    }
+}
+
+#[test]
+fn a_node_that_lost_its_binary_gets_that_of_the_cluster() {
+    let mut model = Model::upgraded(THREE);
+    model.stop("a");
+    model.host("a").links.clear();
+    model.host("a").versions.clear();
+    model.succeed(Deploy);
+    assert_eq!(model.versions(Service::NODE.link), "v2 v2 v2");
+}
+
+#[test]
+fn of_the_binaries_without_the_formats_command_only_the_first_release_is_known() {
+    let dir = tempfile::tempdir().unwrap();
+    let local = Local::new(dir.path(), false).unwrap();
+    for (version, command, is_known) in [
+        ("0.1.0+87ee4872b539", "deploy", true),
+        ("0.1.0", "deploy", true),
+        ("0.1.0+3ea3b86d0000", "serve", false),
+        ("0.1.0", "serve", false),
+        ("0.2.0", "deploy", false),
+    ] {
+        let script = format!(
+            "case $1 in --version) echo ticketing {version} ;; {command}) echo usage ;; *) exit 2 ;; esac"
+        );
+        // A child writes the file, because a descriptor that another test's fork inherits would make it busy.
+        let mut bash = std::process::Command::new("bash");
+        bash.args([
+            "-c",
+            r#"printf '#!/bin/sh\n%s\n' "$0" > "$1" && chmod +x "$1""#,
+            &script,
+        ]);
+        assert!(bash.arg(&local.binary).status().unwrap().success());
+        let expected = is_known.then(Formats::of_first_release);
+        assert_eq!(local.formats(), expected, "{version} with {command}");
     }
 }
 

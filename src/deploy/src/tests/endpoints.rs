@@ -124,9 +124,15 @@ fn changes_that_break_no_caller_need_no_consent() {
 }
 
 #[test]
-fn a_replacement_needs_consent_only_for_the_other_nodes() {
+fn a_replacement_needs_consent_for_the_addresses_that_it_does_not_name() {
     let mut model = deployed();
     model.succeed(Replace("1", "b client=b:5300"));
+    model.edit_inventory("b:5300", "b:5301");
+    model.assert_refuses(
+        Replace("1", "b"),
+        "slot 1 (b): client= would change from b:5300",
+    );
+    model.edit_inventory("b:5301", "b:5300");
     model.edit_inventory("node c", "node c client=c:5300");
     model.assert_refuses(Replace("1", "d"), "slot 2 (c): client= would change");
     model.may_change_addresses = true;

@@ -74,7 +74,7 @@ pub struct Model {
     pub state: Files,
     pub hosts: BTreeMap<String, Host>,
     pub raft: Raft,
-    /// What a binary reports instead of the [`usual_formats`], by its version.
+    /// What a binary reports instead of the first release's formats, by its version.
     pub formats: BTreeMap<&'static str, Option<Formats>>,
     /// The version whose `check-config` finds an unknown format in the data.
     pub cannot_read_data: Option<&'static str>,
@@ -223,7 +223,7 @@ impl Model {
     fn formats_of(&self, version: &str) -> Option<Formats> {
         match self.formats.get(version) {
             Some(formats) => formats.clone(),
-            None => Some(usual_formats()),
+            None => Some(Formats::of_first_release()),
         }
     }
 
@@ -641,10 +641,6 @@ impl Model {
     }
 }
 
-pub fn usual_formats() -> Formats {
-    Formats::of_first_release("0.1.0-").unwrap()
-}
-
 /// `a.test` is another name of the host `a`.
 fn real_name(name: &str) -> &str {
     name.trim_end_matches(".test")
@@ -819,7 +815,7 @@ impl World for Run<'_> {
             {
                 Err("the host has no CPU 99".to_owned())
             }
-            (Step::Check(_, Check::Start(version, _)), _)
+            (Step::Check(_, Check::Start(version, _) | Check::Candidate(version)), _)
                 if model.cannot_read_data == Some(version) =>
             {
                 Err("format version 6 is not supported".to_owned())
