@@ -67,7 +67,7 @@ pub(crate) struct Machine {
     pub options_file: Option<String>,
     /// The data directories of single nodes that have run here.
     pub single_nodes: Vec<String>,
-    /// For an upgrade or a rollback: what the binaries that were installed before it report, by version.
+    /// For an upgrade or a rollback, the formats of the binaries that were installed before it, by version.
     pub formats: BTreeMap<String, Formats>,
 }
 

@@ -169,7 +169,7 @@ impl<'a> Planner<'a> {
         self.observe();
     }
 
-    /// What to do about a node or a gateway that fails after its restart.
+    /// The advice for a node or a gateway that fails after its restart.
     pub(super) fn remedy_after_restart(&self) -> &'static str {
         match self.goal.operation {
             Operation::Upgrade(..) => "Fix the cause and rerun the command, or run make rollback",

@@ -74,7 +74,7 @@ pub struct Model {
     pub state: Files,
     pub hosts: BTreeMap<String, Host>,
     pub raft: Raft,
-    /// What a binary reports instead of the first release's formats, by its version.
+    /// The binaries that do not report the first release's formats, by version.
     pub formats: BTreeMap<&'static str, Option<Formats>>,
     /// The version whose `check-config` finds an unknown format in the data.
     pub cannot_read_data: Option<&'static str>,
