@@ -40,6 +40,14 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
+    pub(super) fn of_config(path: &Path) -> Self {
+        Self {
+            config: Some(path.to_owned()),
+            dir: None,
+            admin: Vec::new(),
+        }
+    }
+
     pub(super) fn endpoints(&self) -> Result<Vec<Endpoint>, Failure> {
         if let Some(dir) = &self.dir {
             return endpoints_in(dir);

@@ -30,6 +30,7 @@ mod inherited;
 mod members;
 mod node_dir;
 mod origin;
+pub(super) mod setup;
 mod template;
 
 pub(super) const ADMIN_PORT: u16 = 7225;

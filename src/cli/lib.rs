@@ -91,6 +91,8 @@ enum Command {
     Log(log::Command),
     #[command(hide = true)]
     Deploy(ticketing_deploy::Args),
+    #[command(subcommand, hide = true)]
+    Setup(cluster::setup::Command),
     /// Print the versions of the peer protocol and the stored formats that this binary supports, as JSON.
     Formats,
     Completions(help::Completions),
@@ -233,6 +235,7 @@ pub fn run() -> ExitCode {
                 return ExitCode::from(FAILED);
             }
         },
+        Command::Setup(command) => cluster::setup::run(&command),
         Command::Formats => formats::run(),
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
         Command::Man(args) => args.write(Cli::command()).map_err(Failure::failed),

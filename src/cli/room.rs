@@ -4,6 +4,8 @@ mod invite;
 mod settings;
 mod status;
 
+pub(crate) use status::first_served;
+
 use std::time::{Duration, Instant};
 
 use serde_json::json;

@@ -92,7 +92,10 @@ fn a_cluster_keeps_the_locks_tokens_numbers_and_passes() -> Result {
     let held = stdout_of(dump.arg(cluster.node_dir(slot).join("data")))?;
     assert!(held.contains(&tokens[0].to_string()), "{held}");
     let leader = cluster.leader()?;
-    let (mut locks, mut gateway) = (cluster.connect(leader)?, cluster.connect(leader)?);
+    let (mut locks, mut gateway) = (
+        cluster.connect(leader)?,
+        cluster.connect_as_gateway(leader)?,
+    );
     for key in &keys {
         assert!(matches!(locks.acquire(key, 0, 1), Reply::Busy { .. }));
     }

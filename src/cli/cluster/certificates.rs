@@ -19,12 +19,16 @@ use crate::Failure;
 pub(super) const CA_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
 const NODE_FILE: &str = "node.pem";
+/// The certificate of the packaged node, and that of its gateway.
+pub(super) const LOOPBACK_FILE: &str = "loopback.pem";
 /// The subdirectories of a cluster's directory whose names start with this are gateways'.
 const GATEWAY_PREFIX: &str = "gateway-";
 /// The comma-separated hosts of the node's certificate. `make deploy` reads this file too.
 const HOSTS_FILE: &str = "certified-hosts";
 const CA_DAYS: u64 = 3_650;
 const NODE_DAYS: u64 = 365;
+/// Callers trust only this one certificate, whose key never leaves its host, so an expiry would protect nothing.
+const LOOPBACK_DAYS: u64 = 36_500;
 /// Certificates are valid from this long ago, so that hosts with slow clocks accept them.
 const BACKDATE: Duration = Duration::from_hours(1);
 
@@ -294,6 +298,18 @@ impl Authority {
         write_file(dir, HOSTS_FILE, join(hosts) + "\n", 0o644)?;
         Ok(dir.join(file))
     }
+}
+
+/// Writes a self-signed certificate for the loopback addresses, and its key, as `loopback.pem` and `loopback.key`.
+pub(super) fn write_for_loopback(dir: &Path) -> Result<(), Failure> {
+    let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
+    let mut params = params("Ticketing on loopback", hosts.into(), LOOPBACK_DAYS)?;
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let key = KeyPair::generate().map_err(Failure::failed)?;
+    let certificate = params.self_signed(&key).map_err(Failure::failed)?;
+    write_file(dir, "loopback.key", key.serialize_pem(), 0o600)?;
+    write_file(dir, LOOPBACK_FILE, certificate.pem(), 0o644)
 }
 
 /// The CA's name derives from its key, so the key alone is enough to issue certificates.

@@ -7,11 +7,15 @@ use std::path::{Path, PathBuf};
 use ticketing_client::ConfigFile;
 use ticketing_console::args::values::number;
 use ticketing_core::address::Address;
+use ticketing_core::auth::credentials::{Credential, gateway_name, is_gateway_name};
 use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
-use ticketing_node::limits::{CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS};
+use ticketing_node::limits::{
+    CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS, CREDENTIAL_NAME_BYTES,
+};
 use ticketing_security::files;
 use toml_edit::DocumentMut;
 
+use super::certificates::CA_FILE;
 use super::node_dir::{CONFIG_FILE, lock, parent, read, write_file};
 use super::{client_dir, new_token, origin};
 use crate::{Failure, node_config};
@@ -31,7 +35,8 @@ pub(crate) enum Command {
 /// Create a credential that may use only some keys, and a `client-NAME` directory for its clients.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Add {
-    /// The name shown in lock listings and metrics.
+    /// The name shown in lock listings and metrics. `gateway` or `gateway-NAME` makes a credential for gateways,
+    /// which can serve waiting rooms and gets their signing keys.
     #[arg(value_name = "NAME")]
     name: String,
     /// Allow the keys that start with this text, such as `shop/`. May be repeated.
@@ -90,7 +95,7 @@ struct Target {
     /// The address at which clients reach the single node [default: its listen address].
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "dir", value_parser = Address::dialable)]
     connect: Option<Address>,
-    /// The CA certificate for the clients, if the single node uses TLS.
+    /// The CA certificate for the clients, if the single node uses TLS [default: ca.pem beside its config].
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     tls_ca: Option<PathBuf>,
 }
@@ -109,12 +114,38 @@ pub(crate) fn run(command: &Command) -> Result<(), Failure> {
     };
     let _locked = lock(nodes.root())?;
     match command {
-        Command::Add(args) => args.target.add(&args.name, args.entry()),
+        Command::Add(args) => args.target.add(&args.name, args.entry()).map(drop),
         Command::Import(args) => import(args),
         Command::Remove(args) => remove(args),
     }?;
     outln!("run `make deploy`, or make the same changes on each node and send it SIGHUP");
     Ok(())
+}
+
+/// Gives a single node a gateway credential with the rights of `old`, and returns its token. The gateway connects as
+/// `client` does.
+pub(super) fn add_for_gateway(
+    node_config: &Path,
+    old: &Credential,
+    client: &ConfigFile,
+) -> Result<Vec<u8>, Failure> {
+    let _locked = lock(parent(node_config))?;
+    let listed = match configured_file(node_config)? {
+        Some(path) => CredentialsFile::load(&path).map_err(Failure::failed)?,
+        None => CredentialsFile::default(),
+    };
+    let entry = listed.0.get(&old.name).cloned();
+    let target = Target {
+        nodes: Nodes {
+            dir: None,
+            config: Some(node_config.to_owned()),
+        },
+        connect: client.connect.first().and_then(|at| at.parse().ok()),
+        tls_ca: client.tls_ca.clone(),
+    };
+    let mut name = gateway_name(&old.name);
+    name.truncate(CREDENTIAL_NAME_BYTES);
+    target.add(&name, entry.unwrap_or_else(CredentialEntry::for_all_keys))
 }
 
 fn import(args: &Import) -> Result<(), Failure> {
@@ -143,7 +174,7 @@ fn import(args: &Import) -> Result<(), Failure> {
         ));
     }
     live.into_iter()
-        .try_for_each(|(name, entry)| args.target.add(&name, entry))
+        .try_for_each(|(name, entry)| args.target.add(&name, entry).map(drop))
 }
 
 fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
@@ -185,6 +216,11 @@ fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
         fs::remove_dir_all(&dir).map_err(|error| Failure::at(&dir, error))?;
     }
     outln!("removed credential {name}; its token works until the nodes reload");
+    if is_gateway_name(name) {
+        outln!("its holders can forge passes until you delete its rooms and create them again");
+    } else if nodes.client_dir(&gateway_name(name)).exists() {
+        outln!("the credential {} is still valid", gateway_name(name));
+    }
     Ok(())
 }
 
@@ -210,8 +246,8 @@ impl Add {
 }
 
 impl Target {
-    /// Creates a credential with the rights of `entry` and a new token.
-    fn add(&self, name: &str, entry: CredentialEntry) -> Result<(), Failure> {
+    /// Creates a credential with the rights of `entry`, and returns its new token.
+    fn add(&self, name: &str, entry: CredentialEntry) -> Result<Vec<u8>, Failure> {
         let (token, dir) = (new_token()?, self.nodes.client_dir(name));
         let changes = self.plan(name, entry, &token)?;
         let client = match &self.nodes.config {
@@ -221,11 +257,15 @@ impl Target {
         };
         client_dir::make(&dir, &client, &token)?;
         changes.iter().try_for_each(Change::write)?;
+        let holders = match is_gateway_name(name) {
+            true => "it gets the signing keys of waiting rooms, so give only gateways",
+            false => "give its clients",
+        };
         outln!(
-            "created credential {name}; give its clients a copy of {}",
+            "created credential {name}; {holders} a copy of {}",
             dir.display()
         );
-        Ok(())
+        Ok(token)
     }
 
     /// Checks that every node can take the credential, and changes none.
@@ -258,7 +298,10 @@ impl Target {
                 "every node of a cluster needs the credential; pass --dir instead of --config",
             ));
         }
-        if config.tls.is_some() && self.tls_ca.is_none() {
+        let beside = parent(path).join(CA_FILE);
+        let beside = (config.tls.is_some() && beside.exists()).then_some(beside);
+        let tls_ca = self.tls_ca.clone().or(beside);
+        if config.tls.is_some() && tls_ca.is_none() {
             return Err(Failure::bad_usage("the node uses TLS; pass --tls-ca"));
         }
         let address = self.connect.as_ref().unwrap_or(&config.listen).to_string();
@@ -266,7 +309,7 @@ impl Target {
             .map_err(|it| Failure::bad_usage(format!("{it}; pass --connect")))?;
         Ok(ConfigFile {
             connect: vec![address],
-            tls_ca: self.tls_ca.clone(),
+            tls_ca,
             ..ConfigFile::default()
         })
     }

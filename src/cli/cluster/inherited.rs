@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use ticketing_core::address::Address;
-use ticketing_node::config::CredentialsFile;
+use ticketing_core::auth::credentials::{GATEWAY_NAME, is_gateway_name};
+use ticketing_node::config::{CredentialEntry, CredentialsFile};
 use ticketing_security::files;
 use toml::{Table, Value};
 
+use super::certificates::LOOPBACK_FILE;
+use super::new_token;
 use super::node_dir::{parent, read};
 use crate::{Failure, node_config};
 
@@ -44,6 +47,7 @@ impl Inherited {
                  import` copies named credentials"
                     .to_owned(),
             );
+            inherited.ensure_gateway_credential()?;
             return Ok((from.to_owned(), inherited));
         }
         // Use only the message of an error: the rest quotes a line, which might contain a secret.
@@ -68,6 +72,7 @@ impl Inherited {
         if let Some(path) = take_path("credentials_file") {
             inherited.add_credentials(&path)?;
         }
+        inherited.ensure_gateway_credential()?;
         let is_required = config.remove("require_read_token") == Some(true.into());
         let admin = config
             .get("admin")
@@ -79,7 +84,8 @@ impl Inherited {
         inherited.sections = sections;
         let dropped = rest.iter().filter(|(key, value)| {
             let is_usual = USUAL.contains(&(key, value.as_str().unwrap_or_default()));
-            !REPLACED.contains(&key.as_str()) && !is_usual
+            let certificate = value.get("certificate_file").and_then(Value::as_str);
+            !REPLACED.contains(&key.as_str()) && !is_usual && certificate != Some(LOOPBACK_FILE)
         });
         inherited.warnings.extend(dropped.map(|(key, _)| {
             format!("the setting `{key}` was not copied; if the nodes need it, set it in each ticketing.toml")
@@ -109,6 +115,21 @@ impl Inherited {
                 self.credentials.0.insert(name, entry);
             }
         }
+        Ok(())
+    }
+
+    /// A cluster always needs tokens, so the gateways of a node that needed none could not serve its rooms.
+    fn ensure_gateway_credential(&mut self) -> Result<(), Failure> {
+        if self.credentials.0.keys().any(|name| is_gateway_name(name)) {
+            return Ok(());
+        }
+        let token_file = format!("credential-{GATEWAY_NAME}.token");
+        self.tokens.insert(token_file.clone(), new_token()?);
+        let entry = CredentialEntry {
+            token_file: token_file.into(),
+            ..CredentialEntry::for_all_keys()
+        };
+        self.credentials.0.insert(GATEWAY_NAME.to_owned(), entry);
         Ok(())
     }
 

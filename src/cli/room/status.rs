@@ -50,6 +50,12 @@ pub(super) fn fetch(nodes: &Nodes, name: Option<&str>) -> Result<Rooms, Failure>
     }
 }
 
+/// The name of a room that a gateway serves. Returns `None` if the nodes cannot tell.
+pub(crate) fn first_served(nodes: &Nodes) -> Option<String> {
+    let mut rooms = fetch(nodes, None).ok()?.rooms.into_iter();
+    Some(rooms.find(|room| room.unserved.is_none())?.name)
+}
+
 fn table(rooms: &[RoomStatus]) -> String {
     if rooms.is_empty() {
         return "there are no rooms; add one with `ticketing room create NAME --rate 600/min`\n"

@@ -35,8 +35,7 @@ pub struct GatewayOptions {
 impl Site {
     /// Starts the nodes and the gateways, with a room that has `settings`, such as `--rate=10/s`.
     pub fn start(mut cluster: Cluster, options: GatewayOptions, settings: &str) -> Result<Self> {
-        let dir = format!("--dir={}", cluster.root().display());
-        cluster.command(&["credential", "add", "shop", "--prefix=shop/", &dir])?;
+        cluster.add_gateway_credential(&["shop/"])?;
         cluster.start_all()?;
         let mut site = Self {
             gateways: Vec::new(),
@@ -56,7 +55,7 @@ impl Site {
 
     /// The `client.toml` of the gateways' credential, which covers `shop/`.
     pub fn client_config(&self) -> PathBuf {
-        self.cluster.root().join("client-shop/client.toml")
+        self.cluster.root().join("client-gateway/client.toml")
     }
 
     /// Kills any running gateways first.
@@ -102,13 +101,16 @@ impl Site {
         const PREVIOUS: &str = "previous_token_file = 'previous.token'\n";
         let token = format!("{:032x}", fastrand::u128(..));
         for slot in 0..self.cluster.slots() {
-            let file = self.cluster.node_dir(slot).join("credential-shop.token");
+            let file = self.cluster.node_dir(slot).join("credential-gateway.token");
             fs::copy(&file, file.with_file_name("previous.token")).expect("copy the token");
             fs::write(file, &token).expect("write the token");
         }
         self.reload_credentials(|text| text + PREVIOUS)?;
-        fs::write(self.cluster.root().join("client-shop/client.token"), token)
-            .expect("write the token");
+        fs::write(
+            self.cluster.root().join("client-gateway/client.token"),
+            token,
+        )
+        .expect("write the token");
         for index in 0..self.gateways.len() {
             self.restart_gateway(index, Signal::TERM)?;
         }

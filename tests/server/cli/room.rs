@@ -389,7 +389,7 @@ fn a_single_node_keeps_its_rooms_and_never_shows_their_keys() {
 #[test]
 fn a_gateway_discovers_only_the_rooms_of_its_credential() {
     let server = Server::start(options());
-    let token = server.add_credential("shop", "--prefix=shop/");
+    let token = server.add_credential("gateway", "--prefix=shop/");
     let names = Vec::from_iter((0..10).map(|it| format!("shop/{it}")));
     let settings = json!({"rate_per_min": 1, "health_url": "http://shop/"});
     for name in names.iter().map(String::as_str).chain(["bank/a"]) {
@@ -415,7 +415,7 @@ fn a_crowd_uses_none_of_the_limits_for_locks() {
     let server = Server::start(
         options().limits("room_numbers = 4096\nrequests_in_flight = 1\nwaiters_per_shard = 1"),
     );
-    let token = server.add_credential("shop", "--prefix=shop/ --acquires=1");
+    let token = server.add_credential("gateway", "--prefix=shop/ --acquires=1");
     for name in ["shop/a", "bank/a"] {
         room(
             &server,

@@ -8,6 +8,7 @@ mod client_port;
 mod core_dump;
 mod credentials;
 mod escaping;
+mod gateway_credentials;
 mod generated_files;
 mod listening;
 mod mitm;

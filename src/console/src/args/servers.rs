@@ -83,9 +83,12 @@ impl Servers {
         };
         // `cluster init` issues all certificates from the CA that the peers trust.
         let peer_ca = || path(node.get("peers")?.get("tls")?.get("authority_file"));
+        // The package's single node has no peers.
+        let own_ca = || Some(base.join("ca.pem")).filter(|path| path.exists());
         let tls_ca = node.get("tls").map(|_| {
             let missing = "the node uses TLS, but its config names no CA; pass --tls-ca FILE";
-            self.tls_ca.clone().or_else(peer_ca).ok_or(missing)
+            let found = self.tls_ca.clone().or_else(peer_ca).or_else(own_ca);
+            found.ok_or(missing)
         });
         Ok(ConfigFile {
             connect: vec![local_address(required("listen")?)],

@@ -12,6 +12,31 @@ use crate::metrics::counters::Counter;
 /// The [`Credential::id`] of the plain client token, which has no name and no restrictions.
 pub const UNNAMED: u32 = 0;
 
+/// The name of a credential that was made for gateways, or the start of that name before a hyphen.
+///
+/// The name is the only mark, so a node of any release accepts such a credential. Gateways can therefore switch to it
+/// before an upgrade, and keep it through a rollback.
+pub const GATEWAY_NAME: &str = "gateway";
+
+/// The advice for a gateway that serves rooms with an application's token.
+pub const GATEWAY_CREDENTIAL_REMEDY: &str = "create a credential with `ticketing credential add gateway-NAME`, \
+    and restart the gateway with its client.toml; see docs/guide/securing.md#gateway-credentials";
+
+/// Whether the credential with this name was made for gateways.
+#[must_use]
+pub fn is_gateway_name(name: &str) -> bool {
+    name.split('-').next() == Some(GATEWAY_NAME)
+}
+
+/// The usual name of the gateway credential that goes with an application's. The plain client token's name is empty.
+#[must_use]
+pub fn gateway_name(application: &str) -> String {
+    match application {
+        "" => GATEWAY_NAME.to_owned(),
+        _ => format!("{GATEWAY_NAME}-{application}"),
+    }
+}
+
 /// The rights of the clients that know one of `tokens`. Limits apply to each node.
 #[derive(Clone, Debug)]
 pub struct Credential {
@@ -93,6 +118,16 @@ impl Credential {
             .any(|it| key.starts_with(it.as_bytes()))
     }
 
+    /// Whether its clients may serve waiting rooms, and so get their signing keys. On a node that needs no token, all
+    /// clients may.
+    #[must_use]
+    pub fn may_serve_rooms(&self) -> bool {
+        match self.id {
+            UNNAMED => self.tokens.current.is_none(),
+            _ => is_gateway_name(&self.name),
+        }
+    }
+
     /// Maps the ID from a Hello to one that starts with this credential's ID, so that the client
     /// cannot resume or cancel the acquires of another credential.
     #[must_use]
@@ -169,6 +204,12 @@ impl Login {
     #[must_use]
     pub fn named(&self) -> Option<&Credential> {
         (self.credential.id != UNNAMED).then_some(&self.credential)
+    }
+
+    /// See [`Credential::may_serve_rooms`]. A reload never changes this for a connection that stays open.
+    #[must_use]
+    pub fn may_serve_rooms(&self) -> bool {
+        self.credential.may_serve_rooms()
     }
 
     #[must_use]

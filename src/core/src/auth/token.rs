@@ -11,6 +11,9 @@ use ticketing_protocol::limits::CLIENT_TOKEN_MIN_BYTES;
 /// Environment variable for the client token. Takes precedence over a file.
 pub const CLIENT_TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 
+/// Environment variable for the token of the credential `gateway`. Takes precedence over a file.
+pub const GATEWAY_CLIENT_TOKEN_VARIABLE: &str = "TICKETING_GATEWAY_CLIENT_TOKEN";
+
 /// Environment variable for the admin token. Takes precedence over a file.
 pub const ADMIN_TOKEN_VARIABLE: &str = "TICKETING_ADMIN_TOKEN";
 

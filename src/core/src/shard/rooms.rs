@@ -6,12 +6,14 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::SyncSender;
 
-use ticketing_protocol::Reply;
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
+use ticketing_protocol::{ErrorCode, Reply};
 
 use super::connection::{InFlight, ReplyFormat};
 use super::{ConnectionId, Shard};
-use crate::auth::credentials::Credentials;
+use crate::auth::credentials::{
+    Credential, Credentials, GATEWAY_CREDENTIAL_REMEDY, Login, UNNAMED,
+};
 use crate::channels::inspect::RoomEdit;
 use crate::channels::messages::RoomMessage;
 use crate::locks::{LockReply, Refusal, shard_of};
@@ -47,13 +49,21 @@ impl Shard {
         name: &[u8],
         request: RoomRequest<&str>,
     ) {
-        let shard = if let RoomRequest::Discover { cursor } = request {
+        let Some(login) = self.connections.get(connection).map(|open| &open.login) else {
+            return;
+        };
+        if let RoomRequest::Discover { .. } = request {
             // Every rooms listener sends this each second, even before its first visitor.
             let until_ms = self.now_ms() + GATEWAY_SILENCE_MS;
-            if let Some(gateway) = self.connections.get(connection) {
-                let usage = gateway.login.usage();
-                usage.serves_rooms_until_ms.fetch_max(until_ms, Relaxed);
-            }
+            let usage = login.usage();
+            usage.serves_rooms_until_ms.fetch_max(until_ms, Relaxed);
+        }
+        // This counts as no refusal, because a gateway that is used only for locks may have a rooms listener too.
+        if request.needs_gateway_credential() && !login.may_serve_rooms() {
+            let code = ErrorCode::PermissionDenied;
+            return self.reply(connection, Reply::Error { request_id, code });
+        }
+        let shard = if let RoomRequest::Discover { cursor } = request {
             // The cursor may come from a former leader with more shards.
             (cursor / CURSORS_PER_SHARD).min(self.to_shards.len() as u32 - 1) as u16
         } else if let Some(code) = self.denial(connection, |it| it.allows(name)) {
@@ -244,14 +254,8 @@ impl Shard {
         request_id: u64,
         mut reply: RoomReply,
     ) {
-        if let RoomReply::Discovered { name, .. } = &mut reply
-            && let Some(credential) = self
-                .connections
-                .get(connection)
-                .and_then(|it| it.login.named())
-            && !credential.allows(name.as_bytes())
-        {
-            *name = Box::default();
+        if let Some(open) = self.connections.get(connection) {
+            withhold_secrets(&mut reply, &open.login);
         }
         self.connections.end_request(connection, request_id);
         self.connections
@@ -259,22 +263,47 @@ impl Shard {
     }
 }
 
+/// Removes the parts of a reply that the client with this `login` may not know.
+fn withhold_secrets(reply: &mut RoomReply, login: &Login) {
+    match (reply, login.named()) {
+        (RoomReply::Info(info), _) if !login.may_serve_rooms() => info.redact(),
+        (RoomReply::Discovered { name, .. }, Some(credential))
+            if !credential.allows(name.as_bytes()) =>
+        {
+            *name = Box::default();
+        }
+        _ => {}
+    }
+}
+
 /// Returns `None` if some gateway would serve the room as soon as a visitor arrives.
 fn why_unserved(now_ms: u64, credentials: &Credentials, room: &str) -> Option<String> {
-    let all = credentials.0.iter();
-    let mut in_use = all.filter(|it| now_ms < it.usage.serves_rooms_until_ms.load(Relaxed));
-    if in_use.clone().any(|it| it.allows(room.as_bytes())) {
+    let all = credentials.0.iter().map(|credential| &**credential);
+    let in_use = all.filter(|own| now_ms < own.usage.serves_rooms_until_ms.load(Relaxed));
+    let (of_gateways, others): (Vec<&Credential>, Vec<&Credential>) =
+        in_use.partition(|credential| credential.may_serve_rooms());
+    let allows_room = |credential: &&Credential| credential.allows(room.as_bytes());
+    if of_gateways.iter().any(allows_room) {
         return None;
     }
-    Some(match in_use.next() {
-        Some(it) => format!(
+    if let Some(credential) = others.into_iter().find(allows_room) {
+        let used = match credential.id {
+            UNNAMED => "the plain client token".to_owned(),
+            _ => format!("the credential {}", credential.name),
+        };
+        return Some(format!(
+            "a gateway uses {used}, which may not serve rooms; {GATEWAY_CREDENTIAL_REMEDY}"
+        ));
+    }
+    Some(match of_gateways.first() {
+        Some(credential) => format!(
             "no gateway's credential allows this name; add it to the prefixes in credentials.toml, or use an \
              allowed name here and in the proxy. The credential {} allows {}",
-            it.name,
-            it.prefixes.join(", ")
+            credential.name,
+            credential.prefixes.join(", ")
         ),
-        None => "no gateway with --rooms-listen is connected; start one, or see its log. After a move to a \
-                 cluster or a change of tokens, it needs the new client.toml"
+        None => "no gateway with --rooms-listen is connected, or none may use this name; start one, or see its \
+                 log. After a move to a cluster or a change of tokens, it needs the new client.toml"
             .to_owned(),
     })
 }
@@ -282,21 +311,27 @@ fn why_unserved(now_ms: u64, credentials: &Credentials, room: &str) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::credentials::Credential;
     use crate::auth::token::{AuthToken, AuthTokens};
 
     #[test]
     fn a_room_needs_a_recent_gateway_whose_credential_allows_it() {
-        let credentials = [("bank", 20), ("shop", 10)].map(|(name, until_ms)| {
-            let mut it = Credential::new(name, AuthTokens::one(AuthToken::none()));
-            it.prefixes = vec![format!("{name}/")];
-            it.usage.serves_rooms_until_ms.store(until_ms, Relaxed);
-            it.into()
+        let credentials = [
+            ("gateway-bank", "bank/", 30),
+            ("shop", "shop/", 20),
+            ("gateway-shop", "shop/", 10),
+        ];
+        let credentials = credentials.map(|(name, prefix, until_ms)| {
+            let mut credential = Credential::new(name, AuthTokens::one(AuthToken::none()));
+            credential.prefixes = vec![prefix.to_owned()];
+            let usage = &credential.usage;
+            usage.serves_rooms_until_ms.store(until_ms, Relaxed);
+            credential.into()
         });
         let credentials = Credentials(credentials.into());
         let at = |now_ms| why_unserved(now_ms, &credentials, "shop/sale");
         assert_eq!(at(9), None);
-        assert!(at(10).unwrap().ends_with("bank allows bank/"));
-        assert!(at(20).unwrap().contains("--rooms-listen"));
+        assert!(at(10).unwrap().contains("uses the credential shop,"));
+        assert!(at(20).unwrap().ends_with("gateway-bank allows bank/"));
+        assert!(at(30).unwrap().contains("--rooms-listen"));
     }
 }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ticketing_client::{Client, InvalidArgument, RoomError};
+use ticketing_core::auth::credentials::GATEWAY_CREDENTIAL_REMEDY;
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 use tokio::sync::watch;
@@ -117,7 +118,7 @@ impl Directory {
                 }
                 Ok(_) => break unknown_room(name),
                 Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => {
-                    break forbidden_room(name);
+                    break self.why_denied(name).await;
                 }
                 // This includes a refused access token, which is logged elsewhere. Visitors see it as an
                 // outage.
@@ -126,6 +127,17 @@ impl Directory {
             }
         };
         Entry::Refused(cause)
+    }
+
+    /// A Discover request names no room, so only the kind of the credential can get it denied.
+    async fn why_denied(&self, name: &str) -> String {
+        let discover = RoomRequest::Discover { cursor: 0 };
+        match self.client.room(name, discover).await {
+            Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => format!(
+                "the gateway uses an application's token, which may not serve rooms; {GATEWAY_CREDENTIAL_REMEDY}"
+            ),
+            _ => forbidden_room(name),
+        }
     }
 }
 

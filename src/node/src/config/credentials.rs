@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use ticketing_core::auth::credentials::{Credential, Credentials};
-use ticketing_core::auth::token::{AuthToken, AuthTokens};
+use ticketing_core::auth::credentials::{Credential, Credentials, GATEWAY_NAME};
+use ticketing_core::auth::token::{AuthToken, AuthTokens, GATEWAY_CLIENT_TOKEN_VARIABLE};
 use ticketing_protocol::validate_key;
 use ticketing_security::files;
 
 use super::memory::lowered;
-use super::{Deleted, MemoryBudget, Problems, Source, in_range};
+use super::{Deleted, MemoryBudget, Problems, Source, in_range, token};
 use crate::limits::{
     CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_ACQUIRES_DEFAULT, CREDENTIAL_CONNECTIONS_DEFAULT,
     CREDENTIAL_LOCKS, CREDENTIAL_LOCKS_DEFAULT, CREDENTIAL_NAME_BYTES, CREDENTIAL_PREFIXES_MAX,
@@ -73,6 +73,19 @@ impl CredentialsFile {
 }
 
 impl CredentialEntry {
+    /// An entry that allows every key, with the default limits. The caller must set its token file.
+    #[must_use]
+    pub fn for_all_keys() -> Self {
+        Self {
+            token_file: PathBuf::new(),
+            previous_token_file: None,
+            prefixes: vec![String::new()],
+            connections: None,
+            acquires: None,
+            locks: None,
+        }
+    }
+
     /// The current token's file, then the previous one's.
     pub fn token_files(&self) -> impl Iterator<Item = &PathBuf> {
         std::iter::once(&self.token_file).chain(&self.previous_token_file)
@@ -141,7 +154,8 @@ impl CredentialEntry {
     }
 }
 
-/// Combines the `plain` client token with the credentials in the file at `path`.
+/// Combines the `plain` client token with the credentials in the file at `path`, and with the gateways' token in the
+/// environment.
 pub(super) fn read(
     plain: Option<AuthTokens>,
     path: Option<PathBuf>,
@@ -169,6 +183,14 @@ pub(super) fn read(
                 Ok(credential) => all.extend(credential.map(Arc::new)),
                 Err(problem) => problems.push(format!("credential {name:?}: {problem}")),
             }
+        }
+    }
+    let gateway_token = token(None, GATEWAY_CLIENT_TOKEN_VARIABLE, problems);
+    if !gateway_token.is_none() {
+        let tokens = AuthTokens::one(gateway_token);
+        match all.iter_mut().find(|own| own.name == GATEWAY_NAME) {
+            Some(listed) => Arc::make_mut(listed).tokens.current = tokens.current,
+            None => all.push(Arc::new(Credential::new(GATEWAY_NAME, tokens))),
         }
     }
     Credentials(all)

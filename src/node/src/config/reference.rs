@@ -4,7 +4,8 @@ use std::fmt::{Display, Write as _};
 use std::ops::RangeInclusive;
 
 use ticketing_core::auth::token::{
-    ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE, READ_TOKEN_VARIABLE,
+    ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, GATEWAY_CLIENT_TOKEN_VARIABLE,
+    PEER_TOKEN_VARIABLE, READ_TOKEN_VARIABLE,
 };
 
 use super::{Limits, LogConfig, RaftConfig, sections};
@@ -151,8 +152,12 @@ fn top() -> Section {
             optional(
                 "credentials_file",
                 "\"credentials.toml\"",
-                "Named client credentials, as written by `ticketing credential add`. With this \
-                 setting, client_token_file is optional, and every client needs a token.",
+                format!(
+                    "Named client credentials, as written by `ticketing credential add`. With this \
+                     setting, client_token_file is optional, and every client needs a token. \
+                     {GATEWAY_CLIENT_TOKEN_VARIABLE} sets the token of the credential `gateway`, \
+                     which allows every key unless this file lists it."
+                ),
             ),
             optional(
                 "admin_token_file",

@@ -136,6 +136,11 @@ pub enum RoomReply {
 }
 
 impl<M: AsRef<str>> RoomRequest<M> {
+    /// Whether only a gateway's credential may send it. Any credential that covers a room may close and reopen it.
+    pub fn needs_gateway_credential(&self) -> bool {
+        !matches!(self, Self::Close { .. } | Self::Reopen)
+    }
+
     /// Converts between the owned and the borrowed form.
     pub fn convert<'a, N: From<&'a str>>(&'a self) -> RoomRequest<N> {
         match *self {

@@ -175,6 +175,13 @@ impl RoomInfo {
         + HEALTH_URL_MAX_BYTES
         + HEALTH_EXPECT_MAX_BYTES;
 
+    /// Removes all that only gateways may know: the signing key, and the health check, whose URL may have a secret.
+    pub fn redact(&mut self) {
+        self.key = SigningKey([0; 32]);
+        self.health_check.url.clear();
+        self.health_check.expect.clear();
+    }
+
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let check = &self.health_check;
         let mut bytes = [

@@ -56,7 +56,7 @@ fn shows_locks_and_leader_failure() -> Result {
         "--admin",
         &cluster.admins(),
     ])?;
-    let mut gateway = cluster.connect(leader)?;
+    let mut gateway = cluster.connect_as_gateway(leader)?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let room_id = gateway.room_id("shop/tour");
     gateway.room_requests(
@@ -404,6 +404,7 @@ fn save_screenshots(browser: &Browser, prefix: &str) {
 /// so its dashboard requires the admin token.
 fn start_cluster() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::create()?;
+    cluster.add_gateway_credential(&["shop/"])?;
     cluster.add_settings("allow_cleartext = true")?;
     let admin = cluster.admin(2);
     let public = format!("0.0.0.0:{}", admin.port());

@@ -249,7 +249,24 @@ impl Cluster {
 
     /// Opens an authenticated client connection to a node.
     pub fn connect(&self, slot: usize) -> Result<RawClient> {
-        let (address, token) = (self.client_address(slot), self.token("client"));
+        self.connect_with(slot, &self.token("client"))
+    }
+
+    /// Creates the credential `gateway`, for the nodes' next start.
+    pub fn add_gateway_credential(&self, prefixes: &[&str]) -> Result {
+        let dir = format!("--dir={}", self.root().display());
+        let mut args = vec!["credential", "add", "gateway", &dir];
+        args.extend(prefixes.iter().flat_map(|prefix| ["--prefix", prefix]));
+        self.command(&args).map(drop)
+    }
+
+    /// Like [`Cluster::connect`], with the credential `gateway`.
+    pub fn connect_as_gateway(&self, slot: usize) -> Result<RawClient> {
+        self.connect_with(slot, &self.token("credential-gateway"))
+    }
+
+    fn connect_with(&self, slot: usize, token: &str) -> Result<RawClient> {
+        let address = self.client_address(slot);
         RawClient::try_connect_to(address, token.as_bytes(), &self.fingerprint())
             .map_err(|error| format!("cannot connect to {address}: {error}"))
     }

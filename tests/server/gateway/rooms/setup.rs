@@ -28,7 +28,7 @@ fn errors_name_the_remedy_and_no_path_reaches_the_lock_api() {
     let mut command = ticketing();
     command.env(
         "TICKETING_CLIENT_TOKEN",
-        server.add_credential("shop", "--prefix=shop/"),
+        server.add_credential("gateway-shop", "--prefix=shop/"),
     );
     let gateway =
         Gateway::spawn(command, &[LISTEN, &format!("--connect={}", server.address)]).unwrap();

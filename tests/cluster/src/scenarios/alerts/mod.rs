@@ -90,6 +90,7 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     for slot in 0..NODES {
         extend_config(&cluster.node_dir(slot), &config)?;
     }
+    cluster.add_gateway_credential(&["tour"])?;
     let certificate = certificates::enable_peer_tls(&cluster)?;
     cluster.bootstrap()?;
     // Start the diverged node last, so that it is a follower.
@@ -169,7 +170,7 @@ fn stall_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
         |args: &[&str]| cluster.command(&[&["room"], args, &["tour", "--admin", &admins]].concat());
     room(&["create", "--rate", "600/min"])?;
     room(&["pause"])?;
-    let mut gateway = cluster.connect_leader()?;
+    let mut gateway = cluster.connect_as_gateway(cluster.leader()?)?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let room_id = gateway.room_id("tour");
     gateway.room(
@@ -215,7 +216,7 @@ fn fill_a_room(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let admins = format!("--admin={}", cluster.admins());
     cluster.command(&["room", "set", "tour", "--network-share=off", &admins])?;
     cluster.command(&["room", "pause", "tour", &admins])?;
-    let mut gateway = cluster.connect_leader()?;
+    let mut gateway = cluster.connect_as_gateway(cluster.leader()?)?;
     gateway.hello(ClientId([1; 16]), "gateway");
     let join = RoomRequest::Join {
         room_id: gateway.room_id("tour"),
