@@ -1,5 +1,6 @@
 # One Ticketing node and its HTTP gateway, for development and CI. Load the release's image first, and keep
-# seccomp.json beside this file. The default tokens are public, so the ports are published only on loopback.
+# seccomp.json and a file .env with your own tokens beside this file; see docs/guide/installing.md#containers.
+# Nothing is encrypted, so the ports are published only on loopback.
 x-ticketing: &ticketing
   image: localhost/ticketing:@VERSION@
   read_only: true
@@ -11,9 +12,10 @@ services:
     <<: *ticketing
     command: serve --listen 0.0.0.0:5225 --admin 0.0.0.0:7225 --data-dir /var/lib/ticketing/data --allow-cleartext
     environment:
-      TICKETING_CLIENT_TOKEN: &client-token ${TICKETING_CLIENT_TOKEN:-development-client-token}
-      TICKETING_ADMIN_TOKEN: ${TICKETING_ADMIN_TOKEN:-development-admin-token}
-      TICKETING_READ_TOKEN: ${TICKETING_READ_TOKEN:-development-read-token}
+      TICKETING_CLIENT_TOKEN: ${TICKETING_CLIENT_TOKEN:?put a random token in .env}
+      TICKETING_GATEWAY_CLIENT_TOKEN: &gateway-client-token ${TICKETING_GATEWAY_CLIENT_TOKEN:?put a random token in .env}
+      TICKETING_ADMIN_TOKEN: ${TICKETING_ADMIN_TOKEN:?put a random token in .env}
+      TICKETING_READ_TOKEN: ${TICKETING_READ_TOKEN:?put a random token in .env}
     # The default profile blocks io_uring.
     security_opt: [seccomp=seccomp.json]
     ulimits:
@@ -35,8 +37,8 @@ services:
       gateway --listen 0.0.0.0:8225 --rooms-listen 0.0.0.0:8226 --connect node:5225 --allow-cleartext
       --drain-timeout 3s ${GATEWAY_OPTIONS:- }
     environment:
-      TICKETING_CLIENT_TOKEN: *client-token
-      TICKETING_GATEWAY_TOKEN: ${TICKETING_GATEWAY_TOKEN:-development-gateway-token}
+      TICKETING_CLIENT_TOKEN: *gateway-client-token
+      TICKETING_GATEWAY_TOKEN: ${TICKETING_GATEWAY_TOKEN:?put a random token in .env}
       # A room's health check also trusts the CA certificates in ./gateway.
       SSL_CERT_DIR: /etc/ssl/certs:/etc/ticketing-gateway
     working_dir: /etc/ticketing-gateway

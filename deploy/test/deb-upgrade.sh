@@ -4,7 +4,7 @@
 # shellcheck source=upgrades/sale.sh
 source "$TESTS/upgrades/sale.sh"
 # The installation follows the guide of its time.
-DOCS=$PREVIOUS_RELEASE/share/doc/ticketing/docs
+NEW_DOCS=$DOCS DOCS=$PREVIOUS_RELEASE/share/doc/ticketing/docs
 STATE=$INVENTORY.cluster
 GATEWAY_HOSTS=(0 1)
 
@@ -77,8 +77,34 @@ use_gateways "${GATEWAY_HOSTS[@]}"
 start_proxy
 create_room
 
-begin_case 'an upgrade of one host at a time, during a sale'
-during_a_sale roll new
+begin_case 'an upgrade that would cut the gateways off leaves the node running'
+expect_exit 1 install_package 2 new
+expect_output 'the gateways would lose the room sale'
+expect_running "$PREVIOUS_BINARY" ticketing 2
+
+credential_steps() { DOCS=$NEW_DOCS guide_block securing 'Gateway credentials' "$1"; }
+
+# The changelog's step, with the previous release.
+switch_gateways() {
+	local host
+	env --chdir "$TEST_DIR" PATH="$PREVIOUS_RELEASE/bin:$PATH" bash -ec "$(credential_steps 1)" > /dev/null
+	for host in 0 1 2; do
+		bring "$host" "slot-$host"
+		on "$host" "$(credential_steps 2 | sed "s/slot-0/slot-$host/")"
+	done
+	for host in "${GATEWAY_HOSTS[@]}"; do
+		bring "$host" client-gateway-shop
+		on "$host" "$(credential_steps 3)"
+		await_host "$host"
+	done
+}
+upgrade_cluster() {
+	switch_gateways
+	roll new
+}
+
+begin_case 'a gateway credential and then an upgrade of one host at a time, during a sale'
+during_a_sale upgrade_cluster
 expect_installed "$BINARY"
 
 begin_case 'a rollback of one host at a time, during a sale'
@@ -120,3 +146,15 @@ change_single_node new "$BINARY"
 
 begin_case 'so does a rollback'
 change_single_node previous "$PREVIOUS_BINARY"
+
+begin_case "the gateway of a single node with tokens keeps its room, although it had an application's credential"
+on 4 'ticketing credential add shop --prefix shop/ --prefix sale --config /etc/ticketing/ticketing.toml
+	cp -rT /etc/ticketing/client-shop /etc/ticketing-gateway; systemctl restart ticketing
+	systemctl restart ticketing-gateway'
+eventually on 4 'curl -sSf 127.0.0.1:8226/readyz'
+change_single_node new "$BINARY"
+
+begin_case 'a new installation lets no other account in'
+on 4 'systemctl kill ticketing-gateway; dpkg --purge ticketing; rm -r /etc/ticketing* /var/lib/ticketing/*'
+install_package 4 new
+DOCS=$NEW_DOCS expect_only_root_gets_in 4

@@ -38,14 +38,16 @@ library() {
 
 # refused TEXT OPTION...: the image must fail and print TEXT.
 refused() {
-	! podman run --rm --timeout 60 --env TICKETING_CLIENT_TOKEN=development-client-token --ulimit nofile=4096 --ulimit nproc=4096 \
+	! podman run --rm --timeout 60 --env-file .env --ulimit nofile=4096 --ulimit nproc=4096 \
 		"${@:2}" "localhost/ticketing:$version" 2>output || fail "the node ran with ${*:2}"
 	grep -F -- "$1" output || fail "with ${*:2}: $(cat output)"
 }
 
+token() { sed -n "s/^TICKETING_$1_TOKEN=//p" .env; }
+
 acquire() {
 	curl -sSf --retry 6 --retry-all-errors 127.0.0.1:8225/readyz >&2
-	curl -sS -H 'Authorization: Bearer development-gateway-token' 127.0.0.1:8225/v1/acquire \
+	curl -sS -H "Authorization: Bearer $(token GATEWAY)" 127.0.0.1:8225/v1/acquire \
 		--json '{"key": "seat/A-12", "lease_s": 250}'
 }
 
@@ -67,7 +69,7 @@ shop() {
 	host "nginx; $(rooms_guide 'Other installations' 1 | sed "s/x86_64/$(uname -m)/")"
 	protect_shop 192.0.2.1
 	branded_page >gateway/page.html
-	guide_block gateway 'Set its flags' 3 >.env
+	guide_block gateway 'Set its flags' 3 >>.env
 	podman-compose down
 	podman-compose up --detach
 	acquire
@@ -75,8 +77,8 @@ shop() {
 	podman cp dist_gateway_1:/etc/ssl/certs/ca-certificates.crt .
 	openssl verify -trusted ca-certificates.crt /usr/share/ca-certificates/mozilla/ISRG_Root_X1.crt
 	expect_https_check 'cp /etc/nginx/ca.crt gateway'
-	echo development-read-token >read.token
-	echo development-gateway-token >bearer.token
+	token READ >read.token
+	token GATEWAY >bearer.token
 	expect_scrapes 1 1 "$ON_LOOPBACK; $WITHOUT_TLS" {read,bearer}.token
 }
 
@@ -96,6 +98,13 @@ container() {
 	END
 	podman load --quiet --input ticketing-*-image.tar
 
+	echo '-- nothing starts without tokens of its own'
+	tar -xf ticketing-*-"$(uname -m)"-linux.tar.gz --strip-components 1
+	! podman-compose up --detach 2>output || fail 'the Compose file has tokens'
+	grep -F 'put a random token in .env' output
+	DOCS=share/doc/ticketing/docs guide_block installing Containers 1 | sed '/^docker load/,$d' | bash -e
+	[[ $(stat -c %a .env) == 600 ]] || fail 'others can read the tokens'
+
 	echo "-- the errors for Docker's default profile, little lockable memory and a directory of root's"
 	jq 'del(.syscalls[-1])' seccomp.json >default.json
 	refused '--security-opt seccomp=seccomp.json' --security-opt seccomp=default.json
@@ -109,8 +118,7 @@ container() {
 	podman healthcheck run dist_node_1
 	podman exec dist_node_1 ticketing-loadgen uncontended --seconds 1 --connect 127.0.0.1:5225
 	podman top dist_node_1 user seccomp | grep '^65532 *filter'
-	tar -xf ticketing-*-"$(uname -m)"-linux.tar.gz --strip-components 1
-	TICKETING_CLIENT_TOKEN=development-client-token bin/ticketing lock native --connect 127.0.0.1:5225 -- true
+	TICKETING_CLIENT_TOKEN=$(token CLIENT) bin/ticketing lock native --connect 127.0.0.1:5225 -- true
 
 	echo '-- SIGTERM stops both, and the volume keeps the lock'
 	podman-compose stop

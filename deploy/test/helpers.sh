@@ -107,6 +107,32 @@ expect_scrapes() {
 WITHOUT_TLS='/scheme:\|tls_config:/d'
 ON_LOOPBACK='s/\["10.*:/["127.0.0.1:/'
 
+# expect_only_root_gets_in HOST: follows the guide on a new installation of the package, and then tries each port and
+# each file as another account.
+expect_only_root_gets_in() {
+	local as_nobody='setpriv --reuid nobody --regid nogroup --clear-groups' options='-s -o /dev/null -w %{http_code}'
+	on_host "$TEST_DIR" "$1" "set -ex; $(guide_block installing 'Debian and Ubuntu' 1 | sed -n 's/^\$ \(sudo ticketing\)/\1/p')
+		$(guide_block installing 'Debian and Ubuntu' 2)
+		until $(guide_block installing 'Debian and Ubuntu' 3) | grep token; do sleep 0.5; done
+		ticketing room create guarded --rate 600/min
+		until curl -sf -H 'X-Forwarded-For: 192.0.2.1' 127.0.0.1:8226/rooms/guarded; do sleep 0.5; done
+		ticketing room delete guarded
+		ticketing credential add own --prefix own/ --config /etc/ticketing/ticketing.toml; systemctl reload ticketing
+		until ticketing lock own/key --config /etc/ticketing/client-own/client.toml -- true; do sleep 0.5; done
+		ticketing credential remove own --config /etc/ticketing/ticketing.toml; rm /etc/ticketing/.gitignore
+
+		$as_nobody ticketing lock stolen --connect 127.0.0.1:5225 --tls-ca /etc/ticketing/ca.pem -- true 2>&1 | grep token
+		[ \$($as_nobody curl $options --cacert /etc/ticketing/ca.pem https://127.0.0.1:7225/locks) = 401 ]
+		[ \$($as_nobody curl $options http://127.0.0.1:7225/locks) -ge 400 ]
+		[ \$($as_nobody curl $options -k https://127.0.0.1:8225/v1/rooms/close --json {}) = 401 ]
+		[ \$($as_nobody curl $options http://127.0.0.1:8225/v1/rooms/close --json {}) -ge 400 ]
+		cat /etc/ticketing*/*.token > secrets; echo 'PRIVATE KEY' >> secrets
+		{ $as_nobody grep -rlsFf - /etc/ticketing* /var/lib/ticketing /proc/[0-9]*/{cmdline,environ} < secrets; true; } > readable
+		[ ! -s readable ] || { cat readable; exit 1; }
+		! journalctl --unit 'ticketing*' --since \"\$(stat -c @%Y /etc/ticketing/ticketing.toml)\" | grep -Ff secrets -e 'without TLS'" \
+		|| fail 'another account can use the new installation, or root cannot'
+}
+
 # The next functions follow the rooms guide. The caller defines `host COMMANDS`, which runs them on the proxy's host.
 
 # rooms_guide HEADING N: the commands of a block, without any output that it shows.

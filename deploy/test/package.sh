@@ -1,11 +1,13 @@
 # shellcheck shell=bash
 # The Debian package and the archive in DIST, on hosts whose ROOT_FS is a minimal Debian without Rust.
 
-host() { on_host "$TEST_DIR" 0 "set -e; export DEBIAN_FRONTEND=noninteractive; $1"; }
+host() { on 0 "export DEBIAN_FRONTEND=noninteractive; $1"; }
+on() { on_host "$TEST_DIR" "$1" "set -e; AS_CALLER='$AS_CALLER'; $2"; }
 main_pid() { host "systemctl show --property MainPID --value $1"; }
 # The node listens once it can serve, and `lock` retries until then.
-TAKE_LOCK='ticketing lock probe --connect 127.0.0.1:5225 --wait 60 -- printenv TICKETING_TOKEN'
-HTTP_ACQUIRE='curl -sSf --retry 6 --retry-all-errors 127.0.0.1:8225/v1/acquire --json "{\"key\": \"seat\", \"lease_s\": 250}"'
+TAKE_LOCK='ticketing lock probe --config /etc/ticketing/ticketing.toml --wait 60 -- printenv TICKETING_TOKEN'
+AS_CALLER='-K /etc/ticketing-gateway/curlrc'
+HTTP_ACQUIRE='curl -sSf --retry 6 --retry-all-errors $AS_CALLER 127.0.0.1:8225/v1/acquire --json "{\"key\": \"seat\", \"lease_s\": 250}"'
 expect_seat_held() { host "$TAKE_LOCK; ticketing locks --key seat" | grep -F "$token" || fail 'the lock was lost'; }
 
 package=$(echo "$DIST"/ticketing_*_"$(dpkg --print-architecture)".deb)
@@ -38,15 +40,18 @@ token=$(host "systemctl enable --now ticketing-gateway; $HTTP_ACQUIRE" | jq -ner
 expect_seat_held
 version=$(host 'ticketing --version')
 [[ $version == 'ticketing '*+* ]] || fail "$version names no commit"
-expect_exit 0 host 'ticketing status; curl -sS 127.0.0.1:7225/metrics 127.0.0.1:8225/metrics | grep build_info'
+expect_exit 0 host 'ticketing status; { curl -sS --oauth2-bearer "$(< /etc/ticketing/read.token)" -k https://127.0.0.1:7225/metrics
+	curl -sS $AS_CALLER 127.0.0.1:8225/metrics; } | grep build_info'
 expect_output "$version ·"
 expect_output "ticketing_build_info{version=\"${version#* }\""
 expect_output "ticketing_gateway_build_info{version=\"${version#* }\""
 
-begin_case 'every user can read the status, but only root can create a room'
-host 'sudo -u deployer ticketing status'
-expect_exit 2 host 'sudo -u deployer ticketing room create sale --rate 600/min'
-expect_output 'use sudo'
+begin_case 'no other account gets in'
+expect_only_root_gets_in 0
+for command in status 'room create sale --rate 600/min'; do
+	expect_exit 2 host "sudo -u deployer ticketing $command"
+	expect_output 'use sudo'
+done
 
 begin_case "the guide's commands put a room in front of a shop"
 host "systemctl start nginx; cd /tmp; $(rooms_guide 'Create a room' 1 | sed '$d')"
@@ -57,7 +62,15 @@ brand_gateway() {
 		echo '$(guide_block gateway 'Set its flags' 1)' > /etc/systemd/system/ticketing-gateway.service.d/override.conf
 		echo $(printf %q "$(branded_page)") > /etc/ticketing-gateway/page.html; systemctl daemon-reload"
 }
-expect_local_scrapes() { SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; $WITHOUT_TLS; /authorization:/d"; host 'curl -sSf 127.0.0.1:7225/readyz'; }
+expect_local_scrapes() {
+	local file files=()
+	for file in ticketing/{read.token,ca.pem} ticketing-gateway/{bearer.token,loopback.pem}; do
+		files+=("$TEST_DIR/${file#*/}")
+		host "cat /etc/$file" > "${files[-1]}"
+	done
+	SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; s/ca.pem, server_name: [a-z.]*/loopback.pem/" "${files[@]}"
+	host 'curl -sSf 127.0.0.1:7225/readyz'
+}
 
 begin_case "further flags keep the rooms listener, and the page, the health check and an invitation work in the sandbox"
 brand_gateway
@@ -69,6 +82,11 @@ expect_https_check "$ADD_SYSTEM_CA"
 expect_exit 0 host "curl -si \$($(rooms_guide 'Invite staff and guests' 1) | head -1)"
 expect_output '303 See Other'
 expect_local_scrapes
+
+begin_case "the guide's commands close and reopen the room"
+expect_exit 0 host "$(rooms_guide 'Run the sale' 2)"
+expect_output '{"state":"closed"}'
+expect_output '{"state":"open"}'
 
 begin_case "the guide's rehearsal exempts its address, and removes the exemption"
 crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing room set sale --rate 50/s
@@ -149,7 +167,6 @@ expect_output 'the archive is installed in /usr/local'
 on_host "$TEST_DIR" 1 "set -e; $(archive_steps 2); dpkg --install ticketing_*.deb; hash -r; $TAKE_LOCK"
 
 # Hosts 0 and 2 get the package, and host 1 the archive.
-on() { on_host "$TEST_DIR" "$1" "set -e; $2"; }
 route() { guide_block installing 'Form a cluster' "$1" | sed "s/node-\([0-2]\)/host-\1.test/g; s/slot-0/${2-}/"; }
 # bring HOST DIR: copies a subdirectory of the cluster's directory from host 0.
 bring() { host "tar -c cluster/$2" | ssh -F "$TEST_DIR/ssh.conf" "root@10.99.0.1$1" tar -x; }
@@ -169,7 +186,7 @@ on 1 "dpkg --purge ticketing; $(archive_steps 1)"
 host "$(route 1)"
 for slot in 1 2; do bring "$slot" "slot-$slot"; done
 bring 2 slot-1
-bring 1 client-shop
+bring 1 client-gateway-shop
 # The config may also arrive before the package.
 scp -q -F "$TEST_DIR/ssh.conf" -O "$package" root@10.99.0.12:
 on 2 'cp -rT cluster/slot-1 /etc/ticketing; dpkg --install ticketing_*.deb'
@@ -281,7 +298,7 @@ expect_sale_kept() {
 	[[ $(revisit entered) == 'ticketing-visitor: 1' ]] || fail 'the pass was lost'
 	[[ $(revisit waiting) == "$(seq 2 1001)" ]] || fail 'a number was lost'
 	host "${HTTP_ACQUIRE/-sSf/-sS}" | jq -ne 'input.code == "held"' || fail 'the key was granted again'
-	host "curl -sSf 127.0.0.1:8225/v1/release --json '{\"key\": \"seat\", \"token\": $token}'" | jq -ne input.released
+	host "curl -sSf $AS_CALLER 127.0.0.1:8225/v1/release --json '{\"key\": \"seat\", \"token\": $token}'" | jq -ne input.released
 	host "$HTTP_ACQUIRE" > "$TEST_DIR/grant"
 	[[ $(with_grant "$(guide_block fencing 'Fence a write' 2) SELECT changes()") == 1 ]] || fail 'a fenced write was rejected'
 	expect_branded_page
@@ -353,5 +370,5 @@ host 'rm -r /etc/systemd/system/ticketing-gateway.service.d'
 operate deploy BINARY="$package"
 bearer=$INVENTORY.cluster/client-shop/bearer.token
 host "printf '%s\n' 'oauth2-bearer = $(< "$bearer")' 'proto-default = https' 'cacert = /etc/ticketing-gateway/ca.pem' > .curlrc"
-expect_sale_kept
-SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK; /read.token/d" "$bearer" "$INVENTORY.cluster/ca.pem"
+AS_CALLER='' expect_sale_kept
+SCRAPER=0 expect_scrapes 1 1 "$ON_LOOPBACK" "$bearer" "$INVENTORY.cluster"/{ca.pem,slot-0/read.token}

@@ -28,7 +28,7 @@ set_drop_in() {
 cluster_steps() { guide_block installing 'Form a cluster' "$1" | sed 's/node-\([0-2]\)/host-\1.test/g'; }
 
 join_cluster() {
-	tar -cSf "$TEST_DIR/host-$1/files.tar" -C "$TEST_DIR" cluster/{"slot-$1",client-shop}
+	tar -cSf "$TEST_DIR/host-$1/files.tar" -C "$TEST_DIR" cluster/{"slot-$1",client-gateway-shop}
 	upload "$1" "$TEST_DIR/host-$1/files.tar"
 	guest "$1" "tar -xf files.tar; $(cluster_steps 2 | sed "s/slot-0/slot-$1/")"
 }
@@ -50,12 +50,12 @@ form_cluster() {
 	LAST_TOKEN=0 LAST_NUMBER=0
 }
 
-await_cluster() { eventually guest 0 'ticketing status; curl -sSf 127.0.0.1:8225/readyz'; }
+await_cluster() { eventually guest 0 'ticketing status; curl -sSf -K /etc/ticketing-gateway/curlrc 127.0.0.1:8225/readyz'; }
 
 # acquire KEY: prints the gateway's reply, which has a token or the code `held`. It retries any other, because a
 # starved guest can cause an election.
 acquire() {
-	eventually guest 0 "curl -sS -o reply 127.0.0.1:8225/v1/acquire \
+	eventually guest 0 "curl -sS -K /etc/ticketing-gateway/curlrc -o reply 127.0.0.1:8225/v1/acquire \
 		--json '{\"key\": \"shop/$1\", \"lease_s\": 250, \"id\": \"$(< /proc/sys/kernel/random/uuid)\"}'
 		cat reply; grep -qE '\"(token|held)\"' reply"
 }
