@@ -3,6 +3,7 @@
 
 pub mod args;
 pub mod overrides;
+pub mod redact;
 mod stderr;
 pub mod time;
 pub mod version;

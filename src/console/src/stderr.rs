@@ -17,6 +17,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
+use crate::redact::scrub;
+
 /// The maximum number of lines queued for stderr. Further lines are dropped.
 pub const QUEUE_LINES_MAX: usize = 4_096;
 
@@ -83,10 +85,11 @@ pub fn stderr(priority: Priority) -> Stderr {
 
 /// Makes text safe for a terminal. Control characters other than the line feed, and invisible
 /// characters such as bidirectional overrides, become `\uXXXX`. JSON stays valid and keeps its value.
+/// It also hides the secrets that [`crate::redact::watch_path`] has found.
 #[must_use]
 pub fn escape(text: impl Display) -> String {
     let mut escaped = String::new();
-    for c in text.to_string().chars() {
+    for c in scrub(&text.to_string()).chars() {
         let is_printable = match c.is_ascii() {
             true => c == '\n' || !c.is_control(),
             // Without the leading letter, std would also escape combining marks.
@@ -152,7 +155,8 @@ impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         SUBMITTED.fetch_add(1, Ordering::Relaxed);
         if let Some(queue) = &mut self.0 {
-            queue.write_all(self.1.mark(&String::from_utf8_lossy(bytes)).as_bytes())?;
+            let text = String::from_utf8_lossy(bytes);
+            queue.write_all(self.1.mark(&scrub(&text)).as_bytes())?;
         } else {
             FAILED.fetch_add(1, Ordering::Relaxed);
         }

@@ -6,6 +6,7 @@ use std::{fmt, io};
 
 use rustls_pki_types::{DnsName, ServerName};
 use serde::{Deserialize, Serialize};
+use ticketing_protocol::redact;
 
 /// An IP address or a host name. Parsing normalizes different spellings of the same host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,7 +139,8 @@ impl FromStr for Host {
             Ok(ip) => Ok(Self::Ip(ip)),
             Err(_) if DnsName::try_from(text).is_ok() => Ok(Self::Name(text.to_ascii_lowercase())),
             Err(_) => Err(format!(
-                "{text:?} is not a valid host; write it like node-1.example.com, 10.0.0.1 or [fd00::1]"
+                "{:?} is not a valid host; write it like node-1.example.com, 10.0.0.1 or [fd00::1]",
+                redact::value(text)
             )),
         }
     }
@@ -148,18 +150,19 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let shown = redact::value(text);
         let (host, port) = text
             .rsplit_once(':')
             .filter(|(host, _)| host.starts_with('[') || !host.contains(':'))
             .ok_or_else(|| {
                 format!(
-                    "{text:?} is not a host and port; write it like node-1:5225, 127.0.0.1:5225 or \
+                    "{shown:?} is not a host and port; write it like node-1:5225, 127.0.0.1:5225 or \
                      [::1]:5225"
                 )
             })?;
         let port = port
             .parse()
-            .map_err(|_| format!("{text:?}: the port must be 0 to 65535"))?;
+            .map_err(|_| format!("{shown:?}: the port must be 0 to 65535"))?;
         Ok(host.parse::<Host>()?.with_port(port))
     }
 }

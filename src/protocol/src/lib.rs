@@ -54,6 +54,8 @@ pub mod handshake;
 mod key;
 mod keyset;
 pub mod limits;
+#[doc(hidden)]
+pub mod redact;
 pub mod reply;
 pub mod request;
 

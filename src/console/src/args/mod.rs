@@ -5,6 +5,7 @@
 //! field's type.
 
 mod man;
+mod secrets;
 #[cfg(feature = "client")]
 mod servers;
 pub mod values;
@@ -14,6 +15,7 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{Arg, Command, Parser};
 pub use man::Man;
+pub use secrets::usage_message;
 #[cfg(feature = "client")]
 pub use servers::{ConfigKind, Servers};
 
@@ -27,7 +29,7 @@ pub fn parse<T: Parser>() -> T {
         if !error.use_stderr() {
             error.exit();
         }
-        crate::report_fatal(error.to_string().trim_end());
+        crate::report_fatal(usage_message(&error));
         std::process::exit(error.exit_code())
     })
 }
@@ -40,7 +42,10 @@ pub fn try_parse<T: Parser>() -> Result<T, clap::Error> {
     let mut words = Vec::from_iter(std::env::args_os());
     let mut command = allow_negative_values(T::command());
     let error = match command.try_get_matches_from_mut(&words) {
-        Ok(matches) => return T::from_arg_matches(&matches),
+        Ok(matches) => {
+            secrets::watch_paths(&command, &matches);
+            return T::from_arg_matches(&matches);
+        }
         Err(error) => error,
     };
     if error.use_stderr() && words.pop().is_some_and(|last| last == "help") {

@@ -73,6 +73,7 @@ impl Servers {
 
     /// The settings for a client on the host of the `node`, whose config is in the directory `base`.
     fn client_of(&self, node: &Table, base: &Path) -> Result<ConfigFile, String> {
+        crate::redact::watch_settings(node, base);
         let text = |key: &str| node.get(key)?.as_str();
         let path = |value: Option<&Value>| Some(base.join(value?.as_str()?));
         let required =
