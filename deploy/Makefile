@@ -14,10 +14,10 @@ inventory = $(call required,INVENTORY)
 deployer = exec '$(own_binary)' deploy --files '$(deploy_dir)' $(if $(DRY_RUN),--dry-run)
 
 # An ignored DRYRUN=1 or SLOT=1 would change more than the operator intends, so these targets refuse other variables.
-takes.rollback := INVENTORY DRY_RUN HEALTHY_S MAJORITY_S
-takes.rolling-restart := $(takes.rollback)
+takes.rolling-restart := INVENTORY DRY_RUN HEALTHY_S MAJORITY_S
+takes.rollback := $(takes.rolling-restart) BINARY
 takes.replace-node := $(takes.rollback) SLOT HOST CHANGE_ADDRESSES
-takes.upgrade := $(takes.rollback) BINARY COMMIT
+takes.upgrade := $(takes.rollback) COMMIT
 takes.deploy := $(takes.upgrade) RESTORE CHANGE_ADDRESSES
 on_command_line := $(foreach name,$(.VARIABLES),$(if $(filter command,$(origin $(name))),$(name)))
 given := $(if $(DRY_RUN),DRY_RUN) $(on_command_line)
@@ -30,10 +30,12 @@ $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(if $(filter-out 1,$(DRY_R
 consent := $(if $(filter CHANGE_ADDRESSES,$(on_command_line)),$(if $(filter-out 1,$(or $(CHANGE_ADDRESSES),0)),\
 	$(error CHANGE_ADDRESSES=$(CHANGE_ADDRESSES) is invalid; set it to 1, or else omit it; nothing was changed),\
 	--change-addresses))
+# Likewise, a BINARY in the environment is meant for an upgrade, and would have a rollback or a replacement refused.
+named_binary := $(if $(filter BINARY,$(on_command_line)),$(if $(BINARY),--binary $(call quote,$(BINARY))))
 
 # The binary would report this only after its build.
 $(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(shell test -r $(inventory) || echo no),\
-	$(error cannot read the inventory $(INVENTORY); see $(deploy_dir)/example.inventory for an example)))
+	$(error cannot read the file that INVENTORY names; see $(deploy_dir)/example.inventory for an example)))
 
 .PHONY: help deploy cluster-status rolling-restart upgrade rollback replace-node
 
@@ -54,8 +56,8 @@ rolling-restart: ## Restart the nodes and the gateways, one at a time
 upgrade: ## Roll out a new binary; BINARY=ARCHIVE|PACKAGE|PATH
 	@$(deployer) upgrade $(inventory) $(deploy_binary)
 
-rollback: ## Return to the previous binary
-	@$(deployer) rollback $(inventory)
+rollback: ## Return to the previous binary; BINARY=FILE if it asks for that
+	@$(deployer) rollback $(named_binary) $(inventory)
 
-replace-node: ## Replace the node in SLOT=k with one on HOST='10.0.0.4 user=admin'
-	@$(deployer) replace $(consent) $(inventory) $(call required,SLOT) $(call required,HOST)
+replace-node: ## Replace the node in SLOT=k with one on HOST='10.0.0.4 user=admin'; BINARY=FILE if it asks for that
+	@$(deployer) replace $(consent) $(named_binary) $(inventory) $(call required,SLOT) $(call required,HOST)

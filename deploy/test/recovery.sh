@@ -39,6 +39,25 @@ expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13 pe
 expect_output 'nothing was changed'
 [[ $(leader) == "$LEADER_SLOT" ]] || fail 'the leader changed'
 
+begin_case 'a replacement runs no binary on the word of a host'
+FIXED=/opt/ticketing/versions/$(basename "$INVENTORY.cluster"/checksums/*-"$(short_checksum "$TEST_DIR/fixed")")/ticketing
+PLANTED=$(printf '#!/bin/sh\ntouch %q' "$TEST_DIR/ran")
+for host in 0 1 2; do on_host "$TEST_DIR" "$host" "mv $FIXED $FIXED.real; echo ${PLANTED@Q} > $FIXED"; done
+expect_exit 1 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13
+expect_output 'does not match its checksum in the state directory'
+expect_output 'no host has an intact copy'
+[[ ! -e $TEST_DIR/ran ]] || fail "a host's binary ran on this machine"
+on_host "$TEST_DIR" 2 "mv $FIXED.real $FIXED"
+expect_exit 0 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13
+expect_output 'does not match its checksum in the state directory'
+for host in 0 1; do on_host "$TEST_DIR" "$host" "mv $FIXED.real $FIXED"; done
+# A state directory of release 0.1.0 has no checksums.
+mv "$INVENTORY.cluster/checksums" "$TEST_DIR"
+expect_exit 1 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13
+expect_output 'rerun the command with BINARY=FILE'
+expect_exit 0 operate replace-node SLOT=0 HOST=10.99.0.13 DRY_RUN=1 BINARY="$TEST_DIR/fixed"
+mv "$TEST_DIR/checksums" "$INVENTORY.cluster"
+
 begin_case 'replacing the leader onto a reused host, interrupted after the membership change and in the final health check'
 on_host "$TEST_DIR" 3 'mkdir -p /opt/ticketing/versions/old && printf "#!/bin/sh\nexit 3\n" > /opt/ticketing/versions/old/ticketing
 	chmod +x /opt/ticketing/versions/old/ticketing; ln -s versions/old /opt/ticketing/current; ln -s versions/old /opt/ticketing/previous'

@@ -9,6 +9,7 @@ use ticketing_raftlog::NodeId;
 
 use crate::formats::Formats;
 use crate::inventory::Login;
+use crate::layout::is_version;
 use crate::{Result, bail};
 
 /// The facts about a host's node, or about its gateway.
@@ -150,7 +151,8 @@ pub(crate) struct Peer {
 impl Facts {
     /// The version to which a link in `/opt/ticketing` points.
     pub fn linked_version(&self, link: &str) -> Option<&str> {
-        self.links.get(link)?.strip_prefix("versions/")
+        let version = self.links.get(link)?.strip_prefix("versions/")?;
+        is_version(version).then_some(version)
     }
 
     /// The path and the checksum of each token file.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use ticketing_console::redact;
+
 use crate::formats::Formats;
 use crate::inventory::{Inventory, Listener, Login, Node};
 use crate::layout::Service;
@@ -10,6 +12,8 @@ use crate::{Result, bail};
 
 pub(crate) struct Goal {
     pub operation: Operation,
+    /// The binary that the operator has supplied, if any.
+    pub binary: Option<Supplied>,
     /// During a replacement, it lists the new node.
     pub inventory: Inventory,
     /// The unit files of a node and a gateway, as the package has them.
@@ -40,6 +44,15 @@ pub(crate) enum Operation {
     Upgrade(String, Option<Formats>),
     Rollback,
     Replace(Box<Replacement>),
+}
+
+/// A binary from the operator's machine.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Supplied {
+    pub version: String,
+    pub sha256: String,
+    /// Whether this is the deployment's own binary, because the operator has named none.
+    pub is_default: bool,
 }
 
 pub(crate) struct Replacement {
@@ -79,9 +92,12 @@ impl Goal {
     pub fn replace(&mut self, slot: &str, entry: &str, state: &State) -> Result<Operation> {
         let (before, last) = (self.inventory.clone(), self.inventory.nodes.len() - 1);
         let Some(slot) = slot.parse().ok().filter(|&number| number <= last) else {
-            bail!("SLOT={slot}: this cluster has slots 0 to {last}");
+            bail!(
+                "SLOT={}: this cluster has slots 0 to {last}",
+                redact::value(slot)
+            );
         };
-        let invalid = |error| format!("invalid HOST={entry}: {error}");
+        let invalid = |error| format!("invalid HOST: {error}");
         let new_host = entry.split_whitespace().next();
         // The inventory may list the new host already, after an edit or an interrupted run.
         let recorded = match state.pending(slot) {

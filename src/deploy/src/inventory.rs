@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
 use serde::{Deserialize, Serialize};
+use ticketing_console::redact;
 use ticketing_core::address::{Address, Host};
 use ticketing_node::config::NodeConfig;
 use toml::Table;
@@ -79,8 +80,8 @@ impl Inventory {
         for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
             let words = Vec::from_iter(uncommented(line).split_whitespace());
             if let Err(error) = inventory.add(index, &words, &mut seen) {
-                let place = format!("{file} line {}", index + 1);
-                errors.push(format!("{place}: invalid entry: {line} ({error})"));
+                // The line is not quoted, because the file may be a token or a key.
+                errors.push(format!("{file} line {}: invalid entry: {error}", index + 1));
             }
         }
         match (inventory.nodes.len(), inventory.check_conflicts()) {
@@ -107,6 +108,7 @@ impl Inventory {
             [key @ ("state" | "settings" | "ssh_config" | "tls"), value] => {
                 seen.push([key, value]);
                 let path = dir.join(value);
+                redact::watch_path(&path, key);
                 match (key, value) {
                     ("state", _) => self.state_dir = path.components().collect(),
                     ("settings", _) => self.settings = read_settings(&path)?,
@@ -204,9 +206,9 @@ impl Login {
         let (host, user) = (host.to_owned(), user.to_owned());
         match port.parse() {
             _ if !is_name(&host, "._:-") => bail!("missing or invalid host"),
-            _ if !is_name(&user, "._-") => bail!("invalid user name: {user}"),
+            _ if !is_name(&user, "._-") => bail!("invalid user name: {}", redact::value(&user)),
             Ok(port @ 1..) => Ok(Self { host, port, user }),
-            _ => bail!("invalid port: {port}"),
+            _ => bail!("invalid port: {}", redact::value(port)),
         }
     }
 
@@ -230,7 +232,10 @@ impl Node {
         let is_plain = |part| consists_of(part, "._-") && !matches!(part, "." | "..");
         if !data.starts_with('/') || !data[1..].split('/').all(is_plain) {
             let allowed = "letters, digits, dots, dashes and underscores";
-            bail!("data={data}: expected an absolute path of {allowed}");
+            bail!(
+                "data={}: expected an absolute path of {allowed}",
+                redact::value(data)
+            );
         } else if (FORBIDDEN_DATA.split(' ')).any(|dir| Path::new(data).starts_with(dir)) {
             let remedy = "use /var/lib/ticketing or /srv/...";
             bail!("data={data}: not allowed by the service's sandbox; {remedy}");
@@ -290,19 +295,22 @@ impl Gateway {
             for value in options.all(name) {
                 // The flag is inserted into the unit without escaping.
                 if !consists_of(value, "./:,") {
-                    bail!("invalid value: {name}={value}");
+                    bail!("invalid value: {name}={}", redact::value(value));
                 }
                 flags.push(format!("--{name}={value}"));
             }
         }
-        let template = options.one("template")?.map(|file| read(&dir.join(file)));
+        let template = options.one("template")?.map(|file| dir.join(file));
+        template
+            .iter()
+            .for_each(|path| redact::watch_path(path, "template="));
         Ok(Self {
             login,
             listen,
             rooms,
             credential,
             prefixes: options.all("prefix").map(str::to_owned).collect(),
-            template: template.transpose()?,
+            template: template.as_deref().map(read).transpose()?,
             flags,
         })
     }
@@ -329,7 +337,7 @@ impl<'a> Options<'a> {
         let is_known = |name| (names.split(' ').chain(["port", "user"])).any(|own| own == name);
         for word in options {
             match word.split_once('=').unwrap_or((word, "")) {
-                (name, _) if !is_known(name) => bail!("unknown setting: {word}"),
+                (name, _) if !is_known(name) => bail!("unknown setting: {}", redact::value(name)),
                 (_, "") => bail!("empty setting: {word}"),
                 _ => {}
             }
@@ -387,7 +395,14 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 }
 
 fn read_settings(path: &Path) -> Result<Table> {
-    let settings = toml::from_slice(&read(path)?).map_err(|error| error.to_string())?;
+    let bytes = read(path)?;
+    // The error's own text quotes the line.
+    let settings = toml::from_slice(&bytes).map_err(|error| {
+        let before = bytes.iter().take(error.span().map_or(0, |span| span.start));
+        let line = before.filter(|&&byte| byte == b'\n').count() + 1;
+        let message = redact::serde_message(error.message());
+        format!("{}, line {line}: invalid TOML: {message}", path.display())
+    })?;
     match NodeConfig::reserved_key(&settings) {
         Some(key) => bail!("remove {key} from the file; make deploy sets it for each node"),
         None => Ok(settings),

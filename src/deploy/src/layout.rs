@@ -6,7 +6,7 @@ use toml_edit::{Array, DocumentMut, value};
 
 use crate::facts::{Config, Facts};
 use crate::goal::Goal;
-use crate::inventory::{Gateway, Inventory};
+use crate::inventory::{Gateway, Inventory, consists_of};
 use crate::state::{Member, State, is_token};
 
 /// Has a directory for each installed binary, to which the links point.
@@ -95,6 +95,15 @@ impl HostFile {
 
 pub(crate) fn sha256(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
+}
+
+pub(crate) fn is_sha256(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Whether `name` can be a directory in [`VERSIONS`]. The names that one host reports become links on the others.
+pub(crate) fn is_version(name: &str) -> bool {
+    consists_of(name, "._+-") && !name.starts_with('.')
 }
 
 /// Whether a running node applies the file's new contents without a restart.

@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 pub use formats::{Formats, Supported};
-use goal::{Goal, Operation};
+use goal::{Goal, Operation, Supplied};
 use inventory::Inventory;
 pub use layout::STARTED_CONFIG;
 use ssh::local::{self, Local};
@@ -52,6 +52,10 @@ pub struct Args {
     /// The directory of the Makefile and the units [default: that of this binary's release].
     #[arg(long, value_name = "DIR")]
     files: Option<PathBuf>,
+    /// For replace, the binary that the nodes run; for rollback, the previous one. It is needed only if the state
+    /// directory lacks its checksum.
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
     /// Print the steps, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -62,10 +66,10 @@ pub struct Args {
     #[arg(long)]
     change_addresses: bool,
     /// How many seconds a node or a gateway may take to become healthy.
-    #[arg(long, env = "HEALTHY_S", default_value_t = 120)]
+    #[arg(long, env = "HEALTHY_S", hide_env_values = true, default_value_t = 120)]
     healthy_s: u32,
     /// How many seconds to wait for a working majority, or for the last step of an interrupted run.
-    #[arg(long, env = "MAJORITY_S", default_value_t = 30)]
+    #[arg(long, env = "MAJORITY_S", hide_env_values = true, default_value_t = 30)]
     majority_s: u32,
 }
 
@@ -86,6 +90,7 @@ pub fn run(args: &Args) -> Result {
     let now = ticketing_console::time::rfc3339_seconds(SystemTime::now());
     let mut goal = Goal {
         operation: Operation::Status,
+        binary: None,
         inventory: Inventory::parse(&args.inventory, &text)?,
         node_unit: local::read_text(&files.join("ticketing.service"))?,
         gateway_unit: local::read_text(&files.join("ticketing-gateway.service"))?,
@@ -101,20 +106,28 @@ pub fn run(args: &Args) -> Result {
     if matches!(&*args.operation, "apply" | "replace") {
         local.check_own_files(&own_binary)?;
     }
-    goal.operation = match (&*args.operation, &args.arguments[..]) {
-        ("apply", [binary]) => Operation::Deploy(local.unpack(binary.as_ref())?),
-        ("status", []) => Operation::Status,
-        ("restart", []) => Operation::Restart,
-        ("upgrade", [binary]) => {
-            let version = local.unpack(binary.as_ref())?;
-            Operation::Upgrade(version, local.formats())
-        }
-        ("rollback", []) => Operation::Rollback,
-        ("replace", [slot, host @ ..]) => {
+    goal.binary = match (&*args.operation, &args.arguments[..], &args.binary) {
+        ("apply" | "upgrade", [file], None) => Some(local.unpack(file.as_ref())?),
+        ("replace" | "rollback", _, Some(file)) => Some(local.unpack(file)?),
+        ("replace", _, None) => Some(Supplied {
+            is_default: true,
+            ..local.unpack(&own_binary)?
+        }),
+        (_, _, None) => None,
+        (_, _, Some(_)) => bail!("only replace and rollback take --binary"),
+    };
+    let version = goal.binary.as_ref().map(|binary| binary.version.clone());
+    goal.operation = match (&*args.operation, &args.arguments[..], version) {
+        ("apply", [_], Some(version)) => Operation::Deploy(version),
+        ("status", [], _) => Operation::Status,
+        ("restart", [], _) => Operation::Restart,
+        ("upgrade", [_], Some(version)) => Operation::Upgrade(version, local.formats()),
+        ("rollback", [], _) => Operation::Rollback,
+        ("replace", [slot, host @ ..], _) => {
             let state = goal.parse_state(local.read_state()?)?;
             goal.replace(slot, &host.join(" "), &state)?
         }
-        (operation, _) => bail!("invalid operation or arguments: {operation}; see make help"),
+        _ => bail!("invalid operation or arguments; see make help"),
     };
     driver::run(&goal, &mut ssh::Ssh::connect(&goal, local))
 }

@@ -8,6 +8,7 @@
 //! | `slot-K*/placed`, `gateway-HOST/placed` | the login of the host that has the node's data, or the gateway |
 //! | `serials` | a line `SERIAL ID` for each deployment from this directory, or from the one that it is a copy of |
 //! | `revoked-tokens` | a line `SHA256 PATH` for each token that a deployment has removed from the hosts |
+//! | `checksums/VERSION` | the SHA-256 of a binary that the operator has supplied; a file each, so that copies merge |
 //! | `used-credentials` | the credentials that gateways have had, because `credential remove` leaves no trace |
 
 use std::collections::BTreeMap;
@@ -17,10 +18,12 @@ use ticketing_node::config::Origin;
 use ticketing_raftlog::{ClusterId, NodeId};
 
 use crate::inventory::Login;
+use crate::layout::is_sha256;
 use crate::{Result, bail};
 
 pub(crate) const SERIALS_FILE: &str = "serials";
 pub(crate) const REVOKED_FILE: &str = "revoked-tokens";
+pub(crate) const CHECKSUMS_DIR: &str = "checksums";
 
 /// The contents of files by their relative paths. A data directory is one empty file.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
@@ -176,6 +179,12 @@ impl State {
             old_login: Login::parse(words.next()?)?,
             options: lines.next().unwrap_or_default(),
         })
+    }
+
+    /// The SHA-256 of this version, if an operator has ever supplied it.
+    pub fn checksum(&self, version: &str) -> Option<&str> {
+        let sha256 = self.text(&format!("{CHECKSUMS_DIR}/{version}")).trim();
+        is_sha256(sha256).then_some(sha256)
     }
 
     /// The serials with their IDs, oldest first.

@@ -36,8 +36,8 @@ pub(crate) enum Edit {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Check {
-    /// Downloads this version, to run the later edits and checks with it.
-    FetchBinary(String),
+    /// Runs the later edits and checks with this version.
+    UseBinary(String, Source),
     /// Prints the node's `ticketing status`, and never fails.
     ShowStatus,
     /// The binary accepts these files, which come from this directory, with these arguments.
@@ -53,8 +53,8 @@ pub(crate) enum Check {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Change {
     AddUser,
-    /// Uploads a version from another host, or else the operator's. It gets its name only once it has run.
-    CopyBinary(String, Option<Target>),
+    /// Uploads a version. It gets its name only once it has run.
+    CopyBinary(String, Source),
     RemoveBinary(String),
     /// Points the first path to the second.
     Link(String, String),
@@ -83,6 +83,17 @@ pub(crate) enum Change {
     Retire,
     /// Repeating a command is harmless. One that fails, as it may during an election, is planned again.
     Admin(Admin),
+}
+
+/// Where the bytes of a binary come from.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Source {
+    Operator,
+    /// The first of the `holders` whose copy has this checksum, which the state directory has recorded.
+    Hosts {
+        holders: Vec<Target>,
+        sha256: String,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq)]

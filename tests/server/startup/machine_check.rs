@@ -146,7 +146,7 @@ fn a_deployment_is_checked_before_its_build() {
     machine.assert_refuses(
         ":",
         &["deploy INVENTORY=typo"],
-        "cannot read the inventory typo",
+        "cannot read the file that INVENTORY names",
     );
     machine.remove("cc");
     machine.assert_refuses(":", &[deploy], "install gcc");
@@ -159,7 +159,7 @@ fn a_deployment_refuses_a_variable_that_it_would_ignore() {
         (":", "deploy DRYRUN=1", "DRYRUN"),
         (":", "upgrade RESTORE=1", "RESTORE"),
         (":", "rolling-restart SLOT=1", "SLOT"),
-        (":", "rollback BINARY=old.deb", "BINARY"),
+        (":", "rolling-restart BINARY=old.deb", "BINARY"),
         (":", "cluster-down", "INVENTORY"),
         ("export DRY_RUN=1", "cluster-down", "DRY_RUN"),
     ] {

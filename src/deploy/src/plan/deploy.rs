@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use super::{Host, Planner, refuse_if_any, require};
 use crate::facts::Config;
-use crate::goal::Operation;
 use crate::inventory::Inventory;
 use crate::layout::{self, CONFIG, HostFile, Service};
 use crate::state::Member;
 use crate::step::{Change, Check, Edit, Step};
-use crate::{Result, bail, bug};
+use crate::{Result, bug};
 
 /// A node with its host, and the files that the host should have.
 pub(super) struct Install<'a> {
@@ -49,6 +48,7 @@ impl<'a> Planner<'a> {
         let installs = self.installs(&goal.inventory);
         installs.iter().for_each(|own| self.check_install(own));
         self.check_gateways();
+        self.record_checksum(version);
         installs.iter().for_each(|install| self.place(install));
         self.observe();
         let node_version = self.cluster_version().unwrap_or(version);
@@ -192,34 +192,6 @@ impl<'a> Planner<'a> {
         for host in stopped {
             self.once(Step::Change(host.target, Change::Start));
         }
-    }
-
-    /// Copies a binary that the host lacks, from another host unless it is the operator's.
-    pub(super) fn copy_binary(&self, host: Host<'_>, version: &str) -> Result<Option<Change>> {
-        let mut others = self.hosts.keys().filter_map(|&target| self.host(target));
-        let source = others.find(|other| other.versions.contains(version));
-        let from = match (&self.goal.operation, source) {
-            _ if host.versions.contains(version) => return Ok(None),
-            (Operation::Deploy(own) | Operation::Upgrade(own, _), _) if own == version => None,
-            (_, Some(source)) => Some(source.target),
-            (_, None) => bail!(
-                "no reachable host has the binary {version}; install it with make upgrade BINARY=PATH"
-            ),
-        };
-        Ok(Some(Change::CopyBinary(version.to_owned(), from)))
-    }
-
-    /// Points a link to a binary, which is copied first if the host lacks it.
-    pub(super) fn link_binary(
-        &self,
-        host: Host<'_>,
-        path: &str,
-        version: &str,
-    ) -> Result<Vec<Change>> {
-        let copy = self.copy_binary(host, version)?.into_iter();
-        Ok(Vec::from_iter(
-            copy.chain(host.link(path, format!("versions/{version}"))),
-        ))
     }
 
     pub(super) fn advise_restart(&mut self) {

@@ -4,6 +4,7 @@
 //! runs the steps up to a gate, observes again, and makes a new plan. So a rerun is no special case, and the steps
 //! after the next gate are only a forecast for a dry run.
 
+mod binaries;
 mod compatibility;
 mod deploy;
 mod endpoints;

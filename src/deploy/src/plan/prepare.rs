@@ -39,17 +39,24 @@ impl Planner<'_> {
         let mut addresses =
             Vec::from_iter(self.goal.listeners(host.target).iter().map(|own| own.1));
         if let Some(live) = host.live_config().filter(|_| host.runs(node)) {
-            addresses.extend(live.client.iter().chain(&live.peer).chain(&live.admin));
+            // The host must not be able to order a certificate for a name of its choice.
+            let certified = self.certified_hosts(&node.dir);
+            let old = live.client.iter().chain(&live.peer).chain(&live.admin);
+            addresses.extend(old.filter(|at| certified.contains(&at.host)));
         }
         if self.goal.inventory.uses_cluster_ca() {
             self.certify(&node.dir, addresses.iter().map(|at| at.host.clone()));
         }
     }
 
+    fn certified_hosts(&self, dir: &str) -> BTreeSet<address::Host> {
+        let hosts = self.state.text(&format!("{dir}/certified-hosts")).trim();
+        hosts.split(',').flat_map(str::parse).collect()
+    }
+
     fn certify(&mut self, dir: &str, hosts: impl Iterator<Item = address::Host>) {
         let hosts = BTreeSet::from_iter(hosts.filter(|host| !host.is_wildcard()));
-        let certified = self.state.text(&format!("{dir}/certified-hosts")).trim();
-        let certified = BTreeSet::from_iter(certified.split(',').flat_map(str::parse));
+        let certified = self.certified_hosts(dir);
         let has = |name| self.state.has(&format!("{dir}/{name}.pem"));
         if !hosts.is_subset(&certified) || !(has("node") || has("gateway")) {
             self.edit(Edit::Certify(dir.to_owned(), Vec::from_iter(hosts)));

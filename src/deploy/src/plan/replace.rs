@@ -18,7 +18,7 @@ impl<'a> Planner<'a> {
             self.advise_after_replacement(replacement);
             return Ok(());
         }
-        let Some(version) = self.fetch_binary(slot) else {
+        let Some(version) = self.choose_binary(slot)? else {
             return Ok(());
         };
         self.check_single_nodes(host);
@@ -50,6 +50,7 @@ impl<'a> Planner<'a> {
         if !is_member {
             self.await_majority(slot);
         }
+        self.record_checksum(version);
         self.place(&install);
         self.observe();
         self.record(!is_member);
@@ -77,25 +78,42 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns a serving node's version, once it is on this machine. The others' may be broken.
-    fn fetch_binary(&mut self, slot: usize) -> Option<&'a str> {
+    fn choose_binary(&mut self, slot: usize) -> Result<Option<&'a str>> {
         for step in &self.progress.done {
-            if let Step::Check(_, Check::FetchBinary(version)) = step {
-                return Some(version);
+            if let Step::Check(_, Check::UseBinary(version, _)) = step {
+                return Ok(Some(version));
             }
         }
+        let mut refusal = None;
         for host in self.nodes() {
-            if let Some((version, verdicts)) = host.running_version().zip(host.verdicts())
-                && verdicts.has("serving", host.index)
-            {
-                self.check(host, Check::FetchBinary(version.to_owned()));
-                return None;
+            let Some((version, verdicts)) = host.facts.running_version().zip(host.verdicts())
+            else {
+                continue;
+            };
+            let source = match self.named_version() {
+                _ if !verdicts.has("serving", host.index) => continue,
+                Some(named) if named != version => Err(format!(
+                    "BINARY is {named}, but the nodes run {version}; name that binary, because \
+                     only make upgrade changes it"
+                )),
+                _ => self.source(version),
+            };
+            match source {
+                Ok(source) => {
+                    self.check(host, Check::UseBinary(version.to_owned(), source));
+                    return Ok(None);
+                }
+                Err(error) => refusal = Some(error),
             }
+        }
+        if let Some(refusal) = refusal {
+            return Err(refusal);
         }
         self.await_majority(slot);
         let problems = vec!["no other node is known to serve with an installed binary".into()];
         let conclusion = "there is no binary for the new node";
         self.gate(require(problems, self.goal.majority_timeout, conclusion));
-        None
+        Ok(None)
     }
 
     /// Whether the new node already serves in its slot, and so counts toward the majority.

@@ -5,10 +5,10 @@
 
 use super::deploy::Install;
 use super::{Host, Planner, refuse_if_any, require};
-use crate::Result;
 use crate::goal::Operation;
 use crate::layout::{PREVIOUS, Service};
 use crate::step::{Admin, Change, Check, Step};
+use crate::{Result, bail};
 
 impl<'a> Planner<'a> {
     pub(super) fn roll(&mut self) -> Result {
@@ -22,7 +22,14 @@ impl<'a> Planner<'a> {
             Operation::Rollback => {
                 let none = "there is no previous version to roll back to; install one with make \
                             upgrade BINARY=PATH";
-                (Some(self.previous_version().ok_or(none)?), None)
+                let previous = self.previous_version().ok_or(none)?;
+                if let Some(named) = self.named_version().filter(|&named| named != previous) {
+                    bail!(
+                        "BINARY is {named}, but the previous binary is {previous}; name that one, or \
+                         install another with make upgrade"
+                    );
+                }
+                (Some(previous), None)
             }
             _ => (None, None),
         };
@@ -31,6 +38,7 @@ impl<'a> Planner<'a> {
             if self.has_steps() {
                 return Ok(());
             }
+            self.record_checksum(version);
         }
         for (host, version) in self.active().into_iter().zip(version.into_iter().cycle()) {
             // A gateway's host may just have got the binary for its node.

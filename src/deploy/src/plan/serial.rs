@@ -33,9 +33,14 @@ impl<'a> Planner<'a> {
                 self.warn(format!("warning: the restore will:\n  {consequences}"));
             }
             // The backup may still have the data of a node that has run since.
-            for (dir, login) in &missed.placements {
-                if state.files_in(dir).next().is_some() {
-                    self.save(format!("{dir}/placed"), format!("{login}\n"));
+            for node in &state.nodes {
+                // A replacement logs in there, so a host's record cannot move a node to an unlisted host.
+                if let Some(login) = missed.placements.get(&node.dir)
+                    && state.files_in(&node.dir).next().is_some()
+                    && (!state.is_placed(&node.dir)
+                        || (goal.inventory.nodes.iter()).any(|line| line.login == *login))
+                {
+                    self.save(node.path("placed"), format!("{login}\n"));
                 }
             }
             // This is noted only with the first change, so that a refused run permits no later one.
@@ -64,7 +69,7 @@ impl<'a> Planner<'a> {
     /// Refuses a state directory that has a token which an earlier deployment revoked.
     pub(super) fn check_revoked(&self) -> Result {
         let (revoked, mut paths) = (self.state.text(REVOKED_FILE), self.valid_tokens());
-        paths.retain(|_, sum| revoked.contains(&**sum) && !bug::IgnoresRevocation.injected());
+        paths.retain(|_, sum| lists(revoked, sum) && !bug::IgnoresRevocation.injected());
         let dir = self.goal.inventory.state_dir.display();
         let problem = |(path, sum)| format!("{dir}/{path} has a revoked token ({sum:.12})");
         let mut problems = Vec::from_iter(paths.iter().map(problem));
@@ -96,7 +101,8 @@ impl<'a> Planner<'a> {
         let (valid, old) = (self.valid_tokens(), self.state.text(REVOKED_FILE));
         let mut lines = String::from_iter(old.lines().map(|line| format!("{line}\n")));
         for (path, sum) in self.hosts.values().flatten().flat_map(Facts::tokens) {
-            if valid.values().all(|own| own != sum) && !lines.contains(sum) {
+            if layout::is_sha256(sum) && valid.values().all(|own| own != sum) && !lists(&lines, sum)
+            {
                 lines += &format!("{sum} {path}\n");
             }
         }
@@ -234,4 +240,9 @@ impl<'a> Planner<'a> {
         }
         lines
     }
+}
+
+/// Whether a line of [`REVOKED_FILE`] has this checksum. The rest of a line is a host's word.
+fn lists(revoked: &str, sum: &str) -> bool {
+    revoked.lines().any(|line| line.starts_with(sum))
 }

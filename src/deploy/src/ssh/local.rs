@@ -10,12 +10,12 @@ use std::{env, thread};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tempfile::TempDir;
+use ticketing_console::redact;
 use ticketing_security::files;
 
 use crate::formats::{self, Formats};
-use crate::goal::Goal;
-use crate::inventory::consists_of;
-use crate::layout::{HostFile, sha256};
+use crate::goal::{Goal, Supplied};
+use crate::layout::{HostFile, is_version, sha256};
 use crate::state::{Files, is_token};
 use crate::step::Edit;
 use crate::{Result, bail};
@@ -25,6 +25,8 @@ pub(crate) struct Local {
     pub work: TempDir,
     /// In a dry run, a copy of the real one.
     pub state_dir: PathBuf,
+    /// The binary that the operator has supplied.
+    supplied: PathBuf,
     /// The binary for the hosts. It also creates and checks their files, which need its formats.
     pub binary: PathBuf,
 }
@@ -49,6 +51,7 @@ impl Local {
         let local = Self {
             work,
             state_dir: if is_dry_run { &copy } else { state_dir }.to_owned(),
+            supplied: dir.join("ticketing"),
             binary: dir.join("ticketing"),
         };
         let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM]).map_err(at("sigaction"))?;
@@ -74,9 +77,9 @@ impl Local {
         Ok(())
     }
 
-    /// Takes the binary from an archive, a Debian package or the file itself. Returns its version.
-    pub fn unpack(&self, file: &Path) -> Result<String> {
-        let name = file.display().to_string();
+    /// Takes the binary from an archive, a Debian package or the file itself.
+    pub fn unpack(&self, file: &Path) -> Result<Supplied> {
+        let name = redact::path(file, "BINARY").display().to_string();
         let expected = "a ticketing-*-linux.tar.gz, a ticketing_*.deb or a binary";
         if !file.is_file() {
             bail!("{name} is not a file; set BINARY to {expected}");
@@ -93,19 +96,40 @@ impl Local {
         } else {
             Err("unknown format".to_owned())
         };
-        match binary {
-            Ok(binary) => self.use_binary(&name, &binary),
-            Err(error) => bail!("{error}\ncannot use {name}; it is damaged, or is not {expected}"),
-        }
+        let binary = binary.map_err(|error| {
+            format!("{error}\ncannot use {name}; it is damaged, or is not {expected}")
+        })?;
+        write(&self.supplied, &binary, 0o700)?;
+        let sha256 = sha256(&binary);
+        Ok(Supplied {
+            version: format!("{}-{sha256:.12}", self.release(&name)?),
+            sha256,
+            is_default: false,
+        })
     }
 
-    /// Returns the version. `name` is for errors.
-    pub fn use_binary(&self, name: &str, bytes: &[u8]) -> Result<String> {
+    pub fn read_supplied(&self) -> Result<Vec<u8>> {
+        fs::read(&self.supplied).map_err(at(&self.supplied))
+    }
+
+    /// Reads the binary for the hosts.
+    pub fn read_binary(&self) -> Result<Vec<u8>> {
+        fs::read(&self.binary).map_err(at(&self.binary))
+    }
+
+    /// Runs the later commands with a binary from a host, whose checksum the caller has verified.
+    pub fn use_download(&mut self, version: &str, bytes: &[u8]) -> Result {
+        self.binary = self.work.path().join("download/ticketing");
         write(&self.binary, bytes, 0o700)?;
+        self.release(version).and(Ok(()))
+    }
+
+    /// The release that the binary for the hosts reports. `name` is for errors.
+    fn release(&self, name: &str) -> Result<String> {
         let output = run(Command::new(&self.binary).arg("--version"), &[]);
         let output = output.map_or_else(String::from, |output| output.text());
         match output.trim().strip_prefix("ticketing ") {
-            Some(own) if consists_of(own, ".+-") => Ok(format!("{own}-{:.12}", sha256(bytes))),
+            Some(own) if is_version(own) => Ok(own.to_owned()),
             _ => bail!(
                 "{name} does not run as ticketing on this machine: {output}; this machine and the \
                  hosts must have the architecture of the build, and at least its glibc version"

@@ -19,7 +19,7 @@ use crate::goal::{Goal, Target};
 use crate::layout::{self, CONFIG, HostFile, SHARED_ARCHIVE, TRIAL, VERSIONS};
 use crate::plan::Hosts;
 use crate::state::{Files, Member};
-use crate::step::{Admin, Change, Check, Step};
+use crate::step::{Admin, Change, Check, Source, Step};
 use crate::{Result, bail};
 
 /// For a binary or a log segment, of about 64 MiB.
@@ -88,28 +88,33 @@ impl<'a> Ssh<'a> {
         self.put(target, &file.path, &file.bytes, &own)
     }
 
-    /// Reads a version from a host, or else the operator's binary.
-    fn binary(&self, version: &str, from: Option<Target>) -> Result<Vec<u8>> {
-        let Some(from) = from else {
-            return fs::read(&self.local.binary).map_err(local::at(&self.local.binary));
+    fn binary(&mut self, version: &str, source: &Source) -> Result<Vec<u8>> {
+        let Source::Hosts { holders, sha256 } = source else {
+            return self.local.read_supplied();
         };
-        let (name, path) = (
-            self.goal.name(from),
-            format!("{VERSIONS}/{version}/ticketing"),
-        );
-        let output = self.exec(from, &format!("cat {}", quote(&path)), &[], COPY_TIMEOUT_S)?;
-        if !version.ends_with(&layout::sha256(&output.stdout)[..12]) {
-            bail!("{name}: {path} does not match the checksum in its name; delete it");
+        let path = format!("{VERSIONS}/{version}/ticketing");
+        for &holder in holders {
+            let script = format!("cat {}", quote(&path));
+            match self.exec(holder, &script, &[], COPY_TIMEOUT_S) {
+                Ok(output) if layout::sha256(&output.stdout) == *sha256 => return Ok(output.stdout),
+                Ok(_) => self.warn(&format!(
+                    "warning: {}: {path} does not match its checksum in the state directory, and \
+                     was not used; it is damaged, or the host is compromised",
+                    self.goal.name(holder)
+                )),
+                Err(failure) => self.warn(&failure.message),
+            }
         }
-        Ok(output.stdout)
+        bail!("no host has an intact copy of the binary {version}; supply it with BINARY=FILE")
     }
 
     fn check(&mut self, target: Target, check: &Check) -> Result {
         let name = self.goal.name(target);
         match check {
-            Check::FetchBinary(version) => {
-                let bytes = self.binary(version, Some(target))?;
-                self.local.use_binary(version, &bytes)?;
+            Check::UseBinary(_, Source::Operator) => {}
+            Check::UseBinary(version, source) => {
+                let bytes = self.binary(version, source)?;
+                self.local.use_download(version, &bytes)?;
             }
             Check::ShowStatus => {
                 let output = self.exec(target, &probe::admin_command("status"), &[], TIMEOUT_S);
@@ -135,12 +140,12 @@ impl<'a> Ssh<'a> {
                 let (dir, id) = (quote(dir), id.map(|id| id.to_string()).unwrap_or_default());
                 let script =
                     format!("{RECEIVE_BINARY}; $file cluster check-replaceable {dir} '{id}'");
-                self.exec(target, &script, &self.binary("", None)?, COPY_TIMEOUT_S)?;
+                self.exec(target, &script, &self.local.read_binary()?, COPY_TIMEOUT_S)?;
             }
             Check::Start(version, files) => self.check_start(target, version, files)?,
             Check::Candidate(version) => {
                 let script = format!("{RECEIVE_BINARY}; $file check-config {CONFIG}");
-                let binary = self.binary(version, None)?;
+                let binary = self.local.read_supplied()?;
                 let result = self.exec(target, &script, &binary, COPY_TIMEOUT_S);
                 self.judge_start(target, version, result)?;
             }
@@ -194,12 +199,13 @@ impl<'a> Ssh<'a> {
             Change::AddUser => format!(
                 "useradd --system --user-group -M --home-dir /nonexistent --shell /usr/sbin/nologin {unit}"
             ),
-            Change::CopyBinary(version, from) => {
+            Change::CopyBinary(version, source) => {
                 let test = "chmod 755 \"$new\"; \"$new\" --version || { rm -r \"$dir\"; echo >&2 the \
                             binary does not run on this host\\; use a build for its architecture \
                             and glibc version; exit 1; }";
                 let path = format!("{VERSIONS}/{version}/ticketing");
-                return self.put(target, &path, &self.binary(version, *from)?, test);
+                let bytes = self.binary(version, source)?;
+                return self.put(target, &path, &bytes, test);
             }
             Change::RemoveBinary(version) => format!("rm -rf {VERSIONS}/{}", quote(version)),
             Change::Link(path, to) => link(&**path, to),

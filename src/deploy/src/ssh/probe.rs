@@ -13,7 +13,7 @@ use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
 use crate::formats::{self, Formats};
 use crate::goal::{Goal, Operation, Target};
 use crate::inventory::Listener;
-use crate::layout::{CONFIG, RECORD, STARTED_CONFIG, VERSIONS};
+use crate::layout::{CONFIG, RECORD, STARTED_CONFIG, VERSIONS, is_version};
 use crate::{Result, bail};
 
 /// Limits how stale the first reply can be when the last one arrives.
@@ -256,7 +256,8 @@ impl Sections {
 
 /// The version of the installed binary with this path.
 fn version_at(path: &str) -> Option<String> {
-    Some(path.split_once(VERSIONS)?.1.split('/').nth(1)?.to_owned())
+    let version = path.split_once(VERSIONS)?.1.split('/').nth(1)?;
+    is_version(version).then(|| version.to_owned())
 }
 
 /// Parses a line of [`FORMATS_PROBE`].

@@ -80,7 +80,7 @@ fn a_mistake_in_an_inventory_is_named() {
         ("node a\nssh_config $HOME/ssh.conf", "write the full path"),
         ("node a\nsettings missing.toml", "cannot read the file"),
         ("node a\nnodes 4", "line 2"),
-        ("node a dta=/srv", "unknown setting: dta=/srv"),
+        ("node a dta=/srv", "unknown setting: dta"),
         ("node a data=/home/t", "not allowed by the service"),
         ("node a data=/srv/../etc", "an absolute path"),
         ("node a data=/srv/$(reboot)", "an absolute path"),
@@ -124,6 +124,34 @@ fn a_mistake_in_an_inventory_is_named() {
                 .unwrap(),
             error,
         );
+    }
+}
+
+#[test]
+fn an_error_in_an_inventory_quotes_no_secret() {
+    const TOKEN: &str = "n4bQgYhMfWaL+qgxVrQ/FaOTxsrC4Is0V1sFbDwCgg";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, format!("a = 1\n{TOKEN}")).unwrap();
+    let settings = format!("settings {}", file.path().display());
+    for line in [
+        "TOKEN",
+        "node TOKEN",
+        "node a TOKEN=",
+        "node a token=TOKEN",
+        "node a user=TOKEN",
+        "node a port=TOKEN",
+        "node a data=TOKEN",
+        "node a peer=TOKEN",
+        "node a peer=TOKEN:1",
+        "gateway a credential=a drain-delay=TOKEN",
+        "gateway a credential=a template=TOKEN",
+        "settings TOKEN",
+        &settings,
+    ] {
+        let error = inventory(&line.replace("TOKEN", TOKEN)).err().unwrap();
+        let printed = ticketing_console::escape(error);
+        assert_contains(&printed, "prod line 1: ");
+        assert!(!printed.contains(&TOKEN[..12]), "{printed}");
     }
 }
 
@@ -343,7 +371,7 @@ fn a_binary_is_unpacked_and_checked() {
     let machine = local::Local::new(Path::new(""), false).unwrap();
     let unpack = |name| machine.unpack(&dir.path().join(name));
     assert_eq!(unpack("good.tar.gz"), unpack("release/bin/ticketing"));
-    assert!(unpack("good.tar.gz").unwrap().starts_with("1.0.0-"));
+    assert!(unpack("good.tar.gz").unwrap().version.starts_with("1.0.0-"));
     shell("gzip < /dev/null >> good.tar.gz");
     for (name, error) in [
         ("truncated.tar.gz", "it is damaged, or is not"),

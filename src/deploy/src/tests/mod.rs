@@ -1,6 +1,7 @@
 //! `simulation` runs every operation against the `model` hosts with every fault in turn, and `rules` checks single
 //! decisions and their messages there. The suites in `deploy/test` cover the real hosts.
 
+mod binaries;
 mod compatibility;
 mod endpoints;
 mod inputs;
@@ -8,6 +9,7 @@ mod model;
 mod raft;
 mod releases;
 mod replacements;
+mod replies;
 mod rules;
 mod serials;
 mod simulation;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use ticketing_raftlog::NodeId;
 
+use super::binaries::supplied;
 use super::raft::Raft;
 use crate::Result;
 use crate::driver::{self, World};
@@ -78,6 +79,8 @@ pub struct Model {
     pub formats: BTreeMap<&'static str, Option<Formats>>,
     /// The version whose `check-config` finds an unknown format in the data.
     pub cannot_read_data: Option<&'static str>,
+    /// The version that `BINARY=` names for a deployment, a rollback or a replacement.
+    pub binary: Option<&'static str>,
     pub may_change_addresses: bool,
     pub is_dry_run: bool,
     pub faults: Vec<Fault>,
@@ -190,9 +193,18 @@ impl Model {
     fn goal(&mut self, command: Command) -> Result<Goal> {
         let mut inventory = Inventory::parse(Path::new("prod"), &self.inventory)?;
         inventory.settings = self.settings.clone();
+        let binary = match (command, self.binary) {
+            (Command::Upgrade(version), _) | (_, Some(version)) => Some(supplied(version, false)),
+            (Command::Deploy | Command::Restore(_), _) => Some(supplied("v1", false)),
+            (Command::Replace(..), _) => Some(supplied("v1", true)),
+            _ => None,
+        };
         let mut goal = Goal {
+            binary,
             operation: match command {
-                Command::Deploy | Command::Restore(_) => Operation::Deploy("v1".to_owned()),
+                Command::Deploy | Command::Restore(_) => {
+                    Operation::Deploy(self.binary.unwrap_or("v1").to_owned())
+                }
                 Command::Status | Command::Replace(..) => Operation::Status,
                 Command::Restart => Operation::Restart,
                 Command::Upgrade(version) => {

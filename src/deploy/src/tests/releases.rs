@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::assert_contains;
+use super::binaries::supplied;
 use crate::Result;
 use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
 use crate::goal::{Goal, Operation, Target};
@@ -18,8 +19,8 @@ use crate::inventory::Inventory;
 use crate::layout::{self, CLIENT_CONFIG, CONFIG, RECORD, STARTED_CONFIG, Service};
 use crate::plan::{self, Hosts, Item, Plan, Progress};
 use crate::ssh::local::Local;
-use crate::state::{Files, REVOKED_FILE, SERIALS_FILE, State};
-use crate::step::{Change, Edit, Step};
+use crate::state::{CHECKSUMS_DIR, Files, REVOKED_FILE, SERIALS_FILE, State};
+use crate::step::{Change, Check, Edit, Source, Step};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures");
 
@@ -84,7 +85,9 @@ fn a_deployment_keeps_the_cluster() {
             let Item::Step(step) = item else { continue };
             let is_harmless = match &step {
                 Step::Check(..) => true,
-                Step::Edit(Edit::Save(path, _)) => path == SERIALS_FILE,
+                Step::Edit(Edit::Save(path, _)) => {
+                    path == SERIALS_FILE || path.starts_with(CHECKSUMS_DIR)
+                }
                 Step::Change(target, Change::Write(file)) if file.path == CONFIG => {
                     let old = deployment.hosts[target].as_ref().unwrap().config.clone();
                     let new = Config::parse(str::from_utf8(&file.bytes).unwrap());
@@ -124,6 +127,30 @@ fn the_revocations_and_the_serials_still_protect_the_hosts() {
     }
 }
 
+/// Release 0.1.0 recorded no checksums.
+#[test]
+fn a_replacement_downloads_no_binary_without_a_checksum() {
+    for mut deployment in deployments() {
+        let state = State::parse(deployment.files.clone()).unwrap();
+        let goal = &mut deployment.goal;
+        goal.operation = goal.replace("2", "host-2.test", &state).unwrap();
+        let old = deployment.hosts[&Target::Node(2)].clone();
+        deployment.hosts.insert(Target::OldNode, old);
+        let plan = deployment.plan().unwrap();
+        assert!(matches!(
+            plan.items[..],
+            [Item::Step(Step::Check(
+                _,
+                Check::UseBinary(_, Source::Operator)
+            ))]
+        ));
+
+        deployment.goal.binary = Some(supplied("newer", true));
+        (deployment.files).retain(|path, _| !path.starts_with(CHECKSUMS_DIR));
+        assert_contains(&deployment.plan().err().unwrap(), "with BINARY=FILE");
+    }
+}
+
 fn deployments() -> Vec<Deployment> {
     let paths = fs::read_dir(FIXTURES).unwrap();
     let mut archives = Vec::from_iter(paths.map(|entry| entry.unwrap().path()));
@@ -143,6 +170,7 @@ impl Deployment {
         let text = read(dir.path(), "inventory").unwrap();
         let mut goal = Goal {
             operation: Operation::Status,
+            binary: None,
             inventory: Inventory::parse(&dir.path().join("inventory"), &text).unwrap(),
             node_unit: include_str!("../../../../deploy/ticketing.service").to_owned(),
             gateway_unit: include_str!("../../../../deploy/ticketing-gateway.service").to_owned(),
@@ -160,6 +188,7 @@ impl Deployment {
         }));
         let version = hosts[&Target::Node(0)].as_ref().unwrap().running_version();
         goal.operation = Operation::Deploy(version.unwrap().to_owned());
+        goal.binary = Some(supplied(version.unwrap(), false));
         let local = Local::new(&goal.inventory.state_dir, false).unwrap();
         Self {
             files: local.read_state().unwrap(),

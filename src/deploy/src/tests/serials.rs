@@ -116,10 +116,12 @@ fn a_copy_that_has_its_own_serials_has_diverged() {
 #[test]
 fn runs_that_change_no_file_leave_a_copy_current() {
     let mut model = Model::deployed(THREE);
+    model.forget_checksums();
     let copy = model.state.clone();
     for command in [Deploy, Restart, Upgrade("v2"), Rollback] {
         model.succeed(command);
     }
+    model.forget_checksums();
     assert!(model.state == copy);
 }
 
