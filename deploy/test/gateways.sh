@@ -73,11 +73,11 @@ for address in ${BOTH/,/ }; do
 done
 grep -q Branded "$TEST_DIR/page" || fail 'the template is not used'
 on_host "$TEST_DIR" 4 'cat /etc/ticketing*/*' > "$TEST_DIR/installed"
-! grep -Ff <(cat "$STATE"/slot-0/{client,peer,admin,read,credential-billing}.token) "$TEST_DIR/installed" || fail 'it has other tokens'
+! grep -Ff <(cat "$STATE"/slot-0/{client,peer,admin,read,credential-{shop,billing}}.token) "$TEST_DIR/installed" || fail 'it has other tokens'
 ! openssl verify -purpose sslclient -CAfile "$STATE"/{ca,gateway-host-4.test/gateway}.pem || fail 'its certificate could join the peers'
 expect_exit 0 on_host "$TEST_DIR" 2 'sudo ticketing room create billing/sale --rate 600/min'
 expect_output unserved
-expect_output 'The credential shop allows shop/'
+expect_output 'The credential gateway-shop allows shop/'
 expect_scrapes 0 1 '' "$STATE"/{ca.pem,slot-0/read.token,client-shop/bearer.token}
 
 begin_case 'neither a second run nor a mistake changes anything'

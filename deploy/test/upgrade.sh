@@ -50,6 +50,15 @@ during_a_sale upgrade_and_deploy
 expect_deployed "$BINARY"
 expect_exit 0 operate cluster-status
 
+begin_case "the application's token no longer serves a room"
+"$PREVIOUS_BINARY" gateway --config "$CALLER/client.toml" --listen 127.0.0.1:0 --rooms-listen 127.0.0.1:8226 &> "$TEST_DIR/own.log" &
+is_refused() {
+	curl -s --noproxy '*' -H 'X-Forwarded-For: 192.0.2.1' 127.0.0.1:8226/rooms/sale > /dev/null
+	grep -F 'cannot serve a visitor' "$TEST_DIR/own.log"
+}
+eventually is_refused
+kill $!
+
 begin_case 'the archive and the Debian package have the same binary, and the package does not install over a deployment'
 for file in "$DIST"/ticketing-*-"$(uname -m)"-linux.tar.gz "$package"; do
 	expect_exit 0 operate upgrade BINARY="$file"

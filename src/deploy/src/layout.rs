@@ -126,7 +126,7 @@ pub(crate) fn node_files(
     state: &State,
     node: &Member,
 ) -> Vec<HostFile> {
-    let secrets = (state.files_in(&node.dir)).filter(|(name, _)| is_reloadable(name));
+    let secrets = (state.files_for_host(&node.dir)).filter(|(name, _)| is_reloadable(name));
     let mut files = Vec::from_iter(secrets.map(|file| Service::NODE.private_file(file)));
     files.push(HostFile::public(CONFIG, node_config(lines, state, node)));
     let unit = node_unit(&goal.node_unit, &lines.nodes[node.slot].data);
@@ -199,18 +199,20 @@ fn node_unit(packaged: &str, data: &str) -> String {
         .replace("=/usr/bin/", &format!("={}/", Service::NODE.link))
 }
 
-/// A gateway gets its credential's client directory and its own certificate, and no node's secret.
+/// A gateway gets its credential's client directory with a token for gateways, and its own certificate. It gets no
+/// secret of a node.
 pub(crate) fn gateway_files(goal: &Goal, state: &State, gateway: &Gateway) -> Vec<HostFile> {
     let (service, has_tls) = (Service::GATEWAY, !goal.inventory.is_cleartext);
-    let client = (state.files_in(&format!("client-{}", gateway.credential))).filter(|(name, _)| {
-        *name == "client.toml" || (is_reloadable(name) && !name.ends_with(".key"))
-    });
+    let client =
+        (state.files_for_host(&format!("client-{}", gateway.credential))).filter(|(name, _)| {
+            *name == "client.toml" || (is_reloadable(name) && !name.ends_with(".key"))
+        });
     let own = (state.files_in(&gateway.dir()))
         .filter(|(name, _)| has_tls && matches!(*name, "gateway.pem" | "gateway.key"));
     let page = gateway.template.as_deref().map(|page| ("page.html", page));
     let flags = gateway_flags(goal, state, gateway);
     let unit = String::from_iter(goal.gateway_unit.lines().map(|line| match line {
-        _ if line.contains("libexec") || line == "Environment=OPTIONS=" => String::new(),
+        _ if line.contains("libexec") || line.starts_with("Environment=") => String::new(),
         _ if line.starts_with("# To change") => format!("{}\n", Config::NOTICE),
         _ if line.starts_with("ExecStart=") => {
             format!("ExecStart={}/ticketing {flags}\n", service.link)

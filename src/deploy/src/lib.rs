@@ -13,6 +13,7 @@ mod bug;
 mod driver;
 mod facts;
 mod formats;
+mod gateway_credentials;
 mod goal;
 mod inventory;
 mod layout;

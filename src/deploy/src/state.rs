@@ -10,6 +10,7 @@
 //! | `revoked-tokens` | a line `SHA256 PATH` for each token that a deployment has removed from the hosts |
 //! | `checksums/VERSION` | the SHA-256 of a binary that the operator has supplied; a file each, so that copies merge |
 //! | `used-credentials` | the credentials that gateways have had, because `credential remove` leaves no trace |
+//! | `gateways.secret` | the key with which [`gateway_credentials`] derives the gateways' own tokens |
 
 use std::collections::BTreeMap;
 
@@ -19,10 +20,11 @@ use ticketing_raftlog::{ClusterId, NodeId};
 
 use crate::inventory::Login;
 use crate::layout::is_sha256;
-use crate::{Result, bail};
+use crate::{Result, bail, gateway_credentials};
 
 pub(crate) const SERIALS_FILE: &str = "serials";
 pub(crate) const REVOKED_FILE: &str = "revoked-tokens";
+pub(crate) const USED_FILE: &str = "used-credentials";
 pub(crate) const CHECKSUMS_DIR: &str = "checksums";
 
 /// The contents of files by their relative paths. A data directory is one empty file.
@@ -31,6 +33,8 @@ pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 #[derive(Default)]
 pub(crate) struct State {
     pub files: Files,
+    /// See [`gateway_credentials::derive`].
+    pub derived: Files,
     /// The fingerprint by which clients know the cluster.
     pub identity: String,
     /// Whether the cluster started with a single node's data.
@@ -98,6 +102,7 @@ impl State {
                 state.slots[slot] = node.ok_or(error)?.clone();
             }
         }
+        state.derived = gateway_credentials::derive(&state);
         Ok(state)
     }
 
@@ -118,6 +123,7 @@ impl State {
         }
         (size > 0).then(|| Self {
             files: Files::new(),
+            derived: Files::new(),
             identity: file.identity_fingerprint,
             has_grown: file.grown_from.is_some(),
             slots: nodes[..size].to_vec(),
@@ -142,9 +148,13 @@ impl State {
 
     /// The names and contents of the files in a subdirectory.
     pub fn files_in(&self, dir: &str) -> impl Iterator<Item = (&str, &[u8])> + use<'_> {
-        let prefix = format!("{dir}/");
-        let files = self.files.range(prefix.clone()..);
-        files.map_while(move |(path, bytes)| Some((path.strip_prefix(&prefix)?, &bytes[..])))
+        below(&self.files, dir)
+    }
+
+    /// Like [`Self::files_in`], with the derived files added or substituted.
+    pub fn files_for_host(&self, dir: &str) -> impl Iterator<Item = (&str, &[u8])> + use<'_> {
+        let files = self.files_in(dir).chain(below(&self.derived, dir));
+        BTreeMap::from_iter(files).into_iter()
     }
 
     /// The tokens and the credentials in a node's directory, which all nodes share.
@@ -211,6 +221,12 @@ impl Member {
         let id = self.origin.node_id.to_string();
         format!("{parent}/incoming-node-{id:.8}")
     }
+}
+
+fn below<'a>(files: &'a Files, dir: &str) -> impl Iterator<Item = (&'a str, &'a [u8])> + use<'a> {
+    let prefix = format!("{dir}/");
+    let files = files.range(prefix.clone()..);
+    files.map_while(move |(path, bytes)| Some((path.strip_prefix(&prefix)?, &bytes[..])))
 }
 
 /// Whether the file grants access, so that its removal is a revocation.

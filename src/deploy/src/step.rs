@@ -3,6 +3,7 @@
 use ticketing_core::address::{Address, Host};
 use ticketing_raftlog::NodeId;
 
+use crate::gateway_credentials::SECRET_FILE;
 use crate::goal::{Goal, Target};
 use crate::layout::HostFile;
 use crate::state::Member;
@@ -29,7 +30,8 @@ pub(crate) enum Edit {
     Certify(String, Vec<Host>),
     /// With its name and its prefixes.
     AddCredential(String, Vec<String>),
-    CreateBearerToken(String),
+    /// Writes a random token to a private file.
+    CreateToken(String),
     Save(String, Vec<u8>),
     Delete(String),
 }
@@ -141,7 +143,10 @@ impl Edit {
             Self::AddCredential(name, prefixes) => {
                 format!("create the credential {name} for {}", prefixes.join(" "))
             }
-            Self::CreateBearerToken(path) => {
+            Self::CreateToken(path) if path == SECRET_FILE => {
+                format!("create {path}, from which the gateways' own credentials derive")
+            }
+            Self::CreateToken(path) => {
                 format!("create {path}, which the gateways' callers need")
             }
             Self::Save(path, _) if path.starts_with("client") => format!("update {path}"),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::json;
-use ticketing_harness::process::{run_to_exit, stdout_of, temp_dir, ticketing};
+use ticketing_harness::process::{binary, run_to_exit, stdout_of, temp_dir, ticketing};
 use ticketing_harness::{Gateway, Options, RawClient, Server, wait_until};
 use ticketing_protocol::extension::{
     ClientId, ExtReply, RoomInfo, RoomRefusal, RoomReply, RoomRequest, RoomState,
@@ -132,7 +132,7 @@ fn a_gateway_with_the_token_of_an_application_names_the_cause() {
 fn the_environment_can_have_the_token_of_the_gateways() {
     const TOKEN: &str = "the-token-of-the-gateways";
     let variable = format!("TICKETING_GATEWAY_CLIENT_TOKEN={TOKEN}");
-    let launcher = vec!["env".into(), variable.into()];
+    let launcher = vec!["env".into(), variable.into(), binary().into()];
     let server = Server::start(options().token(PLAIN_TOKEN).launcher(launcher));
     room(&server, "create sale --rate=100/s");
     let gateway = start_gateway(&server, TOKEN);

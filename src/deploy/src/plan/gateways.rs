@@ -4,7 +4,7 @@ use super::{Host, Planner, require};
 use crate::layout::{self, CLIENT_CONFIG, HostFile, SHARED_ARCHIVE, Service};
 use crate::state::Member;
 use crate::step::{Change, Check};
-use crate::{Result, bail};
+use crate::{Result, bail, gateway_credentials};
 
 impl<'a> Planner<'a> {
     /// Whether the host's gateway belongs to this cluster, or `None` if it has none that names one.
@@ -34,9 +34,10 @@ impl<'a> Planner<'a> {
         for host in self.gateways() {
             let name = &self.goal.inventory.gateways[host.index].credential;
             let token = (self.state.files).get(&node.path(&format!("credential-{name}.token")));
+            let token = token.map(|token| gateway_credentials::token(self.state, name, token));
             let cas = self.state.files_in(&format!("client-{name}"));
             let cas = cas.filter(|(file, _)| file.ends_with(".pem") || file.ends_with(".crt"));
-            for file in cas.chain(token.map(|token| ("client.token", &token[..]))) {
+            for file in cas.chain(token.as_deref().map(|token| ("client.token", token))) {
                 if host.client_config.is_some() && !Service::GATEWAY.private_file(file).is_on(&host)
                 {
                     let (file, command) = (file.0, self.goal.make("deploy"));
@@ -58,7 +59,7 @@ impl<'a> Planner<'a> {
             let own = host.version().filter(|_| host.client_config.is_some());
             let changes = self.gateway_changes(host, own.unwrap_or(version))?;
             let (mut restarts, mut reloads) = (
-                host.files.contains_key(&service.restart_marker()),
+                host.is_restart_due(),
                 host.files.contains_key(&service.reload_marker()),
             );
             restarts |= host.process.is_none() && !self.has_restarted(host);

@@ -8,6 +8,7 @@ mod binaries;
 mod compatibility;
 mod deploy;
 mod endpoints;
+mod gateway_switch;
 mod gateways;
 mod health;
 mod preflight;

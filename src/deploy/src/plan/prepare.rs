@@ -6,14 +6,14 @@ use ticketing_core::address;
 use ticketing_node::config::CredentialsFile;
 
 use super::{Host, Planner};
+use crate::gateway_credentials::{self, SECRET_FILE};
 use crate::inventory::Gateway;
-use crate::state::Member;
+use crate::state::{Member, USED_FILE};
 use crate::step::Edit;
 use crate::{Result, bail, layout};
 
 /// The name that the shipped proxy configs expect in every gateway's certificate.
 const SERVER_NAME: &str = "gateway.internal";
-const USED_FILE: &str = "used-credentials";
 
 impl Planner<'_> {
     /// Refuses a token that was changed for only some nodes, as in the directory of a replaced one.
@@ -173,8 +173,15 @@ impl Planner<'_> {
         }
         if !used.is_empty() {
             self.save(USED_FILE.to_owned(), Vec::from_iter(used).join("\n") + "\n");
+            self.create_gateway_secret();
         }
         Ok(())
+    }
+
+    pub(super) fn create_gateway_secret(&mut self) {
+        if gateway_credentials::secret(self.state).is_none() {
+            self.edit(Edit::CreateToken(SECRET_FILE.to_owned()));
+        }
     }
 
     fn prepare_gateway(&mut self, line: &Gateway) -> Result {
@@ -201,7 +208,7 @@ impl Planner<'_> {
         }
         let bearer = format!("client-{name}/bearer.token");
         if state.files.get(&bearer).is_none_or(Vec::is_empty) {
-            self.edit(Edit::CreateBearerToken(bearer));
+            self.edit(Edit::CreateToken(bearer));
         }
         // The operator's own certificate has no list of hosts.
         let has = |file| state.has(&format!("{dir}/{file}"));

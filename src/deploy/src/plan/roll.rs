@@ -1,7 +1,8 @@
 //! `make rolling-restart`, `make upgrade` and `make rollback`.
 //!
 //! Nodes that are down restart first, because a majority may need them, then unhealthy ones, and the
-//! leader last. Gateways follow the nodes, and precede them in a rollback.
+//! leader last. Gateways follow the nodes, but precede them in a rollback, and while they
+//! [switch to their own credential](super::gateway_switch).
 
 use super::deploy::Install;
 use super::{Host, Planner, refuse_if_any, require};
@@ -13,6 +14,7 @@ use crate::{Result, bail};
 impl<'a> Planner<'a> {
     pub(super) fn roll(&mut self) -> Result {
         let is_rollback = matches!(self.goal.operation, Operation::Rollback);
+        let is_upgrade = matches!(self.goal.operation, Operation::Upgrade(..));
         // Without a version, each target restarts with its own. A rollback would return to `fallback`.
         let (version, fallback) = match &self.goal.operation {
             Operation::Upgrade(version, _) => {
@@ -35,6 +37,9 @@ impl<'a> Planner<'a> {
         };
         if let Some(version) = version {
             self.check_compatibility(version)?;
+            if is_upgrade && !self.has_steps() {
+                self.prepare_gateway_switch()?;
+            }
             if self.has_steps() {
                 return Ok(());
             }
@@ -46,18 +51,20 @@ impl<'a> Planner<'a> {
             self.change(host, self.copy_binary(host, version)?);
         }
 
-        // A gateway that is not ready must not hold up the rollback of the nodes.
-        let gateways_go_first = is_rollback
-            && self.leader().is_some()
-            && (self.gateways().iter()).all(|&own| self.has_restarted(own) || self.is_serving(own))
-            && self.restarts().all(|(target, _)| target.is_gateway());
+        let gateways_go_first = self.gateways_go_first();
         // A binary that cannot read the nodes' data must be refused before a gateway stops too.
         self.check_starts(version);
+        if is_upgrade {
+            self.write_gateway_credentials()?;
+        }
         if !gateways_go_first {
             self.roll_nodes(version, fallback);
         }
         for (host, version) in self.due(self.gateways_in_order(), version) {
             self.await_turn(host);
+            if is_upgrade && gateways_go_first {
+                self.link_fallback(fallback);
+            }
             self.restart_gateway(host, version);
         }
         self.await_restarted_gateways();
@@ -72,7 +79,7 @@ impl<'a> Planner<'a> {
         };
         self.gate(self.is_healthy(&hosts));
 
-        if let Operation::Upgrade(..) = self.goal.operation {
+        if is_upgrade {
             self.link_fallback(fallback);
             self.remove_binaries([version, fallback]);
         }
@@ -94,10 +101,24 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    fn gateways_go_first(&self) -> bool {
+        let is_ready = |gateway: Host<'_>| self.has_restarted(gateway) || self.is_serving(gateway);
+        let is_wanted = match self.goal.operation {
+            // A gateway that is not ready must not hold up the rollback of the nodes.
+            Operation::Rollback => self.gateways().into_iter().all(is_ready),
+            Operation::Upgrade(..) => self.is_switching_gateways(),
+            _ => false,
+        };
+        is_wanted
+            && self.leader().is_some()
+            && self.restarts().all(|(target, _)| target.is_gateway())
+    }
+
     /// The targets that have yet to restart, each with its version.
     fn due(&self, hosts: Vec<Host<'a>>, version: Option<&'a str>) -> Vec<(Host<'a>, &'a str)> {
         let due = |host: Host<'a>| match version {
             _ if self.has_restarted(host) => None,
+            _ if host.is_restart_due() => Some((host, version.or(host.version())?)),
             Some(_) if host.version() == version && host.running_version() == version => None,
             _ => Some((host, version.or(host.version())?)),
         };

@@ -91,7 +91,7 @@ impl<'a> Planner<'a> {
                 .any(|node| node.dir == dir && Some(node.slot) != goal.replaced_slot()),
             None => false,
         };
-        let tokens = state.files.iter();
+        let tokens = state.files.iter().chain(&state.derived);
         let tokens = tokens.filter(|(path, _)| is_token(path) && is_valid(path));
         BTreeMap::from_iter(tokens.map(|(path, bytes)| (&**path, layout::sha256(bytes))))
     }

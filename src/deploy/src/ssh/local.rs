@@ -182,7 +182,7 @@ impl Local {
                     prefixes.join(" --prefix=")
                 )
             }
-            Edit::CreateBearerToken(path) => {
+            Edit::CreateToken(path) => {
                 return write(&dir.join(path), (random_hex(32)? + "\n").as_bytes(), 0o600);
             }
             Edit::Save(path, bytes) => {

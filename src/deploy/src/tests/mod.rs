@@ -4,6 +4,7 @@
 mod binaries;
 mod compatibility;
 mod endpoints;
+mod gateway_credentials;
 mod inputs;
 mod model;
 mod raft;

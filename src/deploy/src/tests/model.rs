@@ -386,7 +386,7 @@ impl Model {
                 );
             }
             Edit::AddCredential(name, prefixes) => self.add_credential(name, prefixes),
-            Edit::CreateBearerToken(path) => {
+            Edit::CreateToken(path) => {
                 let token = self.new_id();
                 self.state.insert(path.clone(), token.into());
             }
@@ -699,7 +699,7 @@ impl Host {
         self.files.insert(file.path.clone(), file);
     }
 
-    fn remove(&mut self, path: &str) -> Option<HostFile> {
+    pub fn remove(&mut self, path: &str) -> Option<HostFile> {
         self.signatures.remove(path);
         self.files.remove(path)
     }

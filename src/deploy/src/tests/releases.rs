@@ -14,12 +14,13 @@ use super::assert_contains;
 use super::binaries::supplied;
 use crate::Result;
 use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
+use crate::gateway_credentials::SECRET_FILE;
 use crate::goal::{Goal, Operation, Target};
 use crate::inventory::Inventory;
 use crate::layout::{self, CLIENT_CONFIG, CONFIG, RECORD, STARTED_CONFIG, Service};
 use crate::plan::{self, Hosts, Item, Plan, Progress};
 use crate::ssh::local::Local;
-use crate::state::{CHECKSUMS_DIR, Files, REVOKED_FILE, SERIALS_FILE, State};
+use crate::state::{CHECKSUMS_DIR, Files, REVOKED_FILE, SERIALS_FILE, State, is_token};
 use crate::step::{Change, Check, Edit, Source, Step};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures");
@@ -72,10 +73,14 @@ fn the_status_is_healthy() {
     }
 }
 
-/// A later release may write other configs and units, but must keep the nodes, their addresses and the secrets.
+/// A later release may write other configs and units, but must keep the nodes, their addresses and the secrets. It
+/// may add credentials, and give the gateways one of them.
 #[test]
 fn a_deployment_keeps_the_cluster() {
-    for deployment in deployments() {
+    for mut deployment in deployments() {
+        // The first step would create this file.
+        let secret = deployment.files.entry(SECRET_FILE.to_owned());
+        secret.or_insert(vec![b'0'; 64]);
         let plan = deployment.plan().unwrap();
         assert_eq!(plan.incomplete, None);
         // The goal has other shared files, and the gateways come last. So this shows that the plan is complete.
@@ -96,6 +101,16 @@ fn a_deployment_keeps_the_cluster() {
                         (own.origin, own.data_dir, addresses, own.tls)
                     };
                     old.map(essentials) == Some(essentials(new))
+                }
+                Step::Change(Target::Node(_), Change::Write(file)) if is_token(&file.path) => {
+                    let old = read(
+                        deployment.dir.path(),
+                        &format!("hosts/host-0.test{}", file.path),
+                    );
+                    file.bytes.starts_with(old.unwrap_or_default().as_bytes())
+                }
+                Step::Change(Target::Gateway(_), Change::Write(file)) if is_token(&file.path) => {
+                    file.path.ends_with("/client.token")
                 }
                 Step::Change(_, Change::Write(file)) => !layout::is_reloadable(&file.path),
                 Step::Change(target, Change::Restart { .. }) => target.is_gateway(),
