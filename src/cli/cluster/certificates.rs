@@ -330,7 +330,7 @@ fn join(hosts: &[Host]) -> String {
 }
 
 fn read_bundle(dir: &Path) -> Result<Vec<u8>, Failure> {
-    files::read("CA certificate file", &dir.join(CA_FILE)).map_err(Failure::failed)
+    client_dir::read_public(&dir.join(CA_FILE))
 }
 
 fn read_key(path: &Path) -> Result<Option<KeyPair>, Failure> {

@@ -11,6 +11,7 @@ use crate::Failure;
 
 /// The subdirectory of a cluster's directory for the clients that use the client token.
 pub(super) const DEFAULT: &str = "client";
+const CA_DESCRIPTION: &str = "CA certificate file";
 
 /// Copies the addresses, identity and CA file of `template`.
 pub(super) fn make(dir: &Path, template: &ConfigFile, token: &[u8]) -> Result<(), Failure> {
@@ -30,15 +31,20 @@ pub(super) fn make(dir: &Path, template: &ConfigFile, token: &[u8]) -> Result<()
 }
 
 fn read_authority(path: &Path) -> Result<Vec<u8>, Failure> {
-    const WHAT: &str = "CA certificate file";
-    let pem = files::read(WHAT, path).map_err(Failure::failed)?;
+    let pem = read_public(path)?;
+    CertificateFile::read(CA_DESCRIPTION, path).map_err(Failure::failed)?;
+    Ok(pem)
+}
+
+/// Reads a CA file of which anyone may get a copy.
+pub(super) fn read_public(path: &Path) -> Result<Vec<u8>, Failure> {
+    let pem = files::read(CA_DESCRIPTION, path).map_err(Failure::failed)?;
     if String::from_utf8_lossy(&pem).contains("PRIVATE KEY-----") {
         return Err(Failure::at(
             path,
             "it has a private key, which every client would get; use only the CA's certificate",
         ));
     }
-    CertificateFile::read(WHAT, path).map_err(Failure::failed)?;
     Ok(pem)
 }
 

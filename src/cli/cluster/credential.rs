@@ -380,7 +380,9 @@ fn configured_file(config: &Path) -> Result<Option<PathBuf>, Failure> {
 }
 
 fn settings(config: &Path) -> Result<toml::Table, Failure> {
-    toml::from_slice(&read(config)?).map_err(|error| Failure::at(config, error.message()))
+    toml::from_slice(&read(config)?)
+        .map_err(|error| Failure::at(config, error.message()))
+        .inspect(|table| ticketing_console::redact::watch_settings(table, parent(config)))
 }
 
 /// Adds `credentials_file` to a node config.

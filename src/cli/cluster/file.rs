@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use ticketing_console::redact;
 use ticketing_core::address::{Address, Host};
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::{ClusterId, NodeId};
@@ -76,7 +77,8 @@ impl ClusterFile {
                 path.display()
             ))
         })?;
-        let file = serde_json::from_str::<Self>(&text).map_err(|it| it.to_string());
+        let file = serde_json::from_str::<Self>(&text)
+            .map_err(|error| redact::serde_message(&error.to_string()));
         file.and_then(|it| {
             it.problem()
                 .map_or(Ok(it), |problem| Err(problem.to_owned()))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use ticketing_console::redact;
 use ticketing_core::address::Address;
 use ticketing_node::config::CredentialsFile;
 use ticketing_security::files;
@@ -49,6 +50,7 @@ impl Inherited {
         // Use only the message of an error: the rest quotes a line, which might contain a secret.
         let mut config: Table = toml::from_slice(&read(node_config(from)?)?)
             .map_err(|it| Failure::at(from, it.message()))?;
+        redact::watch_settings(&config, parent(from));
         let is_single = config.get("mode").and_then(Value::as_str) == Some("single");
         let data_dir = config.get("data_dir").and_then(Value::as_str);
         let data_dir = data_dir.map(|it| parent(from).join(it));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use ticketing_console::redact;
 use ticketing_core::address::Address;
 use ticketing_node::config::CredentialsFile;
 use ticketing_security::files;
@@ -55,6 +56,7 @@ impl Template {
         let text = String::from_utf8_lossy(&read(path)?).into_owned();
         // Use only the message of an error: the rest quotes a line, which might contain a secret.
         let table = toml::from_str(&text).map_err(|it| Failure::at(path, it.message()))?;
+        redact::watch_settings(&table, parent(path));
         let mut template = Self {
             path: path.to_owned(),
             config: text.parse().map_err(Failure::failed)?,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use ticketing_console::time::rfc3339_seconds;
 use yasna::parse_der;
 
-use super::files;
+use super::{files, pem};
 
 /// A certificate that expires within this time causes warnings.
 const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
@@ -74,7 +74,7 @@ impl CertificateFile {
         let shown = path.display();
         let der = CertificateDer::pem_slice_iter(&files::read(what, path)?)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| format!("{what} {shown}: {error}; it must be PEM"))?;
+            .map_err(|error| format!("{what} {shown}: {}", pem::describe(&error)))?;
         if der.is_empty() {
             return Err(format!(
                 "{what} {shown} contains no certificate; it must be PEM, with the leaf certificate \

@@ -1,10 +1,12 @@
 //! Reads and writes the files that the configuration refers to. A failed read says how to fix the problem.
 
+use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use ticketing_console::redact;
 use ticketing_core::auth::token::AuthToken;
 
 /// Reads a file. `what` describes it in errors.
@@ -92,7 +94,12 @@ fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {
         io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => "the path must name a file",
         _ => "check the disk",
     };
-    format!("{what} {}: {error}; {remedy}", path.display())
+    // Prefer the name of the flag or the setting, if `redact::watch_path` has been told it.
+    let shown = match redact::scrub(&path.to_string_lossy()) {
+        Cow::Owned(scrubbed) => scrubbed,
+        Cow::Borrowed(_) => redact::path(path, "file name").display().to_string(),
+    };
+    format!("{what} {shown}: {error}; {remedy}")
 }
 
 #[cfg(test)]

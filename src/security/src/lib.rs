@@ -6,6 +6,7 @@
 pub mod auth_log;
 pub mod certificate;
 pub mod files;
+pub mod pem;
 pub mod rebinding;
 pub mod renewal;
 pub mod tls;

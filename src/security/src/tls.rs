@@ -15,11 +15,15 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use ticketing_core::address::Host;
 
 use super::certificate::{CertificateFile, Expiry};
-use super::files;
 use super::renewal::Renewable;
+use super::{files, pem};
 
 /// The first byte of a TLS connection. No HTTP method starts with it.
 pub const TLS_HANDSHAKE: u8 = 22;
+
+/// Why a port that has TLS refuses a request, whether its token is right or wrong.
+pub const TOKEN_WITHOUT_TLS: &str = "a token was sent without TLS, and this port requires TLS for tokens; use \
+    https://, and change the token if another process or the network may have seen it";
 
 /// The server side of TLS.
 #[derive(Clone, Debug)]
@@ -285,9 +289,9 @@ impl Identity {
             key: key.to_owned(),
         };
         let key_shown = key.display();
-        let pem = files::read_secret("key file", key)?;
-        let key = PrivateKeyDer::from_pem_slice(&pem)
-            .map_err(|error| format!("key file {key_shown}: {error}; it must be PEM"))?;
+        let bytes = files::read_secret("key file", key)?;
+        let key = PrivateKeyDer::from_pem_slice(&bytes)
+            .map_err(|error| format!("key file {key_shown}: {}", pem::describe(&error)))?;
         Ok(Self {
             expiry: chain.check_chain(role)?,
             chain,

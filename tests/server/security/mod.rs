@@ -10,6 +10,7 @@ mod credentials;
 mod escaping;
 mod generated_files;
 mod listening;
+mod misplaced;
 mod mitm;
 pub mod peer_port;
 mod redaction;

@@ -63,6 +63,11 @@ impl Servers {
                 ..ConfigFile::default()
             },
         };
+        for (path, setting) in [(&file.tls_ca, "tls_ca"), (&file.token_file, "token_file")] {
+            if let Some(path) = path {
+                crate::redact::watch_path(path, setting);
+            }
+        }
         Ok(ConfigFile {
             tls_ca: self.tls_ca.clone().or(file.tls_ca),
             token_file: self.token_file.clone().or(file.token_file),

@@ -266,8 +266,9 @@ fn check_reason(reason: &str) -> Result<(), String> {
 pub fn node_id(text: &str) -> Result<NodeId, String> {
     NodeId::parse(text).ok_or_else(|| {
         format!(
-            "invalid node ID \"{text}\": expected 32 lower-case hex digits, as shown by \
-             `ticketing status`"
+            "invalid node ID \"{}\": expected 32 lower-case hex digits, as shown by \
+             `ticketing status`",
+            ticketing_protocol::redact::value(text)
         )
     })
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use ticketing_core::auth::credentials::{Credential, Credentials};
 use ticketing_core::auth::token::{AuthToken, AuthTokens};
-use ticketing_protocol::validate_key;
+use ticketing_protocol::{redact, validate_key};
 use ticketing_security::files;
 
 use super::memory::lowered;
@@ -54,7 +54,8 @@ impl CredentialsFile {
             ));
         }
         for (name, entry) in &self.0 {
-            let mut report = |problem| problems.push(format!("credential {name:?}: {problem}"));
+            let shown = shown_name(name);
+            let mut report = |problem| problems.push(format!("credential {shown:?}: {problem}"));
             let is_plain = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_');
             if !(1..=CREDENTIAL_NAME_BYTES).contains(&name.len()) || !name.chars().all(is_plain) {
                 report(format!(
@@ -86,7 +87,10 @@ impl CredentialEntry {
         }
         for prefix in self.prefixes.iter().filter(|it| !it.is_empty()) {
             if let Err(error) = validate_key(prefix.as_bytes()) {
-                report(format!("no key can start with {prefix:?}: {error}"));
+                report(format!(
+                    "no key can start with {:?}: {error}",
+                    redact::value(prefix)
+                ));
             } else if prefix.ends_with('*') {
                 report(format!("prefix {prefix:?} is not a pattern; remove the *"));
             }
@@ -167,11 +171,21 @@ pub(super) fn read(
                 deleted,
             ) {
                 Ok(credential) => all.extend(credential.map(Arc::new)),
-                Err(problem) => problems.push(format!("credential {name:?}: {problem}")),
+                Err(problem) => {
+                    problems.push(format!("credential {:?}: {problem}", shown_name(&name)))
+                }
             }
         }
     }
     Credentials(all)
+}
+
+/// A name that is too long may be a token.
+fn shown_name(name: &str) -> &str {
+    match name.len() > CREDENTIAL_NAME_BYTES {
+        true => redact::value(name),
+        false => name,
+    }
 }
 
 /// Checks that no token of a named credential is also another credential's, or one of `others`.

@@ -30,6 +30,9 @@ impl DataDirs {
         let is_member = matches!(config.mode, FileMode::Cluster);
         let (written, generated) = (base.join(&config.data_dir), base.join(GENERATED));
         let of_service = std::env::var_os(VARIABLE).filter(|it| is_member && !it.is_empty());
+        if let Some(dir) = &of_service {
+            ticketing_console::redact::watch_path(&base.join(dir), VARIABLE);
+        }
         let live = match &of_service {
             Some(dir) if written == generated && !written.is_symlink() => base.join(dir),
             _ => written,

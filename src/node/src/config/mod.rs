@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use ticketing_console::redact;
 use ticketing_core::address::Address;
 use ticketing_core::auth::credentials::{Credentials, UNNAMED};
 use ticketing_core::auth::token::{AuthToken, AuthTokens, CLIENT_TOKEN_VARIABLE};
@@ -440,11 +441,17 @@ impl Source {
         Ok(Self { path, text })
     }
 
-    /// An error does not quote the offending line, which might contain a secret.
+    /// An error quotes neither the offending line nor a value that might be a secret.
     fn parse<T: DeserializeOwned>(&self) -> Result<T, Problems> {
+        if let Ok(table) = self.text.parse() {
+            redact::watch_settings(&table, self.path.parent().unwrap_or(Path::new(".")));
+        }
         toml::from_str(&self.text).map_err(|error| {
             let place = self.locate(error.span().map_or(0, |span| span.start));
-            Problems::one(format!("{place}: {}", error.message()))
+            Problems::one(format!(
+                "{place}: {}",
+                redact::serde_message(error.message())
+            ))
         })
     }
 

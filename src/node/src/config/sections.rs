@@ -223,10 +223,12 @@ impl Section {
                 None if allows_overrides && self.constants.contains(&name) => Ok(()),
                 None => {
                     let known = self.settings.iter().map(|it| format!("`{}`", it.name));
+                    let known = Vec::from_iter(known).join(", ");
+                    let message = format!("unknown field `{name}`, expected one of {known}");
+                    let place = source.locate(key.span().start);
                     Err(format!(
-                        "{}: unknown field `{name}`, expected one of {}",
-                        source.locate(key.span().start),
-                        Vec::from_iter(known).join(", ")
+                        "{place}: {}",
+                        super::redact::serde_message(&message)
                     ))
                 }
             };
