@@ -15,6 +15,7 @@ use rustls::pki_types::ServerName;
 use ticketing_protocol::extension::is_valid_client_name;
 use ticketing_protocol::handshake::{FINGERPRINT_LEN, single_fingerprint};
 use ticketing_protocol::limits::{CLIENT_NAME_MAX_BYTES, CLIENT_TOKEN_MIN_BYTES};
+use ticketing_protocol::redact;
 
 pub use self::error::ConfigError;
 pub use self::file::ConfigFile;
@@ -73,7 +74,8 @@ impl Settings {
             });
         }
         let name = self.server_name.as_deref().unwrap_or(host);
-        ServerName::try_from(name.to_owned()).map_err(|_| ConfigError::ServerName(name.to_owned()))
+        ServerName::try_from(name.to_owned())
+            .map_err(|_| ConfigError::ServerName(redact::value(name).to_owned()))
     }
 
     pub(crate) fn domain(&self, cluster_id: [u8; 16]) -> Domain {
@@ -84,17 +86,36 @@ impl Settings {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 enum Trust {
     Off,
     CaFile(PathBuf),
     Config(Arc<ClientConfig>),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 enum TokenFrom {
     Bytes(Token),
     File(PathBuf),
+}
+
+impl fmt::Debug for Trust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => f.write_str("off"),
+            Self::CaFile(path) => redact::path(path, "tls_ca").fmt(f),
+            Self::Config(_) => f.write_str("custom"),
+        }
+    }
+}
+
+impl fmt::Debug for TokenFrom {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Bytes(token) => token.fmt(f),
+            Self::File(path) => redact::path(path, "token_file").fmt(f),
+        }
+    }
 }
 
 /// Configures a client. Start with [`Client::single`] or [`Client::cluster`], and finish with
@@ -360,7 +381,7 @@ impl Builder {
             TokenFrom::Bytes(token) => token.clone(),
             TokenFrom::File(path) => {
                 let bytes = std::fs::read(path).map_err(|error| ConfigError::File {
-                    path: path.clone(),
+                    path: redact::path(path, "token_file"),
                     error,
                 })?;
                 let token = bytes.trim_ascii_end();
@@ -401,10 +422,8 @@ fn host_name() -> String {
 fn host_of(address: &str) -> Result<&str, ConfigError> {
     let refuse = |reason| ConfigError::Address {
         // Omit the password of a URL.
-        address: address
-            .rsplit('@')
-            .take(1)
-            .flat_map(str::chars)
+        address: redact::value(address.rsplit('@').next().unwrap_or_default())
+            .chars()
             .take(64)
             .collect(),
         reason,

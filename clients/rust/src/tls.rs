@@ -4,22 +4,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::{ClientConfig, RootCertStore};
+use ticketing_protocol::redact;
 
 use crate::config::ConfigError;
 
 /// A configuration that trusts the certificates in a PEM file and no others.
 pub(crate) fn trusting(path: &Path) -> Result<Arc<ClientConfig>, ConfigError> {
     let refuse = |reason: String| ConfigError::CaFile {
-        path: path.to_owned(),
+        path: redact::path(path, "tls_ca"),
         reason,
     };
+    // The text of the other errors quotes the file, which may be a private key.
+    let unreadable = |error| match error {
+        pem::Error::Io(error) => refuse(error.to_string()),
+        _ => refuse("malformed PEM, perhaps without its line breaks".to_owned()),
+    };
     let mut roots = RootCertStore::empty();
-    let certificates =
-        CertificateDer::pem_file_iter(path).map_err(|error| refuse(error.to_string()))?;
+    let certificates = CertificateDer::pem_file_iter(path).map_err(unreadable)?;
     for certificate in certificates {
-        let certificate = certificate.map_err(|error| refuse(error.to_string()))?;
+        let certificate = certificate.map_err(unreadable)?;
         roots
             .add(certificate)
             .map_err(|error| refuse(error.to_string()))?;

@@ -1,13 +1,16 @@
 //! The `client.toml` file.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
+
+use ticketing_protocol::redact;
 
 use super::{Builder, ConfigError};
 
 /// The contents of a `client.toml`, as written by `ticketing cluster init`.
 ///
 /// [`Client::from_config_file`](crate::Client::from_config_file) loads it and connects in one call.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigFile {
     /// The server's address, or any of the cluster's addresses.
@@ -30,7 +33,7 @@ impl ConfigFile {
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let text = std::fs::read_to_string(path).map_err(|error| ConfigError::File {
-            path: path.to_owned(),
+            path: redact::path(path, "config file"),
             error,
         })?;
         // Do not display the TOML error itself: it quotes the line, which might contain a secret.
@@ -71,6 +74,20 @@ impl ConfigFile {
     }
 }
 
+impl fmt::Debug for ConfigFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = |path: &Option<PathBuf>, name| Some(redact::path(path.as_ref()?, name));
+        let connect = Vec::from_iter(self.connect.iter().map(|address| redact::value(address)));
+        f.debug_struct("ConfigFile")
+            .field("connect", &connect)
+            .field("identity", &self.identity)
+            .field("tls_ca", &shown(&self.tls_ca, "tls_ca"))
+            .field("token_file", &shown(&self.token_file, "token_file"))
+            .field("resume", &self.resume)
+            .finish()
+    }
+}
+
 /// Removes the offending value from a type error, since it might be a misplaced secret.
 fn without_value(message: &str) -> String {
     match message.rsplit_once(", expected ") {
@@ -80,6 +97,6 @@ fn without_value(message: &str) -> String {
                 expected.replace("a sequence", "a list in [brackets]")
             )
         }
-        _ => message.to_owned(),
+        _ => redact::serde_message(message),
     }
 }

@@ -11,6 +11,35 @@ fn refusal(builder: Builder) -> ConfigError {
 }
 
 #[test]
+fn neither_errors_nor_debug_output_quote_a_misplaced_secret() {
+    let (token, dir) = (hex(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("wrong");
+    let builder = || Builder::new(vec!["localhost:1".into()], None);
+    let mut texts = Vec::new();
+    std::fs::write(&file, format!("-----BEGIN PRIVATE KEY----- {token} ---")).unwrap();
+    for builder in [
+        builder().token_file(&token),
+        builder().tls_ca(&token),
+        builder().tls_ca(&file),
+    ] {
+        texts.push(format!("{builder:?}"));
+        let error = refusal(builder);
+        texts.push(format!("{error} {error:?}"));
+    }
+    for line in [format!("{token} = 1"), format!("token_file = '{token}'")] {
+        std::fs::write(&file, format!("connect = []\n{line}")).unwrap();
+        texts.push(format!("{:?}", ConfigFile::load(&file)));
+    }
+    texts.push(format!("{:?}", ConfigFile::load(&token)));
+    texts.push(format!("{:?}", host_of(&token)));
+    let numbers = format!("{:?}", &token.as_bytes()[..8]);
+    for text in texts {
+        assert!(!text.contains(&token[..8]), "{text}");
+        assert!(!text.contains(numbers.trim_matches(['[', ']'])), "{text}");
+    }
+}
+
+#[test]
 fn validates_addresses() {
     for good in [
         "127.0.0.1:5225",
