@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use tempfile::TempDir;
-use ticketing_console::args::{Man, STDOUT, try_parse};
+use ticketing_console::args::{Man, STDOUT, try_parse, usage_message};
 use ticketing_console::{flush, report_fatal};
 use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario, merged_file};
@@ -116,8 +116,8 @@ fn reject_usage(error: &clap::Error) -> ExitCode {
         json: file("--json").filter(is_safe),
         html: file("--html").filter(|it| it != STDOUT && is_safe(it)),
     };
-    let message = error.to_string();
-    let reason = message.trim_start_matches("error: ").trim_end();
+    let message = usage_message(error);
+    let reason = message.trim_start_matches("error: ");
     Verdict::bad_usage(reason.to_owned()).publish(outputs(&output))
 }
 

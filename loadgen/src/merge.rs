@@ -84,7 +84,10 @@ fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
     }
 
     let with_path = |reason: &str| format!("{}: {reason}", path.display());
-    let malformed = |error| with_path(&format!("not a JSON report of loadgen: {error}"));
+    let malformed = |error: serde_json::Error| {
+        let message = ticketing_console::redact::serde_message(&error.to_string());
+        with_path(&format!("not a JSON report of loadgen: {message}"))
+    };
     let text = std::fs::read_to_string(path).map_err(|error| with_path(&error.to_string()))?;
     let Head {
         version,

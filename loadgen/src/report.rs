@@ -174,7 +174,9 @@ impl Report {
         Self {
             version: VERSION,
             scenario: scenario.to_owned(),
-            commands: vec![Vec::from_iter(words).join(" ")],
+            commands: vec![
+                ticketing_console::redact::scrub(&Vec::from_iter(words).join(" ")).into_owned(),
+            ],
             machines: vec![Machine::detect()],
             began_unix_ms: totals.began_unix_ms,
             measured_s,

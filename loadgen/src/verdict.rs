@@ -115,7 +115,8 @@ impl Verdict {
         if self.exit_code != Status::BadUsage {
             self.exit_code = Status::Failed;
         }
-        self.failures.push(reason);
+        self.failures
+            .push(ticketing_console::redact::scrub(&reason).into_owned());
     }
 
     /// Fails if `count` of `what` exceeds `max`, the value of `flag`.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use hyper::Uri;
 use hyper::header::{HeaderName, HeaderValue};
 use ticketing_console::args::values::{SECONDS, duration, number};
+use ticketing_console::redact::REDACTED;
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::task::JoinSet;
 
@@ -112,6 +113,15 @@ fn url(text: &str) -> Result<Uri, &'static str> {
     }
 }
 
+/// A URL for the output. Its query may be a secret, such as an invitation.
+fn without_query(url: impl ToString) -> String {
+    let url = url.to_string();
+    match url.split_once('?') {
+        Some((page, _)) => format!("{page}?{REDACTED}"),
+        None => url,
+    }
+}
+
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
     text.split_once(':')
         .and_then(|(name, value)| name.parse().ok().zip(value.trim().parse().ok()))
@@ -160,7 +170,7 @@ pub async fn run(
     crate::connect::raise_file_limit(options.connections as usize)?;
     let (visitors, url, period_s) = (
         options.visitors,
-        &options.url,
+        without_query(&options.url),
         options.seconds.as_secs_f64(),
     );
     progress.print(&format!(
@@ -193,7 +203,7 @@ pub async fn run(
     let failed = report.room_errors.count + report.shop_errors.count;
     let mut verdict = Verdict::new(Some(Measurements::Room(Box::new(Rehearsal {
         scenario: SCENARIO,
-        url: url.to_string(),
+        url,
         machines: vec![Machine::detect()],
         scheduling,
         connections: options.connections,

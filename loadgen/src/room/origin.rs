@@ -11,7 +11,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, ServerName};
 use ticketing_client::connect_tcp;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -205,7 +205,11 @@ fn connector(tls_ca: Option<&Path>) -> Result<TlsConnector, String> {
     roots.add_parsable_certificates(match tls_ca {
         Some(path) => CertificateDer::pem_file_iter(path)
             .and_then(Iterator::collect)
-            .map_err(|error| format!("--tls-ca {}: {error}", path.display()))?,
+            .map_err(|error| match error {
+                pem::Error::Io(error) => format!("--tls-ca {}: {error}", path.display()),
+                // The text of these errors quotes the file, which may be a private key.
+                _ => format!("--tls-ca {}: malformed PEM", path.display()),
+            })?,
         None => rustls_native_certs::load_native_certs().certs,
     });
     if roots.is_empty() {

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 
 use super::browser::{Accept, Browser, Page, State, Status};
 use super::rehearsal::{Estimates, Outcome};
-use super::{Crowd, Observed, sleep_until};
+use super::{Crowd, Observed, sleep_until, without_query};
 use crate::checker::{Sent, Violation, Visit};
 use crate::clock::now_ns;
 use crate::run::shortened;
@@ -100,7 +100,7 @@ impl<'a> Visitor<'a> {
 
     /// Returns how the wait ended, or the time until the next poll.
     async fn poll(&mut self) -> ControlFlow<Outcome, Duration> {
-        let (crowd, url) = (self.crowd, &self.crowd.options.url);
+        let crowd = self.crowd;
         let sent = crowd.observed().checker.send(now_ns());
         let page = self
             .browser
@@ -132,11 +132,13 @@ impl<'a> Visitor<'a> {
                     .to_owned()
             }
             Ok(Page::Elsewhere(link)) => {
+                let link = without_query(link);
                 format!("it redirects to {link}; if that site is yours, use its URL")
             }
             Err(reason) => reason,
         };
         if !observed.has_seen_room {
+            let url = without_query(&crowd.options.url);
             crowd.abort(format!("found no waiting room at {url}: {reason}"));
         }
         self.poll_failed(observed, &reason);
@@ -223,7 +225,7 @@ impl<'a> Visitor<'a> {
                 Ok(Page::Room(_)) => observed.report.shop_failed(now_s, UNAVAILABLE),
                 Err(reason) => observed
                     .report
-                    .shop_failed(now_s, &format!("{target}: {reason}")),
+                    .shop_failed(now_s, &format!("{}: {reason}", without_query(target))),
             }
         }
     }

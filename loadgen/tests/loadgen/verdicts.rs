@@ -75,6 +75,10 @@ fn failure_before_the_run() {
             "/no/file",
         ),
         ("merge /no/a /no/b", 1, "/no/a"),
+        // None of these secrets may be quoted.
+        ("hot-key 0123456789abcdef0123", 2, "redacted"),
+        ("merge 0123456789abcdef0123 /no/b", 1, "redacted"),
+        ("waiting-room http://ann:pw@127.0.0.1:1/", 2, "redacted"),
     ] {
         Run::start(args).assert_fails(exit_code, reason);
     }
