@@ -23,7 +23,7 @@ use ticketing_client::Client;
 use ticketing_console::time::printable;
 use ticketing_core::auth::token::AuthToken;
 use ticketing_security::auth_log::{self, Port};
-use ticketing_security::tls::TLS_HANDSHAKE;
+use ticketing_security::tls::{TLS_HANDSHAKE, TOKEN_WITHOUT_TLS};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep_until, timeout};
@@ -222,10 +222,7 @@ impl Connection<'_> {
             self.unauthorized_at.set(Some(Instant::now()));
         }
         let (operation, outcome) = match request.uri().path() {
-            _ if transport == Transport::LacksTls => (
-                "other",
-                Err(Code::Invalid.because("this gateway requires TLS; use https://")),
-            ),
+            _ if transport == Transport::LacksTls => ("other", Err(self.require_tls(&request))),
             "/v1/acquire" if is_post => ("acquire", self.read_acquire(request, access).await),
             "/v1/release" if is_post => ("release", self.release(request, access).await),
             "/v1/cancel" if is_post => ("cancel", self.cancel(request, access).await),
@@ -247,6 +244,14 @@ impl Connection<'_> {
                 .insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response)
+    }
+
+    fn require_tls(&self, request: &Request) -> Problem {
+        if !request.headers().contains_key(header::AUTHORIZATION) {
+            return Code::Invalid.because("this gateway requires TLS; use https://");
+        }
+        auth_log::failed(Port::Gateway, self.from, TOKEN_WITHOUT_TLS);
+        Code::Invalid.because(TOKEN_WITHOUT_TLS)
     }
 
     fn finish(&self, operation: &'static str, outcome: Outcome, began: Instant) -> Response {

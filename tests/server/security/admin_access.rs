@@ -113,17 +113,35 @@ fn a_session_is_read_only_and_ends_with_the_process_or_the_token() -> Result {
 }
 
 #[test]
-fn tls_excludes_cleartext_off_loopback_and_reloads_its_certificate() -> Result {
+fn tls_admits_only_local_cleartext_without_a_token_and_reloads_its_certificate() -> Result {
     let (mut cluster, certificate) = (Cluster::create()?, Certificate::loopback());
     cluster.add_settings("admin_tls = true")?;
     extend_config(&cluster.node_dir(0), &certificate.client_section())?;
     cluster.start_node(0)?;
     let token = cluster.token("read");
-    assert_eq!(code(&cluster, "GET /metrics", &token), Some(200));
-    cluster.wait_until("the node warns of the exposed token", || {
-        cluster
-            .log(0)
-            .contains("sent a token to the admin address without TLS")
+    let (tls, mut sent) = (client_config(&certificate, None), Vec::new());
+    let mut wire = connect(cluster.admin(0), Some(&tls), &mut sent);
+    let (_, session) = call(&mut *wire, "GET /session", &token).expect("a reply");
+    let plain = |request, token| call(&mut open(cluster.admin(0)).ok()?, request, token);
+    let refusal = plain("GET /metrics", "a-wrong-token").expect("a reply");
+    assert_eq!(refusal.0, 426);
+    assert!(refusal.1.contains("a token was sent without TLS"));
+    let admin = cluster.token("admin");
+    for token in [&token, &admin, session.trim_matches('"')] {
+        for request in [
+            "GET /metrics",
+            "GET /session",
+            "GET /healthz",
+            "POST /commands",
+        ] {
+            assert_eq!(plain(request, token).as_ref(), Some(&refusal), "{request}");
+        }
+    }
+    assert_eq!(code(&cluster, "GET /healthz", ""), Some(200));
+    let (_, dashboard) = plain("GET /", "").expect("a reply");
+    assert!(dashboard.contains(r#"data-has-tls="true""#));
+    cluster.wait_until("the node logs the exposed token", || {
+        cluster.log(0).contains("a token was sent without TLS")
     })?;
     cluster.kill(0)?;
     edit_config(
@@ -132,7 +150,7 @@ fn tls_excludes_cleartext_off_loopback_and_reloads_its_certificate() -> Result {
     )?;
     cluster.spawn(0)?;
     cluster.wait_until("the node listens", || open(cluster.admin(0)).is_ok())?;
-    assert_eq!(code(&cluster, "GET /metrics", &token), Some(426));
+    assert_eq!(code(&cluster, "GET /healthz", ""), Some(426));
     let scrapes = || {
         let (tls, mut sent) = (client_config(&certificate, None), Vec::new());
         let mut wire = connect(cluster.admin(0), Some(&tls), &mut sent);

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use ticketing_harness::cluster::extend_config;
-use ticketing_harness::process::{EXIT_USAGE, run};
-use ticketing_harness::{Certificate, Cluster, Options, Result, Server};
+use ticketing_harness::process::{EXIT_USAGE, run, ticketing};
+use ticketing_harness::{Certificate, Cluster, Gateway, Options, Result, Server};
 
 use super::wire::replay;
 
@@ -80,6 +80,27 @@ fn plaintext_client_gets_no_hello() {
     let server = Server::start(Options::shards(2).sections(&certificate.client_section()));
     let received = replay(server.address, &[b'A'; 64]);
     assert!(!received.windows(7).any(|bytes| bytes == b"TCKCLI3"));
+}
+
+#[test]
+fn the_gateway_refuses_a_token_without_tls_whether_right_or_wrong() {
+    const TOKEN: &str = "the-gateways-bearer-token";
+    let (certificate, server) = (Certificate::loopback(), Server::start(Options::in_memory()));
+    let mut command = ticketing();
+    command.env("TICKETING_GATEWAY_TOKEN", TOKEN);
+    let flags = [
+        "--listen=127.0.0.1:0",
+        &format!("--connect={}", server.address),
+        &format!("--tls-cert={}", certificate.file.display()),
+        &format!("--tls-key={}", certificate.key_file.display()),
+    ];
+    let gateway = Gateway::spawn(command, &flags).expect("start the gateway");
+    let [right, wrong] = [TOKEN, "a-wrong-token"].map(|token| {
+        let request = format!("GET /metrics HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
+        gateway.connect().call(&request)
+    });
+    right.assert_problem(400, "invalid", "a token was sent without TLS");
+    assert_eq!((right.status, right.body), (wrong.status, wrong.body));
 }
 
 #[test]

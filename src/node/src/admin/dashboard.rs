@@ -1,7 +1,12 @@
 //! The dashboard: a single HTML page that makes requests only to this admin server.
 
+use std::sync::Arc;
+
+use axum::Extension;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
+
+use super::access::AdminAuth;
 
 const PAGE: &str = include_str!("dashboard.html");
 const ROOMS_SCRIPT: &str = include_str!("dashboard-rooms.js");
@@ -17,7 +22,7 @@ const UPLOT_STYLE: &str = include_str!("uplot/uPlot.min.css");
 const NONCE: &str = "{NONCE}";
 
 /// Serves the static page. It needs no token because the browser fetches all data separately.
-pub(super) async fn page() -> Response {
+pub(super) async fn page(Extension(access): Extension<Arc<AdminAuth>>) -> Response {
     let mut random = [0; 16];
     if let Err(error) = getrandom::fill(&mut random) {
         let reason = format!("cannot get random bytes from the kernel: {error}\n");
@@ -39,6 +44,7 @@ pub(super) async fn page() -> Response {
     ];
     let page = PAGE
         .replace(NONCE, &nonce)
+        .replace("{HAS_TLS}", &access.listen.tls.is_some().to_string())
         .replace("{ROOMS_SCRIPT}", ROOMS_SCRIPT)
         .replace("{UPLOT_STYLE}", UPLOT_STYLE)
         .replace("{UPLOT_SCRIPT}", UPLOT_SCRIPT);

@@ -13,6 +13,7 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::StatusCode;
+use axum::http::header::AUTHORIZATION;
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::Listener;
 use futures_lite::future::poll_once;
@@ -25,7 +26,7 @@ use rustix::net::{RecvFlags, recv};
 use ticketing_core::auth::sources::{BySource, Source};
 use ticketing_protocol::handshake::{TLS_PROBE, UNRECOGNIZED_NAME};
 use ticketing_security::auth_log::{self, Port};
-use ticketing_security::tls::TLS_HANDSHAKE;
+use ticketing_security::tls::{TLS_HANDSHAKE, TOKEN_WITHOUT_TLS};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
@@ -45,9 +46,7 @@ const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// More than the TLS ClientHello of a command.
 const COMMAND_HELLO_BYTES: usize = 512;
 const TLS_REQUIRED: &str = "this address requires TLS; use https://, or give a command --config FILE, \
-                            TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN\n";
-const TOKEN_EXPOSED: &str = "a caller sent a token to the admin address without TLS, so any process that takes this \
-                             port while the node is stopped would receive it; make the caller use https:// and ca.pem";
+                            TICKETING_READ_TOKEN or TICKETING_ADMIN_TOKEN";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Transport {
@@ -223,21 +222,32 @@ impl Connection {
         let listen = &self.access.listen;
         let skips_tls = transport == Transport::Cleartext && listen.tls.is_some();
         let service = service_fn(|request: Request<Incoming>| async move {
+            // Local probes and scrapers must keep working when a single node becomes a cluster with TLS.
+            let has_token = request.headers().contains_key(AUTHORIZATION);
+            if skips_tls && (has_token || !listen.address.ip().is_loopback()) {
+                return Ok(self.require_tls(has_token).await);
+            }
             let role = self.access.role(request.headers());
-            if role != Role::Anonymous && self.role.replace(role) != role && skips_tls {
-                tracing::warn!(from = %self.from, "{TOKEN_EXPOSED}");
+            if role != Role::Anonymous {
+                self.role.set(role);
             }
             self.access.pace(role).await;
-            // Local probes and scrapers must keep working when a single node becomes a cluster with TLS.
-            if skips_tls && !listen.address.ip().is_loopback() {
-                auth_log::failed(Port::Admin, self.from, "the caller does not use TLS");
-                return Ok((StatusCode::UPGRADE_REQUIRED, TLS_REQUIRED).into_response());
-            }
             self.respond(request).await
         });
         let _ = http1::Builder::new()
             .serve_connection(TokioIo::new(stream), service)
             .await;
+    }
+
+    /// Does not check the token, so neither the reply nor its timing shows whether it was right.
+    async fn require_tls(&self, has_token: bool) -> Response {
+        self.access.pace(Role::Anonymous).await;
+        let (logged, reply) = match has_token {
+            true => (TOKEN_WITHOUT_TLS, TOKEN_WITHOUT_TLS),
+            false => ("the caller does not use TLS", TLS_REQUIRED),
+        };
+        auth_log::failed(Port::Admin, self.from, logged);
+        (StatusCode::UPGRADE_REQUIRED, format!("{reply}\n")).into_response()
     }
 
     async fn respond(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
