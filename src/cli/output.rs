@@ -1,8 +1,9 @@
 //! `--json`, which decides where a command's result goes.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Write as _;
+use std::fs::{File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use ticketing_console::args::{STDOUT, json_flag};
@@ -27,6 +28,27 @@ pub(super) enum Output {
 impl Format {
     pub(super) fn open(&self) -> Result<Output, Failure> {
         Output::open(self.json.as_deref())
+    }
+
+    /// Like [`Self::open`], for a result with secrets. Only its owner can read the file, even one that exists.
+    pub(super) fn open_private(&self) -> Result<Output, Failure> {
+        let Some(path) = self.json.as_ref().filter(|path| *path != Path::new(STDOUT)) else {
+            return self.open();
+        };
+        let create = || {
+            let mut options = File::options();
+            let file = options
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(path)?;
+            if file.metadata()?.is_file() {
+                file.set_permissions(Permissions::from_mode(0o600))?;
+            }
+            io::Result::Ok(Output::Both(file, path.clone()))
+        };
+        create().map_err(|error| Failure::at(path, error))
     }
 }
 

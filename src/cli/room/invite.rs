@@ -39,7 +39,7 @@ pub(super) fn run(
         valid_for,
     }: Invite,
 ) -> Result<(), Failure> {
-    let (output, runtime) = (room.format.open()?, runtime()?);
+    let (output, runtime) = (room.format.open_private()?, runtime()?);
     let command = CommandBody::InviteToRoom {
         name: room.name,
         count,

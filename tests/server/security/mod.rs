@@ -15,6 +15,7 @@ mod mitm;
 pub mod peer_port;
 mod redaction;
 mod replacement;
+mod room_secrets;
 mod squatter;
 mod tls;
 pub mod wire;

@@ -80,4 +80,4 @@ pub use snapshot::{RoomCapture, commands_in_chunk};
 pub use status::RoomStatus;
 pub use table::RoomTable;
 pub use types::{Now, Rejection, RoomOutputs, RoomResult};
-pub use url::parse_url;
+pub use url::{parse_url, redact_url};

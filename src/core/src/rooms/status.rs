@@ -72,7 +72,7 @@ impl RoomStatus {
             exempt_networks: settings.exempt_networks.clone(),
             pass_limit_per_min: settings.pass_limit_per_min,
             cookie_domain: if_set(&settings.cookie_domain),
-            health_url: if_set(&settings.health_check.url),
+            health_url: if_set(&super::redact_url(&settings.health_check.url)),
             health_expect: if_set(&settings.health_check.expect),
             health_timeout_ms: settings.health_check.timeout_ms,
             suspension: settings.suspension.map(|it| it.name().to_owned()),

@@ -1,6 +1,7 @@
 //! The URLs that operators give for health checks and invitations.
 
-use http::Uri;
+use http::uri::{Parts, Uri};
+use ticketing_protocol::redact::REDACTED;
 
 /// Parses an absolute HTTP or HTTPS URL, and drops its fragment.
 ///
@@ -26,5 +27,26 @@ pub fn parse_url(text: &str) -> Result<Uri, &'static str> {
         Err("must have no port, or one from 1 to 65535")
     } else {
         Ok(url)
+    }
+}
+
+/// A health check's URL for the status and the logs. Its path or its query may be a secret, so only the origin remains.
+#[must_use]
+pub fn redact_url(text: &str) -> String {
+    match parse_url(text).map(Uri::into_parts) {
+        Ok(Parts {
+            scheme: Some(scheme),
+            authority: Some(authority),
+            path_and_query,
+            ..
+        }) => {
+            let is_root = path_and_query.is_none_or(|rest| rest == "/");
+            format!(
+                "{scheme}://{authority}/{}",
+                if is_root { "" } else { REDACTED }
+            )
+        }
+        _ if text.is_empty() => String::new(),
+        _ => REDACTED.to_owned(),
     }
 }

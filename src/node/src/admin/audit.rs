@@ -12,9 +12,10 @@ use serde::Serialize;
 use ticketing_console::escape;
 use ticketing_console::time::rfc3339_millis;
 use ticketing_core::channels::admin::AdminResult;
+use ticketing_core::rooms::redact_url;
 use ticketing_raftlog::fs::{CallCounter, counted};
 
-use super::commands::Submission;
+use super::commands::{CommandBody, Submission};
 use crate::limits::{AUDIT_LINES_WAITING, AUDIT_LOG_BYTES, AUDIT_TIMEOUT};
 
 /// File name of the audit log in the data directory.
@@ -103,6 +104,7 @@ impl AuditLog {
         origin: &Origin,
         done: Option<&AdminResult>,
     ) -> io::Result<Receiver<io::Result<()>>> {
+        let submission = &without_secrets(submission);
         let at = rfc3339_millis(SystemTime::now()).to_string();
         let json = escape(serde_json::to_string(&submission.command)?);
         let result = done.map(escape);
@@ -121,6 +123,16 @@ impl AuditLog {
             .map_err(|_| io::ErrorKind::TimedOut)?;
         Ok(written)
     }
+}
+
+fn without_secrets(submission: &Submission) -> Submission {
+    let mut submission = submission.clone();
+    if let CommandBody::CreateRoom { settings, .. } | CommandBody::ChangeRoom { settings, .. } =
+        &mut submission.command
+    {
+        settings.health_url = settings.health_url.as_deref().map(redact_url);
+    }
+    submission
 }
 
 /// Rotates the file first if it is full.
@@ -149,7 +161,6 @@ fn append(path: &Path, file: &mut Option<File>, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::CommandBody;
 
     fn start(dir: &Path) -> AuditLog {
         AuditLog::start(dir, 60_000, CallCounter::default()).expect("started")
