@@ -21,6 +21,9 @@ entryPoints:
       trustedIPs: [127.0.0.1]
       notAppendXForwardedFor: true
 
+# An access log would have the links of invitations, which are secrets. If you want one, leave out the URLs:
+#   accessLog: { fields: { names: { RequestPath: drop } } }
+
 providers:
   file:
     directory: /etc/ticketing-proxy/traefik

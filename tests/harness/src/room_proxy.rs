@@ -111,7 +111,10 @@ impl RoomProxy {
         }
         assert_eq!(unused_edits, [], "these edits match no shipped file");
 
-        let log = fs::File::create(path("log")).expect("create the log");
+        // A test may make nginx append to this file too.
+        let log = (fs::File::options().create(true).append(true))
+            .open(path("log"))
+            .expect("create the log");
         let mut command = dying_with_parent(program);
         command.args(flags.split(' ')).current_dir(&dir);
         command.envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|it| (it, dir.path())));
@@ -134,6 +137,11 @@ impl RoomProxy {
         proxy
     }
 
+    /// All that the proxy has written to stdout and stderr.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
+    }
+
     /// Starts it again after its process was killed.
     pub fn restart(&mut self) {
         self.process = Process::spawn(&mut self.command);
@@ -143,8 +151,7 @@ impl RoomProxy {
 impl Drop for RoomProxy {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            eprintln!("the proxy's log begins:\n{log:.8000}");
+            eprintln!("the proxy's log begins:\n{:.8000}", self.log());
         }
     }
 }

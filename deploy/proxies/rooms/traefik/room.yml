@@ -81,6 +81,12 @@ http:
           "Ticketing|Visitor": ""
           # Behind a load balancer, ForwardAuth would believe a visitor's value.
           X-Forwarded-Uri: ""
+    # These two keep an invitation's link that no room has taken out of the shop's logs.
+    ticketing-drop-link:
+      redirectRegex: { regex: '^\w+://[^/]*(.*?)([?&][^?&]*)?ticketing_invite.*', replacement: "/.${1}" }
+    ticketing-drop-referer:
+      headers:
+        customRequestHeaders: { Referer: "" }
     ticketing-no-store:
       headers:
         customResponseHeaders:

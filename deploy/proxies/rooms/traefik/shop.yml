@@ -1,5 +1,5 @@
 # A shop behind the waiting room "sale". For another room, add a middleware and a router like `shop`, and name
-# that router in both `parentRefs`.
+# that router in each `parentRefs`.
 http:
   routers:
     # Numbers and passes from HTTP are void over HTTPS, so redirect first. Behind a load balancer that terminates TLS,
@@ -13,27 +13,36 @@ http:
       rule: Host(`shop.example.com`)
       # To let everybody in, remove room-sale from this list.
       middlewares: [ticketing-headers, room-sale]
-    # These two run after the room. A shared cache must not store a response with a pass, or others would get it.
+    # These three run after the room. A shared cache must not store a response with a pass, or others would get it.
     shop-entering:
       parentRefs: [shop]
       rule: Header(`Ticketing-Room`, `entering`)
-      middlewares: [ticketing-no-store]
+      middlewares: [ticketing-drop-link, ticketing-no-store]
       service: shop
     shop-inside:
       parentRefs: [shop]
       rule: "!Header(`Ticketing-Room`, `entering`)"
+      middlewares: [ticketing-drop-link]
+      service: shop
+    shop-referred:
+      parentRefs: [shop]
+      rule: HeaderRegexp(`Referer`, `ticketing_invite`)
+      priority: 10000
+      middlewares: [ticketing-drop-link, ticketing-drop-referer, ticketing-no-store]
       service: shop
     # Exempt assets, webhooks and payment returns. The shop might resolve a path like /static/..;/buy to another route.
     shop-exempt:
-      rule: Host(`shop.example.com`) && PathPrefix(`/static/`) && !PathRegexp(`\.\.|%`)
-      middlewares: [ticketing-headers]
+      rule: >-
+        Host(`shop.example.com`) && PathPrefix(`/static/`) && !PathRegexp(`\.\.|%`) &&
+        !HeaderRegexp(`Referer`, `ticketing_invite`)
+      middlewares: [ticketing-headers, ticketing-drop-link]
       service: shop
     # Crawlers, certificate authorities and Apple Pay fetch these files, and cannot wait.
     shop-well-known:
       rule: >-
         Host(`shop.example.com`) && (Method(`GET`) || Method(`HEAD`)) &&
         PathRegexp(`^/(robots\.txt|\.well-known/(acme-challenge/[\w-]+|apple-developer-merchantid-domain-association(\.txt)?))$`)
-      middlewares: [ticketing-headers, no-query]
+      middlewares: [ticketing-headers, no-query, ticketing-drop-referer]
       service: shop
 
   middlewares:

@@ -1,6 +1,7 @@
 //! Rolling restarts and starved gateways behind the proxy configurations in `deploy/proxies`.
 
 mod balancer;
+mod logs;
 mod rooms;
 
 use std::fs;

@@ -11,6 +11,7 @@ use ticketing_harness::site::ROOM;
 use ticketing_harness::{raw, wait_for, wait_until};
 
 use super::balancer::fans_keep_their_order_behind_a_load_balancer;
+use super::logs::no_link_or_cookie_is_logged;
 
 pub(super) const JSON: &str = "Accept: application/json\r\n";
 
@@ -38,7 +39,8 @@ for_each_proxy!(
     buyers_wait_for_starved_gateways,
     each_route_has_its_own_room,
     well_known_files_need_no_pass,
-    a_local_gateway_serves_checks_and_invitations
+    a_local_gateway_serves_checks_and_invitations,
+    no_link_or_cookie_is_logged
 );
 
 fn an_open_room_is_invisible(kind: ProxyKind) {
@@ -438,7 +440,7 @@ fn forged_visitors(kind: ProxyKind) -> String {
 }
 
 /// Polls until the shop responds.
-fn enter(proxy: &RoomProxy, cookie: &str) -> Response {
+pub(super) fn enter(proxy: &RoomProxy, cookie: &str) -> Response {
     wait_for("the visitor enters", || {
         let response = get(proxy, "/buy", cookie);
         assert!(matches!(response.status, 200 | 429 | 503), "{response:?}");
@@ -446,7 +448,7 @@ fn enter(proxy: &RoomProxy, cookie: &str) -> Response {
     })
 }
 
-fn get(proxy: &RoomProxy, path: &str, headers: &str) -> Response {
+pub(super) fn get(proxy: &RoomProxy, path: &str, headers: &str) -> Response {
     send(proxy, &format!("GET {path}"), headers, 0)
 }
 
@@ -481,7 +483,7 @@ pub(super) fn exchange(
     }
 }
 
-fn headers<'a>(response: &'a Response, name: &str) -> Vec<&'a str> {
+pub(super) fn headers<'a>(response: &'a Response, name: &str) -> Vec<&'a str> {
     let all = response.head.lines().filter_map(|it| it.split_once(": "));
     Vec::from_iter(
         all.filter(|it| it.0.eq_ignore_ascii_case(name))

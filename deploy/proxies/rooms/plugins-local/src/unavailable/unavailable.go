@@ -20,6 +20,8 @@ func New(_ context.Context, _ http.Handler, config *Config, _ string) (http.Hand
 		header := response.Header()
 		header.Set("Content-Type", "text/html; charset=utf-8")
 		header.Set("Cache-Control", "no-store")
+		// The URL may be an invitation's link.
+		header.Set("Referrer-Policy", "no-referrer")
 		header.Set("Retry-After", "10")
 		// Without a URL, a page with a fragment would only scroll. The dot keeps a path like //host on this site.
 		header.Set("Refresh", "10; url=/."+request.Header.Get("X-Forwarded-Uri"))
