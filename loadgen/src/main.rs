@@ -106,9 +106,9 @@ fn reject_usage(error: &clap::Error) -> ExitCode {
             .position(|it| it.split('=').next() == Some(flag))?;
         let next = words.get(at + 1).filter(|it| !it.starts_with('-'));
         let value = words[at].split_once('=').map(|it| it.1);
-        Some(PathBuf::from(
-            value.or(next.map(String::as_str)).unwrap_or(STDOUT),
-        ))
+        let path = PathBuf::from(value.or(next.map(String::as_str)).unwrap_or(STDOUT));
+        ticketing_console::redact::watch_path(&path, flag);
+        Some(path)
     };
     let is_merge = words.get(1).is_some_and(|it| it == "merge");
     let is_safe = |path: &PathBuf| !is_merge || merged_file(&path.to_string_lossy()).is_ok();
