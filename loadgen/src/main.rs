@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::CommandFactory as _;
 use tempfile::TempDir;
-use ticketing_console::args::{Man, STDOUT, try_parse};
+use ticketing_console::args::{Man, STDOUT, try_parse, usage_message};
 use ticketing_console::{flush, report_fatal};
 use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario, merged_file};
@@ -106,9 +106,9 @@ fn reject_usage(error: &clap::Error) -> ExitCode {
             .position(|it| it.split('=').next() == Some(flag))?;
         let next = words.get(at + 1).filter(|it| !it.starts_with('-'));
         let value = words[at].split_once('=').map(|it| it.1);
-        Some(PathBuf::from(
-            value.or(next.map(String::as_str)).unwrap_or(STDOUT),
-        ))
+        let path = PathBuf::from(value.or(next.map(String::as_str)).unwrap_or(STDOUT));
+        ticketing_console::redact::watch_path(&path, flag);
+        Some(path)
     };
     let is_merge = words.get(1).is_some_and(|it| it == "merge");
     let is_safe = |path: &PathBuf| !is_merge || merged_file(&path.to_string_lossy()).is_ok();
@@ -116,8 +116,8 @@ fn reject_usage(error: &clap::Error) -> ExitCode {
         json: file("--json").filter(is_safe),
         html: file("--html").filter(|it| it != STDOUT && is_safe(it)),
     };
-    let message = error.to_string();
-    let reason = message.trim_start_matches("error: ").trim_end();
+    let message = usage_message(error);
+    let reason = message.trim_start_matches("error: ");
     Verdict::bad_usage(reason.to_owned()).publish(outputs(&output))
 }
 
