@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use serde_json::{Value, json};
-use ticketing_core::rooms::{RoomCommand, RoomOperation, Settings};
+use ticketing_core::rooms::{RoomCommand, RoomOperation, Settings, redact_url};
 
 use super::Line;
 
@@ -69,7 +69,7 @@ fn settings(settings: &Settings) -> [(&'static str, Value); 16] {
         ("exempt_networks", json!(settings.exempt_networks)),
         ("pass_limit_per_min", json!(settings.pass_limit_per_min)),
         ("cookie_domain", json!(settings.cookie_domain)),
-        ("health_url", json!(settings.health_check.url)),
+        ("health_url", json!(redact_url(&settings.health_check.url))),
         ("health_expect", json!(settings.health_check.expect)),
         ("health_timeout_ms", json!(settings.health_check.timeout_ms)),
         ("suspension", json!(settings.suspension.map(|it| it.name()))),

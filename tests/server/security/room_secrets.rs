@@ -1,4 +1,4 @@
-//! A room's health URL and its invitations appear in no status, log or readable file.
+//! The query of a room's health URL, and its invitations, appear in no status, log or readable file.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -22,9 +22,9 @@ fn room(server: &Server, args: &str) -> Result<String> {
 }
 
 #[test]
-fn only_the_origin_of_a_health_url_is_shown() -> Result {
+fn the_query_of_a_health_url_is_not_shown() -> Result {
     let server = Server::start(Options::shards(1).admin_token(ADMIN_TOKEN));
-    let url = "http://127.0.0.1:1/hunter2?key=hunter2";
+    let url = "http://127.0.0.1:1/tour?key=hunter2";
     let create = format!("create sale --rate=1/s --health-timeout=100ms --health-url={url}");
     for text in [
         room(&server, &create)?,
@@ -32,8 +32,12 @@ fn only_the_origin_of_a_health_url_is_shown() -> Result {
         http_get(server.admin, "/rooms").expect("a reply"),
         fs::read_to_string(server.data_dir().join("audit.jsonl")).expect("an audit log"),
         server.stderr(),
+        server.log_command(&["dump"])?,
     ] {
-        assert!(text.contains("http://127.0.0.1:1/<redacted>"), "{text}");
+        assert!(
+            text.contains("http://127.0.0.1:1/tour?<redacted>"),
+            "{text}"
+        );
         assert!(!text.contains("hunter2"), "{text}");
     }
     Ok(())

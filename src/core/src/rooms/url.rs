@@ -1,6 +1,6 @@
 //! The URLs that operators give for health checks and invitations.
 
-use http::uri::{Parts, Uri};
+use http::Uri;
 use ticketing_protocol::redact::REDACTED;
 
 /// Parses an absolute HTTP or HTTPS URL, and drops its fragment.
@@ -30,23 +30,11 @@ pub fn parse_url(text: &str) -> Result<Uri, &'static str> {
     }
 }
 
-/// A health check's URL for the status and the logs. Its path or its query may be a secret, so only the origin remains.
+/// A health check's URL for the status and the logs, without its query, which may have a key.
 #[must_use]
-pub fn redact_url(text: &str) -> String {
-    match parse_url(text).map(Uri::into_parts) {
-        Ok(Parts {
-            scheme: Some(scheme),
-            authority: Some(authority),
-            path_and_query,
-            ..
-        }) => {
-            let is_root = path_and_query.is_none_or(|rest| rest == "/");
-            format!(
-                "{scheme}://{authority}/{}",
-                if is_root { "" } else { REDACTED }
-            )
-        }
-        _ if text.is_empty() => String::new(),
-        _ => REDACTED.to_owned(),
+pub fn redact_url(url: &str) -> String {
+    match url.split_once('?') {
+        Some((page, _)) => format!("{page}?{REDACTED}"),
+        None => url.to_owned(),
     }
 }

@@ -9,6 +9,7 @@ use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, SLOTS, Span, THREE};
 use crate::bug::{self, Bug};
 use crate::goal::Target;
 use crate::layout::Service;
+use crate::state::is_token;
 use crate::step::Step;
 
 const FIVE: &str = "node a\nnode b\nnode c\nnode d\nnode e\n";
@@ -328,8 +329,9 @@ impl Scenario {
                 .tokens
                 .iter()
                 .map(|(name, bytes)| (name.as_str(), &bytes[..]));
+            let wanted = state.files_for_host(&node.dir);
             assert!(
-                tokens.eq(state.tokens(node)),
+                tokens.eq(wanted.filter(|(name, _)| is_token(name))),
                 "a node has not loaded its tokens"
             );
             assert_eq!(running.version, self.version);
