@@ -244,6 +244,16 @@ class InTestCase(Cases, test.TestCase):
         assert sell(self.locks, seat, "ada")
         assert not sell(self.locks, seat, "bob")
 
+        fake, seat = Fake(), Seat.objects.create().pk
+
+        def lose_and_execute(execute, statement, *arguments):
+            fake.lose(f"seat/{seat}")
+            return execute(statement, *arguments)
+
+        with connection.execute_wrapper(lose_and_execute):
+            assert sell(fake.client(), seat, "eve")
+        assert Seat.objects.get(pk=seat).buyer == "eve"
+
     def test_readme_gate(self):
         class Quota(models.Model):
             available = models.IntegerField()

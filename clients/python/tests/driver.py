@@ -3,6 +3,7 @@
 import _thread
 import asyncio
 import ctypes
+import gc
 import os
 import sys
 import threading
@@ -122,6 +123,10 @@ def next_call():
             case [id, "detach", target]:
                 tickets.pop(target).detach()
                 emit(id, "detached")
+            case [id, "forget", target]:
+                del tickets[target]
+                gc.collect()
+                emit(id, "done")
             case [id, "fail_next", kind]:
                 fake.fail_next(FAILURES[kind]())
                 emit(id, "done")

@@ -41,10 +41,9 @@ def timeout_cancels(client):
 
 
 def io_continues_while_the_hub_is_blocked(client):
-    ticket = client.acquire(key, lease=250)
-    release = ticket._hold.call
-    del ticket
-    while not release.has_ended():
+    hold = client.acquire(key, lease=250)._hold
+    hold.release_in_background()
+    while not hold.call.has_ended():
         block_hub(0.001)
 
 

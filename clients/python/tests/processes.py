@@ -10,7 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from ticketing_client import Client, Config, UnavailableError
+from ticketing_client import Client, Config, InvalidArgumentError, UnavailableError
 
 client = Client(Config.from_file(os.environ["TEST_CLIENT_CONFIG"]))
 assert len(sys._current_frames()) == 1, "an unused client has no thread"
@@ -21,17 +21,14 @@ def fork_with_held_lock(key):
     with client, client.acquire(key, lease=250) as ticket:
         while client._backend._dialing:
             os.sched_yield()  # The standby connection is still being set up.
-        dropped = client.acquire(key + "/dropped", lease=250)
         if os.fork() == 0:
             signal.alarm(60)
             assert len(os.listdir("/dev/fd")) == descriptors
             assert ticket.time_left() == 0
-            del dropped
             assert client.acquire(key + "/child", lease=250).release()
             sys.exit()
         assert os.wait()[1] == 0
         assert ticket.release(), "the child released its parent's lock"
-        assert dropped.release(), "the child's garbage collector released its parent's lock"
 
 
 def fork_under_load(key):
@@ -82,7 +79,9 @@ def thread_limit(key):
 
 
 def exit_without_close(key):
-    client.acquire(key, lease=250)
+    """An invalid dismissal releases in the background, and the exit must wait for that."""
+    with suppress(InvalidArgumentError):
+        client.acquire(key, lease=250).release_and_dismiss("")
 
 
 globals()[sys.argv[1]](sys.argv[2])

@@ -98,6 +98,8 @@ def interrupt_at(step, spared):
         # Unlike a signal, an exception from these events would skip the generator's handlers.
         if event != "line" and frame.f_code.co_flags & inspect.CO_GENERATOR:
             return trace
+        if (frame.f_code.co_name, event) == ("acquire", "return"):
+            return trace
         if frame.f_code.co_name not in spared and next(steps) == step:
             raise KeyboardInterrupt
         return trace
@@ -105,15 +107,13 @@ def interrupt_at(step, spared):
     return trace
 
 
-@pytest.mark.parametrize("keeps_ticket", [False, True])
-def test_keyboard_interrupt_at_every_line_leaks_nothing(client, key, keeps_ticket):
-    # No Python code can guard the entry into __exit__. There, only garbage collection helps.
-    spared = ("lock_and_unlock", "__exit__") if keeps_ticket else ()
-    kept = []
+def test_keyboard_interrupt_at_every_line_leaks_nothing(client, key):
+    # No Python code can guard the entry into these. An interrupt there leaves the lock to expire.
+    spared = ("lock_and_unlock", "__enter__", "__exit__")
 
     def lock_and_unlock():
-        with client.acquire(key, lease=250, wait=20) as ticket:
-            kept.append(keeps_ticket and ticket)
+        with client.acquire(key, lease=250, wait=20):
+            pass
 
     lock_and_unlock()
     gc.collect()
@@ -126,15 +126,19 @@ def test_keyboard_interrupt_at_every_line_leaks_nothing(client, key, keeps_ticke
             pass
         finally:
             sys.settrace(None)
-        if sys.version_info < (3, 11):
-            gc.collect()  # Tracing copies a frame's locals, which can put the ticket in a cycle.
         assert client.acquire(key, lease=250, wait=20).release(), step
     assert step > 100
 
 
-def test_dropped_ticket_is_released_and_dropped_client_stops(config, key, caplog):
-    driver = Client(config).acquire(key, lease=250)._hold.backend
-    poll(lambda: (driver._is_stopped and f"{key}', because" in caplog.text) or None)
+def test_ticket_keeps_its_client_open_and_collecting_both_keeps_the_lock(client, config, key):
+    ticket = Client(config).acquire(key, lease=250)
+    gc.collect()
+    assert ticket.release()
+    ticket = Client(config).acquire(key, lease=250)
+    token, driver = ticket.token, ticket._hold.backend
+    del ticket
+    poll(lambda: driver._is_stopped or None)
+    assert client.release(key, token)
 
 
 def test_close_fails_waiters(client, config, key):

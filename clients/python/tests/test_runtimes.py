@@ -71,6 +71,17 @@ def test_replaced_clock(config, key, tool, is_fake):
             client.acquire(key, lease=1, wait=0.05)
 
 
+@pytest.mark.parametrize("freeze", [freezegun.freeze_time, time_machine.travel])
+def test_tokens_rise_across_fakes_under_a_replaced_clock(freeze):
+    def token():
+        return Fake().client().acquire("k", lease=1).token
+
+    first = token()
+    with freeze("2001-01-01", tick=False):
+        second = token()
+    assert first < second < token()
+
+
 @pytest.mark.parametrize("method", ["received", "transmit", "next_timeout", "connected"])
 def test_io_thread_survives_an_exception(client, key, monkeypatch, caplog, method):
     def fail_once(*_):

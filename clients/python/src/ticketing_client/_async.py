@@ -55,9 +55,10 @@ class AsyncClient(BaseClient):
 
 
 class AsyncTicket(BaseTicket):
-    """A held lock. Leaving its `async with` block releases it, and so does garbage collection.
+    """A held lock. Leaving its `async with` block releases it; garbage collection does not.
 
-    A block that ends normally raises `LockLostError` if the lock was lost before that.
+    A block that ends normally raises `LockLostError` if the lock was lost before its release, even
+    if the block itself released it.
     """
 
     async def release(self) -> bool:

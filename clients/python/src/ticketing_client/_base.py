@@ -1,6 +1,5 @@
 """The operations that the blocking and asyncio interfaces share."""
 
-import logging
 import os
 import weakref
 from collections.abc import Callable
@@ -23,7 +22,7 @@ from ._errors import (
     UnavailableError,
     UnconfirmedReleaseError,
 )
-from ._events import AcquireEnded, LockEnded, Reporter, log
+from ._events import AcquireEnded, LockEnded, Reporter
 from ._runtime import EXPIRED, Mailbox, RLock, Steps, current_hub, now
 
 _Ticket = TypeVar("_Ticket", bound="BaseTicket")
@@ -150,9 +149,8 @@ class BaseTicket:
         self.keys = call.keys.names
         self.domain = call.domain
         self._hold = _Hold(backend, call.release, call.valid_until)
-        # This also covers a KeyboardInterrupt just outside the `with` block's protection.
-        self._finalizer = weakref.finalize(self, self._hold.drop, client)
-        self._finalizer.atexit = False
+        # A collected client closes, and could then not send the release.
+        self._client = client
 
     def time_left(self) -> float:
         """Return a lower bound on the lease's remaining seconds.
@@ -182,9 +180,7 @@ class BaseTicket:
             return False
         hold.end(dismissal)
         deadline = now() + limits.RELEASE_TIMEOUT_S
-        was_current = yield from _await_release(hold.backend, hold.call, deadline)
-        self._finalizer.detach()
-        return was_current
+        return (yield from _await_release(hold.backend, hold.call, deadline))
 
     def _dismiss(self, validate: Callable[[Keys], Dismissal]) -> Steps[bool]:
         try:
@@ -205,7 +201,7 @@ class BaseTicket:
             self._hold.listeners.remove(ended.put)
 
     def _exit(self, has_failed: bool) -> Steps[None]:
-        is_checked = self._hold.is_active() and not has_failed
+        is_checked = not has_failed and not self._hold.backend.is_inherited()
         with suppress(TicketingError):
             yield from self._release()
         if is_checked and self._hold.outcome() == "lost":
@@ -213,7 +209,7 @@ class BaseTicket:
 
 
 class _Hold:
-    """A ticket's state, which outlives a garbage-collected ticket."""
+    """A ticket's state. A pending release refers to it, but must not keep the client open."""
 
     def __init__(self, backend: Backend, call: Release, valid_until: float) -> None:
         self.backend = backend
@@ -251,18 +247,11 @@ class _Hold:
             self.end()
             self._report(None)
 
-    def drop(self, _keep_open: BaseClient) -> None:
-        if self.is_active():
-            cause = "its ticket was garbage-collected; use a `with` block"
-            log(logging.WARNING, f"releasing {self.call.keys.names[0]!r}, because {cause}")
-        if not self.call.has_ended():
-            self.release_in_background()
-
     def outcome(self) -> str:
         """The table of `docs/reference/clients.md#lost-locks`."""
         call, is_late = self.call, self._ended_at >= self.valid_until
         if self.is_detached:
-            return "detached"
+            return "lost" if is_late else "detached"
         if call.error or not call.has_ended():
             return "lost" if is_late else "unconfirmed"
         return "released" if call.was_current or (call.doubt and not is_late) else "lost"

@@ -43,7 +43,13 @@ class Client(BaseClient):
             InvalidArgumentError: An argument is invalid, or every server rejects this client.
         """
         call = Acquire(Keys(keys), now(), lease, wait, min_work, dismissible)
-        return run(self._acquire(Ticket, call, on_queued))
+        try:
+            return run(self._acquire(Ticket, call, on_queued))
+        except BaseException:
+            # A signal may have arrived after the ticket was created.
+            if self._backend and call.release:
+                self._backend.abandon(call)
+            raise
 
     def release(self, keys: KeysLike, token: int) -> bool:
         """Release the lock that `token` holds on `keys`, whichever process acquired it.
@@ -76,9 +82,10 @@ class Client(BaseClient):
 
 
 class Ticket(BaseTicket):
-    """A held lock. Leaving its `with` block releases it, and so does garbage collection.
+    """A held lock. Leaving its `with` block releases it; garbage collection does not.
 
-    A block that ends normally raises `LockLostError` if the lock was lost before that.
+    A block that ends normally raises `LockLostError` if the lock was lost before its release, even
+    if the block itself released it.
     """
 
     def release(self) -> bool:

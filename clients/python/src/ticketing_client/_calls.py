@@ -112,7 +112,7 @@ class Acquire(Call):
         dismissible: bool,
     ) -> None:
         super().__init__(keys)
-        self.lease_s = math.ceil(seconds("lease", lease, 0.001, limits.LEASE_MAX_S))
+        self.lease_s = math.ceil(seconds("lease", lease, limits.LEASE_MIN_S, limits.LEASE_MAX_S))
         wait = seconds("wait", wait, 0, limits.WAIT_MAX_S)
         self.min_work_s = seconds("min_work", min_work, 0, self.lease_s)
         if not isinstance(dismissible, bool):

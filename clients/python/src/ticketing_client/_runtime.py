@@ -40,9 +40,15 @@ _main_thread = _thread.get_ident()
 # This clock is monotonic too. Some versions of time-machine patch `monotonic` itself, in C.
 now: Callable[[], float] = _time.perf_counter
 _MONOTONIC_OFFSET = _time.monotonic() - now() if sys.platform == "win32" else 0
+_UNIX_OFFSET: float = _time.time() - now()
 sleep: Callable[[float], None] = _time.sleep
 # Code that holds one of these must not switch greenlets, unless all acquires are non-blocking.
 Lock, RLock = _thread.allocate_lock, _thread.RLock
+
+
+def unix_time() -> float:
+    """The wall clock, ignoring any change that a test makes after this module's import."""
+    return now() + _UNIX_OFFSET
 
 
 def start_thread(function: Callable[..., object], *args: object) -> None:

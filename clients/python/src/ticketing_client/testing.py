@@ -7,7 +7,6 @@ fake.fail_next(HeldError())
 
 from __future__ import annotations
 
-import itertools
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -32,12 +31,15 @@ from ._errors import (
 )
 from ._events import Hook
 from ._limits import NEVER, POLL_S
-from ._runtime import RLock, now, sleep, start_thread
+from ._runtime import RLock, now, sleep, start_thread, unix_time
 
 __all__ = ["Fake"]
 
 _Client = TypeVar("_Client", Client, AsyncClient)
 _POSITION_INTERVAL_S = 1
+
+_last_token = 0
+_token_lock = RLock()
 
 
 class Fake:
@@ -45,7 +47,9 @@ class Fake:
 
     All its clients compete for the same keys. Leases and waits take real time, even if the test
     freezes the clock; use `lose` to end a lease early.
-    The domain of its tickets is `single:` followed by 32 zeros.
+
+    Tokens follow the wall clock, and every fake has the domain `single:` followed by 32 zeros. So a
+    later fake, in any process, passes the fences that this one leaves in a database.
     """
 
     def __init__(self) -> None:
@@ -104,7 +108,6 @@ class _Table:
         # The end and the reason of each key's last dismissal.
         self._dismissals: dict[str, tuple[float, str]] = {}
         self._grants: dict[int, Acquire] = {}
-        self._tokens = itertools.count(1)
         self._lock = RLock()
         self._commands: deque[Callable[[], object]] = deque()
         self._is_running = self._is_ticking = False
@@ -191,7 +194,7 @@ class _Table:
                     self.remove(call, DismissedError(name, reason))
                 return
         del self._waiting[call]
-        token = next(self._tokens)
+        token = _next_token()
         self._grants[token] = call
         call.grant(token, "single:" + "0" * 32, now())
         call.end()
@@ -284,3 +287,11 @@ class _Session(Backend):
         self._is_closed = True
         for call in filter(self.claim, self._unclaimed.copy()):
             self._table.remove(call, IndeterminateError("the client was closed before the reply"))
+
+
+def _next_token() -> int:
+    """The Unix time in microseconds, or more if this process has issued that already."""
+    global _last_token
+    with _token_lock:
+        _last_token = max(_last_token + 1, int(unix_time() * 1e6))
+        return _last_token
