@@ -172,8 +172,8 @@ func (c *Client) AcquireSet(ctx context.Context, keys []string, options Options)
 // panic. The work's context ends with the lease.
 //
 // It returns the acquire's error, the work's error, or else [ErrLockLost] if the lock was lost before
-// the work ended. An unconfirmed release after work that ended in time is only logged. If the work
-// releases or detaches the ticket itself, WithLock checks nothing.
+// its release, even if the work itself released it. An unconfirmed release after work that ended in
+// time is only logged.
 func (c *Client) WithLock(
 	ctx context.Context, keys []string, options Options, work func(context.Context, *Ticket) error,
 ) (err error) {
@@ -182,7 +182,8 @@ func (c *Client) WithLock(
 		return err
 	}
 	defer func() {
-		if ticket.end(dismissal{}) && ticket.isLost() && err == nil {
+		ticket.end(dismissal{})
+		if err == nil && ticket.isLost() {
 			err = wrap(ErrLockLost, "%q", ticket.Keys())
 		}
 	}()

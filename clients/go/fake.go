@@ -4,11 +4,16 @@ package ticketing
 
 import (
 	"slices"
+	"sync/atomic"
+	"syscall"
 	"time"
 )
 
 // Fake is an in-memory lock server for tests, which opens no socket. Inside a testing/synctest bubble,
 // its waits and leases take no real time.
+//
+// Tokens follow the wall clock, and all fakes have one domain. So a later fake, in any process, passes
+// the fences that this one leaves in a database.
 type Fake struct {
 	// Client is the fake's only client. Pass it to the code under test, and close it afterwards.
 	Client *Client
@@ -21,10 +26,11 @@ type Fake struct {
 	waiters    map[string][]*fakeOwner
 	progress   map[string]*fakeProgress // of the held keys that have had a waiter
 	dismissals map[string]fakeDismissal
-	lastToken  uint64
 }
 
 const fakePositionInterval = time.Second
+
+var lastFakeToken atomic.Uint64
 
 // fakeProgress counts a key's grants since an acquire first had to wait for it.
 type fakeProgress struct {
@@ -192,9 +198,8 @@ func (f *Fake) advance(o *fakeOwner) {
 		f.admit(key)
 		return
 	}
-	f.lastToken++
 	queuedMS := uint32(time.Since(o.sentAt).Milliseconds())
-	o.token, o.deadline = f.lastToken, time.Now().Add(o.call.lease)
+	o.token, o.deadline = nextFakeToken(), time.Now().Add(o.call.lease)
 	o.timer.Reset(o.call.lease)
 	f.Client.onReply(o.request, &reply{opcode: replyAcquired, token: o.token, queuedMS: queuedMS})
 }
@@ -274,6 +279,20 @@ func (f *Fake) end(r reply, owners ...*fakeOwner) {
 	for _, o := range owners {
 		for _, key := range o.call.keys {
 			f.admit(key)
+		}
+	}
+}
+
+// nextFakeToken returns the Unix time in microseconds, or more if this process has issued that already.
+func nextFakeToken() uint64 {
+	// Unlike time.Now, this reads the real clock inside a synctest bubble.
+	var now syscall.Timeval
+	syscall.Gettimeofday(&now)
+	for {
+		last := lastFakeToken.Load()
+		token := max(last+1, uint64(now.Sec)*1e6+uint64(now.Usec))
+		if lastFakeToken.CompareAndSwap(last, token) {
+			return token
 		}
 	}
 }

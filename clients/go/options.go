@@ -10,7 +10,7 @@ import (
 
 // Options are the parameters of an acquire. Only Lease is required.
 type Options struct {
-	// Lease is how long the lock may be held, counted from the grant: up to [MaxLease], rounded up
+	// Lease is how long the lock may be held, counted from the grant: 1 s to [MaxLease], rounded up
 	// to whole seconds. It cannot be renewed.
 	Lease time.Duration
 	// Wait is the longest time in the queue, up to [MaxWait]. Zero tries once without queueing.
@@ -90,8 +90,8 @@ func (o *Options) roundedLease() time.Duration {
 
 func (o *Options) validate() error {
 	switch {
-	case o.Lease < time.Millisecond || o.Lease > MaxLease: // "Lease: 30" means 30 ns.
-		return wrap(ErrInvalidArgument, "Lease of %v: must be 1s to %v", o.Lease, MaxLease)
+	case o.Lease < time.Second || o.Lease > MaxLease: // "Lease: 30" means 30 ns.
+		return wrap(ErrInvalidArgument, "Lease of %v: must be 1s to %v, such as 30*time.Second", o.Lease, MaxLease)
 	case o.Wait < 0 || o.Wait > MaxWait:
 		return wrap(ErrInvalidArgument, "Wait of %v: must be 0 to %v", o.Wait, MaxWait)
 	case o.MinWork < 0 || o.MinWork > o.roundedLease():

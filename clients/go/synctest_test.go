@@ -22,6 +22,22 @@ func TestFakeFollowsTheBubblesClock(t *testing.T) {
 	})
 }
 
+func TestFakeTokensIgnoreTheBubblesClock(t *testing.T) {
+	fence := uint64(time.Now().UnixMicro()) - 1
+	for range 2 {
+		synctest.Test(t, func(t *testing.T) {
+			client := NewFake(Config{}).Client
+			defer client.Close()
+			ticket, err := client.Acquire(t.Context(), "k", long)
+			wantError(t, err, nil)
+			if ticket.Token() <= fence {
+				t.Errorf("token %d does not pass the fence %d", ticket.Token(), fence)
+			}
+			fence = ticket.Token()
+		})
+	}
+}
+
 func TestRealClientIsRejectedInABubble(t *testing.T) {
 	outside := connect(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -172,10 +172,10 @@ func (t *Ticket) mask(named []string) (mask uint16, _ error) {
 	return mask, nil
 }
 
-// end waits for the ticket's release, and reports whether this call started it.
-func (t *Ticket) end(dismissal dismissal) (started bool) {
+// end starts the ticket's release unless the ticket has ended, and waits for the result.
+func (t *Ticket) end(dismissal dismissal) {
 	t.mu.Lock()
-	if started = t.markEnded(); started {
+	if t.markEnded() {
 		t.release = newRelease(t.grant.keys, t.Token())
 		t.release.ticket, t.release.dismissal = t, dismissal
 		t.client.mu.Lock()
@@ -186,7 +186,6 @@ func (t *Ticket) end(dismissal dismissal) (started bool) {
 	if t.release != nil {
 		<-t.release.events
 	}
-	return started
 }
 
 // markEnded requires t.mu. It returns false if the ticket had ended already.
@@ -201,19 +200,22 @@ func (t *Ticket) markEnded() bool {
 	return true
 }
 
-// isLost applies the rule of docs/reference/clients.md to a release that has ended.
+// isLost applies the rule of docs/reference/clients.md to a detached ticket, or one whose release has ended.
 func (t *Ticket) isLost() bool {
-	outcome := t.release.outcome
+	var outcome ReleaseOutcome
+	if t.release != nil {
+		outcome = t.release.outcome
+	}
 	return outcome == NotCurrent || (outcome != Released && isDue(t.ValidUntil(), t.endedAt))
 }
 
 func (t *Ticket) report() {
 	outcome := "released"
 	switch {
-	case t.release == nil:
-		outcome = "detached"
 	case t.isLost():
 		outcome = "lost"
+	case t.release == nil:
+		outcome = "detached"
 	case t.release.err != nil:
 		outcome = "unconfirmed"
 		t.client.log(slog.LevelWarn, "release failed", "keys", t.Keys(), "error", t.release.err)

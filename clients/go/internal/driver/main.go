@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -85,6 +86,7 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 	case "scope":
 		keys, options := parseAcquire(id, args)
 		err := d.client.WithLock(ctx, keys, options, func(_ context.Context, ticket *ticketing.Ticket) error {
+			d.tickets.Store(id, ticket)
 			fmt.Printf("%s\t%s\n", id, acquired(ticket))
 			if <-finish != "ok" {
 				return errWork
@@ -109,6 +111,10 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 			return released("", err)
 		}
 		return "detached"
+	case "forget":
+		d.tickets.Delete(args[0])
+		runtime.GC()
+		return "done"
 	case "fail_next":
 		d.fake.FailNext(failures[args[0]])
 		return "done"
