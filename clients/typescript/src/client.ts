@@ -86,8 +86,8 @@ export class Client {
    * Runs `work` under a lock, releases the lock, and returns the work's result.
    *
    * @throws An error of {@link Client.acquire} or of `work`, or else {@link LockLostError} if the
-   * lock was lost before the work ended. Work that is still pending 3 s after the lease gets that
-   * error without being awaited or stopped.
+   * lock was lost before its release, even if the work itself released it. Work that is still
+   * pending 3 s after the lease gets that error without being awaited or stopped.
    */
   async withLock<T>(
     keys: Keys,
@@ -95,16 +95,17 @@ export class Client {
     work: (ticket: Ticket) => T | PromiseLike<T>,
   ): Promise<T> {
     const ticket = await this.acquire(keys, options);
+    let result: T;
     try {
       // A task queue that drops a task never settles its promise.
-      return await Promise.race([work(ticket), ticket.overdue()]);
+      result = await Promise.race([work(ticket), ticket.overdue()]);
     } catch (error) {
-      // Releasing here keeps a LockLostError from replacing the work's own error.
+      // The work's own error takes precedence over a LockLostError.
       await ticket[Symbol.asyncDispose]().catch(() => {});
       throw error;
-    } finally {
-      await ticket[Symbol.asyncDispose]();
     }
+    await ticket[Symbol.asyncDispose]();
+    return result;
   }
 
   /**

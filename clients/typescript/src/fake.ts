@@ -1,3 +1,4 @@
+import { performance } from "node:perf_hooks";
 import { Backend, CLOSED } from "./backend.js";
 import type { Acquire, Grant, Release } from "./call.js";
 import { Client } from "./client.js";
@@ -18,9 +19,14 @@ import { ERROR_OTHER_KEYS, NO_TOPOLOGY, rejection } from "./wire.js";
 const DOMAIN = `single:${NO_TOPOLOGY.clusterId}`;
 const POSITION_INTERVAL_MS = 1_000;
 
+let lastToken = 0;
+
 /**
  * An in-memory server for unit tests, with FIFO queues, rising tokens, leases, all modes, key sets
  * and dismissal. It opens no socket and needs no cleanup. Its waits and leases follow fake timers.
+ *
+ * Tokens follow the wall clock, and all fakes have one domain. So a later fake, in any process,
+ * passes the fences that this one leaves in a database.
  */
 export class FakeServer {
   readonly #table = new Table();
@@ -85,7 +91,6 @@ class Table {
   readonly failures: TicketingError[] = [];
   readonly #states = new Map<string, KeyState>();
   readonly #dismissals = new Map<string, { until: number; reason: string }>();
-  #lastToken = 0n;
 
   granted(key: string): Owner[] {
     return [...(this.#states.get(key)?.holders.keys() ?? [])].filter((owner) => owner.grant);
@@ -113,7 +118,7 @@ class Table {
     endWait(owner);
     owner.cancelTimer = globalClock.after(leaseMs, () => this.remove([owner]));
     owner.grant = {
-      token: ++this.#lastToken,
+      token: nextToken(),
       domain: DOMAIN,
       validUntil: globalClock.now() + leaseMs,
     };
@@ -272,4 +277,12 @@ class FakeBackend extends Backend {
     await nextTurn();
     this.#isStopped = true;
   }
+}
+
+/** The Unix time in microseconds, or more if this process has issued that already. */
+function nextToken(): bigint {
+  // Fake timers replace `Date` and the global `performance`, but not the imported one.
+  const nowUs = Math.floor((performance.timeOrigin + performance.now()) * 1000);
+  lastToken = Math.max(lastToken + 1, nowUs);
+  return BigInt(lastToken);
 }

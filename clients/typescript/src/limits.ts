@@ -1,4 +1,5 @@
 export const WAIT_MAX_MS = 255_000;
+export const LEASE_MIN_MS = 1_000;
 export const LEASE_MAX_MS = 250_000;
 export const DISMISSAL_MAX_MS = 60_000;
 export const KEY_MAX_BYTES = 128;

@@ -3,6 +3,7 @@ import {
   DISMISSAL_MAX_MS,
   KEY_MAX_BYTES,
   LEASE_MAX_MS,
+  LEASE_MIN_MS,
   PERMITS_MAX,
   REASON_MAX_BYTES,
   SET_KEYS_MAX,
@@ -36,8 +37,8 @@ export type Keys = Key | readonly Key[];
 /** The parameters of an acquire. */
 export interface AcquireOptions {
   /**
-   * How long the lock may be held, counted from the grant: up to 250,000, rounded up to whole
-   * seconds. A lease cannot be renewed.
+   * How long the lock may be held, counted from the grant: 1,000 to 250,000, rounded up to
+   * whole seconds. A lease cannot be renewed.
    */
   leaseMs: number;
   /** The longest time in the queue, up to 255,000. The default of 0 tries once without queueing. */
@@ -120,7 +121,10 @@ export function check(condition: unknown, message: string): asserts condition {
 
 export function checkRange(name: string, value: unknown, min: number, max: number): number {
   if (typeof value === "number" && value >= min && value <= max) return value;
-  throw new InvalidArgumentError(`${name} is ${value}, but must be a number from ${min} to ${max}`);
+  const unit = name.endsWith("Ms") ? " of milliseconds" : "";
+  throw new InvalidArgumentError(
+    `${name} is ${value}, but must be a number${unit} from ${min} to ${max}`,
+  );
 }
 
 /** Rejects unknown fields and wrong types. It never quotes a value, which could be a secret. */
@@ -145,7 +149,8 @@ export function checkFields(noun: string, fields: unknown, types: Record<string,
 export function checkAcquire(keys: Keys, options: AcquireOptions): Terms {
   checkFields("option", options, OPTION_TYPES);
   check(!options.signal || "aborted" in options.signal, "signal must be an AbortSignal");
-  const leaseMs = Math.ceil(checkRange("leaseMs", options.leaseMs, 1, LEASE_MAX_MS) / 1000) * 1000;
+  const requestedMs = checkRange("leaseMs", options.leaseMs, LEASE_MIN_MS, LEASE_MAX_MS);
+  const leaseMs = Math.ceil(requestedMs / 1000) * 1000;
   return {
     ...checkKeys(keys, options.mode),
     leaseMs,

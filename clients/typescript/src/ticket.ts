@@ -44,6 +44,7 @@ export class Ticket {
   #release: Promise<ReleaseOutcome> | undefined;
   #cancelOverdue: (() => void) | undefined;
   #outcome: LockOutcome | undefined;
+  #isDetached = false;
 
   /** @internal */
   constructor(backend: Backend, terms: Terms, grant: Grant) {
@@ -127,11 +128,13 @@ export class Ticket {
    */
   detach(): number {
     if (!this.#release) {
-      this.#report("detached", this.#backend.clock.now());
+      const now = this.#backend.clock.now();
+      this.#isDetached = true;
+      this.#report(now < this.#grant.validUntil ? "detached" : "lost", now);
       const detail = "the ticket is detached; release the lock by its keys and token";
       this.#end(Promise.reject(new InvalidArgumentError(detail)));
     }
-    check(this.#outcome === "detached", "cannot detach a ticket after its release");
+    check(this.#isDetached, "cannot detach a ticket after its release");
     return this.token;
   }
 
@@ -139,11 +142,12 @@ export class Ticket {
    * Releases the lock, unless the ticket was released or detached. An unconfirmed release does not
    * invalidate the finished work, so it is reported through `process.emitWarning`.
    *
-   * @throws {@link LockLostError} if the lock may have been lost before this call.
+   * @throws {@link LockLostError} if the lock may have been lost before its release, even if an
+   * earlier call released it.
    */
   async [Symbol.asyncDispose](): Promise<void> {
-    if (this.#release) return;
-    await this.release().catch(warn);
+    // The caller of an earlier release gets its error.
+    await (this.#release?.catch(() => {}) ?? this.release().catch(warn));
     if (this.#outcome === "lost") throw this.#lost();
   }
 

@@ -108,6 +108,19 @@ test("a lost lock rejects withLock, unless the work has its own error", async ()
   ]);
 });
 
+test("await using reports a loss after a release that was not awaited", async () => {
+  const fake = new FakeServer();
+  await assert.rejects(async () => {
+    await using ticket = await fake.client().acquire("k", LONG);
+    fake.lose("k");
+    ticket.releaseAndDismiss("sold out");
+  }, LockLostError);
+});
+
+test("a lease in seconds is rejected with the unit", async () => {
+  await assert.rejects(new FakeServer().client().acquire("k", { leaseMs: 30 }), /milliseconds/);
+});
+
 test("an unconfirmed release is a warning, and keeps the work's result", async () => {
   const client = await connect();
   const warned = once(process, "warning");
@@ -226,7 +239,7 @@ test("retrying a call that fails at once does not starve the event loop", async 
   for (const client of [busy, closed]) {
     const turn = setImmediate("turn");
     assert.equal(
-      await Promise.race([turn, client.acquire("k", { leaseMs: 1 }).catch(() => {})]),
+      await Promise.race([turn, client.acquire("k", { leaseMs: 1_000 }).catch(() => {})]),
       "turn",
     );
   }

@@ -91,6 +91,13 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
     case "detach":
       ticket.detach();
       return emit(id, "detached");
+    case "forget":
+      tickets.delete(args[0]);
+      // This call's own reference must be gone first.
+      return void setImmediate(() => {
+        globalThis.gc?.();
+        setImmediate(emit, id, "done");
+      });
     case "fail_next":
       fake.failNext(
         args[0] === "held" || args[0] === "overloaded"

@@ -42,17 +42,17 @@ test("arguments that the type system cannot rule out are rejected", async () => 
     { a: "shared" },
     new Set(["a"]),
   ]) {
-    await assert.rejects(client.acquire(keys as Keys, { leaseMs: 1 }), InvalidArgumentError);
+    await assert.rejects(client.acquire(keys as Keys, { leaseMs: 1_000 }), InvalidArgumentError);
   }
   for (const options of [
     undefined,
     { leaseMs: NaN },
     { leaseMs: "1" },
-    { leaseMs: 1, waitMs: -1 },
-    { leaseMs: 1, wait: 5 },
-    { leaseMs: 1, mode: "read" },
-    { leaseMs: 1, mode: { permits: 1.5 } },
-    { leaseMs: 1, signal: new AbortController() },
+    { leaseMs: 1_000, waitMs: -1 },
+    { leaseMs: 1_000, wait: 5 },
+    { leaseMs: 1_000, mode: "read" },
+    { leaseMs: 1_000, mode: { permits: 1.5 } },
+    { leaseMs: 1_000, signal: new AbortController() },
   ]) {
     await assert.rejects(client.acquire("k", options as AcquireOptions), InvalidArgumentError);
   }

@@ -54,12 +54,20 @@ save(
 test("the README's examples pass the type checker and run", () => {
   const order = save(
     "order.mts",
-    `import { Client } from "ticketing-client";
-    const client = Client.fromFile("client.toml");
-    const sell = async (_token: number) => 0;
+    `import assert from "node:assert/strict";
+    import { FakeServer } from "ticketing-client";
+    const fake = new FakeServer();
+    const client = fake.client();
+    let isLost = true;
+    const sell = async (_token: number) => {
+      if (isLost) fake.lose("quota/7");
+      return 0;
+    };
     ${example("ts")}
-    // The next project uses the same server.
-    await (await client.acquire("quota/7", { leaseMs: 10_000 })).releaseAndReopen();`,
+    assert.equal(await order(), 0);
+    isLost = false;
+    assert.equal(await order(), 0);
+    await assert.rejects(order(), /sold out/);`,
   );
   save(
     "mixed.cts",
