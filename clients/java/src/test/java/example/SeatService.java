@@ -54,7 +54,6 @@ public class SeatService {
    * Sells up to 16 seats, all or none. Call it once per transaction.
    *
    * @throws RolledBackException if the lease ended before the commit
-   * @throws LockLostException if the lock was lost but the sale has committed; do not retry
    */
   @Transactional(rollbackFor = InterruptedException.class)
   public void sell(List<String> seats, String buyer) throws InterruptedException {
@@ -92,15 +91,14 @@ public class SeatService {
       }
     }
 
-    /** Spring passes a LockLostException from here to the caller. */
-    @Override
-    public void afterCommit() {
-      ticket.close();
-    }
-
     @Override
     public void afterCompletion(int status) {
-      ticket.close();
+      try {
+        ticket.close();
+      } catch (LockLostException e) {
+        // The fence has decided the sale, so a commit stands.
+        System.getLogger(SeatService.class.getName()).log(System.Logger.Level.WARNING, e);
+      }
     }
   }
 }

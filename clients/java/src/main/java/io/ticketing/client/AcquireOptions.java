@@ -39,8 +39,8 @@ public final class AcquireOptions {
    */
   public static AcquireOptions ofLease(Duration lease) {
     check(
-        !lease.isZero() && isWithin(lease, Limits.LEASE_MAX),
-        "lease of %s: must be 1 to 250 s",
+        lease.compareTo(Limits.LEASE_MIN) >= 0 && isWithin(lease, Limits.LEASE_MAX),
+        "lease of %s: must be 1 to 250 s, such as Duration.ofSeconds(30)",
         lease);
     var rounded = lease.minusNanos(1).withNanos(0).plusSeconds(1);
     return new AcquireOptions(rounded, Duration.ZERO, Duration.ZERO, null, Mode.EXCLUSIVE, false);

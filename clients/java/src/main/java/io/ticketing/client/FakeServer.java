@@ -3,6 +3,8 @@ package io.ticketing.client;
 import io.ticketing.client.Call.Acquire;
 import io.ticketing.client.Call.Release;
 import java.time.Duration;
+import java.time.Instant;
+import java.time.temporal.ChronoUnit;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HashMap;
@@ -12,6 +14,7 @@ import java.util.Optional;
 import java.util.Queue;
 import java.util.TreeMap;
 import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Consumer;
 import java.util.stream.Stream;
@@ -19,6 +22,9 @@ import java.util.stream.Stream;
 /**
  * An in-memory server for unit tests, with FIFO queues, rising tokens, leases, all modes, key sets
  * and dismissal. It is thread-safe, opens no socket and needs no cleanup.
+ *
+ * <p>Tokens follow the wall clock, and all fakes have one domain. So a later fake, in any process,
+ * passes the fences that this one leaves in a database.
  *
  * <pre>{@code
  * var fake = new FakeServer();
@@ -29,14 +35,14 @@ import java.util.stream.Stream;
 public final class FakeServer {
   private static final String DOMAIN = "single:" + Topology.UNKNOWN.clusterId();
   private static final long POSITION_INTERVAL_NS = 1_000 * Limits.NS_PER_MS;
+  private static final AtomicLong LAST_TOKEN = new AtomicLong();
 
   private final ReentrantLock lock = new ReentrantLock();
   private final Map<String, KeyState> table = new HashMap<>();
   private final Queue<TicketingException> failures = new ArrayDeque<>();
   private final Map<String, Lasting> dismissals = new HashMap<>();
-  private long lastToken;
 
-  /** Creates a server without locks. Its first token is 1. */
+  /** Creates a server without locks. */
   public FakeServer() {}
 
   /** Returns a new client. All clients of this server compete for the same locks. */
@@ -57,6 +63,12 @@ public final class FakeServer {
   /** Ends every hold of {@code key}, as if an operator had released it. Key sets end as a whole. */
   public void lose(String key) {
     locked(() -> remove(granted(key).toList()));
+  }
+
+  /** The Unix time in microseconds, or more if this process has issued that already. */
+  private static long nextToken() {
+    long nowUs = ChronoUnit.MICROS.between(Instant.EPOCH, Instant.now());
+    return LAST_TOKEN.updateAndGet(last -> Math.max(last + 1, nowUs));
   }
 
   private void locked(Runnable action) {
@@ -92,7 +104,7 @@ public final class FakeServer {
       }
     }
     long leaseNs = call.options.lease.toNanos();
-    call.grant = new Call.Grant(++lastToken, DOMAIN, Driver.now() + leaseNs);
+    call.grant = new Call.Grant(nextToken(), DOMAIN, Driver.now() + leaseNs);
     setTimer(owner, leaseNs, () -> remove(List.of(owner)));
     owner.backend.unclaimed.add(call);
     end(call, null);

@@ -17,6 +17,7 @@ final class Limits {
   static final int NAME_MAX_BYTES = 64;
   static final int TOKEN_MIN_BYTES = 16;
   static final Duration WAIT_MAX = Duration.ofSeconds(255);
+  static final Duration LEASE_MIN = Duration.ofSeconds(1);
   static final Duration LEASE_MAX = Duration.ofSeconds(250);
   static final Duration DISMISSAL_MAX = Duration.ofSeconds(60);
 

@@ -181,7 +181,8 @@ public final class Ticket implements AutoCloseable {
    */
   public long detach() {
     if (releasing.complete(false)) {
-      end(Outcome.DETACHED, Driver.now());
+      long now = Driver.now();
+      end(now < grant.validUntil() ? Outcome.DETACHED : Outcome.LOST, now);
     }
     check(!releasing.join(), "cannot detach a ticket after its release");
     return token();
@@ -191,13 +192,14 @@ public final class Ticket implements AutoCloseable {
    * Releases the lock, unless the ticket was released or detached. An unconfirmed release is only
    * logged, so that work that ended in time does not look failed.
    *
-   * @throws LockLostException if the lock was lost before this call
+   * @throws LockLostException if the lock was lost before its release, even if an earlier call
+   *     released it
    */
   @Override
   public void close() {
-    boolean isFirst = startRelease(null);
+    startRelease(null);
     backend.await(ended);
-    checkNotLost(isFirst);
+    checkNotLost();
   }
 
   @Override
@@ -212,12 +214,12 @@ public final class Ticket implements AutoCloseable {
   }
 
   CompletableFuture<Void> closeAsync() {
-    boolean isFirst = startRelease(null);
-    return ended.thenRunAsync(() -> checkNotLost(isFirst), backend.workers);
+    startRelease(null);
+    return ended.thenRunAsync(this::checkNotLost, backend.workers);
   }
 
-  private void checkNotLost(boolean isFirstRelease) {
-    if (isFirstRelease && ended.join() == Outcome.LOST) {
+  private void checkNotLost() {
+    if (ended.join() == Outcome.LOST) {
       throw new LockLostException(keys());
     }
   }
@@ -245,16 +247,15 @@ public final class Ticket implements AutoCloseable {
     }
   }
 
-  /** Returns false if the ticket was already released or detached. */
-  private boolean startRelease(Dismissal dismissal) {
+  /** Does nothing if the ticket was already released or detached. */
+  private void startRelease(Dismissal dismissal) {
     if (!releasing.complete(true)) {
-      return false;
+      return;
     }
     long now = Driver.now();
     release.dismissal = dismissal;
     release.ended.thenRun(() -> end(outcome(now < grant.validUntil()), now));
     backend.release(release);
-    return true;
   }
 
   /** The table under "Lost locks" in {@code docs/reference/clients.md}. */

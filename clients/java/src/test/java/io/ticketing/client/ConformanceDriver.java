@@ -99,6 +99,11 @@ final class ConformanceDriver {
           ticket.detach();
           emit(id, "detached");
         }
+        case "forget" -> {
+          tickets.remove(fields[2]);
+          cancels.remove(fields[2]);
+          CompletableFuture.runAsync(System::gc).thenRun(() -> emit(id, "done"));
+        }
         case "fail_next" -> {
           fake.failNext(
               fields[2].equals("indeterminate")

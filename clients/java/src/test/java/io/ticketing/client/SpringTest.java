@@ -145,12 +145,12 @@ class SpringTest extends ServerFixture {
   }
 
   @Test
-  void lostLockReachesTheCaller() throws Exception {
+  void committedSaleSucceedsAlthoughItsLockWasLost() throws Exception {
     var outer = manager.getTransaction(transaction);
     service.sell(List.of(seat), "ada");
     assertTrue(
         client.release(key, jdbc.queryForObject("SELECT max(fence) FROM seats", Long.class)));
-    assertThrows(LockLostException.class, () -> manager.commit(outer));
+    manager.commit(outer);
     assertThrows(SeatTakenException.class, () -> service.sell(List.of(seat), "bob"));
   }
 
