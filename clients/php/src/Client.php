@@ -48,7 +48,7 @@ final class Client
      * @template T
      * @param callable(Ticket): T $work
      * @return T
-     * @throws LockLostException The work ended normally, but the lock was lost before that.
+     * @throws LockLostException The work ended normally, but the lock was lost before its release.
      * @throws TicketingException As for acquire(). The work has not run.
      */
     public function withLock(

@@ -9,7 +9,7 @@ use Ticketing\Event\LockEnded;
 use Ticketing\Exception\{InvalidArgumentException, TicketingException};
 use Ticketing\Internal\{Backend, Grant, Hook, Released, RequestEnd};
 
-/** A held lock. Unless you release or detach it, it is released at the end of the request. */
+/** A held lock. Outside Client::withLock(), it stays held until you release it or its lease ends. */
 final class Ticket
 {
     /** The fencing token, an unsigned 64-bit integer in decimal. Have the database reject older ones. */
@@ -85,20 +85,20 @@ final class Ticket
     public function detach(): string
     {
         if ($this->isActive()) {
-            $this->end('detached', $this->backend->now());
+            $now = $this->backend->now();
+            $this->end($now < $this->grant->validUntil ? 'detached' : 'lost', $now);
         }
         return $this->token;
     }
 
-    /** @internal Releases without throwing, unless the ticket has ended. Returns false if that reveals a loss. */
+    /** @internal Releases without throwing, unless the ticket has ended. Returns false if the lock was lost. */
     public function finish(): bool
     {
-        if (!$this->isActive()) {
-            return true;
-        }
-        $this->send(null);
-        if ($this->result instanceof TicketingException) {
-            error_log('ticketing: ' . json_encode($this->keys) . ": {$this->result->getMessage()}");
+        if ($this->isActive()) {
+            $this->send(null);
+            if ($this->result instanceof TicketingException) {
+                error_log('ticketing: ' . json_encode($this->keys) . ": {$this->result->getMessage()}");
+            }
         }
         return $this->outcome !== 'lost';
     }

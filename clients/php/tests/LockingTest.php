@@ -63,13 +63,72 @@ final class LockingTest extends TestCase
         $this->assertThrows(E\HeldException::class, $scope($scope(fn () => 7)));
         $this->assertThrows(E\LockLostException::class, $scope($lose));
         $this->assertThrows(\Error::class, $scope(fn (Ticket $it) => $lose($it) && throw new \Error()));
-        $this->assertFalse($scope(fn (Ticket $it) => $lose($it) && $it->release())());
+        $this->assertThrows(E\LockLostException::class, $scope(fn (Ticket $it) => $lose($it) && $it->release()));
         $scope(fn (Ticket $it) => $it->detach())();
         $this->assertSame(
             'acquired released acquired held released acquired lost acquired lost acquired lost acquired detached',
             implode(' ', array_filter($outcomes)),
         );
         $this->assertStringContainsString('broken hook', file_get_contents("$this->dir/errors"));
+    }
+
+    /** @dataProvider backends */
+    public function testScopeReportsALossHoweverTheTicketWasReleased(bool $isFake): void
+    {
+        $locks = $this->client($isFake);
+        $invalid = fn (callable $call) => $this->assertThrows(E\InvalidArgumentException::class, $call);
+        $releases = [
+            fn (Ticket $ticket) => $ticket->release(),
+            fn (Ticket $ticket) => $ticket->releaseAndDismiss('sold out'),
+            fn (Ticket $ticket) => $ticket->releaseAndReopen(),
+            fn (Ticket $ticket) => $invalid(fn () => $ticket->releaseAndDismiss('')),
+        ];
+        foreach ($releases as $release) {
+            $locks->withLock($this->key, $release, lease: 250);
+            $late = fn (Ticket $ticket) => $locks->release($ticket->keys, $ticket->token) && $release($ticket);
+            $this->assertThrows(E\LockLostException::class, fn () => $locks->withLock($this->key, $late, lease: 250));
+        }
+    }
+
+    public function testDetachAfterTheLeaseIsALoss(): void
+    {
+        $fake = new Fake();
+        $work = fn (Ticket $ticket) => [$fake->advance(5), $ticket->detach()];
+        $this->assertThrows(E\LockLostException::class, fn () => $fake->client()->withLock('k', $work, lease: 5));
+    }
+
+    public function testCommittedSaleOfTheReadmeSucceedsAlthoughItsLockWasLost(): void
+    {
+        $readme = file_get_contents(__DIR__ . '/../README.md');
+        preg_match('/## Transactions.*?```php\n<\?php(.*?)```/s', $readme, $recipe);
+        eval($recipe[1]);
+        $fake = new Fake();
+        $read = $this->createStub(\PDOStatement::class);
+        $read->method('fetch')->willReturn(['buyer' => null], ['buyer' => 'ada'], false);
+        $db = $this->createStub(\PDO::class);
+        $db->method('prepare')->willReturn($read);
+        $db->method('commit')->willReturnCallback(function () use ($fake): bool {
+            $fake->lose('seat/A-12');
+            return true;
+        });
+        $sell = fn () => \sell($fake->client(), $db, 'A-12', 'ada');
+        $this->assertSame([true, false], [$sell(), $sell()]);
+        $this->assertThrows(E\LockLostException::class, $sell, 'stale token');
+    }
+
+    public function testLeaseUnderASecondIsInvalid(): void
+    {
+        $acquire = fn () => (new Fake())->client()->acquire('k', lease: 0.999);
+        $this->assertThrows(E\InvalidArgumentException::class, $acquire, 'must be 1 to 250 s');
+    }
+
+    public function testTokensRiseAcrossFakesAndProcesses(): void
+    {
+        $token = fn () => (int) (new Fake())->client()->acquire('k', lease: 1)->token;
+        [$first, $second] = [$token(), $token()];
+        $code = 'echo (new Ticketing\Testing\Fake())->client()->acquire("k", lease: 1)->token;';
+        $this->assertGreaterThan($first, $second);
+        $this->assertGreaterThan($second, (int) stream_get_contents($this->startPhp('http://unused', $code)));
     }
 
     public function testShortGrantIsReleased(): void

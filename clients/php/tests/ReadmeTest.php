@@ -23,7 +23,7 @@ final class ReadmeTest extends TestCase
             '127.0.0.1:9125' => stream_socket_get_name($statsd, false),
         ]);
         preg_match_all('/^```php\n(.*?)^```/ms', $readme, $blocks);
-        // The recipe for transactions needs PostgreSQL, so the shop-php suite runs it.
+        // LockingTest and the shop-php suite run the recipe for transactions.
         [$example, , $test, $metrics] = $blocks[1];
 
         $script = escapeshellarg(dirname(__DIR__, 2) . '/conformance/install-readme.sh');
@@ -32,7 +32,7 @@ final class ReadmeTest extends TestCase
         $this->assertStringContainsString('selling A-12', $this->runWith('example.php', $example, 'php example.php'));
         $phpunit = 'phpunit --bootstrap vendor/autoload.php CheckoutTest.php';
         $this->assertStringContainsString('OK (2 tests', $this->runWith('CheckoutTest.php', $test, $phpunit));
-        $metrics .= "\$locks->acquire('$this->key', 250);";
+        $metrics .= "\$locks->withLock('$this->key', fn () => exit, 250);";
         $this->runWith('metrics.php', $metrics, 'php -dauto_prepend_file=vendor/autoload.php metrics.php');
         foreach (['connects:1|c', 'wait:%f|ms|#outcome:acquired', 'hold:%f|ms|#outcome:released'] as $sample) {
             $this->assertStringMatchesFormat("lock_$sample", fread($statsd, 512));

@@ -22,25 +22,38 @@ final class RequestEndTest extends TestCase
             yield "$output, and a handler exits" => ['register_shutdown_function(fn () => exit(1));', $code, $output];
         }
         yield 'time limit' => ['', 'set_time_limit(1); while (true);', 'Maximum execution time'];
-        yield 'held for handlers' => ['', 'register_shutdown_function(fn () => var_dump($t->timeLeft() > 0));', 'true'];
-        yield 'held for destructors' => ['', '$a = $b = new class ($t) {
+        $check = 'fn () => var_dump($t->timeLeft() > 0)';
+        yield 'held for handlers' => ['', "register_shutdown_function($check); exit;", 'true'];
+        yield 'held for destructors' => ['', '$GLOBALS["a"] = $GLOBALS["b"] = new class ($t) {
             public function __construct(private $t) {}
             public function __destruct() { var_dump($this->t->timeLeft() > 0); }
-        };', 'true'];
+        }; exit;', 'true'];
         yield 'held for the session' => ['', '$ok = fn () => true;
             $write = fn () => (bool) file_put_contents("php://stdout", json_encode($t->timeLeft() > 0));
             session_set_save_handler($ok, $ok, fn () => "", $write, $ok, $ok);
-            session_start();', 'true'];
+            session_start();
+            exit;', 'true'];
         yield 'fork' => ['', 'pcntl_fork() || exit; pcntl_wait($status); var_dump($t->release());', 'true'];
     }
 
     /** @dataProvider endings */
-    public function testReleases(string $before, string $ending, string $output): void
+    public function testScopeReleases(string $before, string $ending, string $output): void
     {
         $url = $this->gateway();
-        $script = $this->startPhp($url, "$before \$t = \$locks->acquire(\$key, lease: 250); $ending");
+        $script = $this->startPhp($url, "$before \$locks->withLock(\$key, function (\$t) { $ending }, lease: 250);");
         $this->assertStringContainsString($output, stream_get_contents($script));
         $this->assertTrue((new Client($url))->acquire($this->key, lease: 250)->release());
+    }
+
+    public function testUnreleasedTicketKeepsItsLockUnlessTheScriptReleasesAll(): void
+    {
+        $url = $this->gateway();
+        $acquire = 'echo $locks->acquire($key, lease: 250)->token;';
+        $releaseAll = 'register_shutdown_function(Ticketing\Client::releaseAll(...));';
+        foreach ([$acquire => true, "$releaseAll $acquire exit;" => false] as $code => $isHeld) {
+            $token = stream_get_contents($this->startPhp($url, $code));
+            $this->assertSame($isHeld, (new Client($url))->release($this->key, $token));
+        }
     }
 
     public static function interruptions(): iterable
@@ -58,11 +71,12 @@ final class RequestEndTest extends TestCase
     public function testSignalHandlerRunsDuringAWait(string $handler): void
     {
         $url = $this->gateway();
-        $script = $this->startPhp($url, '$holder = $locks->acquire($key, lease: 250);
+        $script = $this->startPhp($url, '$locks->withLock($key, function ($holder) use ($locks, $key) {
             pcntl_async_signals(true);
             pcntl_signal(SIGTERM, function () use ($holder) {' . $handler . '});
             $killer = popen("sleep 0.3; kill " . getmypid(), "r");
-            $locks->acquire($key, lease: 250, wait: 255);');
+            $locks->acquire($key, lease: 250, wait: 255)->release();
+        }, lease: 250);');
         [$readable, $none] = [[$script], null];
         $this->assertSame(1, stream_select($readable, $none, $none, 30), 'the handler did not run');
         $this->assertStringContainsString('ended', stream_get_contents($script));

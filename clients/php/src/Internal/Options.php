@@ -11,6 +11,7 @@ use Ticketing\Exception\InvalidArgumentException;
 /** @internal The validated options of an acquire, in seconds. */
 final readonly class Options
 {
+    private const LEASE_MIN_S = 1;
     private const LEASE_MAX_S = 250;
     private const WAIT_MAX_S = 255;
 
@@ -24,7 +25,7 @@ final readonly class Options
         float|DateInterval $minWork,
         public bool $dismissible,
     ) {
-        $this->lease = (int) ceil(self::seconds('lease', $lease, 0.001, self::LEASE_MAX_S));
+        $this->lease = (int) ceil(self::seconds('lease', $lease, self::LEASE_MIN_S, self::LEASE_MAX_S));
         $this->wait = self::seconds('wait', $wait, 0, self::WAIT_MAX_S);
         $this->minWork = self::seconds('minWork', $minWork, 0, $this->lease);
     }

@@ -7,7 +7,7 @@ namespace Ticketing\Internal;
 use Ticketing\{Event, Exception, Ticket};
 
 /**
- * @internal Releases the tickets that are still held when the request ends.
+ * @internal Releases the tickets of the withLock() calls that the end of the request has cut short.
  *
  * `exit` skips `finally` blocks, and a fatal error also skips destructors. A shutdown function can be skipped too, and
  * runs before destructors and session writes that may need the lock. PHP always closes open streams after all of
@@ -95,7 +95,9 @@ final class RequestEnd
         self::$reserve = '';
         array_map(self::endAcquire(...), self::$cleanups);
         while ($ticket = array_pop(self::$tickets)) {
-            $ticket->revoke();
+            if ($ticket->isScoped) {
+                $ticket->revoke();
+            }
         }
     }
 }

@@ -11,14 +11,17 @@ use Ticketing\{Client, Key};
 
 /**
  * An in-memory lock table with rising tokens, leases, all modes, key sets and dismissal. Its domain is `fake`.
+ * Tokens follow the wall clock, so a later fake, in any process, passes the fences that this one leaves in a database.
  *
  * A PHP test has one thread, so only the end of a lease can help a waiter. The fake therefore has its own clock,
  * which a wait advances without sleeping.
  */
 final class Fake implements Backend
 {
+    /** A float, because it exceeds a 32-bit build's integers. */
+    private static float $lastToken = 0;
+
     private float $time = 0;
-    private int $lastToken = 0;
     /** @var array<int, Grant> By token. */
     private array $grants = [];
     /** @var list<TicketingException> */
@@ -87,8 +90,9 @@ final class Fake implements Backend
             }
             $this->moveTo(min($deadline, ...array_column($this->grants, 'validUntil')));
         }
-        $token = ++$this->lastToken;
-        return $this->grants[$token] = new Grant($keys, (string) $token, 'fake', $this->time + $options->lease);
+        self::$lastToken = max(self::$lastToken + 1, floor(\microtime(true) * 1e6));
+        $token = sprintf('%.0F', self::$lastToken);
+        return $this->grants[$token] = new Grant($keys, $token, 'fake', $this->time + $options->lease);
     }
 
     /** @internal */
