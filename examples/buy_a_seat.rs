@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use ticketing_client::{AcquireOptions, Client};
+use ticketing_client::{AcquireOptions, Client, LockLost};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -19,14 +19,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The lease counts from the grant, so it only needs to cover the work.
     let options = AcquireOptions::lease(secs(5)).wait(secs(60));
     let ticket = client.acquire("seat/A-12", options).await?;
-    println!("acquired seat/A-12, fencing token {}", ticket.token());
-
-    // Write to the database here. In the same transaction, check that the token is higher than
-    // the one stored in the row, and store the new token.
-
-    match ticket.release().await {
-        Ok(_) => println!("released seat/A-12"),
-        Err(error) => eprintln!("release failed, so the lease will expire instead: {error}"),
-    }
+    // The scope releases the lock, and fails if the lock was lost during the work.
+    ticket
+        .scope(async |ticket| {
+            println!("acquired seat/A-12, fencing token {}", ticket.token());
+            // Write to the database here. In the same transaction, check that the token is higher
+            // than the one stored in the row, and store the new token.
+            Ok::<_, LockLost>(())
+        })
+        .await?;
+    println!("released seat/A-12");
     Ok(())
 }

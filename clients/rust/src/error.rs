@@ -148,7 +148,7 @@ pub enum InvalidArgument {
     /// A wait beyond 255 s.
     #[error("wait of {0:?}: must be at most 255 s")]
     Wait(Duration),
-    /// A lease of 0, or beyond 250 s.
+    /// A lease under 1 s, or beyond 250 s.
     #[error("lease of {0:?}: must be 1 to 250 s")]
     Lease(Duration),
     /// No permits, or too many.

@@ -7,7 +7,7 @@
 //! ```
 //! # use ticketing_harness::fake::{FakeServer, grant_all};
 //! use std::time::Duration;
-//! use ticketing_client::{AcquireError, AcquireOptions, Client, Released};
+//! use ticketing_client::{AcquireError, AcquireOptions, Client, LockLost};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -27,13 +27,16 @@
 //!     Err(AcquireError::InvalidArgument(why)) => return Err(why.into()),
 //! };
 //!
-//! // Pass the fencing token with every write, and stop before the lease expires.
-//! let write = async { /* UPDATE ... SET fence = :token WHERE fence < :token */ };
-//! tokio::select! {
-//!     () = write => {}
-//!     () = ticket.ending(seconds(2)) => println!("stopped in time"),
-//! }
-//! assert_eq!(ticket.release().await?, Released::Released);
+//! // The scope releases the lock, and fails if the lock was lost during the work.
+//! ticket.scope(async |ticket| {
+//!     // Pass the fencing token with every write, and stop before the lease expires.
+//!     let write = async { /* UPDATE ... SET fence = :token WHERE fence < :token */ };
+//!     tokio::select! {
+//!         () = write => {}
+//!         () = ticket.ending(seconds(2)) => println!("stopped in time"),
+//!     }
+//!     Ok::<_, LockLost>(())
+//! }).await?;
 //! # Ok(())
 //! # }
 //! ```

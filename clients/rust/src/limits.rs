@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use ticketing_protocol::limits::{
-    DISMISSAL_MS_MAX, IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, RESEND_BITS, VOTERS_MAX,
-    WAIT_S_MAX,
+    DISMISSAL_MS_MAX, IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, LEASE_S_MIN, RESEND_BITS,
+    VOTERS_MAX, WAIT_S_MAX,
 };
 
 /// The longest wait timeout that an acquire may request.
 pub const WAIT_MAX: Duration = Duration::from_secs(WAIT_S_MAX as u64);
+/// Shortest lease.
+pub const LEASE_MIN: Duration = Duration::from_secs(LEASE_S_MIN as u64);
 /// Longest lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(LEASE_S_MAX as u64);
 

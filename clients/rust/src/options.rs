@@ -7,7 +7,7 @@ use ticketing_protocol::limits::RESEND_BITS;
 
 use crate::MaxHolders;
 use crate::error::InvalidArgument;
-use crate::limits::{LEASE_MAX, REPLY_GRACE, TRY_SEND_WINDOW, TRY_TIMEOUT, WAIT_MAX};
+use crate::limits::{LEASE_MAX, LEASE_MIN, REPLY_GRACE, TRY_SEND_WINDOW, TRY_TIMEOUT, WAIT_MAX};
 
 /// An acquire may be sent for at least this long, so that a very short wait reaches the server.
 const SEND_WINDOW_MIN: Duration = Duration::from_millis(250);
@@ -172,7 +172,7 @@ impl AcquireOptions {
         if self.wait > WAIT_MAX {
             return Err(InvalidArgument::Wait(self.wait));
         }
-        if self.lease.is_zero() || self.lease > LEASE_MAX {
+        if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease) {
             return Err(InvalidArgument::Lease(self.lease));
         }
         let lease_s = self.lease.as_secs() + u64::from(self.lease.subsec_nanos() > 0);

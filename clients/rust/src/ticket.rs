@@ -26,8 +26,10 @@ pub enum Released {
     NotCurrentAfterRetry,
 }
 
-/// A held lock. Dropping it releases the lock in the background; call [`release`](Ticket::release)
-/// to get the result.
+/// A held lock. Like a `MutexGuard`, it releases the lock when it is dropped, so bind it to a variable.
+///
+/// A drop releases in the background, and reports a lost lock only to the hook. To get the result, use
+/// [`scope`](Ticket::scope) or [`release`](Ticket::release).
 #[must_use = "dropping the ticket releases the lock"]
 pub struct Ticket {
     key: Key,
@@ -44,6 +46,9 @@ macro_rules! held_methods {
     ($name:ident) => {
         impl $name {
             /// The fencing token: hand it to the database with every write that the lock protects.
+            ///
+            /// Keep the ticket while you use it. `acquire(..).await?.token()` drops the ticket, and so
+            /// releases the lock. To keep only the token, call [`into_token`](Self::into_token).
             pub fn token(&self) -> u64 {
                 self.held.grant.token
             }
@@ -300,7 +305,15 @@ impl Held {
     fn detach(&mut self) {
         if let Some(hold) = self.hold.take() {
             let shared = &self.handle.shared;
-            shared.emit(|| hold.until(shared.now()).event(&self.keys, "detached"));
+            shared.emit(|| {
+                let hold = hold.until(shared.now());
+                let outcome = if hold.is_lost(None) {
+                    "lost"
+                } else {
+                    "detached"
+                };
+                hold.event(&self.keys, outcome)
+            });
         }
     }
 

@@ -17,6 +17,9 @@ use crate::{Builder, Client};
 /// An in-memory lock server for tests, which opens no socket. Clones share their locks.
 ///
 /// It follows tokio's clock, so with `start_paused = true` waits and leases take no real time.
+///
+/// Tokens follow the wall clock, and all fakes have one domain. So a later fake, in any process,
+/// passes the fences that this one leaves in a database.
 #[derive(Clone, Default)]
 pub struct Fake(Arc<Mutex<Table>>);
 

@@ -1,7 +1,8 @@
 //! The fake's lock table. It follows `docs/reference/client-protocol.md`.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
 use ticketing_protocol::extension::{
     Dismissal, ExtAcquire, ExtReply, ExtRequest, MaxHolders, Position, Reason, Sequence, Target,
@@ -29,7 +30,6 @@ pub(super) struct Table {
     /// When to check the position of each owner that watches it, and the last one reported.
     watchers: VecDeque<(Instant, u64, u32)>,
     last_owner: u64,
-    last_token: u64,
 }
 
 /// An acquire that is waiting or granted.
@@ -234,11 +234,11 @@ impl Table {
                 .push_back((id, mode));
             return self.admit(&key);
         }
-        self.last_token += 1;
-        owner.token = Some(self.last_token);
+        let token = next_token();
+        owner.token = Some(token);
         let _ = owner.connection.send(ExtReply::Acquired {
             request_id: owner.request_id,
-            token: self.last_token,
+            token,
             queued_ms: owner.arrived_at.elapsed().as_millis() as u32,
         });
         self.deadlines.remove(&(owner.deadline, id));
@@ -343,4 +343,12 @@ fn dismissed(owner: &Owner, reason: Reason) -> ExtReply {
         key_index: owner.reserved as u8,
         reason,
     }
+}
+
+/// The Unix time in microseconds, or more if this process has issued that already.
+fn next_token() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    let now_us = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
+    NEXT.fetch_max(now_us, Ordering::Relaxed);
+    NEXT.fetch_add(1, Ordering::Relaxed)
 }
