@@ -5,7 +5,9 @@ import math
 import os
 import subprocess
 import sys
+import threading
 import uuid
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -79,9 +81,54 @@ def test_requests_and_responses_match_the_document(url, tmp_path):
     subprocess.run(command, env={**os.environ, "SCHEMATHESIS_HOOKS": __file__}, check=True)
 
 
+def run_example(language, url):
+    source = GUIDE.read_text().split(f"```{language}\n")[1].split("```")[0]
+    source = source.replace("http://127.0.0.1:8225", url)
+    return subprocess.run([language], input=source, text=True, capture_output=True, check=False)
+
+
 @pytest.mark.parametrize("language", ["sh", "ruby"])
 def test_example_of_the_guide(language, url):
-    source = GUIDE.read_text().split(f"```{language}\n")[1].split("```")[0]
-    output = subprocess.check_output([language], input=source.replace("http://127.0.0.1:8225", url), text=True)
-    sale, release = output.splitlines()
-    assert sale.split()[-1].isdigit() and '"released":true' in release
+    result = run_example(language, url)
+    sale, release = result.stdout.splitlines()
+    assert result.returncode == 0 and sale.split()[-1].isdigit() and '"released":true' in release
+
+
+@pytest.mark.parametrize("language", ["sh", "ruby"])
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(
+    "status, release, lost_if",
+    [
+        (200, {"released": True, "retried": False}, "never"),
+        (200, {"released": False, "retried": False}, "always"),
+        (200, {"released": False, "retried": True}, "late"),
+        (424, {"code": "indeterminate", "detail": "no reply"}, "late"),
+        (None, None, "late"),
+    ],
+)
+def test_example_of_the_guide_fails_if_its_lock_was_lost(language, is_late, status, release, lost_if):
+    class Gateway(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            if self.path == "/v1/acquire":
+                self.reply(200, {"token": "7", "valid_for_ms": 0 if is_late else 250_000})
+            elif status:
+                self.reply(status, release)
+
+        def reply(self, status, body):
+            self.send_response(status)
+            self.send_header("Connection", "close")
+            self.end_headers()
+            self.wfile.write(json.dumps(body).encode())
+
+        def log_message(self, *_):
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Gateway) as gateway:
+        threading.Thread(target=gateway.serve_forever, args=[0.01]).start()
+        try:
+            result = run_example(language, f"http://127.0.0.1:{gateway.server_port}")
+        finally:
+            gateway.shutdown()
+    is_lost = lost_if == "always" or (lost_if == "late" and is_late)
+    assert (result.returncode != 0, "lock was lost" in result.stderr) == (is_lost, is_lost), result
