@@ -219,6 +219,10 @@ impl Driver {
             .expect("detached");
     }
 
+    pub fn forget(&self, ticket: &Ticket) {
+        self.send(&format!("forget\t{}", ticket.id)).expect("done");
+    }
+
     pub fn release_token(&self, token: u64, keys: &[&str]) -> Call {
         self.send(&format!("release_token\t{token}\t{}", keys.join("\t")))
     }
@@ -382,8 +386,9 @@ impl Call {
         self.fields(&self.result(), name)
     }
 
+    /// Returns the final event.
     #[track_caller]
-    fn result(&self) -> String {
+    pub fn result(&self) -> String {
         loop {
             let event = self.next_event();
             if !event.starts_with("queued") {

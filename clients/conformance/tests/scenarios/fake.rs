@@ -37,3 +37,15 @@ fn lose_ends_every_current_hold_of_the_key() {
     client.finish(&scope, "ok");
     scope.fails("lock_lost", &[]);
 }
+
+#[test]
+fn a_later_fake_passes_the_fence_of_an_earlier_one() {
+    let earlier = start();
+    (0..20).for_each(|_| earlier.assert_usable("k"));
+    let fence = earlier.acquire(&["k"]).ticket();
+    let next = start().acquire(&["k"]).ticket();
+    assert_eq!(next.domain, fence.domain);
+    assert_eq!(next.domain, format!("single:{:032}", 0));
+    // Like a server's tokens, these must be exact in JSON.
+    assert!((fence.token + 1..1 << 53).contains(&next.token));
+}

@@ -165,3 +165,12 @@ fn hook_reports_connection_changes() {
     server.restart();
     client.hook_event(is_up);
 }
+
+#[test]
+fn close_frees_no_held_lock() {
+    let server = crate::start_server();
+    let [holder, other] = [(); 2].map(|()| Driver::single(server.address, false));
+    let ticket = holder.acquire(&["k"]).ticket();
+    holder.close().expect("closed");
+    other.release_token(ticket.token, &["k"]).expect("released");
+}

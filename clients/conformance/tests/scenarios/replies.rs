@@ -233,6 +233,23 @@ fn unclear_release_is_a_loss_only_if_the_work_outlasted_the_lease() {
 }
 
 #[test]
+fn scope_waits_for_an_early_release_in_flight() {
+    let (script, client) = Script::single(false);
+    for (reply, expected) in [(b'R', "done"), (b'N', "error\tlock_lost")] {
+        let scope = client.scope(&["k"], LEASE_MS);
+        script.next().grant(7, 0);
+        client.release(&scope.ticket());
+        let release = script.next();
+        client.finish(&scope, "ok");
+        // This round trip gives the work time to end.
+        script.hold(&client, "other");
+        scope.assert_pending();
+        release.reply(reply, &[]);
+        scope.expect(expected);
+    }
+}
+
+#[test]
 fn release_is_retried_with_the_same_token() {
     let (script, client) = Script::single(false);
     let ticket = script.hold(&client, "k");

@@ -101,6 +101,17 @@ fn detached_lock_stays_held_until_it_is_released_by_token() {
 }
 
 #[test]
+fn forgotten_ticket_keeps_its_lock() {
+    let (_server, client) = start();
+    let ticket = client.acquire(&["k"]).ticket();
+    client.forget(&ticket);
+    client.assert_held(&["k"]);
+    client
+        .release_token(ticket.token, &["k"])
+        .expect("released");
+}
+
+#[test]
 fn waiter_times_out_and_drops_its_reservations() {
     let (_server, client) = start();
     client.acquire(&["k"]).ticket();
@@ -174,6 +185,8 @@ fn invalid_arguments_are_rejected() {
     for (wait, lease, min_work) in [
         (255_001, 1_000, 0),
         (0, 0, 0),
+        (0, 30, 0),
+        (0, 999, 0),
         (0, 250_001, 0),
         (0, 5_000, 5_001),
     ] {

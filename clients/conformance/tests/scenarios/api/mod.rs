@@ -1,5 +1,6 @@
 //! Scenarios that use one client and never look at the server, so that fakes can pass them too.
 
+mod early_release;
 mod hook;
 mod locking;
 mod position;
