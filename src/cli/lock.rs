@@ -26,6 +26,8 @@ use super::{BAD_USAGE, FAILED, Failure, servers};
 /// of the lease). SIGKILL follows halfway between SIGTERM and expiry.
 const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);
 
+/// The command succeeded, but the lock was lost before it exited.
+const LOCK_LOST: u8 = 118;
 /// The server is overloaded or at a limit.
 const OVERLOADED: u8 = 119;
 /// The key is held and --wait was 0.
@@ -52,8 +54,8 @@ const OUTAGE_POLLS: u32 = 6;
 ///
 /// Leases cannot be renewed. The command and all its descendants get SIGTERM, then SIGKILL, shortly
 /// before the lease expires or if this process is killed. So do descendants that outlive the command.
-/// If an operator force-releases the lock, the command keeps running, and only a warning is printed
-/// when it exits.
+/// If an operator force-releases the lock, the command keeps running, and the loss is reported when
+/// it exits.
 ///
 /// A waiting request keeps its place in the queue if its connection or the leader fails. An outage
 /// is reported within a second, and connecting is retried until the wait ends, or for 4.5 s
@@ -61,6 +63,7 @@ const OUTAGE_POLLS: u32 = 6;
 /// Signals cancel the wait, or are forwarded to the command once it runs.
 ///
 /// The exit code is the command's (128 + N if signal N killed it), or:
+/// - 118: the command succeeded, but the lock was lost before it exited
 /// - 119: the server is overloaded
 /// - 120: the key is held
 /// - 121: timed out
@@ -135,9 +138,10 @@ async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Res
             return Ok(BY_SIGNAL + signal.map_err(Failure::failed)?.as_raw() as u8);
         }
     };
+    let expires_ms = now_ms() + ticket.time_left().as_millis() as u64;
     let guard = guard::Args::new(
         Lease {
-            expires_ms: now_ms() + ticket.time_left().as_millis() as u64,
+            expires_ms,
             margin_ms: LOCK_STOP_MARGIN.min(lease / 4).as_millis() as u64,
         },
         args.command.clone(),
@@ -147,8 +151,13 @@ async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Res
     let result =
         tokio::task::spawn_blocking(move || supervise(&guard, token, &descendants, signals));
     let result = result.await;
-    release(&args.key, ticket).await;
-    result.map_err(Failure::failed)?
+    // The ticket's own clock stops while the machine is suspended.
+    let is_late = now_ms() >= expires_ms;
+    let is_lost = release(&args.key, ticket, is_late).await;
+    match result.map_err(Failure::failed)? {
+        Ok(0) if is_lost => Ok(LOCK_LOST),
+        result => result,
+    }
 }
 
 /// Reports each time that no server, or the known leader, has been unreachable for a while.
@@ -209,21 +218,25 @@ fn lease_ends() -> Failure {
     )
 }
 
-/// Releases the lock. A failure is reported but does not change the exit code, because the lease
-/// will expire anyway.
-async fn release(key: &str, ticket: Ticket) {
-    match ticket.release().await {
-        Ok(Released::Released) => {}
-        Ok(Released::NotCurrent) => ticketing_console::report(format_args!(
+/// Releases the lock, and returns whether it was lost by the table in `docs/reference/clients.md`.
+/// Reports a loss and a failed release.
+async fn release(key: &str, ticket: Ticket, is_late: bool) -> bool {
+    let is_lost = match ticket.release().await {
+        Ok(Released::Released) => false,
+        Ok(Released::NotCurrent) => true,
+        Ok(Released::NotCurrentAfterRetry) => is_late,
+        Err(error) => {
+            ticketing_console::report(format_args!("ticketing: {key}: {error}"));
+            is_late
+        }
+    };
+    if is_lost {
+        ticketing_console::report(format_args!(
             "ticketing: {key}: the lock was lost before the command exited; another holder may \
              have run, so writes are safe only if the database checks TICKETING_TOKEN"
-        )),
-        Ok(Released::NotCurrentAfterRetry) => ticketing_console::report(format_args!(
-            "ticketing: {key}: the lock is released, but a reply was lost, so it is unknown \
-             whether the lock was still held when the command exited"
-        )),
-        Err(error) => ticketing_console::report(format_args!("ticketing: {key}: {error}")),
+        ));
     }
+    is_lost
 }
 
 fn not_acquired(key: &str, error: &AcquireError) -> Failure {

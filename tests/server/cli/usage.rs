@@ -102,6 +102,7 @@ fn usage_errors_exit_with_code_2_and_change_nothing() {
         ("log dump --json", "data directory"),
         ("lock --lease 5m", "1s to 250s"),
         ("lock --lease -1s", "1s to 250s"),
+        ("lock --lease 30ms", "1s to 250s"),
         ("lock --lease 1500ms", "in whole seconds"),
         ("lock --wait soon", "like 30s or 5ms"),
         ("lock --wait 18446744073709551615s1000ms", "0s to 255s"),
