@@ -5,7 +5,7 @@ import logging
 import os
 import time
 import uuid
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 
 from flask import Flask, request, session
@@ -77,8 +77,6 @@ def create_app(store: Store, locks: Client, payments: "Payments", on_sold_out) -
                 reserve_seats(store, locks, buyer, seats)
             elif order.state == "choosing" and 0 < quantity <= order.standing_available:
                 reserve_standing(store, locks, buyer, quantity)
-        except LockLostError:
-            pass  # The database has accepted or rejected the write by itself.
         except UniqueViolation:
             error = "You already have an order in another browser."
         reply = visit()
@@ -112,16 +110,23 @@ def create_app(store: Store, locks: Client, payments: "Payments", on_sold_out) -
     return app
 
 
-def reserve_standing(store: Store, locks: Client, buyer: dict, quantity: int):
-    with locks.acquire(GATE, lease=LEASE_S, wait=WAIT_S):
-        store.hold_standing(buyer, quantity)
+def reserve_standing(store: Store, locks: Client, buyer: dict, quantity: int) -> bool:
+    is_reserved = False
+    # The database checks the stock by itself, so its result stands even if the permit was lost.
+    with suppress(LockLostError), locks.acquire(GATE, lease=LEASE_S, wait=WAIT_S):
+        is_reserved = store.hold_standing(buyer, quantity)
+    return is_reserved
 
 
-def reserve_seats(store: Store, locks: Client, buyer: dict, seats: list[str]):
-    with locks.acquire([f"seat/{seat}" for seat in seats], lease=LEASE_S, wait=WAIT_S) as ticket:
+def reserve_seats(store: Store, locks: Client, buyer: dict, seats: list[str]) -> bool:
+    keys = [f"seat/{seat}" for seat in seats]
+    is_reserved = False
+    # The fence accepts or rejects the write, so its result stands even if the lock was lost.
+    with suppress(LockLostError), locks.acquire(keys, lease=LEASE_S, wait=WAIT_S) as ticket:
         # Your own seating rules go between this read and the write.
         if store.read_free_seats(ticket, seats) == set(seats):
-            store.hold_seats(ticket, buyer, seats)
+            is_reserved = store.hold_seats(ticket, buyer, seats)
+    return is_reserved
 
 
 def close_room():

@@ -112,16 +112,18 @@ class Store:
         """Return whether each seat is free."""
         return dict(self._run("SELECT seat, is_free FROM hall").fetchall())
 
-    def hold_standing(self, buyer: dict, quantity: int):
-        self._run(HOLD_STANDING, **buyer, quantity=quantity)
+    def hold_standing(self, buyer: dict, quantity: int) -> bool:
+        return self._run(HOLD_STANDING, **buyer, quantity=quantity).rowcount == 1
 
     def read_free_seats(self, ticket: Ticket, seats: list[str]) -> set[str]:
         """Return those of the seats that are free, and whose fence accepts the ticket."""
         rows = self._run(READ_SEATS, seats=seats, token=ticket.token, domain=ticket.domain)
         return {seat for seat, is_free in rows if is_free}
 
-    def hold_seats(self, ticket: Ticket, buyer: dict, seats: list[str]):
-        self._run(HOLD_SEATS, **buyer, seats=seats, count=len(seats), token=ticket.token)
+    def hold_seats(self, ticket: Ticket, buyer: dict, seats: list[str]) -> bool:
+        """Return false if the fence rejects the ticket."""
+        rows = self._run(HOLD_SEATS, **buyer, seats=seats, count=len(seats), token=ticket.token)
+        return rows.rowcount > 0
 
     def start_payment(self, order_id: str) -> bool:
         return self._run(START_PAYMENT, id=order_id).rowcount == 1

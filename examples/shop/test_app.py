@@ -3,9 +3,9 @@
 import re
 import unittest
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
-from app import reserve_seats, reserve_standing
+from app import GATE, reserve_seats, reserve_standing
 
 from ticketing_client import HeldError, OverloadedError
 from ticketing_client.testing import Fake
@@ -25,6 +25,20 @@ class AppTest(unittest.TestCase):
         self.store.hold_seats.side_effect = check_lock
         reserve_seats(self.store, self.fake.client(), {}, ["A-01", "A-02"])
         self.store.hold_seats.assert_called_once()
+
+    def test_database_decides_the_result_if_the_lock_is_lost(self):
+        def lose_locks(*_):
+            self.fake.lose("seat/A-01")
+            self.fake.lose(GATE.key)
+            return DEFAULT
+
+        self.store.read_free_seats.return_value = {"A-01"}
+        client = self.fake.client()
+        for is_written in (True, False):
+            for write in (self.store.hold_seats, self.store.hold_standing):
+                write.configure_mock(side_effect=lose_locks, return_value=is_written)
+            self.assertIs(reserve_seats(self.store, client, {}, ["A-01"]), is_written)
+            self.assertIs(reserve_standing(self.store, client, {}, 1), is_written)
 
     def test_database_is_not_reached_without_a_permit(self):
         self.fake.fail_next(OverloadedError())

@@ -6,16 +6,21 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import psycopg
+from app import reserve_seats
 from services import TIMEOUT_S, Services, poll
+from store import SCHEMA, Store
 
 from ticketing_client import Client, Config, Shared
+from ticketing_client.testing import Fake
 
 GUIDE = (Path(__file__).parents[2] / "docs/guide/fencing.md").read_text()
 SEATS, WRITE, HALLS, READ, SELL, EVENTS, ORDER, JOB, NO_LATER_ORDER = re.findall(
     r"```sql\n(.*?)```", GUIDE.partition("\n## MySQL")[0], re.DOTALL
 )
+FAKE_DOMAIN = "single:" + "0" * 32
 ROWS = """
 INSERT INTO seats VALUES ('A-12', NULL, 'd', 5);
 INSERT INTO halls VALUES ('h', 10, 0, 'd');
@@ -43,6 +48,46 @@ class FencingTest(unittest.TestCase):
         attempts = [("d", 5), ("d", 4), ("other", 6), ("d", 6), ("d", 7)]
         written = [self.rows(WRITE, "A-12", *attempt, "ada") for attempt in attempts]
         self.assertEqual(written, [0, 0, 0, 1, 0])
+
+    def test_committed_sale_succeeds_although_its_lock_was_lost(self):
+        recipe = {}
+        exec(re.search("```python\n(.*?)```", GUIDE, re.DOTALL)[1], recipe)
+        database = psycopg.connect(self.services.database_url, autocommit=True)
+        self.cleanup.enter_context(database)
+        database.execute("UPDATE seats SET domain = %s", [FAKE_DOMAIN])
+
+        def sell(buyer):
+            fake = Fake()
+
+            def lose_and_execute(*arguments):
+                fake.lose("seat/A-12")
+                return database.execute(*arguments)
+
+            return recipe["sell"](fake.client(), Mock(execute=lose_and_execute), "A-12", buyer)
+
+        self.assertEqual([sell("ada"), sell("bob")], [True, False])
+        database.execute("UPDATE seats SET buyer = NULL")
+        self.assertTrue(sell("eve"), "a new fake passes the fence")
+
+    def test_shop_reports_the_result_of_its_fence_if_the_lock_was_lost(self):
+        self.database.execute(f"DROP TABLE seats; {SCHEMA}")
+        self.database.execute("INSERT INTO seats VALUES ('a', $1)", [FAKE_DOMAIN])
+        self.database.commit()
+        store, fake = Store(self.services.database_url), Fake()
+
+        def reserve(has_rival):
+            def hold_late(*arguments):
+                fake.lose("seat/a")
+                if has_rival:
+                    with fake.client().acquire("seat/a", lease=250) as rival:
+                        store.read_free_seats(rival, ["a"])
+                return store.hold_seats(*arguments)
+
+            paused = Mock(wraps=store, hold_seats=hold_late)
+            return reserve_seats(paused, fake.client(), {"id": "ada", "visitor": 1}, ["a"])
+
+        self.assertEqual((reserve(has_rival=True), store.hall()), (False, {"a": True}))
+        self.assertEqual((reserve(has_rival=False), store.hall()), (True, {"a": False}))
 
     def test_read_modify_write(self):
         reads = [("d", 7), ("d", 7), ("d", 6), ("other", 8)]
@@ -120,9 +165,7 @@ class FencingTest(unittest.TestCase):
 
     def abandon(self, keys):
         """Take a lock and never release it, like a holder that is paused past its lease."""
-        ticket = self.locks.acquire(keys, lease=2, wait=TIMEOUT_S)
-        ticket.detach()
-        return ticket.token
+        return self.locks.acquire(keys, lease=2, wait=TIMEOUT_S).token
 
     def restart_leader(self):
         slot = poll(self.services.leader)

@@ -111,7 +111,7 @@ class PhpSaleTest(unittest.TestCase):
             self.shop.gateways[0].kill()
             self.shop.gateways[0].wait()
             self.assertRaises(HeldError, self.locks.acquire, f"seat/{seat}", lease=30)
-        # A lost lock would give 500, and one that was not released would still be held.
+        # A lock that was not released would still be held.
         self.assertEqual(order.result(), 201)
         self.locks.acquire(f"seat/{seat}", lease=30).release()
 
