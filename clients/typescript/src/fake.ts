@@ -1,4 +1,4 @@
-import { performance } from "node:perf_hooks";
+import { runInNewContext } from "node:vm";
 import { Backend, CLOSED } from "./backend.js";
 import type { Acquire, Grant, Release } from "./call.js";
 import { Client } from "./client.js";
@@ -20,6 +20,7 @@ const DOMAIN = `single:${NO_TOPOLOGY.clusterId}`;
 const POSITION_INTERVAL_MS = 1_000;
 
 let lastToken = 0;
+let realDate: DateConstructor | undefined;
 
 /**
  * An in-memory server for unit tests, with FIFO queues, rising tokens, leases, all modes, key sets
@@ -281,8 +282,8 @@ class FakeBackend extends Backend {
 
 /** The Unix time in microseconds, or more if this process has issued that already. */
 function nextToken(): bigint {
-  // Fake timers replace `Date` and the global `performance`, but not the imported one.
-  const nowUs = Math.floor((performance.timeOrigin + performance.now()) * 1000);
-  lastToken = Math.max(lastToken + 1, nowUs);
+  // Fake timers replace only this context's `Date`.
+  realDate ??= runInNewContext("Date") as DateConstructor;
+  lastToken = Math.max(lastToken + 1, realDate.now() * 1000);
   return BigInt(lastToken);
 }

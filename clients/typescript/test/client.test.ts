@@ -117,6 +117,15 @@ test("await using reports a loss after a release that was not awaited", async ()
   }, LockLostError);
 });
 
+test("tokens rise across fakes, and ignore fake timers", async (context) => {
+  const token = async () => (await new FakeServer().client().acquire("k", LONG)).token;
+  const first = await token();
+  context.mock.method(Date, "now", () => 4e12);
+  context.mock.method(performance, "now", () => 4e12);
+  const second = await token();
+  assert.ok(first < second && second < 4e15);
+});
+
 test("a lease in seconds is rejected with the unit", async () => {
   await assert.rejects(new FakeServer().client().acquire("k", { leaseMs: 30 }), /milliseconds/);
 });
