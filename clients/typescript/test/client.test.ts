@@ -108,6 +108,28 @@ test("a lost lock rejects withLock, unless the work has its own error", async ()
   ]);
 });
 
+test("await using reports a loss after a release that was not awaited", async () => {
+  const fake = new FakeServer();
+  await assert.rejects(async () => {
+    await using ticket = await fake.client().acquire("k", LONG);
+    fake.lose("k");
+    ticket.releaseAndDismiss("sold out");
+  }, LockLostError);
+});
+
+test("tokens rise across fakes, and ignore fake timers", async (context) => {
+  const token = async () => (await new FakeServer().client().acquire("k", LONG)).token;
+  const first = await token();
+  context.mock.method(Date, "now", () => 4e12);
+  context.mock.method(performance, "now", () => 4e12);
+  const second = await token();
+  assert.ok(first < second && second < 4e15);
+});
+
+test("a lease in seconds is rejected with the unit", async () => {
+  await assert.rejects(new FakeServer().client().acquire("k", { leaseMs: 30 }), /milliseconds/);
+});
+
 test("an unconfirmed release is a warning, and keeps the work's result", async () => {
   const client = await connect();
   const warned = once(process, "warning");
@@ -226,7 +248,7 @@ test("retrying a call that fails at once does not starve the event loop", async 
   for (const client of [busy, closed]) {
     const turn = setImmediate("turn");
     assert.equal(
-      await Promise.race([turn, client.acquire("k", { leaseMs: 1 }).catch(() => {})]),
+      await Promise.race([turn, client.acquire("k", { leaseMs: 1_000 }).catch(() => {})]),
       "turn",
     );
   }
