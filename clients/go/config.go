@@ -8,10 +8,12 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -80,6 +82,9 @@ func (s Secret) value() string {
 func LoadConfig(path string) (Config, error) {
 	config, err := readConfig(path)
 	if err != nil {
+		if errors.As(err, new(*fs.PathError)) {
+			return Config{}, wrap(ErrInvalidArgument, "config file: %v", redactPath(err))
+		}
 		return Config{}, wrap(ErrInvalidArgument, "%s: %v", path, err)
 	}
 	return config, nil
@@ -134,15 +139,35 @@ func (c *Config) readFiles() (err error) {
 	}
 	if c.Token.value() == "" && c.TokenFile != "" {
 		if c.Token, err = readToken(c.TokenFile); err != nil {
-			return fmt.Errorf("token_file: %w", err)
+			return fmt.Errorf("token_file: %w", redactPath(err))
 		}
 	}
 	if c.TLSCA != "" {
 		if c.TLS, err = readCA(c.TLSCA); err != nil {
-			return fmt.Errorf("tls_ca: %w", err)
+			return fmt.Errorf("tls_ca: %w", redactPath(err))
 		}
 	}
 	return nil
+}
+
+// plainEnd matches the end of a file name or an address.
+var plainEnd = regexp.MustCompile(`[.:][a-z0-9]{1,9}/?$`)
+
+// redact hides a value that may be a misplaced token or key.
+func redact(value string) string {
+	if len(value) < minTokenBytes || plainEnd.MatchString(value) {
+		return value
+	}
+	return "<redacted>"
+}
+
+// redactPath applies redact to the name of a file that could not be read.
+func redactPath(err error) error {
+	var unreadable *fs.PathError
+	if errors.As(err, &unreadable) {
+		unreadable.Path = redact(unreadable.Path)
+	}
+	return err
 }
 
 func resolve(configPath, path string) string {
@@ -204,7 +229,7 @@ func (c *Config) validate() error {
 	}
 	for i, address := range c.Connect {
 		if slices.Contains(c.Connect[:i], address) {
-			return fmt.Errorf("address %s is listed twice", address)
+			return fmt.Errorf("address %s is listed twice", redact(address))
 		}
 		if err := c.checkAddress(address); err != nil {
 			return err
@@ -220,7 +245,7 @@ func (c *Config) checkAddress(address string) error {
 	case strings.Contains(address, "@"):
 		return errors.New("an address must be host:port, without a user or password")
 	case err != nil || number == 0 || host == "":
-		return fmt.Errorf("address %q: expected host:port", address)
+		return fmt.Errorf("address %q: expected host:port", redact(address))
 	case c.Token.value() == "" && host != "localhost" && !net.ParseIP(host).IsLoopback():
 		return fmt.Errorf("address %s is not on loopback, so set a client token", address)
 	}

@@ -31,8 +31,8 @@ final class Client
     public function __construct(
         #[SensitiveParameter] string|array|Backend $connect = 'http://127.0.0.1:8225',
         #[SensitiveParameter] ?string $token = null,
-        ?string $tokenFile = null,
-        ?string $tlsCa = null,
+        #[SensitiveParameter] ?string $tokenFile = null,
+        #[SensitiveParameter] ?string $tlsCa = null,
         ?callable $onEvent = null,
     ) {
         $this->hook = new Hook($onEvent);
@@ -150,15 +150,16 @@ final class Client
         );
     }
 
-    private static function readToken(?string $file): ?string
+    private static function readToken(#[SensitiveParameter] ?string $file): ?string
     {
+        // The name is not quoted, because it may be the token itself.
         if ($file !== null && !(is_file($file) && is_readable($file))) {
-            throw new InvalidArgumentException("tokenFile $file is not a readable file");
+            throw new InvalidArgumentException('tokenFile is not a readable file');
         }
         return $file === null ? null : rtrim((string) file_get_contents($file));
     }
 
-    private static function urls(#[SensitiveParameter] array $urls, ?string $tlsCa): array
+    private static function urls(#[SensitiveParameter] array $urls, #[SensitiveParameter] ?string $tlsCa): array
     {
         foreach ($urls ?: [null] as $url) {
             // The URL is not quoted, because it may contain a password.

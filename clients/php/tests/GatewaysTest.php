@@ -123,6 +123,15 @@ final class GatewaysTest extends TestCase
         }
     }
 
+    public function testATokenInPlaceOfAFileIsNotQuoted(): void
+    {
+        foreach (['tokenFile', 'tlsCa'] as $setting) {
+            $create = fn () => new Client('https://localhost', ...[$setting => self::SECRET]);
+            $error = $this->assertThrows(E\InvalidArgumentException::class, $create, $setting);
+            $this->assertStringNotContainsString(self::SECRET, $error->getMessage());
+        }
+    }
+
     public function testDumpsAndTracesHideTheToken(): void
     {
         $this->iniSet('zend.exception_ignore_args', '0');

@@ -86,8 +86,9 @@ export function loadConfig(path: string, overrides: Partial<Config>): Config {
 }
 
 function parseFile(path: string): ConfigFile {
+  const text = readFile("config file", path, "utf8");
   try {
-    const file = parse(readFileSync(path, "utf8"));
+    const file = parse(text);
     checkFields("key", file, FILE_TYPES);
     return file;
   } catch (error) {
@@ -99,12 +100,20 @@ function parseFile(path: string): ConfigFile {
 }
 
 /** Latin-1 preserves every byte. */
-function readFile(setting: string, path: string): string {
+function readFile(setting: string, path: string, encoding: BufferEncoding = "latin1"): string {
   try {
-    return readFileSync(path, "latin1");
+    return readFileSync(path, encoding);
   } catch (error) {
-    throw new InvalidArgumentError(`${setting}: ${(error as Error).message}`);
+    // The rest of Node's message quotes the path.
+    const cause = (error as Error).message.split(/,| Received/)[0];
+    throw new InvalidArgumentError(`${setting} ${redact(String(path))}: ${cause}`);
   }
+}
+
+/** Hides a value that may be a misplaced token or key: a long one with no extension or port. */
+function redact(value: string): string {
+  const isPlain = value.length < limits.TOKEN_MIN_BYTES || /[.:][a-z0-9]{1,9}\/?$/.test(value);
+  return isPlain ? value : "<redacted>";
 }
 
 function readToken({ token, tokenFile }: Config): Buffer {
@@ -175,7 +184,7 @@ export class Settings {
     check(!address.includes("@"), "an address must be host:port, without a user or password");
     const [, ipv6, name, port] = /^(?:\[(\S+)\]|([^\s:]+)):(\d+)$/.exec(address) ?? [];
     const host = ipv6 ?? name;
-    check(host, `address ${JSON.stringify(address)}: expected host:port`);
+    check(host, `address ${JSON.stringify(redact(address))}: expected host:port`);
     const isLoopback = isIPv4(host) ? host.startsWith("127.") : ["localhost", "::1"].includes(host);
     check(this.token || isLoopback, `address ${address} is not on loopback, so set a client token`);
     return { host, port: checkRange(`the port of ${host}`, Number(port), 1, 65_535) };

@@ -4,6 +4,7 @@ declare(strict_types=1);
 
 namespace Ticketing\Internal;
 
+use SensitiveParameter;
 use SensitiveParameterValue;
 use Ticketing\Event\{Connected, Disconnected};
 use Ticketing\Exception\InvalidArgumentException;
@@ -20,14 +21,14 @@ final class Http
 
     public function __construct(
         private readonly SensitiveParameterValue $token,
-        private readonly ?string $tlsCa,
+        #[SensitiveParameter] private readonly ?string $tlsCa,
         private readonly Hook $hook,
     ) {
         if ($token->getValue() !== null && !preg_match('/\A[!-~]+\z/', $token->getValue())) {
             throw new InvalidArgumentException('the token must be printable ASCII without spaces, and not empty');
         }
         if ($tlsCa !== null && !(is_file($tlsCa) && is_readable($tlsCa))) {
-            throw new InvalidArgumentException("tlsCa $tlsCa is not a readable file");
+            throw new InvalidArgumentException('tlsCa is not a readable file');
         }
     }
 

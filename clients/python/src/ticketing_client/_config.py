@@ -101,7 +101,9 @@ class Config:
             settings["token"] = _environment_secret()
         try:
             return cls(**_read_settings(Path(path)) | settings)
-        except (OSError, ValueError) as error:
+        except OSError as error:
+            path, problem = _redact(path), str(error.strerror)
+        except ValueError as error:
             problem = str(error)
         # Not chained, because a parser's exception holds the text, which may contain a secret.
         raise InvalidArgumentError(f"{path}: {problem}")
@@ -175,7 +177,8 @@ class Config:
         try:
             secret = Secret(Path(self.token_file).read_bytes().rstrip())
         except OSError as error:
-            raise InvalidArgumentError(f"token_file: {error}") from error
+            path = _redact(self.token_file)
+            raise InvalidArgumentError(f"token_file {path}: {error.strerror}") from None
         if not secret.length:
             raise InvalidArgumentError(f"token_file {self.token_file} is empty")
         return secret
@@ -190,7 +193,7 @@ class Config:
         try:
             context.load_verify_locations(self.tls_ca)
         except OSError as error:
-            raise InvalidArgumentError(f"tls_ca {self.tls_ca}: {error}") from error
+            raise InvalidArgumentError(f"tls_ca {_redact(self.tls_ca)}: {error}") from error
         return context
 
 
@@ -198,9 +201,16 @@ def split_address(address: str) -> tuple[str, int]:
     match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([\w.-]+)):([0-9]{1,5})", str(address))
     if not match or not 0 < int(match[3]) < 1 << 16:
         # A URL may have a password.
-        shown = str(address).rpartition("@")[2]
+        shown = _redact(str(address).rpartition("@")[2])
         raise InvalidArgumentError(f"address {shown!r}: expected only host:port or [IPv6]:port")
     return match[1] or match[2], int(match[3])
+
+
+def _redact(value: str | os.PathLike[str]) -> str:
+    """Hide a value that may be a misplaced token or key: a long one with no extension or port."""
+    text = os.fspath(value)
+    is_plain = len(text) < TOKEN_MIN_BYTES or re.search(r"[.:][a-z0-9]{1,9}/?\Z", text)
+    return text if is_plain else "<redacted>"
 
 
 def _is_loopback(host: str) -> bool:

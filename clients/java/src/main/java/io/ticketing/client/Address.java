@@ -15,7 +15,10 @@ record Address(String host, int port) {
     check(!text.contains("@"), "an address must be host:port, without a user or password");
     Matcher match = FORMAT.matcher(text);
     int port = match.matches() ? Integer.parseInt(match.group(3)) : 0;
-    check(port > 0 && port < 1 << 16, "address \"%s\": expected host:port or [IPv6]:port", text);
+    check(
+        port > 0 && port < 1 << 16,
+        "address \"%s\": expected host:port or [IPv6]:port",
+        Redaction.of(text));
     return new Address(Objects.requireNonNullElse(match.group(1), match.group(2)), port);
   }
 

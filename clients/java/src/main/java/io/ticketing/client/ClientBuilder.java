@@ -51,7 +51,7 @@ public final class ClientBuilder {
       return token(
           Files.readString(path, ISO_8859_1).replaceFirst("\\s+\\z", "").getBytes(ISO_8859_1));
     } catch (IOException e) {
-      throw new InvalidArgumentException("token_file: " + e);
+      throw Redaction.unreadable("token_file", path, e);
     }
   }
 
@@ -87,7 +87,9 @@ public final class ClientBuilder {
     } catch (CertificateException e) {
       // The parser's message can quote the file, which might be a secret.
       throw new InvalidArgumentException("tls_ca " + path + ": expected PEM certificates");
-    } catch (IOException | GeneralSecurityException e) {
+    } catch (IOException e) {
+      throw Redaction.unreadable("tls_ca", path, e);
+    } catch (GeneralSecurityException e) {
       throw new InvalidArgumentException("tls_ca " + path + ": " + e);
     }
   }

@@ -43,7 +43,7 @@ final class ConfigFile {
     try {
       return new ConfigFile(path).builder();
     } catch (IOException e) {
-      throw new InvalidArgumentException(path + ": " + e);
+      throw Redaction.unreadable("config file", path, e);
     }
   }
 

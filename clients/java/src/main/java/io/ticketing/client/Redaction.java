@@ -1,0 +1,25 @@
+package io.ticketing.client;
+
+import java.io.IOException;
+import java.nio.file.Path;
+import java.util.regex.Pattern;
+
+/** Keeps a token or a key that was given instead of a file name or an address out of errors. */
+final class Redaction {
+  private static final Pattern EXTENSION_OR_PORT = Pattern.compile("[.:][a-z0-9]{1,9}/?\\z");
+
+  private Redaction() {}
+
+  static String of(String value) {
+    boolean isPlain =
+        value.length() < Limits.TOKEN_MIN_BYTES || EXTENSION_OR_PORT.matcher(value).find();
+    return isPlain ? value : "<redacted>";
+  }
+
+  /** The result has no cause, because that would quote the path. */
+  static InvalidArgumentException unreadable(String setting, Path path, IOException error) {
+    String name = path.toString();
+    String cause = error.toString().replace(": " + name, "");
+    return new InvalidArgumentException(setting + " " + of(name) + ": " + cause);
+  }
+}
