@@ -154,6 +154,10 @@ on 4 'ticketing credential add shop --prefix shop/ --prefix sale --config /etc/t
 eventually on 4 'curl -sSf 127.0.0.1:8226/readyz'
 change_single_node new "$BINARY"
 
+begin_case "the changelog's commands close an upgraded node to other accounts"
+on 4 "$(sed -n '/^  sudo mv .etc.ticketing/,/try-restart/p' "$NEW_DOCS/../NEWS.md")"
+DOCS=$NEW_DOCS expect_only_root_gets_in 4
+
 begin_case 'a new installation lets no other account in'
 on 4 'systemctl kill ticketing-gateway; dpkg --purge ticketing; rm -r /etc/ticketing* /var/lib/ticketing/*'
 install_package 4 new
