@@ -42,6 +42,8 @@ pub const INCARNATION: FileKind = FileKind::v1(*b"TCKINC\xff\0");
 /// A snapshot file. Nodes exchange these unchanged, so a new version may be written only once every
 /// node can read it.
 pub const SNAPSHOT: FileKind = FileKind::v1(*b"TCKSNP\xff\0");
+/// A single node's bound on its leases. Without a readable one, the node assumes the longest lease.
+pub const LEASE_BOUND: FileKind = FileKind::v1(*b"TCKLSE\xff\0");
 
 impl FileKind {
     const fn v1(magic: [u8; 8]) -> Self {
@@ -187,6 +189,28 @@ pub struct IncarnationLayout {
     pub node_id: [u8; 16],
     /// A random id of the data directory, which lets peers detect that the node was wiped.
     pub incarnation: [u8; 16],
+}
+
+/// The `lease-bound` file: one zero-padded block.
+#[derive(Debug, Clone, Copy, Pod, Zeroable)]
+#[repr(C)]
+pub struct LeaseBoundLayout {
+    pub magic: [u8; 8],
+    pub version: u32,
+    /// The block's checksum, set by [`seal_block`].
+    pub crc: u32,
+    pub cluster_id: [u8; 16],
+    /// The last term that `lease_ms` covers.
+    pub term: u64,
+    /// No running lease is longer.
+    pub lease_ms: u32,
+    /// How much of the wait after a dropped write was left at `written_boot_ms`.
+    pub wait_left_ms: u32,
+    /// The [`crate::NodeState::next_index_floor`] that this dropped write caused, or 0 without a wait.
+    pub wait_floor: u64,
+    /// Identifies the clock of `written_boot_ms`. See [`crate::BootTime`].
+    pub boot_clock_id: u64,
+    pub written_boot_ms: u64,
 }
 
 /// The identity file: one zero-padded block.
@@ -350,6 +374,13 @@ pub fn end_marker(position: Position, salt: u32) -> [u8; BLOCK_BYTES] {
 /// Whether `bytes` begin with the [`end_marker`] for `position`.
 pub(crate) fn is_end_marker(bytes: &[u8], position: Position, salt: u32) -> bool {
     bytes.starts_with(&END_MARKER_MAGIC) && bytes.starts_with(&end_marker(position, salt))
+}
+
+/// Whether `bytes` begin with the fields of the [`end_marker`] for `position`, apart from at most one flipped
+/// bit. No completed write has then replaced the marker.
+pub(crate) fn retains_end_marker(bytes: &[u8], position: Position, salt: u32) -> bool {
+    let fields = read::<u128>(bytes).zip(read::<u128>(&end_marker(position, salt)));
+    fields.is_some_and(|(found, expected)| (found ^ expected).count_ones() <= 1)
 }
 
 /// A batch's size on disk: header, body and trailer, rounded up to whole blocks.

@@ -41,8 +41,8 @@ pub struct NodeState {
     /// A single node's highest difference between fencing tokens and log indexes. The log records
     /// it too, but memory durability can lose the log.
     pub token_offset: u64,
-    /// The term in which recovery trimmed a cluster node's log, until the node has caught up. It may
-    /// have lost acknowledged entries of that term and of earlier ones.
+    /// The node may have lost acknowledged entries of this term and of earlier ones. Set from the recovery that
+    /// dropped them until a cluster node has caught up, or a single node has waited out their leases.
     pub uncertain_term: Option<Term>,
     /// While `uncertain_term` is set, the highest index that the peer registry showed to be committed.
     pub known_commit: LogIndex,

@@ -10,7 +10,7 @@ use crate::datadir::identity::{self, Identity};
 use crate::datadir::{LOG_DIR, foreign};
 use crate::error::OpenError;
 use crate::fs::Fs;
-use crate::recovery::repair::{find_missing_snapshot, newest_valid_snapshot};
+use crate::recovery::repair::{find_missing_snapshot, is_lost, newest_valid_snapshot};
 use crate::recovery::reset::find_overwritten;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
@@ -38,6 +38,9 @@ pub struct LogReport {
     /// Whether the log is intact. On a running node, a write in progress can look like a torn
     /// write.
     pub verdict: Verdict,
+    /// Whether the next start would lack writes that may have been acknowledged: it drops them, or an earlier
+    /// start has, and the node has yet to make up for that. See [`NodeState::uncertain_term`].
+    pub may_lack_writes: bool,
     /// The end position of the last valid batch.
     pub end: Position,
     /// Everything before this position is proven to have been synced.
@@ -200,8 +203,12 @@ impl LogReader {
             (Verdict::Corrupt { .. }, Some(error)) => return Err(error),
             (_, damaged) => damaged.map(|error| error.to_string()),
         };
+        let is_torn = matches!(verdict, Verdict::TornTail { .. });
         Ok(LogReport {
             verdict,
+            may_lack_writes: is_torn && scan.may_have_lost_write(self.state.clean_stop)
+                || is_lost(&self.state, same_boot)
+                || self.state.uncertain_term.is_some(),
             snapshot: covered,
             snapshot_items: snapshot.map_or(0, |snapshot| snapshot.items()),
             damaged_snapshot,

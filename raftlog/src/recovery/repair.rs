@@ -43,6 +43,9 @@ pub struct RecoveryReport {
     pub lost_memory_log: Option<LogIndex>,
     /// The incomplete or damaged write that was removed from the end of the log, if any.
     pub trimmed: Option<Trimmed>,
+    /// Whether this recovery dropped a write that may have been acknowledged.
+    /// [`NodeState::uncertain_term`] remembers that.
+    pub dropped_write: bool,
     /// Log indexes that recovery skipped (end exclusive), because lost entries may already have
     /// used them as fencing tokens.
     pub gap: Option<(LogIndex, LogIndex)>,
@@ -203,6 +206,8 @@ pub(crate) fn recover(
             })
         }
     };
+    let dropped_write = lost_memory_log.is_some()
+        || trimmed.is_some() && scan.may_have_lost_write(before.clean_stop);
     let rewritten_bytes = rewrite_above_mark(&segments, &scan).map_err(io_error)?;
 
     let next = scan
@@ -241,6 +246,7 @@ pub(crate) fn recover(
         clean_stop: before.clean_stop,
         lost_memory_log,
         trimmed,
+        dropped_write,
         gap,
         rewritten_bytes,
         batches,
@@ -265,10 +271,17 @@ fn record_trim(store: &mut HardStateStore, identity: &Identity, scan: &Scan) -> 
         Mode::Single => {
             let floor = scan.index().next_index().plus(GAP_INDEXES);
             state.next_index_floor = state.next_index_floor.max(floor);
+            if scan.may_have_lost_write(state.clean_stop) {
+                mark_uncertain(state);
+            }
         }
-        // A node acknowledges nothing in term 0.
-        Mode::Cluster => state.uncertain_term = Some(state.hard.term).filter(|term| term.0 > 0),
+        Mode::Cluster => mark_uncertain(state),
     })
+}
+
+fn mark_uncertain(state: &mut NodeState) {
+    // A node acknowledges nothing in term 0.
+    state.uncertain_term = Some(state.hard.term).filter(|term| term.0 > 0);
 }
 
 /// Returns the newest valid snapshot, and the error for a newer corrupt one, if any.
@@ -328,7 +341,10 @@ fn replace_log(
     // Persist a higher bound on log indexes before creating the log. If this process crashes, the
     // next attempt starts at that bound, so no index is reused.
     store
-        .update(|state| state.ceiling = first_index.plus(CEILING_STEP))
+        .update(|state| {
+            state.ceiling = first_index.plus(CEILING_STEP);
+            mark_uncertain(state);
+        })
         .map_err(io_error)?;
     let begin = (first_index, state.hard.term);
     restart_log(log_dir, reserve, identity, begin, options)?;
@@ -494,23 +510,14 @@ fn write_gap(log: &mut Log, floor: LogIndex) -> io::Result<Option<(LogIndex, Log
         return Ok(None);
     }
     let last_term = log.index().last_term();
-    let mut batch = log.begin_with(
+    let batch = log.begin_with(
         Vec::new(),
         Control::Gap {
             next: floor,
             last_term,
         },
     );
-    let write = loop {
-        match log.finish(batch) {
-            Ok(write) => break write,
-            Err(need) => {
-                batch = need.batch;
-                blocking::ensure_spare(log)?;
-            }
-        }
-    };
-    blocking::append(log, write)?;
+    blocking::append_batch(log, batch)?;
     Ok(Some((from, floor)))
 }
 

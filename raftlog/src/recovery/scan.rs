@@ -3,7 +3,7 @@
 //! Segments are scanned one at a time, oldest first, so only one needs to be in memory.
 
 use crate::bug;
-use crate::format::{crc_seed, is_end_marker};
+use crate::format::{crc_seed, is_end_marker, retains_end_marker};
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::ConfigEntry;
 use crate::snapshot::SnapshotMeta;
@@ -73,6 +73,8 @@ pub struct Scan {
     damage: Option<Damage>,
     // The first place after the last valid batch where batches may have vanished without a trace.
     erased: Option<(Position, &'static str)>,
+    // Whether an end marker is gone from a place where the next batch could have been written.
+    is_marker_gone: bool,
     broken: Option<(Position, &'static str)>,
     batches: u64,
 }
@@ -104,6 +106,7 @@ impl Scan {
             clean_stop: false,
             damage: None,
             erased: None,
+            is_marker_gone: false,
             broken: None,
             batches: 0,
         }
@@ -136,6 +139,7 @@ impl Scan {
         if previous_id.is_some_and(|id| id.0 + 1 != segment.segment_id.0) {
             self.erased
                 .get_or_insert((self.end, "a later segment file is missing"));
+            self.is_marker_gone = true;
         }
         while self.damage.is_none() && self.broken.is_none() && at < segment.bytes.len() {
             let position = Position::new(segment.segment_id, at as u32);
@@ -162,6 +166,7 @@ impl Scan {
         if !rest.is_empty() && !is_end_marker(rest, position, segment.salt) {
             self.erased
                 .get_or_insert((position, "the end marker is missing"));
+            self.is_marker_gone |= !retains_end_marker(rest, position, segment.salt);
         }
         self.scan_tail(segment, at);
     }
@@ -192,6 +197,12 @@ impl Scan {
             }
             verdict => verdict,
         }
+    }
+
+    /// Whether a torn tail may be a write that completed, and so was acknowledged. Every write begins by
+    /// replacing an end marker, and none follows a graceful shutdown, which `clean_stop` reports.
+    pub(crate) fn may_have_lost_write(&self, clean_stop: bool) -> bool {
+        self.is_marker_gone && !clean_stop
     }
 
     /// Whether this log is valid but obsolete, because it lacks the last entry of a snapshot
@@ -324,7 +335,7 @@ impl Scan {
                 self.track_configs(&summary, batch);
                 self.track_snapshot_term(&summary, batch);
                 self.end = summary.end();
-                self.erased = None;
+                (self.erased, self.is_marker_gone) = (None, false);
                 self.last_crc = Some(summary.crc);
                 self.mark = self.mark.max(batch.synced());
                 self.clean_stop = batch.is_clean_stop();

@@ -311,6 +311,7 @@ fn erased_batches_never_look_like_the_end_of_the_log() {
                     Verdict::Clean,
                     "{range:?} of {last:?}"
                 );
+                assert!(scan(&disks).may_have_lost_write(false));
             }
         }
     }
@@ -321,6 +322,35 @@ fn missing_last_segment_shows_in_the_next_id() {
     let mut disks = rolled().disks;
     disks[2] = Disk::new(SegmentId(4));
     assert!(is_torn(scan(&disks).verdict(false)));
+    assert!(scan(&disks).may_have_lost_write(false));
+}
+
+#[test]
+fn a_damaged_last_batch_may_have_been_acknowledged() {
+    // The second log's last batch begins a segment, so the end marker before it stays.
+    for log in [three_batches(true), rolled()] {
+        let last = log.batches.last().unwrap();
+        let bits = last.bytes as usize * 8;
+        for bit in (0..BATCH_HEADER_BYTES * 8).chain((0..bits).rev().step_by(997)) {
+            let mut disks = log.disks.clone();
+            flip(&mut disks, last, bit);
+            assert!(scan(&disks).may_have_lost_write(false), "bit {bit}");
+        }
+    }
+}
+
+#[test]
+fn a_remaining_end_marker_proves_that_no_write_was_lost() {
+    let log = three_batches(true);
+    let last = log.batches.last().unwrap();
+    let marker = last.bytes as usize * 8;
+    // Bits of the marker's fields, of its padding, and of the block after it.
+    for bit in (0..200).chain([9_000, BLOCK_BYTES * 8]) {
+        let mut disks = log.disks.clone();
+        flip(&mut disks, last, marker + bit);
+        assert!(is_torn(scan(&disks).verdict(false)), "bit {bit}");
+        assert!(!scan(&disks).may_have_lost_write(false), "bit {bit}");
+    }
 }
 
 #[test]

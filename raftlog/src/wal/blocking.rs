@@ -2,6 +2,7 @@
 
 use std::io;
 
+use crate::wal::batch::BatchBuilder;
 use crate::wal::log::{Log, PendingWrite};
 use crate::wal::segment::Segment;
 
@@ -20,6 +21,22 @@ pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
     }
     log.synced(write.position_end);
     Ok(write.bytes)
+}
+
+/// Like [`append`], but first finishes the batch, in a new segment if necessary.
+///
+/// # Errors
+/// Any I/O error. The log stays usable only if the disk had no space for the segment.
+pub fn append_batch(log: &mut Log, mut batch: BatchBuilder) -> io::Result<()> {
+    loop {
+        match log.finish(batch) {
+            Ok(write) => return append(log, write).map(drop),
+            Err(need) => {
+                batch = need.batch;
+                ensure_spare(log)?;
+            }
+        }
+    }
 }
 
 /// Writes a batch without syncing it.
