@@ -16,7 +16,9 @@ use ticketing_core::locks::{Attempt, Command as LockCommand, MaxHolders, Shape, 
 use ticketing_core::rooms::{RoomCommand, commands_in_chunk};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
-use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
+use ticketing_raftlog::{
+    BootId, LogReader, LogReport, Mode, NodeId, RecordKind, RecordRef, Verdict,
+};
 
 use super::Failure;
 use super::output::Output;
@@ -78,6 +80,7 @@ fn verify(log: &Log) -> Result<(), Failure> {
         json!({
                 "verdict": verdict,
                 "at": location,
+                "may_lack_writes": report.may_lack_writes,
                 "segments": report.segments,
                 "batches": report.batches,
                 "entries": report.entries,
@@ -121,6 +124,13 @@ fn verify(log: &Log) -> Result<(), Failure> {
         }
         if let Some((file, offset, reason)) = &location {
             outln!("{} at offset {offset}: {reason}", file.display());
+        }
+        if report.may_lack_writes {
+            let remedy = match reader.identity().mode {
+                Mode::Single => "the node grants no lock until their leases have ended",
+                Mode::Cluster => "the node needs its peers' copies",
+            };
+            outln!("warning: a crash may have cost this log acknowledged writes; {remedy}");
         }
     });
     match report.verdict {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
 
 use ticketing_harness::{Cluster, Result};
 use ticketing_raftlog::LogReader;
@@ -16,10 +17,10 @@ use crate::lost_state::{
 };
 
 /// Changes a batch of one block and its end marker.
-type Damage = fn(&mut [u8]);
+pub type Damage = fn(&mut [u8]);
 
-const FLIPPED_BIT: Damage = |bytes| bytes[100] ^= 1;
-const ZEROED: Damage = |bytes| bytes.fill(0);
+pub const FLIPPED_BIT: Damage = |bytes| bytes[100] ^= 1;
+pub const ZEROED: Damage = |bytes| bytes.fill(0);
 const MARKER_MISSING: Damage = |bytes| bytes[BLOCK_BYTES..].fill(0);
 const NEXT_WRITE_TORN: Damage = |bytes| bytes[BLOCK_BYTES..][..512].fill(0xa5);
 
@@ -218,9 +219,13 @@ fn grant_without_slot_2() -> Result<(Machine, Cluster, u64)> {
     Ok((machine, cluster, token))
 }
 
-/// Undoes the sync marks after a stopped node's last entry, and damages that entry's batch.
 fn damage_tail(cluster: &Cluster, slot: usize, damage: Damage) {
-    let reader = LogReader::open(&Fs::os(), &data_dir(cluster, slot)).unwrap();
+    damage_last_write(&data_dir(cluster, slot), damage);
+}
+
+/// Undoes the sync marks after a stopped node's last entry, and damages that entry's batch.
+pub fn damage_last_write(data_dir: &Path, damage: Damage) {
+    let reader = LogReader::open(&Fs::os(), data_dir).unwrap();
     let (report, mut last) = (reader.verify(BootId::default()).unwrap(), None);
     reader
         .for_each(&report, |_, batch| {

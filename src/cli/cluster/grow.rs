@@ -116,12 +116,12 @@ fn read(source: &Path) -> Result<SingleState, Failure> {
         Failure::at(
             source,
             "the node ran with durability = memory, and was not stopped cleanly before a reboot or a copy to \
-             this machine, so its log is lost; run this command on its host or, after a reboot, start and stop \
-             the node once to continue without its locks and rooms (nothing was changed)",
+             this machine, so its log is lost; run this command on its host or, after a reboot, run the node \
+             until `ticketing status` says `serving`, to continue without its locks and rooms (nothing was changed)",
         )
     })?;
     if state.is_tail_torn {
-        warn("leaving out a torn or damaged write at the end of the log, as a restart would");
+        warn("leaving out an incomplete write at the end of the log, as a restart would");
     }
     Ok(state)
 }

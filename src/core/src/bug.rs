@@ -198,4 +198,18 @@ ticketing_raftlog::injected_bugs! {
     StuckLeaderStays,
     /// The consensus thread itself reads the entries that are no longer in memory.
     ReadsOnExecutor,
+
+    // A single node's dropped writes
+    /// Keys are granted although a dropped write may hold their leases.
+    GrantsDuringWait,
+    /// A restart ends the wait, because the log is intact by then.
+    RestartEndsWait,
+    /// The boot clock of another boot shortens the wait.
+    WaitTrustsEarlierBoot,
+    /// The stored bound on leases is never raised.
+    KeepsLeaseBound,
+    /// Rooms do not skip the numbers that a dropped write may have issued.
+    ReissuesNumbers,
+    /// A room's edit takes effect before a later write shows that it was synced.
+    AppliesUnmarkedEdits,
 }

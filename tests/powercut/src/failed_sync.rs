@@ -11,7 +11,7 @@ use ticketing_harness::{RawClient, Server, TIMEOUT, time_limit, try_wait_for};
 use ticketing_protocol::Reply;
 
 use crate::fuse::{SharedDisk, SyncMode, locked};
-use crate::machine::Machine;
+use crate::machine::{Machine, start_granting};
 
 /// The documented exit code for a failed write or fsync.
 const EXIT_DISK: i32 = 14;
@@ -25,7 +25,7 @@ pub fn run(binary: &Path, seed: u64) -> Result<(), String> {
     let (held, elapsed) = machine.power_cycle("sync", LOG, under_load)?;
     println!("powercut: the server exited with code {EXIT_DISK} {elapsed:?} after a failed fsync");
     machine.power_cycle("sync", LOG, |_, mut server| {
-        server.try_start()?;
+        start_granting(&mut server)?;
         let mut client = RawClient::connect(server.address);
         for (key, token) in &held {
             match (client.acquire(key, 0, LEASE_S), client.release(key, *token)) {
@@ -40,7 +40,7 @@ pub fn run(binary: &Path, seed: u64) -> Result<(), String> {
         Ok(())
     })?;
     machine.power_cycle("memory", LOG, |disk, mut server| {
-        server.try_start()?;
+        start_granting(&mut server)?;
         RawClient::connect(server.address).hold("key", LEASE_S);
         locked(disk).sync_mode = SyncMode::Fail;
         server.terminate();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use fastrand::Rng;
 use tempfile::TempDir;
-use ticketing_harness::{Options, Result, Server};
+use ticketing_harness::{Options, Result, Server, try_wait_for};
 
 use crate::disk::Damage;
 use crate::fuse::{Device, SharedDisk, SyncMode, locked, mount};
@@ -15,6 +15,8 @@ use crate::fuse::{Device, SharedDisk, SyncMode, locked, mount};
 /// remaining arguments as a command.
 const WITH_BOOT_ID: &str =
     "mount --bind \"$1\" /proc/sys/kernel/random/boot_id && shift && exec \"$@\"";
+/// The workload's leases outlast the test, so a node must not wait them out after a torn write.
+const SHORT_WAIT: &str = "dropped_write_lease_ms = 50";
 
 pub struct Machine {
     binary: PathBuf,
@@ -59,6 +61,7 @@ impl Machine {
         let options = Options::shards(2)
             .durability(durability)
             .sections(&format!("[log]\n{log}"))
+            .limits(SHORT_WAIT)
             .data_dir(mount_point.join("data"))
             .launcher(launcher);
 
@@ -77,4 +80,13 @@ impl Machine {
         device.faulted_syncs = 0;
         Ok(value)
     }
+}
+
+/// Starts the server, and waits until it grants locks. Returns whether it first waited out a dropped write.
+pub fn start_granting(server: &mut Server) -> Result<bool> {
+    server.try_start()?;
+    try_wait_for("the server grants locks", || {
+        (server.metric("grant_wait_seconds") == 0).then_some(())
+    })?;
+    Ok(server.stderr().contains("granting no locks"))
 }

@@ -10,7 +10,7 @@ use ticketing_harness::{RawClient, Result, Server, try_wait_for};
 use ticketing_protocol::Reply;
 
 use crate::fuse::{SharedDisk, locked};
-use crate::machine::Machine;
+use crate::machine::{Machine, start_granting};
 use crate::workload::{OWN_KEYS, work};
 
 const WORKERS: u64 = 4;
@@ -49,6 +49,7 @@ struct Totals {
     in_flight: usize,
     still_held: usize,
     torn_tails: usize,
+    waits: usize,
     with_snapshot: usize,
 }
 
@@ -61,6 +62,7 @@ struct Log {
     highest_token: u64,
     grants: BTreeMap<u64, String>,
     held: BTreeMap<String, u64>,
+    may_lack_writes: bool,
 }
 
 /// Runs `rounds` rounds and returns the first invariant violation.
@@ -149,7 +151,11 @@ impl Trial {
         } else {
             self.check_log(server, &histories)?
         };
-        server.try_start()?;
+        let has_waited = start_granting(server)?;
+        self.totals.waits += usize::from(has_waited);
+        if has_waited && !log.may_lack_writes && !self.is_memory {
+            return Err("the server waited, although its log lacked no write".to_owned());
+        }
         if self.is_memory {
             try_wait_for("the server warns that all locks were lost", || {
                 server.stderr().contains(LOCKS_LOST_WARNING).then_some(())
@@ -190,7 +196,8 @@ impl Trial {
             return Err(format!("the log is corrupt: {report}"));
         }
         self.totals.torn_tails += usize::from(is_torn);
-        let log = read_log(server)?;
+        let mut log = read_log(server)?;
+        log.may_lack_writes = report["may_lack_writes"] == true;
         self.totals.with_snapshot += usize::from(log.snapshot > 0);
         for history in histories {
             for (token, key) in &history.granted {

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use ticketing_core::locks::{CommitMark, CommitTimes};
-use ticketing_core::replica::CommitTimesFile;
+use ticketing_core::replica::{CommitTimesFile, LeaseBound, LeaseBoundFile};
 use ticketing_raftlog::admission::{
     Incarnation, PeerHistory, PeerIdentity, PeerRegistry, ProcessId, RefusalTracker, StartHistory,
 };
 use ticketing_raftlog::format::{
-    IDENTITY, INCARNATION, IdentityLayout, IncarnationLayout, PEERS, PeersLayout, STATE,
-    StateLayout, open_block, read, seal_block,
+    IDENTITY, INCARNATION, IdentityLayout, IncarnationLayout, LEASE_BOUND, PEERS, PeersLayout,
+    STATE, StateLayout, open_block, read, seal_block,
 };
 use ticketing_raftlog::fs::{Fs, MemFs};
 use ticketing_raftlog::{
@@ -154,6 +154,32 @@ fn registry(count: u32) -> PeerRegistry {
     }
     refusals.save_to(&mut registry);
     registry
+}
+
+#[test]
+fn the_lease_bound_file_is_pinned() {
+    let versions = 1..=LEASE_BOUND.version;
+    let mut format = Format::new("lease-bound", versions, "format::LEASE_BOUND");
+    let samples = (0..2).map(|n| LeaseBound {
+        term: term(n + 9),
+        lease_ms: n + 30_000,
+        wait_floor: index(n + 200),
+        wait_left_ms: n + 7_000,
+        written: BootTime {
+            clock_id: u64::from(n) + 5,
+            ms: u64::from(n) + 10_000,
+        },
+    });
+    let encode = |bound: &LeaseBound| {
+        created("lease-bound", |fs, dir| {
+            LeaseBoundFile::at(fs, dir, CLUSTER).save(bound).unwrap();
+        })
+    };
+    format.add("file", samples, encode, |bytes| {
+        let (fs, dir) = dir_with("lease-bound", bytes);
+        decoded(LeaseBoundFile::at(&fs, dir, CLUSTER).load()?)
+    });
+    format.check();
 }
 
 /// The file is a cache without a version, so a build could only misread another layout.

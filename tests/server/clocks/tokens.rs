@@ -89,7 +89,8 @@ fn survive_wrong_clocks_on_a_single_node() {
 #[test]
 fn survive_a_lost_log_with_a_wrong_clock() {
     let machine = Machine::new();
-    let (mut server, mut highest) = (Server::new(machine.options().durability("memory")), 0);
+    let options = machine.options().limits("dropped_write_lease_ms = 0");
+    let (mut server, mut highest) = (Server::new(options.durability("memory")), 0);
     issue(&mut server, &mut highest);
     machine.set_year(Some(1970));
     for _ in 0..2 {

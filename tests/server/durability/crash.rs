@@ -57,8 +57,10 @@ struct Totals {
 
 impl Trial {
     fn new(durability: &'static str, shards: u16) -> Self {
+        // A kill can tear a buffered write, and the node would then wait out the leases.
+        let options = Options::shards(shards).limits("dropped_write_lease_ms = 0");
         Self {
-            server: Server::start(Options::shards(shards).durability(durability)),
+            server: Server::start(options.durability(durability)),
             rng: Rng::with_seed(u64::from(shards)),
             held: BTreeMap::new(),
             last_index: 0,

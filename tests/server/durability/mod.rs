@@ -2,6 +2,7 @@
 
 mod crash;
 mod disk_errors;
+mod dropped_writes;
 mod full_disk;
 mod scrub;
 mod snapshots;

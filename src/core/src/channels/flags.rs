@@ -1,7 +1,7 @@
 //! Process-wide atomic flags and connection counts.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use crate::locks::Refusal;
 use crate::rooms::Quota;
@@ -16,6 +16,7 @@ pub struct NodeFlags {
     log_refusal: AtomicUsize,
     // 0 for no limit.
     locks_max: AtomicUsize,
+    grants_from_ms: AtomicU64,
     listening: AtomicU16,
     port_wanted: AtomicBool,
     port_open: AtomicBool,
@@ -60,6 +61,17 @@ impl NodeFlags {
             0 => usize::MAX,
             locks => locks,
         }
+    }
+
+    /// Sets the value read by [`Self::grants_from_ms`]. Call it before the node becomes the leader.
+    pub fn set_grants_from_ms(&self, at_ms: u64) {
+        self.grants_from_ms.store(at_ms, Ordering::Release);
+    }
+
+    /// When the leases of a dropped write have ended, on the process clock. No key may be granted earlier.
+    #[must_use]
+    pub fn grants_from_ms(&self) -> u64 {
+        self.grants_from_ms.load(Ordering::Acquire)
     }
 
     /// Requests the main thread to claim the client port, because this node can now serve or

@@ -271,6 +271,8 @@ pub struct ReplicaCounters {
     pub storage_damaged: Counter,
     /// 1 if synced writes to the data directory would not survive a power loss.
     pub storage_volatile: Counter,
+    /// How much longer a single node waits out the leases of a dropped write, or 0.
+    pub grant_wait_ms: Counter,
     /// The memory that the process may use.
     pub memory_limit_bytes: Counter,
     pub snapshots: Counter,

@@ -71,6 +71,9 @@ problems! {
     Incompatible = "incompatible",
         "it and the reporting node run builds that cannot decode each other's messages; return the \
          minority to the majority's binary, or stop all nodes to change it";
+    DroppedWrite = "dropped_write",
+        "a crash lost or damaged the end of its log, so it grants no lock until every lease that the log \
+         may have held has ended; this ends by itself, and a restart does not shorten it";
 }
 
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);
@@ -87,9 +90,9 @@ impl Problem {
     }
 
     /// Most disk operations delay no request, and all nodes perform them at about the same time. So a hung
-    /// disk counts only once it has stalled the log.
+    /// disk counts only once it has stalled the log. After a dropped write, releases and rooms still need the node.
     const fn allows_serving(self) -> bool {
-        self.is_latent() || matches!(self, Self::DiskHung)
+        self.is_latent() || matches!(self, Self::DiskHung | Self::DroppedWrite)
     }
 
     const fn is_latent(self) -> bool {

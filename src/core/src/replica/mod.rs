@@ -13,6 +13,7 @@ mod backlog;
 mod clocks;
 mod cluster;
 mod dispatch;
+mod dropped_writes;
 mod leadership;
 mod offline;
 mod outcomes;
@@ -44,6 +45,8 @@ use cluster::Cluster;
 pub use cluster::ClusterSetup;
 use cluster::health::HealthMonitor;
 use dispatch::Dispatcher;
+use dropped_writes::DroppedWrites;
+pub use dropped_writes::{DroppedWriteLimits, LeaseBound, LeaseBoundFile};
 use leadership::Leadership;
 pub use offline::SingleState;
 use proposals::{ProposalQueue, Proposed};
@@ -81,6 +84,8 @@ pub struct Setup {
     pub scrub: ScrubPolicy,
     /// How long a file system call may take before the disk is reported as hung.
     pub disk_timeout_ms: u64,
+    /// Used only in single mode.
+    pub dropped_write_limits: DroppedWriteLimits,
     /// Rings when the replica needs another turn.
     pub doorbell: Arc<Doorbell>,
     /// Proposals and other messages from the shards.
@@ -135,6 +140,8 @@ pub struct Replica {
     lease_clock: LeaseClock,
     // `None` in single mode.
     cluster: Option<Cluster>,
+    // `None` in a cluster.
+    dropped_writes: Option<DroppedWrites>,
 
     now: Now,
     from_shards: Receiver<ToReplica>,
@@ -155,7 +162,13 @@ impl Replica {
     /// # Errors
     /// The recovered state is inconsistent, or the snapshot cannot be read.
     pub fn new(now: Now, setup: Setup) -> Result<Self, FatalError> {
-        let opened = setup.opened;
+        let mut opened = setup.opened;
+        let dropped_writes = (setup.cluster.is_none())
+            .then(|| DroppedWrites::recover(now, &mut opened, setup.dropped_write_limits))
+            .transpose()?;
+        if let Some(dropped) = &dropped_writes {
+            setup.flags.set_grants_from_ms(dropped.grants_from_ms());
+        }
         setup.counters.set_disk_space(opened.data_dir.space());
         let (node_id, shards) = (opened.identity.node_id, setup.to_shards.len());
         let (last_index, last_term) = (opened.recovery.last_index, opened.recovery.last_term);
@@ -221,6 +234,7 @@ impl Replica {
             token_clock,
             lease_clock,
             cluster,
+            dropped_writes,
             now,
             from_shards: setup.from_shards,
             completed: VecDeque::new(),
@@ -255,6 +269,7 @@ impl Replica {
         let is_leader = self.leadership.term().is_some();
         self.commits
             .committed(is_leader, self.core.commit(), now.us, &self.counters);
+        self.maintain_dropped_writes();
         self.write_log()?;
         if self.accepts_messages() && self.from_shards.depth() > 0 {
             // Backpressure left messages in the channel, and their wake-up is already consumed.
@@ -297,6 +312,7 @@ impl Replica {
             self.dir.next_deadline_ms(),
             Some(self.health.next_deadline_ms()),
             self.lease_clock.next_deadline_ms(),
+            (self.dropped_writes.as_ref()).and_then(DroppedWrites::next_deadline_ms),
             cluster.and_then(Cluster::next_deadline_ms),
             cluster.map(|_| self.core.next_deadline_ms()),
         ];
@@ -399,6 +415,10 @@ impl Replica {
                 self.lease_clock.saved(self.now, result);
                 None
             }
+            Done::SaveLeaseBound(result) => {
+                let dropped = self.dropped_writes.as_mut().expect("a single node");
+                return dropped.save_done(result);
+            }
             Done::Scrub(done) => {
                 self.scrubber
                     .disk_done(now_ms, *done, self.writer.log_mut(), &self.counters);
@@ -436,13 +456,18 @@ impl Replica {
                 term,
                 proposals,
                 since_us,
-            } => self.proposals.push(Proposed {
-                shard,
-                term,
-                first: LogIndex(0),
-                batch: proposals,
-                since_us,
-            }),
+            } => {
+                if let Some(dropped) = &mut self.dropped_writes {
+                    dropped.observe_lease(proposals.lease_ms_max);
+                }
+                self.proposals.push(Proposed {
+                    shard,
+                    term,
+                    first: LogIndex(0),
+                    batch: proposals,
+                    since_us,
+                });
+            }
             ToReplica::BarrierReached { index } => {
                 if self.leadership.barrier_reached(index, &mut self.dispatcher) {
                     self.announce_ready();
@@ -499,11 +524,14 @@ impl Replica {
         } else if !self.restore.is_done() {
             self.restore.read_next(&self.dispatcher, &mut self.actions);
         } else if self.leadership.term().is_some() || !self.dispatcher.may_defer(self.now.us) {
+            let mut up_to = self.core.commit();
+            if let Some(last) = self.last_before_unmarked_edit() {
+                up_to = up_to.min(last);
+            }
             // Committed entries are normally applied even before they reach the local disk, but
             // that keeps a snapshot from starting. So wait for the disk if a snapshot is due or
             // space is low.
             let log = self.writer.log();
-            let mut up_to = self.core.commit();
             if self.snapshots.is_waiting(self.now.ms(), self.space, log) || !self.writer.has_space()
             {
                 up_to = up_to.min(log.index().next_index().previous());

@@ -29,7 +29,7 @@ pub struct SingleState {
     /// The grants whose lease may still be running.
     pub live_leases: u64,
     pub rooms: usize,
-    /// Whether the log ends in a torn or damaged write, which was left out.
+    /// Whether the log ends in a write that never completed, which was left out.
     pub is_tail_torn: bool,
 }
 
@@ -45,7 +45,7 @@ impl SingleState {
     /// Blocks.
     ///
     /// # Errors
-    /// `dir` is not a single node's, or that node could not start.
+    /// `dir` is not a single node's, that node could not start, or it has yet to wait out a dropped write.
     pub fn read(
         fs: &Fs,
         dir: &Path,
@@ -55,6 +55,13 @@ impl SingleState {
         let Some(log) = SingleLog::read(fs, dir, boot_id)? else {
             return Ok(None);
         };
+        if log.report.may_lack_writes {
+            return Err(Fatal::DataDir.error(format_args!(
+                "{}: a crash lost or damaged the end of the log, and clients may still hold its grants; run \
+                 the single node until `ticketing status` says `serving`, and stop it again",
+                dir.display()
+            )));
+        }
         let damaged = |index: LogIndex| {
             Fatal::Corrupt.error(format_args!(
                 "{}: cannot decode the state at index {index}; it is damaged or from another version",

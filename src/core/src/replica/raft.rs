@@ -127,6 +127,12 @@ impl Replica {
                 // The cast wraps on purpose: the shards' timestamps are also wrapping microseconds.
                 let waited_us = between_us(proposed.since_us, self.now.us as u32);
                 self.counters.queue_us.record(waited_us);
+                if proposed.batch.needs_sync_mark
+                    && self.writer.syncs_appends()
+                    && let Some(dropped) = &mut self.dropped_writes
+                {
+                    dropped.edit_appended(proposed.first..=proposed.last());
+                }
                 self.dispatcher.expect(proposed);
             }
             self.writer.write_queued(self.now, &mut self.actions);
@@ -145,7 +151,8 @@ impl Replica {
         let is_paused = self.proposals.is_empty()
             || self.core.is_transferring()
             || self.core.may_be_deposed()
-            || self.has_diverged();
+            || self.has_diverged()
+            || (self.dropped_writes.as_ref()).is_some_and(|dropped| !dropped.covers_proposals());
         self.leadership.term().filter(|_| !is_paused)
     }
 

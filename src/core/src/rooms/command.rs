@@ -181,6 +181,18 @@ impl RoomCommand {
         }
     }
 
+    /// Whether the command changes more than the room's numbers and its clock.
+    pub fn is_edit(&self) -> bool {
+        match &self.operation {
+            RoomOperation::Update(update) => {
+                update.settings.is_some()
+                    || update.ends_sessions.is_some()
+                    || update.invitations > 0
+            }
+            RoomOperation::Create(_) | RoomOperation::Delete | RoomOperation::Page { .. } => true,
+        }
+    }
+
     /// Appends the payload to `out`.
     ///
     /// # Panics

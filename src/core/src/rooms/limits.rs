@@ -12,6 +12,8 @@ pub const NUMBERS_MAX: u64 = 1 << 24;
 /// The worst-case memory of a number. It takes 6 bytes in each of three maps: the record, a snapshot in
 /// progress, and the leader's presence. The rest covers spare capacity and queued requests.
 pub const NUMBER_BYTES: u64 = 24;
+/// The highest [`RoomLimits::queued_requests`]. Each join waits for its commit, so no command issues more numbers.
+pub const QUEUED_REQUESTS_MAX: usize = 1 << 16;
 /// The ratio of numbers to queued requests in the memory budget.
 pub const NUMBERS_PER_QUEUED_REQUEST: u64 = 64;
 /// Numbers are stored in pages, each of which covers this many consecutive numbers.
@@ -118,6 +120,6 @@ impl RoomLimits {
         first_presence_ms: 10_000,
         absence_ms: 86_400_000,
         numbers: NUMBERS_MAX,
-        queued_requests: 1 << 16,
+        queued_requests: QUEUED_REQUESTS_MAX,
     };
 }

@@ -419,7 +419,8 @@ impl Shard {
         counters
             .locks_limit
             .set(self.table.limits().locks_total as u64);
-        counters.waiting.set(stats.waiting);
+        let parked = self.resumption.acquires_waiting() as u64;
+        counters.waiting.set(stats.waiting + parked);
         counters.expired.set(stats.expires);
         counters.grants_abandoned.set(stats.grants_abandoned);
         counters.grants_rejected.set(stats.grants_rejected);

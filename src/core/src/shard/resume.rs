@@ -1,8 +1,13 @@
 //! A new leader's grace period, and Cancel (`docs/adr/0017-resuming.md`).
+//!
+//! After a dropped write, a single node's grace period lasts until it may grant again
+//! (`docs/adr/0033-dropped-writes.md`).
 
+use crate::bug;
 use crate::limits::LOST_STATE_MS;
 use crate::locks::{
-    GrantToRelease, LockReply, Origin, Owner, Request, Waiter, parked_targets, parked_timeout_reply,
+    GrantToRelease, LockReply, Origin, Owner, Refusal, Request, Waiter, parked_targets,
+    parked_timeout_reply,
 };
 
 use super::leadership::ReadIndex;
@@ -41,6 +46,10 @@ impl Resumption {
         self.acquires.cancel(origin);
     }
 
+    pub fn acquires_waiting(&self) -> usize {
+        self.acquires.len()
+    }
+
     pub fn releases_waiting(&self) -> usize {
         self.cancels.key_count()
     }
@@ -64,9 +73,19 @@ impl Shard {
         self.resumption.ready_ms = self.now_ms();
         if self.setup.is_cluster || self.setup.start != Start::Fresh {
             let ends_ms = self.now_ms() + u64::from(self.setup.limits.resume_grace_ms);
+            if self.is_waiting_out_leases() {
+                let ends_ms = ends_ms.max(self.setup.flags.grants_from_ms());
+                self.resumption.grace = Grace::Parking { ends_ms };
+                return self.table.begin_grace();
+            }
             self.resumption.grace = Grace::Dormant { ends_ms };
             self.poll_grace();
         }
+    }
+
+    /// Whether a client may still hold any key through a grant that recovery dropped.
+    fn is_waiting_out_leases(&self) -> bool {
+        self.now_ms() < self.setup.flags.grants_from_ms() && !bug::GrantsDuringWait.injected()
     }
 
     /// Returns whether acquires must be parked.
@@ -83,8 +102,15 @@ impl Shard {
     }
 
     pub(super) fn park_for_grace(&mut self, request: &Request<'_>) {
+        let is_waiting_out_leases = self.is_waiting_out_leases();
         let parked = &mut self.resumption.acquires;
-        if parked.has_capacity(request, &self.setup) {
+        let has_capacity = parked.has_capacity(request, &self.setup);
+        if is_waiting_out_leases {
+            match has_capacity && !request.waiter().is_some_and(Waiter::tries_once) {
+                true => parked.push(self.table.wait_timeout_ms(request), request),
+                false => self.refuse(request, LockReply::Busy(Refusal::DroppedWrite)),
+            }
+        } else if has_capacity {
             parked.push(self.table.parked_timeout_ms(request), request);
         } else {
             self.refuse_to_park(request);
@@ -120,6 +146,13 @@ impl Shard {
     }
 
     fn end_grace(&mut self) {
+        if self.is_waiting_out_leases() {
+            // The node is stopping, but its table may not refuse acquires yet.
+            for request in self.resumption.acquires.take_all() {
+                self.refuse(&request, LockReply::NotActive);
+            }
+            return;
+        }
         self.resumption.grace = Grace::Ending;
         let mut acquires = self.resumption.acquires.take_all();
         // The sort is stable, so acquires without a sequence number stay in arrival order.

@@ -141,7 +141,7 @@ impl Shard {
         for command in outputs.commands {
             self.outputs
                 .proposals
-                .push_encoded(|out| command.encode(out));
+                .push_encoded(command.is_edit(), |out| command.encode(out));
         }
         for (sender, result) in outputs.replies {
             self.route_from_room(sender, result);

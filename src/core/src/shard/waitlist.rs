@@ -65,6 +65,10 @@ impl Waitlist {
         );
     }
 
+    pub fn len(&self) -> usize {
+        self.requests.len()
+    }
+
     pub fn key_count(&self) -> usize {
         self.keys
     }

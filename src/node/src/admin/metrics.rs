@@ -301,6 +301,11 @@ impl Snapshot {
                 consensus.storage_volatile.get(),
             ),
             (
+                "grant_wait_seconds",
+                "Time until a single node grants locks again after a dropped write",
+                consensus.grant_wait_ms.get().div_ceil(1_000),
+            ),
+            (
                 "snapshot_index",
                 "Last log index in the newest snapshot",
                 consensus.snapshot_index.get(),

@@ -70,8 +70,11 @@ pub struct NodeStatus {
     pub mode: String,
     /// `sync` or `memory`.
     pub durability: String,
-    /// `starting`, `serving`, `leaderless`, `catching_up` or `stopping`.
+    /// `starting`, `serving`, `recovering`, `leaderless`, `catching_up` or `stopping`.
     pub phase: String,
+    /// How much longer a single node grants no lock, because of [`Problem::DroppedWrite`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant_wait_ms: Option<u64>,
     pub shards: usize,
     #[serde(default)]
     pub placement: Placement,
@@ -285,10 +288,15 @@ impl NodeView {
         self.phase.store(STOPPING, Ordering::Release);
     }
 
+    /// Includes the phase `recovering`, in which the node serves releases and rooms, and queues acquires.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
-        self.phase(state.as_ref()) == "serving"
+        matches!(self.phase(state.as_ref()), "serving" | "recovering")
+    }
+
+    fn grant_wait_ms(&self) -> Option<u64> {
+        Some(self.consensus.grant_wait_ms.get()).filter(|left_ms| *left_ms > 0)
     }
 
     fn phase(&self, cluster: Option<&ClusterState>) -> &'static str {
@@ -300,6 +308,7 @@ impl NodeView {
                 {
                     "catching_up"
                 }
+                None if self.grant_wait_ms().is_some() => "recovering",
                 _ => cluster.map_or("serving", ClusterState::phase),
             },
             STOPPING => "stopping",
@@ -318,6 +327,10 @@ impl NodeView {
             message: match (slot, cluster) {
                 (Some(slot), _) => format!("slot {slot} is unhealthy: {problem}"),
                 (None, Some(_)) => format!("node {node_id} is unhealthy: {problem}"),
+                (None, None) if problem == Problem::DroppedWrite => format!(
+                    "this node grants locks again in {} s: {problem}",
+                    self.consensus.grant_wait_ms.get().div_ceil(1_000)
+                ),
                 (None, None) => format!("this node is unhealthy: {problem}"),
             },
         };
@@ -431,6 +444,7 @@ impl NodeView {
             }
             .to_owned(),
             phase: self.phase(state.as_ref()).to_owned(),
+            grant_wait_ms: self.grant_wait_ms(),
             shards: self.shards.len(),
             placement: self.placement.clone(),
             connections: self.sum(|shard| &shard.connections),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use ticketing_console::overrides::OVERRIDES_VARIABLE;
+use ticketing_core::locks::limits::LEASE_MS_MAX;
 use ticketing_core::rooms::RoomLimits;
 use ticketing_raftlog::raft::Timing;
 use toml::Spanned;
@@ -122,6 +123,7 @@ section! {
         stalled_write_ms: u64 = limits::STALLED_WRITE.as_millis();
         room_presence_ms: u64 = RoomLimits::DEFAULT.presence_ms;
         room_first_presence_ms: u64 = RoomLimits::DEFAULT.first_presence_ms;
+        dropped_write_lease_ms: u32 = LEASE_MS_MAX;
         room_numbers: u64 = RoomLimits::DEFAULT.numbers;
         shutdown_timeout_ms: u64 = limits::SHUTDOWN_TIMEOUT.as_millis();
     }

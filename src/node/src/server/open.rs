@@ -213,8 +213,12 @@ fn report(recovery: &RecoveryReport, data_dir: &Path) {
         );
     }
     if let Some(trimmed) = &recovery.trimmed {
+        let meaning = match recovery.dropped_write {
+            true => "it may have been acknowledged",
+            false => "it held no acknowledged entry",
+        };
         tracing::warn!(
-            "removed a torn or damaged write from the end of the log, at segment offset {} ({})",
+            "removed a torn or damaged write from the end of the log, at segment offset {} ({}); {meaning}",
             trimmed.at.offset(),
             trimmed.reason
         );

@@ -38,7 +38,11 @@ pub fn check_replaceable(dir: &Path, cluster: Option<ClusterId>) -> Result<(), F
         ),
         None => match read_single(dir) {
             Ok(Some(it)) if it.rooms > 0 || it.live_leases > 0 => (format!("has {it}"), keep),
-            Ok(_) => return Ok(()),
+            Ok(Some(_)) => return Ok(()),
+            Ok(None) => (
+                "lost its log in a machine crash, so it may have live leases".to_owned(),
+                keep,
+            ),
             Err(error) => (format!("may have rooms or live leases ({error})"), keep),
         },
     };

@@ -16,7 +16,9 @@ use ticketing_core::locks::TableLimits;
 use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView};
 use ticketing_core::metrics::counters::{ReplicaCounters, ShardCounters};
 use ticketing_core::peers;
-use ticketing_core::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
+use ticketing_core::replica::{
+    self, ClusterSetup, DroppedWriteLimits, ScrubPolicy, SnapshotPolicy,
+};
 use ticketing_core::rooms::RoomLimits;
 use ticketing_core::shard::{self, ShardLimits, Start};
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
@@ -229,6 +231,10 @@ impl Wiring {
                 bytes_per_second: config.log.scrub_bytes_per_second,
             },
             disk_timeout_ms: config.raft.disk_timeout_ms,
+            dropped_write_limits: DroppedWriteLimits {
+                lease_ms: config.limits.dropped_write_lease_ms,
+                ..DroppedWriteLimits::DEFAULT
+            },
             snapshot_chunks: self.snapshot_chunks,
             to_shards: self.commits,
             counters: Arc::clone(&self.replica_counters),

@@ -4,7 +4,7 @@ use super::{LockTable, Role};
 use crate::bug;
 use crate::locks::limits::ADVANCE_BUDGET;
 use crate::locks::parts::holders::Removal;
-use crate::locks::rules::deadlines::Deadlines;
+use crate::locks::rules::deadlines::{Deadlines, Phase};
 use crate::locks::types::{CommitTimes, Outputs, Request};
 
 impl LockTable {
@@ -43,6 +43,13 @@ impl LockTable {
     pub fn parked_timeout_ms(&self, request: &Request<'_>) -> u64 {
         let margin_ms = self.limits.wait_margin_ms;
         Deadlines::new(request, request.arrived_ms, self.ready_ms, margin_ms).parked_timeout_ms()
+    }
+
+    /// When an acquire's own wait ends. Unlike [`LockTable::parked_timeout_ms`], it leaves no time for a late grant.
+    pub fn wait_timeout_ms(&self, request: &Request<'_>) -> u64 {
+        let margin_ms = self.limits.wait_margin_ms;
+        Deadlines::new(request, request.arrived_ms, self.ready_ms, margin_ms)
+            .timeout_ms(Phase::Waiting)
     }
 
     /// Counts the held locks' leases from `times` wherever this table applied a grant later, as it

@@ -25,6 +25,10 @@ pub struct ProposalBatch {
     pub count: u32,
     /// Whether a command is for a key set, and so may concern other shards.
     pub has_sets: bool,
+    /// The longest lease of the grants, or 0.
+    pub lease_ms_max: u32,
+    /// Whether a command must not take effect while recovery could still drop it.
+    pub needs_sync_mark: bool,
 }
 
 /// The source of a committed command.
@@ -75,13 +79,17 @@ impl Proposals {
             encode_payload(&mut batch.bytes, |out| command.encode(out));
             batch.count += 1;
             batch.has_sets |= command.keys().is_some();
+            if let Command::Grant { lease_ms, .. } | Command::GrantSet { lease_ms, .. } = *command {
+                batch.lease_ms_max = batch.lease_ms_max.max(lease_ms);
+            }
         }
         self.latest_bytes = batch.bytes.len();
     }
 
     /// Adds a command that is not the lock table's, and concerns only this shard.
-    pub fn push_encoded(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+    pub fn push_encoded(&mut self, needs_sync_mark: bool, encode: impl FnOnce(&mut Vec<u8>)) {
         let batch = self.open_batch();
+        batch.needs_sync_mark |= needs_sync_mark;
         encode_payload(&mut batch.bytes, encode);
         batch.count += 1;
     }

@@ -134,6 +134,11 @@ refusals! {
         "the log cannot keep up with new visitors, so they must ask again; check the disks and the \
          network between the nodes"
     );
+    /// A single node waits out the leases of a dropped write, and the acquire cannot wait.
+    DroppedWrite = "dropped_write", Some(
+        "the node is waiting out the leases of a write that a crash lost, so acquires that cannot \
+         wait get Busy; `ticketing status` shows the time left"
+    );
     /// The node is shutting down, or may have been replaced.
     NotServing = "not_serving", None;
 }

@@ -228,12 +228,24 @@ fn leases_that_have_run_out_are_not_live() {
 fn tokens_pass_those_of_a_torn_tail_and_the_stored_offset() {
     let mut node = Node::new(Durability::Sync);
     let token = node.append(&[grant("kept")]);
-    node.damage(|it| _ = it.append(&[grant("torn")]));
+    // The write's second block has reached the disk, and its first has not.
+    let end = node.opened.log.written_end();
+    let segment = node.opened.log.segments().last().unwrap();
+    segment
+        .write_at(b"torn", u64::from(end.offset()) + 4_096)
+        .unwrap();
     let state = node.state(2, 0);
     assert!(state.is_tail_torn && state.live_leases == 1);
     assert!(first_token(&state) > token + GAP_INDEXES);
     node.opened.store.raise_token_offset(2 * OFFSET).unwrap();
     assert!(first_token(&node.state(2, 0)) > token + OFFSET);
+}
+
+#[test]
+fn refuses_a_log_whose_last_write_may_have_been_acknowledged() {
+    let mut node = Node::new(Durability::Sync);
+    node.damage(|it| _ = it.append(&[grant("dropped")]));
+    assert_eq!(node.read(2, 0).unwrap_err().kind, Fatal::DataDir);
 }
 
 #[test]

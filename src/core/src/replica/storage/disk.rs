@@ -25,6 +25,7 @@ use crate::replica::clocks::lease_clock::Save;
 use crate::replica::cluster::snapshot_transfer::{
     Install, Installed, ReadChunk, StoreChunk, Stored,
 };
+use crate::replica::dropped_writes::SaveLeaseBound;
 
 /// Work for the replica's driver. Pass each result to [`crate::replica::Replica::disk_done`]. Operations may
 /// run concurrently and complete in any order.
@@ -108,6 +109,7 @@ impl DiskOp {
             Op::Scrub(scrub) => Done::Scrub(Box::new(scrub.run())),
             Op::CheckDir(check) => Done::CheckDir(Box::new(check.run())),
             Op::SaveCommitTimes(save) => Done::SaveCommitTimes(save.run()),
+            Op::SaveLeaseBound(save) => Done::SaveLeaseBound(save.run()),
             Op::Peers(op) => Done::Peers(op.run()),
         };
         DiskDone(self.id, done)
@@ -116,7 +118,7 @@ impl DiskOp {
     #[must_use]
     pub fn kind(&self) -> DiskOpKind {
         match &*self.op {
-            Op::State { .. } => DiskOpKind::WriteState,
+            Op::State { .. } | Op::SaveLeaseBound(_) => DiskOpKind::WriteState,
             Op::SyncLog(_) => DiskOpKind::WriteLog,
             Op::ReadLog(read) => match read.reader {
                 Reader::Shards => DiskOpKind::ReadLogForShards,
@@ -169,6 +171,7 @@ pub(crate) enum Op {
     Scrub(Scrub),
     CheckDir(CheckDir),
     SaveCommitTimes(Save),
+    SaveLeaseBound(SaveLeaseBound),
     Peers(peers::DiskOp),
 }
 
@@ -198,6 +201,7 @@ pub(crate) enum Done {
     Scrub(Box<Scrubbed>),
     CheckDir(Box<io::Result<DirReport>>),
     SaveCommitTimes(io::Result<()>),
+    SaveLeaseBound(io::Result<()>),
     Peers(peers::DiskDone),
 }
 
@@ -263,4 +267,5 @@ submit_as! {
     Scrub => Op::Scrub,
     CheckDir => Op::CheckDir,
     Save => Op::SaveCommitTimes,
+    SaveLeaseBound => Op::SaveLeaseBound,
 }

@@ -31,6 +31,8 @@ pub(crate) struct LogWriter {
     last: LogIndex,
     // The highest value of `last`. A truncation lowers that, but the entries before it are still written.
     highest: LogIndex,
+    // The last entry before the latest completed append.
+    marked: LogIndex,
     // `None` while the state file is being written.
     store: Option<HardStateStore>,
     hard_state_due: Option<HardState>,
@@ -115,7 +117,7 @@ pub(crate) enum StateChange {
     Ceiling(LogIndex),
     /// A single node's token offset. With memory durability it keeps tokens monotonic after a power loss.
     TokenOffset(u64),
-    /// The log is complete again after a torn tail.
+    /// The log is complete again after a torn tail, or a single node has waited out its leases.
     TailCertain,
     /// The voters that this leader does not count. Appends do not wait for it.
     Exclusion(Option<Exclusion>),
@@ -174,6 +176,7 @@ impl LogWriter {
             durability,
             last,
             highest: last,
+            marked: LogIndex(0),
             store: Some(store),
             hard_state_due: None,
             token_offset_due: None,
@@ -210,6 +213,16 @@ impl LogWriter {
 
     pub(crate) fn last_index(&self) -> LogIndex {
         self.last
+    }
+
+    /// If [`Self::syncs_appends`], the log itself records that the entries up to this one were synced. Recovery
+    /// then never takes their damage for a torn write.
+    pub(crate) fn marked(&self) -> LogIndex {
+        self.marked
+    }
+
+    pub(crate) fn syncs_appends(&self) -> bool {
+        self.durability == Durability::Sync
     }
 
     /// When the last entry was written.
@@ -452,6 +465,7 @@ impl LogWriter {
             unreachable!("an append completed without being started");
         };
         self.buffer = append.bytes;
+        self.marked = self.log.index().next_index().previous();
         self.log.written(&write);
         if append.sync {
             self.log.synced(write.position_end);

@@ -643,3 +643,53 @@ fn waiting_for_a_held_key_is_not_overload() {
         }
     }
 }
+
+/// A single node that may grant from 10 s on.
+fn after_dropped_write() -> Fixture {
+    let mut f = Fixture::new().extended();
+    f.lead(LeaderState::Follower(None));
+    f.shard.setup.is_cluster = false;
+    f.shard.setup.flags.set_grants_from_ms(10_000);
+    f.lead(LeaderState::Ready(Term(2)));
+    f.replies();
+    f
+}
+
+#[test]
+fn acquires_wait_in_order_for_the_leases_of_a_dropped_write() {
+    let mut f = after_dropped_write();
+    for (acquire_id, wait_ms) in [(1, 0), (2, 1_500), (3, 60_000), (4, 60_000)] {
+        f.frame(ExtRequest::Acquire(ExtAcquire {
+            wait_ms,
+            ..acquire_of(Target::Key(b"free"), acquire_id, 1, None)
+        }));
+    }
+    f.expect(&[Reply::Busy { request_id: 11 }]);
+    f.now_ms += 1_500;
+    f.expect(&[Reply::TimedOut { request_id: 21 }]);
+    f.request(release(5, b"a", 1));
+    f.commit_proposals();
+    f.expect(&[Reply::Released { request_id: 5 }]);
+    f.now_ms = 9_999;
+    f.expect(&[]);
+    assert_eq!(f.shard.setup.counters.waiting.get(), 2);
+    f.now_ms = 10_000;
+    f.commit_proposals();
+    assert!(matches!(
+        f.replies()[..],
+        [
+            Queued { request_id: 41, .. },
+            Acquired { request_id: 31, .. }
+        ]
+    ));
+}
+
+#[test]
+fn a_shutdown_does_not_end_the_wait_for_a_dropped_write() {
+    let mut f = after_dropped_write();
+    f.attempt(b"free", 1, 1, None);
+    f.shard.setup.flags.request_shutdown();
+    let is_proposal = |message: &ToReplica| matches!(message, ToReplica::Proposals { .. });
+    assert!(![f.tick(), f.tick()].iter().flatten().any(is_proposal));
+    assert_eq!(f.replies(), [V3(error(11, ErrorCode::NotActive))]);
+}
