@@ -14,7 +14,9 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 /// The number of distinct lease durations, in seconds.
-const LEASES_PER_NAME: u64 = 40;
+pub const LEASES_PER_NAME: u64 = 40;
+/// In a run with waiting rooms, this many clients also play their gateways.
+pub const GATEWAYS: usize = 2;
 
 #[derive(Debug)]
 pub struct Client {
@@ -66,7 +68,10 @@ pub fn to_keys(keys: &[String]) -> Keys {
 
 impl Client {
     pub fn new(number: usize, plan: &Plan, rng: &mut Rng) -> Self {
-        let recovery = *rng.pick(plan.recoveries);
+        let recovery = match *rng.pick(plan.recoveries) {
+            _ if plan.has_rooms() && number < GATEWAYS => Recovery::Resume,
+            recovery => recovery,
+        };
         // A seed is a slot number, which leads to that slot's current node as a proxy would. Every
         // other extended client must discover all nodes but one.
         let seeds = if number % 2 == 1 && recovery != Recovery::PlainV3 {

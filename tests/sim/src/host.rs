@@ -362,6 +362,7 @@ impl Host {
             snapshots: plan.snapshots,
             scrub: plan.scrub,
             disk_timeout_ms: plan.disk_timeout_ms,
+            dropped_write_limits: plan.dropped_write_limits(),
             doorbell: Arc::clone(doorbell),
             from_shards: proposals,
             snapshot_chunks,

@@ -150,6 +150,12 @@ mutants! {
         ReadyWhileLogStalls => SlowDisks,
         StuckLeaderStays => StuckLeader,
         ReadsOnExecutor => Crashes,
+        GrantsDuringWait => DroppedWrites,
+        RestartEndsWait => DroppedWrites,
+        WaitTrustsEarlierBoot => DroppedWrites,
+        KeepsLeaseBound => DroppedWrites,
+        ReissuesNumbers => DroppedWrites,
+        AppliesUnmarkedEdits => DroppedWrites,
     }
     ClientBug {
         AcceptsOlderAttempt => Resumes,

@@ -9,12 +9,13 @@ use ticketing_core::limits::{
     RECENT_BYTES,
 };
 use ticketing_core::locks::TableLimits;
-use ticketing_core::replica::{ScrubPolicy, SnapshotPolicy};
+use ticketing_core::replica::{DroppedWriteLimits, ScrubPolicy, SnapshotPolicy};
 use ticketing_core::shard::ShardLimits;
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SYNC_CEILING_STEP};
 use ticketing_raftlog::raft::Timing;
 
+use crate::clients::LEASES_PER_NAME;
 use crate::host::HASH_EVERY;
 use crate::world::events::Us;
 use crate::world::network::NetworkProfile;
@@ -55,6 +56,8 @@ pub enum Focus {
     Crashes,
     /// Committed batches that are damaged at a power loss, while other nodes are absent.
     DamagedTails,
+    /// A single node with locks and rooms loses acknowledged writes in power losses, and restarts during its wait.
+    DroppedWrites,
     /// One node fails at a time. No grant may then block its key without a client that holds it.
     Failover,
     /// Pipelined requests at full speed while one executor is stalled, with a check of the memory.
@@ -109,6 +112,8 @@ pub enum Fault {
     BitRot,
     /// A host loses power before its sync mark, and its last batch is damaged although it committed.
     DamagedTail,
+    /// A single node loses power, and with it its last acknowledged write or, under memory durability, its log.
+    DroppedWrite,
     /// A small file that startup needs is deleted, emptied or corrupted while its node runs.
     FileLoss,
     /// A process pauses, as if by SIGSTOP.
@@ -341,6 +346,18 @@ impl Plan {
         self.disk_timeout_ms != NEVER_MS
     }
 
+    pub fn has_rooms(&self) -> bool {
+        matches!(self.focus, Focus::Rooms | Focus::DroppedWrites)
+    }
+
+    /// The workload's own limits, so that a wait ends within the run.
+    pub fn dropped_write_limits(&self) -> DroppedWriteLimits {
+        DroppedWriteLimits {
+            lease_ms: LEASES_PER_NAME as u32 * 1_000,
+            numbers: self.shard_limits.rooms.queued_requests as u64,
+        }
+    }
+
     pub fn draw_drift_ppm(rng: &mut Rng) -> i64 {
         rng.range(0, 2 * DRIFT_PPM_MAX) as i64 - DRIFT_PPM_MAX as i64
     }
@@ -462,6 +479,22 @@ impl Plan {
                 (self.durability, self.wrong_dir_interval_us) = (Durability::Sync, None);
                 &[DamagedTail, DamagedTail, DamagedTail, Kill, Heal]
             }
+            Focus::DroppedWrites => {
+                self.add_rooms(rng);
+                self.nodes = 1;
+                self.durability =
+                    *rng.pick(&[Durability::Sync, Durability::Sync, Durability::Memory]);
+                if rng.chance(300) {
+                    self.recoveries = &[Recovery::Resume, Recovery::Cancel, Recovery::PlainV3];
+                }
+                // A single node that has these is never restarted.
+                self.faults
+                    .retain(|it| ![BitRot, FileLoss].contains(it) && rng.chance(300));
+                self.faults
+                    .extend([DroppedWrite, DroppedWrite, Kill, PowerLoss, Stop]);
+                (self.fault_interval_us, self.heal_at_us) = (rng.range(1, 4) * SECOND, 30 * SECOND);
+                return;
+            }
             Focus::FullDisks => {
                 self.nodes = *rng.pick(&[1, 3]);
                 &[Full, Full, Kill, Stop]
@@ -554,15 +587,8 @@ impl Plan {
                 &[Rollback, Rollback, Kill, Heal]
             }
             Focus::Rooms => {
-                (self.recoveries, self.snapshots.log_entries) = (&[Recovery::Resume], 40);
-                self.shard_limits.rooms.presence_ms = ROOM_PRESENCE_MS;
-                self.shard_limits.rooms.first_presence_ms = ROOM_PRESENCE_MS / 4;
-                // Most of this is the overhead of the two rooms.
-                self.shard_limits.rooms.numbers = *rng.pick(&[2_200, 2_300, 100_000]);
-                self.shard_limits.rooms.queued_requests = *rng.pick(&[2, 1_000]);
+                self.add_rooms(rng);
                 self.scenario_interval_us = rng.chance(300).then_some(SECOND);
-                // The rooms' checkers compare the leader's monotonic clock with real time.
-                self.faults.retain(|it| *it != ClockJump);
                 self.faults.extend([Transfer, Kill, Heal]);
                 return;
             }
@@ -591,6 +617,17 @@ impl Plan {
         self.faults.retain(|_| rng.chance(300));
         self.faults.extend(faults);
         self.fault_interval_us = self.fault_interval_us.min(SECOND);
+    }
+
+    fn add_rooms(&mut self, rng: &mut Rng) {
+        (self.recoveries, self.snapshots.log_entries) = (&[Recovery::Resume], 40);
+        self.shard_limits.rooms.presence_ms = ROOM_PRESENCE_MS;
+        self.shard_limits.rooms.first_presence_ms = ROOM_PRESENCE_MS / 4;
+        // Most of this is the overhead of the two rooms.
+        self.shard_limits.rooms.numbers = *rng.pick(&[2_200, 2_300, 100_000]);
+        self.shard_limits.rooms.queued_requests = *rng.pick(&[2, 1_000]);
+        // The rooms' checkers compare the leader's monotonic clock with real time.
+        self.faults.retain(|it| *it != Fault::ClockJump);
     }
 }
 

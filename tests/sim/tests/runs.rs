@@ -34,6 +34,14 @@ fn reaches_rare_storage_states() {
         &["committed tails damaged", "votes with an exclusion"],
     );
     reaches(
+        Focus::DroppedWrites,
+        &[
+            "acknowledged writes dropped",
+            "logs lost with the page cache",
+            "waits for dropped leases ended",
+        ],
+    );
+    reaches(
         Focus::FullDisks,
         &["starts with a full segment and no reserve"],
     );

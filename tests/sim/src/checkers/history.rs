@@ -83,8 +83,8 @@ pub enum Change {
 
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Each entry, with the term of the node that first saw it committed.
-    entries: BTreeMap<u64, (Entry, u64)>,
+    /// Each entry, with the term of the node that first saw it committed, and the time.
+    entries: BTreeMap<u64, (Entry, u64, Us)>,
     held: BTreeMap<Rc<[u8]>, BTreeMap<u64, MaxHolders>>,
     last_removal: BTreeMap<Rc<[u8]>, u64>,
     grants: BTreeMap<u64, Granted>,
@@ -101,6 +101,15 @@ impl History {
             configs: vec![genesis],
             ..Self::default()
         }
+    }
+
+    /// The history without the entries from `index` on.
+    pub fn before(&self, index: u64) -> Self {
+        let mut kept = Self::new(self.configs[0]);
+        for (_, (entry, known_in_term, at_us)) in self.entries.range(..index) {
+            kept.push(entry, *known_in_term, *at_us);
+        }
+        kept
     }
 
     /// The committed configurations, oldest first.
@@ -127,8 +136,8 @@ impl History {
         let known = self
             .entries
             .values()
-            .rfind(|(_, known_in)| *known_in < term);
-        known.map_or(GENESIS.0, |(entry, _)| entry.index)
+            .rfind(|(_, known_in, _)| *known_in < term);
+        known.map_or(GENESIS.0, |(entry, ..)| entry.index)
     }
 
     pub fn at(&self, index: u64) -> Option<&Entry> {
@@ -171,7 +180,8 @@ impl History {
     /// Applies the next committed entry, first seen by a node in term `known_in_term`.
     pub fn push(&mut self, entry: &Entry, known_in_term: u64, now_us: Us) -> Change {
         let (index, change) = (entry.index, self.apply(entry, now_us));
-        self.entries.insert(index, (entry.clone(), known_in_term));
+        self.entries
+            .insert(index, (entry.clone(), known_in_term, now_us));
         if index.is_multiple_of(HASH_EVERY) && !matches!(change, Change::Rejected(_)) {
             let sum = self.current_state_hash();
             self.state_hashes.insert(index, sum);

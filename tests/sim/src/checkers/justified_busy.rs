@@ -63,8 +63,9 @@ impl JustifiedBusy {
         let (stats, limits) = (table.stats(), table.limits());
         let spare = limits.locks_total.saturating_sub(stats.locks as usize);
         self.spare_us.insert((node, spare), now_us);
-        let mut is_full =
-            stats.requests >= limits.waiters_total as u64 || process.flags.log_refusal().is_some();
+        let mut is_full = stats.requests >= limits.waiters_total as u64
+            || process.flags.log_refusal().is_some()
+            || process.counters.grant_wait_ms.get() > 0;
         for lock in table.locks(0) {
             is_full |= lock.waiters >= limits.waiters_per_key;
             match used_us.get_mut(lock.key) {

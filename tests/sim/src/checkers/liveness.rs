@@ -15,6 +15,7 @@ pub struct Liveness {
     healed_us: Option<Us>,
     allowed_us: Us,
     served_us: Option<Us>,
+    excused_until_us: Us,
     unserved_requests: u64,
 }
 
@@ -23,6 +24,11 @@ impl Liveness {
     pub fn faults_stopped(&mut self, now_us: Us, election_timeout_ms: u64) {
         self.allowed_us = READY_US.max(2 * election_timeout_ms * MS + SECOND);
         self.healed_us = Some(now_us);
+    }
+
+    /// Records that a single node keeps acquires waiting until `until_us`.
+    pub fn excuse_until(&mut self, until_us: Us) {
+        self.excused_until_us = until_us;
     }
 
     pub fn requested(&mut self, now_us: Us) {
@@ -41,7 +47,7 @@ impl Liveness {
     pub fn finish(&self, processes: &[(usize, &Process)], unfinished: usize) -> Check {
         if let Some(served_us) = self.served_us
             && let Some(healed_us) = self.healed_us
-            && served_us > healed_us + self.allowed_us
+            && served_us > healed_us.max(self.excused_until_us) + self.allowed_us
             && self.unserved_requests > 2
         {
             let after_ms = (served_us - healed_us) / MS;

@@ -6,6 +6,7 @@ mod corruption;
 mod deadlines;
 mod definite_replies;
 mod dismissal;
+mod dropped_writes;
 mod early_expiry;
 mod election_safety;
 mod fifo;
@@ -105,6 +106,7 @@ pub struct Checkers {
     /// Work that is left for a later slice splits a lock handoff.
     tiny_slices: bool,
     heal_at_us: Us,
+    lease_ms_max: u32,
     now_us: Us,
     failure: Option<Failure>,
     coverage: Coverage,
@@ -137,6 +139,7 @@ pub struct Checkers {
     fifo: fifo::Fifo,
     blocked_head: blocked_head::BlockedHead,
     dismissals: dismissal::Dismissals,
+    dropped_writes: dropped_writes::DroppedWrites,
     handoff: handoff::Handoff,
     busy: justified_busy::JustifiedBusy,
     late_expiry: late_expiry::LateExpiry,
@@ -166,6 +169,7 @@ impl Checkers {
             focus: plan.focus,
             tiny_slices: plan.table_limits.waiters_per_slice == 1,
             heal_at_us: plan.heal_at_us,
+            lease_ms_max: plan.dropped_write_limits().lease_ms,
             history: History::new(genesis(plan.nodes)),
             backoff: backoff::Backoff::new(plan),
             busy: justified_busy::JustifiedBusy::new(plan.shard_limits),

@@ -15,6 +15,10 @@ use crate::plan::{Focus, SECOND};
 
 impl Checkers {
     pub fn started(&mut self, node: usize, hard_state: HardState, process: &Process) {
+        if process.flags.grants_from_ms() > 0 {
+            // Recovery has logged commands of its own for the rooms.
+            self.rooms.forget();
+        }
         let log = process.replica.log();
         let base = log.index().base().0;
         self.logs[node] = ShadowLog::after(base, &self.history);
@@ -60,6 +64,7 @@ impl Checkers {
         is_running: bool,
     ) {
         self.logs[node].written(process.replica.log());
+        self.observe_wait(process);
         for event in events {
             self.raft_event(node, event);
             if is_running && matches!(event.output, Output::RoleChanged { .. }) {
@@ -225,6 +230,13 @@ impl Checkers {
     }
 
     fn granted(&mut self, token: u64, granted: &Granted) {
+        if !self.clocks_jump {
+            let (dropped, holders) = (&self.dropped_writes, &self.one_holder);
+            self.check(
+                "dropped writes",
+                dropped.granted(token, granted, holders, self.now_us),
+            );
+        }
         if granted
             .keys
             .iter()

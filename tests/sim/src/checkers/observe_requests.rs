@@ -98,6 +98,7 @@ impl Checkers {
         // During a new leader's grace period, acquires that have arrived are not queued yet.
         let ready = self.ready.get(&process.replica.core().term().0);
         let is_settled = ready.is_some_and(|(_, ready_us)| self.now_us > ready_us + SECOND)
+            && self.now_us > self.dropped_writes.wait_ends_us + SECOND
             && !self.is_delayed(node);
         let arrivals = if is_settled { self.fifo.count() } else { 0 };
         match event {
@@ -156,6 +157,7 @@ impl Checkers {
         match message {
             FromReplica::Committed(committed) => {
                 for (index, payload) in committed.commands.iter() {
+                    self.dropped_writes.applied(index.0, payload);
                     self.check(
                         "state machine safety",
                         state_machine_safety::applied(node, index.0, payload, &self.history),

@@ -21,6 +21,11 @@ impl OneHolder {
         self.accepted.insert(token, until_us);
     }
 
+    /// When the token's lease ends, if a client has accepted it.
+    pub fn until_us(&self, token: u64) -> Option<Us> {
+        self.accepted.get(&token).copied()
+    }
+
     pub fn was_accepted(&self, token: u64) -> bool {
         self.accepted.contains_key(&token)
     }

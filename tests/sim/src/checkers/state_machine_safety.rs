@@ -4,10 +4,12 @@
 use super::Check;
 use super::history::History;
 use super::logs::ShadowLog;
+use crate::host::GENESIS;
 
 /// Compares the log of `node` up to a committed index with the history.
 pub fn committed(node: usize, index: u64, log: &ShadowLog, history: &History) -> Check {
-    if log.chain(index) != history.chain(index) {
+    // A single node that has lost its log starts a new one at a later index.
+    if index != GENESIS.0 && log.chain(index) != history.chain(index) {
         return Err(format!(
             "node {node} committed a conflicting entry at or before index {index}"
         ));

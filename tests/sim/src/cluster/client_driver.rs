@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ticketing_client::sans_io::{self, CallId, Dismissal, Grant, Keys, Reason, Recovery};
 use ticketing_client::{AcquireError, AcquireOptions, LinkError, MaxHolders};
+use ticketing_raftlog::Durability;
 use ticketing_raftlog::raft::Role;
 
 use super::callers::Forwarded;
@@ -12,7 +13,7 @@ use super::transport::{Endpoint, Packet};
 use crate::clients::{Behavior, Task, to_keys};
 use crate::host::host_at;
 use crate::messages::Request;
-use crate::plan::MS;
+use crate::plan::{Fault, Focus, MS};
 
 /// Concurrent tasks per client.
 const TASKS_MAX: usize = 12;
@@ -99,6 +100,9 @@ impl Sim {
         if state.recovery != Recovery::PlainV3 && rng.chance(500) {
             // The lease counts from the grant, so it may be much shorter than the wait.
             lease_s = rng.range(1, 2);
+        } else if state.recovery != Recovery::PlainV3 && self.plan.focus == Focus::DroppedWrites {
+            // A wait for the longest lease would leave no time for a second dropped write.
+            lease_s = lease_s.div_ceil(8);
         }
         let wait = Duration::from_millis(if rng.chance(150) {
             0
@@ -265,9 +269,11 @@ impl Sim {
             .tasks
             .remove(&call)
             .is_some_and(|task| now < task.started_at + task.wait);
-        // A single node's Indeterminate reply to a resume is final, and a clock jump makes it early.
-        let is_excused =
-            self.plan.nodes == 1 && self.plan.faults.contains(&crate::plan::Fault::ClockJump);
+        // A single node's Indeterminate reply to a resume is final. A clock jump makes it early, and a node
+        // that has lost its log sends it at once.
+        let has = |fault| self.plan.faults.contains(&fault);
+        let loses_log = has(Fault::DroppedWrite) && self.plan.durability == Durability::Memory;
+        let is_excused = self.plan.nodes == 1 && (has(Fault::ClockJump) || loses_log);
         if has_time
             && !is_excused
             && state.recovery == Recovery::Resume

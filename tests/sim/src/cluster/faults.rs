@@ -111,6 +111,7 @@ impl Sim {
             Fault::BitFlip | Fault::BitRot | Fault::FileLoss
                 if self.checkers.corruption.has_damage() => {}
             Fault::DamagedTail => self.begin_tail_damage(host, others, &mut rng),
+            Fault::DroppedWrite => self.begin_dropping_write(),
             Fault::BitRot => self.rot_bit(host, &mut rng),
             Fault::FileLoss => self.lose_file(host, &mut rng),
             Fault::BitFlip => self.flip_bit(host, rng.below(BATCH_HEADER_BITS)),

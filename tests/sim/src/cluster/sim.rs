@@ -60,6 +60,8 @@ pub enum Event {
     ExtraFault,
     /// The host's last batch is damaged as soon as it has committed.
     DamageTail(usize),
+    /// A single node loses power as soon as that can cost it an acknowledged write.
+    DropWrite,
     /// The host's process is killed, and restarts at once.
     Restart(usize),
     Scenario,
@@ -167,7 +169,7 @@ impl Sim {
             events.at(rng.below(SECOND), Event::Client(client, Timer::NextTask));
         }
         events.at(rng.range(500 * MS, 6 * SECOND), Event::Operator);
-        if plan.focus == Focus::Rooms {
+        if plan.has_rooms() {
             for event in [
                 RoomEvent::Heartbeat,
                 RoomEvent::Operator,
@@ -295,6 +297,7 @@ impl Sim {
             Event::Fault => self.fault(),
             Event::ExtraFault => self.inject_any(),
             Event::DamageTail(host) => self.damage_tail(host),
+            Event::DropWrite => self.drop_write(),
             Event::Restart(host) => {
                 self.end_process(host, false);
                 self.start(host);

@@ -13,13 +13,13 @@ use ticketing_protocol::extension::{HealthFailure, RoomReply, RoomRequest, Signi
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
+use crate::clients::GATEWAYS;
 use crate::host::shard_unix_ms;
 use crate::plan::{EXEMPT_ADDRESS, MS, SECOND};
 use crate::world::events::Us;
 
 const ROOMS: [&str; 2] = ["hall", "shop/arena"];
 const RATES_PER_MIN: [u32; 4] = [30, 120, 240, 1_200];
-const GATEWAYS: usize = 2;
 
 #[derive(Debug)]
 pub enum RoomEvent {

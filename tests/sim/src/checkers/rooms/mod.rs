@@ -27,6 +27,16 @@ pub struct Rooms {
     requests: BTreeMap<(SocketId, u64), Arrived>,
     /// When each term's commands were proposed, by their payload.
     proposed_us: BTreeMap<(u64, Vec<u8>), Us>,
+    /// Whether the log may have commands for rooms that are not in `ids`.
+    has_forgotten: bool,
+}
+
+impl Rooms {
+    /// Stops following the existing rooms, whose models a dropped write has invalidated. Only
+    /// [`super::dropped_writes`] still checks them.
+    pub fn forget(&mut self) {
+        (self.rooms, self.ids, self.has_forgotten) = (BTreeMap::new(), BTreeMap::new(), true);
+    }
 }
 
 #[derive(Debug)]
@@ -103,6 +113,12 @@ impl Checkers {
                 Err(format!("room request {request_id} got a second reply")),
             );
         };
+        if let RoomRequest::Join { room_id, .. } = arrived.request
+            && let RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. } = *reply
+        {
+            let check = self.dropped_writes.joined(room_id, number);
+            self.check("dropped writes", check);
+        }
         if let Some(room) = arrived.room_id.and_then(|it| self.rooms.rooms.get_mut(&it)) {
             let (request, now_us) = (&arrived.request, self.now_us);
             for (checker, check) in [
@@ -160,6 +176,15 @@ impl Checkers {
         else {
             return;
         };
+        // A room that a restarted node finds uncommitted in its log may have skipped numbers too.
+        let is_new = matches!(operation, RoomOperation::Create(_))
+            && self
+                .ready
+                .get(&term)
+                .is_some_and(|(_, ready_us)| *ready_us >= self.last_start_us);
+        if self.rooms.has_forgotten && !is_new && !self.rooms.ids.contains_key(&name) {
+            return;
+        }
         let (leader, ready_us) = self.ready[&term];
         let update = match operation {
             RoomOperation::Create(header) => {
