@@ -70,7 +70,7 @@ impl Checkers {
     /// Called when a single node has lost its entries from `first_index` on, or its whole log if that is 0.
     pub fn write_dropped(&mut self, first_index: u64) {
         let edit_index = std::mem::take(&mut self.dropped_writes.edit_index);
-        if (1..=edit_index).contains(&first_index) {
+        if (1..=edit_index).contains(&first_index) && !self.disks_fill {
             let problem =
                 format!("the edit of a room at index {edit_index} took effect, and is lost");
             self.check("dropped writes", Err(problem));

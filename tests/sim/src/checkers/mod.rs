@@ -102,6 +102,8 @@ struct SentRequest {
 pub struct Checkers {
     /// Clock jumps disable the checkers that depend on time.
     clocks_jump: bool,
+    /// On a full disk, the edit of a room does not wait for a sync mark.
+    disks_fill: bool,
     focus: Focus,
     /// Work that is left for a later slice splits a lock handoff.
     tiny_slices: bool,
@@ -166,6 +168,7 @@ impl Checkers {
     pub fn new(plan: &Plan) -> Self {
         Self {
             clocks_jump: plan.faults.contains(&Fault::ClockJump),
+            disks_fill: plan.faults.contains(&Fault::Full),
             focus: plan.focus,
             tiny_slices: plan.table_limits.waiters_per_slice == 1,
             heal_at_us: plan.heal_at_us,

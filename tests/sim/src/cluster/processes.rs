@@ -73,6 +73,16 @@ impl Sim {
             {
                 self.restart_later(host)
             }
+            // So does a single node's recovery from a dropped write, if its last segment is full.
+            Fatal::Disk | Fatal::DataDir
+                if self.plan.nodes == 1
+                    && error.message.contains("No space")
+                    && ["skipping the numbers", "recover the log"]
+                        .iter()
+                        .any(|step| error.message.contains(step)) =>
+            {
+                self.restart_later(host)
+            }
             // Without its identity, a directory looks uninitialized.
             Fatal::DataDir if self.checkers.corruption.is_rotted(host) => {
                 machine.status = Status::Corrupt

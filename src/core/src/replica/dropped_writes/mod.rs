@@ -226,7 +226,8 @@ impl Replica {
     pub(super) fn last_before_unmarked_edit(&mut self) -> Option<LogIndex> {
         let edits = &mut self.dropped_writes.as_mut()?.unmarked_edits;
         // On a full disk, no write follows until a snapshot has covered the edit.
-        edits.take_if(|edits| *edits.end() <= self.writer.marked() || self.writer.needs_segment());
+        let is_full = self.space.is_full() && self.writer.needs_segment();
+        edits.take_if(|edits| *edits.end() <= self.writer.marked() || is_full);
         let first = *edits.as_ref()?.start();
         self.writer.test_append();
         Some(first.previous())
