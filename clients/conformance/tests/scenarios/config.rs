@@ -50,7 +50,10 @@ fn rejects_invalid_files_without_quoting_secrets() {
         ("unknown key", local(&format!("token = '{TOKEN}'"))),
         ("syntax error", local(&format!("token_file = '{TOKEN}"))),
         ("wrong type", local(&format!("resume = '{TOKEN}'"))),
-        ("token as its file", local(&format!("token_file = '{TOKEN}'"))),
+        (
+            "token as its file",
+            local(&format!("token_file = '{TOKEN}'")),
+        ),
         ("token as the CA", local(&format!("tls_ca = '{TOKEN}'"))),
         ("token as an address", Config::single(TOKEN, "")),
         ("missing token file", local("token_file = 'missing'")),

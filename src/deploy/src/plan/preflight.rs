@@ -211,7 +211,7 @@ impl Planner<'_> {
                 format!("/opt has only {free_mib} MiB free; binaries need {BINARY_MIN_MIB}");
             add(free_mib < BINARY_MIN_MIB, &(problem + "; free some"));
             let problem = "the Debian package manages this host; run apt-get purge ticketing, which \
-                           stops its services and deletes their configs and admin.token, but not the data";
+                           stops its services and deletes their configs and tokens, but not the data";
             add(machine.has_package, problem);
             match host.target {
                 Target::Gateway(_) => self.unmet_for_gateway(host, add),
