@@ -158,6 +158,12 @@ begin_case "the changelog's commands close an upgraded node to other accounts"
 on 4 "$(sed -n '/^  sudo mv .etc.ticketing/,/try-restart/p' "$NEW_DOCS/../NEWS.md")"
 DOCS=$NEW_DOCS expect_only_root_gets_in 4
 
+begin_case 'a rollback keeps it closed'
+install_package 4 previous
+eventually on 4 'curl -sSf -K /etc/ticketing-gateway/curlrc 127.0.0.1:8225/metrics | grep "build_info.*0.1.0"'
+on 4 '[ $(curl -sk -o /dev/null -w "%{http_code}" https://127.0.0.1:8225/metrics) = 401 ]'
+install_package 4 new
+
 begin_case 'a new installation lets no other account in'
 on 4 'systemctl kill ticketing-gateway; dpkg --purge ticketing; rm -r /etc/ticketing* /var/lib/ticketing/*'
 install_package 4 new

@@ -126,7 +126,7 @@ expect_only_root_gets_in() {
 		[ \$($as_nobody curl $options http://127.0.0.1:7225/locks) -ge 400 ]
 		[ \$($as_nobody curl $options -k https://127.0.0.1:8225/v1/rooms/close --json {}) = 401 ]
 		[ \$($as_nobody curl $options http://127.0.0.1:8225/v1/rooms/close --json {}) -ge 400 ]
-		cat /etc/ticketing*/*.token > secrets; echo 'PRIVATE KEY' >> secrets
+		cat /etc/ticketing*/*.token > secrets; sed --separate -n 3p /etc/ticketing*/loopback.key >> secrets
 		{ $as_nobody grep -rlsFf - /etc/ticketing* /var/lib/ticketing /proc/[0-9]*/{cmdline,environ} < secrets || true; } > readable
 		[ ! -s readable ] || { cat readable; exit 1; }
 		! journalctl --unit 'ticketing*' --since \"\$(stat -c @%Y /etc/ticketing/ticketing.toml)\" | grep -Ff secrets -e 'without TLS'" \

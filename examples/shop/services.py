@@ -115,7 +115,7 @@ class Services:
             )
         site = (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))
         # These shops listen only on loopback, and have no certificate. A real one keeps HTTPS.
-        site = re.sub(r"(listen 443|ssl_certificate).*", "", site)
+        site = re.sub(r"(listen 443|ssl_certificate|access_log /var).*", "", site)
         return site.replace("nginx-room.conf;", 'nginx-room.conf; set $ticketing_needs_https "";')
 
     def start_nginx(self, site: str):

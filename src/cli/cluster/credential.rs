@@ -12,6 +12,7 @@ use ticketing_node::config::{Config, CredentialEntry, CredentialsFile};
 use ticketing_node::limits::{
     CONNECTIONS, CREDENTIAL_ACQUIRES, CREDENTIAL_LOCKS, CREDENTIAL_NAME_BYTES,
 };
+use ticketing_protocol::redact;
 use ticketing_security::files;
 use toml_edit::DocumentMut;
 
@@ -202,8 +203,9 @@ fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
     }
     if changes.is_empty() {
         return Err(Failure::bad_usage(format!(
-            "no node in {} has a credential {name:?}; see {CREDENTIALS_FILE} for the names",
-            nodes.root().display()
+            "no node in {} has a credential {:?}; see {CREDENTIALS_FILE} for the names",
+            nodes.root().display(),
+            redact::value(name)
         )));
     }
     changes.iter().try_for_each(Change::write)?;

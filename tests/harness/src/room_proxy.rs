@@ -210,6 +210,7 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
     match file {
         "nginx.conf" => nginx_config(
             &text
+                .replace("access_log /var/log/nginx/access.log", "#")
                 .replace("listen 80", &format!("listen {http} backlog=4096"))
                 .replace("listen 443", &format!("listen {https} backlog=4096")),
         ),

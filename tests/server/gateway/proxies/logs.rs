@@ -11,8 +11,8 @@ use super::rooms::{cookie, enter, get, headers};
 pub(super) fn no_link_or_cookie_is_logged(kind: ProxyKind) {
     let logs = match kind {
         Nginx => (
-            "listen 80;",
-            "listen 80; access_log log; error_log log warn;",
+            "access_log /var/log/nginx/access.log",
+            "error_log log warn; access_log log",
         ),
         Caddy => (
             "import ticketing_site",
@@ -41,6 +41,7 @@ pub(super) fn no_link_or_cookie_is_logged(kind: ProxyKind) {
         for path in [
             "/buy?a=b&",
             "/static/a?",
+            "/static?",
             "/static/crash?a&amp;",
             "//buy?",
             "/robots.txt?",
@@ -53,6 +54,13 @@ pub(super) fn no_link_or_cookie_is_logged(kind: ProxyKind) {
             seen += &get(proxy, path, &referer).body;
         }
         get(proxy, "/crash", &pass);
+        let long_cookie = format!("Cookie: cart={}\r\n", "a".repeat(9_000));
+        get(proxy, &format!("/buy?{query}"), &long_cookie);
+    }
+    if kind == Nginx {
+        // A redirect of nginx's own must not lose the invitation.
+        let moved = get(&proxy, &format!("/static?{query}"), "");
+        assert!(headers(&moved, "location")[0].ends_with(query), "{moved:?}");
     }
     seen.extend(shop.site.gateways.drain(..).map(|gateway| gateway.log()));
     get(&proxy, "/buy", &referer);
