@@ -300,7 +300,7 @@ expect_sale_kept() {
 	host "${HTTP_ACQUIRE/-sSf/-sS}" | jq -ne 'input.code == "held"' || fail 'the key was granted again'
 	host "curl -sSf $AS_CALLER 127.0.0.1:8225/v1/release --json '{\"key\": \"seat\", \"token\": $token}'" | jq -ne input.released
 	host "$HTTP_ACQUIRE" > "$TEST_DIR/grant"
-	[[ $(with_grant "$(guide_block fencing 'Fence a write' 2) SELECT changes()") == 1 ]] || fail 'a fenced write was rejected'
+	[[ $(with_grant "$(guide_block fencing 'Fence a write' 3) SELECT changes()") == 1 ]] || fail 'a fenced write was rejected'
 	expect_branded_page
 }
 
