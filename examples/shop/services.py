@@ -77,15 +77,18 @@ class Services:
         client, peer, admin = free_ports(3 * NODES)[::NODES]
         ports = [f"--client-port={client}", f"--peer-port={peer}", f"--admin-port={admin}"]
         run([binary, "cluster", "init", "--dir", cluster, f"--nodes={NODES}", *ports])
+        # Only a gateway credential can serve a room.
+        run([binary, "credential", "add", "gateway", "--prefix", ROOM, "--dir", cluster])
         self.config = cluster / "client/client.toml"
+        self.room_gateway_config = cluster / "client-gateway/client.toml"
         self.dashboards = [f"http://127.0.0.1:{admin + slot}" for slot in range(NODES)]
         self.nodes = [
             self.spawn(node.name, [binary, "serve", "--config", node / "ticketing.toml"])
             for node in sorted(cluster.glob("slot-*"))
         ]
 
-    def start_gateway(self, binary, port, *flags):
-        command = [binary, "gateway", "--config", self.config, "--listen", f"127.0.0.1:{port}"]
+    def start_gateway(self, binary, port, config: Path, *flags):
+        command = [binary, "gateway", "--config", config, "--listen", f"127.0.0.1:{port}"]
         gateway = self.spawn(f"gateway-{port}", [*command, *flags])
         self.wait_for(lambda: http.open(f"http://127.0.0.1:{port}/readyz", timeout=1)).close()
         return gateway
@@ -101,7 +104,8 @@ class Services:
 
     def start_room_gateway(self):
         flag = f"--rooms-listen=127.0.0.1:{self.rooms_port}"
-        self.gateway = self.start_gateway(self.binary, self.gateway_port, flag)
+        config = self.room_gateway_config
+        self.gateway = self.start_gateway(self.binary, self.gateway_port, config, flag)
 
     def room(self, action: str, *flags: str) -> dict:
         command = [self.binary, "room", action, ROOM, *flags, "--dir", self.dir / "cluster"]

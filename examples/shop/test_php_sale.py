@@ -44,7 +44,7 @@ class PhpShop(Services):
         self.wait_for(self.leader)
         port, *ports = free_ports(3)
         self.url, *urls = (f"http://127.0.0.1:{it}" for it in (port, *ports))
-        self.gateways = [self.start_gateway(binary, it) for it in ports]
+        self.gateways = [self.start_gateway(binary, port, self.config) for port in ports]
         self._start_shop(port=port, gateways=",".join(urls))
         self.wait_for(lambda: http.open(f"{self.url}/ready", timeout=1)).close()
 
