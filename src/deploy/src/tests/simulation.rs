@@ -1,6 +1,7 @@
 //! Runs each scenario once for every fault that could hit it, and then checks that a rerun converges.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::thread;
 use std::time::Duration;
 
 use super::assert_contains;
@@ -352,11 +353,12 @@ impl Scenario {
 }
 
 fn explore_all(stride: usize) {
-    let failures = Vec::from_iter(
-        SCENARIOS
-            .iter()
-            .filter_map(|scenario| scenario.explore(stride).err()),
-    );
+    let failures = thread::scope(|scope| {
+        let start = |scenario: &'static Scenario| scope.spawn(move || scenario.explore(stride));
+        let threads = Vec::from_iter(SCENARIOS.iter().map(start));
+        let results = threads.into_iter().map(|thread| thread.join().unwrap());
+        Vec::from_iter(results.filter_map(Result::err))
+    });
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
