@@ -226,6 +226,13 @@ impl HealthMonitor {
             .saturating_sub(since_ms.max(self.awake_since_ms))
     }
 
+    /// Whether an operation in flight has taken too long, or follows one of its kind that did. Otherwise a slow
+    /// disk would look fast just after each operation ends.
+    pub(super) fn counts_as_hanging(&self, kind: DiskOpKind, since_ms: u64) -> bool {
+        self.waited_ms(since_ms) >= self.disk_timeout_ms
+            || self.disk_history.waits_ms(self.now_ms)[kind as usize] > 0
+    }
+
     fn check_disk(&mut self, oldest: Option<(DiskOpKind, u64)>, is_full: bool, health: &Health) {
         if let Some((kind, since_ms)) = oldest
             && self.waited_ms(since_ms) >= self.disk_timeout_ms
@@ -401,6 +408,17 @@ mod tests {
         assert!(is_hung(TIMEOUT_MS, Some(0)));
         assert!(is_hung(TIMEOUT_MS + DISK_RECOVERY_MS - 1, None));
         assert!(!is_hung(TIMEOUT_MS + DISK_RECOVERY_MS, None));
+    }
+
+    #[test]
+    fn an_operation_counts_as_hanging_at_once_if_the_previous_one_hung() {
+        let (mut monitor, read) = (monitor(), DiskOpKind::ReadLogForPeer);
+        run_until(&mut monitor, TIMEOUT_MS);
+        assert!(monitor.counts_as_hanging(read, 0));
+        assert!(!monitor.counts_as_hanging(read, TIMEOUT_MS));
+        monitor.disk_history.record(TIMEOUT_MS, read, TIMEOUT_MS);
+        assert!(monitor.counts_as_hanging(read, TIMEOUT_MS));
+        assert!(!monitor.counts_as_hanging(DiskOpKind::WriteLog, TIMEOUT_MS));
     }
 
     #[test]

@@ -272,10 +272,13 @@ impl Replica {
             return false;
         };
         let is_hung = self.health.problems_of(node).contains(Problem::DiskHung);
-        let hangs = |since_ms| self.health.waited_ms(since_ms) >= self.health.disk_timeout_ms;
+        let hangs = |kind| {
+            let since_ms = self.actions.in_flight.since_ms(kind);
+            since_ms.is_some_and(|since_ms| self.health.counts_as_hanging(kind, since_ms))
+        };
         let matters = |kind: &&DiskOpKind| {
             is_hung && matches!(kind, DiskOpKind::WriteLog | DiskOpKind::WriteState)
-                || self.actions.in_flight.since_ms(**kind).is_some_and(hangs)
+                || hangs(**kind)
                 || bug::ComparesEveryDiskOp.injected()
         };
         let mut kinds = DiskOpKind::ALL.iter().filter(matters);

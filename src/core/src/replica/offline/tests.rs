@@ -244,14 +244,14 @@ fn tokens_pass_those_of_a_torn_tail_and_the_stored_offset() {
 #[test]
 fn refuses_a_log_whose_last_write_may_have_been_acknowledged() {
     let mut node = Node::new(Durability::Sync);
-    node.damage(|it| _ = it.append(&[grant("dropped")]));
+    node.damage(|log| _ = log.append(&[grant("dropped")]));
     assert_eq!(node.read(2, 0).unwrap_err().kind, Fatal::DataDir);
 }
 
 #[test]
 fn refuses_a_log_with_damaged_grants() {
     let mut node = Node::new(Durability::Sync);
-    node.damage(|it| _ = it.append(&[grant("damaged")]));
+    node.damage(|log| _ = log.append(&[grant("damaged")]));
     node.append(&[grant("later")]);
     assert_eq!(node.read(2, 0).unwrap_err().kind, Fatal::Corrupt);
 }
