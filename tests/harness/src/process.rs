@@ -97,7 +97,7 @@ pub fn temp_dir() -> TempDir {
         .expect("create temporary directory")
 }
 
-/// Copies a directory recursively.
+/// Copies a directory recursively. It may be a running node's, whose temporary files come and go.
 pub fn copy_dir(from: &Path, to: &Path) -> Result {
     let failed = |error: std::io::Error| format!("{}: {error}", from.display());
     fs::create_dir(to).map_err(failed)?;
@@ -106,8 +106,10 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result {
         let target = to.join(entry.file_name());
         if entry.file_type().map_err(failed)?.is_dir() {
             copy_dir(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target).map_err(failed)?;
+        } else if let Err(error) = fs::copy(entry.path(), target)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(failed(error));
         }
     }
     Ok(())

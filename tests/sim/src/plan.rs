@@ -489,7 +489,7 @@ impl Plan {
                 }
                 // A single node that has these is never restarted.
                 self.faults
-                    .retain(|it| ![BitRot, FileLoss].contains(it) && rng.chance(300));
+                    .retain(|fault| ![BitRot, FileLoss].contains(fault) && rng.chance(300));
                 self.faults
                     .extend([DroppedWrite, DroppedWrite, Kill, PowerLoss, Stop]);
                 (self.fault_interval_us, self.heal_at_us) = (rng.range(1, 4) * SECOND, 30 * SECOND);
@@ -627,7 +627,7 @@ impl Plan {
         self.shard_limits.rooms.numbers = *rng.pick(&[2_200, 2_300, 100_000]);
         self.shard_limits.rooms.queued_requests = *rng.pick(&[2, 1_000]);
         // The rooms' checkers compare the leader's monotonic clock with real time.
-        self.faults.retain(|it| *it != Fault::ClockJump);
+        self.faults.retain(|fault| *fault != Fault::ClockJump);
     }
 }
 
