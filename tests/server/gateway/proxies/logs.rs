@@ -1,10 +1,13 @@
 //! Neither an invitation's link nor a cookie reaches the logs of the proxy, the shop or the gateways.
 
+use std::io::BufReader;
+
 use ticketing_harness::echo_shop::EchoShop;
+use ticketing_harness::gateway::Caller;
 use ticketing_harness::process::{stdout_of, ticketing};
 use ticketing_harness::room_proxy::ProxyKind::{self, Caddy, Nginx, Traefik};
 use ticketing_harness::site::ROOM;
-use ticketing_harness::wait_until;
+use ticketing_harness::{raw, wait_until};
 
 use super::rooms::{cookie, enter, get, headers};
 
@@ -58,6 +61,9 @@ pub(super) fn no_link_or_cookie_is_logged(kind: ProxyKind) {
         get(proxy, &format!("/buy?{query}"), &long_cookie);
     }
     if kind == Nginx {
+        let too_large = format!("GET /buy?{query} HTTP/1.0\r\nContent-Length: 99999999\r\n\r\n");
+        let mut caller = Caller(BufReader::new(raw::open(proxy.address).unwrap()));
+        assert_eq!(caller.call(&too_large).status, 303);
         // A redirect of nginx's own must not lose the invitation.
         let moved = get(&proxy, &format!("/static?{query}"), "");
         assert!(headers(&moved, "location")[0].ends_with(query), "{moved:?}");
