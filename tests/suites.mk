@@ -7,7 +7,8 @@
 # A requirement is a Debian package with a command of the same name, unless the end of this file says otherwise.
 
 cargo_test := cargo test $(WORKSPACE) --no-fail-fast
-skip_other_suites := $(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds)
+skip_other_suites := $(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds \
+	simulation::no_fault)
 alone := --test-threads 1 --nocapture
 
 previous := $(TARGET_DIR)/previous
@@ -317,6 +318,10 @@ hosts_needs := $(dist_needs) openssh-server openssl prometheus sudo systemd var-
 dist := DIST="$$(realpath -m '$(or $(DIST),$(TARGET_DIR)/dist-test)')"
 # $(call build_dist,PARTS,ARCHITECTURES)
 build_dist = $(if $(DIST),,$(dist) ONLY='$1' ARCH='$2' scripts/dist.sh)
+
+$(call suite,deploy-faults,full) := The deployment's planner with every fault, of which slow-tests tries a fifth
+deploy-faults:
+	$(cargo_test) --lib -- --ignored simulation::no_fault
 
 $(call suite,deploy-lifecycle,manual,$(hosts_needs)) := Deploys, restarts and replaces under load, with host names and TLS
 $(call suite,deploy-gateways,manual,$(hosts_needs) nginx) := Gateways through every operation

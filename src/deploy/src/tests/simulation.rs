@@ -368,7 +368,13 @@ fn a_sample_of_the_faults_breaks_no_invariant() {
 }
 
 #[test]
-#[ignore = "takes minutes; make slow-tests"]
+#[ignore = "slow: make slow-tests"]
+fn a_fifth_of_the_faults_breaks_no_invariant() {
+    explore_all(5);
+}
+
+#[test]
+#[ignore = "slow: make deploy-faults"]
 fn no_fault_breaks_an_invariant() {
     explore_all(1);
 }
