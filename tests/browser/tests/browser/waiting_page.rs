@@ -351,11 +351,9 @@ fn another_sites_frames_and_scripts_take_no_number() {
 
 #[test]
 fn without_cookies() {
-    let no_cookies = "internal; proxy_set_header Cookie '';";
-    let visit = Visit::start(
-        ProxyKind::Nginx,
-        &[("internal;\n    if", &format!("{no_cookies} if"))],
-    );
+    let subrequest = "location ^~ /.ticketing/ {";
+    let no_cookies = format!("{subrequest} proxy_set_header Cookie '';");
+    let visit = Visit::start(ProxyKind::Nginx, &[(subrequest, &no_cookies)]);
     visit.browser.open(&visit.url());
     visit.shows("no_cookies");
 }
