@@ -83,7 +83,7 @@ http:
           X-Forwarded-Uri: ""
     # These two keep an invitation's link that no room has taken out of the shop's logs.
     ticketing-drop-link:
-      redirectRegex: { regex: '^\w+://[^/]*(.*?)([?&][^?&]*)?ticketing_invite.*', replacement: "/.${1}" }
+      redirectRegex: { regex: '^\w+://[^/]*(.*?)([?&][^?&]*)?ticketing(_|%5[Ff])invite.*', replacement: "/.${1}" }
     ticketing-drop-referer:
       headers:
         customRequestHeaders: { Referer: "" }

@@ -26,7 +26,7 @@ http:
       service: shop
     shop-referred:
       parentRefs: [shop]
-      rule: HeaderRegexp(`Referer`, `ticketing_invite`)
+      rule: HeaderRegexp(`Referer`, `ticketing(_|%5[Ff])invite`)
       priority: 10000
       middlewares: [ticketing-drop-link, ticketing-drop-referer, ticketing-no-store]
       service: shop
@@ -34,7 +34,7 @@ http:
     shop-exempt:
       rule: >-
         Host(`shop.example.com`) && PathPrefix(`/static/`) && !PathRegexp(`\.\.|%`) &&
-        !HeaderRegexp(`Referer`, `ticketing_invite`)
+        !HeaderRegexp(`Referer`, `ticketing(_|%5[Ff])invite`)
       middlewares: [ticketing-headers, ticketing-drop-link]
       service: shop
     # Crawlers, certificate authorities and Apple Pay fetch these files, and cannot wait.

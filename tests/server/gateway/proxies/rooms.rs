@@ -146,7 +146,9 @@ fn a_local_gateway_serves_checks_and_invitations(kind: ProxyKind) {
         let output = command.arg(site.cluster.root()).output().unwrap();
         [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap())
     };
-    assert!(invite("/static/a")[1].contains("warning"));
+    // nginx may ask the room about a link to an exempt route too.
+    let [_, warnings] = invite("/static/a");
+    assert!(warnings.contains("will not work") || kind == Nginx);
     let [link, warnings] = invite("/buy?a=%2f");
     assert!(
         !warnings.contains("will not work") && !warnings.contains("was refused"),
