@@ -48,7 +48,11 @@ fn start_gateway(server: &Server, token: &str) -> Gateway {
 }
 
 fn visit(gateway: &Gateway) -> u16 {
-    let mut url = ureq::get(format!("http://{}/rooms/sale", gateway.rooms.unwrap()));
+    status_of(gateway, "/rooms/sale")
+}
+
+fn status_of(gateway: &Gateway, path: &str) -> u16 {
+    let mut url = ureq::get(format!("http://{}{path}", gateway.rooms.unwrap()));
     url = url.header("X-Forwarded-For", "192.0.2.1");
     let config = url.config().proxy(None).http_status_as_error(false);
     config.build().call().unwrap().status().as_u16()
@@ -116,11 +120,12 @@ fn an_application_can_only_close_and_reopen_its_room() {
 fn a_gateway_with_the_token_of_an_application_names_the_cause() {
     let server = Server::start(options().token(PLAIN_TOKEN));
     let gateway = start_gateway(&server, &server.add_credential("shop", "--prefix=sale"));
-    room(&server, "create sale --rate=1/s");
-    assert_eq!(visit(&gateway), 500);
-    wait_until("the log has the remedy", || {
+    wait_until("the log has the remedy before the first visitor", || {
         gateway.log().contains("credential add gateway-NAME")
     });
+    assert_eq!(status_of(&gateway, "/readyz"), 503);
+    room(&server, "create sale --rate=1/s");
+    assert_eq!(visit(&gateway), 500);
     wait_until("the status has the cause", || {
         room(&server, "status").contains("uses the credential shop, which may not serve rooms")
     });
@@ -133,10 +138,18 @@ fn the_environment_can_have_the_token_of_the_gateways() {
     const TOKEN: &str = "the-token-of-the-gateways";
     let variable = format!("TICKETING_GATEWAY_CLIENT_TOKEN={TOKEN}");
     let launcher = vec!["env".into(), variable.into(), binary().into()];
-    let server = Server::start(options().token(PLAIN_TOKEN).launcher(launcher));
-    room(&server, "create sale --rate=100/s");
-    let gateway = start_gateway(&server, TOKEN);
-    wait_until("a visitor enters", || visit(&gateway) == 200);
+    for options in [options().token(PLAIN_TOKEN), options()] {
+        let server = Server::start(options.launcher(launcher.clone()));
+        room(&server, "create sale --rate=100/s");
+        let gateway = start_gateway(&server, TOKEN);
+        wait_until("a visitor enters", || visit(&gateway) == 200);
+        assert_eq!(status_of(&gateway, "/readyz"), 200);
+
+        let mut without_token = ticketing();
+        without_token.args(["lock", "key", &format!("--connect={}", server.address)]);
+        let refusal = stdout_of(without_token.args(["--", "true"])).unwrap_err();
+        assert!(refusal.to_string().contains("token"), "{refusal}");
+    }
 }
 
 /// The node that an upgrade finds: its rooms are served, although its config has no gateway credential. The running

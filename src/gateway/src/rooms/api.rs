@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use ticketing_client::{Client, InvalidArgument, RoomError};
+use ticketing_core::auth::credentials::GATEWAY_CREDENTIAL_REMEDY;
 use ticketing_protocol::extension::{RoomReply, RoomRequest, RoomState, is_valid_room_name};
 use utoipa::ToSchema;
 
@@ -86,6 +87,12 @@ pub(super) fn unknown_room(name: &str) -> String {
 pub(super) fn forbidden_room(name: &str) -> String {
     format!(
         "the room {name} is outside the prefixes of the gateway's credential; use a name that starts with one of them"
+    )
+}
+
+pub(super) fn application_token() -> String {
+    format!(
+        "the gateway uses an application's token, which may not serve rooms; {GATEWAY_CREDENTIAL_REMEDY}"
     )
 }
 

@@ -7,14 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ticketing_client::{Client, InvalidArgument, RoomError};
-use ticketing_core::auth::credentials::GATEWAY_CREDENTIAL_REMEDY;
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::api::{forbidden_room, unknown_room};
+use super::api::{application_token, forbidden_room, unknown_room};
 use super::health::HealthChecks;
 use super::limits::UNKNOWN_NAMES_MAX;
 use super::refusals::RecentRefusals;
@@ -133,9 +132,9 @@ impl Directory {
     async fn why_denied(&self, name: &str) -> String {
         let discover = RoomRequest::Discover { cursor: 0 };
         match self.client.room(name, discover).await {
-            Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => format!(
-                "the gateway uses an application's token, which may not serve rooms; {GATEWAY_CREDENTIAL_REMEDY}"
-            ),
+            Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) => {
+                application_token()
+            }
             _ => forbidden_room(name),
         }
     }

@@ -3,13 +3,13 @@
 //! A gateway checks the rooms whose visitors it serves. It also *assists*: it checks any room that has no
 //! gateway of its own yet, or whose gateways cannot reach the shop.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use axum::http::header::CONTENT_ENCODING;
-use ticketing_client::Client;
+use ticketing_client::{Client, InvalidArgument, RoomError};
 use ticketing_core::rooms::parse_url;
 use ticketing_protocol::extension::HealthFailure::{Error, TextMissing};
 use ticketing_protocol::extension::{HealthCheck, RoomReply, RoomRequest};
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::api::application_token;
 use super::cookie::Scope;
 use super::fetch::{Failure, Fetcher};
 use super::limits::HEALTH_INTERVAL;
@@ -27,6 +28,7 @@ use super::visitor::Visitor;
 pub(super) struct HealthChecks {
     client: Client,
     running: RefCell<HashMap<Box<str>, watch::Sender<Rc<Room>>>>,
+    is_denied: Cell<bool>,
 }
 
 impl HealthChecks {
@@ -34,7 +36,14 @@ impl HealthChecks {
         Rc::new(Self {
             client,
             running: RefCell::default(),
+            is_denied: Cell::new(false),
         })
+    }
+
+    /// Whether the leader has denied the latest Discover request. That request names no room, so the cause is that
+    /// the gateway has an application's token.
+    pub fn is_denied(&self) -> bool {
+        self.is_denied.get()
     }
 
     /// Gives the room's health check a fresh copy of the room, and starts the check if necessary. The check
@@ -58,9 +67,16 @@ impl HealthChecks {
             let request = RoomRequest::Discover {
                 cursor: std::mem::take(&mut cursor),
             };
-            if let Ok(RoomReply::Discovered { name, cursor: next }) =
-                self.client.room("*", request).await
+            let reply = self.client.room("*", request).await;
+            if reply.is_ok() {
+                self.is_denied.set(false);
+            } else if let Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) = reply
+                && !self.is_denied.replace(true)
             {
+                // This is no fault in a gateway that is used only for locks.
+                tracing::info!("not serving rooms: {}", application_token());
+            }
+            if let Ok(RoomReply::Discovered { name, cursor: next }) = reply {
                 cursor = next;
                 if !name.is_empty()
                     && let Ok(RoomReply::Info(info)) =

@@ -28,6 +28,7 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 
 use super::admission::{Admission, Decision};
+use super::api::application_token;
 use super::cookie::Scope;
 use super::limits::{DECISION_TIMEOUT, HEAD_BYTES_MAX};
 use super::notice::{Notice, State};
@@ -246,8 +247,12 @@ impl Listener {
             .leader_seen_at
             .get()
             .is_some_and(|it| it.elapsed() <= OUTAGE_CHECK_INTERVAL + *ELECTION_MAX);
+        let directory = &self.admission.directory;
         match *self.phase.borrow() {
-            Phase::Serving if has_leader || self.admission.directory.has_a_key() => {
+            Phase::Serving if directory.health_checks.is_denied() => {
+                plain(StatusCode::SERVICE_UNAVAILABLE, application_token() + "\n")
+            }
+            Phase::Serving if has_leader || directory.has_a_key() => {
                 plain(StatusCode::OK, "ready\n")
             }
             Phase::Serving => plain(StatusCode::SERVICE_UNAVAILABLE, "no leader is reachable\n"),

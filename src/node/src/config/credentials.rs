@@ -193,6 +193,8 @@ pub(super) fn read(
     }
     let gateway_token = token(None, GATEWAY_CLIENT_TOKEN_VARIABLE, problems);
     if !gateway_token.is_none() {
+        // A client without a token would get the signing keys too.
+        all.retain(|own| !own.tokens.current.is_none());
         let tokens = AuthTokens::one(gateway_token);
         match all.iter_mut().find(|own| own.name == GATEWAY_NAME) {
             Some(listed) => Arc::make_mut(listed).tokens.current = tokens.current,
