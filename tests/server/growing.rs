@@ -205,7 +205,8 @@ fn a_config_passes_on_its_tokens_credentials_and_limits() -> Result {
             read("credential-shop.token")
         );
     }
-    assert!(!read("cluster/slot-4/credentials.toml").contains("revoked"));
+    let credentials: toml::Table = read("cluster/slot-4/credentials.toml").parse().unwrap();
+    assert_eq!(Vec::from_iter(credentials.keys()), ["shop"]);
     assert!(read("cluster/slot-4/ticketing.toml").contains("waiters_per_key = 77"));
     let check = ["check-config", "--file-only"];
     stdout_of(

@@ -121,8 +121,11 @@ impl Inherited {
     }
 
     /// A cluster always needs tokens, so the gateways of a node that needed none could not serve its rooms.
+    /// The new credential allows every key, so a node that had only named credentials gets none.
     fn ensure_gateway_credential(&mut self) -> Result<(), Failure> {
-        if self.credentials.0.keys().any(|name| is_gateway_name(name)) {
+        let named = &self.credentials.0;
+        let has_only_named = !named.is_empty() && !self.tokens.contains_key("client.token");
+        if has_only_named || named.keys().any(|name| is_gateway_name(name)) {
             return Ok(());
         }
         let token_file = format!("credential-{GATEWAY_NAME}.token");
