@@ -71,6 +71,8 @@ pub struct Core {
     pub(super) backoff: Backoff,
     pub(super) is_quarantined: bool,
 
+    /// This node has offered its leadership in order to shut down.
+    pub(super) is_leaving: bool,
     /// The earliest time to retry transferring leadership because of a full disk.
     pub(super) disk_full_transfer_at_ms: u64,
     /// When the disk last made progress. `None` if no write is outstanding.
@@ -141,6 +143,7 @@ impl Core {
             backoff: Backoff::default(),
             is_quarantined: false,
             verified: covered,
+            is_leaving: false,
             disk_full_transfer_at_ms: 0,
             writing_since_ms: None,
             has_space: true,
@@ -178,7 +181,10 @@ impl Core {
                 let successor = self.fit_successor(|node| to.is_none_or(|to| to == node));
                 self.start_transfer(successor, outputs);
             }
-            Input::TransferForShutdown => self.start_transfer(self.known_successor(), outputs),
+            Input::TransferForShutdown => {
+                self.is_leaving = true;
+                self.start_transfer(self.known_successor(), outputs);
+            }
             Input::StepDown if self.role() == Role::Leader => self.step_down(outputs),
             Input::StepDown => {}
             Input::Change(change) => self.change(change, outputs),

@@ -162,9 +162,10 @@ impl Core {
     }
 
     /// Starts an election at once. Skips the pre-vote, because voters refuse pre-votes while their
-    /// leader is alive.
+    /// leader is alive. A node that is leaving declines, or else two such nodes would pass leadership back and forth.
     pub(super) fn handle_timeout_now(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
-        if self.role() == Role::Follower && self.leader == Some(from) && self.may_campaign() {
+        let is_from_leader = self.role() == Role::Follower && self.leader == Some(from);
+        if is_from_leader && self.may_campaign() && !self.is_leaving {
             self.campaign(true, outputs);
         }
     }

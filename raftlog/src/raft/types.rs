@@ -88,7 +88,7 @@ pub enum Input {
         to: Option<NodeId>,
     },
     /// Like [`Input::Transfer`], but since this node is shutting down, it may pick a voter that has
-    /// not reported being ready to lead.
+    /// not reported being ready to lead. From then on, it accepts no transfer itself.
     TransferForShutdown,
     /// Makes a leader step down without a successor. Unlike a transfer, this needs no peer to catch up.
     StepDown,
