@@ -26,6 +26,9 @@ const STEP_DOWN_TIMEOUTS: u64 = 6;
 const FASTER_FACTOR: u64 = 3;
 /// For this long after a write of its state file, a node counts on being able to persist a vote.
 const VOTE_TEST_VALID_MS: u64 = 5_000;
+/// A successor may need either of these to bring the same peers up to date. If they were compared apart, a node that
+/// reads its log and one that reads its snapshot would each find the other faster.
+const PEER_READS: [DiskOpKind; 2] = [DiskOpKind::ReadLogForPeer, DiskOpKind::ReadSnapshotForPeer];
 
 #[derive(Debug, Default)]
 pub(super) struct StuckLeader {
@@ -276,9 +279,11 @@ impl Replica {
             let since_ms = self.actions.in_flight.since_ms(kind);
             since_ms.is_some_and(|since_ms| self.health.counts_as_hanging(kind, since_ms))
         };
+        let has_hung_read = PEER_READS.into_iter().any(hangs);
         let matters = |kind: &&DiskOpKind| {
             is_hung && matches!(kind, DiskOpKind::WriteLog | DiskOpKind::WriteState)
                 || hangs(**kind)
+                || has_hung_read && PEER_READS.contains(kind)
                 || bug::ComparesEveryDiskOp.injected()
         };
         let mut kinds = DiskOpKind::ALL.iter().filter(matters);
