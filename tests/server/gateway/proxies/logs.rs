@@ -186,3 +186,31 @@ fn nginx_drops_a_link_while_everybody_is_let_in() {
         assert_eq!(get(&proxy, "/buy?a=b", "").status, 200);
     }
 }
+
+#[test]
+#[ignore = "needs nginx: make proxies"]
+fn nginx_asks_the_room_despite_the_sites_own_rewrites() {
+    let shop = EchoShop::start();
+    let query = pause_and_invite(&shop);
+    let link = format!("/buy?{query}");
+    let before_room = "# The room that checks invitations.";
+    let after_room = "# A location can name another room.";
+    let front_controller = "if (!-e $request_filename) { rewrite ^ /index.php last; }\n#";
+    for edit in [
+        (after_room, front_controller),
+        (before_room, "rewrite ^/buy$ /cart last;\n#"),
+        (before_room, "rewrite ^/buy$ /cart?page=1?;\n#"),
+    ] {
+        let proxy = shop.proxy(Nginx, &[edit]);
+        wait_until("the paused room refuses a visitor", || {
+            get(&proxy, "/buy", "").status == 429
+        });
+        let redirect = get(&proxy, &link, "");
+        assert_eq!(get(&proxy, "/buy", &cookie(&redirect)).status, 200);
+    }
+
+    let moved = "if ($uri != /static/ready) { return 301 https://www.example.com$request_uri; }\n#";
+    let redirect = get(&shop.proxy(Nginx, &[(after_room, moved)]), &link, "");
+    let expected = format!("https://www.example.com{link}");
+    assert_eq!(headers(&redirect, "location"), [expected]);
+}
