@@ -152,6 +152,26 @@ fn the_environment_can_have_the_token_of_the_gateways() {
     }
 }
 
+#[test]
+fn a_token_in_the_environment_has_only_the_listed_prefixes() {
+    const TOKEN: &str = "the-token-of-the-gateways";
+    let variable = format!("TICKETING_GATEWAY_CLIENT_TOKEN={TOKEN}");
+    let launcher = vec!["env".into(), variable.into(), binary().into()];
+    let server = Server::start(options().token(PLAIN_TOKEN).launcher(launcher));
+    server.add_credential("gateway", "--prefix=sale");
+    fs::remove_file(server.data_dir().with_file_name("credential-gateway.token")).unwrap();
+    server.reload();
+    let lock = |key| {
+        let mut command = ticketing();
+        command.env("TICKETING_CLIENT_TOKEN", TOKEN);
+        command.args(["lock", key, &format!("--connect={}", server.address)]);
+        stdout_of(command.args(["--", "true"]))
+    };
+    lock("sale").unwrap();
+    let refusal = lock("other").unwrap_err().to_string();
+    assert!(refusal.contains("permission denied"), "{refusal}");
+}
+
 /// The node that an upgrade finds: its rooms are served, although its config has no gateway credential. The running
 /// node needs no token, which has the same effect.
 struct BeforeUpgrade {

@@ -119,10 +119,11 @@ impl CredentialEntry {
         }
     }
 
-    /// Returns `None` if all of its token files are deleted.
+    /// `from_environment` replaces the current token. Returns `None` if it has no token, because its files are deleted.
     fn read(
         self,
         name: &str,
+        from_environment: Option<AuthToken>,
         base: &Path,
         memory: &MemoryBudget,
         deleted: &mut Deleted,
@@ -131,7 +132,7 @@ impl CredentialEntry {
             .token_files()
             .filter_map(|it| deleted.existing(base.join(it)));
         let mut tokens = paths.map(|it| files::read_token(&it));
-        let Some(current) = tokens.next().transpose()? else {
+        let Some(current) = from_environment.or(tokens.next().transpose()?) else {
             return Ok(None);
         };
         let previous = tokens.next().transpose()?;
@@ -167,6 +168,10 @@ pub(super) fn read(
     deleted: &mut Deleted,
     problems: &mut Vec<String>,
 ) -> Credentials {
+    let mut gateway_token =
+        Some(token(None, GATEWAY_CLIENT_TOKEN_VARIABLE, problems)).filter(|it| !it.is_none());
+    // A client without a token would get the signing keys too.
+    let plain = plain.filter(|it| !it.current.is_none() || gateway_token.is_none());
     let mut all = Vec::from_iter(plain.map(|it| Arc::new(Credential::new("", it))));
     if let Some(path) = path {
         let file = CredentialsFile::load(&path)
@@ -180,6 +185,7 @@ pub(super) fn read(
         for (name, entry) in file.0 {
             match entry.read(
                 &name,
+                gateway_token.take_if(|_| name == GATEWAY_NAME),
                 path.parent().unwrap_or(Path::new(".")),
                 memory,
                 deleted,
@@ -191,15 +197,9 @@ pub(super) fn read(
             }
         }
     }
-    let gateway_token = token(None, GATEWAY_CLIENT_TOKEN_VARIABLE, problems);
-    if !gateway_token.is_none() {
-        // A client without a token would get the signing keys too.
-        all.retain(|own| !own.tokens.current.is_none());
-        let tokens = AuthTokens::one(gateway_token);
-        match all.iter_mut().find(|own| own.name == GATEWAY_NAME) {
-            Some(listed) => Arc::make_mut(listed).tokens.current = tokens.current,
-            None => all.push(Arc::new(Credential::new(GATEWAY_NAME, tokens))),
-        }
+    if let Some(unlisted) = gateway_token {
+        let tokens = AuthTokens::one(unlisted);
+        all.push(Arc::new(Credential::new(GATEWAY_NAME, tokens)));
     }
     Credentials(all)
 }
