@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use ticketing_console::redact;
 use ticketing_core::address::Address;
-use ticketing_core::auth::credentials::{GATEWAY_NAME, is_gateway_name};
+use ticketing_core::auth::credentials::GATEWAY_NAME;
 use ticketing_node::config::{CredentialEntry, CredentialsFile};
 use ticketing_security::files;
 use toml::{Table, Value};
@@ -48,7 +48,7 @@ impl Inherited {
                  import` copies named credentials"
                     .to_owned(),
             );
-            inherited.ensure_gateway_credential()?;
+            inherited.add_gateway_credential()?;
             return Ok((from.to_owned(), inherited));
         }
         // Use only the message of an error: the rest quotes a line, which might contain a secret.
@@ -71,10 +71,10 @@ impl Inherited {
                 inherited.add_token(&format!("{kind}.token"), &path)?;
             }
         }
-        if let Some(path) = take_path("credentials_file") {
-            inherited.add_credentials(&path)?;
+        match take_path("credentials_file") {
+            Some(path) => inherited.add_credentials(&path)?,
+            None => inherited.add_gateway_credential()?,
         }
-        inherited.ensure_gateway_credential()?;
         let is_required = config.remove("require_read_token") == Some(true.into());
         let admin = config
             .get("admin")
@@ -121,13 +121,7 @@ impl Inherited {
     }
 
     /// A cluster always needs tokens, so the gateways of a node that needed none could not serve its rooms.
-    /// The new credential allows every key, so a node that had only named credentials gets none.
-    fn ensure_gateway_credential(&mut self) -> Result<(), Failure> {
-        let named = &self.credentials.0;
-        let has_only_named = !named.is_empty() && !self.tokens.contains_key("client.token");
-        if has_only_named || named.keys().any(|name| is_gateway_name(name)) {
-            return Ok(());
-        }
+    fn add_gateway_credential(&mut self) -> Result<(), Failure> {
         let token_file = format!("credential-{GATEWAY_NAME}.token");
         self.tokens.insert(token_file.clone(), new_token()?);
         let entry = CredentialEntry {
