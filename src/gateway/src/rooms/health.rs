@@ -68,11 +68,14 @@ impl HealthChecks {
                 cursor: std::mem::take(&mut cursor),
             };
             let reply = self.client.room("*", request).await;
-            if reply.is_ok() {
-                self.is_denied.set(false);
-            } else if let Err(RoomError::InvalidArgument(InvalidArgument::PermissionDenied)) = reply
-                && !self.is_denied.replace(true)
-            {
+            let is_denied = matches!(
+                reply,
+                Err(RoomError::InvalidArgument(
+                    InvalidArgument::PermissionDenied
+                ))
+            );
+            let was_denied = self.is_denied.replace(is_denied);
+            if is_denied && !was_denied {
                 // This is no fault in a gateway that is used only for locks.
                 tracing::info!("not serving rooms: {}", application_token());
             }
