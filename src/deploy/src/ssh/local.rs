@@ -99,7 +99,7 @@ impl Local {
         let binary = binary.map_err(|error| {
             format!("{error}\ncannot use {name}; it is damaged, or is not {expected}")
         })?;
-        write(&self.supplied, &binary, 0o700)?;
+        write_executable(&self.supplied, &binary)?;
         let sha256 = sha256(&binary);
         Ok(Supplied {
             version: format!("{}-{sha256:.12}", self.release(&name)?),
@@ -120,7 +120,7 @@ impl Local {
     /// Runs the later commands with a binary from a host, whose checksum the caller has verified.
     pub fn use_download(&mut self, version: &str, bytes: &[u8]) -> Result {
         self.binary = self.work.path().join("download/ticketing");
-        write(&self.binary, bytes, 0o700)?;
+        write_executable(&self.binary, bytes)?;
         self.release(version).and(Ok(()))
     }
 
@@ -305,6 +305,15 @@ fn write(path: &Path, bytes: &[u8], mode: u32) -> Result {
     let dir = path.parent().unwrap_or(path);
     (DirBuilder::new().recursive(true).mode(0o700).create(dir)).map_err(at(dir))?;
     files::write(path, bytes, mode).map_err(at(path))
+}
+
+/// A file that this process wrote could still be open in another thread's fork, and then fail to run with ETXTBSY. So
+/// `cp` writes the executable.
+fn write_executable(path: &Path, bytes: &[u8]) -> Result {
+    let source = path.with_added_extension("source");
+    write(&source, bytes, 0o700)?;
+    run(Command::new("cp").arg("-fp").arg(&source).arg(path), &[])?;
+    fs::remove_file(&source).map_err(at(&source))
 }
 
 pub(crate) fn random_hex(bytes: usize) -> Result<String> {

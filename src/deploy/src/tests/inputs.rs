@@ -386,6 +386,21 @@ fn a_binary_is_unpacked_and_checked() {
     }
 }
 
+#[test]
+fn a_binary_runs_while_other_threads_start_commands() {
+    let mut machine = local::Local::new(Path::new(""), false).unwrap();
+    let script = b"#!/bin/sh\necho ticketing 1.0.0\n";
+    let downloads =
+        std::thread::spawn(move || (0..20).try_for_each(|_| machine.use_download("1.0.0", script)));
+    while !downloads.is_finished() {
+        // The child keeps this process's files open until it has searched the whole path.
+        let mut command = Command::new("missing");
+        command.env("PATH", "/missing:".repeat(10_000) + "/missing");
+        command.status().unwrap_err();
+    }
+    downloads.join().unwrap().unwrap();
+}
+
 /// The suites with hosts deploy from the release files, which have another layout.
 #[test]
 fn the_source_has_the_shared_files() {
