@@ -1,13 +1,12 @@
 //! A bug in the server must keep its figures out of the documentation.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use tempfile::TempDir;
 use ticketing_bench::published::PAGE;
-use ticketing_harness::process::{binary, temp_dir};
+use ticketing_harness::process::{binary, temp_dir, write_script};
 
 const DOCUMENTS: [&str; 2] = ["README.md", PAGE];
 const CRASH: &str = "--only ticketing-single --loads --faults";
@@ -22,12 +21,8 @@ impl Checkout {
         for name in DOCUMENTS {
             checkout.write(name, &original(name));
         }
-        checkout.write(
-            "server",
-            "#!/bin/bash\n. ./bug\nexec \"$REAL_SERVER\" \"$@\"\n",
-        );
-        let executable = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(checkout.0.path().join("server"), executable).unwrap();
+        let script = "#!/bin/bash\n. ./bug\nexec \"$REAL_SERVER\" \"$@\"\n";
+        write_script(&checkout.0.path().join("server"), script);
         checkout
     }
 

@@ -233,3 +233,10 @@ pub fn stdout_of(command: &mut Command) -> Result<String> {
     }
     Ok(stdout)
 }
+
+/// Writes an executable script. If this process wrote it, it could still be open in another test's fork, and fail to
+/// run with ETXTBSY.
+pub fn write_script(path: &Path, script: &str) {
+    let write = r#"printf %s "$0" > "$1" && chmod 755 "$1""#;
+    stdout_of(Command::new("sh").args(["-c", write, script]).arg(path)).expect("write the script");
+}

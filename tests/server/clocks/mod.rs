@@ -4,14 +4,13 @@ mod leases;
 mod tokens;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::io::Errno;
 use tempfile::TempDir;
-use ticketing_harness::process::{binary, stdout_of, temp_dir};
+use ticketing_harness::process::{binary, stdout_of, temp_dir, write_script};
 use ticketing_harness::{Cluster, Options, wait_for};
 use ticketing_protocol::Reply;
 
@@ -30,10 +29,7 @@ impl Machine {
             "#!/bin/sh\nLD_PRELOAD='{library}' exec '{}' \"$@\"\n",
             binary().display()
         );
-        // A file that this process had open for writing could be busy in a forked child.
-        let write = ["-c", "printf %s \"$0\" > \"$1\"", &script];
-        stdout_of(Command::new("sh").args(write).arg(machine.binary())).expect("write script");
-        fs::set_permissions(machine.binary(), PermissionsExt::from_mode(0o755)).expect("chmod");
+        write_script(&machine.binary(), &script);
         machine.reboot();
         machine
     }

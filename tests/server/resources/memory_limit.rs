@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use ticketing_core::fatal::Fatal;
 use ticketing_harness::cluster::extend_config;
-use ticketing_harness::process::{Process, dying_with_parent, run};
+use ticketing_harness::process::{Process, dying_with_parent, run, write_script};
 use ticketing_harness::usage::inspect;
 use ticketing_harness::{Certificate, Cluster, Options, RawClient, Server, raw, wait_until};
 use ticketing_protocol::Reply;
@@ -206,12 +206,7 @@ fn bounds_no_load_gets_a_node_killed_in_a_cgroup_of_128_mib() -> ticketing_harne
             &prefix[..prefix.len() - 1],
             binary.display()
         );
-        fs::write(&launcher, script).unwrap();
-        fs::set_permissions(
-            &launcher,
-            std::os::unix::fs::PermissionsExt::from_mode(0o755),
-        )
-        .unwrap();
+        write_script(&launcher, &script);
         let mut cluster = Cluster::create_by(&launcher, &[])?;
         cluster.set_shards(shards)?;
         cluster.add_settings("limits.client_silence_ms = 300000")?;
