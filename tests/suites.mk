@@ -319,8 +319,8 @@ dist := DIST="$$(realpath -m '$(or $(DIST),$(TARGET_DIR)/dist-test)')"
 # $(call build_dist,PARTS,ARCHITECTURES)
 build_dist = $(if $(DIST),,$(dist) ONLY='$1' ARCH='$2' scripts/dist.sh)
 
-$(call suite,deploy-faults,full) := The deployment's planner with every fault, of which slow-tests tries a fifth
-deploy-faults:
+$(call suite,planner-faults,full) := The deployment's planner with every fault, of which slow-tests tries a fifth
+planner-faults:
 	$(cargo_test) --lib -- --ignored simulation::no_fault
 
 $(call suite,deploy-lifecycle,manual,$(hosts_needs)) := Deploys, restarts and replaces under load, with host names and TLS

@@ -374,7 +374,7 @@ fn a_fifth_of_the_faults_breaks_no_invariant() {
 }
 
 #[test]
-#[ignore = "slow: make deploy-faults"]
+#[ignore = "slow: make planner-faults"]
 fn no_fault_breaks_an_invariant() {
     explore_all(1);
 }
