@@ -156,8 +156,8 @@ fn top() -> Section {
                     "Named client credentials, as written by `ticketing credential add`. With this \
                      setting, client_token_file is optional, and every client needs a token. \
                      {GATEWAY_CLIENT_TOKEN_VARIABLE} sets the token of the credential `gateway`, \
-                     which allows every key unless this file lists it. Then every client needs a \
-                     token too."
+                     which allows every key unless this file lists it. With it, every client \
+                     needs a token too."
                 ),
             ),
             optional(
