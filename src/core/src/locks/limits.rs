@@ -61,8 +61,16 @@ pub const ADVANCE_BUDGET: usize = 8_192;
 /// Waiters handled per turn when many are affected at once. This takes under a millisecond.
 pub const WAITERS_PER_SLICE: usize = 1_024;
 
-/// How often a waiter that watches its position is notified of a change.
+/// How often the position of a waiter that watches it is checked.
 pub const POSITION_INTERVAL_MS: u64 = 1_000;
+/// The most positions that one call checks, so that a grant does not wait for thousands.
+pub const POSITION_CHECKS_PER_SLICE: usize = 128;
+
+/// The shortest time between a waiter's position updates: a second, and one more for every 100 waiters ahead, up
+/// to 30. The longest queue then causes under 1,000 updates a second.
+pub fn position_interval_ms(ahead: u32) -> u64 {
+    POSITION_INTERVAL_MS * u64::from(1 + ahead / 100).min(30)
+}
 /// An estimated wait is based on the grants of the last one to two such periods.
 pub const GRANT_RATE_PERIOD_MS: u64 = 10_000;
 

@@ -4,6 +4,7 @@ use hashbrown::HashTable;
 use ticketing_protocol::extension::ClientId;
 
 use super::output::Output;
+use super::positions::PositionUpdates;
 use super::{ShardLimits, millis};
 use crate::auth::credentials::{Login, UNNAMED};
 use crate::limits::SHUTDOWN_IDLE_TIMEOUT;
@@ -61,6 +62,15 @@ pub(super) struct InFlight {
     pub format: ReplyFormat,
     /// Wraps after 71 minutes, far longer than any request lasts.
     pub arrived_us: u32,
+    /// Whether the acquire has joined a wait queue.
+    pub is_queued: bool,
+}
+
+impl InFlight {
+    /// Whether this is an acquire that waits for the server, and not for a key.
+    pub fn is_in_service(&self) -> bool {
+        self.format.is_acquire() && !self.is_queued
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -93,6 +103,9 @@ pub(super) struct Connection {
     pub partial: Vec<u8>,
     pub output: Output,
     pub dirty: bool,
+    pub positions: PositionUpdates,
+    /// The connection's entry in `Connections::positions_due`.
+    pub positions_due_ms: Option<u64>,
     /// The time of the last read or write.
     pub active_ms: u64,
     /// The time of the last read, or of the end of the last pause in reading.
@@ -150,6 +163,18 @@ impl Connection {
             .shrink_to_fit(|it| id_hash(self.seed, it.request_id));
     }
 
+    /// Records that an acquire has joined a wait queue. Returns its state from before.
+    pub fn queue_request(&mut self, request_id: u64) -> InFlight {
+        let hash = id_hash(self.seed, request_id);
+        let found = self
+            .in_flight
+            .find_mut(hash, |r| r.request_id == request_id);
+        let request = found.expect("got Queued for a request that is not in flight");
+        let before = *request;
+        request.is_queued = true;
+        before
+    }
+
     pub fn end_request(&mut self, request_id: u64) -> InFlight {
         let hash = id_hash(self.seed, request_id);
         match self
@@ -160,6 +185,7 @@ impl Connection {
                 let request = entry.remove().0;
                 self.room_requests -= usize::from(request.format == ReplyFormat::Room);
                 self.count_finished(request);
+                self.positions.remove(request_id);
                 request
             }
             Err(_) => panic!("got a reply for a request that is not in flight"),

@@ -10,8 +10,12 @@ use ticketing_protocol::reply::Reply;
 use super::connection::{Connection, Dialect, InFlight, State};
 use super::{Action, Setup, ShardLimits, earliest};
 use crate::auth::credentials::{Credentials, Login};
-use crate::locks::{ConnectionId, Refusal};
+use crate::locks::{ConnectionId, Position, Refusal, Sequence};
 use crate::metrics::counters::ShardCounters;
+
+/// The most connections that send position updates in one turn. Each costs a system call, which delays the next
+/// turn's grants.
+const POSITION_WRITES_PER_TURN: usize = 16;
 
 /// A shard's connections and the actions pending on them.
 pub(super) struct Connections {
@@ -26,6 +30,8 @@ pub(super) struct Connections {
     dirty: Vec<ConnectionId>,
     /// When to check whether a connection is stalled or silent.
     deadlines: BTreeSet<(u64, ConnectionId)>,
+    /// When connections send their position updates.
+    positions_due: BTreeSet<(u64, ConnectionId)>,
     /// The connections that wait for the shard's congestion to end, in the order in which they began to.
     paused: BTreeMap<u64, ConnectionId>,
     pauses: u64,
@@ -51,6 +57,7 @@ impl Connections {
             handshakes: 0,
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
+            positions_due: BTreeSet::new(),
             paused: BTreeMap::new(),
             pauses: 0,
             unwritten_bytes: 0,
@@ -101,6 +108,7 @@ impl Connections {
         if let Some(at_ms) = self.get(id)?.deadline_ms {
             self.deadlines.remove(&(at_ms, id));
         }
+        self.schedule_positions(id, None);
         let connection = self.slab.remove(id.index as usize);
         if let Some(number) = connection.pause_number {
             self.paused.remove(&number);
@@ -196,6 +204,24 @@ impl Connections {
         }
     }
 
+    /// Keeps a position update of an open connection until [`Self::flush`] sends it, or a newer one replaces it.
+    pub fn update_position(
+        &mut self,
+        now_ms: u64,
+        id: ConnectionId,
+        request_id: u64,
+        sequence: Sequence,
+        position: Position,
+    ) {
+        let connection = &mut self.slab[id.index as usize];
+        connection
+            .positions
+            .insert(now_ms, request_id, sequence, position);
+        let allowed_ms = connection.positions.allowed_at_ms(now_ms);
+        let due_ms = earliest([connection.positions_due_ms, Some(allowed_ms)]);
+        self.schedule_positions(id, due_ms);
+    }
+
     pub fn set_topology(&mut self, topology: Topology) {
         if self.topology != topology {
             self.topology = topology;
@@ -225,8 +251,9 @@ impl Connections {
         }
     }
 
-    /// Requests one write for each connection with new replies.
-    pub fn flush(&mut self) {
+    /// Requests one write for each connection with new replies. Position updates come last.
+    pub fn flush(&mut self, now_ms: u64) {
+        self.send_positions(now_ms);
         for position in 0..self.dirty.len() {
             let id = self.dirty[position];
             if let Some(connection) = self.get_mut(id).filter(|c| c.state != State::Closing) {
@@ -307,12 +334,44 @@ impl Connections {
     }
 
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.deadlines.first().map(|&(at_ms, _)| at_ms)
+        let firsts = [self.deadlines.first(), self.positions_due.first()];
+        earliest(firsts.map(|first| first.map(|&(at_ms, _)| at_ms)))
     }
 
     pub fn publish(&self) {
         self.counters.connections.set(self.slab.len() as u64);
         self.counters.unauthenticated.set(self.handshakes.into());
+    }
+
+    fn send_positions(&mut self, now_ms: u64) {
+        for _ in 0..POSITION_WRITES_PER_TURN {
+            let Some(&(_, id)) = self.positions_due.first().filter(|due| due.0 <= now_ms) else {
+                return;
+            };
+            let connection = &mut self.slab[id.index as usize];
+            if connection.unwritten_bytes > 0 {
+                let due_ms = connection.positions.postpone(now_ms);
+                self.schedule_positions(id, due_ms);
+                continue;
+            }
+            let output = &mut connection.output;
+            let due_ms = connection.positions.encode(now_ms, &mut output.bytes);
+            if !output.pending().is_empty() && !std::mem::replace(&mut connection.dirty, true) {
+                self.dirty.push(id);
+            }
+            self.schedule_positions(id, due_ms);
+        }
+    }
+
+    fn schedule_positions(&mut self, id: ConnectionId, due_ms: Option<u64>) {
+        let scheduled = &mut self.slab[id.index as usize].positions_due_ms;
+        if *scheduled == due_ms {
+            return;
+        }
+        if let Some(at_ms) = std::mem::replace(scheduled, due_ms) {
+            self.positions_due.remove(&(at_ms, id));
+        }
+        self.positions_due.extend(due_ms.map(|at_ms| (at_ms, id)));
     }
 
     fn close_as_stalled(&mut self, id: ConnectionId) {

@@ -57,6 +57,9 @@ impl Shard {
                 .next()
             {
                 connection.count_finished(acquire);
+                if acquire.is_in_service() {
+                    self.shedders[usize::from(acquire.shard)].leave_service();
+                }
                 let origin = id.origin(self.setup.id, acquire.request_id);
                 self.disconnects.routed_in_turn += 1;
                 self.route(acquire.shard, Routed::Disconnect(origin));

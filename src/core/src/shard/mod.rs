@@ -23,6 +23,7 @@ mod messages;
 mod orphans;
 mod outbox;
 mod output;
+mod positions;
 mod replies;
 mod requests;
 mod resume;
@@ -382,7 +383,7 @@ impl Shard {
                 && outbox.send_credit(self.setup.id, channel, window_keys, is_backlogged);
         }
         self.retry_at_ms = (!sent).then_some(self.now_ms() + CHANNEL_RETRY_MS);
-        self.connections.flush();
+        self.connections.flush(self.now_ms());
     }
 
     /// Moves the key set messages to the outboxes. All shards share one channel to the replica, so a grant that

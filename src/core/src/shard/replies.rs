@@ -7,7 +7,7 @@ use super::connection::ReplyFormat;
 use super::{ConnectionId, Shard};
 use crate::bug;
 use crate::channels::messages::{LeaderState, Routed, ToReplica};
-use crate::locks::{LockReply, Origin, Refusal};
+use crate::locks::{LockReply, Origin, Position, Refusal, Sequence};
 use crate::metrics::counters::between_us;
 
 /// The order of a turn's replies. The sooner a client has a lock, the sooner it can release it, and
@@ -87,12 +87,15 @@ impl Shard {
         request_id: u64,
         reply: LockReply,
     ) {
-        if let LockReply::Queued { .. } = reply {
-            return self.reply_as(ReplyFormat::ExtendedAcquire, id, request_id, reply);
+        if let LockReply::Queued { sequence, position } = reply {
+            return self.deliver_queued(id, request_id, sequence, position);
         }
         if let Some(request) = self.connections.end_request(id, request_id) {
             let elapsed_us = between_us(request.arrived_us, self.now_us as u32);
             let shedder = &mut self.shedders[usize::from(shard)];
+            if request.is_in_service() {
+                shedder.leave_service();
+            }
             match reply {
                 LockReply::Acquired { queued_ms, .. } => {
                     self.setup.counters.acquire_us.record(elapsed_us);
@@ -116,6 +119,31 @@ impl Shard {
                 Some(connection) => connection.track_grant(shard, grant),
                 None => self.route(shard, Routed::Undelivered(grant)),
             }
+        }
+    }
+
+    /// Sends a waiter's first Queued at once, because a resume needs its sequence number.
+    fn deliver_queued(
+        &mut self,
+        id: ConnectionId,
+        request_id: u64,
+        sequence: Sequence,
+        position: Position,
+    ) {
+        let Some(connection) = self.connections.get_mut(id) else {
+            return;
+        };
+        let request = connection.queue_request(request_id);
+        if request.is_queued {
+            let now_ms = self.now_ms();
+            self.connections
+                .update_position(now_ms, id, request_id, sequence, position);
+            return;
+        }
+        self.shedders[usize::from(request.shard)].leave_service();
+        if request.format == ReplyFormat::ExtendedAcquire {
+            let reply = LockReply::Queued { sequence, position };
+            self.reply_as(request.format, id, request_id, reply);
         }
     }
 

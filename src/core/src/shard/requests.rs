@@ -52,7 +52,11 @@ impl Shard {
             shard,
             format,
             arrived_us: self.now_us as u32,
+            is_queued: false,
         };
+        if in_flight.is_in_service() {
+            self.shedders[usize::from(shard)].enter_service();
+        }
         self.connections.begin_request(id, in_flight);
         self.use_window(shard, request.key_count());
         self.route(shard, Routed::Request(request));

@@ -76,6 +76,7 @@ impl Shard {
             shard,
             format: ReplyFormat::Room,
             arrived_us: self.now_us as u32,
+            is_queued: false,
         };
         self.connections.begin_request(connection, in_flight);
         self.use_window(shard, 1);

@@ -11,8 +11,10 @@ use crate::limits::LIGHT_LOAD_ACQUIRES;
 
 /// How long that delay must persist before shedding starts, so that bursts are absorbed.
 const OVERLOAD_PERSIST_US: u64 = 100_000;
-/// Shedding ends once it has not been needed for this long.
-const OVERLOAD_CLEAR_US: u64 = 1_000_000;
+/// Shedding ends once it has not been needed for this long, which bridges the gaps in a lasting overload.
+const OVERLOAD_CLEAR_US: u64 = 20_000;
+/// It also ends if nothing has committed for this long, as in an election.
+const STALL_US: u64 = 1_000_000;
 /// Acquires per commit round trip that each connection may always send to each shard.
 const ADMISSION_WINDOW_MIN: u32 = 2;
 
@@ -35,6 +37,10 @@ pub(super) struct Shedder {
     /// Consecutive rounds that admitted no more than shedding would allow.
     light_rounds: u32,
     last_reply_us: u64,
+    /// The acquires that have neither a reply nor a place in a wait queue.
+    in_service: u32,
+    /// When an acquire last arrived while more than a light load was in service.
+    last_backlog_us: u64,
     window: Option<Window>,
 }
 
@@ -82,6 +88,8 @@ impl Shedder {
             admitted: Vec::new(),
             baseline_us: None,
             last_reply_us: 0,
+            in_service: 0,
+            last_backlog_us: 0,
             light_rounds: 0,
             window: None,
         }
@@ -89,9 +97,11 @@ impl Shedder {
 
     /// Decides whether to serve a new acquire.
     pub fn admit(&mut self, now_us: u64, connection: ConnectionId) -> bool {
-        if now_us >= self.last_reply_us + OVERLOAD_CLEAR_US {
-            // No round ends while all admitted acquires wait for held keys.
+        if self.has_caught_up(now_us) || now_us >= self.last_reply_us + STALL_US {
             self.window = None;
+        }
+        if self.has_backlog() {
+            self.last_backlog_us = now_us;
         }
         let (index, round) = (connection.index as usize, &mut self.round);
         if self.admitted.len() <= index {
@@ -116,6 +126,16 @@ impl Shedder {
         true
     }
 
+    /// Counts an acquire that is routed to the key's shard.
+    pub fn enter_service(&mut self) {
+        self.in_service += 1;
+    }
+
+    /// Stops counting an acquire that got a reply, joined a wait queue or lost its connection.
+    pub fn leave_service(&mut self) {
+        self.in_service -= 1;
+    }
+
     /// Records a grant or release that took `service_us`, not counting its wait for the key.
     pub fn replied(&mut self, now_us: u64, service_us: u64) {
         self.last_reply_us = now_us;
@@ -135,6 +155,18 @@ impl Shedder {
             began_us: now_us,
             ..Round::default()
         };
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.in_service >= self.light_load_acquires
+    }
+
+    /// Whether an overload is over although no fast round has shown it. No round ends on an idle node, or while
+    /// acquires only find their keys held.
+    fn has_caught_up(&self, now_us: u64) -> bool {
+        // An overloaded shard can have no backlog for a moment, but then it gets both acquires and commits.
+        let busy_until_us = self.last_backlog_us.min(self.last_reply_us);
+        !self.has_backlog() && now_us >= busy_until_us + OVERLOAD_CLEAR_US
     }
 
     /// The baseline rises only in rounds that shedding could not have made lighter. So a slow disk
@@ -234,12 +266,14 @@ mod tests {
                     self.in_service.pop_front_if(|it| it.1 <= self.now_us)
                 {
                     let service_us = self.now_us - arrived_us;
+                    self.shedder.leave_service();
                     self.shedder.replied(self.now_us, service_us);
                     totals.served += 1;
                     totals.slowest_us = totals.slowest_us.max(service_us);
                 }
                 for index in (0..per_ms).map(|n| 1 + n % 4).chain([POLITE]) {
                     if self.admit(index) {
+                        self.shedder.enter_service();
                         self.free_at_us =
                             self.free_at_us.max(self.now_us) + 1_000 / u64::from(CAPACITY_PER_MS);
                         let reply_us = self.free_at_us + self.latency_us;
@@ -251,6 +285,28 @@ mod tests {
                 }
             }
             totals
+        }
+
+        /// Ends the load, and returns just after the last reply.
+        fn drain(&mut self) {
+            while let Some((arrived_us, reply_us)) = self.in_service.pop_front() {
+                self.now_us = self.now_us.max(reply_us);
+                self.shedder.leave_service();
+                self.shedder.replied(self.now_us, self.now_us - arrived_us);
+            }
+        }
+
+        /// Offers acquires that all arrive before the first joins a wait queue. Returns how many are refused.
+        fn offer_waiters(&mut self, count: u32) -> u32 {
+            let mut admitted = 0;
+            for _ in 0..count {
+                if self.admit(9) {
+                    self.shedder.enter_service();
+                    admitted += 1;
+                }
+            }
+            (0..admitted).for_each(|_| self.shedder.leave_service());
+            count - admitted
         }
 
         fn admit(&mut self, index: u32) -> bool {
@@ -336,11 +392,55 @@ mod tests {
     }
 
     #[test]
-    fn shedding_ends_if_all_acquires_are_waiting() {
+    fn a_node_that_has_caught_up_refuses_nobody() {
+        for duration_ms in [150, 300, 2_000] {
+            let mut model = Model::new();
+            assert!(model.run(duration_ms, 4 * CAPACITY_PER_MS).refused > 0);
+            model.drain();
+            model.now_us += 5_000;
+            assert_eq!(model.offer_waiters(1_500), 0, "after {duration_ms} ms");
+            assert_eq!(model.run(1, 30 * CAPACITY_PER_MS).refused, 0);
+        }
+    }
+
+    #[test]
+    fn a_load_that_the_node_carries_does_not_prolong_shedding() {
+        let mut model = Model::new();
+        model.latency_us = 15_000;
+        model.run(2_000, 2 * CAPACITY_PER_MS);
+        model.run(150, CAPACITY_PER_MS / 2);
+        assert!(model.shedder.has_backlog());
+        assert_eq!(model.offer_waiters(1_500), 0);
+    }
+
+    #[test]
+    fn refused_waiters_do_not_prolong_shedding() {
+        let mut model = Model::new();
+        model.run(2_000, 2 * CAPACITY_PER_MS);
+        assert!(model.offer_waiters(1_500) > 0);
+        model.drain();
+        model.shedder.last_backlog_us = model.now_us;
+        for _ in 0..OVERLOAD_CLEAR_US / 1_000 {
+            model.offer_waiters(1_500);
+            model.now_us += 1_000;
+        }
+        assert_eq!(model.offer_waiters(1_500), 0);
+    }
+
+    #[test]
+    fn a_pause_in_the_load_does_not_end_shedding_while_the_backlog_lasts() {
+        let mut model = Model::new();
+        model.run(400, 10 * CAPACITY_PER_MS);
+        model.run(100, 0);
+        assert!(model.run(50, 10 * CAPACITY_PER_MS).refused > 0);
+    }
+
+    #[test]
+    fn shedding_ends_if_nothing_commits() {
         let mut model = Model::new();
         model.run(2_000, 2 * CAPACITY_PER_MS);
         while model.admit(1) {}
-        model.now_us += OVERLOAD_CLEAR_US;
+        model.now_us += STALL_US;
         assert!(model.admit(1));
     }
 }

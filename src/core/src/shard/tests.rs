@@ -1,5 +1,6 @@
 //! Tests that drive one shard through its channels and one client connection.
 
+mod crowds;
 mod resume;
 
 use ticketing_protocol::reply::{ErrorCode, Reply};

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use proptest::prelude::*;
 use ticketing_core::locks::{
-    Applied, Command, LockTable, Origin, Outputs, Proposer, TableLimits, key_hash,
+    Applied, Command, LockReply, LockTable, Origin, Outputs, Proposer, TableLimits, key_hash,
 };
 
 use crate::origin;
@@ -375,9 +375,9 @@ impl Mixed {
             Step::Stop => self.table.stop_acquires(now, out),
             Step::Ready => self.table.set_ready(now),
         }
-        for (origin, _) in self.out.replies.drain(..) {
+        for (origin, reply) in self.out.replies.drain(..) {
             assert!(
-                self.pending.remove(&origin),
+                matches!(reply, LockReply::Queued { .. }) || self.pending.remove(&origin),
                 "a reply must match a pending request (not already completed or disconnected)"
             );
         }

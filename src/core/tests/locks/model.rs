@@ -242,9 +242,7 @@ impl Model {
                 self.positions
             });
             self.pending.push(pending);
-            if attempt.is_some() {
-                self.report_position(now, origin, None);
-            }
+            self.report_position(now, origin, None);
         }
         if let Some(token) = old_token {
             self.remove(now, key, Change::Release { token }, None);

@@ -92,9 +92,6 @@ impl Runner {
                     crate::acquire(origin, self.now_ms, hash(&key), &key, waiter, 100);
                 request.sharing = crate::sharing(&[number(limit) as u32], true);
                 self.table.execute(self.now_ms, &request, &mut self.out);
-                self.out
-                    .replies
-                    .retain(|it| !matches!(it.1, LockReply::Queued { .. }));
             }
             ["named", client, request, ref sequence @ ..] => {
                 let (origin, key) = self.client(client);
@@ -171,6 +168,10 @@ impl Runner {
             ["depose"] => self.table.step_down(self.now_ms, &mut self.out),
             ["stop"] => self.table.stop_acquires(self.now_ms, &mut self.out),
             _ => panic!("unknown step {step}"),
+        }
+        if matches!(words[0], "acquire" | "share") {
+            let replies = &mut self.out.replies;
+            replies.retain(|(_, reply)| !matches!(reply, LockReply::Queued { .. }));
         }
         self.drain(applied)
     }

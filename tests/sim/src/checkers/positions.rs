@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use ticketing_core::locks::limits::position_interval_ms;
 use ticketing_core::locks::{LockTable, Owner};
 
 use super::Check;
@@ -13,8 +14,8 @@ use crate::world::events::Us;
 
 /// A second, less rounding and drift.
 const INTERVAL_US_MIN: Us = 995 * MS;
-/// A second, plus the time that an update spends in slow cross-core channels.
-const OUTDATED_US_MAX: Us = 2 * SECOND;
+/// The time that an update may spend in slow cross-core channels.
+const DELAY_US_MAX: Us = SECOND;
 
 /// The attempts that await their final reply, by node, owner and request.
 #[derive(Debug, Default)]
@@ -89,7 +90,7 @@ impl Positions {
                     }
                     waiting.outdated.take_if(|(at, _)| *at != ahead);
                     let (_, since_us) = *waiting.outdated.get_or_insert((ahead, now_us));
-                    if now_us > since_us + OUTDATED_US_MAX {
+                    if now_us > since_us + position_interval_ms(ahead) * MS + DELAY_US_MAX {
                         return Err(format!(
                             "request {request} has {ahead} waiters ahead: {waiting:?}"
                         ));

@@ -189,13 +189,13 @@ impl LockTable {
         }
     }
 
-    /// Finds the position of an extended waiter, and reports it. For a key set that takes two messages.
+    /// Finds the position of a waiter, and reports it. For a key set that takes two messages.
     pub(super) fn locate(&mut self, waiter: PendingId, out: &mut Outputs) {
         let Pending {
             requester, parent, ..
         } = self.requests.get(waiter);
         match *parent {
-            _ if requester.claim.attempt.is_none() || requester.claim.try_once => {}
+            _ if requester.claim.try_once => {}
             Parent::Queue(lock) => {
                 let position = self.queues.position(self.now_ms, lock, waiter);
                 match requester.origin.reservation() {

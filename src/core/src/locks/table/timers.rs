@@ -2,7 +2,7 @@
 
 use super::{LockTable, Role};
 use crate::bug;
-use crate::locks::limits::ADVANCE_BUDGET;
+use crate::locks::limits::{ADVANCE_BUDGET, POSITION_CHECKS_PER_SLICE};
 use crate::locks::parts::holders::Removal;
 use crate::locks::rules::deadlines::{Deadlines, Phase};
 use crate::locks::types::{CommitTimes, Outputs, Request};
@@ -104,7 +104,7 @@ impl LockTable {
     }
 
     fn update_positions(&mut self, out: &mut Outputs) {
-        for _ in 0..self.limits.waiters_per_slice {
+        for _ in 0..POSITION_CHECKS_PER_SLICE {
             let Some(waiter) = self.requests.next_watcher(self.now_ms) else {
                 return;
             };

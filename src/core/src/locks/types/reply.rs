@@ -33,7 +33,7 @@ pub enum LockReply {
         /// A lower bound on the time from the request's arrival until its grant was proposed.
         queued_ms: u32,
     },
-    /// Interim reply to an extended acquire that has to wait.
+    /// Interim reply to an acquire that has to wait. Version 3 has no frame for it, so only load shedding uses it.
     Queued {
         /// Lets a resume reclaim the waiter's position.
         sequence: Sequence,

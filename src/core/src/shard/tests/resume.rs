@@ -12,21 +12,27 @@ use crate::locks::Proposer;
 
 impl Fixture {
     /// Sends Hello after the first grace period.
-    fn extended(mut self) -> Self {
+    pub(super) fn extended(mut self) -> Self {
         self.now_ms = 1_000;
         self.frame(hello(1));
         self.replies();
         self
     }
 
-    fn frame(&mut self, request: ExtRequest<'_>) {
+    pub(super) fn frame(&mut self, request: ExtRequest<'_>) {
         let mut bytes = Vec::new();
         request.encode(&mut bytes);
         self.handle(Event::Bytes(self.client, &bytes));
     }
 
     /// Sends an attempt whose request ID is `10 * acquire_id + attempt`.
-    fn attempt(&mut self, key: &[u8], acquire_id: u64, attempt: u32, arrival: Option<u64>) {
+    pub(super) fn attempt(
+        &mut self,
+        key: &[u8],
+        acquire_id: u64,
+        attempt: u32,
+        arrival: Option<u64>,
+    ) {
         self.attempt_on(Target::Key(key), acquire_id, attempt, arrival);
     }
 
@@ -59,7 +65,7 @@ impl Fixture {
         self.send(FromReplica::ReadIndexResult { request, is_leader });
     }
 
-    fn commit_proposals(&mut self) {
+    pub(super) fn commit_proposals(&mut self) {
         for message in self.tick() {
             if let ToReplica::Proposals { proposals, .. } = message {
                 proposals
@@ -69,7 +75,7 @@ impl Fixture {
         }
     }
 
-    fn replies(&mut self) -> Vec<ExtReply> {
+    pub(super) fn replies(&mut self) -> Vec<ExtReply> {
         self.shard.tick(self.now_ms * 1_000);
         let (mut replies, mut at) = (Vec::new(), 0);
         while let ParsedExtReply::Frame { reply, consumed } =
@@ -102,7 +108,7 @@ impl Fixture {
     }
 }
 
-fn acquire_of(
+pub(super) fn acquire_of(
     target: Target<'_>,
     acquire_id: u64,
     attempt: u32,
@@ -527,13 +533,16 @@ fn only_recently_departed_clients_are_remembered() {
 }
 
 /// Acquires a few free keys per round, with commits that take longer each time.
-fn overloaded() -> Fixture {
+pub(super) fn overloaded() -> Fixture {
     let mut f = Fixture::with(|limits| limits.light_load_acquires = 2).extended();
     for (round, commit_ms) in (1..).zip([1, 200, 400, 800]) {
         for acquire_id in 10 * round..10 * round + 8 {
             f.attempt(format!("k{acquire_id}").as_bytes(), acquire_id, 1, None);
         }
-        f.now_ms += commit_ms;
+        f.now_ms += commit_ms - 1;
+        // The load has not ended when the round does.
+        f.attempt(format!("late{round}").as_bytes(), 10 * round + 8, 1, None);
+        f.now_ms += 1;
         f.commit_proposals();
         f.replies();
     }

@@ -153,20 +153,20 @@ fn history(seed: u64, uses_sets: bool) -> Vec<String> {
                 seen = format!("{:?}", node.recognizes(&keys_of(owner), (owner, number)));
                 sent = Some((
                     node.attempt(&keys_of(owner), (owner, number), sequence, wait_ms),
-                    owner,
+                    Some(owner),
                 ));
             }
             (25..30, _) => {
                 sent = Some((
                     node.acquire(&keys_of(u64::from(step) + 9), rng.u8(..3), 1),
-                    0,
+                    None,
                 ))
             }
             (30..45, Some(id)) => {
                 node.dismissal = (dismisses && rng.u8(..5) == 0)
                     .then(|| crate::dismissal(1, rng.u16(..2) * 500));
                 let keys = node.requests[&id].keys.clone();
-                sent = Some((node.release(&keys, node.token(id)), 0));
+                sent = Some((node.release(&keys, node.token(id)), None));
             }
             (45..47, Some(id)) => node.undelivered(id),
             (47..51, _) => seen = format!("{:?}", node.cancel("a", owner)),
@@ -186,7 +186,9 @@ fn history(seed: u64, uses_sets: bool) -> Vec<String> {
         if let Some((id, owner)) = sent {
             let sequence = node.requests[&id].sequence;
             seen += if sequence.is_some() { " Queued" } else { "" };
-            sequences[owner as usize].extend(sequence);
+            if let Some(owner) = owner {
+                sequences[owner as usize].extend(sequence);
+            }
             pending.push(id);
         }
         pending.retain(|id| {

@@ -16,6 +16,7 @@ use slab::Slab;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::locks::collections::{HashIndex, NIL, TimerArena, TimerNode, TimerWheel};
+use crate::locks::limits::{POSITION_INTERVAL_MS, position_interval_ms};
 use crate::locks::rules::deadlines::{Deadlines, Phase};
 use crate::locks::types::{Claim, HolderId, LockId, LockReply, Origin, Owner, PendingId, SetId};
 use watchers::Watchers;
@@ -57,7 +58,9 @@ pub struct Pending {
     timer: TimerNode,
     /// The number of waiters ahead in the last Queued reply, or `NIL`.
     ahead: u32,
-    /// Whether the client gets the next position that becomes known.
+    /// How often the position has been checked since that reply.
+    position_checks: u8,
+    /// Whether the next position that becomes known may be reported.
     wants_position: bool,
 }
 
@@ -145,6 +148,7 @@ impl PendingRequests {
             parent,
             timer: TimerNode::idle(),
             ahead: NIL,
+            position_checks: 0,
             wants_position: true,
         });
         assert!(id < NIL as usize, "request index exceeds 32 bits");
@@ -183,7 +187,7 @@ impl PendingRequests {
         self.timers.pop_due(&mut self.requests).map(PendingId)
     }
 
-    /// Makes a waiter due for a position update at regular intervals.
+    /// Has a waiter's position checked at regular intervals.
     pub fn watch(&mut self, now_ms: u64, id: PendingId) {
         self.watchers.insert(now_ms, self.get(id).requester.origin);
     }
@@ -193,20 +197,31 @@ impl PendingRequests {
         self.watchers.suspend(is_suspended);
     }
 
-    /// A waiter that is due for a position update.
+    /// A waiter whose position is due to be checked.
     pub fn next_watcher(&mut self, now_ms: u64) -> Option<PendingId> {
         let origin = self.watchers.pop_due(now_ms)?;
         let id = self.waiter_by_origin(origin)?;
-        self.requests[id.0 as usize].wants_position = true;
+        let request = &mut self.requests[id.0 as usize];
+        request.wants_position = true;
+        request.position_checks = request.position_checks.saturating_add(1);
         self.watch(now_ms, id);
         Some(id)
     }
 
-    /// Returns whether to report this position: a waiter's first, or a due watcher's if it has moved.
+    /// Returns whether to report this position: a waiter's first, or a watcher's if it has moved and the interval
+    /// for its new position has passed.
     pub fn update_position(&mut self, id: PendingId, ahead: u32) -> bool {
         let request = &mut self.requests[id.0 as usize];
-        std::mem::take(&mut request.wants_position)
-            && std::mem::replace(&mut request.ahead, ahead) != ahead
+        if !std::mem::take(&mut request.wants_position) || request.ahead == ahead {
+            return false;
+        }
+        let unreported_ms = u64::from(request.position_checks) * POSITION_INTERVAL_MS;
+        if request.ahead != NIL && unreported_ms < position_interval_ms(ahead) {
+            return false;
+        }
+        request.ahead = ahead;
+        request.position_checks = 0;
+        true
     }
 
     #[inline]
