@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
+use ticketing_bench::libraries::{Feature, Interface, crowds, pairs};
 use ticketing_bench::machine::{Awake, Repeats, describe, with_steal};
 use ticketing_bench::measure::{WARM_UP, WINDOW};
 use ticketing_bench::throughput::{Load, Subject, cost_table, median_of, rate_table, round};
-use ticketing_bench::{Result, libraries, published, rooms};
+use ticketing_bench::{Result, published, rooms};
 use ticketing_harness::Cluster;
 use ticketing_harness::process::temp_dir;
 use ticketing_harness::usage::raise_open_files;
@@ -39,12 +40,9 @@ enum Suite {
     /// Compare the throughput of locks with two minimal responders or another build.
     /// Exits with code 1 on a safety violation, an error, or a regression from the published ratios.
     Throughput(Throughput),
-    /// Measure the throughput of one process of each client library. Their drivers must be built.
-    Libraries {
-        /// Update the benchmark page.
-        #[arg(long, conflicts_with = "shards")]
-        publish: bool,
-    },
+    /// Measure each client library, the HTTP API and the command line: the throughput of one process, and the
+    /// cost of a call in small and large crowds. The libraries' drivers must be built.
+    Libraries(Libraries),
     /// Measure the rate and the CPU time of a waiting room's joins, polls and pass checks.
     Rooms {
         /// Waiting visitors, and so the requests of each kind.
@@ -57,6 +55,28 @@ enum Suite {
         #[arg(long, conflicts_with = "shards")]
         publish: bool,
     },
+}
+
+#[derive(Args)]
+struct Libraries {
+    /// Interfaces to measure, comma-separated. Defaults to all.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    interfaces: Vec<Interface>,
+    /// Features to send crowds through, comma-separated. Defaults to all, after the throughput.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    features: Vec<Feature>,
+    /// Measure only the throughput.
+    #[arg(long, conflicts_with = "features")]
+    no_crowds: bool,
+    /// Calls in a large crowd, for the interfaces that need no thread or process for each. A small one has a tenth.
+    #[arg(long, default_value_t = 12_000, value_parser = value_parser!(u32).range(10..=16_000))]
+    calls: u32,
+    /// Confine each library or gateway that carries a crowd to this share of a core. Needs root.
+    #[arg(long, value_parser = value_parser!(u32).range(10..=100))]
+    cpu_percent: Option<u32>,
+    /// Update the benchmark page.
+    #[arg(long, conflicts_with_all = ["shards", "interfaces", "features", "no_crowds", "calls", "cpu_percent"])]
+    publish: bool,
 }
 
 #[derive(Args)]
@@ -103,21 +123,7 @@ fn run(cli: Cli) -> Result<()> {
         Suite::Throughput(options) => {
             throughput(options, &server, cli.rounds, cli.shards, &machine)
         }
-        Suite::Libraries { publish } => {
-            let mut cluster = Cluster::with_defaults(temp_dir(), &server, &[])?;
-            if let Some(shards) = cli.shards {
-                cluster.set_shards(shards.into())?;
-            }
-            let mut repeats = Repeats::default();
-            let table = libraries::measure(cluster, cli.rounds, &mut repeats)?;
-            let stamp = published::stamp(cli.rounds, &repeats, &machine);
-            let table = format!("{table}\n{stamp}");
-            println!("\n{table}");
-            if publish {
-                published::replace(published::PAGE, "libraries", &table)?;
-            }
-            Ok(())
-        }
+        Suite::Libraries(options) => libraries(options, &server, cli.rounds, cli.shards, &machine),
         Suite::Rooms {
             visitors,
             connections,
@@ -153,6 +159,56 @@ fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
+    }
+}
+
+fn libraries(
+    cli: Libraries,
+    server: &Path,
+    rounds: u32,
+    shards: Option<u16>,
+    machine: &str,
+) -> Result<()> {
+    let mut cluster = Cluster::with_defaults(temp_dir(), server, &[])?;
+    if let Some(shards) = shards {
+        cluster.set_shards(shards.into())?;
+    }
+    cluster.start_all()?;
+    let report = |section, table: &str, repeats: &Repeats| {
+        let text = format!("{table}\n{}", published::stamp(rounds, repeats, machine));
+        println!("\n{text}");
+        match cli.publish {
+            true => published::replace(published::PAGE, section, &text),
+            false => Ok(()),
+        }
+    };
+    let interfaces = or_all(&cli.interfaces);
+    if cli.features.is_empty() {
+        let mut repeats = Repeats::default();
+        let table = pairs::measure(&cluster, interfaces, rounds, &mut repeats)?;
+        report("libraries", &table, &repeats)?;
+    }
+    if cli.no_crowds {
+        return Ok(());
+    }
+    let plan = crowds::Plan {
+        interfaces,
+        features: or_all(&cli.features),
+        calls: cli.calls,
+        cpu_percent: cli.cpu_percent,
+        rounds,
+    };
+    let mut repeats = Repeats::default();
+    let results = crowds::measure(&cluster, &plan, &mut repeats).inspect_err(published::block)?;
+    println!("\n{}", results.details());
+    report("crowds", &results.summary(), &repeats)
+}
+
+/// The values of a list option, which stands for all if it is empty.
+fn or_all<T: ValueEnum>(selected: &[T]) -> &[T] {
+    match selected {
+        [] => T::value_variants(),
+        _ => selected,
     }
 }
 

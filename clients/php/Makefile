@@ -5,7 +5,7 @@ export COMPOSER_ALLOW_SUPERUSER := 1
 export COMPOSER_NO_INTERACTION := 1
 PHPUNIT := phpunit --bootstrap vendor/autoload.php --do-not-cache-result --fail-on-warning --fail-on-risky
 # PHP_CodeSniffer 3.7 takes a readonly class for a side effect.
-STYLE := -q --standard=PSR12 --exclude=PSR1.Files.SideEffects src tests
+STYLE := -q --standard=PSR12 --exclude=PSR1.Files.SideEffects src tests ../../bench/php-call.php
 
 .PHONY: lint fix test package
 

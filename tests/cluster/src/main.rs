@@ -2,7 +2,6 @@
 //!
 //! Requires root: each scenario runs in its own network and mount namespaces.
 
-mod cgroup;
 mod delay;
 mod disks;
 mod leaks;

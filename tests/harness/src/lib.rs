@@ -12,6 +12,7 @@
 
 pub mod admin;
 mod certificate;
+mod cgroup;
 pub mod cluster;
 mod crashes;
 pub mod echo_shop;
@@ -32,6 +33,7 @@ mod time;
 pub mod usage;
 
 pub use certificate::Certificate;
+pub use cgroup::Cgroup;
 pub use cluster::Cluster;
 pub use fake::FakeServer;
 pub use gateway::Gateway;

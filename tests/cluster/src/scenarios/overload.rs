@@ -11,12 +11,11 @@ use ticketing_client::{Client, ConfigFile};
 use ticketing_harness::admin::metric;
 use ticketing_harness::process::dying_with_parent;
 use ticketing_harness::usage::{anonymous_kib, cpu_time};
-use ticketing_harness::{Result, millis, secs};
+use ticketing_harness::{Cgroup, Result, millis, secs};
 use ticketing_loadgen::connect::raise_file_limit;
 use ticketing_loadgen::latency::Latencies;
 use ticketing_loadgen::report::Report;
 
-use crate::cgroup::Cgroup;
 use crate::load::{Load, Workload};
 use crate::nodes::Cluster;
 

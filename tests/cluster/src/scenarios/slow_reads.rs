@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use ticketing_core::limits::RECENT_BYTES;
 use ticketing_harness::usage::{inspect, thread_read_bytes};
-use ticketing_harness::{Result, Signal};
+use ticketing_harness::{Cgroup, Result, Signal};
 use ticketing_raftlog::limits::BLOCK_BYTES;
 
-use crate::cgroup::Cgroup;
 use crate::disks::Disk;
 use crate::load::Load;
 use crate::locks::{acquire, hold, release_all};

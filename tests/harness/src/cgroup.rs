@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use ticketing_harness::Result;
+use crate::Result;
 
 /// Short, so that throttling resembles a slow core and not a series of pauses.
 const QUOTA_PERIOD_US: u32 = 10_000;
