@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ticketing_client::limits::MAX_PENDING_MAX;
 use ticketing_client::{
     AcquireError, AcquireOptions, Client, ConfigError, ConfigFile, Dismiss, ErrorCode, Event, Fake,
     FakeFailure, InvalidArgument, Key, LockLost, MaxHolders, NotAcquired, QueuePosition,
@@ -26,6 +27,8 @@ macro_rules! with_ticket {
         }
     };
 }
+
+mod crowd;
 
 /// An error's kind and message.
 struct Failure(&'static str, String);
@@ -69,6 +72,10 @@ async fn main() {
         finishes.insert(fields[0].clone(), finish);
         let driver = Arc::clone(&driver);
         tokio::spawn(async move {
+            if fields[1] == "crowd" {
+                let event = crowd::run(driver.client.clone(), &fields[2..], canceled).await;
+                return println!("{}\t{event}", fields[0]);
+            }
             let result = tokio::select! {
                 result = driver.run(&fields[0], &fields[1], &fields[2..], finished) => result,
                 _ = canceled => Err(Failure("canceled", "the future was dropped".into())),
@@ -87,6 +94,7 @@ fn connect(fake: &Fake) -> Result<Client, ConfigError> {
         [_, flag] if flag == "--fake" => fake.builder(),
         _ => panic!("usage: rust-driver CLIENT_TOML [--fake]"),
     };
+    let builder = builder.max_pending(MAX_PENDING_MAX);
     match std::env::var("DRIVER_HOOK") {
         Ok(behavior) => builder
             .on_event(move |event| hook(&behavior, event))
@@ -132,15 +140,16 @@ impl Driver {
         args: &[String],
         finished: oneshot::Receiver<()>,
     ) -> Result<String, Failure> {
+        let on_queued = |position| print_position(id, position);
         Ok(match command {
             "acquire" => {
-                let held = self.acquire(id, args).await?;
+                let held = acquire(&self.client, args, on_queued).await?;
                 let event = acquired(&held);
                 self.keep(id, held);
                 event
             }
             "scope" => {
-                let held = self.acquire(id, args).await?;
+                let held = acquire(&self.client, args, on_queued).await?;
                 println!("{id}\t{}", acquired(&held));
                 let work = async {
                     finished
@@ -204,50 +213,6 @@ impl Driver {
         })
     }
 
-    async fn acquire(&self, id: &str, args: &[String]) -> Result<Held, AcquireError> {
-        let mut options = AcquireOptions::lease(millis(&args[1]))
-            .wait(millis(&args[0]))
-            .min_work(millis(&args[2]));
-        if args[3].contains("dismissible") {
-            options = options.dismissible();
-        }
-        let has_callback = args[3].contains("on_queued");
-        let queued = |position: QueuePosition| {
-            let wait_ms = position.estimated_wait.map(|it| it.as_millis().to_string());
-            println!(
-                "{id}\tqueued\t{}\t{}",
-                position.ahead,
-                wait_ms.unwrap_or_default()
-            );
-        };
-        if let [mode, key] = &args[4..] {
-            let options = permits(mode).map_or(options.shared(), |count| options.permits(count));
-            let result = match has_callback {
-                true => {
-                    self.client
-                        .acquire_with_position(key, options, queued)
-                        .await
-                }
-                false => self.client.acquire(key, options).await,
-            };
-            return result.map(Held::Key);
-        }
-        let mut keys = Vec::new();
-        for [mode, key] in args[4..].as_chunks().0 {
-            let limited = |count| MaxHolders::permits(count).ok_or(InvalidArgument::Permits(count));
-            keys.push((key, permits(mode).map_or(Ok(MaxHolders::SHARED), limited)?));
-        }
-        let result = match has_callback {
-            true => {
-                self.client
-                    .acquire_mixed_with_position(&keys, options, queued)
-                    .await
-            }
-            false => self.client.acquire_mixed(&keys, options).await,
-        };
-        result.map(Held::Set)
-    }
-
     fn keep(&self, id: &str, held: Held) {
         let mut tickets = self.tickets.lock().expect("lock mutex");
         tickets.insert(id.to_owned(), held);
@@ -257,6 +222,53 @@ impl Driver {
         let mut tickets = self.tickets.lock().expect("lock mutex");
         tickets.remove(id).expect("the ticket is held")
     }
+}
+
+async fn acquire(
+    client: &Client,
+    args: &[String],
+    queued: impl FnMut(QueuePosition) + Send,
+) -> Result<Held, AcquireError> {
+    let mut options = AcquireOptions::lease(millis(&args[1]))
+        .wait(millis(&args[0]))
+        .min_work(millis(&args[2]));
+    if args[3].contains("dismissible") {
+        options = options.dismissible();
+    }
+    let has_callback = args[3].contains("on_queued");
+    if let [mode, key] = &args[4..] {
+        let options = permits(mode).map_or(options.shared(), |count| options.permits(count));
+        let result = match has_callback {
+            true => client.acquire_with_position(key, options, queued).await,
+            false => client.acquire(key, options).await,
+        };
+        return result.map(Held::Key);
+    }
+    let mut keys = Vec::new();
+    for [mode, key] in args[4..].as_chunks().0 {
+        let limited = |count| MaxHolders::permits(count).ok_or(InvalidArgument::Permits(count));
+        keys.push((key, permits(mode).map_or(Ok(MaxHolders::SHARED), limited)?));
+    }
+    let result = match has_callback {
+        true => {
+            client
+                .acquire_mixed_with_position(&keys, options, queued)
+                .await
+        }
+        false => client.acquire_mixed(&keys, options).await,
+    };
+    result.map(Held::Set)
+}
+
+fn print_position(id: &str, position: QueuePosition) {
+    let wait_ms = position
+        .estimated_wait
+        .map(|wait| wait.as_millis().to_string());
+    println!(
+        "{id}\tqueued\t{}\t{}",
+        position.ahead,
+        wait_ms.unwrap_or_default()
+    );
 }
 
 async fn repeat_pairs(client: Client, task: u32, end: Instant) -> Result<u64, Failure> {

@@ -4,6 +4,8 @@ import { once } from "node:events";
 import { createInterface } from "node:readline";
 import * as ticketing from "../src/index.js";
 
+type Key = { key: string; mode: ticketing.Mode };
+
 const tickets = new Map<unknown, ticketing.Ticket>();
 const controllers = new Map<unknown, AbortController>();
 const finishers = new Map<unknown, (result: unknown) => void>();
@@ -30,10 +32,10 @@ function onEvent(event: ticketing.ClientEvent): unknown {
   return process.env.DRIVER_HOOK === "block" && new Promise(() => {});
 }
 
-function parseAcquire(id: unknown, args: string[]): [ticketing.Keys, ticketing.AcquireOptions] {
+function parseAcquire(id: unknown, args: string[]): [Key[], ticketing.AcquireOptions] {
   const controller = new AbortController();
   controllers.set(id, controller);
-  const keys: ticketing.Key[] = [];
+  const keys: Key[] = [];
   for (let index = 4; index < args.length; index += 2) {
     const [mode, key = ""] = args.slice(index);
     keys.push({
@@ -59,6 +61,32 @@ function parseAcquire(id: unknown, args: string[]): [ticketing.Keys, ticketing.A
 function keep(id: unknown, ticket: ticketing.Ticket): void {
   tickets.set(id, ticket);
   emit(id, "acquired", ticket.tokenBigInt, ticket.timeLeftMs, ticket.domain);
+}
+
+/** Starts many calls at once, and counts how they end. */
+async function crowd(client: ticketing.Client, id: unknown, args: string[]): Promise<void> {
+  const [calls, callbackMs] = [Number(args[0]), Number(args[1])];
+  const [patterns, parsed] = parseAcquire(id, args.slice(2));
+  const neverNotified = new Int32Array(new SharedArrayBuffer(4));
+  let positions = 0;
+  const onQueued = () => {
+    positions++;
+    if (callbackMs > 0) Atomics.wait(neverNotified, 0, 0, callbackMs);
+  };
+  const options = { ...parsed, onQueued: parsed.onQueued && onQueued };
+  const lockAndRelease = async (number: string) => {
+    const keys = patterns.map(({ key, mode }) => ({ key: key.replaceAll("#", number), mode }));
+    if (args[5]?.includes("scope")) return client.withLock(keys, options, () => "released");
+    const ticket = await client.acquire(keys, options);
+    return (await ticket.release()) === "released" ? "released" : "not_current";
+  };
+  const counts = new Map<unknown, number>();
+  const call = async (_: unknown, number: number) => {
+    const kind = await lockAndRelease(String(number)).catch((error) => describe(error)[0]);
+    counts.set(kind, (counts.get(kind) ?? 0) + 1);
+  };
+  await Promise.all(Array.from({ length: calls }, call));
+  emit(id, "crowd", positions, ...[...counts].flat());
 }
 
 async function run(client: ticketing.Client, [id, command, ...args]: string[]): Promise<void> {
@@ -125,6 +153,8 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
       await Promise.all(Array.from({ length: Number(args[0]) }, repeat));
       return emit(id, "pairs", pairs);
     }
+    case "crowd":
+      return crowd(client, id, args);
     case "close":
       await client.close();
       return emit(id, "closed");

@@ -130,6 +130,9 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 	case "pairs":
 		tasks, _ := strconv.Atoi(args[0])
 		return d.repeatPairs(ctx, tasks, time.Now().Add(millis(args[1])))
+	case "crowd":
+		calls, _ := strconv.Atoi(args[0])
+		return d.crowd(ctx, calls, millis(args[1]), args[2:])
 	case "close":
 		d.client.Close()
 		return "closed"

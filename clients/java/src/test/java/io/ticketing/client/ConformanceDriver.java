@@ -121,6 +121,7 @@ final class ConformanceDriver {
               .thenRun(() -> emit(id, "ending", ticket.timeLeft().toMillis()));
         }
         case "pairs" -> pairs(id, Integer.parseInt(fields[2]), millis(fields[3]));
+        case "crowd" -> crowd(id, fields);
         case "close" ->
             spawn(id, Executors.callable(client::close)).thenRun(() -> emit(id, "closed"));
         default -> throw new IllegalArgumentException("unknown command " + fields[1]);
@@ -131,18 +132,12 @@ final class ConformanceDriver {
   }
 
   private void acquire(String id, String[] fields) {
+    var args = List.of(fields).subList(2, fields.length);
     var options =
-        AcquireOptions.ofLease(millis(fields[3]))
-            .withWait(millis(fields[2]))
-            .withMinWork(millis(fields[4]))
-            .withDismissible(fields[5].contains("dismissible"))
+        parseOptions(args)
             .withOnQueued(
-                fields[5].contains("on_queued") ? position -> emitPosition(id, position) : null);
-    // This map keeps duplicate keys, for the library to reject.
-    var keys = new IdentityHashMap<String, Mode>();
-    for (int i = 6; i < fields.length; i += 2) {
-      keys.put(fields[i + 1], mode(fields[i]));
-    }
+                args.get(3).contains("on_queued") ? position -> emitPosition(id, position) : null);
+    var keys = parseKeys(args);
     if (fields[1].equals("scope")) {
       scope(id, keys, options);
     } else {
@@ -151,6 +146,14 @@ final class ConformanceDriver {
           call(id, () -> client.acquire(keys, options), () -> client.acquireAsync(keys, options)),
           ticket -> keep(id, ticket));
     }
+  }
+
+  private void crowd(String id, String[] fields) {
+    var args = List.of(fields).subList(4, fields.length);
+    var crowd = new Crowd(client, parseOptions(args), args.get(3), millis(fields[3]));
+    cancels.put(id, crowd::cancel);
+    crowd.summary.thenAccept(summary -> emit(id, "crowd", summary));
+    crowd.start(Integer.parseInt(fields[2]), parseKeys(args), isBlocking);
   }
 
   private void pairs(String id, int tasks, Duration length) {
@@ -282,6 +285,22 @@ final class ConformanceDriver {
         });
   }
 
+  private static AcquireOptions parseOptions(List<String> args) {
+    return AcquireOptions.ofLease(millis(args.get(1)))
+        .withWait(millis(args.get(0)))
+        .withMinWork(millis(args.get(2)))
+        .withDismissible(args.get(3).contains("dismissible"));
+  }
+
+  private static Map<String, Mode> parseKeys(List<String> args) {
+    // This map keeps duplicate keys, for the library to reject.
+    var keys = new IdentityHashMap<String, Mode>();
+    for (int i = 4; i < args.size(); i += 2) {
+      keys.put(args.get(i + 1), mode(args.get(i)));
+    }
+    return keys;
+  }
+
   private static Duration millis(String field) {
     return Duration.ofMillis(Long.parseLong(field));
   }
@@ -316,7 +335,7 @@ final class ConformanceDriver {
     }
   }
 
-  private static Object kindOf(Throwable error) {
+  static Object kindOf(Throwable error) {
     if (error instanceof TicketingException e) {
       return e.outcome();
     }
