@@ -8,9 +8,12 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
+from itertools import chain
 from queue import SimpleQueue
 
 import ticketing_client as ticketing
@@ -29,11 +32,45 @@ tickets = {}
 works = {}
 # The task or thread of each acquire that can still be canceled.
 pending = {}
+# The keys in `pending` of each blocking crowd's calls.
+crowds = {}
 pending_lock = threading.RLock()
 
 
 class WorkError(Exception):
     outcome = "work_failed"
+
+
+class Crowd:
+    """The arguments of a `crowd` command, parsed once for all its calls."""
+
+    def __init__(self, client, calls, callback_ms, wait, lease, min_work, options, *keys):
+        self.numbers = range(int(calls))
+        self.is_scoped = "scope" in options
+        self._client = client
+        self._keys = list(zip(keys[::2], keys[1::2], strict=True))
+        self._options = parse_options(wait, lease, min_work, options, self._on_queued)
+        self._callback_s = int(callback_ms) / 1000
+        self._positions = 0
+
+    def acquire(self, number):
+        keys = [with_mode(mode, key.replace("#", str(number))) for mode, key in self._keys]
+        return self._client.acquire(keys if len(keys) > 1 else keys[0], **self._options)
+
+    def summary(self, results):
+        """Each result is that of a release, or an exception."""
+        return self._positions, *chain.from_iterable(Counter(map(kind_of, results)).items())
+
+    def _on_queued(self, _position):
+        self._positions += 1
+        if self._callback_s:
+            time.sleep(self._callback_s)
+
+
+def kind_of(result):
+    if isinstance(result, bool):
+        return "released" if result else "not_current"
+    return "canceled" if isinstance(result, asyncio.CancelledError) else result.outcome
 
 
 def emit(*fields):
@@ -76,6 +113,16 @@ def with_mode(mode, key):
     return ticketing.Shared(key) if mode == "shared" else ticketing.Permits(key, int(mode))
 
 
+def parse_options(wait, lease, min_work, options, on_queued):
+    return {
+        "wait": millis(wait),
+        "lease": millis(lease),
+        "min_work": millis(min_work),
+        "dismissible": "dismissible" in options,
+        "on_queued": on_queued if "on_queued" in options else None,
+    }
+
+
 def acquire(client, id, wait, lease, min_work, options, *keys):
     def on_queued(position):
         wait = position.estimated_wait
@@ -83,11 +130,7 @@ def acquire(client, id, wait, lease, min_work, options, *keys):
 
     return client.acquire(
         map(with_mode, keys[::2], keys[1::2]),
-        wait=millis(wait),
-        lease=millis(lease),
-        min_work=millis(min_work),
-        dismissible="dismissible" in options,
-        on_queued=on_queued if "on_queued" in options else None,
+        **parse_options(wait, lease, min_work, options, on_queued),
     )
 
 
@@ -155,6 +198,51 @@ def repeat_pairs(client, task, end):
     return pairs
 
 
+async def call_in_crowd_async(crowd, number):
+    if not crowd.is_scoped:
+        return await (await crowd.acquire(number)).release()
+    async with crowd.acquire(number):
+        return True
+
+
+async def run_crowd_async(id, crowd):
+    tasks = [asyncio.create_task(call_in_crowd_async(crowd, number)) for number in crowd.numbers]
+    results = asyncio.gather(*tasks, return_exceptions=True)
+    # Canceling this cancels the tasks.
+    pending[id] = results
+    with suppress(asyncio.CancelledError):
+        await results
+    return [
+        asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+        for task in tasks
+    ]
+
+
+def run_crowd(id, crowd, started):
+    gate, begun, results = threading.Event(), SimpleQueue(), SimpleQueue()
+    crowds[id] = [(id, number) for number in crowd.numbers]
+
+    def call(number):
+        gate.wait()
+        try:
+            start = partial(crowd.acquire, number)
+            ticket = acquire_on_thread((id, number), start, partial(begun.put, None))
+            if not crowd.is_scoped:
+                return ticket.release()
+            with ticket:
+                return True
+        except (ticketing.TicketingError, asyncio.CancelledError) as error:
+            return error
+
+    for number in crowd.numbers:
+        threading.Thread(target=lambda n: results.put(call(n)), args=[number], daemon=True).start()
+    gate.set()
+    for _ in crowd.numbers:
+        begun.get()
+    started.set()
+    return [results.get() for _ in crowd.numbers]
+
+
 async def execute_async(client, id, command):
     with reporting(id):
         match command:
@@ -175,6 +263,9 @@ async def execute_async(client, id, command):
                 end = time.monotonic() + int(ms) / 1000
                 loops = (repeat_pairs_async(client, task, end) for task in range(int(tasks)))
                 emit(id, "pairs", sum(await asyncio.gather(*loops)))
+            case ["crowd", *arguments]:
+                crowd = Crowd(client, *arguments)
+                emit(id, "crowd", *crowd.summary(await run_crowd_async(id, crowd)))
             case ["close"]:
                 await client.aclose()
                 emit(id, "closed")
@@ -182,15 +273,23 @@ async def execute_async(client, id, command):
                 emit(id, "released" if await release(client, command) else "not_current")
 
 
-def acquire_on_thread(client, id, arguments, started):
+def acquire_on_thread(id, start, on_cancelable):
     """Let `cancel` raise an exception in this thread, as Ctrl-C does in the main thread."""
     try:
         pending[id] = ctypes.c_ulong(threading.get_ident())
-        started.set()
-        return acquire(client, id, *arguments)
+        on_cancelable()
+        return start()
     finally:
         with pending_lock:
             pending.pop(id, None)
+
+
+def cancel_on_threads(ids):
+    error = ctypes.py_object(asyncio.CancelledError)
+    with pending_lock:
+        for id in ids:
+            if thread := pending.pop(id, None):
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, error)
 
 
 def start_thread_between_cancels(function, args):
@@ -207,22 +306,20 @@ def start_thread_between_cancels(function, args):
 
 
 def execute_blocking(client, id, command, started):
-    if command[0] not in ("acquire", "scope"):
+    if command[0] not in ("acquire", "scope", "crowd"):
         started.set()
+    start = partial(acquire, client, id, *command[1:])
     with reporting(id):
         match command:
-            case ["acquire", *arguments]:
-                keep(id, acquire_on_thread(client, id, arguments, started))
-            case ["scope", *arguments]:
-                with acquire_on_thread(client, id, arguments, started) as ticket:
+            case ["acquire", *_]:
+                keep(id, acquire_on_thread(id, start, started.set))
+            case ["scope", *_]:
+                with acquire_on_thread(id, start, started.set) as ticket:
                     keep(id, ticket)
                     works[id].result()
                 emit(id, "done")
             case ["cancel", target]:
-                with pending_lock:
-                    if thread := pending.pop(target, None):
-                        error = ctypes.py_object(asyncio.CancelledError)
-                        ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, error)
+                cancel_on_threads(crowds.get(target, [target]))
             case ["ending", target, margin]:
                 tickets[target].ending(millis(margin))
                 emit(id, "ending", int(tickets[target].time_left() * 1000))
@@ -233,6 +330,9 @@ def execute_blocking(client, id, command, started):
                         lambda task: repeat_pairs(client, task, end), range(int(tasks))
                     )
                     emit(id, "pairs", sum(counts))
+            case ["crowd", *arguments]:
+                crowd = Crowd(client, *arguments)
+                emit(id, "crowd", *crowd.summary(run_crowd(id, crowd, started)))
             case ["close"]:
                 client.close()
                 emit(id, "closed")
