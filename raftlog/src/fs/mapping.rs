@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use memmap2::{Advice, Mmap};
 
+use super::os::{Handle, handle};
+
 /// Linux cuts a request to read ahead short at the device's limit, which is 128 KiB by default.
 const PREFETCH_STEP_BYTES: usize = 128 << 10;
 
@@ -23,14 +25,14 @@ const PREFETCH_STEP_BYTES: usize = 128 << 10;
 /// - Tools that inspect a running node's log read copies instead of mapping it.
 #[derive(Debug)]
 pub(crate) enum Mapping {
-    Os(Mmap),
+    Os(Handle<Mmap>),
     Memory(Arc<Pages>, Arc<Usage>),
 }
 
 impl Mapping {
     pub(super) fn of_file(file: &std::fs::File) -> io::Result<Self> {
         // SAFETY: see the rules above.
-        unsafe { Mmap::map(file) }.map(Self::Os)
+        unsafe { Mmap::map(file) }.map(|map| Self::Os(handle(map)))
     }
 
     /// The first `bytes` bytes of the file.

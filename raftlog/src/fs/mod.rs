@@ -1,12 +1,14 @@
 //! The file system below the log: the operating system's, or [`MemFs`] in tests and the simulator.
 //!
-//! Every method blocks. A new, renamed or removed name is durable only after [`Fs::sync_dir`].
+//! Every method blocks. A new, renamed or removed name is durable only after [`Fs::sync_dir`]. Dropping a
+//! [`File`] blocks too, unless a [`CleanupQueue`] defers it.
 #![allow(
     clippy::missing_errors_doc,
     reason = "each method fails like its system call"
 )]
 
 mod calls;
+mod cleanup;
 mod mapping;
 mod memory;
 mod os;
@@ -17,7 +19,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use calls::{CallCounter, counted};
+pub use calls::{CallCounter, CallProgress, counted, counted_cleanup};
+pub use cleanup::CleanupQueue;
+use cleanup::{Job, Vacancy, retry_after_cleanup};
 pub(crate) use mapping::Mapping;
 pub use memory::{MemFs, PowerLossReport};
 
@@ -137,17 +141,17 @@ impl Fs {
     }
 
     pub fn open(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, OpenMode::Read)
+        self.open_as(path, OpenMode::Read)
     }
 
     /// Opens an existing file for reading and writing.
     pub fn open_for_writing(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, OpenMode::Write)
+        self.open_as(path, OpenMode::Write)
     }
 
     /// Creates or truncates a file and opens it for reading and writing.
     pub fn create(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, OpenMode::Truncate)
+        self.open_as(path, OpenMode::Truncate)
     }
 
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -205,6 +209,19 @@ impl Fs {
         }
     }
 
+    /// Like [`Fs::remove_if_present`], but a [`CleanupQueue`] can defer the unlink. The file is then renamed at once,
+    /// to a temporary name that recovery deletes.
+    pub(crate) fn discard(&self, path: &Path) -> io::Result<()> {
+        let temp_path = path.with_added_extension("new");
+        match Vacancy::find() {
+            Some(vacancy) if self.rename(path, &temp_path).is_ok() => {
+                vacancy.fill(Job::Remove(self.clone(), temp_path));
+                Ok(())
+            }
+            _ => self.remove_if_present(path),
+        }
+    }
+
     /// Measures the file system that holds `dir`.
     pub fn space(&self, dir: &Path) -> io::Result<Space> {
         self.0.space(dir)
@@ -226,7 +243,7 @@ impl Fs {
 
     /// Like [`Fs::create`], but never truncates.
     pub(crate) fn open_or_create(&self, path: &Path) -> io::Result<File> {
-        self.0.open(path, OpenMode::Create)
+        self.open_as(path, OpenMode::Create)
     }
 
     /// Reads whole blocks with direct I/O, if the file system supports it. The page cache could
@@ -254,6 +271,10 @@ impl Fs {
     pub(crate) fn stat(&self, path: &Path) -> io::Result<Stat> {
         self.0.stat(path)
     }
+
+    fn open_as(&self, path: &Path, access: OpenMode) -> io::Result<File> {
+        retry_after_cleanup(|| self.0.open(path, access))
+    }
 }
 
 impl File {
@@ -263,7 +284,7 @@ impl File {
 
     /// Writes all of `bytes` at `offset`.
     pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.0.write_at(bytes, offset)
+        retry_after_cleanup(|| self.0.write_at(bytes, offset))
     }
 
     /// The file's size in bytes.
@@ -317,7 +338,7 @@ impl File {
 
     /// `fallocate`. May fail with [`io::ErrorKind::Unsupported`].
     pub(crate) fn allocate(&self, size: u64) -> io::Result<()> {
-        self.0.allocate(size)
+        retry_after_cleanup(|| self.0.allocate(size))
     }
 
     /// `flock`. Fails with [`io::ErrorKind::WouldBlock`] on a conflict.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 
-use super::calls::{self, CountOnDrop};
+use super::calls::{self, CountedDrop};
+use super::cleanup::Deferred;
 use super::{File, FileId, FileSystem, Lock, Mapping, OpenFile, OpenMode, Space, Stat};
 
 /// Owner-only, because the files contain clients' data.
@@ -27,12 +28,16 @@ struct Anchor {
     _descriptor: File,
 }
 
-/// Closing a file can block too. Fields are dropped in order, so the outer two count that call.
 #[derive(Debug)]
 struct OsFile {
-    _before: CountOnDrop,
-    file: fs::File,
-    _after: CountOnDrop,
+    file: Handle<fs::File>,
+}
+
+/// Holds a kernel object whose release can block.
+pub(super) type Handle<T> = Deferred<CountedDrop<T>>;
+
+pub(super) fn handle<T: Send>(value: T) -> Handle<T> {
+    Deferred::new(CountedDrop::new(value))
 }
 
 impl OsFs {
@@ -65,11 +70,7 @@ impl FileSystem for OsFs {
             .truncate(access == OpenMode::Truncate)
             .mode(FILE_MODE)
             .open(self.resolve(path))?;
-        Ok(File(Arc::new(OsFile {
-            _before: CountOnDrop,
-            file,
-            _after: CountOnDrop,
-        })))
+        Ok(File(Arc::new(OsFile { file: handle(file) })))
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
@@ -80,17 +81,15 @@ impl FileSystem for OsFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let _call = calls::begin();
-        fs::File::open(self.resolve(dir))?
-            .sync_all()
-            .map_err(failed_sync)
+        self.open(dir, OpenMode::Read)?.sync()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let _call = calls::begin();
-        fs::read_dir(self.resolve(dir))?
-            .map(|entry| Ok(dir.join(entry?.file_name())))
-            .collect()
+        let mut entries = calls::counted(|| fs::read_dir(self.resolve(dir)))?;
+        let paths = (&mut entries).map(|entry| Ok(dir.join(entry?.file_name())));
+        let paths = calls::counted(|| paths.collect());
+        drop(handle(entries));
+        paths
     }
 
     fn stat(&self, path: &Path) -> io::Result<Stat> {
@@ -108,8 +107,7 @@ impl FileSystem for OsFs {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let _call = calls::begin();
-        fs::remove_file(self.resolve(path))
+        calls::counted_cleanup(|| fs::remove_file(self.resolve(path)))
     }
 
     fn space(&self, dir: &Path) -> io::Result<Space> {
@@ -160,7 +158,7 @@ impl OpenFile for OsFile {
 
     fn allocate(&self, size: u64) -> io::Result<()> {
         let _call = calls::begin();
-        match fallocate(&self.file, FallocateFlags::empty(), 0, size) {
+        match fallocate(&**self.file, FallocateFlags::empty(), 0, size) {
             Err(rustix::io::Errno::OPNOTSUPP) => Err(io::ErrorKind::Unsupported.into()),
             result => Ok(result?),
         }
@@ -182,7 +180,7 @@ impl OpenFile for OsFile {
             Lock::Shared => FlockOperation::NonBlockingLockShared,
             Lock::Exclusive => FlockOperation::NonBlockingLockExclusive,
         };
-        Ok(flock(&self.file, operation)?)
+        Ok(flock(&**self.file, operation)?)
     }
 
     fn map(&self) -> io::Result<Mapping> {

@@ -49,7 +49,7 @@ pub(crate) fn list(fs: &Fs, dir: &Path) -> io::Result<Vec<LogIndex>> {
 /// own snapshot while installing a received one.
 pub(crate) fn remove_older(fs: &Fs, dir: &Path, index: LogIndex) -> io::Result<()> {
     for older in list(fs, dir)?.into_iter().filter(|older| *older < index) {
-        fs.remove_if_present(&path_of(dir, older))?;
+        fs.discard(&path_of(dir, older))?;
     }
     fs.sync_dir(dir)
 }

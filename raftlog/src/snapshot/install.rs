@@ -78,7 +78,7 @@ impl InstallSpec {
             }
         }
         writer.finish()?;
-        fs.remove_if_present(&self.received)?;
+        fs.discard(&self.received)?;
         SnapshotReader::open(fs, &self.dir, self.cluster_id, last.index)
             .map(Some)
             .map_err(to_io_error)

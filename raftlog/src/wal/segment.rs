@@ -368,7 +368,7 @@ pub(crate) fn await_writes(fs: &Fs, log_dir: &Path, timeout: Duration) -> Result
 /// Deletes segments in order, syncing after each, so a power loss cannot leave a hole in the log.
 pub(crate) fn remove_oldest_first(fs: &Fs, dir: &Path, ids: &[SegmentId]) -> io::Result<()> {
     for segment_id in ids {
-        fs.remove_if_present(&dir.join(file_name(*segment_id)))?;
+        fs.discard(&dir.join(file_name(*segment_id)))?;
         fs.sync_dir(dir)?;
     }
     Ok(())

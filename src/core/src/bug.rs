@@ -198,6 +198,10 @@ ticketing_raftlog::injected_bugs! {
     StuckLeaderStays,
     /// The consensus thread itself reads the entries that are no longer in memory.
     ReadsOnExecutor,
+    /// The consensus thread itself closes the files that it drops.
+    ClosesOnExecutor,
+    /// A slow close or unlink counts as a hung disk as early as any other call.
+    BlamesSlowCleanup,
 
     // A single node's dropped writes
     /// Keys are granted although a dropped write may hold their leases.

@@ -233,6 +233,9 @@ pub const DISK_RECOVERY_MS: u64 = 3 * DIR_CHECK_MS;
 /// How often the replica checks whether a repair can proceed.
 pub const REPAIR_POLL_MS: u64 = 100;
 
+/// The most helper threads that close and delete files at once. If each call takes 3 s, they complete ten a second.
+pub const CLEANUP_THREADS_MAX: usize = 32;
+
 /// Delay before retrying a snapshot that failed on a full disk.
 pub const SNAPSHOT_RETRY_MS: u64 = 1_000;
 

@@ -101,8 +101,9 @@ const _: () = assert!(
 /// Threads per executor, at most: its own, and glommio's blocking thread.
 pub const THREADS_PER_EXECUTOR: usize = 2;
 /// Threads that a node needs besides its executors: helpers for the disk and for dials, io_uring
-/// workers, the admin server, its audit log, the watchdog and the config check.
-pub const THREADS_RESERVE: usize = 20 + ADMIN_HELPERS;
+/// workers, the admin server, its audit log, the watchdog and the config check. Slow cleanup must not take
+/// their threads.
+pub const THREADS_RESERVE: usize = 20 + ADMIN_HELPERS + CLEANUP_THREADS_MAX;
 
 /// Open files reserved for log segments, peers and the admin address.
 pub const OPEN_FILES_RESERVE: u64 = 336;

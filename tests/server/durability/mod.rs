@@ -5,4 +5,5 @@ mod disk_errors;
 mod dropped_writes;
 mod full_disk;
 mod scrub;
+mod slow_cleanup;
 mod snapshots;

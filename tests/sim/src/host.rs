@@ -122,6 +122,8 @@ pub struct Host {
     pub appends_from_us: Us,
     /// When that hang began, or the process started if that was later.
     pub hung_since_us: Us,
+    /// When the last slow disk operation ends. Cleanup does not count.
+    pub slow_until_us: Us,
     /// Whether an I/O error has been injected since the process started.
     pub disk_fails: bool,
     /// Whether any start has succeeded.
@@ -225,6 +227,7 @@ impl Host {
             hang_max_us: Us::MAX,
             appends_from_us: 0,
             hung_since_us: 0,
+            slow_until_us: 0,
             disk_fails: false,
             has_run: false,
         }

@@ -150,6 +150,8 @@ mutants! {
         ReadyWhileLogStalls => SlowDisks,
         StuckLeaderStays => StuckLeader,
         ReadsOnExecutor => Crashes,
+        ClosesOnExecutor => Any,
+        BlamesSlowCleanup => Any,
         GrantsDuringWait => DroppedWrites,
         RestartEndsWait => DroppedWrites,
         WaitTrustsEarlierBoot => DroppedWrites,

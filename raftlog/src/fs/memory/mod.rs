@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::io::Errno;
 
 use self::inode::Inode;
+use super::cleanup::Deferred;
 use super::mapping::Usage;
 use super::{File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, OpenMode, Space, Stat};
 use crate::limits::BLOCK_BYTES;
@@ -70,6 +71,13 @@ struct MemFile {
     descriptor: u64,
     inode: InodeId,
     access: OpenMode,
+    _close: Deferred<CloseOnDrop>,
+}
+
+#[derive(Debug)]
+struct CloseOnDrop {
+    disk: MemFs,
+    descriptor: u64,
 }
 
 impl MemFs {
@@ -224,6 +232,10 @@ impl FileSystem for MemFs {
             descriptor,
             inode,
             access,
+            _close: Deferred::new(CloseOnDrop {
+                disk: self.clone(),
+                descriptor,
+            }),
         })))
     }
 
@@ -367,9 +379,11 @@ impl OpenFile for MemFile {
     }
 }
 
-impl Drop for MemFile {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.disk.lock().open.remove(&self.descriptor);
+        let mut disk = self.disk.lock();
+        disk.usage.operations.fetch_add(1, Ordering::Relaxed);
+        disk.open.remove(&self.descriptor);
     }
 }
 

@@ -29,9 +29,11 @@ use std::sync::Arc;
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
 use ticketing_raftlog::{BootTime, Durability, Log, LogIndex, Opened};
 
+use crate::bug;
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
 use crate::channels::{Doorbell, Receiver, Sender};
+use crate::disk::disk_error;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::CONSENSUS_BYTES_WAITING;
 use crate::locks::{ProposalOutcome, Refusal};
@@ -54,6 +56,7 @@ pub use raft::RaftEvent;
 use shutdown::Shutdown;
 use storage::DiskSpace;
 use storage::allocator::SegmentAllocator;
+use storage::cleaner::Cleaner;
 use storage::dir_monitor::DirMonitor;
 pub use storage::disk::{Action, DiskDone, DiskOp};
 use storage::disk::{Actions, Done};
@@ -133,6 +136,7 @@ pub struct Replica {
     snapshots: Snapshots,
     scrubber: Scrubber,
     dir: DirMonitor,
+    cleaner: Cleaner,
     health: HealthMonitor,
     restore: Restore,
     shutdown: Shutdown,
@@ -228,6 +232,7 @@ impl Replica {
                 opened.snapshot.as_ref().map(|reader| reader.meta()),
             ),
             dir: DirMonitor::new(now.ms(), opened.data_dir, setup.scrub.interval_ms),
+            cleaner: Cleaner::default(),
             health: HealthMonitor::new(now.ms(), node_id, setup.disk_timeout_ms),
             restore: Restore::new(opened.snapshot),
             shutdown: Shutdown::default(),
@@ -238,7 +243,7 @@ impl Replica {
             now,
             from_shards: setup.from_shards,
             completed: VecDeque::new(),
-            actions: Actions::default(),
+            actions: Actions::new(setup.disk_timeout_ms),
             outputs: Vec::new(),
             trace: None,
             doorbell: setup.doorbell,
@@ -252,6 +257,103 @@ impl Replica {
     /// # Errors
     /// The node must exit. Do not call the replica again.
     pub fn turn(&mut self, now: Now) -> Result<(), FatalError> {
+        // The turn may drop the last reference to a file, and must not wait for its close.
+        let cleanup = self.actions.cleanup.clone();
+        match bug::ClosesOnExecutor.injected() {
+            true => self.handle_events(now)?,
+            false => cleanup.defer(usize::MAX, || self.handle_events(now))?,
+        }
+        self.cleaner
+            .turn(now.ms(), cleanup.waiting(), &mut self.actions);
+        Ok(())
+    }
+
+    /// Queues the result of a disk operation. The driver must then call [`Replica::turn`].
+    pub fn disk_done(&mut self, done: DiskDone) {
+        self.completed.push_back(done);
+    }
+
+    /// The next action for the driver. Drain these after every turn.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop()
+    }
+
+    /// When the next turn is due if no event arrives, in milliseconds on the process clock.
+    #[must_use]
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        let now_ms = self.now.ms();
+        // Raft is not ticked while the log is closing, so its timers would stay overdue.
+        let cluster = self.cluster.as_ref().filter(|_| self.writer.is_open());
+        let deadlines = [
+            // A shard does not wake the replica when it frees capacity in a full channel.
+            self.dispatcher.has_backlog().then_some(now_ms + 1),
+            self.writer.next_deadline_ms(),
+            self.allocator.next_deadline_ms(),
+            self.snapshots.next_deadline_ms(now_ms),
+            self.scrubber.next_deadline_ms(now_ms),
+            self.dir.next_deadline_ms(),
+            self.cleaner.next_deadline_ms(),
+            Some(self.health.next_deadline_ms()),
+            self.lease_clock.next_deadline_ms(),
+            (self.dropped_writes.as_ref()).and_then(DroppedWrites::next_deadline_ms),
+            cluster.and_then(Cluster::next_deadline_ms),
+            cluster.map(|_| self.core.next_deadline_ms()),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Whether graceful shutdown is complete. It does not wait for cleanup, which the next start finishes.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        // The last check of the directory follows the closing of the log, and may start repairs.
+        let is_saving = self.writer.store().is_none()
+            || self
+                .cluster
+                .as_ref()
+                .is_some_and(|it| it.peers.saved_file().is_none());
+        self.dir.is_finished()
+            && !is_saving
+            && !self.dispatcher.has_backlog()
+            && !self.snapshots.is_busy()
+    }
+
+    /// Drops the replica without blocking. Its files may stay open until the process exits.
+    pub fn abandon(self) {
+        let cleanup = self.actions.cleanup.clone();
+        cleanup.defer(usize::MAX, || drop(self));
+        std::mem::forget(cleanup);
+    }
+
+    /// The peer connections, whose bytes the driver moves. `None` in single mode.
+    pub fn peers_mut(&mut self) -> Option<&mut Peers> {
+        self.cluster.as_mut().map(|cluster| &mut cluster.peers)
+    }
+
+    /// The Raft state.
+    #[must_use]
+    pub fn core(&self) -> &Core {
+        &self.core
+    }
+
+    /// The part of the log that has been written.
+    #[must_use]
+    pub fn log(&self) -> &Log {
+        self.writer.log()
+    }
+
+    /// The memory of the cache of recent entries, at most [`Setup::cache_bytes`].
+    #[must_use]
+    pub fn cached_bytes(&self) -> usize {
+        self.writer.tail().cached_bytes()
+    }
+
+    /// Whether this node is the leader and serves clients.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.leadership.is_ready()
+    }
+
+    fn handle_events(&mut self, now: Now) -> Result<(), FatalError> {
         self.now = now;
         self.actions
             .in_flight
@@ -284,83 +386,6 @@ impl Replica {
         self.maintain_cluster()?;
         self.publish();
         Ok(())
-    }
-
-    /// Queues the result of a disk operation. The driver must then call [`Replica::turn`].
-    pub fn disk_done(&mut self, done: DiskDone) {
-        self.completed.push_back(done);
-    }
-
-    /// The next action for the driver. Drain these after every turn.
-    pub fn poll_action(&mut self) -> Option<Action> {
-        self.actions.pop()
-    }
-
-    /// When the next turn is due if no event arrives, in milliseconds on the process clock.
-    #[must_use]
-    pub fn next_deadline_ms(&self) -> Option<u64> {
-        let now_ms = self.now.ms();
-        // Raft is not ticked while the log is closing, so its timers would stay overdue.
-        let cluster = self.cluster.as_ref().filter(|_| self.writer.is_open());
-        let deadlines = [
-            // A shard does not wake the replica when it frees capacity in a full channel.
-            self.dispatcher.has_backlog().then_some(now_ms + 1),
-            self.writer.next_deadline_ms(),
-            self.allocator.next_deadline_ms(),
-            self.snapshots.next_deadline_ms(now_ms),
-            self.scrubber.next_deadline_ms(now_ms),
-            self.dir.next_deadline_ms(),
-            Some(self.health.next_deadline_ms()),
-            self.lease_clock.next_deadline_ms(),
-            (self.dropped_writes.as_ref()).and_then(DroppedWrites::next_deadline_ms),
-            cluster.and_then(Cluster::next_deadline_ms),
-            cluster.map(|_| self.core.next_deadline_ms()),
-        ];
-        deadlines.into_iter().flatten().min()
-    }
-
-    /// Whether graceful shutdown is complete.
-    #[must_use]
-    pub fn is_stopped(&self) -> bool {
-        // The last check of the directory follows the closing of the log, and may start repairs.
-        let is_saving = self.writer.store().is_none()
-            || self
-                .cluster
-                .as_ref()
-                .is_some_and(|it| it.peers.saved_file().is_none());
-        self.dir.is_finished()
-            && !is_saving
-            && !self.dispatcher.has_backlog()
-            && !self.snapshots.is_busy()
-    }
-
-    /// The peer connections, whose bytes the driver moves. `None` in single mode.
-    pub fn peers_mut(&mut self) -> Option<&mut Peers> {
-        self.cluster.as_mut().map(|cluster| &mut cluster.peers)
-    }
-
-    /// The Raft state.
-    #[must_use]
-    pub fn core(&self) -> &Core {
-        &self.core
-    }
-
-    /// The part of the log that has been written.
-    #[must_use]
-    pub fn log(&self) -> &Log {
-        self.writer.log()
-    }
-
-    /// The memory of the cache of recent entries, at most [`Setup::cache_bytes`].
-    #[must_use]
-    pub fn cached_bytes(&self) -> usize {
-        self.writer.tail().cached_bytes()
-    }
-
-    /// Whether this node is the leader and serves clients.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.leadership.is_ready()
     }
 
     fn handle_disk_done(&mut self, done: Done) -> Result<(), FatalError> {
@@ -411,6 +436,10 @@ impl Replica {
             Done::StoreChunk(stored) => return self.chunk_stored(stored),
             Done::Install { snapshot, result } => return self.installed(snapshot, result),
             Done::RestoreReserve => None,
+            Done::CleanUp(result) => {
+                self.cleaner.done();
+                return result.map_err(|error| disk_error(&error, "deleting an obsolete file"));
+            }
             Done::SaveCommitTimes(result) => {
                 self.lease_clock.saved(self.now, result);
                 None

@@ -74,7 +74,8 @@ pub(super) fn run(
         }
         driver.start_actions();
         if driver.replica.is_stopped() {
-            return;
+            driver.appender.close_segment();
+            return driver.replica.abandon();
         }
         driver.wait();
     }

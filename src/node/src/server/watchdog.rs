@@ -108,8 +108,8 @@ impl ExecutorProbe {
     }
 }
 
-/// Times the few file system calls that the consensus thread makes itself: closing files, and
-/// appending under memory durability. A blocked replica cannot report them.
+/// Times the appends that the consensus thread makes itself under memory durability. A blocked replica cannot
+/// report them.
 #[derive(Default)]
 struct BlockedCall {
     number: Option<u64>,

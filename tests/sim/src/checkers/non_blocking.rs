@@ -2,7 +2,7 @@
 
 use super::Check;
 
-/// Checks the number of file system calls and accesses to a mapping in one turn.
+/// Checks the number of file system calls, closes included, and accesses to a mapping in one turn.
 pub fn turn(node: usize, operations: u64) -> Check {
     match operations {
         0 => Ok(()),

@@ -1,7 +1,9 @@
-//! `ticketing status` reports a node as serving only while it knows a leader, and reports every
-//! hung disk operation. A node whose appends hang is not ready.
+//! `ticketing status` reports a node as serving only while it knows a leader, and reports a hung
+//! disk exactly if an operation hangs. A node whose appends hang is not ready.
 
-use ticketing_core::limits::{DIR_CHECK_MS, DISK_TIMEOUT_MS_DEFAULT, HEALTH_CHECK_MS};
+use ticketing_core::limits::{
+    DIR_CHECK_MS, DISK_RECOVERY_MS, DISK_TIMEOUT_MS_DEFAULT, HEALTH_CHECK_MS,
+};
 use ticketing_core::metrics::health::Problem;
 use ticketing_core::replica::DiskOpKind;
 
@@ -14,6 +16,10 @@ use crate::world::events::Us;
 const HUNG_REPORTED_US: Us = (DISK_TIMEOUT_MS_DEFAULT + 2 * HEALTH_CHECK_MS) * MS;
 /// The time for which a node stays ready while an append hangs, and a margin.
 const STALL_REPORTED_US: Us = 11 * DISK_TIMEOUT_MS_DEFAULT * MS;
+/// An operation that takes this long may be reported. It can consist of two such delays.
+pub const SLOW_OP_US: Us = DISK_TIMEOUT_MS_DEFAULT / 3 * MS;
+/// The time for which a node reports an operation that has ended, and a margin.
+const HUNG_REMEMBERED_US: Us = (DISK_RECOVERY_MS + 2 * HEALTH_CHECK_MS) * MS;
 
 pub fn published(node: usize, process: &Process) -> Check {
     if process.view.get().phase() == "serving" && process.replica.core().leader().is_none() {
@@ -50,6 +56,12 @@ pub fn hung_disk(node: usize, host: &Host, now_us: Us) -> Check {
                 && !process.counters.health.get().contains(Problem::DiskHung) =>
         {
             Err(format!("node {node} does not report its hung disk"))
+        }
+        Some(process)
+            if process.counters.health.get().contains(Problem::DiskHung)
+                && now_us > host.slow_until_us.saturating_add(HUNG_REMEMBERED_US) =>
+        {
+            Err(format!("node {node} reports a hung disk without cause"))
         }
         _ => Ok(()),
     }

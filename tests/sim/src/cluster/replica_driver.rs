@@ -6,7 +6,7 @@ use ticketing_core::fatal::FatalError;
 use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
 use ticketing_core::peers::wire::{Body, Parsed, parse};
 use ticketing_core::peers::{self, ConnectionId};
-use ticketing_core::replica::{Action, DiskDone, DiskOpKind, RaftEvent};
+use ticketing_core::replica::{Action, DiskDone, DiskOp, DiskOpKind, RaftEvent};
 use ticketing_raftlog::raft::{self, Output, Role};
 
 use super::sim::{Event, Sim};
@@ -16,6 +16,8 @@ use crate::host::{PendingOp, SocketId, host_at};
 use crate::plan::{Fault, MS, SECOND};
 use crate::world::events::Us;
 use crate::world::network::Block;
+
+const SLOW_CLEANUP_US: Us = 3 * SECOND;
 
 impl Sim {
     pub fn run_replica(&mut self, host: usize) -> Result<(), FatalError> {
@@ -82,6 +84,7 @@ impl Sim {
                         || append.run(),
                     );
                 }
+                Action::Disk(op) if op.is_cleanup() => self.start_cleanup(host, op),
                 Action::Disk(op) => {
                     if self.rng.chance(100) {
                         delay_us += self.rng.below(50 * MS);
@@ -146,12 +149,30 @@ impl Sim {
             false if kind == DiskOpKind::WriteLog => now_us.max(machine.appends_from_us),
             false => now_us,
         };
+        if begin_us + delay_us >= now_us + status::SLOW_OP_US {
+            let slow_until_us = &mut self.hosts[host].slow_until_us;
+            *slow_until_us = (begin_us + delay_us).max(*slow_until_us);
+        }
         let (hung_us, run) = (now_us..begin_us, Box::new(op));
         self.process(host)
             .disk_ops
             .insert(id, PendingOp { kind, hung_us, run });
         self.events
             .at(begin_us + delay_us, Event::DiskOp { host, id });
+    }
+
+    /// Cleanup is often slow, whatever the other faults. Nothing may wait for it, or report it as a hung disk.
+    fn start_cleanup(&mut self, host: usize, op: DiskOp) {
+        let delay_us = match self.rng.chance(300) {
+            true => self.rng.below(SLOW_CLEANUP_US),
+            false => 1,
+        };
+        let (id, kind) = (self.rng.draw(), op.kind());
+        let (hung_us, run) = (0..0, Box::new(|| op.run()));
+        self.process(host)
+            .disk_ops
+            .insert(id, PendingOp { kind, hung_us, run });
+        self.events.after(delay_us, Event::DiskOp { host, id });
     }
 
     pub fn run_disk_op(&mut self, host: usize, id: u64) {

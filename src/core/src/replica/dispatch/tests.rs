@@ -71,7 +71,10 @@ impl Node {
     }
 
     fn run(&mut self) {
-        let (commit, actions) = (self.next.previous(), &mut Actions::default());
+        let (commit, actions) = (
+            self.next.previous(),
+            &mut Actions::new(crate::limits::DISK_TIMEOUT_MS_DEFAULT),
+        );
         self.dispatcher
             .run(0, &self.log, &self.tail, commit, actions);
     }

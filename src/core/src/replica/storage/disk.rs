@@ -6,11 +6,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use ticketing_raftlog::fs::CallCounter;
+use ticketing_raftlog::fs::{CallCounter, CleanupQueue};
 use ticketing_raftlog::raft::Snapshot;
 use ticketing_raftlog::{DirReport, HardStateStore, NodeState, Reserve, Segment, SnapshotReader};
 
 use super::allocator::Allocate;
+use super::cleaner::{self, CleanUp};
 use super::dir_monitor::CheckDir;
 use super::in_flight::{DiskOpKind, InFlight, OpId};
 use super::log_reader::{LogRead, ReadLog, Reader};
@@ -68,6 +69,7 @@ impl Append {
 pub struct DiskOp {
     id: OpId,
     calls: CallCounter,
+    cleanup: CleanupQueue,
     op: Box<Op>,
 }
 
@@ -80,39 +82,20 @@ impl DiskOp {
     #[must_use]
     pub fn run(self) -> DiskDone {
         self.calls.attach();
-        let done = match *self.op {
-            Op::State { mut store, change } => {
-                let result = change.write(&mut store);
-                Done::State {
-                    store,
-                    change,
-                    result,
-                }
+        let waiting_max = match *self.op {
+            Op::Scrub(_) | Op::CheckDir(_) | Op::SaveCommitTimes(_) => {
+                cleaner::WAITING_MAX_PERIODIC
             }
-            Op::SyncLog(segments) => {
-                Done::SyncLog(segments.iter().try_for_each(|s| s.file().sync_data()))
-            }
-            Op::ReadLog(read) => Done::ReadLog(Box::new(read.run())),
-            Op::Allocate(allocate) => Done::Allocate(allocate.run()),
-            Op::Snapshot((op, reserve)) => Done::Snapshot(op.run(&reserve)),
-            Op::Restore(reader) => Done::Restore(Box::new(Chunk::read(reader))),
-            Op::ReadChunk(read) => Done::ReadChunk(Box::new(read.run())),
-            Op::StoreChunk(store) => Done::StoreChunk(store.run()),
-            Op::Install(install) => Done::Install {
-                snapshot: install.snapshot(),
-                result: install.run(),
-            },
-            Op::RestoreReserve(reserve) => {
-                restore_reserve(&reserve);
-                Done::RestoreReserve
-            }
-            Op::Scrub(scrub) => Done::Scrub(Box::new(scrub.run())),
-            Op::CheckDir(check) => Done::CheckDir(Box::new(check.run())),
-            Op::SaveCommitTimes(save) => Done::SaveCommitTimes(save.run()),
-            Op::SaveLeaseBound(save) => Done::SaveLeaseBound(save.run()),
-            Op::Peers(op) => Done::Peers(op.run()),
+            _ => cleaner::WAITING_MAX,
         };
-        DiskDone(self.id, done)
+        let run = || self.op.run(&self.cleanup);
+        DiskDone(self.id, self.cleanup.defer(waiting_max, run))
+    }
+
+    /// Whether the operation only closes, unmaps and unlinks files.
+    #[must_use]
+    pub fn is_cleanup(&self) -> bool {
+        matches!(*self.op, Op::CleanUp(_))
     }
 
     #[must_use]
@@ -124,7 +107,7 @@ impl DiskOp {
                 Reader::Shards => DiskOpKind::ReadLogForShards,
                 Reader::Peer { .. } => DiskOpKind::ReadLogForPeer,
             },
-            Op::Allocate(_) | Op::RestoreReserve(_) => DiskOpKind::Allocate,
+            Op::Allocate(_) | Op::RestoreReserve(_) | Op::CleanUp(_) => DiskOpKind::Allocate,
             Op::Snapshot(_) => DiskOpKind::WriteSnapshot,
             Op::Restore(_) => DiskOpKind::LoadSnapshot,
             Op::ReadChunk(_) => DiskOpKind::ReadSnapshotForPeer,
@@ -173,6 +156,45 @@ pub(crate) enum Op {
     SaveCommitTimes(Save),
     SaveLeaseBound(SaveLeaseBound),
     Peers(peers::DiskOp),
+    CleanUp(CleanUp),
+}
+
+impl Op {
+    fn run(self, cleanup: &CleanupQueue) -> Done {
+        match self {
+            Self::State { mut store, change } => {
+                let result = change.write(&mut store);
+                Done::State {
+                    store,
+                    change,
+                    result,
+                }
+            }
+            Self::SyncLog(segments) => {
+                Done::SyncLog(segments.iter().try_for_each(|s| s.file().sync_data()))
+            }
+            Self::ReadLog(read) => Done::ReadLog(Box::new(read.run())),
+            Self::Allocate(allocate) => Done::Allocate(allocate.run()),
+            Self::Snapshot((op, reserve)) => Done::Snapshot(op.run(&reserve)),
+            Self::Restore(reader) => Done::Restore(Box::new(Chunk::read(reader))),
+            Self::ReadChunk(read) => Done::ReadChunk(Box::new(read.run())),
+            Self::StoreChunk(store) => Done::StoreChunk(store.run()),
+            Self::Install(install) => Done::Install {
+                snapshot: install.snapshot(),
+                result: install.run(),
+            },
+            Self::RestoreReserve(reserve) => {
+                restore_reserve(&reserve);
+                Done::RestoreReserve
+            }
+            Self::Scrub(scrub) => Done::Scrub(Box::new(scrub.run())),
+            Self::CheckDir(check) => Done::CheckDir(Box::new(check.run())),
+            Self::SaveCommitTimes(save) => Done::SaveCommitTimes(save.run()),
+            Self::SaveLeaseBound(save) => Done::SaveLeaseBound(save.run()),
+            Self::Peers(op) => Done::Peers(op.run()),
+            Self::CleanUp(op) => Done::CleanUp(op.run(cleanup)),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -203,22 +225,38 @@ pub(crate) enum Done {
     SaveCommitTimes(io::Result<()>),
     SaveLeaseBound(io::Result<()>),
     Peers(peers::DiskDone),
+    CleanUp(io::Result<()>),
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Actions {
     // The actions that the driver has not taken yet.
     queue: VecDeque<Action>,
     started: u64,
     pub in_flight: InFlight,
+    pub cleanup: CleanupQueue,
 }
 
 impl Actions {
+    pub(crate) fn new(disk_timeout_ms: u64) -> Self {
+        Self {
+            queue: VecDeque::new(),
+            started: 0,
+            in_flight: InFlight::new(disk_timeout_ms),
+            cleanup: CleanupQueue::default(),
+        }
+    }
+
     pub(crate) fn start(&mut self, op: Op) {
         self.started += 1;
+        let id = match op {
+            Op::CleanUp(_) => OpId::Cleanup(self.started),
+            _ => OpId::Numbered(self.started),
+        };
         let op = DiskOp {
-            id: OpId::Numbered(self.started),
+            id,
             calls: CallCounter::default(),
+            cleanup: self.cleanup.clone(),
             op: Box::new(op),
         };
         self.in_flight
@@ -268,4 +306,5 @@ submit_as! {
     CheckDir => Op::CheckDir,
     Save => Op::SaveCommitTimes,
     SaveLeaseBound => Op::SaveLeaseBound,
+    CleanUp => Op::CleanUp,
 }

@@ -5,11 +5,13 @@
 //!   [`log_reader`] reads them back once the tail has dropped them.
 //! - Snapshots: [`snapshots`] writes them, [`restore`] loads them, [`retention`] bounds the log.
 //! - Damage: [`scrubber`] rereads the log and the snapshot, [`dir_monitor`] the other files.
+//! - Closing and deleting: the turn and the operations queue these calls, and [`cleaner`] has them made.
 //!
 //! This file decides when segments are allocated and snapshots are taken. On a full disk the two
 //! compete for the *reserve*, a file that sets space aside for one snapshot.
 
 pub(super) mod allocator;
+pub(super) mod cleaner;
 pub(super) mod dir_monitor;
 pub(super) mod disk;
 pub(super) mod in_flight;

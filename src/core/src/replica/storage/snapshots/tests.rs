@@ -57,7 +57,11 @@ fn fails(
         config: Config::new(&[NodeId([1; 16])], &[]).expect("one voter"),
     };
     let spec = log.snapshot_spec(log.index().next_index().previous(), config);
-    snapshots.begin(spec, uses_reserve, &mut Actions::default());
+    snapshots.begin(
+        spec,
+        uses_reserve,
+        &mut Actions::new(crate::limits::DISK_TIMEOUT_MS_DEFAULT),
+    );
     let full = Err(io::ErrorKind::StorageFull.into());
     let failed = snapshots.disk_done(NOW_MS, full, &mut space, log, &ReplicaCounters::default());
     assert!(matches!(failed, Ok(None)));
