@@ -649,6 +649,7 @@ fn tight_limits(rng: &mut Rng) -> ShardLimits {
         messages_per_turn: rng.range(1, 3) as usize,
         locks_per_chunk: rng.range(1, 4) as u32,
         locks_per_scan: 2,
+        applied_bytes_per_turn: 100,
         // Shedding can justify almost any Busy, so half of the runs do without it.
         queue_delay_ms: if rng.chance(500) { 1 } else { u32::MAX },
         light_load_acquires: 2,

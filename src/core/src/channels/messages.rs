@@ -383,6 +383,12 @@ impl IndexedCommands {
         self.bytes.is_empty()
     }
 
+    /// The size of the encoded commands.
+    #[must_use]
+    pub fn byte_len(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// The memory that is allocated for the commands.
     #[must_use]
     pub fn allocated_bytes(&self) -> usize {

@@ -7,7 +7,7 @@ use ticketing_raftlog::LogIndex;
 
 use crate::channels::messages::{Committed, FromReplica, Restored, Routed, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
-use crate::locks::{Applied, Command, Origin, Proposer, SetMessage, held_locks};
+use crate::locks::{Applied, Command, LockTable, Origin, Proposer, SetMessage, held_locks};
 use crate::metrics::counters::between_us;
 use crate::rooms::{RoomCommand, commands_in_chunk};
 
@@ -20,6 +20,7 @@ use super::{Lifecycle, Message, Setup, Shard};
 #[derive(Default)]
 pub(super) struct Inbox {
     from_replica: usize,
+    applied_bytes: usize,
     from_shards: usize,
 }
 
@@ -27,9 +28,15 @@ impl Inbox {
     pub fn next(&mut self, setup: &Setup) -> Option<Message> {
         let limit = setup.limits.messages_per_turn;
         if self.from_replica < limit
+            && self.applied_bytes < setup.limits.applied_bytes_per_turn
             && let Some(message) = setup.from_replica.try_recv()
         {
             self.from_replica += 1;
+            self.applied_bytes += match &message {
+                FromReplica::Committed(committed) => committed.commands.byte_len(),
+                FromReplica::Restore(restored) => restored.locks.len(),
+                _ => 0,
+            };
             return Some(Message::Replica(message));
         }
         if self.from_shards < limit
@@ -49,6 +56,12 @@ impl Inbox {
 }
 
 impl Shard {
+    /// The lock table that a snapshot has replaced. Call this after each message, and drop the result on
+    /// another thread: freeing a million locks takes tens of milliseconds.
+    pub fn take_old_table(&mut self) -> Option<Box<LockTable>> {
+        self.old_table.take()
+    }
+
     pub(super) fn on_replica_message(&mut self, message: FromReplica) -> Result<(), FatalError> {
         let now_ms = self.now_ms();
         match message {
@@ -61,7 +74,7 @@ impl Shard {
             FromReplica::Reset => {
                 self.capture.abort();
                 self.rooms.reset(&mut self.room_outputs);
-                self.table.reset(now_ms, &mut self.outputs);
+                self.old_table = Some(Box::new(self.table.reset(now_ms, &mut self.outputs)));
             }
             FromReplica::Barrier { index } => {
                 self.to_replica.push(ToReplica::BarrierReached { index })
@@ -212,4 +225,98 @@ fn undecodable(index: u64, error: impl Display) -> FatalError {
         "cannot decode committed entry {index} ({error}); the log is damaged or from another \
          version; do not restart on this data directory"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::channels::messages::IndexedCommands;
+    use crate::channels::{Doorbell, channel};
+    use crate::limits::SNAPSHOT_LOCKS_PER_CHUNK;
+    use crate::locks::{HeldLock, Shape};
+    use crate::shard::Event;
+    use crate::shard::fixture::{Fixture, encode, grant};
+
+    const LOCKS_PER_MESSAGE: u64 = SNAPSHOT_LOCKS_PER_CHUNK as u64;
+    const MESSAGES: u64 = 8;
+
+    fn key(token: u64) -> String {
+        format!("{token:064}")
+    }
+
+    /// Queues a message for each range of tokens. Returns the most locks that one turn adds to the table.
+    fn most_locks_per_turn(message: impl Fn(std::ops::Range<u64>) -> FromReplica) -> u64 {
+        let mut f = Fixture::with(|_| {});
+        let (to_shard, from_replica) = channel(MESSAGES as usize, &Doorbell::new());
+        f.shard.setup.from_replica = from_replica;
+        for first in (1..=MESSAGES).map(|number| number * LOCKS_PER_MESSAGE) {
+            assert!(
+                to_shard
+                    .try_send(message(first..first + LOCKS_PER_MESSAGE))
+                    .is_ok()
+            );
+        }
+        let added = (0..MESSAGES).map(|_| {
+            let before = f.shard.table().stats().held;
+            while let Some(message) = f.shard.next_message() {
+                f.handle(Event::Message(message));
+            }
+            f.tick();
+            f.shard.table().stats().held - before
+        });
+        let added = Vec::from_iter(added);
+        assert_eq!(added.iter().sum::<u64>(), MESSAGES * LOCKS_PER_MESSAGE);
+        added.into_iter().max().unwrap()
+    }
+
+    #[test]
+    fn a_snapshot_is_restored_over_many_turns() {
+        let most = most_locks_per_turn(|tokens| {
+            let mut locks = Vec::new();
+            for token in tokens {
+                let lock = HeldLock {
+                    key: &key(token).into_bytes(),
+                    shape: Shape::Lock,
+                    token,
+                    lease_ms: 60_000,
+                    left_ms: 60_000,
+                    attempt: None,
+                    credential: 0,
+                    max_holders: Default::default(),
+                };
+                lock.encode(&mut locks);
+            }
+            FromReplica::Restore(Restored {
+                index: LogIndex(1 << 20),
+                token: 1 << 20,
+                locks,
+            })
+        });
+        assert_eq!(most, LOCKS_PER_MESSAGE);
+    }
+
+    #[test]
+    fn a_long_log_is_replayed_over_many_turns() {
+        let most = most_locks_per_turn(|tokens| {
+            let mut commands = IndexedCommands::default();
+            for token in tokens {
+                commands.push(LogIndex(token), &encode(grant(key(token).as_bytes())));
+            }
+            FromReplica::Committed(Committed {
+                commands,
+                own: false,
+                token_offset: 0,
+                since_us: 0,
+            })
+        });
+        assert_eq!(most, LOCKS_PER_MESSAGE);
+    }
+
+    #[test]
+    fn the_driver_gets_the_table_that_a_snapshot_replaces() {
+        let mut f = Fixture::with(|_| {});
+        f.send(FromReplica::Reset);
+        assert_eq!(f.shard.table().stats().held, 0);
+        assert_eq!(f.shard.take_old_table().unwrap().stats().held, 2);
+    }
 }

@@ -102,6 +102,7 @@ pub struct Shard {
     now_us: u64,
     lifecycle: Lifecycle,
     table: LockTable,
+    old_table: Option<Box<LockTable>>,
     /// The last log entry or snapshot that this shard received.
     applied_index: u64,
     outputs: Outputs,
@@ -144,6 +145,7 @@ impl Shard {
             lifecycle: Lifecycle::Starting,
             applied_index: 0,
             table: LockTable::new(setup.table.clone(), now_us / 1_000).of(sharding),
+            old_table: None,
             outputs: Outputs::default(),
             rooms: RoomTable::new(setup.limits.rooms, Arc::clone(&setup.flags.room_quota)),
             room_outputs: RoomOutputs::default(),

@@ -22,6 +22,9 @@ const READ_BYTES_PER_TURN: usize = 512 << 10;
 /// Messages that a shard takes from each channel per turn, so that a busy channel cannot starve
 /// other work.
 const SHARD_MESSAGES_PER_TURN: usize = 256;
+/// Bytes of committed entries and snapshot chunks after which a shard ends its turn. They hold about 5,000 locks.
+/// One such message can take milliseconds, so a limit on their number is not enough.
+const APPLIED_BYTES_PER_TURN: usize = 256 << 10;
 
 /// A shard's parameters.
 #[derive(Debug)]
@@ -125,6 +128,8 @@ pub struct ShardLimits {
     pub proposals_blocked_ms: u32,
     /// Messages taken from each channel per turn.
     pub messages_per_turn: usize,
+    /// Bytes of committed entries and snapshot chunks, at which a turn takes no more messages from the replica.
+    pub applied_bytes_per_turn: usize,
     /// Locks per snapshot chunk.
     pub locks_per_chunk: u32,
     /// Locks scanned per turn for an admin query.
@@ -167,6 +172,7 @@ impl Default for ShardLimits {
             window_keys: *limits::WINDOW_KEYS.end(),
             proposals_blocked_ms: limits::PROPOSALS_BLOCKED_MS,
             messages_per_turn: SHARD_MESSAGES_PER_TURN,
+            applied_bytes_per_turn: APPLIED_BYTES_PER_TURN,
             locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
             locks_per_scan: LOCKS_SCANNED_PER_TURN,
             rooms: RoomLimits::DEFAULT,

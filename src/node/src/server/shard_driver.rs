@@ -271,6 +271,9 @@ impl Driver {
         }
         while let Some(message) = self.shard.next_message() {
             self.handle(Event::Message(message));
+            if let Some(table) = self.shard.take_old_table() {
+                runtime::spawn_blocking(|| drop(table));
+            }
             // A leader keeps to its members' memory, but the state may predate this process.
             if self
                 .locks_alarm

@@ -24,6 +24,7 @@ impl Sim {
         }
         while let Some(message) = self.shard(at).next_message() {
             self.handle_message(at, message)?;
+            drop(self.shard(at).take_old_table());
             if self.rng.chance(30) {
                 // The core is preempted in mid-turn, so other cores' messages arrive during it.
                 self.wake(host, shard, self.now_us());

@@ -197,17 +197,21 @@ impl LockTable {
 
     /// Clears the table before a snapshot is restored. Call it only after stepping down and
     /// resolving all proposals. Pending requests get Indeterminate.
-    pub fn reset(&mut self, now_ms: u64, out: &mut Outputs) {
+    ///
+    /// Returns the old contents, because dropping them takes time in proportion to the locks.
+    pub fn reset(&mut self, now_ms: u64, out: &mut Outputs) -> Self {
         self.observe(now_ms);
         for origin in Vec::from_iter(self.requests.origins()) {
             self.reply(origin, LockReply::Indeterminate, out);
         }
         let quotas = self.holders.replace_quotas(BTreeMap::new());
-        *self = Self {
+        let empty = Self {
             sets: self.sets.successor(),
             ..Self::new(self.limits.clone(), self.now_ms).of(self.sharding)
         };
+        let old = std::mem::replace(self, empty);
         self.set_quotas(quotas);
+        old
     }
 
     /// Adds a lock from a snapshot and counts its remaining lease from now.
