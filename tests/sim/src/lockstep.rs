@@ -5,6 +5,8 @@ pub mod flood;
 #[cfg(test)]
 mod hung_reads;
 pub mod loads;
+#[cfg(test)]
+mod pauses;
 
 use std::sync::mpsc::sync_channel;
 use std::task::{Context, Waker};

@@ -355,9 +355,9 @@ impl Replica {
 
     fn handle_events(&mut self, now: Now) -> Result<(), FatalError> {
         self.now = now;
-        self.actions
-            .in_flight
-            .advance(now.ms(), &self.counters.audit_calls);
+        let in_flight = &mut self.actions.in_flight;
+        in_flight.discount_pause(self.health.lateness_ms(now.ms()));
+        in_flight.advance(now.ms(), &self.counters.audit_calls);
         self.step(Input::Tick { now_ms: now.ms() })?;
         while let Some(DiskDone(id, done)) = self.completed.pop_front() {
             self.actions.in_flight.end(id);

@@ -169,8 +169,14 @@ impl HealthMonitor {
         }
     }
 
+    /// A pause before this time goes unnoticed, so it is never more than half a disk timeout away.
     pub(crate) fn next_deadline_ms(&self) -> u64 {
-        self.due_ms
+        self.due_ms.min(self.now_ms + self.disk_timeout_ms / 2)
+    }
+
+    /// How long a turn that starts at `now_ms` is overdue. The process was not running for that long.
+    pub(crate) fn lateness_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.next_deadline_ms())
     }
 
     pub(crate) fn node_id(&self) -> NodeId {

@@ -93,6 +93,14 @@ impl InFlight {
         }
     }
 
+    /// Does not count `paused_ms` against the operations, whose threads were probably paused too. Restarting their
+    /// clocks instead would hide a hung disk from a process that is paused again and again.
+    pub(crate) fn discount_pause(&mut self, paused_ms: u64) {
+        for op in &mut self.ops {
+            op.progress_ms += paused_ms;
+        }
+    }
+
     /// Notes which operations have made progress. Call it at the start of each turn.
     pub(crate) fn advance(&mut self, now_ms: u64, audit: &CallCounter) {
         self.now_ms = now_ms;
