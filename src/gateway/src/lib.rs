@@ -281,14 +281,13 @@ impl Gateway {
 
 /// Runs `serve` in a task for each connection, within the limit of `connections`.
 async fn accept<F: Future<Output = ()> + 'static>(
-    mut listener: TcpListener,
+    listener: TcpListener,
     connections: &Capacity,
     idle: &IdleSet,
     serve: impl Fn(TcpStream, SocketAddr) -> F,
 ) {
     loop {
-        // axum's `accept` retries errors, with a delay if file descriptors run out.
-        let (stream, from) = axum::serve::Listener::accept(&mut listener).await;
+        let (stream, from) = next_connection(&listener).await;
         let mut permit = connections.try_take();
         while permit.is_none() {
             idle.evict_anonymous();
@@ -303,6 +302,21 @@ async fn accept<F: Future<Output = ()> + 'static>(
         if connections.used() == connections.limit {
             // Read this connection's request before newer connections can evict it.
             yield_now().await;
+        }
+    }
+}
+
+/// Retries after an error, which is usually a lack of file descriptors.
+async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                tracing::warn!("cannot accept a connection: {error}");
+                sleep(ACCEPT_PAUSE).await;
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Memory means anonymous RSS, which excludes the mapped log segments.
 
+mod accept_errors;
 mod connections;
 mod contention;
 mod floods;

@@ -15,7 +15,6 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
 use axum::response::{IntoResponse as _, Response};
-use axum::serve::Listener;
 use futures_lite::future::poll_once;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -30,7 +29,7 @@ use ticketing_security::tls::{TLS_HANDSHAKE, TOKEN_WITHOUT_TLS};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -42,6 +41,8 @@ use crate::security::token_tls;
 
 /// Idle timeout of an admin connection. It is long enough not to cut off a slow response.
 const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause after a failed accept.
+const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// More than the TLS ClientHello of a command.
 const COMMAND_HELLO_BYTES: usize = 512;
@@ -73,18 +74,17 @@ struct Connection {
 type Open = Vec<(Rc<Connection>, JoinHandle<()>)>;
 
 /// Serves forever. Must run in a `LocalSet`.
-pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc<AdminAuth>) {
+pub(super) async fn serve(listener: TcpListener, router: Router, access: Arc<AdminAuth>) {
     let mut open = Open::new();
     let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
     // The connections accepted since the listen backlog was last empty.
     let mut streak = 0_usize;
     loop {
-        // axum's `accept` retries errors, with a delay if file descriptors run out.
-        let (stream, from) = match poll_once(Listener::accept(&mut listener)).await {
+        let (stream, from) = match poll_once(next_connection(&listener)).await {
             Some(accepted) => accepted,
             None => {
                 streak = 0;
-                Listener::accept(&mut listener).await
+                next_connection(&listener).await
             }
         };
         streak += 1;
@@ -114,6 +114,20 @@ pub(super) async fn serve(mut listener: TcpListener, router: Router, access: Arc
         open.push((Rc::clone(&connection), spawn_local(connection.run(stream))));
         // Read this connection's request before a burst of newer connections can evict it.
         yield_now().await;
+    }
+}
+
+/// Retries after an error, which is usually a lack of file descriptors.
+async fn next_connection(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+            Err(error) => {
+                tracing::warn!("cannot accept an admin connection: {error}");
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Runs blocking calls for the consensus thread.
 
 use std::sync::{Arc, mpsc};
+use std::{io, thread};
 
 use ticketing_core::channels::Doorbell;
 
@@ -14,6 +15,18 @@ pub fn spawn_blocking(call: impl FnOnce() + Send + 'static) {
         call();
     });
     task.detach();
+}
+
+/// Starts an unpinned thread for a `call` that never returns, and so must not take one from the pool.
+///
+/// # Errors
+/// The limit on threads or on memory has been reached.
+pub fn spawn_thread(name: &str, call: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let thread = thread::Builder::new().name(name.to_owned()).spawn(|| {
+        cores::unpin();
+        call();
+    });
+    thread.map(drop)
 }
 
 /// Collects the results of calls on helper threads, in the order of completion.

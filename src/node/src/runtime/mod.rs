@@ -29,7 +29,7 @@ pub use executor::{
     spawn_local, yield_to_reactor,
 };
 pub use glommio::timer::sleep;
-pub use helpers::{Helpers, spawn_blocking};
+pub use helpers::{Helpers, spawn_blocking, spawn_thread};
 pub use kernel::{probe_io_uring, probe_membarrier};
 pub use net::{Listener, Socket, connect, listen};
 pub use peer_socket::PeerSocket;

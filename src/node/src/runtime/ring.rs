@@ -150,7 +150,10 @@ impl Ring {
         match result {
             Err(Errno::TIME | Errno::INTR) => Ok(()),
             // The kernel is short of space. The next wait submits the entries again.
-            Err(Errno::BUSY | Errno::AGAIN | Errno::NOMEM) => Ok(()),
+            Err(error @ (Errno::BUSY | Errno::AGAIN | Errno::NOMEM)) => {
+                log_retry("submit its operations", error);
+                Ok(())
+            }
             result => Ok(result.map(drop)?),
         }
     }
@@ -159,17 +162,28 @@ impl Ring {
     pub fn next_completion(&mut self) -> Option<Completion> {
         loop {
             let entry = self.ring.completion().next()?;
+            let error = (entry.result() < 0).then(|| Errno::from_raw_os_error(-entry.result()));
             match self.operations.remove(entry.user_data() as usize) {
-                Operation::WakeUp => self.read_eventfd(),
+                Operation::WakeUp => {
+                    if let Some(error) = error {
+                        log_retry("wait for a wake-up", error);
+                    }
+                    self.read_eventfd();
+                }
                 // If the poll itself has failed, the caller tries the socket and polls again.
                 Operation::Poll(state, direction) => {
+                    if let Some(error) = error {
+                        log_retry("poll a peer's socket", error);
+                    }
                     state.end_poll(direction);
                     return Some(Completion::Ready(state.token));
                 }
                 Operation::Write { buffer, .. } => {
                     self.spare_buffer = buffer;
-                    let written = usize::try_from(entry.result())
-                        .map_err(|_| io::Error::from_raw_os_error(-entry.result()));
+                    let written = match error {
+                        Some(error) => Err(error.into()),
+                        None => Ok(entry.result() as usize),
+                    };
                     return Some(Completion::Written(written));
                 }
             }
@@ -226,6 +240,13 @@ impl Wake for WakeUp {
             // This cannot fail or block, because the counter is far from its limit.
             let _ = rustix::io::write(&self.eventfd, &1_u64.to_ne_bytes());
         }
+    }
+}
+
+/// An error that persists makes the thread spin. The log's rate limit then keeps one line a second.
+fn log_retry(operation: &str, error: Errno) {
+    if error != Errno::INTR {
+        tracing::warn!("the consensus thread's io_uring cannot {operation}: {error}; retrying");
     }
 }
 

@@ -66,7 +66,14 @@ impl PeerTransport {
         });
         let (sender, accepted) = crossbeam_channel::bounded(PEER_ACCEPTS_PER_TURN);
         let bell = Arc::clone(doorbell);
-        runtime::spawn_blocking(move || accept(&listener, &sender, &bell));
+        let accept = move || accept(&listener, &sender, &bell);
+        if let Err(error) = runtime::spawn_thread("peer-accept", accept) {
+            let cause = format!("cannot start the thread that accepts peers: {error}");
+            exit(
+                Fatal::Executor,
+                format_args!("{cause}; raise TasksMax (ulimit -u)"),
+            );
+        }
         Self {
             setup,
             accepted,
@@ -224,7 +231,7 @@ impl Stream {
     }
 }
 
-/// Runs on a helper thread. A poll in the ring would keep the port open after the process has died, and
+/// Runs on its own thread. A poll in the ring would keep the port open after the process has died, and
 /// the peers detect that death by a refused connection.
 fn accept(listener: &TcpListener, sender: &Sender<(TcpStream, SocketAddr)>, doorbell: &Doorbell) {
     for accepted in listener.incoming() {
@@ -238,8 +245,12 @@ fn accept(listener: &TcpListener, sender: &Sender<(TcpStream, SocketAddr)>, door
             }
             // The caller has already reset the connection.
             Ok((Err(_), _)) => {}
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             // File descriptors have probably run out.
-            Err(_) => std::thread::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS)),
+            Err(error) => {
+                tracing::warn!("cannot accept a peer connection: {error}");
+                std::thread::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS));
+            }
         }
     }
 }

@@ -226,3 +226,19 @@ fn a_write_keeps_its_file_and_its_bytes() {
         assert!(std::fs::read(file.path()).unwrap()[..written] == vec![byte; length]);
     }
 }
+
+#[test]
+fn an_operation_that_fails_and_is_retried_is_logged() {
+    let (mut ring, (socket, _remote)) = (Ring::new(None).unwrap(), connect(1));
+    let poll = Operation::Poll(Rc::clone(&socket.0), Direction::Read);
+    for operation in [Operation::WakeUp, poll] {
+        ring.queue(opcode::PollAdd::new(Fd(-1), 1).build(), operation);
+    }
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+    tracing::subscriber::with_default(subscriber.finish(), || wait(&mut ring, &Doorbell::new()));
+    let log = std::fs::read_to_string(log).unwrap();
+    for operation in ["wait for a wake-up", "poll a peer's socket"] {
+        assert!(log.contains(&format!("{operation}: Bad file")), "{log}");
+    }
+}
