@@ -198,3 +198,21 @@ fn a_descheduled_executor_still_starts() {
         "{output:?}"
     );
 }
+
+#[test]
+fn names_lazytime_only_on_ext4_that_lacks_it() {
+    let dir = temp_dir();
+    let mut findmnt = clean_command("findmnt");
+    findmnt.args(["--noheadings", "--output", "FSTYPE,OPTIONS", "--target"]);
+    let Ok(mount) = stdout_of(findmnt.arg(dir.path())) else {
+        return ticketing_harness::skip("findmnt is missing");
+    };
+    let config = single(dir.path(), "127.0.0.1:0", "127.0.0.1:0", "data");
+    let output = run_to_exit(ticketing().arg("check-config").arg(config));
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stderr).contains("add lazytime"),
+        mount.starts_with("ext4") && !mount.contains("lazytime"),
+        "{mount}"
+    );
+}

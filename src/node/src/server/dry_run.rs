@@ -33,6 +33,7 @@ pub fn dry_run(config: &Config) -> Findings {
     let peer = config.cluster.as_ref().map(|it| &it.peer_listen);
     let addresses = [peer, Some(&config.listen), config.admin.as_ref()];
     let mut warnings = Vec::from_iter(storage::volatility_warning(&config.data_dir));
+    warnings.extend(storage::journal_warning(&config.data_dir));
     let machine = check_machine(config, is_running).map(|it| warnings.extend(it.warnings));
     let errors = [machine.map_err(|it| Fatal::Environment.error(it))]
         .into_iter()

@@ -1,4 +1,4 @@
-//! Recognizes storage on which a synced write is not durable.
+//! Recognizes storage on which a synced write is not durable, or on which submitting one can block.
 
 use std::path::Path;
 
@@ -18,6 +18,20 @@ pub(super) fn volatility_warning(data_dir: &Path) -> Option<String> {
          tokens reissued; put data_dir on a local disk",
         data_dir.display()
     ))
+}
+
+/// Names the mount option that keeps the consensus thread from waiting for the file system's journal, if
+/// `data_dir` lacks it (`docs/adr/0005-where-consensus-runs.md`).
+pub(super) fn journal_warning(data_dir: &Path) -> Option<String> {
+    let mount = data_dir.ancestors().find_map(mount_of)?;
+    journals_write_times(&mount).then(|| {
+        format!(
+            "{} is on ext4 without the mount option lazytime, so a disk that stalls briefly can cause an \
+             election; add lazytime to the options of {} in /etc/fstab, and remount it",
+            data_dir.display(),
+            mount.mount_point.display()
+        )
+    })
 }
 
 fn mount_of(path: &Path) -> Option<MountInfo> {
@@ -47,9 +61,28 @@ fn volatility(mount: &MountInfo) -> Option<&'static str> {
     })
 }
 
+/// A write first updates the file's modification time. ext4 does that in its journal, unless `lazytime` keeps the
+/// time in memory, and waits if the journal is stuck in a commit.
+fn journals_write_times(mount: &MountInfo) -> bool {
+    matches!(mount.fs_type.as_str(), "ext3" | "ext4")
+        && !mount.super_options.contains_key("lazytime")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_ext4_without_lazytime_journals_write_times() {
+        for (mount, journals) in [
+            ("ext4 /dev/sda1 rw", true),
+            ("ext4 /dev/sda1 rw,lazytime,discard", false),
+            ("xfs /dev/md0 rw,inode64", false),
+        ] {
+            let info = MountInfo::from_line(&format!("25 1 8:1 / /data rw - {mount}")).unwrap();
+            assert_eq!(journals_write_times(&info), journals, "{mount}");
+        }
+    }
 
     #[test]
     fn classifies_mounts() {
