@@ -19,7 +19,7 @@ const TTL: Duration = Duration::from_secs(3600);
 /// Slows down syncs so that power losses often catch unsynced writes.
 const SYNC_LATENCY: Duration = Duration::from_millis(1);
 /// Several threads, so that slow and hung calls do not block the others.
-const THREADS: usize = 24;
+const THREADS: usize = 48;
 const BLOCK_BYTES: u32 = 4096;
 const FREE_BLOCKS: u64 = 1 << 20;
 

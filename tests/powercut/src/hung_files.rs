@@ -74,7 +74,11 @@ pub fn run(binary: &Path, only: &str) -> Result {
         case(&name, 3, "", &|trial| broken_link(trial, files))?;
     }
     case("broken link, drain", 3, "", &drain_over_a_broken_link)?;
-    for (call, dir) in [(Call::Unlink, "log"), (Call::Sync, "snapshots")] {
+    for (call, dir) in [
+        (Call::Unlink, "log"),
+        (Call::Close, ""),
+        (Call::Sync, "snapshots"),
+    ] {
         let name = format!("slow everywhere, {call:?} *{dir}*");
         case(&name, 3, SNAPSHOTS, &|trial| {
             slow_everywhere(trial, call, dir)
@@ -211,7 +215,7 @@ fn drain_over_a_broken_link(trial: &mut Trial) -> Result<Duration> {
     check_recovery(trial.longest_outage(|_| Ok(()))?, OBSERVATION / 2)
 }
 
-/// No grant waits for these calls. Every node must report them, and stay ready.
+/// No grant waits for these calls. Every node must stay ready.
 fn slow_everywhere(trial: &mut Trial, call: Call, dir: &'static str) -> Result<Duration> {
     // Only a log that shrinks deletes segments.
     trial.delay_everywhere(Call::Sync, "snapshots", Duration::MAX);

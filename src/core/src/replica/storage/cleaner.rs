@@ -10,6 +10,11 @@ use ticketing_raftlog::fs::CleanupQueue;
 use super::submit::Submit;
 use crate::limits::CLEANUP_THREADS_MAX;
 
+/// The most operations that clean up at once, unless [`WAITING_URGENT`] jobs are waiting. Slow calls can occupy all
+/// the request slots of a network or FUSE file system, which appends need too.
+const RUNNING_USUAL_MAX: usize = CLEANUP_THREADS_MAX / 2;
+/// An operation ends after this many jobs, so that their number falls again.
+const JOBS_PER_OPERATION: usize = 32;
 /// The time between the starts of operations that overlap.
 const OVERLAP_DELAY_MS: u64 = 10;
 /// While this many jobs are waiting, a disk operation cleans up after itself. That bounds the open files.
@@ -17,6 +22,8 @@ pub(super) const WAITING_MAX: usize = 96;
 /// The same for the periodic operations, which no request waits for. They cause most jobs, so slowing them down
 /// keeps the queue open for the others.
 pub(super) const WAITING_MAX_PERIODIC: usize = 32;
+/// The periodic operations alone never queue this many jobs.
+const WAITING_URGENT: usize = WAITING_MAX_PERIODIC + 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Cleaner {
@@ -31,7 +38,7 @@ pub(crate) struct CleanUp;
 
 impl CleanUp {
     pub(crate) fn run(self, queue: &CleanupQueue) -> io::Result<()> {
-        queue.run(usize::MAX)
+        queue.run(JOBS_PER_OPERATION)
     }
 }
 
@@ -43,14 +50,18 @@ impl Cleaner {
     /// Call this at the end of each turn. A job from another thread needs no wake-up of its own, because its
     /// operation ends with a turn.
     pub(crate) fn turn(&mut self, now_ms: u64, waiting: usize, actions: &mut impl Submit<CleanUp>) {
+        let running_max = match waiting {
+            0 => 0,
+            1..WAITING_URGENT => RUNNING_USUAL_MAX,
+            _ => CLEANUP_THREADS_MAX,
+        };
         let is_due = self.running == 0 || now_ms >= self.overlap_from_ms;
-        if waiting > 0 && is_due && self.running < CLEANUP_THREADS_MAX {
+        if is_due && self.running < running_max {
             self.running += 1;
             self.overlap_from_ms = now_ms + OVERLAP_DELAY_MS;
             actions.submit(CleanUp);
         }
-        let may_need_another = waiting > 0 && self.running < CLEANUP_THREADS_MAX;
-        self.deadline_ms = may_need_another.then_some(self.overlap_from_ms);
+        self.deadline_ms = (self.running < running_max).then_some(self.overlap_from_ms);
     }
 
     pub(crate) fn done(&mut self) {
@@ -76,14 +87,18 @@ mod tests {
         cleaner.turn(OVERLAP_DELAY_MS, 0, &mut started);
         assert_eq!((started, cleaner.next_deadline_ms()), (1, None));
 
-        cleaner.turn(OVERLAP_DELAY_MS, 1, &mut started);
-        while let Some(at_ms) = cleaner.next_deadline_ms() {
-            cleaner.turn(at_ms, 1, &mut started);
+        for (now_ms, waiting, running) in [
+            (1_000, WAITING_MAX_PERIODIC, RUNNING_USUAL_MAX),
+            (2_000, WAITING_URGENT, CLEANUP_THREADS_MAX),
+        ] {
+            cleaner.turn(now_ms, waiting, &mut started);
+            while let Some(at_ms) = cleaner.next_deadline_ms() {
+                cleaner.turn(at_ms, waiting, &mut started);
+            }
+            assert_eq!(started, running);
         }
-        cleaner.turn(60_000, 1, &mut started);
-        assert_eq!(started, CLEANUP_THREADS_MAX);
         cleaner.done();
-        cleaner.turn(60_000, 1, &mut started);
+        cleaner.turn(3_000, WAITING_URGENT, &mut started);
         assert_eq!(started, CLEANUP_THREADS_MAX + 1);
     }
 }
