@@ -29,9 +29,11 @@ use std::sync::Arc;
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
 use ticketing_raftlog::{BootTime, Durability, Log, LogIndex, Opened};
 
+use crate::bug;
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
 use crate::channels::{Doorbell, Receiver, Sender};
+use crate::disk::disk_error;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::CONSENSUS_BYTES_WAITING;
 use crate::locks::{ProposalOutcome, Refusal};
@@ -54,6 +56,7 @@ pub use raft::RaftEvent;
 use shutdown::Shutdown;
 use storage::DiskSpace;
 use storage::allocator::SegmentAllocator;
+use storage::cleaner::Cleaner;
 use storage::dir_monitor::DirMonitor;
 pub use storage::disk::{Action, DiskDone, DiskOp};
 use storage::disk::{Actions, Done};
@@ -133,6 +136,7 @@ pub struct Replica {
     snapshots: Snapshots,
     scrubber: Scrubber,
     dir: DirMonitor,
+    cleaner: Cleaner,
     health: HealthMonitor,
     restore: Restore,
     shutdown: Shutdown,
@@ -228,6 +232,7 @@ impl Replica {
                 opened.snapshot.as_ref().map(|reader| reader.meta()),
             ),
             dir: DirMonitor::new(now.ms(), opened.data_dir, setup.scrub.interval_ms),
+            cleaner: Cleaner::default(),
             health: HealthMonitor::new(now.ms(), node_id, setup.disk_timeout_ms),
             restore: Restore::new(opened.snapshot),
             shutdown: Shutdown::default(),
@@ -238,7 +243,7 @@ impl Replica {
             now,
             from_shards: setup.from_shards,
             completed: VecDeque::new(),
-            actions: Actions::default(),
+            actions: Actions::new(setup.disk_timeout_ms),
             outputs: Vec::new(),
             trace: None,
             doorbell: setup.doorbell,
@@ -252,37 +257,14 @@ impl Replica {
     /// # Errors
     /// The node must exit. Do not call the replica again.
     pub fn turn(&mut self, now: Now) -> Result<(), FatalError> {
-        self.now = now;
-        self.actions
-            .in_flight
-            .advance(now.ms(), &self.counters.audit_calls);
-        self.step(Input::Tick { now_ms: now.ms() })?;
-        while let Some(DiskDone(id, done)) = self.completed.pop_front() {
-            self.actions.in_flight.end(id);
-            self.handle_disk_done(done)?;
+        // The turn may drop the last reference to a file, and must not wait for its close.
+        let cleanup = self.actions.cleanup.clone();
+        match bug::ClosesOnExecutor.injected() {
+            true => self.handle_events(now)?,
+            false => cleanup.defer(usize::MAX, || self.handle_events(now))?,
         }
-        while let Some(message) = self.next_message() {
-            self.handle_message(message)?;
-        }
-        self.receive_from_peers()?;
-        self.drop_stale_proposals();
-        let is_leader = self.leadership.term().is_some();
-        self.commits
-            .committed(is_leader, self.core.commit(), now.us, &self.counters);
-        self.maintain_dropped_writes();
-        self.write_log()?;
-        if self.accepts_messages() && self.from_shards.depth() > 0 {
-            // Backpressure left messages in the channel, and their wake-up is already consumed.
-            self.doorbell.ring();
-        }
-        self.dispatch();
-        self.scrub();
-        self.allocate_segments();
-        self.take_snapshot();
-        self.maintain_clocks();
-        self.check_health()?;
-        self.maintain_cluster()?;
-        self.publish();
+        self.cleaner
+            .turn(now.ms(), cleanup.waiting(), &mut self.actions);
         Ok(())
     }
 
@@ -310,6 +292,7 @@ impl Replica {
             self.snapshots.next_deadline_ms(now_ms),
             self.scrubber.next_deadline_ms(now_ms),
             self.dir.next_deadline_ms(),
+            self.cleaner.next_deadline_ms(),
             Some(self.health.next_deadline_ms()),
             self.lease_clock.next_deadline_ms(),
             (self.dropped_writes.as_ref()).and_then(DroppedWrites::next_deadline_ms),
@@ -319,7 +302,7 @@ impl Replica {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether graceful shutdown is complete.
+    /// Whether graceful shutdown is complete. It does not wait for cleanup, which the next start finishes.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         // The last check of the directory follows the closing of the log, and may start repairs.
@@ -332,6 +315,13 @@ impl Replica {
             && !is_saving
             && !self.dispatcher.has_backlog()
             && !self.snapshots.is_busy()
+    }
+
+    /// Drops the replica without blocking. Its files may stay open until the process exits.
+    pub fn abandon(self) {
+        let cleanup = self.actions.cleanup.clone();
+        cleanup.defer(usize::MAX, || drop(self));
+        std::mem::forget(cleanup);
     }
 
     /// The peer connections, whose bytes the driver moves. `None` in single mode.
@@ -361,6 +351,41 @@ impl Replica {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.leadership.is_ready()
+    }
+
+    fn handle_events(&mut self, now: Now) -> Result<(), FatalError> {
+        self.now = now;
+        let in_flight = &mut self.actions.in_flight;
+        in_flight.discount_pause(self.health.lateness_ms(now.ms()));
+        in_flight.advance(now.ms(), &self.counters.audit_calls);
+        self.step(Input::Tick { now_ms: now.ms() })?;
+        while let Some(DiskDone(id, done)) = self.completed.pop_front() {
+            self.actions.in_flight.end(id);
+            self.handle_disk_done(done)?;
+        }
+        while let Some(message) = self.next_message() {
+            self.handle_message(message)?;
+        }
+        self.receive_from_peers()?;
+        self.drop_stale_proposals();
+        let is_leader = self.leadership.term().is_some();
+        self.commits
+            .committed(is_leader, self.core.commit(), now.us, &self.counters);
+        self.maintain_dropped_writes();
+        self.write_log()?;
+        if self.accepts_messages() && self.from_shards.depth() > 0 {
+            // Backpressure left messages in the channel, and their wake-up is already consumed.
+            self.doorbell.ring();
+        }
+        self.dispatch();
+        self.scrub();
+        self.allocate_segments();
+        self.take_snapshot();
+        self.maintain_clocks();
+        self.check_health()?;
+        self.maintain_cluster()?;
+        self.publish();
+        Ok(())
     }
 
     fn handle_disk_done(&mut self, done: Done) -> Result<(), FatalError> {
@@ -411,6 +436,10 @@ impl Replica {
             Done::StoreChunk(stored) => return self.chunk_stored(stored),
             Done::Install { snapshot, result } => return self.installed(snapshot, result),
             Done::RestoreReserve => None,
+            Done::CleanUp(result) => {
+                self.cleaner.done();
+                return result.map_err(|error| disk_error(&error, "deleting an obsolete file"));
+            }
             Done::SaveCommitTimes(result) => {
                 self.lease_clock.saved(self.now, result);
                 None
