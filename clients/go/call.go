@@ -6,6 +6,7 @@ package ticketing
 import (
 	"cmp"
 	"container/heap"
+	"container/list"
 	"slices"
 	"time"
 )
@@ -39,6 +40,8 @@ type call struct {
 	replyBy   time.Time
 	wakeAt    time.Time
 	lastPause time.Duration
+	overdueAt time.Time // when the deadline of this stage was first postponed
+	catchUps  int       // how often the deadline was postponed, because the client was behind
 
 	lease     time.Duration
 	waitUntil time.Time // zero for wait 0
@@ -51,7 +54,12 @@ type call struct {
 	dismissal       dismissal
 	ticket          *Ticket // the one that a release ends, if any
 
-	events     chan Position // carries queue positions, and is closed when the call ends
+	position    Position // the newest one
+	hasPosition bool     // OnQueued has not received it yet
+	inCallback  bool
+	turn        *list.Element // in turns.queue
+
+	events     chan struct{} // signals the caller's turn to run OnQueued, and is closed when the call ends
 	err        error
 	token      uint64
 	clusterID  [16]byte
@@ -123,7 +131,7 @@ func (c *Client) startRelease(keys []string, token uint64) *call {
 // start queues a call for the given link, or for the leader if that is nil.
 func (c *Client) start(call *call, on *link) {
 	c.lastID++
-	call.id, call.events = c.lastID, make(chan Position, 1)
+	call.id, call.events = c.lastID, make(chan struct{}, 1)
 	c.calls[call] = struct{}{}
 	switch {
 	case c.stopped:
@@ -142,7 +150,7 @@ func (c *Client) setStage(call *call, next stage, wakeAt time.Time) {
 	if call.queue != nil {
 		heap.Remove(call.queue, call.queueIndex)
 	}
-	call.stage, call.sent = next, nil
+	call.stage, call.sent, call.overdueAt = next, nil, time.Time{}
 	c.setTimer(call, wakeAt)
 }
 
@@ -167,6 +175,9 @@ func (c *Client) sweep() {
 		return
 	}
 	c.sweptAt, c.sweepAt = time.Now(), time.Time{}
+	for _, l := range c.links {
+		l.checkBacklog(c.sweptAt)
+	}
 	for call := range c.calls {
 		c.checkTimer(call, c.sweptAt)
 	}
@@ -178,11 +189,25 @@ func (c *Client) checkTimer(call *call, now time.Time) {
 		c.setTimer(call, call.wakeAt)
 	case call.stage == stagePaused && !isDue(call.sendBy, now):
 		c.makeReady(call)
+	case c.isHeldUp(call, now) && call.catchUps < maxCatchUps:
+		call.catchUps++
+		call.overdueAt = cmp.Or(call.overdueAt, now)
+		c.setTimer(call, now.Add(catchUpInterval))
 	case call.sent != nil && call.sent.deposed:
 		c.giveUp(call, errLeaderChanged)
 	default:
 		c.giveUp(call, errNoReply)
 	}
+}
+
+// isHeldUp reports whether a call may be waiting only for this client: to read its reply, or to send
+// its first attempt.
+func (c *Client) isHeldUp(call *call, now time.Time) bool {
+	if call.sent != nil {
+		return call.sent.link.caughtUpAt.Before(cmp.Or(call.overdueAt, now))
+	}
+	l := c.route()
+	return call.attempt == 0 && l != nil && !l.isCongested(now)
 }
 
 func isDue(deadline, now time.Time) bool { return !deadline.IsZero() && !now.Before(deadline) }
@@ -274,6 +299,7 @@ func (c *Client) finish(call *call, err error) {
 		call.ticket.report()
 	}
 	close(call.events)
+	c.endTurn(call)
 	if c.closed && len(c.calls) == 0 {
 		c.notifyChanged()
 	}

@@ -49,6 +49,7 @@ type Client struct {
 	untaken       map[*call]struct{} // granted acquires whose callers have not run yet
 	readyAcquires callQueue
 	readyReleases callQueue // includes Cancels
+	turns         turns
 
 	sweeper *time.Timer
 	sweepAt time.Time // the earliest wakeAt of any call; zero if no sweep is scheduled
@@ -153,7 +154,7 @@ func (c *Client) domain(clusterID [16]byte) string {
 }
 
 // Acquire acquires a key: 1 to 128 bytes of UTF-8 without space, LF or CR. It returns at most 0.5 s
-// after the wait ends, or within 5 s if the wait is zero.
+// after the wait ends, or within 5 s if the wait is zero, unless the client is behind.
 //
 // If ctx ends first, Acquire leaves the queue and its error matches ctx.Err(). Other errors match
 // [ErrNotAcquired], [ErrIndeterminate] or [ErrInvalidArgument]. Once Acquire has returned, ctx has
@@ -266,16 +267,15 @@ func (c *Client) await(ctx context.Context, call *call, options *Options) (*Tick
 	// Deferred, so that it also runs if OnQueued panics.
 	defer c.abandon(call)
 	for waiting := true; waiting; {
-		var position Position
 		select {
-		case position, waiting = <-call.events:
+		case _, waiting = <-call.events:
 		case <-ctx.Done():
 		}
 		if err := ctx.Err(); err != nil {
 			return nil, c.interrupted(err)
 		}
-		if waiting && options.OnQueued != nil {
-			options.OnQueued(position)
+		if waiting {
+			c.deliverPosition(call, options.OnQueued)
 		}
 	}
 	return c.take(call, options.MinWork)

@@ -34,8 +34,10 @@ const (
 	maxInFlightForReleases = maxInFlight + 4_096
 
 	writeBatchBytes = 64 << 10
-	smallWriteBytes = 1_000
+	smallBatchCalls = 25
 	readBufferBytes = 32 << 10
+	// A read this large suggests a backlog. It is less than the largest TLS record.
+	floodBytes = 8 << 10
 )
 
 // clients/rust/src/sans_io/states.md explains these timeouts.
@@ -68,6 +70,12 @@ const (
 	// stallGrace before it judges deadlines.
 	minStall   = 200 * time.Millisecond
 	stallGrace = 50 * time.Millisecond
+	// A deadline is postponed in these steps while the client is behind with reading or sending.
+	catchUpInterval = 50 * time.Millisecond
+	maxCatchUps     = 600
+	// After delivering positions for positionSlice or more, the client pauses them for as long.
+	positionSlice    = time.Millisecond
+	maxPositionPause = 250 * time.Millisecond
 	// How long Close waits for the hook and the logger.
 	eventFlushTimeout = time.Second
 )

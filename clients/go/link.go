@@ -10,6 +10,8 @@ import (
 	"net"
 	"runtime"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -45,6 +47,13 @@ type link struct {
 	pingedAt    time.Time
 	sentAt      time.Time
 	silentSince time.Time // restarts when bytes arrive, and when an idle link sends a request
+
+	socket     syscall.RawConn // of the latest connection
+	receiving  atomic.Bool     // the reader has bytes that it has not handled yet
+	writing    atomic.Bool     // the writer is in a write, which began at sentAt
+	floodedAt  time.Time       // the last read of at least floodBytes
+	lagging    bool            // the last check found the link behind
+	caughtUpAt time.Time       // the last check that did not
 }
 
 func newLink(address string, isSeed bool) *link {
@@ -65,6 +74,31 @@ func (l *link) isIdle() bool { return l.up && !l.probed && len(l.requests) == 0 
 
 // isDrained reports whether a discovered link is not needed, and can close without losing a reply.
 func (l *link) isDrained() bool { return !l.isSeed && !l.wanted && len(l.requests) == 0 }
+
+// isBehind reports whether replies may have arrived that the client has not handled. After a large
+// read, more may be on their way from the server's buffers.
+func (l *link) isBehind(now time.Time) bool {
+	return now.Sub(l.floodedAt) < catchUpInterval || (l.socket != nil && hasUnread(l.socket)) || l.receiving.Load()
+}
+
+func (l *link) checkBacklog(now time.Time) {
+	if l.lagging = l.isBehind(now); !l.lagging {
+		l.caughtUpAt = now
+	}
+}
+
+// isCongested reports whether the server, not the client, keeps further acquires from being sent.
+func (l *link) isCongested(now time.Time) bool {
+	return len(l.requests) >= maxInFlight || (l.writing.Load() && now.Sub(l.sentAt) >= minStall)
+}
+
+// write sends a batch of requests.
+func (l *link) write(conn net.Conn, batch []byte) error {
+	l.writing.Store(true)
+	defer l.writing.Store(false)
+	_, err := conn.Write(batch)
+	return err
+}
 
 // wake makes the link write its ready calls or, if it is down, reconnect soon.
 func (l *link) wake() {
@@ -128,7 +162,12 @@ func (c *Client) serve(ctx context.Context, l *link) error {
 	if err != nil {
 		return err
 	}
+	raw, err := socket.(syscall.Conn).SyscallConn()
+	if err != nil {
+		return err
+	}
 	c.mu.Lock()
+	l.socket = raw
 	l.slot, l.negotiating, l.refused = slot, true, false
 	l.silentSince, l.checkedAt = time.Now(), time.Now()
 	c.mu.Unlock()
@@ -146,6 +185,7 @@ func (c *Client) readLoop(l *link, conn net.Conn) error {
 	buffer, filled := make([]byte, readBufferBytes), 0
 	for {
 		count, readErr := conn.Read(buffer[filled:])
+		l.receiving.Store(true)
 		rest, err := c.receive(l, buffer[:filled+count])
 		if err != nil {
 			return err
@@ -161,7 +201,11 @@ func (c *Client) readLoop(l *link, conn net.Conn) error {
 func (c *Client) receive(l *link, in []byte) ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	l.receiving.Store(false)
 	l.silentSince, l.probed = time.Now(), false
+	if len(in) >= floodBytes {
+		l.floodedAt = l.silentSince
+	}
 	for !l.retired {
 		reply, size, err := parseReply(in)
 		if size > 0 {
@@ -179,6 +223,9 @@ func (c *Client) receive(l *link, in []byte) ([]byte, error) {
 		c.retire(l)
 		return nil, errUnneeded
 	}
+	if l.lagging {
+		l.checkBacklog(time.Now()) // A busy link is only ever empty right after a read.
+	}
 	// The replies may have freed capacity or changed the route.
 	c.wakeRoute()
 	if len(l.readyCancels) > 0 {
@@ -195,20 +242,27 @@ func (c *Client) writeLoop(ctx context.Context, l *link, conn net.Conn) error {
 			case <-l.wakeup:
 			case <-ctx.Done():
 			}
-		} else if _, err := conn.Write(out); err != nil {
+		} else if err := l.write(conn, out); err != nil {
 			return fmt.Errorf("connection lost: %w", err)
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		out = c.transmit(out[:0], l)
 		// The scheduler runs this goroutine right after the first caller that wakes it, so each request
-		// would get its own write. Let the other runnable callers add theirs, as gRPC does.
-		if len(out) > 0 && len(out) < smallWriteBytes {
+		// would get its own write. Let the other runnable callers add theirs, as gRPC does. That can
+		// take long, so it must precede the encoding of the remaining waits.
+		if c.isBatchSmall(l) {
 			runtime.Gosched()
-			out = c.transmit(out, l)
 		}
+		out = c.transmit(out[:0], l)
 	}
+}
+
+// isBatchSmall reports whether the link has some calls to send, but only a few.
+func (c *Client) isBatchSmall(l *link) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.nextReady(l) != nil && len(l.readyCancels)+len(c.readyReleases)+len(c.readyAcquires) < smallBatchCalls
 }
 
 // transmit appends the next batch of requests to out. They count as sent from now on.
@@ -258,6 +312,9 @@ func (c *Client) heartbeat(l *link) bool {
 	l.checkedAt = now
 	if l.isIdle() {
 		return true
+	}
+	if now.Sub(l.silentSince) >= pingInterval && l.isBehind(now) {
+		l.silentSince = now
 	}
 	silence := now.Sub(l.silentSince)
 	isQuiet := max(silence, time.Since(l.sentAt)) >= pingInterval

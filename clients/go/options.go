@@ -26,6 +26,7 @@ type Options struct {
 	Dismissible bool
 	// OnQueued receives the position when the acquire joins the queue or resumes, and then at most
 	// once a second as it changes. It runs on the caller's goroutine, and a slow one skips positions.
+	// It receives only the newest position, and does not start once the acquire has ended.
 	OnQueued func(Position)
 }
 

@@ -51,7 +51,7 @@ func (c *Client) onReply(request *request, r *reply) {
 	switch r.opcode {
 	case replyQueued:
 		if isLatest {
-			call.onQueued(r)
+			c.onQueued(call, r)
 		}
 	case replyAcquired:
 		if !isLatest {
@@ -85,14 +85,11 @@ func (c *Client) onReply(request *request, r *reply) {
 	}
 }
 
-func (call *call) onQueued(r *reply) {
+func (c *Client) onQueued(call *call, r *reply) {
 	call.sequence, call.lastPause = cmp.Or(call.sequence, r.sequence), 0
-	// Replace a position that the caller has not read yet.
-	select {
-	case <-call.events:
-	default:
+	if call.watchesPosition {
+		c.offerPosition(call, r.position)
 	}
-	call.events <- r.position
 }
 
 func (c *Client) onFailure(request *request, r *reply) {

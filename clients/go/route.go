@@ -52,12 +52,14 @@ func (c *Client) nextReady(l *link) *call {
 
 // send appends a call's next attempt to out. From then on, earlier attempts' grants are not used.
 func (c *Client) send(out []byte, l *link, call *call, now time.Time) []byte {
-	if isDue(call.sendBy, now) {
+	switch {
+	case call.opcode == opCancel && call.sendBy.IsZero():
+		call.sendBy, call.replyBy = now.Add(releaseTimeout), now.Add(releaseTimeout)
+	case call.attempt > 0 && isDue(call.sendBy, now):
 		c.giveUp(call, errNoReply)
 		return out
-	}
-	if call.opcode == opCancel && call.sendBy.IsZero() {
-		call.sendBy, call.replyBy = now.Add(releaseTimeout), now.Add(releaseTimeout)
+	case call.attempt == 0 && isDue(call.replyBy, now.Add(replyGrace)):
+		call.replyBy = now.Add(replyGrace) // The client was too busy to send it earlier.
 	}
 	c.setStage(call, stageSent, call.replyBy)
 	call.attempt++
