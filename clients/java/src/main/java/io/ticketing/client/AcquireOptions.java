@@ -64,8 +64,8 @@ public final class AcquireOptions {
   /**
    * Calls {@code onQueued} when the acquire joins the wait queue or resumes, and then at most once
    * a second as its position changes. A slow callback skips positions. It runs on the caller's
-   * thread, or on a worker thread for an asynchronous acquire. If it throws, the acquire fails with
-   * that exception.
+   * thread, or on a worker thread for an asynchronous acquire. Those take turns, 8 at a time. If it
+   * throws, the acquire fails with that exception.
    */
   public AcquireOptions withOnQueued(Consumer<QueuePosition> onQueued) {
     return new AcquireOptions(lease, maxWait, minWork, onQueued, mode, isDismissible);

@@ -14,6 +14,7 @@ abstract class Backend {
   static final String CLOSED = "the client is closed";
 
   final Workers workers;
+  final Turns turns;
   final Reporter reporter;
 
   /** Accepted grants that their callers have not taken yet. Removing one takes ownership. */
@@ -21,6 +22,7 @@ abstract class Backend {
 
   Backend(ThreadFactory threads, Consumer<? super Event> hook) {
     workers = new Workers(threads, Limits.WORKERS_MAX);
+    turns = new Turns(workers);
     reporter = new Reporter(workers, hook);
   }
 

@@ -38,6 +38,11 @@ abstract sealed class Call {
   /** When the pause ends, or when the client stops waiting for a replaced leader. */
   long wakeAt = NEVER;
 
+  /** No timer runs before this time, because the client was behind. */
+  long postponedTo;
+
+  int catchUps;
+
   /** The link of the unanswered attempt, or the link that a ready Cancel must use. */
   Link link;
 
@@ -52,6 +57,10 @@ abstract sealed class Call {
   }
 
   long timeout() {
+    return Math.max(postponedTo, deadline());
+  }
+
+  long deadline() {
     return Math.min(wakeAt, stage == Stage.SENT ? replyBy : sendBy);
   }
 

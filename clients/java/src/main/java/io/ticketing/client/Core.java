@@ -322,8 +322,10 @@ final class Core {
   }
 
   private void send(Call call, Link link, ByteBuffer out) {
-    // Send a release even if a pause made it late, or its key would stay held.
-    if (now >= call.sendBy && !(call instanceof Release && call.attempt == 0)) {
+    if (call.attempt == 0) {
+      // The client may have been too busy to send it earlier.
+      call.replyBy = Math.max(call.replyBy, now + Limits.REPLY_GRACE_NS);
+    } else if (now >= call.sendBy) {
       giveUp(call, NO_REPLY);
       return;
     }
@@ -390,11 +392,22 @@ final class Core {
     for (Call call : select(call -> call.timeout() <= now)) {
       if (call.stage == Stage.PAUSED && now < call.sendBy) {
         move(call, Stage.READY, null, NEVER);
+      } else if (isHeldUp(call) && call.catchUps++ < Limits.CATCH_UPS_MAX) {
+        call.postponedTo = now + Limits.CATCH_UP_INTERVAL_NS;
       } else {
         giveUp(call, call.wakeAt <= now ? LEADER_CHANGED : NO_REPLY);
       }
     }
     long earliest = calls.values().stream().mapToLong(Call::timeout).min().orElse(NEVER);
     sweepAt = Math.max(earliest, now + Limits.SWEEP_INTERVAL_NS);
+  }
+
+  /** Whether a call may be waiting only for this client: to read its reply, or to send it first. */
+  private boolean isHeldUp(Call call) {
+    if (call.stage == Stage.SENT) {
+      return call.link.isBehind && call.link.caughtUpAt < call.deadline();
+    }
+    Link route = router.route();
+    return call.attempt == 0 && route != null && !route.isCongested(now);
   }
 }

@@ -121,6 +121,7 @@ final class Driver extends Backend {
   void supervise() {
     try {
       workers.repair();
+      turns.repair();
       update(this::reapConnections);
       if (timerAt <= now()) {
         update(this::handleTimeout);
@@ -186,6 +187,10 @@ final class Driver extends Backend {
     if (core.now - timerAt >= Limits.PAUSE_NS) {
       core.paused(core.now - timerAt);
     }
+    for (Connection connection : connections.values()) {
+      connection.link.checkBacklog(core.now, connection.hasUnread() || connection.isReceiving);
+      connection.link.isWriting = connection.isWriting;
+    }
     core.handleTimeout();
     timerAt = Math.max(core.nextTimeout(), core.now);
   }
@@ -222,6 +227,8 @@ final class Driver extends Backend {
     final Semaphore writes = new Semaphore(0);
     boolean isWriteDue;
     volatile boolean isOpen = true;
+    volatile boolean isReceiving;
+    volatile boolean isWriting;
     volatile Throwable failure;
 
     Connection(Link link) {
@@ -256,10 +263,20 @@ final class Driver extends Backend {
             throw new EOFException("closed by the server");
           }
           in.position(in.position() + count).flip();
-          updateIfOpen(() -> receiver.received(in));
+          isReceiving = true;
+          updateIfOpen(() -> receive(receiver, in));
         }
       } catch (Throwable e) {
         fail(e);
+      }
+    }
+
+    void receive(Receiver receiver, ByteBuffer in) {
+      isReceiving = false;
+      receiver.received(in);
+      // A busy link is only ever empty right after a read.
+      if (link.isBehind) {
+        link.checkBacklog(core.now, hasUnread());
       }
     }
 
@@ -273,12 +290,23 @@ final class Driver extends Backend {
                 isWriteDue = false;
                 core.transmit(link, out);
               });
+          isWriting = true;
           stream.write(out.array(), 0, out.position());
+          isWriting = false;
         }
       } catch (IOException e) {
         // The reader reports the broken socket, after it has read the replies that arrived.
       } catch (Throwable e) {
         fail(e);
+      }
+    }
+
+    /** Asks the TCP socket, because TLS would wait for the reader. */
+    boolean hasUnread() {
+      try {
+        return link.isUp() && tcp.getInputStream().available() > 0;
+      } catch (IOException e) {
+        return false;
       }
     }
 

@@ -7,7 +7,6 @@ import java.nio.ByteBuffer;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collection;
-import java.util.HashMap;
 import java.util.List;
 import java.util.Set;
 import java.util.function.Function;
@@ -15,32 +14,49 @@ import java.util.regex.Pattern;
 
 /** A validated key or key set, in bytewise order, with the mode of each key. */
 record Keys(List<byte[]> sorted, List<String> names, List<Mode> modes) {
-  /** The category Cs matches unpaired surrogates, which have no UTF-8 encoding. */
-  private static final Pattern KEY = Pattern.compile("[^ \r\n\\p{Cs}]+");
-
   private static final Pattern INVISIBLE = Pattern.compile("\\p{C}");
+
+  private record Key(byte[] bytes, String name, Mode mode) {}
 
   static Keys of(Collection<String> keys, Function<String, Mode> modeOf) {
     check(
         !keys.isEmpty() && keys.size() <= Limits.KEYS_MAX && Set.copyOf(keys).size() == keys.size(),
         "a key set must have 1 to %d keys, all distinct",
         Limits.KEYS_MAX);
-    var modes = new HashMap<String, Mode>();
-    var sorted = new ArrayList<byte[]>(keys.size());
-    for (String key : keys) {
-      byte[] bytes = key.getBytes(UTF_8);
-      check(
-          bytes.length <= Limits.KEY_MAX_BYTES && KEY.matcher(key).matches(),
-          "key \"%.140s\": must be 1 to %d bytes of UTF-8 without space, LF or CR",
-          escape(key),
-          Limits.KEY_MAX_BYTES);
-      sorted.add(bytes);
-      modes.put(key, modeOf.apply(key));
+    var checked = new ArrayList<Key>(keys.size());
+    for (String name : keys) {
+      checked.add(new Key(encode(name), name, modeOf.apply(name)));
     }
-    sorted.sort(Arrays::compareUnsigned);
-    var names = sorted.stream().map(key -> new String(key, UTF_8)).toList();
-    check(!modes.containsValue(null), "every key needs a mode");
-    return new Keys(sorted, names, names.stream().map(modes::get).toList());
+    checked.sort((a, b) -> Arrays.compareUnsigned(a.bytes, b.bytes));
+    var sorted = new byte[checked.size()][];
+    var names = new String[checked.size()];
+    var modes = new Mode[checked.size()];
+    for (int i = 0; i < checked.size(); i++) {
+      Key key = checked.get(i);
+      check(key.mode != null, "every key needs a mode");
+      sorted[i] = key.bytes;
+      names[i] = key.name;
+      modes[i] = key.mode;
+    }
+    return new Keys(List.of(sorted), List.of(names), List.of(modes));
+  }
+
+  private static byte[] encode(String name) {
+    byte[] bytes = name.getBytes(UTF_8);
+    // An unpaired surrogate has no UTF-8 encoding, so it does not survive the round trip.
+    boolean isValid =
+        bytes.length > 0
+            && bytes.length <= Limits.KEY_MAX_BYTES
+            && name.indexOf(' ') < 0
+            && name.indexOf('\r') < 0
+            && name.indexOf('\n') < 0
+            && name.equals(new String(bytes, UTF_8));
+    if (!isValid) {
+      throw new InvalidArgumentException(
+          "key \"%.140s\": must be 1 to %d bytes of UTF-8 without space, LF or CR"
+              .formatted(escape(name), Limits.KEY_MAX_BYTES));
+    }
+    return bytes;
   }
 
   boolean isSet() {

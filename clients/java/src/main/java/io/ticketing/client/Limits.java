@@ -64,6 +64,14 @@ final class Limits {
   /** A timer this late means that the process was paused. Readers then get as long to catch up. */
   static final long PAUSE_NS = 250 * NS_PER_MS;
 
+  /** A deadline is postponed in these steps while the client is behind with reading or sending. */
+  static final long CATCH_UP_INTERVAL_NS = 50 * NS_PER_MS;
+
+  static final int CATCH_UPS_MAX = 600;
+
+  /** A read this large suggests a backlog. It is less than the largest TLS record. */
+  static final int FLOOD_BYTES = 8 << 10;
+
   /** How often other threads check that the timer thread does its work. */
   static final long WATCHDOG_NS = 500 * NS_PER_MS;
 
@@ -72,6 +80,12 @@ final class Limits {
 
   /** How long an asynchronous result waits for its acquire's {@code onQueued} to return. */
   static final long ON_QUEUED_GRACE_NS = 250 * NS_PER_MS;
+
+  /** How many {@code onQueued} callbacks of asynchronous acquires run at once. */
+  static final int CALLBACKS_MAX = 8;
+
+  /** If none of them returns for this long, one more may run. */
+  static final long CALLBACK_STUCK_NS = 1_000 * NS_PER_MS;
 
   /** Events that wait for the hook and, separately, messages that wait for the logger. */
   static final int EVENTS_MAX = 16_384;

@@ -48,6 +48,18 @@ final class Link {
   /** Whether the last attempt to connect ended in a configuration error. */
   boolean isRefused;
 
+  /** All replies that arrived before this time have been handled. */
+  long caughtUpAt;
+
+  /** Whether the last check for a backlog found one. */
+  boolean isBehind;
+
+  /** Whether the write that began at {@link #sentAt} is unfinished. Set before each timeout. */
+  boolean isWriting;
+
+  /** The last read of at least {@link Limits#FLOOD_BYTES}. */
+  long floodedAt = -Limits.CATCH_UP_INTERVAL_NS;
+
   /** Why the last connection or attempt ended; null if none has. */
   String cause;
 
@@ -90,6 +102,22 @@ final class Link {
     return state == State.UP;
   }
 
+  /** After a large read, more replies may be on their way from the server's buffers. */
+  void checkBacklog(long now, boolean hasUnread) {
+    isBehind = hasUnread || now - floodedAt < Limits.CATCH_UP_INTERVAL_NS;
+    if (isBehind) {
+      silentSince = now;
+    } else {
+      caughtUpAt = now;
+    }
+  }
+
+  /** Whether the server, not the client, keeps further acquires from being sent. */
+  boolean isCongested(long now) {
+    return requests.size() >= Limits.IN_FLIGHT_MAX
+        || (isWriting && now - sentAt >= Limits.PAUSE_NS);
+  }
+
   long timeout(long deadAt, boolean isUrgent) {
     if (isDrained()) {
       return 0;
@@ -115,7 +143,7 @@ final class Link {
     retryAt = now + jittered(isRefused ? Limits.RECONNECT_MAX_NS : backoffNs);
     urgentRetryAt = isRefused ? retryAt : now + jittered(Limits.RECONNECT_MIN_NS);
     backoffNs = Math.min(2 * backoffNs, Limits.RECONNECT_MAX_NS);
-    isControlDue = isProbed = false;
+    isControlDue = isProbed = isBehind = isWriting = false;
     requests.clear();
   }
 

@@ -31,6 +31,9 @@ final class Receiver {
   void received(ByteBuffer in) {
     link.silentSince = core.now;
     link.isProbed = false;
+    if (in.remaining() >= Limits.FLOOD_BYTES) {
+      link.floodedAt = core.now;
+    }
     try {
       for (Reply reply = Reply.peek(in); reply != null; reply = Reply.peek(in)) {
         int body = in.position() + Reply.HEADER_BYTES;

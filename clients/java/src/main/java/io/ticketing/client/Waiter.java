@@ -10,12 +10,14 @@ import java.util.concurrent.CompletionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BooleanSupplier;
 
 /** Connects an acquire to its caller's thread or future, and to the hook. */
 final class Waiter {
   private final Backend backend;
   private final Executor executor;
+  private final Executor turns;
   private final Acquire call;
   private final long startedAt = Driver.now();
   private final Promise<Ticket> result = new Promise<>();
@@ -25,21 +27,28 @@ final class Waiter {
 
   private final AtomicBoolean isReported = new AtomicBoolean();
 
-  /** Done when all calls of {@code onQueued} so far have returned. */
+  /** The newest position, until {@code onQueued} gets it. */
+  private final AtomicReference<QueuePosition> undelivered = new AtomicReference<>();
+
+  private final Runnable turn = this::takeTurn;
+
+  /** Set from the request for a turn until its end. */
+  private final AtomicBoolean hasTurn = new AtomicBoolean();
+
+  /** Done unless {@code onQueued} is running. */
   private volatile CompletableFuture<Void> notified = CompletableFuture.completedFuture(null);
 
-  /** Earlier positions are skipped, so that a slow callback does not fall behind. */
-  private volatile QueuePosition latest;
-
-  private Waiter(Backend backend, Keys keys, AcquireOptions options, Executor executor) {
+  private Waiter(
+      Backend backend, Keys keys, AcquireOptions options, Executor executor, Executor turns) {
     this.backend = backend;
     this.executor = executor;
+    this.turns = turns;
     call = new Acquire(keys, options, this::onQueued, startedAt);
     call.ended.thenRun(this::onEnded);
   }
 
   static CompletableFuture<Ticket> start(Backend backend, Keys keys, AcquireOptions options) {
-    var waiter = new Waiter(backend, keys, options, backend.workers);
+    var waiter = new Waiter(backend, keys, options, backend.workers, backend.turns);
     backend.acquire(waiter.call);
     return waiter.result;
   }
@@ -48,7 +57,7 @@ final class Waiter {
       throws InterruptedException {
     // This thread is the call's executor, so the call needs no worker.
     var tasks = new LinkedBlockingQueue<Runnable>();
-    var waiter = new Waiter(backend, keys, options, tasks::add);
+    var waiter = new Waiter(backend, keys, options, tasks::add, tasks::add);
     try {
       if (!Thread.currentThread().isInterrupted()) {
         backend.acquire(waiter.call);
@@ -73,34 +82,49 @@ final class Waiter {
   }
 
   private void onQueued(QueuePosition position) {
-    if (call.options.onQueued == null) {
-      return;
+    if (call.options.onQueued != null) {
+      undelivered.set(position);
+      requestTurn();
     }
-    latest = position;
-    notified =
-        notified.thenRunAsync(
-            () -> {
-              try {
-                if (!isSettled.get() && position == latest) {
-                  call.options.onQueued.accept(position);
-                }
-              } catch (Throwable e) {
-                if (!result.completeExceptionally(e)) {
-                  backend.reporter.warn("onQueued failed after its acquire had ended", e);
-                }
-              }
-            },
-            executor);
+  }
+
+  private void requestTurn() {
+    if (undelivered.get() != null && hasTurn.compareAndSet(false, true)) {
+      turns.execute(turn);
+    }
+  }
+
+  private void takeTurn() {
+    // Set before the check below, so that the acquire's end either sees this or prevents the call.
+    notified = new CompletableFuture<>();
+    try {
+      QueuePosition position = undelivered.getAndSet(null);
+      if (position != null && !call.ended.isDone() && !isSettled.get()) {
+        call.options.onQueued.accept(position);
+      }
+    } catch (Throwable e) {
+      if (!result.completeExceptionally(e)) {
+        backend.reporter.warn("onQueued failed after its acquire had ended", e);
+      }
+    } finally {
+      notified.complete(null);
+      hasTurn.set(false);
+    }
+    requestTurn();
   }
 
   private void onEnded() {
     if (call.error != null) {
       report(call.error.outcome());
     }
-    if (!notified.isDone()) {
+    if (hasTurn.get()) {
+      backend.turns.withdraw(turn);
+    }
+    var running = notified;
+    if (!running.isDone()) {
       backend.workers.schedule(Limits.ON_QUEUED_GRACE_NS, () -> executor.execute(this::deliver));
     }
-    notified.thenRunAsync(this::deliver, executor);
+    running.thenRunAsync(this::deliver, executor);
   }
 
   private void deliver() {
