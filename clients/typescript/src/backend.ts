@@ -19,6 +19,11 @@ export abstract class Backend {
     this.reporter = new Reporter(hook, clock);
   }
 
+  /** Runs code that settles a caller's promise soon, but outside the current call stack. */
+  deliver(delivery: () => void): void {
+    this.clock.defer(delivery);
+  }
+
   abstract ready(timeoutMs: number): Promise<void>;
   /** Throws if the call cannot start. */
   abstract acquire(call: Acquire): void;

@@ -1,4 +1,5 @@
-import { realClock, type Timer } from "./clock.js";
+import { realClock } from "./clock.js";
+import type { Deadline } from "./deadlines.js";
 import * as limits from "./limits.js";
 import type { Link } from "./link.js";
 import type { Dismissal, QueuePosition, Terms } from "./options.js";
@@ -44,7 +45,9 @@ abstract class BaseCall {
    */
   doubt: string | undefined;
   queue: CallQueue | undefined;
-  timer: Timer | undefined;
+  deadline: Deadline | undefined;
+  /** How often the deadline was postponed, because the client was behind. */
+  catchUps = 0;
   lastPauseMs = 0;
   sendBy = Infinity;
   replyBy = Infinity;

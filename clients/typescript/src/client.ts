@@ -71,7 +71,8 @@ export class Client {
   }
 
   /**
-   * Acquires a lock. Settles at most 0.5 s after the wait ends, or within 5 s if the wait is 0.
+   * Acquires a lock. Settles at most 0.5 s after the wait ends, or within 5 s if the wait is 0,
+   * unless the client is behind.
    *
    * @throws {@link NotAcquiredError}, {@link IndeterminateError}, {@link InvalidArgumentError}, or
    * the reason of `options.signal`.

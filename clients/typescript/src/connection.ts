@@ -3,7 +3,14 @@ import net from "node:net";
 import tls from "node:tls";
 import { realClock, Timer } from "./clock.js";
 import type { Endpoint, Settings } from "./config.js";
-import { HANDSHAKE_TIMEOUT_MS, PING_INTERVAL_MS, SLOTS_MAX, TLS_PROBE_AFTER_MS } from "./limits.js";
+import {
+  CATCH_UP_INTERVAL_MS,
+  FLOOD_BYTES,
+  HANDSHAKE_TIMEOUT_MS,
+  PING_INTERVAL_MS,
+  SLOTS_MAX,
+  TLS_PROBE_AFTER_MS,
+} from "./limits.js";
 import {
   decodeFrames,
   encodeHello,
@@ -47,6 +54,8 @@ export class Connection {
   #silentSince = 0;
   /** When the oldest unanswered Ping was sent. */
   #pongOwedSince: number | undefined;
+  /** When the last read of at least `FLOOD_BYTES` was handled. */
+  #floodedAt = -Infinity;
   #isProbed = false;
   #slot = SLOT_UNKNOWN;
   #stopTlsProbe: (() => void) | undefined;
@@ -78,6 +87,11 @@ export class Connection {
 
   get isCongested(): boolean {
     return this.#socket.writableNeedDrain;
+  }
+
+  /** Whether more replies may be on their way from the server's buffers, after a large read. */
+  isBehind(now: number): boolean {
+    return now - this.#floodedAt < CATCH_UP_INTERVAL_MS;
   }
 
   /** If the connection was idle, the server's silence until now does not count. */
@@ -161,9 +175,17 @@ export class Connection {
         input = input.subarray(decodeFrames(input, (frame) => this.owner.onFrame(frame)));
       }
       this.#unread = input;
+      if (bytes.length >= FLOOD_BYTES) this.#onFlood();
     } catch (error) {
       this.#fail(error as Error);
     }
+  }
+
+  /** Node reads a backlog without running timers, so the heartbeat may be late. */
+  #onFlood(): void {
+    this.#floodedAt = realClock.now();
+    const quietMs = this.#floodedAt - Math.max(this.#sentAt, this.#pingedAt);
+    if (quietMs >= PING_INTERVAL_MS && this.owner.awaitsReply) this.#ping();
   }
 
   /** Another service's banner may be shorter than a hello. */

@@ -1,7 +1,8 @@
 import { Backend, CLOSED } from "./backend.js";
 import { Acquire, type Call, CallQueue, Cancel, Release, type Request } from "./call.js";
-import { nextTurn, realClock, Timer } from "./clock.js";
+import { realClock, Timer } from "./clock.js";
 import type { Settings } from "./config.js";
+import { Deadlines } from "./deadlines.js";
 import {
   DismissedError,
   IndeterminateError,
@@ -11,6 +12,8 @@ import {
 } from "./errors.js";
 import * as limits from "./limits.js";
 import type { Link, LinkOwner } from "./link.js";
+import { Positions } from "./positions.js";
+import { Results } from "./results.js";
 import { Router } from "./router.js";
 import type { ReleaseOutcome } from "./ticket.js";
 import { encodeRequest, type Reply, rejection } from "./wire.js";
@@ -32,6 +35,11 @@ export class Core extends Backend implements LinkOwner {
   readonly #readyAcquires = new CallQueue();
   /** Includes Cancels. */
   readonly #readyReleases = new CallQueue();
+  readonly #results = new Results();
+  readonly #positions = new Positions();
+  readonly #deadlines = new Deadlines((call, now) => this.#onDue(call, now), true);
+  /** Without a leader, a Cancel is retried indefinitely, so it must not keep the process alive. */
+  readonly #cancelPauses = new Deadlines((call) => this.#makeReady(call), false);
   readonly #watchers = new Set<() => void>();
   #isStopped = false;
   #acquires = 0;
@@ -56,6 +64,10 @@ export class Core extends Backend implements LinkOwner {
   unusable(): Error | undefined {
     if (this.isClosed) return new NotAcquiredError("closed");
     return this.#router.isRefused ? new InvalidArgumentError(this.#router.problem) : undefined;
+  }
+
+  override deliver(delivery: () => void): void {
+    this.#results.add(delivery);
   }
 
   async ready(timeoutMs: number): Promise<void> {
@@ -101,8 +113,8 @@ export class Core extends Backend implements LinkOwner {
     this.isClosed = true;
     this.#giveUpAcquires(CLOSED);
     this.#notifyWatchers();
-    // Grants on their way to their callers are released in this turn.
-    await nextTurn();
+    // Grants on their way to their callers are released instead.
+    await this.#results.flush();
     await this.#waitUntil(() => this.#calls.size === 0, limits.RELEASE_TIMEOUT_MS);
     this.#isStopped = true;
     for (const call of this.#calls) this.#giveUp(call, CLOSED);
@@ -160,7 +172,7 @@ export class Core extends Backend implements LinkOwner {
         if (!isLatest) break;
         call.sequence ??= reply.sequence;
         call.lastPauseMs = 0;
-        call.listener.queued(reply.position);
+        if (call.terms.watchesPosition) this.#positions.offer(call, reply.position);
         break;
       case "acquired":
         if (isLatest) {
@@ -211,9 +223,7 @@ export class Core extends Backend implements LinkOwner {
       const limit =
         call instanceof Acquire ? limits.IN_FLIGHT_MAX : limits.IN_FLIGHT_FOR_RELEASES_MAX;
       if (link.requests.size >= limit || bytes >= limits.WRITE_BATCH_BYTES) break;
-      // Send a release even if a blocked event loop made it late, or its key would stay held.
-      const isUnsentRelease = call instanceof Release && call.attempt === 0;
-      if (now >= call.sendBy && !isUnsentRelease) {
+      if (call.attempt > 0 && now >= call.sendBy) {
         this.#giveUp(call, NO_REPLY);
         continue;
       }
@@ -237,6 +247,8 @@ export class Core extends Backend implements LinkOwner {
   /** Encodes the next attempt. From here on, grants of earlier attempts are not used. */
   #send(link: Link, call: Call, now: number): Buffer {
     if (call instanceof Cancel) call.startDeadline(now);
+    // The client may have been too busy to send it earlier.
+    if (call.attempt === 0) call.replyBy = Math.max(call.replyBy, now + limits.REPLY_GRACE_MS);
     this.#setStage(call, "sent", call.replyBy);
     const [attempt, notices] = [++call.attempt, this.#router.notices];
     call.sent = { call, link, attempt, sentAt: now, term: link.term, notices, deposed: false };
@@ -358,7 +370,10 @@ export class Core extends Backend implements LinkOwner {
   #finish(call: Call): void {
     this.#setStage(call, "ended", Infinity);
     this.#calls.delete(call);
-    if (call instanceof Acquire) this.#acquires--;
+    if (call instanceof Acquire) {
+      this.#acquires--;
+      this.#positions.withdraw(call);
+    }
     if (this.#calls.size === 0) this.#notifyWatchers();
   }
 
@@ -370,14 +385,29 @@ export class Core extends Backend implements LinkOwner {
   }
 
   #setTimer(call: Call, wakeAt: number): void {
-    call.timer?.cancel();
+    this.#deadlines.delete(call);
+    this.#cancelPauses.delete(call);
     if (wakeAt === Infinity) return;
-    const wake = () => {
-      if (call.stage === "paused") this.#makeReady(call);
-      else this.#giveUp(call, call.sent?.deposed ? LEADER_CHANGED : NO_REPLY);
-    };
-    // Without a leader, a Cancel is retried indefinitely, so it must not keep the process alive.
-    call.timer = new Timer(wakeAt - realClock.now(), wake, call.sendBy !== Infinity);
+    (call.sendBy === Infinity ? this.#cancelPauses : this.#deadlines).add(call, wakeAt);
+  }
+
+  /** All bytes that arrived before `now` have been read. */
+  #onDue(call: Call, now: number): void {
+    if (call.stage === "paused") {
+      this.#makeReady(call);
+    } else if (this.#isHeldUp(call, now) && call.catchUps++ < limits.CATCH_UPS_MAX) {
+      this.#setTimer(call, realClock.now() + limits.CATCH_UP_INTERVAL_MS);
+    } else {
+      this.#giveUp(call, call.sent?.deposed ? LEADER_CHANGED : NO_REPLY);
+    }
+  }
+
+  /** Whether a call may be waiting only for this client: to read its reply, or to send it first. */
+  #isHeldUp({ sent, attempt }: Call, now: number): boolean {
+    if (sent) return sent.link.connection?.isBehind(now) === true;
+    const { route } = this.#router;
+    if (attempt > 0 || !route) return false;
+    return route.requests.size < limits.IN_FLIGHT_MAX && !route.connection?.isCongested;
   }
 
   /** Resolves when the condition holds or the timeout has passed. */

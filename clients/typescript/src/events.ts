@@ -1,6 +1,7 @@
 import { inspect } from "node:util";
 import { type Clock, nextTurn, realClock } from "./clock.js";
 import type { ErrorOutcome } from "./errors.js";
+import { Fifo } from "./fifo.js";
 import { EVENTS_MAX, HOOK_FLUSH_MS, HOOK_SLICE_MS } from "./limits.js";
 
 /** The argument of a {@link Hook}. */
@@ -55,7 +56,7 @@ export function warn(warning: string | Error): void {
 
 /** Calls the hook outside the library's I/O. */
 export class Reporter {
-  readonly #events: ClientEvent[] = [];
+  readonly #events = new Fifo<ClientEvent>();
   #draining: Promise<void> | undefined;
   #dropped = 0;
   #hasFailed = false;
@@ -67,7 +68,7 @@ export class Reporter {
 
   report(event: ClientEvent): void {
     if (!this.hook) return;
-    if (this.#events.length < EVENTS_MAX) this.#events.push(event);
+    if (this.#events.size < EVENTS_MAX) this.#events.push(event);
     else if (this.#dropped++ === 0) warn("the onEvent hook is too slow; dropping events");
     this.#draining ??= this.#drain(this.hook);
   }

@@ -21,6 +21,14 @@ export const EVENTS_MAX = 16_384;
 export const HOOK_SLICE_MS = 5;
 export const HOOK_FLUSH_MS = 1_000;
 
+/** After this long in callers' code, or this many results, the event loop gets a turn. */
+export const RESULT_SLICE_MS = 20;
+export const RESULTS_PER_TURN_MAX = 256;
+/** After delivering positions for this long or more, the client pauses them for as long. */
+export const POSITION_SLICE_MS = 1;
+export const POSITION_PAUSE_MAX_MS = 250;
+export const DEADLINE_RESOLUTION_MS = 10;
+
 /** Limits a client's concurrent acquires and, separately, its releases and Cancels. */
 export const PENDING_MAX = 65_536;
 /** The server's default limit on unanswered requests per connection. Further ones wait here. */
@@ -48,6 +56,10 @@ export const OLD_LEADER_GRACE_MS = 250;
 export const TRY_SEND_WINDOW_MS = 4_500;
 export const TRY_TIMEOUT_MS = 5_000;
 export const RELEASE_TIMEOUT_MS = 5_000;
+export const CATCH_UP_INTERVAL_MS = 50;
+export const CATCH_UPS_MAX = 600;
+/** A read this large suggests a backlog. It is less than the largest TLS record. */
+export const FLOOD_BYTES = 8_192;
 
 /** How long after its lease a scope still waits for its work, whose own error says more. */
 export const WORK_GRACE_MS = 3_000;

@@ -60,7 +60,8 @@ export interface AcquireOptions {
   signal?: AbortSignal | undefined;
   /**
    * Receives the position when the acquire joins the queue or resumes, and then at most once a
-   * second as it changes. If it throws or rejects while the acquire is pending, the acquire is
+   * second as it changes. Waiters take turns, in at most half of the event loop's time, so slow
+   * callbacks skip positions. If it throws or rejects while the acquire is pending, the acquire is
    * canceled and rejects with that error.
    */
   onQueued?: ((position: QueuePosition) => void) | undefined;
@@ -115,6 +116,8 @@ const OPTION_TYPES: Record<keyof AcquireOptions, string> = {
   onQueued: "function",
 };
 
+const KEY_TYPES = { key: "string", mode: OPTION_TYPES.mode };
+
 export function check(condition: unknown, message: string): asserts condition {
   if (!condition) throw new InvalidArgumentError(message);
 }
@@ -129,8 +132,9 @@ export function checkRange(name: string, value: unknown, min: number, max: numbe
 
 /** Rejects unknown fields and wrong types. It never quotes a value, which could be a secret. */
 export function checkFields(noun: string, fields: unknown, types: Record<string, string>): void {
-  check(typeOf(fields) === "object", `the ${noun}s must be an object`);
-  for (const [name, value] of Object.entries(fields as object)) {
+  if (typeOf(fields) !== "object") throw new InvalidArgumentError(`the ${noun}s must be an object`);
+  for (const name of Object.keys(fields as object)) {
+    const value = (fields as Record<string, unknown>)[name];
     if (!Object.hasOwn(types, name)) {
       // A token can end up in the place of a name.
       const isSafe = name.length < TOKEN_MIN_BYTES || /^[a-z]+([A-Z_][a-z]+)+$/.test(name);
@@ -139,10 +143,9 @@ export function checkFields(noun: string, fields: unknown, types: Record<string,
         `unknown ${noun}${shown}; expected ${Object.keys(types).join(", ")}`,
       );
     }
-    check(
-      value === undefined || types[name]?.includes(typeOf(value)),
-      `${name} must have type ${types[name]}`,
-    );
+    if (value !== undefined && !types[name]?.includes(typeOf(value))) {
+      throw new InvalidArgumentError(`${name} must have type ${types[name]}`);
+    }
   }
 }
 
@@ -151,8 +154,10 @@ export function checkAcquire(keys: Keys, options: AcquireOptions): Terms {
   check(!options.signal || "aborted" in options.signal, "signal must be an AbortSignal");
   const requestedMs = checkRange("leaseMs", options.leaseMs, LEASE_MIN_MS, LEASE_MAX_MS);
   const leaseMs = Math.ceil(requestedMs / 1000) * 1000;
+  const checked = checkKeys(keys, options.mode);
   return {
-    ...checkKeys(keys, options.mode),
+    keys: checked.keys,
+    maxHolders: checked.maxHolders,
     leaseMs,
     waitMs: checkRange("waitMs", options.waitMs ?? 0, 0, WAIT_MAX_MS),
     minWorkMs: checkRange("minWorkMs", options.minWorkMs ?? 0, 0, leaseMs),
@@ -167,11 +172,13 @@ export function checkKeys(
 ): Pick<Terms, "keys" | "maxHolders"> {
   const list: readonly Key[] = Array.isArray(keys) ? keys : [keys];
   checkRange("the number of keys", list.length, 1, SET_KEYS_MAX);
-  const sorted = Array.from(list, (item) => {
-    if (typeof item !== "object") return { key: checkKey(item), max: checkMode(mode) };
-    checkFields("key field", item, { key: "string", mode: OPTION_TYPES.mode });
-    return { key: checkKey(item.key), max: checkMode(item.mode) };
-  }).sort((a, b) => Buffer.from(a.key).compare(Buffer.from(b.key)));
+  const sorted = [...list]
+    .map((item) => {
+      if (typeof item !== "object") return { key: checkKey(item), max: checkMode(mode) };
+      checkFields("key field", item, KEY_TYPES);
+      return { key: checkKey(item.key), max: checkMode(item.mode) };
+    })
+    .sort((a, b) => compareAsUtf8(a.key, b.key));
   const names = Object.freeze(sorted.map(({ key }) => key));
   check(new Set(names).size === names.length, "the keys of a set must be distinct");
   return { keys: names, maxHolders: sorted.map(({ max }) => max) };
@@ -210,6 +217,13 @@ function typeOf(value: unknown): string {
   if (value === null) return "null";
   if (ArrayBuffer.isView(value)) return "bytes";
   return Array.isArray(value) ? "array" : typeof value;
+}
+
+/** UTF-8 sorts by code point, which differs from the UTF-16 order of `<`. */
+function compareAsUtf8(a: string, b: string): number {
+  let index = 0;
+  while (index < a.length && a.charCodeAt(index) === b.charCodeAt(index)) index++;
+  return (a.codePointAt(index) ?? -1) - (b.codePointAt(index) ?? -1);
 }
 
 function checkMask({ keys, maxHolders }: Terms, named: DismissOptions["keys"]): number {

@@ -40,11 +40,12 @@ export class Waiter {
     } catch (error) {
       this.#call.stage = "ended";
       // Otherwise a retry loop would starve the event loop, and the client could never recover.
-      realClock.defer(() => this.fail(error));
+      realClock.defer(() => this.#rejectWith(error));
     }
   }
 
   queued(position: QueuePosition): void {
+    if (this.#call.stage === "ended") return;
     const fail = (error: unknown) => {
       if (this.#call.stage === "ended") warn(`onQueued failed: ${inspect(error)}`);
       else this.#cancel(error);
@@ -63,24 +64,29 @@ export class Waiter {
    */
   succeed(grant: Grant): void {
     this.#unsubscribe?.();
-    this.backend.clock.defer(() => {
+    this.backend.deliver(() => {
       try {
         this.resolve(this.#take(grant));
         this.#report("acquired");
       } catch (error) {
         this.backend.release(new Release(this.#call.keys, grant.token));
-        this.fail(error);
+        this.#rejectWith(error);
       }
     });
   }
 
   fail(error: unknown): void {
+    this.backend.deliver(() => this.#rejectWith(error));
+  }
+
+  #rejectWith(error: unknown): void {
     this.#unsubscribe?.();
     this.#report(error instanceof TicketingError && !this.#isCanceled ? error.outcome : "canceled");
     this.reject(error);
   }
 
   #cancel(error: unknown): void {
+    if (this.#call.stage === "ended") return;
     this.#isCanceled = true;
     this.backend.fail(this.#call, error);
   }

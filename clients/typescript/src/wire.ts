@@ -73,7 +73,7 @@ export type Frame =
 
 type Layout = [minBytes: number, decode: (body: Buffer) => Frame, maxBytes?: number];
 
-const readId = (body: Buffer) => Number(body.readBigUInt64BE());
+const readId = (body: Buffer) => body.readUInt32BE() * 2 ** 32 + body.readUInt32BE(4);
 const bare = (type: BareReply): Layout => [8, (body) => ({ type, id: readId(body) })];
 
 const LAYOUTS: Record<string, Layout> = {
